@@ -19,7 +19,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tenure_core::moment::Dice;
+use tenure_core::moment::Rng;
 
 /// The longest packet that an interface here carries: fewer and bigger ones cost less.
 pub(crate) const PACKET_MAX: usize = 16_000;
@@ -80,7 +80,7 @@ struct Inner {
     /// With how many packets each has met.
     rules: RwLock<BTreeMap<u64, (Rule, AtomicU64)>>,
     numbers: AtomicU64,
-    dice: Mutex<Dice>,
+    dice: Mutex<Rng>,
     late: Mutex<BinaryHeap<Reverse<Late>>>,
     later: Condvar,
     passed: AtomicU64,
@@ -100,7 +100,7 @@ fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Exchange {
     /// Nobody is connected yet.
-    pub(crate) fn new(dice: Dice) -> io::Result<Exchange> {
+    pub(crate) fn new(dice: Rng) -> io::Result<Exchange> {
         let exchange = Exchange(Arc::new(Inner {
             ends: RwLock::default(),
             rules: RwLock::default(),
@@ -250,7 +250,7 @@ mod tests {
 
     #[test]
     fn a_rule_holds_for_its_direction_alone_and_rules_add_up() {
-        let exchange = Exchange::new(Dice::from_seed(1)).unwrap();
+        let exchange = Exchange::new(Rng::from_seed(1)).unwrap();
         let slow = Weather { delay: Duration::from_millis(30), ..Weather::default() };
         let cut = exchange.spoil(Rule { from: vec![11], to: vec![12, 13], weather: Weather::CUT });
         exchange.spoil(Rule { from: vec![11], to: vec![13], weather: slow });
@@ -263,7 +263,7 @@ mod tests {
 
     #[test]
     fn what_is_cut_is_lost_and_what_is_delayed_arrives_late() {
-        let exchange = Exchange::new(Dice::from_seed(1)).unwrap();
+        let exchange = Exchange::new(Rng::from_seed(1)).unwrap();
         let file = tempfile::NamedTempFile::new().unwrap();
         exchange.0.ends.write().unwrap().insert(12, file.reopen().unwrap());
         let cut = exchange.spoil(Rule { from: vec![11], to: vec![12], weather: Weather::CUT });

@@ -2,7 +2,7 @@
 
 use std::{fmt, time::Duration};
 
-use tenure_core::moment::Dice;
+use tenure_core::moment::Rng;
 
 use crate::testbed::Permitted;
 
@@ -183,7 +183,7 @@ impl Kind {
     }
 
     /// How long it lasts.
-    pub(crate) fn span(self, dice: &mut Dice) -> Duration {
+    pub(crate) fn span(self, dice: &mut Rng) -> Duration {
         let mut between = |least: u64, most: u64| Duration::from_millis(least + dice.below(most - least));
         match self {
             // How long the machine stays down.
@@ -211,7 +211,7 @@ impl Kind {
     }
 
     /// One of those that can be done here.
-    pub(crate) fn draw(dice: &mut Dice, permitted: &Permitted) -> Kind {
+    pub(crate) fn draw(dice: &mut Rng, permitted: &Permitted) -> Kind {
         let possible: Vec<(Kind, u64)> =
             Kind::ALL.into_iter().filter(|(kind, _)| kind.is_permitted(permitted)).collect();
         let mut left = dice.below(possible.iter().map(|(_, weight)| weight).sum());
@@ -261,7 +261,7 @@ mod tests {
     use super::*;
 
     fn drawn(permitted: &Permitted, draws: usize) -> Vec<Kind> {
-        let mut dice = Dice::from_seed(7);
+        let mut dice = Rng::from_seed(7);
         (0..draws).map(|_| Kind::draw(&mut dice, permitted)).collect()
     }
 

@@ -8,8 +8,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tenure_core::moment::Dice;
-use tenure_fleet::feeds::{FeedServer, Manner};
+use tenure_core::moment::Rng;
+use tenure_fleet::feeds::{FeedBehaviour, FeedServer};
 use tenure_sim::{executor::Pid, time::Time};
 use tokio::{sync::watch, task::JoinSet};
 
@@ -58,7 +58,7 @@ impl FaultsAtWork {
     pub(crate) async fn blow(
         bed: Arc<Testbed>,
         every: Duration,
-        mut dice: Dice,
+        mut dice: Rng,
         over: watch::Receiver<bool>,
     ) -> Vec<Done> {
         let storm = Arc::new(FaultsAtWork { bed, busy: Mutex::default(), done: Mutex::default(), over });
@@ -69,9 +69,9 @@ impl FaultsAtWork {
                 break;
             }
             // Drawn whether or not it is needed, so that what is busy now changes no later draw.
-            let own = dice.roll();
+            let own = dice.next_u64();
             if let Some((kind, machine, span)) = storm.draw(&mut dice) {
-                let (storm, dice) = (Arc::clone(&storm), Dice::from_seed(own));
+                let (storm, dice) = (Arc::clone(&storm), Rng::from_seed(own));
                 faults.spawn(async move { storm.strike(kind, machine, span, dice).await });
             }
         }
@@ -90,7 +90,7 @@ impl FaultsAtWork {
     }
 
     /// The next fault, if what it is about is free.
-    fn draw(&self, dice: &mut Dice) -> Option<(Kind, Option<usize>, Duration)> {
+    fn draw(&self, dice: &mut Rng) -> Option<(Kind, Option<usize>, Duration)> {
         let kind = Kind::draw(dice, &self.bed.permitted);
         let machines = &self.bed.machines;
         let candidates: Vec<usize> =
@@ -118,7 +118,7 @@ impl FaultsAtWork {
         Some((kind, machine, span))
     }
 
-    async fn strike(&self, kind: Kind, machine: Option<usize>, span: Duration, mut dice: Dice) {
+    async fn strike(&self, kind: Kind, machine: Option<usize>, span: Duration, mut dice: Rng) {
         let record = &self.bed.record;
         let whom = machine.map(|number| self.bed.machines[number].name.clone());
         record.note(format!("fault: {kind} {} {}", whom.as_deref().unwrap_or(""), seconds(span)));
@@ -139,7 +139,7 @@ impl FaultsAtWork {
     }
 
     /// Gives whether it took effect; so do all that follow.
-    async fn at_machine(&self, kind: Kind, machine: Arc<Machine>, span: Duration, dice: &mut Dice) -> io::Result<bool> {
+    async fn at_machine(&self, kind: Kind, machine: Arc<Machine>, span: Duration, dice: &mut Rng) -> io::Result<bool> {
         let record = &self.bed.record;
         match kind {
             Kind::Kill => {
@@ -258,7 +258,7 @@ impl FaultsAtWork {
         }
     }
 
-    async fn spoil_ways(&self, kind: Kind, machine: &Machine, span: Duration, dice: &mut Dice) -> bool {
+    async fn spoil_ways(&self, kind: Kind, machine: &Machine, span: Duration, dice: &mut Rng) -> bool {
         let Some(exchange) = &self.bed.exchange else { return false };
         let me = vec![machine.place];
         let others = |servers_only: bool| -> Vec<Place> {
@@ -305,7 +305,7 @@ impl FaultsAtWork {
         troubles.len() - 1
     }
 
-    async fn elsewhere(&self, kind: Kind, span: Duration, dice: &mut Dice) -> io::Result<bool> {
+    async fn elsewhere(&self, kind: Kind, span: Duration, dice: &mut Rng) -> io::Result<bool> {
         let bed = &self.bed;
         let feed = dice.below(bed.size.feeds as u64) as usize;
         let refused = |error: tokio_postgres::Error| io::Error::other(error.to_string());
@@ -345,7 +345,7 @@ impl FaultsAtWork {
             Kind::Flood => {
                 let before = bed.feeds.ledger().visits(feed).len();
                 // This cuts off who reads now: the flood is for who comes next.
-                bed.feeds.misbehave(feed, Manner::Flood);
+                bed.feeds.misbehave(feed, FeedBehaviour::Flood);
                 let met = tokio::select! {
                     () = next_reader(&bed.feeds, feed, before) => true,
                     () = self.pause(READER_WITHIN) => false,
@@ -353,12 +353,12 @@ impl FaultsAtWork {
                 if met {
                     self.pause(span).await;
                 }
-                bed.feeds.misbehave(feed, Manner::Proper);
+                bed.feeds.misbehave(feed, FeedBehaviour::Normal);
                 Ok(met)
             }
             Kind::HangUp => {
                 let took = is_read();
-                bed.feeds.misbehave(feed, Manner::Proper);
+                bed.feeds.misbehave(feed, FeedBehaviour::Normal);
                 Ok(took)
             }
             Kind::HangUpAll => {
@@ -421,7 +421,7 @@ mod tests {
     #[tokio::test]
     async fn who_comes_while_a_feed_floods_is_flooded() {
         let feeds = FeedServer::start(&FeedPlan::new(1)).unwrap();
-        feeds.misbehave(0, Manner::Flood);
+        feeds.misbehave(0, FeedBehaviour::Flood);
         assert!(timeout(Duration::from_millis(50), next_reader(&feeds, 0, 0)).await.is_err(), "nobody has come");
         let mut reader = TcpStream::connect(feeds.address()).await.unwrap();
         reader.write_all(b"SUBSCRIBE f000 FROM 0\n").await.unwrap();

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use tenure_core::{id::FlowId, token::Holder};
-use tenure_fleet::feeds::{Figures, Gap};
+use tenure_fleet::feeds::{Gap, GapStats};
 use tenure_sim::{event::Event, time::Time};
 
 use crate::{fault::Kind, faults_at_work::Done};
@@ -71,7 +71,7 @@ fn next_holder(commits: &[(Time, Holder)], fault: &Done, nodes: &BTreeMap<Holder
 
 /// Lengths in words.
 pub(crate) fn told(lengths: &[Duration]) -> String {
-    let Figures { count, p50, p99, longest } = Figures::of(lengths.to_vec());
+    let GapStats { count, p50, p99, longest } = GapStats::of(lengths.to_vec());
     let ms = |span: Duration| span.as_millis();
     format!("{count} | {} | {} | {}", ms(p50), ms(p99), ms(longest))
 }

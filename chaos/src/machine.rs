@@ -215,7 +215,7 @@ impl Machine {
         let mut life = lock(&self.life);
         life.start_at = Some(again);
         let Some((pid, process)) = &mut life.process else { return Ok(false) };
-        if process.ended()?.is_some() {
+        if process.exit_status()?.is_some() {
             return Ok(false);
         }
         process.kill()?;
@@ -284,7 +284,7 @@ impl Machine {
             let due = life.start_at.is_some_and(|at| now >= at);
             return Ok(if due { MachineStatus::Due } else { MachineStatus::Nothing });
         };
-        let Some(status) = process.ended()? else { return Ok(MachineStatus::Nothing) };
+        let Some(status) = process.exit_status()? else { return Ok(MachineStatus::Nothing) };
         let excuse = excuses.of(status, now, has_served, &self.plan.last_words(20));
         let seen = MachineStatus::Ended(*pid, status, excuse);
         life.process = None;

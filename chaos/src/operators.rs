@@ -13,7 +13,7 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tenure_core::{
     id::{FlowId, Revision},
-    moment::Dice,
+    moment::Rng,
 };
 use tenure_fleet::client::{Api, CallError};
 use tenure_sim::event::Event;
@@ -54,7 +54,7 @@ impl fmt::Display for Operation {
 }
 
 impl Operation {
-    fn draw(dice: &mut Dice) -> Operation {
+    fn draw(dice: &mut Rng) -> Operation {
         match dice.below(100) {
             0..=29 => Operation::Suspend,
             30..=44 => Operation::Terminate,
@@ -80,7 +80,7 @@ pub(crate) struct Operators {
 
 impl Operators {
     /// Wants things until `over` says so. What was stopped then stays so: see [`settle`].
-    pub(crate) async fn want(bed: Arc<Testbed>, every: Duration, mut dice: Dice, over: watch::Receiver<bool>) -> Asked {
+    pub(crate) async fn want(bed: Arc<Testbed>, every: Duration, mut dice: Rng, over: watch::Receiver<bool>) -> Asked {
         let people = Arc::new(Operators {
             bed,
             busy: Mutex::default(),
@@ -93,7 +93,7 @@ impl Operators {
             people.pause(every / 2 + dice.jitter(every)).await;
             let feed = dice.below(people.bed.size.feeds as u64) as usize;
             let wish = Operation::draw(&mut dice);
-            let mut own = Dice::from_seed(dice.roll());
+            let mut own = Rng::from_seed(dice.next_u64());
             if *people.over.borrow() || calls.len() >= CALLS_MAX || !lock(&people.busy).insert(feed) {
                 while calls.try_join_next().is_some() {}
                 continue;
@@ -118,12 +118,12 @@ impl Operators {
     }
 
     /// Somebody's API, whether or not it can answer.
-    fn somebody(&self, dice: &mut Dice) -> &Api {
+    fn somebody(&self, dice: &mut Rng) -> &Api {
         let machines = &self.bed.machines;
         &machines[dice.below(machines.len() as u64) as usize].api
     }
 
-    async fn fulfil(&self, wish: Operation, feed: usize, dice: &mut Dice) {
+    async fn fulfil(&self, wish: Operation, feed: usize, dice: &mut Rng) {
         let name = self.bed.feeds.name(feed).to_owned();
         lock(&self.asked).entry(wish).or_default().0 += 1;
         let machine = self.bed.machines[dice.below(self.bed.machines.len() as u64) as usize].name.clone();
@@ -162,7 +162,7 @@ impl Operators {
     }
 
     /// A stop; true if the answer was that it has stopped.
-    async fn stop(&self, dice: &mut Dice, flow: &str, method: Method, verb: &str) -> bool {
+    async fn stop(&self, dice: &mut Rng, flow: &str, method: Method, verb: &str) -> bool {
         let Ok(id) = FlowId::new(flow) else { return false };
         let what = if verb.is_empty() { "remove".to_owned() } else { verb[1..].to_owned() };
         self.bed.record.put(Event::Asked { flow: id.clone(), what });
@@ -172,17 +172,17 @@ impl Operators {
         true
     }
 
-    async fn tell(&self, dice: &mut Dice, flow: &str, verb: &str, body: Option<Value>) -> bool {
+    async fn tell(&self, dice: &mut Rng, flow: &str, verb: &str, body: Option<Value>) -> bool {
         if let Ok(flow) = FlowId::new(flow) {
             self.bed.record.put(Event::Asked { flow, what: verb.to_owned() });
         }
         let body = body.map(|body| ("application/json", body.to_string()));
-        let api = self.somebody(dice).patient(PATIENCE);
+        let api = self.somebody(dice).with_timeout(PATIENCE);
         api.call(Method::POST, &format!("/v1/flows/{flow}/{verb}"), body).await.is_ok()
     }
 
     /// One machine at a time is drained, and not for ever.
-    async fn drain(&self, dice: &mut Dice, machine: &str) -> bool {
+    async fn drain(&self, dice: &mut Rng, machine: &str) -> bool {
         if std::mem::replace(&mut *lock(&self.draining), true) {
             return false;
         }
@@ -213,7 +213,7 @@ pub(crate) async fn settle(bed: &Testbed, within: Duration) -> Result<Duration, 
         for machine in bed.machines.iter().filter(|machine| machine.is_awake()) {
             let path = format!("/v1/nodes/{}/uncordon", machine.name);
             if !uncordoned.contains(&machine.name)
-                && machine.api.patient(Duration::from_secs(3)).call(Method::POST, &path, None).await.is_ok()
+                && machine.api.with_timeout(Duration::from_secs(3)).call(Method::POST, &path, None).await.is_ok()
             {
                 uncordoned.insert(machine.name.clone());
             }
@@ -233,7 +233,7 @@ pub(crate) async fn settle(bed: &Testbed, within: Duration) -> Result<Duration, 
 /// Wants to run what somebody has stopped or removed.
 async fn wake(bed: &Testbed, idle: &[(String, String, String)]) {
     let Some(machine) = bed.machines.iter().find(|machine| machine.is_awake()) else { return };
-    let api = machine.api.patient(Duration::from_secs(5));
+    let api = machine.api.with_timeout(Duration::from_secs(5));
     for (flow, desired, _) in idle.iter().filter(|(_, desired, _)| desired != "run") {
         let done = match (desired.as_str(), bed.feeds.number(flow)) {
             ("absent", Some(feed)) => api.put(&bed.document(feed)).await.map(|_| ()),

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use tenure_fleet::{balance::Balance, feeds::Figures};
+use tenure_fleet::{balance::Balance, feeds::GapStats};
 
 use crate::{
     excused::Share,
@@ -195,7 +195,7 @@ impl Report {
         for (name, balance) in
             [("with a position", self.resumable), ("without (measured, not promised)", self.unrepeatable)]
         {
-            let Balance { sent, stored, lost, duplicated, strange } = balance;
+            let Balance { sent, stored, lost, duplicated, unexpected: strange } = balance;
             line!(out, "| {name} | {sent} | {stored} | {lost} | {duplicated} | {strange} |");
         }
         line!(out, "\nKept aside as bad: {}.\n", self.rejected);
@@ -232,7 +232,7 @@ impl Report {
         }
         let settled = self.settled.map_or("not".to_owned(), |span| format!("after {}", seconds(span)));
         line!(out, "\nAfter the last fault every flow ran again {settled}.");
-        let Figures { count, p50, p99, longest } = Figures::of(self.rejoins.clone());
+        let GapStats { count, p50, p99, longest } = GapStats::of(self.rejoins.clone());
         line!(
             out,
             "{count} restarted processes served again: p50 {}, p99 {}, longest {}.\n",

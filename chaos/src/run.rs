@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tenure_core::moment::Dice;
+use tenure_core::moment::Rng;
 use tenure_fleet::balance::Balance;
 use tenure_sim::{event::Event, invariant::AT_THE_END, time::Time};
 use tokio::sync::watch;
@@ -80,7 +80,7 @@ pub(crate) async fn run(
     let began = bed.feeds.now();
     bed.record.note(format!("all {} flows run; {} of chaos", bed.size.feeds, seconds(pace.lasts)));
     let (over, until) = watch::channel(false);
-    let dice = Dice::from_seed(bed.size.seed);
+    let dice = Rng::from_seed(bed.size.seed);
     let storm = tokio::spawn(FaultsAtWork::blow(Arc::clone(&bed), pace.fault_every, dice.fork("storm"), until.clone()));
     let people = tokio::spawn(Operators::want(Arc::clone(&bed), pace.wish_every, dice.fork("people"), until));
     tokio::select! {
@@ -229,7 +229,7 @@ async fn balance(bed: &Testbed, accusations: &mut Vec<String>) -> io::Result<(Ba
             break balance;
         }
         // What is there twice will not go away.
-        if balance.duplicated > 0 || balance.strange > 0 || began.elapsed() > SETTLE {
+        if balance.duplicated > 0 || balance.unexpected > 0 || began.elapsed() > SETTLE {
             let rule = "exactly_once";
             accusations.push(format!("{rule}: {} {balance:?}, the first missing: {missing:?}", sentence(rule)));
             break balance;
@@ -237,7 +237,7 @@ async fn balance(bed: &Testbed, accusations: &mut Vec<String>) -> io::Result<(Ba
         tokio::time::sleep(Duration::from_millis(500)).await;
     };
     let other = bed.sink.count(&unrepeatable).await.map_err(io::Error::other)?.balance();
-    if other.duplicated > 0 || other.strange > 0 {
+    if other.duplicated > 0 || other.unexpected > 0 {
         accusations.push(format!("exactly_once: no record that came once is stored twice: {other:?}"));
     }
     bed.record.note(format!(
@@ -251,7 +251,7 @@ async fn balance(bed: &Testbed, accusations: &mut Vec<String>) -> io::Result<(Ba
 async fn catch_up(bed: &Testbed) -> bool {
     let deadline = Instant::now() + Duration::from_secs(20);
     for machine in &bed.machines {
-        let Ok(cluster) = machine.api.patient(Duration::from_secs(5)).cluster().await else { continue };
+        let Ok(cluster) = machine.api.with_timeout(Duration::from_secs(5)).cluster().await else { continue };
         while bed.watcher.told() < cluster.revision && Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }

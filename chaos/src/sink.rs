@@ -8,7 +8,7 @@ use tenure_core::{
     id::FlowId,
     token::{Holder, Token},
 };
-use tenure_fleet::{balance::Count, documents::TABLE};
+use tenure_fleet::{balance::RowCounter, documents::TABLE};
 use tenure_sim::{event::Event, time::Time};
 use tenure_testbed::server::Postgres;
 use tokio_postgres::{Client, NoTls, SimpleQueryMessage};
@@ -170,8 +170,8 @@ impl Sink {
     }
 
     /// Counts what is stored of those feeds against what was produced of them.
-    pub(crate) async fn count(&self, produced: &BTreeMap<String, u64>) -> Result<Count, tokio_postgres::Error> {
-        let mut count = Count::of(produced);
+    pub(crate) async fn count(&self, produced: &BTreeMap<String, u64>) -> Result<RowCounter, tokio_postgres::Error> {
+        let mut count = RowCounter::of(produced);
         let client = self.client().await?;
         let rows = client.query_raw::<_, i64, _>(&format!("SELECT feed, seq FROM {TABLE}"), []).await?;
         let mut rows = std::pin::pin!(rows);

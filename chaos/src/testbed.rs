@@ -19,7 +19,7 @@ use std::{
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
 use serde_json::{Value, json};
 use tenure_connect::descriptors::raise_limit;
-use tenure_core::moment::Dice;
+use tenure_core::moment::Rng;
 use tenure_fleet::{
     documents,
     feeds::{FeedPlan, FeedServer},
@@ -196,7 +196,7 @@ impl Testbed {
         let mut permitted = permitted;
         let exchange = match permitted.networks {
             true => {
-                let exchange = Exchange::new(Dice::from_seed(size.seed).fork("packets"))?;
+                let exchange = Exchange::new(Rng::from_seed(size.seed).fork("packets"))?;
                 join_network(&exchange, "middle", &[OBSERVER, SINK, FEEDS])?;
                 Some(exchange)
             }
@@ -313,7 +313,7 @@ impl Testbed {
     /// Those of them that do not run, each with what is said of it; none if nobody answers.
     pub(crate) async fn idle(&self, flows: &BTreeSet<String>) -> Option<Vec<(String, String, String)>> {
         for machine in self.machines.iter().filter(|machine| machine.is_awake()) {
-            let Ok(known) = machine.api.patient(Duration::from_secs(5)).flows().await else { continue };
+            let Ok(known) = machine.api.with_timeout(Duration::from_secs(5)).flows().await else { continue };
             let state = |flow: &String| match known.get(flow) {
                 Some(line) if line.desired == "run" && line.state == "running" => None,
                 Some(line) => {
@@ -372,7 +372,8 @@ impl Testbed {
         let (machine, record, rejoins) = (Arc::clone(machine), self.record.clone(), Arc::clone(&self.rejoins));
         tokio::spawn(async move {
             while machine.coming() == Some(since) && since.elapsed() < Duration::from_secs(120) {
-                if machine.api.patient(Duration::from_secs(1)).is_ready().await && machine.coming() == Some(since) {
+                if machine.api.with_timeout(Duration::from_secs(1)).is_ready().await && machine.coming() == Some(since)
+                {
                     machine.serves();
                     record.note(format!("{} is back after {}", machine.name, seconds(since.elapsed())));
                     lock(&rejoins).push(since.elapsed());
@@ -410,7 +411,7 @@ fn late(deadline: Instant, what: &str) -> io::Result<()> {
 
 async fn ready(machine: &Machine, within: Duration) -> io::Result<()> {
     let deadline = Instant::now() + within;
-    while !machine.api.patient(Duration::from_secs(2)).is_ready().await {
+    while !machine.api.with_timeout(Duration::from_secs(2)).is_ready().await {
         if let MachineStatus::Ended(_, status, _) = machine.look(Instant::now())? {
             return Err(io::Error::other(format!(
                 "{} ended ({status}); see {}",

@@ -114,7 +114,7 @@ impl Watcher {
         let mut behind: Option<Instant> = None;
         loop {
             tokio::time::sleep(Duration::from_millis(500)).await;
-            let Ok(read) = store.read(vec![keys::OFFICE.into()]).await else { continue };
+            let Ok(read) = store.read(vec![keys::LEADERSHIP.into()]).await else { continue };
             if self.told() >= read.at.0 {
                 behind = None;
             } else if behind.get_or_insert_with(Instant::now).elapsed() > STALLED {
@@ -203,7 +203,7 @@ impl Watcher {
                 *lock(&self.0.changed) = Instant::now();
                 Event::Assigned { flow, at, assignment: Box::new(assignment) }
             }
-            Some(KeyKind::Verdict(flow)) => match decode::<StopRecord>(&entry.value) {
+            Some(KeyKind::StopRecord(flow)) => match decode::<StopRecord>(&entry.value) {
                 Ok(verdict) => Event::Judged { flow, at, verdict },
                 Err(_) => return,
             },
@@ -217,7 +217,7 @@ impl Watcher {
                 }
                 Err(_) => return,
             },
-            Some(KeyKind::Office) => match decode::<CoordinatorRecord>(&entry.value) {
+            Some(KeyKind::Leadership) => match decode::<CoordinatorRecord>(&entry.value) {
                 Ok(office) => {
                     known.office = true;
                     Event::Office { by: Some((office.node, office.session)), at: Revision(entry.created.0) }
@@ -236,7 +236,7 @@ impl Watcher {
                     self.0.record.put(Event::SessionEnded { node, session, at });
                 }
             }
-            Some(KeyKind::Office) => {
+            Some(KeyKind::Leadership) => {
                 known.office = false;
                 self.0.record.put(Event::Office { by: None, at });
             }

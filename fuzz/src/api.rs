@@ -83,7 +83,7 @@ pub(crate) fn api_bulk(data: &[u8]) {
             assert_eq!(apply(stage, whole()).json["applied"], 0, "the second time there is nothing to do");
         } else {
             answer.is_problem();
-            assert!(answer.json["changed"] != api::problem::NOTHING || digest == before);
+            assert!(answer.json["changed"] != api::problem::NOTHING_CHANGED || digest == before);
         }
         stage.all_pages();
     });
@@ -171,7 +171,7 @@ impl Stage {
         }
         if answer.status >= 400 && method != "HEAD" {
             answer.is_problem();
-            let unchanged = answer.json["changed"] == api::problem::NOTHING;
+            let unchanged = answer.json["changed"] == api::problem::NOTHING_CHANGED;
             assert!(!unchanged || before == after, "it says that nothing was changed: {}", answer.json);
         }
     }

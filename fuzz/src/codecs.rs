@@ -1,8 +1,8 @@
 //! Feeds: whatever an upstream sends, in whatever chunks, becomes the same records, in bounded memory.
 
 use tenure_connect::{
-    codec::{Decoded, Decoder, Mark, POSITION_MAX, PositionKind},
-    record::{Batch, Position, REJECTED_KEEP, Rejected},
+    codec::{Decoded, Decoder, MAX_POSITION_BYTES, Mark, PositionKind},
+    record::{Batch, MAX_REJECTED_BYTES, Position, Rejected},
 };
 use tenure_core::flow::{Document, Spec};
 
@@ -31,7 +31,7 @@ fn codec(data: &[u8], name: &str, options: &str) {
     let (rows, rejected) = records.iter().fold((0, 0), |(rows, rejected), of| (rows + of.rows, rejected + of.rejected));
     assert_eq!((batch.rows.len(), batch.rejected.len()), (rows, rejected));
     assert!(batch.rows.iter().all(|row| row.iter().len() == COLUMNS));
-    assert!(batch.position.as_ref().is_none_or(|at| at.0.len() <= POSITION_MAX && !at.0.contains('\0')));
+    assert!(batch.position.as_ref().is_none_or(|at| at.0.len() <= MAX_POSITION_BYTES && !at.0.contains('\0')));
     batch.rejected.iter().for_each(sound);
 }
 
@@ -74,7 +74,7 @@ fn is_bounded<'d>(spec: &Spec, chunks: impl IntoIterator<Item = &'d [u8]>, max_l
         }
         drop(batch);
         // A buffer that grows may have room for twice as much as is in it.
-        let most = 2 * REJECTED_KEEP.max(max_line as usize + 1) + POSITION_MAX;
+        let most = 2 * MAX_REJECTED_BYTES.max(max_line as usize + 1) + MAX_POSITION_BYTES;
         let held = memory::held() - before;
         assert!(held <= most as isize, "{held} bytes are held; at most {most} are expected");
         let arrived = decoder.unfinished();
@@ -83,8 +83,8 @@ fn is_bounded<'d>(spec: &Spec, chunks: impl IntoIterator<Item = &'d [u8]>, max_l
 }
 
 fn sound(rejected: &Rejected) {
-    assert!(rejected.raw.len() <= REJECTED_KEEP && !rejected.error.is_empty());
-    assert_eq!(rejected.raw.len() as u64, rejected.length.min(REJECTED_KEEP as u64));
+    assert!(rejected.raw.len() <= MAX_REJECTED_BYTES && !rejected.error.is_empty());
+    assert_eq!(rejected.raw.len() as u64, rejected.length.min(MAX_REJECTED_BYTES as u64));
 }
 
 /// Cuts bytes into chunks of these sizes, over and over.
@@ -141,7 +141,7 @@ pub(crate) fn position(data: &[u8]) {
 fn is_known_when_it_comes_again(kind: PositionKind, texts: [&str; 3]) {
     let spec = spec(r#"{"ndjson": {"position": {"at": "/seq", "order": "increasing"}}}"#);
     let (mut decoder, mut batch) = (Decoder::new(&spec, None), Batch::default());
-    for text in texts.into_iter().filter(|text| text.len() <= POSITION_MAX && !text.contains('\0')) {
+    for text in texts.into_iter().filter(|text| text.len() <= MAX_POSITION_BYTES && !text.contains('\0')) {
         let value =
             if kind == PositionKind::Number { text.to_owned() } else { serde_json::Value::from(text).to_string() };
         let line = format!("{{\"seq\":{value}}}\n");

@@ -43,7 +43,7 @@ fn sound(config: &Config) {
     );
     assert!(config.starts_per_second > 0);
     assert!(config.exec.values().all(|command| command.first().is_some_and(|program| !program.is_empty())));
-    assert!(!config.told(config.api).is_empty());
+    assert!(!config.advertised_address(config.api).is_empty());
 }
 
 /// Names, spans of time, states, templates.

@@ -1,24 +1,24 @@
 //! Flow documents as people write them: a place for everything that is wrong, or a spec.
 
-use tenure::documents::{Gathered, Mistake, cut_json, from_json};
+use tenure::documents::{DocumentError, LoadedDocuments, from_json, split_json};
 use tenure_connect::{codec::Decoder, record::Batch};
-use tenure_core::flow::{Document, Spec, promise::promise, spec::DOCUMENT_MAX};
+use tenure_core::flow::{Document, Spec, guarantees::guarantees, spec::MAX_DOCUMENT_BYTES};
 
 /// Reads a text as `tenure apply FILE` does.
 pub(crate) fn flow_yaml(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
-    let mut all = Gathered::from_text("f.yaml", text);
-    all.mistakes.iter().for_each(|mistake| well_placed(mistake, text));
-    for found in &all.found {
-        assert!((1..=lines(text)).contains(&found.place.line), "{} is nowhere in the text", found.place);
+    let mut all = LoadedDocuments::from_text("f.yaml", text);
+    all.errors.iter().for_each(|mistake| well_placed(mistake, text));
+    for found in &all.flows {
+        assert!((1..=lines(text)).contains(&found.location.line), "{} is nowhere in the text", found.location);
         sound(&found.spec);
     }
-    assert_eq!(Gathered::from_text("f.yaml", text), all, "reading is deterministic");
-    let (before, wrong) = (all.found.len() + all.catalogs.len(), all.mistakes.len());
-    all.find_twins();
+    assert_eq!(LoadedDocuments::from_text("f.yaml", text), all, "reading is deterministic");
+    let (before, wrong) = (all.flows.len() + all.catalogs.len(), all.errors.len());
+    all.remove_duplicates();
     assert_eq!(
-        before - all.found.len() - all.catalogs.len(),
-        all.mistakes.len() - wrong,
+        before - all.flows.len() - all.catalogs.len(),
+        all.errors.len() - wrong,
         "each twin is complained about"
     );
 }
@@ -45,7 +45,7 @@ pub(crate) fn flow_json(data: &[u8]) {
 /// Reads a text as `POST /v1/flows` does.
 pub(crate) fn flow_list(data: &[u8]) {
     let Ok(text) = std::str::from_utf8(data) else { return };
-    match cut_json("body", text) {
+    match split_json("body", text) {
         Err(mistake) => well_placed(&mistake, text),
         Ok(pieces) => {
             assert!(pieces.is_sorted_by_key(|(line, _)| *line));
@@ -65,9 +65,9 @@ fn lines(text: &str) -> usize {
 }
 
 /// The place is in the text (or just behind its end), and can be shown.
-fn well_placed(mistake: &Mistake, text: &str) {
-    assert!(mistake.place.line >= 1 && mistake.place.column >= 1, "{mistake}");
-    assert!(mistake.place.line <= lines(text) + 1, "{mistake}: there are {} lines", lines(text));
+fn well_placed(mistake: &DocumentError, text: &str) {
+    assert!(mistake.location.line >= 1 && mistake.location.column >= 1, "{mistake}");
+    assert!(mistake.location.line <= lines(text) + 1, "{mistake}: there are {} lines", lines(text));
     assert!(!mistake.message.is_empty());
     drop(mistake.snippet());
 }
@@ -77,17 +77,17 @@ fn sound(spec: &Spec) {
     let document = spec.document();
     assert_eq!(document.clone().check().as_ref(), Ok(spec), "checking again says the same");
     assert!((1..=1_000_000).contains(&spec.weight()));
-    let _any = promise(document);
+    let _any = guarantees(document);
     // Whatever `check` accepts, a node can run.
     Decoder::new(spec, None).next(&mut &b"{\"a\":{\"a\":[1]},\"seq\":1}\n"[..], &mut Batch::default());
     let json = serde_json::to_string(document).expect("a document is plain data");
-    assert!(json.len() <= DOCUMENT_MAX);
+    assert!(json.len() <= MAX_DOCUMENT_BYTES);
     assert_eq!(from_json("again", 1, &json).as_ref(), Ok(spec), "as JSON");
     // JSON is YAML, and read as such it means the same.
-    let yaml = Gathered::from_text("again", &format!("---\n{json}\n"));
-    assert!(yaml.mistakes.is_empty() || !yaml_holds(&json), "as YAML: {json}: {:?}", yaml.mistakes);
-    assert!(yaml.found.iter().all(|found| found.spec == *spec), "as YAML: {json}");
-    assert_eq!(yaml.found.len() + yaml.mistakes.len(), 1);
+    let yaml = LoadedDocuments::from_text("again", &format!("---\n{json}\n"));
+    assert!(yaml.errors.is_empty() || !yaml_holds(&json), "as YAML: {json}: {:?}", yaml.errors);
+    assert!(yaml.flows.iter().all(|found| found.spec == *spec), "as YAML: {json}");
+    assert_eq!(yaml.flows.len() + yaml.errors.len(), 1);
 }
 
 /// YAML allows these characters, and no others.

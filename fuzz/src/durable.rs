@@ -15,7 +15,7 @@ pub(crate) fn log_record(data: &[u8]) {
     match manner {
         0 => read_twice(index, draw.rest()),
         // The right checksum over anything.
-        1 => read_twice(index, &fuzz::sealed_anyway(&index.to_le_bytes(), draw.rest())),
+        1 => read_twice(index, &fuzz::with_valid_checksum(&index.to_le_bytes(), draw.rest())),
         _ => damaged(index, &mut draw),
     }
 }
@@ -26,11 +26,11 @@ fn read_twice(index: u64, record: &[u8]) {
         assert!(again.len() <= record.len());
         assert!(fuzz::log_record(index + 1, record).is_err(), "a record in the wrong place");
     }
-    for (fact, place) in fuzz::FACTS.iter().enumerate() {
-        let anyway = fuzz::sealed_anyway(place.as_bytes(), record);
+    for (fact, place) in fuzz::META_KEYS.iter().enumerate() {
+        let anyway = fuzz::with_valid_checksum(place.as_bytes(), record);
         for record in [record, &anyway] {
-            if let Ok(again) = fuzz::fact_record(fact, record) {
-                assert_eq!(fuzz::fact_record(fact, &again).as_ref(), Ok(&again));
+            if let Ok(again) = fuzz::meta_record(fact, record) {
+                assert_eq!(fuzz::meta_record(fact, &again).as_ref(), Ok(&again));
             }
         }
     }

@@ -77,8 +77,8 @@ fn flow(number: usize, nodes: usize, draw: &mut Draw<'_>) -> FlowSlot {
         _ if nodes == 0 => Location::Nowhere(Why::New),
         0 => Location::Nowhere(Why::New),
         1 => Location::MovingTo(at),
-        2 => Location::On { node: at, asked: true },
-        _ => Location::On { node: at, asked: false },
+        2 => Location::On { node: at, pinned: true },
+        _ => Location::On { node: at, pinned: false },
     };
     FlowSlot {
         id: FlowId::new(&format!("f{number:04}")).expect("an id"),
@@ -175,7 +175,7 @@ fn carried_out(view: &PlacementInput, plan: &Plan) -> PlacementInput {
     for m in &plan.moves {
         let index = at(view, &m.flow);
         let node = view.node(&m.to).expect("a node of the view");
-        after.flows[index].location = Location::On { node, asked: m.why == Why::Asked };
+        after.flows[index].location = Location::On { node, pinned: m.why == Why::Requested };
     }
     // Granted or passed over: a request counts once.
     after.flows.iter_mut().for_each(|flow| flow.requested = None);

@@ -30,12 +30,12 @@ pub(crate) fn store_key(data: &[u8]) {
         KeyKind::Node(name) => keys::node(&name),
         KeyKind::Cordon(name) => keys::cordon(&name),
         KeyKind::Assignment(id) => keys::assignment(&id),
-        KeyKind::Verdict(id) => keys::verdict(&id),
+        KeyKind::StopRecord(id) => keys::stop_record(&id),
         KeyKind::Order(node, id) => {
             assert!(text.starts_with(keys::inbox(&node).as_ref()));
             keys::order(&node, &id)
         }
-        KeyKind::Office => keys::OFFICE.into(),
+        KeyKind::Leadership => keys::LEADERSHIP.into(),
         KeyKind::Cluster => keys::CLUSTER.into(),
         KeyKind::Catalog(name) => keys::catalog(&name),
         KeyKind::Sync(name) => keys::sync(&name),
@@ -100,9 +100,9 @@ pub(crate) fn status_push(data: &[u8]) {
         now = Moment(now.0 + 1000);
         let before: Vec<Option<Token>> =
             push.flows.iter().map(|f| statuses.flow(&f.flow).map(|t| t.report.token)).collect();
-        let changed = statuses.hear(now, push.clone());
+        let changed = statuses.receive(now, push.clone());
         assert!(changed.iter().all(|id| push.flows.iter().any(|f| f.flow == *id)), "only what was named has changed");
-        assert!(statuses.hear(now, push.clone()).is_empty(), "the same push again is no news");
+        assert!(statuses.receive(now, push.clone()).is_empty(), "the same push again is no news");
         if !push.complete {
             for (flow, before) in push.flows.iter().zip(before) {
                 let after = statuses.flow(&flow.flow).map(|told| told.report.token);
@@ -111,7 +111,7 @@ pub(crate) fn status_push(data: &[u8]) {
         }
         for flow in &push.flows {
             if let Some(told) = statuses.flow(&flow.flow) {
-                assert!(told.since <= told.heard && told.word(now).fresh);
+                assert!(told.since <= told.received_at && told.to_reported_status(now).fresh);
                 let _age = told.last_record_age(Moment(u64::MAX));
             }
         }
@@ -140,7 +140,7 @@ pub(crate) fn record_seeds() -> Vec<Vec<u8>> {
     let node = Node {
         holder: Holder(u128::MAX),
         boot: "b".to_owned(),
-        home: "h".to_owned(),
+        data_dir_id: "h".to_owned(),
         api: "h:1".to_owned(),
         peer: Some("h:2".to_owned()),
         runs_flows: true,
@@ -153,7 +153,7 @@ pub(crate) fn record_seeds() -> Vec<Vec<u8>> {
         lease: 3,
     };
     let first = Assignment::first(n1.clone(), session, 1, Purpose::Run, at, Why::HolderGone { node: n2.clone() });
-    let phase = Phase::Leaving { to: n2, to_session: session, why: Why::Asked };
+    let phase = Phase::Leaving { to: n2, to_session: session, why: Why::Requested };
     let assignment = Assignment { phase, ..first };
     let verdict = StopRecord { outcome: Outcome::Terminated, generation: at, token: Token::first(1, 2), forced: true };
     let order = InboxOrder { assignment: assignment.clone(), flow: flow.clone() };

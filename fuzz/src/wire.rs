@@ -1,6 +1,6 @@
 //! What other processes send: frames, hellos, messages.
 
-use tenure_store_embedded::{APP_FRAME_MAX, fuzz};
+use tenure_store_embedded::{MAX_APP_FRAME_BYTES, fuzz};
 
 use crate::draw::Draw;
 
@@ -15,16 +15,16 @@ pub(crate) fn peer_frames(data: &[u8]) {
     assert_eq!(ended.is_ok(), wire.len() == draw.rest().len(), "only a whole frame is an end");
     // What this side would send is what the other reads.
     let sent = fuzz::frame(draw.rest()).expect("short enough");
-    let (again, ended) = fuzz::frames(&sent, APP_FRAME_MAX);
+    let (again, ended) = fuzz::frames(&sent, MAX_APP_FRAME_BYTES);
     assert!(ended.is_ok() && again == [draw.rest()]);
     if let Some(cut) = sent.len().checked_sub(1) {
-        assert!(fuzz::frames(&sent[..cut], APP_FRAME_MAX).1.is_err(), "a cut frame is no end");
+        assert!(fuzz::frames(&sent[..cut], MAX_APP_FRAME_BYTES).1.is_err(), "a cut frame is no end");
     }
 }
 
 /// A caller's first words.
 pub(crate) fn peer_hello(data: &[u8]) {
-    match fuzz::objection(data, 7, 2) {
+    match fuzz::rejection_reason(data, 7, 2) {
         Err(error) => assert_eq!(error.kind(), std::io::ErrorKind::InvalidData),
         Ok(Some(why)) => assert!(!why.is_empty()),
         // Nobody is let in who does not say exactly what a member of the cluster, or a newcomer, says.
@@ -37,15 +37,15 @@ pub(crate) fn peer_hello(data: &[u8]) {
 
 /// The same hello with its numbers in their shortest form, which is how they are written.
 fn canonical(data: &[u8]) -> Vec<u8> {
-    fuzz::hello_again(data).unwrap_or_default()
+    fuzz::reencode_handshake(data).unwrap_or_default()
 }
 
 /// A message of any kind.
 pub(crate) fn peer_message(data: &[u8]) {
     let mut draw = Draw::new(data);
-    let kind = draw.below(fuzz::KINDS + 1);
-    if kind == fuzz::KINDS {
-        if let Some([whole, joined]) = fuzz::answer_in_pieces(draw.rest()) {
+    let kind = draw.below(fuzz::MESSAGE_KINDS + 1);
+    if kind == fuzz::MESSAGE_KINDS {
+        if let Some([whole, joined]) = fuzz::response_in_pieces(draw.rest()) {
             assert_eq!(whole, joined, "an answer in pieces is the answer");
         }
     } else if let Some([once, twice]) = fuzz::message(kind, draw.rest()) {
@@ -69,6 +69,6 @@ pub(crate) fn message_seeds() -> Vec<Vec<u8>> {
         fuzz::messages().into_iter().map(|(kind, message)| [&[kind as u8][..], &message].concat()).collect();
     // An answer without its number.
     let answers = fuzz::messages().into_iter().filter(|(kind, _)| *kind == 5);
-    seeds.extend(answers.map(|(_, message)| [&[fuzz::KINDS as u8][..], &message[1..]].concat()));
+    seeds.extend(answers.map(|(_, message)| [&[fuzz::MESSAGE_KINDS as u8][..], &message[1..]].concat()));
     seeds
 }

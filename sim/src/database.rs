@@ -14,7 +14,7 @@ use std::{
 use tenure_connect::sink::committer::{Nonce, StoredFence};
 use tenure_core::{
     id::FlowId,
-    moment::Dice,
+    moment::Rng,
     token::{Holder, Token},
 };
 
@@ -122,7 +122,7 @@ pub struct Database {
 }
 
 struct Inner {
-    dice: Dice,
+    dice: Rng,
     rows: BTreeMap<FlowId, Row>,
     tables: BTreeMap<FlowId, Table>,
     /// Records that a flow's table refuses, and whether the server says which one it is.
@@ -319,7 +319,7 @@ impl Inner {
 
 impl Database {
     /// An empty database.
-    pub fn new(number: usize, executor: Arc<Executor>, history: History, dice: Dice) -> Database {
+    pub fn new(number: usize, executor: Arc<Executor>, history: History, dice: Rng) -> Database {
         let inner = Inner {
             dice,
             rows: BTreeMap::new(),

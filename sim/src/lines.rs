@@ -11,7 +11,7 @@ use futures_util::future::BoxFuture;
 use tenure::{
     read_model::ReadModel,
     runtime::{
-        failure_detector::{Heard, Neighbours},
+        failure_detector::{Neighbours, PeerEvent},
         reporter::Push,
     },
     status::NodeReport,
@@ -20,7 +20,7 @@ use tenure_connect::world::World;
 use tenure_core::{
     failure_detector::{Dialed, FailureReport},
     id::NodeName,
-    moment::Dice,
+    moment::Rng,
     record::Node,
 };
 use tokio::sync::mpsc;
@@ -42,7 +42,7 @@ pub struct Lines(Arc<Inner>);
 struct Inner {
     executor: Arc<Executor>,
     net: Net,
-    dice: Mutex<Dice>,
+    dice: Mutex<Rng>,
     /// By machine.
     ends: Mutex<BTreeMap<usize, End>>,
 }
@@ -53,17 +53,17 @@ struct End {
     node: NodeName,
     pid: Pid,
     /// Servers listen.
-    listens: Option<mpsc::Sender<Heard>>,
+    listens: Option<mpsc::Sender<PeerEvent>>,
 }
 
 impl Lines {
     /// Nobody is there yet.
-    pub fn new(executor: Arc<Executor>, net: Net, dice: Dice) -> Lines {
+    pub fn new(executor: Arc<Executor>, net: Net, dice: Rng) -> Lines {
         Lines(Arc::new(Inner { executor, net, dice: Mutex::new(dice), ends: Mutex::default() }))
     }
 
     /// A process has a machine's address now. Gives what it hears, if it is a server.
-    pub fn open(&self, machine: usize, node: NodeName, pid: Pid, is_server: bool) -> Option<mpsc::Receiver<Heard>> {
+    pub fn open(&self, machine: usize, node: NodeName, pid: Pid, is_server: bool) -> Option<mpsc::Receiver<PeerEvent>> {
         let (listens, hears) = is_server.then(|| mpsc::channel(WAITING)).unzip();
         lock(&self.0.ends).insert(machine, End { node, pid, listens });
         hears
@@ -71,7 +71,7 @@ impl Lines {
 
     /// A process has died, and its kernel says so.
     pub fn closed(&self, machine: usize, pid: Pid) {
-        self.tell_all(machine, pid, 1, |line| Heard::Closed { line });
+        self.tell_all(machine, pid, 1, |line| PeerEvent::Closed { line });
     }
 
     /// Where the reports of a process go; `read_model` is its own, if it is a server.
@@ -82,11 +82,11 @@ impl Lines {
                 read_model.reported(world.now(), report.clone());
             }
             let times = if lock(&this.0.dice).below(NEWS_TWICE_ONE_IN) == 0 { 2 } else { 1 };
-            this.tell_all(machine, pid, times, |line| Heard::Report { line, report: report.clone() });
+            this.tell_all(machine, pid, times, |line| PeerEvent::Report { line, report: report.clone() });
         })
     }
 
-    fn tell_all(&self, from: usize, pid: Pid, times: usize, say: impl Fn(u64) -> Heard) {
+    fn tell_all(&self, from: usize, pid: Pid, times: usize, say: impl Fn(u64) -> PeerEvent) {
         let ends: Vec<(usize, End)> = lock(&self.0.ends).iter().map(|(at, end)| (*at, end.clone())).collect();
         for (at, end) in ends.into_iter().filter(|(at, _)| *at != from) {
             let Some(listens) = end.listens else { continue };
@@ -95,7 +95,7 @@ impl Lines {
                 let (executor, listens, heard) = (Arc::clone(&self.0.executor), listens.clone(), say(pid.0 as u64));
                 self.0.executor.after(span, move || {
                     // Nothing comes over a connection after its end.
-                    if executor.is_alive(pid) || !matches!(heard, Heard::Report { .. }) {
+                    if executor.is_alive(pid) || !matches!(heard, PeerEvent::Report { .. }) {
                         drop(listens.try_send(heard));
                     }
                 });
@@ -126,18 +126,18 @@ impl Neighbours for Here {
             let Some(there) = net.leg(from, Place::Machine(at)) else { return Dialed::Silent };
             executor.sleep(there).await;
             // A frozen process has a kernel that takes connections.
-            let how = if executor.is_alive(pid) { Dialed::Taken } else { Dialed::Refused };
+            let how = if executor.is_alive(pid) { Dialed::Accepted } else { Dialed::Refused };
             let Some(back) = net.leg(Place::Machine(at), from) else { return Dialed::Silent };
             executor.sleep(back).await;
             how
         })
     }
 
-    fn tell(&self, failure: &FailureReport) {
-        self.lines.tell_all(self.machine, self.pid, 1, |_| Heard::Found(failure.clone()));
+    fn broadcast(&self, failure: &FailureReport) {
+        self.lines.tell_all(self.machine, self.pid, 1, |_| PeerEvent::FailureReported(failure.clone()));
     }
 
-    fn succeed(&self, _node: &Node) -> BoxFuture<'static, ()> {
+    fn replace_leader(&self, _node: &Node) -> BoxFuture<'static, ()> {
         // The modelled store has no members among the nodes.
         Box::pin(ready(()))
     }

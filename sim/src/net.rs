@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use tenure_core::moment::Dice;
+use tenure_core::moment::Rng;
 
 use crate::executor::lock;
 
@@ -33,9 +33,9 @@ pub type Link = (Place, Place);
 pub struct Net(Arc<Mutex<Inner>>);
 
 struct Inner {
-    dice: Dice,
+    dice: Rng,
     /// What comes twice changes no delay.
-    echoes: Dice,
+    echoes: Rng,
     links: BTreeMap<Link, Trouble>,
 }
 
@@ -68,7 +68,7 @@ const ECHO: u64 = 500_000;
 
 impl Net {
     /// A network in which nothing is wrong yet.
-    pub fn new(dice: Dice) -> Net {
+    pub fn new(dice: Rng) -> Net {
         let echoes = dice.fork("echoes");
         Net(Arc::new(Mutex::new(Inner { dice, echoes, links: BTreeMap::new() })))
     }
@@ -153,7 +153,7 @@ mod tests {
 
     #[test]
     fn what_comes_twice_changes_no_delay() {
-        let [plain, echoing] = std::array::from_fn(|_| Net::new(Dice::from_seed(1)));
+        let [plain, echoing] = std::array::from_fn(|_| Net::new(Rng::from_seed(1)));
         assert!((0..10_000).any(|_| echoing.echo().is_some()));
         let legs = |net: &Net| (0..50).map(|_| net.leg(Place::Store, Place::Upstream)).collect::<Vec<_>>();
         assert_eq!(legs(&plain), legs(&echoing));
@@ -161,7 +161,7 @@ mod tests {
 
     #[test]
     fn a_trouble_that_ends_does_not_end_the_others_of_its_link() {
-        let net = Net::new(Dice::from_seed(1));
+        let net = Net::new(Rng::from_seed(1));
         let link = (Place::Store, Place::Upstream);
         let passes = || (0..50).filter(|_| net.leg(link.0, link.1).is_some()).count();
         let (lost, late) = (

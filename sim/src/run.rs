@@ -10,7 +10,7 @@ mod trouble;
 use std::{collections::BTreeSet, time::Duration};
 
 use tenure::api::backend::FlowChange;
-use tenure_core::{id::FlowId, moment::Dice};
+use tenure_core::{id::FlowId, moment::Rng};
 
 pub use self::stage::Size;
 use self::{flows::is_to_run, stage::Stage, trouble::over};
@@ -83,7 +83,7 @@ const LIVE_EVERY: Duration = Duration::from_millis(200);
 
 /// Runs one seed.
 pub fn run(seed: u64, options: &Options) -> Report {
-    let dice = Dice::from_seed(seed).fork("tenure");
+    let dice = Rng::from_seed(seed).fork("tenure");
     let mut size = Size::of(&mut dice.fork("size"));
     let (has_catalog, has_transfers) = (catalog::SEEDS.contains(&seed), transfers::SEEDS.contains(&seed));
     if has_catalog || has_transfers {
@@ -127,7 +127,7 @@ pub fn run(seed: u64, options: &Options) -> Report {
 }
 
 impl Stage {
-    fn play(&self, faults: &[Fault], options: &Options, dice: Dice) {
+    fn play(&self, faults: &[Fault], options: &Options, dice: Rng) {
         let Surroundings { executor, history, depot, upstream, .. } = &self.around;
         depot.found();
         (0..self.cluster.len()).for_each(|machine| self.cluster.start(machine));

@@ -9,15 +9,15 @@ use std::{
 
 use futures_util::future::{BoxFuture, ready};
 use tenure_connect::{
-    connectors::{Looked, SinkOpener},
+    connectors::{FenceTokens, SinkOpener},
     record::{Batch, Cell, Position, Row},
     sink::{
         ClaimError, Claimed, FlowSink, Written,
         committer::{
-            Answer, BatchId, Deadlines, Fault, LINGER, Member, Nonce, PATIENCE, Payload, RowRefusal, Target, Ticket,
-            Work,
+            BatchId, Deadlines, Fault, LINGER_INTERVAL, Member, Nonce, Payload, RETRY_TIMEOUT, RowRejection, Target,
+            Ticket, Work, WorkResult,
         },
-        committer_task::{Answers, Group, Order, ToWriter},
+        committer_task::{Group, ResultSender, ToWriter, WriterCommand},
     },
     world::World,
 };
@@ -29,7 +29,7 @@ use tenure_core::{
     },
     grant::{Grant, Permit},
     id::FlowId,
-    moment::Dice,
+    moment::Rng,
     token::Token,
 };
 use tokio::sync::{mpsc, oneshot};
@@ -162,7 +162,7 @@ impl Shared {
                 rule: "batches_do_not_wait",
                 detail: format!("{pid} sends nothing to db{}", self.number),
             }),
-            _ => executor.after(LINGER * 4, move || self.expect_a_batch(since, looks - 1)),
+            _ => executor.after(LINGER_INTERVAL * 4, move || self.expect_a_batch(since, looks - 1)),
         }
     }
 
@@ -213,7 +213,7 @@ impl Payload for Rows {
 
 impl SimSinks {
     /// Handles to these databases, and to standard output.
-    pub fn new(line: &Line, world: &Arc<dyn World>, databases: &[Database], paper: &Paper, dice: &Dice) -> SimSinks {
+    pub fn new(line: &Line, world: &Arc<dyn World>, databases: &[Database], paper: &Paper, dice: &Rng) -> SimSinks {
         let hub = |(number, database): (usize, &Database)| {
             let (answers, answered) = mpsc::unbounded_channel();
             let (line, database, own) = (line.clone(), database.clone(), Mutex::default());
@@ -242,7 +242,7 @@ impl SimSinks {
 }
 
 /// Takes one order at a time to the database, and answers each once.
-fn writer(shared: &Arc<Shared>, answers: &Answers) -> ToWriter<Rows> {
+fn writer(shared: &Arc<Shared>, answers: &ResultSender) -> ToWriter<Rows> {
     let (to_writer, orders) = mpsc::unbounded_channel();
     let writer = Writer { shared: Arc::clone(shared), orders, answers: answers.clone() };
     shared.world.spawn(Box::pin(writer.run()));
@@ -252,27 +252,27 @@ fn writer(shared: &Arc<Shared>, answers: &Answers) -> ToWriter<Rows> {
 /// The product's writer, with the modelled server in place of SQL.
 struct Writer {
     shared: Arc<Shared>,
-    orders: mpsc::UnboundedReceiver<Order<Rows>>,
-    answers: Answers,
+    orders: mpsc::UnboundedReceiver<WriterCommand<Rows>>,
+    answers: ResultSender,
 }
 
 impl Writer {
     async fn run(mut self) {
         while let Some(order) = self.orders.recv().await {
             // Who is cut off now has been answered.
-            let Order::Do(batch, work) = order else { continue };
+            let WriterCommand::Do(batch, work) = order else { continue };
             lock(&self.shared.batches).0 += 1;
             let answer = self.attend(batch, work).await;
-            lock(&self.shared.batches).1 += u64::from(matches!(answer, Answer::Done { .. }));
+            lock(&self.shared.batches).1 += u64::from(matches!(answer, WorkResult::Done { .. }));
             if self.answers.send((batch, answer)).is_err() {
                 return;
             }
         }
     }
 
-    async fn attend(&mut self, batch: BatchId, work: Work<Rows>) -> Answer {
+    async fn attend(&mut self, batch: BatchId, work: Work<Rows>) -> WorkResult {
         let shared = Arc::clone(&self.shared);
-        let looking = matches!(work, Work::Look(_));
+        let looking = matches!(work, Work::ReadFences(_));
         let session = shared.session();
         let lost = tokio::select! {
             biased;
@@ -288,28 +288,28 @@ impl Writer {
 }
 
 /// Ends when that batch is cut.
-async fn cut(orders: &mut mpsc::UnboundedReceiver<Order<Rows>>, batch: BatchId) {
+async fn cut(orders: &mut mpsc::UnboundedReceiver<WriterCommand<Rows>>, batch: BatchId) {
     loop {
         match orders.recv().await {
-            Some(Order::Cut(which)) if which == batch => return,
+            Some(WriterCommand::Cancel(which)) if which == batch => return,
             Some(_) => {}
             None => return,
         }
     }
 }
 
-async fn work_on(shared: &Shared, backend: Backend, work: Work<Rows>) -> Answer {
+async fn work_on(shared: &Shared, backend: Backend, work: Work<Rows>) -> WorkResult {
     let database = shared.database.clone();
     match work {
         Work::Commit { nonce, members, until } => commit(shared, backend, nonce, &members, &until).await,
         Work::Probe(member) => {
             let answer = take(shared, backend, std::slice::from_ref(&member)).await;
             roll_back(shared, backend).await;
-            answer.err().unwrap_or(Answer::Done { aside: Vec::new() })
+            answer.err().unwrap_or(WorkResult::Done { rejected_rows: Vec::new() })
         }
-        Work::Look(flows) => {
+        Work::ReadFences(flows) => {
             let seen = shared.line.ask(shared.place(), move |reply| reply(database.look(&flows))).await;
-            seen.flatten().map_or_else(|| again("the database is away"), Answer::Looked)
+            seen.flatten().map_or_else(|| again("the database is away"), WorkResult::FencesRead)
         }
     }
 }
@@ -322,7 +322,7 @@ async fn commit(
     nonce: Nonce,
     members: &[Member<Rows>],
     until: &Deadlines,
-) -> Answer {
+) -> WorkResult {
     if let Err(answer) = take(shared, backend, members).await {
         return answer;
     }
@@ -338,16 +338,16 @@ async fn commit(
 }
 
 /// The rows into the transaction, or why not.
-async fn take(shared: &Shared, backend: Backend, members: &[Member<Rows>]) -> Result<(), Answer> {
+async fn take(shared: &Shared, backend: Backend, members: &[Member<Rows>]) -> Result<(), WorkResult> {
     let places: Vec<(Ticket, usize)> = members
         .iter()
-        .flat_map(|member| member.rows.iter().cloned().flatten().map(|row| (member.what.ticket, row)))
+        .flat_map(|member| member.rows.iter().cloned().flatten().map(|row| (member.submission.ticket, row)))
         .collect();
-    let number = |member: &Member<Rows>, row: usize| number(member.what.load.0.rows.row(row));
+    let number = |member: &Member<Rows>, row: usize| number(member.submission.load.0.rows.row(row));
     let rows: Vec<(FlowId, u64)> = members
         .iter()
         .flat_map(|member| {
-            let flow = &member.what.flow;
+            let flow = &member.submission.flow;
             member.rows.iter().cloned().flatten().map(move |row| (flow.clone(), number(member, row)))
         })
         .collect();
@@ -357,7 +357,12 @@ async fn take(shared: &Shared, backend: Backend, members: &[Member<Rows>]) -> Re
         Some(Taken::Refused(place)) => {
             let row = place.and_then(|place| places.get(place).copied());
             let target = row.map(|_| Target::from(TABLE));
-            Err(Answer::Refused(RowRefusal { error: "the table refuses a row".into(), target, row, fault: Fault::Row }))
+            Err(WorkResult::Rejected(RowRejection {
+                error: "the table refuses a row".into(),
+                target,
+                row,
+                fault: Fault::Row,
+            }))
         }
         Some(Taken::Away) | None => Err(again("the database is away")),
     }
@@ -377,19 +382,19 @@ fn unreachable(why: &str) -> Reason {
     Reason::new(Code::SinkUnreachable, why)
 }
 
-fn again(why: &str) -> Answer {
-    Answer::Again { target: None, reason: unreachable(why) }
+fn again(why: &str) -> WorkResult {
+    WorkResult::Retry { target: None, reason: unreachable(why) }
 }
 
-fn in_doubt(why: &str) -> Answer {
-    Answer::Ambiguous(unreachable(why))
+fn in_doubt(why: &str) -> WorkResult {
+    WorkResult::Ambiguous(unreachable(why))
 }
 
 fn part(member: &Member<Rows>) -> Part {
-    let what = &member.what;
+    let what = &member.submission;
     let batch = &what.load.0;
     let records = member.rows.iter().cloned().flatten().map(|row| batch.rows.row(row));
-    let aside = member.aside.iter().map(|refused| batch.rows.row(refused.row));
+    let aside = member.rejected_rows.iter().map(|refused| batch.rows.row(refused.row));
     Part {
         flow: what.flow.clone(),
         token: what.token,
@@ -409,11 +414,11 @@ fn number(row: Row<'_>) -> u64 {
     }
 }
 
-fn answer(done: Done) -> Answer {
+fn answer(done: Done) -> WorkResult {
     match done {
-        Done::Well => Answer::Done { aside: Vec::new() },
-        Done::Fenced(rows) => Answer::Fenced(rows),
-        Done::Held(flows) => Answer::Held { flows, reason: unreachable("fence rows are locked") },
+        Done::Well => WorkResult::Done { rejected_rows: Vec::new() },
+        Done::Fenced(rows) => WorkResult::Fenced(rows),
+        Done::Held(flows) => WorkResult::FenceLocked { flows, reason: unreachable("fence rows are locked") },
         Done::TimedOut => again("canceling statement due to statement timeout"),
         Done::Broken => in_doubt("the connection is gone"),
     }
@@ -430,7 +435,7 @@ impl SinkOpener for SimSinks {
         Box::pin(ready(backend))
     }
 
-    fn look(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, Looked> {
+    fn read_fences(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, FenceTokens> {
         let mut by_hub: BTreeMap<usize, (Arc<Hub>, Vec<FlowId>)> = BTreeMap::new();
         for (flow, spec) in flows {
             if let Ok(hub) = self.hub(&spec) {
@@ -439,7 +444,7 @@ impl SinkOpener for SimSinks {
         }
         let line = self.line.clone();
         Box::pin(async move {
-            let mut looked = Looked::new();
+            let mut looked = FenceTokens::new();
             for (number, (hub, flows)) in by_hub {
                 let (asked, database) = (flows.clone(), hub.shared.database.clone());
                 let seen = line.ask(Place::Sink(number), move |reply| reply(database.look(&asked))).await.flatten();
@@ -479,7 +484,7 @@ impl SinkHandle {
                     }
                     Some(Claim::Gone) | None => unreachable("no answer to a claim"),
                 };
-                if shared.world.now().since(since) >= PATIENCE {
+                if shared.world.now().since(since) >= RETRY_TIMEOUT {
                     return Err(ClaimError::Failed(failed));
                 }
                 shared.world.sleep(PAUSE).await;
@@ -498,7 +503,7 @@ async fn claim(shared: &Arc<Shared>, grant: &Grant, patience: Duration) -> Optio
         biased;
         answer = asked => answer,
         () = shared.clear_the_way(backend) => None,
-        () = shared.world.sleep(PATIENCE) => None,
+        () = shared.world.sleep(RETRY_TIMEOUT) => None,
     };
     if answer.is_none() {
         shared.close(session);
@@ -532,7 +537,7 @@ impl FlowSink for SinkHandle {
                 Arc::clone(&hub.shared).expect_a_batch(since, 3);
             }
             let written = hub.group.write(permit, seq, Target::from(TABLE), Rows(batch)).await;
-            if let Written::Settled { rows, rejected } = written {
+            if let Written::Committed { rows, rejected } = written {
                 if (rows, rejected) != (all - bad, bad) {
                     let detail =
                         format!("{}: {rows} rows and {rejected} aside, and {bad} of {all} are bad", grant.flow);

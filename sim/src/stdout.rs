@@ -69,7 +69,7 @@ impl FlowSink for SimStdout {
             let last = batch.rows.iter().last().and_then(number);
             lock(&this.paper.0).extend(last.map(|last| (flow.clone(), last)));
             this.line.history.record(Event::Printed { pid: this.line.pid, flow, token });
-            Written::Settled { rows: batch.rows.len() as u64, rejected: batch.rejected.len() as u64 }
+            Written::Committed { rows: batch.rows.len() as u64, rejected: batch.rejected.len() as u64 }
         })
     }
 }

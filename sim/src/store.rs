@@ -15,7 +15,7 @@ use tenure::records::{self, KeyKind, core_revision, decode, keys, restore};
 use tenure_core::{
     cluster_state::CoordinatorRecord,
     id::{FlowId, NodeName, Revision, SessionId},
-    moment::Dice,
+    moment::Rng,
     record::{Assignment, ClusterRecord, Cordon, Desired, Flow, Node, StopRecord},
 };
 use tenure_store::{
@@ -54,7 +54,7 @@ struct Inner {
 type Inspector = dyn Fn(&Txn, &Snapshot) -> Result<(), Violation> + Send + Sync;
 
 struct Changing {
-    dice: Dice,
+    dice: Rng,
     /// How many reasons there are for the store to be away.
     down: u32,
     /// Commits that a leader without a quorum has in its log; they happen when it has one again.
@@ -73,7 +73,7 @@ struct Changing {
 
 impl SimStore {
     /// An empty store whose grantor counts by this clock.
-    pub fn new(executor: Arc<Executor>, history: History, clock: Clock, dice: Dice) -> SimStore {
+    pub fn new(executor: Arc<Executor>, history: History, clock: Clock, dice: Rng) -> SimStore {
         let depot = SimStore(Arc::new(Inner {
             executor: Arc::clone(&executor),
             history,
@@ -142,7 +142,7 @@ impl SimStore {
         let written = self.assignments_in(&txn);
         let inspected = self.0.inspector.get().and_then(|judge| {
             let keys = txn.ops.iter().map(|(Op::Put(key, ..) | Op::Delete(key))| key.clone());
-            let before = self.0.memory.read(keys.chain([keys::OFFICE.into(), keys::CLUSTER.into()]).collect());
+            let before = self.0.memory.read(keys.chain([keys::LEADERSHIP.into(), keys::CLUSTER.into()]).collect());
             Some((judge, txn.clone(), before.now_or_never()?.ok()?))
         });
         let committed = self.0.memory.commit(txn).now_or_never();
@@ -163,7 +163,7 @@ impl SimStore {
             let same = |guard: &Guard| matches!(guard, Guard::CreatedAt(k, at) if &**k == key && Some(at.0) == created);
             txn.guards.iter().any(same)
         };
-        let on_office = stands_on(keys::OFFICE, state.office.map(|at| at.0));
+        let on_office = stands_on(keys::LEADERSHIP, state.office.map(|at| at.0));
         let flow = |op: &Op| match op {
             Op::Put(key, ..) | Op::Delete(key) => match keys::parse(key) {
                 Some(KeyKind::Assignment(flow)) => Some(flow),
@@ -268,7 +268,7 @@ impl SimStore {
         self.0.memory.outage(false);
         let all = self.0.memory.read(vec!["".into()]).now_or_never().and_then(Result::ok).expect("the memory answers");
         self.note_what_went_back(&all);
-        for txn in restore::begin_again(&all, clock).expect("records that we wrote can be read") {
+        for txn in restore::prepare_restored_store(&all, clock).expect("records that we wrote can be read") {
             let committed = self.0.memory.commit(txn).now_or_never();
             assert!(matches!(committed, Some(Committed::Done(_))), "a restore is made whole: {committed:?}");
         }
@@ -374,7 +374,7 @@ impl SimStore {
                         self.0.history.record(Event::SessionEnded { node, session, at: core_revision(at) });
                     }
                 }
-                Some(KeyKind::Office) => {
+                Some(KeyKind::Leadership) => {
                     lock(&self.0.state).office = None;
                     self.0.history.record(Event::Office { by: None, at: core_revision(at) });
                 }
@@ -409,11 +409,11 @@ impl SimStore {
                 }
                 Err(_) => return,
             },
-            Some(KeyKind::Verdict(flow)) => match decode::<StopRecord>(&entry.value) {
+            Some(KeyKind::StopRecord(flow)) => match decode::<StopRecord>(&entry.value) {
                 Ok(verdict) => Event::Judged { flow, at, verdict },
                 Err(_) => return,
             },
-            Some(KeyKind::Office) => match decode::<CoordinatorRecord>(&entry.value) {
+            Some(KeyKind::Leadership) => match decode::<CoordinatorRecord>(&entry.value) {
                 Ok(office) => {
                     lock(&self.0.state).office = Some(entry.created);
                     Event::Office { by: Some((office.node, office.session)), at: Revision(entry.created.0) }

@@ -24,7 +24,7 @@ use tenure_core::{
         spec::{Secret, Text},
     },
     id::FlowId,
-    moment::Dice,
+    moment::Rng,
 };
 
 use crate::{
@@ -84,7 +84,7 @@ struct Inner {
 }
 
 struct Changing {
-    dice: Dice,
+    dice: Rng,
     readers: u64,
     /// Connections that the upstream has ended.
     hung_up: BTreeSet<u64>,
@@ -120,7 +120,7 @@ impl Upstream {
         net: Net,
         history: History,
         feeds: BTreeMap<FlowId, Feed>,
-        dice: Dice,
+        dice: Rng,
     ) -> Upstream {
         let state = Changing {
             dice,

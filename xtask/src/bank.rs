@@ -61,10 +61,10 @@ const UNOPTIMISED: [&str; 4] =
     ["tenure-store-embedded", "tenure-store-journal", "tenure-sim-embedded", "tenure-sim-journal"];
 
 /// Every bug must be found within this many seeds.
-const SEEDS: u64 = 1_000;
+const MAX_SEEDS: u64 = 1_000;
 
 /// Minimum number of bugs in all banks together, so that a lost patch is noticed.
-const BUGS_MIN: usize = 148;
+const MIN_BUGS: usize = 148;
 
 struct Bug {
     name: String,
@@ -77,7 +77,7 @@ struct Bug {
     seed: Option<u64>,
 }
 
-enum Verdict {
+enum HuntResult {
     Caught { seeds: u64, by: String },
     Missed,
     Broken(String),
@@ -96,8 +96,8 @@ pub(crate) fn check() -> Result<(), Failed> {
             }
         }
     }
-    if count < BUGS_MIN {
-        return Err(Failed(format!("found only {count} deliberate bugs; expected at least {BUGS_MIN}")));
+    if count < MIN_BUGS {
+        return Err(Failed(format!("found only {count} deliberate bugs; expected at least {MIN_BUGS}")));
     }
     if broken.is_empty() {
         println!("figure: {count} deliberate bugs, every patch applies");
@@ -112,14 +112,14 @@ pub(crate) fn hunt(only: &[String]) -> Result<(), Failed> {
     for bank in BANKS {
         known.extend(bugs(bank)?.into_iter().map(|bug| bug.name));
     }
-    if let Some(strange) = only.iter().find(|name| !known.contains(name)) {
-        return Err(Failed(format!("unknown bug {strange:?}; the known bugs are: {}", known.join(", "))));
+    if let Some(unknown) = only.iter().find(|name| !known.contains(name)) {
+        return Err(Failed(format!("unknown bug {unknown:?}; the known bugs are: {}", known.join(", "))));
     }
     let scratch = Path::new(root()).join("target/bugs");
     fs::create_dir_all(&scratch).map_err(failed)?;
     // Take a lock, because two concurrent runs would apply their patches to the same tree.
-    let alone = fs::File::create(scratch.join("lock")).map_err(failed)?;
-    alone.try_lock().map_err(|_| {
+    let lock = fs::File::create(scratch.join("lock")).map_err(failed)?;
+    lock.try_lock().map_err(|_| {
         Failed("another `cargo xtask bugs` is running in this checkout; wait for it to finish".to_owned())
     })?;
     let tree = copy(&scratch)?;
@@ -134,21 +134,21 @@ pub(crate) fn hunt(only: &[String]) -> Result<(), Failed> {
         let clean = clean(bank, &tree, &scratch)?;
         for bug in bugs {
             let began = Instant::now();
-            let verdict = look_for(bank, &tree, &scratch, &bug)?.unless_accused(bank, &clean)?;
+            let result = hunt_bug(bank, &tree, &scratch, &bug)?.verify_against_clean(bank, &clean)?;
             all += 1;
-            let (by, after) = match verdict {
-                Verdict::Caught { seeds, by } => {
+            let (by, after) = match result {
+                HuntResult::Caught { seeds, by } => {
                     caught += 1;
                     (format!("`{by}`"), seeds.to_string())
                 }
-                Verdict::Missed => ("MISSED".to_owned(), format!("> {SEEDS}")),
-                Verdict::Broken(why) => (format!("BROKEN: {why}"), "-".to_owned()),
+                HuntResult::Missed => ("MISSED".to_owned(), format!("> {MAX_SEEDS}")),
+                HuntResult::Broken(why) => (format!("BROKEN: {why}"), "-".to_owned()),
             };
             println!("| {} | {} | {by} | {after} |", bug.name, bug.breaks);
             eprintln!("{}: {} s", bug.name, began.elapsed().as_secs());
         }
     }
-    println!("\nfigure: {caught} of {all} caught within {SEEDS} seeds");
+    println!("\nfigure: {caught} of {all} caught within {MAX_SEEDS} seeds");
     if caught == all { Ok(()) } else { Err(Failed(format!("{} bugs were not caught", all - caught))) }
 }
 
@@ -176,7 +176,7 @@ fn bugs(bank: &Bank) -> Result<Vec<Bug>, Failed> {
 fn known_seed(table: &str, bug: &str) -> Option<u64> {
     let row = table.lines().find(|line| line.starts_with(&format!("| {bug} |")))?;
     let after: u64 = row.rsplit('|').nth(1)?.trim().parse().ok()?;
-    after.checked_sub(1).filter(|seed| *seed < SEEDS)
+    after.checked_sub(1).filter(|seed| *seed < MAX_SEEDS)
 }
 
 /// Copies all files that git does not ignore to the scratch directory. An existing copy is updated in place, to
@@ -187,7 +187,7 @@ fn copy(scratch: &Path) -> Result<PathBuf, Failed> {
     let listed = String::from_utf8_lossy(&listed.map_err(failed)?.stdout).into_owned();
     let names: BTreeSet<&str> = listed.split('\0').filter(|name| !name.is_empty()).collect();
     if tree.exists() {
-        forget(&tree, &|path| {
+        remove_files_except(&tree, &|path| {
             let name = path.strip_prefix(&tree).unwrap_or(path);
             name.to_str().is_some_and(|name| names.contains(name)) && Path::new(root()).join(name).exists()
         })?;
@@ -207,11 +207,11 @@ fn copy(scratch: &Path) -> Result<PathBuf, Failed> {
 }
 
 /// Recursively removes the files under `dir` for which `kept` returns false.
-fn forget(dir: &Path, kept: &dyn Fn(&Path) -> bool) -> Result<(), Failed> {
+fn remove_files_except(dir: &Path, kept: &dyn Fn(&Path) -> bool) -> Result<(), Failed> {
     for item in fs::read_dir(dir).map_err(failed)? {
         let path = item.map_err(failed)?.path();
         if path.is_dir() {
-            forget(&path, kept)?;
+            remove_files_except(&path, kept)?;
         } else if !kept(&path) {
             fs::remove_file(&path).map_err(failed)?;
         }
@@ -219,29 +219,29 @@ fn forget(dir: &Path, kept: &dyn Fn(&Path) -> bool) -> Result<(), Failed> {
     Ok(())
 }
 
-fn look_for(bank: &Bank, tree: &Path, scratch: &Path, bug: &Bug) -> Result<Verdict, Failed> {
+fn hunt_bug(bank: &Bank, tree: &Path, scratch: &Path, bug: &Bug) -> Result<HuntResult, Failed> {
     let applied = apply(tree, bug, &[])?;
     if !applied.status.success() {
-        return Ok(Verdict::Broken(last_line(&applied.stderr)));
+        return Ok(HuntResult::Broken(last_line(&applied.stderr)));
     }
-    let verdict = build_and_run(bank, tree, scratch, bug);
+    let result = build_and_run(bank, tree, scratch, bug);
     let reversed = apply(tree, bug, &["--reverse"])?;
     if !reversed.status.success() {
         return Err(Failed(format!("cannot revert the patch {}: {}", bug.name, last_line(&reversed.stderr))));
     }
-    verdict
+    result
 }
 
-impl Verdict {
+impl HuntResult {
     /// Reruns the failing seed on the unmodified code. If that fails too, the seed found something other than this bug.
-    fn unless_accused(self, bank: &Bank, clean: &Path) -> Result<Verdict, Failed> {
-        let Verdict::Caught { seeds, .. } = &self else { return Ok(self) };
-        match judge(bank, &run(bank, clean, seeds - 1..*seeds)?) {
-            Verdict::Missed => Ok(self),
-            Verdict::Caught { by, .. } => {
-                Ok(Verdict::Broken(format!("at seed {}, the unmodified code also violates {by}", seeds - 1)))
+    fn verify_against_clean(self, bank: &Bank, clean: &Path) -> Result<HuntResult, Failed> {
+        let HuntResult::Caught { seeds, .. } = &self else { return Ok(self) };
+        match parse_result(bank, &run(bank, clean, seeds - 1..*seeds)?) {
+            HuntResult::Missed => Ok(self),
+            HuntResult::Caught { by, .. } => {
+                Ok(HuntResult::Broken(format!("at seed {}, the unmodified code also violates {by}", seeds - 1)))
             }
-            Verdict::Broken(why) => Ok(Verdict::Broken(why)),
+            HuntResult::Broken(why) => Ok(HuntResult::Broken(why)),
         }
     }
 }
@@ -278,36 +278,36 @@ fn run(bank: &Bank, program: &Path, seeds: Range<u64>) -> Result<Output, Failed>
 
 /// Builds and runs the patched simulator. The bug's known seed is tried first, which saves hundreds of runs as long as
 /// the simulator's random choices have not changed.
-fn build_and_run(bank: &Bank, tree: &Path, scratch: &Path, bug: &Bug) -> Result<Verdict, Failed> {
+fn build_and_run(bank: &Bank, tree: &Path, scratch: &Path, bug: &Bug) -> Result<HuntResult, Failed> {
     let program = match build(bank, tree, scratch)? {
         Ok(program) => program,
-        Err(why) => return Ok(Verdict::Broken(why)),
+        Err(why) => return Ok(HuntResult::Broken(why)),
     };
     if let Some(seed) = bug.seed
-        && let caught @ Verdict::Caught { .. } = judge(bank, &run(bank, &program, seed..seed + 1)?)
+        && let caught @ HuntResult::Caught { .. } = parse_result(bank, &run(bank, &program, seed..seed + 1)?)
     {
         return Ok(caught);
     }
-    Ok(judge(bank, &run(bank, &program, 0..SEEDS)?))
+    Ok(parse_result(bank, &run(bank, &program, 0..MAX_SEEDS)?))
 }
 
 /// Parses a simulator's output. Violations are reported as `seed 7: rule: what is wrong`, and the main simulator adds
 /// the time.
-fn judge(bank: &Bank, run: &Output) -> Verdict {
+fn parse_result(bank: &Bank, run: &Output) -> HuntResult {
     if run.status.success() {
-        return Verdict::Missed;
+        return HuntResult::Missed;
     }
     let text = String::from_utf8_lossy(&run.stdout);
     let Some(line) = text.lines().find_map(|line| line.strip_prefix("seed ")) else {
-        return Verdict::Broken(format!("the simulator exited with {}: {}", run.status, last_line(&run.stderr)));
+        return HuntResult::Broken(format!("the simulator exited with {}: {}", run.status, last_line(&run.stderr)));
     };
     // A panic in the simulator itself does not count as finding the bug.
     if [": panics: the simulation itself", ": nothing_panics: panicked at sim/"].iter().any(|it| line.contains(it)) {
-        return Verdict::Broken(line.to_owned());
+        return HuntResult::Broken(line.to_owned());
     }
     let seed: u64 = line.split(|c: char| !c.is_ascii_digit()).next().and_then(|n| n.parse().ok()).unwrap_or(0);
     let by = line.split(": ").nth(1).unwrap_or("?").to_owned();
-    Verdict::Caught { seeds: seed.saturating_sub(bank.first) + 1, by }
+    HuntResult::Caught { seeds: seed.saturating_sub(bank.first) + 1, by }
 }
 
 /// Runs `git apply` on the copy. `GIT_DIR` stops git from finding the enclosing repository, which would make it skip
@@ -316,9 +316,9 @@ fn apply(tree: &Path, bug: &Bug, more: &[&str]) -> Result<Output, Failed> {
     git(tree).env("GIT_DIR", "/dev/null").arg("apply").args(more).arg(&bug.patch).output().map_err(failed)
 }
 
-fn git(within: impl AsRef<Path>) -> Command {
+fn git(dir: impl AsRef<Path>) -> Command {
     let mut git = Command::new("git");
-    git.current_dir(within);
+    git.current_dir(dir);
     git
 }
 

@@ -32,33 +32,33 @@ const KEEP: (&str, Option<&str>, &str) =
 
 /// The result of parsing the arguments after `chaos`.
 #[derive(PartialEq, Eq, Debug)]
-enum Asked {
+enum ChaosCommand {
     Help,
-    Wrong(String),
+    Invalid(String),
     Run { debug: bool },
 }
 
 /// Runs the chaos harness. Returns only if the harness was not started: after printing the help, or with exit code 2
 /// (inconclusive) after an error.
-pub(crate) fn chaos(words: &[String]) -> ExitCode {
-    let failed = match asked(words) {
-        Asked::Run { debug } => build_and_become(words, debug),
-        Asked::Help => {
+pub(crate) fn chaos(args: &[String]) -> ExitCode {
+    let failed = match parse_args(args) {
+        ChaosCommand::Run { debug } => build_and_exec(args, debug),
+        ChaosCommand::Help => {
             print!("{}", help());
             return ExitCode::SUCCESS;
         }
-        Asked::Wrong(why) => Failed(format!("{why}\n\n{}", help())),
+        ChaosCommand::Invalid(why) => Failed(format!("{why}\n\n{}", help())),
     };
     eprintln!("xtask: {}", failed.0);
     ExitCode::from(2)
 }
 
-fn build_and_become(words: &[String], debug: bool) -> Failed {
+fn build_and_exec(args: &[String], debug: bool) -> Failed {
     if let Err(failed) = build(debug) {
         return failed;
     }
     let profile = profile(debug);
-    let options = Vec::from_iter(words[usize::from(debug)..].iter().filter(|word| *word != "--install").cloned());
+    let options = Vec::from_iter(args[usize::from(debug)..].iter().filter(|arg| *arg != "--install").cloned());
     println!("\n--- chaos: {}", options.join(" "));
     let mut cargo = steps::command("cargo");
     cargo.args(["run", "--quiet", "--profile", profile, "--locked", "-p", "tenure-chaos", "--"]).args(options);
@@ -82,30 +82,33 @@ fn known() -> impl Iterator<Item = (&'static str, Option<&'static str>, &'static
     OPTIONS.into_iter().chain([KEEP])
 }
 
-fn asked(words: &[String]) -> Asked {
-    let debug = words.first().is_some_and(|word| word == "--debug");
-    let mut rest = words.iter().skip(usize::from(debug)).map(String::as_str);
-    while let Some(word) = rest.next() {
-        if matches!(word, "-h" | "--help" | "help") {
-            return Asked::Help;
+fn parse_args(args: &[String]) -> ChaosCommand {
+    let debug = args.first().is_some_and(|arg| arg == "--debug");
+    let mut rest = args.iter().skip(usize::from(debug)).map(String::as_str);
+    while let Some(arg) = rest.next() {
+        if matches!(arg, "-h" | "--help" | "help") {
+            return ChaosCommand::Help;
         }
-        let (name, value) = word.split_once('=').map_or((word, None), |(name, value)| (name, Some(value)));
+        let (name, value) = arg.split_once('=').map_or((arg, None), |(name, value)| (name, Some(value)));
         let Some((_, takes, _)) = known().find(|(known, ..)| *known == name) else {
-            return Asked::Wrong(format!("chaos has no option {name:?}"));
+            return ChaosCommand::Invalid(format!("chaos has no option {name:?}"));
         };
         let value = if takes.is_some() { value.or_else(|| rest.next()) } else { value };
         let is_number =
             value.is_some_and(|value| value.parse::<f64>().is_ok_and(|number| number.is_finite() && number >= 0.0));
         match takes {
             Some("N" | "S" | "SECONDS") if !is_number => {
-                return Asked::Wrong(format!("{name} requires a number, but got {:?}", value.unwrap_or_default()));
+                return ChaosCommand::Invalid(format!(
+                    "{name} requires a number, but got {:?}",
+                    value.unwrap_or_default()
+                ));
             }
-            Some(_) if value.is_none() => return Asked::Wrong(format!("{name} requires a value")),
-            None if value.is_some() => return Asked::Wrong(format!("{name} does not take a value")),
+            Some(_) if value.is_none() => return ChaosCommand::Invalid(format!("{name} requires a value")),
+            None if value.is_some() => return ChaosCommand::Invalid(format!("{name} does not take a value")),
             _ => (),
         }
     }
-    Asked::Run { debug }
+    ChaosCommand::Run { debug }
 }
 
 fn help() -> String {
@@ -125,22 +128,23 @@ fn help() -> String {
 mod tests {
     use super::*;
 
-    fn of(line: &str) -> Asked {
-        asked(&line.split_whitespace().map(str::to_owned).collect::<Vec<_>>())
+    fn of(line: &str) -> ChaosCommand {
+        parse_args(&line.split_whitespace().map(str::to_owned).collect::<Vec<_>>())
     }
 
     #[test]
     fn what_the_run_takes_is_let_through() {
-        assert_eq!(of("--debug --minutes 3 --seed=5 --loopback"), Asked::Run { debug: true });
-        assert_eq!(of(""), Asked::Run { debug: false });
-        assert_eq!(of("--out --odd"), Asked::Run { debug: false }, "a value may be anything");
+        assert_eq!(of("--debug --minutes 3 --seed=5 --loopback"), ChaosCommand::Run { debug: true });
+        assert_eq!(of(""), ChaosCommand::Run { debug: false });
+        assert_eq!(of("--out --odd"), ChaosCommand::Run { debug: false }, "a value may be anything");
     }
 
     #[test]
     fn help_and_slips_are_answered_before_anything_is_built() {
-        assert_eq!(of("--minutes 3 --help"), Asked::Help);
-        for slip in ["--minuets 3", "--minutes", "--minutes soon", "--rate nan", "--keep=1", "3", "--seed 1 --debug"] {
-            assert!(matches!(of(slip), Asked::Wrong(_)), "{slip}");
+        assert_eq!(of("--minutes 3 --help"), ChaosCommand::Help);
+        for invalid in ["--minuets 3", "--minutes", "--minutes soon", "--rate nan", "--keep=1", "3", "--seed 1 --debug"]
+        {
+            assert!(matches!(of(invalid), ChaosCommand::Invalid(_)), "{invalid}");
         }
     }
 }

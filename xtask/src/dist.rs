@@ -14,12 +14,12 @@ use crate::{
 };
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
-const OUT: &str = "target/dist";
+const OUT_DIR: &str = "target/dist";
 /// Staging directory for the files of the Debian package.
-const STAGE: &str = "target/dist/debian";
+const STAGING_DIR: &str = "target/dist/debian";
 
 /// Files that are copied into the tarball.
-const COPIED: [&str; 6] = [
+const COPIED_FILES: [&str; 6] = [
     "LICENSE",
     "CHANGELOG.md",
     "packaging/README.md",
@@ -32,7 +32,7 @@ const COPIED: [&str; 6] = [
 const NOTICES: &str = "THIRD-PARTY-NOTICES";
 
 /// Files that the binary generates for the packages, each with the arguments that print it.
-const TOLD: [(&str, &[&str]); 4] = [
+const GENERATED_FILES: [(&str, &[&str]); 4] = [
     ("tenure.1", &["man"]),
     ("completions/tenure.bash", &["completions", "bash"]),
     ("completions/_tenure", &["completions", "zsh"]),
@@ -41,7 +41,7 @@ const TOLD: [(&str, &[&str]); 4] = [
 
 /// Source name, file mode and install path of each file in the Debian package. The settings file is private because it
 /// may contain secrets.
-const INSTALLED: [(&str, &str, &str); 9] = [
+const INSTALLED_FILES: [(&str, &str, &str); 9] = [
     ("tenure", "755", "usr/bin/tenure"),
     ("tenure.service", "644", "usr/lib/systemd/system/tenure.service"),
     ("tenure.default", "600", "etc/default/tenure"),
@@ -54,7 +54,7 @@ const INSTALLED: [(&str, &str, &str); 9] = [
 ];
 
 /// Source name, file mode and install path of the Debian metadata files in `packaging/debian`.
-const CONTROL: [(&str, &str, &str); 6] = [
+const CONTROL_FILES: [(&str, &str, &str); 6] = [
     ("control", "644", "DEBIAN/control"),
     ("conffiles", "644", "DEBIAN/conffiles"),
     ("postinst", "755", "DEBIAN/postinst"),
@@ -97,15 +97,15 @@ pub(crate) fn dist(program: &Program) -> Result<(), Failed> {
         run("program", "cargo", &["build", "--release", "--locked", "-p", "tenure", "--all-features"])?;
     }
     let name = format!("tenure-{VERSION}-{}-{}", consts::ARCH, consts::OS);
-    let files = format!("{OUT}/{name}");
+    let files = format!("{OUT_DIR}/{name}");
     gather(&program.file(), &files)?;
     // Use the commit time as the timestamp, so that the packages are reproducible.
     let time = output(root(), "git", &["log", "-1", "--format=%ct"])?;
     let (gzip, compression) = program.packing();
     let tarball = tarball(&name, &time, gzip)?;
     let package = debian_package(&files, &time, compression)?;
-    attempt(&["tar", "-xzf", &tarball, "-C"], &format!("{name}/tenure"), &format!("{name}/{NOTICES}"))?;
-    attempt(&["dpkg-deb", "-x", &package], "usr/bin/tenure", &format!("usr/share/doc/tenure/{NOTICES}"))?;
+    smoke_test(&["tar", "-xzf", &tarball, "-C"], &format!("{name}/tenure"), &format!("{name}/{NOTICES}"))?;
+    smoke_test(&["dpkg-deb", "-x", &package], "usr/bin/tenure", &format!("usr/share/doc/tenure/{NOTICES}"))?;
     println!();
     for made in [&tarball, &package] {
         let bytes = fs::metadata(Path::new(root()).join(made)).map_err(|error| failed(made, &error))?.len();
@@ -115,55 +115,59 @@ pub(crate) fn dist(program: &Program) -> Result<(), Failed> {
 }
 
 fn gather(program: &str, files: &str) -> Result<(), Failed> {
-    let (out, files) = (Path::new(root()).join(OUT), Path::new(root()).join(files));
+    let (out, files) = (Path::new(root()).join(OUT_DIR), Path::new(root()).join(files));
     if out.exists() {
-        fs::remove_dir_all(&out).map_err(|error| failed(OUT, &error))?;
+        fs::remove_dir_all(&out).map_err(|error| failed(OUT_DIR, &error))?;
     }
-    fs::create_dir_all(files.join("completions")).map_err(|error| failed(OUT, &error))?;
-    for from in iter::once(program).chain(COPIED) {
+    fs::create_dir_all(files.join("completions")).map_err(|error| failed(OUT_DIR, &error))?;
+    for from in iter::once(program).chain(COPIED_FILES) {
         let name = from.rsplit('/').next().unwrap_or(from);
         fs::copy(Path::new(root()).join(from), files.join(name)).map_err(|error| failed(from, &error))?;
     }
-    for (name, words) in TOLD {
-        let text = output(root(), program, words)?;
+    for (name, args) in GENERATED_FILES {
+        let text = output(root(), program, args)?;
         fs::write(files.join(name), text + "\n").map_err(|error| failed(name, &error))?;
     }
     fs::write(files.join(NOTICES), notices::text()?).map_err(|error| failed(NOTICES, &error))
 }
 
 fn tarball(name: &str, time: &str, gzip: &str) -> Result<String, Failed> {
-    let (tarball, mtime) = (format!("{OUT}/{name}.tar.gz"), format!("--mtime=@{time}"));
+    let (tarball, mtime) = (format!("{OUT_DIR}/{name}.tar.gz"), format!("--mtime=@{time}"));
     let same =
         ["--sort=name", "--format=gnu", "--owner=0", "--group=0", "--numeric-owner", "--mode=u=rwX,go=rX", &mtime];
-    let line = [&same[..], &["-I", gzip, "-cf", &tarball, "-C", OUT, name]].concat();
+    let line = [&same[..], &["-I", gzip, "-cf", &tarball, "-C", OUT_DIR, name]].concat();
     run("tarball", "tar", &line)?;
     Ok(tarball)
 }
 
 fn debian_package(files: &str, time: &str, compression: &str) -> Result<String, Failed> {
-    for (from, table) in [(files, &INSTALLED[..]), ("packaging/debian", &CONTROL)] {
+    for (from, table) in [(files, &INSTALLED_FILES[..]), ("packaging/debian", &CONTROL_FILES)] {
         for (name, mode, place) in table {
-            output(root(), "install", &["-D", "-m", mode, &format!("{from}/{name}"), &format!("{STAGE}/{place}")])?;
+            output(
+                root(),
+                "install",
+                &["-D", "-m", mode, &format!("{from}/{name}"), &format!("{STAGING_DIR}/{place}")],
+            )?;
         }
     }
     for long in ["man/man1/tenure.1", "doc/tenure/changelog"] {
-        output(root(), "gzip", &["-9n", &format!("{STAGE}/usr/share/{long}")])?;
+        output(root(), "gzip", &["-9n", &format!("{STAGING_DIR}/usr/share/{long}")])?;
     }
     let architecture = output(root(), "dpkg", &["--print-architecture"])?;
-    let size = output(root(), "du", &["-sk", "--apparent-size", STAGE])?;
-    let control = Path::new(root()).join(STAGE).join("DEBIAN/control");
-    let text = fs::read_to_string(&control).map_err(|error| failed(STAGE, &error))?;
+    let size = output(root(), "du", &["-sk", "--apparent-size", STAGING_DIR])?;
+    let control = Path::new(root()).join(STAGING_DIR).join("DEBIAN/control");
+    let text = fs::read_to_string(&control).map_err(|error| failed(STAGING_DIR, &error))?;
     let text = text
         // Debian sorts `0.3.0~rc1` before 0.3.0, and `0.3.0-rc1` after it.
         .replace("{version}", &VERSION.replacen('-', "~", 1))
         .replace("{architecture}", &architecture)
         .replace("{kibibytes}", size.split_whitespace().next().unwrap_or("0"))
         .replace("{glibc}", &glibc(files)?);
-    fs::write(&control, text).map_err(|error| failed(STAGE, &error))?;
-    let package = format!("{OUT}/tenure_{VERSION}_{architecture}.deb");
-    let line = ["--root-owner-group", compression, "--build", STAGE, &package];
+    fs::write(&control, text).map_err(|error| failed(STAGING_DIR, &error))?;
+    let package = format!("{OUT_DIR}/tenure_{VERSION}_{architecture}.deb");
+    let line = ["--root-owner-group", compression, "--build", STAGING_DIR, &package];
     run_with("Debian package", "dpkg-deb", &line, &[("SOURCE_DATE_EPOCH", time)])?;
-    fs::remove_dir_all(Path::new(root()).join(STAGE)).map_err(|error| failed(STAGE, &error))?;
+    fs::remove_dir_all(Path::new(root()).join(STAGING_DIR)).map_err(|error| failed(STAGING_DIR, &error))?;
     Ok(package)
 }
 
@@ -179,7 +183,7 @@ fn glibc(files: &str) -> Result<String, Failed> {
 }
 
 /// Unpacks a package outside the source tree, checks that it contains the licence notices, and runs its demo.
-fn attempt(unpack: &[&str], program: &str, notices: &str) -> Result<(), Failed> {
+fn smoke_test(unpack: &[&str], program: &str, notices: &str) -> Result<(), Failed> {
     let place = env::temp_dir().join(format!("tenure-dist-{}", process::id()));
     let empty = place.join("empty");
     fs::create_dir_all(&empty)
@@ -198,8 +202,8 @@ fn attempt(unpack: &[&str], program: &str, notices: &str) -> Result<(), Failed> 
             unpack.join(" ")
         )));
     }
-    let balance = demo.rfind("\nsent ").map_or(demo.as_str(), |at| &demo[at..]);
-    println!("\n--- unpacked by {}: {version}; its demo ended with:{balance}", unpack[0]);
+    let summary = demo.rfind("\nsent ").map_or(demo.as_str(), |at| &demo[at..]);
+    println!("\n--- unpacked by {}: {version}; its demo ended with:{summary}", unpack[0]);
     Ok(())
 }
 

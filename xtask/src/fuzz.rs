@@ -16,13 +16,13 @@ use std::{
 use crate::steps::{Failed, root, run_with};
 
 /// Default run time for each target, in seconds.
-const SECONDS: u64 = 60;
+const DEFAULT_SECONDS: u64 = 60;
 /// Memory limit in MiB. Exceeding it counts as a finding for any input. It is far above what a valid input needs.
-const RSS_MIB: u32 = 512;
+const MAX_RSS_MIB: u32 = 512;
 /// Time limit for one input, in seconds. Exceeding it counts as a finding.
-const INPUT_SECONDS: u32 = 1;
+const INPUT_TIMEOUT_SECONDS: u32 = 1;
 /// Maximum length of a generated input, in bytes. This is long enough for two documents.
-const INPUT_MAX: u32 = 4096;
+const MAX_INPUT_BYTES: u32 = 4096;
 
 /// Compiler flags for the instrumented build. They repeat `--cfg tokio_unstable`, which `.cargo/config.toml` sets for
 /// all other builds.
@@ -32,14 +32,14 @@ const FLAGS: &str = "--cfg tokio_unstable -Cpasses=sancov-module \
 
 /// The parsed command line arguments.
 #[derive(Debug)]
-struct Asked {
+struct FuzzOptions {
     seconds: u64,
     targets: Vec<String>,
 }
 
 /// The results of fuzzing one target.
 #[derive(Default)]
-struct Told {
+struct TargetReport {
     target: String,
     executions: u64,
     per_second: u64,
@@ -49,39 +49,39 @@ struct Told {
 }
 
 /// Runs `cargo xtask fuzz [--seconds N] [TARGET...]`.
-pub(crate) fn fuzz(words: &[String]) -> Result<(), Failed> {
-    let asked = read(words)?;
+pub(crate) fn fuzz(args: &[String]) -> Result<(), Failed> {
+    let options = read(args)?;
     let fuzzer = build()?;
     let known = targets(&fuzzer)?;
-    if let Some(odd) = asked.targets.iter().find(|target| !known.contains(target)) {
-        return Err(Failed(format!("unknown fuzz target {odd:?}; the targets are: {}", known.join(", "))));
+    if let Some(unknown) = options.targets.iter().find(|target| !known.contains(target)) {
+        return Err(Failed(format!("unknown fuzz target {unknown:?}; the targets are: {}", known.join(", "))));
     }
-    let chosen = if asked.targets.is_empty() { known } else { asked.targets };
+    let chosen = if options.targets.is_empty() { known } else { options.targets };
     let mut all = Vec::new();
     for target in chosen {
-        println!("--- {target}: {} s", asked.seconds);
+        println!("--- {target}: {} s", options.seconds);
         let run = Run { fuzzer: &fuzzer, target: &target, work: &build_dir(), kept: &Path::new(root()).join("fuzz") };
-        let told = run.whole(asked.seconds)?;
-        println!("{}", told.line());
-        all.push(told);
+        let result = run.run_target(options.seconds)?;
+        println!("{}", result.line());
+        all.push(result);
     }
     report(&all)
 }
 
-fn read(words: &[String]) -> Result<Asked, Failed> {
-    let mut asked = Asked { seconds: SECONDS, targets: Vec::new() };
-    let mut words = words.iter();
-    while let Some(word) = words.next() {
-        if word == "--seconds" {
-            let number = words.next().and_then(|n| n.parse().ok()).filter(|n| *n > 0);
-            asked.seconds = number.ok_or_else(|| Failed("--seconds requires a number greater than 0".to_owned()))?;
-        } else if word.starts_with('-') {
-            return Err(Failed(format!("fuzz has no option {word}; the only option is --seconds N")));
+fn read(args: &[String]) -> Result<FuzzOptions, Failed> {
+    let mut options = FuzzOptions { seconds: DEFAULT_SECONDS, targets: Vec::new() };
+    let mut args = args.iter();
+    while let Some(arg) = args.next() {
+        if arg == "--seconds" {
+            let number = args.next().and_then(|n| n.parse().ok()).filter(|n| *n > 0);
+            options.seconds = number.ok_or_else(|| Failed("--seconds requires a number greater than 0".to_owned()))?;
+        } else if arg.starts_with('-') {
+            return Err(Failed(format!("fuzz has no option {arg}; the only option is --seconds N")));
         } else {
-            asked.targets.push(word.clone());
+            options.targets.push(arg.clone());
         }
     }
-    Ok(asked)
+    Ok(options)
 }
 
 /// Returns the directory for the instrumented build. It is separate from the ordinary build, which uses different
@@ -96,7 +96,7 @@ fn build() -> Result<PathBuf, Failed> {
     let host = host()?;
     let dir = build_dir();
     let dir_name = dir.to_string_lossy();
-    same_libraries()?;
+    sync_lock_file()?;
     // With an explicit `--target`, the flags do not apply to build scripts and procedural macros, which would fail with
     // them.
     let args = ["build", "--release", "--manifest-path", "fuzz/libfuzzer/Cargo.toml", "--target", &host];
@@ -106,35 +106,35 @@ fn build() -> Result<PathBuf, Failed> {
 
 /// Copies the workspace's lock file to the fuzzer, which is outside the workspace, so that it uses the library versions
 /// that we ship. Cargo then adds the dependencies of libFuzzer.
-fn same_libraries() -> Result<(), Failed> {
+fn sync_lock_file() -> Result<(), Failed> {
     let (shipped, fuzzed) = (Path::new(root()).join("Cargo.lock"), Path::new(root()).join("fuzz/libfuzzer/Cargo.lock"));
     let changed = |path: &Path| fs::metadata(path).and_then(|about| about.modified());
-    let at = changed(&shipped).map_err(|error| named(&shipped, &error))?;
+    let at = changed(&shipped).map_err(|error| path_error(&shipped, &error))?;
     // Copy only if the workspace's lock file is newer, because cargo has to query the registry after each copy.
     if !changed(&fuzzed).is_ok_and(|its| its >= at) {
-        fs::copy(&shipped, &fuzzed).map_err(|error| named(&fuzzed, &error))?;
+        fs::copy(&shipped, &fuzzed).map_err(|error| path_error(&fuzzed, &error))?;
     }
     Ok(())
 }
 
 fn host() -> Result<String, Failed> {
-    let said = output(Command::new("rustc").arg("-vV"))?;
-    let text = String::from_utf8_lossy(&said.stdout).into_owned();
+    let text = output(Command::new("rustc").arg("-vV"))?;
+    let text = String::from_utf8_lossy(&text.stdout).into_owned();
     let host = text.lines().find_map(|line| line.strip_prefix("host: "));
     host.map(str::to_owned).ok_or_else(|| Failed("cannot find the host triple in the output of `rustc -vV`".to_owned()))
 }
 
 fn targets(fuzzer: &Path) -> Result<Vec<String>, Failed> {
-    let said = output(&mut Command::new(fuzzer))?;
-    Ok(String::from_utf8_lossy(&said.stdout).lines().map(str::to_owned).collect())
+    let text = output(&mut Command::new(fuzzer))?;
+    Ok(String::from_utf8_lossy(&text.stdout).lines().map(str::to_owned).collect())
 }
 
 fn output(command: &mut Command) -> Result<Output, Failed> {
     let ended = command.output().map_err(|error| Failed(format!("cannot start {command:?}: {error}")))?;
-    if ended.status.success() { Ok(ended) } else { Err(Failed(format!("{command:?} failed: {}", last_words(&ended)))) }
+    if ended.status.success() { Ok(ended) } else { Err(Failed(format!("{command:?} failed: {}", stderr_tail(&ended)))) }
 }
 
-fn last_words(ended: &Output) -> String {
+fn stderr_tail(ended: &Output) -> String {
     let text = String::from_utf8_lossy(&ended.stderr);
     let lines: Vec<&str> = text.lines().collect();
     lines[lines.len().saturating_sub(20)..].join("\n")
@@ -151,45 +151,45 @@ struct Run<'r> {
 
 impl Run<'_> {
     /// Generates the seeds, fuzzes the target and, if nothing was found, updates the checked-in corpus.
-    fn whole(&self, seconds: u64) -> Result<Told, Failed> {
+    fn run_target(&self, seconds: u64) -> Result<TargetReport, Failed> {
         let (corpus, seeds, kept) = (self.work("corpus"), self.work("seeds"), self.kept("corpus"));
         for dir in [&corpus, &kept] {
-            fs::create_dir_all(dir).map_err(|error| named(dir, &error))?;
+            fs::create_dir_all(dir).map_err(|error| path_error(dir, &error))?;
         }
         output(self.command().env("TENURE_FUZZ_SEEDS", &seeds))?;
-        let mut told = Told { target: self.target.to_owned(), ..Told::default() };
+        let mut result = TargetReport { target: self.target.to_owned(), ..TargetReport::default() };
         let until = Instant::now() + Duration::from_secs(seconds);
-        while let Some(left) = until.checked_duration_since(Instant::now()).filter(|_| told.findings.is_empty()) {
-            self.once(left.as_secs() + 1, &[&corpus, &seeds, &kept], &mut told)?;
+        while let Some(left) = until.checked_duration_since(Instant::now()).filter(|_| result.findings.is_empty()) {
+            self.once(left.as_secs() + 1, &[&corpus, &seeds, &kept], &mut result)?;
         }
-        told.per_second = told.executions / seconds;
-        told.corpus = files(&corpus)?.len();
-        if told.findings.is_empty() {
+        result.per_second = result.executions / seconds;
+        result.corpus = files(&corpus)?.len();
+        if result.findings.is_empty() {
             self.keep(&[&corpus, &seeds, &kept])?;
         }
-        Ok(told)
+        Ok(result)
     }
 
     /// Runs the fuzzer until the time is up or it has a finding.
-    fn once(&self, seconds: u64, from: &[&PathBuf], told: &mut Told) -> Result<(), Failed> {
+    fn once(&self, seconds: u64, from: &[&PathBuf], result: &mut TargetReport) -> Result<(), Failed> {
         // Start with an empty directory. Findings are named after their content, so a repeated finding would otherwise
         // look like no finding.
         let artifacts = emptied(self.work("artifacts"))?;
         let mut command = self.command();
-        command.arg(format!("-max_total_time={seconds}")).arg(format!("-max_len={INPUT_MAX}"));
+        command.arg(format!("-max_total_time={seconds}")).arg(format!("-max_len={MAX_INPUT_BYTES}"));
         command.arg("-print_final_stats=1").arg(format!("-artifact_prefix={}/", artifacts.display())).args(from);
         let ended = command.output().map_err(|error| Failed(format!("cannot start {command:?}: {error}")))?;
-        let said = String::from_utf8_lossy(&ended.stderr);
-        told.executions += after(&said, "stat::number_of_executed_units:");
-        told.coverage = told.coverage.max(after(&said, " cov: "));
+        let text = String::from_utf8_lossy(&ended.stderr);
+        result.executions += number_after(&text, "stat::number_of_executed_units:");
+        result.coverage = result.coverage.max(number_after(&text, " cov: "));
         let found = files(&artifacts)?;
         if found.is_empty() && !ended.status.success() {
-            return Err(Failed(format!("{}: the fuzzer failed:\n{}", self.target, last_words(&ended))));
+            return Err(Failed(format!("{}: the fuzzer failed:\n{}", self.target, stderr_tail(&ended))));
         }
         for file in found {
             if self.is_confirmed(&file)? {
-                println!("{}", last_words(&ended));
-                told.findings.push(self.keep_finding(&file)?);
+                println!("{}", stderr_tail(&ended));
+                result.findings.push(self.keep_finding(&file)?);
             }
         }
         Ok(())
@@ -210,16 +210,16 @@ impl Run<'_> {
     /// Copies a finding into the source tree and returns its new path.
     fn keep_finding(&self, file: &Path) -> Result<PathBuf, Failed> {
         let crashes = self.kept("crashes");
-        fs::create_dir_all(&crashes).map_err(|error| named(&crashes, &error))?;
+        fs::create_dir_all(&crashes).map_err(|error| path_error(&crashes, &error))?;
         let to = crashes.join(file.file_name().unwrap_or_default());
-        fs::copy(file, &to).map_err(|error| named(&to, &error))?;
+        fs::copy(file, &to).map_err(|error| path_error(&to, &error))?;
         Ok(to)
     }
 
     fn command(&self) -> Command {
         let mut command = Command::new(self.fuzzer);
         command.env("TENURE_FUZZ_TARGET", self.target).current_dir(root());
-        command.arg(format!("-rss_limit_mb={RSS_MIB}")).arg(format!("-timeout={INPUT_SECONDS}"));
+        command.arg(format!("-rss_limit_mb={MAX_RSS_MIB}")).arg(format!("-timeout={INPUT_TIMEOUT_SECONDS}"));
         command
     }
 
@@ -235,57 +235,57 @@ impl Run<'_> {
     fn keep(&self, from: &[&PathBuf]) -> Result<(), Failed> {
         let seeds = self.work("seeds");
         let (seeds, inputs): (Vec<_>, Vec<_>) =
-            self.reach(from)?.into_iter().partition(|input| input.path.starts_with(&seeds));
+            self.coverage(from)?.into_iter().partition(|input| input.path.starts_with(&seeds));
         let mut chosen = Vec::new();
         for path in choice::choose(inputs, &seeds) {
-            let bytes = fs::read(&path).map_err(|error| named(&path, &error))?;
+            let bytes = fs::read(&path).map_err(|error| path_error(&path, &error))?;
             chosen.push((path.file_name().unwrap_or_default().to_owned(), bytes));
         }
         let kept = self.kept("corpus");
         for file in files(&kept)? {
-            fs::remove_file(&file).map_err(|error| named(&file, &error))?;
+            fs::remove_file(&file).map_err(|error| path_error(&file, &error))?;
         }
         for (name, bytes) in chosen {
             let to = kept.join(name);
-            fs::write(&to, bytes).map_err(|error| named(&to, &error))?;
+            fs::write(&to, bytes).map_err(|error| path_error(&to, &error))?;
         }
         Ok(())
     }
 
     /// Returns the coverage of each input, taken from the control file that libFuzzer writes during a merge.
-    fn reach(&self, from: &[&PathBuf]) -> Result<Vec<choice::Input>, Failed> {
+    fn coverage(&self, from: &[&PathBuf]) -> Result<Vec<choice::Input>, Failed> {
         let dir = emptied(self.work("merge"))?;
         let (fewest, control) = (dir.join("fewest"), dir.join("control"));
-        fs::create_dir_all(&fewest).map_err(|error| named(&fewest, &error))?;
+        fs::create_dir_all(&fewest).map_err(|error| path_error(&fewest, &error))?;
         let mut command = self.command();
         command.arg("-set_cover_merge=1").arg(format!("-merge_control_file={}", control.display()));
         // Ignore inputs that are too slow during the merge, since they were already checked in the fuzzing run.
         command.arg(format!("-artifact_prefix={}/passed-over-", self.work.display())).arg(&fewest).args(from);
         output(&mut command)?;
-        let said = fs::read_to_string(&control).map_err(|error| named(&control, &error))?;
-        Ok(choice::read(&said))
+        let text = fs::read_to_string(&control).map_err(|error| path_error(&control, &error))?;
+        Ok(choice::read(&text))
     }
 }
 
-impl Told {
+impl TargetReport {
     fn line(&self) -> String {
-        let Told { target, executions, per_second, coverage, corpus, findings } = self;
+        let TargetReport { target, executions, per_second, coverage, corpus, findings } = self;
         format!("{target:22} {executions:>12} {per_second:>9} {coverage:>9} {corpus:>7} {:>9}", findings.len())
     }
 }
 
-fn report(all: &[Told]) -> Result<(), Failed> {
+fn report(all: &[TargetReport]) -> Result<(), Failed> {
     println!(
         "\n{:22} {:>12} {:>9} {:>9} {:>7} {:>9}",
         "target", "executions", "exec/s", "coverage", "corpus", "findings"
     );
-    all.iter().for_each(|told| println!("{}", told.line()));
+    all.iter().for_each(|result| println!("{}", result.line()));
     let replays: Vec<String> = all
         .iter()
-        .flat_map(|told| told.findings.iter().map(move |file| (told, file)))
-        .map(|(told, file)| {
+        .flat_map(|result| result.findings.iter().map(move |file| (result, file)))
+        .map(|(result, file)| {
             let file = file.strip_prefix(root()).unwrap_or(file);
-            format!("  cargo run -p tenure-fuzz -- {} {}", told.target, file.display())
+            format!("  cargo run -p tenure-fuzz -- {} {}", result.target, file.display())
         })
         .collect();
     if replays.is_empty() {
@@ -297,27 +297,27 @@ fn report(all: &[Told]) -> Result<(), Failed> {
 /// Creates `dir` or empties it, and returns its path.
 fn emptied(dir: PathBuf) -> Result<PathBuf, Failed> {
     if dir.exists() {
-        fs::remove_dir_all(&dir).map_err(|error| named(&dir, &error))?;
+        fs::remove_dir_all(&dir).map_err(|error| path_error(&dir, &error))?;
     }
-    fs::create_dir_all(&dir).map_err(|error| named(&dir, &error))?;
+    fs::create_dir_all(&dir).map_err(|error| path_error(&dir, &error))?;
     Ok(dir)
 }
 
 /// Returns the files in a directory, sorted by name.
 fn files(dir: &Path) -> Result<Vec<PathBuf>, Failed> {
     let entries = fs::read_dir(dir).and_then(|entries| entries.map(|entry| Ok(entry?.path())).collect());
-    let mut files: Vec<PathBuf> = entries.map_err(|error| named(dir, &error))?;
+    let mut files: Vec<PathBuf> = entries.map_err(|error| path_error(dir, &error))?;
     files.sort();
     Ok(files)
 }
 
-fn named(path: &Path, error: &io::Error) -> Failed {
+fn path_error(path: &Path, error: &io::Error) -> Failed {
     Failed(format!("{}: {error}", path.display()))
 }
 
 /// Returns the number that follows the last occurrence of `label` in `text`, or 0 if there is none.
-fn after(text: &str, words: &str) -> u64 {
-    let rest = text.rsplit_once(words).map_or("", |(_, rest)| rest).trim_start();
+fn number_after(text: &str, label: &str) -> u64 {
+    let rest = text.rsplit_once(label).map_or("", |(_, rest)| rest).trim_start();
     let digits = rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(rest.len());
     rest[..digits].parse().unwrap_or(0)
 }
@@ -328,11 +328,11 @@ mod tests {
 
     #[test]
     fn the_fuzzers_words_are_read() {
-        let said =
+        let text =
             "#2 INITED cov: 7 ft: 1\n#9 DONE   cov: 1234 ft: 99 corp: 5/9b\nstat::average_exec_per_sec:     17\n";
-        assert_eq!(after(said, " cov: "), 1234);
-        assert_eq!(after(said, "stat::average_exec_per_sec:"), 17);
-        assert_eq!(after(said, "stat::peak_rss_mb:"), 0);
+        assert_eq!(number_after(text, " cov: "), 1234);
+        assert_eq!(number_after(text, "stat::average_exec_per_sec:"), 17);
+        assert_eq!(number_after(text, "stat::peak_rss_mb:"), 0);
     }
 
     #[test]
@@ -347,19 +347,19 @@ mod tests {
         output(Command::new("install").args([&script, &fuzzer])).unwrap();
         let run = Run { fuzzer: &fuzzer, target: "t", work: &dir.join("work"), kept: &kept };
         for _ in 0..2 {
-            let mut told = Told::default();
-            run.once(1, &[], &mut told).unwrap();
-            assert_eq!(told.findings, [kept.join("crashes/t/crash-1")]);
-            assert_eq!(fs::read(&told.findings[0]).unwrap(), b"bad\n");
+            let mut result = TargetReport::default();
+            run.once(1, &[], &mut result).unwrap();
+            assert_eq!(result.findings, [kept.join("crashes/t/crash-1")]);
+            assert_eq!(fs::read(&result.findings[0]).unwrap(), b"bad\n");
         }
         fs::remove_dir_all(&dir).unwrap();
     }
 
     #[test]
     fn options_and_targets_are_told_apart() {
-        let read = |words: &[&str]| read(&words.iter().map(|w| (*w).to_owned()).collect::<Vec<_>>());
-        let asked = read(&["a", "--seconds", "5", "b"]).unwrap();
-        assert_eq!((asked.seconds, asked.targets), (5, vec!["a".to_owned(), "b".to_owned()]));
+        let read = |args: &[&str]| read(&args.iter().map(|w| (*w).to_owned()).collect::<Vec<_>>());
+        let options = read(&["a", "--seconds", "5", "b"]).unwrap();
+        assert_eq!((options.seconds, options.targets), (5, vec!["a".to_owned(), "b".to_owned()]));
         assert!(read(&["--seconds", "0"]).is_err());
         assert!(read(&["--minutes", "1"]).unwrap_err().0.contains("--minutes"));
     }

@@ -63,8 +63,8 @@ fn main() -> ExitCode {
     let began = Instant::now();
     let task = std::env::args().nth(1).unwrap_or_default();
     let rest: Vec<String> = std::env::args().skip(2).collect();
-    let has = |option: &str| rest.iter().any(|word| word == option);
-    let first = rest.iter().map(String::as_str).find(|word| *word != "--install");
+    let has = |option: &str| rest.iter().any(|arg| arg == option);
+    let first = rest.iter().map(String::as_str).find(|arg| *arg != "--install");
     let tier = Tier { is_long: has("--long"), is_complete: task == "ci", skips_quick: has("--skip-quick") };
     let mut left_out = Vec::new();
     let done = match task.as_str() {
@@ -73,10 +73,10 @@ fn main() -> ExitCode {
             Ok(())
         }
         "test" | "ci"
-            if let Some(odd) =
-                rest.iter().find(|word| !["--install", "--long", "--skip-quick"].contains(&word.as_str())) =>
+            if let Some(unknown) =
+                rest.iter().find(|arg| !["--install", "--long", "--skip-quick"].contains(&arg.as_str())) =>
         {
-            eprintln!("xtask: {task} has no option {odd:?}\n\n{HELP}");
+            eprintln!("xtask: {task} has no option {unknown:?}\n\n{HELP}");
             return ExitCode::from(2);
         }
         "test" => test(tier, &mut left_out),
@@ -106,7 +106,7 @@ fn main() -> ExitCode {
             return ExitCode::from(2);
         }
     };
-    steps::tell_times(began.elapsed());
+    steps::print_times(began.elapsed());
     if !left_out.is_empty() {
         println!("\n--- left out");
         left_out.iter().for_each(|what| println!("  {what}"));
@@ -137,7 +137,7 @@ fn ci(tier: Tier, left_out: &mut Vec<String>) -> Result<(), Failed> {
     let selection = Selection::prepare(tier)?;
     left_out.clone_from(&selection.left_out);
     left_out.extend((!tier.is_long).then_some(LONG_RUN).into_iter().chain([ON_REQUEST]).map(String::from));
-    selection.run(|| steps::all([deploy::check(), lint(tiers::BACKGROUND)]))?;
+    selection.run(|| steps::all([deploy::check(), lint(tiers::BACKGROUND_NICENESS)]))?;
     if !tier.is_long {
         return dist::dist(&Program::Tested);
     }
@@ -209,7 +209,7 @@ fn bench(only: Option<&str>) -> Result<(), Failed> {
     let chosen = BENCHMARKS.iter().filter(|name| only.is_none_or(|only| only == **name));
     chosen.copied().try_for_each(|name| {
         let server = (name == "insert_many").then(mongodb::program).transpose()?;
-        let told: Vec<_> = server.iter().map(|program| (mongodb::VARIABLE, program.as_str())).collect();
-        run_with(name, "cargo", &[&selected[..], &[name]].concat(), &told)
+        let env: Vec<_> = server.iter().map(|program| (mongodb::VARIABLE, program.as_str())).collect();
+        run_with(name, "cargo", &[&selected[..], &[name]].concat(), &env)
     })
 }

@@ -15,16 +15,16 @@ pub(crate) fn program() -> Result<String, Failed> {
     if let Some(program) = installed() {
         return Ok(program);
     }
-    conda::install("MongoDB", &["mongodb=8"], &place(), VARIABLE)?;
+    conda::install("MongoDB", &["mongodb=8"], &install_dir(), VARIABLE)?;
     installed().ok_or_else(|| Failed("installed MongoDB, but cannot find mongod".to_owned()))
 }
 
 /// Returns the path of `mongod`, if it is installed.
 pub(crate) fn installed() -> Option<String> {
-    let program = place().join("bin/mongod").canonicalize().ok();
+    let program = install_dir().join("bin/mongod").canonicalize().ok();
     std::env::var(VARIABLE).ok().or(program.map(|program| program.to_string_lossy().into_owned()))
 }
 
-fn place() -> PathBuf {
+fn install_dir() -> PathBuf {
     Path::new(root()).join("target/mongodb")
 }

@@ -11,7 +11,7 @@ use std::{
 pub(crate) const EVERYTHING: &[&str] = &["--workspace", "--all-features", "--locked"];
 
 /// The steps run so far, and how many seconds each took.
-static TOOK: Mutex<Vec<(String, u64)>> = Mutex::new(Vec::new());
+static STEP_TIMES: Mutex<Vec<(String, u64)>> = Mutex::new(Vec::new());
 
 /// The error of a failed task, with a message for the user.
 #[derive(Debug)]
@@ -32,7 +32,7 @@ pub(crate) fn run_with(step: &str, program: &str, args: &[&str], env: &[(&str, &
         .current_dir(root())
         .status()
         .map_err(|error| Failed(format!("{step}: cannot start {program}: {error}")))?;
-    let seconds = took(step, began.elapsed());
+    let seconds = record_time(step, began.elapsed());
     if status.success() {
         println!("--- {step}: done in {seconds} s");
         Ok(())
@@ -61,21 +61,21 @@ pub(crate) fn all(results: impl IntoIterator<Item = Result<(), Failed>>) -> Resu
 }
 
 /// Records how long a step took, and returns that time in seconds.
-fn took(step: &str, time: Duration) -> u64 {
-    TOOK.lock().unwrap_or_else(PoisonError::into_inner).push((step.to_owned(), time.as_secs()));
+fn record_time(step: &str, time: Duration) -> u64 {
+    STEP_TIMES.lock().unwrap_or_else(PoisonError::into_inner).push((step.to_owned(), time.as_secs()));
     time.as_secs()
 }
 
 /// Prints how long each step took, if there were at least three. Some steps run in parallel, so their times do not add
 /// up to the total.
-pub(crate) fn tell_times(whole: Duration) {
-    let took = TOOK.lock().unwrap_or_else(PoisonError::into_inner);
-    if took.len() < 3 {
+pub(crate) fn print_times(total: Duration) {
+    let step_times = STEP_TIMES.lock().unwrap_or_else(PoisonError::into_inner);
+    if step_times.len() < 3 {
         return;
     }
     println!("\n--- seconds by step");
-    took.iter().for_each(|(step, seconds)| println!("{seconds:>6}  {step}"));
-    println!("{:>6}  total", whole.as_secs());
+    step_times.iter().for_each(|(step, seconds)| println!("{seconds:>6}  {step}"));
+    println!("{:>6}  total", total.as_secs());
 }
 
 /// Creates a command without the package variables that `cargo run` puts in the environment. Cargo rebuilds `ring`, and

@@ -26,7 +26,7 @@ const EXHAUSTIVE: &[&str] = &["untimed::", "mutations::"];
 
 /// The niceness of work that does not depend on real time. At an even lower priority, a simulator run could be starved
 /// of CPU until it is reported as hung.
-pub(crate) const BACKGROUND: u8 = 10;
+pub(crate) const BACKGROUND_NICENESS: u8 = 10;
 
 /// The default members that have no unit test behind a cargo feature, so that `cargo test` has already run them all.
 const ALREADY_TESTED: &[&str] = &[
@@ -149,8 +149,13 @@ impl Selection {
 
     fn build(&self) -> Result<(), Failed> {
         let others = binaries(&[SLOW, CLUSTER, SIMULATED].concat());
-        self.cargo_test("build", BACKGROUND, &[&["--no-run"], &others[..]].concat(), &[])?;
-        self.cargo_test("build of the unit tests", BACKGROUND, &[&["--no-run"], &self.quick()[..]].concat(), &[])
+        self.cargo_test("build", BACKGROUND_NICENESS, &[&["--no-run"], &others[..]].concat(), &[])?;
+        self.cargo_test(
+            "build of the unit tests",
+            BACKGROUND_NICENESS,
+            &[&["--no-run"], &self.quick()[..]].concat(),
+            &[],
+        )
     }
 
     /// Returns the cargo options that select the unit and quick tests.
@@ -179,7 +184,7 @@ impl Selection {
             let lanes = [
                 scope.spawn(|| self.with_servers("cluster tests", CLUSTER, &["--skip", TIMED, &threads])),
                 scope.spawn(|| self.with_servers("slow tests", SLOW, &[])),
-                scope.spawn(|| self.cargo_test("simulators", BACKGROUND, &binaries(SIMULATED), &exhaustive)),
+                scope.spawn(|| self.cargo_test("simulators", BACKGROUND_NICENESS, &binaries(SIMULATED), &exhaustive)),
             ];
             lanes.map(|lane| lane.join().expect("a step does not panic"))
         });

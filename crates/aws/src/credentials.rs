@@ -18,7 +18,7 @@ impl Credentials {
 
     /// Returns `text` with the secret key and session token hidden. When AWS rejects a signature, its error message
     /// quotes the canonical request, which includes the token.
-    pub(crate) fn taken_out_of(&self, text: &str) -> String {
+    pub(crate) fn redact(&self, text: &str) -> String {
         let secrets = [Some(&self.secret), self.token.as_ref()].into_iter().flatten();
         secrets
             .filter(|secret| !secret.is_empty())

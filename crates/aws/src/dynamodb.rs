@@ -11,7 +11,7 @@ use crate::{
     endpoint::Endpoint,
     environment::Misconfigured,
     provider::Provider,
-    refusal::{AwsRefusal, RefusalKind, innermost},
+    rejection::{AwsRejection, AwsRejectionKind, root_cause},
 };
 
 const JSON: &str = "application/x-amz-json-1.0";
@@ -30,9 +30,9 @@ pub enum Error {
     /// The request was never sent.
     NotSent(String),
     /// The outcome is unknown: the request may have taken effect, or may still do so.
-    NoAnswer(String),
+    NoResponse(String),
     /// DynamoDB rejected the request, so it had no effect.
-    Refused(AwsRefusal),
+    Rejected(AwsRejection),
 }
 
 impl DynamoDb {
@@ -72,16 +72,16 @@ impl DynamoDb {
     /// # Errors
     /// Fails if the request is rejected or does not complete within `timeout`. The error says whether it may have taken
     /// effect.
-    pub async fn call(&self, operation: &str, parameters: &Value, within: Duration) -> Result<Value, Error> {
-        let end = Instant::now() + within;
-        let credentials = match timeout_at(end, self.provider.credentials()).await {
+    pub async fn call(&self, operation: &str, parameters: &Value, timeout: Duration) -> Result<Value, Error> {
+        let deadline = Instant::now() + timeout;
+        let credentials = match timeout_at(deadline, self.provider.credentials()).await {
             Ok(Ok(credentials)) => credentials,
             Ok(Err(why)) => return Err(Error::NotSent(why.to_string())),
             Err(_) => return Err(Error::NotSent("the search for AWS credentials has not finished yet".to_owned())),
         };
-        let result = self.send(operation, parameters.to_string(), &credentials, end).await;
-        if matches!(&result, Err(Error::Refused(AwsRefusal { why: RefusalKind::Credentials, .. }))) {
-            self.provider.refused(&credentials);
+        let result = self.send(operation, parameters.to_string(), &credentials, deadline).await;
+        if matches!(&result, Err(Error::Rejected(AwsRejection { kind: AwsRejectionKind::Credentials, .. }))) {
+            self.provider.mark_rejected(&credentials);
         }
         result
     }
@@ -91,39 +91,46 @@ impl DynamoDb {
         operation: &str,
         body: String,
         credentials: &Credentials,
-        end: Instant,
+        deadline: Instant,
     ) -> Result<Value, Error> {
         let target = format!("DynamoDB_20120810.{operation}");
         let headers = [("content-type", JSON), ("x-amz-target", &target)];
         let request = self.endpoint.post(&self.http, &headers, body, credentials);
-        let request = request.timeout(end.saturating_duration_since(Instant::now()));
-        let silent = |error: &reqwest::Error| format!("{}: {}", self.host(), innermost(error));
-        let answer = request.send().await.map_err(|error| {
-            let never_left = error.is_connect() || error.is_builder();
-            if never_left { Error::NotSent(silent(&error)) } else { Error::NoAnswer(silent(&error)) }
+        let request = request.timeout(deadline.saturating_duration_since(Instant::now()));
+        let describe = |error: &reqwest::Error| format!("{}: {}", self.host(), root_cause(error));
+        let response = request.send().await.map_err(|error| {
+            let was_not_sent = error.is_connect() || error.is_builder();
+            if was_not_sent { Error::NotSent(describe(&error)) } else { Error::NoResponse(describe(&error)) }
         })?;
-        let status = answer.status();
-        let bytes = answer.bytes().await.map_err(|error| Error::NoAnswer(silent(&error)))?;
-        let strange = || {
-            Error::NoAnswer(format!("{} responded with {status}, but the body is not a DynamoDB response", self.host()))
+        let status = response.status();
+        let bytes = response.bytes().await.map_err(|error| Error::NoResponse(describe(&error)))?;
+        let unexpected = || {
+            Error::NoResponse(format!(
+                "{} responded with {status}, but the body is not a DynamoDB response",
+                self.host()
+            ))
         };
-        let value: Value = serde_json::from_slice(&bytes).map_err(|_| strange())?;
+        let value: Value = serde_json::from_slice(&bytes).map_err(|_| unexpected())?;
         if status.is_success() {
             return Ok(value);
         }
-        let mut refusal = AwsRefusal::read(&value).ok_or_else(strange)?;
-        refusal.message = credentials.taken_out_of(&refusal.message);
+        let mut rejection = AwsRejection::read(&value).ok_or_else(unexpected)?;
+        rejection.message = credentials.redact(&rejection.message);
         // A server error (5xx) may have occurred after the request took effect, so only a 4xx is a definite rejection.
         let is_known = status.is_client_error();
-        Err(if is_known { Error::Refused(refusal) } else { Error::NoAnswer(format!("{}: {refusal}", self.host())) })
+        Err(if is_known {
+            Error::Rejected(rejection)
+        } else {
+            Error::NoResponse(format!("{}: {rejection}", self.host()))
+        })
     }
 }
 
 impl fmt::Display for Error {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Error::NotSent(why) | Error::NoAnswer(why) => f.write_str(why),
-            Error::Refused(refusal) => write!(f, "DynamoDB rejected the request: {refusal}"),
+            Error::NotSent(why) | Error::NoResponse(why) => f.write_str(why),
+            Error::Rejected(rejection) => write!(f, "DynamoDB rejected the request: {rejection}"),
         }
     }
 }

@@ -31,7 +31,7 @@ pub struct Misconfigured(pub(crate) String);
 
 impl Hosts {
     /// Returns the standard link-local addresses that AWS uses.
-    pub fn of_aws() -> Hosts {
+    pub fn standard() -> Hosts {
         Hosts { container: "http://169.254.170.2".to_owned(), instance: "http://169.254.169.254".to_owned() }
     }
 }
@@ -44,7 +44,7 @@ impl Environment {
 
     /// Returns the environment of the current process.
     pub fn of_this_process() -> Environment {
-        Environment::new(|name| std::env::var(name).ok(), Hosts::of_aws())
+        Environment::new(|name| std::env::var(name).ok(), Hosts::standard())
     }
 
     /// Returns the value of a variable. An empty value counts as unset.
@@ -64,9 +64,9 @@ impl Environment {
     ///
     /// # Errors
     /// Fails if no region is configured or its name is malformed.
-    pub fn region(&self, asked: Option<&str>) -> Result<String, Misconfigured> {
-        let told = || self.get("AWS_REGION").or_else(|| self.get("AWS_DEFAULT_REGION"));
-        let region = match asked.map(str::to_owned).or_else(told) {
+    pub fn region(&self, requested: Option<&str>) -> Result<String, Misconfigured> {
+        let from_variables = || self.get("AWS_REGION").or_else(|| self.get("AWS_DEFAULT_REGION"));
+        let region = match requested.map(str::to_owned).or_else(from_variables) {
             Some(region) => region,
             None => Profile::read(self)?
                 .and_then(|profile| profile.get("region"))
@@ -78,8 +78,8 @@ impl Environment {
                 })?,
         };
         // The region becomes part of a host name, so restrict its characters.
-        let is_one = region.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-');
-        if is_one && !region.is_empty() {
+        let is_valid = region.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-');
+        if is_valid && !region.is_empty() {
             Ok(region)
         } else {
             Err(Misconfigured(format!("{region:?} is not a valid AWS region; expected a name such as eu-west-1")))

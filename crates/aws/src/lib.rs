@@ -13,7 +13,7 @@ mod mock;
 mod profile;
 mod provider;
 pub mod rds;
-mod refusal;
+mod rejection;
 mod search;
 pub mod signature;
 
@@ -21,5 +21,5 @@ pub use credentials::Credentials;
 pub use dynamodb::{DynamoDb, Error};
 pub use environment::{Environment, Hosts, Misconfigured};
 pub use provider::Provider;
-pub use refusal::{AwsRefusal, RefusalKind};
+pub use rejection::{AwsRejection, AwsRejectionKind};
 pub use search::NoCredentials;

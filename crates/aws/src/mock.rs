@@ -35,7 +35,7 @@ pub(crate) struct Mock {
 }
 
 impl Mock {
-    pub(crate) async fn start(answer: impl Fn(&Call) -> (u16, String) + Clone + Send + Sync + 'static) -> Mock {
+    pub(crate) async fn start(respond: impl Fn(&Call) -> (u16, String) + Clone + Send + Sync + 'static) -> Mock {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let calls: Arc<Mutex<Vec<Call>>> = Arc::default();
@@ -45,7 +45,7 @@ impl Mock {
             let line = format!("{} {}", parts.method, parts.uri);
             let call = Call { line, headers: parts.headers, body: to_bytes(body, 1 << 20).await.unwrap() };
             seen.lock().unwrap().push(call.clone());
-            let (status, text) = answer(&call);
+            let (status, text) = respond(&call);
             (StatusCode::from_u16(status).unwrap(), text)
         });
         tokio::spawn(async move { axum::serve(listener, app).await });

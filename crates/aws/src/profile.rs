@@ -16,7 +16,7 @@ pub(crate) struct Profile {
 
 /// Settings that mark an unsupported kind of profile, each with a description for the error message. These profiles
 /// need a browser, an external program or a second request.
-const OTHER_KINDS: &[(&str, &str)] = &[
+const UNSUPPORTED_KINDS: &[(&str, &str)] = &[
     ("role_arn", "assumes a role"),
     ("sso_session", "signs in with SSO"),
     ("sso_start_url", "signs in with SSO"),
@@ -31,7 +31,7 @@ impl Profile {
         let named = environment.get("AWS_PROFILE");
         let name = named.as_deref().unwrap_or("default");
         let mut settings = None;
-        for (variable, usual, section) in [
+        for (variable, default_path, section) in [
             (
                 "AWS_CONFIG_FILE",
                 ".aws/config",
@@ -39,13 +39,13 @@ impl Profile {
             ),
             ("AWS_SHARED_CREDENTIALS_FILE", ".aws/credentials", name.to_owned()),
         ] {
-            let Some(path) = place(environment, variable, usual) else { continue };
+            let Some(path) = file_path(environment, variable, default_path) else { continue };
             let text = match fs::read_to_string(&path) {
                 Ok(text) => text,
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 Err(error) => return Err(Misconfigured(format!("cannot read {}: {error}", path.display()))),
             };
-            if let Some(found) = of_section(&text, &section) {
+            if let Some(found) = parse_section(&text, &section) {
                 settings.get_or_insert_with(BTreeMap::new).extend(found);
             }
         }
@@ -64,7 +64,7 @@ impl Profile {
 
     /// Returns the profile's access keys, if it has any.
     pub(crate) fn credentials(&self) -> Result<Option<Credentials>, Misconfigured> {
-        let other = OTHER_KINDS.iter().find(|(setting, _)| self.get(setting).is_some());
+        let other = UNSUPPORTED_KINDS.iter().find(|(setting, _)| self.get(setting).is_some());
         if let Some((setting, kind)) = other {
             return Err(Misconfigured(format!(
                 "the AWS profile {} {kind} ({setting}), which Tenure does not support; set AWS_PROFILE to a \
@@ -85,19 +85,19 @@ impl Profile {
 
 /// Returns the path in `variable`, or else `default_path` under the home directory. Returns `None` if neither
 /// `variable` nor `HOME` is set.
-fn place(environment: &Environment, variable: &str, usual: &str) -> Option<PathBuf> {
+fn file_path(environment: &Environment, variable: &str, default_path: &str) -> Option<PathBuf> {
     let home = environment.get("HOME").map(PathBuf::from);
     match environment.get(variable) {
         Some(path) => Some(match (path.strip_prefix("~/"), home) {
             (Some(rest), Some(home)) => home.join(rest),
             _ => PathBuf::from(path),
         }),
-        None => home.map(|home| home.join(usual)),
+        None => home.map(|home| home.join(default_path)),
     }
 }
 
 /// Returns the settings under `[section]`, if that section exists.
-fn of_section(text: &str, section: &str) -> Option<BTreeMap<String, String>> {
+fn parse_section(text: &str, section: &str) -> Option<BTreeMap<String, String>> {
     let mut found = None;
     let mut is_ours = false;
     for line in text.lines() {

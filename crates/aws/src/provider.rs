@@ -18,18 +18,18 @@ use crate::{
     clients::Clients,
     credentials::Credentials,
     environment::{Environment, Misconfigured},
-    search::{Found, NoCredentials, role, search},
+    search::{FoundCredentials, NoCredentials, role, search},
 };
 
 /// How long before their expiry credentials are refreshed. AWS makes new ones available earlier than this.
-const AHEAD: Duration = Duration::from_secs(5 * 60);
+const REFRESH_WINDOW: Duration = Duration::from_secs(5 * 60);
 /// Minimum time between two searches for credentials, whether or not the first succeeded. The credential services limit
 /// the request rate.
-const PAUSE: Duration = Duration::from_secs(2);
+const MIN_SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 /// The connect timeout of [`Provider::shared`].
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
-type KnownByArn = BTreeMap<String, Arc<Mutex<Known>>>;
+type CachesByArn = BTreeMap<String, Arc<Mutex<CredentialCache>>>;
 type Search = Shared<BoxFuture<'static, Result<Credentials, NoCredentials>>>;
 
 /// Supplies the AWS credentials of this process. Clones share one cache.
@@ -39,11 +39,11 @@ pub struct Provider {
     /// The HTTP clients, or the error from configuring them. The error is reported on first use, so that an invalid
     /// setting does not stop a process that never uses AWS.
     pub(crate) clients: Result<Clients, Misconfigured>,
-    known: Arc<Mutex<Known>>,
+    cache: Arc<Mutex<CredentialCache>>,
     /// The role that this provider assumes, if it does not use the process's own credentials.
     role: Option<Arc<AssumedRole>>,
     /// Cached credentials of the roles assumed through this provider, by ARN.
-    assumed: Arc<Mutex<KnownByArn>>,
+    assumed: Arc<Mutex<CachesByArn>>,
 }
 
 struct AssumedRole {
@@ -53,10 +53,10 @@ struct AssumedRole {
 }
 
 #[derive(Default)]
-struct Known {
-    found: Option<Found>,
+struct CredentialCache {
+    found: Option<FoundCredentials>,
     /// Whether AWS has rejected the cached credentials, regardless of their expiry time.
-    is_refused: bool,
+    is_rejected: bool,
     /// The most recent search for credentials, and its start time.
     search: Option<(SystemTime, Search)>,
 }
@@ -81,7 +81,7 @@ impl Provider {
     }
 
     fn with_clients(clients: Result<Clients, Misconfigured>, environment: Environment) -> Provider {
-        Provider { environment, clients, known: Arc::default(), role: None, assumed: Arc::default() }
+        Provider { environment, clients, cache: Arc::default(), role: None, assumed: Arc::default() }
     }
 
     /// Sets the region that STS requests go to if the environment does not configure one.
@@ -94,12 +94,12 @@ impl Provider {
     /// share one cache.
     pub(crate) fn assuming(self, arn: &str) -> Result<Provider, Misconfigured> {
         role::check_arn(arn)?;
-        let known = {
+        let cache = {
             let mut assumed = self.assumed.lock().unwrap_or_else(PoisonError::into_inner);
             Arc::clone(assumed.entry(arn.to_owned()).or_default())
         };
         let fresh = Provider::with_clients(self.clients.clone(), self.environment.clone());
-        Ok(Provider { known, role: Some(Arc::new(AssumedRole { arn: arn.to_owned(), source: self })), ..fresh })
+        Ok(Provider { cache, role: Some(Arc::new(AssumedRole { arn: arn.to_owned(), source: self })), ..fresh })
     }
 
     /// Returns the credentials. Waits only if no unexpired credentials are cached.
@@ -113,14 +113,14 @@ impl Provider {
 
     async fn at(&self, now: SystemTime) -> Result<Credentials, NoCredentials> {
         let search = {
-            let mut known = self.lock();
-            let still = |until: SystemTime| now < until;
-            let usable = known.found.as_ref().filter(|found| found.until.is_none_or(still));
+            let mut cache = self.lock();
+            let is_unexpired = |until: SystemTime| now < until;
+            let usable = cache.found.as_ref().filter(|found| found.expires_at.is_none_or(is_unexpired));
             let usable = usable.map(|found| found.credentials.clone());
-            if let (Some(credentials), false) = (&usable, known.are_due(now)) {
+            if let (Some(credentials), false) = (&usable, cache.needs_refresh(now)) {
                 return Ok(credentials.clone());
             }
-            let search = self.search(&mut known, now);
+            let search = self.search(&mut cache, now);
             if let Some(credentials) = usable {
                 return Ok(credentials);
             }
@@ -130,20 +130,20 @@ impl Provider {
     }
 
     /// Records that AWS rejected `credentials` as expired or unknown, so that their next use triggers a refresh.
-    pub fn refused(&self, credentials: &Credentials) {
-        let mut known = self.lock();
-        known.is_refused |= known.found.as_ref().is_some_and(|found| found.credentials == *credentials);
+    pub fn mark_rejected(&self, credentials: &Credentials) {
+        let mut cache = self.lock();
+        cache.is_rejected |= cache.found.as_ref().is_some_and(|found| found.credentials == *credentials);
     }
 
     /// Returns the search for credentials that is in progress or has just finished, or else starts a new one.
-    fn search(&self, known: &mut Known, now: SystemTime) -> Search {
-        if let Some((began, search)) = &known.search {
+    fn search(&self, cache: &mut CredentialCache, now: SystemTime) -> Search {
+        if let Some((began, search)) = &cache.search {
             // If the clock was set back, `duration_since` fails and a new search starts, so searches are not blocked.
-            if search.peek().is_none() || now.duration_since(*began).is_ok_and(|since| since < PAUSE) {
+            if search.peek().is_none() || now.duration_since(*began).is_ok_and(|since| since < MIN_SEARCH_INTERVAL) {
                 return search.clone();
             }
         }
-        let (provider, is_renewal) = (self.clone(), known.found.is_some());
+        let (provider, is_renewal) = (self.clone(), cache.found.is_some());
         let search = async move {
             let found = provider.fetch().await;
             if let (Err(why), true) = (&found, is_renewal) {
@@ -151,19 +151,19 @@ impl Provider {
             }
             let found = found?;
             let credentials = found.credentials.clone();
-            let mut known = provider.lock();
-            (known.found, known.is_refused) = (Some(found), false);
+            let mut cache = provider.lock();
+            (cache.found, cache.is_rejected) = (Some(found), false);
             Ok(credentials)
         };
         let search = search.boxed().shared();
         // Spawn the search so that it continues if the caller times out. Otherwise callers with short timeouts would
         // never get credentials.
         tokio::spawn(search.clone());
-        known.search = Some((now, search.clone()));
+        cache.search = Some((now, search.clone()));
         search
     }
 
-    async fn fetch(&self) -> Result<Found, NoCredentials> {
+    async fn fetch(&self) -> Result<FoundCredentials, NoCredentials> {
         let clients = self.clients.as_ref().map_err(|error| NoCredentials(error.to_string()))?;
         match &self.role {
             None => search(&self.environment, clients).await,
@@ -171,16 +171,17 @@ impl Provider {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock(&self) -> MutexGuard<'_, CredentialCache> {
+        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Known {
+impl CredentialCache {
     /// Whether the credentials are missing, rejected or about to expire.
-    fn are_due(&self, now: SystemTime) -> bool {
-        let ends_soon = |found: &Found| found.until.is_some_and(|until| now + AHEAD >= until);
-        self.is_refused || self.found.as_ref().is_none_or(ends_soon)
+    fn needs_refresh(&self, now: SystemTime) -> bool {
+        let expires_soon =
+            |found: &FoundCredentials| found.expires_at.is_some_and(|until| now + REFRESH_WINDOW >= until);
+        self.is_rejected || self.found.as_ref().is_none_or(expires_soon)
     }
 }
 

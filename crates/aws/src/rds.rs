@@ -9,7 +9,7 @@ use crate::{
 };
 
 /// How long a token can be used to log in. Open connections outlive it.
-const TOKEN_LIFETIME: Duration = Duration::from_secs(15 * 60);
+const TOKEN_TTL: Duration = Duration::from_secs(15 * 60);
 
 /// Creates a login token for one user on one server. The token is signed locally; no request is sent.
 pub fn token(host: &str, port: u16, user: &str, region: &str, credentials: &Credentials) -> String {
@@ -18,7 +18,7 @@ pub fn token(host: &str, port: u16, user: &str, region: &str, credentials: &Cred
 
 fn token_in(scope: &Scope<'_>, host: &str, port: u16, user: &str, credentials: &Credentials) -> String {
     let host = format!("{}:{port}", host.to_ascii_lowercase());
-    let query = presign(&host, &[("Action", "connect"), ("DBUser", user)], TOKEN_LIFETIME, scope, credentials);
+    let query = presign(&host, &[("Action", "connect"), ("DBUser", user)], TOKEN_TTL, scope, credentials);
     format!("{host}/?{query}")
 }
 

@@ -17,14 +17,14 @@ use serde::Deserialize;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 use crate::{
-    clients::Clients, credentials::Credentials, environment::Environment, profile::Profile, refusal::innermost,
+    clients::Clients, credentials::Credentials, environment::Environment, profile::Profile, rejection::root_cause,
 };
 
 /// Credentials and their expiry time. Static keys from variables or files do not expire.
 #[derive(Clone)]
-pub(crate) struct Found {
+pub(crate) struct FoundCredentials {
     pub(crate) credentials: Credentials,
-    pub(crate) until: Option<SystemTime>,
+    pub(crate) expires_at: Option<SystemTime>,
 }
 
 /// The reason why a credential source returned no credentials.
@@ -40,32 +40,32 @@ enum Missing {
 pub struct NoCredentials(pub(crate) String);
 
 /// Returns the credentials from the first source that has any.
-pub(crate) async fn search(environment: &Environment, clients: &Clients) -> Result<Found, NoCredentials> {
-    let places: [BoxFuture<'_, Result<Found, Missing>>; 5] = [
+pub(crate) async fn search(environment: &Environment, clients: &Clients) -> Result<FoundCredentials, NoCredentials> {
+    let sources: [BoxFuture<'_, Result<FoundCredentials, Missing>>; 5] = [
         Box::pin(async { variables(environment) }),
         Box::pin(async { profile(environment) }),
         Box::pin(web_identity::find(environment, &clients.services)),
         Box::pin(container::find(environment, &clients.metadata)),
         Box::pin(instance::find(environment, &clients.metadata)),
     ];
-    let mut tried = Vec::new();
-    for place in places {
-        match place.await {
+    let mut checked = Vec::new();
+    for source in sources {
+        match source.await {
             Ok(found) => return Ok(found),
-            Err(Missing::Unset(why)) => tried.push(why),
+            Err(Missing::Unset(why)) => checked.push(why),
             Err(Missing::Broken(why)) => return Err(NoCredentials(format!("no AWS credentials: {why}"))),
         }
     }
-    Err(NoCredentials(format!("no AWS credentials: {}", tried.join("; "))))
+    Err(NoCredentials(format!("no AWS credentials: {}", checked.join("; "))))
 }
 
-fn variables(environment: &Environment) -> Result<Found, Missing> {
+fn variables(environment: &Environment) -> Result<FoundCredentials, Missing> {
     let names = ["AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"];
     let [id, secret] = names.map(|name| environment.get(name));
     match (id, secret) {
         (Some(id), Some(secret)) => {
             let credentials = Credentials::new(id, secret, environment.get("AWS_SESSION_TOKEN"));
-            Ok(Found { credentials, until: None })
+            Ok(FoundCredentials { credentials, expires_at: None })
         }
         (None, None) => Err(Missing::Unset(format!("{} is not set", names[0]))),
         (Some(_), None) => Err(Missing::Broken(format!("{} is set, but {} is not", names[0], names[1]))),
@@ -73,12 +73,12 @@ fn variables(environment: &Environment) -> Result<Found, Missing> {
     }
 }
 
-fn profile(environment: &Environment) -> Result<Found, Missing> {
+fn profile(environment: &Environment) -> Result<FoundCredentials, Missing> {
     let broken = |error: crate::Misconfigured| Missing::Broken(error.to_string());
     let profile = Profile::read(environment).map_err(broken)?;
     let credentials = profile.map(|profile| profile.credentials()).transpose().map_err(broken)?.flatten();
     let none = || Missing::Unset("~/.aws/credentials and ~/.aws/config contain no access keys".to_owned());
-    credentials.map(|credentials| Found { credentials, until: None }).ok_or_else(none)
+    credentials.map(|credentials| FoundCredentials { credentials, expires_at: None }).ok_or_else(none)
 }
 
 /// The credentials document that the container and instance metadata services return.
@@ -93,11 +93,11 @@ struct Issued {
 
 impl Issued {
     /// Parses a credentials document. The JSON parser's error is discarded, because it could quote the keys.
-    fn read(text: &str) -> Result<Found, String> {
+    fn read(text: &str) -> Result<FoundCredentials, String> {
         let issued: Issued = serde_json::from_str(text).map_err(|_| "the response contains no credentials")?;
-        let until = date(&issued.expiration)?;
+        let expires_at = date(&issued.expiration)?;
         let credentials = Credentials::new(issued.access_key_id, issued.secret_access_key, issued.token);
-        Ok(Found { credentials, until: Some(until) })
+        Ok(FoundCredentials { credentials, expires_at: Some(expires_at) })
     }
 }
 
@@ -110,10 +110,10 @@ fn date(text: &str) -> Result<SystemTime, String> {
 
 /// Sends a request to a credentials endpoint. Errors never include the URL path, because any process that knows a
 /// container's path can obtain its role.
-async fn ask(request: RequestBuilder, patience: Duration) -> Result<(StatusCode, String), String> {
-    let answer = request.timeout(patience).send().await.map_err(|error| innermost(&error))?;
-    let status = answer.status();
-    Ok((status, answer.text().await.map_err(|error| innermost(&error))?))
+async fn send_request(request: RequestBuilder, timeout: Duration) -> Result<(StatusCode, String), String> {
+    let response = request.timeout(timeout).send().await.map_err(|error| root_cause(&error))?;
+    let status = response.status();
+    Ok((status, response.text().await.map_err(|error| root_cause(&error))?))
 }
 
 impl fmt::Display for NoCredentials {

@@ -140,13 +140,13 @@ mod tests {
 
     const SECRET: &str = "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY";
     /// 2015-08-30 12:36:00, the time used in all of AWS's examples.
-    const TIME: Duration = Duration::from_secs(1_440_938_160);
+    const TIME_SINCE_EPOCH: Duration = Duration::from_secs(1_440_938_160);
     const HOST: (&str, &str) = ("Host", "example.amazonaws.com");
     const FORM: &str = "application/x-www-form-urlencoded";
     const TOKEN: &str = "AQoDYXdzEPT//////////wEXAMPLEtc764bNrC9SAPBSM22wDOk4x4HIZ8j4FZTwdQWLWsKWHGBuFqwAeMicRXmxfpSPfIeoIYRqTflfKD8YUuwthAx7mSEI/qkPpKPi/kMcGdQrmGdeehM4IC1NtBmUpp2wUE8phUZampKsburEDy0KPkyQDYwT7WZ0wq5VSXDvp75YU9HFvlRd8Tx6q6fE8YQcHNVXAkiY9q6d+xo0rKwT38xVqr7ZD0u0iPPkUL64lIZbqBAz+scqKmlzm8FDrypNC9Yjc8fPOLn9FX9KSYvKTr4rvx3iSIlTJabIQwj2ICCR/oLxBA==";
 
     fn signed(request: &Request<'_>, service: &str, token: Option<&str>) -> String {
-        let scope = Scope { time: UNIX_EPOCH + TIME, region: "us-east-1", service };
+        let scope = Scope { time: UNIX_EPOCH + TIME_SINCE_EPOCH, region: "us-east-1", service };
         let headers = sign(request, &scope, &Credentials::new("AKIDEXAMPLE", SECRET, token.map(str::to_owned)));
         assert_eq!(headers[0], ("x-amz-date", "20150830T123600Z".to_owned()));
         headers.last().unwrap().1.clone()

@@ -46,12 +46,12 @@ use tokio::task::JoinSet;
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
 /// How long the flows' grants stay valid. It is longer than any run, so no session expires during the benchmark.
-const SESSION: Duration = Duration::from_secs(24 * 3600);
+const SESSION_TTL: Duration = Duration::from_secs(24 * 3600);
 
 fn main() -> Outcome<()> {
-    let asked = |word| std::env::args().any(|argument| argument == word);
+    let has_argument = |flag| std::env::args().any(|argument| argument == flag);
     // `cargo test --benches` also runs this program, without `--bench`, and must not start a measurement.
-    if !asked("--bench") || asked("--test") {
+    if !has_argument("--bench") || has_argument("--test") {
         println!("nothing is measured without --bench");
         return Ok(());
     }
@@ -114,12 +114,12 @@ fn spread(mut all: Vec<f64>) -> [f64; 3] {
 }
 
 /// Loads the same rows once through flows and once with `\copy`, and returns the cost of each run.
-fn pair(server: &Postgres, feeds: u64, each: u64) -> Outcome<(Spent, Spent)> {
+fn pair(server: &Postgres, feeds: u64, each: u64) -> Outcome<(RunCost, RunCost)> {
     let url = server.database();
     server.sql(&url, "CHECKPOINT");
     let ours = stream(server, &url, feeds, each)?;
-    let (stored, last) = (server.sql(&url, "SELECT count(*), sum(seq) FROM trades"), FIRST + feeds * each - 1);
-    let sent = format!("{}|{}", feeds * each, (FIRST..=last).map(u128::from).sum::<u128>());
+    let (stored, last) = (server.sql(&url, "SELECT count(*), sum(seq) FROM trades"), FIRST_SEQ + feeds * each - 1);
+    let sent = format!("{}|{}", feeds * each, (FIRST_SEQ..=last).map(u128::from).sum::<u128>());
     if stored != sent {
         return Err(format!(
             "the row count and the sum of sequence numbers do not match: sent {sent}, stored {stored}"
@@ -140,12 +140,12 @@ fn pair(server: &Postgres, feeds: u64, each: u64) -> Outcome<(Spent, Spent)> {
 }
 
 /// Runs one attempt of each flow, as a node would, until all rows are committed.
-fn stream(server: &Postgres, url: &str, feeds: u64, each: u64) -> Outcome<Spent> {
+fn stream(server: &Postgres, url: &str, feeds: u64, each: u64) -> Outcome<RunCost> {
     let secret = tempfile::NamedTempFile::new()?;
     fs::write(&secret, url)?;
     let (address, source) = start_feeds(feeds as usize)?;
     let flow = |feed: u64| {
-        let (first, last) = (FIRST + feed * each, FIRST + (feed + 1) * each - 1);
+        let (first, last) = (FIRST_SEQ + feed * each, FIRST_SEQ + (feed + 1) * each - 1);
         spec(&format!(
             r#"{{"id": "feed-{feed}",
                  "source": {{"tcp": {{"address": "{address}", "hello": "FROM {first} TO {last} AFTER {{position}}\n"}}}},
@@ -168,22 +168,22 @@ fn stream(server: &Postgres, url: &str, feeds: u64, each: u64) -> Outcome<Spent>
         let (mut running, mut gauges, mut stops) = (JoinSet::new(), Vec::new(), Vec::new());
         for spec in (0..feeds).map(flow) {
             let grant = Grant { flow: spec.id.clone(), ..grant(RideThrough, 1) };
-            grant.validity.set(world().now().after(SESSION));
+            grant.validity.set(world().now().after(SESSION_TTL));
             let (stop, gauge) = (StopSignal::new(), Arc::new(Gauge::default()));
             running.spawn(connectors.run(grant, spec, stop.clone(), gauge.clone(), Arc::new(drop)));
             gauges.push(gauge);
             stops.push(stop);
         }
-        let settled = || gauges.iter().map(|gauge| gauge.settled.load(Ordering::Relaxed)).sum::<u64>();
-        let all_settled = async {
-            while settled() < feeds * each {
-                let before = settled();
-                eventually("more rows are committed", || settled() > before).await;
+        let committed = || gauges.iter().map(|gauge| gauge.committed.load(Ordering::Relaxed)).sum::<u64>();
+        let all_committed = async {
+            while committed() < feeds * each {
+                let before = committed();
+                eventually("more rows are committed", || committed() > before).await;
             }
         };
         tokio::select! {
             ended = running.join_next() => return Err(format!("a flow exited early: {ended:?}").into()),
-            () = all_settled => {}
+            () = all_committed => {}
         }
         let spent = meter.read();
         stops.iter().for_each(|stop| stop.raise(Stop::Flush));
@@ -196,7 +196,7 @@ fn stream(server: &Postgres, url: &str, feeds: u64, each: u64) -> Outcome<Spent>
 }
 
 /// The cost of a run: elapsed time, and the CPU time of this process and of the PostgreSQL server.
-struct Spent {
+struct RunCost {
     time: Duration,
     client: Duration,
     server: Duration,
@@ -214,23 +214,23 @@ impl Meter {
     fn start(server: &Postgres) -> Outcome<Meter> {
         let file = fs::read_to_string(server.data_dir().join("postmaster.pid"))?;
         let postmaster = file.lines().next().unwrap_or_default().to_owned();
-        let (client, server) = (processor(ClockId::ProcessCPUTime), processor_of(&postmaster)?);
+        let (client, server) = (cpu_time(ClockId::ProcessCPUTime), cpu_time_of(&postmaster)?);
         Ok(Meter { start: Instant::now(), client, server, postmaster })
     }
 
-    fn read(&self) -> Outcome<Spent> {
-        let (time, client) = (self.start.elapsed(), processor(ClockId::ProcessCPUTime) - self.client);
-        Ok(Spent { time, client, server: processor_of(&self.postmaster)? - self.server })
+    fn read(&self) -> Outcome<RunCost> {
+        let (time, client) = (self.start.elapsed(), cpu_time(ClockId::ProcessCPUTime) - self.client);
+        Ok(RunCost { time, client, server: cpu_time_of(&self.postmaster)? - self.server })
     }
 }
 
-fn processor(clock: ClockId) -> Duration {
+fn cpu_time(clock: ClockId) -> Duration {
     let time = clock_gettime(clock);
     Duration::new(time.tv_sec.cast_unsigned(), time.tv_nsec as u32)
 }
 
 /// Returns the CPU time of a process and its children, including children that have exited.
-fn processor_of(parent: &str) -> Outcome<Duration> {
+fn cpu_time_of(parent: &str) -> Outcome<Duration> {
     let own = || {
         let (_, own, ended) = times(&Path::new("/proc").join(parent)).ok_or("the PostgreSQL server has exited")?;
         Ok::<_, Box<dyn Error>>(own + ended)
@@ -255,9 +255,9 @@ fn times(process: &Path) -> Option<(String, u64, u64)> {
 }
 
 /// The first sequence number. Every sequence number has ten digits, so it can be overwritten in place.
-const FIRST: u64 = 1_000_000_000;
+const FIRST_SEQ: u64 = 1_000_000_000;
 /// Number of pre-generated records: one for each value of the last three digits of the sequence number.
-const READY: u64 = 1000;
+const PREGENERATED_RECORDS: u64 = 1000;
 
 /// Starts a feed server that accepts `readers` connections. After they have all closed, its thread returns the CPU time
 /// spent serving them.
@@ -290,8 +290,8 @@ struct Records {
 impl Records {
     fn ready() -> Records {
         let (mut text, mut starts) = (Vec::new(), vec![0]);
-        for n in 0..READY {
-            let (seq, second, price, amount) = (FIRST + n, n % 60, 64_000.0 + n as f64 / 4.0, n * 7919 % 100_000);
+        for n in 0..PREGENERATED_RECORDS {
+            let (seq, second, price, amount) = (FIRST_SEQ + n, n % 60, 64_000.0 + n as f64 / 4.0, n * 7919 % 100_000);
             let record = format!(
                 r#"{{"seq":{seq},"at":"2026-01-31T12:00:{second:02}.{n:06}Z","pair":"BTC-USD.frankfurt","price":{price:.2},"amount":{}.{amount:08}}}"#,
                 n % 10
@@ -307,23 +307,26 @@ impl Records {
     fn serve(mut self, mut reader: TcpStream) -> io::Result<Duration> {
         let mut hello = String::new();
         BufReader::new(&reader).read_line(&mut hello)?;
-        let asked: Vec<u64> = hello.split_whitespace().filter_map(|word| word.parse().ok()).collect();
-        let [first, last, settled @ ..] = &asked[..] else { return Err(io::Error::other(hello)) };
-        let mut next = settled.first().map_or(*first, |settled| settled + 1);
+        let requested: Vec<u64> = hello.split_whitespace().filter_map(|flag| flag.parse().ok()).collect();
+        let [first, last, committed @ ..] = &requested[..] else { return Err(io::Error::other(hello)) };
+        let mut next = committed.first().map_or(*first, |committed| committed + 1);
         while next <= *last {
-            let (from, to) = (next % READY, (last - next + next % READY).min(READY - 1));
-            self.renumber(next / READY);
+            let (from, to) = (
+                next % PREGENERATED_RECORDS,
+                (last - next + next % PREGENERATED_RECORDS).min(PREGENERATED_RECORDS - 1),
+            );
+            self.renumber(next / PREGENERATED_RECORDS);
             reader.write_all(&self.text[self.starts[from as usize]..self.starts[to as usize + 1]])?;
             next += to - from + 1;
         }
-        let busy = processor(ClockId::ThreadCPUTime);
+        let busy = cpu_time(ClockId::ThreadCPUTime);
         reader.read_to_end(&mut Vec::new())?;
         Ok(busy)
     }
 
     fn renumber(&mut self, thousands: u64) {
         let digits = thousands.to_string();
-        for start in &self.starts[..READY as usize] {
+        for start in &self.starts[..PREGENERATED_RECORDS as usize] {
             let at = start + r#"{"seq":"#.len();
             self.text[at..at + digits.len()].copy_from_slice(digits.as_bytes());
         }

@@ -60,7 +60,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
                 handle.write(grant.permit(Moment(0)).expect("the grant is valid"), seq, batch.clone())
             });
             for written in join_all(writes.map(tokio::spawn)).await {
-                assert_eq!(written?, Written::Settled { rows: rows as u64, rejected: 0 });
+                assert_eq!(written?, Written::Committed { rows: rows as u64, rejected: 0 });
             }
             pairs.push((rate(start) / theirs, theirs));
         }

@@ -79,7 +79,7 @@ impl FlowAccess {
             Secret::Env(name) => {
                 let allows = |it: &String| it.strip_suffix('*').map_or(it == name, |start| name.starts_with(start));
                 let is_allowed = self.env.as_ref().is_none_or(|allowed| allowed.iter().any(allows));
-                if is_allowed { Ok(()) } else { Err(refused(&format!("the environment variable {name}"), "env")) }
+                if is_allowed { Ok(()) } else { Err(not_allowed(&format!("the environment variable {name}"), "env")) }
             }
             Secret::File(path) => self.file(path),
             Secret::Value(_) | Secret::Sealed(_) => Ok(()),
@@ -123,16 +123,16 @@ impl FlowAccess {
         let is_within =
             |dir: &PathBuf| real.as_ref().zip(real_path(dir)).is_some_and(|(real, dir)| real.starts_with(dir));
         if self.directories.as_ref().is_some_and(|allowed| !allowed.iter().any(is_within)) {
-            return Err(refused(&format!("the file {path}"), "directories"));
+            return Err(not_allowed(&format!("the file {path}"), "directories"));
         }
         if self.env.is_some() && real.is_some_and(|real| real.starts_with("/proc")) {
-            return Err(refused(&format!("the file {path}, which can expose any environment variable,"), "env"));
+            return Err(not_allowed(&format!("the file {path}, which can expose any environment variable,"), "env"));
         }
         Ok(())
     }
 }
 
-fn refused(what: &str, list: &str) -> Reason {
+fn not_allowed(what: &str, list: &str) -> Reason {
     Reason::new(
         Code::SecretMissing,
         format!("{what} is not allowed by `{list}` under `[flow-access]` in this node's tenure.toml"),

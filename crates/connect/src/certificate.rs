@@ -25,7 +25,7 @@ use x509_cert::{
 
 /// Marks a CA certificate that has expired or is not valid yet. rustls has no error for that case, so we use a variant
 /// that rustls never returns itself.
-const OUTDATED_AUTHORITY: CertificateError = CertificateError::ApplicationVerificationFailure;
+const CA_VALIDITY_ERROR: CertificateError = CertificateError::ApplicationVerificationFailure;
 
 /// How strictly a server certificate is verified.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -40,10 +40,10 @@ pub(crate) enum Check {
 /// Verifies server certificates. Whatever the [`Check`], the server must prove that it has the certificate's private
 /// key.
 #[derive(Debug)]
-pub(crate) struct Judge {
+pub(crate) struct CertificateVerifier {
     check: Check,
     /// The contents of the trusted certificates file: CA certificates, or the server's own certificate.
-    known: Vec<CertificateDer<'static>>,
+    trusted: Vec<CertificateDer<'static>>,
     /// The standard verifier for the system's CAs. It always checks both the chain and the host name, because a public
     /// CA only vouches for a name.
     usual: Option<Arc<WebPkiServerVerifier>>,
@@ -52,17 +52,17 @@ pub(crate) struct Judge {
     file: &'static str,
 }
 
-impl Judge {
+impl CertificateVerifier {
     pub(crate) fn new(
         check: Check,
-        known: Vec<CertificateDer<'static>>,
+        trusted: Vec<CertificateDer<'static>>,
         system: RootCertStore,
         provider: &Arc<CryptoProvider>,
         file: &'static str,
-    ) -> Judge {
+    ) -> CertificateVerifier {
         // Building the verifier only fails if the system has no CA certificates.
         let usual = WebPkiServerVerifier::builder_with_provider(system.into(), Arc::clone(provider)).build().ok();
-        Judge { check, known, usual, provider: Arc::clone(provider), file }
+        CertificateVerifier { check, trusted, usual, provider: Arc::clone(provider), file }
     }
 
     /// Returns the trusted certificates that may issue other certificates and satisfy `wanted`.
@@ -70,36 +70,36 @@ impl Judge {
         let is_issuer =
             |der: &&CertificateDer<'_>| read(der).is_some_and(|it| may_issue(&it) && wanted(&it.tbs_certificate));
         let mut issuers = RootCertStore::empty();
-        issuers.add_parsable_certificates(self.known.iter().filter(is_issuer).cloned());
+        issuers.add_parsable_certificates(self.trusted.iter().filter(is_issuer).cloned());
         issuers
     }
 
     /// Verifies a certificate against the trusted certificates file, as libpq does.
-    fn by_known(
+    fn verify_against_trusted(
         &self,
         presented: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         host: &ServerName<'_>,
         now: UnixTime,
     ) -> Result<(), CertificateError> {
         let certificate = read(presented).ok_or(CertificateError::BadEncoding)?.tbs_certificate;
         // If the server presents a certificate that is itself in the trusted file, no issuer is needed.
-        if !self.known.contains(presented) && !self.issued_first_version(presented, now) {
-            if certificate.version == Version::V1 && between.is_empty() {
+        if !self.trusted.contains(presented) && !self.is_v1_from_trusted_ca(presented, now) {
+            if certificate.version == Version::V1 && intermediates.is_empty() {
                 return Err(CertificateError::UnknownIssuer);
             }
             let algorithms = self.provider.signature_verification_algorithms.all;
-            let parsed = ParsedCertificate::try_from(presented).map_err(of_certificate)?;
+            let parsed = ParsedCertificate::try_from(presented).map_err(to_certificate_error)?;
             let chain =
-                |issuers| verify_server_cert_signed_by_trust_anchor(&parsed, &issuers, between, now, algorithms);
+                |issuers| verify_server_cert_signed_by_trust_anchor(&parsed, &issuers, intermediates, now, algorithms);
             // rustls ignores the validity period of a CA certificate, but libpq checks it.
             if let Err(error) = chain(self.issuers(|issuer| is_current(issuer, now).is_ok())) {
                 let is_outdated = chain(self.issuers(|_| true)).is_ok();
-                return Err(if is_outdated { OUTDATED_AUTHORITY } else { of_certificate(error) });
+                return Err(if is_outdated { CA_VALIDITY_ERROR } else { to_certificate_error(error) });
             }
         }
         is_current(&certificate, now)?;
-        if self.check == Check::IssuerAndName && !is_for(&certificate, host) {
+        if self.check == Check::IssuerAndName && !matches_host(&certificate, host) {
             return Err(CertificateError::NotValidForName);
         }
         Ok(())
@@ -109,11 +109,12 @@ impl Judge {
     ///
     /// rustls cannot parse version 1. Such a certificate has only names, dates and a key, and no extensions that could
     /// restrict it, so this one signature is the whole chain to check.
-    fn issued_first_version(&self, presented: &CertificateDer<'_>, now: UnixTime) -> bool {
+    fn is_v1_from_trusted_ca(&self, presented: &CertificateDer<'_>, now: UnixTime) -> bool {
         let Some(certificate) = read(presented).filter(|c| c.tbs_certificate.version == Version::V1) else {
             return false;
         };
-        let (Ok(signed), Some(way)) = (certificate.tbs_certificate.to_der(), inner(&certificate.signature_algorithm))
+        let (Ok(signed), Some(way)) =
+            (certificate.tbs_certificate.to_der(), algorithm_id(&certificate.signature_algorithm))
         else {
             return false;
         };
@@ -126,15 +127,15 @@ impl Judge {
                 && is_current(&issuer.tbs_certificate, now).is_ok()
                 && is_signed(&algorithms, key, &signed, certificate.signature.raw_bytes())
         };
-        self.known.iter().filter_map(read).any(issuer)
+        self.trusted.iter().filter_map(read).any(issuer)
     }
 }
 
-impl ServerCertVerifier for Judge {
+impl ServerCertVerifier for CertificateVerifier {
     fn verify_server_cert(
         &self,
         presented: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        intermediates: &[CertificateDer<'_>],
         host: &ServerName<'_>,
         ocsp: &[u8],
         now: UnixTime,
@@ -143,16 +144,18 @@ impl ServerCertVerifier for Judge {
             return Ok(ServerCertVerified::assertion());
         }
         let usual = match &self.usual {
-            Some(usual) => usual.verify_server_cert(presented, between, host, ocsp, now).map_err(of_certificate),
+            Some(usual) => {
+                usual.verify_server_cert(presented, intermediates, host, ocsp, now).map_err(to_certificate_error)
+            }
             None => Err(CertificateError::UnknownIssuer),
         };
-        let judged = match usual {
-            Err(_) if !self.known.is_empty() => self.by_known(presented, between, host, now),
+        let verified = match usual {
+            Err(_) if !self.trusted.is_empty() => self.verify_against_trusted(presented, intermediates, host, now),
             usual => usual.map(drop),
         };
-        judged.map(|()| ServerCertVerified::assertion()).map_err(|error| {
-            let sentence: Box<dyn Error + Send + Sync> = remedy(&error, presented, host, self.file).into();
-            CertificateError::Other(OtherError(sentence.into())).into()
+        verified.map(|()| ServerCertVerified::assertion()).map_err(|error| {
+            let message: Box<dyn Error + Send + Sync> = remedy(&error, presented, host, self.file).into();
+            CertificateError::Other(OtherError(message.into())).into()
         })
     }
 
@@ -190,10 +193,10 @@ impl ServerCertVerifier for Judge {
 
 /// Returns a readable explanation if a TLS handshake error was caused by a rejected certificate or by a failed
 /// negotiation.
-pub(crate) fn refusal(error: &(dyn Error + 'static)) -> Option<String> {
+pub(crate) fn handshake_error_message(error: &(dyn Error + 'static)) -> Option<String> {
     let io = error.downcast_ref::<std::io::Error>().or_else(|| error.source()?.downcast_ref())?;
     match io.get_ref()?.downcast_ref::<rustls::Error>()? {
-        rustls::Error::InvalidCertificate(CertificateError::Other(sentence)) => Some(sentence.to_string()),
+        rustls::Error::InvalidCertificate(CertificateError::Other(message)) => Some(message.to_string()),
         rustls::Error::AlertReceived(AlertDescription::HandshakeFailure) => {
             let what = "the server and Tenure have no cipher suite or signature algorithm in common";
             let remedy = "if the server's key is P-521, or RSA with fewer than 2048 bits, replace it with a P-256 key";
@@ -208,7 +211,7 @@ fn remedy(error: &CertificateError, presented: &CertificateDer<'_>, host: &Serve
     let kind = if host.parse::<IpAddr>().is_ok() { "IP" } else { "DNS" };
     let better = format!("create a version 3 certificate with openssl's -addext subjectAltName={kind}:{host}");
     match error {
-        _ if *error == OUTDATED_AUTHORITY => {
+        _ if *error == CA_VALIDITY_ERROR => {
             format!("the CA certificate in {file} that issued the server's certificate has expired or is not valid yet")
         }
         CertificateError::Expired | CertificateError::ExpiredContext { .. } => {
@@ -245,7 +248,7 @@ fn remedy(error: &CertificateError, presented: &CertificateDer<'_>, host: &Serve
     }
 }
 
-fn of_certificate(error: rustls::Error) -> CertificateError {
+fn to_certificate_error(error: rustls::Error) -> CertificateError {
     match error {
         rustls::Error::InvalidCertificate(error) => error,
         other => CertificateError::Other(OtherError(Arc::new(other))),
@@ -280,7 +283,7 @@ fn is_current(certificate: &TbsCertificate, now: UnixTime) -> Result<(), Certifi
 
 /// Returns true if the certificate is valid for `host`. The common name is only used if there is no alternative name of
 /// the same type (DNS name or IP address) as `host`.
-fn is_for(certificate: &TbsCertificate, host: &ServerName<'_>) -> bool {
+fn matches_host(certificate: &TbsCertificate, host: &ServerName<'_>) -> bool {
     let Ok(alternative) = certificate.get::<SubjectAltName>() else { return false };
     let alternative = alternative.map(|(_, names)| names.0).unwrap_or_default();
     let of_its_kind = alternative.iter().filter_map(|name| match (name, host) {
@@ -314,7 +317,7 @@ fn is_signed(
     message: &[u8],
     signature: &[u8],
 ) -> bool {
-    let Some(kind) = inner(&key.algorithm) else { return false };
+    let Some(kind) = algorithm_id(&key.algorithm) else { return false };
     algorithms
         .iter()
         .filter(|algorithm| *algorithm.public_key_alg_id() == kind[..])
@@ -323,6 +326,6 @@ fn is_signed(
 
 /// Returns the DER encoding of an algorithm identifier without its outer tag and length, which is the form that rustls
 /// compares.
-fn inner<T: Tagged + EncodeValue>(algorithm: &T) -> Option<Vec<u8>> {
+fn algorithm_id<T: Tagged + EncodeValue>(algorithm: &T) -> Option<Vec<u8>> {
     Any::encode_from(algorithm).ok().map(|any| any.value().to_vec())
 }

@@ -49,11 +49,11 @@ pub trait SinkOpener: Send + Sync {
 
     /// Reads the fences of the given flows, with one statement per sink. The result is `None` for a flow that has no
     /// fence row. No work happens until the future is polled.
-    fn look(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, Looked>;
+    fn read_fences(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, FenceTokens>;
 }
 
 /// For each flow, the fencing token stored in its sink, or the reason why it could not be read.
-pub type Looked = BTreeMap<FlowId, Result<Option<Token>, Reason>>;
+pub type FenceTokens = BTreeMap<FlowId, Result<Option<Token>, Reason>>;
 
 /// Runs flows and accesses their fences. Each node has one instance, which is cheap to clone.
 #[derive(Clone)]
@@ -94,8 +94,8 @@ impl Connectors {
 
     /// Returns the reason why opening a flow's source is blocked, if it is waiting for anything other than the
     /// upstream's response.
-    pub fn hurdle(&self, document: &Document) -> Option<Reason> {
-        self.opener.hurdle(document)
+    pub fn blocker(&self, document: &Document) -> Option<Reason> {
+        self.opener.blocker(document)
     }
 
     /// Raises the flow's fence to the grant's token without running the flow. Afterwards the sink rejects every write
@@ -125,14 +125,14 @@ impl Connectors {
             if matches!(spec.sink, Sink::Sqlite(_)) {
                 return Ok(());
             }
-            let looked = sinks.look(vec![(spec.id.clone(), spec)]).await;
-            looked.into_values().try_for_each(|fence| fence.map(drop))
+            let fences = sinks.read_fences(vec![(spec.id.clone(), spec)]).await;
+            fences.into_values().try_for_each(|fence| fence.map(drop))
         })
     }
 
     /// Reads the fences of the given flows from their sinks, without claiming or changing anything.
-    pub fn look(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, Looked> {
+    pub fn read_fences(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, FenceTokens> {
         let sinks = Arc::clone(&self.sinks);
-        Box::pin(async move { sinks.look(flows).await })
+        Box::pin(async move { sinks.read_fences(flows).await })
     }
 }

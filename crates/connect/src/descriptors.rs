@@ -24,10 +24,10 @@ use tenure_core::flow::{Reason, reason::Code};
 
 /// Number of descriptors that flows may not use. A node that is full of flows must still serve API requests and other
 /// servers, write snapshots, and reconnect to sinks.
-const RESERVE: u64 = 100;
+const RESERVED_DESCRIPTORS: u64 = 100;
 
 /// Minimum time between two log warnings about running out of descriptors.
-const TOLD_EVERY: Duration = Duration::from_secs(60);
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The open file limit that this process was started with.
 static INHERITED: OnceLock<Rlimit> = OnceLock::new();
@@ -59,14 +59,14 @@ pub fn room() -> Result<(), Reason> {
 /// A reservation of descriptors for files that are opened one after another, which may take a while. It is released on
 /// drop.
 #[derive(Debug)]
-pub(crate) struct Room(u64);
+pub(crate) struct DescriptorReservation(u64);
 
 /// Total number of descriptors currently reserved by all [`DescriptorReservation`]s.
-static KEPT: AtomicU64 = AtomicU64::new(0);
+static PENDING_RESERVATIONS: AtomicU64 = AtomicU64::new(0);
 
-impl Drop for Room {
+impl Drop for DescriptorReservation {
     fn drop(&mut self) {
-        KEPT.fetch_sub(self.0, Ordering::Relaxed);
+        PENDING_RESERVATIONS.fetch_sub(self.0, Ordering::Relaxed);
     }
 }
 
@@ -74,9 +74,9 @@ impl Drop for Room {
 ///
 /// # Errors
 /// See [`room`].
-pub(crate) fn room_for(files: u64) -> Result<Room, Reason> {
-    let kept = KEPT.fetch_add(files, Ordering::Relaxed);
-    let room = Room(files);
+pub(crate) fn room_for(files: u64) -> Result<DescriptorReservation, Reason> {
+    let kept = PENDING_RESERVATIONS.fetch_add(files, Ordering::Relaxed);
+    let room = DescriptorReservation(files);
     let Some(limit) = getrlimit(Resource::Nofile).current else { return Ok(room) };
     let reserve = reserve(limit);
     // One free number does not prove that the following ones are free, so probe once per file.
@@ -84,12 +84,12 @@ pub(crate) fn room_for(files: u64) -> Result<Room, Reason> {
     let is_free = match probes {
         Ok(probes) => probes.iter().map(number).max().unwrap_or(0) + kept < limit - reserve,
         // Other errors are left for the real open to report, with its own context.
-        Err(error) => !is_out_of_numbers(&error),
+        Err(error) => !is_out_of_descriptors(&error),
     };
     if is_free {
         return Ok(room);
     }
-    tell(limit);
+    warn_near_limit(limit);
     let detail = format!(
         "this node has reached its limit of {limit} open files, of which {reserve} are reserved for the API \
          and the store; the flow waits until another flow stops on this node; to run more flows, raise the \
@@ -101,26 +101,26 @@ pub(crate) fn room_for(files: u64) -> Result<Room, Reason> {
 /// Returns the maximum number of open connections per listening port. A node has up to three ports, and its flows need
 /// descriptors too.
 pub fn connections_per_port() -> usize {
-    const MOST: u64 = 10_000;
-    getrlimit(Resource::Nofile).current.map_or(MOST, |limit| (limit / 4).clamp(8, MOST)) as usize
+    const MAX_CONNECTIONS: u64 = 10_000;
+    getrlimit(Resource::Nofile).current.map_or(MAX_CONNECTIONS, |limit| (limit / 4).clamp(8, MAX_CONNECTIONS)) as usize
 }
 
 /// Returns whether a newly accepted connection may stay open. The very last descriptors are reserved for the store,
 /// because the node would exit without it.
-pub fn may_keep(call: &impl AsFd) -> bool {
+pub fn may_keep(connection: &impl AsFd) -> bool {
     let Some(limit) = getrlimit(Resource::Nofile).current else { return true };
-    let may = number(call) < limit - reserve(limit) / 2;
+    let may = number(connection) < limit - reserve(limit) / 2;
     if !may {
-        tell(limit);
+        warn_near_limit(limit);
     }
     may
 }
 
-fn tell(limit: u64) {
-    static TOLD: Mutex<Option<Instant>> = Mutex::new(None);
-    let mut told = TOLD.lock().unwrap_or_else(PoisonError::into_inner);
-    if told.is_none_or(|told| told.elapsed() >= TOLD_EVERY) {
-        *told = Some(Instant::now());
+fn warn_near_limit(limit: u64) {
+    static LAST_WARNING: Mutex<Option<Instant>> = Mutex::new(None);
+    let mut last_warning = LAST_WARNING.lock().unwrap_or_else(PoisonError::into_inner);
+    if last_warning.is_none_or(|last_warning| last_warning.elapsed() >= WARNING_INTERVAL) {
+        *last_warning = Some(Instant::now());
         tracing::warn!(
             limit,
             "the node is close to its open file limit, so flows wait to start and incoming connections may \
@@ -131,7 +131,7 @@ fn tell(limit: u64) {
 
 /// Returns the number of reserved descriptors, which is at most a quarter of `limit`.
 fn reserve(limit: u64) -> u64 {
-    RESERVE.min(limit / 4)
+    RESERVED_DESCRIPTORS.min(limit / 4)
 }
 
 fn number(file: &impl AsFd) -> u64 {
@@ -139,6 +139,6 @@ fn number(file: &impl AsFd) -> u64 {
     u64::try_from(file.as_fd().as_raw_fd()).unwrap_or(0)
 }
 
-fn is_out_of_numbers(error: &io::Error) -> bool {
+fn is_out_of_descriptors(error: &io::Error) -> bool {
     Errno::from_io_error(error) == Some(Errno::MFILE)
 }

@@ -5,10 +5,10 @@ use std::path::Path;
 
 /// Linux magic numbers of file systems whose files may be open on other machines: NFS, SMB (three numbers), 9P, AFS,
 /// Ceph and Coda.
-const NETWORK: [u32; 8] =
+const NETWORK_MAGICS: [u32; 8] =
     [0x6969, 0x517b, 0xff53_4d42, 0xfe53_4d42, 0x0102_1997, 0x5346_414f, 0x00c3_6400, 0x7375_7245];
-const FUSE: u32 = 0x6573_5546;
-const OVERLAY: u32 = 0x794c_7630;
+const FUSE_MAGIC: u32 = 0x6573_5546;
+const OVERLAY_MAGIC: u32 = 0x794c_7630;
 
 /// A kind of file system.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -20,7 +20,7 @@ pub enum Disk {
     /// A FUSE file system, which may be remote (sshfs) or local.
     Fuse,
     /// An overlay file system, such as the root of a container.
-    Layers,
+    Overlay,
 }
 
 impl Disk {
@@ -31,9 +31,9 @@ impl Disk {
         let found = above.filter_map(|path| rustix::fs::statfs(path).ok()).next();
         // The integer type of `f_type` differs between platforms, but its lower 32 bits are the same.
         match found.map(|found| found.f_type as u32) {
-            Some(FUSE) => Disk::Fuse,
-            Some(OVERLAY) => Disk::Layers,
-            Some(other) if NETWORK.contains(&other) => Disk::Network,
+            Some(FUSE_MAGIC) => Disk::Fuse,
+            Some(OVERLAY_MAGIC) => Disk::Overlay,
+            Some(other) if NETWORK_MAGICS.contains(&other) => Disk::Network,
             Some(_) | None => Disk::Local,
         }
     }
@@ -47,7 +47,7 @@ mod tests {
     fn a_file_that_is_not_there_yet_is_on_the_disk_of_its_directory() {
         let dir = tempfile::tempdir().unwrap();
         let known = Disk::under(dir.path());
-        assert!(matches!(known, Disk::Local | Disk::Layers), "tests write to a local disk: {known:?}");
+        assert!(matches!(known, Disk::Local | Disk::Overlay), "tests write to a local disk: {known:?}");
         assert_eq!(Disk::under(&dir.path().join("not/there/yet.db")), known);
         assert_eq!(Disk::under(Path::new("yet.db")), Disk::under(Path::new(".")));
     }

@@ -22,24 +22,24 @@ pub struct Gauge {
     /// Bytes received.
     pub bytes: AtomicU64,
     /// Records committed (durable in the sink).
-    pub settled: AtomicU64,
+    pub committed: AtomicU64,
     /// Records rejected.
     pub rejected: AtomicU64,
     /// Records dropped as duplicates of records that are already stored.
     pub repeated: AtomicU64,
     /// Records dropped by the codec's `where` filter.
-    pub unwanted: AtomicU64,
+    pub filtered: AtomicU64,
     /// Bytes of records that were incomplete when their connection closed. The feed will send those records again.
     pub unfinished: AtomicU64,
     /// When the last record arrived, in milliseconds on the node's clock, or 0 before the first record. Filtered
     /// records do not count.
     pub last_record: AtomicU64,
     /// How long the current batch has been waiting for the sink to commit it.
-    pub writing: Since,
+    pub writing: ConditionTimer,
     /// How long a slow sink has been holding back the feed.
-    pub slow: Since,
+    pub slow: ConditionTimer,
     /// How long the feed has sent only records at or below the highest position seen.
-    pub repeating: Since,
+    pub repeating: ConditionTimer,
     /// Whether the latest repeated record was below a position already seen on the same connection.
     pub went_back: AtomicBool,
     /// Whether any record was stored with a position that was not above all earlier positions.
@@ -47,29 +47,29 @@ pub struct Gauge {
     /// Set when the attempt ends, if the attempt made progress in the feed.
     pub made_progress: AtomicBool,
     /// How long the received data has consisted only of the start of one incomplete record.
-    pub unended: Since,
+    pub incomplete_record: ConditionTimer,
     /// The first column (1-based) that has been empty in every record so far. It is 0 if there is no such column, or if
     /// too few records have arrived to judge.
     pub empty_column: AtomicU64,
     sink: OnceLock<Arc<dyn FlowSink>>,
     position: Mutex<Option<Position>>,
-    quotes: Mutex<Option<Box<Quotes>>>,
+    excerpts: Mutex<Option<Box<Excerpts>>>,
 }
 
 /// Excerpts of what the upstream sent, with secrets removed. Most flows have none.
 #[derive(Default)]
-struct Quotes {
+struct Excerpts {
     symptom: Option<(Symptom, Moment)>,
     rejected: Option<String>,
 }
 
 /// Tracks how long a condition has been true.
 #[derive(Debug, Default)]
-pub struct Since(AtomicU64);
+pub struct ConditionTimer(AtomicU64);
 
-impl Since {
+impl ConditionTimer {
     /// Marks the condition as true from `since`. If it is already true, the earlier start time is kept.
-    pub fn holds(&self, since: Moment) {
+    pub fn start(&self, since: Moment) {
         // Only the pipeline writes this value, so there is no race between the load and the store.
         if self.0.load(Ordering::Relaxed) == 0 {
             self.0.store(since.0.max(1), Ordering::Relaxed);
@@ -77,14 +77,14 @@ impl Since {
     }
 
     /// Marks the condition as false.
-    pub fn is_over(&self) {
+    pub fn clear(&self) {
         if self.0.load(Ordering::Relaxed) != 0 {
             self.0.store(0, Ordering::Relaxed);
         }
     }
 
     /// Returns how long the condition has been true, or `None` if it is false.
-    pub fn span(&self, now: Moment) -> Option<Duration> {
+    pub fn elapsed(&self, now: Moment) -> Option<Duration> {
         let since = self.0.load(Ordering::Relaxed);
         (since != 0).then(|| now.since(Moment(since)))
     }
@@ -125,18 +125,18 @@ impl Gauge {
     }
 
     /// Records a position that the sink has just committed, or already held when the flow started.
-    pub(crate) fn reaches(&self, position: Position) {
+    pub(crate) fn set_position(&self, position: Position) {
         *self.position.lock().unwrap_or_else(PoisonError::into_inner) = Some(position);
     }
 
     /// Returns the problem seen in the upstream's messages since the last good record, and how long it has lasted.
     pub fn symptom(&self, now: Moment) -> Option<(Symptom, Duration)> {
-        self.quotes().as_ref()?.symptom.clone().map(|(symptom, since)| (symptom, now.since(since)))
+        self.excerpts().as_ref()?.symptom.clone().map(|(symptom, since)| (symptom, now.since(since)))
     }
 
     pub(crate) fn set_symptom(&self, now: Moment, symptom: Option<Symptom>) {
-        let mut quotes = self.quotes();
-        let known = &mut quotes.get_or_insert_default().symptom;
+        let mut excerpts = self.excerpts();
+        let known = &mut excerpts.get_or_insert_default().symptom;
         let continues =
             |new: &Symptom| known.as_ref().filter(|(old, _)| old.kind == new.kind && old.count <= new.count);
         let since = symptom.as_ref().and_then(continues).map_or(now, |(_, since)| *since);
@@ -145,19 +145,19 @@ impl Gauge {
 
     /// Returns the latest record that the codec rejected, with its error.
     pub fn last_rejected(&self) -> Option<String> {
-        self.quotes().as_ref()?.rejected.clone()
+        self.excerpts().as_ref()?.rejected.clone()
     }
 
     pub(crate) fn set_last_rejected(&self, quote: String) {
-        self.quotes().get_or_insert_default().rejected = Some(quote);
+        self.excerpts().get_or_insert_default().rejected = Some(quote);
     }
 
-    fn quotes(&self) -> MutexGuard<'_, Option<Box<Quotes>>> {
-        self.quotes.lock().unwrap_or_else(PoisonError::into_inner)
+    fn excerpts(&self) -> MutexGuard<'_, Option<Box<Excerpts>>> {
+        self.excerpts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sets the sink that [`Gauge::blocked`] and [`Gauge::warning`] query.
-    pub fn writes_to(&self, sink: &Arc<dyn FlowSink>) {
+    pub fn set_sink(&self, sink: &Arc<dyn FlowSink>) {
         // A gauge belongs to one attempt, which has one sink, so this is only ever set once.
         let _first = self.sink.set(Arc::clone(sink));
     }
@@ -168,7 +168,7 @@ impl Gauge {
     }
 
     /// Returns the sink's current warning, if any. See [`FlowSink::warning`].
-    pub fn remark(&self) -> Option<Reason> {
-        self.sink.get().and_then(|sink| sink.remark())
+    pub fn warning(&self) -> Option<Reason> {
+        self.sink.get().and_then(|sink| sink.warning())
     }
 }

@@ -42,10 +42,10 @@ use crate::{
 
 /// Maximum size of a connection's read buffer, which also limits the response headers. It is small because a node has
 /// many feeds.
-const BUFFER_MAX: usize = 64 * 1024;
+const MAX_BUFFER_BYTES: usize = 64 * 1024;
 
 /// The `User-Agent` for requests that do not set their own.
-pub(crate) const AGENT: &str = concat!("tenure/", env!("CARGO_PKG_VERSION"));
+pub(crate) const DEFAULT_USER_AGENT: &str = concat!("tenure/", env!("CARGO_PKG_VERSION"));
 
 /// An HTTP client. Timeouts are the caller's responsibility.
 #[derive(Clone)]
@@ -85,7 +85,7 @@ impl HttpClient {
         files: Files,
         timeouts: Option<Timeouts>,
     ) -> Result<Response<HttpBody>, Reason> {
-        let to = addressed(&mut request)?;
+        let to = take_destination(&mut request)?;
         request.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         let Destination { address, is_encrypted } = &to;
         let failed = |code, error: &dyn fmt::Display| Reason::new(code, format!("{address}: {error}"));
@@ -94,7 +94,7 @@ impl HttpClient {
         let not_connected = |_| failed(Code::SourceUnreachable, &format_args!("no connection within {connect:?}"));
         let stream = timeout(connect, self.dial(&to)).await.map_err(not_connected)??;
         let server = stream.peer_addr().map_err(|error| failed(Code::SourceClosed, &error))?.ip();
-        let answer = if *is_encrypted {
+        let outcome = if *is_encrypted {
             let encrypted = timeout(connect, self.trust.encrypt(files, address, stream, || ())).await;
             timeout(response, exchange(encrypted.map_err(not_connected)??, request, server)).await
         } else {
@@ -103,8 +103,8 @@ impl HttpClient {
         let fix = "for a long poll or a slow stream, raise `source.http.response_timeout`";
         let no_response =
             |_| failed(Code::SourceUnreachable, &format_args!("connected, but no response within {response:?}; {fix}"));
-        let answer = answer.map_err(no_response)?;
-        answer.map_err(|error| failed(if error.is_parse() { Code::SourceFailed } else { Code::SourceClosed }, &error))
+        let outcome = outcome.map_err(no_response)?;
+        outcome.map_err(|error| failed(if error.is_parse() { Code::SourceFailed } else { Code::SourceClosed }, &error))
     }
 
     pub(crate) async fn dial(&self, to: &Destination) -> Result<TcpStream, Reason> {
@@ -130,7 +130,7 @@ pub(crate) struct Destination {
 
 /// Extracts the destination from a request's absolute URL, and rewrites the request into the form that is sent: a path
 /// and a `Host` header.
-pub(crate) fn addressed(request: &mut Request<Bytes>) -> Result<Destination, Reason> {
+pub(crate) fn take_destination(request: &mut Request<Bytes>) -> Result<Destination, Reason> {
     let unusable = || Reason::new(Code::SourceFailed, "the URL must start with http:// or https:// and include a host");
     let uri = request.uri().clone();
     let (host, is_encrypted) = match (uri.host(), uri.scheme_str()) {
@@ -140,7 +140,7 @@ pub(crate) fn addressed(request: &mut Request<Bytes>) -> Result<Destination, Rea
     let address = format!("{host}:{}", uri.port_u16().unwrap_or(if is_encrypted { 443 } else { 80 }));
     let named = HeaderValue::from_str(if uri.port().is_some() { &address } else { host });
     request.headers_mut().insert(HOST, named.map_err(|_| unusable())?);
-    request.headers_mut().entry(USER_AGENT).or_insert(HeaderValue::from_static(AGENT));
+    request.headers_mut().entry(USER_AGENT).or_insert(HeaderValue::from_static(DEFAULT_USER_AGENT));
     let target = uri.query().map_or_else(|| uri.path().to_owned(), |query| format!("{}?{query}", uri.path()));
     *request.uri_mut() = target.parse().map_err(|_| unusable())?;
 
@@ -174,7 +174,7 @@ pub(crate) fn content_coding(headers: &HeaderMap) -> Option<String> {
 }
 
 /// Returns the `Authorization` header value for the `user:password@` part of a URL, if it has one.
-pub(crate) fn basic(uri: &Uri) -> Option<String> {
+pub(crate) fn basic_auth(uri: &Uri) -> Option<String> {
     let (user, _) = uri.authority()?.as_str().rsplit_once('@')?;
     let pair: Vec<u8> = percent_decode_str(user).chain((!user.contains(':')).then_some(b':')).collect();
     Some(format!("Basic {}", BASE64_STANDARD.encode(pair)))
@@ -184,11 +184,12 @@ async fn exchange<S>(stream: S, request: Request<Bytes>, server: IpAddr) -> hype
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let (mut sender, driver) = http1::Builder::new().max_buf_size(BUFFER_MAX).handshake(TokioIo::new(stream)).await?;
+    let (mut sender, driver) =
+        http1::Builder::new().max_buf_size(MAX_BUFFER_BYTES).handshake(TokioIo::new(stream)).await?;
     let mut connection = JoinSet::new();
     connection.spawn(driver);
-    let answer = sender.send_request(request.map(Full::new)).await?;
-    Ok(answer.map(|body| HttpBody { body, server, _connection: connection }))
+    let response = sender.send_request(request.map(Full::new)).await?;
+    Ok(response.map(|body| HttpBody { body, server, _connection: connection }))
 }
 
 impl HttpBody {
@@ -208,13 +209,13 @@ impl HttpBody {
     }
 
     /// Reads the start of the body, until at least `max_bytes` have arrived, the body ends or `read_timeout` expires.
-    pub(crate) async fn beginning(&mut self, most: usize, within: Duration) -> Vec<u8> {
-        let (mut said, until) = (Vec::new(), Instant::now() + within);
-        while said.len() < most
+    pub(crate) async fn read_prefix(&mut self, max_bytes: usize, read_timeout: Duration) -> Vec<u8> {
+        let (mut received, until) = (Vec::new(), Instant::now() + read_timeout);
+        while received.len() < max_bytes
             && let Ok(Ok(Some(more))) = timeout_at(until, self.next()).await
         {
-            said.extend(more);
+            received.extend(more);
         }
-        said
+        received
     }
 }

@@ -23,7 +23,7 @@ pub type KeyBytes = [u8; 32];
 /// Provides a node with the cluster's keys.
 pub trait KeySource: Send + Sync {
     /// Returns a keyring that contains the named key, if the cluster has that key.
-    fn having<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Arc<Keyring>, String>>;
+    fn keyring_with<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Arc<Keyring>, String>>;
 }
 
 /// The key for deriving nonces, and every key that has been used to seal secrets. The last key seals new secrets.
@@ -125,7 +125,7 @@ impl Keyring {
 /// # Errors
 /// Returns [`Code::SecretMissing`] if this node cannot get the keys, or if no key decrypts a secret.
 pub async fn opened<D: HasSecrets>(mut document: D, keys: &dyn KeySource) -> Result<D, Reason> {
-    let closed = |why: &str| Reason::new(Code::SecretMissing, format!("cannot decrypt a sealed secret: {why}"));
+    let cannot_decrypt = |why: &str| Reason::new(Code::SecretMissing, format!("cannot decrypt a sealed secret: {why}"));
     let mut needed = Vec::new();
     document.change_secrets(&mut |secret| {
         if let Secret::Sealed(sealed) = secret {
@@ -134,10 +134,10 @@ pub async fn opened<D: HasSecrets>(mut document: D, keys: &dyn KeySource) -> Res
     });
     needed.dedup();
     for key in needed {
-        keys.having(&key).await.map_err(|why| closed(&why))?.open(&mut document);
+        keys.keyring_with(&key).await.map_err(|why| cannot_decrypt(&why))?.open(&mut document);
     }
     if document.has_secret(Secret::is_sealed) {
-        return Err(closed("it was not sealed with any key of this cluster; apply the document again"));
+        return Err(cannot_decrypt("it was not sealed with any key of this cluster; apply the document again"));
     }
     Ok(document)
 }

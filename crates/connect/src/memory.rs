@@ -14,13 +14,13 @@ use crate::pipeline::CarryOvers;
 
 /// Maximum bytes of records that all flows of a node may buffer together. The encoded copies of the records take as
 /// much again. Each flow's own window is far smaller, so this limit only matters when many flows wait for one database.
-pub const MEMORY_MAX: usize = 256 * 1024 * 1024;
+pub const MAX_BUFFERED_BYTES: usize = 256 * 1024 * 1024;
 
 /// Tracks the memory used by a node's buffered records. Clones share the same budget.
 #[derive(Clone, Debug)]
 pub struct MemoryBudget {
     held: Arc<AtomicUsize>,
-    most: usize,
+    limit: usize,
     between_attempts: Arc<BetweenAttempts>,
 }
 
@@ -33,14 +33,14 @@ struct BetweenAttempts {
 
 impl Default for MemoryBudget {
     fn default() -> MemoryBudget {
-        MemoryBudget::of(MEMORY_MAX)
+        MemoryBudget::of(MAX_BUFFERED_BYTES)
     }
 }
 
 impl MemoryBudget {
     /// Creates a budget with the given limit in bytes.
-    pub fn of(most: usize) -> MemoryBudget {
-        MemoryBudget { held: Arc::default(), most, between_attempts: Arc::default() }
+    pub fn of(limit: usize) -> MemoryBudget {
+        MemoryBudget { held: Arc::default(), limit, between_attempts: Arc::default() }
     }
 
     /// Returns the number of bytes currently in use.
@@ -50,8 +50,8 @@ impl MemoryBudget {
 
     /// Returns true if the budget is exhausted, in which case flows that already have buffered records must not read
     /// more. A flow with an empty buffer may still read, so that every flow keeps making some progress.
-    pub fn is_short(&self) -> bool {
-        self.held() >= self.most
+    pub fn is_exhausted(&self) -> bool {
+        self.held() >= self.limit
     }
 
     /// Sets the initial batch size for the flow's next attempt. Retrying with the size that just failed might fail
@@ -92,13 +92,13 @@ impl Share {
 
     /// Returns true if there is enough free memory to read ahead. The threshold is low so that the flows of an
     /// unavailable sink leave enough memory for other flows.
-    pub fn has_plenty(&self) -> bool {
-        self.memory.held() < self.memory.most / 4
+    pub fn may_read_ahead(&self) -> bool {
+        self.memory.held() < self.memory.limit / 4
     }
 
     /// See [`MemoryBudget::is_short`].
-    pub fn is_short(&self) -> bool {
-        self.memory.is_short()
+    pub fn is_exhausted(&self) -> bool {
+        self.memory.is_exhausted()
     }
 }
 
@@ -118,12 +118,12 @@ mod tests {
         let (mut one, mut two) = (memory.share(), memory.share());
         one.set(7);
         two.set(4);
-        assert!(memory.is_short());
+        assert!(memory.is_exhausted());
         one.set(2);
-        assert_eq!((memory.held(), two.is_short(), two.has_plenty()), (6, false, false));
+        assert_eq!((memory.held(), two.is_exhausted(), two.may_read_ahead()), (6, false, false));
         drop(two);
         assert_eq!(memory.held(), 2);
         one.set(1);
-        assert!(one.has_plenty());
+        assert!(one.may_read_ahead());
     }
 }

@@ -7,7 +7,7 @@ use ipnet::IpNet;
 
 /// Networks that are not on the public internet, from the special-purpose registries of RFC 6890. In IPv6, everything
 /// outside `2000::/3` is also non-public.
-const SPECIAL: [&str; 17] = [
+const SPECIAL_PURPOSE_NETWORKS: [&str; 17] = [
     "0.0.0.0/8",
     "10.0.0.0/8",
     "100.64.0.0/10",
@@ -65,7 +65,7 @@ fn is_public(address: IpAddr) -> bool {
     let is_in = |network: &str| {
         network.parse::<IpNet>().expect("the built-in networks are valid CIDR blocks").contains(&address)
     };
-    (address.is_ipv4() || is_in("2000::/3")) && !SPECIAL.into_iter().any(is_in)
+    (address.is_ipv4() || is_in("2000::/3")) && !SPECIAL_PURPOSE_NETWORKS.into_iter().any(is_in)
 }
 
 #[cfg(test)]

@@ -68,24 +68,24 @@ pub(crate) fn check_not_protected(file: Option<&str>, content: &[u8]) -> Result<
         |own: Option<&Path>| file.zip(own).is_some_and(|(read, own)| identity(Path::new(read)) == identity(own));
     let contains = |value: &[u8]| memchr::memmem::find(content, value).is_some();
     if is_file(cluster.file.as_deref()) || cluster.values.iter().any(|value| contains(value)) {
-        return Err(PROTECTED.to_owned());
+        return Err(CLUSTER_SECRET_ERROR.to_owned());
     }
     let store = STORE.read().unwrap_or_else(PoisonError::into_inner);
     if is_file(store.file.as_deref()) || store.variable.as_ref().is_some_and(|(_, entry)| contains(entry.as_bytes())) {
-        return Err(STORE_PROTECTED.to_owned());
+        return Err(STORE_PASSWORD_ERROR.to_owned());
     }
     Ok(())
 }
 
-const PROTECTED: &str = "holds the cluster's secret, which flows and catalogs may not read";
-const STORE_PROTECTED: &str = "holds the store's password, which flows and catalogs may not read";
+const CLUSTER_SECRET_ERROR: &str = "holds the cluster's secret, which flows and catalogs may not read";
+const STORE_PASSWORD_ERROR: &str = "holds the store's password, which flows and catalogs may not read";
 
 fn read_variable(name: &str) -> Result<String, String> {
     if name == CLUSTER_VARIABLE {
-        return Err(PROTECTED.to_owned());
+        return Err(CLUSTER_SECRET_ERROR.to_owned());
     }
     if STORE.read().unwrap_or_else(PoisonError::into_inner).variable.as_ref().is_some_and(|(own, _)| *own == name) {
-        return Err(STORE_PROTECTED.to_owned());
+        return Err(STORE_PASSWORD_ERROR.to_owned());
     }
     let value = std::env::var(name).map_err(|_| "is not set on this node (or is not valid UTF-8)")?;
     check_not_protected(None, value.as_bytes()).map(|()| value)
@@ -121,7 +121,7 @@ pub fn resolve(secret: &Secret) -> Result<String, Reason> {
 }
 
 /// Like [`resolve`], but reads files on the blocking thread pool.
-pub(crate) async fn resolve_elsewhere(secret: &Secret) -> Result<String, Reason> {
+pub(crate) async fn resolve_async(secret: &Secret) -> Result<String, Reason> {
     let Secret::File(_) = secret else { return resolve(secret) };
     let secret = secret.clone();
     let read = tokio::task::spawn_blocking(move || resolve(&secret)).await;
@@ -189,7 +189,7 @@ mod tests {
         protect(b"c1u5ter-5ecret-0123456789abcdef0123456789");
         let copy = in_file(b"A=1\0TENURE_SECRET=c1u5ter-5ecret-0123456789abcdef0123456789\0");
         for refused in [copy, resolve(&Secret::Env(CLUSTER_VARIABLE.into()))] {
-            assert!(refused.unwrap_err().detail.ends_with(PROTECTED));
+            assert!(refused.unwrap_err().detail.ends_with(CLUSTER_SECRET_ERROR));
         }
     }
 }

@@ -16,7 +16,7 @@ const DAY_MICROS: i64 = 86_400_000_000;
 /// If `zoned` is true, the offset is applied, and a missing offset means UTC. Otherwise the offset is parsed and
 /// ignored, as PostgreSQL does.
 pub(crate) fn timestamp(text: &str, zoned: bool) -> Option<i64> {
-    let Some((day, rest)) = text.split_at_checked(10) else { return endless(text, i64::MIN, i64::MAX) };
+    let Some((day, rest)) = text.split_at_checked(10) else { return parse_infinity(text, i64::MIN, i64::MAX) };
     let days = i64::from(date(day)?);
     let (time, offset) = match rest.strip_prefix(['T', 't', ' ']) {
         Some(rest) => time_and_offset(rest.trim_start())?,
@@ -39,14 +39,14 @@ pub(crate) fn unix_millis(text: &str) -> Option<i64> {
 }
 
 /// Parses `-infinity` as `before` and `infinity` as `after`.
-fn endless<T>(text: &str, before: T, after: T) -> Option<T> {
+fn parse_infinity<T>(text: &str, before: T, after: T) -> Option<T> {
     let is = |word: &str| text.eq_ignore_ascii_case(word);
     if is("infinity") { Some(after) } else { is("-infinity").then_some(before) }
 }
 
 /// Formats a timestamp, without a time zone, in a form that every PostgreSQL server reads the same way: `2026-01-31
 /// 12:00:00.500000`.
-pub(crate) fn written(micros: i64) -> String {
+pub(crate) fn format_timestamp(micros: i64) -> String {
     match micros {
         i64::MAX => return "infinity".to_owned(),
         i64::MIN => return "-infinity".to_owned(),
@@ -67,7 +67,7 @@ pub(crate) fn written(micros: i64) -> String {
 
 /// Returns true if PostgreSQL might parse `text` as a timestamp, since it accepts many more formats than this module.
 /// Returns false for an ISO date that does not exist in the calendar, and for a plain number of seconds.
-pub(crate) fn may_be_one(text: &str) -> bool {
+pub(crate) fn may_be_timestamp(text: &str) -> bool {
     let is_iso = |day: &&str| matches!(day.as_bytes(), [_, _, _, _, b'-', _, _, b'-', ..]);
     let is_a_day = text.get(..10).filter(is_iso).is_none_or(|day| date(day).is_some());
     let is_number = digits(text).is_some() && text.len() != 8;
@@ -83,7 +83,7 @@ pub(crate) fn date(text: &str) -> Option<i32> {
     }
     let bytes = text.as_bytes();
     if bytes.len() != 10 || bytes[4] != b'-' || bytes[7] != b'-' {
-        return endless(text, i32::MIN, i32::MAX);
+        return parse_infinity(text, i32::MIN, i32::MAX);
     }
     let (year, month, day) = (digits(&text[..4])?, digits(&text[5..7])?, digits(&text[8..])?);
     let date = Date::from_calendar_date(year as i32, Month::try_from(month as u8).ok()?, day as u8).ok()?;
@@ -106,14 +106,14 @@ fn time_and_offset(text: &str) -> Option<(i64, i64)> {
 fn time_of_day(text: &str) -> Option<i64> {
     let (hours, rest) = text.split_at_checked(2)?;
     let (minutes, rest) = rest.strip_prefix(':')?.split_at_checked(2)?;
-    let (hours, minutes) = (two(hours)?, two(minutes)?);
+    let (hours, minutes) = (two_digits(hours)?, two_digits(minutes)?);
     let (seconds, micros) = match rest.strip_prefix(':') {
         None if rest.is_empty() => (0, 0),
         None => return None,
         Some(rest) => {
             let (seconds, fraction) = rest.split_at_checked(2)?;
             let fraction = if fraction.is_empty() { "0" } else { fraction.strip_prefix(['.', ','])? };
-            (two(seconds)?, fraction_micros(fraction)?)
+            (two_digits(seconds)?, fraction_micros(fraction)?)
         }
     };
     // 24:00 is the end of the day. A seconds value of 60 is a leap second, which rolls over into the next minute.
@@ -121,7 +121,7 @@ fn time_of_day(text: &str) -> Option<i64> {
     valid.then_some(((hours * 60 + minutes) * 60 + seconds) * 1_000_000 + micros)
 }
 
-fn two(text: &str) -> Option<i64> {
+fn two_digits(text: &str) -> Option<i64> {
     if text.len() == 2 { digits(text) } else { None }
 }
 
@@ -146,7 +146,7 @@ fn offset_micros(text: &str) -> Option<i64> {
         (hours, "") => (hours, "00"),
         (hours, minutes) => (hours, minutes.strip_prefix(':').unwrap_or(minutes)),
     };
-    let (hours, minutes) = (two(hours)?, two(minutes)?);
+    let (hours, minutes) = (two_digits(hours)?, two_digits(minutes)?);
     (hours < 16 && minutes < 60).then_some(sign * (hours * 60 + minutes) * 60_000_000)
 }
 
@@ -181,7 +181,7 @@ mod tests {
 
     #[test]
     fn an_offset_can_carry_a_time_beyond_the_first_and_the_last_year() {
-        let in_utc = |text| written(timestamp(text, true).unwrap());
+        let in_utc = |text| format_timestamp(timestamp(text, true).unwrap());
         assert_eq!(in_utc("9999-12-31T23:00:00-02:00"), "10000-01-01 01:00:00");
         assert_eq!(in_utc("0001-01-01T01:00:00+02:00"), "0000-12-31 23:00:00");
     }
@@ -226,7 +226,7 @@ mod tests {
             let micros = timestamp(&at(seconds), true).unwrap();
             prop_assert_eq!(timestamp(&at(seconds + 1), true).unwrap() - micros, 1_000_000);
             prop_assert_eq!(timestamp(&at(seconds), false).unwrap() - micros, offset * 3_600_000_000);
-            prop_assert_eq!(timestamp(&written(micros), true), Some(micros));
+            prop_assert_eq!(timestamp(&format_timestamp(micros), true), Some(micros));
             let next = format!("{year:04}-{month:02}-{:02}", day + 1);
             // 29 February only exists in leap years.
             if let Some(next) = date(&next) {

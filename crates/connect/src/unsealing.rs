@@ -13,7 +13,7 @@ use tenure_core::{
 };
 
 use crate::{
-    connectors::{Looked, SinkOpener},
+    connectors::{FenceTokens, SinkOpener},
     keyring::{self, KeySource},
     record::Position,
     sink::FlowSink,
@@ -28,7 +28,7 @@ pub struct Unsealing<T> {
 
 impl<T> Unsealing<T> {
     /// Wraps `inner`, using `keys` to decrypt secrets.
-    pub fn before(inner: T, keys: Arc<dyn KeySource>) -> Arc<Unsealing<T>> {
+    pub fn wrap(inner: T, keys: Arc<dyn KeySource>) -> Arc<Unsealing<T>> {
         Arc::new(Unsealing { inner: Arc::new(inner), keys })
     }
 }
@@ -56,8 +56,8 @@ impl<T: Opener + 'static> Opener for Unsealing<T> {
         Box::pin(async move { inner.check(&opened(spec, &*keys).await?).await })
     }
 
-    fn hurdle(&self, document: &Document) -> Option<Reason> {
-        self.inner.hurdle(document)
+    fn blocker(&self, document: &Document) -> Option<Reason> {
+        self.inner.blocker(document)
     }
 
     fn open(
@@ -88,18 +88,18 @@ impl<T: SinkOpener + 'static> SinkOpener for Unsealing<T> {
         Box::pin(async move { inner.open(with_open_sink(spec, &*keys).await?).await })
     }
 
-    fn look(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, Looked> {
+    fn read_fences(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, FenceTokens> {
         let (inner, keys) = (self.inner.clone(), self.keys.clone());
         Box::pin(async move {
-            let (mut open, mut looked) = (Vec::new(), Looked::new());
+            let (mut open, mut fences) = (Vec::new(), FenceTokens::new());
             for (flow, spec) in flows {
                 match with_open_sink(spec, &*keys).await {
                     Ok(spec) => open.push((flow, spec)),
-                    Err(reason) => drop(looked.insert(flow, Err(reason))),
+                    Err(reason) => drop(fences.insert(flow, Err(reason))),
                 }
             }
-            looked.extend(inner.look(open).await);
-            looked
+            fences.extend(inner.read_fences(open).await);
+            fences
         })
     }
 }

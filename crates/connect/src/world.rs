@@ -17,7 +17,7 @@ pub trait World: Send + Sync + 'static {
 
 impl dyn World {
     /// Returns the result of `work`, or drops `work` and returns `None` if it takes longer than `span`.
-    pub async fn within<T>(&self, span: Duration, work: impl Future<Output = T>) -> Option<T> {
+    pub async fn timeout<T>(&self, span: Duration, work: impl Future<Output = T>) -> Option<T> {
         match select(pin!(work), self.sleep(span)).await {
             Either::Left((done, _)) => Some(done),
             Either::Right(((), _)) => None,

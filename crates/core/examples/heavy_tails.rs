@@ -9,12 +9,12 @@ use std::collections::HashMap;
 
 use tenure_core::{
     id::{FlowId, NodeName, SessionId},
-    moment::Dice,
+    moment::Rng,
     placement::{
         FlowSlot, Location, Measured, Move, NodeSlot, PlacementInput, Policy, Processors,
         hashing::PlacementMethod,
         input::{Labels, SlotState},
-        plan, relieve,
+        plan, plan_swaps,
     },
     record::Why,
 };
@@ -22,29 +22,29 @@ use tenure_core::{
 const ROUND_MINUTES: usize = 5;
 const ROUNDS_PER_DAY: usize = 24 * 60 / ROUND_MINUTES;
 /// Number of rounds in an hour.
-const HOUR: usize = 60 / ROUND_MINUTES;
+const ROUNDS_PER_HOUR: usize = 60 / ROUND_MINUTES;
 const RUNS: u64 = 12;
 const DAYS: usize = 7;
 /// CPU available to each node, in thousandths of a processor.
 const PROCESSORS: u64 = 8000;
 /// Maximum CPU cost of one flow. A pipeline is a single task, so it cannot use more than one processor.
-const FLOW_MAX: f64 = 1000.0;
+const MAX_FLOW_COST: f64 = 1000.0;
 
 #[derive(Clone, Copy)]
-enum Way {
+enum Strategy {
     Fixed(PlacementMethod),
-    Trades,
+    Swaps,
     LessCapacity,
     MeasuredWeights,
 }
 
-const WAYS: [(Way, &str); 6] = [
-    (Way::Fixed(PlacementMethod::Planner), "even weights alone"),
-    (Way::Trades, "swaps"),
-    (Way::LessCapacity, "a busy node loses a tenth of its capacity for an hour"),
-    (Way::MeasuredWeights, "measured load as weight"),
-    (Way::Fixed(PlacementMethod::Consistent), "consistent hashing"),
-    (Way::Fixed(PlacementMethod::Bounded), "with bounded loads"),
+const STRATEGIES: [(Strategy, &str); 6] = [
+    (Strategy::Fixed(PlacementMethod::Planner), "even weights alone"),
+    (Strategy::Swaps, "swaps"),
+    (Strategy::LessCapacity, "a busy node loses a tenth of its capacity for an hour"),
+    (Strategy::MeasuredWeights, "measured load as weight"),
+    (Strategy::Fixed(PlacementMethod::Consistent), "consistent hashing"),
+    (Strategy::Fixed(PlacementMethod::Bounded), "with bounded loads"),
 ];
 
 /// The simulation's parameters, from the command line.
@@ -60,7 +60,7 @@ struct Model {
 
 fn main() {
     let given: Vec<f64> =
-        std::env::args().skip(1).map(|word| word.parse().expect("NODES FLOWS MEAN SEED ERROR NEIGHBOUR")).collect();
+        std::env::args().skip(1).map(|arg| arg.parse().expect("NODES FLOWS MEAN SEED ERROR NEIGHBOUR")).collect();
     let or = |at: usize, usual| given.get(at).copied().unwrap_or(usual);
     let (nodes, flows, mean, seed) = (or(0, 10.0) as usize, or(1, 1000.0) as usize, or(2, 0.6), or(3, 1.0) as u64);
     let model = Model { nodes, flows, mean, seed, error: or(4, 0.0), neighbour: or(5, 0.0) };
@@ -71,8 +71,8 @@ fn main() {
     println!(
         "| | busiest node, worst hour | node-hours above 90 % | moves an hour after day 1 | flows back within a day |"
     );
-    for (way, name) in WAYS {
-        let weeks = Vec::from_iter((seed..seed + RUNS).map(|seed| week(way, Model { seed, ..model })));
+    for (strategy, name) in STRATEGIES {
+        let weeks = Vec::from_iter((seed..seed + RUNS).map(|seed| week(strategy, Model { seed, ..model })));
         let [worst, over, moves, back] =
             [0, 1, 2, 3].map(|at| weeks.iter().map(|week| week[at]).sum::<f64>() / RUNS as f64);
         println!("| {name} | {worst:.0} % | {over:.1} | {moves:.1} | {back:.0} |");
@@ -80,9 +80,9 @@ fn main() {
 }
 
 /// Simulates one week and returns the four figures of a table row.
-fn week(way: Way, model: Model) -> [f64; 4] {
-    let mut dice = Dice::from_seed(model.seed).fork("errors");
-    let errors = (0..model.flows).map(|_| (model.error * normal(&mut dice)).exp()).collect();
+fn week(strategy: Strategy, model: Model) -> [f64; 4] {
+    let mut rng = Rng::from_seed(model.seed).fork("errors");
+    let errors = (0..model.flows).map(|_| (model.error * normal(&mut rng)).exp()).collect();
     let mut feeds = Feeds::new(model.flows, model.nodes, model.mean, model.seed);
     let mut cluster = Cluster {
         input: input(model.nodes, model.flows),
@@ -90,18 +90,18 @@ fn week(way: Way, model: Model) -> [f64; 4] {
         moved: Vec::new(),
         limited_until: vec![0; model.nodes],
     };
-    place(&mut cluster.input, if let Way::Fixed(method) = way { method } else { PlacementMethod::Planner });
+    place(&mut cluster.input, if let Strategy::Fixed(method) = strategy { method } else { PlacementMethod::Planner });
     let (mut busiest, mut over, mut moves, mut back, mut left) = (Vec::new(), 0, 0, 0, HashMap::new());
     for round in 0..DAYS * ROUNDS_PER_DAY {
         let costs = feeds.next(round);
         let mut wanted = cluster.per_node(costs.iter().copied());
-        if (round / HOUR).is_multiple_of(2) {
+        if (round / ROUNDS_PER_HOUR).is_multiple_of(2) {
             wanted.iter_mut().step_by(3).for_each(|wanted| *wanted += (model.neighbour * PROCESSORS as f64) as u64);
         }
         busiest
             .push(*wanted.iter().max().expect("the cluster has at least one node") as f64 * 100.0 / PROCESSORS as f64);
         over += wanted.iter().filter(|wanted| **wanted * 10 > PROCESSORS * 9).count();
-        cluster.moved = cluster.decide(way, round, &costs, &wanted);
+        cluster.moved = cluster.decide(strategy, round, &costs, &wanted);
         for Move { flow, from, to, .. } in cluster.moved.iter().cloned() {
             back += u32::from(left.get(&(flow.clone(), Some(to))).is_some_and(|at| round - at < ROUNDS_PER_DAY));
             moves += u32::from(round >= ROUNDS_PER_DAY);
@@ -109,8 +109,11 @@ fn week(way: Way, model: Model) -> [f64; 4] {
         }
         carry_out(&mut cluster.input, &cluster.moved);
     }
-    let worst = busiest.windows(HOUR).map(|hour| hour.iter().sum::<f64>() / HOUR as f64).fold(0.0, f64::max);
-    [worst, over as f64 / HOUR as f64, f64::from(moves) / ((DAYS - 1) * 24) as f64, f64::from(back)]
+    let worst = busiest
+        .windows(ROUNDS_PER_HOUR)
+        .map(|hour| hour.iter().sum::<f64>() / ROUNDS_PER_HOUR as f64)
+        .fold(0.0, f64::max);
+    [worst, over as f64 / ROUNDS_PER_HOUR as f64, f64::from(moves) / ((DAYS - 1) * 24) as f64, f64::from(back)]
 }
 
 struct Cluster {
@@ -134,20 +137,20 @@ impl Cluster {
         sums
     }
 
-    fn decide(&mut self, way: Way, round: usize, costs: &[u64], wanted: &[u64]) -> Vec<Move> {
-        match way {
-            Way::Fixed(_) => Vec::new(),
-            Way::Trades => relieve(&self.input, &self.measured(costs, wanted), &Policy::default()),
-            Way::MeasuredWeights => {
+    fn decide(&mut self, strategy: Strategy, round: usize, costs: &[u64], wanted: &[u64]) -> Vec<Move> {
+        match strategy {
+            Strategy::Fixed(_) => Vec::new(),
+            Strategy::Swaps => plan_swaps(&self.input, &self.measured(costs, wanted), &Policy::default()),
+            Strategy::MeasuredWeights => {
                 self.input.flows.iter_mut().zip(costs).for_each(|(flow, cost)| flow.weight = *cost.max(&1));
                 plan(&self.input, &Policy::default()).moves
             }
-            Way::LessCapacity => {
+            Strategy::LessCapacity => {
                 for (node, flows) in self.per_node(std::iter::repeat(1)).into_iter().enumerate() {
                     if round >= self.limited_until[node] {
                         let is_busy = wanted[node] * 10 > PROCESSORS * 7;
                         self.input.nodes[node].capacity = is_busy.then_some(flows * 9 / 10);
-                        self.limited_until[node] = round + HOUR * usize::from(is_busy);
+                        self.limited_until[node] = round + ROUNDS_PER_HOUR * usize::from(is_busy);
                     }
                 }
                 plan(&self.input, &Policy::default()).moves
@@ -195,9 +198,9 @@ fn input(nodes: usize, flows: usize) -> PlacementInput {
 }
 
 fn place(input: &mut PlacementInput, method: PlacementMethod) {
-    let homes = method.homes(input);
-    for (flow, home) in input.flows.iter_mut().zip(homes) {
-        flow.location = Location::On { node: home.unwrap(), asked: false };
+    let owners = method.owners(input);
+    for (flow, owner) in input.flows.iter_mut().zip(owners) {
+        flow.location = Location::On { node: owner.unwrap(), pinned: false };
     }
 }
 
@@ -205,7 +208,7 @@ fn carry_out(input: &mut PlacementInput, moves: &[Move]) {
     for m in moves {
         let node = input.node(&m.to).unwrap();
         let at = input.flows.binary_search_by(|flow| flow.id.cmp(&m.flow)).unwrap();
-        input.flows[at].location = Location::On { node, asked: false };
+        input.flows[at].location = Location::On { node, pinned: false };
         input.flows[at].epoch += 1;
     }
 }
@@ -216,42 +219,42 @@ fn carry_out(input: &mut PlacementInput, moves: &[Move]) {
 /// one of three markets, and is ten times busier during that market's eight hours a day. Its cost also drifts randomly
 /// from hour to hour.
 struct Feeds {
-    dice: Dice,
+    rng: Rng,
     base: Vec<f64>,
     market: Vec<usize>,
-    mood: Vec<f64>,
+    drift: Vec<f64>,
     scale: f64,
 }
 
 impl Feeds {
     fn new(flows: usize, nodes: usize, mean: f64, seed: u64) -> Feeds {
-        let mut dice = Dice::from_seed(seed).fork("feeds");
-        let base: Vec<f64> = (0..flows).map(|_| (1.5 * normal(&mut dice)).exp()).collect();
-        let market = (0..flows).map(|_| dice.below(3) as usize).collect();
+        let mut rng = Rng::from_seed(seed).fork("feeds");
+        let base: Vec<f64> = (0..flows).map(|_| (1.5 * normal(&mut rng)).exp()).collect();
+        let market = (0..flows).map(|_| rng.below(3) as usize).collect();
         // Averaged over a day, a feed runs at 0.4 of its full rate.
         let scale = mean * nodes as f64 * PROCESSORS as f64 / (base.iter().sum::<f64>() * 0.4);
-        Feeds { dice, base, market, mood: vec![0.0; flows], scale }
+        Feeds { rng, base, market, drift: vec![0.0; flows], scale }
     }
 
     fn next(&mut self, round: usize) -> Vec<u64> {
         let hour = (round * ROUND_MINUTES / 60) % 24;
         if (round * ROUND_MINUTES).is_multiple_of(60) {
-            for mood in &mut self.mood {
-                *mood = 0.8 * *mood + 0.3 * normal(&mut self.dice);
+            for drift in &mut self.drift {
+                *drift = 0.8 * *drift + 0.3 * normal(&mut self.rng);
             }
         }
-        let flows = self.base.iter().zip(&self.market).zip(&self.mood);
+        let flows = self.base.iter().zip(&self.market).zip(&self.drift);
         flows
-            .map(|((base, market), mood)| {
+            .map(|((base, market), drift)| {
                 let open = if hour / 8 == *market { 1.0 } else { 0.1 };
-                (base * open * mood.exp() * self.scale).min(FLOW_MAX) as u64
+                (base * open * drift.exp() * self.scale).min(MAX_FLOW_COST) as u64
             })
             .collect()
     }
 }
 
 /// Draws from the standard normal distribution, using the Box-Muller transform.
-fn normal(dice: &mut Dice) -> f64 {
-    let mut uniform = || (1 + dice.below(1 << 53)) as f64 / (1u64 << 53) as f64;
+fn normal(rng: &mut Rng) -> f64 {
+    let mut uniform = || (1 + rng.below(1 << 53)) as f64 / (1u64 << 53) as f64;
     (-2.0 * uniform().ln()).sqrt() * (std::f64::consts::TAU * uniform()).cos()
 }

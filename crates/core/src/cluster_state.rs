@@ -47,7 +47,7 @@ pub enum Fact {
     /// The record that a flow has stopped.
     StopRecord(FlowId, Option<Stored<StopRecord>>),
     /// The current coordinator.
-    Office(Option<Stored<CoordinatorRecord>>),
+    Leadership(Option<Stored<CoordinatorRecord>>),
     /// The cluster's ID and lineage.
     Cluster(Option<Stored<ClusterRecord>>),
     /// A catalog, which describes a list of feeds.
@@ -72,7 +72,7 @@ pub struct ClusterState {
     /// The stop record of each flow that has one.
     pub stop_records: BTreeMap<FlowId, Stored<StopRecord>>,
     /// The current coordinator, if there is one.
-    pub office: Option<Stored<CoordinatorRecord>>,
+    pub leadership: Option<Stored<CoordinatorRecord>>,
     /// The cluster's ID and lineage.
     pub cluster: Option<Stored<ClusterRecord>>,
     /// The catalogs, each of which describes a list of feeds.
@@ -106,8 +106,8 @@ impl ClusterState {
     }
 
     /// Returns true if the node is the coordinator.
-    pub fn has_office(&self, node: &NodeName) -> bool {
-        self.office.as_ref().is_some_and(|office| office.value.node == *node)
+    pub fn is_coordinator(&self, node: &NodeName) -> bool {
+        self.leadership.as_ref().is_some_and(|leadership| leadership.value.node == *node)
     }
 
     /// Returns the node's record, if `session` is still its current session.
@@ -134,21 +134,21 @@ impl Absorb for ClusterState {
 
     fn absorb(&mut self, fact: Fact) {
         match fact {
-            Fact::Flow(id, now) => keep(&mut self.flows, id, now),
-            Fact::Node(name, now) => keep(&mut self.nodes, name, now),
-            Fact::Cordon(name, now) => keep(&mut self.cordons, name, now),
-            Fact::Assignment(id, now) => keep(&mut self.assignments, id, now),
-            Fact::StopRecord(id, now) => keep(&mut self.stop_records, id, now),
-            Fact::Office(now) => self.office = now,
+            Fact::Flow(id, now) => insert_or_remove(&mut self.flows, id, now),
+            Fact::Node(name, now) => insert_or_remove(&mut self.nodes, name, now),
+            Fact::Cordon(name, now) => insert_or_remove(&mut self.cordons, name, now),
+            Fact::Assignment(id, now) => insert_or_remove(&mut self.assignments, id, now),
+            Fact::StopRecord(id, now) => insert_or_remove(&mut self.stop_records, id, now),
+            Fact::Leadership(now) => self.leadership = now,
             Fact::Cluster(now) => self.cluster = now,
-            Fact::Catalog(name, now) => keep(&mut self.catalogs, name, now),
-            Fact::Sync(name, now) => keep(&mut self.syncs, name, now),
+            Fact::Catalog(name, now) => insert_or_remove(&mut self.catalogs, name, now),
+            Fact::Sync(name, now) => insert_or_remove(&mut self.syncs, name, now),
             Fact::Sealing(now) => self.sealing = now,
         }
     }
 }
 
-fn keep<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, now: Option<V>) {
+fn insert_or_remove<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, now: Option<V>) {
     match now {
         Some(value) => drop(map.insert(key, value)),
         None => drop(map.remove(&key)),
@@ -184,7 +184,7 @@ impl fmt::Display for Fact {
             Fact::Cordon(name, now) => ("cordon", name.as_str(), now.as_ref().map(|s| s.modified)),
             Fact::Assignment(id, now) => ("assignment", id.as_str(), now.as_ref().map(|s| s.modified)),
             Fact::StopRecord(id, now) => ("verdict", id.as_str(), now.as_ref().map(|s| s.modified)),
-            Fact::Office(now) => ("office", "", now.as_ref().map(|s| s.modified)),
+            Fact::Leadership(now) => ("office", "", now.as_ref().map(|s| s.modified)),
             Fact::Cluster(now) => ("cluster", "", now.as_ref().map(|s| s.modified)),
             Fact::Catalog(name, now) => ("catalog", name.as_str(), now.as_ref().map(|s| s.modified)),
             Fact::Sync(name, now) => ("sync", name.as_str(), now.as_ref().map(|s| s.modified)),

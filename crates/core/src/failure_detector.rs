@@ -26,15 +26,15 @@ use crate::{
 
 /// Interval at which unfinished steps are repeated, because a message may be lost and a store without a leader accepts
 /// no writes.
-pub const AGAIN: Duration = Duration::from_millis(250);
+pub const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval between dials to a connected node whose own address has not accepted a connection yet.
-const STRANGER: Duration = Duration::from_secs(5);
+const UNVERIFIED_DIAL_INTERVAL: Duration = Duration::from_secs(5);
 /// Interval between dials to a node that has disconnected but that no server has found dead.
-const SELDOM: Duration = Duration::from_secs(1);
+const DISCONNECTED_DIAL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a finding stays valid. A server that still finds the node dead repeats its report.
-const FRESH: Duration = Duration::from_secs(2);
+const FINDING_TTL: Duration = Duration::from_secs(2);
 /// Delay between successive servers' attempts to write a suspicion, so that they do not all write it at once.
-const NEXT: Duration = Duration::from_millis(50);
+const WRITE_STAGGER_DELAY: Duration = Duration::from_millis(50);
 
 /// A node together with one of its sessions.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -52,7 +52,7 @@ pub struct FailureReport {
     pub gone: Incarnation,
     /// The reporting server.
     #[serde(rename = "says")]
-    pub says: NodeName,
+    pub reporter: NodeName,
 }
 
 /// An action that the runtime must perform for the failure detector.
@@ -61,19 +61,19 @@ pub enum Effect {
     /// Open a connection to the node, and pass the result to [`FailureDetector::dialed`].
     Dial(Incarnation),
     /// Send this report to every other server.
-    Tell(FailureReport),
+    Broadcast(FailureReport),
     /// Enough servers agree that the node is dead. Write the suspicion after this delay, unless another server has
     /// already done so. If the node was the store's leader, a new leader must be elected.
     Suspect(Incarnation, Duration),
     /// Clear the node's suspicion in the store, because the node is responding.
-    TakeBack(Incarnation),
+    ClearSuspicion(Incarnation),
 }
 
 /// The result of a server's attempt to connect to a node.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Dialed {
     /// The host accepted the connection.
-    Taken,
+    Accepted,
     /// The host actively refused the connection, so no process is listening on that port.
     Refused,
     /// The attempt timed out or failed with another error.
@@ -87,12 +87,12 @@ pub struct FailureDetector {
     /// Identifies this process, as opposed to an earlier process of the same node.
     holder: Holder,
     /// The node at the other end of each open connection, by connection ID.
-    lines: HashMap<u64, Incarnation>,
+    connections: HashMap<u64, Incarnation>,
     /// Connected nodes whose own address has not accepted a connection yet, with the time of the last attempt.
-    strangers: BTreeMap<Incarnation, Option<Moment>>,
+    unverified: BTreeMap<Incarnation, Option<Moment>>,
     /// The nodes whose address has accepted a connection, with the session in which it did. A refusal from any other
     /// address proves nothing, because that address may be wrong or firewalled.
-    open: BTreeMap<NodeName, SessionId>,
+    verified: BTreeMap<NodeName, SessionId>,
     cases: BTreeMap<Incarnation, Suspect>,
 }
 
@@ -100,85 +100,96 @@ pub struct FailureDetector {
 #[derive(Debug, Default)]
 struct Suspect {
     /// Whether the node's connection to this server was closed, with no message from the node since.
-    doubted: bool,
+    is_disconnected: bool,
     /// The servers that have found the node dead, with the time of each one's latest report.
     findings: BTreeMap<NodeName, Moment>,
     dialed: Option<Moment>,
-    passed: Option<Moment>,
+    agreed: Option<Moment>,
 }
 
 impl FailureDetector {
     /// Creates the detector for server `me`, with no known connections.
     pub fn new(me: NodeName, holder: Holder) -> FailureDetector {
-        let (lines, strangers, open, cases) = Default::default();
-        FailureDetector { me, holder, lines, strangers, open, cases }
+        let (connections, unverified, verified, cases) = Default::default();
+        FailureDetector { me, holder, connections, unverified, verified, cases }
     }
 
     /// Records a message from a node, which proves that the node is alive. `connection` must uniquely identify the
     /// connection on which the message arrived.
-    pub fn heard(&mut self, line: u64, incarnation: Incarnation, cluster_state: &ClusterState) -> Option<Effect> {
+    pub fn on_message(
+        &mut self,
+        connection: u64,
+        incarnation: Incarnation,
+        cluster_state: &ClusterState,
+    ) -> Option<Effect> {
         if let Some(case) = self.cases.get_mut(&incarnation) {
-            case.doubted = false;
+            case.is_disconnected = false;
             case.findings.remove(&self.me);
         }
-        if let Some(former) = self.lines.insert(line, incarnation.clone()).filter(|former| *former != incarnation) {
-            self.strangers.remove(&former);
+        if let Some(former) =
+            self.connections.insert(connection, incarnation.clone()).filter(|former| *former != incarnation)
+        {
+            self.unverified.remove(&former);
         }
-        if self.open.get(&incarnation.node) != Some(&incarnation.session) {
-            self.strangers.entry(incarnation.clone()).or_default();
+        if self.verified.get(&incarnation.node) != Some(&incarnation.session) {
+            self.unverified.entry(incarnation.clone()).or_default();
         }
-        cluster_state.is_suspected(&incarnation.node, incarnation.session).then_some(Effect::TakeBack(incarnation))
+        cluster_state
+            .is_suspected(&incarnation.node, incarnation.session)
+            .then_some(Effect::ClearSuspicion(incarnation))
     }
 
     /// Records that a connection was closed by the peer or by the peer's kernel.
-    pub fn closed(&mut self, line: u64) {
-        if let Some(incarnation) = self.lines.remove(&line) {
-            self.strangers.remove(&incarnation);
-            self.cases.entry(incarnation).or_default().doubted = true;
+    pub fn closed(&mut self, connection: u64) {
+        if let Some(incarnation) = self.connections.remove(&connection) {
+            self.unverified.remove(&incarnation);
+            self.cases.entry(incarnation).or_default().is_disconnected = true;
         }
     }
 
     /// Records the result of an [`Effect::Dial`].
     pub fn dialed(&mut self, now: Moment, gone: Incarnation, how: Dialed) -> Option<Effect> {
-        if how == Dialed::Taken {
-            self.open.insert(gone.node.clone(), gone.session);
-            self.strangers.remove(&gone);
+        if how == Dialed::Accepted {
+            self.verified.insert(gone.node.clone(), gone.session);
+            self.unverified.remove(&gone);
         }
-        let is_heard = self.lines.values().any(|speaks| *speaks == gone);
-        let was_open = self.open.get(&gone.node) == Some(&gone.session);
+        let is_connected = self.connections.values().any(|peer| *peer == gone);
+        let was_open = self.verified.get(&gone.node) == Some(&gone.session);
         let case = self.cases.get_mut(&gone)?;
-        if how != Dialed::Refused || is_heard || !was_open {
+        if how != Dialed::Refused || is_connected || !was_open {
             case.findings.remove(&self.me);
             return None;
         }
         case.findings.insert(self.me.clone(), now);
-        Some(Effect::Tell(FailureReport { gone, says: self.me.clone() }))
+        Some(Effect::Broadcast(FailureReport { gone, reporter: self.me.clone() }))
     }
 
     /// Records a report from another server.
-    pub fn told(&mut self, now: Moment, FailureReport { gone, says }: FailureReport) {
+    pub fn on_report(&mut self, now: Moment, FailureReport { gone, reporter: says }: FailureReport) {
         self.cases.entry(gone).or_default().findings.insert(says, now);
     }
 
     /// Returns true if the detector has unfinished work and needs to be polled.
     pub fn is_busy(&self) -> bool {
-        !self.cases.is_empty() || self.strangers.values().any(Option::is_none)
+        !self.cases.is_empty() || self.unverified.values().any(Option::is_none)
     }
 
     /// Returns the effects that are due. Call this after every event, and periodically while the detector is
     /// [busy](FailureDetector::is_busy).
     pub fn due(&mut self, now: Moment, cluster_state: &ClusterState) -> Vec<Effect> {
-        let is_due = |last: Option<Moment>, every| last.is_none_or(|last| now.since(last) >= every);
+        let is_due = |last: Option<Moment>, interval| last.is_none_or(|last| now.since(last) >= interval);
         let mut effects = Vec::new();
         // Clear our own suspicion, because there may be no other server to notice that we are alive.
         if let Some(mine) = cluster_state.nodes.get(&self.me)
             && mine.value.suspected
             && mine.value.holder == self.holder
         {
-            effects.push(Effect::TakeBack(Incarnation { node: self.me.clone(), session: mine.session() }));
+            effects.push(Effect::ClearSuspicion(Incarnation { node: self.me.clone(), session: mine.session() }));
         }
-        for (incarnation, dialed) in &mut self.strangers {
-            if cluster_state.is_live(&incarnation.node, incarnation.session) && is_due(*dialed, STRANGER) {
+        for (incarnation, dialed) in &mut self.unverified {
+            if cluster_state.is_live(&incarnation.node, incarnation.session)
+                && is_due(*dialed, UNVERIFIED_DIAL_INTERVAL)
+            {
                 *dialed = Some(now);
                 effects.push(Effect::Dial(incarnation.clone()));
             }
@@ -187,28 +198,30 @@ impl FailureDetector {
             return effects;
         }
         self.cases.retain(|incarnation, case| {
-            case.findings.retain(|_, said| now.since(*said) < FRESH);
-            cluster_state.is_live(&incarnation.node, incarnation.session) && (case.doubted || !case.findings.is_empty())
+            case.findings.retain(|_, reported_at| now.since(*reported_at) < FINDING_TTL);
+            cluster_state.is_live(&incarnation.node, incarnation.session)
+                && (case.is_disconnected || !case.findings.is_empty())
         });
-        let passed: Vec<Incarnation> =
-            self.cases.keys().filter(|incarnation| self.passes(incarnation, cluster_state)).cloned().collect();
-        let heard: BTreeSet<&Incarnation> = self.lines.values().collect();
+        let agreed: Vec<Incarnation> =
+            self.cases.keys().filter(|incarnation| self.is_agreed_dead(incarnation, cluster_state)).cloned().collect();
+        let connected: BTreeSet<&Incarnation> = self.connections.values().collect();
         for (incarnation, case) in &mut self.cases {
             // An earlier incarnation of this node is never dialled, because its address is now ours.
-            let every = if case.findings.is_empty() { SELDOM } else { AGAIN };
-            if !heard.contains(incarnation) && incarnation.node != self.me && is_due(case.dialed, every) {
+            let interval = if case.findings.is_empty() { DISCONNECTED_DIAL_INTERVAL } else { RETRY_INTERVAL };
+            if !connected.contains(incarnation) && incarnation.node != self.me && is_due(case.dialed, interval) {
                 case.dialed = Some(now);
                 effects.push(Effect::Dial(incarnation.clone()));
             }
             let rank = case.findings.keys().position(|name| *name == self.me);
             // A node that was already suspected may have become coordinator just before it died. The suspicion must
             // then be written again to remove its leadership.
-            let is_said = cluster_state.is_suspected(&incarnation.node, incarnation.session)
-                && !cluster_state.has_office(&incarnation.node);
-            if let Some(rank) = rank.filter(|_| !is_said && is_due(case.passed, AGAIN) && passed.contains(incarnation))
+            let is_recorded = cluster_state.is_suspected(&incarnation.node, incarnation.session)
+                && !cluster_state.is_coordinator(&incarnation.node);
+            if let Some(rank) =
+                rank.filter(|_| !is_recorded && is_due(case.agreed, RETRY_INTERVAL) && agreed.contains(incarnation))
             {
-                case.passed = Some(now);
-                effects.push(Effect::Suspect(incarnation.clone(), NEXT * rank as u32));
+                case.agreed = Some(now);
+                effects.push(Effect::Suspect(incarnation.clone(), WRITE_STAGGER_DELAY * rank as u32));
             }
         }
         effects
@@ -216,7 +229,7 @@ impl FailureDetector {
 
     /// Returns true if the servers agree that the node is dead. At least half of them must have reported it, and every
     /// server that has not must itself have been reported dead by at least half.
-    fn passes(&self, gone: &Incarnation, cluster_state: &ClusterState) -> bool {
+    fn is_agreed_dead(&self, gone: &Incarnation, cluster_state: &ClusterState) -> bool {
         let servers: Vec<Incarnation> = cluster_state
             .nodes
             .iter()

@@ -21,7 +21,7 @@ use crate::{
     cluster_state::{ClusterState, Stored},
     flow::{
         Document,
-        promise::{Fencing, promise, stops_on_lease_loss},
+        guarantees::{Fencing, guarantees, stops_on_lease_loss},
     },
     id::{FlowId, NodeName, SessionId},
     record::{Assignment, FencedBefore, Flow, Outcome, Phase, Purpose, StopRecord, Why},
@@ -37,7 +37,7 @@ pub struct Records<'p> {
     /// The flow's assignment, if it was ever assigned.
     pub assignment: Option<&'p Stored<Arc<Assignment>>>,
     /// The record of the flow's last stop.
-    pub verdict: Option<&'p Stored<StopRecord>>,
+    pub stop_record: Option<&'p Stored<StopRecord>>,
 }
 
 /// The state of a flow as derived from all of its records. A node is "live" if the assignment's session still exists in
@@ -45,7 +45,7 @@ pub struct Records<'p> {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Lifecycle {
     /// The flow should run, but no node holds it.
-    Homeless {
+    Unassigned {
         /// The reason why the flow needs a node.
         why: Why,
         /// A session that must have ended before the flow is assigned.
@@ -93,7 +93,7 @@ pub enum Lifecycle {
         after: Option<(NodeName, SessionId)>,
     },
     /// The flow can no longer be running anywhere. Only the stop record remains to be written.
-    ToJudge {
+    ToRecordStop {
         /// The outcome to record.
         outcome: Outcome,
         /// A session that must have ended before the stop is recorded.
@@ -117,8 +117,8 @@ impl<'p> Records<'p> {
     }
 
     fn of(cluster_state: &'p ClusterState, id: &'p FlowId, flow: &'p Stored<Arc<Flow>>) -> Records<'p> {
-        let (assignment, verdict) = (cluster_state.assignments.get(id), cluster_state.stop_records.get(id));
-        Records { id, flow, assignment, verdict }
+        let (assignment, stop_record) = (cluster_state.assignments.get(id), cluster_state.stop_records.get(id));
+        Records { id, flow, assignment, stop_record }
     }
 
     /// Derives the flow's lifecycle state. `cluster_state` is used to look up which sessions are live.
@@ -156,15 +156,15 @@ impl<'p> Records<'p> {
     }
 
     /// Returns true if the holder's process is suspected to be dead.
-    pub fn is_with_a_suspect(&self, cluster_state: &ClusterState) -> bool {
+    pub fn is_holder_suspected(&self, cluster_state: &ClusterState) -> bool {
         self.assignment.is_some_and(|holder| cluster_state.is_suspected(&holder.value.node, holder.value.session))
     }
 
     /// Returns true if the holder is suspected and a false suspicion would be harmless, because the next holder's claim
     /// fences it off. A flow that has no fence, or must not have a second reader, waits until the session has ended.
-    fn is_free_of_a_suspect(&self, cluster_state: &ClusterState, holder: &Assignment) -> bool {
+    fn can_fail_over_on_suspicion(&self, cluster_state: &ClusterState, holder: &Assignment) -> bool {
         let reads = holder.purpose == Purpose::Run;
-        self.is_with_a_suspect(cluster_state) && self.can_be_fenced() && !(reads && self.stops_on_lease_loss())
+        self.is_holder_suspected(cluster_state) && self.can_be_fenced() && !(reads && self.stops_on_lease_loss())
     }
 
     /// Returns the documents, current and former, that some holder may still be using.
@@ -172,7 +172,7 @@ impl<'p> Records<'p> {
         let flow: &'p Flow = &self.flow.value;
         // If the flow was never assigned, no node can be using its former documents.
         let none = FencedBefore { before: self.flow.modified, alone: true };
-        flow.forms(self.assignment.map_or(none, |a| a.value.fenced_before))
+        flow.active_documents(self.assignment.map_or(none, |a| a.value.fenced_before))
     }
 
     /// Returns true if the flow record has changed since it was last sent to the holder.
@@ -182,33 +182,35 @@ impl<'p> Records<'p> {
 
     /// Returns true if neither this owner nor any earlier one can write to the sink any more.
     fn is_fenced_off(&self, owner: &Assignment) -> bool {
-        self.verdict.is_some_and(|verdict| verdict.value.token.same_owner(owner.token) && !verdict.value.forced)
+        self.stop_record
+            .is_some_and(|stop_record| stop_record.value.token.same_owner(owner.token) && !stop_record.value.forced)
     }
 
     fn wants_to_run(&self, cluster_state: &ClusterState) -> Lifecycle {
         let Some(assignment) = self.assignment.map(|a| a.value.as_ref()) else {
-            return Lifecycle::Homeless { why: Why::New, after: None };
+            return Lifecycle::Unassigned { why: Why::New, after: None };
         };
         let stale = self.is_stale();
-        if !assignment.is_out() {
+        if !assignment.is_active() {
             // The stop record may belong to an earlier flow with the same ID that was deleted.
-            let of_another = self.verdict.is_some_and(|verdict| verdict.modified < self.flow.created);
+            let is_of_deleted_flow =
+                self.stop_record.is_some_and(|stop_record| stop_record.modified < self.flow.created);
             let why = match (self.is_fenced_off(assignment), stale) {
-                (true, _) if of_another => Why::New,
+                (true, _) if is_of_deleted_flow => Why::New,
                 (true, _) => Why::Resumed,
                 // A flow that was released before its latest change is treated as new.
                 (false, true) => Why::New,
                 (false, false) => Why::Released,
             };
-            return Lifecycle::Homeless { why, after: None };
+            return Lifecycle::Unassigned { why, after: None };
         }
         let node = assignment.node.clone();
         if !cluster_state.is_live(&node, assignment.session) {
             let after = Some((node.clone(), assignment.session));
-            return Lifecycle::Homeless { why: Why::HolderGone { node }, after };
+            return Lifecycle::Unassigned { why: Why::HolderGone { node }, after };
         }
-        if self.is_free_of_a_suspect(cluster_state, assignment) {
-            return Lifecycle::Homeless { why: Why::HolderGone { node }, after: None };
+        if self.can_fail_over_on_suspicion(cluster_state, assignment) {
+            return Lifecycle::Unassigned { why: Why::HolderGone { node }, after: None };
         }
         match (&assignment.phase, assignment.purpose) {
             (Phase::Held, Purpose::Run) => Lifecycle::Running { node, stale },
@@ -220,14 +222,14 @@ impl<'p> Records<'p> {
             // A node that is only raising the fence reads nothing and may not be eligible to run the flow, so the flow
             // is placed again.
             (Phase::Held | Phase::Leaving { .. } | Phase::Stopping, Purpose::Close) => {
-                Lifecycle::Homeless { why: Why::Resumed, after: None }
+                Lifecycle::Unassigned { why: Why::Resumed, after: None }
             }
-            (Phase::Released, _) => Lifecycle::Homeless { why: Why::Released, after: None },
+            (Phase::Released, _) => Lifecycle::Unassigned { why: Why::Released, after: None },
         }
     }
 
     fn wants_to_stop(&self, cluster_state: &ClusterState, outcome: Outcome) -> Lifecycle {
-        if self.verdict.is_some_and(|v| v.value.generation >= self.flow.modified && v.value.outcome == outcome) {
+        if self.stop_record.is_some_and(|v| v.value.generation >= self.flow.modified && v.value.outcome == outcome) {
             let forget = self.flow.value.forget && outcome == Outcome::Terminated;
             return if forget { Lifecycle::ToForget } else { Lifecycle::Stopped };
         }
@@ -235,14 +237,14 @@ impl<'p> Records<'p> {
             // This cluster never assigned the flow, but a worker from an earlier cluster may still be writing.
             return match self.has_a_fence() {
                 true => Lifecycle::ToClose { after: None },
-                false => Lifecycle::ToJudge { outcome, after: None },
+                false => Lifecycle::ToRecordStop { outcome, after: None },
             };
         };
-        if !assignment.is_out() {
+        if !assignment.is_active() {
             return if self.has_a_fence() && !self.is_fenced_off(assignment) {
                 Lifecycle::ToClose { after: None }
             } else {
-                Lifecycle::ToJudge { outcome, after: None }
+                Lifecycle::ToRecordStop { outcome, after: None }
             };
         }
         if !cluster_state.is_live(&assignment.node, assignment.session) {
@@ -250,10 +252,10 @@ impl<'p> Records<'p> {
             return if self.has_a_fence() {
                 Lifecycle::ToClose { after }
             } else {
-                Lifecycle::ToJudge { outcome, after }
+                Lifecycle::ToRecordStop { outcome, after }
             };
         }
-        if self.is_free_of_a_suspect(cluster_state, assignment) {
+        if self.can_fail_over_on_suspicion(cluster_state, assignment) {
             return Lifecycle::ToClose { after: None };
         }
         match (&assignment.phase, assignment.purpose) {
@@ -267,5 +269,5 @@ impl<'p> Records<'p> {
 }
 
 fn has_fence(document: &Document) -> bool {
-    promise(document).fencing == Fencing::Enforced
+    guarantees(document).fencing == Fencing::Enforced
 }

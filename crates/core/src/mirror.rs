@@ -44,7 +44,7 @@ impl<P: Absorb> Mirror<P> {
     }
 
     /// Applies an event from the watch.
-    pub fn hear(&mut self, event: WatchEvent<P::Fact>) {
+    pub fn apply(&mut self, event: WatchEvent<P::Fact>) {
         match event {
             WatchEvent::Begin => self.loading = Some(P::default()),
             WatchEvent::Has(fact) => self.loading.get_or_insert_default().absorb(fact),
@@ -111,29 +111,29 @@ mod tests {
     #[test]
     fn a_reader_never_sees_half_a_list() {
         let mut mirror = Mirror::new();
-        mirror.hear(WatchEvent::Begin);
-        mirror.hear(WatchEvent::Has((1, true)));
+        mirror.apply(WatchEvent::Begin);
+        mirror.apply(WatchEvent::Has((1, true)));
         assert!(mirror.cluster_state().is_none());
-        mirror.hear(WatchEvent::Ready(Revision(3)));
+        mirror.apply(WatchEvent::Ready(Revision(3)));
         assert_eq!(keys(&mirror), [1]);
 
-        mirror.hear(WatchEvent::Begin);
-        mirror.hear(WatchEvent::Has((2, true)));
+        mirror.apply(WatchEvent::Begin);
+        mirror.apply(WatchEvent::Has((2, true)));
         assert_eq!((keys(&mirror), mirror.is_current()), (vec![1], false));
-        mirror.hear(WatchEvent::Ready(Revision(9)));
+        mirror.apply(WatchEvent::Ready(Revision(9)));
         assert_eq!((keys(&mirror), mirror.is_current(), mirror.at()), (vec![2], true, Some(Revision(9))));
     }
 
     #[test]
     fn changes_and_progress_move_the_cluster_state() {
         let mut mirror = Mirror::new();
-        mirror.hear(WatchEvent::Begin);
-        mirror.hear(WatchEvent::Ready(Revision(1)));
-        mirror.hear(WatchEvent::Changed((5, true)));
-        mirror.hear(WatchEvent::Changed((5, false)));
-        mirror.hear(WatchEvent::Changed((6, true)));
-        mirror.hear(WatchEvent::At(Revision(4)));
-        mirror.hear(WatchEvent::At(Revision(2)));
+        mirror.apply(WatchEvent::Begin);
+        mirror.apply(WatchEvent::Ready(Revision(1)));
+        mirror.apply(WatchEvent::Changed((5, true)));
+        mirror.apply(WatchEvent::Changed((5, false)));
+        mirror.apply(WatchEvent::Changed((6, true)));
+        mirror.apply(WatchEvent::At(Revision(4)));
+        mirror.apply(WatchEvent::At(Revision(2)));
         assert_eq!((keys(&mirror), mirror.at()), (vec![6], Some(Revision(4))));
     }
 }

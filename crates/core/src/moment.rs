@@ -39,22 +39,22 @@ impl fmt::Display for Moment {
 /// A seeded random number generator. It is forked for each purpose, so that drawing more numbers in one place never
 /// changes the sequence in another. The algorithm is SplitMix64 (Steele, Lea, Flood, OOPSLA 2014).
 #[derive(Clone, Debug)]
-pub struct Dice(u64);
+pub struct Rng(u64);
 
-impl Dice {
+impl Rng {
     /// Creates a generator. The same seed produces the same sequence on every machine.
-    pub fn from_seed(seed: u64) -> Dice {
-        Dice(seed)
+    pub fn from_seed(seed: u64) -> Rng {
+        Rng(seed)
     }
 
     /// Returns an independent generator for one purpose. Forking does not advance the parent.
     #[must_use]
-    pub fn fork(&self, purpose: &str) -> Dice {
-        Dice(purpose.bytes().fold(self.0, |h, b| (h ^ u64::from(b)).wrapping_mul(0x0100_0000_01b3)))
+    pub fn fork(&self, purpose: &str) -> Rng {
+        Rng(purpose.bytes().fold(self.0, |h, b| (h ^ u64::from(b)).wrapping_mul(0x0100_0000_01b3)))
     }
 
     /// Returns 64 random bits.
-    pub fn roll(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let z = (self.0 ^ (self.0 >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
@@ -63,7 +63,7 @@ impl Dice {
 
     /// Returns a random number in `0..n`, or 0 if `n` is 0.
     pub fn below(&mut self, n: u64) -> u64 {
-        if n == 0 { 0 } else { self.roll() % n }
+        if n == 0 { 0 } else { self.next_u64() % n }
     }
 
     /// Returns a random duration from zero to `span` inclusive ("full jitter").
@@ -78,18 +78,18 @@ mod tests {
 
     #[test]
     fn the_same_seed_rolls_the_same_and_a_fork_does_not_disturb_its_parent() {
-        let mut plain = Dice::from_seed(7);
-        let mut forked = Dice::from_seed(7);
+        let mut plain = Rng::from_seed(7);
+        let mut forked = Rng::from_seed(7);
         let mut other = forked.fork("backoff");
-        assert_ne!(other.roll(), plain.clone().roll());
-        assert_eq!(plain.roll(), forked.roll());
+        assert_ne!(other.next_u64(), plain.clone().next_u64());
+        assert_eq!(plain.next_u64(), forked.next_u64());
     }
 
     #[test]
     fn jitter_stays_within_its_span() {
-        let mut dice = Dice::from_seed(1);
+        let mut rng = Rng::from_seed(1);
         let span = Duration::from_millis(10);
-        assert!((0..1000).all(|_| dice.jitter(span) <= span));
-        assert_eq!(dice.jitter(Duration::ZERO), Duration::ZERO);
+        assert!((0..1000).all(|_| rng.jitter(span) <= span));
+        assert_eq!(rng.jitter(Duration::ZERO), Duration::ZERO);
     }
 }

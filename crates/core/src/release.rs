@@ -73,7 +73,7 @@ pub const LATER: &[(&str, Release)] = &[
 ];
 
 /// Maximum number of nodes listed in an error message.
-const NAMED_MAX: usize = 3;
+const MAX_LISTED_NODES: usize = 3;
 
 /// A release of Tenure; later ones compare greater.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
@@ -194,10 +194,11 @@ impl fmt::Display for Release {
 
 impl fmt::Display for Unread {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let named = self.nodes.iter().take(NAMED_MAX).map(|(node, version)| format!("{node} (release {version})"));
+        let named =
+            self.nodes.iter().take(MAX_LISTED_NODES).map(|(node, version)| format!("{node} (release {version})"));
         f.write_str(&named.collect::<Vec<_>>().join(", "))?;
-        if self.nodes.len() > NAMED_MAX {
-            write!(f, " and {} more", self.nodes.len() - NAMED_MAX)?;
+        if self.nodes.len() > MAX_LISTED_NODES {
+            write!(f, " and {} more", self.nodes.len() - MAX_LISTED_NODES)?;
         }
         match self.place.trim_end_matches(".[]").split_once(".~") {
             Some((place, text)) => write!(f, " cannot read {text:?} in {place}")?,
@@ -234,8 +235,8 @@ mod tests {
     #[test]
     fn what_an_older_node_cannot_read_is_named_with_the_node() {
         let skips = sqlite(json!({ "on_conflict": "skip" }));
-        let said = refused(&skips, &["0.2.0", "0.1.0"]).unwrap();
-        assert_eq!(said, "n2 (release 0.1.0) cannot read sink.sqlite.on_conflict, which was added in release 0.2.0");
+        let message = refused(&skips, &["0.2.0", "0.1.0"]).unwrap();
+        assert_eq!(message, "n2 (release 0.1.0) cannot read sink.sqlite.on_conflict, which was added in release 0.2.0");
         assert_eq!(refused(&skips, &["0.2.0", "0.2.1", "0.10.0", "1.0.0"]), None);
         let url = json!({ "env": "PG" });
         let empty = document(json!({ "postgres": { "url": url, "table": "t", "empty_as_null": true } }));
@@ -308,8 +309,11 @@ mod tests {
 
     #[test]
     fn a_large_cluster_is_not_listed_in_full() {
-        let said = refused(&sqlite(json!({ "on_conflict": "skip" })), &["0.1.0"; 5]).unwrap();
-        assert!(said.starts_with("n1 (release 0.1.0), n2 (release 0.1.0), n3 (release 0.1.0) and 2 more "), "{said}");
+        let message = refused(&sqlite(json!({ "on_conflict": "skip" })), &["0.1.0"; 5]).unwrap();
+        assert!(
+            message.starts_with("n1 (release 0.1.0), n2 (release 0.1.0), n3 (release 0.1.0) and 2 more "),
+            "{message}"
+        );
     }
 
     #[test]

@@ -66,17 +66,17 @@ impl Default for Timing {
 
 /// The time allowed for one round of voting when the store changes leader, on top of the leader's lease and the
 /// election timeout.
-const VOTE_ROUND: Duration = Duration::from_millis(200);
+const VOTE_ROUND_PERIOD: Duration = Duration::from_millis(200);
 
 /// The part of the stop budget that is reserved for a strict flow whose pipeline does not exit when aborted. Within
 /// this time the node must detect that and exit the process.
-pub const ABORT_MAX: Duration = Duration::from_millis(500);
+pub const ABORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Timing {
     /// Returns the longest time that the embedded store is without a leader after the leader dies. The voters wait for
     /// the leader's lease to expire, then for an election timeout, then for a round of voting.
     pub fn failover_max(&self) -> Duration {
-        self.election_max * 2 + VOTE_ROUND
+        self.election_max * 2 + VOTE_ROUND_PERIOD
     }
 
     /// Returns the value of `valid` to use if none is configured. With a `ttl` above the default, it grows to 0.7 times
@@ -110,27 +110,27 @@ impl Timing {
     /// Validates the timing parameters. Returns one message for each inequality that does not hold, with its values and
     /// a suggested fix.
     pub fn check(&self) -> Result<(), Vec<String>> {
-        let mut wrong = Vec::new();
+        let mut errors = Vec::new();
         let silent_by = self.valid + self.stop_budget;
         let expires_after = self.earliest_expiry();
         if silent_by > expires_after {
-            wrong.push(format!(
+            errors.push(format!(
                 "T1: a node must stop its strict flows before its session can expire: session-valid {:?} + \
                  stop-budget {:?} = {silent_by:?} must not exceed session-ttl {:?} less the clock rate error \
                  ({expires_after:?}); raise session-ttl or lower session-valid",
                 self.valid, self.stop_budget, self.ttl
             ));
         }
-        if self.stop_budget < ABORT_MAX {
-            wrong.push(format!(
-                "stop-budget {:?} must be at least {ABORT_MAX:?}, because it can take that long to abort a \
+        if self.stop_budget < ABORT_TIMEOUT {
+            errors.push(format!(
+                "stop-budget {:?} must be at least {ABORT_TIMEOUT:?}, because it can take that long to abort a \
                  strict flow that does not stop on request",
                 self.stop_budget
             ));
         }
         let two_tries = self.renew + 2 * self.rpc_timeout;
         if two_tries > self.valid {
-            wrong.push(format!(
+            errors.push(format!(
                 "T2: a session must stay valid if one renewal is lost: renew {:?} + 2 x rpc-timeout {:?} = \
                  {two_tries:?} must not exceed session-valid {:?}; renew more often or raise session-valid",
                 self.renew, self.rpc_timeout, self.valid
@@ -138,7 +138,7 @@ impl Timing {
         }
         let ride = self.renew + self.failover_max() + self.rpc_timeout;
         if ride > self.valid {
-            wrong.push(format!(
+            errors.push(format!(
                 "T3: a change of the store's leader must not stop strict flows: renew {:?} + failover {:?} + rpc-timeout {:?} = {ride:?} \
                  must not exceed session-valid {:?}; shorten election-max or raise session-valid",
                 self.renew,
@@ -148,13 +148,13 @@ impl Timing {
             ));
         }
         if self.heartbeat * 2 >= self.election_min || self.election_min > self.election_max {
-            wrong.push(format!(
+            errors.push(format!(
                 "the store's heartbeat interval must be less than half of election-min, and election-min \
                  must not exceed election-max: heartbeat {:?}, election {:?} to {:?}",
                 self.heartbeat, self.election_min, self.election_max
             ));
         }
-        if wrong.is_empty() { Ok(()) } else { Err(wrong) }
+        if errors.is_empty() { Ok(()) } else { Err(errors) }
     }
 }
 
@@ -167,7 +167,7 @@ pub enum Standing {
     /// The session has not been renewed in time and may have expired. The node starts no flows. Strict flows stop, and
     /// fenced flows keep running as orphans.
     #[serde(rename = "doubtful")]
-    Doubtful,
+    Unconfirmed,
     /// The store reported that the session has ended. This state is final.
     Lost,
 }
@@ -215,13 +215,13 @@ impl Session {
         } else if now < self.valid_until() {
             Standing::Live
         } else {
-            Standing::Doubtful
+            Standing::Unconfirmed
         }
     }
 }
 
 /// How long a watch may lag behind a revision reported in a renewal response before it counts as stalled.
-pub const STALLED_AFTER: Duration = Duration::from_secs(1);
+pub const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Detects a stalled watch. Each renewal response proves that a revision was committed, and the watch is stalled if it
 /// does not reach that revision in time.
@@ -237,12 +237,12 @@ struct Awaited {
     revision: Revision,
     since: Moment,
     /// The time at which the watch last delivered an event or was reopened.
-    stirred: Moment,
+    last_activity: Moment,
 }
 
 impl StallDetector {
     /// Records that the watch has delivered all changes up to revision `at`.
-    pub fn heard(&mut self, at: Revision) {
+    pub fn on_revision(&mut self, at: Revision) {
         self.at = self.at.max(at);
         if self.awaited.as_ref().is_some_and(|awaited| self.at >= awaited.revision) {
             self.awaited = None;
@@ -252,29 +252,29 @@ impl StallDetector {
 
     /// Records that the watch has delivered an event, even if it is only part of a long listing. The watch may be
     /// lagging, but reopening it would discard its progress.
-    pub fn stirs(&mut self, now: Moment) {
+    pub fn on_activity(&mut self, now: Moment) {
         if let Some(awaited) = &mut self.awaited {
-            awaited.stirred = now;
+            awaited.last_activity = now;
         }
     }
 
     /// Records a committed revision from a renewal response, which the watch is expected to reach.
     pub fn expect(&mut self, now: Moment, committed: Revision) {
         if committed > self.at && self.awaited.is_none() {
-            self.awaited = Some(Awaited { revision: committed, since: now, stirred: now });
+            self.awaited = Some(Awaited { revision: committed, since: now, last_activity: now });
         }
     }
 
     /// Returns true if the watch should be reopened now. That happens when it is stalled and delivers no events, and
     /// again after each [`STALL_TIMEOUT`] until it does.
     pub fn must_reopen(&mut self, now: Moment) -> bool {
-        let Some(awaited) = self.awaited.as_mut().filter(|a| now >= a.since.after(STALLED_AFTER)) else { return false };
+        let Some(awaited) = self.awaited.as_mut().filter(|a| now >= a.since.after(STALL_TIMEOUT)) else { return false };
         self.stalled = true;
-        let mute = now >= awaited.stirred.after(STALLED_AFTER);
-        if mute {
-            awaited.stirred = now;
+        let is_idle = now >= awaited.last_activity.after(STALL_TIMEOUT);
+        if is_idle {
+            awaited.last_activity = now;
         }
-        mute
+        is_idle
     }
 
     /// Returns true while the watch is known to be lagging. The node starts no flows during that time.
@@ -288,7 +288,7 @@ impl StallDetector {
     }
 
     /// Resets the detector for a new session.
-    pub fn forget(&mut self) {
+    pub fn reset(&mut self) {
         *self = StallDetector::default();
     }
 }
@@ -297,7 +297,7 @@ impl fmt::Display for Standing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Standing::Live => "live",
-            Standing::Doubtful => "doubtful",
+            Standing::Unconfirmed => "doubtful",
             Standing::Lost => "lost",
         })
     }
@@ -317,13 +317,13 @@ mod tests {
         assert_eq!(s.standing(Moment(3499)), Standing::Live);
         s.acked(Moment(1000)); // The time at which the response arrived is irrelevant.
         assert_eq!(s.standing(Moment(4499)), Standing::Live);
-        assert_eq!(s.standing(Moment(4500)), Standing::Doubtful);
+        assert_eq!(s.standing(Moment(4500)), Standing::Unconfirmed);
     }
 
     #[test]
     fn a_confirmed_session_is_live_again() {
         let mut s = session(0);
-        assert_eq!(s.standing(Moment(9000)), Standing::Doubtful);
+        assert_eq!(s.standing(Moment(9000)), Standing::Unconfirmed);
         s.acked(Moment(8900));
         assert_eq!(s.standing(Moment(9000)), Standing::Live);
     }
@@ -354,7 +354,7 @@ mod tests {
         assert_eq!(names(Timing { ttl: Duration::from_millis(4590), ..good }), ["T1"]);
         assert_eq!(names(Timing { rpc_timeout: Duration::from_millis(1251), ..good }), ["T2", "T3"]);
         assert_eq!(names(Timing { election_max: Duration::from_millis(751), ..good }), ["T3"]);
-        let hasty = Timing { stop_budget: ABORT_MAX - Duration::from_millis(1), ..good };
+        let hasty = Timing { stop_budget: ABORT_TIMEOUT - Duration::from_millis(1), ..good };
         assert!(hasty.check().unwrap_err()[0].starts_with("stop-budget"));
         let slow = Timing { heartbeat: Duration::from_millis(150), ..good };
         assert!(slow.check().is_err());
@@ -408,7 +408,7 @@ mod tests {
     #[test]
     fn a_stalled_watch_is_found_and_until_it_hears_nothing_new_is_taken() {
         let mut h = StallDetector::default();
-        h.heard(Revision(5));
+        h.on_revision(Revision(5));
         h.expect(Moment(0), Revision(5));
         assert!(!h.must_reopen(Moment(9999)), "the watch has already reached that revision");
         h.expect(Moment(10_000), Revision(6));
@@ -416,7 +416,7 @@ mod tests {
         assert!(h.must_reopen(Moment(11_000)) && h.is_stalled());
         assert!(!h.must_reopen(Moment(11_500)), "the watch is reopened at most once a second");
         assert!(h.must_reopen(Moment(12_000)));
-        h.heard(Revision(6));
+        h.on_revision(Revision(6));
         assert!(!h.is_stalled() && !h.must_reopen(Moment(99_999)));
     }
 
@@ -425,7 +425,7 @@ mod tests {
         let mut h = StallDetector::default();
         h.expect(Moment(0), Revision(6));
         for now in (100..3000).step_by(100) {
-            h.stirs(Moment(now));
+            h.on_activity(Moment(now));
             assert!(!h.must_reopen(Moment(now)), "the listing is still making progress");
         }
         assert!(h.is_stalled(), "the watch is lagging nevertheless");

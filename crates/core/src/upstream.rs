@@ -18,32 +18,32 @@ pub struct Limit {
     /// The number of connections allowed per window. At least one.
     pub connections: u32,
     /// The length of the window. Never zero.
-    pub within: Duration,
+    pub window: Duration,
 }
 
 /// The number of connections allowed in the first ramp-up step after an upstream has closed many at once, as it does
 /// when it restarts.
-const FIRST: u32 = 16;
+const INITIAL_RAMP_CONNECTIONS: u32 = 16;
 /// The length of a ramp-up step. The number of connections doubles with each step. The ramp is gradual because a
 /// refusal takes time to arrive, and all connections opened in the meantime are refused too.
-const STEP: Duration = Duration::from_millis(250);
+const RAMP_STEP_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the ramp-up lasts after an upstream has closed many connections at once.
-const RUSH: Duration = Duration::from_secs(10);
+const RAMP_PERIOD: Duration = Duration::from_secs(10);
 /// The number of connections allowed per second just after an upstream has refused one.
-const CAREFUL: u32 = 5;
+const INITIAL_LEARNED_RATE: u32 = 5;
 /// The learned rate doubles after each interval of this length without a refusal.
-const DOUBLES_AFTER: Duration = Duration::from_secs(5);
+const DOUBLING_INTERVAL: Duration = Duration::from_secs(5);
 /// The learned limit is dropped after this many doublings, because it then exceeds the rate at which a node starts
 /// flows.
-const DOUBLINGS: u64 = 8;
+const MAX_DOUBLINGS: u64 = 8;
 /// The number of connections that must close within [`SECOND`] to implicate the upstream rather than a single feed. To
 /// count as refusals, they must also be most of the recently opened connections.
-const CLOSED: usize = 3;
-const SECOND: Duration = Duration::from_secs(1);
+const MIN_CLOSED_CONNECTIONS: usize = 3;
+const RATE_WINDOW: Duration = Duration::from_secs(1);
 
 /// Maximum time for which a rate limit aimed at one flow delays the others. The limit may apply to only one customer,
 /// so after this time the next flow tries again.
-const OTHERS_WAIT: Duration = Duration::from_secs(60);
+const MAX_SHARED_DELAY: Duration = Duration::from_secs(60);
 
 /// Decides when new connections to one upstream may be opened.
 #[derive(Clone, Debug, Default)]
@@ -57,13 +57,13 @@ pub struct Pace {
     /// When recent established connections were lost.
     lost: VecDeque<Moment>,
     /// When many connections were last lost at once, which starts a ramp-up.
-    rush: Option<Moment>,
+    ramp_started: Option<Moment>,
     /// When a connection was last refused.
     refused: Option<Moment>,
     /// The upstream asked for no new connections before this time.
     silent_until: Moment,
     /// The flows that were individually told to wait, and until when.
-    told: BTreeMap<FlowId, Moment>,
+    flow_delays: BTreeMap<FlowId, Moment>,
 }
 
 /// The cause of a delay to new connections.
@@ -74,7 +74,7 @@ pub enum Throttle {
     /// The upstream has refused connections, and this is the rate that it is estimated to accept.
     Learned(Limit),
     /// The upstream asked clients to wait, and this much time remains.
-    Asked(Duration),
+    Requested(Duration),
 }
 
 impl Pace {
@@ -88,19 +88,19 @@ impl Pace {
     /// # Errors
     /// Returns the time at which to try again.
     pub fn open(&mut self, now: Moment) -> Result<(), Moment> {
-        let kept = self.limit.map_or(SECOND, |limit| limit.within.max(SECOND));
+        let kept = self.limit.map_or(RATE_WINDOW, |limit| limit.window.max(RATE_WINDOW));
         while self.opened.front().is_some_and(|first| *first <= now && now.since(*first) >= kept) {
             self.opened.pop_front();
         }
         let set = self.limit.and_then(|limit| {
             let last = self.opened.len().checked_sub(limit.connections as usize)?;
-            Some(self.opened[last].after(limit.within))
+            Some(self.opened[last].after(limit.window))
         });
         // Space connections evenly, because the response to one may show that the next would be too many.
         let next = self
             .learned(now)
-            .or_else(|| self.first_steps(now))
-            .and_then(|Limit { connections, within }| Some(self.opened.back()?.after(within / connections)));
+            .or_else(|| self.ramp_limit(now))
+            .and_then(|Limit { connections, window: within }| Some(self.opened.back()?.after(within / connections)));
         let at = set.into_iter().chain(next).fold(self.silent_until, Moment::max);
         if at > now {
             return Err(at);
@@ -117,74 +117,75 @@ impl Pace {
 
     /// Like `refused`, for a rate limit that may apply only to `flow`.
     pub fn refused_one(&mut self, now: Moment, flow: &FlowId, wait: Duration) {
-        self.told.retain(|_, until| *until > now);
-        if wait > OTHERS_WAIT {
-            self.told.insert(flow.clone(), now.after(wait));
+        self.flow_delays.retain(|_, until| *until > now);
+        if wait > MAX_SHARED_DELAY {
+            self.flow_delays.insert(flow.clone(), now.after(wait));
         }
-        self.refused(now, wait.min(OTHERS_WAIT));
+        self.refused(now, wait.min(MAX_SHARED_DELAY));
     }
 
     /// Returns how much longer `flow` has been asked to wait, if at all.
-    pub fn asked_of(&self, now: Moment, flow: &FlowId) -> Option<Duration> {
-        self.told.get(flow).map(|until| until.since(now)).filter(|wait| !wait.is_zero())
+    pub fn delay_for(&self, now: Moment, flow: &FlowId) -> Option<Duration> {
+        self.flow_delays.get(flow).map(|until| until.since(now)).filter(|wait| !wait.is_zero())
     }
 
     /// True if this state holds nothing that would affect the next connection, so that it can be dropped.
     pub fn is_forgettable(&self, now: Moment) -> bool {
-        self.hurdle(now).is_none() && self.told.values().all(|until| *until <= now)
+        self.throttle(now).is_none() && self.flow_delays.values().all(|until| *until <= now)
     }
 
     /// Records that the upstream closed an established connection.
     pub fn lost(&mut self, now: Moment) {
         note(&mut self.lost, now);
-        if self.lost.len() >= CLOSED {
-            (self.rush, self.lost) = (Some(now), VecDeque::new());
+        if self.lost.len() >= MIN_CLOSED_CONNECTIONS {
+            (self.ramp_started, self.lost) = (Some(now), VecDeque::new());
         }
     }
 
     /// Records that the upstream closed a connection without giving a reason. Closing within a second of `opened` may
     /// be a refusal. Pass `None` for `opened` if the connection received data, in which case it counts as lost.
     pub fn closed(&mut self, opened: Option<Moment>, now: Moment) {
-        if opened.is_none_or(|opened| now.since(opened) >= SECOND) {
+        if opened.is_none_or(|opened| now.since(opened) >= RATE_WINDOW) {
             return self.lost(now);
         }
         note(&mut self.closed, now);
-        let just_now = |all: &VecDeque<Moment>| all.iter().filter(|at| now.since(**at) < STEP).count();
+        let just_now = |all: &VecDeque<Moment>| all.iter().filter(|at| now.since(**at) < RAMP_STEP_INTERVAL).count();
         let is_most = just_now(&self.closed) * 2 > just_now(&self.opened);
-        if self.learned(now).is_some() || (self.closed.len() >= CLOSED && is_most) {
+        if self.learned(now).is_some() || (self.closed.len() >= MIN_CLOSED_CONNECTIONS && is_most) {
             self.refused(now, Duration::ZERO);
         }
     }
 
     /// Returns the throttle that currently applies to new connections, ignoring any ramp-up.
-    pub fn hurdle(&self, now: Moment) -> Option<Throttle> {
+    pub fn throttle(&self, now: Moment) -> Option<Throttle> {
         let wait = self.silent_until.since(now);
-        let asked = (wait > SECOND).then_some(Throttle::Asked(wait));
-        asked.or_else(|| self.learned(now).map(Throttle::Learned)).or_else(|| self.limit.map(Throttle::Set))
+        let requested = (wait > RATE_WINDOW).then_some(Throttle::Requested(wait));
+        requested.or_else(|| self.learned(now).map(Throttle::Learned)).or_else(|| self.limit.map(Throttle::Set))
     }
 
     fn learned(&self, now: Moment) -> Option<Limit> {
-        let doublings = now.since(self.refused?).as_secs() / DOUBLES_AFTER.as_secs();
-        (doublings < DOUBLINGS).then(|| Limit { connections: CAREFUL << doublings, within: SECOND })
+        let doublings = now.since(self.refused?).as_secs() / DOUBLING_INTERVAL.as_secs();
+        (doublings < MAX_DOUBLINGS)
+            .then(|| Limit { connections: INITIAL_LEARNED_RATE << doublings, window: RATE_WINDOW })
     }
 
-    fn first_steps(&self, now: Moment) -> Option<Limit> {
-        self.rush.filter(|rush| now.since(*rush) < RUSH)?;
+    fn ramp_limit(&self, now: Moment) -> Option<Limit> {
+        self.ramp_started.filter(|ramp_started| now.since(*ramp_started) < RAMP_PERIOD)?;
         let within = |span| self.opened.iter().rev().take_while(|opened| now.since(**opened) < span).count();
-        let before = within(STEP * 2) - within(STEP);
-        Some(Limit { connections: FIRST.max(before as u32 * 2), within: STEP })
+        let before = within(RAMP_STEP_INTERVAL * 2) - within(RAMP_STEP_INTERVAL);
+        Some(Limit { connections: INITIAL_RAMP_CONNECTIONS.max(before as u32 * 2), window: RAMP_STEP_INTERVAL })
     }
 }
 
 /// Appends `now` to a list of events, and drops those older than [`SECOND`].
 fn note(latest: &mut VecDeque<Moment>, now: Moment) {
-    latest.retain(|at| now.since(*at) < SECOND);
+    latest.retain(|at| now.since(*at) < RATE_WINDOW);
     latest.push_back(now);
 }
 
 impl fmt::Display for Limit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let span = Span(self.within).to_string();
+        let span = Span(self.window).to_string();
         write!(f, "{}/{}", self.connections, if span == "1s" { "s" } else { &span })
     }
 }
@@ -197,12 +198,12 @@ impl FromStr for Limit {
         let (connections, span) = text.split_once('/').ok_or_else(bad)?;
         let span = span.trim();
         let span = if span.starts_with(|c: char| c.is_ascii_digit()) { span.to_owned() } else { format!("1{span}") };
-        let Span(within) = span.parse().map_err(|_| bad())?;
+        let Span(window) = span.parse().map_err(|_| bad())?;
         let connections = connections.trim().parse().map_err(|_| bad())?;
-        if connections == 0 || within.is_zero() {
+        if connections == 0 || window.is_zero() {
             return Err(format!("{text:?} allows no connections; write a limit such as 8/s or 300/5m"));
         }
-        Ok(Limit { connections, within })
+        Ok(Limit { connections, window })
     }
 }
 
@@ -219,7 +220,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use super::*;
-    use crate::{flow::supervisor::backoff_span, moment::Dice};
+    use crate::{flow::supervisor::backoff_span, moment::Rng};
 
     /// A host with a token-bucket limit, as exchanges document theirs: a rate per second plus a burst.
     struct Host {
@@ -244,24 +245,24 @@ mod tests {
     /// until all had reconnected.
     fn come_back(feeds: u32, limit: Option<Limit>, round_trip: Duration, seed: u64) -> (u32, Moment) {
         let mut host = Host { per_second: 8.0, burst: 20.0, tokens: 20.0, at: Moment(0) };
-        let (mut pace, mut dice) = (Pace::new(limit), Dice::from_seed(seed));
+        let (mut pace, mut rng) = (Pace::new(limit), Rng::from_seed(seed));
         let (mut refused, mut open, mut last) = (0, 0, Moment(0));
         // The scheduled connection attempts, and the responses in flight.
         let mut due = BTreeMap::new();
-        let mut answers: BTreeMap<(Moment, u32), (bool, u32)> = BTreeMap::new();
+        let mut responses: BTreeMap<(Moment, u32), (bool, u32)> = BTreeMap::new();
         for feed in 0..feeds {
             pace.lost(Moment(1000));
-            due.insert((Moment(1000).after(dice.jitter(backoff_span(1))), feed), 1);
+            due.insert((Moment(1000).after(rng.jitter(backoff_span(1))), feed), 1);
         }
         for now in (1000..200_000).map(Moment) {
-            while let Some(entry) = answers.first_entry().filter(|entry| entry.key().0 <= now) {
+            while let Some(entry) = responses.first_entry().filter(|entry| entry.key().0 <= now) {
                 let ((_, feed), (accepted, failures)) = entry.remove_entry();
                 if accepted {
                     (open, last) = (open + 1, now);
                 } else {
                     refused += 1;
                     pace.closed(Some(now), now);
-                    due.insert((now.after(dice.jitter(backoff_span(failures + 1))), feed), failures + 1);
+                    due.insert((now.after(rng.jitter(backoff_span(failures + 1))), feed), failures + 1);
                 }
             }
             while let Some(entry) = due.first_entry().filter(|entry| entry.key().0 <= now) {
@@ -269,7 +270,7 @@ mod tests {
                     break;
                 }
                 let ((_, feed), failures) = entry.remove_entry();
-                answers.insert((now.after(round_trip), feed), (host.accepts(now), failures));
+                responses.insert((now.after(round_trip), feed), (host.accepts(now), failures));
             }
             if open == feeds {
                 return (refused, Moment(last.0 - 1000));
@@ -300,7 +301,7 @@ mod tests {
         };
         assert!((100..200).contains(&opened(&mut pace, 1)));
         assert!(opened(&mut pace, 1001) > 500);
-        assert_eq!(pace.hurdle(Moment(2000)), None);
+        assert_eq!(pace.throttle(Moment(2000)), None);
     }
 
     #[test]
@@ -309,13 +310,13 @@ mod tests {
         for now in [500, 1000, 2000, 4000].map(Moment) {
             pace.open(now).unwrap();
             pace.closed(Some(now), now);
-            assert_eq!(pace.hurdle(now), None);
+            assert_eq!(pace.throttle(now), None);
         }
         pace.closed(Some(Moment(4500)), Moment(4500));
         pace.closed(Some(Moment(4600)), Moment(4600));
-        assert_eq!(pace.hurdle(Moment(4600)), Some(Throttle::Learned("5/s".parse().unwrap())));
-        assert_eq!(pace.hurdle(Moment(15_000)), Some(Throttle::Learned("20/s".parse().unwrap())), "it grows");
-        assert_eq!(pace.hurdle(Moment(50_000)), None, "and is forgotten");
+        assert_eq!(pace.throttle(Moment(4600)), Some(Throttle::Learned("5/s".parse().unwrap())));
+        assert_eq!(pace.throttle(Moment(15_000)), Some(Throttle::Learned("20/s".parse().unwrap())), "it grows");
+        assert_eq!(pace.throttle(Moment(50_000)), None, "and is forgotten");
     }
 
     #[test]
@@ -323,7 +324,7 @@ mod tests {
         let mut pace = Pace::default();
         pace.refused(Moment(1000), Duration::from_secs(60));
         pace.refused(Moment(1500), Duration::ZERO);
-        assert_eq!(pace.hurdle(Moment(2000)), Some(Throttle::Asked(Duration::from_secs(59))));
+        assert_eq!(pace.throttle(Moment(2000)), Some(Throttle::Requested(Duration::from_secs(59))));
         assert_eq!(pace.open(Moment(2000)), Err(Moment(61_000)));
         assert_eq!(pace.open(Moment(61_000)), Ok(()));
     }
@@ -341,13 +342,13 @@ mod tests {
         for (text, written) in [("8/s", "8/s"), ("8 / 1s", "8/s"), ("300/5m", "300/5m"), ("10/m", "10/1m")] {
             assert_eq!(text.parse::<Limit>().unwrap().to_string(), written);
         }
-        for (text, says) in [
+        for (text, expected) in [
             ("8", "such as 8/s"),
             ("0/s", "allows no connections"),
             ("8/0s", "no connections"),
             ("x/s", "not a connection limit"),
         ] {
-            assert!(text.parse::<Limit>().unwrap_err().contains(says), "{text}");
+            assert!(text.parse::<Limit>().unwrap_err().contains(expected), "{text}");
         }
     }
 }

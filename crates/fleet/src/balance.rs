@@ -21,13 +21,13 @@ pub struct Balance {
     /// Number of rows that repeat an already counted (feed, seq) pair.
     pub duplicated: u64,
     /// Number of rows that match no sent record, because the feed or the sequence number does not exist.
-    pub strange: u64,
+    pub unexpected: u64,
 }
 
 impl Balance {
     /// Whether the database holds every sent record exactly once, and nothing else.
     pub fn is_even(&self) -> bool {
-        self.lost == 0 && self.duplicated == 0 && self.strange == 0
+        self.lost == 0 && self.duplicated == 0 && self.unexpected == 0
     }
 }
 
@@ -41,7 +41,7 @@ impl fmt::Display for Balance {
 
 /// Checks rows off against the produced records. Uses one bit per record, so millions of records fit in memory.
 #[derive(Debug)]
-pub struct Count {
+pub struct RowCounter {
     feeds: HashMap<String, SequenceSet>,
     balance: Balance,
 }
@@ -63,11 +63,11 @@ impl SequenceSet {
     }
 }
 
-impl Count {
+impl RowCounter {
     /// Creates an empty counter. `produced` holds the number of records of each feed; records are numbered from 1.
-    pub fn of(produced: &BTreeMap<String, u64>) -> Count {
+    pub fn of(produced: &BTreeMap<String, u64>) -> RowCounter {
         let seen = |produced: u64| SequenceSet { produced, bits: vec![0; produced.div_ceil(64) as usize] };
-        Count {
+        RowCounter {
             feeds: produced.iter().map(|(feed, produced)| (feed.clone(), seen(*produced))).collect(),
             balance: Balance { sent: produced.values().sum(), ..Balance::default() },
         }
@@ -78,7 +78,7 @@ impl Count {
         match self.feeds.get_mut(feed).and_then(|seen| seen.mark(seq)) {
             Some(true) => self.balance.stored += 1,
             Some(false) => self.balance.duplicated += 1,
-            None => self.balance.strange += 1,
+            None => self.balance.unexpected += 1,
         }
     }
 
@@ -101,10 +101,10 @@ impl Count {
 
 /// Counts the rows of an SQLite table with the columns `feed` and `seq`, without modifying the database. A table that
 /// does not exist yet counts as empty. Any other failure returns an error that names the file.
-pub fn count_sqlite(file: &Path, table: &str, produced: &BTreeMap<String, u64>) -> io::Result<Count> {
-    let mut count = Count::of(produced);
+pub fn count_sqlite(file: &Path, table: &str, produced: &BTreeMap<String, u64>) -> io::Result<RowCounter> {
+    let mut count = RowCounter::of(produced);
     if file.exists() {
-        rows(file, table, |feed, seq| count.row(feed, seq)).map_err(|error| named(file, &error))?;
+        rows(file, table, |feed, seq| count.row(feed, seq)).map_err(|error| file_error(file, &error))?;
     }
     Ok(count)
 }
@@ -142,7 +142,7 @@ fn quoted(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
-fn named(file: &Path, error: &rusqlite::Error) -> io::Error {
+fn file_error(file: &Path, error: &rusqlite::Error) -> io::Error {
     io::Error::other(format!("cannot count the rows of {}: {error}", file.display()))
 }
 
@@ -155,7 +155,7 @@ mod tests {
     }
 
     fn balance(rows: impl IntoIterator<Item = (&'static str, i64)>) -> Balance {
-        let mut count = Count::of(&produced());
+        let mut count = RowCounter::of(&produced());
         rows.into_iter().for_each(|(feed, seq)| count.row(feed, seq));
         count.balance()
     }
@@ -175,7 +175,7 @@ mod tests {
         let mut rows = all();
         rows.retain(|row| *row != ("f001", 65));
         assert_eq!(balance(rows.clone()), Balance { sent: 73, stored: 72, lost: 1, ..Balance::default() });
-        let mut count = Count::of(&produced());
+        let mut count = RowCounter::of(&produced());
         rows.into_iter().for_each(|(feed, seq)| count.row(feed, seq));
         assert_eq!(count.missing(10), [("f001".to_owned(), 65)]);
     }
@@ -191,15 +191,15 @@ mod tests {
 
     #[test]
     fn rows_that_were_never_sent_are_not_counted_as_stored() {
-        let strange = [("f000", 0), ("f000", 4), ("f000", -1), ("f002", 1), ("f000", i64::MAX)];
-        let balance = balance(all().into_iter().chain(strange));
-        assert_eq!((balance.stored, balance.strange, balance.lost), (73, 5, 0));
+        let unexpected = [("f000", 0), ("f000", 4), ("f000", -1), ("f002", 1), ("f000", i64::MAX)];
+        let balance = balance(all().into_iter().chain(unexpected));
+        assert_eq!((balance.stored, balance.unexpected, balance.lost), (73, 5, 0));
         assert!(!balance.is_even());
     }
 
     #[test]
     fn the_lines_are_those_that_scripts_read() {
-        let balance = Balance { sent: 5, stored: 4, lost: 1, duplicated: 2, strange: 0 };
+        let balance = Balance { sent: 5, stored: 4, lost: 1, duplicated: 2, unexpected: 0 };
         assert_eq!(balance.to_string(), "sent 5\nstored 4\nlost 1\nduplicated 2");
     }
 

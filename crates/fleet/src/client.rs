@@ -9,15 +9,15 @@ use serde::{Deserialize, de::DeserializeOwned};
 use serde_json::Value;
 
 /// Timeout for one request. It is long because a suspend request may wait for twice the session TTL.
-const CALL: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of flows requested per page.
-const PAGE: usize = 1_000;
+const PAGE_SIZE: usize = 1_000;
 
 /// The reason that an API request failed.
 #[derive(Debug)]
 pub enum CallError {
     /// No response arrived. The request may or may not have taken effect.
-    NoAnswer(String),
+    NoResponse(String),
     /// The server responded with an error status.
     Refused {
         /// The HTTP status.
@@ -28,7 +28,7 @@ pub enum CallError {
         body: String,
     },
     /// The response could not be parsed.
-    Garbled(String),
+    Malformed(String),
 }
 
 impl CallError {
@@ -36,7 +36,7 @@ impl CallError {
     pub fn status(&self) -> Option<u16> {
         match self {
             CallError::Refused { status, .. } => Some(*status),
-            CallError::NoAnswer(_) | CallError::Garbled(_) => None,
+            CallError::NoResponse(_) | CallError::Malformed(_) => None,
         }
     }
 
@@ -51,9 +51,9 @@ impl CallError {
 impl fmt::Display for CallError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            CallError::NoAnswer(why) => write!(f, "no response: {why}"),
+            CallError::NoResponse(why) => write!(f, "no response: {why}"),
             CallError::Refused { status, body, .. } => write!(f, "request failed with status {status}: {body}"),
-            CallError::Garbled(why) => write!(f, "cannot parse the response: {why}"),
+            CallError::Malformed(why) => write!(f, "cannot parse the response: {why}"),
         }
     }
 }
@@ -198,7 +198,7 @@ impl Api {
     /// Creates a client of the API at `address`.
     pub fn at(address: SocketAddr) -> Api {
         // Building fails only if the TLS configuration is broken, and this client does not use TLS.
-        let http = plain().timeout(CALL).build().unwrap_or_default();
+        let http = plain().timeout(REQUEST_TIMEOUT).build().unwrap_or_default();
         Api { http, address }
     }
 
@@ -208,8 +208,8 @@ impl Api {
     }
 
     /// Returns a client of the same API with a different request timeout.
-    pub fn patient(&self, call: Duration) -> Api {
-        Api { http: plain().timeout(call).build().unwrap_or_default(), ..*self }
+    pub fn with_timeout(&self, timeout: Duration) -> Api {
+        Api { http: plain().timeout(timeout).build().unwrap_or_default(), ..*self }
     }
 
     /// Sends a request. Returns the response body if the status indicates success, and an error otherwise.
@@ -218,7 +218,7 @@ impl Api {
         if let Some((content_type, body)) = body {
             request = request.header(CONTENT_TYPE, content_type).body(body);
         }
-        let response = request.send().await.map_err(no_answer)?;
+        let response = request.send().await.map_err(no_response)?;
         finish(response).await
     }
 
@@ -238,7 +238,7 @@ impl Api {
 
     /// Lists all nodes.
     pub async fn nodes(&self) -> Result<Vec<NodeInfo>, CallError> {
-        self.get::<Nodes>("/v1/nodes").await.map(|answer| answer.nodes)
+        self.get::<Nodes>("/v1/nodes").await.map(|response| response.nodes)
     }
 
     /// Fetches all flows, page by page, and returns them by ID.
@@ -246,7 +246,7 @@ impl Api {
         let mut all = BTreeMap::new();
         let mut cursor = String::new();
         loop {
-            let page: Flows = self.get(&format!("/v1/flows?limit={PAGE}{cursor}")).await?;
+            let page: Flows = self.get(&format!("/v1/flows?limit={PAGE_SIZE}{cursor}")).await?;
             all.extend(page.flows.into_iter().map(|flow| (flow.id.clone(), flow)));
             match page.next {
                 None => return Ok(all),
@@ -311,7 +311,7 @@ async fn finish(response: Response) -> Result<String, CallError> {
     let status = response.status();
     let header = response.headers().get(CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let content_type = header.unwrap_or_default().to_owned();
-    let body = response.text().await.map_err(no_answer)?;
+    let body = response.text().await.map_err(no_response)?;
     match status.is_success() {
         true => Ok(body),
         false => Err(CallError::Refused { status: status.as_u16(), content_type, body }),
@@ -321,18 +321,18 @@ async fn finish(response: Response) -> Result<String, CallError> {
 fn read<T: DeserializeOwned>(body: &str) -> Result<T, CallError> {
     serde_json::from_str(body).map_err(|error| {
         let start: String = body.chars().take(300).collect();
-        CallError::Garbled(format!("{error} in {start}"))
+        CallError::Malformed(format!("{error} in {start}"))
     })
 }
 
-fn no_answer(error: reqwest::Error) -> CallError {
+fn no_response(error: reqwest::Error) -> CallError {
     let mut why = error.to_string();
     let mut source = std::error::Error::source(&error);
     while let Some(inner) = source {
         why = format!("{why}: {inner}");
         source = inner.source();
     }
-    CallError::NoAnswer(why)
+    CallError::NoResponse(why)
 }
 
 #[cfg(test)]
@@ -359,6 +359,6 @@ mod tests {
         let body = r#"{"code":"store_unavailable","title":"no quorum"}"#.to_owned();
         let error = CallError::Refused { status: 503, content_type: String::new(), body };
         assert_eq!((error.status(), error.code().as_deref()), (Some(503), Some("store_unavailable")));
-        assert_eq!(CallError::NoAnswer(String::new()).code(), None);
+        assert_eq!(CallError::NoResponse(String::new()).code(), None);
     }
 }

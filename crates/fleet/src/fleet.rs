@@ -137,7 +137,7 @@ impl Fleet {
     /// Returns the nodes whose processes are running and not frozen.
     pub fn awake(&mut self) -> Vec<usize> {
         let awake = |member: &mut Member| {
-            !member.frozen && member.process.as_mut().is_some_and(|process| matches!(process.ended(), Ok(None)))
+            !member.frozen && member.process.as_mut().is_some_and(|process| matches!(process.exit_status(), Ok(None)))
         };
         self.members.iter_mut().enumerate().filter_map(|(node, member)| awake(member).then_some(node)).collect()
     }
@@ -146,29 +146,31 @@ impl Fleet {
     pub fn check(&mut self) -> io::Result<()> {
         for member in &mut self.members {
             if let Some(process) = &mut member.process
-                && let Some(status) = process.ended()?
+                && let Some(status) = process.exit_status()?
             {
                 let NodePlan { name, log, .. } = &member.plan;
-                let words = member.plan.last_words(10);
-                let what =
-                    format!("node {name} exited unexpectedly ({status}); last lines of {}:\n{words}", log.display());
-                return Err(io::Error::other(what));
+                let log_tail = member.plan.last_words(10);
+                let message =
+                    format!("node {name} exited unexpectedly ({status}); last lines of {}:\n{log_tail}", log.display());
+                return Err(io::Error::other(message));
             }
         }
         Ok(())
     }
 
     /// Waits until a node reports that it is ready.
-    pub async fn ready(&mut self, node: usize, within: Duration) -> io::Result<()> {
-        let deadline = Instant::now() + within;
-        while !self.api(node).patient(Duration::from_secs(2)).is_ready().await {
+    pub async fn ready(&mut self, node: usize, timeout: Duration) -> io::Result<()> {
+        let deadline = Instant::now() + timeout;
+        while !self.api(node).with_timeout(Duration::from_secs(2)).is_ready().await {
             self.check()?;
             if Instant::now() > deadline {
                 let NodePlan { name, log, .. } = self.plan_of(node);
-                let words = self.plan_of(node).last_words(10);
-                let what =
-                    format!("node {name} was not ready within {within:?}; last lines of {}:\n{words}", log.display());
-                return Err(io::Error::new(io::ErrorKind::TimedOut, what));
+                let log_tail = self.plan_of(node).last_words(10);
+                let message = format!(
+                    "node {name} was not ready within {timeout:?}; last lines of {}:\n{log_tail}",
+                    log.display()
+                );
+                return Err(io::Error::new(io::ErrorKind::TimedOut, message));
             }
             sleep(Duration::from_millis(50)).await;
         }
@@ -176,8 +178,8 @@ impl Fleet {
     }
 
     /// Waits until the cluster has exactly `count` Raft voters.
-    pub async fn voters(&mut self, count: usize, within: Duration) -> io::Result<()> {
-        let deadline = Instant::now() + within;
+    pub async fn voters(&mut self, count: usize, timeout: Duration) -> io::Result<()> {
+        let deadline = Instant::now() + timeout;
         loop {
             let seen = self.cluster().await.map_or(0, |cluster| cluster.voters().len());
             if seen == count {
@@ -185,11 +187,11 @@ impl Fleet {
             }
             self.check()?;
             if Instant::now() > deadline {
-                let what = format!(
-                    "the cluster has {seen} Raft voters after {within:?}, expected {count}; logs are in {}",
+                let message = format!(
+                    "the cluster has {seen} Raft voters after {timeout:?}, expected {count}; logs are in {}",
                     self.dir.display()
                 );
-                return Err(io::Error::new(io::ErrorKind::TimedOut, what));
+                return Err(io::Error::new(io::ErrorKind::TimedOut, message));
             }
             sleep(Duration::from_millis(50)).await;
         }
@@ -198,7 +200,7 @@ impl Fleet {
     /// Returns the cluster's status from the first node that responds.
     pub async fn cluster(&mut self) -> Option<ClusterInfo> {
         for node in self.awake() {
-            if let Ok(cluster) = self.api(node).patient(Duration::from_secs(2)).cluster().await {
+            if let Ok(cluster) = self.api(node).with_timeout(Duration::from_secs(2)).cluster().await {
                 return Some(cluster);
             }
         }
@@ -208,7 +210,7 @@ impl Fleet {
     /// Returns the list of nodes from the first node that responds.
     pub async fn nodes(&mut self) -> Option<Vec<NodeInfo>> {
         for node in self.awake() {
-            if let Ok(nodes) = self.api(node).patient(Duration::from_secs(2)).nodes().await {
+            if let Ok(nodes) = self.api(node).with_timeout(Duration::from_secs(2)).nodes().await {
                 return Some(nodes);
             }
         }
@@ -217,12 +219,12 @@ impl Fleet {
 
     /// Shuts down all nodes. Sends SIGTERM, then a second SIGTERM after half the timeout, because no node is left to
     /// hand flows over to. Nodes that are still running after the full timeout get SIGKILL.
-    pub async fn end(&mut self, within: Duration) -> io::Result<()> {
+    pub async fn shut_down(&mut self, timeout: Duration) -> io::Result<()> {
         for node in self.all() {
             self.thaw(node)?;
         }
         for _ in 0..2 {
-            let deadline = Instant::now() + within / 2;
+            let deadline = Instant::now() + timeout / 2;
             for node in self.all() {
                 self.signal(node, Signal::TERM)?;
             }

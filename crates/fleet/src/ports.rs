@@ -7,25 +7,25 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
-use tenure_core::moment::Dice;
+use tenure_core::moment::Rng;
 
 /// The lowest port to allocate. Well-known programs often use lower ones.
-const LOWEST: u64 = 12_000;
+const MIN_PORT: u64 = 12_000;
 /// The usual start of the ephemeral port range, used if the system does not report it.
-const EPHEMERAL: u64 = 32_768;
+const DEFAULT_EPHEMERAL_START: u64 = 32_768;
 /// Number of recently allocated ports that are not handed out again. It is less than the smallest range that is
 /// searched.
-const REMEMBERED: usize = 900;
+const MAX_RECENT_PORTS: usize = 900;
 
 /// The ports most recently allocated in this process. They must be remembered because a node's port looks free before
 /// the node starts and while it is down.
-static GIVEN: Mutex<VecDeque<u64>> = Mutex::new(VecDeque::new());
+static RECENT_PORTS: Mutex<VecDeque<u64>> = Mutex::new(VecDeque::new());
 
 /// Allocates free loopback addresses. The ports are below the ephemeral range that the system uses for outgoing
 /// connections, so a restarted node finds its port free even after thousands of connections have been made.
 #[derive(Debug)]
 pub struct Ports {
-    dice: Dice,
+    rng: Rng,
     ephemeral: u64,
 }
 
@@ -34,19 +34,19 @@ impl Ports {
     pub fn new() -> io::Result<Ports> {
         let mut seed = [0; 8];
         getrandom::fill(&mut seed).map_err(io::Error::other)?;
-        Ok(Ports { dice: Dice::from_seed(u64::from_le_bytes(seed)), ephemeral: ephemeral() })
+        Ok(Ports { rng: Rng::from_seed(u64::from_le_bytes(seed)), ephemeral: ephemeral() })
     }
 
     /// Returns a free address. Fails if none is found in 1,000 attempts.
     pub fn free(&mut self) -> io::Result<SocketAddr> {
-        let span = self.ephemeral.saturating_sub(LOWEST).max(1);
-        let mut given = GIVEN.lock().unwrap_or_else(PoisonError::into_inner);
+        let span = self.ephemeral.saturating_sub(MIN_PORT).max(1);
+        let mut recent = RECENT_PORTS.lock().unwrap_or_else(PoisonError::into_inner);
         for _ in 0..1_000 {
-            let port = LOWEST + self.dice.below(span);
+            let port = MIN_PORT + self.rng.below(span);
             let address = SocketAddr::from(([127, 0, 0, 1], port as u16));
-            if !given.contains(&port) && TcpListener::bind(address).is_ok() {
-                given.truncate(REMEMBERED - 1);
-                given.push_front(port);
+            if !recent.contains(&port) && TcpListener::bind(address).is_ok() {
+                recent.truncate(MAX_RECENT_PORTS - 1);
+                recent.push_front(port);
                 return Ok(address);
             }
         }
@@ -58,7 +58,7 @@ fn ephemeral() -> u64 {
     let range = std::fs::read_to_string("/proc/sys/net/ipv4/ip_local_port_range").unwrap_or_default();
     let lowest = range.split_whitespace().next().and_then(|low| low.parse().ok());
     // If the ephemeral range starts very low, there are too few ports below it, so use the default limit.
-    lowest.filter(|low| *low > LOWEST + 1_000).unwrap_or(EPHEMERAL)
+    lowest.filter(|low| *low > MIN_PORT + 1_000).unwrap_or(DEFAULT_EPHEMERAL_START)
 }
 
 #[cfg(test)]

@@ -76,8 +76,8 @@ impl NodePlan {
         if let Some(dir) = &self.dir {
             command.current_dir(dir);
         }
-        let child = command.spawn().map_err(|e| explain(&self.program, e))?;
-        Ok(NodeProcess { child, ended: None })
+        let child = command.spawn().map_err(|e| spawn_error(&self.program, e))?;
+        Ok(NodeProcess { child, exit_status: None })
     }
 
     /// Returns the last lines of the node's output, with long lines truncated, for use in error messages.
@@ -89,7 +89,7 @@ impl NodePlan {
     }
 }
 
-fn explain(program: &Path, error: io::Error) -> io::Error {
+fn spawn_error(program: &Path, error: io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("cannot start {}: {error}", program.display()))
 }
 
@@ -97,7 +97,7 @@ fn explain(program: &Path, error: io::Error) -> io::Error {
 #[derive(Debug)]
 pub struct NodeProcess {
     child: Child,
-    ended: Option<ExitStatus>,
+    exit_status: Option<ExitStatus>,
 }
 
 impl NodeProcess {
@@ -107,16 +107,16 @@ impl NodeProcess {
     }
 
     /// Returns the exit status, if the process has exited.
-    pub fn ended(&mut self) -> io::Result<Option<ExitStatus>> {
-        if self.ended.is_none() {
-            self.ended = self.child.try_wait()?;
+    pub fn exit_status(&mut self) -> io::Result<Option<ExitStatus>> {
+        if self.exit_status.is_none() {
+            self.exit_status = self.child.try_wait()?;
         }
-        Ok(self.ended)
+        Ok(self.exit_status)
     }
 
     /// Sends a signal. Does nothing if the process has exited, because its ID may have been reused.
     pub fn signal(&mut self, signal: Signal) -> io::Result<()> {
-        if self.ended()?.is_none()
+        if self.exit_status()?.is_none()
             && let Some(pid) = i32::try_from(self.id()).ok().and_then(Pid::from_raw)
         {
             kill_process(pid, signal)?;
@@ -127,17 +127,17 @@ impl NodeProcess {
     /// Sends SIGKILL and waits until the process has been reaped.
     pub fn kill(&mut self) -> io::Result<()> {
         self.signal(Signal::KILL)?;
-        self.ended = Some(self.child.wait()?);
+        self.exit_status = Some(self.child.wait()?);
         Ok(())
     }
 
     /// Waits for the process to exit. Returns `None` if it is still running after `timeout`.
-    pub async fn end_within(&mut self, within: Duration) -> io::Result<Option<ExitStatus>> {
-        let deadline = Instant::now() + within;
-        while self.ended()?.is_none() && Instant::now() < deadline {
+    pub async fn end_within(&mut self, timeout: Duration) -> io::Result<Option<ExitStatus>> {
+        let deadline = Instant::now() + timeout;
+        while self.exit_status()?.is_none() && Instant::now() < deadline {
             sleep(Duration::from_millis(10)).await;
         }
-        Ok(self.ended)
+        Ok(self.exit_status)
     }
 
     /// Returns the resident set size in bytes, or `None` if the process has exited.

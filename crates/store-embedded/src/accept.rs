@@ -6,7 +6,7 @@ use tokio::sync::{Semaphore, watch};
 
 use crate::transport::{Listener, Stream};
 
-const CONNECTIONS_MAX: u32 = 8_192;
+const MAX_CONNECTIONS: u32 = 8_192;
 
 /// Accepts connections and passes each one to `receive`. On shutdown, closes all connections and then returns.
 pub(crate) async fn accept<F>(
@@ -16,9 +16,9 @@ pub(crate) async fn accept<F>(
 ) where
     F: Future<Output = io::Result<()>> + Send + 'static,
 {
-    let room = Arc::new(Semaphore::new(CONNECTIONS_MAX as usize));
+    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS as usize));
     loop {
-        let Ok(seat) = Arc::clone(&room).acquire_owned().await else { break };
+        let Ok(permit) = Arc::clone(&permits).acquire_owned().await else { break };
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
             () = stopped(stopping.clone()) => break,
@@ -33,7 +33,7 @@ pub(crate) async fn accept<F>(
                         },
                         () = stopped => {}
                     }
-                    drop(seat);
+                    drop(permit);
                 });
             }
             Err(e) => {
@@ -45,7 +45,7 @@ pub(crate) async fn accept<F>(
     }
     drop(listener);
     // Acquiring every permit waits until the last connection has closed.
-    drop(room.acquire_many(CONNECTIONS_MAX).await);
+    drop(permits.acquire_many(MAX_CONNECTIONS).await);
 }
 
 /// Completes when the server shuts down, or immediately if it has already been dropped.

@@ -12,7 +12,7 @@ use tracing::warn;
 use crate::{
     config::EngineConfig,
     data_dir::{DataDir, Identity, random_id},
-    discovery::{self, Begin},
+    discovery::{self, StartAction},
     error::EngineError,
     handshake::{Channel, Dialer, SharedClusterId},
     log::{
@@ -20,18 +20,18 @@ use crate::{
         disk::{Disk, Loaded},
     },
     recovery, rejoin,
-    rpc::{NoAnswer, Rpc, Rpcs},
+    rpc::{Rpc, RpcError, RpcPool},
     snapshot::Snapshots,
     state_machine::StateMachine,
     transport::Listener,
-    wire::{Ask, Request, Response},
+    wire::{Request, RequestEnvelope, Response},
 };
 
 /// Interval between log messages while the server waits to bootstrap or join a cluster.
-pub(crate) const TOLD_EVERY: Duration = Duration::from_secs(3);
+pub(crate) const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Advice appended to a join error when the cluster has no leader that could add this server.
-const NO_LEADER: &str =
+const NO_LEADER_ADVICE: &str =
     "if a majority of the servers is permanently lost, start a surviving server with --force-new-cluster";
 
 /// Returns the address that other servers use to reach this server.
@@ -49,7 +49,7 @@ pub(crate) fn advertised(config: &EngineConfig, listener: &dyn Listener) -> Resu
 }
 
 /// Loads this server's identity and opens its log. With an empty data directory, first bootstraps or joins a cluster.
-pub(crate) async fn settle(
+pub(crate) async fn load_identity(
     config: &EngineConfig,
     dir: &DataDir,
     addr: &str,
@@ -61,7 +61,7 @@ pub(crate) async fn settle(
         && config.log_backend.is_file()
         && !path.exists()
     {
-        return Err(lost(&path, identity));
+        return Err(log_lost_error(&path, identity));
     }
     let (disk, loaded) = Disk::open(&path, &config.log_backend, identity.is_some())?;
     if let Some(identity) = identity {
@@ -72,10 +72,12 @@ pub(crate) async fn settle(
             return Ok((identity, disk, loaded));
         }
         return match &loaded.stamp {
-            Some(stamp) if *stamp == identity.stamp() => go_on(config, dir, addr, (identity, disk, loaded)).await,
+            Some(stamp) if *stamp == identity.stamp() => {
+                resume_or_rejoin(config, dir, addr, (identity, disk, loaded)).await
+            }
             Some(stamp) if rejoin::is_half_done(stamp, &identity) => {
-                let another = Identity { member: stamp.member, founder: false, ..identity };
-                rejoin::become_another(dir, &disk, &Snapshots::open(dir, config.log_writer)?, &another)?;
+                let another = Identity { member: stamp.member, bootstrapped: false, ..identity };
+                rejoin::reset_as_new_member(dir, &disk, &Snapshots::open(dir, config.log_writer)?, &another)?;
                 Ok((another, disk, Loaded::default()))
             }
             Some(stamp) if recovery::is_half_done(stamp, &identity) => {
@@ -84,7 +86,7 @@ pub(crate) async fn settle(
                 Err(EngineError::Config { why: why.to_owned() })
             }
             Some(_) => Err(EngineError::damaged(path, "the log belongs to another member or data directory")),
-            None => Err(lost(&path, &identity)),
+            None => Err(log_lost_error(&path, &identity)),
         };
     }
     // A log that contains only a stamp is fine: an earlier start exited before it wrote the identity file.
@@ -101,13 +103,13 @@ pub(crate) async fn settle(
     let identity = new_identity(config, addr, listener).await?;
     disk.stamp(&identity.stamp())?;
     // An identity file without a log counts as corruption, so sync the log's directory entry first.
-    dir.sync_names()?;
-    dir.settle(&identity)?;
+    dir.sync_dir()?;
+    dir.write_identity(&identity)?;
     Ok((identity, disk, loaded))
 }
 
 /// Resumes as the member recorded in the data directory, or rejoins under a new ID if that member has been removed.
-async fn go_on(
+async fn resume_or_rejoin(
     config: &EngineConfig,
     dir: &DataDir,
     addr: &str,
@@ -117,8 +119,8 @@ async fn go_on(
     let mut others = rejoin::others(&loaded, snapshots.newest_membership()?, identity.member);
     others.extend(config.join.iter().cloned());
     others.remove(addr);
-    let lines = lines(config, SharedClusterId::from(OnceLock::from(identity.cluster)));
-    if !rejoin::was_removed(&lines, identity.member, &others, &config.timing).await {
+    let rpc_pool = rpc_pool(config, SharedClusterId::from(OnceLock::from(identity.cluster)));
+    if !rejoin::was_removed(&rpc_pool, identity.member, &others, &config.timing).await {
         return Ok((identity, disk, loaded));
     }
     warn!("member {} was removed from the cluster; rejoining as a new member", identity.member);
@@ -127,17 +129,17 @@ async fn go_on(
         let why = format!("the known servers now belong to another cluster ({cluster:032x})");
         return Err(EngineError::Join { why });
     }
-    let another = Identity { member, founder: false, ..identity };
-    rejoin::become_another(dir, &disk, &snapshots, &another)?;
+    let another = Identity { member, bootstrapped: false, ..identity };
+    rejoin::reset_as_new_member(dir, &disk, &snapshots, &another)?;
     Ok((another, disk, Loaded::default()))
 }
 
-pub(crate) fn lines(config: &EngineConfig, cluster: SharedClusterId) -> Rpcs<Ask, Response> {
+pub(crate) fn rpc_pool(config: &EngineConfig, cluster: SharedClusterId) -> RpcPool<RequestEnvelope, Response> {
     let dialer = Dialer::new(Arc::clone(&config.transport), config.timing.connect);
-    Rpcs::new(dialer, cluster, Channel::Store, config.timing.rpc)
+    RpcPool::new(dialer, cluster, Channel::Store, config.timing.rpc)
 }
 
-fn lost(path: &std::path::Path, identity: &Identity) -> EngineError {
+fn log_lost_error(path: &std::path::Path, identity: &Identity) -> EngineError {
     let what = format!(
         "the log is missing or empty, but this directory belongs to member {} of cluster {:032x}; that \
          member's log and vote are lost",
@@ -147,15 +149,15 @@ fn lost(path: &std::path::Path, identity: &Identity) -> EngineError {
 }
 
 async fn new_identity(config: &EngineConfig, addr: &str, listener: &mut dyn Listener) -> Result<Identity, EngineError> {
-    let home = random_id()?;
-    let founder = || Ok(Identity { cluster: random_id()?, member: 1, home, founder: true });
+    let dir_id = random_id()?;
+    let first_member = || Ok(Identity { cluster: random_id()?, member: 1, dir_id, bootstrapped: true });
     if config.join.is_empty() {
-        return founder();
+        return first_member();
     }
     let met = match config.expect {
-        Some(expect) => match discovery::begin(config, (home, addr), listener, expect).await {
-            Begin::Found => return founder(),
-            Begin::Join(server) => Some(server),
+        Some(expect) => match discovery::discover(config, (dir_id, addr), listener, expect).await {
+            StartAction::Bootstrap => return first_member(),
+            StartAction::Join(server) => Some(server),
         },
         None => None,
     };
@@ -166,79 +168,83 @@ async fn new_identity(config: &EngineConfig, addr: &str, listener: &mut dyn List
         return Err(EngineError::Config { why });
     }
     let (cluster, member) = join(config, &others, addr).await?;
-    Ok(Identity { cluster, member, home, founder: false })
+    Ok(Identity { cluster, member, dir_id, bootstrapped: false })
 }
 
 /// Sends a join request to each server in turn until one succeeds. Returns the cluster ID and the new member ID.
 async fn join(config: &EngineConfig, others: &[&String], addr: &str) -> Result<(u128, u64), EngineError> {
     let until = Instant::now() + config.timing.join;
-    let lines = lines(config, SharedClusterId::default());
-    let mut heard: BTreeMap<String, String> = BTreeMap::new();
-    let mut told = Instant::now();
+    let rpc_pool = rpc_pool(config, SharedClusterId::default());
+    let mut errors: BTreeMap<String, String> = BTreeMap::new();
+    let mut logged_at = Instant::now();
     let mut reported = String::new();
     while Instant::now() < until {
         for other in others {
-            for server in behind(config, other).await {
-                match ask_to_join(&lines.to(&server), config, addr).await {
+            for server in resolve_all(config, other).await {
+                match request_join(&rpc_pool.to(&server), config, addr).await {
                     Ok(joined) => return Ok(joined),
-                    Err(Objection::Final(why)) => return Err(EngineError::Join { why }),
-                    Err(Objection::ForNow(why)) => drop(heard.insert(server, why)),
+                    Err(JoinError::Permanent(why)) => return Err(EngineError::Join { why }),
+                    Err(JoinError::Temporary(why)) => drop(errors.insert(server, why)),
                 }
             }
         }
         let reason = format!(
             "waiting to join the cluster ({}). Check that --join names the peer address of a running server, and that \
              this server has the same secret",
-            in_words(&heard)
+            format_errors(&errors)
         );
         config.waiting.report(&reason, &mut reported);
-        if told.elapsed() >= TOLD_EVERY {
-            told = Instant::now();
-            let left = until.saturating_duration_since(told).as_secs();
-            warn!("cannot join the cluster yet ({}); retrying for another {left} s", in_words(&heard));
+        if logged_at.elapsed() >= WAIT_LOG_INTERVAL {
+            logged_at = Instant::now();
+            let left = until.saturating_duration_since(logged_at).as_secs();
+            warn!("cannot join the cluster yet ({}); retrying for another {left} s", format_errors(&errors));
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
-    let said = in_words(&heard);
+    let details = format_errors(&errors);
     Err(EngineError::Join {
-        why: format!("no server accepted the join request within {:?} ({said})", config.timing.join),
+        why: format!("no server accepted the join request within {:?} ({details})", config.timing.join),
     })
 }
 
 /// Resolves a name to all of its addresses, because any single one may be this server or a server that is down. Returns
 /// the name itself unless it has several addresses.
-pub(crate) async fn behind(config: &EngineConfig, name: &str) -> Vec<String> {
+pub(crate) async fn resolve_all(config: &EngineConfig, name: &str) -> Vec<String> {
     match config.transport.resolve(name).await {
         Ok(found) if found.len() > 1 => found,
         Ok(_) | Err(_) => vec![name.to_owned()],
     }
 }
 
-pub(crate) fn in_words(heard: &BTreeMap<String, String>) -> String {
+pub(crate) fn format_errors(errors: &BTreeMap<String, String>) -> String {
     // Some errors already include the address, so do not repeat it.
-    let said = heard
+    let details = errors
         .iter()
         .map(|(addr, why)| if why.contains(addr.as_str()) { why.clone() } else { format!("{addr}: {why}") });
-    said.collect::<Vec<_>>().join("; ")
+    details.collect::<Vec<_>>().join("; ")
 }
 
-enum Objection {
-    ForNow(String),
-    Final(String),
+enum JoinError {
+    Temporary(String),
+    Permanent(String),
 }
 
-async fn ask_to_join(line: &Rpc<Ask, Response>, config: &EngineConfig, addr: &str) -> Result<(u128, u64), Objection> {
+async fn request_join(
+    rpc: &Rpc<RequestEnvelope, Response>,
+    config: &EngineConfig,
+    addr: &str,
+) -> Result<(u128, u64), JoinError> {
     let request = Request::Join { name: config.name.clone(), addr: addr.to_owned() };
-    let patience = config.timing.commit + config.timing.offer + config.timing.rpc;
-    match line.call(Ask { relayed: false, request }, patience).await {
+    let timeout = config.timing.commit + config.timing.retry_window + config.timing.rpc;
+    match rpc.call(RequestEnvelope { relayed: false, request }, timeout).await {
         Ok(Response::Joined { cluster, member }) => Ok((cluster, member)),
-        Ok(Response::Refused(why)) => Err(Objection::Final(why)),
+        Ok(Response::Refused(why)) => Err(JoinError::Permanent(why)),
         Ok(Response::NotLeader { .. }) => {
-            Err(Objection::ForNow(format!("that server knows of no leader; {NO_LEADER}")))
+            Err(JoinError::Temporary(format!("that server knows of no leader; {NO_LEADER_ADVICE}")))
         }
-        Ok(Response::Unavailable(why)) => Err(Objection::ForNow(format!("{why}; {NO_LEADER}"))),
-        Ok(other) => Err(Objection::ForNow(other.unexpected())),
-        Err(NoAnswer::NotSent(why) | NoAnswer::Lost(why)) => Err(Objection::ForNow(why)),
+        Ok(Response::Unavailable(why)) => Err(JoinError::Temporary(format!("{why}; {NO_LEADER_ADVICE}"))),
+        Ok(other) => Err(JoinError::Temporary(other.unexpected())),
+        Err(RpcError::NotSent(why) | RpcError::Lost(why)) => Err(JoinError::Temporary(why)),
     }
 }
 

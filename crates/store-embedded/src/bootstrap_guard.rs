@@ -15,7 +15,7 @@ use crate::probe::Probed;
 
 /// An address is still probed for this long after a name has stopped resolving to it. Service discovery drops
 /// servers that fail a health check, and those are the servers that must not be overlooked.
-const DELISTED_GRACE: Duration = Duration::from_secs(30);
+const DELISTED_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 /// Tracks the probe results for the `--join` addresses, to decide whether a bootstrap is safe.
 #[derive(Debug)]
@@ -46,7 +46,7 @@ impl BootstrapGuard {
 
     /// The addresses to probe in this round, given those that `--join` resolves to now.
     pub(crate) fn addresses(&mut self, resolved: BTreeSet<String>, now: Instant) -> BTreeSet<String> {
-        self.listed.retain(|_, at| now.duration_since(*at) < DELISTED_GRACE);
+        self.listed.retain(|_, at| now.duration_since(*at) < DELISTED_GRACE_PERIOD);
         self.listed.extend(resolved.into_iter().map(|addr| (addr, now)));
         self.listed.keys().cloned().collect()
     }

@@ -9,7 +9,7 @@ use serde::{Serialize, de::DeserializeOwned};
 
 /// The format version that this build writes. Older versions would remain readable, but there are none yet.
 pub(crate) const FORMAT: u8 = 1;
-const HEAD: usize = 5;
+const HEADER_LEN: usize = 5;
 
 /// The reason why a stored record cannot be decoded.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -22,7 +22,7 @@ pub(crate) enum Unreadable {
 
 /// Encodes a value as a checksummed record that will be stored at `place`.
 pub(crate) fn seal<T: Serialize>(place: &[u8], value: &T) -> Vec<u8> {
-    close(
+    write_checksum(
         place,
         postcard::to_extend(value, vec![FORMAT, 0, 0, 0, 0]).expect("encoding plain data in memory cannot fail"),
     )
@@ -30,30 +30,30 @@ pub(crate) fn seal<T: Serialize>(place: &[u8], value: &T) -> Vec<u8> {
 
 /// Wraps an arbitrary payload in a checksummed record that will be stored at `place`.
 pub(crate) fn seal_payload(place: &[u8], payload: &[u8]) -> Vec<u8> {
-    close(place, [&[FORMAT, 0, 0, 0, 0], payload].concat())
+    write_checksum(place, [&[FORMAT, 0, 0, 0, 0], payload].concat())
 }
 
 /// Computes the checksum and writes it into the record's header.
-fn close(place: &[u8], mut record: Vec<u8>) -> Vec<u8> {
-    let crc = checksum(place, &record[HEAD..]);
-    record[1..HEAD].copy_from_slice(&crc.to_le_bytes());
+fn write_checksum(place: &[u8], mut record: Vec<u8>) -> Vec<u8> {
+    let crc = checksum(place, &record[HEADER_LEN..]);
+    record[1..HEADER_LEN].copy_from_slice(&crc.to_le_bytes());
     record
 }
 
 /// Verifies and decodes a record that was read from `place`.
 pub(crate) fn unseal<T: DeserializeOwned>(place: &[u8], record: &[u8]) -> Result<T, Unreadable> {
-    if record.len() < HEAD {
+    if record.len() < HEADER_LEN {
         return Err(Unreadable::Short(record.len()));
     }
     if record[0] != FORMAT {
         return Err(Unreadable::Version(record[0]));
     }
     let stored = u32::from_le_bytes([record[1], record[2], record[3], record[4]]);
-    let computed = checksum(place, &record[HEAD..]);
+    let computed = checksum(place, &record[HEADER_LEN..]);
     if stored != computed {
         return Err(Unreadable::Checksum { stored, computed });
     }
-    postcard::from_bytes(&record[HEAD..]).map_err(|e| Unreadable::Payload(e.to_string()))
+    postcard::from_bytes(&record[HEADER_LEN..]).map_err(|e| Unreadable::Payload(e.to_string()))
 }
 
 fn checksum(place: &[u8], payload: &[u8]) -> u32 {

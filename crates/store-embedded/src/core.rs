@@ -23,19 +23,19 @@ use crate::{
     log::Log,
     members::Members,
     raft::{Leadership, LogId, Metrics, Outcome, Proposal, Raft},
-    read_index::{NoProof, ReadIndexQueue},
-    rpc::{NoAnswer, Rpcs},
+    read_index::{ReadIndexError, ReadIndexQueue},
+    rpc::{RpcError, RpcPool},
     snapshot::Snapshots,
-    state_machine::{Mark, Shared},
+    state_machine::{Progress, Shared},
     status::EngineStatus,
     survey::Survey,
     timing::RaftTiming,
     transport::Transport,
-    wire::{Ask, Request, Response},
+    wire::{Request, RequestEnvelope, Response},
 };
 
 /// Delay before retrying a request that is known not to have been executed.
-const AGAIN: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// The shared state of one running server.
 pub(crate) struct Core {
@@ -45,22 +45,22 @@ pub(crate) struct Core {
     pub(crate) addr: String,
     pub(crate) transport: Arc<dyn Transport>,
     /// Fallback addresses to try if all known members have changed their addresses.
-    pub(crate) hints: Vec<String>,
+    pub(crate) fallback_addrs: Vec<String>,
     pub(crate) raft: Raft,
     pub(crate) shared: Arc<Shared>,
     pub(crate) snapshots: Arc<Snapshots>,
     pub(crate) log: Log,
     pub(crate) lessor: Lessor,
     pub(crate) proofs: ReadIndexQueue,
-    pub(crate) lines: Rpcs<Ask, Response>,
+    pub(crate) rpc_pool: RpcPool<RequestEnvelope, Response>,
     pub(crate) timing: RaftTiming,
     pub(crate) members: Members,
     pub(crate) survey: Arc<Survey>,
     pub(crate) started: Instant,
     /// Wakes the task that maintains the membership.
-    pub(crate) nudge: Notify,
+    pub(crate) wake_membership: Notify,
     /// The last status received from the leader, and the time at which it arrived.
-    pub(crate) heard: Mutex<Option<(Instant, EngineStatus)>>,
+    pub(crate) leader_status: Mutex<Option<(Instant, EngineStatus)>>,
     pub(crate) stopping: watch::Sender<bool>,
 }
 
@@ -69,7 +69,7 @@ pub(crate) enum Proposed {
     Applied(Outcome),
     /// The entry was definitely not proposed, because this server is not the leader. Holds the leader's address, if
     /// known.
-    Elsewhere(Option<String>),
+    NotLeader(Option<String>),
     /// The entry was proposed, but it is unknown whether it was committed.
     Unknown(String),
 }
@@ -80,7 +80,7 @@ impl Core {
         match tokio::time::timeout(self.timing.commit, self.raft.client_write(proposal)).await {
             Ok(Ok(written)) => Proposed::Applied(written.data),
             Ok(Err(RaftError::APIError(ClientWriteError::ForwardToLeader(to)))) => {
-                Proposed::Elsewhere(to.leader_node.map(|node| node.addr))
+                Proposed::NotLeader(to.leader_node.map(|node| node.addr))
             }
             Ok(Err(e)) => Proposed::Unknown(e.to_string()),
             Err(_) => Proposed::Unknown(format!("a quorum did not confirm the write within {:?}", self.timing.commit)),
@@ -96,30 +96,30 @@ impl Core {
     pub(crate) fn leadership(&self) -> Option<Leadership> {
         let leader = self.raft.as_leader().ok()?;
         let leadership = leader.to_committed_leader_id();
-        (self.shared.mark().leadership() == Some(leadership)).then_some(leadership)
+        (self.shared.progress().leadership() == Some(leadership)).then_some(leadership)
     }
 
     /// Executes a request locally if this server is the leader, and forwards it to the leader otherwise. A request that
     /// definitely had no effect is retried for a while. A request that may have had an effect is never retried.
-    pub(crate) async fn lead(&self, request: Request, relayed: bool) -> Response {
-        let until = Instant::now() + self.timing.offer;
+    pub(crate) async fn execute_on_leader(&self, request: Request, relayed: bool) -> Response {
+        let until = Instant::now() + self.timing.retry_window;
         loop {
-            let leader = match self.here(request.clone()).await {
+            let leader = match self.execute_locally(request.clone()).await {
                 Response::NotLeader { leader } => leader,
-                answer => return answer,
+                reply => return reply,
             };
             if relayed {
                 return Response::NotLeader { leader };
             }
-            if let Some(answer) = self.relay(leader, &request).await {
-                return answer;
+            if let Some(reply) = self.relay(leader, &request).await {
+                return reply;
             }
             if Instant::now() >= until || *self.stopping.borrow() {
                 return Response::Unavailable(
                     "the store has no leader: quorum is lost, or an election is in progress".to_owned(),
                 );
             }
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
@@ -127,13 +127,13 @@ impl Core {
     /// executed or is idempotent.
     async fn relay(&self, leader: Option<String>, request: &Request) -> Option<Response> {
         let addr = leader.or_else(|| self.leader_addr()).filter(|addr| *addr != self.addr)?;
-        let patience = if request.is_repeatable() { self.timing.rpc } else { self.timing.commit + self.timing.rpc };
-        let ask = Ask { relayed: true, request: request.clone() };
-        match self.lines.to(&addr).call(ask, patience).await {
-            Ok(Response::NotLeader { .. }) | Err(NoAnswer::NotSent(_)) => None,
-            Ok(answer) => Some(answer),
-            Err(NoAnswer::Lost(_)) if request.is_repeatable() => None,
-            Err(NoAnswer::Lost(why)) => {
+        let timeout = if request.is_idempotent() { self.timing.rpc } else { self.timing.commit + self.timing.rpc };
+        let envelope = RequestEnvelope { relayed: true, request: request.clone() };
+        match self.rpc_pool.to(&addr).call(envelope, timeout).await {
+            Ok(Response::NotLeader { .. }) | Err(RpcError::NotSent(_)) => None,
+            Ok(reply) => Some(reply),
+            Err(RpcError::Lost(_)) if request.is_idempotent() => None,
+            Err(RpcError::Lost(why)) => {
                 Some(Response::Unknown(format!("the request to the leader at {addr} failed: {why}")))
             }
         }
@@ -146,7 +146,7 @@ impl Core {
     }
 
     /// Executes a request if this server is the leader.
-    pub(crate) async fn here(&self, request: Request) -> Response {
+    pub(crate) async fn execute_locally(&self, request: Request) -> Response {
         match request {
             Request::Commit(txn) => self.write(Command::Txn(txn)).await,
             Request::Grant(ttl) => self.write(Command::grant(ttl)).await,
@@ -171,7 +171,7 @@ impl Core {
             Proposed::Applied(Outcome::Stale | Outcome::Nothing) => {
                 Response::Unavailable("the command had no effect".to_owned())
             }
-            Proposed::Elsewhere(leader) => Response::NotLeader { leader },
+            Proposed::NotLeader(leader) => Response::NotLeader { leader },
             Proposed::Unknown(why) => Response::Unknown(why),
         }
     }
@@ -183,24 +183,25 @@ impl Core {
             Ok(proof) => proof,
             Err(e) => return e.into(),
         };
-        if !self.reach(proof, self.timing.rpc).await {
+        if !self.wait_applied(proof, self.timing.rpc).await {
             return Response::Unavailable("this server has not caught up with the log".to_owned());
         }
         // The confirmation may be stale. A later leadership, even of this same server, tracks its own deadlines.
         if self.leadership() != Some(proof.leader_id) {
             return Response::NotLeader { leader: self.leader_addr() };
         }
-        let renewed =
-            self.shared.look(|applied| self.lessor.renew(lease, proof.leader_id, &applied.state, Instant::now()));
+        let renewed = self
+            .shared
+            .with_applied(|applied| self.lessor.renew(lease, proof.leader_id, &applied.state, Instant::now()));
         match renewed {
             Ok(renewal) => Response::Renewed(renewal),
             Err(NotRenewed::Deposed) => Response::NotLeader { leader: self.leader_addr() },
-            Err(NotRenewed::Ending) => Response::Unavailable(format!("{lease} is already being expired")),
+            Err(NotRenewed::Expiring) => Response::Unavailable(format!("{lease} is already being expired")),
         }
     }
 
     /// Handles any store request, local or remote.
-    pub(crate) async fn answer(&self, Ask { relayed, request }: Ask) -> Response {
+    pub(crate) async fn reply(&self, RequestEnvelope { relayed, request }: RequestEnvelope) -> Response {
         match request {
             Request::Status => Response::Status(Box::new(self.status())),
             Request::Read(prefixes) => match self.read(&Prefixes::new(prefixes)).await {
@@ -208,16 +209,16 @@ impl Core {
                 Err(Unavailable { why }) => Response::Unavailable(why),
             },
             request => {
-                let answer = self.lead(request, relayed).await;
-                self.catch_up_with(&answer).await;
-                answer
+                let reply = self.execute_on_leader(request, relayed).await;
+                self.catch_up_with(&reply).await;
+                reply
             }
         }
     }
 
     /// Waits until a commit is applied locally, so that later reads and watches on this server see it.
-    async fn catch_up_with(&self, answer: &Response) {
-        if let Response::Committed(Committed::Done(at)) = answer {
+    async fn catch_up_with(&self, reply: &Response) {
+        if let Response::Committed(Committed::Done(at)) = reply {
             self.wait(self.timing.rpc, |mark| mark.revision >= *at).await;
         }
     }
@@ -225,13 +226,13 @@ impl Core {
     /// Performs a linearizable read: the snapshot includes every commit that was acknowledged before the call.
     pub(crate) async fn read(&self, prefixes: &Prefixes) -> Result<Snapshot, Unavailable> {
         self.catch_up().await?;
-        Ok(self.shared.look(|applied| applied.state.read(prefixes)))
+        Ok(self.shared.with_applied(|applied| applied.state.read(prefixes)))
     }
 
     /// Waits until this server has applied every commit that was acknowledged before the call.
     pub(crate) async fn catch_up(&self) -> Result<(), Unavailable> {
-        let why = match self.lead(Request::ReadIndex, false).await {
-            Response::ReadIndex(index) if self.reach(index, self.timing.offer).await => return Ok(()),
+        let why = match self.execute_on_leader(Request::ReadIndex, false).await {
+            Response::ReadIndex(index) if self.wait_applied(index, self.timing.retry_window).await => return Ok(()),
             Response::ReadIndex(_) => "this server has not caught up with the leader".to_owned(),
             other => other.unexpected(),
         };
@@ -241,24 +242,24 @@ impl Core {
     /// Ensures that a watch opened now does not report older state than its reader has already seen.
     pub(crate) async fn ready_to_watch(&self, from: Option<Revision>) -> Result<(), Unavailable> {
         match from {
-            Some(seen) if self.remembers(seen) => Ok(()),
+            Some(seen) if self.has_history_since(seen) => Ok(()),
             // The watch will start with a full listing, which must be as current as a read.
             _ => self.catch_up().await,
         }
     }
 
-    fn remembers(&self, seen: Revision) -> bool {
-        self.shared.look(|applied| applied.state.changes_since(seen, &Prefixes::default()).is_some())
+    fn has_history_since(&self, seen: Revision) -> bool {
+        self.shared.with_applied(|applied| applied.state.changes_since(seen, &Prefixes::default()).is_some())
     }
 
     /// Waits until this server has applied the given entry. Returns `false` on timeout.
-    async fn reach(&self, id: LogId, patience: Duration) -> bool {
-        self.wait(patience, |mark| mark.index() >= Some(id.index)).await
+    async fn wait_applied(&self, id: LogId, timeout: Duration) -> bool {
+        self.wait(timeout, |mark| mark.index() >= Some(id.index)).await
     }
 
-    async fn wait(&self, patience: Duration, reached: impl Fn(&Mark) -> bool) -> bool {
-        let mut progress = self.shared.follow();
-        tokio::time::timeout(patience, progress.wait_for(reached)).await.is_ok_and(|waited| waited.is_ok())
+    async fn wait(&self, timeout: Duration, reached: impl Fn(&Progress) -> bool) -> bool {
+        let mut progress = self.shared.subscribe();
+        tokio::time::timeout(timeout, progress.wait_for(reached)).await.is_ok_and(|waited| waited.is_ok())
     }
 
     /// Completes when the server shuts down.
@@ -266,8 +267,8 @@ impl Core {
         accept::stopped(self.stopping.subscribe()).await;
     }
 
-    pub(crate) fn heard(&self) -> Option<(Instant, EngineStatus)> {
-        self.heard.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    pub(crate) fn leader_status(&self) -> Option<(Instant, EngineStatus)> {
+        self.leader_status.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 }
 
@@ -281,11 +282,11 @@ impl From<Reply> for Response {
     }
 }
 
-impl From<NoProof> for Response {
-    fn from(none: NoProof) -> Response {
+impl From<ReadIndexError> for Response {
+    fn from(none: ReadIndexError) -> Response {
         match none {
-            NoProof::NotLeader { leader } => Response::NotLeader { leader },
-            NoProof::NoQuorum(why) => Response::Unavailable(why),
+            ReadIndexError::NotLeader { leader } => Response::NotLeader { leader },
+            ReadIndexError::NoQuorum(why) => Response::Unavailable(why),
         }
     }
 }

@@ -10,11 +10,11 @@ use serde::{Deserialize, Serialize};
 use crate::{
     checksum,
     error::EngineError,
-    filesystem::{self, Filesystem, Hold},
+    filesystem::{self, DirLock, Filesystem},
     log::disk::{self, Stamp},
 };
 
-const IDENTITY: &str = "member.id";
+const IDENTITY_FILE: &str = "member.id";
 
 /// The identity of the member that owns a data directory. Written once per directory.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -22,9 +22,9 @@ pub(crate) struct Identity {
     pub(crate) cluster: u128,
     pub(crate) member: u64,
     /// Random ID of the data directory, generated when it was first used.
-    pub(crate) home: u128,
+    pub(crate) dir_id: u128,
     /// Whether this member bootstrapped the cluster, and so may initialise Raft. `false` if it joined a cluster.
-    pub(crate) founder: bool,
+    pub(crate) bootstrapped: bool,
 }
 
 /// A locked data directory. The lock is released when this value is dropped or the process exits, even by a crash.
@@ -32,14 +32,14 @@ pub(crate) struct Identity {
 pub(crate) struct DataDir {
     path: PathBuf,
     filesystem: Arc<dyn Filesystem>,
-    _hold: Box<dyn Hold>,
+    _lock: Box<dyn DirLock>,
 }
 
 impl DataDir {
     /// Creates the directory if it does not exist, and locks it.
     pub(crate) fn lock(path: &Path, filesystem: Arc<dyn Filesystem>) -> Result<DataDir, EngineError> {
-        match filesystem.take(path).map_err(|e| EngineError::io(path.display(), e))? {
-            Some(hold) => Ok(DataDir { path: path.to_owned(), filesystem, _hold: hold }),
+        match filesystem.lock_dir(path).map_err(|e| EngineError::io(path.display(), e))? {
+            Some(lock) => Ok(DataDir { path: path.to_owned(), filesystem, _lock: lock }),
             None => Err(EngineError::InUse { dir: path.to_owned() }),
         }
     }
@@ -57,14 +57,14 @@ impl DataDir {
     }
 
     fn identity_path(&self) -> PathBuf {
-        self.path.join(IDENTITY)
+        self.path.join(IDENTITY_FILE)
     }
 
     /// Reads the identity file. Returns `None` for a fresh directory.
     pub(crate) fn identity(&self) -> Result<Option<Identity>, EngineError> {
         let path = self.identity_path();
         match self.filesystem.open(&path).and_then(|file| filesystem::read_all(file.as_ref())) {
-            Ok(bytes) => checksum::unseal(IDENTITY.as_bytes(), &bytes)
+            Ok(bytes) => checksum::unseal(IDENTITY_FILE.as_bytes(), &bytes)
                 .map(Some)
                 .map_err(|e| EngineError::damaged(path, e.to_string())),
             Err(e) if e.kind() == std::io::ErrorKind::NotFound => Ok(None),
@@ -73,21 +73,21 @@ impl DataDir {
     }
 
     /// Syncs the directory, so that created, renamed and removed files survive a power loss.
-    pub(crate) fn sync_names(&self) -> Result<(), EngineError> {
-        self.filesystem.sync_names(&self.path).map_err(|e| EngineError::io(self.path.display(), e))
+    pub(crate) fn sync_dir(&self) -> Result<(), EngineError> {
+        self.filesystem.sync_dir(&self.path).map_err(|e| EngineError::io(self.path.display(), e))
     }
 
     /// Writes the identity file. The log must already carry the matching stamp, because an identity without a log is
     /// treated as a lost log.
-    pub(crate) fn settle(&self, identity: &Identity) -> Result<(), EngineError> {
+    pub(crate) fn write_identity(&self, identity: &Identity) -> Result<(), EngineError> {
         let path = self.identity_path();
         let tmp = path.with_extension("tmp");
         let write = || {
             let file = self.filesystem.create(&tmp)?;
-            file.write_at(&checksum::seal(IDENTITY.as_bytes(), identity), 0)?;
+            file.write_at(&checksum::seal(IDENTITY_FILE.as_bytes(), identity), 0)?;
             file.sync()?;
             self.filesystem.rename(&tmp, &path)?;
-            self.filesystem.sync_names(&self.path)
+            self.filesystem.sync_dir(&self.path)
         };
         write().map_err(|e| EngineError::io(path.display(), e))
     }
@@ -95,7 +95,7 @@ impl DataDir {
 
 impl Identity {
     pub(crate) fn stamp(&self) -> Stamp {
-        Stamp { cluster: self.cluster, member: self.member, home: self.home }
+        Stamp { cluster: self.cluster, member: self.member, dir_id: self.dir_id }
     }
 }
 

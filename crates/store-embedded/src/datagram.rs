@@ -12,7 +12,7 @@ use std::{
 use tokio::sync::{Notify, mpsc};
 
 use crate::{
-    frame::APP_FRAME_MAX,
+    frame::MAX_APP_FRAME_BYTES,
     handshake::{Channel, SharedClusterId},
     oneway::{self, OneWay, Outbox},
     transport::{Stream, Transport},
@@ -32,18 +32,18 @@ pub enum Incoming {
     /// A frame was received.
     Frame {
         /// ID of the connection, unique within this process.
-        line: u64,
+        connection: u64,
         /// The frame's payload.
         frame: Vec<u8>,
     },
     /// The peer, or its kernel, closed the connection. No more frames arrive on it.
     Closed {
         /// ID of the connection.
-        line: u64,
+        connection: u64,
     },
 }
 
-static LINES: AtomicU64 = AtomicU64::new(0);
+static NEXT_CONNECTION_ID: AtomicU64 = AtomicU64::new(0);
 
 impl AppInbox {
     /// Creates an inbox that buffers at most `capacity` frames. While it is full, senders wait and drop their oldest
@@ -61,20 +61,20 @@ impl AppInbox {
 }
 
 impl AppInlet {
-    pub(crate) async fn take(self, mut stream: Box<dyn Stream>) -> std::io::Result<()> {
-        let line = LINES.fetch_add(1, Ordering::Relaxed);
+    pub(crate) async fn receive_from(self, mut stream: Box<dyn Stream>) -> std::io::Result<()> {
+        let connection = NEXT_CONNECTION_ID.fetch_add(1, Ordering::Relaxed);
         let ended = loop {
-            let frame = match oneway::read(&mut stream, APP_FRAME_MAX).await {
+            let frame = match oneway::read(&mut stream, MAX_APP_FRAME_BYTES).await {
                 Ok(Some(frame)) => frame,
                 Ok(None) => break Ok(()),
                 Err(error) => break Err(error),
             };
-            if self.0.send(Incoming::Frame { line, frame }).await.is_err() {
+            if self.0.send(Incoming::Frame { connection, frame }).await.is_err() {
                 return Ok(());
             }
         };
         // Ignore the error, because an inbox that has been dropped needs no notification.
-        drop(self.0.send(Incoming::Closed { line }).await);
+        drop(self.0.send(Incoming::Closed { connection }).await);
         ended
     }
 }
@@ -86,7 +86,7 @@ pub struct AppSender(OneWay<Queue>);
 
 struct Queue {
     frames: Mutex<Frames>,
-    news: Notify,
+    frame_queued: Notify,
     capacity: usize,
     cluster: SharedClusterId,
     opened: Box<dyn Fn() + Send + Sync>,
@@ -115,7 +115,7 @@ impl AppSender {
     ) -> AppSender {
         let queue = Queue {
             frames: Mutex::default(),
-            news: Notify::new(),
+            frame_queued: Notify::new(),
             capacity: capacity.max(1),
             cluster: SharedClusterId::default(),
             opened: Box::new(opened),
@@ -123,7 +123,7 @@ impl AppSender {
         AppSender(OneWay::connect(transport, addr.into(), queue))
     }
 
-    /// Queues a frame and returns at once. A frame larger than [`APP_FRAME_MAX`] is dropped.
+    /// Queues a frame and returns at once. A frame larger than [`MAX_APP_FRAME_BYTES`] is dropped.
     pub fn send(&self, frame: Vec<u8>) {
         self.0.outbox.push(frame);
     }
@@ -141,7 +141,7 @@ impl Queue {
 
     fn push(&self, frame: Vec<u8>) {
         let mut frames = self.frames();
-        if frame.len() > APP_FRAME_MAX {
+        if frame.len() > MAX_APP_FRAME_BYTES {
             frames.dropped += 1;
             return;
         }
@@ -150,7 +150,7 @@ impl Queue {
             frames.dropped += 1;
         }
         frames.waiting.push_back(frame);
-        self.news.notify_one();
+        self.frame_queued.notify_one();
     }
 }
 
@@ -166,7 +166,7 @@ impl Outbox for Queue {
             if let Some(frame) = self.frames().waiting.pop_front() {
                 return frame;
             }
-            self.news.notified().await;
+            self.frame_queued.notified().await;
         }
     }
 

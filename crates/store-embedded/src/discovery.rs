@@ -15,86 +15,86 @@ use tokio::{sync::watch, time::Instant};
 use tracing::{info, warn};
 
 use crate::{
-    bootstrap::{TOLD_EVERY, in_words},
+    bootstrap::{WAIT_LOG_INTERVAL, format_errors},
     bootstrap_guard::{Blockers, BootstrapGuard},
     config::EngineConfig,
-    formation::{FRESH, Formation, Introduction},
-    frame::{self, HELLO_MAX},
+    formation::{Formation, Introduction, MAX_INTRODUCTION_AGE},
+    frame::{self, MAX_HANDSHAKE_BYTES},
     handshake::{Handshake, Welcome},
     probe::{Greeting, Probed, greet},
     transport::{Listener, Stream},
 };
 
 /// Interval between rounds of probes.
-const EVERY: Duration = Duration::from_millis(200);
+const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Whether a fresh server bootstraps a cluster or joins one.
-pub(crate) enum Begin {
+pub(crate) enum StartAction {
     /// This server bootstraps the cluster.
-    Found,
+    Bootstrap,
     /// This server joins the existing cluster through the given address.
     Join(String),
 }
 
 /// Waits until an existing cluster is discovered, or this server is chosen to bootstrap one. `addr` is this server's
 /// advertised address.
-pub(crate) async fn begin(
+pub(crate) async fn discover(
     config: &EngineConfig,
     (me, addr): (u128, &str),
     listener: &mut dyn Listener,
     expect: usize,
-) -> Begin {
+) -> StartAction {
     let formation = Formation::new(me, expect);
-    let card = watch::Sender::new(formation.card());
+    let introduction = watch::Sender::new(formation.introduction());
     let join = JoinList { config, own_addr: addr, uses_ipv6: listener.addr().is_ok_and(|bound| bound.is_ipv6()) };
     tokio::select! {
-        begin = look_around(join, formation, &card, expect) => begin,
-        never = answer(listener, &card) => match never {},
+        discover = probe_until_decided(join, formation, &introduction, expect) => discover,
+        never = serve_introductions(listener, &introduction) => match never {},
     }
 }
 
-async fn look_around(
+async fn probe_until_decided(
     join: JoinList<'_>,
     mut formation: Formation,
-    card: &watch::Sender<Introduction>,
+    introduction: &watch::Sender<Introduction>,
     expect: usize,
-) -> Begin {
+) -> StartAction {
     let config = join.config;
     let mut guard = BootstrapGuard::new(config.bootstrap_timeout);
     let mut reported = String::new();
     let mut logged: Option<(usize, String, Instant)> = None;
     loop {
-        let (cards, results) = join.probe(&mut guard).await;
+        let (introductions, results) = join.probe(&mut guard).await;
         if let Some((addr, _)) = results.iter().find(|(_, probed)| matches!(probed, Probed::Member(_))) {
-            return Begin::Join(addr.clone());
+            return StartAction::Join(addr.clone());
         }
         let now = Instant::now();
         let blockers = guard.blockers(results, now);
-        if formation.hear(cards, now) && blockers.is_empty() {
+        if formation.record_round(introductions, now) && blockers.is_empty() {
             if !guard.silent().is_empty() {
                 let (silent, timeout) = (guard.silent().join(", "), config.bootstrap_timeout);
                 warn!(
                     "bootstrapping a new cluster without {silent}: no response for {timeout:?} (--bootstrap-timeout)"
                 );
             }
-            return Begin::Found;
+            return StartAction::Bootstrap;
         }
         // A blocked server withdraws its vote, because the chosen server may not know of the blocking address.
-        let backs = formation.card().backs.filter(|_| blockers.is_empty());
-        card.send_modify(|card| card.backs = backs);
+        let backs = formation.introduction().backs.filter(|_| blockers.is_empty());
+        introduction.send_modify(|introduction| introduction.backs = backs);
 
-        let here = formation.in_sight(now);
+        let here = formation.visible(now);
         let reason = reason(here, expect, &blockers, config.bootstrap_timeout);
         config.waiting.report(&reason, &mut reported);
         // The errors may differ in every round, so rate-limit the log line unless the number of servers changes.
         let is_new = |(then, text, at): &(usize, String, Instant)| {
-            *then != here || *text != reason && now.duration_since(*at) >= TOLD_EVERY
+            *then != here || *text != reason && now.duration_since(*at) >= WAIT_LOG_INTERVAL
         };
         if logged.as_ref().is_none_or(is_new) {
             info!("{reason}");
             logged = Some((here, reason, now));
         }
-        tokio::time::sleep(EVERY).await;
+        tokio::time::sleep(PROBE_INTERVAL).await;
     }
 }
 
@@ -108,14 +108,14 @@ fn reason(here: usize, expect: usize, blockers: &Blockers, timeout: Duration) ->
         sentences.push(format!(
             "A cluster may already exist at addresses that reject this server ({}). Give this server that cluster's \
              secret and TLS settings, or remove the addresses from --join",
-            in_words(&blockers.rejecting)
+            format_errors(&blockers.rejecting)
         ));
     }
     if !blockers.silent.is_empty() {
         sentences.push(format!(
             "A cluster may already exist at addresses that do not respond ({}). Make them reachable or remove them \
              from --join; they are ignored after {timeout:?} of silence (--bootstrap-timeout)",
-            in_words(&blockers.silent)
+            format_errors(&blockers.silent)
         ));
     }
     sentences.join(". ")
@@ -134,7 +134,7 @@ impl JoinList<'_> {
     async fn probe(&self, guard: &mut BootstrapGuard) -> (Vec<Introduction>, BTreeMap<String, Probed>) {
         let transport = &*self.config.transport;
         let names = self.config.join.iter().filter(|name| *name != self.own_addr);
-        let (mut cards, mut results) = (Vec::new(), BTreeMap::new());
+        let (mut introductions, mut results) = (Vec::new(), BTreeMap::new());
         let (mut required, mut optional) = (BTreeSet::new(), BTreeSet::new());
         for (name, resolved) in join_all(names.map(async |name| (name, transport.resolve(name).await))).await {
             let why = match resolved {
@@ -155,8 +155,8 @@ impl JoinList<'_> {
         for (addr, greeting) in join_all(greetings).await {
             let probed = match greeting {
                 Ok(Greeting::Member { cluster, .. }) => Probed::Member(cluster),
-                Ok(Greeting::Newcomer(card)) => {
-                    cards.push(card);
+                Ok(Greeting::Newcomer(introduction)) => {
+                    introductions.push(introduction);
                     Probed::Newcomer
                 }
                 Err(error) => Probed::from_error(&error),
@@ -165,7 +165,7 @@ impl JoinList<'_> {
                 results.insert(addr.clone(), probed);
             }
         }
-        (cards, results)
+        (introductions, results)
     }
 }
 
@@ -177,26 +177,26 @@ fn by_family(addrs: Vec<String>, ipv6: bool) -> (Vec<String>, Vec<String>) {
     if same.is_empty() { (other, same) } else { (same, other) }
 }
 
-async fn answer(listener: &mut dyn Listener, card: &watch::Sender<Introduction>) -> Infallible {
+async fn serve_introductions(listener: &mut dyn Listener, introduction: &watch::Sender<Introduction>) -> Infallible {
     loop {
         match listener.accept().await {
             Ok((stream, _)) => {
-                let card = *card.borrow();
-                tokio::spawn(tokio::time::timeout(FRESH, show(stream, card)));
+                let introduction = *introduction.borrow();
+                tokio::spawn(tokio::time::timeout(MAX_INTRODUCTION_AGE, send_introduction(stream, introduction)));
             }
             // The error may be temporary (for example, no free file descriptors), so retry after a pause.
-            Err(_) => tokio::time::sleep(EVERY).await,
+            Err(_) => tokio::time::sleep(PROBE_INTERVAL).await,
         }
     }
 }
 
 /// Rejects the handshake because there is no cluster yet, then sends this server's introduction. Only callers that are
 /// also waiting to bootstrap read the introduction.
-async fn show(mut stream: Box<dyn Stream>, card: Introduction) -> io::Result<()> {
-    let _hello: Handshake = frame::receive(&mut stream, HELLO_MAX).await?;
+async fn send_introduction(mut stream: Box<dyn Stream>, introduction: Introduction) -> io::Result<()> {
+    let _hello: Handshake = frame::receive(&mut stream, MAX_HANDSHAKE_BYTES).await?;
     let refused = Some("it has no cluster yet".to_owned());
     frame::send(&mut stream, &Welcome { cluster: Welcome::NO_CLUSTER, refused }).await?;
-    frame::send(&mut stream, &card).await
+    frame::send(&mut stream, &introduction).await
 }
 
 #[cfg(test)]

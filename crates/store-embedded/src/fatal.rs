@@ -22,7 +22,7 @@ impl FatalHook {
         FatalHook(Arc::new(hook))
     }
 
-    pub(crate) fn pull(&self, what: impl Into<String>) {
+    pub(crate) fn trigger(&self, what: impl Into<String>) {
         (self.0)(Fatal { what: what.into() });
     }
 }

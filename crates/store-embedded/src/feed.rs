@@ -6,38 +6,39 @@ use tenure_store::{Change, Store, Watch};
 use tokio::io::AsyncWriteExt;
 
 use crate::{
-    frame::{self, FRAME_MAX},
-    handshake::PATIENCE,
+    frame::{self, MAX_FRAME_BYTES},
+    handshake::HANDSHAKE_TIMEOUT,
     transport::Stream,
-    wire::{WatchAnswer, WatchAsk},
+    wire::{WatchRequest, WatchResponse},
 };
 
 /// A watch is closed if a write to its reader blocks for this long.
-const READER: Duration = Duration::from_secs(10);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Target size of the changes in one message, in bytes.
-const PORTION: usize = 1024 * 1024;
+const CHUNK_BYTES: usize = 1024 * 1024;
 /// Interval between heartbeats on an idle watch.
-pub(crate) const SIGN_OF_LIFE: Duration = Duration::from_millis(500);
+pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Opens the requested watch, and streams its changes until either side closes it.
 pub(crate) async fn serve(store: &dyn Store, mut stream: Box<dyn Stream>) -> io::Result<()> {
-    let WatchAsk { prefixes, from } = tokio::time::timeout(PATIENCE, frame::receive(&mut stream, FRAME_MAX)).await??;
-    let (answer, watch): (WatchAnswer, _) = match store.watch(prefixes, from).await {
+    let WatchRequest { prefixes, from } =
+        tokio::time::timeout(HANDSHAKE_TIMEOUT, frame::receive(&mut stream, MAX_FRAME_BYTES)).await??;
+    let (response, watch): (WatchResponse, _) = match store.watch(prefixes, from).await {
         Ok(watch) => (Ok(()), Some(watch)),
         Err(unavailable) => (Err(unavailable.why), None),
     };
-    frame::send(&mut stream, &answer).await?;
+    frame::send(&mut stream, &response).await?;
     match watch {
-        Some(watch) => tell(watch, stream).await,
+        Some(watch) => stream_changes(watch, stream).await,
         None => Ok(()),
     }
 }
 
-async fn tell(mut watch: Box<dyn Watch>, mut stream: Box<dyn Stream>) -> io::Result<()> {
+async fn stream_changes(mut watch: Box<dyn Watch>, mut stream: Box<dyn Stream>) -> io::Result<()> {
     let mut listing = false;
     loop {
-        let messages = match tokio::time::timeout(SIGN_OF_LIFE, watch.next()).await {
-            Ok(Some(changes)) => portions(changes, &mut listing),
+        let messages = match tokio::time::timeout(HEARTBEAT_INTERVAL, watch.next()).await {
+            Ok(Some(changes)) => chunks(changes, &mut listing),
             Ok(None) => return Ok(()),
             Err(_) => Vec::new(),
         };
@@ -55,31 +56,31 @@ async fn write(stream: &mut Box<dyn Stream>, message: Vec<u8>) -> io::Result<()>
         stream.write_all(&message).await?;
         stream.flush().await
     };
-    tokio::time::timeout(READER, written).await?
+    tokio::time::timeout(WRITE_TIMEOUT, written).await?
 }
 
 /// Splits a batch into messages of bounded size. A full listing may be split anywhere; other changes are split only at
 /// the end of a revision.
-fn portions(changes: Vec<Change>, listing: &mut bool) -> Vec<Vec<Change>> {
-    let (mut portions, mut portion, mut bytes) = (Vec::new(), Vec::new(), 0);
+fn chunks(changes: Vec<Change>, listing: &mut bool) -> Vec<Vec<Change>> {
+    let (mut chunks, mut chunk, mut bytes) = (Vec::new(), Vec::new(), 0);
     for change in changes {
         match change {
             Change::Begin => *listing = true,
             Change::Ready(_) => *listing = false,
             Change::Has(_) | Change::Put(_) | Change::Gone(..) | Change::At(_) => {}
         }
-        let whole = *listing || matches!(change, Change::Ready(_) | Change::At(_));
+        let can_split = *listing || matches!(change, Change::Ready(_) | Change::At(_));
         bytes += change.size();
-        portion.push(change);
-        if whole && bytes >= PORTION {
-            portions.push(std::mem::take(&mut portion));
+        chunk.push(change);
+        if can_split && bytes >= CHUNK_BYTES {
+            chunks.push(std::mem::take(&mut chunk));
             bytes = 0;
         }
     }
-    if !portion.is_empty() {
-        portions.push(portion);
+    if !chunk.is_empty() {
+        chunks.push(chunk);
     }
-    portions
+    chunks
 }
 
 #[cfg(test)]
@@ -90,7 +91,7 @@ mod tests {
 
     fn entry(at: u64) -> Entry {
         let (created, modified) = (Revision(at), Revision(at));
-        Entry { key: "k".into(), value: vec![0; PORTION / 2].into(), created, modified, lease: None }
+        Entry { key: "k".into(), value: vec![0; CHUNK_BYTES / 2].into(), created, modified, lease: None }
     }
 
     #[test]
@@ -99,9 +100,9 @@ mod tests {
         list.extend((0..8).map(|at| Change::Has(entry(at))));
         list.push(Change::Ready(Revision(8)));
         let (mut listing, all) = (false, list.clone());
-        let portions = portions(list, &mut listing);
-        assert!(portions.len() > 3);
-        assert_eq!((portions.concat(), listing), (all, false));
+        let chunks = chunks(list, &mut listing);
+        assert!(chunks.len() > 3);
+        assert_eq!((chunks.concat(), listing), (all, false));
     }
 
     #[test]
@@ -111,8 +112,8 @@ mod tests {
                 [Change::Put(entry(at)), Change::Put(entry(at)), Change::Put(entry(at)), Change::At(Revision(at))]
             })
             .collect();
-        let portions = portions(batch, &mut false);
-        assert_eq!(portions.len(), 3);
-        assert!(portions.iter().all(|portion| matches!(portion.last(), Some(Change::At(_)))));
+        let chunks = chunks(batch, &mut false);
+        assert_eq!(chunks.len(), 3);
+        assert!(chunks.iter().all(|chunk| matches!(chunk.last(), Some(Change::At(_)))));
     }
 }

@@ -11,17 +11,17 @@ use std::{
 
 use rustix::{fs::FlockOperation, io::Errno};
 
-const LOCK: &str = "lock";
+const LOCK_FILE: &str = "lock";
 
 /// The file operations on a data directory. The log file is the exception: it uses a [`LogBackend`](crate::LogBackend).
 /// All methods block.
 pub trait Filesystem: Debug + Send + Sync + 'static {
     /// Creates a directory if it does not exist, and locks it until the returned guard is dropped or the process exits.
     /// Returns `None` if another process holds the lock.
-    fn take(&self, dir: &Path) -> io::Result<Option<Box<dyn Hold>>>;
+    fn lock_dir(&self, dir: &Path) -> io::Result<Option<Box<dyn DirLock>>>;
 
     /// Lists the file names in a directory, in no particular order.
-    fn names(&self, dir: &Path) -> io::Result<Vec<String>>;
+    fn file_names(&self, dir: &Path) -> io::Result<Vec<String>>;
 
     /// Opens an existing file.
     fn open(&self, path: &Path) -> io::Result<Arc<dyn FileHandle>>;
@@ -36,11 +36,11 @@ pub trait Filesystem: Debug + Send + Sync + 'static {
     fn remove(&self, path: &Path) -> io::Result<()>;
 
     /// Syncs a directory's entries. Until then, a power loss may undo the creation, renaming or removal of a file.
-    fn sync_names(&self, dir: &Path) -> io::Result<()>;
+    fn sync_dir(&self, dir: &Path) -> io::Result<()>;
 }
 
 /// The lock on a directory. Dropping it releases the lock.
-pub trait Hold: Debug + Send + Sync {}
+pub trait DirLock: Debug + Send + Sync {}
 
 /// An open file.
 pub trait FileHandle: Debug + Send + Sync {
@@ -67,7 +67,7 @@ pub(crate) fn read_all(file: &dyn FileHandle) -> io::Result<Vec<u8>> {
 
 /// Whether an error means that disk space or file descriptors ran out. Such an error can be temporary, and does not
 /// mean that the disk is faulty.
-pub(crate) fn lacks_room(error: &io::Error) -> bool {
+pub(crate) fn is_resource_exhausted(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
         || matches!(Errno::from_io_error(error), Some(Errno::MFILE | Errno::NFILE))
 }
@@ -94,7 +94,7 @@ fn create_dirs_with(dir: &Path, mode: u32) -> io::Result<()> {
     }
     match File::open(parent) {
         // Some file systems cannot sync a directory.
-        Ok(names) => match names.sync_all() {
+        Ok(file_names) => match file_names.sync_all() {
             Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => Ok(()),
             synced => synced,
         },
@@ -109,9 +109,9 @@ fn create_dirs_with(dir: &Path, mode: u32) -> io::Result<()> {
 pub struct System;
 
 impl Filesystem for System {
-    fn take(&self, dir: &Path) -> io::Result<Option<Box<dyn Hold>>> {
+    fn lock_dir(&self, dir: &Path) -> io::Result<Option<Box<dyn DirLock>>> {
         create_dirs(dir)?;
-        let lock = OpenOptions::new().write(true).create(true).truncate(false).open(dir.join(LOCK))?;
+        let lock = OpenOptions::new().write(true).create(true).truncate(false).open(dir.join(LOCK_FILE))?;
         match rustix::fs::flock(&lock, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => Ok(Some(Box::new(lock))),
             Err(rustix::io::Errno::WOULDBLOCK) => Ok(None),
@@ -119,9 +119,9 @@ impl Filesystem for System {
         }
     }
 
-    fn names(&self, dir: &Path) -> io::Result<Vec<String>> {
-        let names = fs::read_dir(dir)?.map(|item| Ok(item?.file_name().into_string().ok()));
-        names.filter_map(Result::transpose).collect()
+    fn file_names(&self, dir: &Path) -> io::Result<Vec<String>> {
+        let file_names = fs::read_dir(dir)?.map(|item| Ok(item?.file_name().into_string().ok()));
+        file_names.filter_map(Result::transpose).collect()
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn FileHandle>> {
@@ -140,12 +140,12 @@ impl Filesystem for System {
         fs::remove_file(path)
     }
 
-    fn sync_names(&self, dir: &Path) -> io::Result<()> {
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
         File::open(dir)?.sync_all()
     }
 }
 
-impl Hold for File {}
+impl DirLock for File {}
 
 impl FileHandle for File {
     fn size(&self) -> io::Result<u64> {
@@ -171,8 +171,8 @@ mod tests {
 
     #[test]
     fn a_directory_is_made_with_those_above_it_and_is_left_as_it_is_when_it_is_there() {
-        let home = tempfile::tempdir().unwrap();
-        let deep = home.path().join("a/b/c");
+        let temp_dir = tempfile::tempdir().unwrap();
+        let deep = temp_dir.path().join("a/b/c");
         create_dirs(&deep).unwrap();
         fs::write(deep.join("file"), b"kept").unwrap();
         create_dirs(&deep).unwrap();
@@ -183,7 +183,7 @@ mod tests {
 
     #[test]
     fn a_disk_that_fails_lacks_no_room() {
-        let of = |errno: Errno| lacks_room(&errno.into());
+        let of = |errno: Errno| is_resource_exhausted(&errno.into());
         assert!([Errno::NOSPC, Errno::DQUOT, Errno::MFILE, Errno::NFILE].into_iter().all(of));
         assert!(![Errno::IO, Errno::ROFS, Errno::NOENT, Errno::ACCESS].into_iter().any(of));
     }

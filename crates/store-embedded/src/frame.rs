@@ -7,42 +7,42 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 /// Maximum size of a frame between servers and clients. Commits, snapshot chunks and watch messages are much smaller;
 /// only the end of a lease with very many keys produces a large frame.
-pub(crate) const FRAME_MAX: usize = 72 * 1024 * 1024;
+pub(crate) const MAX_FRAME_BYTES: usize = 72 * 1024 * 1024;
 /// Maximum size of a handshake frame, which is read before the peer has been identified.
-pub(crate) const HELLO_MAX: usize = 4 * 1024;
+pub(crate) const MAX_HANDSHAKE_BYTES: usize = 4 * 1024;
 /// Maximum size of an application datagram, in bytes.
-pub const APP_FRAME_MAX: usize = 4 * 1024 * 1024;
+pub const MAX_APP_FRAME_BYTES: usize = 4 * 1024 * 1024;
 
-const HEAD: usize = 4;
+const HEADER_LEN: usize = 4;
 /// The content type of a TLS alert. A TLS server responds to plaintext with this byte, then its major version.
 const TLS_ALERT: u8 = 21;
 
 /// Encodes a value as a frame, including the length prefix.
 pub(crate) fn encode<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
-    let frame = postcard::to_extend(value, vec![0; HEAD]).map_err(io::Error::other)?;
+    let frame = postcard::to_extend(value, vec![0; HEADER_LEN]).map_err(io::Error::other)?;
     finish(frame)
 }
 
 /// Wraps raw bytes in a frame, including the length prefix.
 pub(crate) fn wrap(bytes: &[u8]) -> io::Result<Vec<u8>> {
-    let mut frame = Vec::with_capacity(HEAD + bytes.len());
-    frame.extend_from_slice(&[0; HEAD]);
+    let mut frame = Vec::with_capacity(HEADER_LEN + bytes.len());
+    frame.extend_from_slice(&[0; HEADER_LEN]);
     frame.extend_from_slice(bytes);
     finish(frame)
 }
 
 fn finish(mut frame: Vec<u8>) -> io::Result<Vec<u8>> {
-    let len = frame.len() - HEAD;
-    if len > FRAME_MAX {
-        return Err(invalid(format!("cannot send a frame of {len} bytes; the limit is {FRAME_MAX}")));
+    let len = frame.len() - HEADER_LEN;
+    if len > MAX_FRAME_BYTES {
+        return Err(invalid(format!("cannot send a frame of {len} bytes; the limit is {MAX_FRAME_BYTES}")));
     }
-    frame[..HEAD].copy_from_slice(&(len as u32).to_be_bytes());
+    frame[..HEADER_LEN].copy_from_slice(&(len as u32).to_be_bytes());
     Ok(frame)
 }
 
 /// Reads one frame. Returns `None` if the peer closed the connection between frames.
 pub(crate) async fn read(from: &mut (impl AsyncRead + Unpin), max: usize) -> io::Result<Option<Vec<u8>>> {
-    let mut head = [0; HEAD];
+    let mut head = [0; HEADER_LEN];
     if from.read(&mut head[..1]).await? == 0 {
         return Ok(None);
     }

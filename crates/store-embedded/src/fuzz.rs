@@ -16,7 +16,10 @@ use crate::{
     raft::{Entry, LogId, Proposal, Vote},
     rpc::{Body, Numbered},
     snapshot::{self, Content},
-    wire::{Ask, RaftAnswer, RaftAsk, Request, Response, SnapshotAnswer, SnapshotAsk, WatchAnswer, WatchAsk},
+    wire::{
+        RaftRequest, RaftResponse, Request, RequestEnvelope, Response, SnapshotRequest, SnapshotResult, WatchRequest,
+        WatchResponse,
+    },
 };
 
 /// Reads frames from `wire` until its end or the first error.
@@ -45,12 +48,12 @@ pub fn frame(bytes: &[u8]) -> io::Result<Vec<u8>> {
 ///
 /// # Errors
 /// Fails if the frame is not a handshake.
-pub fn objection(first: &[u8], cluster: u128, member: u64) -> io::Result<Option<String>> {
-    frame::decode::<Handshake>(first).map(|hello| hello.objection(cluster, Host::Member(member)))
+pub fn rejection_reason(first: &[u8], cluster: u128, member: u64) -> io::Result<Option<String>> {
+    frame::decode::<Handshake>(first).map(|hello| hello.rejection_reason(cluster, Host::Member(member)))
 }
 
 /// Decodes a handshake and encodes it again. Returns `None` if the frame is not a handshake.
-pub fn hello_again(first: &[u8]) -> Option<Vec<u8>> {
+pub fn reencode_handshake(first: &[u8]) -> Option<Vec<u8>> {
     frame::decode::<Handshake>(first).ok().map(|hello| encoded(&hello))
 }
 
@@ -60,35 +63,35 @@ pub fn hellos(cluster: Option<u128>, member: u64) -> Vec<Vec<u8>> {
 }
 
 /// Number of message kinds that [`message`] can decode.
-pub const KINDS: usize = 10;
+pub const MESSAGE_KINDS: usize = 10;
 
-/// Decodes a message of one of the [`KINDS`], or returns `None` if it is invalid. Returns the encodings after one and
+/// Decodes a message of one of the [`MESSAGE_KINDS`], or returns `None` if it is invalid. Returns the encodings after one and
 /// after two round trips, which must be equal.
 pub fn message(kind: usize, bytes: &[u8]) -> Option<[Vec<u8>; 2]> {
     match kind {
-        0 => twice::<Numbered<RaftAsk>>(bytes),
-        1 => twice::<Numbered<RaftAnswer>>(bytes),
-        2 => twice::<SnapshotAsk>(bytes),
-        3 => twice::<SnapshotAnswer>(bytes),
-        4 => twice::<Numbered<Ask>>(bytes),
+        0 => twice::<Numbered<RaftRequest>>(bytes),
+        1 => twice::<Numbered<RaftResponse>>(bytes),
+        2 => twice::<SnapshotRequest>(bytes),
+        3 => twice::<SnapshotResult>(bytes),
+        4 => twice::<Numbered<RequestEnvelope>>(bytes),
         5 => twice::<Numbered<Response>>(bytes),
-        6 => twice::<WatchAsk>(bytes),
-        7 => twice::<WatchAnswer>(bytes),
+        6 => twice::<WatchRequest>(bytes),
+        7 => twice::<WatchResponse>(bytes),
         8 => twice::<Vec<tenure_store::Change>>(bytes),
         _ => twice::<Welcome>(bytes),
     }
 }
 
 /// Splits a store response into messages and joins them again. Returns the encodings of the original and of the result.
-pub fn answer_in_pieces(bytes: &[u8]) -> Option<[Vec<u8>; 2]> {
-    let answer = postcard::from_bytes::<Response>(bytes).ok()?;
-    let whole = encoded(&answer);
-    if answer.is_piece() {
+pub fn response_in_pieces(bytes: &[u8]) -> Option<[Vec<u8>; 2]> {
+    let response = postcard::from_bytes::<Response>(bytes).ok()?;
+    let original = encoded(&response);
+    if response.is_piece() {
         return None;
     }
-    let mut pieces = answer.split();
+    let mut pieces = response.split();
     let last = pieces.pop()?;
-    Some([whole, encoded(&Response::join(pieces, last))])
+    Some([original, encoded(&Response::join(pieces, last))])
 }
 
 /// Returns sample messages, each with its kind, for the kinds that are easy to construct.
@@ -100,12 +103,12 @@ pub fn messages() -> Vec<(usize, Vec<u8>)> {
         modified: tenure_store::Revision(7),
         lease: Some(tenure_store::LeaseId(1)),
     };
-    let ask = |request| encoded(&Numbered { number: 7, body: Ask { relayed: false, request } });
-    let answer = |body| encoded(&Numbered { number: 7, body });
+    let encode_request = |request| encoded(&Numbered { number: 7, body: RequestEnvelope { relayed: false, request } });
+    let response = |body| encoded(&Numbered { number: 7, body });
     let txn = tenure_store::Txn::new().guard(tenure_store::Guard::Absent("a".into())).put("a", vec![1_u8]).delete("b");
     let at = tenure_store::Revision(7);
-    let vote = RaftAsk::Vote(openraft::raft::VoteRequest::new(Vote::new(3, 1), Some(log_id(9))));
-    let append = RaftAsk::Append(openraft::raft::AppendEntriesRequest {
+    let vote = RaftRequest::Vote(openraft::raft::VoteRequest::new(Vote::new(3, 1), Some(log_id(9))));
+    let append = RaftRequest::Append(openraft::raft::AppendEntriesRequest {
         vote: Vote::new_committed(3, 1),
         prev_log_id: Some(log_id(8)),
         entries: vec![entry_of(9, Command::Txn(txn.clone())), entry_of(10, Command::Grant { ttl_ms: 5000 })],
@@ -114,15 +117,15 @@ pub fn messages() -> Vec<(usize, Vec<u8>)> {
     vec![
         (0, encoded(&Numbered { number: 1, body: vote })),
         (0, encoded(&Numbered { number: 2, body: append })),
-        (1, encoded(&Numbered { number: 2, body: RaftAnswer::Failed("full".to_owned()) })),
-        (3, encoded::<SnapshotAnswer>(&Err("no".to_owned()))),
-        (4, ask(Request::Commit(txn))),
-        (4, ask(Request::Read(vec!["flow/".into()]))),
-        (4, ask(Request::Join { name: "n1".to_owned(), addr: "h:1".to_owned() })),
-        (5, answer(Response::Snapshot { at, entries: vec![entry.clone(), entry.clone()] })),
-        (5, answer(Response::NotLeader { leader: Some("h:1".to_owned()) })),
-        (6, encoded(&WatchAsk { prefixes: vec!["inbox/n1/".into()], from: Some(at) })),
-        (7, encoded::<WatchAnswer>(&Ok(()))),
+        (1, encoded(&Numbered { number: 2, body: RaftResponse::Failed("full".to_owned()) })),
+        (3, encoded::<SnapshotResult>(&Err("no".to_owned()))),
+        (4, encode_request(Request::Commit(txn))),
+        (4, encode_request(Request::Read(vec!["flow/".into()]))),
+        (4, encode_request(Request::Join { name: "n1".to_owned(), addr: "h:1".to_owned() })),
+        (5, response(Response::Snapshot { at, entries: vec![entry.clone(), entry.clone()] })),
+        (5, response(Response::NotLeader { leader: Some("h:1".to_owned()) })),
+        (6, encoded(&WatchRequest { prefixes: vec!["inbox/n1/".into()], from: Some(at) })),
+        (7, encoded::<WatchResponse>(&Ok(()))),
         (8, encoded(&vec![tenure_store::Change::Put(entry), tenure_store::Change::Gone("a".into(), at)])),
         (9, encoded(&Welcome { cluster: 7, refused: Some("no".to_owned()) })),
     ]
@@ -133,26 +136,26 @@ pub fn messages() -> Vec<(usize, Vec<u8>)> {
 /// # Errors
 /// Fails if the record is corrupt or cannot be decoded.
 pub fn log_record(index: u64, record: &[u8]) -> Result<Vec<u8>, String> {
-    unseal::<Entry>(&index.to_le_bytes(), record).map(|entry| seal(&index.to_le_bytes(), &entry)).map_err(spoken)
+    unseal::<Entry>(&index.to_le_bytes(), record).map(|entry| seal(&index.to_le_bytes(), &entry)).map_err(error_text)
 }
 
-/// Decodes a metadata record stored under one of the four keys in [`FACTS`], and encodes it again.
+/// Decodes a metadata record stored under one of the four keys in [`META_KEYS`], and encodes it again.
 ///
 /// # Errors
 /// Fails if the record is corrupt or cannot be decoded.
-pub fn fact_record(fact: usize, record: &[u8]) -> Result<Vec<u8>, String> {
-    let place = FACTS[fact % FACTS.len()];
-    let again = match fact % FACTS.len() {
+pub fn meta_record(key_index: usize, record: &[u8]) -> Result<Vec<u8>, String> {
+    let place = META_KEYS[key_index % META_KEYS.len()];
+    let again = match key_index % META_KEYS.len() {
         0 => unseal::<Vote>(place.as_bytes(), record).map(|value| seal_meta(place, &value)),
         1 => unseal::<LogId>(place.as_bytes(), record).map(|value| seal_meta(place, &value)),
         2 => unseal::<Option<LogId>>(place.as_bytes(), record).map(|value| seal_meta(place, &value)),
         _ => unseal::<Stamp>(place.as_bytes(), record).map(|value| seal_meta(place, &value)),
     };
-    again.map_err(spoken)
+    again.map_err(error_text)
 }
 
 /// The keys of the log's metadata table.
-pub const FACTS: [&str; 4] = [VOTE, PURGED, COMMITTED, "stamp"];
+pub const META_KEYS: [&str; 4] = [VOTE, PURGED, COMMITTED, "stamp"];
 
 /// Encodes a command as the log record for `index`.
 pub fn sealed(index: u64, command: Command) -> Vec<u8> {
@@ -161,7 +164,7 @@ pub fn sealed(index: u64, command: Command) -> Vec<u8> {
 
 /// Wraps an arbitrary payload with a valid checksum for `place`, so that fuzzed input gets past the checksum and
 /// reaches the decoder.
-pub fn sealed_anyway(place: &[u8], payload: &[u8]) -> Vec<u8> {
+pub fn with_valid_checksum(place: &[u8], payload: &[u8]) -> Vec<u8> {
     seal_payload(place, payload)
 }
 
@@ -199,6 +202,6 @@ fn twice<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Option<[Vec<u8>; 2]> 
     Some([once, again])
 }
 
-fn spoken(why: crate::checksum::Unreadable) -> String {
+fn error_text(why: crate::checksum::Unreadable) -> String {
     why.to_string()
 }

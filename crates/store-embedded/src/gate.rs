@@ -14,12 +14,12 @@ use crate::{
     notifier, rpc,
     status::{EngineStatus, MemberStatus},
     transport::{Listener, Stream},
-    wire::{Ask, Request, Response},
+    wire::{Request, RequestEnvelope, Response},
 };
 
-const NO_PLACE: &str =
+const JOIN_UNSUPPORTED: &str =
     "this cluster uses an external store; start this server with the same --store as the others, and without --join";
-const NO_MEMBERS: &str = "this cluster uses an external store, so it has no Raft members to change";
+const MEMBERSHIP_UNSUPPORTED: &str = "this cluster uses an external store, so it has no Raft members to change";
 
 /// Serves the peer protocol on top of any store. [`Remote`](crate::Remote) is the client.
 pub struct Gate {
@@ -33,7 +33,7 @@ pub struct Gate {
     /// Destination for incoming application frames.
     pub app: AppInlet,
     /// Called when another server reports new data in the store (see [`Notifier`](crate::Notifier)). It must not block.
-    pub more: Box<dyn Fn() + Send + Sync>,
+    pub on_new_data: Box<dyn Fn() + Send + Sync>,
 }
 
 /// A gate that is accepting connections. Dropping it closes them all; [`OpenGate::close`] also waits for that.
@@ -73,17 +73,17 @@ impl Gate {
     async fn receive(self: Arc<Self>, mut stream: Box<dyn Stream>) -> io::Result<()> {
         let cluster = *self.cluster.borrow();
         let welcomed = handshake::welcome(&mut stream, cluster, Host::Gate);
-        let channel = tokio::time::timeout(handshake::PATIENCE, welcomed).await??;
+        let channel = tokio::time::timeout(handshake::HANDSHAKE_TIMEOUT, welcomed).await??;
         tokio::select! {
             // Check the cluster ID first, because a pending response may already contain the new cluster's data.
             biased;
-            () = self.is_another_than(cluster) => Err(io::Error::other("the cluster was replaced by a new one")),
+            () = self.cluster_changed(cluster) => Err(io::Error::other("the cluster was replaced by a new one")),
             ended = self.serve(channel, stream) => ended,
         }
     }
 
     /// Completes when the cluster ID differs from `cluster`.
-    async fn is_another_than(&self, cluster: u128) {
+    async fn cluster_changed(&self, cluster: u128) {
         let mut now = self.cluster.clone();
         if now.wait_for(|now| *now != cluster).await.is_err() {
             // The sender has been dropped, so the ID can never change.
@@ -94,21 +94,21 @@ impl Gate {
     async fn serve(self: &Arc<Self>, channel: Channel, stream: Box<dyn Stream>) -> io::Result<()> {
         match channel {
             Channel::Store => {
-                rpc::serve(stream, |Ask { request, .. }| {
+                rpc::serve(stream, |RequestEnvelope { request, .. }| {
                     let gate = Arc::clone(self);
-                    async move { gate.answer(request).await }
+                    async move { gate.handle(request).await }
                 })
                 .await
             }
             Channel::Watch => feed::serve(&*self.store, stream).await,
-            Channel::App => self.app.clone().take(stream).await,
-            Channel::More => notifier::hear(stream, &self.more).await,
+            Channel::App => self.app.clone().receive_from(stream).await,
+            Channel::NewData => notifier::receive(stream, &self.on_new_data).await,
             // Unreachable in practice: the handshake rejects these channels.
             Channel::Raft { .. } | Channel::Snapshot { .. } => Ok(()),
         }
     }
 
-    async fn answer(&self, request: Request) -> Response {
+    async fn handle(&self, request: Request) -> Response {
         let unavailable = |Unavailable { why }| Response::Unavailable(why);
         let store = &self.store;
         match request {
@@ -124,9 +124,9 @@ impl Gate {
             Request::KeepAlive(lease) => store.keep_alive(lease).await.map_or_else(unavailable, Response::Renewed),
             Request::Revoke(lease) => Response::Committed(store.revoke(lease).await),
             Request::Status => Response::Status(Box::new(self.status())),
-            Request::Join { .. } => Response::Refused(NO_PLACE.to_owned()),
+            Request::Join { .. } => Response::Refused(JOIN_UNSUPPORTED.to_owned()),
             Request::Move { .. } | Request::Remove { .. } | Request::ReadIndex => {
-                Response::Refused(NO_MEMBERS.to_owned())
+                Response::Refused(MEMBERSHIP_UNSUPPORTED.to_owned())
             }
         }
     }

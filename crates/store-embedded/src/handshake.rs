@@ -14,16 +14,16 @@ use tokio::{runtime::Handle, time::Instant};
 use tracing::warn;
 
 use crate::{
-    frame::{self, HELLO_MAX},
+    frame::{self, MAX_HANDSHAKE_BYTES},
     probe::{describe, is_rejection},
     transport::{LinkPurpose, Stream, Transport},
 };
 
 const MAGIC: [u8; 4] = *b"TNRE";
 /// The protocol version. Increment it for any message change that an older build would misread.
-const PROTOCOL: u16 = 1;
+const PROTOCOL_VERSION: u16 = 1;
 /// Maximum time to wait for a caller's handshake or watch request.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(2);
+pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The purpose of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -39,7 +39,7 @@ pub(crate) enum Channel {
     /// Application datagrams.
     App,
     /// Empty frames, each of which signals new data in the external store that the servers share.
-    More,
+    NewData,
 }
 
 /// The kind of server that receives a handshake.
@@ -59,7 +59,7 @@ impl Channel {
             Channel::Store => LinkPurpose::Store,
             Channel::Watch => LinkPurpose::Watch,
             Channel::App => LinkPurpose::App,
-            Channel::More => LinkPurpose::More,
+            Channel::NewData => LinkPurpose::NewData,
         }
     }
 }
@@ -88,11 +88,11 @@ pub(crate) struct Welcome {
 #[derive(Clone, Debug)]
 pub(crate) struct Dialer {
     pub(crate) transport: Arc<dyn Transport>,
-    pub(crate) deadline: Duration,
+    pub(crate) timeout: Duration,
     /// The runtime that runs all connections. The caller's own runtime is not used, because it may be busy or shut
     /// down.
     pub(crate) runtime: Handle,
-    complaints: Complaints,
+    last_warnings: LastWarnings,
     rejections: Arc<Mutex<LastRejections>>,
 }
 
@@ -106,16 +106,16 @@ pub(crate) struct LastRejections {
 }
 
 /// The addresses that reject this process for a permanent reason, each with the time of the last warning about it.
-type Complaints = Arc<Mutex<BTreeMap<String, Instant>>>;
+type LastWarnings = Arc<Mutex<BTreeMap<String, Instant>>>;
 
 /// Minimum interval between warnings about the same address.
-const TOLD_EVERY: Duration = Duration::from_secs(60);
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Dialer {
     /// Creates a dialer whose connections run on the current runtime.
-    pub(crate) fn new(transport: Arc<dyn Transport>, deadline: Duration) -> Dialer {
-        let (complaints, rejections) = Default::default();
-        Dialer { transport, deadline, runtime: Handle::current(), complaints, rejections }
+    pub(crate) fn new(transport: Arc<dyn Transport>, timeout: Duration) -> Dialer {
+        let (last_warnings, rejections) = Default::default();
+        Dialer { transport, timeout, runtime: Handle::current(), last_warnings, rejections }
     }
 
     pub(crate) fn rejections(&self) -> MutexGuard<'_, LastRejections> {
@@ -134,11 +134,11 @@ impl Dialer {
         channel: Channel,
     ) -> io::Result<Box<dyn Stream>> {
         let introduced = self.introduce(addr, cluster.get().copied(), channel);
-        let (stream, theirs) = match tokio::time::timeout(self.deadline, introduced).await {
+        let (stream, theirs) = match tokio::time::timeout(self.timeout, introduced).await {
             Ok(Ok(dialled)) => dialled,
             Ok(Err(error)) => {
                 if error.kind() == io::ErrorKind::PermissionDenied {
-                    self.complain(addr, &error);
+                    self.log_rejection(addr, &error);
                 }
                 if is_rejection(&error) {
                     self.note_rejection(addr, &describe(&error));
@@ -153,10 +153,10 @@ impl Dialer {
         Ok(stream)
     }
 
-    fn complain(&self, addr: &str, why: &dyn Display) {
-        let mut told = self.complaints.lock().unwrap_or_else(PoisonError::into_inner);
-        if told.get(addr).is_none_or(|at| at.elapsed() >= TOLD_EVERY) {
-            told.insert(addr.to_owned(), Instant::now());
+    fn log_rejection(&self, addr: &str, why: &dyn Display) {
+        let mut warned_at = self.last_warnings.lock().unwrap_or_else(PoisonError::into_inner);
+        if warned_at.get(addr).is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
+            warned_at.insert(addr.to_owned(), Instant::now());
             warn!("cannot connect to {addr}: {why}");
         }
     }
@@ -168,15 +168,15 @@ impl Dialer {
         channel: Channel,
     ) -> io::Result<(Box<dyn Stream>, u128)> {
         let mut stream = self.transport.connect(addr, channel.purpose()).await?;
-        frame::send(&mut stream, &Handshake { magic: MAGIC, protocol: PROTOCOL, cluster, channel }).await?;
-        let welcome: Welcome = frame::receive(&mut stream, HELLO_MAX).await?;
+        frame::send(&mut stream, &Handshake { magic: MAGIC, protocol: PROTOCOL_VERSION, cluster, channel }).await?;
+        let welcome: Welcome = frame::receive(&mut stream, MAX_HANDSHAKE_BYTES).await?;
         match welcome.refused {
             None => Ok((stream, welcome.cluster)),
             Some(_) if cluster.is_some_and(|ours| ![ours, Welcome::NO_CLUSTER].contains(&welcome.cluster)) => {
                 let why = "it belongs to another cluster";
                 self.note_rejection(addr, why);
                 self.rejections().other_cluster = Some((Instant::now(), addr.to_owned()));
-                self.complain(
+                self.log_rejection(
                     addr,
                     &format!("{why}; if this node's cluster was bootstrapped again from scratch, restart this node"),
                 );
@@ -192,8 +192,8 @@ impl Dialer {
 
 /// Reads a caller's handshake and responds to it. After an error, the connection must be dropped.
 pub(crate) async fn welcome(stream: &mut Box<dyn Stream>, cluster: u128, host: Host) -> io::Result<Channel> {
-    let hello: Handshake = frame::receive(stream, HELLO_MAX).await?;
-    let refused = hello.objection(cluster, host);
+    let hello: Handshake = frame::receive(stream, MAX_HANDSHAKE_BYTES).await?;
+    let refused = hello.rejection_reason(cluster, host);
     frame::send(stream, &Welcome { cluster, refused: refused.clone() }).await?;
     match refused {
         None => Ok(hello.channel),
@@ -209,7 +209,7 @@ impl Welcome {
 impl Handshake {
     /// Returns the handshake of a process that is looking for a cluster.
     pub(crate) fn of_newcomer() -> Handshake {
-        Handshake { magic: MAGIC, protocol: PROTOCOL, cluster: None, channel: Channel::Store }
+        Handshake { magic: MAGIC, protocol: PROTOCOL_VERSION, cluster: None, channel: Channel::Store }
     }
 
     /// Returns one handshake for each kind of connection.
@@ -220,18 +220,18 @@ impl Handshake {
             Channel::Store,
             Channel::Watch,
             Channel::App,
-            Channel::More,
+            Channel::NewData,
         ];
-        channels.map(|channel| Handshake { magic: MAGIC, protocol: PROTOCOL, cluster, channel }).into()
+        channels.map(|channel| Handshake { magic: MAGIC, protocol: PROTOCOL_VERSION, cluster, channel }).into()
     }
 
-    pub(crate) fn objection(&self, cluster: u128, host: Host) -> Option<String> {
+    pub(crate) fn rejection_reason(&self, cluster: u128, host: Host) -> Option<String> {
         if self.magic != MAGIC {
             return Some("this is a Tenure peer port, but the caller uses another protocol".to_owned());
         }
-        if self.protocol != PROTOCOL {
+        if self.protocol != PROTOCOL_VERSION {
             return Some(format!(
-                "the caller uses protocol version {}, but this server uses version {PROTOCOL}",
+                "the caller uses protocol version {}, but this server uses version {PROTOCOL_VERSION}",
                 self.protocol
             ));
         }
@@ -245,11 +245,11 @@ impl Handshake {
             (Channel::Raft { .. } | Channel::Snapshot { .. }, Host::Gate) => {
                 Some("this server uses an external store and is not a Raft member".to_owned())
             }
-            (Channel::More, Host::Member(_)) => {
+            (Channel::NewData, Host::Member(_)) => {
                 Some("this server uses the embedded store, not an external store".to_owned())
             }
             (Channel::Raft { .. } | Channel::Snapshot { .. }, Host::Member(_))
-            | (Channel::More, Host::Gate)
+            | (Channel::NewData, Host::Gate)
             | (Channel::Store | Channel::Watch | Channel::App, _) => None,
         }
     }
@@ -260,27 +260,27 @@ mod tests {
     use super::*;
 
     fn hello(cluster: Option<u128>, channel: Channel) -> Handshake {
-        Handshake { magic: MAGIC, protocol: PROTOCOL, cluster, channel }
+        Handshake { magic: MAGIC, protocol: PROTOCOL_VERSION, cluster, channel }
     }
 
     #[test]
     fn a_message_for_a_member_that_is_gone_is_not_taken_by_its_successor() {
         let hello = hello(Some(7), Channel::Raft { to: 2 });
-        assert_eq!(hello.objection(7, Host::Member(2)), None);
-        assert!(hello.objection(7, Host::Member(5)).is_some());
+        assert_eq!(hello.rejection_reason(7, Host::Member(2)), None);
+        assert!(hello.rejection_reason(7, Host::Member(5)).is_some());
     }
 
     #[test]
     fn a_vote_is_not_asked_of_who_has_none() {
-        assert!(hello(Some(7), Channel::Raft { to: 2 }).objection(7, Host::Gate).is_some());
-        assert!(hello(Some(7), Channel::Snapshot { to: 2 }).objection(7, Host::Gate).is_some());
-        assert_eq!(hello(Some(7), Channel::More).objection(7, Host::Gate), None);
-        assert!(hello(Some(7), Channel::More).objection(7, Host::Member(2)).is_some());
+        assert!(hello(Some(7), Channel::Raft { to: 2 }).rejection_reason(7, Host::Gate).is_some());
+        assert!(hello(Some(7), Channel::Snapshot { to: 2 }).rejection_reason(7, Host::Gate).is_some());
+        assert_eq!(hello(Some(7), Channel::NewData).rejection_reason(7, Host::Gate), None);
+        assert!(hello(Some(7), Channel::NewData).rejection_reason(7, Host::Member(2)).is_some());
     }
 
     #[test]
     fn another_cluster_is_refused_and_a_newcomer_is_not() {
-        assert!(hello(Some(7), Channel::Store).objection(8, Host::Member(1)).is_some());
-        assert_eq!(hello(None, Channel::Store).objection(8, Host::Member(1)), None);
+        assert!(hello(Some(7), Channel::Store).rejection_reason(8, Host::Member(1)).is_some());
+        assert_eq!(hello(None, Channel::Store).rejection_reason(8, Host::Member(1)), None);
     }
 }

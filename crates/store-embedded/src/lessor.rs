@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use crate::raft::Leadership;
 
 /// Maximum number of expiries proposed per scan, so that a mass expiry does not flood the log.
-const ENDS_PER_SCAN: usize = 16;
+const MAX_EXPIRIES_PER_SCAN: usize = 16;
 
 /// Tracks the lease deadlines while this server is the leader.
 #[derive(Debug, Default)]
@@ -27,7 +27,7 @@ struct LeaseTable {
     leadership: Option<Leadership>,
     deadlines: BTreeMap<LeaseId, Instant>,
     /// Leases whose expiry has been proposed. They must not be renewed, because the expiry may still commit.
-    ending: BTreeSet<LeaseId>,
+    expiring: BTreeSet<LeaseId>,
     scanned: Option<Instant>,
 }
 
@@ -35,21 +35,21 @@ struct LeaseTable {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum NotRenewed {
     /// The lease's expiry has already been proposed.
-    Ending,
+    Expiring,
     /// The confirmed leadership has since ended, even if this server has been elected again.
     Deposed,
 }
 
 impl Lessor {
-    fn book(&self) -> MutexGuard<'_, LeaseTable> {
+    fn table(&self) -> MutexGuard<'_, LeaseTable> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Discards all deadlines. Called when this server is not the leader.
-    pub(crate) fn rest(&self) {
-        let mut book = self.book();
-        if book.leadership.is_some() {
-            *book = LeaseTable::default();
+    pub(crate) fn reset(&self) {
+        let mut table = self.table();
+        if table.leadership.is_some() {
+            *table = LeaseTable::default();
         }
     }
 
@@ -62,15 +62,15 @@ impl Lessor {
         state: &StoreState,
         now: Instant,
     ) -> Result<Renewal, NotRenewed> {
-        let mut book = self.book();
-        if !book.lead(leadership, state, now) {
+        let mut table = self.table();
+        if !table.adopt_leadership(leadership, state, now) {
             return Err(NotRenewed::Deposed);
         }
         let Some(ttl) = state.ttl(lease) else { return Ok(Renewal::Gone) };
-        if book.ending.contains(&lease) {
-            return Err(NotRenewed::Ending);
+        if table.expiring.contains(&lease) {
+            return Err(NotRenewed::Expiring);
         }
-        book.deadlines.insert(lease, later(now, ttl));
+        table.deadlines.insert(lease, later(now, ttl));
         Ok(Renewal::Alive { committed: state.revision() })
     }
 
@@ -81,33 +81,33 @@ impl Lessor {
         leadership: Leadership,
         state: &StoreState,
         now: Instant,
-        patience: Duration,
+        stall_threshold: Duration,
     ) -> Vec<LeaseId> {
-        let mut book = self.book();
-        if !book.lead(leadership, state, now) {
+        let mut table = self.table();
+        if !table.adopt_leadership(leadership, state, now) {
             return Vec::new();
         }
-        book.forgive_a_stall(now, patience);
-        book.follow(state, now);
-        book.due(now).take(ENDS_PER_SCAN).collect()
+        table.extend_after_stall(now, stall_threshold);
+        table.sync_leases(state, now);
+        table.due(now).take(MAX_EXPIRIES_PER_SCAN).collect()
     }
 
     /// Returns those of `leases` whose expiry may be proposed now, and rejects their renewals from now on.
-    pub(crate) fn end(&self, leadership: Leadership, leases: &[LeaseId], now: Instant) -> Vec<LeaseId> {
-        let mut book = self.book();
-        if book.leadership != Some(leadership) {
+    pub(crate) fn begin_expiry(&self, leadership: Leadership, leases: &[LeaseId], now: Instant) -> Vec<LeaseId> {
+        let mut table = self.table();
+        if table.leadership != Some(leadership) {
             return Vec::new();
         }
-        let over: Vec<LeaseId> = book.due(now).filter(|lease| leases.contains(lease)).collect();
-        book.ending.extend(&over);
+        let over: Vec<LeaseId> = table.due(now).filter(|lease| leases.contains(lease)).collect();
+        table.expiring.extend(&over);
         over
     }
 
     /// Allows renewals again for a lease whose expiry was definitely not proposed.
-    pub(crate) fn spare(&self, leadership: Leadership, lease: LeaseId) {
-        let mut book = self.book();
-        if book.leadership == Some(leadership) {
-            book.ending.remove(&lease);
+    pub(crate) fn cancel_expiry(&self, leadership: Leadership, lease: LeaseId) {
+        let mut table = self.table();
+        if table.leadership == Some(leadership) {
+            table.expiring.remove(&lease);
         }
     }
 }
@@ -115,31 +115,31 @@ impl Lessor {
 impl LeaseTable {
     /// Switches the table to `leadership`. A new leadership gives every lease a full TTL, because it cannot know the
     /// old deadlines. Returns `false`, and changes nothing, if `leadership` is older than the table's.
-    fn lead(&mut self, leadership: Leadership, state: &StoreState, now: Instant) -> bool {
+    fn adopt_leadership(&mut self, leadership: Leadership, state: &StoreState, now: Instant) -> bool {
         match self.leadership {
             Some(current) if current == leadership => return true,
             Some(current) if current.term >= leadership.term => return false,
             Some(_) | None => {}
         }
         *self = LeaseTable { leadership: Some(leadership), scanned: Some(now), ..LeaseTable::default() };
-        self.follow(state, now);
+        self.sync_leases(state, now);
         true
     }
 
-    fn follow(&mut self, state: &StoreState, now: Instant) {
+    fn sync_leases(&mut self, state: &StoreState, now: Instant) {
         for (lease, terms) in state.leases() {
             self.deadlines.entry(lease).or_insert_with(|| later(now, terms.ttl()));
         }
         self.deadlines.retain(|lease, _| state.ttl(*lease).is_some());
-        self.ending.retain(|lease| state.ttl(*lease).is_some());
+        self.expiring.retain(|lease| state.ttl(*lease).is_some());
     }
 
     /// Extends all deadlines by the time for which this process was stalled, because no holder could renew in that
     /// time.
-    fn forgive_a_stall(&mut self, now: Instant, patience: Duration) {
+    fn extend_after_stall(&mut self, now: Instant, stall_threshold: Duration) {
         let stall = self.scanned.map_or(Duration::ZERO, |then| now.saturating_duration_since(then));
         self.scanned = Some(now);
-        if stall > patience {
+        if stall > stall_threshold {
             tracing::info!("this server was stalled for {stall:?}; extending all leases by that time");
             self.deadlines.values_mut().for_each(|deadline| *deadline = later(*deadline, stall));
         }
@@ -147,14 +147,14 @@ impl LeaseTable {
 
     fn due(&self, now: Instant) -> impl Iterator<Item = LeaseId> {
         let over = self.deadlines.iter().filter(move |(_, deadline)| **deadline <= now);
-        over.map(|(lease, _)| *lease).filter(|lease| !self.ending.contains(lease))
+        over.map(|(lease, _)| *lease).filter(|lease| !self.expiring.contains(lease))
     }
 }
 
 /// Adds a TTL to an instant. The TTL is capped, because a very large one would overflow.
 fn later(from: Instant, by: Duration) -> Instant {
-    const CENTURY: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
-    from + by.min(CENTURY)
+    const MAX_TTL: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
+    from + by.min(MAX_TTL)
 }
 
 #[cfg(test)]
@@ -164,7 +164,7 @@ mod tests {
     use super::*;
 
     const TTL: Duration = Duration::from_secs(5);
-    const PATIENCE: Duration = Duration::from_secs(1);
+    const STALL_THRESHOLD: Duration = Duration::from_secs(1);
 
     fn leadership(term: u64) -> Leadership {
         Leadership { term, node_id: 1 }
@@ -181,16 +181,16 @@ mod tests {
         let mut now = from;
         while now < until {
             now += Duration::from_millis(500);
-            lessor.scan(leadership(term), state, now, PATIENCE);
+            lessor.scan(leadership(term), state, now, STALL_THRESHOLD);
         }
-        lessor.scan(leadership(term), state, until, PATIENCE)
+        lessor.scan(leadership(term), state, until, STALL_THRESHOLD)
     }
 
     #[test]
     fn a_lease_is_due_when_nobody_renewed_it_for_its_time() {
         let (state, lease) = state_with_a_lease();
         let (lessor, start) = (Lessor::default(), Instant::now());
-        lessor.scan(leadership(1), &state, start, PATIENCE);
+        lessor.scan(leadership(1), &state, start, STALL_THRESHOLD);
         assert!(scan_until(&lessor, 1, &state, start, start + TTL - Duration::from_millis(1)).is_empty());
         assert_eq!(scan_until(&lessor, 1, &state, start + TTL, start + TTL), [lease]);
     }
@@ -199,7 +199,7 @@ mod tests {
     fn a_renewal_counts_from_its_receipt() {
         let (state, lease) = state_with_a_lease();
         let (lessor, start) = (Lessor::default(), Instant::now());
-        lessor.scan(leadership(1), &state, start, PATIENCE);
+        lessor.scan(leadership(1), &state, start, STALL_THRESHOLD);
         let renewed = start + TTL / 2;
         scan_until(&lessor, 1, &state, start, renewed);
         assert!(matches!(lessor.renew(lease, leadership(1), &state, renewed), Ok(Renewal::Alive { .. })));
@@ -211,9 +211,9 @@ mod tests {
     fn a_new_leadership_gives_a_full_time() {
         let (state, lease) = state_with_a_lease();
         let (lessor, start) = (Lessor::default(), Instant::now());
-        lessor.scan(leadership(1), &state, start, PATIENCE);
+        lessor.scan(leadership(1), &state, start, STALL_THRESHOLD);
         let late = start + TTL - Duration::from_millis(1);
-        lessor.scan(leadership(2), &state, late, PATIENCE);
+        lessor.scan(leadership(2), &state, late, STALL_THRESHOLD);
         assert!(scan_until(&lessor, 2, &state, late, late + TTL - Duration::from_millis(1)).is_empty());
         assert_eq!(scan_until(&lessor, 2, &state, late + TTL, late + TTL), [lease]);
     }
@@ -222,21 +222,21 @@ mod tests {
     fn time_that_this_server_slept_through_is_nobodys_fault() {
         let (state, _) = state_with_a_lease();
         let (lessor, start) = (Lessor::default(), Instant::now());
-        lessor.scan(leadership(1), &state, start, PATIENCE);
-        assert!(lessor.scan(leadership(1), &state, start + 3 * TTL, PATIENCE).is_empty());
+        lessor.scan(leadership(1), &state, start, STALL_THRESHOLD);
+        assert!(lessor.scan(leadership(1), &state, start + 3 * TTL, STALL_THRESHOLD).is_empty());
     }
 
     #[test]
     fn a_lease_whose_end_is_proposed_is_not_renewed_until_that_is_settled() {
         let (mut state, lease) = state_with_a_lease();
         let (lessor, start) = (Lessor::default(), Instant::now());
-        let due = scan_until(&lessor, 1, &state, start, start + TTL + PATIENCE);
-        let now = start + TTL + PATIENCE;
-        assert_eq!(lessor.end(leadership(1), &due, now), [lease]);
-        assert_eq!(lessor.renew(lease, leadership(1), &state, now), Err(NotRenewed::Ending));
-        assert!(lessor.scan(leadership(1), &state, now, PATIENCE).is_empty());
+        let due = scan_until(&lessor, 1, &state, start, start + TTL + STALL_THRESHOLD);
+        let now = start + TTL + STALL_THRESHOLD;
+        assert_eq!(lessor.begin_expiry(leadership(1), &due, now), [lease]);
+        assert_eq!(lessor.renew(lease, leadership(1), &state, now), Err(NotRenewed::Expiring));
+        assert!(lessor.scan(leadership(1), &state, now, STALL_THRESHOLD).is_empty());
         let mut spared = state.clone();
-        lessor.spare(leadership(1), lease);
+        lessor.cancel_expiry(leadership(1), lease);
         assert!(matches!(lessor.renew(lease, leadership(1), &spared, now), Ok(Renewal::Alive { .. })));
         spared.apply(Command::AllocateId);
         drop(state.apply(Command::Revoke(lease)));
@@ -247,26 +247,26 @@ mod tests {
     fn a_late_proof_of_an_older_leadership_renews_nothing_and_leaves_the_book_as_it_is() {
         let (state, lease) = state_with_a_lease();
         let (lessor, start) = (Lessor::default(), Instant::now());
-        lessor.scan(leadership(3), &state, start, PATIENCE);
+        lessor.scan(leadership(3), &state, start, STALL_THRESHOLD);
         let late = start + TTL - Duration::from_millis(1);
         scan_until(&lessor, 3, &state, start, late);
         assert_eq!(lessor.renew(lease, leadership(1), &state, late), Err(NotRenewed::Deposed));
-        assert!(lessor.scan(leadership(1), &state, late, PATIENCE).is_empty());
+        assert!(lessor.scan(leadership(1), &state, late, STALL_THRESHOLD).is_empty());
         let now = start + TTL;
-        assert_eq!(lessor.scan(leadership(3), &state, now, PATIENCE), [lease]);
-        assert_eq!(lessor.end(leadership(3), &[lease], now), [lease]);
+        assert_eq!(lessor.scan(leadership(3), &state, now, STALL_THRESHOLD), [lease]);
+        assert_eq!(lessor.begin_expiry(leadership(3), &[lease], now), [lease]);
         // The older leadership also cannot renew a lease that is being expired.
         assert_eq!(lessor.renew(lease, leadership(1), &state, now), Err(NotRenewed::Deposed));
-        assert_eq!(lessor.renew(lease, leadership(3), &state, now), Err(NotRenewed::Ending));
+        assert_eq!(lessor.renew(lease, leadership(3), &state, now), Err(NotRenewed::Expiring));
     }
 
     #[test]
     fn a_deposed_leader_ends_nothing() {
         let (state, lease) = state_with_a_lease();
         let (lessor, start) = (Lessor::default(), Instant::now());
-        lessor.scan(leadership(1), &state, start, PATIENCE);
+        lessor.scan(leadership(1), &state, start, STALL_THRESHOLD);
         let now = start + TTL;
-        lessor.rest();
-        assert!(lessor.end(leadership(1), &[lease], now).is_empty());
+        lessor.reset();
+        assert!(lessor.begin_expiry(leadership(1), &[lease], now).is_empty());
     }
 }

@@ -15,39 +15,39 @@ use crate::{
 
 /// The state that the handler of a connection needs.
 #[derive(Clone)]
-pub(crate) struct Listening {
+pub(crate) struct PeerPort {
     pub(crate) core: Arc<Core>,
     pub(crate) app: Option<AppInlet>,
 }
 
-impl Listening {
+impl PeerPort {
     /// Accepts connections until the server shuts down.
     pub(crate) async fn open(self, listener: Box<dyn Listener>) {
         accept(listener, self.core.stopping.subscribe(), |stream| self.clone().receive(stream)).await;
     }
 
     async fn receive(self, mut stream: Box<dyn Stream>) -> io::Result<()> {
-        let Listening { core, app } = self;
+        let PeerPort { core, app } = self;
         let welcomed = handshake::welcome(&mut stream, core.cluster, Host::Member(core.me));
-        match tokio::time::timeout(handshake::PATIENCE, welcomed).await?? {
-            Channel::Raft { .. } => rpc::serve(stream, |ask| net::answer(core.raft.clone(), ask)).await,
+        match tokio::time::timeout(handshake::HANDSHAKE_TIMEOUT, welcomed).await?? {
+            Channel::Raft { .. } => rpc::serve(stream, |request| net::reply(core.raft.clone(), request)).await,
             Channel::Snapshot { .. } => {
-                net::take_snapshot(stream, core.raft.clone(), Arc::clone(&core.snapshots), core.timing).await
+                net::receive_snapshot(stream, core.raft.clone(), Arc::clone(&core.snapshots), core.timing).await
             }
             Channel::Store => {
-                rpc::serve(stream, |ask| {
+                rpc::serve(stream, |request| {
                     let core = Arc::clone(&core);
-                    async move { core.answer(ask).await }
+                    async move { core.reply(request).await }
                 })
                 .await
             }
             Channel::Watch => feed::serve(&Server(core), stream).await,
             Channel::App => match app {
-                Some(app) => app.take(stream).await,
+                Some(app) => app.receive_from(stream).await,
                 None => Ok(()),
             },
             // Unreachable in practice: the handshake rejects this channel.
-            Channel::More => Ok(()),
+            Channel::NewData => Ok(()),
         }
     }
 }

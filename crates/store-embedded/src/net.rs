@@ -16,25 +16,25 @@ use openraft::{
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use crate::{
-    frame::{self, HELLO_MAX},
+    frame::{self, MAX_HANDSHAKE_BYTES},
     handshake::{Channel, Dialer, SharedClusterId},
     log::WriterMode,
     raft::{Member, Raft, Types, Vote},
-    rpc::{NoAnswer, Rpc, SIGN_OF_LIFE},
+    rpc::{HEARTBEAT_INTERVAL, Rpc, RpcError},
     snapshot::{SnapshotFile, Snapshots},
     state_machine::Shared,
     survey::Survey,
     timing::RaftTiming,
     transport::Stream,
-    wire::{RaftAnswer, RaftAsk, SnapshotAnswer, SnapshotAsk},
+    wire::{RaftRequest, RaftResponse, SnapshotRequest, SnapshotResult},
 };
 
 type RpcResult<T> = Result<T, RPCError<Types>>;
 type Snapshot = openraft::alias::SnapshotOf<Types, SnapshotFile>;
 
-const PIECE: usize = 256 * 1024;
+const SNAPSHOT_CHUNK_BYTES: usize = 256 * 1024;
 /// Maximum time for a follower to install a snapshot: to read, verify and rename the file, and replace its state.
-const INSTALL: Duration = Duration::from_secs(30);
+const INSTALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The network factory. openraft uses it to create a [`Peer`] for each member and purpose.
 #[derive(Clone)]
@@ -53,7 +53,7 @@ pub(crate) struct Peer {
     peers: Peers,
     target: u64,
     node: Member,
-    line: Rpc<RaftAsk, RaftAnswer>,
+    rpc: Rpc<RaftRequest, RaftResponse>,
 }
 
 impl RaftNetworkFactory<Types> for Peers {
@@ -61,45 +61,46 @@ impl RaftNetworkFactory<Types> for Peers {
 
     async fn new_client(&mut self, target: u64, node: &Member) -> Peer {
         let (peers, known) = (self.clone(), node.clone());
-        let line = Rpc::new(
+        let rpc = Rpc::new(
             self.dialer.clone(),
             move || peers.address(target, &known),
             self.cluster.clone(),
             Channel::Raft { to: target },
             self.timing.rpc,
         );
-        Peer { peers: self.clone(), target, node: node.clone(), line }
+        Peer { peers: self.clone(), target, node: node.clone(), rpc }
     }
 }
 
 impl Peers {
     /// Returns the member's current address, which may have changed since the first connection.
     fn address(&self, target: u64, known: &Member) -> String {
-        let recorded = self.shared.look(|applied| applied.membership.get_node(&target).unwrap_or(known).addr.clone());
+        let recorded =
+            self.shared.with_applied(|applied| applied.membership.get_node(&target).unwrap_or(known).addr.clone());
         self.survey.address(target, recorded)
     }
 }
 
 impl Peer {
-    async fn ask(&self, ask: RaftAsk, deadline: Duration) -> RpcResult<RaftAnswer> {
-        match self.line.call(ask, deadline).await {
-            Ok(RaftAnswer::Failed(why)) => Err(NetworkError::from_string(why).into()),
-            Ok(answer) => Ok(answer),
-            Err(NoAnswer::NotSent(why)) => Err(Unreachable::from_string(why).into()),
-            Err(NoAnswer::Lost(why)) => Err(NetworkError::from_string(why).into()),
+    async fn request(&self, request: RaftRequest, timeout: Duration) -> RpcResult<RaftResponse> {
+        match self.rpc.call(request, timeout).await {
+            Ok(RaftResponse::Failed(why)) => Err(NetworkError::from_string(why).into()),
+            Ok(reply) => Ok(reply),
+            Err(RpcError::NotSent(why)) => Err(Unreachable::from_string(why).into()),
+            Err(RpcError::Lost(why)) => Err(NetworkError::from_string(why).into()),
         }
     }
 
-    async fn send_snapshot(&self, vote: Vote, snapshot: Snapshot) -> io::Result<SnapshotAnswer> {
+    async fn send_snapshot(&self, vote: Vote, snapshot: Snapshot) -> io::Result<SnapshotResult> {
         let addr = self.peers.address(self.target, &self.node);
         let channel = Channel::Snapshot { to: self.target };
         let mut stream = self.peers.dialer.dial(&addr, &self.peers.cluster, channel).await?;
         let Snapshot { meta, snapshot: SnapshotFile { file, len, .. } } = snapshot;
-        frame::send(&mut stream, &SnapshotAsk { vote, meta, len }).await?;
+        frame::send(&mut stream, &SnapshotRequest { vote, meta, len }).await?;
         let mut at = 0;
         while at < len {
             let file = Arc::clone(&file);
-            let size = PIECE.min((len - at) as usize);
+            let size = SNAPSHOT_CHUNK_BYTES.min((len - at) as usize);
             let read = move || {
                 let mut piece = vec![0; size];
                 file.read_at(&mut piece, at)?;
@@ -107,28 +108,30 @@ impl Peer {
             };
             let piece = self.peers.mode.run(read).await?;
             at += size as u64;
-            within(self.peers.timing.rpc, stream.write_all(&frame::wrap(&piece)?)).await?;
+            with_timeout(self.peers.timing.rpc, stream.write_all(&frame::wrap(&piece)?)).await?;
         }
         stream.flush().await?;
-        within(INSTALL, verdict(&mut stream, self.peers.timing.rpc)).await
+        with_timeout(INSTALL_TIMEOUT, read_snapshot_response(&mut stream, self.peers.timing.rpc)).await
     }
 }
 
 /// Waits for the response to a snapshot. Fails if neither a response nor a heartbeat arrives within `silence`.
-async fn verdict(stream: &mut Box<dyn Stream>, silence: Duration) -> io::Result<SnapshotAnswer> {
+async fn read_snapshot_response(stream: &mut Box<dyn Stream>, silence: Duration) -> io::Result<SnapshotResult> {
     loop {
-        let message = within(silence, frame::read(stream, HELLO_MAX)).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
+        let message = with_timeout(silence, frame::read(stream, MAX_HANDSHAKE_BYTES))
+            .await?
+            .ok_or(io::ErrorKind::UnexpectedEof)?;
         if !message.is_empty() {
             return frame::decode(&message);
         }
     }
 }
 
-async fn within<T>(deadline: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    tokio::time::timeout(deadline, work).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+async fn with_timeout<T>(timeout: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
+    tokio::time::timeout(timeout, work).await.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
 }
 
-fn confused<T>() -> RpcResult<T> {
+fn mismatched_response<T>() -> RpcResult<T> {
     Err(NetworkError::from_string("the response type does not match the request").into())
 }
 
@@ -141,24 +144,24 @@ impl RaftNetworkV2<Types> for Peer {
         option: RPCOption,
     ) -> RpcResult<AppendEntriesResponse<Types>> {
         // openraft applies its own timeout to heartbeats. Entries need a longer one, because they wait for the disk.
-        let deadline = option.hard_ttl().max(self.peers.timing.rpc);
-        match self.ask(RaftAsk::Append(rpc), deadline).await? {
-            RaftAnswer::Append(answer) => Ok(answer),
-            _ => confused(),
+        let timeout = option.hard_ttl().max(self.peers.timing.rpc);
+        match self.request(RaftRequest::Append(rpc), timeout).await? {
+            RaftResponse::Append(reply) => Ok(reply),
+            _ => mismatched_response(),
         }
     }
 
     async fn vote(&mut self, rpc: VoteRequest<Types>, option: RPCOption) -> RpcResult<VoteResponse<Types>> {
-        match self.ask(RaftAsk::Vote(rpc), option.hard_ttl()).await? {
-            RaftAnswer::Vote(answer) => Ok(answer),
-            _ => confused(),
+        match self.request(RaftRequest::Vote(rpc), option.hard_ttl()).await? {
+            RaftResponse::Vote(reply) => Ok(reply),
+            _ => mismatched_response(),
         }
     }
 
     async fn pre_vote(&mut self, rpc: VoteRequest<Types>, option: RPCOption) -> RpcResult<VoteResponse<Types>> {
-        match self.ask(RaftAsk::PreVote(rpc), option.hard_ttl()).await? {
-            RaftAnswer::Vote(answer) => Ok(answer),
-            _ => confused(),
+        match self.request(RaftRequest::PreVote(rpc), option.hard_ttl()).await? {
+            RaftResponse::Vote(reply) => Ok(reply),
+            _ => mismatched_response(),
         }
     }
 
@@ -184,36 +187,37 @@ impl RaftNetworkV2<Types> for Peer {
         request: TransferLeaderRequest<Types>,
         option: RPCOption,
     ) -> RpcResult<TransferLeaderResponse<Types>> {
-        match self.ask(RaftAsk::Transfer(request), option.hard_ttl()).await? {
-            RaftAnswer::Transfer(answer) => Ok(answer),
-            _ => confused(),
+        match self.request(RaftRequest::Transfer(request), option.hard_ttl()).await? {
+            RaftResponse::Transfer(reply) => Ok(reply),
+            _ => mismatched_response(),
         }
     }
 }
 
 /// Handles one incoming Raft message.
-pub(crate) async fn answer(raft: Raft, ask: RaftAsk) -> RaftAnswer {
-    fn failed(e: impl ToString) -> RaftAnswer {
-        RaftAnswer::Failed(e.to_string())
+pub(crate) async fn reply(raft: Raft, request: RaftRequest) -> RaftResponse {
+    fn failed(e: impl ToString) -> RaftResponse {
+        RaftResponse::Failed(e.to_string())
     }
-    match ask {
-        RaftAsk::Append(rpc) => raft.append_entries(rpc).await.map_or_else(failed, RaftAnswer::Append),
-        RaftAsk::Vote(rpc) => raft.vote(rpc).await.map_or_else(failed, RaftAnswer::Vote),
-        RaftAsk::PreVote(rpc) => raft.pre_vote(rpc).await.map_or_else(failed, RaftAnswer::Vote),
-        RaftAsk::Transfer(request) => {
-            raft.handle_transfer_leader(request).await.map_or_else(failed, RaftAnswer::Transfer)
+    match request {
+        RaftRequest::Append(rpc) => raft.append_entries(rpc).await.map_or_else(failed, RaftResponse::Append),
+        RaftRequest::Vote(rpc) => raft.vote(rpc).await.map_or_else(failed, RaftResponse::Vote),
+        RaftRequest::PreVote(rpc) => raft.pre_vote(rpc).await.map_or_else(failed, RaftResponse::Vote),
+        RaftRequest::Transfer(request) => {
+            raft.handle_transfer_leader(request).await.map_or_else(failed, RaftResponse::Transfer)
         }
     }
 }
 
 /// Receives a snapshot from a connection and installs it.
-pub(crate) async fn take_snapshot(
+pub(crate) async fn receive_snapshot(
     mut stream: Box<dyn Stream>,
     raft: Raft,
     snapshots: Arc<Snapshots>,
     timing: RaftTiming,
 ) -> io::Result<()> {
-    let SnapshotAsk { vote, meta, len } = within(timing.rpc, frame::receive(&mut stream, frame::FRAME_MAX)).await?;
+    let SnapshotRequest { vote, meta, len } =
+        with_timeout(timing.rpc, frame::receive(&mut stream, frame::MAX_FRAME_BYTES)).await?;
     let incoming = Arc::clone(&snapshots);
     let mode = snapshots.mode();
     let received = mode.run(move || incoming.receive()).await?;
@@ -226,19 +230,19 @@ pub(crate) async fn take_snapshot(
         let snapshot = Snapshot { meta, snapshot: SnapshotFile { len, ..received.clone() } };
         Ok(raft.install_full_snapshot(vote, snapshot).await.map_err(|e| e.to_string()))
     };
-    let answer: SnapshotAnswer = with_signs_of_life(&mut to, work).await?;
-    frame::send(&mut to, &answer).await
+    let reply: SnapshotResult = with_heartbeats(&mut to, work).await?;
+    frame::send(&mut to, &reply).await
 }
 
 /// Runs `work` while sending periodic heartbeats. The leader replicates nothing else to this member in the meantime, so
 /// it must be able to detect that the member has lost power.
-async fn with_signs_of_life<T>(
+async fn with_heartbeats<T>(
     to: &mut (impl AsyncWrite + Unpin),
     work: impl Future<Output = io::Result<T>>,
 ) -> io::Result<T> {
     let mut work = std::pin::pin!(work);
     loop {
-        match tokio::time::timeout(SIGN_OF_LIFE, &mut work).await {
+        match tokio::time::timeout(HEARTBEAT_INTERVAL, &mut work).await {
             Ok(done) => return done,
             Err(_) => {
                 to.write_all(&frame::wrap(&[])?).await?;
@@ -256,7 +260,9 @@ async fn write_pieces(
 ) -> io::Result<()> {
     let mut at = 0;
     while at < len {
-        let piece = within(timing.rpc * 4, frame::read(from, PIECE)).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
+        let piece = with_timeout(timing.rpc * 4, frame::read(from, SNAPSHOT_CHUNK_BYTES))
+            .await?
+            .ok_or(io::ErrorKind::UnexpectedEof)?;
         if piece.is_empty() || piece.len() as u64 > len - at {
             return Err(io::ErrorKind::InvalidData.into());
         }

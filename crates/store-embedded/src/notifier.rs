@@ -21,12 +21,12 @@ use crate::{
 #[derive(Debug)]
 pub struct Notifier {
     transport: Arc<dyn Transport>,
-    servers: Mutex<BTreeMap<String, OneWay<More>>>,
+    servers: Mutex<BTreeMap<String, OneWay<PendingNotification>>>,
 }
 
 /// An outbox that holds at most one unsent notification.
 #[derive(Debug, Default)]
-struct More(Notify);
+struct PendingNotification(Notify);
 
 impl Notifier {
     /// Creates a notifier with no servers.
@@ -35,32 +35,33 @@ impl Notifier {
     }
 
     /// Replaces the set of servers to notify. Must be called from within a Tokio runtime.
-    pub fn keep(&self, addrs: BTreeSet<String>) {
+    pub fn set_servers(&self, addrs: BTreeSet<String>) {
         let mut servers = self.servers();
         let mut former = mem::take(&mut *servers);
         let connected = |addr: String| {
             let there = former.remove(&addr);
-            let server =
-                there.unwrap_or_else(|| OneWay::connect(Arc::clone(&self.transport), addr.clone(), More::default()));
+            let server = there.unwrap_or_else(|| {
+                OneWay::connect(Arc::clone(&self.transport), addr.clone(), PendingNotification::default())
+            });
             (addr, server)
         };
         *servers = addrs.into_iter().map(connected).collect();
     }
 
     /// Notifies all servers of new data, without blocking.
-    pub fn tell(&self) {
+    pub fn notify(&self) {
         for server in self.servers().values() {
             server.outbox.0.notify_one();
         }
     }
 
-    fn servers(&self) -> MutexGuard<'_, BTreeMap<String, OneWay<More>>> {
+    fn servers(&self) -> MutexGuard<'_, BTreeMap<String, OneWay<PendingNotification>>> {
         self.servers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Outbox for More {
-    const CHANNEL: Channel = Channel::More;
+impl Outbox for PendingNotification {
+    const CHANNEL: Channel = Channel::NewData;
 
     /// Accepts any cluster. The cluster ID may change, and a notification is harmless to a server of another cluster.
     fn cluster(&self) -> SharedClusterId {
@@ -81,9 +82,9 @@ impl Outbox for More {
 }
 
 /// The receiving side: calls `on_new_data` for each notification.
-pub(crate) async fn hear(mut stream: Box<dyn Stream>, more: &(dyn Fn() + Send + Sync)) -> io::Result<()> {
+pub(crate) async fn receive(mut stream: Box<dyn Stream>, on_new_data: &(dyn Fn() + Send + Sync)) -> io::Result<()> {
     while oneway::read(&mut stream, 0).await?.is_some() {
-        more();
+        on_new_data();
     }
     Ok(())
 }

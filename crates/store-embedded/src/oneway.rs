@@ -13,12 +13,12 @@ use crate::{
     transport::{Stream, Transport},
 };
 
-const CONNECT: Duration = Duration::from_millis(400);
-const WRITE: Duration = Duration::from_secs(2);
-const RETRY_FIRST: Duration = Duration::from_millis(50);
-const RETRY_LONGEST: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(400);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// The server closes a connection that has been idle for this long.
-const QUIET_MAX: Duration = Duration::from_secs(600);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The source of the frames for a one-way connection, with callbacks for connection events.
 pub(crate) trait Outbox: Send + Sync + 'static {
@@ -48,7 +48,7 @@ pub(crate) struct OneWay<O> {
 impl<O: Outbox> OneWay<O> {
     pub(crate) fn connect(transport: Arc<dyn Transport>, addr: String, outbox: O) -> OneWay<O> {
         let outbox = Arc::new(outbox);
-        let dialer = Dialer::new(transport, CONNECT);
+        let dialer = Dialer::new(transport, CONNECT_TIMEOUT);
         let task = tokio::spawn(deliver(Arc::clone(&outbox), dialer, addr));
         OneWay { outbox, task }
     }
@@ -61,18 +61,18 @@ impl<O> Drop for OneWay<O> {
 }
 
 async fn deliver<O: Outbox>(outbox: Arc<O>, dialer: Dialer, addr: String) {
-    let mut pause = RETRY_FIRST;
+    let mut pause = INITIAL_BACKOFF;
     loop {
         match dialer.dial(&addr, &outbox.cluster(), O::CHANNEL).await {
             Ok(stream) => {
-                pause = RETRY_FIRST;
+                pause = INITIAL_BACKOFF;
                 outbox.opened();
                 write(&*outbox, stream).await;
             }
             Err(e) => tracing::debug!("cannot connect to {addr} to send frames: {e}; retrying"),
         }
         tokio::time::sleep(pause).await;
-        pause = (pause * 2).min(RETRY_LONGEST);
+        pause = (pause * 2).min(MAX_BACKOFF);
     }
 }
 
@@ -90,7 +90,7 @@ async fn write(outbox: &impl Outbox, stream: Box<dyn Stream>) {
             to.write_all(&frame::wrap(&frame)?).await?;
             to.flush().await
         };
-        let written: Result<io::Result<()>, _> = tokio::time::timeout(WRITE, written).await;
+        let written: Result<io::Result<()>, _> = tokio::time::timeout(WRITE_TIMEOUT, written).await;
         if !matches!(written, Ok(Ok(()))) {
             return outbox.failed();
         }
@@ -99,5 +99,5 @@ async fn write(outbox: &impl Outbox, stream: Box<dyn Stream>) {
 
 /// The receiving side: reads the next frame. Returns `None` if the connection was closed or reached the idle timeout.
 pub(crate) async fn read(stream: &mut Box<dyn Stream>, max: usize) -> io::Result<Option<Vec<u8>>> {
-    tokio::time::timeout(QUIET_MAX, frame::read(stream, max)).await.unwrap_or(Ok(None))
+    tokio::time::timeout(IDLE_TIMEOUT, frame::read(stream, max)).await.unwrap_or(Ok(None))
 }

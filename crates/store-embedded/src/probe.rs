@@ -4,7 +4,7 @@ use std::{io, time::Duration};
 
 use crate::{
     formation::Introduction,
-    frame::{self, HELLO_MAX},
+    frame::{self, MAX_HANDSHAKE_BYTES},
     handshake::{Handshake, Welcome},
     transport::{LinkPurpose, Stream, Transport},
 };
@@ -51,9 +51,9 @@ pub(crate) async fn greet(transport: &dyn Transport, addr: &str, timeout: Durati
     let exchange = async {
         let mut stream = transport.connect(addr, LinkPurpose::Store).await?;
         frame::send(&mut stream, &Handshake::of_newcomer()).await?;
-        match frame::receive(&mut stream, HELLO_MAX).await? {
+        match frame::receive(&mut stream, MAX_HANDSHAKE_BYTES).await? {
             Welcome { cluster: Welcome::NO_CLUSTER, .. } => {
-                frame::receive(&mut stream, HELLO_MAX).await.map(Greeting::Newcomer)
+                frame::receive(&mut stream, MAX_HANDSHAKE_BYTES).await.map(Greeting::Newcomer)
             }
             Welcome { cluster, .. } => Ok(Greeting::Member { cluster, stream }),
         }
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
     use crate::transport::TcpTransport;
 
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
     async fn listen() -> (TcpListener, String) {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -106,10 +106,10 @@ mod tests {
         let (listener, addr) = listen().await;
         let server = async {
             let (mut stream, _) = listener.accept().await.unwrap();
-            let _hello: Handshake = frame::receive(&mut stream, HELLO_MAX).await.unwrap();
+            let _hello: Handshake = frame::receive(&mut stream, MAX_HANDSHAKE_BYTES).await.unwrap();
             stream.write_all(response).await.unwrap();
         };
-        tokio::join!(probe(&TcpTransport, &addr, PATIENCE), server).0
+        tokio::join!(probe(&TcpTransport, &addr, TIMEOUT), server).0
     }
 
     #[tokio::test]
@@ -134,6 +134,6 @@ mod tests {
         let timed_out = probe(&TcpTransport, &addr, Duration::from_millis(50)).await;
         assert_eq!(timed_out, Probed::Silent("no response within 50ms".to_owned()));
         drop(listener);
-        assert_eq!(probe(&TcpTransport, &addr, PATIENCE).await, Probed::Silent("connection refused".to_owned()));
+        assert_eq!(probe(&TcpTransport, &addr, TIMEOUT).await, Probed::Silent("connection refused".to_owned()));
     }
 }

@@ -17,7 +17,7 @@ use crate::{
     raft::{Entry, LogId, Proposal, Vote},
     rpc::{Body, Numbered},
     snapshot::{self, Content},
-    wire::{Ask, RaftAsk, Request, Response, SnapshotAsk, WatchAsk},
+    wire::{RaftRequest, Request, RequestEnvelope, Response, SnapshotRequest, WatchRequest},
 };
 
 fn a_key() -> impl Strategy<Value = Key> {
@@ -101,7 +101,7 @@ fn frames(mut wire: &[u8], max: usize) -> Vec<std::io::Result<Vec<u8>>> {
 }
 
 /// Returns a message's encoding before and after a round trip.
-fn travelled<T: serde::Serialize + serde::de::DeserializeOwned>(message: &T) -> (Vec<u8>, Vec<u8>) {
+fn round_trip<T: serde::Serialize + serde::de::DeserializeOwned>(message: &T) -> (Vec<u8>, Vec<u8>) {
     let frame = frame::encode(message).unwrap();
     let arrived: T = frame::decode(&frame[4..]).unwrap();
     let again = frame::encode(&arrived).unwrap();
@@ -189,11 +189,11 @@ proptest! {
             // Decoding the frame as any message type must succeed or return an error, but never panic.
             drop(frame::decode::<Handshake>(&frame));
             drop(frame::decode::<Welcome>(&frame));
-            drop(frame::decode::<Numbered<Ask>>(&frame));
+            drop(frame::decode::<Numbered<RequestEnvelope>>(&frame));
             drop(frame::decode::<Numbered<Response>>(&frame));
-            drop(frame::decode::<Numbered<RaftAsk>>(&frame));
-            drop(frame::decode::<SnapshotAsk>(&frame));
-            drop(frame::decode::<WatchAsk>(&frame));
+            drop(frame::decode::<Numbered<RaftRequest>>(&frame));
+            drop(frame::decode::<SnapshotRequest>(&frame));
+            drop(frame::decode::<WatchRequest>(&frame));
         }
     }
 
@@ -201,16 +201,16 @@ proptest! {
     fn messages_mean_the_same_on_the_other_side(
         entries in vec(an_entry(), 0..4), command in a_command(), records in vec(a_record(), 0..5), number in any::<u64>(),
     ) {
-        let append = RaftAsk::Append(openraft::raft::AppendEntriesRequest {
+        let append = RaftRequest::Append(openraft::raft::AppendEntriesRequest {
             vote: Vote::new_committed(3, 1),
             prev_log_id: Some(log_id(3, 1, 7)),
             entries,
             leader_commit: None,
         });
-        let (sent, again) = travelled(&Numbered { number, body: append });
+        let (sent, again) = round_trip(&Numbered { number, body: append });
         prop_assert_eq!(sent, again);
         if let Command::Txn(txn) = command {
-            let (sent, again) = travelled(&Numbered { number, body: Ask { relayed: true, request: Request::Commit(txn) } });
+            let (sent, again) = round_trip(&Numbered { number, body: RequestEnvelope { relayed: true, request: Request::Commit(txn) } });
             prop_assert_eq!(sent, again);
         }
         let changes: Vec<Change> = records.iter().cloned().map(Change::Put).collect();

@@ -19,8 +19,8 @@ struct VoteFacts {
 impl Core {
     pub(crate) fn vote_pending(&self) -> Option<String> {
         // Read the values in this order, so that a concurrent change can only delay readiness.
-        let committed = self.shared.look(|applied| applied.membership.clone());
-        let reported_at = self.heard().map(|(at, _)| at);
+        let committed = self.shared.with_applied(|applied| applied.membership.clone());
+        let reported_at = self.leader_status().map(|(at, _)| at);
         let status = self.status();
         let latest = self.metrics().membership_config;
 

@@ -20,7 +20,7 @@ use tenure_store::{
 use tracing::{info, warn};
 
 use crate::{
-    bootstrap::lines,
+    bootstrap::rpc_pool,
     config::EngineConfig,
     data_dir::{DataDir, Identity, random_id},
     error::EngineError,
@@ -31,7 +31,7 @@ use crate::{
     snapshot::{Content, Snapshots},
     state_machine::Applied,
     timing::RaftTiming,
-    wire::{Ask, Request, Response},
+    wire::{Request, RequestEnvelope, Response},
 };
 
 /// Parameters for bootstrapping a new cluster from an old cluster's data.
@@ -47,7 +47,7 @@ pub struct ForcedRecovery {
 
 /// Whether a recovery of this data directory was started but not completed.
 pub(crate) fn is_half_done(stamp: &Stamp, identity: &Identity) -> bool {
-    (stamp.member, stamp.home) == (identity.member, identity.home) && stamp.cluster != identity.cluster
+    (stamp.member, stamp.dir_id) == (identity.member, identity.dir_id) && stamp.cluster != identity.cluster
 }
 
 /// Bootstraps a new cluster from a data directory. Returns `None` if the server is already the only voter. A crash at
@@ -60,23 +60,23 @@ pub(crate) async fn recover(
     (identity, disk, loaded): (&Identity, &Disk, &Loaded),
 ) -> Result<Option<(Identity, Loaded)>, EngineError> {
     let snapshots = Snapshots::open(dir, config.log_writer)?;
-    let applied = all_there_is(snapshots.newest()?.map(|(_, content)| content), loaded);
+    let applied = replay_log(snapshots.newest()?.map(|(_, content)| content), loaded);
     let voters: BTreeSet<u64> = applied.membership.voter_ids().collect();
     let half_done = loaded.stamp.as_ref().is_some_and(|stamp| is_half_done(stamp, identity));
     if voters == BTreeSet::from([identity.member]) && !half_done {
         warn!("this server is already the only voter; ignoring --force-new-cluster");
         return Ok(None);
     }
-    let lines = lines(config, SharedClusterId::default());
+    let pool = rpc_pool(config, SharedClusterId::default());
     for (_, other) in applied.membership.nodes().filter(|(id, _)| **id != identity.member) {
-        if let Some(error) = stranger(config, &other.addr).await {
+        if let Some(error) = permission_error(config, &other.addr).await {
             let why = format!(
                 "cannot check whether the cluster is alive, because {other} is running but rejects this server: \
                  {error}"
             );
             return Err(EngineError::Config { why });
         }
-        if has_quorum(&lines.to(&other.addr), &config.timing).await {
+        if has_quorum(&pool.to(&other.addr), &config.timing).await {
             let why = format!(
                 "refusing to force a new cluster: {other} reports that the cluster is alive; start this server \
                  without --force-new-cluster"
@@ -95,15 +95,15 @@ pub(crate) async fn recover(
     let me = BTreeMap::from([(identity.member, Member { name: config.name.clone(), addr: addr.to_owned() })]);
     let alone = Membership::new(vec![me.keys().copied().collect()], me);
     let alone = alone.map_err(|e| EngineError::Raft { why: e.to_string() })?;
-    let state = begun_anew(applied.state, recovery).map_err(|what| EngineError::damaged(dir.path(), what))?;
+    let state = recovered_state(applied.state, recovery).map_err(|what| EngineError::damaged(dir.path(), what))?;
     let content = Content { last, membership: StoredMembership::new(Some(last), alone), state };
 
-    let identity = Identity { cluster: random_id()?, founder: false, ..identity.clone() };
+    let identity = Identity { cluster: random_id()?, bootstrapped: false, ..identity.clone() };
     // From here until the identity is written, the stamp and identity disagree, so the directory belongs to no cluster.
     disk.stamp(&identity.stamp())?;
     snapshots.write(&content).map_err(|e| EngineError::io(dir.path().display(), e))?;
-    disk.begin_anew(&identity.stamp(), Some((&vote, &last)))?;
-    dir.settle(&identity)?;
+    disk.reset(&identity.stamp(), Some((&vote, &last)))?;
+    dir.write_identity(&identity)?;
     info!("bootstrapped a new cluster from this server's data; other servers must join it with empty data directories");
     let loaded = Loaded { stamp: Some(identity.stamp()), vote: Some(vote), purged: Some(last), ..Loaded::default() };
     Ok(Some((identity, loaded)))
@@ -111,7 +111,7 @@ pub(crate) async fn recover(
 
 /// Applies the whole log on top of the snapshot. This includes entries not known to be committed, because they may have
 /// been committed without this server learning of it.
-fn all_there_is(newest: Option<Content>, loaded: &Loaded) -> Applied {
+fn replay_log(newest: Option<Content>, loaded: &Loaded) -> Applied {
     let mut applied = Applied::of(newest);
     for (entry, _) in &loaded.entries {
         if applied.last.is_none_or(|last| entry.log_id.index > last.index) {
@@ -121,7 +121,7 @@ fn all_there_is(newest: Option<Content>, loaded: &Loaded) -> Applied {
     applied
 }
 
-fn begun_anew(mut state: StoreState, recovery: &ForcedRecovery) -> Result<StoreState, String> {
+fn recovered_state(mut state: StoreState, recovery: &ForcedRecovery) -> Result<StoreState, String> {
     state.restore(recovery.clock);
     for txn in (recovery.begin)(&state.read(&Prefixes::all()), recovery.clock)? {
         match state.apply(Command::Txn(txn)).committed() {
@@ -133,16 +133,16 @@ fn begun_anew(mut state: StoreState, recovery: &ForcedRecovery) -> Result<StoreS
 }
 
 /// Returns the error if the peer rejects this server for a reason that an operator can fix, such as a wrong secret.
-async fn stranger(config: &EngineConfig, addr: &str) -> Option<io::Error> {
+async fn permission_error(config: &EngineConfig, addr: &str) -> Option<io::Error> {
     let dialer = Dialer::new(Arc::clone(&config.transport), config.timing.connect);
     let dialled = dialer.dial(addr, &SharedClusterId::default(), Channel::Store).await;
     dialled.err().filter(|error| error.kind() == io::ErrorKind::PermissionDenied)
 }
 
-async fn has_quorum(line: &Rpc<Ask, Response>, timing: &RaftTiming) -> bool {
-    let asked = line.call(Ask { relayed: false, request: Request::Status }, timing.rpc);
-    let answer = tokio::time::timeout(timing.connect + timing.rpc, asked).await;
-    matches!(answer, Ok(Ok(Response::Status(status))) if status.has_quorum)
+async fn has_quorum(rpc: &Rpc<RequestEnvelope, Response>, timing: &RaftTiming) -> bool {
+    let call = rpc.call(RequestEnvelope { relayed: false, request: Request::Status }, timing.rpc);
+    let response = tokio::time::timeout(timing.connect + timing.rpc, call).await;
+    matches!(response, Ok(Ok(Response::Status(status))) if status.has_quorum)
 }
 
 #[cfg(test)]
@@ -170,14 +170,14 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn a_recovery_that_was_interrupted_is_asked_for_again_and_goes_on() {
-        let home = tempfile::tempdir().unwrap();
-        let plain = EngineConfig { recovery: None, ..config(home.path()) };
+        let temp_dir = tempfile::tempdir().unwrap();
+        let plain = EngineConfig { recovery: None, ..config(temp_dir.path()) };
         let server = Embedded::start(plain.clone()).await.expect("the server bootstraps a cluster");
         let put = server.store().commit(Txn::new().put(KEPT, *b"1")).await;
         assert!(matches!(put, Committed::Done(_)), "{put:?}");
         server.shutdown().await;
         {
-            let dir = DataDir::lock(home.path(), std::sync::Arc::new(System)).unwrap();
+            let dir = DataDir::lock(temp_dir.path(), std::sync::Arc::new(System)).unwrap();
             let (disk, _) = Disk::open(&dir.log_path(), &LogBackend::default(), true).unwrap();
             let identity = dir.identity().unwrap().unwrap();
             disk.stamp(&Stamp { cluster: identity.cluster ^ 1, ..identity.stamp() }).unwrap();
@@ -185,7 +185,7 @@ mod tests {
 
         let refused = Embedded::start(plain).await.err().expect("the directory belongs to no cluster").to_string();
         assert!(refused.contains("interrupted"), "{refused}");
-        let server = Embedded::start(config(home.path())).await.expect("the second recovery succeeds");
+        let server = Embedded::start(config(temp_dir.path())).await.expect("the second recovery succeeds");
         assert_eq!(keys(&server).await, ["began", KEPT]);
         server.shutdown().await;
     }

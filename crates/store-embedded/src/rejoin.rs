@@ -13,14 +13,14 @@ use crate::{
     error::EngineError,
     log::disk::{Disk, Loaded, Stamp},
     raft::{Member, Membership},
-    rpc::{Rpc, Rpcs},
+    rpc::{Rpc, RpcPool},
     snapshot::Snapshots,
     timing::RaftTiming,
-    wire::{Ask, Request, Response},
+    wire::{Request, RequestEnvelope, Response},
 };
 
 /// Interval between polls of a server that has not yet applied the read index.
-const AGAIN: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Returns the addresses of all other members that appear in the snapshot or the log.
 pub(crate) fn others(loaded: &Loaded, of_snapshot: Option<Membership>, me: u64) -> BTreeSet<String> {
@@ -36,27 +36,27 @@ pub(crate) fn others(loaded: &Loaded, of_snapshot: Option<Membership>, me: u64) 
 /// Whether the cluster has removed `member`. An unreachable or lagging server proves nothing, so a removal counts only
 /// if it is seen in state that a leader has just confirmed as current.
 pub(crate) async fn was_removed(
-    lines: &Rpcs<Ask, Response>,
+    pool: &RpcPool<RequestEnvelope, Response>,
     member: u64,
     others: impl IntoIterator<Item = &String>,
     timing: &RaftTiming,
 ) -> bool {
-    let asked = others.into_iter().map(|other| {
-        let line = lines.to(other);
-        async move { tokio::time::timeout(timing.connect + timing.rpc, is_removed(&line, member, timing)).await }
+    let checks = others.into_iter().map(|other| {
+        let rpc = pool.to(other);
+        async move { tokio::time::timeout(timing.connect + timing.rpc, is_removed(&rpc, member, timing)).await }
     });
-    let mut answers: FuturesUnordered<_> = asked.collect();
-    while let Some(answer) = answers.next().await {
-        if let Ok(Some(removed)) = answer {
+    let mut results: FuturesUnordered<_> = checks.collect();
+    while let Some(result) = results.next().await {
+        if let Ok(Some(removed)) = result {
             return removed;
         }
     }
     false
 }
 
-async fn is_removed(line: &Rpc<Ask, Response>, member: u64, timing: &RaftTiming) -> Option<bool> {
-    let ask = async |request| line.call(Ask { relayed: false, request }, timing.rpc).await.ok();
-    let Some(Response::Status(status)) = ask(Request::Status).await else { return None };
+async fn is_removed(rpc: &Rpc<RequestEnvelope, Response>, member: u64, timing: &RaftTiming) -> Option<bool> {
+    let call = async |request| rpc.call(RequestEnvelope { relayed: false, request }, timing.rpc).await.ok();
+    let Some(Response::Status(status)) = call(Request::Status).await else { return None };
     if status.id == member {
         // The name may have resolved to this server itself.
         return None;
@@ -64,32 +64,32 @@ async fn is_removed(line: &Rpc<Ask, Response>, member: u64, timing: &RaftTiming)
     if status.members.iter().any(|known| known.id == member) {
         return status.has_quorum.then_some(false);
     }
-    let Some(Response::ReadIndex(proved)) = ask(Request::ReadIndex).await else { return None };
+    let Some(Response::ReadIndex(proved)) = call(Request::ReadIndex).await else { return None };
     let until = Instant::now() + timing.rpc;
     while Instant::now() < until {
-        let Some(Response::Status(status)) = ask(Request::Status).await else { return None };
+        let Some(Response::Status(status)) = call(Request::Status).await else { return None };
         if status.applied >= Some(proved.index) {
             return Some(status.members.iter().all(|known| known.id != member));
         }
-        tokio::time::sleep(AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     None
 }
 
 /// Whether a crash interrupted the reassignment of a data directory to a new member of the same cluster.
 pub(crate) fn is_half_done(stamp: &Stamp, identity: &Identity) -> bool {
-    (stamp.cluster, stamp.home) == (identity.cluster, identity.home) && stamp.member > identity.member
+    (stamp.cluster, stamp.dir_id) == (identity.cluster, identity.dir_id) && stamp.member > identity.member
 }
 
 /// Reassigns the data directory to a new member. A crash at any point leaves the old member, the new member, or a
 /// [half-done](is_half_done) state, in which case this function is run again.
-pub(crate) fn become_another(
+pub(crate) fn reset_as_new_member(
     dir: &DataDir,
     disk: &Disk,
     snapshots: &Snapshots,
     identity: &Identity,
 ) -> Result<(), EngineError> {
-    disk.begin_anew(&identity.stamp(), None)?;
+    disk.reset(&identity.stamp(), None)?;
     snapshots.clear()?;
-    dir.settle(identity)
+    dir.write_identity(identity)
 }

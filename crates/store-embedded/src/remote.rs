@@ -10,29 +10,29 @@ use tenure_store::{Change, Committed, Key, LeaseId, Renewal, Revision, Snapshot,
 use tokio::{io::AsyncRead, sync::mpsc, time::Instant};
 
 use crate::{
-    feed::SIGN_OF_LIFE,
-    frame::{self, FRAME_MAX},
+    feed::HEARTBEAT_INTERVAL,
+    frame::{self, MAX_FRAME_BYTES},
     handshake::{Channel, Dialer, SharedClusterId},
-    rpc::{NoAnswer, Rpcs},
+    rpc::{RpcError, RpcPool},
     status::{EngineStatus, MemberStatus},
     timing::RaftTiming,
     transport::{Stream, TcpTransport, Transport},
-    wire::{Ask, Request, Response, WatchAnswer, WatchAsk},
+    wire::{Request, RequestEnvelope, Response, WatchRequest, WatchResponse},
 };
 
 mod servers;
 use servers::Servers;
 
 /// Interval between refreshes of the server list.
-const REFRESH: Duration = Duration::from_secs(2);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// Delay before the next round after every server has failed.
-const AGAIN: Duration = Duration::from_millis(50);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// If a caller cancels a request after waiting this long, the server is assumed to hang and is tried last.
-const SUSPICIOUS: Duration = Duration::from_millis(250);
+const HANG_THRESHOLD: Duration = Duration::from_millis(250);
 /// A rejection is reported for this long. Trying every server in turn takes a few seconds if some are silent.
-const REJECTION_MAX_AGE: Duration = Duration::from_secs(15);
+const MAX_REJECTION_AGE: Duration = Duration::from_secs(15);
 /// Number of batches that the client buffers per watch. Further batches queue at the server, up to its own limit.
-const WATCH_QUEUE: usize = 16;
+const WATCH_QUEUE_CAPACITY: usize = 16;
 
 /// A client of the cluster. Clones share their connections.
 ///
@@ -45,7 +45,7 @@ pub struct Remote(Arc<Inner>);
 struct Inner {
     dialer: Dialer,
     cluster: SharedClusterId,
-    lines: Rpcs<Ask, Response>,
+    rpc_pool: RpcPool<RequestEnvelope, Response>,
     timing: RaftTiming,
     servers: Mutex<Servers>,
     last_error: Mutex<Option<String>>,
@@ -63,17 +63,17 @@ impl Remote {
     pub fn connect_by(transport: Arc<dyn Transport>, addrs: Vec<String>, timing: RaftTiming) -> Remote {
         let dialer = Dialer::new(transport, timing.connect);
         let cluster = SharedClusterId::default();
-        let lines = Rpcs::new(dialer.clone(), cluster.clone(), Channel::Store, timing.rpc);
+        let rpc_pool = RpcPool::new(dialer.clone(), cluster.clone(), Channel::Store, timing.rpc);
         let servers = Mutex::new(Servers::new(addrs));
-        let inner = Arc::new(Inner { dialer, cluster, lines, timing, servers, last_error: Mutex::default() });
-        tokio::spawn(keep_up(Arc::downgrade(&inner)));
+        let inner = Arc::new(Inner { dialer, cluster, rpc_pool, timing, servers, last_error: Mutex::default() });
+        tokio::spawn(refresh_servers(Arc::downgrade(&inner)));
         Remote(inner)
     }
 
     /// Replaces the seed addresses. Addresses learnt from the cluster are kept until a server reports a different list.
-    pub fn seek(&self, addrs: Vec<String>) {
-        self.0.servers().seek(addrs);
-        self.0.keep_lines();
+    pub fn set_seeds(&self, addrs: Vec<String>) {
+        self.0.servers().set_seeds(addrs);
+        self.0.prune_connections();
     }
 
     /// Returns the time since any server last responded. An idle client sends a request every two seconds, so only
@@ -86,7 +86,7 @@ impl Remote {
     /// has responded for [`RaftTiming::relief`], and the other cluster has responded recently.
     pub fn replaced_by(&self) -> Option<String> {
         let other = self.0.dialer.rejections().other_cluster.clone();
-        self.0.if_current(other).filter(|_| self.silent_for() >= self.0.timing.relief)
+        self.0.if_current(other).filter(|_| self.silent_for() >= self.0.timing.voter_timeout)
     }
 
     /// Why the last request failed, or `None` if it succeeded. If no server responded, a rejection is reported in
@@ -110,7 +110,7 @@ impl Remote {
     /// # Errors
     /// Fails if no server responds.
     pub async fn status(&self) -> Result<EngineStatus, Unavailable> {
-        match self.0.ask(Request::Status).await {
+        match self.0.request(Request::Status).await {
             Response::Status(status) => {
                 self.0.learn(&status);
                 Ok(*status)
@@ -124,7 +124,7 @@ impl Remote {
     /// # Errors
     /// Fails if the member was not removed, or if the outcome is unknown. The error text says which.
     pub async fn remove_member(&self, member: u64) -> Result<(), Unavailable> {
-        match self.0.ask(Request::Remove { member }).await {
+        match self.0.request(Request::Remove { member }).await {
             Response::Done => Ok(()),
             other => Err(Unavailable { why: other.unexpected() }),
         }
@@ -132,13 +132,13 @@ impl Remote {
 }
 
 /// Refreshes the server list periodically until the client is dropped.
-async fn keep_up(inner: Weak<Inner>) {
+async fn refresh_servers(inner: Weak<Inner>) {
     while let Some(inner) = inner.upgrade() {
-        if let Response::Status(status) = inner.ask(Request::Status).await {
+        if let Response::Status(status) = inner.request(Request::Status).await {
             inner.learn(&status);
         }
         drop(inner);
-        tokio::time::sleep(REFRESH).await;
+        tokio::time::sleep(REFRESH_INTERVAL).await;
     }
 }
 
@@ -153,13 +153,13 @@ impl Inner {
 
     fn learn(&self, status: &EngineStatus) {
         self.servers().learn(&status.members);
-        self.keep_lines();
+        self.prune_connections();
     }
 
     /// Drops the connections to servers that are no longer in the list.
-    fn keep_lines(&self) {
+    fn prune_connections(&self) {
         let order = self.order();
-        self.lines.keep(|addr| order.iter().any(|known| known == addr));
+        self.rpc_pool.retain(|addr| order.iter().any(|known| known == addr));
     }
 
     /// Moves a server to the back of the list, so that the next request goes to another server first.
@@ -169,14 +169,14 @@ impl Inner {
 
     /// Returns the rejection only if it is recent and no server of this cluster has responded since.
     fn if_current(&self, rejection: Option<(Instant, String)>) -> Option<String> {
-        let max_age = self.servers().silent_for().min(REJECTION_MAX_AGE);
+        let max_age = self.servers().silent_for().min(MAX_REJECTION_AGE);
         rejection.filter(|(at, _)| at.elapsed() < max_age).map(|(_, text)| text)
     }
 
     /// Sends a request, and records the error if it fails.
-    async fn ask(&self, request: Request) -> Response {
+    async fn request(&self, request: Request) -> Response {
         let started = Instant::now();
-        let mut response = self.ask_in_turn(request).await;
+        let mut response = self.try_each_server(request).await;
         let is_unanswered = started.elapsed() <= self.servers().silent_for();
         if let Response::Unavailable(why) = &mut response
             && is_unanswered
@@ -195,17 +195,17 @@ impl Inner {
     }
 
     /// Tries each server in turn, for as long as the request is idempotent or has definitely not been executed.
-    async fn ask_in_turn(&self, request: Request) -> Response {
-        let until = Instant::now() + self.timing.offer;
-        let patience = match request.is_repeatable() {
+    async fn try_each_server(&self, request: Request) -> Response {
+        let until = Instant::now() + self.timing.retry_window;
+        let timeout = match request.is_idempotent() {
             true => self.timing.rpc,
-            false => self.timing.commit + self.timing.offer + self.timing.rpc,
+            false => self.timing.commit + self.timing.retry_window + self.timing.rpc,
         };
         let mut why = "no server address is known".to_owned();
         loop {
             for addr in self.order() {
-                match self.attempt(&addr, request.clone(), patience).await {
-                    Ok(answer) => return answer,
+                match self.attempt(&addr, request.clone(), timeout).await {
+                    Ok(response) => return response,
                     Err(reason) if reason.starts_with(&addr) => why = reason,
                     Err(reason) => why = format!("{addr}: {reason}"),
                 }
@@ -213,7 +213,7 @@ impl Inner {
                     return Response::Unavailable(why);
                 }
             }
-            tokio::time::sleep(AGAIN).await;
+            tokio::time::sleep(RETRY_DELAY).await;
             if Instant::now() >= until {
                 return Response::Unavailable(why);
             }
@@ -221,21 +221,21 @@ impl Inner {
     }
 
     /// Sends a request to one server. An error means that it is safe to try the next server.
-    async fn attempt(&self, addr: &str, request: Request, patience: Duration) -> Result<Response, String> {
-        let repeatable = request.is_repeatable();
-        let mut patient = Patient { inner: self, addr, since: Some(Instant::now()) };
-        let answered = self.lines.to(addr).call(Ask { relayed: false, request }, patience).await;
-        patient.since = None;
-        if answered.is_ok() {
-            self.servers().hear();
+    async fn attempt(&self, addr: &str, request: Request, timeout: Duration) -> Result<Response, String> {
+        let repeatable = request.is_idempotent();
+        let mut guard = HangGuard { inner: self, addr, since: Some(Instant::now()) };
+        let result = self.rpc_pool.to(addr).call(RequestEnvelope { relayed: false, request }, timeout).await;
+        guard.since = None;
+        if result.is_ok() {
+            self.servers().record_response();
         }
-        let reason = match answered {
+        let reason = match result {
             Ok(Response::Unavailable(why)) => why,
             Ok(Response::NotLeader { .. }) => "the server knows of no leader".to_owned(),
-            Ok(answer) => return Ok(answer),
-            Err(NoAnswer::NotSent(why)) => why,
-            Err(NoAnswer::Lost(why)) if repeatable => why,
-            Err(NoAnswer::Lost(why)) => {
+            Ok(response) => return Ok(response),
+            Err(RpcError::NotSent(why)) => why,
+            Err(RpcError::Lost(why)) if repeatable => why,
+            Err(RpcError::Lost(why)) => {
                 self.demote(addr);
                 return Ok(Response::Unknown(format!("{addr}: {why}")));
             }
@@ -244,12 +244,14 @@ impl Inner {
         Err(reason)
     }
 
-    async fn watch(self: &Arc<Self>, ask: &WatchAsk, addr: &str) -> Result<Box<dyn Stream>, String> {
-        let (inner, ask, to) = (Arc::clone(self), ask.clone(), addr.to_owned());
+    async fn watch(self: &Arc<Self>, request: &WatchRequest, addr: &str) -> Result<Box<dyn Stream>, String> {
+        let (inner, request, to) = (Arc::clone(self), request.clone(), addr.to_owned());
         let opened: std::io::Result<_> = self
             .dialer
             .runtime
-            .spawn(async move { tokio::time::timeout(inner.timing.offer, inner.open_watch(&ask, &to)).await? })
+            .spawn(
+                async move { tokio::time::timeout(inner.timing.retry_window, inner.open_watch(&request, &to)).await? },
+            )
             .await
             .unwrap_or_else(|e| Err(std::io::Error::other(e)));
         match opened {
@@ -261,24 +263,28 @@ impl Inner {
 }
 
 impl Inner {
-    async fn open_watch(&self, ask: &WatchAsk, addr: &str) -> std::io::Result<(Box<dyn Stream>, WatchAnswer)> {
+    async fn open_watch(
+        &self,
+        request: &WatchRequest,
+        addr: &str,
+    ) -> std::io::Result<(Box<dyn Stream>, WatchResponse)> {
         let mut stream = self.dialer.dial(addr, &self.cluster, Channel::Watch).await?;
-        frame::send(&mut stream, ask).await?;
-        let answer = frame::receive(&mut stream, FRAME_MAX).await?;
-        Ok((stream, answer))
+        frame::send(&mut stream, request).await?;
+        let response = frame::receive(&mut stream, MAX_FRAME_BYTES).await?;
+        Ok((stream, response))
     }
 }
 
 /// A guard that demotes a server if the caller cancels a request after a long wait.
-struct Patient<'a> {
+struct HangGuard<'a> {
     inner: &'a Inner,
     addr: &'a str,
     since: Option<Instant>,
 }
 
-impl Drop for Patient<'_> {
+impl Drop for HangGuard<'_> {
     fn drop(&mut self) {
-        if self.since.is_some_and(|since| since.elapsed() > SUSPICIOUS) {
+        if self.since.is_some_and(|since| since.elapsed() > HANG_THRESHOLD) {
             self.inner.demote(self.addr);
         }
     }
@@ -297,7 +303,7 @@ impl Watch for RemoteWatch {
 async fn read_watch(mut stream: impl AsyncRead + Unpin, batches: mpsc::Sender<Vec<Change>>) {
     loop {
         let message = tokio::select! {
-            read = tokio::time::timeout(SIGN_OF_LIFE * 4, frame::read(&mut stream, FRAME_MAX)) => read,
+            read = tokio::time::timeout(HEARTBEAT_INTERVAL * 4, frame::read(&mut stream, MAX_FRAME_BYTES)) => read,
             () = batches.closed() => return,
         };
         let Ok(Ok(Some(message))) = message else { return };
@@ -314,7 +320,7 @@ async fn read_watch(mut stream: impl AsyncRead + Unpin, batches: mpsc::Sender<Ve
 impl Store for Remote {
     fn read(&self, prefixes: Vec<Key>) -> BoxFuture<'_, Result<Snapshot, Unavailable>> {
         Box::pin(async move {
-            match self.0.ask(Request::Read(prefixes)).await {
+            match self.0.request(Request::Read(prefixes)).await {
                 Response::Snapshot { at, entries } => Ok(Snapshot { at, entries }),
                 other => Err(Unavailable { why: other.unexpected() }),
             }
@@ -323,22 +329,22 @@ impl Store for Remote {
 
     fn commit(&self, txn: Txn) -> BoxFuture<'_, Committed> {
         Box::pin(async move {
-            match txn.complaint() {
+            match txn.validation_error() {
                 Some(complaint) => Committed::Unavailable(complaint),
-                None => self.0.ask(Request::Commit(txn)).await.committed(),
+                None => self.0.request(Request::Commit(txn)).await.committed(),
             }
         })
     }
 
     fn watch(&self, prefixes: Vec<Key>, from: Option<Revision>) -> BoxFuture<'_, Result<Box<dyn Watch>, Unavailable>> {
         Box::pin(async move {
-            let ask = WatchAsk { prefixes, from };
+            let request = WatchRequest { prefixes, from };
             let mut why = "no server address is known".to_owned();
-            let order = self.0.servers().order_to_watch(&ask);
+            let order = self.0.servers().order_to_watch(&request);
             for addr in order {
-                match self.0.watch(&ask, &addr).await {
+                match self.0.watch(&request, &addr).await {
                     Ok(stream) => {
-                        self.0.servers().note_watch(ask.prefixes, addr.clone());
+                        self.0.servers().note_watch(request.prefixes, addr.clone());
                         return Ok(self.follow(addr, stream));
                     }
                     Err(reason) => why = reason,
@@ -350,21 +356,21 @@ impl Store for Remote {
     }
 
     fn grant(&self, ttl: Duration) -> BoxFuture<'_, Result<LeaseId, Unavailable>> {
-        Box::pin(async move { self.0.ask(Request::Grant(ttl)).await.granted() })
+        Box::pin(async move { self.0.request(Request::Grant(ttl)).await.granted() })
     }
 
     fn keep_alive(&self, lease: LeaseId) -> BoxFuture<'_, Result<Renewal, Unavailable>> {
-        Box::pin(async move { self.0.ask(Request::KeepAlive(lease)).await.renewed() })
+        Box::pin(async move { self.0.request(Request::KeepAlive(lease)).await.renewed() })
     }
 
     fn revoke(&self, lease: LeaseId) -> BoxFuture<'_, Committed> {
-        Box::pin(async move { self.0.ask(Request::Revoke(lease)).await.committed() })
+        Box::pin(async move { self.0.request(Request::Revoke(lease)).await.committed() })
     }
 }
 
 impl Remote {
     fn follow(&self, addr: String, stream: Box<dyn Stream>) -> Box<dyn Watch> {
-        let (batches, watch) = mpsc::channel(WATCH_QUEUE);
+        let (batches, watch) = mpsc::channel(WATCH_QUEUE_CAPACITY);
         let inner = Arc::downgrade(&self.0);
         self.0.dialer.runtime.spawn(async move {
             let reader = batches.clone();

@@ -24,18 +24,18 @@ use tokio::{
 };
 
 use crate::{
-    frame::{self, FRAME_MAX},
+    frame::{self, MAX_FRAME_BYTES},
     handshake::{Channel, Dialer, SharedClusterId},
     transport::Stream,
 };
 
-const QUEUE: usize = 1024;
+const QUEUE_CAPACITY: usize = 1024;
 /// Maximum number of requests that the server handles concurrently on one connection.
-const AT_ONCE: usize = 1024;
+const MAX_CONCURRENT_REQUESTS: usize = 1024;
 /// Interval between the server's heartbeats while a response is pending.
-pub(crate) const SIGN_OF_LIFE: Duration = Duration::from_millis(200);
-const RETRY_FIRST: Duration = Duration::from_millis(25);
-const RETRY_LONGEST: Duration = Duration::from_millis(400);
+pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(200);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(25);
+const MAX_BACKOFF: Duration = Duration::from_millis(400);
 
 /// The body of a response, which may be too large for a single message.
 pub(crate) trait Body: Sized {
@@ -62,7 +62,7 @@ pub(crate) struct Numbered<T> {
 
 /// The reason why a request received no response.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum NoAnswer {
+pub(crate) enum RpcError {
     /// The request was never sent, so it had no effect.
     NotSent(String),
     /// The request may have arrived, so its outcome is unknown.
@@ -91,15 +91,15 @@ struct Inner<Q, A> {
 enum Link<Q, A> {
     Down { until: Option<Instant>, pause: Duration, why: String },
     Dialling(watch::Receiver<bool>),
-    Up(mpsc::Sender<Question<Q, A>>),
+    Up(mpsc::Sender<QueuedRequest<Q, A>>),
 }
 
-struct Question<Q, A> {
+struct QueuedRequest<Q, A> {
     body: Q,
     reply: oneshot::Sender<A>,
 }
 
-struct Due<A> {
+struct PendingResponse<A> {
     reply: oneshot::Sender<A>,
     pieces: Vec<A>,
 }
@@ -117,42 +117,42 @@ where
         channel: Channel,
         silence: Duration,
     ) -> Rpc<Q, A> {
-        let link = Link::Down { until: None, pause: RETRY_FIRST, why: String::new() };
+        let link = Link::Down { until: None, pause: INITIAL_BACKOFF, why: String::new() };
         let addr = Box::new(addr);
         Rpc(Arc::new(Inner { dialer, addr, cluster, channel, silence, link: Mutex::new(link) }))
     }
 
     /// Sends a request and waits at most `timeout` for the response.
-    pub(crate) async fn call(&self, body: Q, deadline: Duration) -> Result<A, NoAnswer> {
-        let until = Instant::now() + deadline;
+    pub(crate) async fn call(&self, body: Q, timeout: Duration) -> Result<A, RpcError> {
+        let until = Instant::now() + timeout;
         let Ok(link) = tokio::time::timeout_at(until, self.up()).await else {
-            return Err(NoAnswer::NotSent(format!("timed out connecting to {}", (self.0.addr)())));
+            return Err(RpcError::NotSent(format!("timed out connecting to {}", (self.0.addr)())));
         };
-        let questions = link.map_err(NoAnswer::NotSent)?;
-        let (reply, answer) = oneshot::channel();
-        match tokio::time::timeout_at(until, questions.send(Question { body, reply })).await {
+        let requests = link.map_err(RpcError::NotSent)?;
+        let (reply, response) = oneshot::channel();
+        match tokio::time::timeout_at(until, requests.send(QueuedRequest { body, reply })).await {
             Ok(Ok(())) => {}
             Ok(Err(_)) => {
-                return Err(NoAnswer::NotSent("the connection closed before the request was sent".to_owned()));
+                return Err(RpcError::NotSent("the connection closed before the request was sent".to_owned()));
             }
             Err(_) => {
-                return Err(NoAnswer::NotSent(
+                return Err(RpcError::NotSent(
                     "timed out waiting to send the request because the connection is congested".to_owned(),
                 ));
             }
         }
-        match tokio::time::timeout_at(until, answer).await {
-            Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(_)) => Err(NoAnswer::Lost("the connection broke before the response arrived".to_owned())),
-            Err(_) => Err(NoAnswer::Lost(format!("no response within {deadline:?}"))),
+        match tokio::time::timeout_at(until, response).await {
+            Ok(Ok(response)) => Ok(response),
+            Ok(Err(_)) => Err(RpcError::Lost("the connection broke before the response arrived".to_owned())),
+            Err(_) => Err(RpcError::Lost(format!("no response within {timeout:?}"))),
         }
     }
 
     /// Returns the connection, connecting if necessary. Cancelling this future does not cancel the connection attempt.
-    async fn up(&self) -> Result<mpsc::Sender<Question<Q, A>>, String> {
+    async fn up(&self) -> Result<mpsc::Sender<QueuedRequest<Q, A>>, String> {
         loop {
-            let mut dialling = match self.look() {
-                Ok(questions) => return Ok(questions),
+            let mut dialling = match self.connection_or_attempt() {
+                Ok(requests) => return Ok(requests),
                 Err(Some(dialling)) => dialling,
                 Err(None) => return Err(self.why()),
             };
@@ -160,8 +160,8 @@ where
             if dialling.wait_for(|over| *over).await.is_err() {
                 continue;
             }
-            match self.look() {
-                Ok(questions) => return Ok(questions),
+            match self.connection_or_attempt() {
+                Ok(requests) => return Ok(requests),
                 Err(_) => return Err(self.why()),
             }
         }
@@ -169,11 +169,11 @@ where
 
     /// Returns the open connection. Otherwise returns the attempt in progress, starting one if needed, or `Err(None)`
     /// during the backoff after a failure.
-    fn look(&self) -> Result<mpsc::Sender<Question<Q, A>>, Option<watch::Receiver<bool>>> {
+    fn connection_or_attempt(&self) -> Result<mpsc::Sender<QueuedRequest<Q, A>>, Option<watch::Receiver<bool>>> {
         let mut link = self.0.link();
         let pause = match &*link {
-            Link::Up(questions) if !questions.is_closed() => return Ok(questions.clone()),
-            Link::Up(_) => RETRY_FIRST,
+            Link::Up(requests) if !requests.is_closed() => return Ok(requests.clone()),
+            Link::Up(_) => INITIAL_BACKOFF,
             Link::Dialling(over) => return Err(Some(over.clone())),
             Link::Down { until: Some(until), .. } if Instant::now() < *until => return Err(None),
             Link::Down { pause, .. } => *pause,
@@ -206,13 +206,13 @@ where
         let dialled = self.dialer.dial(&addr, &self.cluster, self.channel).await;
         *self.link() = match dialled {
             Ok(stream) => {
-                let (ask, questions) = mpsc::channel(QUEUE);
-                tokio::spawn(converse(stream, questions, self.silence));
-                Link::Up(ask)
+                let (send_requests, requests) = mpsc::channel(QUEUE_CAPACITY);
+                tokio::spawn(run_connection(stream, requests, self.silence));
+                Link::Up(send_requests)
             }
             Err(e) => Link::Down {
                 until: Some(Instant::now() + pause),
-                pause: (pause * 2).min(RETRY_LONGEST),
+                pause: (pause * 2).min(MAX_BACKOFF),
                 why: format!("{addr}: {e}"),
             },
         };
@@ -222,23 +222,24 @@ where
 
 /// The state shared by the reading and writing halves of a client connection.
 struct Table<A> {
-    due: Mutex<HashMap<u64, Due<A>>>,
-    heard: Mutex<Instant>,
-    asked: Notify,
+    pending: Mutex<HashMap<u64, PendingResponse<A>>>,
+    last_received: Mutex<Instant>,
+    request_sent: Notify,
 }
 
 /// Drives a client connection until it breaks or all clients are dropped. Requests that are still pending then fail.
-async fn converse<Q, A>(stream: Box<dyn Stream>, questions: mpsc::Receiver<Question<Q, A>>, silence: Duration)
+async fn run_connection<Q, A>(stream: Box<dyn Stream>, requests: mpsc::Receiver<QueuedRequest<Q, A>>, silence: Duration)
 where
     Q: Serialize,
     A: DeserializeOwned + Body,
 {
     let (from, to) = tokio::io::split(stream);
-    let table = Table { due: Mutex::default(), heard: Mutex::new(Instant::now()), asked: Notify::new() };
+    let table =
+        Table { pending: Mutex::default(), last_received: Mutex::new(Instant::now()), request_sent: Notify::new() };
     let ended = tokio::select! {
-        ended = table.hear(from) => ended,
-        ended = table.ask(to, questions) => ended,
-        () = table.doubt(silence) => Err(io::ErrorKind::TimedOut.into()),
+        ended = table.read_responses(from) => ended,
+        ended = table.send_requests(to, requests) => ended,
+        () = table.detect_silence(silence) => Err(io::ErrorKind::TimedOut.into()),
     };
     if let Err(e) = ended {
         tracing::debug!("RPC connection closed with an error: {e}");
@@ -246,17 +247,17 @@ where
 }
 
 impl<A: DeserializeOwned + Body> Table<A> {
-    fn due(&self) -> MutexGuard<'_, HashMap<u64, Due<A>>> {
-        self.due.lock().unwrap_or_else(PoisonError::into_inner)
+    fn pending(&self) -> MutexGuard<'_, HashMap<u64, PendingResponse<A>>> {
+        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn heard(&self) -> MutexGuard<'_, Instant> {
-        self.heard.lock().unwrap_or_else(PoisonError::into_inner)
+    fn last_received(&self) -> MutexGuard<'_, Instant> {
+        self.last_received.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn hear(&self, mut from: ReadHalf<Box<dyn Stream>>) -> io::Result<()> {
-        while let Some(message) = frame::read(&mut from, FRAME_MAX).await? {
-            *self.heard() = Instant::now();
+    async fn read_responses(&self, mut from: ReadHalf<Box<dyn Stream>>) -> io::Result<()> {
+        while let Some(message) = frame::read(&mut from, MAX_FRAME_BYTES).await? {
+            *self.last_received() = Instant::now();
             if !message.is_empty() {
                 self.take(frame::decode(&message)?);
             }
@@ -265,26 +266,26 @@ impl<A: DeserializeOwned + Body> Table<A> {
     }
 
     fn take(&self, Numbered { number, body }: Numbered<A>) {
-        let mut due = self.due();
+        let mut pending = self.pending();
         if body.is_piece() {
-            if let Some(waiting) = due.get_mut(&number) {
+            if let Some(waiting) = pending.get_mut(&number) {
                 waiting.pieces.push(body);
             }
             return;
         }
-        if let Some(Due { reply, pieces }) = due.remove(&number) {
+        if let Some(PendingResponse { reply, pieces }) = pending.remove(&number) {
             // Ignore the error, because the caller may have timed out or cancelled.
             drop(reply.send(A::join(pieces, body)));
         }
     }
 
-    async fn ask<Q: Serialize>(
+    async fn send_requests<Q: Serialize>(
         &self,
         mut to: WriteHalf<Box<dyn Stream>>,
-        mut questions: mpsc::Receiver<Question<Q, A>>,
+        mut requests: mpsc::Receiver<QueuedRequest<Q, A>>,
     ) -> io::Result<()> {
         let mut number = 0;
-        while let Some(Question { body, reply }) = questions.recv().await {
+        while let Some(QueuedRequest { body, reply }) = requests.recv().await {
             number += 1;
             let message = match frame::encode(&Numbered { number, body }) {
                 Ok(message) => message,
@@ -301,23 +302,23 @@ impl<A: DeserializeOwned + Body> Table<A> {
     }
 
     fn expect(&self, number: u64, reply: oneshot::Sender<A>) {
-        let mut due = self.due();
-        if due.is_empty() {
+        let mut pending = self.pending();
+        if pending.is_empty() {
             // The connection was idle, so start measuring the silence from this request.
-            *self.heard() = Instant::now();
+            *self.last_received() = Instant::now();
         }
-        due.insert(number, Due { reply, pieces: Vec::new() });
-        self.asked.notify_one();
+        pending.insert(number, PendingResponse { reply, pieces: Vec::new() });
+        self.request_sent.notify_one();
     }
 
     /// Completes when a response is pending and nothing has arrived for `silence`.
-    async fn doubt(&self, silence: Duration) {
+    async fn detect_silence(&self, silence: Duration) {
         loop {
-            if self.due().is_empty() {
-                self.asked.notified().await;
+            if self.pending().is_empty() {
+                self.request_sent.notified().await;
                 continue;
             }
-            let until = *self.heard() + silence;
+            let until = *self.last_received() + silence;
             if Instant::now() >= until {
                 return;
             }
@@ -328,73 +329,73 @@ impl<A: DeserializeOwned + Body> Table<A> {
 
 /// Counts the requests in progress on a server connection, so that heartbeats are sent only while there are some.
 #[derive(Default)]
-struct Work {
+struct InFlight {
     under_way: AtomicUsize,
     begun: Notify,
 }
 
 /// A guard that counts one request as in progress until it is dropped.
-struct AtWork(Arc<Work>);
+struct InFlightGuard(Arc<InFlight>);
 
-impl AtWork {
-    fn start(work: &Arc<Work>) -> AtWork {
+impl InFlightGuard {
+    fn start(work: &Arc<InFlight>) -> InFlightGuard {
         work.under_way.fetch_add(1, Ordering::Relaxed);
         work.begun.notify_one();
-        AtWork(Arc::clone(work))
+        InFlightGuard(Arc::clone(work))
     }
 }
 
-impl Drop for AtWork {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
         self.0.under_way.fetch_sub(1, Ordering::Relaxed);
     }
 }
 
-impl Work {
+impl InFlight {
     /// Completes when the next heartbeat is due.
-    async fn sign_of_life(&self) {
+    async fn heartbeat_due(&self) {
         while self.under_way.load(Ordering::Relaxed) == 0 {
             self.begun.notified().await;
         }
-        tokio::time::sleep(SIGN_OF_LIFE).await;
+        tokio::time::sleep(HEARTBEAT_INTERVAL).await;
     }
 }
 
 /// Serves the requests on one connection until it closes.
-pub(crate) async fn serve<Q, A, F>(stream: Box<dyn Stream>, answer: impl Fn(Q) -> F) -> io::Result<()>
+pub(crate) async fn serve<Q, A, F>(stream: Box<dyn Stream>, handler: impl Fn(Q) -> F) -> io::Result<()>
 where
     Q: DeserializeOwned,
     A: Serialize + Body + Send + 'static,
     F: Future<Output = A> + Send + 'static,
 {
     let (from, to) = tokio::io::split(stream);
-    let (replies, outbox) = mpsc::channel(QUEUE);
-    let work = Arc::new(Work::default());
+    let (replies, outbox) = mpsc::channel(QUEUE_CAPACITY);
+    let work = Arc::new(InFlight::default());
     tokio::select! {
-        ended = take_questions(from, replies, Arc::clone(&work), answer) => ended,
-        ended = send_answers(to, outbox, &work) => ended,
+        ended = read_requests(from, replies, Arc::clone(&work), handler) => ended,
+        ended = send_responses(to, outbox, &work) => ended,
     }
 }
 
-async fn take_questions<Q, A, F>(
+async fn read_requests<Q, A, F>(
     mut from: ReadHalf<Box<dyn Stream>>,
     replies: mpsc::Sender<Numbered<A>>,
-    work: Arc<Work>,
-    answer: impl Fn(Q) -> F,
+    work: Arc<InFlight>,
+    handle: impl Fn(Q) -> F,
 ) -> io::Result<()>
 where
     Q: DeserializeOwned,
     A: Serialize + Body + Send + 'static,
     F: Future<Output = A> + Send + 'static,
 {
-    let slots = Arc::new(Semaphore::new(AT_ONCE));
-    while let Some(message) = frame::read(&mut from, FRAME_MAX).await? {
+    let slots = Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS));
+    while let Some(message) = frame::read(&mut from, MAX_FRAME_BYTES).await? {
         let Numbered { number, body } = frame::decode(&message)?;
         let slot = Arc::clone(&slots).acquire_owned().await.map_err(io::Error::other)?;
-        let (replies, at_work) = (replies.clone(), AtWork::start(&work));
-        let answer = answer(body);
+        let (replies, at_work) = (replies.clone(), InFlightGuard::start(&work));
+        let handle = handle(body);
         tokio::spawn(async move {
-            for body in answer.await.split() {
+            for body in handle.await.split() {
                 if replies.send(Numbered { number, body }).await.is_err() {
                     break;
                 }
@@ -405,18 +406,18 @@ where
     Ok(())
 }
 
-async fn send_answers<A: Serialize>(
+async fn send_responses<A: Serialize>(
     mut to: WriteHalf<Box<dyn Stream>>,
     mut outbox: mpsc::Receiver<Numbered<A>>,
-    work: &Work,
+    work: &InFlight,
 ) -> io::Result<()> {
     loop {
         let message = tokio::select! {
-            answer = outbox.recv() => match answer {
-                Some(answer) => frame::encode(&answer)?,
+            response = outbox.recv() => match response {
+                Some(response) => frame::encode(&response)?,
                 None => return Ok(()),
             },
-            () = work.sign_of_life() => frame::wrap(&[])?,
+            () = work.heartbeat_due() => frame::wrap(&[])?,
         };
         to.write_all(&message).await?;
         to.flush().await?;
@@ -424,7 +425,7 @@ async fn send_answers<A: Serialize>(
 }
 
 /// A pool of RPC clients, one per address, created on first use.
-pub(crate) struct Rpcs<Q, A> {
+pub(crate) struct RpcPool<Q, A> {
     dialer: Dialer,
     cluster: SharedClusterId,
     channel: Channel,
@@ -432,31 +433,31 @@ pub(crate) struct Rpcs<Q, A> {
     by_addr: Mutex<HashMap<String, Rpc<Q, A>>>,
 }
 
-impl<Q, A> Rpcs<Q, A>
+impl<Q, A> RpcPool<Q, A>
 where
     Q: Serialize + Send + 'static,
     A: DeserializeOwned + Body + Send + 'static,
 {
-    pub(crate) fn new(dialer: Dialer, cluster: SharedClusterId, channel: Channel, silence: Duration) -> Rpcs<Q, A> {
-        Rpcs { dialer, cluster, channel, silence, by_addr: Mutex::default() }
+    pub(crate) fn new(dialer: Dialer, cluster: SharedClusterId, channel: Channel, silence: Duration) -> RpcPool<Q, A> {
+        RpcPool { dialer, cluster, channel, silence, by_addr: Mutex::default() }
     }
 
     pub(crate) fn to(&self, addr: &str) -> Rpc<Q, A> {
-        let mut lines = self.by_addr.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(line) = lines.get(addr) {
-            return line.clone();
+        let mut clients = self.by_addr.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some(client) = clients.get(addr) {
+            return client.clone();
         }
         let fixed = addr.to_owned();
-        let line =
+        let client =
             Rpc::new(self.dialer.clone(), move || fixed.clone(), self.cluster.clone(), self.channel, self.silence);
-        lines.insert(addr.to_owned(), line.clone());
-        line
+        clients.insert(addr.to_owned(), client.clone());
+        client
     }
 
     /// Drops the clients for all addresses for which `wanted` returns `false`.
-    pub(crate) fn keep(&self, wanted: impl Fn(&str) -> bool) {
-        let mut lines = self.by_addr.lock().unwrap_or_else(PoisonError::into_inner);
-        let all = mem::take(&mut *lines);
-        *lines = all.into_iter().filter(|(addr, _)| wanted(addr)).collect();
+    pub(crate) fn retain(&self, wanted: impl Fn(&str) -> bool) {
+        let mut clients = self.by_addr.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = mem::take(&mut *clients);
+        *clients = all.into_iter().filter(|(addr, _)| wanted(addr)).collect();
     }
 }

@@ -9,15 +9,15 @@ use tenure_store::{
 
 use crate::{
     core::Core,
-    wire::{Ask, Request, Response},
+    wire::{Request, RequestEnvelope, Response},
 };
 
 /// A handle to the store, in the server's own process.
 pub(crate) struct Server(pub(crate) Arc<Core>);
 
 impl Server {
-    async fn ask(&self, request: Request) -> Response {
-        self.0.answer(Ask { relayed: false, request }).await
+    async fn request(&self, request: Request) -> Response {
+        self.0.reply(RequestEnvelope { relayed: false, request }).await
     }
 }
 
@@ -28,9 +28,9 @@ impl Store for Server {
 
     fn commit(&self, txn: Txn) -> BoxFuture<'_, Committed> {
         Box::pin(async move {
-            match txn.complaint() {
+            match txn.validation_error() {
                 Some(complaint) => Committed::Unavailable(complaint),
-                None => self.ask(Request::Commit(txn)).await.committed(),
+                None => self.request(Request::Commit(txn)).await.committed(),
             }
         })
     }
@@ -46,14 +46,14 @@ impl Store for Server {
     }
 
     fn grant(&self, ttl: Duration) -> BoxFuture<'_, Result<LeaseId, Unavailable>> {
-        Box::pin(async move { self.ask(Request::Grant(ttl)).await.granted() })
+        Box::pin(async move { self.request(Request::Grant(ttl)).await.granted() })
     }
 
     fn keep_alive(&self, lease: LeaseId) -> BoxFuture<'_, Result<Renewal, Unavailable>> {
-        Box::pin(async move { self.ask(Request::KeepAlive(lease)).await.renewed() })
+        Box::pin(async move { self.request(Request::KeepAlive(lease)).await.renewed() })
     }
 
     fn revoke(&self, lease: LeaseId) -> BoxFuture<'_, Committed> {
-        Box::pin(async move { self.ask(Request::Revoke(lease)).await.committed() })
+        Box::pin(async move { self.request(Request::Revoke(lease)).await.committed() })
     }
 }

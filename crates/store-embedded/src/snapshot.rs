@@ -28,11 +28,11 @@ use crate::{
 const MAGIC: &[u8; 8] = b"TENSNAP\n";
 const FORMAT: u8 = 1;
 /// Number of snapshot files to keep: the newest, and the previous one for manual recovery.
-const KEEP: usize = 2;
+const MAX_SNAPSHOTS: usize = 2;
 /// Maximum size of a header. A header holds only a member list, so a larger one is corrupt.
-const HEADER_MAX: u32 = 1024 * 1024;
+const MAX_HEADER_BYTES: u32 = 1024 * 1024;
 /// Maximum size of everything before the body: magic, format, header length, header and header checksum.
-const START_MAX: u64 = 13 + HEADER_MAX as u64 + 4;
+const MAX_PREAMBLE_BYTES: u64 = 13 + MAX_HEADER_BYTES as u64 + 4;
 
 /// A snapshot's header: the log position and membership that it covers, and the values needed to verify its body.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -113,7 +113,7 @@ impl Snapshots {
     pub(crate) fn newest_membership(&self) -> Result<Option<Membership>, EngineError> {
         let Some(path) = self.complete()?.pop() else { return Ok(None) };
         let file = SnapshotFile::open(&*self.filesystem, &path).map_err(|e| EngineError::io(path.display(), e))?;
-        let mut start = vec![0; file.len.min(START_MAX) as usize];
+        let mut start = vec![0; file.len.min(MAX_PREAMBLE_BYTES) as usize];
         file.file.read_at(&mut start, 0).map_err(|e| EngineError::io(path.display(), e))?;
         let header = header(&mut &start[..]).map_err(|what| EngineError::damaged(&path, what))?;
         Ok(Some(header.membership))
@@ -124,14 +124,14 @@ impl Snapshots {
         *self.closed.lock().unwrap_or_else(PoisonError::into_inner) = true;
     }
 
-    fn ours(&self) -> io::Result<MutexGuard<'_, bool>> {
+    fn lock_if_open(&self) -> io::Result<MutexGuard<'_, bool>> {
         let closed = self.closed.lock().unwrap_or_else(PoisonError::into_inner);
         if *closed { Err(io::Error::other("the server has shut down")) } else { Ok(closed) }
     }
 
     /// Writes a snapshot. When this returns, the file is durable under its final name.
     pub(crate) fn write(&self, content: &Content) -> io::Result<SnapshotFile> {
-        let _ours = self.ours()?;
+        let _guard = self.lock_if_open()?;
         let tmp = self.tmp();
         self.write_as(&tmp, content).inspect_err(|_| self.discard(&tmp))
     }
@@ -148,7 +148,7 @@ impl Snapshots {
 
     /// Creates an empty temporary file for an incoming snapshot.
     pub(crate) fn receive(&self) -> io::Result<SnapshotFile> {
-        let _ours = self.ours()?;
+        let _guard = self.lock_if_open()?;
         let path = self.tmp();
         let file = self.filesystem.create(&path)?;
         Ok(SnapshotFile { path, file, len: 0 })
@@ -156,10 +156,10 @@ impl Snapshots {
 
     /// Verifies a received snapshot and gives it its final name. A corrupt snapshot is removed.
     pub(crate) fn accept(&self, received: &SnapshotFile, meta: &SnapshotMeta) -> io::Result<(SnapshotFile, Content)> {
-        let _ours = self.ours()?;
+        let _guard = self.lock_if_open()?;
         let content = load(&*received.file).and_then(|content| {
-            let promised = content.meta() == *meta;
-            if promised {
+            let matches_meta = content.meta() == *meta;
+            if matches_meta {
                 Ok(content)
             } else {
                 Err("the snapshot does not match the metadata that the leader sent".to_owned())
@@ -186,16 +186,16 @@ impl Snapshots {
         // The numbers have a fixed width, so that sorting by name sorts the snapshots by age.
         let path = self.dir.join(format!("snapshot-{:020}-{:020}", last.leader_id.term, last.index));
         self.filesystem.rename(tmp, &path)?;
-        self.filesystem.sync_names(&self.dir)?;
-        self.retire();
+        self.filesystem.sync_dir(&self.dir)?;
+        self.remove_old();
         Ok(path)
     }
 
     /// Removes old snapshots. A file that cannot be removed now is retried after the next snapshot.
-    fn retire(&self) {
+    fn remove_old(&self) {
         match self.complete() {
             Ok(complete) => {
-                let old = complete.len().saturating_sub(KEEP);
+                let old = complete.len().saturating_sub(MAX_SNAPSHOTS);
                 complete[..old].iter().for_each(|path| self.discard(path));
             }
             Err(e) => tracing::warn!("cannot remove old snapshots: {e}; retrying after the next snapshot"),
@@ -207,7 +207,7 @@ impl Snapshots {
         for path in self.complete()? {
             self.filesystem.remove(&path).map_err(|e| EngineError::io(path.display(), e))?;
         }
-        self.filesystem.sync_names(&self.dir).map_err(|e| EngineError::io(self.dir.display(), e))
+        self.filesystem.sync_dir(&self.dir).map_err(|e| EngineError::io(self.dir.display(), e))
     }
 
     fn complete(&self) -> Result<Vec<PathBuf>, EngineError> {
@@ -215,7 +215,7 @@ impl Snapshots {
     }
 
     fn files(&self, wanted: impl Fn(&str) -> bool) -> Result<Vec<PathBuf>, EngineError> {
-        let names = self.filesystem.names(&self.dir).map_err(|e| EngineError::io(self.dir.display(), e))?;
+        let names = self.filesystem.file_names(&self.dir).map_err(|e| EngineError::io(self.dir.display(), e))?;
         let mut found: Vec<PathBuf> =
             names.iter().filter(|name| wanted(name)).map(|name| self.dir.join(name)).collect();
         found.sort();
@@ -282,7 +282,7 @@ fn header(from: &mut &[u8]) -> Result<Header, String> {
         return Err(format!("the snapshot has format version {}, but this build reads version {FORMAT}", start[8]));
     }
     let header_len = u32::from_le_bytes([start[9], start[10], start[11], start[12]]);
-    if header_len > HEADER_MAX {
+    if header_len > MAX_HEADER_BYTES {
         return Err(format!("the snapshot header has an invalid length of {header_len} bytes"));
     }
     let mut header = vec![0; header_len as usize + 4];

@@ -24,13 +24,13 @@ type Snapshot = openraft::alias::SnapshotOf<Types, SnapshotFile>;
 
 /// This server's progress in applying the log. Published to the tasks that wait for it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub(crate) struct Mark {
+pub(crate) struct Progress {
     /// The last applied entry.
     pub(crate) last: Option<LogId>,
     pub(crate) revision: Revision,
 }
 
-impl Mark {
+impl Progress {
     pub(crate) fn index(&self) -> Option<u64> {
         self.last.map(|id| id.index)
     }
@@ -51,7 +51,7 @@ pub(crate) struct Applied {
 /// The applied state, shared with readers and watches.
 pub(crate) struct Shared {
     inner: RwLock<Inner>,
-    mark: watch::Sender<Mark>,
+    progress: watch::Sender<Progress>,
 }
 
 /// The state and its watches, which share one lock.
@@ -61,11 +61,11 @@ struct Inner {
 }
 
 /// Maximum number of entries applied before the watches are notified. The change history holds many more than this.
-const PUBLISH_EVERY: usize = 64;
+const MAX_UNPUBLISHED_ENTRIES: usize = 64;
 
 /// Delay before retrying a snapshot that ran out of disk space or file descriptors. Each attempt copies the whole
 /// state.
-const AGAIN: Duration = Duration::from_secs(3);
+const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(3);
 
 /// The state machine that openraft drives.
 #[derive(Clone)]
@@ -90,8 +90,8 @@ impl Shared {
     }
 
     /// Calls a closure with the state as of the last applied entry. The closure holds the read lock, so keep it short.
-    pub(crate) fn look<T>(&self, look: impl FnOnce(&Applied) -> T) -> T {
-        look(&self.read().applied)
+    pub(crate) fn with_applied<T>(&self, with_applied: impl FnOnce(&Applied) -> T) -> T {
+        with_applied(&self.read().applied)
     }
 
     /// Opens a watch on this server's state.
@@ -111,26 +111,26 @@ impl Shared {
     }
 
     /// Closes every watch. Called on shutdown.
-    pub(crate) fn cut(&self) {
-        self.write().hub.cut();
+    pub(crate) fn close_watches(&self) {
+        self.write().hub.close_all();
     }
 
     /// Subscribes to this server's progress. The value is only a hint; read the state itself under its lock.
-    pub(crate) fn follow(&self) -> watch::Receiver<Mark> {
-        self.mark.subscribe()
+    pub(crate) fn subscribe(&self) -> watch::Receiver<Progress> {
+        self.progress.subscribe()
     }
 
-    pub(crate) fn mark(&self) -> Mark {
-        *self.mark.borrow()
+    pub(crate) fn progress(&self) -> Progress {
+        *self.progress.borrow()
     }
 
     fn publish(&self) {
-        let mark = {
+        let progress = {
             let Inner { applied, hub } = &mut *self.write();
             hub.publish(&applied.state);
-            Mark { last: applied.last, revision: applied.state.revision() }
+            Progress { last: applied.last, revision: applied.state.revision() }
         };
-        self.mark.send_replace(mark);
+        self.progress.send_replace(progress);
     }
 }
 
@@ -166,7 +166,7 @@ impl StateMachine {
         let current = newest.as_ref().map(|(file, content)| (content.meta(), file.clone()));
         let applied = Applied::of(newest.map(|(_, content)| content));
         let inner = Inner { applied, hub: WatchHub::new() };
-        let shared = Shared { inner: RwLock::new(inner), mark: watch::Sender::new(Mark::default()) };
+        let shared = Shared { inner: RwLock::new(inner), progress: watch::Sender::new(Progress::default()) };
         shared.publish();
         StateMachine {
             shared: Arc::new(shared),
@@ -199,7 +199,7 @@ impl StateMachine {
     }
 
     fn copy(&self) -> io::Result<Content> {
-        let Applied { last, membership, mut state } = self.shared.look(Applied::clone);
+        let Applied { last, membership, mut state } = self.shared.with_applied(Applied::clone);
         // Omit the history. It can be many times larger than the state, and only saves watchers a full listing.
         state.forget_history();
         let last = last.ok_or_else(|| io::Error::other("cannot take a snapshot before any entry has been applied"))?;
@@ -218,7 +218,7 @@ impl RaftStateMachine<Types> for StateMachine {
     type SnapshotBuilder = Builder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, Membership), io::Error> {
-        Ok(self.shared.look(|applied| (applied.last, applied.membership.clone())))
+        Ok(self.shared.with_applied(|applied| (applied.last, applied.membership.clone())))
     }
 
     async fn apply<S>(&mut self, mut entries: S) -> Result<(), io::Error>
@@ -233,7 +233,7 @@ impl RaftStateMachine<Types> for StateMachine {
                 responder.send(outcome);
             }
             unpublished += 1;
-            if unpublished == PUBLISH_EVERY {
+            if unpublished == MAX_UNPUBLISHED_ENTRIES {
                 self.shared.publish();
                 unpublished = 0;
             }
@@ -276,9 +276,9 @@ impl RaftSnapshotBuilder<Types> for Builder {
             let machine = self.machine.clone();
             let run = machine.snapshots.mode();
             match run.run(move || machine.build()).await {
-                Err(e) if filesystem::lacks_room(&e) => {
-                    tracing::warn!("cannot write a snapshot: {e}; retrying in {AGAIN:?}");
-                    tokio::time::sleep(AGAIN).await;
+                Err(e) if filesystem::is_resource_exhausted(&e) => {
+                    tracing::warn!("cannot write a snapshot: {e}; retrying in {SNAPSHOT_RETRY_DELAY:?}");
+                    tokio::time::sleep(SNAPSHOT_RETRY_DELAY).await;
                 }
                 built => return built,
             }
@@ -321,12 +321,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_snapshot_that_took_long_does_not_replace_the_newer_ones_that_were_installed_meanwhile() {
-        let home = tempfile::tempdir().unwrap();
-        let mut machine = self::machine(&home.path().join("mine"), &[3]);
+        let temp_dir = tempfile::tempdir().unwrap();
+        let mut machine = self::machine(&temp_dir.path().join("mine"), &[3]);
         apply(&machine, 5);
         let slow = machine.copy().unwrap();
         for index in [20, 30] {
-            let leader = home.path().join(format!("leader-{index}"));
+            let leader = temp_dir.path().join(format!("leader-{index}"));
             install(&mut machine, &mut self::machine(&leader, &[index])).await;
         }
 

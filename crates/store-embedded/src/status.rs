@@ -66,17 +66,17 @@ impl EngineStatus {
 impl Core {
     pub(crate) fn status(&self) -> EngineStatus {
         let metrics = self.metrics();
-        let leads = metrics.state.is_leader();
+        let is_leader = metrics.state.is_leader();
         let fresh = self.timing.membership + self.timing.election_max * 2;
-        let heard = self.heard().filter(|(at, _)| at.elapsed() < fresh);
+        let report = self.leader_status().filter(|(at, _)| at.elapsed() < fresh);
         // A recent report from the previous leader still counts, because a quorum has just elected the new one.
-        let said = metrics.current_leader.is_some() && heard.as_ref().is_some_and(|(_, s)| s.has_quorum);
-        let has_quorum = if leads { self.has_quorum(&metrics) } else { said };
-        let heard = heard.filter(|(_, status)| Some(status.id) == metrics.current_leader);
-        let reachable = |id: u64| match (&heard, leads) {
+        let reported = metrics.current_leader.is_some() && report.as_ref().is_some_and(|(_, s)| s.has_quorum);
+        let has_quorum = if is_leader { self.has_quorum(&metrics) } else { reported };
+        let report = report.filter(|(_, status)| Some(status.id) == metrics.current_leader);
+        let reachable = |id: u64| match (&report, is_leader) {
             _ if id == self.me => Some(true),
-            (_, true) => Some(self.hears(&metrics, id)),
-            (Some((_, said)), false) => said.members.iter().find(|m| m.id == id).and_then(|m| m.reachable),
+            (_, true) => Some(self.is_reachable(&metrics, id)),
+            (Some((_, reported)), false) => reported.members.iter().find(|m| m.id == id).and_then(|m| m.reachable),
             (None, false) => None,
         };
         let voters: BTreeSet<u64> = metrics.membership_config.voter_ids().collect();

@@ -17,19 +17,19 @@ use tracing::{error, info};
 
 use crate::{
     core::Core,
-    frame::{self, FRAME_MAX},
+    frame::{self, MAX_FRAME_BYTES},
     probe::{Greeting, Probed, describe, greet},
     rpc::Numbered,
     status::{EngineStatus, MemberStatus},
     transport::Stream,
-    wire::{Ask, Request, Response},
+    wire::{Request, RequestEnvelope, Response},
 };
 
-const INTERVAL_WITH_QUORUM: Duration = Duration::from_secs(5);
-const INTERVAL_WITHOUT_QUORUM: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_secs(5);
+const NO_QUORUM_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Another cluster is still reported for this long while its address is silent, so that one slow response does not
 /// clear the report.
-const OTHER_CLUSTER_GRACE: Duration = Duration::from_secs(8);
+const OTHER_CLUSTER_GRACE_PERIOD: Duration = Duration::from_secs(8);
 
 /// The results of a server's probes of its `--join` addresses and of the other members' addresses.
 #[derive(Clone, Default, Debug, PartialEq)]
@@ -96,7 +96,7 @@ pub(crate) async fn run(core: Arc<Core>) {
     let mut last: Option<(Instant, Vec<MemberStatus>)> = None;
     loop {
         let status = core.status();
-        let interval = if status.has_quorum { INTERVAL_WITH_QUORUM } else { INTERVAL_WITHOUT_QUORUM };
+        let interval = if status.has_quorum { PROBE_INTERVAL } else { NO_QUORUM_PROBE_INTERVAL };
         if last.as_ref().is_none_or(|(at, members)| at.elapsed() >= interval || *members != status.members) {
             let started = Instant::now();
             core.survey_once(&status).await;
@@ -134,7 +134,7 @@ impl Core {
         let missing: Vec<(&MemberStatus, String)> =
             missing.into_iter().map(|member| (member, self.applied_address(member))).collect();
 
-        let resolved = join_all(self.hints.iter().map(|name| self.transport.resolve(name))).await;
+        let resolved = join_all(self.fallback_addrs.iter().map(|name| self.transport.resolve(name))).await;
         let mut join: BTreeSet<String> = resolved.into_iter().flatten().flatten().collect();
         join.retain(|addr| *addr != self.addr && reachable.iter().all(|member| member.addr != *addr));
         addrs.extend(join.iter().cloned());
@@ -151,7 +151,8 @@ impl Core {
     }
 
     fn applied_address(&self, member: &MemberStatus) -> String {
-        self.shared.look(|applied| applied.membership.get_node(&member.id).map_or(&member.addr, |n| &n.addr).clone())
+        self.shared
+            .with_applied(|applied| applied.membership.get_node(&member.id).map_or(&member.addr, |n| &n.addr).clone())
     }
 
     async fn identify(&self, addr: &str) -> Sighting {
@@ -172,9 +173,10 @@ impl Core {
 }
 
 async fn member_id(stream: &mut Box<dyn Stream>) -> io::Result<u64> {
-    frame::send(stream, &Numbered { number: 1, body: Ask { relayed: true, request: Request::Status } }).await?;
+    frame::send(stream, &Numbered { number: 1, body: RequestEnvelope { relayed: true, request: Request::Status } })
+        .await?;
     loop {
-        let message = frame::read(stream, FRAME_MAX).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
+        let message = frame::read(stream, MAX_FRAME_BYTES).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
         // An empty frame is a heartbeat.
         if !message.is_empty() {
             return match frame::decode::<Numbered<Response>>(&message)?.body {
@@ -229,7 +231,7 @@ impl SurveyState {
                     self.other_clusters.insert(addr.clone(), Instant::now());
                 }
                 Sighting::Other(Probed::Silent(_)) => {
-                    let recent = before.get(addr).filter(|at| at.elapsed() < OTHER_CLUSTER_GRACE);
+                    let recent = before.get(addr).filter(|at| at.elapsed() < OTHER_CLUSTER_GRACE_PERIOD);
                     self.other_clusters.extend(recent.map(|at| (addr.clone(), *at)));
                 }
                 Sighting::Other(Probed::Rejected(why)) => drop(self.rejecting.insert(addr.clone(), why.clone())),

@@ -18,7 +18,7 @@ use crate::{
     rejoin,
     status::EngineStatus,
     survey,
-    wire::{Ask, Request, Response},
+    wire::{Request, RequestEnvelope, Response},
 };
 
 /// Size limit of the log. A snapshot is due after `bytes` of new entries, and the log is purged up to the snapshot when
@@ -32,12 +32,12 @@ pub(crate) struct Compaction {
 pub(crate) fn start(core: &Arc<Core>, compaction: Compaction, fatal: FatalHook) {
     tokio::spawn(until_stopped(Arc::clone(core), progress(Arc::clone(core))));
     tokio::spawn(until_stopped(Arc::clone(core), survey::run(Arc::clone(core))));
-    tokio::spawn(until_stopped(Arc::clone(core), end_leases(Arc::clone(core))));
-    tokio::spawn(until_stopped(Arc::clone(core), look_after_members(Arc::clone(core))));
+    tokio::spawn(until_stopped(Arc::clone(core), expire_leases(Arc::clone(core))));
+    tokio::spawn(until_stopped(Arc::clone(core), maintain_membership(Arc::clone(core))));
     tokio::spawn(until_stopped(Arc::clone(core), compact(Arc::clone(core), compaction)));
     tokio::spawn(until_stopped(Arc::clone(core), announce_address(Arc::clone(core))));
-    tokio::spawn(until_stopped(Arc::clone(core), ask_whether_removed(Arc::clone(core), fatal.clone())));
-    tokio::spawn(until_stopped(Arc::clone(core), mind_the_engine(Arc::clone(core), fatal)));
+    tokio::spawn(until_stopped(Arc::clone(core), detect_removal(Arc::clone(core), fatal.clone())));
+    tokio::spawn(until_stopped(Arc::clone(core), monitor_raft(Arc::clone(core), fatal)));
 }
 
 async fn until_stopped(core: Arc<Core>, task: impl Future<Output = ()>) {
@@ -47,7 +47,7 @@ async fn until_stopped(core: Arc<Core>, task: impl Future<Output = ()>) {
     }
 }
 
-fn every(period: Duration) -> tokio::time::Interval {
+fn ticker(period: Duration) -> tokio::time::Interval {
     let mut ticks = tokio::time::interval(period);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks
@@ -55,7 +55,7 @@ fn every(period: Duration) -> tokio::time::Interval {
 
 /// Periodically reports the store's current revision to idle watches.
 async fn progress(core: Arc<Core>) {
-    let mut ticks = every(core.timing.progress);
+    let mut ticks = ticker(core.timing.progress);
     loop {
         ticks.tick().await;
         core.shared.tick();
@@ -64,16 +64,18 @@ async fn progress(core: Arc<Core>) {
 
 /// Expires leases. The leader scans for leases past their deadline, confirms its leadership with a quorum, and proposes
 /// each expiry under that leadership.
-async fn end_leases(core: Arc<Core>) {
-    let patience = core.timing.lease_scan * 5;
-    let mut ticks = every(core.timing.lease_scan);
+async fn expire_leases(core: Arc<Core>) {
+    let stall_threshold = core.timing.lease_scan * 5;
+    let mut ticks = ticker(core.timing.lease_scan);
     loop {
         ticks.tick().await;
         let Some(leadership) = core.leadership() else {
-            core.lessor.rest();
+            core.lessor.reset();
             continue;
         };
-        let due = core.shared.look(|applied| core.lessor.scan(leadership, &applied.state, Instant::now(), patience));
+        let due = core
+            .shared
+            .with_applied(|applied| core.lessor.scan(leadership, &applied.state, Instant::now(), stall_threshold));
         if due.is_empty() {
             continue;
         }
@@ -81,17 +83,17 @@ async fn end_leases(core: Arc<Core>) {
             Ok(proof) if proof.leader_id == leadership => {}
             Ok(_) | Err(_) => continue,
         }
-        for lease in core.lessor.end(leadership, &due, Instant::now()) {
-            tokio::spawn(propose_end(Arc::clone(&core), leadership, lease));
+        for lease in core.lessor.begin_expiry(leadership, &due, Instant::now()) {
+            tokio::spawn(propose_expiry(Arc::clone(&core), leadership, lease));
         }
     }
 }
 
-async fn propose_end(core: Arc<Core>, leadership: Leadership, lease: tenure_store::LeaseId) {
+async fn propose_expiry(core: Arc<Core>, leadership: Leadership, lease: tenure_store::LeaseId) {
     let proposal = Proposal { command: Command::Revoke(lease), measured_by: Some(leadership) };
     match core.propose(proposal).await {
         Proposed::Applied(_) => tracing::info!("{lease} expired because it was not renewed in time"),
-        Proposed::Elsewhere(_) => core.lessor.spare(leadership, lease),
+        Proposed::NotLeader(_) => core.lessor.cancel_expiry(leadership, lease),
         // The expiry may still commit, so the lease stays unrenewable until it does or the leader changes.
         Proposed::Unknown(why) => tracing::warn!(
             "cannot confirm that the expiry of {lease} was committed: {why}; this leader will not renew the lease"
@@ -101,34 +103,34 @@ async fn propose_end(core: Arc<Core>, leadership: Leadership, lease: tenure_stor
 
 /// Maintains the membership. The leader keeps the number of voters odd; the other servers poll it for the members'
 /// status.
-async fn look_after_members(core: Arc<Core>) {
-    let mut ticks = every(core.timing.membership);
+async fn maintain_membership(core: Arc<Core>) {
+    let mut ticks = ticker(core.timing.membership);
     loop {
         tokio::select! {
             _ = ticks.tick() => {}
-            () = core.nudge.notified() => {}
+            () = core.wake_membership.notified() => {}
         }
         if core.leadership().is_some() {
-            core.tidy_members().await;
+            core.reconcile_members().await;
         } else {
-            listen_to_the_leader(&core).await;
+            poll_leader_status(&core).await;
         }
-        core.forget_strangers();
+        core.prune_connections();
     }
 }
 
-async fn listen_to_the_leader(core: &Core) {
+async fn poll_leader_status(core: &Core) {
     let Some(addr) = core.leader_addr().filter(|addr| *addr != core.addr) else { return };
-    let ask = Ask { relayed: true, request: Request::Status };
-    if let Ok(Response::Status(status)) = core.lines.to(&addr).call(ask, core.timing.rpc).await {
-        *core.heard.lock().unwrap_or_else(PoisonError::into_inner) = Some((Instant::now(), *status));
+    let envelope = RequestEnvelope { relayed: true, request: Request::Status };
+    if let Ok(Response::Status(status)) = core.rpc_pool.to(&addr).call(envelope, core.timing.rpc).await {
+        *core.leader_status.lock().unwrap_or_else(PoisonError::into_inner) = Some((Instant::now(), *status));
     }
 }
 
 impl Core {
     /// Returns the other members' addresses: the recorded ones, or newer ones that the survey has found.
     fn addresses_of_others(&self) -> Vec<String> {
-        let recorded: Vec<(u64, String)> = self.shared.look(|applied| {
+        let recorded: Vec<(u64, String)> = self.shared.with_applied(|applied| {
             let nodes = applied.membership.nodes().filter(|(id, _)| **id != self.me);
             nodes.map(|(id, node)| (*id, node.addr.clone())).collect()
         });
@@ -136,17 +138,17 @@ impl Core {
     }
 
     /// Closes the connections to servers that are no longer members.
-    fn forget_strangers(&self) {
+    fn prune_connections(&self) {
         let addrs: Vec<String> =
-            self.shared.look(|applied| applied.membership.nodes().map(|(_, node)| node.addr.clone()).collect());
-        self.lines.keep(|addr| addrs.iter().any(|known| known == addr));
+            self.shared.with_applied(|applied| applied.membership.nodes().map(|(_, node)| node.addr.clone()).collect());
+        self.rpc_pool.retain(|addr| addrs.iter().any(|known| known == addr));
     }
 }
 
 /// Triggers snapshots by log size. openraft counts only entries, so large entries would otherwise let the log grow too
 /// big.
 async fn compact(core: Arc<Core>, compaction: Compaction) {
-    let mut ticks = every(Duration::from_millis(500));
+    let mut ticks = ticker(Duration::from_millis(500));
     let (mut covered, _) = core.log.volume();
     loop {
         ticks.tick().await;
@@ -169,32 +171,34 @@ async fn compact(core: Arc<Core>, compaction: Compaction) {
 
 /// Detects that this server was removed from the cluster while it was unreachable, because no notification is sent.
 /// Checks with the other servers unless the leader has recently listed this one as a member.
-async fn ask_whether_removed(core: Arc<Core>, fatal: FatalHook) {
+async fn detect_removal(core: Arc<Core>, fatal: FatalHook) {
     loop {
         // Sleep first, because startup has just made the same check.
         tokio::time::sleep(core.timing.election_max).await;
-        if core.is_counted() || core.members.is_leaving.load(Ordering::Relaxed) {
+        if core.is_confirmed_member() || core.members.is_leaving.load(Ordering::Relaxed) {
             continue;
         }
         if core.was_removed().await && !core.members.is_leaving.load(Ordering::Relaxed) {
-            return fatal.pull(format!("this server (member {}) has been removed from the cluster", core.me));
+            return fatal.trigger(format!("this server (member {}) has been removed from the cluster", core.me));
         }
     }
 }
 
 impl Core {
-    fn is_counted(&self) -> bool {
+    fn is_confirmed_member(&self) -> bool {
         let lately = |(at, status): (Instant, EngineStatus)| {
-            at.elapsed() < self.timing.relief && status.members.iter().any(|member| member.id == self.me)
+            at.elapsed() < self.timing.voter_timeout && status.members.iter().any(|member| member.id == self.me)
         };
-        self.leadership().is_some() || self.heard().is_some_and(lately)
+        self.leadership().is_some() || self.leader_status().is_some_and(lately)
     }
 
     /// Whether the other servers report that this server is no longer a member.
     pub(crate) async fn was_removed(&self) -> bool {
         // Include the `--join` addresses, because a server that has never reached a leader knows no members.
-        let others: BTreeSet<String> = self.addresses_of_others().into_iter().chain(self.hints.clone()).collect();
-        rejoin::was_removed(&self.lines, self.me, others.iter().filter(|addr| **addr != self.addr), &self.timing).await
+        let others: BTreeSet<String> =
+            self.addresses_of_others().into_iter().chain(self.fallback_addrs.clone()).collect();
+        rejoin::was_removed(&self.rpc_pool, self.me, others.iter().filter(|addr| **addr != self.addr), &self.timing)
+            .await
     }
 }
 
@@ -202,7 +206,7 @@ impl Core {
 async fn announce_address(core: Arc<Core>) {
     loop {
         // Check the membership in the log too, because entries may not be applied until a leader is elected.
-        let applied = core.shared.look(|applied| applied.membership.get_node(&core.me).cloned());
+        let applied = core.shared.with_applied(|applied| applied.membership.get_node(&core.me).cloned());
         let latest = core.metrics().membership_config.get_node(&core.me).cloned();
         let is_outdated = |node: &Member| node.addr != core.addr || node.name != core.name;
         if applied.iter().chain(&latest).any(is_outdated) {
@@ -220,20 +224,24 @@ impl Core {
     /// may not know the leader while others do. The requests do not wait for an election, because this server may soon
     /// be the leader itself.
     async fn announce(&self, request: Request) {
-        if let Response::Done = self.here(request.clone()).await {
+        if let Response::Done = self.execute_locally(request.clone()).await {
             return;
         }
-        let tell = |addr: String| {
-            let (line, ask) = (self.lines.to(&addr), Ask { relayed: true, request: request.clone() });
-            async move { line.call(ask, self.timing.rpc).await }
+        let send = |addr: String| {
+            let (rpc, envelope) =
+                (self.rpc_pool.to(&addr), RequestEnvelope { relayed: true, request: request.clone() });
+            async move { rpc.call(envelope, self.timing.rpc).await }
         };
-        let mut told: BTreeSet<String> = self.addresses_of_others().into_iter().chain(self.hints.clone()).collect();
-        told.remove(&self.addr);
-        let mut answers: FuturesUnordered<_> = told.iter().cloned().map(tell).collect();
-        while let Some(answer) = answers.next().await {
-            match answer {
+        let mut contacted: BTreeSet<String> =
+            self.addresses_of_others().into_iter().chain(self.fallback_addrs.clone()).collect();
+        contacted.remove(&self.addr);
+        let mut responses: FuturesUnordered<_> = contacted.iter().cloned().map(send).collect();
+        while let Some(response) = responses.next().await {
+            match response {
                 Ok(Response::Done) => return,
-                Ok(Response::NotLeader { leader: Some(addr) }) if told.insert(addr.clone()) => answers.push(tell(addr)),
+                Ok(Response::NotLeader { leader: Some(addr) }) if contacted.insert(addr.clone()) => {
+                    responses.push(send(addr))
+                }
                 _ => {}
             }
         }
@@ -241,7 +249,7 @@ impl Core {
 }
 
 /// Triggers the fatal hook if openraft stops unexpectedly, which it does only after an unrecoverable error.
-async fn mind_the_engine(core: Arc<Core>, fatal: FatalHook) {
+async fn monitor_raft(core: Arc<Core>, fatal: FatalHook) {
     let mut metrics = core.raft.metrics();
     loop {
         let failed = metrics.borrow_watched().running_state.clone().err();
@@ -251,7 +259,7 @@ async fn mind_the_engine(core: Arc<Core>, fatal: FatalHook) {
             None => continue,
         };
         if !*core.stopping.borrow() {
-            fatal.pull(format!("Raft stopped unexpectedly: {why}"));
+            fatal.trigger(format!("Raft stopped unexpectedly: {why}"));
         }
         return;
     }

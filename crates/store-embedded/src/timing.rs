@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use tenure_store::PROGRESS_INTERVAL;
 
-use crate::votes::Patience;
+use crate::votes::MemberTimeouts;
 
 /// Timeouts and intervals of the embedded store.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -23,7 +23,7 @@ pub struct RaftTiming {
     pub connect: Duration,
     /// How long to retry a commit that was definitely not proposed, for example during an election, before failing it
     /// as unavailable. Default 2 s.
-    pub offer: Duration,
+    pub retry_window: Duration,
     /// Timeout for a proposed commit, after which its outcome is reported as unknown. Default 5 s.
     pub commit: Duration,
     /// Interval between the leader's scans for expired leases. Default 80 ms.
@@ -33,9 +33,9 @@ pub struct RaftTiming {
     /// Interval at which the leader checks whether learners should be promoted. Default 300 ms.
     pub membership: Duration,
     /// How long a voter may be unreachable before a learner that has caught up takes over its vote. Default 10 s.
-    pub relief: Duration,
+    pub voter_timeout: Duration,
     /// How long a learner may be unreachable before it is removed from the cluster. Default 1 h.
-    pub forget: Duration,
+    pub learner_timeout: Duration,
     /// Timeout for joining a cluster at startup. Default 30 s.
     pub join: Duration,
 }
@@ -49,34 +49,34 @@ impl Default for RaftTiming {
             election_max: ms(600),
             rpc: ms(800),
             connect: ms(400),
-            offer: ms(2_000),
+            retry_window: ms(2_000),
             commit: ms(5_000),
             lease_scan: ms(80),
             progress: PROGRESS_INTERVAL,
             membership: ms(300),
-            relief: ms(10_000),
-            forget: ms(3_600_000),
+            voter_timeout: ms(10_000),
+            learner_timeout: ms(3_600_000),
             join: ms(30_000),
         }
     }
 }
 
 impl RaftTiming {
-    pub(crate) fn patience(&self) -> Patience {
-        Patience { vote: self.relief, seat: self.forget }
+    pub(crate) fn member_timeouts(&self) -> MemberTimeouts {
+        MemberTimeouts { voter: self.voter_timeout, learner: self.learner_timeout }
     }
 
     /// Returns an error message if the settings are inconsistent.
-    pub fn complaint(&self) -> Option<String> {
-        let complain = |why: &str| Some(why.to_owned());
+    pub fn validation_error(&self) -> Option<String> {
+        let error = |why: &str| Some(why.to_owned());
         if self.heartbeat.is_zero() || self.election_min.is_zero() {
-            return complain("heartbeat and election_min must not be zero");
+            return error("heartbeat and election_min must not be zero");
         }
         if self.election_max <= self.election_min {
-            return complain("election_max must be longer than election_min, to avoid split votes");
+            return error("election_max must be longer than election_min, to avoid split votes");
         }
         if self.heartbeat * 2 >= self.election_min {
-            return complain(
+            return error(
                 "election_min must be longer than two heartbeats, so that one late heartbeat does not trigger an \
                  election",
             );
@@ -91,12 +91,12 @@ mod tests {
 
     #[test]
     fn the_defaults_do_not_contradict_each_other() {
-        assert_eq!(RaftTiming::default().complaint(), None);
+        assert_eq!(RaftTiming::default().validation_error(), None);
     }
 
     #[test]
     fn a_beat_as_slow_as_an_election_is_refused() {
         let timing = RaftTiming { heartbeat: Duration::from_millis(200), ..RaftTiming::default() };
-        assert!(timing.complaint().is_some_and(|why| why.contains("election_min")));
+        assert!(timing.validation_error().is_some_and(|why| why.contains("election_min")));
     }
 }

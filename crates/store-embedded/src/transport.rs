@@ -27,7 +27,7 @@ pub enum LinkPurpose {
     /// Application datagrams.
     App,
     /// Notifications between servers that an external store has new data.
-    More,
+    NewData,
 }
 
 /// Opens outgoing connections and listens for incoming ones.

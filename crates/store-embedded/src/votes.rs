@@ -8,9 +8,9 @@
 use std::{collections::BTreeSet, time::Duration};
 
 /// Maximum number of voters.
-const VOTERS_MAX: usize = 5;
+const MAX_VOTERS: usize = 5;
 /// Demoting unreachable voters never leaves fewer voters than this.
-const VOTERS_LEFT: usize = 3;
+const MIN_VOTERS_AFTER_DEMOTION: usize = 3;
 
 /// The leader's view of one member.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -27,50 +27,50 @@ pub(crate) struct MemberView {
 
 /// Timeouts after which an unreachable member is demoted or removed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct Patience {
+pub(crate) struct MemberTimeouts {
     /// Time after which an unreachable voter loses its vote, provided that enough voters remain.
-    pub(crate) vote: Duration,
+    pub(crate) voter: Duration,
     /// Time after which an unreachable learner is removed from the cluster.
-    pub(crate) seat: Duration,
+    pub(crate) learner: Duration,
 }
 
 /// The next membership change.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum Step {
     /// Make exactly these members the voters.
-    Vote(BTreeSet<u64>),
+    SetVoters(BTreeSet<u64>),
     /// Remove this member from the cluster.
-    Forget(u64),
+    Remove(u64),
 }
 
 /// Returns the next membership change, if one is due.
-pub(crate) fn next(seats: &[MemberView], leader: u64, patience: &Patience) -> Option<Step> {
-    let forgotten = |seat: &&MemberView| {
-        !seat.voter && (seat.silent >= patience.seat || seat.replaced && seat.silent >= patience.vote)
+pub(crate) fn next(members: &[MemberView], leader: u64, timeouts: &MemberTimeouts) -> Option<Step> {
+    let is_removable = |seat: &&MemberView| {
+        !seat.voter && (seat.silent >= timeouts.learner || seat.replaced && seat.silent >= timeouts.voter)
     };
-    relief(seats, leader, patience.vote)
-        .or_else(|| promotion(seats))
-        .map(Step::Vote)
-        .or_else(|| seats.iter().find(forgotten).map(|seat| Step::Forget(seat.id)))
+    demote_unreachable(members, leader, timeouts.voter)
+        .or_else(|| promotion(members))
+        .map(Step::SetVoters)
+        .or_else(|| members.iter().find(is_removable).map(|seat| Step::Remove(seat.id)))
 }
 
 /// Returns the new set of voters if a voter has been unreachable for too long and can be demoted.
-fn relief(seats: &[MemberView], leader: u64, patience: Duration) -> Option<BTreeSet<u64>> {
-    let silent = seats.iter().find(|seat| seat.voter && seat.id != leader && seat.silent >= patience)?;
-    let voters = without(seats, silent.id, leader);
-    (voters.len() >= VOTERS_LEFT).then_some(voters)
+fn demote_unreachable(members: &[MemberView], leader: u64, timeout: Duration) -> Option<BTreeSet<u64>> {
+    let silent = members.iter().find(|seat| seat.voter && seat.id != leader && seat.silent >= timeout)?;
+    let voters = without(members, silent.id, leader);
+    (voters.len() >= MIN_VOTERS_AFTER_DEMOTION).then_some(voters)
 }
 
 /// Returns the number of voters that a cluster with this many servers should have.
 pub(crate) fn target(servers: usize) -> usize {
-    let possible = servers.min(VOTERS_MAX);
+    let possible = servers.min(MAX_VOTERS);
     if possible.is_multiple_of(2) { possible.saturating_sub(1) } else { possible }
 }
 
 /// Returns the new set of voters if learners can be promoted.
-fn promotion(seats: &[MemberView]) -> Option<BTreeSet<u64>> {
-    let mut voters: BTreeSet<u64> = seats.iter().filter(|seat| seat.voter).map(|seat| seat.id).collect();
-    let ready: Vec<u64> = seats.iter().filter(|seat| !seat.voter && seat.ready).map(|seat| seat.id).collect();
+fn promotion(members: &[MemberView]) -> Option<BTreeSet<u64>> {
+    let mut voters: BTreeSet<u64> = members.iter().filter(|seat| seat.voter).map(|seat| seat.id).collect();
+    let ready: Vec<u64> = members.iter().filter(|seat| !seat.voter && seat.ready).map(|seat| seat.id).collect();
     let odd = target(voters.len() + ready.len());
     if odd <= voters.len() {
         return None;
@@ -81,14 +81,14 @@ fn promotion(seats: &[MemberView]) -> Option<BTreeSet<u64>> {
 
 /// Returns the set of voters after `member` is removed. To keep the number odd, a learner that has caught up is
 /// promoted or, if there is none, another voter is demoted. The leader is never demoted.
-pub(crate) fn without(seats: &[MemberView], member: u64, leader: u64) -> BTreeSet<u64> {
-    let rest: Vec<MemberView> = seats.iter().filter(|seat| seat.id != member).copied().collect();
+pub(crate) fn without(members: &[MemberView], member: u64, leader: u64) -> BTreeSet<u64> {
+    let rest: Vec<MemberView> = members.iter().filter(|seat| seat.id != member).copied().collect();
     let mut voters: BTreeSet<u64> = rest.iter().filter(|seat| seat.voter).map(|seat| seat.id).collect();
     if voters.len().is_multiple_of(2) {
-        let stand_in = rest.iter().find(|seat| !seat.voter && seat.ready).map(|seat| seat.id);
-        let step_back =
+        let replacement = rest.iter().find(|seat| !seat.voter && seat.ready).map(|seat| seat.id);
+        let to_demote =
             rest.iter().filter(|seat| seat.voter && seat.id != leader).max_by_key(|seat| (!seat.ready, seat.id));
-        match (stand_in, step_back) {
+        match (replacement, to_demote) {
             (Some(id), _) => drop(voters.insert(id)),
             (None, Some(seat)) => drop(voters.remove(&seat.id)),
             (None, None) => {}
@@ -101,9 +101,10 @@ pub(crate) fn without(seats: &[MemberView], member: u64, leader: u64) -> BTreeSe
 mod tests {
     use super::*;
 
-    const PATIENCE: Patience = Patience { vote: Duration::from_secs(10), seat: Duration::from_secs(3_600) };
+    const TIMEOUTS: MemberTimeouts =
+        MemberTimeouts { voter: Duration::from_secs(10), learner: Duration::from_secs(3_600) };
 
-    fn seats(voters: &[u64], ready: &[u64], other: &[u64]) -> Vec<MemberView> {
+    fn members(voters: &[u64], ready: &[u64], other: &[u64]) -> Vec<MemberView> {
         let seat = |voter, ready| {
             move |id: &u64| MemberView { id: *id, voter, ready, silent: Duration::ZERO, replaced: false }
         };
@@ -112,75 +113,75 @@ mod tests {
     }
 
     /// Marks the members in `ids` as unreachable for `secs` seconds.
-    fn silent(mut seats: Vec<MemberView>, ids: &[u64], secs: u64) -> Vec<MemberView> {
-        for seat in seats.iter_mut().filter(|seat| ids.contains(&seat.id)) {
+    fn silent(mut members: Vec<MemberView>, ids: &[u64], secs: u64) -> Vec<MemberView> {
+        for seat in members.iter_mut().filter(|seat| ids.contains(&seat.id)) {
             (seat.ready, seat.silent) = (false, Duration::from_secs(secs));
         }
-        seats
+        members
     }
 
-    fn vote(seats: &[MemberView]) -> Option<Vec<u64>> {
-        match next(seats, 1, &PATIENCE) {
-            Some(Step::Vote(voters)) => Some(voters.into_iter().collect()),
-            Some(Step::Forget(_)) | None => None,
+    fn vote(members: &[MemberView]) -> Option<Vec<u64>> {
+        match next(members, 1, &TIMEOUTS) {
+            Some(Step::SetVoters(voters)) => Some(voters.into_iter().collect()),
+            Some(Step::Remove(_)) | None => None,
         }
     }
 
     #[test]
     fn voters_come_in_odd_numbers_up_to_five() {
-        assert_eq!(vote(&seats(&[1], &[], &[])), None);
-        assert_eq!(vote(&seats(&[1], &[2], &[])), None);
-        assert_eq!(vote(&seats(&[1], &[2, 3], &[])), Some(vec![1, 2, 3]));
-        assert_eq!(vote(&seats(&[1, 2, 3], &[4], &[])), None);
-        assert_eq!(vote(&seats(&[1, 2, 3], &[4, 5], &[])), Some(vec![1, 2, 3, 4, 5]));
-        assert_eq!(vote(&seats(&[1, 2, 3, 4, 5], &[6, 7], &[])), None);
+        assert_eq!(vote(&members(&[1], &[], &[])), None);
+        assert_eq!(vote(&members(&[1], &[2], &[])), None);
+        assert_eq!(vote(&members(&[1], &[2, 3], &[])), Some(vec![1, 2, 3]));
+        assert_eq!(vote(&members(&[1, 2, 3], &[4], &[])), None);
+        assert_eq!(vote(&members(&[1, 2, 3], &[4, 5], &[])), Some(vec![1, 2, 3, 4, 5]));
+        assert_eq!(vote(&members(&[1, 2, 3, 4, 5], &[6, 7], &[])), None);
     }
 
     #[test]
     fn a_learner_that_is_not_ready_does_not_vote() {
-        assert_eq!(vote(&seats(&[1], &[2], &[3])), None);
+        assert_eq!(vote(&members(&[1], &[2], &[3])), None);
     }
 
     #[test]
     fn an_even_number_left_over_becomes_odd_with_the_next_learner() {
-        assert_eq!(vote(&seats(&[1, 2], &[4], &[])), Some(vec![1, 2, 4]));
+        assert_eq!(vote(&members(&[1, 2], &[4], &[])), Some(vec![1, 2, 4]));
     }
 
     #[test]
     fn a_removed_voter_is_replaced_or_another_one_steps_back() {
-        let without = |seats: &[MemberView], member| without(seats, member, 1).into_iter().collect::<Vec<u64>>();
-        assert_eq!(without(&seats(&[1, 2, 3], &[4], &[]), 2), [1, 3, 4]);
-        assert_eq!(without(&seats(&[1, 2, 3], &[], &[]), 2), [1]);
-        assert_eq!(without(&seats(&[1, 2, 3], &[4], &[]), 4), [1, 2, 3]);
+        let without = |members: &[MemberView], member| without(members, member, 1).into_iter().collect::<Vec<u64>>();
+        assert_eq!(without(&members(&[1, 2, 3], &[4], &[]), 2), [1, 3, 4]);
+        assert_eq!(without(&members(&[1, 2, 3], &[], &[]), 2), [1]);
+        assert_eq!(without(&members(&[1, 2, 3], &[4], &[]), 4), [1, 2, 3]);
     }
 
     #[test]
     fn a_ready_learner_relieves_a_voter_that_is_silent_for_long_and_no_sooner() {
-        let seats = seats(&[1, 2, 3], &[4], &[]);
-        assert_eq!(vote(&silent(seats.clone(), &[2], 9)), None);
-        assert_eq!(vote(&silent(seats, &[2], 10)), Some(vec![1, 3, 4]));
+        let members = members(&[1, 2, 3], &[4], &[]);
+        assert_eq!(vote(&silent(members.clone(), &[2], 9)), None);
+        assert_eq!(vote(&silent(members, &[2], 10)), Some(vec![1, 3, 4]));
     }
 
     #[test]
     fn without_a_learner_five_become_three_that_live_and_three_stay_three() {
-        assert_eq!(vote(&silent(seats(&[1, 2, 3, 4, 5], &[], &[]), &[2, 3], 10)), Some(vec![1, 4, 5]));
-        assert_eq!(vote(&silent(seats(&[1, 2, 3, 4, 5], &[], &[]), &[3], 10)), Some(vec![1, 2, 4]));
-        assert_eq!(vote(&silent(seats(&[1, 2, 3], &[], &[]), &[3], 100_000)), None);
-        assert_eq!(vote(&silent(seats(&[1, 2, 3], &[4], &[]), &[3, 4], 100_000)), None);
+        assert_eq!(vote(&silent(members(&[1, 2, 3, 4, 5], &[], &[]), &[2, 3], 10)), Some(vec![1, 4, 5]));
+        assert_eq!(vote(&silent(members(&[1, 2, 3, 4, 5], &[], &[]), &[3], 10)), Some(vec![1, 2, 4]));
+        assert_eq!(vote(&silent(members(&[1, 2, 3], &[], &[]), &[3], 100_000)), None);
+        assert_eq!(vote(&silent(members(&[1, 2, 3], &[4], &[]), &[3, 4], 100_000)), None);
     }
 
     #[test]
     fn who_does_not_vote_is_forgotten_after_an_hour_or_when_a_namesake_lives() {
-        let mut seats = silent(seats(&[1, 2, 3], &[], &[4]), &[4], 3_599);
-        assert_eq!(next(&seats, 1, &PATIENCE), None);
-        seats[3].replaced = true;
-        assert_eq!(next(&seats, 1, &PATIENCE), Some(Step::Forget(4)));
-        let seats = silent(seats, &[4], 3_600);
-        assert_eq!(next(&seats, 1, &PATIENCE), Some(Step::Forget(4)));
+        let mut members = silent(members(&[1, 2, 3], &[], &[4]), &[4], 3_599);
+        assert_eq!(next(&members, 1, &TIMEOUTS), None);
+        members[3].replaced = true;
+        assert_eq!(next(&members, 1, &TIMEOUTS), Some(Step::Remove(4)));
+        let members = silent(members, &[4], 3_600);
+        assert_eq!(next(&members, 1, &TIMEOUTS), Some(Step::Remove(4)));
     }
 
     #[test]
     fn a_silent_voter_is_never_forgotten() {
-        assert_eq!(next(&silent(seats(&[1, 2, 3], &[], &[]), &[3], 100_000), 1, &PATIENCE), None);
+        assert_eq!(next(&silent(members(&[1, 2, 3], &[], &[]), &[3], 100_000), 1, &TIMEOUTS), None);
     }
 }

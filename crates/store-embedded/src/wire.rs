@@ -13,7 +13,7 @@ use crate::{
 
 /// A Raft request. Raft traffic uses its own connections.
 #[derive(Serialize, Deserialize)]
-pub(crate) enum RaftAsk {
+pub(crate) enum RaftRequest {
     Append(openraft::raft::AppendEntriesRequest<Types>),
     Vote(openraft::raft::VoteRequest<Types>),
     PreVote(openraft::raft::VoteRequest<Types>),
@@ -21,7 +21,7 @@ pub(crate) enum RaftAsk {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(crate) enum RaftAnswer {
+pub(crate) enum RaftResponse {
     Append(openraft::raft::AppendEntriesResponse<Types>),
     Vote(openraft::raft::VoteResponse<Types>),
     Transfer(openraft::raft::TransferLeaderResponse<Types>),
@@ -30,17 +30,17 @@ pub(crate) enum RaftAnswer {
 
 /// Announces a snapshot. The snapshot's bytes follow in frames, and then the receiver responds.
 #[derive(Serialize, Deserialize)]
-pub(crate) struct SnapshotAsk {
+pub(crate) struct SnapshotRequest {
     pub(crate) vote: Vote,
     pub(crate) meta: SnapshotMeta,
     pub(crate) len: u64,
 }
 
-pub(crate) type SnapshotAnswer = Result<openraft::raft::SnapshotResponse<Types>, String>;
+pub(crate) type SnapshotResult = Result<openraft::raft::SnapshotResponse<Types>, String>;
 
 /// A store request with its forwarding flag.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct Ask {
+pub(crate) struct RequestEnvelope {
     /// Whether another server forwarded the request, in which case it must not be forwarded again.
     pub(crate) relayed: bool,
     pub(crate) request: Request,
@@ -103,21 +103,21 @@ pub(crate) enum Response {
 
 /// The request that opens a watch. Each watch has its own connection.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub(crate) struct WatchAsk {
+pub(crate) struct WatchRequest {
     pub(crate) prefixes: Vec<Key>,
     pub(crate) from: Option<Revision>,
 }
 
-/// The response to a [`WatchAsk`]. Frames of changes follow it, and an empty frame is a heartbeat.
-pub(crate) type WatchAnswer = Result<(), String>;
+/// The response to a [`WatchRequest`]. Frames of changes follow it, and an empty frame is a heartbeat.
+pub(crate) type WatchResponse = Result<(), String>;
 
 /// Maximum number of entries in one piece of a large read result.
-const PIECE_ENTRIES: usize = 4096;
-const PIECE_BYTES: usize = 1024 * 1024;
+const MAX_PIECE_ENTRIES: usize = 4096;
+const MAX_PIECE_BYTES: usize = 1024 * 1024;
 
 impl Request {
     /// Whether the request is idempotent, and so safe to retry.
-    pub(crate) fn is_repeatable(&self) -> bool {
+    pub(crate) fn is_idempotent(&self) -> bool {
         match self {
             Request::Read(_) | Request::KeepAlive(_) | Request::ReadIndex | Request::Status => true,
             Request::Commit(_)
@@ -184,7 +184,7 @@ impl Body for Response {
         for entry in entries {
             bytes += entry.key.len() + entry.value.len();
             piece.push(entry);
-            if piece.len() >= PIECE_ENTRIES || bytes >= PIECE_BYTES {
+            if piece.len() >= MAX_PIECE_ENTRIES || bytes >= MAX_PIECE_BYTES {
                 pieces.push(Response::Piece(std::mem::take(&mut piece)));
                 bytes = 0;
             }
@@ -210,4 +210,4 @@ impl Body for Response {
     }
 }
 
-impl Body for RaftAnswer {}
+impl Body for RaftResponse {}

@@ -13,60 +13,60 @@ use tokio::{
 };
 
 use crate::{
-    driver::{Failed, If, JournalRow, Space},
+    driver::{DriverError, If, JournalRow, Space},
     entry::{Entry, Unreadable, decode, encode},
     pieces,
-    recovery::Pause,
-    replica::{Continuation, Mark, Replica, weight},
-    shared::{Shared, draw},
+    recovery::RecoveryWait,
+    replica::{Continuation, Mark, Replica, estimated_size},
+    shared::{Shared, random_u64},
     snapshot,
 };
 
 /// Maximum size of the commands batched into one entry. A larger command gets an entry of its own.
-const ENTRY_BYTES: usize = 256 * 1024;
+const MAX_BATCH_BYTES: usize = 256 * 1024;
 /// Size in bytes above which an entry counts as large. Every poll reads the last entry again, so an empty entry is
 /// appended after a large one to keep polls cheap.
-const HEAVY: usize = 4 * 1024;
+const LARGE_ENTRY_BYTES: usize = 4 * 1024;
 /// Delay before retrying an append at the same log position.
-const AGAIN: std::time::Duration = std::time::Duration::from_millis(10);
+const RETRY_DELAY: std::time::Duration = std::time::Duration::from_millis(10);
 
 /// A request from a client of the store to the appender.
-pub(crate) enum Ask {
+pub(crate) enum AppenderRequest {
     /// Append this command to the log and reply with its result.
-    Do(Command, oneshot::Sender<Result<Reply, Undone>>),
+    Append(Command, oneshot::Sender<Result<Reply, CommandFailure>>),
     /// Reply once every previously acknowledged commit has been applied on this server.
     Sync(oneshot::Sender<Result<(), Unavailable>>),
 }
 
 /// The error for a command that either was not applied or has an unknown outcome.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) struct Undone {
-    pub(crate) perhaps: bool,
-    pub(crate) why: Trouble,
+pub(crate) struct CommandFailure {
+    pub(crate) maybe_applied: bool,
+    pub(crate) why: AppenderError,
 }
 
 /// The reason why an appender operation failed.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(crate) enum Trouble {
+pub(crate) enum AppenderError {
     /// A temporary failure. A retry may succeed.
-    Failed(Failed),
+    Transient(DriverError),
     /// This release cannot read the journal, so retrying is pointless.
     Unreadable(Unreadable),
 }
 
 pub(crate) struct Appender {
     pub(crate) shared: Arc<Shared>,
-    asks: mpsc::Receiver<Ask>,
+    requests: mpsc::Receiver<AppenderRequest>,
     /// A snapshot that is waiting to be saved.
-    due: Option<Replica>,
+    pending_snapshot: Option<Replica>,
     /// Whether entries were skipped by loading a snapshot. If so, this server cannot tell whether its own entry was
     /// among them.
     skipped: bool,
     /// The time at which the last entry was applied, if that entry is a large one.
-    heavy: Option<Instant>,
+    large_entry_since: Option<Instant>,
     /// The last time this server read the journal to its end.
-    pub(crate) looked: Instant,
-    pub(crate) pause: Option<Pause>,
+    pub(crate) caught_up_at: Instant,
+    pub(crate) pause: Option<RecoveryWait>,
 }
 
 /// An entry waiting to be appended, which has no log position yet.
@@ -75,7 +75,7 @@ pub(crate) struct Draft {
     entry: Entry,
     body: Vec<u8>,
     /// Whether an attempt to write the entry got no response, and so may have succeeded.
-    unanswered: bool,
+    maybe_written: bool,
 }
 
 /// The outcome of trying to write a draft at one log position.
@@ -89,68 +89,80 @@ pub(crate) enum Placed {
 #[derive(Default)]
 struct Batch {
     commands: Vec<Command>,
-    callers: Vec<oneshot::Sender<Result<Reply, Undone>>>,
+    callers: Vec<oneshot::Sender<Result<Reply, CommandFailure>>>,
     syncs: Vec<oneshot::Sender<Result<(), Unavailable>>>,
 }
 
 impl Batch {
     /// Adds waiting requests to the batch until it is full. Returns the first request that did not fit.
-    fn fill(&mut self, first: Option<Ask>, asks: &mut mpsc::Receiver<Ask>) -> Option<Ask> {
-        let (mut next, mut bytes) = (first.or_else(|| asks.try_recv().ok()), 0);
-        while let Some(ask) = next {
-            match ask {
-                Ask::Do(command, caller) => {
-                    let more = weight(&command);
-                    if bytes > 0 && bytes + more > ENTRY_BYTES {
-                        return Some(Ask::Do(command, caller));
+    fn fill(
+        &mut self,
+        first: Option<AppenderRequest>,
+        requests: &mut mpsc::Receiver<AppenderRequest>,
+    ) -> Option<AppenderRequest> {
+        let (mut next, mut bytes) = (first.or_else(|| requests.try_recv().ok()), 0);
+        while let Some(request) = next {
+            match request {
+                AppenderRequest::Append(command, caller) => {
+                    let more = estimated_size(&command);
+                    if bytes > 0 && bytes + more > MAX_BATCH_BYTES {
+                        return Some(AppenderRequest::Append(command, caller));
                     }
                     bytes += more;
                     self.commands.push(command);
                     self.callers.push(caller);
                 }
-                Ask::Sync(caller) => self.syncs.push(caller),
+                AppenderRequest::Sync(caller) => self.syncs.push(caller),
             }
-            next = asks.try_recv().ok();
+            next = requests.try_recv().ok();
         }
         None
     }
 
     /// Sends the result to every caller in the batch. Callers that have stopped waiting are ignored.
-    fn answer(self, done: Result<Vec<Reply>, Undone>) {
-        let synced = done.as_ref().map(|_| ()).map_err(|undone| Unavailable { why: undone.why.to_string() });
+    fn respond(self, done: Result<Vec<Reply>, CommandFailure>) {
+        let synced = done.as_ref().map(|_| ()).map_err(|failure| Unavailable { why: failure.why.to_string() });
         self.syncs.into_iter().for_each(|caller| drop(caller.send(synced.clone())));
         match done {
             Ok(replies) => self.callers.into_iter().zip(replies).for_each(|(to, reply)| drop(to.send(Ok(reply)))),
-            Err(undone) => self.callers.into_iter().for_each(|caller| drop(caller.send(Err(undone.clone())))),
+            Err(failure) => self.callers.into_iter().for_each(|caller| drop(caller.send(Err(failure.clone())))),
         }
     }
 }
 
 impl Appender {
-    pub(crate) fn new(shared: Arc<Shared>, asks: mpsc::Receiver<Ask>) -> Appender {
-        Appender { shared, asks, due: None, skipped: false, heavy: None, looked: Instant::now(), pause: None }
+    pub(crate) fn new(shared: Arc<Shared>, requests: mpsc::Receiver<AppenderRequest>) -> Appender {
+        Appender {
+            shared,
+            requests,
+            pending_snapshot: None,
+            skipped: false,
+            large_entry_since: None,
+            caught_up_at: Instant::now(),
+            pause: None,
+        }
     }
 
     /// Runs until the store is dropped or the journal turns out to be unreadable by this release.
     pub(crate) async fn run(mut self) {
-        let (mut held, mut look) = (None, Instant::now());
+        let (mut held, mut next_poll) = (None, Instant::now());
         loop {
             let first = match held.take() {
-                Some(ask) => Some(ask),
+                Some(request) => Some(request),
                 None => tokio::select! {
                     biased;
-                    ask = self.asks.recv() => match ask {
-                        Some(ask) => Some(ask),
+                    request = self.requests.recv() => match request {
+                        Some(request) => Some(request),
                         None => return,
                     },
-                    () = self.shared.more.notified() => None,
-                    () = sleep_until(look) => None,
+                    () = self.shared.wake_appender.notified() => None,
+                    () = sleep_until(next_poll) => None,
                 },
             };
             let mut batch = Batch::default();
-            held = batch.fill(first, &mut self.asks);
+            held = batch.fill(first, &mut self.requests);
             // This timer is only a fallback. Normally the lease observer requests a sync before it fires.
-            look = Instant::now() + self.shared.settings.look * 3 / 2;
+            next_poll = Instant::now() + self.shared.settings.poll_interval * 3 / 2;
             if let Err(unreadable) = self.serve(batch).await {
                 return (self.shared.settings.hooks.unreadable)(unreadable);
             }
@@ -160,118 +172,121 @@ impl Appender {
     async fn serve(&mut self, mut batch: Batch) -> Result<(), Unreadable> {
         let commands = std::mem::take(&mut batch.commands);
         let done = match commands.is_empty() {
-            true => self.come_up_to_date().await.map(|()| Vec::new()),
+            true => self.sync().await.map(|()| Vec::new()),
             false => self.append(commands).await,
         };
         match done {
-            Ok(replies) => batch.answer(Ok(replies)),
-            Err(undone) => {
-                let why = undone.why.clone();
-                batch.answer(Err(undone));
-                if let Trouble::Unreadable(unreadable) = why {
+            Ok(replies) => batch.respond(Ok(replies)),
+            Err(failure) => {
+                let why = failure.why.clone();
+                batch.respond(Err(failure));
+                if let AppenderError::Unreadable(unreadable) = why {
                     return Err(unreadable);
                 }
             }
         }
-        self.go_on_after_a_loss().await?;
+        self.advance_recovery().await?;
         // Append an empty entry after a large one, to keep polls cheap. Wait one poll interval first, because the
         // writer is likely to append more anyway. Skip this during a recovery, because the recovering server must not
         // find another entry after its own.
-        let (is_suspended, look) = (self.shared.seen().replica.suspended.is_some(), self.shared.settings.look);
-        if self.heavy.take_if(|since| !is_suspended && since.elapsed() >= look).is_some() {
+        let (is_suspended, poll_interval) =
+            (self.shared.applied().replica.suspended.is_some(), self.shared.settings.poll_interval);
+        if self.large_entry_since.take_if(|since| !is_suspended && since.elapsed() >= poll_interval).is_some() {
             self.put_once(Entry::Commands(Vec::new())).await;
         }
-        if let Some(replica) = self.due.take() {
+        if let Some(replica) = self.pending_snapshot.take() {
             tokio::spawn(snapshot::save(Arc::clone(&self.shared), replica));
         }
         Ok(())
     }
 
-    pub(crate) fn until(&self) -> Instant {
-        Instant::now() + self.shared.settings.patience
+    pub(crate) fn deadline(&self) -> Instant {
+        Instant::now() + self.shared.settings.request_timeout
     }
 
-    fn closed(&self) -> Option<Trouble> {
-        let closed = self.shared.seen().open().err();
-        closed.map(|Unavailable { why }| Trouble::not_now(why))
+    fn closed_error(&self) -> Option<AppenderError> {
+        let closed_error = self.shared.applied().open().err();
+        closed_error.map(|Unavailable { why }| AppenderError::transient(why))
     }
 
-    async fn come_up_to_date(&mut self) -> Result<(), Undone> {
-        let until = self.until();
-        self.catch_up(until, None).await.map_err(Undone::surely)?;
-        self.closed().map_or(Ok(()), |why| Err(Undone::surely(why)))
+    async fn sync(&mut self) -> Result<(), CommandFailure> {
+        let deadline = self.deadline();
+        self.catch_up(deadline, None).await.map_err(CommandFailure::not_applied)?;
+        self.closed_error().map_or(Ok(()), |why| Err(CommandFailure::not_applied(why)))
     }
 
     /// Appends commands at the end of the log and returns their replies.
-    async fn append(&mut self, commands: Vec<Command>) -> Result<Vec<Reply>, Undone> {
-        let until = self.until();
-        if self.closed().is_some() {
-            self.come_up_to_date().await?;
+    async fn append(&mut self, commands: Vec<Command>) -> Result<Vec<Reply>, CommandFailure> {
+        let deadline = self.deadline();
+        if self.closed_error().is_some() {
+            self.sync().await?;
         }
         let (pieces, last) = pieces::entries(commands);
         for piece in pieces {
             // The commands only take effect with the last entry, so a failure here means that they were not applied.
-            self.settle(piece, until).await.map_err(|undone| Undone::surely(undone.why))?;
+            self.append_entry(piece, deadline).await.map_err(|failure| CommandFailure::not_applied(failure.why))?;
         }
-        let replies = self.settle(last, until).await?;
+        let replies = self.append_entry(last, deadline).await?;
         (self.shared.settings.hooks.appended)();
         Ok(replies)
     }
 
     /// Appends one entry. If another server takes the position, retries at the next one until the deadline.
-    async fn settle(&mut self, entry: Entry, until: Instant) -> Result<Vec<Reply>, Undone> {
+    async fn append_entry(&mut self, entry: Entry, deadline: Instant) -> Result<Vec<Reply>, CommandFailure> {
         let mut draft = Draft::of(entry);
         loop {
-            match self.place(draft, until).await? {
+            match self.place(draft, deadline).await? {
                 Placed::Here(replies) => return Ok(replies),
                 Placed::Taken(again) => draft = again,
             }
-            if let Some(why) = self.closed() {
-                return Err(draft.undone(why));
+            if let Some(why) = self.closed_error() {
+                return Err(draft.failure(why));
             }
-            if Instant::now() >= until {
+            if Instant::now() >= deadline {
                 let contended = || {
-                    Trouble::not_now(
+                    AppenderError::transient(
                         "cannot append to the journal: too many other servers are writing at the same time",
                     )
                 };
-                return Err(draft.undone(self.shared.database.append_error().map_or_else(contended, Trouble::Failed)));
+                return Err(
+                    draft.failure(self.shared.database.append_error().map_or_else(contended, AppenderError::Transient))
+                );
             }
         }
     }
 
     /// Tries to write an entry at the end of the log as this server knows it, and determines whether the write
     /// succeeded.
-    pub(crate) async fn place(&mut self, mut draft: Draft, until: Instant) -> Result<Placed, Undone> {
+    pub(crate) async fn place(&mut self, mut draft: Draft, deadline: Instant) -> Result<Placed, CommandFailure> {
         let (mark, before) = self.end(draft.tag);
         loop {
             let row = JournalRow { at: mark.at, tag: mark.tag, body: draft.body.clone() };
-            match self.shared.database.put(Space::Log, row, If::After(before), until).await {
-                Ok(true) => return Ok(Placed::Here(self.applied(mark, draft.entry, draft.body.len()))),
-                Ok(false) | Err(Failed::NotSent(_)) => (),
-                Err(Failed::NoAnswer(_)) => draft.unanswered = true,
+            match self.shared.database.put(Space::Log, row, If::After(before), deadline).await {
+                Ok(true) => return Ok(Placed::Here(self.apply_entry(mark, draft.entry, draft.body.len()))),
+                Ok(false) | Err(DriverError::NotSent(_)) => (),
+                Err(DriverError::NoResponse(_)) => draft.maybe_written = true,
             }
             self.skipped = false;
-            match self.catch_up(until, Some(draft.tag)).await {
+            match self.catch_up(deadline, Some(draft.tag)).await {
                 Ok(Some(replies)) => return Ok(Placed::Here(replies)),
-                Ok(None) if self.skipped && draft.unanswered => {
+                Ok(None) if self.skipped && draft.maybe_written => {
                     let why = "the database did not respond to the write, and the log has since been trimmed, so the \
                         outcome is unknown";
-                    return Err(draft.undone(Trouble::not_now(why)));
+                    return Err(draft.failure(AppenderError::transient(why)));
                 }
                 Ok(None) => (),
-                Err(Trouble::Failed(read)) => {
+                Err(AppenderError::Transient(read)) => {
                     // Prefer the write's error. The read may have timed out only because a rejected write used up the
                     // time.
                     let write = self.shared.database.append_error().filter(|write| !write.is_timeout());
-                    return Err(draft.undone(Trouble::Failed(write.unwrap_or(read))));
+                    return Err(draft.failure(AppenderError::Transient(write.unwrap_or(read))));
                 }
-                Err(why) => return Err(draft.undone(why)),
+                Err(why) => return Err(draft.failure(why)),
             }
-            if self.end(draft.tag) != (mark, before) || Instant::now() >= until {
+            if self.end(draft.tag) != (mark, before) || Instant::now() >= deadline {
                 return Ok(Placed::Taken(draft));
             }
-            sleep(AGAIN).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
@@ -281,90 +296,96 @@ impl Appender {
         let draft = Draft::of(entry);
         let (mark, before) = self.end(draft.tag);
         let row = JournalRow { at: mark.at, tag: mark.tag, body: draft.body };
-        if let Ok(true) = self.shared.database.put(Space::Log, row, If::After(before), self.until()).await {
-            self.applied(mark, draft.entry, 0);
+        if let Ok(true) = self.shared.database.put(Space::Log, row, If::After(before), self.deadline()).await {
+            self.apply_entry(mark, draft.entry, 0);
             (self.shared.settings.hooks.appended)();
         }
     }
 
     /// Returns the position of the next entry and the tag of the entry before it.
     fn end(&self, tag: u64) -> (Mark, u64) {
-        let replica = &self.shared.seen().replica;
+        let replica = &self.shared.applied().replica;
         (Mark { at: replica.next(), tag }, replica.last.map_or(0, |last| last.tag))
     }
 
     /// Applies the next entry of the log and returns the replies to its commands.
-    fn applied(&mut self, mark: Mark, entry: Entry, bytes: usize) -> Vec<Reply> {
-        self.heavy = (bytes > HEAVY).then(Instant::now);
-        let seen = &mut *self.shared.seen();
+    fn apply_entry(&mut self, mark: Mark, entry: Entry, bytes: usize) -> Vec<Reply> {
+        self.large_entry_since = (bytes > LARGE_ENTRY_BYTES).then(Instant::now);
+        let seen = &mut *self.shared.applied();
         let replies = seen.apply(mark, entry);
         seen.hub.publish(&seen.replica.state);
-        if seen.replica.next().is_multiple_of(self.shared.settings.snapshot_every) {
-            self.due = Some(seen.replica.clone());
+        if seen.replica.next().is_multiple_of(self.shared.settings.entries_per_snapshot) {
+            self.pending_snapshot = Some(seen.replica.clone());
         }
         replies
     }
 
     /// Applies every entry that was in the log when this call began, and possibly later ones. If one of them has the
     /// tag `mine`, returns the replies to its commands.
-    pub(crate) async fn catch_up(&mut self, until: Instant, mine: Option<u64>) -> Result<Option<Vec<Reply>>, Trouble> {
+    pub(crate) async fn catch_up(
+        &mut self,
+        deadline: Instant,
+        mine: Option<u64>,
+    ) -> Result<Option<Vec<Reply>>, AppenderError> {
         let (mut replies, mut stuck) = (None, false);
         loop {
             let (from, before) = {
-                let replica = &self.shared.seen().replica;
+                let replica = &self.shared.applied().replica;
                 (replica.resume_from(), replica.next())
             };
-            let page = self.shared.database.read(Space::Log, from, until).await?;
+            let page = self.shared.database.read(Space::Log, from, deadline).await?;
             let first = page.rows.first().map(|row| Mark { at: row.at, tag: row.tag });
-            let sequel = self.shared.seen().replica.sequel(first);
-            let whole = match sequel {
-                Continuation::Follows => self.follow(page.rows, mine, &mut replies)?,
+            let continuation = self.shared.applied().replica.continuation(first);
+            let is_contiguous = match continuation {
+                Continuation::Follows => self.apply_rows(page.rows, mine, &mut replies)?,
                 Continuation::Trimmed => false,
                 Continuation::Lost => {
                     // Discard the replies, because the entries that were just read may have been lost too.
                     replies = None;
-                    self.lose().await?;
+                    self.roll_back().await?;
                     continue;
                 }
             };
-            let next = self.shared.seen().replica.next();
-            match whole {
+            let next = self.shared.applied().replica.next();
+            match is_contiguous {
                 true if page.more => (),
-                true if next == 0 => self.found_cluster(until).await?,
+                true if next == 0 => self.bootstrap_cluster(deadline).await?,
                 true => {
-                    self.has_looked();
+                    self.mark_caught_up();
                     return Ok(replies);
                 }
                 // A page is not always a consistent snapshot. A missing entry either shows up in the next read or was
                 // trimmed, in which case we load a snapshot.
-                false if stuck || sequel == Continuation::Trimmed => self.reload().await?,
+                false if stuck || continuation == Continuation::Trimmed => self.load_snapshot().await?,
                 false => (),
             }
-            stuck = !whole && next == before;
-            if Instant::now() >= until {
-                return Err(Trouble::not_now("timed out while reading the journal; this server is too far behind"));
+            stuck = !is_contiguous && next == before;
+            if Instant::now() >= deadline {
+                return Err(AppenderError::transient(
+                    "timed out while reading the journal; this server is too far behind",
+                ));
             }
         }
     }
 
     /// Records that this server has read the journal to its end.
-    fn has_looked(&mut self) {
-        let (now, max_unseen) = (Instant::now(), self.max_unseen());
-        let before = std::mem::replace(&mut self.looked, now);
+    fn mark_caught_up(&mut self) {
+        let (now, max_unseen) = (Instant::now(), self.max_view_age());
+        let before = std::mem::replace(&mut self.caught_up_at, now);
         if let Some(pause) = self.pause.as_mut().filter(|_| now - before > max_unseen) {
             pause.since = now;
         }
     }
 
     /// Applies the entries in `rows`. Returns false if there is a gap between them.
-    fn follow(
+    fn apply_rows(
         &mut self,
         rows: Vec<JournalRow>,
         mine: Option<u64>,
         replies: &mut Option<Vec<Reply>>,
     ) -> Result<bool, Unreadable> {
         for row in rows {
-            let next = self.shared.seen().replica.next();
+            let next = self.shared.applied().replica.next();
             if row.at < next {
                 continue;
             }
@@ -372,18 +393,18 @@ impl Appender {
                 return Ok(false);
             }
             let entry = decode(&row.body)?;
-            let told = self.applied(Mark { at: row.at, tag: row.tag }, entry, row.body.len());
+            let entry_replies = self.apply_entry(Mark { at: row.at, tag: row.tag }, entry, row.body.len());
             if Some(row.tag) == mine {
-                *replies = Some(told);
+                *replies = Some(entry_replies);
             }
         }
         Ok(true)
     }
 
     /// Loads the newest snapshot, because other servers have trimmed the entries that this server needs next.
-    async fn reload(&mut self) -> Result<(), Trouble> {
+    async fn load_snapshot(&mut self) -> Result<(), AppenderError> {
         let newest = snapshot::newest(&self.shared, u64::MAX).await?;
-        let seen = &mut *self.shared.seen();
+        let seen = &mut *self.shared.applied();
         if let Some(replica) = newest.filter(|newest| newest.next() > seen.replica.next()) {
             seen.replace(replica);
             self.skipped = true;
@@ -392,27 +413,27 @@ impl Appender {
     }
 
     /// Rolls back to what the database still has, because the last entry applied on this server is missing from it.
-    async fn lose(&mut self) -> Result<(), Trouble> {
+    async fn roll_back(&mut self) -> Result<(), AppenderError> {
         // If the read merely went to a lagging database replica, replaying from this snapshot finds the missing entry
         // again.
-        let last = self.shared.seen().replica.resume_from();
+        let last = self.shared.applied().replica.resume_from();
         let left = snapshot::newest(&self.shared, last).await?.unwrap_or_default();
-        self.shared.seen().lose(left);
+        self.shared.applied().roll_back(left);
         Ok(())
     }
 
     /// Bootstraps the cluster by writing the first entry, unless one exists.
-    async fn found_cluster(&mut self, until: Instant) -> Result<(), Trouble> {
-        let known = self.shared.seen().missing.map(|missing| missing.cluster);
-        let cluster = known.unwrap_or_else(|| u128::from(draw()) << 64 | u128::from(draw()));
-        let (tag, body) = (draw(), encode(&Entry::Founded { cluster }));
+    async fn bootstrap_cluster(&mut self, deadline: Instant) -> Result<(), AppenderError> {
+        let known = self.shared.applied().missing.map(|missing| missing.cluster);
+        let cluster = known.unwrap_or_else(|| u128::from(random_u64()) << 64 | u128::from(random_u64()));
+        let (tag, body) = (random_u64(), encode(&Entry::Bootstrapped { cluster }));
         let database = &self.shared.database;
-        let first = database.add(Space::Log, JournalRow { at: 0, tag, body }, until).await?;
+        let first = database.add(Space::Log, JournalRow { at: 0, tag, body }, deadline).await?;
         // If this server stalled between its read and this write, position 0 may have been free only because the log
         // was trimmed. In that case remove the entry again. Until then, the later entries show other servers that it is
         // not a real first entry.
         if first && snapshot::newest(&self.shared, u64::MAX).await?.is_some() {
-            database.remove(Space::Log, 0, tag, until).await?;
+            database.remove(Space::Log, 0, tag, deadline).await?;
         }
         Ok(())
     }
@@ -421,44 +442,44 @@ impl Appender {
 impl Draft {
     pub(crate) fn of(entry: Entry) -> Draft {
         let body = encode(&entry);
-        Draft { tag: draw(), entry, body, unanswered: false }
+        Draft { tag: random_u64(), entry, body, maybe_written: false }
     }
 
-    fn undone(&self, why: Trouble) -> Undone {
-        Undone { perhaps: self.unanswered, why }
+    fn failure(&self, why: AppenderError) -> CommandFailure {
+        CommandFailure { maybe_applied: self.maybe_written, why }
     }
 }
 
-impl Undone {
+impl CommandFailure {
     /// Creates the error for a command that definitely was not applied and never will be.
-    pub(crate) fn surely(why: Trouble) -> Undone {
-        Undone { perhaps: false, why }
+    pub(crate) fn not_applied(why: AppenderError) -> CommandFailure {
+        CommandFailure { maybe_applied: false, why }
     }
 }
 
-impl Trouble {
-    pub(crate) fn not_now(why: impl Into<String>) -> Trouble {
-        Trouble::Failed(Failed::NotSent(why.into()))
+impl AppenderError {
+    pub(crate) fn transient(why: impl Into<String>) -> AppenderError {
+        AppenderError::Transient(DriverError::NotSent(why.into()))
     }
 }
 
-impl fmt::Display for Trouble {
+impl fmt::Display for AppenderError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Trouble::Failed(failed) => failed.fmt(f),
-            Trouble::Unreadable(unreadable) => unreadable.fmt(f),
+            AppenderError::Transient(failed) => failed.fmt(f),
+            AppenderError::Unreadable(unreadable) => unreadable.fmt(f),
         }
     }
 }
 
-impl From<Failed> for Trouble {
-    fn from(failed: Failed) -> Trouble {
-        Trouble::Failed(failed)
+impl From<DriverError> for AppenderError {
+    fn from(failed: DriverError) -> AppenderError {
+        AppenderError::Transient(failed)
     }
 }
 
-impl From<Unreadable> for Trouble {
-    fn from(unreadable: Unreadable) -> Trouble {
-        Trouble::Unreadable(unreadable)
+impl From<Unreadable> for AppenderError {
+    fn from(unreadable: Unreadable) -> AppenderError {
+        AppenderError::Unreadable(unreadable)
     }
 }

@@ -12,19 +12,19 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use crate::{health::RequestKind, shared::draw};
+use crate::{health::RequestKind, shared::random_u64};
 
 /// Number of consecutive failures after which requests of one kind are delayed.
 const FAILURES_BEFORE_BACKOFF: u32 = 3;
-const FIRST_PAUSE: Duration = Duration::from_millis(40);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(40);
 /// Maximum delay between retries. It is short enough for a session to survive a brief outage.
-const MAX_PAUSE: Duration = Duration::from_millis(500);
+const MAX_BACKOFF: Duration = Duration::from_millis(500);
 
 /// Returns the delay before a retry: `first`, doubled for each earlier retry up to `max`, then randomly reduced by up
 /// to half so that servers do not retry in lockstep.
-pub(crate) fn jittered_pause(first: Duration, max: Duration, retries: u32) -> Duration {
+pub(crate) fn jittered_backoff(first: Duration, max: Duration, retries: u32) -> Duration {
     let pause = first.saturating_mul(2u32.saturating_pow(retries)).min(max);
-    pause * (500 + (draw() % 500) as u32) / 1_000
+    pause * (500 + (random_u64() % 500) as u32) / 1_000
 }
 
 /// An exponential backoff shared by all of a server's failing requests, so that the retry rate does not depend on the
@@ -57,7 +57,7 @@ impl State {
         if let Some(next) = self.next.filter(|next| now < *next) {
             return Err(next);
         }
-        self.next = Some(now + jittered_pause(FIRST_PAUSE, MAX_PAUSE, retries));
+        self.next = Some(now + jittered_backoff(INITIAL_BACKOFF, MAX_BACKOFF, retries));
         Ok(())
     }
 }

@@ -6,7 +6,7 @@ use futures_util::future::BoxFuture;
 
 /// Maximum size of a row's body, in bytes. This is what fits in a DynamoDB item alongside the attribute names and
 /// numbers.
-pub const BODY_MAX: usize = 390 * 1024;
+pub const MAX_BODY_BYTES: usize = 390 * 1024;
 
 /// A section of the table. Each space holds one kind of row and is numbered separately.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -53,11 +53,11 @@ pub enum If {
 
 /// The ways in which a database request can fail.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Failed {
+pub enum DriverError {
     /// The request definitely had no effect and will have none.
     NotSent(String),
     /// The outcome is unknown: the request may have taken effect, or may still do so.
-    NoAnswer(String),
+    NoResponse(String),
 }
 
 /// A journal table in a database. Calls must be linearisable: each takes effect atomically at some point between
@@ -65,25 +65,25 @@ pub enum Failed {
 /// outcome of the call is unknown.
 pub trait Driver: Send + Sync + 'static {
     /// Reads a page of rows, starting at row number `from`.
-    fn read(&self, space: Space, from: u64) -> BoxFuture<'_, Result<Page, Failed>>;
+    fn read(&self, space: Space, from: u64) -> BoxFuture<'_, Result<Page, DriverError>>;
 
     /// Writes a row if the condition holds. Returns whether the row was written.
-    fn put(&self, space: Space, row: JournalRow, condition: If) -> BoxFuture<'_, Result<bool, Failed>>;
+    fn put(&self, space: Space, row: JournalRow, condition: If) -> BoxFuture<'_, Result<bool, DriverError>>;
 
     /// Removes a row if it has the given tag. Returns whether the row was removed.
-    fn remove(&self, space: Space, at: u64, tag: u64) -> BoxFuture<'_, Result<bool, Failed>>;
+    fn remove(&self, space: Space, at: u64, tag: u64) -> BoxFuture<'_, Result<bool, DriverError>>;
 
     /// Removes all rows numbered below `below`. This need not be atomic, but log entries must be removed in ascending
     /// order. If an entry were removed before its predecessor, a writer that is far behind could write its own entry
     /// into the gap.
-    fn trim(&self, space: Space, below: u64) -> BoxFuture<'_, Result<(), Failed>>;
+    fn trim(&self, space: Space, below: u64) -> BoxFuture<'_, Result<(), DriverError>>;
 }
 
-impl Failed {
+impl DriverError {
     /// Returns the error message.
     pub fn why(&self) -> &str {
         match self {
-            Failed::NotSent(why) | Failed::NoAnswer(why) => why,
+            DriverError::NotSent(why) | DriverError::NoResponse(why) => why,
         }
     }
 
@@ -95,29 +95,29 @@ impl Failed {
     }
 }
 
-impl fmt::Display for Failed {
+impl fmt::Display for DriverError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(self.why())
     }
 }
 
-impl std::error::Error for Failed {}
+impl std::error::Error for DriverError {}
 
 /// The reason why the journal table could not be opened.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Unopened {
+pub enum TableOpenError {
     /// The database is unreachable or not responding properly. A retry may succeed.
-    Away(String),
+    Unreachable(String),
     /// The table cannot be used until an operator intervenes. The message says what to do.
     Unusable(String),
 }
 
-impl fmt::Display for Unopened {
+impl fmt::Display for TableOpenError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Unopened::Away(why) | Unopened::Unusable(why) => f.write_str(why),
+            TableOpenError::Unreachable(why) | TableOpenError::Unusable(why) => f.write_str(why),
         }
     }
 }
 
-impl std::error::Error for Unopened {}
+impl std::error::Error for TableOpenError {}

@@ -7,36 +7,36 @@ use std::time::Duration;
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use futures_util::future::BoxFuture;
 use serde_json::{Value, json};
-use tenure_aws::{AwsRefusal, DynamoDb, Error, RefusalKind};
+use tenure_aws::{AwsRejection, AwsRejectionKind, DynamoDb, Error};
 use tenure_store::TimeoutScale;
 use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use crate::{
-    backoff::jittered_pause,
-    driver::{Driver, Failed, If, JournalRow, Page, Space, Unopened},
+    backoff::jittered_backoff,
+    driver::{Driver, DriverError, If, JournalRow, Page, Space, TableOpenError},
 };
 
 pub use schema::{TABLE, schema};
 
 /// Maximum number of rows that one batch request deletes.
-const BATCH: usize = 25;
+const MAX_DELETE_BATCH_ROWS: usize = 25;
 /// A request is only retried if at least this much time remains. With less, it could take effect but time out before
 /// the response arrives.
-const ANSWER: Duration = Duration::from_millis(100);
+const MIN_RETRY_TIMEOUT: Duration = Duration::from_millis(100);
 /// Timeout for requests while opening the table, scaled with the RPC timeout. It is longer than for other requests
 /// because it includes finding credentials and making the first connection.
-const OPENING: Duration = Duration::from_secs(10);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time to wait for a new table to become active. This normally takes a few seconds.
-const MAKING: Duration = Duration::from_secs(60);
+const CREATE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between checks of whether a new table is active.
-const LOOK: Duration = Duration::from_millis(250);
+const CREATE_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Initial backoff after a conflict with another transaction. Conflicts clear within milliseconds.
-const CONFLICT_PAUSE: Duration = Duration::from_millis(30);
+const CONFLICT_BACKOFF: Duration = Duration::from_millis(30);
 /// Initial backoff after throttling. It allows about three attempts within the default timeout.
-const THROTTLED_PAUSE: Duration = Duration::from_millis(200);
+const THROTTLED_BACKOFF: Duration = Duration::from_millis(200);
 /// Upper limit for the conflict and throttling backoffs, which double with each retry.
-const MAX_PAUSE: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
 /// A DynamoDB journal table. The keys are `p` (the space) and `n` (the row number), and the other attributes are `t`
 /// (the tag) and `b` (the body).
@@ -44,7 +44,7 @@ const MAX_PAUSE: Duration = Duration::from_secs(1);
 pub struct DynamoDbTable {
     dynamodb: DynamoDb,
     name: String,
-    patience: Duration,
+    request_timeout: Duration,
 }
 
 impl DynamoDbTable {
@@ -52,34 +52,38 @@ impl DynamoDbTable {
     ///
     /// # Errors
     /// Fails if DynamoDB does not respond, or the table cannot be used or created. The message says what to do.
-    pub async fn open(dynamodb: DynamoDb, name: &str, patience: Duration) -> Result<DynamoDbTable, Unopened> {
-        let table = DynamoDbTable { dynamodb, name: name.to_owned(), patience };
-        let end = Instant::now() + MAKING;
-        while Instant::now() < end {
+    pub async fn open(
+        dynamodb: DynamoDb,
+        name: &str,
+        request_timeout: Duration,
+    ) -> Result<DynamoDbTable, TableOpenError> {
+        let table = DynamoDbTable { dynamodb, name: name.to_owned(), request_timeout };
+        let deadline = Instant::now() + CREATE_TIMEOUT;
+        while Instant::now() < deadline {
             match table.call("DescribeTable", &json!({ "TableName": name }), table.opening_timeout()).await {
-                Ok(answer) => match answer["Table"]["TableStatus"].as_str().unwrap_or_default() {
-                    _ if !schema::is_ours(&answer["Table"]) => {
+                Ok(response) => match response["Table"]["TableStatus"].as_str().unwrap_or_default() {
+                    _ if !schema::has_journal_keys(&response["Table"]) => {
                         return Err(table
                             .unusable("is not a Tenure store: it has a different key schema. Use another table name"));
                     }
-                    "ACTIVE" | "UPDATING" => return table.check_replication(&answer["Table"]).map(|()| table),
+                    "ACTIVE" | "UPDATING" => return table.check_replication(&response["Table"]).map(|()| table),
                     "CREATING" => {}
                     status => return Err(table.unusable(&format!("cannot be used because its status is {status}"))),
                 },
-                Err(Error::Refused(AwsRefusal { why: RefusalKind::NotFound, .. })) => table.make().await?,
-                Err(error) => return Err(unopened(error)),
+                Err(Error::Rejected(AwsRejection { kind: AwsRejectionKind::NotFound, .. })) => table.create().await?,
+                Err(error) => return Err(open_error(error)),
             }
-            sleep(LOOK).await;
+            sleep(CREATE_POLL_INTERVAL).await;
         }
-        Err(table.unusable(&format!("is still being created after {} s", MAKING.as_secs())))
+        Err(table.unusable(&format!("is still being created after {} s", CREATE_TIMEOUT.as_secs())))
     }
 
     fn opening_timeout(&self) -> Duration {
-        TimeoutScale::new(self.patience).apply(OPENING)
+        TimeoutScale::new(self.request_timeout).apply(OPEN_TIMEOUT)
     }
 
     /// Rejects a global table that cannot hold a journal, and warns about one that is easy to misuse.
-    fn check_replication(&self, description: &Value) -> Result<(), Unopened> {
+    fn check_replication(&self, description: &Value) -> Result<(), TableOpenError> {
         if description["MultiRegionConsistency"] == "STRONG" {
             return Err(self.unusable(
                 "is a global table with MultiRegionConsistency STRONG, which does not support the transactions that the \
@@ -101,35 +105,35 @@ impl DynamoDbTable {
     }
 
     /// Requests the creation of the table. The table becomes usable some time later.
-    async fn make(&self) -> Result<(), Unopened> {
+    async fn create(&self) -> Result<(), TableOpenError> {
         match self.call("CreateTable", &schema::definition(&self.name), self.opening_timeout()).await {
             // Another server may have created the table first.
-            Ok(_) | Err(Error::Refused(AwsRefusal { why: RefusalKind::InUse, .. })) => Ok(()),
-            Err(Error::Refused(why)) => Err(self.unusable(&format!(
+            Ok(_) | Err(Error::Rejected(AwsRejection { kind: AwsRejectionKind::InUse, .. })) => Ok(()),
+            Err(Error::Rejected(why)) => Err(self.unusable(&format!(
                 "does not exist and could not be created ({why}). Ask a user who may create tables to run:\n\n{}",
                 schema(&self.name, Some(self.dynamodb.region()))
             ))),
-            Err(error) => Err(unopened(error)),
+            Err(error) => Err(open_error(error)),
         }
     }
 
-    fn unusable(&self, why: &str) -> Unopened {
-        Unopened::Unusable(format!("the DynamoDB table {} in {} {why}", self.name, self.dynamodb.region()))
+    fn unusable(&self, why: &str) -> TableOpenError {
+        TableOpenError::Unusable(format!("the DynamoDB table {} in {} {why}", self.name, self.dynamodb.region()))
     }
 
     /// Sends a request, and retries it with backoff after a conflict or throttling.
-    async fn call(&self, operation: &str, parameters: &Value, within: Duration) -> Result<Value, Error> {
-        let (end, mut retries) = (Instant::now() + within, 0);
+    async fn call(&self, operation: &str, parameters: &Value, timeout: Duration) -> Result<Value, Error> {
+        let (deadline, mut retries) = (Instant::now() + timeout, 0);
         loop {
-            let left = end.saturating_duration_since(Instant::now());
+            let left = deadline.saturating_duration_since(Instant::now());
             let result = self.dynamodb.call(operation, parameters, left).await;
             let first_pause = match &result {
-                Err(Error::Refused(refusal)) if is_throttled(&refusal.why) => THROTTLED_PAUSE,
-                Err(Error::Refused(refusal)) if is_in_the_way(&refusal.why) => CONFLICT_PAUSE,
+                Err(Error::Rejected(rejection)) if is_throttled(&rejection.kind) => THROTTLED_BACKOFF,
+                Err(Error::Rejected(rejection)) if is_retryable(&rejection.kind) => CONFLICT_BACKOFF,
                 _ => return result,
             };
-            let pause = jittered_pause(first_pause, MAX_PAUSE, retries);
-            if Instant::now() + pause + ANSWER > end {
+            let pause = jittered_backoff(first_pause, MAX_BACKOFF, retries);
+            if Instant::now() + pause + MIN_RETRY_TIMEOUT > deadline {
                 return result;
             }
             sleep(pause).await;
@@ -138,11 +142,11 @@ impl DynamoDbTable {
     }
 
     /// Sends a conditional write. Returns false if the condition did not hold.
-    async fn write(&self, operation: &str, parameters: Value) -> Result<bool, Failed> {
-        match self.call(operation, &parameters, self.patience).await {
+    async fn write(&self, operation: &str, parameters: Value) -> Result<bool, DriverError> {
+        match self.call(operation, &parameters, self.request_timeout).await {
             Ok(_) => Ok(true),
-            Err(Error::Refused(refusal)) if is_condition(&refusal.why) => Ok(false),
-            Err(error) => Err(failed(error)),
+            Err(Error::Rejected(rejection)) if is_condition_failure(&rejection.kind) => Ok(false),
+            Err(error) => Err(driver_error(error)),
         }
     }
 
@@ -154,7 +158,7 @@ impl DynamoDbTable {
         comparison: &str,
         at: u64,
         attributes: &str,
-    ) -> Result<(Vec<Value>, bool), Failed> {
+    ) -> Result<(Vec<Value>, bool), DriverError> {
         let parameters = json!({
             "TableName": self.name,
             "ConsistentRead": true,
@@ -162,16 +166,16 @@ impl DynamoDbTable {
             "ExpressionAttributeValues": { ":p": number(space as u64), ":n": number(at) },
             "ProjectionExpression": attributes,
         });
-        let mut answer = self.call("Query", &parameters, self.patience).await.map_err(failed)?;
-        let more = !answer["LastEvaluatedKey"].is_null();
-        match answer["Items"].take() {
+        let mut response = self.call("Query", &parameters, self.request_timeout).await.map_err(driver_error)?;
+        let more = !response["LastEvaluatedKey"].is_null();
+        match response["Items"].take() {
             Value::Array(items) => Ok((items, more)),
-            _ => Err(Failed::NoAnswer("DynamoDB's response to a query has no Items field".to_owned())),
+            _ => Err(DriverError::NoResponse("DynamoDB's response to a query has no Items field".to_owned())),
         }
     }
 
     /// Deletes rows one at a time, in order. A batch request could delete them in any order.
-    async fn remove_in_order(&self, keys: &[Value]) -> Result<(), Failed> {
+    async fn remove_in_order(&self, keys: &[Value]) -> Result<(), DriverError> {
         for key in keys {
             self.write("DeleteItem", json!({ "TableName": self.name, "Key": key })).await?;
         }
@@ -179,27 +183,28 @@ impl DynamoDbTable {
     }
 
     /// Deletes the rows with the given keys in a batch, retrying those that DynamoDB leaves unprocessed.
-    async fn remove_all(&self, keys: &[Value]) -> Result<(), Failed> {
+    async fn remove_all(&self, keys: &[Value]) -> Result<(), DriverError> {
         let requests = keys.iter().map(|key| json!({ "DeleteRequest": { "Key": key } }));
         let mut left: Vec<Value> = requests.collect();
-        let (mut end, mut retries) = (Instant::now() + self.patience, 0);
+        let (mut deadline, mut retries) = (Instant::now() + self.request_timeout, 0);
         while !left.is_empty() {
             let parameters = json!({ "RequestItems": { self.name.as_str(): left } });
-            let mut answer = self.call("BatchWriteItem", &parameters, self.patience).await.map_err(failed)?;
-            let rest = match answer["UnprocessedItems"][&self.name].take() {
+            let mut response =
+                self.call("BatchWriteItem", &parameters, self.request_timeout).await.map_err(driver_error)?;
+            let rest = match response["UnprocessedItems"][&self.name].take() {
                 Value::Array(rest) => rest,
                 _ => return Ok(()),
             };
             if rest.len() < left.len() {
-                end = Instant::now() + self.patience;
-            } else if Instant::now() > end {
-                return Err(Failed::NoAnswer(format!(
+                deadline = Instant::now() + self.request_timeout;
+            } else if Instant::now() > deadline {
+                return Err(DriverError::NoResponse(format!(
                     "cannot delete rows from the DynamoDB table {}: DynamoDB is too busy",
                     self.name
                 )));
             }
             left = rest;
-            sleep(jittered_pause(CONFLICT_PAUSE, MAX_PAUSE, retries)).await;
+            sleep(jittered_backoff(CONFLICT_BACKOFF, MAX_BACKOFF, retries)).await;
             retries += 1;
         }
         Ok(())
@@ -207,21 +212,21 @@ impl DynamoDbTable {
 }
 
 impl Driver for DynamoDbTable {
-    fn read(&self, space: Space, from: u64) -> BoxFuture<'_, Result<Page, Failed>> {
+    fn read(&self, space: Space, from: u64) -> BoxFuture<'_, Result<Page, DriverError>> {
         Box::pin(async move {
             let (items, more) = self.query(space, ">=", from, "n, t, b").await?;
             let rows: Option<Vec<JournalRow>> = items.iter().map(row).collect();
-            let strange = || {
-                Failed::NotSent(format!(
+            let foreign_items = || {
+                DriverError::NotSent(format!(
                     "the DynamoDB table {} contains items that were not written by Tenure",
                     self.name
                 ))
             };
-            Ok(Page { rows: rows.ok_or_else(strange)?, more })
+            Ok(Page { rows: rows.ok_or_else(foreign_items)?, more })
         })
     }
 
-    fn put(&self, space: Space, row: JournalRow, condition: If) -> BoxFuture<'_, Result<bool, Failed>> {
+    fn put(&self, space: Space, row: JournalRow, condition: If) -> BoxFuture<'_, Result<bool, DriverError>> {
         Box::pin(async move {
             let mut item = key(space, row.at);
             item["t"] = number(row.tag);
@@ -241,19 +246,19 @@ impl Driver for DynamoDbTable {
         })
     }
 
-    fn remove(&self, space: Space, at: u64, tag: u64) -> BoxFuture<'_, Result<bool, Failed>> {
+    fn remove(&self, space: Space, at: u64, tag: u64) -> BoxFuture<'_, Result<bool, DriverError>> {
         let delete = with_tag(json!({ "TableName": self.name, "Key": key(space, at) }), tag);
         Box::pin(self.write("DeleteItem", delete))
     }
 
-    fn trim(&self, space: Space, below: u64) -> BoxFuture<'_, Result<(), Failed>> {
+    fn trim(&self, space: Space, below: u64) -> BoxFuture<'_, Result<(), DriverError>> {
         Box::pin(async move {
             loop {
                 let (keys, more) = self.query(space, "<", below, "p, n").await?;
                 match space {
                     Space::Log => self.remove_in_order(&keys).await?,
                     Space::Lease | Space::Snapshot => {
-                        for batch in keys.chunks(BATCH) {
+                        for batch in keys.chunks(MAX_DELETE_BATCH_ROWS) {
                             self.remove_all(batch).await?;
                         }
                     }
@@ -288,49 +293,51 @@ fn row(item: &Value) -> Option<JournalRow> {
     Some(JournalRow { at: number("n")?, tag: number("t")?, body })
 }
 
-fn is_condition(why: &RefusalKind) -> bool {
+fn is_condition_failure(why: &AwsRejectionKind) -> bool {
     match why {
-        RefusalKind::Condition => true,
-        RefusalKind::Cancelled(reasons) => reasons.iter().flatten().any(is_condition),
-        RefusalKind::Conflict
-        | RefusalKind::Throttled
-        | RefusalKind::NotFound
-        | RefusalKind::InUse
-        | RefusalKind::Credentials
-        | RefusalKind::Other => false,
+        AwsRejectionKind::Condition => true,
+        AwsRejectionKind::Cancelled(reasons) => reasons.iter().flatten().any(is_condition_failure),
+        AwsRejectionKind::Conflict
+        | AwsRejectionKind::Throttled
+        | AwsRejectionKind::NotFound
+        | AwsRejectionKind::InUse
+        | AwsRejectionKind::Credentials
+        | AwsRejectionKind::Other => false,
     }
 }
 
 /// Whether a request failed only because of a conflict or throttling, and so can be retried. A failed condition is
 /// final, even if the transaction also had a conflict.
-fn is_in_the_way(why: &RefusalKind) -> bool {
+fn is_retryable(why: &AwsRejectionKind) -> bool {
     match why {
-        RefusalKind::Conflict | RefusalKind::Throttled => true,
-        RefusalKind::Cancelled(reasons) => !is_condition(why) && reasons.iter().flatten().any(is_in_the_way),
-        RefusalKind::Condition
-        | RefusalKind::NotFound
-        | RefusalKind::InUse
-        | RefusalKind::Credentials
-        | RefusalKind::Other => false,
+        AwsRejectionKind::Conflict | AwsRejectionKind::Throttled => true,
+        AwsRejectionKind::Cancelled(reasons) => {
+            !is_condition_failure(why) && reasons.iter().flatten().any(is_retryable)
+        }
+        AwsRejectionKind::Condition
+        | AwsRejectionKind::NotFound
+        | AwsRejectionKind::InUse
+        | AwsRejectionKind::Credentials
+        | AwsRejectionKind::Other => false,
     }
 }
 
-fn is_throttled(why: &RefusalKind) -> bool {
-    let is_reason = matches!(why, RefusalKind::Cancelled(reasons) if reasons.iter().flatten().any(is_throttled));
-    matches!(why, RefusalKind::Throttled) || (is_reason && !is_condition(why))
+fn is_throttled(why: &AwsRejectionKind) -> bool {
+    let is_reason = matches!(why, AwsRejectionKind::Cancelled(reasons) if reasons.iter().flatten().any(is_throttled));
+    matches!(why, AwsRejectionKind::Throttled) || (is_reason && !is_condition_failure(why))
 }
 
-fn unopened(error: Error) -> Unopened {
+fn open_error(error: Error) -> TableOpenError {
     match error {
-        Error::Refused(refusal) if !is_in_the_way(&refusal.why) => Unopened::Unusable(refusal.to_string()),
-        error => Unopened::Away(error.to_string()),
+        Error::Rejected(rejection) if !is_retryable(&rejection.kind) => TableOpenError::Unusable(rejection.to_string()),
+        error => TableOpenError::Unreachable(error.to_string()),
     }
 }
 
-fn failed(error: Error) -> Failed {
+fn driver_error(error: Error) -> DriverError {
     match error {
-        Error::NoAnswer(why) => Failed::NoAnswer(why),
+        Error::NoResponse(why) => DriverError::NoResponse(why),
         // A rejected request had no effect, just like one that was never sent.
-        error @ (Error::NotSent(_) | Error::Refused(_)) => Failed::NotSent(error.to_string()),
+        error @ (Error::NotSent(_) | Error::Rejected(_)) => DriverError::NotSent(error.to_string()),
     }
 }

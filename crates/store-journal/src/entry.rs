@@ -8,20 +8,20 @@ use tenure_store::state::Command;
 /// The format version that this release writes. It can read all versions up to this one. A release must write a format
 /// that the previous release can read. Changing how [`StoreState::apply`](tenure_store::state::StoreState::apply)
 /// treats a recorded command also counts as a new format.
-pub(crate) const FORMAT: u8 = 1;
+pub(crate) const FORMAT_VERSION: u8 = 1;
 
 /// An entry of the log.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Entry {
     /// The cluster was bootstrapped with this ID. This is always the first entry.
-    Founded { cluster: u128 },
+    Bootstrapped { cluster: u128 },
     /// Commands to apply, in order.
     Commands(Vec<Command>),
     /// One piece of a batch of commands that is too large for a row. Other servers' entries may come between the
     /// pieces.
     Piece { of: u64, bytes: Vec<u8> },
     /// Marks the end of the pieces, which total `length` bytes. Their commands take effect at this entry.
-    Whole { of: u64, length: usize },
+    PiecesComplete { of: u64, length: usize },
     /// The database has lost acknowledged commits. No client is served until [`Entry::Resumed`]. The entry is written
     /// by a server that knew the lost commits, and `clock` is the smallest restore clock that reissues no revision or
     /// ID.
@@ -49,12 +49,12 @@ pub enum Unreadable {
 
 /// Encodes the body of a row, prefixed with the format version.
 pub(crate) fn encode(content: &impl Serialize) -> Vec<u8> {
-    postcard::to_extend(content, vec![FORMAT]).expect("encoding plain data into memory cannot fail")
+    postcard::to_extend(content, vec![FORMAT_VERSION]).expect("encoding plain data into memory cannot fail")
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(body: &[u8]) -> Result<T, Unreadable> {
     match body.split_first() {
-        Some((1..=FORMAT, content)) => {
+        Some((1..=FORMAT_VERSION, content)) => {
             postcard::from_bytes(content).map_err(|error| Unreadable::Damaged { why: error.to_string() })
         }
         Some((0, _)) | None => Err(Unreadable::Damaged { why: "a row has no format version".to_owned() }),
@@ -68,7 +68,7 @@ impl fmt::Display for Unreadable {
             Unreadable::Newer { format } => write!(
                 f,
                 "the journal was written in format {format} by a newer release of Tenure, but this release \
-                 only reads formats up to {FORMAT}; upgrade this server"
+                 only reads formats up to {FORMAT_VERSION}; upgrade this server"
             ),
             Unreadable::Damaged { why } => {
                 write!(f, "the journal is damaged ({why}); restore its table from a backup of the database")
@@ -88,9 +88,9 @@ mod tests {
         let entry = Entry::Lost { clock: 7 };
         let mut body = encode(&entry);
         assert_eq!(decode(&body), Ok(entry));
-        body[0] = FORMAT + 1;
-        assert_eq!(decode::<Entry>(&body), Err(Unreadable::Newer { format: FORMAT + 1 }));
+        body[0] = FORMAT_VERSION + 1;
+        assert_eq!(decode::<Entry>(&body), Err(Unreadable::Newer { format: FORMAT_VERSION + 1 }));
         assert!(matches!(decode::<Entry>(&[]), Err(Unreadable::Damaged { .. })));
-        assert!(matches!(decode::<Entry>(&[FORMAT, 99]), Err(Unreadable::Damaged { .. })));
+        assert!(matches!(decode::<Entry>(&[FORMAT_VERSION, 99]), Err(Unreadable::Damaged { .. })));
     }
 }

@@ -12,15 +12,15 @@ use tokio::time::Instant;
 
 /// If a server starts to open or revoke a lease and does not finish within this time, another server finishes the job.
 /// Scaled with the RPC timeout.
-const LEFT_HALF_DONE: Duration = Duration::from_secs(1);
+const TAKEOVER_DELAY: Duration = Duration::from_secs(1);
 
 /// The content of a lease's row.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) enum Word {
+pub(crate) enum LeaseRowStatus {
     /// The lease was last renewed through this server.
     Alive(ServerLease),
     /// The lease has expired and can no longer be renewed. Its revocation is being appended to the log.
-    Over,
+    Expired,
 }
 
 /// A server of the cluster, as recorded in the rows of the leases that it renews.
@@ -37,20 +37,20 @@ pub struct ServerLease {
 pub(crate) struct LeaseRow {
     pub(crate) tag: u64,
     /// The decoded content, or `None` if this release cannot read it.
-    pub(crate) word: Option<Word>,
+    pub(crate) status: Option<LeaseRowStatus>,
 }
 
 /// An action that a lease needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Due {
+pub(crate) enum LeaseAction {
     /// Create the lease's row, because the server that granted the lease did not get that far.
-    Row(LeaseId),
+    CreateRow(LeaseId),
     /// The lease was not renewed in time. Mark it as expired if its row still has this tag.
-    Over(LeaseId, u64),
+    Expire(LeaseId, u64),
     /// Append the revocation to the log, because so far only the row says that the lease has expired.
-    End(LeaseId),
+    Revoke(LeaseId),
     /// Delete the leftover row of a lease that has been revoked.
-    Remove(LeaseId, u64),
+    RemoveRow(LeaseId, u64),
 }
 
 /// Tracks how long each lease's row has been unchanged.
@@ -67,33 +67,41 @@ impl Expiry {
 
     /// Returns the actions that are due. `rows` were read at `now`, and `leases` are the leases in the state at some
     /// later time. Time before `renewable`, when renewals may have been impossible, does not count towards a TTL.
-    pub(crate) fn look(
+    pub(crate) fn poll(
         &mut self,
         now: Instant,
         renewable: Instant,
         rows: &BTreeMap<LeaseId, LeaseRow>,
         leases: &BTreeMap<LeaseId, Duration>,
-    ) -> Vec<Due> {
+    ) -> Vec<LeaseAction> {
         self.seen.values_mut().for_each(|(_, since)| *since = renewable.clamp(*since, now));
         self.seen.retain(|lease, _| leases.contains_key(lease));
         let ended = rows.iter().filter(|(lease, _)| !leases.contains_key(lease));
-        let mut due: Vec<Due> = ended.map(|(lease, said)| Due::Remove(*lease, said.tag)).collect();
-        due.extend(leases.iter().filter_map(|(lease, ttl)| self.judge(now, *lease, *ttl, rows.get(lease))));
+        let mut due: Vec<LeaseAction> = ended.map(|(lease, row)| LeaseAction::RemoveRow(*lease, row.tag)).collect();
+        due.extend(leases.iter().filter_map(|(lease, ttl)| self.action_for(now, *lease, *ttl, rows.get(lease))));
         due
     }
 
-    fn judge(&mut self, now: Instant, lease: LeaseId, ttl: Duration, said: Option<&LeaseRow>) -> Option<Due> {
-        let tag = said.map(|said| said.tag);
+    fn action_for(
+        &mut self,
+        now: Instant,
+        lease: LeaseId,
+        ttl: Duration,
+        row: Option<&LeaseRow>,
+    ) -> Option<LeaseAction> {
+        let tag = row.map(|row| row.tag);
         let (before, since) = self.seen.entry(lease).or_insert((tag, now));
         if *before != tag {
             (*before, *since) = (tag, now);
         }
         let age = now - *since;
-        let is_abandoned = age >= self.scale.apply(LEFT_HALF_DONE);
-        match said {
-            None => is_abandoned.then_some(Due::Row(lease)),
-            Some(LeaseRow { word: Some(Word::Over), .. }) => is_abandoned.then_some(Due::End(lease)),
-            Some(LeaseRow { tag, .. }) => (age >= ttl).then_some(Due::Over(lease, *tag)),
+        let is_abandoned = age >= self.scale.apply(TAKEOVER_DELAY);
+        match row {
+            None => is_abandoned.then_some(LeaseAction::CreateRow(lease)),
+            Some(LeaseRow { status: Some(LeaseRowStatus::Expired), .. }) => {
+                is_abandoned.then_some(LeaseAction::Revoke(lease))
+            }
+            Some(LeaseRow { tag, .. }) => (age >= ttl).then_some(LeaseAction::Expire(lease, *tag)),
         }
     }
 }
@@ -105,66 +113,66 @@ mod tests {
     const TTL: Duration = Duration::from_secs(5);
     const LEASE: LeaseId = LeaseId(7);
 
-    struct Looks {
+    struct Poller {
         expiry: Expiry,
         now: Instant,
         renewable: Instant,
     }
 
-    impl Looks {
-        fn new() -> Looks {
+    impl Poller {
+        fn new() -> Poller {
             let now = Instant::now();
-            Looks { expiry: Expiry::default(), now, renewable: now }
+            Poller { expiry: Expiry::default(), now, renewable: now }
         }
 
         /// Polls every 200 ms for `ms` milliseconds, and returns the actions from the last poll.
-        fn for_ms(&mut self, ms: u64, row: Option<(u64, Word)>) -> Vec<Due> {
-            let rows = row.map(|(tag, word)| (LEASE, LeaseRow { tag, word: Some(word) })).into_iter().collect();
+        fn for_ms(&mut self, ms: u64, row: Option<(u64, LeaseRowStatus)>) -> Vec<LeaseAction> {
+            let rows = row.map(|(tag, status)| (LEASE, LeaseRow { tag, status: Some(status) })).into_iter().collect();
             let mut due = Vec::new();
             for _ in 0..ms / 200 {
                 self.now += Duration::from_millis(200);
-                due = self.expiry.look(self.now, self.renewable, &rows, &BTreeMap::from([(LEASE, TTL)]));
+                due = self.expiry.poll(self.now, self.renewable, &rows, &BTreeMap::from([(LEASE, TTL)]));
             }
             due
         }
     }
 
-    fn alive() -> Word {
-        Word::Alive(ServerLease { addr: "h:1".to_owned(), name: "n".to_owned() })
+    fn alive() -> LeaseRowStatus {
+        LeaseRowStatus::Alive(ServerLease { addr: "h:1".to_owned(), name: "n".to_owned() })
     }
 
     #[test]
     fn a_lease_is_over_when_its_row_was_the_same_for_its_whole_time() {
-        let mut looks = Looks::new();
-        assert_eq!(looks.for_ms(5_000, Some((1, alive()))), []);
-        assert_eq!(looks.for_ms(200, Some((1, alive()))), [Due::Over(LEASE, 1)]);
+        let mut poller = Poller::new();
+        assert_eq!(poller.for_ms(5_000, Some((1, alive()))), []);
+        assert_eq!(poller.for_ms(200, Some((1, alive()))), [LeaseAction::Expire(LEASE, 1)]);
         // The lease is renewed at the last moment.
-        assert_eq!(looks.for_ms(5_000, Some((2, alive()))), []);
+        assert_eq!(poller.for_ms(5_000, Some((2, alive()))), []);
     }
 
     #[test]
     fn after_an_outage_every_lease_has_its_full_time_again() {
-        let mut looks = Looks::new();
-        assert_eq!(looks.for_ms(4_000, Some((1, alive()))), []);
-        looks.renewable = looks.now + Duration::from_millis(200);
-        assert_eq!(looks.for_ms(5_000, Some((1, alive()))), []);
-        assert_eq!(looks.for_ms(400, Some((1, alive()))), [Due::Over(LEASE, 1)]);
+        let mut poller = Poller::new();
+        assert_eq!(poller.for_ms(4_000, Some((1, alive()))), []);
+        poller.renewable = poller.now + Duration::from_millis(200);
+        assert_eq!(poller.for_ms(5_000, Some((1, alive()))), []);
+        assert_eq!(poller.for_ms(400, Some((1, alive()))), [LeaseAction::Expire(LEASE, 1)]);
     }
 
     #[test]
     fn what_somebody_left_half_done_is_finished_by_another() {
-        let mut looks = Looks::new();
-        assert_eq!(looks.for_ms(1_000, None), []);
-        assert_eq!(looks.for_ms(200, None), [Due::Row(LEASE)]);
-        assert_eq!(looks.for_ms(1_000, Some((3, Word::Over))), []);
-        assert_eq!(looks.for_ms(200, Some((3, Word::Over))), [Due::End(LEASE)]);
+        let mut poller = Poller::new();
+        assert_eq!(poller.for_ms(1_000, None), []);
+        assert_eq!(poller.for_ms(200, None), [LeaseAction::CreateRow(LEASE)]);
+        assert_eq!(poller.for_ms(1_000, Some((3, LeaseRowStatus::Expired))), []);
+        assert_eq!(poller.for_ms(200, Some((3, LeaseRowStatus::Expired))), [LeaseAction::Revoke(LEASE)]);
     }
 
     #[test]
     fn the_row_of_a_lease_that_has_ended_is_removed() {
-        let rows = BTreeMap::from([(LEASE, LeaseRow { tag: 4, word: None })]);
+        let rows = BTreeMap::from([(LEASE, LeaseRow { tag: 4, status: None })]);
         let now = Instant::now();
-        let due = Expiry::default().look(now, now, &rows, &BTreeMap::new());
-        assert_eq!(due, [Due::Remove(LEASE, 4)]);
+        let due = Expiry::default().poll(now, now, &rows, &BTreeMap::new());
+        assert_eq!(due, [LeaseAction::RemoveRow(LEASE, 4)]);
     }
 }

@@ -7,10 +7,10 @@ use tenure_store::TimeoutScale;
 use tokio::time::Instant;
 use tracing::{info, warn};
 
-use crate::driver::{Failed, Space};
+use crate::driver::{DriverError, Space};
 
 /// Requests of one kind must fail for this long before the failure is reported.
-const REPORT_AFTER: Duration = Duration::from_secs(2);
+const REPORT_THRESHOLD: Duration = Duration::from_secs(2);
 /// The minimum interval between two log lines about errors that keep changing.
 const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -20,9 +20,9 @@ const LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// server renews its own lease once a second.
 const MAX_RENEWAL_GAP: Duration = Duration::from_millis(1_500);
 /// After this long without a renewal, the server tests whether one would succeed.
-const PROBE_AFTER: Duration = Duration::from_millis(1_100);
+const PROBE_DELAY: Duration = Duration::from_millis(1_100);
 /// A failure that has not recurred for this long is no longer reported.
-const FORGET_AFTER: Duration = Duration::from_secs(4);
+const MAX_FAILURE_AGE: Duration = Duration::from_secs(4);
 
 /// The health of the database, as seen by one server.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -38,15 +38,15 @@ pub struct DatabaseHealth {
 /// Whether a request reads or writes. The two are tracked separately, because a database may serve reads while it
 /// rejects writes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub(crate) enum Verb {
+pub(crate) enum ReadOrWrite {
     Read,
     Write,
 }
 
 /// The category by which failures are tracked. Requests in the same category tend to fail together.
-pub(crate) type RequestKind = (Space, Verb);
+pub(crate) type RequestKind = (Space, ReadOrWrite);
 
-const RENEWAL: RequestKind = (Space::Lease, Verb::Write);
+const RENEWAL: RequestKind = (Space::Lease, ReadOrWrite::Write);
 
 /// Consecutive failures of one kind of request.
 #[derive(Debug)]
@@ -56,14 +56,14 @@ struct Streak {
     /// The duration of the last attempt.
     took: Duration,
     attempts: u32,
-    error: Failed,
+    error: DriverError,
 }
 
 impl Streak {
     /// Whether the failures have lasted long enough to be reported. A single attempt never counts, however long its
     /// timeout is.
     fn is_long(&self) -> bool {
-        self.attempts > 1 && self.last - self.since > REPORT_AFTER
+        self.attempts > 1 && self.last - self.since > REPORT_THRESHOLD
     }
 }
 
@@ -83,7 +83,7 @@ impl Health {
         Health { scale, ..Health::default() }
     }
 
-    pub(crate) fn answered(&mut self, kind: RequestKind, took: Duration, now: Instant) {
+    pub(crate) fn succeeded(&mut self, kind: RequestKind, took: Duration, now: Instant) {
         self.took = took;
         if self.failing.remove(&kind).is_some_and(|streak| streak.is_long()) {
             // An outage has ended. Rare requests, such as commits, may not be retried for a long time, and their errors
@@ -95,7 +95,7 @@ impl Health {
         }
     }
 
-    pub(crate) fn failed(&mut self, kind: RequestKind, error: &Failed, begun: Instant, now: Instant) {
+    pub(crate) fn failed(&mut self, kind: RequestKind, error: &DriverError, begun: Instant, now: Instant) {
         let took = now - begun;
         let first = || Streak { since: begun, last: now, took, attempts: 0, error: error.clone() };
         let streak = self.failing.entry(kind).or_insert_with(first);
@@ -106,7 +106,7 @@ impl Health {
     }
 
     /// Returns the error for this kind of request, if the last such request failed.
-    pub(crate) fn error(&self, kind: RequestKind) -> Option<&Failed> {
+    pub(crate) fn error(&self, kind: RequestKind) -> Option<&DriverError> {
         self.failing.get(&kind).map(|streak| &streak.error)
     }
 
@@ -115,12 +115,12 @@ impl Health {
         self.renewable.filter(|(_, last)| now - *last <= max_gap).map_or(now, |(first, _)| first)
     }
 
-    pub(crate) fn is_unsure(&self, now: Instant) -> bool {
-        self.renewable.is_none_or(|(_, last)| now - last >= self.scale.apply(PROBE_AFTER))
+    pub(crate) fn needs_probe(&self, now: Instant) -> bool {
+        self.renewable.is_none_or(|(_, last)| now - last >= self.scale.apply(PROBE_DELAY))
     }
 
     pub(crate) fn report(&self, now: Instant) -> DatabaseHealth {
-        let recent = || self.failing.values().filter(|streak| now - streak.last < self.scale.apply(FORGET_AFTER));
+        let recent = || self.failing.values().filter(|streak| now - streak.last < self.scale.apply(MAX_FAILURE_AGE));
         let silent = recent().any(Streak::is_long);
         let cause = recent().min_by_key(|streak| (streak.error.is_timeout(), !streak.is_long())).filter(|_| silent);
         DatabaseHealth {
@@ -158,20 +158,20 @@ mod tests {
         Duration::from_millis(ms)
     }
 
-    fn denied() -> Failed {
-        Failed::NotSent("permission denied".to_owned())
+    fn denied() -> DriverError {
+        DriverError::NotSent("permission denied".to_owned())
     }
 
     /// Simulates `seconds` of five polls and one renewal per second. Polls always succeed, and a renewal succeeds if
     /// `is_writing` is true for its second.
     fn after(seconds: u64, is_writing: impl Fn(u64) -> bool) -> (Instant, Health) {
         let (begin, mut health) = (Instant::now(), Health::default());
-        for look in 0..=seconds * 5 {
-            let now = begin + ms(look * 200);
-            health.answered((Space::Lease, Verb::Read), ms(1), now);
-            match is_writing(look / 5) {
-                _ if look % 5 > 0 => (),
-                true => health.answered(RENEWAL, ms(1), now),
+        for poll in 0..=seconds * 5 {
+            let now = begin + ms(poll * 200);
+            health.succeeded((Space::Lease, ReadOrWrite::Read), ms(1), now);
+            match is_writing(poll / 5) {
+                _ if poll % 5 > 0 => (),
+                true => health.succeeded(RENEWAL, ms(1), now),
                 false => health.failed(RENEWAL, &denied(), now, now),
             }
         }
@@ -202,25 +202,25 @@ mod tests {
     #[test]
     fn a_timeout_does_not_replace_the_cause_but_another_error_does() {
         let (begin, mut health) = (Instant::now(), Health::default());
-        let mut error_after = |second: u64, failed: Failed| {
+        let mut error_after = |second: u64, failed: DriverError| {
             let now = begin + ms(second * 1_000);
             health.failed(RENEWAL, &failed, now, now);
             health.report(now).error
         };
-        let timeout = || Failed::NoAnswer("the database is not responding".to_owned());
+        let timeout = || DriverError::NoResponse("the database is not responding".to_owned());
         assert_eq!(error_after(0, timeout()), None, "a single failure is not reported");
         assert_eq!(error_after(3, denied()).as_deref(), Some("permission denied"));
         assert_eq!(error_after(4, timeout()).as_deref(), Some("permission denied"));
-        assert_eq!(error_after(5, Failed::NoAnswer("status 500".to_owned())).as_deref(), Some("status 500"));
-        health.answered(RENEWAL, ms(1), begin + ms(6_000));
+        assert_eq!(error_after(5, DriverError::NoResponse("status 500".to_owned())).as_deref(), Some("status 500"));
+        health.succeeded(RENEWAL, ms(1), begin + ms(6_000));
         assert_eq!(health.report(begin + ms(6_000)).error, None);
     }
 
     #[test]
     fn fast_reads_do_not_hide_writes_that_time_out() {
         let (begin, mut health) = (Instant::now(), Health::default());
-        health.failed(RENEWAL, &Failed::NoAnswer("timed out".to_owned()), begin, begin + ms(800));
-        health.answered((Space::Lease, Verb::Read), ms(1), begin + ms(900));
+        health.failed(RENEWAL, &DriverError::NoResponse("timed out".to_owned()), begin, begin + ms(800));
+        health.succeeded((Space::Lease, ReadOrWrite::Read), ms(1), begin + ms(900));
         assert_eq!(health.report(begin + ms(900)).took, ms(800));
     }
 }

@@ -11,7 +11,7 @@ use tenure_store::{
 use tokio::sync::{mpsc, oneshot, watch};
 
 use crate::{
-    appender::{Appender, Ask, Trouble, Undone},
+    appender::{Appender, AppenderError, AppenderRequest, CommandFailure},
     database::Database,
     driver::Driver,
     expiry::ServerLease,
@@ -22,14 +22,14 @@ use crate::{
 };
 
 /// Maximum number of requests queued for the appender. Further callers wait for space in the queue.
-const WAITING: usize = 1024;
+const MAX_QUEUED_REQUESTS: usize = 1024;
 
 /// A server's handle to the journal store. Clones share the same store, and its tasks stop when the last clone is
 /// dropped.
 #[derive(Clone)]
 pub struct Journal {
     pub(crate) shared: Arc<Shared>,
-    pub(crate) asks: mpsc::Sender<Ask>,
+    pub(crate) requests: mpsc::Sender<AppenderRequest>,
 }
 
 impl Journal {
@@ -39,28 +39,28 @@ impl Journal {
     /// # Errors
     /// Fails if the database does not respond, or if the journal can only be read by a newer release.
     pub async fn open(driver: Arc<dyn Driver>, settings: Settings) -> Result<Journal, OpenError> {
-        let (asks, inbox) = mpsc::channel(WAITING);
+        let (requests, inbox) = mpsc::channel(MAX_QUEUED_REQUESTS);
         let shared = Arc::new(Shared::new(Database::new(driver, settings.scale), settings));
         let mut appender = Appender::new(Arc::clone(&shared), inbox);
         loop {
-            let before = shared.seen().replica.next();
-            match appender.catch_up(appender.until(), None).await {
+            let before = shared.applied().replica.next();
+            match appender.catch_up(appender.deadline(), None).await {
                 Ok(_) => break,
                 // Reading a long journal can exceed the request timeout, so keep going as long as there is progress.
-                Err(Trouble::Failed(_)) if shared.seen().replica.next() > before => (),
+                Err(AppenderError::Transient(_)) if shared.applied().replica.next() > before => (),
                 Err(why) => return Err(OpenError(why.to_string())),
             }
         }
         tokio::spawn(appender.run());
-        tokio::spawn(observe(Arc::downgrade(&shared), asks.downgrade()));
+        tokio::spawn(observe(Arc::downgrade(&shared), requests.downgrade()));
         tokio::spawn(report_progress(Arc::downgrade(&shared)));
-        Ok(Journal { shared, asks })
+        Ok(Journal { shared, requests })
     }
 
     /// Watches the cluster ID, which is chosen at random at bootstrap. The ID changes if the table is replaced with
     /// another one.
     pub fn cluster(&self) -> watch::Receiver<u128> {
-        self.shared.seen().cluster.subscribe()
+        self.shared.applied().cluster.subscribe()
     }
 
     /// Returns the name and address of this server.
@@ -70,38 +70,38 @@ impl Journal {
 
     /// Returns this server and all servers through which leases were recently renewed.
     pub fn servers(&self) -> BTreeSet<ServerLease> {
-        let mut servers = self.shared.renewed.servers().clone();
+        let mut servers = self.shared.lease_cache.servers().clone();
         servers.insert(self.server());
         servers
     }
 
     /// Whether the store is serving clients. This is false while the cluster recovers from lost commits.
     pub fn is_open(&self) -> bool {
-        self.shared.seen().open().is_ok()
+        self.shared.applied().open().is_ok()
     }
 
     /// Returns the complete state that this server held before the database lost commits. The state is returned only
     /// once, after the journal has reopened. Returns `None` if this server knew none of the lost commits. A read from a
     /// lagging replica does not count as a loss.
     pub fn take_lost(&self) -> Option<Snapshot> {
-        self.shared.seen().open().ok()?.lost.take()
+        self.shared.applied().open().ok()?.lost.take()
     }
 
     /// Returns the health of the database.
-    pub fn pulse(&self) -> DatabaseHealth {
-        self.shared.database.pulse()
+    pub fn database_health(&self) -> DatabaseHealth {
+        self.shared.database.health_report()
     }
 
     /// Makes this server read the journal now instead of at its next poll. Call this when another server has appended
     /// an entry.
-    pub fn nudge(&self) {
-        self.shared.more.notify_one();
+    pub fn poll_now(&self) {
+        self.shared.wake_appender.notify_one();
     }
 
     /// Returns the number of entries applied on this server and a digest of the state. Servers that have applied the
     /// same number of entries have the same digest.
     pub fn position(&self) -> (u64, u64) {
-        let replica = &self.shared.seen().replica;
+        let replica = &self.shared.applied().replica;
         (replica.next(), replica.state.digest())
     }
 
@@ -109,7 +109,7 @@ impl Journal {
     /// clients are not being served. Only for tests, which use it to tell histories apart after a database rollback.
     #[doc(hidden)]
     pub fn reached(&self) -> (Revision, Option<(u64, u64)>) {
-        let replica = &self.shared.seen().replica;
+        let replica = &self.shared.applied().replica;
         (replica.state.revision(), replica.last.map(|last| (last.at, last.tag)))
     }
 
@@ -117,22 +117,25 @@ impl Journal {
     /// for tests of how readers handle a short history.
     #[doc(hidden)]
     pub fn forget_history(&self) {
-        self.shared.seen().replica.state.forget_history();
+        self.shared.applied().replica.state.forget_history();
     }
 
-    pub(crate) async fn submit(&self, command: Command) -> Result<Reply, Undone> {
-        let ending = |perhaps| Undone { perhaps, why: Trouble::not_now("this server is shutting down") };
-        let (to, answer) = oneshot::channel();
-        self.asks.send(Ask::Do(command, to)).await.map_err(|_| ending(false))?;
-        answer.await.map_err(|_| ending(true))?
+    pub(crate) async fn submit(&self, command: Command) -> Result<Reply, CommandFailure> {
+        let shutting_down = |maybe_applied| CommandFailure {
+            maybe_applied,
+            why: AppenderError::transient("this server is shutting down"),
+        };
+        let (to, response) = oneshot::channel();
+        self.requests.send(AppenderRequest::Append(command, to)).await.map_err(|_| shutting_down(false))?;
+        response.await.map_err(|_| shutting_down(true))?
     }
 
     /// Waits until every previously acknowledged commit has been applied on this server.
     pub(crate) async fn sync(&self) -> Result<(), Unavailable> {
-        let ending = || Unavailable { why: "this server is shutting down".to_owned() };
-        let (to, answer) = oneshot::channel();
-        self.asks.send(Ask::Sync(to)).await.map_err(|_| ending())?;
-        answer.await.map_err(|_| ending())?
+        let shutting_down = || Unavailable { why: "this server is shutting down".to_owned() };
+        let (to, response) = oneshot::channel();
+        self.requests.send(AppenderRequest::Sync(to)).await.map_err(|_| shutting_down())?;
+        response.await.map_err(|_| shutting_down())?
     }
 }
 
@@ -148,16 +151,16 @@ impl std::fmt::Display for OpenError {
 
 impl std::error::Error for OpenError {}
 
-impl From<Undone> for Unavailable {
-    fn from(undone: Undone) -> Unavailable {
-        Unavailable { why: undone.why.to_string() }
+impl From<CommandFailure> for Unavailable {
+    fn from(failure: CommandFailure) -> Unavailable {
+        Unavailable { why: failure.why.to_string() }
     }
 }
 
-impl From<Undone> for Committed {
-    fn from(Undone { perhaps, why }: Undone) -> Committed {
+impl From<CommandFailure> for Committed {
+    fn from(CommandFailure { maybe_applied, why }: CommandFailure) -> Committed {
         let why = why.to_string();
-        if perhaps { Committed::Unknown(why) } else { Committed::Unavailable(Unavailable { why }) }
+        if maybe_applied { Committed::Unknown(why) } else { Committed::Unavailable(Unavailable { why }) }
     }
 }
 
@@ -165,14 +168,14 @@ impl Store for Journal {
     fn read(&self, prefixes: Vec<Key>) -> BoxFuture<'_, Result<Snapshot, Unavailable>> {
         Box::pin(async move {
             self.sync().await?;
-            let seen = &mut *self.shared.seen();
+            let seen = &mut *self.shared.applied();
             Ok(seen.open()?.replica.state.read(&Prefixes::new(prefixes)))
         })
     }
 
     fn commit(&self, txn: Txn) -> BoxFuture<'_, Committed> {
         Box::pin(async move {
-            match txn.complaint() {
+            match txn.validation_error() {
                 Some(complaint) => Committed::Unavailable(complaint),
                 None => self.submit(Command::Txn(txn)).await.map_or_else(Committed::from, Reply::committed),
             }
@@ -182,7 +185,7 @@ impl Store for Journal {
     fn watch(&self, prefixes: Vec<Key>, from: Option<Revision>) -> BoxFuture<'_, Result<Box<dyn Watch>, Unavailable>> {
         Box::pin(async move {
             self.sync().await?;
-            let seen = &mut *self.shared.seen();
+            let seen = &mut *self.shared.applied();
             let seen = seen.open()?;
             Ok(seen.hub.open(&seen.replica.state, prefixes, from))
         })

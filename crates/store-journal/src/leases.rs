@@ -12,24 +12,24 @@ use tracing::debug;
 
 use crate::{
     database::Database,
-    driver::{Driver, Failed, If, JournalRow, Space},
+    driver::{Driver, DriverError, If, JournalRow, Space},
     entry::{decode, encode},
-    expiry::{LeaseRow, ServerLease, Word},
+    expiry::{LeaseRow, LeaseRowStatus, ServerLease},
     journal::Journal,
     settings::REQUEST_TIMEOUT,
-    shared::draw,
+    shared::random_u64,
 };
 
 /// This server's cached knowledge of the lease rows.
 #[derive(Default)]
-pub(crate) struct Renewed {
+pub(crate) struct LeaseCache {
     /// The tag that this server last wrote to each lease's row.
     tags: Mutex<BTreeMap<LeaseId, u64>>,
     /// The servers through which leases were renewed, as of the last poll.
     servers: Mutex<BTreeSet<ServerLease>>,
 }
 
-impl Renewed {
+impl LeaseCache {
     pub(crate) fn tags(&self) -> MutexGuard<'_, BTreeMap<LeaseId, u64>> {
         self.tags.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -39,19 +39,19 @@ impl Renewed {
     }
 }
 
-pub(crate) fn unavailable(failed: Failed) -> Unavailable {
+pub(crate) fn unavailable(failed: DriverError) -> Unavailable {
     Unavailable { why: failed.why().to_owned() }
 }
 
-fn said(row: &JournalRow) -> LeaseRow {
-    LeaseRow { tag: row.tag, word: decode(&row.body).ok() }
+fn decode_lease_row(row: &JournalRow) -> LeaseRow {
+    LeaseRow { tag: row.tag, status: decode(&row.body).ok() }
 }
 
 /// Returns the servers named in the lease rows, which are those that were alive within the last TTL.
 ///
 /// # Errors
 /// Fails if the database does not respond in time.
-pub async fn servers(driver: Arc<dyn Driver>, scale: TimeoutScale) -> Result<BTreeSet<ServerLease>, Failed> {
+pub async fn servers(driver: Arc<dyn Driver>, scale: TimeoutScale) -> Result<BTreeSet<ServerLease>, DriverError> {
     Ok(lease_tags(driver, scale).await?.into_keys().collect())
 }
 
@@ -63,7 +63,7 @@ pub async fn servers(driver: Arc<dyn Driver>, scale: TimeoutScale) -> Result<BTr
 pub async fn lease_tags(
     driver: Arc<dyn Driver>,
     scale: TimeoutScale,
-) -> Result<BTreeMap<ServerLease, BTreeSet<u64>>, Failed> {
+) -> Result<BTreeMap<ServerLease, BTreeSet<u64>>, DriverError> {
     let rows = rows(&Database::new(driver, scale), Instant::now() + scale.apply(REQUEST_TIMEOUT)).await?;
     let mut tags: BTreeMap<ServerLease, BTreeSet<u64>> = BTreeMap::new();
     for row in rows.into_values() {
@@ -77,9 +77,9 @@ pub async fn lease_tags(
 
 impl LeaseRow {
     pub(crate) fn server(self) -> Option<ServerLease> {
-        match self.word {
-            Some(Word::Alive(server)) => Some(server),
-            Some(Word::Over) | None => None,
+        match self.status {
+            Some(LeaseRowStatus::Alive(server)) => Some(server),
+            Some(LeaseRowStatus::Expired) | None => None,
         }
     }
 }
@@ -99,15 +99,17 @@ impl Journal {
     }
 
     pub(crate) async fn renew(&self, lease: LeaseId) -> Result<Renewal, Unavailable> {
-        let until = Instant::now() + self.shared.settings.patience;
+        let deadline = Instant::now() + self.shared.settings.request_timeout;
         loop {
-            let known = self.shared.renewed.tags().get(&lease).copied();
+            let known = self.shared.lease_cache.tags().get(&lease).copied();
             let condition = match known {
                 Some(tag) => If::Tagged(tag),
-                None => match self.row(lease, until).await.map_err(unavailable)? {
-                    Some(LeaseRow { word: Some(Word::Over), .. }) => return self.end(lease).await,
+                None => match self.row(lease, deadline).await.map_err(unavailable)? {
+                    Some(LeaseRow { status: Some(LeaseRowStatus::Expired), .. }) => {
+                        return self.revoke_expired(lease).await;
+                    }
                     Some(LeaseRow { tag, .. }) => If::Tagged(tag),
-                    None if self.is_alive(lease).await?.is_none() => return Ok(Renewal::Gone),
+                    None if self.revision_if_alive(lease).await?.is_none() => return Ok(Renewal::Gone),
                     None => If::Absent,
                 },
             };
@@ -115,7 +117,7 @@ impl Journal {
                 break;
             }
             // The condition failed, so the lease was renewed through another server or has expired.
-            if Instant::now() >= until {
+            if Instant::now() >= deadline {
                 return Err(Unavailable {
                     why: format!("cannot renew {lease}: other servers are renewing it at the same time"),
                 });
@@ -123,54 +125,59 @@ impl Journal {
         }
         // Check the log too, because the lease may have been revoked. A successful renewal must also return a revision
         // that covers every previously acknowledged commit.
-        Ok(self.is_alive(lease).await?.map_or(Renewal::Gone, |committed| Renewal::Alive { committed }))
+        Ok(self.revision_if_alive(lease).await?.map_or(Renewal::Gone, |committed| Renewal::Alive { committed }))
     }
 
     /// Returns the current revision if the lease exists.
-    async fn is_alive(&self, lease: LeaseId) -> Result<Option<tenure_store::Revision>, Unavailable> {
+    async fn revision_if_alive(&self, lease: LeaseId) -> Result<Option<tenure_store::Revision>, Unavailable> {
         self.sync().await?;
-        let seen = &mut *self.shared.seen();
+        let seen = &mut *self.shared.applied();
         let state = &seen.open()?.replica.state;
         Ok(state.ttl(lease).map(|_| state.revision()))
     }
 
     /// Revokes an expired lease, unless its revocation is already in the log.
-    async fn end(&self, lease: LeaseId) -> Result<Renewal, Unavailable> {
-        if self.is_alive(lease).await?.is_some() {
+    async fn revoke_expired(&self, lease: LeaseId) -> Result<Renewal, Unavailable> {
+        if self.revision_if_alive(lease).await?.is_some() {
             self.submit(Command::Revoke(lease)).await?;
         }
         Ok(Renewal::Gone)
     }
 
     /// Writes the lease's row with a new tag. Returns whether the condition held.
-    pub(crate) async fn mark_alive(&self, lease: LeaseId, condition: If) -> Result<bool, Failed> {
-        let word = Word::Alive(self.server());
-        let put = self.write(lease, &word, condition).await;
+    pub(crate) async fn mark_alive(&self, lease: LeaseId, condition: If) -> Result<bool, DriverError> {
+        let status = LeaseRowStatus::Alive(self.server());
+        let put = self.write(lease, &status, condition).await;
         match put {
-            Ok((true, tag)) => drop(self.shared.renewed.tags().insert(lease, tag)),
-            Ok((false, _)) | Err(_) => drop(self.shared.renewed.tags().remove(&lease)),
+            Ok((true, tag)) => drop(self.shared.lease_cache.tags().insert(lease, tag)),
+            Ok((false, _)) | Err(_) => drop(self.shared.lease_cache.tags().remove(&lease)),
         }
         put.map(|(done, _)| done)
     }
 
-    pub(crate) async fn write(&self, lease: LeaseId, word: &Word, condition: If) -> Result<(bool, u64), Failed> {
-        let (tag, until) = (draw(), Instant::now() + self.shared.settings.patience);
-        let row = JournalRow { at: lease.0, tag, body: encode(word) };
-        self.shared.database.put(Space::Lease, row, condition, until).await.map(|done| (done, tag))
+    pub(crate) async fn write(
+        &self,
+        lease: LeaseId,
+        status: &LeaseRowStatus,
+        condition: If,
+    ) -> Result<(bool, u64), DriverError> {
+        let (tag, deadline) = (random_u64(), Instant::now() + self.shared.settings.request_timeout);
+        let row = JournalRow { at: lease.0, tag, body: encode(status) };
+        self.shared.database.put(Space::Lease, row, condition, deadline).await.map(|done| (done, tag))
     }
 
-    async fn row(&self, lease: LeaseId, until: Instant) -> Result<Option<LeaseRow>, Failed> {
-        let page = self.shared.database.read(Space::Lease, lease.0, until).await?;
-        Ok(page.rows.first().filter(|row| row.at == lease.0).map(said))
+    async fn row(&self, lease: LeaseId, deadline: Instant) -> Result<Option<LeaseRow>, DriverError> {
+        let page = self.shared.database.read(Space::Lease, lease.0, deadline).await?;
+        Ok(page.rows.first().filter(|row| row.at == lease.0).map(decode_lease_row))
     }
 }
 
 /// Reads all lease rows.
-pub(crate) async fn rows(database: &Database, until: Instant) -> Result<BTreeMap<LeaseId, LeaseRow>, Failed> {
+pub(crate) async fn rows(database: &Database, deadline: Instant) -> Result<BTreeMap<LeaseId, LeaseRow>, DriverError> {
     let (mut rows, mut from) = (BTreeMap::new(), 0);
     loop {
-        let page = database.read(Space::Lease, from, until).await?;
-        rows.extend(page.rows.iter().map(|row| (LeaseId(row.at), said(row))));
+        let page = database.read(Space::Lease, from, deadline).await?;
+        rows.extend(page.rows.iter().map(|row| (LeaseId(row.at), decode_lease_row(row))));
         match page.rows.last().filter(|_| page.more) {
             Some(last) => from = last.at + 1,
             None => return Ok(rows),

@@ -10,9 +10,9 @@ use tokio::{
 use tracing::debug;
 
 use crate::{
-    appender::Ask,
-    driver::{Failed, If, Space},
-    expiry::{Due, Expiry, LeaseRow, Word},
+    appender::AppenderRequest,
+    driver::{DriverError, If, Space},
+    expiry::{Expiry, LeaseAction, LeaseRow, LeaseRowStatus},
     journal::Journal,
     leases::{rows, unavailable},
     shared::Shared,
@@ -20,19 +20,19 @@ use crate::{
 
 /// The number of the probe row, which is not a real lease. A server that is handling no renewals writes this row to
 /// find out whether renewals are possible.
-const PROBE: LeaseId = LeaseId(i64::MAX as u64);
+const PROBE_ROW: LeaseId = LeaseId(i64::MAX as u64);
 
 /// Revokes leases that are not renewed in time. Runs on every server until the store is dropped.
-pub(crate) async fn observe(shared: Weak<Shared>, asks: mpsc::WeakSender<Ask>) {
+pub(crate) async fn observe(shared: Weak<Shared>, requests: mpsc::WeakSender<AppenderRequest>) {
     let Some(mut expiry) = shared.upgrade().map(|shared| Expiry::new(shared.settings.scale)) else { return };
-    while let (Some(shared), Some(asks)) = (shared.upgrade(), asks.upgrade()) {
-        let journal = Journal { shared, asks };
-        let patience = journal.shared.settings.patience * 2;
+    while let (Some(shared), Some(requests)) = (shared.upgrade(), requests.upgrade()) {
+        let journal = Journal { shared, requests };
+        let poll_timeout = journal.shared.settings.request_timeout * 2;
         // A failure is retried at the next poll.
-        if let Ok(Err(why)) = timeout(patience, journal.look(&mut expiry)).await {
+        if let Ok(Err(why)) = timeout(poll_timeout, journal.poll_leases(&mut expiry)).await {
             debug!("cannot check for expired leases: {why}; retrying");
         }
-        let pause = journal.shared.settings.look;
+        let pause = journal.shared.settings.poll_interval;
         drop(journal);
         sleep(pause).await;
     }
@@ -42,8 +42,8 @@ pub(crate) async fn observe(shared: Weak<Shared>, asks: mpsc::WeakSender<Ask>) {
 /// readers would conclude that their watches had stalled.
 pub(crate) async fn report_progress(shared: Weak<Shared>) {
     while let Some(shared) = shared.upgrade() {
-        shared.seen().hub.tick();
-        let pause = shared.settings.look;
+        shared.applied().hub.tick();
+        let pause = shared.settings.poll_interval;
         drop(shared);
         sleep(pause).await;
     }
@@ -51,45 +51,46 @@ pub(crate) async fn report_progress(shared: Weak<Shared>) {
 
 impl Journal {
     /// Checks all leases once and carries out the actions that are due.
-    async fn look(&self, expiry: &mut Expiry) -> Result<(), Unavailable> {
+    async fn poll_leases(&self, expiry: &mut Expiry) -> Result<(), Unavailable> {
         let database = &self.shared.database;
-        let mut rows = rows(database, Instant::now() + self.shared.settings.patience).await.map_err(unavailable)?;
-        let probe = rows.remove(&PROBE).map_or(If::Absent, |said| If::Tagged(said.tag));
-        if database.is_unsure() {
-            self.write(PROBE, &Word::Over, probe).await.map_err(unavailable)?;
+        let mut rows =
+            rows(database, Instant::now() + self.shared.settings.request_timeout).await.map_err(unavailable)?;
+        let probe = rows.remove(&PROBE_ROW).map_or(If::Absent, |row| If::Tagged(row.tag));
+        if database.needs_probe() {
+            self.write(PROBE_ROW, &LeaseRowStatus::Expired, probe).await.map_err(unavailable)?;
         }
         let now = Instant::now();
-        *self.shared.renewed.servers() = rows.values().cloned().filter_map(LeaseRow::server).collect();
+        *self.shared.lease_cache.servers() = rows.values().cloned().filter_map(LeaseRow::server).collect();
         self.sync().await?;
         let leases: BTreeMap<LeaseId, Duration> = {
-            let seen = &mut *self.shared.seen();
+            let seen = &mut *self.shared.applied();
             seen.open()?.replica.state.leases().map(|(id, lease)| (id, lease.ttl())).collect()
         };
-        self.shared.renewed.tags().retain(|lease, _| leases.contains_key(lease));
-        for due in expiry.look(now, database.renewable_since(), &rows, &leases) {
-            self.attend(due).await.map_err(unavailable)?;
+        self.shared.lease_cache.tags().retain(|lease, _| leases.contains_key(lease));
+        for action in expiry.poll(now, database.renewable_since(), &rows, &leases) {
+            self.perform(action).await.map_err(unavailable)?;
         }
         Ok(())
     }
 
-    async fn attend(&self, due: Due) -> Result<(), Failed> {
-        match due {
-            Due::Row(lease) => self.mark_alive(lease, If::Absent).await.map(drop),
-            Due::Over(lease, tag) => {
-                if self.write(lease, &Word::Over, If::Tagged(tag)).await?.0 {
+    async fn perform(&self, action: LeaseAction) -> Result<(), DriverError> {
+        match action {
+            LeaseAction::CreateRow(lease) => self.mark_alive(lease, If::Absent).await.map(drop),
+            LeaseAction::Expire(lease, tag) => {
+                if self.write(lease, &LeaseRowStatus::Expired, If::Tagged(tag)).await?.0 {
                     debug!("{lease} expired because it was not renewed in time");
                     // If this fails, the next server to poll sees the expired row and revokes the lease.
                     drop(self.submit(Command::Revoke(lease)).await);
                 }
                 Ok(())
             }
-            Due::End(lease) => {
+            LeaseAction::Revoke(lease) => {
                 drop(self.submit(Command::Revoke(lease)).await);
                 Ok(())
             }
-            Due::Remove(lease, tag) => {
-                let until = Instant::now() + self.shared.settings.patience;
-                self.shared.database.remove(Space::Lease, lease.0, tag, until).await.map(drop)
+            LeaseAction::RemoveRow(lease, tag) => {
+                let deadline = Instant::now() + self.shared.settings.request_timeout;
+                self.shared.database.remove(Space::Lease, lease.0, tag, deadline).await.map(drop)
             }
         }
     }

@@ -7,13 +7,13 @@ use tokio::time::Instant;
 
 use crate::{
     database::Database,
-    driver::{BODY_MAX, Failed, JournalRow, Space},
+    driver::{DriverError, JournalRow, MAX_BODY_BYTES, Space},
     entry::{Entry, encode},
-    shared::draw,
+    shared::random_u64,
 };
 
 /// Size of one piece, in bytes. It fits in a DynamoDB item with room to spare for the attribute names.
-const PIECE: usize = 256 * 1024;
+const PIECE_BYTES: usize = 256 * 1024;
 
 /// Number of low bits of a row number that index the pieces of a snapshot. This limits the number of pieces.
 const SNAPSHOT_BITS: u32 = 16;
@@ -25,16 +25,16 @@ const SNAPSHOT_BITS: u32 = 16;
 pub(crate) fn entries(commands: Vec<Command>) -> (Vec<Entry>, Entry) {
     let entry = Entry::Commands(commands);
     let bytes = encode(&entry);
-    if bytes.len() <= BODY_MAX {
+    if bytes.len() <= MAX_BODY_BYTES {
         return (Vec::new(), entry);
     }
-    let of = draw();
-    let pieces = bytes.chunks(PIECE).map(|piece| Entry::Piece { of, bytes: piece.to_vec() });
-    (pieces.collect(), Entry::Whole { of, length: bytes.len() })
+    let of = random_u64();
+    let pieces = bytes.chunks(PIECE_BYTES).map(|piece| Entry::Piece { of, bytes: piece.to_vec() });
+    (pieces.collect(), Entry::PiecesComplete { of, length: bytes.len() })
 }
 
 /// Returns the number of the first row of the snapshot that covers all entries before `next`.
-pub(crate) fn of_snapshot(next: u64) -> u64 {
+pub(crate) fn first_snapshot_row(next: u64) -> u64 {
     next << SNAPSHOT_BITS
 }
 
@@ -45,7 +45,7 @@ pub(crate) fn entry_after(row: u64) -> u64 {
 
 /// Returns the lowest row number that can belong to a later snapshot than `row` does.
 pub(crate) fn after_snapshot(row: u64) -> u64 {
-    of_snapshot(entry_after(row) + 1)
+    first_snapshot_row(entry_after(row) + 1)
 }
 
 /// Whether `row` is the first row of a snapshot, which holds its manifest.
@@ -65,7 +65,7 @@ pub(crate) struct SnapshotManifest {
 
 impl SnapshotManifest {
     pub(crate) fn of(bytes: &[u8], first: u64, tag: u64) -> SnapshotManifest {
-        SnapshotManifest { first, count: bytes.len().div_ceil(PIECE) as u64, tag }
+        SnapshotManifest { first, count: bytes.len().div_ceil(PIECE_BYTES) as u64, tag }
     }
 
     /// Writes the pieces. Returns false if another server's pieces are already there.
@@ -73,11 +73,11 @@ impl SnapshotManifest {
         self,
         bytes: &[u8],
         database: &Database,
-        patience: impl Fn() -> Instant,
-    ) -> Result<bool, Failed> {
-        for (at, piece) in (self.first..).zip(bytes.chunks(PIECE)) {
+        deadline: impl Fn() -> Instant,
+    ) -> Result<bool, DriverError> {
+        for (at, piece) in (self.first..).zip(bytes.chunks(PIECE_BYTES)) {
             let row = JournalRow { at, tag: self.tag, body: piece.to_vec() };
-            if !database.add(Space::Snapshot, row, patience()).await? {
+            if !database.add(Space::Snapshot, row, deadline()).await? {
                 return Ok(false);
             }
         }
@@ -88,12 +88,12 @@ impl SnapshotManifest {
     pub(crate) async fn read(
         self,
         database: &Database,
-        patience: impl Fn() -> Instant,
-    ) -> Result<Option<Vec<u8>>, Failed> {
+        deadline: impl Fn() -> Instant,
+    ) -> Result<Option<Vec<u8>>, DriverError> {
         let (mut bytes, mut at, end) = (Vec::new(), self.first, self.first + self.count);
         while at < end {
             let before = at;
-            let page = database.read(Space::Snapshot, at, patience()).await?;
+            let page = database.read(Space::Snapshot, at, deadline()).await?;
             for row in page.rows.into_iter().take_while(|row| row.at < end) {
                 if (row.at, row.tag) != (at, self.tag) {
                     return Ok(None);

@@ -13,25 +13,25 @@ use tokio_postgres::{
     types::{ToSql, Type},
 };
 
-use crate::driver::{Driver, Failed, If, JournalRow, Page, Space, Unopened};
-use connection::{Reconnecting, told};
+use crate::driver::{Driver, DriverError, If, JournalRow, Page, Space, TableOpenError};
+use connection::{Reconnecting, describe_error};
 
 pub use connection::{LoggedIn, Login};
 
 /// The default table name.
 pub const TABLE: &str = "tenure_journal";
 /// Maximum number of rows in a page. A page is also limited to roughly `MAX_PAGE_BYTES`.
-const PAGE_ROWS: i64 = 512;
-const PAGE_BYTES: i64 = 512 * 1024;
+const MAX_PAGE_ROWS: i64 = 512;
+const MAX_PAGE_BYTES: i64 = 512 * 1024;
 /// Timeout for finding or creating the table. Scaled with the RPC timeout.
-const OPENING: Duration = Duration::from_secs(5);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 /// An SQL condition that is always true. As a side effect, it raises `synchronous_commit` to `on` for the transaction,
 /// so that a write is acknowledged only once it is durable. Stronger settings are left alone.
-const DURABLE: &str = "CASE WHEN current_setting('synchronous_commit') IN ('off', 'local', 'remote_write') \
+const DURABLE_CONDITION: &str = "CASE WHEN current_setting('synchronous_commit') IN ('off', 'local', 'remote_write') \
     THEN set_config('synchronous_commit', 'on', true) ELSE '' END IS NOT NULL";
 /// Maximum number of rows that one trim statement deletes. It is small because other requests queue behind the
 /// statement.
-const TRIM_ROWS: i64 = 100;
+const MAX_TRIM_ROWS: i64 = 100;
 
 /// A journal table in PostgreSQL.
 pub struct Postgres {
@@ -61,7 +61,7 @@ fn quoted(table: &str) -> String {
 }
 
 struct Statements {
-    look: String,
+    probe: String,
     read: String,
     put_absent: String,
     put_after: String,
@@ -75,26 +75,26 @@ impl Statements {
         let t = quoted(table);
         let insert = format!("INSERT INTO {t} (space, at, tag, body)");
         Statements {
-            look: format!("SELECT FROM {t} LIMIT 0"),
+            probe: format!("SELECT FROM {t} LIMIT 0"),
             read: format!(
                 "SELECT at, tag, body FROM (SELECT *, sum(length(body)) OVER (ORDER BY at) - length(body) AS before \
-                 FROM (SELECT at, tag, body FROM {t} WHERE space = $1 AND at >= $2 ORDER BY at LIMIT {PAGE_ROWS}) rows) rows \
-                 WHERE before < {PAGE_BYTES} ORDER BY at"
+                 FROM (SELECT at, tag, body FROM {t} WHERE space = $1 AND at >= $2 ORDER BY at LIMIT {MAX_PAGE_ROWS}) rows) rows \
+                 WHERE before < {MAX_PAGE_BYTES} ORDER BY at"
             ),
-            put_absent: format!("{insert} SELECT $1, $2, $3, $4 WHERE {DURABLE} ON CONFLICT DO NOTHING"),
+            put_absent: format!("{insert} SELECT $1, $2, $3, $4 WHERE {DURABLE_CONDITION} ON CONFLICT DO NOTHING"),
             // `FOR KEY SHARE` waits for a concurrent trim that is deleting both rows. Without it, the statement could
             // still see the preceding row while finding its own position free.
             put_after: format!(
-                "{insert} SELECT $1, $2, $3, $4 WHERE {DURABLE} AND EXISTS \
+                "{insert} SELECT $1, $2, $3, $4 WHERE {DURABLE_CONDITION} AND EXISTS \
                  (SELECT FROM {t} WHERE space = $1 AND at = $2 - 1 AND tag = $5 FOR KEY SHARE) ON CONFLICT DO NOTHING"
             ),
             put_tagged: format!(
-                "UPDATE {t} SET tag = $3, body = $4 WHERE space = $1 AND at = $2 AND tag = $5 AND {DURABLE}"
+                "UPDATE {t} SET tag = $3, body = $4 WHERE space = $1 AND at = $2 AND tag = $5 AND {DURABLE_CONDITION}"
             ),
-            remove: format!("DELETE FROM {t} WHERE space = $1 AND at = $2 AND tag = $3 AND {DURABLE}"),
+            remove: format!("DELETE FROM {t} WHERE space = $1 AND at = $2 AND tag = $3 AND {DURABLE_CONDITION}"),
             trim: format!(
                 "DELETE FROM {t} WHERE space = $1 AND at IN \
-                 (SELECT at FROM {t} WHERE space = $1 AND at < $2 ORDER BY at LIMIT {TRIM_ROWS})"
+                 (SELECT at FROM {t} WHERE space = $1 AND at < $2 ORDER BY at LIMIT {MAX_TRIM_ROWS})"
             ),
         }
     }
@@ -112,49 +112,51 @@ impl Postgres {
     ///
     /// # Errors
     /// Fails if the login fails, or if the table is missing and cannot be created. The message includes the remedy.
-    pub async fn open(login: Login, table: &str, scale: TimeoutScale) -> Result<Postgres, Unopened> {
+    pub async fn open(login: Login, table: &str, scale: TimeoutScale) -> Result<Postgres, TableOpenError> {
         let postgres = Postgres {
             login,
             statements: Statements::new(table),
             log: Reconnecting::new(scale.rpc_timeout()),
             rest: Reconnecting::new(scale.rpc_timeout()),
         };
-        let opening = scale.apply(OPENING);
-        match timeout(opening, postgres.find(table)).await {
+        let open_timeout = scale.apply(OPEN_TIMEOUT);
+        match timeout(open_timeout, postgres.find_or_create(table)).await {
             Ok(found) => found.map(|()| postgres),
-            Err(_) => Err(Unopened::Away(format!("the database did not respond within {opening:?}"))),
+            Err(_) => Err(TableOpenError::Unreachable(format!("the database did not respond within {open_timeout:?}"))),
         }
     }
 
-    async fn find(&self, table: &str) -> Result<(), Unopened> {
-        let session = self.log.session(&self.login).await.map_err(Unopened::Away)?;
+    async fn find_or_create(&self, table: &str) -> Result<(), TableOpenError> {
+        let session = self.log.session(&self.login).await.map_err(TableOpenError::Unreachable)?;
         // Check for the table first, because `CREATE TABLE` requires the privilege even if the table already exists.
-        let Err(missing) = session.run(&self.statements.look).await else { return Ok(()) };
-        let Some(refused) = missing.as_db_error() else { return Err(Unopened::Away(told(&missing))) };
+        let Err(missing) = session.run(&self.statements.probe).await else { return Ok(()) };
+        let Some(refused) = missing.as_db_error() else {
+            return Err(TableOpenError::Unreachable(describe_error(&missing)));
+        };
         let name = if table == TABLE { String::new() } else { format!(" --table {table}") };
-        let by_hand = format!("tenure schema store postgres{name}");
+        let schema_command = format!("tenure schema store postgres{name}");
         if *refused.code() == SqlState::INSUFFICIENT_PRIVILEGE {
-            let why = told(&missing);
-            return Err(Unopened::Unusable(format!(
-                "{why}; run `{by_hand}` to see the privileges that the servers need"
+            let why = describe_error(&missing);
+            return Err(TableOpenError::Unusable(format!(
+                "{why}; run `{schema_command}` to see the privileges that the servers need"
             )));
         }
         if *refused.code() != SqlState::UNDEFINED_TABLE {
-            return Err(Unopened::Unusable(told(&missing)));
+            return Err(TableOpenError::Unusable(describe_error(&missing)));
         }
-        let made = session.run(&schema(table)).await;
+        let created = session.run(&schema(table)).await;
         // Another server may have created the table at the same time.
-        if session.run(&self.statements.look).await.is_ok() {
+        if session.run(&self.statements.probe).await.is_ok() {
             return Ok(());
         }
-        let why = told(&made.err().unwrap_or(missing));
-        Err(Unopened::Unusable(format!(
-            "the table {table} does not exist and could not be created: {why}; run `{by_hand}` to print the \
+        let why = describe_error(&created.err().unwrap_or(missing));
+        Err(TableOpenError::Unusable(format!(
+            "the table {table} does not exist and could not be created: {why}; run `{schema_command}` to print the \
              SQL that creates it"
         )))
     }
 
-    fn line(&self, space: Space) -> &Reconnecting {
+    fn connection(&self, space: Space) -> &Reconnecting {
         match space {
             Space::Log => &self.log,
             Space::Lease | Space::Snapshot => &self.rest,
@@ -162,30 +164,30 @@ impl Postgres {
     }
 
     /// Runs a statement and returns the number of rows affected.
-    async fn execute(&self, space: Space, statement: &str, params: &[Param<'_>]) -> Result<u64, Failed> {
-        let session = self.line(space).session(&self.login).await.map_err(Failed::NotSent)?;
-        session.answer(|client| client.execute_typed(statement, params)).await
+    async fn execute(&self, space: Space, statement: &str, params: &[Param<'_>]) -> Result<u64, DriverError> {
+        let session = self.connection(space).session(&self.login).await.map_err(DriverError::NotSent)?;
+        session.response(|client| client.execute_typed(statement, params)).await
     }
 }
 
 impl Driver for Postgres {
-    fn read(&self, space: Space, from: u64) -> BoxFuture<'_, Result<Page, Failed>> {
+    fn read(&self, space: Space, from: u64) -> BoxFuture<'_, Result<Page, DriverError>> {
         Box::pin(async move {
             let (number, from) = (space as i16, signed(from));
-            let session = self.line(space).session(&self.login).await.map_err(Failed::NotSent)?;
+            let session = self.connection(space).session(&self.login).await.map_err(DriverError::NotSent)?;
             let params: [Param<'_>; 2] = [(&number, Type::INT2), (&from, Type::INT8)];
-            let rows = session.answer(|client| client.query_typed(&self.statements.read, &params)).await?;
+            let rows = session.response(|client| client.query_typed(&self.statements.read, &params)).await?;
             let row = |row: &tokio_postgres::Row| {
                 let (at, tag): (i64, i64) = (row.get(0), row.get(1));
                 JournalRow { at: at.cast_unsigned(), tag: tag.cast_unsigned(), body: row.get(2) }
             };
             let rows: Vec<JournalRow> = rows.iter().map(row).collect();
             let bytes: usize = rows.iter().map(|row| row.body.len()).sum();
-            Ok(Page { more: rows.len() as i64 == PAGE_ROWS || bytes as i64 >= PAGE_BYTES, rows })
+            Ok(Page { more: rows.len() as i64 == MAX_PAGE_ROWS || bytes as i64 >= MAX_PAGE_BYTES, rows })
         })
     }
 
-    fn put(&self, space: Space, row: JournalRow, condition: If) -> BoxFuture<'_, Result<bool, Failed>> {
+    fn put(&self, space: Space, row: JournalRow, condition: If) -> BoxFuture<'_, Result<bool, DriverError>> {
         Box::pin(async move {
             let (number, at, tag) = (space as i16, signed(row.at), signed(row.tag));
             let (statement, other) = match condition {
@@ -200,7 +202,7 @@ impl Driver for Postgres {
         })
     }
 
-    fn remove(&self, space: Space, at: u64, tag: u64) -> BoxFuture<'_, Result<bool, Failed>> {
+    fn remove(&self, space: Space, at: u64, tag: u64) -> BoxFuture<'_, Result<bool, DriverError>> {
         Box::pin(async move {
             let (number, at, tag) = (space as i16, signed(at), signed(tag));
             let params: [Param<'_>; 3] = [(&number, Type::INT2), (&at, Type::INT8), (&tag, Type::INT8)];
@@ -208,7 +210,7 @@ impl Driver for Postgres {
         })
     }
 
-    fn trim(&self, space: Space, below: u64) -> BoxFuture<'_, Result<(), Failed>> {
+    fn trim(&self, space: Space, below: u64) -> BoxFuture<'_, Result<(), DriverError>> {
         Box::pin(async move {
             let (number, below) = (space as i16, signed(below));
             let params: [Param<'_>; 2] = [(&number, Type::INT2), (&below, Type::INT8)];

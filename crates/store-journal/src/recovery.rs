@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use tracing::{debug, error, warn};
 
 use crate::{
-    appender::{Appender, Draft, Placed, Trouble},
+    appender::{Appender, AppenderError, Draft, Placed},
     entry::{Entry, Unreadable},
     pieces,
     replica::Mark,
@@ -20,10 +20,10 @@ use crate::{
 
 /// A server that has not read the journal for this long cannot know whether other servers resumed and served clients in
 /// the meantime.
-pub(crate) const UNSEEN: Duration = Duration::from_millis(1_500);
+pub(crate) const MAX_VIEW_AGE: Duration = Duration::from_millis(1_500);
 
 /// The waiting period before a restore, during which no client is served.
-pub(crate) struct Pause {
+pub(crate) struct RecoveryWait {
     /// The time, on this server's clock, since which nothing has been appended to the journal.
     pub(crate) since: Instant,
     /// The last entry of the journal, including its tag. After a second loss, a different entry could have the same
@@ -33,10 +33,10 @@ pub(crate) struct Pause {
 
 impl Appender {
     /// Performs the next step of recovery, if commits have been lost.
-    pub(crate) async fn go_on_after_a_loss(&mut self) -> Result<(), Unreadable> {
+    pub(crate) async fn advance_recovery(&mut self) -> Result<(), Unreadable> {
         let (missing, suspended, last) = {
-            let seen = &mut *self.shared.seen();
-            seen.missing = seen.unsettled();
+            let seen = &mut *self.shared.applied();
+            seen.missing = seen.unresolved_missing();
             (seen.missing, seen.replica.suspended, seen.replica.last)
         };
         if let Some(missing) = missing.filter(|missing| suspended < Some(missing.clock)) {
@@ -51,19 +51,19 @@ impl Appender {
             self.pause = None;
             return Ok(());
         };
-        let silence = self.shared.seen().replica.state.silence(self.shared.settings.recovery.silence);
+        let silence = self.shared.applied().replica.state.silence(self.shared.settings.recovery.silence);
         let pause = self.pause.get_or_insert_with(|| {
             error!(
                 "the database has lost acknowledged commits; the cluster will resume from the remaining data \
                  in {silence:?}"
             );
-            Pause { since: Instant::now(), last }
+            RecoveryWait { since: Instant::now(), last }
         });
         if pause.last != last {
             // Another server is working on the recovery, so restart the waiting period.
-            *pause = Pause { since: Instant::now(), last };
+            *pause = RecoveryWait { since: Instant::now(), last };
         }
-        if pause.since.elapsed() < silence || self.looked.elapsed() > self.max_unseen() {
+        if pause.since.elapsed() < silence || self.caught_up_at.elapsed() > self.max_view_age() {
             return Ok(());
         }
         match self.restore(clock).await {
@@ -71,51 +71,51 @@ impl Appender {
                 warn!("recovered from lost commits; the cluster has resumed from the data that the database still has")
             }
             Ok(false) => (),
-            Err(Trouble::Failed(failed)) => debug!("cannot recover from lost commits yet: {failed}; retrying"),
-            Err(Trouble::Unreadable(unreadable)) => return Err(unreadable),
+            Err(AppenderError::Transient(failed)) => debug!("cannot recover from lost commits yet: {failed}; retrying"),
+            Err(AppenderError::Unreadable(unreadable)) => return Err(unreadable),
         }
         Ok(())
     }
 
     /// Returns [`MAX_VIEW_AGE`] scaled with the RPC timeout. Without scaling, a recovery could never finish on a slow
     /// database.
-    pub(crate) fn max_unseen(&self) -> Duration {
-        self.shared.settings.scale.apply(UNSEEN)
+    pub(crate) fn max_view_age(&self) -> Duration {
+        self.shared.settings.scale.apply(MAX_VIEW_AGE)
     }
 
     /// Restores the surviving state and reopens the store. Returns whether this server finished without another
     /// server's entry getting in between.
-    async fn restore(&mut self, least: u64) -> Result<bool, Trouble> {
+    async fn restore(&mut self, min_clock: u64) -> Result<bool, AppenderError> {
         let recovery = self.shared.settings.recovery;
-        let clock = least.max((recovery.clock)());
-        if !self.say(Entry::Restored { clock }).await? {
+        let clock = min_clock.max((recovery.clock)());
+        if !self.append_exclusively(Entry::Restored { clock }).await? {
             return Ok(false);
         }
-        let left = self.shared.seen().replica.state.read(&Prefixes::all());
-        let commits = (recovery.begin)(&left, clock).map_err(|why| Unreadable::Damaged { why })?;
+        let surviving = self.shared.applied().replica.state.read(&Prefixes::all());
+        let commits = (recovery.begin)(&surviving, clock).map_err(|why| Unreadable::Damaged { why })?;
         for commit in commits {
             let (pieces, last) = pieces::entries(vec![Command::Txn(commit)]);
             for entry in pieces.into_iter().chain([last]) {
-                if !self.say(entry).await? {
+                if !self.append_exclusively(entry).await? {
                     return Ok(false);
                 }
             }
         }
-        self.say(Entry::Resumed).await
+        self.append_exclusively(Entry::Resumed).await
     }
 
     /// Appends an entry directly after the last one that this server knows. Returns false if another entry is at or
     /// after that position, or if the write took so long that other servers may have resumed. The waiting period then
     /// starts again.
-    async fn say(&mut self, entry: Entry) -> Result<bool, Trouble> {
-        let until = self.until();
-        let (began, at) = (Instant::now(), self.shared.seen().replica.next());
-        match self.place(Draft::of(entry), until).await {
+    async fn append_exclusively(&mut self, entry: Entry) -> Result<bool, AppenderError> {
+        let deadline = self.deadline();
+        let (began, at) = (Instant::now(), self.shared.applied().replica.next());
+        match self.place(Draft::of(entry), deadline).await {
             Ok(Placed::Here(_)) => {
-                Ok(self.shared.seen().replica.next() == at + 1 && began.elapsed() <= self.max_unseen())
+                Ok(self.shared.applied().replica.next() == at + 1 && began.elapsed() <= self.max_view_age())
             }
             Ok(Placed::Taken(_)) => Ok(false),
-            Err(undone) => Err(undone.why),
+            Err(failure) => Err(failure.why),
         }
     }
 }

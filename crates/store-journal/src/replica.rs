@@ -8,9 +8,9 @@ use tenure_store::state::{Command, Reply, StoreState};
 use crate::entry::{Entry, decode};
 
 /// Number of recent entries whose tags are remembered. A database replica may lag by fewer entries than this.
-const RECENT: usize = 1_000;
+const MAX_RECENT_TAGS: usize = 1_000;
 /// Number of entries after which an incomplete set of pieces is discarded, because its writer is not going to finish.
-const LEFT_OVER: u64 = 10_000;
+const MAX_PIECE_AGE_ENTRIES: u64 = 10_000;
 
 /// Identifies an entry by its position in the log and its tag. The tag distinguishes it from any other entry that was
 /// ever at that position.
@@ -61,7 +61,7 @@ impl Replica {
     }
 
     /// Classifies rows read from [`Replica::resume_from`], given the first of them.
-    pub(crate) fn sequel(&self, first: Option<Mark>) -> Continuation {
+    pub(crate) fn continuation(&self, first: Option<Mark>) -> Continuation {
         match (self.last, first) {
             (None, None) => Continuation::Follows,
             (None, Some(first)) if first.at == 0 => Continuation::Follows,
@@ -77,22 +77,22 @@ impl Replica {
         debug_assert_eq!(mark.at, self.next(), "log entries must be applied without gaps");
         self.last = Some(mark);
         self.recent.push_back(mark.tag);
-        if self.recent.len() > RECENT {
+        if self.recent.len() > MAX_RECENT_TAGS {
             self.recent.pop_front();
         }
-        self.pieces.retain(|_, (first, _)| mark.at - *first < LEFT_OVER);
+        self.pieces.retain(|_, (first, _)| mark.at - *first < MAX_PIECE_AGE_ENTRIES);
         match entry {
-            Entry::Founded { cluster } => self.cluster = cluster,
+            Entry::Bootstrapped { cluster } => self.cluster = cluster,
             Entry::Commands(commands) => {
                 return commands.into_iter().map(|command| self.state.apply(command)).collect();
             }
             Entry::Piece { of, bytes } => {
                 self.pieces.entry(of).or_insert((mark.at, Vec::new())).1.extend(bytes);
             }
-            Entry::Whole { of, length } => {
-                let whole = self.pieces.remove(&of).filter(|(_, bytes)| bytes.len() == length);
+            Entry::PiecesComplete { of, length } => {
+                let joined = self.pieces.remove(&of).filter(|(_, bytes)| bytes.len() == length);
                 // If the pieces cannot be reassembled, every server skips these commands.
-                if let Some(Ok(Entry::Commands(commands))) = whole.map(|(_, bytes)| decode(&bytes)) {
+                if let Some(Ok(Entry::Commands(commands))) = joined.map(|(_, bytes)| decode(&bytes)) {
                     return commands.into_iter().map(|command| self.state.apply(command)).collect();
                 }
             }
@@ -112,15 +112,15 @@ impl Replica {
     /// Whether this history has moved past every revision and ID issued by the server that requires `clock` as the
     /// smallest restore clock.
     pub(crate) fn is_beyond(&self, clock: u64) -> bool {
-        self.state.least_clock() > clock
+        self.state.min_restore_clock() > clock
     }
 }
 
 /// Returns the approximate encoded size of a command, in bytes.
-pub(crate) fn weight(command: &Command) -> usize {
-    const NUMBERS: usize = 64;
+pub(crate) fn estimated_size(command: &Command) -> usize {
+    const OVERHEAD_BYTES: usize = 64;
     match command {
-        Command::Txn(txn) => NUMBERS + txn.size(),
-        Command::Grant { .. } | Command::Revoke(_) | Command::AllocateId => NUMBERS,
+        Command::Txn(txn) => OVERHEAD_BYTES + txn.size(),
+        Command::Grant { .. } | Command::Revoke(_) | Command::AllocateId => OVERHEAD_BYTES,
     }
 }

@@ -7,7 +7,7 @@ use tenure_store::{PROGRESS_INTERVAL, Snapshot, TimeoutScale, Txn};
 use crate::entry::Unreadable;
 
 /// The part of [`PROGRESS_INTERVAL`] that is reserved for a timer firing late.
-const TIMER_ALLOWANCE: Duration = Duration::from_millis(50);
+const MAX_TIMER_DELAY: Duration = Duration::from_millis(50);
 /// The default for [`Settings::request_timeout`].
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -19,14 +19,14 @@ pub struct Settings {
     /// The address at which other nodes reach the server.
     pub addr: String,
     /// How long a request is retried while the database does not respond.
-    pub patience: Duration,
+    pub request_timeout: Duration,
     /// Lengthens the intervals that assume a fast database. Set it with [`Settings::scaled`].
     pub scale: TimeoutScale,
     /// The interval between polls for other servers' writes and for expired leases. Idle watches receive the latest
     /// revision at the same interval. The default is 200 ms.
-    pub look: Duration,
+    pub poll_interval: Duration,
     /// The number of entries between two snapshots.
-    pub snapshot_every: u64,
+    pub entries_per_snapshot: u64,
     /// How to recover if the database loses commits.
     pub recovery: Recovery,
     /// Callbacks for events in the journal.
@@ -61,10 +61,10 @@ impl Settings {
         Settings {
             name: name.into(),
             addr: addr.into(),
-            patience: REQUEST_TIMEOUT,
+            request_timeout: REQUEST_TIMEOUT,
             scale: TimeoutScale::default(),
-            look: PROGRESS_INTERVAL - TIMER_ALLOWANCE,
-            snapshot_every: 10_000,
+            poll_interval: PROGRESS_INTERVAL - MAX_TIMER_DELAY,
+            entries_per_snapshot: 10_000,
             recovery,
             hooks: Hooks::default(),
         }
@@ -72,7 +72,7 @@ impl Settings {
 
     /// Scales all timeouts by `scale`.
     pub fn scaled(self, scale: TimeoutScale) -> Settings {
-        Settings { patience: scale.apply(REQUEST_TIMEOUT), scale, ..self }
+        Settings { request_timeout: scale.apply(REQUEST_TIMEOUT), scale, ..self }
     }
 }
 

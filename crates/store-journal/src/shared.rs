@@ -9,7 +9,7 @@ use tracing::warn;
 use crate::{
     database::Database,
     entry::Entry,
-    leases::Renewed,
+    leases::LeaseCache,
     replica::{Mark, Replica},
     settings::Settings,
 };
@@ -18,9 +18,9 @@ pub(crate) struct Shared {
     pub(crate) database: Database,
     pub(crate) settings: Settings,
     /// Wakes the appender when another server has appended an entry.
-    pub(crate) more: Notify,
-    pub(crate) renewed: Renewed,
-    seen: Mutex<AppliedState>,
+    pub(crate) wake_appender: Notify,
+    pub(crate) lease_cache: LeaseCache,
+    applied: Mutex<AppliedState>,
 }
 
 /// This server's copy of the state, and the watches on it.
@@ -51,24 +51,30 @@ pub(crate) struct Missing {
 }
 
 /// Returns a random number, for use as a unique tag or ID.
-pub(crate) fn draw() -> u64 {
+pub(crate) fn random_u64() -> u64 {
     getrandom::u64().expect("the operating system provides random numbers")
 }
 
 impl Shared {
     pub(crate) fn new(database: Database, settings: Settings) -> Shared {
-        Shared { database, settings, more: Notify::new(), renewed: Renewed::default(), seen: Mutex::default() }
+        Shared {
+            database,
+            settings,
+            wake_appender: Notify::new(),
+            lease_cache: LeaseCache::default(),
+            applied: Mutex::default(),
+        }
     }
 
-    pub(crate) fn seen(&self) -> MutexGuard<'_, AppliedState> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn applied(&self) -> MutexGuard<'_, AppliedState> {
+        self.applied.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 impl AppliedState {
     /// Returns `self` if clients may be served, or an error during recovery from lost commits.
     pub(crate) fn open(&mut self) -> Result<&mut AppliedState, Unavailable> {
-        match self.unsettled().is_some() || self.replica.suspended.is_some() {
+        match self.unresolved_missing().is_some() || self.replica.suspended.is_some() {
             false => Ok(self),
             true => Err(Unavailable {
                 why: "the database has lost acknowledged commits; the cluster will resume once no node can still \
@@ -79,35 +85,35 @@ impl AppliedState {
     }
 
     /// Returns the missing entries, unless the history has already moved past them.
-    pub(crate) fn unsettled(&self) -> Option<Missing> {
+    pub(crate) fn unresolved_missing(&self) -> Option<Missing> {
         self.missing.filter(|missing| !self.replica.is_beyond(missing.clock))
     }
 
     pub(crate) fn apply(&mut self, mark: Mark, entry: Entry) -> Vec<Reply> {
-        let again = matches!(entry, Entry::Restored { .. });
+        let is_restore = matches!(entry, Entry::Restored { .. });
         let replies = self.replica.apply(mark, entry);
         // If the missing entry reappears, nothing was lost. The earlier read went to a lagging replica.
         self.missing = self.missing.filter(|missing| missing.last != mark);
-        if again {
-            self.hub.cut();
+        if is_restore {
+            self.hub.close_all();
         }
-        self.tell_cluster();
+        self.publish_cluster_id();
         self.confirm_loss();
         replies
     }
 
     /// Replaces the replica, and interrupts all open watches.
     pub(crate) fn replace(&mut self, replica: Replica) {
-        self.hub.cut();
+        self.hub.close_all();
         self.replica = replica;
         self.missing = self.missing.filter(|missing| !self.replica.has(missing.last));
-        self.tell_cluster();
+        self.publish_cluster_id();
         self.confirm_loss();
     }
 
     /// Confirms a loss once the history has moved past the missing entry without containing it.
     fn confirm_loss(&mut self) {
-        if self.unsettled().is_none() {
+        if self.unresolved_missing().is_none() {
             let confirmed = self.before_missing.take().filter(|_| self.missing.is_some());
             // If a second loss follows before the first is taken, the earlier state is the more complete one.
             self.lost = self.lost.take().or(confirmed);
@@ -116,25 +122,25 @@ impl AppliedState {
 
     /// Publishes the cluster ID if it has changed. An empty journal has no ID, so nothing is published until the
     /// cluster is bootstrapped again.
-    fn tell_cluster(&self) {
+    fn publish_cluster_id(&self) {
         let known = self.replica.cluster;
-        self.cluster.send_if_modified(|told| known != 0 && std::mem::replace(told, known) != known);
+        self.cluster.send_if_modified(|published| known != 0 && std::mem::replace(published, known) != known);
     }
 
     /// Rolls back to `surviving`, the state that the database still has, and records the missing entries.
-    pub(crate) fn lose(&mut self, left: Replica) {
+    pub(crate) fn roll_back(&mut self, surviving: Replica) {
         let Some(last) = self.replica.last else { return };
         warn!(
             entry = last.at,
             "the last applied journal entry is missing from the database; either the database lost it or a \
              read went to a lagging replica"
         );
-        let known = Missing { last, clock: self.replica.state.least_clock(), cluster: self.replica.cluster };
-        let most = |missing: &Missing| (missing.clock, missing.last.at);
-        self.missing = self.missing.into_iter().chain([known]).max_by_key(most);
+        let known = Missing { last, clock: self.replica.state.min_restore_clock(), cluster: self.replica.cluster };
+        let recency = |missing: &Missing| (missing.clock, missing.last.at);
+        self.missing = self.missing.into_iter().chain([known]).max_by_key(recency);
         if self.missing == Some(known) {
             self.before_missing = Some(self.replica.state.read(&Prefixes::all()));
         }
-        self.replace(left);
+        self.replace(surviving);
     }
 }

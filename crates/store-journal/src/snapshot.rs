@@ -7,12 +7,12 @@ use tokio::time::Instant;
 use tracing::{debug, warn};
 
 use crate::{
-    appender::Trouble,
-    driver::{Failed, JournalRow, Space},
+    appender::AppenderError,
+    driver::{DriverError, JournalRow, Space},
     entry::{decode, encode},
     pieces::{self, SnapshotManifest},
     replica::Replica,
-    shared::{Shared, draw},
+    shared::{Shared, random_u64},
 };
 
 /// Saves a snapshot and trims the log. Every server calls this at the same entry with the same state, and only the
@@ -28,12 +28,12 @@ pub(crate) async fn save(shared: Arc<Shared>, mut replica: Replica) {
         Ok(false) => return,
         Err(failed) => return debug!("cannot save a snapshot of the journal: {failed}; skipping this snapshot"),
     }
-    let every = shared.settings.snapshot_every;
-    let former = replica.next().saturating_sub(every);
+    let interval = shared.settings.entries_per_snapshot;
+    let previous = replica.next().saturating_sub(interval);
     let trims = [
         // Keep the last entry of the previous snapshot, which proves that the snapshot belongs to this log.
-        (Space::Log, former.saturating_sub(1)),
-        (Space::Snapshot, pieces::of_snapshot(former)),
+        (Space::Log, previous.saturating_sub(1)),
+        (Space::Snapshot, pieces::first_snapshot_row(previous)),
     ];
     for (space, below) in trims {
         if let Err(failed) = shared.database.trim(space, below).await {
@@ -43,42 +43,42 @@ pub(crate) async fn save(shared: Arc<Shared>, mut replica: Replica) {
 }
 
 /// Writes a snapshot. Returns whether this server wrote all of it and it still matches the log.
-async fn write(shared: &Shared, replica: &Replica) -> Result<bool, Failed> {
-    let until = || Instant::now() + shared.settings.patience;
-    let (at, tag) = (pieces::of_snapshot(replica.next()), draw());
-    let there = shared.database.read(Space::Snapshot, at, until()).await?;
+async fn write(shared: &Shared, replica: &Replica) -> Result<bool, DriverError> {
+    let deadline = || Instant::now() + shared.settings.request_timeout;
+    let (at, tag) = (pieces::first_snapshot_row(replica.next()), random_u64());
+    let there = shared.database.read(Space::Snapshot, at, deadline()).await?;
     if there.rows.first().is_some_and(|row| row.at == at) {
         return Ok(false);
     }
     let bytes = encode(replica);
-    let parcel = SnapshotManifest::of(&bytes, at + 1, tag);
-    let head = JournalRow { at, tag, body: encode(&parcel) };
-    Ok(shared.database.add(Space::Snapshot, head, until()).await?
-        && parcel.write(&bytes, &shared.database, until).await?
+    let manifest = SnapshotManifest::of(&bytes, at + 1, tag);
+    let head = JournalRow { at, tag, body: encode(&manifest) };
+    Ok(shared.database.add(Space::Snapshot, head, deadline()).await?
+        && manifest.write(&bytes, &shared.database, deadline).await?
         && is_of_this_log(shared, replica).await?)
 }
 
 /// Whether the log contains the last entry of `replica`. This check works because the log is kept from the previous
 /// snapshot onwards.
-async fn is_of_this_log(shared: &Shared, replica: &Replica) -> Result<bool, Failed> {
+async fn is_of_this_log(shared: &Shared, replica: &Replica) -> Result<bool, DriverError> {
     let Some(last) = replica.last else { return Ok(false) };
-    let page = shared.database.read(Space::Log, last.at, Instant::now() + shared.settings.patience).await?;
+    let page = shared.database.read(Space::Log, last.at, Instant::now() + shared.settings.request_timeout).await?;
     Ok(page.rows.first().is_some_and(|row| (row.at, row.tag) == (last.at, last.tag)))
 }
 
 /// Loads the newest complete snapshot that ends before the entry `before`. Skips snapshots that do not match the log,
 /// since a delayed write can store a snapshot of history that the database has lost.
-pub(crate) async fn newest(shared: &Shared, before: u64) -> Result<Option<Replica>, Trouble> {
-    let until = || Instant::now() + shared.settings.patience;
+pub(crate) async fn newest(shared: &Shared, before: u64) -> Result<Option<Replica>, AppenderError> {
+    let deadline = || Instant::now() + shared.settings.request_timeout;
     let (mut heads, mut from) = (Vec::new(), 0);
-    while let Some(row) = shared.database.read(Space::Snapshot, from, until()).await?.rows.into_iter().next() {
+    while let Some(row) = shared.database.read(Space::Snapshot, from, deadline()).await?.rows.into_iter().next() {
         from = pieces::after_snapshot(row.at);
         heads.push(row);
     }
     let fits = |head: &JournalRow| pieces::is_head(head.at) && pieces::entry_after(head.at) <= before;
     for head in heads.into_iter().rev().filter(fits) {
-        let parcel: SnapshotManifest = decode(&head.body)?;
-        if let Some(bytes) = parcel.read(&shared.database, until).await? {
+        let manifest: SnapshotManifest = decode(&head.body)?;
+        if let Some(bytes) = manifest.read(&shared.database, deadline).await? {
             let replica = decode(&bytes)?;
             if is_of_this_log(shared, &replica).await? {
                 return Ok(Some(replica));

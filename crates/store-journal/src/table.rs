@@ -7,10 +7,10 @@ use std::{
 
 use futures_util::future::{BoxFuture, ready};
 
-use crate::driver::{BODY_MAX, Driver, Failed, If, JournalRow, Page, Space};
+use crate::driver::{Driver, DriverError, If, JournalRow, MAX_BODY_BYTES, Page, Space};
 
 /// Maximum number of rows in a page. It is small so that tests exercise paging.
-const PAGE: usize = 100;
+const MAX_PAGE_ROWS: usize = 100;
 
 /// All rows of a table. Cloning makes an independent copy.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -24,8 +24,9 @@ impl MemoryTable {
             tag: *tag,
             body: body.clone(),
         };
-        let rows: Vec<JournalRow> = self.0.range((space, from)..=(space, u64::MAX)).take(PAGE).map(row).collect();
-        Page { more: rows.len() == PAGE, rows }
+        let rows: Vec<JournalRow> =
+            self.0.range((space, from)..=(space, u64::MAX)).take(MAX_PAGE_ROWS).map(row).collect();
+        Page { more: rows.len() == MAX_PAGE_ROWS, rows }
     }
 
     /// See [`Driver::put`].
@@ -33,7 +34,7 @@ impl MemoryTable {
     /// # Panics
     /// Panics if the row's body exceeds the size that real databases accept.
     pub fn put(&mut self, space: Space, row: JournalRow, condition: If) -> bool {
-        assert!(row.body.len() <= BODY_MAX, "a row of {} bytes exceeds the size limit", row.body.len());
+        assert!(row.body.len() <= MAX_BODY_BYTES, "a row of {} bytes exceeds the size limit", row.body.len());
         let holds = match condition {
             If::Absent => self.tag(space, row.at).is_none(),
             If::After(tag) => {
@@ -79,19 +80,19 @@ impl SharedTable {
 }
 
 impl Driver for SharedTable {
-    fn read(&self, space: Space, from: u64) -> BoxFuture<'_, Result<Page, Failed>> {
+    fn read(&self, space: Space, from: u64) -> BoxFuture<'_, Result<Page, DriverError>> {
         Box::pin(ready(Ok(self.rows().read(space, from))))
     }
 
-    fn put(&self, space: Space, row: JournalRow, condition: If) -> BoxFuture<'_, Result<bool, Failed>> {
+    fn put(&self, space: Space, row: JournalRow, condition: If) -> BoxFuture<'_, Result<bool, DriverError>> {
         Box::pin(ready(Ok(self.rows().put(space, row, condition))))
     }
 
-    fn remove(&self, space: Space, at: u64, tag: u64) -> BoxFuture<'_, Result<bool, Failed>> {
+    fn remove(&self, space: Space, at: u64, tag: u64) -> BoxFuture<'_, Result<bool, DriverError>> {
         Box::pin(ready(Ok(self.rows().remove(space, at, tag))))
     }
 
-    fn trim(&self, space: Space, below: u64) -> BoxFuture<'_, Result<(), Failed>> {
+    fn trim(&self, space: Space, below: u64) -> BoxFuture<'_, Result<(), DriverError>> {
         self.rows().trim(space, below);
         Box::pin(ready(Ok(())))
     }

@@ -7,7 +7,7 @@
 //! tenure_store::contract! { #[tokio::test] MyBench::fresh().await }
 //! ```
 //!
-//! This generates one test per guarantee, named after it. [`PROMISES`] lists the same tests as data, for other test
+//! This generates one test per guarantee, named after it. [`CONTRACT_TESTS`] lists the same tests as data, for other test
 //! runners. The suite needs no runtime of its own: it spawns no tasks, and sleeps only through [`Bench::pass`].
 
 use std::{future::poll_fn, sync::Arc, task::Poll, time::Duration};
@@ -28,9 +28,9 @@ pub use reads::*;
 pub use watches::*;
 
 /// Maximum time that the suite waits for an expected event, measured by [`Bench::pass`].
-pub const PATIENCE: Duration = Duration::from_secs(20);
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval at which the suite advances the clock while it waits.
-const STEP: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The test harness for an engine. The store must start empty, and only the suite may use it.
 pub trait Bench: Send + Sync {
@@ -57,20 +57,20 @@ pub trait Bench: Send + Sync {
     fn compact(&self) -> BoxFuture<'_, ()>;
 
     /// Makes the next commit through [`Bench::store`] take effect but lose its response.
-    fn lose_next_answer(&self);
+    fn lose_next_response(&self);
 }
 
 /// One test of the contract suite.
 #[derive(Clone, Copy)]
-pub struct ContractPromise {
+pub struct ContractTest {
     /// The name of the test function, which states the guarantee.
     pub name: &'static str,
     /// Runs the test on a fresh bench. Panics with a description if the guarantee is violated.
-    pub judge: for<'b> fn(&'b dyn Bench) -> BoxFuture<'b, ()>,
+    pub run: for<'b> fn(&'b dyn Bench) -> BoxFuture<'b, ()>,
 }
 
 /// All tests of the contract suite.
-pub const PROMISES: &[ContractPromise] = crate::contract!(table);
+pub const CONTRACT_TESTS: &[ContractTest] = crate::contract!(table);
 
 /// Generates one test per guarantee: `contract! { #[tokio::test] fresh_bench().await }`. The expression is evaluated
 /// once in each test's async body, and must produce a [`Bench`](crate::contract::Bench).
@@ -109,7 +109,7 @@ macro_rules! contract {
         a_renewal_carries_the_committed_revision
         a_lease_id_is_never_given_twice
     } };
-    (@ table ; $($promise:ident)*) => { &[$(ContractPromise { name: stringify!($promise), judge: |bench| Box::pin($promise(bench)) }),*] };
+    (@ table ; $($promise:ident)*) => { &[$(ContractTest { name: stringify!($promise), run: |bench| Box::pin($promise(bench)) }),*] };
     (@ tests [$test:meta] [$fresh:expr] ; $($promise:ident)*) => { $(
         #[$test]
         async fn $promise() {
@@ -167,7 +167,7 @@ async fn grant(bench: &dyn Bench, ttl: Duration) -> LeaseId {
 }
 
 /// Yields once, so that futures joined with the current one can interleave with it.
-async fn let_others_run() {
+async fn yield_now() {
     let mut waited = false;
     poll_fn(|context| {
         if std::mem::replace(&mut waited, true) {

@@ -11,38 +11,38 @@ use std::{
 };
 
 use crate::{Change, Key, Revision, Watch, prefixes::Prefixes, state::StoreState};
-use queue::{Queue, Reader, list, whole_revisions};
+use queue::{Queue, Reader, batch_by_revision, list};
 
 mod queue;
 
-pub use queue::{BATCH_WEIGHT, CHANGE_WEIGHT, QUEUE_WEIGHT_MAX};
+pub use queue::{BATCH_WEIGHT, CHANGE_WEIGHT, MAX_QUEUE_WEIGHT};
 
 /// Delivers changes to the open watches of one engine.
 #[derive(Default)]
 pub struct WatchHub {
-    feeds: BTreeMap<FeedId, Feed>,
-    wanted: Wanted,
+    subscriptions: BTreeMap<SubscriptionId, Subscription>,
+    index: PrefixIndex,
     published: Revision,
-    last_feed: u64,
+    last_subscription: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct FeedId(u64);
+struct SubscriptionId(u64);
 
 /// The hub's side of one watch. Dropping it closes the watch.
-struct Feed {
+struct Subscription {
     queue: Weak<Queue>,
     prefixes: Prefixes,
     /// The revision up to which all changes have been queued for the reader.
-    told: Revision,
+    delivered: Revision,
     stalled: bool,
 }
 
 /// An index from key prefixes to watches. Finding the watches for a key costs one lookup per distinct prefix length,
 /// rather than one per watch.
 #[derive(Default)]
-struct Wanted {
-    by_prefix: HashMap<Key, Vec<FeedId>>,
+struct PrefixIndex {
+    by_prefix: HashMap<Key, Vec<SubscriptionId>>,
     lengths: BTreeMap<usize, usize>,
 }
 
@@ -56,12 +56,12 @@ impl WatchHub {
     /// was installed, closes every watch.
     pub fn publish(&mut self, state: &StoreState) {
         let since = std::mem::replace(&mut self.published, state.revision());
-        if since == self.published || self.feeds.is_empty() {
+        if since == self.published || self.subscriptions.is_empty() {
             return;
         }
         match state.changes_since(since, &Prefixes::all()) {
             Some(changes) => self.feed(changes),
-            None => self.cut(),
+            None => self.close_all(),
         }
     }
 
@@ -73,77 +73,82 @@ impl WatchHub {
         let prefixes = Prefixes::new(prefixes);
         let replay = from.and_then(|seen| state.changes_since(seen, &prefixes));
         let opening = match replay {
-            Some(changes) => whole_revisions(changes, state.revision()),
+            Some(changes) => batch_by_revision(changes, state.revision()),
             None => list(state, &prefixes),
         };
         let queue = Arc::new(Queue::opened_with(opening));
-        self.register(Feed { queue: Arc::downgrade(&queue), prefixes, told: state.revision(), stalled: false });
+        self.register(Subscription {
+            queue: Arc::downgrade(&queue),
+            prefixes,
+            delivered: state.revision(),
+            stalled: false,
+        });
         Box::new(Reader(queue))
     }
 
     /// Sends the latest revision to every watch that has not received it. Call this every
     /// [`PROGRESS_INTERVAL`](crate::PROGRESS_INTERVAL), so that an idle reader can tell that its watch is not stalled.
     pub fn tick(&mut self) {
-        let behind: Vec<FeedId> =
-            self.feeds.iter().filter(|(_, feed)| feed.is_behind(self.published)).map(|(id, _)| *id).collect();
+        let behind: Vec<SubscriptionId> =
+            self.subscriptions.iter().filter(|(_, feed)| feed.is_behind(self.published)).map(|(id, _)| *id).collect();
         for id in behind {
-            self.push(id, whole_revisions(Vec::new(), self.published));
+            self.push(id, batch_by_revision(Vec::new(), self.published));
         }
     }
 
     /// Closes every watch. Readers still receive the changes that are already queued.
-    pub fn cut(&mut self) {
-        self.feeds.clear();
-        self.wanted = Wanted::default();
+    pub fn close_all(&mut self) {
+        self.subscriptions.clear();
+        self.index = PrefixIndex::default();
     }
 
     /// Stalls every open watch: it stays open but receives nothing more. For testing readers.
     pub fn stall(&mut self) {
-        self.feeds.values_mut().for_each(|feed| feed.stalled = true);
+        self.subscriptions.values_mut().for_each(|feed| feed.stalled = true);
     }
 
     /// Returns the number of open watches.
     pub fn watches(&self) -> usize {
-        self.feeds.len()
+        self.subscriptions.len()
     }
 
     fn feed(&mut self, changes: Vec<Change>) {
-        let mut shares: BTreeMap<FeedId, Vec<Change>> = BTreeMap::new();
+        let mut shares: BTreeMap<SubscriptionId, Vec<Change>> = BTreeMap::new();
         for change in changes {
-            for id in change.key().into_iter().flat_map(|key| self.wanted.by(key)) {
+            for id in change.key().into_iter().flat_map(|key| self.index.matching(key)) {
                 shares.entry(id).or_default().push(change.clone());
             }
         }
         for (id, share) in shares {
-            self.push(id, whole_revisions(share, self.published));
+            self.push(id, batch_by_revision(share, self.published));
         }
     }
 
-    fn push(&mut self, id: FeedId, batches: Vec<Vec<Change>>) {
-        let Some(feed) = self.feeds.get_mut(&id) else { return };
-        feed.told = self.published;
+    fn push(&mut self, id: SubscriptionId, batches: Vec<Vec<Change>>) {
+        let Some(feed) = self.subscriptions.get_mut(&id) else { return };
+        feed.delivered = self.published;
         if !feed.push(batches) {
             self.end(id);
         }
     }
 
-    fn register(&mut self, feed: Feed) {
-        self.last_feed += 1;
-        let id = FeedId(self.last_feed);
-        self.wanted.add(id, &feed.prefixes);
-        self.feeds.insert(id, feed);
+    fn register(&mut self, feed: Subscription) {
+        self.last_subscription += 1;
+        let id = SubscriptionId(self.last_subscription);
+        self.index.add(id, &feed.prefixes);
+        self.subscriptions.insert(id, feed);
     }
 
-    fn end(&mut self, id: FeedId) {
-        if let Some(feed) = self.feeds.remove(&id) {
-            self.wanted.remove(id, &feed.prefixes);
+    fn end(&mut self, id: SubscriptionId) {
+        if let Some(feed) = self.subscriptions.remove(&id) {
+            self.index.remove(id, &feed.prefixes);
         }
     }
 }
 
-impl Feed {
+impl Subscription {
     fn is_behind(&self, published: Revision) -> bool {
-        self.told < published || self.queue.strong_count() == 0
+        self.delivered < published || self.queue.strong_count() == 0
     }
 
     /// Queues batches for the reader. Returns whether the watch is still open.
@@ -152,7 +157,7 @@ impl Feed {
     }
 }
 
-impl Drop for Feed {
+impl Drop for Subscription {
     fn drop(&mut self) {
         if let Some(queue) = self.queue.upgrade() {
             queue.end();
@@ -160,15 +165,15 @@ impl Drop for Feed {
     }
 }
 
-impl Wanted {
-    fn add(&mut self, id: FeedId, prefixes: &Prefixes) {
+impl PrefixIndex {
+    fn add(&mut self, id: SubscriptionId, prefixes: &Prefixes) {
         for prefix in prefixes.iter() {
             self.by_prefix.entry(prefix.clone()).or_default().push(id);
             *self.lengths.entry(prefix.len()).or_default() += 1;
         }
     }
 
-    fn remove(&mut self, id: FeedId, prefixes: &Prefixes) {
+    fn remove(&mut self, id: SubscriptionId, prefixes: &Prefixes) {
         for prefix in prefixes.iter() {
             if let Some(ids) = self.by_prefix.get_mut(prefix) {
                 ids.retain(|other| *other != id);
@@ -186,7 +191,7 @@ impl Wanted {
     }
 
     /// Returns the watches that cover a key. Each appears once, because no watch has overlapping prefixes.
-    fn by<'a>(&'a self, key: &'a Key) -> impl Iterator<Item = FeedId> + 'a {
+    fn matching<'a>(&'a self, key: &'a Key) -> impl Iterator<Item = SubscriptionId> + 'a {
         let starts = self.lengths.keys().map_while(|length| (*length <= key.len()).then_some(*length));
         starts.filter_map(|length| self.by_prefix.get(key.get(..length)?)).flatten().copied()
     }
@@ -250,8 +255,8 @@ mod tests {
         let (mut state, mut hub) = (StoreState::new(), WatchHub::new());
         let mut slow = hub.open(&state, keys(&["a"]), None);
         let mut other = hub.open(&state, keys(&["b"]), None);
-        let large = vec![0; crate::VALUE_MAX];
-        for _ in 0..=QUEUE_WEIGHT_MAX / large.len() {
+        let large = vec![0; crate::MAX_VALUE_BYTES];
+        for _ in 0..=MAX_QUEUE_WEIGHT / large.len() {
             put(&mut state, "a", &large);
             hub.publish(&state);
         }
@@ -264,8 +269,8 @@ mod tests {
     fn a_reader_that_keeps_up_may_hear_any_amount() {
         let (mut state, mut hub) = (StoreState::new(), WatchHub::new());
         let mut watch = hub.open(&state, keys(&["a"]), None);
-        let large = vec![0; crate::VALUE_MAX];
-        for _ in 0..=2 * QUEUE_WEIGHT_MAX / large.len() {
+        let large = vec![0; crate::MAX_VALUE_BYTES];
+        for _ in 0..=2 * MAX_QUEUE_WEIGHT / large.len() {
             put(&mut state, "a", &large);
             hub.publish(&state);
             assert!(ready(&mut watch).flatten().is_some());
@@ -290,7 +295,7 @@ mod tests {
         put(&mut state, "a", b"1");
         hub.publish(&state);
         hub.tick();
-        assert_eq!((hub.watches(), hub.wanted.by_prefix.len(), hub.wanted.lengths.len()), (0, 0, 0));
+        assert_eq!((hub.watches(), hub.index.by_prefix.len(), hub.index.lengths.len()), (0, 0, 0));
     }
 
     #[test]
@@ -312,11 +317,11 @@ mod tests {
             put(&mut state, &format!("k{n:05}"), &[0; BATCH_WEIGHT / 10]);
         }
         let mut watch = hub.open(&state, keys(&["k"]), None);
-        let heard = drain(&mut watch);
-        assert!(heard.len() > 5 && heard.iter().all(|piece| piece.len() < 20));
-        let heard = heard.concat();
-        assert_eq!(heard.len(), 102);
-        assert_eq!((heard.first(), heard.last()), (Some(&Change::Begin), Some(&Change::Ready(state.revision()))));
+        let received = drain(&mut watch);
+        assert!(received.len() > 5 && received.iter().all(|piece| piece.len() < 20));
+        let received = received.concat();
+        assert_eq!(received.len(), 102);
+        assert_eq!((received.first(), received.last()), (Some(&Change::Begin), Some(&Change::Ready(state.revision()))));
     }
 
     #[test]
@@ -327,14 +332,14 @@ mod tests {
             drop(state.apply(Command::Txn(both)));
         }
         let mut watch = hub.open(&state, keys(&["a", "b"]), Some(Revision(0)));
-        let heard = drain(&mut watch);
-        assert!(heard.len() > 5);
-        for batch in &heard {
+        let received = drain(&mut watch);
+        assert!(received.len() > 5);
+        for batch in &received {
             let (last, changes) = batch.split_last().expect("a batch is never empty");
             assert!(matches!(last, Change::At(_)));
             assert_eq!((changes.len() % 2, changes.last().and_then(Change::revision)), (0, last.revision()));
         }
-        assert_eq!(heard.concat().iter().filter(|change| change.key().is_some()).count(), 100);
+        assert_eq!(received.concat().iter().filter(|change| change.key().is_some()).count(), 100);
     }
 
     fn drain(watch: &mut Box<dyn Watch>) -> Vec<Vec<Change>> {

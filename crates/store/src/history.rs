@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 use crate::{Change, Revision, prefixes::Prefixes};
 
 /// Maximum number of changes kept in the history.
-pub const HISTORY_CHANGES_MAX: usize = 16 * 1024;
+pub const MAX_HISTORY_CHANGES: usize = 16 * 1024;
 /// Maximum bytes of keys and values kept in the history. A single larger commit is still kept complete.
-pub const HISTORY_BYTES_MAX: usize = 16 * 1024 * 1024;
+pub const MAX_HISTORY_BYTES: usize = 16 * 1024 * 1024;
 
 /// A bounded ring buffer of changes. It evicts complete revisions, oldest first, and never the latest one. Eviction
 /// depends on size rather than time, so all replicas evict the same changes.
@@ -56,7 +56,7 @@ impl History {
     }
 
     fn is_full(&self) -> bool {
-        self.changes.len() > HISTORY_CHANGES_MAX || self.bytes > HISTORY_BYTES_MAX
+        self.changes.len() > MAX_HISTORY_CHANGES || self.bytes > MAX_HISTORY_BYTES
     }
 
     fn oldest(&self) -> Option<Revision> {
@@ -84,11 +84,11 @@ mod tests {
     #[test]
     fn a_full_history_forgets_whole_revisions_and_says_so() {
         let mut history = History::default();
-        for at in 1..=(HISTORY_CHANGES_MAX as u64) {
+        for at in 1..=(MAX_HISTORY_CHANGES as u64) {
             history.record(Revision(at), [gone("a", at), gone("b", at)]);
         }
         let floor = history.floor();
-        assert_eq!(history.changes.len(), HISTORY_CHANGES_MAX);
+        assert_eq!(history.changes.len(), MAX_HISTORY_CHANGES);
         assert_eq!(history.since(Revision(floor.0 - 1), &Prefixes::all()), None);
         assert_eq!(history.since(floor, &Prefixes::all()).map(|all| all[0].clone()), Some(gone("a", floor.0 + 1)));
     }
@@ -97,8 +97,8 @@ mod tests {
     fn one_commit_larger_than_the_ring_is_kept_whole() {
         let mut history = History::default();
         history.record(Revision(1), [gone("small", 1)]);
-        history.record(Revision(2), (0..HISTORY_CHANGES_MAX + 7).map(|n| gone(&format!("k{n}"), 2)));
-        assert_eq!(history.since(Revision(1), &Prefixes::all()).map(|all| all.len()), Some(HISTORY_CHANGES_MAX + 7));
+        history.record(Revision(2), (0..MAX_HISTORY_CHANGES + 7).map(|n| gone(&format!("k{n}"), 2)));
+        assert_eq!(history.since(Revision(1), &Prefixes::all()).map(|all| all.len()), Some(MAX_HISTORY_CHANGES + 7));
         assert_eq!(history.since(Revision(0), &Prefixes::all()), None);
     }
 }

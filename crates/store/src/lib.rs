@@ -85,7 +85,9 @@ pub use change::Change;
 pub use entry::{Entry, Key, Revision, Snapshot, Value};
 pub use lease::{LeaseId, Renewal};
 pub use timeout::TimeoutScale;
-pub use txn::{Committed, Guard, KEY_MAX, Op, TXN_BYTES_MAX, TXN_GUARDS_MAX, TXN_OPS_MAX, Txn, Unavailable, VALUE_MAX};
+pub use txn::{
+    Committed, Guard, MAX_KEY_BYTES, MAX_TXN_BYTES, MAX_TXN_GUARDS, MAX_TXN_OPS, MAX_VALUE_BYTES, Op, Txn, Unavailable,
+};
 
 /// Maximum interval at which an engine reports the latest revision to an idle watch. Each engine sets its timer from
 /// this value. A reader may treat a watch as stalled if, after several intervals, it is still behind the revision

@@ -26,11 +26,11 @@ pub struct Memory(Arc<Mutex<Inner>>);
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum InjectedFault {
     /// The commit is rejected: it returns [`Committed::Unavailable`] and is not applied.
-    Turned,
+    Rejected,
     /// The request is lost: the commit returns [`Committed::Unknown`] and is not applied.
     LostRequest,
     /// The response is lost: the commit returns [`Committed::Unknown`] but is applied.
-    LostAnswer,
+    LostResponse,
     /// The request is delayed: the commit returns [`Committed::Unknown`] and is applied at the next
     /// [`Memory::advance`].
     Late,
@@ -89,7 +89,7 @@ impl Memory {
 
     /// Closes every watch, as if the server had shut down.
     pub fn cut_watches(&self) {
-        self.inner().hub.cut();
+        self.inner().hub.close_all();
     }
 
     /// Stalls every open watch: it stays open but receives nothing more.
@@ -132,11 +132,11 @@ impl Inner {
         }
         let Some(fault) = self.faults.pop_front() else { return self.apply(command).committed() };
         match fault {
-            InjectedFault::Turned => {
+            InjectedFault::Rejected => {
                 return Committed::Unavailable(Unavailable { why: "commit rejected by an injected fault".into() });
             }
             InjectedFault::LostRequest => (),
-            InjectedFault::LostAnswer => drop(self.apply(command)),
+            InjectedFault::LostResponse => drop(self.apply(command)),
             InjectedFault::Late => self.late.push(command),
         }
         Committed::Unknown(format!("no response because of an injected fault ({fault:?})"))
@@ -178,7 +178,7 @@ impl Inner {
     }
 
     fn restore(&mut self, backup: StoreState) {
-        self.hub.cut();
+        self.hub.close_all();
         self.hub = WatchHub::default();
         self.deadlines.clear();
         self.late.clear();
@@ -187,7 +187,7 @@ impl Inner {
 
     fn outage(&mut self, down: bool) {
         self.down = down;
-        self.hub.cut();
+        self.hub.close_all();
         let leases: Vec<LeaseId> = self.deadlines.keys().copied().collect();
         for lease in leases {
             self.extend(lease);
@@ -254,7 +254,7 @@ mod tests {
     #[test]
     fn each_fault_answers_as_told_and_does_what_it_says() {
         let memory = Memory::new();
-        [InjectedFault::Turned, InjectedFault::LostRequest, InjectedFault::LostAnswer, InjectedFault::Late]
+        [InjectedFault::Rejected, InjectedFault::LostRequest, InjectedFault::LostResponse, InjectedFault::Late]
             .iter()
             .for_each(|f| memory.fail_next(*f));
         assert!(matches!(put(&memory, "turned"), Committed::Unavailable(_)));

@@ -20,7 +20,7 @@ use crate::{
 
 /// Upper bound on the revisions, leases or IDs that any store issues per second. A restored backup continues from this
 /// value times the Unix time in seconds. Revisions still stay exact as JSON numbers for centuries.
-pub const RESTORE_PACE: u64 = 1_000_000;
+pub const MAX_IDS_PER_SECOND: u64 = 1_000_000;
 
 /// A command that changes the state.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -130,7 +130,7 @@ impl StoreState {
     /// `clock` is the wall-clock time of the restore, in Unix seconds. It is needed because nothing in a backup
     /// increases from one restore to the next.
     pub fn restore(&mut self, clock: u64) {
-        let beyond = |last: u64| clock.saturating_mul(RESTORE_PACE).max(last + RESTORE_PACE);
+        let beyond = |last: u64| clock.saturating_mul(MAX_IDS_PER_SECOND).max(last + MAX_IDS_PER_SECOND);
         self.revision.0 = beyond(self.revision.0);
         self.last_lease = beyond(self.last_lease);
         self.last_id = beyond(self.last_id);
@@ -143,8 +143,8 @@ impl StoreState {
 
     /// Returns the smallest `clock` with which a [restore](StoreState::restore) of any older copy reissues no revision
     /// or ID that this state has issued.
-    pub fn least_clock(&self) -> u64 {
-        self.revision.0.max(self.last_lease).max(self.last_id) / RESTORE_PACE + 1
+    pub fn min_restore_clock(&self) -> u64 {
+        self.revision.0.max(self.last_lease).max(self.last_id) / MAX_IDS_PER_SECOND + 1
     }
 
     /// Returns the TTL of a lease, or `None` if the lease does not exist.
@@ -182,8 +182,8 @@ impl StoreState {
     }
 
     fn commit(&mut self, txn: Txn) -> Committed {
-        if let Some(complaint) = txn.complaint() {
-            return Committed::Unavailable(complaint);
+        if let Some(error) = txn.validation_error() {
+            return Committed::Unavailable(error);
         }
         if let Some(guard) = self.failing_guard(&txn) {
             return Committed::Refused(guard.clone());
@@ -216,12 +216,12 @@ impl StoreState {
 
     fn write_one(&mut self, op: Op, at: Revision) -> Option<Change> {
         let before = self.entries.remove(op.key());
-        self.untie(before.as_ref());
+        self.detach_from_lease(before.as_ref());
         match op {
             Op::Put(key, value, lease) => {
                 let created = before.map_or(at, |entry| entry.created);
                 let entry = Entry { key, value, created, modified: at, lease };
-                self.tie(&entry);
+                self.attach_to_lease(&entry);
                 self.entries.insert(entry.key.clone(), entry.clone());
                 Some(Change::Put(entry))
             }
@@ -229,13 +229,13 @@ impl StoreState {
         }
     }
 
-    fn tie(&mut self, entry: &Entry) {
+    fn attach_to_lease(&mut self, entry: &Entry) {
         if let Some(lease) = entry.lease.and_then(|id| self.leases.get_mut(&id)) {
             lease.keys.insert(entry.key.clone());
         }
     }
 
-    fn untie(&mut self, entry: Option<&Entry>) {
+    fn detach_from_lease(&mut self, entry: Option<&Entry>) {
         let Some(entry) = entry else { return };
         if let Some(lease) = entry.lease.and_then(|id| self.leases.get_mut(&id)) {
             lease.keys.remove(&entry.key);

@@ -7,15 +7,15 @@ use serde::{Deserialize, Serialize};
 use crate::{Entry, Key, LeaseId, Revision, Value};
 
 /// Maximum length of a key, in bytes.
-pub const KEY_MAX: usize = 512;
+pub const MAX_KEY_BYTES: usize = 512;
 /// Maximum size of a value, in bytes.
-pub const VALUE_MAX: usize = 512 * 1024;
+pub const MAX_VALUE_BYTES: usize = 512 * 1024;
 /// Maximum number of operations in one commit. This is etcd's default limit, and every engine enforces it.
-pub const TXN_OPS_MAX: usize = 128;
+pub const MAX_TXN_OPS: usize = 128;
 /// Maximum number of guards in one commit.
-pub const TXN_GUARDS_MAX: usize = 256;
+pub const MAX_TXN_GUARDS: usize = 256;
 /// Maximum bytes of keys and values in one commit. This is below etcd's default request limit.
-pub const TXN_BYTES_MAX: usize = 1024 * 1024;
+pub const MAX_TXN_BYTES: usize = 1024 * 1024;
 
 /// A precondition of a transaction. It is plain data, so engines, simulators and log lines all use the same value. It
 /// is evaluated against the state before the transaction's own operations.
@@ -118,37 +118,40 @@ impl Txn {
     /// Whether this transaction and `more` together stay within the limits of one commit. For callers that batch
     /// transactions.
     pub fn has_room_for(&self, more: &Txn) -> bool {
-        self.ops.len() + more.ops.len() <= TXN_OPS_MAX
-            && self.guards.len() + more.guards.len() <= TXN_GUARDS_MAX
-            && self.size() + more.size() <= TXN_BYTES_MAX
+        self.ops.len() + more.ops.len() <= MAX_TXN_OPS
+            && self.guards.len() + more.guards.len() <= MAX_TXN_GUARDS
+            && self.size() + more.size() <= MAX_TXN_BYTES
     }
 
     /// Returns an error if the transaction is malformed: it exceeds a count or size limit, has an empty key, or writes
     /// a key twice. Engines reject such a transaction with [`Committed::Unavailable`].
-    pub fn complaint(&self) -> Option<Unavailable> {
-        let complain = |why: String| Some(Unavailable { why });
-        if self.ops.len() > TXN_OPS_MAX {
-            return complain(format!("the commit has {} operations; the limit is {TXN_OPS_MAX}", self.ops.len()));
+    pub fn validation_error(&self) -> Option<Unavailable> {
+        let error = |why: String| Some(Unavailable { why });
+        if self.ops.len() > MAX_TXN_OPS {
+            return error(format!("the commit has {} operations; the limit is {MAX_TXN_OPS}", self.ops.len()));
         }
-        if self.guards.len() > TXN_GUARDS_MAX {
-            return complain(format!("the commit has {} guards; the limit is {TXN_GUARDS_MAX}", self.guards.len()));
+        if self.guards.len() > MAX_TXN_GUARDS {
+            return error(format!("the commit has {} guards; the limit is {MAX_TXN_GUARDS}", self.guards.len()));
         }
-        if self.size() > TXN_BYTES_MAX {
-            return complain(format!("the commit has {} bytes; the limit is {TXN_BYTES_MAX}", self.size()));
+        if self.size() > MAX_TXN_BYTES {
+            return error(format!("the commit has {} bytes; the limit is {MAX_TXN_BYTES}", self.size()));
         }
         let mut keys: Vec<&str> = self.ops.iter().map(|op| op.key().as_ref()).collect();
         keys.sort_unstable();
         if let Some(twice) = keys.windows(2).find(|pair| pair[0] == pair[1]) {
-            return complain(format!("{} is written twice in one commit", twice[0]));
+            return error(format!("{} is written twice in one commit", twice[0]));
         }
         for op in &self.ops {
-            if op.key().len() > KEY_MAX || op.key().is_empty() {
-                return complain(format!("a key has {} bytes; keys must have 1 to {KEY_MAX} bytes", op.key().len()));
+            if op.key().len() > MAX_KEY_BYTES || op.key().is_empty() {
+                return error(format!("a key has {} bytes; keys must have 1 to {MAX_KEY_BYTES} bytes", op.key().len()));
             }
             if let Op::Put(key, value, _) = op
-                && value.len() > VALUE_MAX
+                && value.len() > MAX_VALUE_BYTES
             {
-                return complain(format!("cannot store {} bytes under {key}; the limit is {VALUE_MAX}", value.len()));
+                return error(format!(
+                    "cannot store {} bytes under {key}; the limit is {MAX_VALUE_BYTES}",
+                    value.len()
+                ));
             }
         }
         None

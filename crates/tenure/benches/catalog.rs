@@ -11,16 +11,16 @@ mod support;
 use std::time::{Duration, Instant};
 
 use serde_json::{Value, json};
-use tenure_connect::rows::ROWS_MAX;
+use tenure_connect::rows::MAX_LIST_ROWS;
 use tenure_fleet::feeds::FeedPlan;
 use tenure_testbed::size::setting;
 
 use crate::support::{
-    cluster::{Bed, PATIENCE},
+    cluster::{Bed, TIMEOUT},
     person::{customers, says, write},
 };
 
-const REST: Duration = Duration::from_secs(20);
+const IDLE_PERIOD: Duration = Duration::from_secs(20);
 
 #[tokio::main(worker_threads = 2)]
 async fn main() {
@@ -46,9 +46,9 @@ async fn main() {
     );
     bed.even().await;
     let before = bed.metric("tenure_store_commits_total").await;
-    tokio::time::sleep(REST).await;
+    tokio::time::sleep(IDLE_PERIOD).await;
     let commits = bed.metric("tenure_store_commits_total").await - before;
-    println!("{flows} unchanged rows, read every 2 s for {REST:?}: {commits} commits");
+    println!("{flows} unchanged rows, read every 2 s for {IDLE_PERIOD:?}: {commits} commits");
 }
 
 /// Creates the table of feeds and writes the catalog document.
@@ -65,7 +65,7 @@ async fn table(bed: &Bed, rows: usize) {
 
 async fn longest_list() {
     let bed = &mut Bed::with_roles(&["server"], &FeedPlan::new(1)).await;
-    table(bed, ROWS_MAX).await;
+    table(bed, MAX_LIST_ROWS).await;
     let status = format!("/proc/{}/status", bed.fleet.process(0).expect("a process").id());
     for (command, what) in [
         ("apply --dry-run -f customers.json", "read, rendered and sealed"),
@@ -73,10 +73,10 @@ async fn longest_list() {
         ("catalog read customers", "read again and compared"),
     ] {
         let start = Instant::now();
-        says(bed, command, 0, &format!("{ROWS_MAX} rows, {ROWS_MAX} flows"));
-        let told = std::fs::read_to_string(&status).expect("the process is there");
-        let peak = told.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("its peak").trim();
-        println!("{ROWS_MAX} rows are {what} in {:.1?}; the server's peak memory is {peak}", start.elapsed());
+        says(bed, command, 0, &format!("{MAX_LIST_ROWS} rows, {MAX_LIST_ROWS} flows"));
+        let text = std::fs::read_to_string(&status).expect("the process is there");
+        let peak = text.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("its peak").trim();
+        println!("{MAX_LIST_ROWS} rows are {what} in {:.1?}; the server's peak memory is {peak}", start.elapsed());
     }
 }
 
@@ -84,7 +84,7 @@ async fn applied_by_hand(plan: &FeedPlan) -> Duration {
     let mut bed = Bed::new(3, 0, plan).await;
     let documents: Vec<Value> = (0..plan.feeds).map(|feed| bed.document(feed)).collect();
     let start = Instant::now();
-    bed.api().patient(PATIENCE).apply(&documents).await.expect("they are applied");
+    bed.api().with_timeout(TIMEOUT).apply(&documents).await.expect("they are applied");
     bed.all_read(plan.feeds).await;
     start.elapsed()
 }

@@ -22,9 +22,9 @@ use tenure_fleet::{
 use tenure_testbed::server::Postgres;
 use tokio::time::sleep;
 
-const PATIENCE: Duration = Duration::from_secs(300);
+const TIMEOUT: Duration = Duration::from_secs(300);
 /// Time for which the cluster is left alone to measure its store writes while idle.
-const REST: Duration = Duration::from_secs(20);
+const IDLE_PERIOD: Duration = Duration::from_secs(20);
 
 fn main() -> Result<(), Box<dyn Error>> {
     // `cargo test --benches` also runs this binary; skip the measurement in that case.
@@ -54,21 +54,21 @@ async fn measure() -> Result<(), Box<dyn Error>> {
     for _ in 0..3 {
         let node = fleet.plan(&[], &env)?;
         fleet.start(node)?;
-        fleet.ready(node, PATIENCE).await?;
+        fleet.ready(node, TIMEOUT).await?;
     }
-    fleet.voters(3, PATIENCE).await?;
-    let settled = settle(&mut fleet).await;
+    fleet.voters(3, TIMEOUT).await?;
+    let initial = stable_revision(&mut fleet).await;
     let (idle, commits) = (memory(&mut fleet), commits_sent(&mut fleet).await);
 
     let documents: Vec<Value> = (0..flows).map(|feed| documents::flow(&server, feed, Way::Tcp, &sink)).collect();
     let start = Instant::now();
-    let applied = fleet.api(0).patient(PATIENCE).apply(&documents).await?;
-    let answered = start.elapsed();
+    let applied = fleet.api(0).with_timeout(TIMEOUT).apply(&documents).await?;
+    let apply_time = start.elapsed();
     let read = all_read(&mut fleet, &server, flows, start).await?;
     let running = all_running(&mut fleet, flows, start).await?;
-    let placed = settle(&mut fleet).await;
+    let placed = stable_revision(&mut fleet).await;
     let (full, placing) = (memory(&mut fleet), commits_sent(&mut fleet).await);
-    sleep(REST).await;
+    sleep(IDLE_PERIOD).await;
     let (rested, resting) = (revision(&mut fleet).await, commits_sent(&mut fleet).await);
 
     let per = |bytes: u64| bytes as f64 / 1024.0 / (flows as f64 / 3.0);
@@ -81,7 +81,7 @@ async fn measure() -> Result<(), Box<dyn Error>> {
     println!("flows                      {flows} over TCP, {rate} records/s each, one request, three nodes");
     println!("sink                       {}", if postgres.is_some() { "PostgreSQL" } else { "SQLite" });
     println!("start rate limit           500 starts/s per node, the default; at best {:.1} s", flows as f64 / 1500.0);
-    println!("applied                    {} after {:.2} s", applied.applied, answered.as_secs_f64());
+    println!("applied                    {} after {:.2} s", applied.applied, apply_time.as_secs_f64());
     println!(
         "every feed has a reader    after {:.2} s, {:.0} flows/s",
         read.as_secs_f64(),
@@ -99,8 +99,8 @@ async fn measure() -> Result<(), Box<dyn Error>> {
             per(more)
         );
     }
-    let (per_flow, at_rest) = (|count: f64| count / flows as f64, |count: f64| count / REST.as_secs_f64());
-    let revisions = ((placed - settled) as f64, (rested - placed) as f64);
+    let (per_flow, at_rest) = (|count: f64| count / flows as f64, |count: f64| count / IDLE_PERIOD.as_secs_f64());
+    let revisions = ((placed - initial) as f64, (rested - placed) as f64);
     let commits = (placing - commits, resting - placing);
     println!(
         "store writes per flow      {:.3} revisions, {:.3} commits sent",
@@ -112,8 +112,8 @@ async fn measure() -> Result<(), Box<dyn Error>> {
         at_rest(revisions.1),
         at_rest(commits.1)
     );
-    println!("feed server                {:.1} s of CPU time", server.busy().as_secs_f64());
-    fleet.end(Duration::from_secs(20)).await?;
+    println!("feed server                {:.1} s of CPU time", server.cpu_time().as_secs_f64());
+    fleet.shut_down(Duration::from_secs(20)).await?;
     Ok(())
 }
 
@@ -126,8 +126,8 @@ async fn all_read(
 ) -> Result<Duration, Box<dyn Error>> {
     while server.read_now() < flows {
         fleet.check()?;
-        if start.elapsed() > PATIENCE {
-            return Err(format!("{} of {flows} feeds have a reader after {PATIENCE:?}", server.read_now()).into());
+        if start.elapsed() > TIMEOUT {
+            return Err(format!("{} of {flows} feeds have a reader after {TIMEOUT:?}", server.read_now()).into());
         }
         sleep(Duration::from_millis(10)).await;
     }
@@ -141,8 +141,8 @@ async fn all_running(fleet: &mut Fleet, flows: usize, start: Instant) -> Result<
         if running as usize == flows {
             return Ok(start.elapsed());
         }
-        if start.elapsed() > PATIENCE {
-            return Err(format!("{running} of {flows} flows are running after {PATIENCE:?}").into());
+        if start.elapsed() > TIMEOUT {
+            return Err(format!("{running} of {flows} flows are running after {TIMEOUT:?}").into());
         }
         sleep(Duration::from_millis(50)).await;
     }
@@ -162,7 +162,7 @@ async fn commits_sent(fleet: &mut Fleet) -> f64 {
 }
 
 /// Returns the store's revision once it has not changed for three seconds, or after a minute at most.
-async fn settle(fleet: &mut Fleet) -> u64 {
+async fn stable_revision(fleet: &mut Fleet) -> u64 {
     let mut seen = revision(fleet).await;
     for _ in 0..20 {
         sleep(Duration::from_secs(3)).await;

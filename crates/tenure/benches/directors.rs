@@ -18,7 +18,7 @@ async fn main() {
     );
     for (directors, services) in [(3, 1_000), (3, 10_000), (8, 1_000), (8, 10_000)] {
         let mut all = Federation::planned(directors).started().await;
-        let _crowd = all.crowd(services);
+        let _crowd = all.simulate_services(services);
         all.all_have("offered", services).await;
         all.all_have("settled", 1).await;
         let sum = async |name| join_all((0..directors).map(|n| all.metric(n, name))).await.iter().sum::<f64>();

@@ -13,25 +13,26 @@ use tokio::{io::AsyncReadExt as _, process::Command};
 
 use crate::support::plane;
 
-const CALLS: usize = 500;
+const REQUESTS: usize = 500;
 const ROWS: usize = 5_000_000;
 
 /// Sends requests one after another, as a control plane does. Returns the requests per second and the p99 latency in
 /// milliseconds.
 async fn timed(call: impl AsyncFn(usize)) -> (f64, f64) {
     let mut took = Vec::new();
-    for n in 0..CALLS {
+    for n in 0..REQUESTS {
         let start = Instant::now();
         call(n).await;
         took.push(start.elapsed());
     }
     took.sort();
-    (CALLS as f64 / took.iter().sum::<Duration>().as_secs_f64(), took[CALLS * 99 / 100].as_secs_f64() * 1e3)
+    (REQUESTS as f64 / took.iter().sum::<Duration>().as_secs_f64(), took[REQUESTS * 99 / 100].as_secs_f64() * 1e3)
 }
 
 #[tokio::main]
 async fn main() {
-    let (mut bed, plane) = plane::data_plane(&["all"; 3], &FeedPlan { rate: 1.0, ..FeedPlan::new(CALLS) }, true).await;
+    let (mut bed, plane) =
+        plane::data_plane(&["all"; 3], &FeedPlan { rate: 1.0, ..FeedPlan::new(REQUESTS) }, true).await;
     let ids = Vec::from_iter(bed.server.names().map(str::to_owned));
     let (message, post) =
         (|n: usize| plane.start_message(&ids[n], &ids[n]), || plane.http.post(format!("{}/bare", plane.partner.url)));
@@ -43,7 +44,7 @@ async fn main() {
         println!("{name}: {rate:.0} per second, p99 {p99:.1} ms; {:.3} times the rate of the bare loop", rate / bare.0);
     }
 
-    plane.partner.book().posts.clear();
+    plane.partner.state().posts.clear();
     let (start, count) = (Instant::now(), format!(r#"seq {ROWS} | sed 's/.*/{{"seq":&}}/'"#));
     let mut feed = Command::new("sh").args(["-c", &count]).stdout(Stdio::piped()).spawn().unwrap();
     let (mut rows, mut body) = (feed.stdout.take().unwrap(), Vec::new());

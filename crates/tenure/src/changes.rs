@@ -5,7 +5,7 @@ use std::collections::{HashMap, VecDeque};
 use tenure_core::id::FlowId;
 
 /// Maximum number of deleted flows to remember.
-const GONE_KEPT: usize = 4096;
+const MAX_DELETED_FLOWS: usize = 4096;
 
 /// The sequence number of the latest change to each flow.
 #[derive(Debug, Default)]
@@ -14,7 +14,7 @@ pub struct Changes {
     flows: HashMap<FlowId, u64>,
     gone: VecDeque<(u64, FlowId)>,
     /// The oldest sequence number from which changes are known. A reader that is further behind must fetch everything.
-    forgotten: u64,
+    oldest_known: u64,
 }
 
 /// The flows that have changed since a given sequence number.
@@ -45,8 +45,8 @@ impl Changes {
     pub fn removed(&mut self, flow: &FlowId) {
         self.flows.remove(flow);
         self.latest += 1;
-        if self.gone.len() == GONE_KEPT {
-            self.forgotten = self.gone.pop_front().map_or(self.forgotten, |(number, _)| number);
+        if self.gone.len() == MAX_DELETED_FLOWS {
+            self.oldest_known = self.gone.pop_front().map_or(self.oldest_known, |(number, _)| number);
         }
         self.gone.push_back((self.latest, flow.clone()));
     }
@@ -54,12 +54,12 @@ impl Changes {
     /// Records that any flow may have changed, which makes all readers fetch everything.
     pub fn all(&mut self) {
         self.latest += 1;
-        *self = Changes { latest: self.latest, forgotten: self.latest, ..Changes::default() };
+        *self = Changes { latest: self.latest, oldest_known: self.latest, ..Changes::default() };
     }
 
     /// Returns the changes after sequence number `number`, or `None` if the number is too old or was never issued.
     pub fn since(&self, number: u64) -> Option<Changed<'_>> {
-        if !(self.forgotten..=self.latest).contains(&number) {
+        if !(self.oldest_known..=self.latest).contains(&number) {
             return None;
         }
         let flows = self.flows.iter().filter(|(_, changed)| **changed > number).map(|(id, _)| id);
@@ -95,21 +95,21 @@ mod tests {
     fn a_reader_that_looked_gets_what_changed_since_and_nothing_at_rest() {
         let mut changes = Changes::default();
         ["a", "b"].iter().for_each(|name| changes.changed(&id(name)));
-        let looked = changes.latest();
-        assert_eq!(since(&changes, looked), Some((names(&[]), names(&[]))));
+        let last_poll = changes.latest();
+        assert_eq!(since(&changes, last_poll), Some((names(&[]), names(&[]))));
         changes.changed(&id("a"));
         changes.removed(&id("b"));
-        assert_eq!(since(&changes, looked), Some((names(&["a"]), names(&["b"]))));
+        assert_eq!(since(&changes, last_poll), Some((names(&["a"]), names(&["b"]))));
     }
 
     #[test]
     fn a_flow_that_was_made_anew_is_not_gone() {
         let mut changes = Changes::default();
         changes.changed(&id("a"));
-        let looked = changes.latest();
+        let last_poll = changes.latest();
         changes.removed(&id("a"));
         changes.changed(&id("a"));
-        assert_eq!(since(&changes, looked), Some((names(&["a"]), names(&[]))));
+        assert_eq!(since(&changes, last_poll), Some((names(&["a"]), names(&[]))));
     }
 
     #[test]
@@ -119,13 +119,13 @@ mod tests {
         assert_eq!(since(&changes, 9), None, "a sequence number from another server");
         changes.all();
         assert_eq!(since(&changes, 1), None);
-        let looked = changes.latest();
-        for n in 0..=GONE_KEPT {
+        let last_poll = changes.latest();
+        for n in 0..=MAX_DELETED_FLOWS {
             let flow = id(&format!("f{n}"));
             changes.changed(&flow);
             changes.removed(&flow);
         }
-        assert_eq!(since(&changes, looked), None);
+        assert_eq!(since(&changes, last_poll), None);
         assert!(since(&changes, changes.latest()).is_some());
     }
 }

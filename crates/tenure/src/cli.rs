@@ -19,7 +19,7 @@ mod machines;
 mod man;
 mod health;
 mod node;
-mod own;
+mod local_node;
 mod plan;
 mod problems;
 mod proxy;
@@ -56,14 +56,14 @@ Exit codes: 0 success, 1 failure, 2 invalid usage, 3 not found, 4 conflict, 5 cl
 #[command(name = "tenure", version, after_help = EXAMPLES, max_term_width = 110)]
 struct Cli {
     #[command(flatten)]
-    ask: Ask,
+    client_options: ClientOptions,
     #[command(subcommand)]
     command: Command,
 }
 
 /// Options shared by all commands that send requests to a cluster.
 #[derive(Args, Clone, Debug)]
-pub(crate) struct Ask {
+pub(crate) struct ClientOptions {
     /// API address of any node in the cluster [default: the node on this machine, http://127.0.0.1:7070].
     #[arg(long, global = true, env = "TENURE_SERVER", value_name = "URL", help_heading = "Client options")]
     server: Option<String>,
@@ -151,7 +151,7 @@ pub fn run() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => error.exit(),
     };
-    let format = cli.ask.output;
+    let format = cli.client_options.output;
     match perform(cli) {
         Ok(code) => code,
         Err(failure) => failure.report(format),
@@ -166,41 +166,41 @@ fn without_empty_variables(command: clap::Command) -> clap::Command {
 }
 
 fn perform(cli: Cli) -> Result<ExitCode, Failure> {
-    let Cli { ask, command } = cli;
+    let Cli { client_options: options, command } = cli;
     let done = |result: Result<(), Failure>| result.map(|()| ExitCode::SUCCESS);
     match command {
-        Command::Up(raw) => up::run(*raw, ask.output),
+        Command::Up(raw) => up::run(*raw, options.output),
         Command::Demo(args) => {
-            threads()?.block_on(crate::demo::run(args)).map_err(|e| Failure::failed(format!("{e:?}")))
+            runtime()?.block_on(crate::demo::run(args)).map_err(|e| Failure::failed(format!("{e:?}")))
         }
-        Command::Check(check) => done(check.run(ask.output)),
-        Command::Explain(explain) => done(explain.run(&ask)),
+        Command::Check(check) => done(check.run(options.output)),
+        Command::Explain(explain) => done(explain.run(&options)),
         Command::Schema(schema) => done(schema.run()),
         Command::Completions(completions) => done(completions.run()),
         Command::Man => done(man::run()),
-        Command::Apply(apply) => done(asking(&ask, async |client| apply.run(client).await)),
-        Command::Flow(flow) => done(asking(&ask, async |client| flow.run(client).await)),
-        Command::Catalog(catalog) => done(asking(&ask, async |client| catalog.run(client).await)),
-        Command::Node(node) => done(asking(&ask, async |client| node.run(client).await)),
-        Command::Cluster(cluster) => done(asking(&ask, async |client| cluster.run(client).await)),
-        Command::Director(director) => director.run(&ask),
+        Command::Apply(apply) => done(with_client(&options, async |client| apply.run(client).await)),
+        Command::Flow(flow) => done(with_client(&options, async |client| flow.run(client).await)),
+        Command::Catalog(catalog) => done(with_client(&options, async |client| catalog.run(client).await)),
+        Command::Node(node) => done(with_client(&options, async |client| node.run(client).await)),
+        Command::Cluster(cluster) => done(with_client(&options, async |client| cluster.run(client).await)),
+        Command::Director(director) => director.run(&options),
         Command::Token(token) => done(token.run()),
-        Command::Proxy(proxy) => done(threads()?.block_on(proxy.run(&ask))),
-        Command::Health(health) => done(asking(&ask, async |client| health.run(client).await)),
-        Command::Plan(compare) if compare.is_asked() => done(compare.run(&ask)),
-        Command::Plan(_) => done(asking(&ask, async |client| plan::run(client).await)),
-        Command::Verify(verify) => done(asking(&ask, async |client| verify.run(client).await)),
-        Command::Top(top) => done(asking(&ask, async |client| top.run(client).await)),
-        Command::Events(events) => done(asking(&ask, async |client| events.run(client).await)),
+        Command::Proxy(proxy) => done(runtime()?.block_on(proxy.run(&options))),
+        Command::Health(health) => done(with_client(&options, async |client| health.run(client).await)),
+        Command::Plan(compare) if compare.is_requested() => done(compare.run(&options)),
+        Command::Plan(_) => done(with_client(&options, async |client| plan::run(client).await)),
+        Command::Verify(verify) => done(with_client(&options, async |client| verify.run(client).await)),
+        Command::Top(top) => done(with_client(&options, async |client| top.run(client).await)),
+        Command::Events(events) => done(with_client(&options, async |client| events.run(client).await)),
     }
 }
 
-fn asking(ask: &Ask, work: impl AsyncFnOnce(&Client) -> Result<(), Failure>) -> Result<(), Failure> {
-    let client = Client::new(ask)?;
-    threads()?.block_on(work(&client))
+fn with_client(options: &ClientOptions, work: impl AsyncFnOnce(&Client) -> Result<(), Failure>) -> Result<(), Failure> {
+    let client = Client::new(options)?;
+    runtime()?.block_on(work(&client))
 }
 
-fn threads() -> Result<tokio::runtime::Runtime, Failure> {
+fn runtime() -> Result<tokio::runtime::Runtime, Failure> {
     tokio::runtime::Runtime::new().map_err(|error| Failure::failed(format!("cannot start the async runtime: {error}")))
 }
 

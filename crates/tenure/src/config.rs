@@ -1,4 +1,4 @@
-//! A node's settings. In order of precedence, they come from flags, `TENURE_<NAME>` environment variables,
+//! A node's settings. In order of precedence, they come from flags, `TENURE_<APPLICATION_NAME>` environment variables,
 //! `tenure.toml` and defaults. [`RawConfig`] holds them as given, and [`Config`] after validation.
 
 mod director;
@@ -23,15 +23,15 @@ use tenure_core::{
     coordinator::Settings, director::BaseUrl, flow::spec::Span, id::NodeName, session::Timing, upstream::Limit,
 };
 
-use self::raw::LABEL;
+use self::raw::LABEL_SYNTAX;
 pub use self::{
-    director::{DIRECTOR, DirectorConfig, RawDirector},
+    director::{DEFAULT_DIRECTOR_ADDRESS, DirectorConfig, RawDirector},
     dps::{DpsConfig, RawDps},
     raw::{RawConfig, RawExec},
     store::{DatabaseKind, DynamoDbStore, JournalDatabase, PostgresStore, StoreKind, schema},
 };
 use crate::identity::{
-    certificates::Files,
+    certificates::CertificateFiles,
     secret::{SecretSource, Secrets, VARIABLE},
 };
 
@@ -96,7 +96,7 @@ pub struct Config {
     /// The source of the cluster's secret, if it has one.
     pub secret: Option<SecretSource>,
     /// TLS certificate files supplied by the operator.
-    pub certificates: Option<Files>,
+    pub certificates: Option<CertificateFiles>,
     /// Whether other machines may connect without TLS and authentication.
     pub insecure: bool,
     /// The log filter, such as `info` or `tenure=debug`.
@@ -114,7 +114,7 @@ pub struct Config {
     /// The environment variables and directories that flows and catalogs may read.
     pub flow_access: FlowAccess,
     /// How long load is measured before flows are swapped off busy nodes; see [`Settings::trade_every`].
-    pub trade_every: Duration,
+    pub swap_interval: Duration,
     /// The dataspace data plane's settings. Workers ignore them.
     pub dps: DpsConfig,
     /// Problems that do not prevent startup, to be logged as warnings.
@@ -122,7 +122,7 @@ pub struct Config {
 }
 
 /// The subset of a node's settings that a client on the same machine needs to call its API.
-pub struct OwnApi {
+pub struct LocalApiConfig {
     /// The listen address of the HTTP API.
     pub api: SocketAddr,
     /// The source of the cluster's secret, if it has one.
@@ -132,16 +132,16 @@ pub struct OwnApi {
 }
 
 /// The default listen address of the HTTP API.
-const API: SocketAddr = SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 7070));
+const DEFAULT_API_ADDRESS: SocketAddr = SocketAddr::V4(SocketAddrV4::new(Ipv4Addr::LOCALHOST, 7070));
 /// The default data directory.
-const DATA: &str = "./tenure-data";
+const DEFAULT_DATA_DIR: &str = "./tenure-data";
 /// The default log filter. It silences the Raft library, whose messages are of no use to operators.
-const LOG: &str = "info,openraft=off";
+const DEFAULT_LOG_FILTER: &str = "info,openraft=off";
 /// The default of `--bootstrap-timeout`. It is long, because bootstrapping while the old cluster is still alive would
 /// create two clusters.
 const BOOTSTRAP_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 /// Upper limit for `--starts-per-second`. Pacing has no effect beyond this rate.
-const STARTS_MAX: u32 = 1_000_000;
+const MAX_STARTS_PER_SECOND: u32 = 1_000_000;
 
 impl RawConfig {
     /// Fills in settings from the host's metadata (on Amazon ECS), validates them, and warns about an unsuitable data
@@ -167,12 +167,12 @@ impl RawConfig {
     ///
     /// # Errors
     /// Returns the problems with those settings.
-    pub fn own_api(self) -> Result<OwnApi, Vec<String>> {
-        let mut wrong = Vec::new();
-        let api = address("api", self.api.as_deref(), API, &mut wrong);
-        let secret = secret(self.secret, self.secret_file.as_deref(), &mut wrong);
+    pub fn local_api(self) -> Result<LocalApiConfig, Vec<String>> {
+        let mut problems = Vec::new();
+        let api = address("api", self.api.as_deref(), DEFAULT_API_ADDRESS, &mut problems);
+        let secret = secret(self.secret, self.secret_file.as_deref(), &mut problems);
         let insecure = self.insecure.unwrap_or(false);
-        if wrong.is_empty() { Ok(OwnApi { api, secret, insecure }) } else { Err(wrong) }
+        if problems.is_empty() { Ok(LocalApiConfig { api, secret, insecure }) } else { Err(problems) }
     }
 
     /// Validates all settings.
@@ -185,17 +185,21 @@ impl RawConfig {
 
     /// Like [`RawConfig::check`], with `host` supplying the address at which other machines reach this one.
     fn check_at(mut self, host: impl FnOnce() -> Option<IpAddr>) -> Result<Config, Vec<String>> {
-        let mut wrong = Vec::new();
+        let mut problems = Vec::new();
         let insecure = self.insecure.unwrap_or(false);
         let role = self.role.unwrap_or(Role::All);
-        let password_file = self.store_password_file.as_deref().map(at_home);
-        let store = noted(StoreKind::parse(self.store.as_deref(), password_file), StoreKind::Embedded, &mut wrong);
-        let secret = secret(self.secret.clone(), self.secret_file.as_deref(), &mut wrong);
-        let api = address("api", self.api.as_deref(), API, &mut wrong);
-        let peer = address("peer", self.peer.as_deref(), ([127, 0, 0, 1], 7071).into(), &mut wrong);
+        let password_file = self.store_password_file.as_deref().map(expand_tilde);
+        let store = or_record_problem(
+            StoreKind::parse(self.store.as_deref(), password_file),
+            StoreKind::Embedded,
+            &mut problems,
+        );
+        let secret = secret(self.secret.clone(), self.secret_file.as_deref(), &mut problems);
+        let api = address("api", self.api.as_deref(), DEFAULT_API_ADDRESS, &mut problems);
+        let peer = address("peer", self.peer.as_deref(), ([127, 0, 0, 1], 7071).into(), &mut problems);
         for (setting, address) in [("api", api), ("peer", peer)] {
             if !address.ip().is_loopback() && !insecure && secret.is_none() {
-                wrong.push(format!(
+                problems.push(format!(
                     "{setting}: {address} is reachable from other machines, and anyone who can connect could \
                      control the cluster. Give all nodes the same secret in {VARIABLE} (generate one with \
                      `openssl rand -hex 32`), use a loopback address, or pass --insecure if the network \
@@ -203,9 +207,9 @@ impl RawConfig {
                 ));
             }
         }
-        let certificates = certificates([self.tls_cert.take(), self.tls_key.take(), self.tls_ca.take()], &mut wrong);
+        let certificates = certificates([self.tls_cert.take(), self.tls_key.take(), self.tls_ca.take()], &mut problems);
         if certificates.is_some() && secret.is_none() {
-            wrong.push(format!(
+            problems.push(format!(
                 "tls-cert: API tokens are signed with the cluster's secret, so also give all nodes the same \
                  secret in {VARIABLE}"
             ));
@@ -214,23 +218,24 @@ impl RawConfig {
             Some(given) => NodeName::new(given).map_err(|e| format!("name: {e}")),
             None => Ok(name::from_host()),
         };
-        let name = noted(name, name::from_host(), &mut wrong);
+        let name = or_record_problem(name, name::from_host(), &mut problems);
         let timing = self.timing();
-        wrong.extend(timing.check().err().unwrap_or_default());
-        let labels = labels(self.label.unwrap_or_default(), &mut wrong);
+        problems.extend(timing.check().err().unwrap_or_default());
+        let labels = labels(self.label.unwrap_or_default(), &mut problems);
         let join = self.join.unwrap_or_default();
-        wrong.extend(join.iter().filter(|a| !is_host_port(a)).map(|a| format!("join: {a:?} is not host:port")));
-        if role == Role::Worker && join.is_empty() && !store.names_servers() {
-            wrong.push("role: a worker has no store of its own; specify the cluster's servers with --join".to_owned());
+        problems.extend(join.iter().filter(|a| !is_host_port(a)).map(|a| format!("join: {a:?} is not host:port")));
+        if role == Role::Worker && join.is_empty() && !store.discovers_servers() {
+            problems
+                .push("role: a worker has no store of its own; specify the cluster's servers with --join".to_owned());
         }
-        if store.names_servers() {
+        if store.discovers_servers() {
             let given = [
                 // A worker may use --join, so that it does not have to look the servers up in the database.
                 ("join", role != Role::Worker && !join.is_empty()),
                 ("bootstrap-expect", self.bootstrap_expect.is_some()),
                 ("force-new-cluster", self.force_new_cluster),
             ];
-            wrong.extend(given.iter().filter(|(_, given)| *given).map(|(setting, _)| {
+            problems.extend(given.iter().filter(|(_, given)| *given).map(|(setting, _)| {
                 format!(
                     "{setting}: not used with a database store, because servers find each other through the \
                      database; remove --{setting}"
@@ -238,39 +243,42 @@ impl RawConfig {
             }));
         }
         match self.bootstrap_expect {
-            Some(_) if store.names_servers() => (),
-            Some(0) => wrong.push("bootstrap-expect: must be at least 1; set it to the number of servers".to_owned()),
-            Some(expect) if expect > 1 && join.is_empty() => wrong.push(format!(
+            Some(_) if store.discovers_servers() => (),
+            Some(0) => {
+                problems.push("bootstrap-expect: must be at least 1; set it to the number of servers".to_owned())
+            }
+            Some(expect) if expect > 1 && join.is_empty() => problems.push(format!(
                 "bootstrap-expect: {expect} servers cannot find each other without --join; give every server \
                  the same --join addresses"
             )),
             Some(_) | None => (),
         }
-        if self.force_new_cluster && !store.names_servers() && (role == Role::Worker || store == StoreKind::Memory) {
-            wrong.push(
+        if self.force_new_cluster && !store.discovers_servers() && (role == Role::Worker || store == StoreKind::Memory)
+        {
+            problems.push(
                 "force-new-cluster: this node has no stored cluster state from which to bootstrap a new cluster"
                     .to_owned(),
             );
         }
         if role == Role::Worker && self.flows.as_ref().is_some_and(|flows| !flows.is_empty()) {
-            wrong.push(
+            problems.push(
                 "flows: a worker cannot apply flows at startup; use `tenure apply`, or pass --flows to a server"
                     .to_owned(),
             );
         }
         if store == StoreKind::Memory && !join.is_empty() {
-            wrong.push(
+            problems.push(
                 "store: the memory store supports only a single node; remove --join, or use the embedded store"
                     .to_owned(),
             );
         }
         if self.advertise.as_deref().is_some_and(|host| host.is_empty() || host.contains(['/', ' '])) {
-            wrong.push("advertise: expected a host name or an IP address, without a port".to_owned());
+            problems.push("advertise: expected a host name or an IP address, without a port".to_owned());
         }
         if self.advertise.is_none() && (api.ip().is_unspecified() || peer.ip().is_unspecified()) {
             self.advertise = host().map(|address| address.to_string());
             if self.advertise.is_none() {
-                wrong.push(
+                problems.push(
                     "advertise: the node listens on all interfaces, and this host's name does not resolve to \
                      an address that others can reach; set --advertise to this node's host name or IP address"
                         .to_owned(),
@@ -278,35 +286,38 @@ impl RawConfig {
             }
         }
         let starts_per_second = self.starts_per_second.unwrap_or(500);
-        if !(1..=STARTS_MAX).contains(&starts_per_second) {
-            wrong.push(format!("starts-per-second: {starts_per_second} is out of range; it must be 1 to {STARTS_MAX}"));
+        if !(1..=MAX_STARTS_PER_SECOND).contains(&starts_per_second) {
+            problems.push(format!(
+                "starts-per-second: {starts_per_second} is out of range; it must be 1 to {MAX_STARTS_PER_SECOND}"
+            ));
         }
         if self.capacity == Some(0) {
-            wrong.push(
+            problems.push(
                 "capacity: a node with capacity 0 could not run any flow; use --role server for a node without flows"
                     .to_owned(),
             );
         }
-        let log = self.log.map_or_else(|| LOG.to_owned(), |log| levels(&log));
+        let log = self.log.map_or_else(|| DEFAULT_LOG_FILTER.to_owned(), |log| levels(&log));
         if let Err(error) = tracing_subscriber::EnvFilter::try_new(&log) {
-            wrong.push(format!("log: {log:?} is not a filter such as info or tenure=debug: {error}"));
+            problems.push(format!("log: {log:?} is not a filter such as info or tenure=debug: {error}"));
         }
         let directors = self.directors.iter().flatten().map(|url| BaseUrl::new(url)).collect::<Result<_, _>>();
-        let directors = noted(directors.map_err(|why| format!("directors: {why}")), Vec::new(), &mut wrong);
-        let trade_every = self.trade_every.map_or(Settings::default().trade_every, |span| span.0);
-        if trade_every < Duration::from_secs(2) {
-            wrong.push(
+        let directors =
+            or_record_problem(directors.map_err(|why| format!("directors: {why}")), Vec::new(), &mut problems);
+        let swap_interval = self.trade_every.map_or(Settings::default().swap_interval, |span| span.0);
+        if swap_interval < Duration::from_secs(2) {
+            problems.push(
                 "trade-every: must be at least 2s, because load cannot be measured over a shorter time".to_owned(),
             );
         }
-        let dps =
-            if role == Role::Worker { RawDps::default() } else { self.dps }.check(certificates.is_some(), &mut wrong);
-        let exec = commands(self.exec, &mut wrong);
-        if !wrong.is_empty() {
-            return Err(wrong);
+        let dps = if role == Role::Worker { RawDps::default() } else { self.dps }
+            .check(certificates.is_some(), &mut problems);
+        let exec = commands(self.exec, &mut problems);
+        if !problems.is_empty() {
+            return Err(problems);
         }
         Ok(Config {
-            data: self.data.map_or_else(|| PathBuf::from(DATA), |data| at_home(&data)),
+            data: self.data.map_or_else(|| PathBuf::from(DEFAULT_DATA_DIR), |data| expand_tilde(&data)),
             name,
             api,
             peer,
@@ -324,7 +335,7 @@ impl RawConfig {
                 .flows
                 .unwrap_or_default()
                 .iter()
-                .map(|path| at_home(path.as_ref()).display().to_string())
+                .map(|path| expand_tilde(path.as_ref()).display().to_string())
                 .collect(),
             directors,
             secret,
@@ -336,10 +347,10 @@ impl RawConfig {
             timing,
             exec,
             dps,
-            trade_every,
+            swap_interval,
             connection_limits: self.connection_limits,
             flow_access: FlowAccess {
-                directories: self.flow_access.directories.map(|all| all.iter().map(|dir| at_home(dir)).collect()),
+                directories: self.flow_access.directories.map(|all| all.iter().map(|dir| expand_tilde(dir)).collect()),
                 env: self.flow_access.env,
             },
             warnings: Vec::new(),
@@ -367,7 +378,7 @@ impl RawConfig {
 
 impl Config {
     /// Returns the `host:port` to advertise for a socket that is bound to `bound`.
-    pub fn told(&self, bound: SocketAddr) -> String {
+    pub fn advertised_address(&self, bound: SocketAddr) -> String {
         match &self.advertise {
             Some(host) if host.contains(':') => format!("[{host}]:{}", bound.port()),
             Some(host) => format!("{host}:{}", bound.port()),
@@ -393,7 +404,8 @@ impl Config {
     /// Fails if the advertised host is not valid in a URL.
     pub fn url(&self, bound: SocketAddr) -> Result<BaseUrl, String> {
         let scheme = if self.is_protected() { "https" } else { "http" };
-        BaseUrl::new(&format!("{scheme}://{}", self.told(bound))).map_err(|why| format!("advertise: {why}"))
+        BaseUrl::new(&format!("{scheme}://{}", self.advertised_address(bound)))
+            .map_err(|why| format!("advertise: {why}"))
     }
 
     /// Whether the API is reachable only from this machine.
@@ -404,19 +416,19 @@ impl Config {
 
 /// Returns the value, or records the problem and returns a fallback, so that validation can continue and report all
 /// problems at once.
-fn noted<T>(value: Result<T, String>, stand_in: T, wrong: &mut Vec<String>) -> T {
-    value.unwrap_or_else(|complaint| {
-        wrong.push(complaint);
-        stand_in
+fn or_record_problem<T>(value: Result<T, String>, fallback: T, problems: &mut Vec<String>) -> T {
+    value.unwrap_or_else(|problem| {
+        problems.push(problem);
+        fallback
     })
 }
 
-fn address(setting: &str, given: Option<&str>, default: SocketAddr, wrong: &mut Vec<String>) -> SocketAddr {
+fn address(setting: &str, given: Option<&str>, default: SocketAddr, problems: &mut Vec<String>) -> SocketAddr {
     let Some(given) = given else { return default };
     // Accept `localhost` for convenience, but no other host name, so that DNS cannot decide which machines can reach
     // this node.
     let Ok(address) = given.replace("localhost:", "127.0.0.1:").parse::<SocketAddr>() else {
-        wrong.push(format!("{setting}: {given:?} is not an address such as {default}"));
+        problems.push(format!("{setting}: {given:?} is not an address such as {default}"));
         return default;
     };
     address
@@ -426,28 +438,30 @@ fn address(setting: &str, given: Option<&str>, default: SocketAddr, wrong: &mut 
 fn secret(
     given: Option<Result<Secrets, String>>,
     file: Option<&Path>,
-    wrong: &mut Vec<String>,
+    problems: &mut Vec<String>,
 ) -> Option<SecretSource> {
     let source = match (given, file) {
         (None, None) => return None,
         (Some(_), Some(_)) => Err(format!("secret-file: {VARIABLE} is also set; use only one of them")),
         (Some(given), None) => given.map(SecretSource::Variable).map_err(|why| format!("{VARIABLE}: {why}")),
         (None, Some(file)) => {
-            let source = SecretSource::File(at_home(file));
+            let source = SecretSource::File(expand_tilde(file));
             source.read().map(|_| source).map_err(|why| format!("secret-file: {why}"))
         }
     };
-    source.map_err(|complaint| wrong.push(complaint)).ok()
+    source.map_err(|problem| problems.push(problem)).ok()
 }
 
-fn certificates([cert, key, ca]: [Option<PathBuf>; 3], wrong: &mut Vec<String>) -> Option<Files> {
+fn certificates([cert, key, ca]: [Option<PathBuf>; 3], problems: &mut Vec<String>) -> Option<CertificateFiles> {
     match (cert, key) {
-        (Some(cert), Some(key)) => {
-            Some(Files { cert: at_home(&cert), key: at_home(&key), ca: ca.map(|ca| at_home(&ca)) })
-        }
+        (Some(cert), Some(key)) => Some(CertificateFiles {
+            cert: expand_tilde(&cert),
+            key: expand_tilde(&key),
+            ca: ca.map(|ca| expand_tilde(&ca)),
+        }),
         (None, None) if ca.is_none() => None,
         (_, _) => {
-            wrong.push(
+            problems.push(
                 "tls-cert: both a certificate and its key are required; pass --tls-cert and --tls-key".to_owned(),
             );
             None
@@ -457,7 +471,7 @@ fn certificates([cert, key, ca]: [Option<PathBuf>; 3], wrong: &mut Vec<String>) 
 
 /// Expands a leading `~` to the home directory. A shell does this for flags, but not for values in a file or an
 /// environment variable.
-fn at_home(path: &Path) -> PathBuf {
+fn expand_tilde(path: &Path) -> PathBuf {
     match (path.strip_prefix("~"), std::env::var_os("HOME")) {
         (Ok(below), Some(home)) => Path::new(&home).join(below),
         _ => path.to_owned(),
@@ -474,20 +488,20 @@ fn levels(filter: &str) -> String {
     filter.split(',').map(directive).collect::<Vec<_>>().join(",")
 }
 
-fn labels(given: Vec<String>, wrong: &mut Vec<String>) -> BTreeMap<String, String> {
+fn labels(given: Vec<String>, problems: &mut Vec<String>) -> BTreeMap<String, String> {
     let mut labels = BTreeMap::new();
     for label in given {
         match label.split_once('=').map(|(key, value)| (key.trim(), value.trim())) {
             Some((key, value)) if !key.is_empty() => drop(labels.insert(key.to_owned(), value.to_owned())),
-            _ => wrong.push(format!("label: {label:?} is not {LABEL}")),
+            _ => problems.push(format!("label: {label:?} is not {LABEL_SYNTAX}")),
         }
     }
     labels
 }
 
-fn commands(given: BTreeMap<String, RawExec>, wrong: &mut Vec<String>) -> BTreeMap<String, Vec<String>> {
+fn commands(given: BTreeMap<String, RawExec>, problems: &mut Vec<String>) -> BTreeMap<String, Vec<String>> {
     for (name, _) in given.iter().filter(|(_, exec)| exec.command.first().is_none_or(String::is_empty)) {
-        wrong.push(format!("exec.{name}: command is empty; specify the program and its arguments"));
+        problems.push(format!("exec.{name}: command is empty; specify the program and its arguments"));
     }
     given.into_iter().map(|(name, exec)| (name, exec.command)).collect()
 }

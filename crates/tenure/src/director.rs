@@ -11,7 +11,7 @@ pub mod up;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use tenure_core::{
-    director::{DOWNTIME_MAX, Director},
+    director::{Director, MAX_DOWNTIME_PERIOD},
     moment::Moment,
 };
 
@@ -47,7 +47,7 @@ impl LiveDirector {
 /// Returns the machine's clock plus an offset, so that subtracting even the largest age that another director can
 /// report does not underflow.
 pub(crate) fn now() -> Moment {
-    clock::now().after(DOWNTIME_MAX * 10)
+    clock::now().after(MAX_DOWNTIME_PERIOD * 10)
 }
 
 /// Returns the wall-clock time in Unix milliseconds.

@@ -28,36 +28,36 @@ use tenure_core::{
     catalog::CatalogDocument,
     flow::{
         Document, Spec,
-        spec::{DOCUMENT_MAX, HasSecrets, Secret, SpecProblem},
+        spec::{HasSecrets, MAX_DOCUMENT_BYTES, Secret, SpecProblem},
     },
 };
 
-pub use catalog::FoundCatalog;
-pub use location::{Mistake, TextLocation, in_words};
+pub use catalog::LoadedCatalog;
+pub use location::{DocumentError, TextLocation, suggest_name};
 use split::Piece;
 pub use template::Template;
 use tree::Node;
 
 /// A valid flow document and its location.
 #[derive(Clone, PartialEq, Debug)]
-pub struct Found {
+pub struct LoadedFlow {
     /// The validated document.
     pub spec: Spec,
     /// The location of the document in its file.
-    pub place: TextLocation,
+    pub location: TextLocation,
 }
 
 /// The result of reading documents: the valid ones, and all errors in the others.
 #[derive(Clone, PartialEq, Debug, Default)]
-pub struct Gathered {
+pub struct LoadedDocuments {
     /// The valid flows, in the order in which they were read.
-    pub found: Vec<Found>,
+    pub flows: Vec<LoadedFlow>,
     /// The valid catalogs.
-    pub catalogs: Vec<FoundCatalog>,
+    pub catalogs: Vec<LoadedCatalog>,
     /// The errors in the invalid documents.
-    pub mistakes: Vec<Mistake>,
+    pub errors: Vec<DocumentError>,
     /// Files in the given directories that were skipped because of their extension.
-    pub passed_over: Vec<PathBuf>,
+    pub skipped: Vec<PathBuf>,
 }
 
 /// Maximum size of a file of documents.
@@ -66,62 +66,62 @@ const MAX_FILE_BYTES: usize = 128 * 1024 * 1024;
 pub const MAX_DOCUMENTS: usize = 2_000_000;
 
 /// The extensions of the files that are read from a directory.
-const ENDINGS: [&str; 5] = ["yaml", "yml", "json", "ndjson", "jsonl"];
+const EXTENSIONS: [&str; 5] = ["yaml", "yml", "json", "ndjson", "jsonl"];
 
-impl Gathered {
+impl LoadedDocuments {
     /// Reads the given paths: files, directories (every `.yaml`, `.yml`, `.json`, `.ndjson` and `.jsonl` file in them,
     /// sorted by name), or `-` for standard input.
     ///
     /// # Errors
     /// Fails with the file's name if a file cannot be read. Errors in the contents, including duplicate IDs, are
-    /// collected in [`Gathered::mistakes`] instead.
-    pub fn from_paths(paths: &[String]) -> io::Result<Gathered> {
-        let mut all = Gathered::default();
+    /// collected in [`LoadedDocuments::mistakes`] instead.
+    pub fn from_paths(paths: &[String]) -> io::Result<LoadedDocuments> {
+        let mut all = LoadedDocuments::default();
         for path in paths {
-            for (name, text) in texts(path, &mut all.passed_over)? {
-                all.add(Gathered::from_text(&name, &text));
+            for (name, text) in texts(path, &mut all.skipped)? {
+                all.add(LoadedDocuments::from_text(&name, &text));
             }
         }
-        all.find_twins();
+        all.remove_duplicates();
         Ok(all)
     }
 
     /// Reads the documents in one text. Its first characters decide whether it is parsed as JSON or YAML.
-    pub fn from_text(name: &str, text: &str) -> Gathered {
+    pub fn from_text(name: &str, text: &str) -> LoadedDocuments {
         let name: Arc<str> = name.into();
         let (pieces, broken) = split::split(text);
-        let mut all = Gathered::default();
+        let mut all = LoadedDocuments::default();
         for piece in &pieces {
             match read_piece(&name, piece) {
-                Ok(found) => all.add(found),
-                Err(mistakes) => all.mistakes.extend(mistakes),
+                Ok(flows) => all.add(flows),
+                Err(errors) => all.errors.extend(errors),
             }
         }
-        all.mistakes.extend(broken.map(|(line, column, message)| {
+        all.errors.extend(broken.map(|(line, column, message)| {
             let shown = text.lines().nth(line.saturating_sub(1)).map(str::to_owned);
-            Mistake { place: TextLocation { file: name, line, column }, message, shown, width: 1 }
+            DocumentError { location: TextLocation { file: name, line, column }, message, shown, width: 1 }
         }));
         all
     }
 
-    fn add(&mut self, other: Gathered) {
-        self.found.extend(other.found);
+    fn add(&mut self, other: LoadedDocuments) {
+        self.flows.extend(other.flows);
         self.catalogs.extend(other.catalogs);
-        self.mistakes.extend(other.mistakes);
-        self.passed_over.extend(other.passed_over);
+        self.errors.extend(other.errors);
+        self.skipped.extend(other.skipped);
     }
 
     /// Removes documents whose ID has already been used, and records an error for each.
-    pub fn find_twins(&mut self) {
-        let mut first: HashMap<String, TextLocation> = HashMap::with_capacity(self.found.len());
+    pub fn remove_duplicates(&mut self) {
+        let mut first: HashMap<String, TextLocation> = HashMap::with_capacity(self.flows.len());
         let mut is_first = |what: String, place: &TextLocation| {
             let Some(before) = first.get(&what) else { return first.insert(what, place.clone()).is_none() };
             let message = format!("the {what} is defined twice; the first definition is at {before}");
-            self.mistakes.push(Mistake { place: place.clone(), message, shown: None, width: 1 });
+            self.errors.push(DocumentError { location: place.clone(), message, shown: None, width: 1 });
             false
         };
-        self.found.retain(|found| is_first(format!("id {}", found.spec.id), &found.place));
-        self.catalogs.retain(|found| is_first(format!("catalog {}", found.document.catalog), &found.place));
+        self.flows.retain(|flows| is_first(format!("id {}", flows.spec.id), &flows.location));
+        self.catalogs.retain(|flows| is_first(format!("catalog {}", flows.document.catalog), &flows.location));
     }
 }
 
@@ -129,13 +129,13 @@ impl Gathered {
 ///
 /// # Errors
 /// Returns all errors in the document. Line numbers start at `line`.
-pub fn from_json(name: &str, line: usize, text: &str) -> Result<Spec, Vec<Mistake>> {
-    let flow = |mut all: Gathered| all.found.pop().map(|found| found.spec);
+pub fn from_json(name: &str, line: usize, text: &str) -> Result<Spec, Vec<DocumentError>> {
+    let flow = |mut all: LoadedDocuments| all.flows.pop().map(|found| found.spec);
     only(name, line, text, flow, "expected a flow, found a catalog; send catalogs with PUT /v1/catalogs/NAME")
 }
 
 /// Reads a JSON flow document, or returns `None` if it is invalid. This is much faster than locating its errors.
-pub fn good_json(text: &str) -> Option<Spec> {
+pub fn valid_json(text: &str) -> Option<Spec> {
     checked(serde_json::from_str(text).ok()?).ok()
 }
 
@@ -143,8 +143,8 @@ pub fn good_json(text: &str) -> Option<Spec> {
 ///
 /// # Errors
 /// Returns all errors in the document.
-pub fn catalog_from_json(name: &str, text: &str) -> Result<CatalogDocument, Vec<Mistake>> {
-    let catalog = |mut all: Gathered| all.catalogs.pop().map(|found| found.document);
+pub fn catalog_from_json(name: &str, text: &str) -> Result<CatalogDocument, Vec<DocumentError>> {
+    let catalog = |mut all: LoadedDocuments| all.catalogs.pop().map(|found| found.document);
     only(name, 1, text, catalog, "expected a catalog, found a flow")
 }
 
@@ -153,35 +153,38 @@ fn only<T>(
     name: &str,
     line: usize,
     text: &str,
-    wanted: impl FnOnce(Gathered) -> Option<T>,
+    wanted: impl FnOnce(LoadedDocuments) -> Option<T>,
     other_kind: &str,
-) -> Result<T, Vec<Mistake>> {
+) -> Result<T, Vec<DocumentError>> {
     let piece = Piece { text, line, column: 1, json: true };
     let all = read_piece(&name.into(), &piece)?;
-    let found = match all.found.len() + all.catalogs.len() {
+    let found = match all.flows.len() + all.catalogs.len() {
         0 => Err("expected a document, found nothing"),
         1 if !text.trim_start().starts_with(['[', '-']) => wanted(all).ok_or(other_kind),
         // Accepting a list would use one of its documents and silently ignore the others.
         _ => Err("expected one document, found a list"),
     };
-    found.map_err(|message| vec![whole(&name.into(), &piece, message)])
+    found.map_err(|message| vec![error_at_start(&name.into(), &piece, message)])
 }
 
 /// Splits a JSON array, or a sequence of JSON values, into its documents, each with its line number.
 ///
 /// # Errors
 /// Fails if the JSON is malformed. No document is returned in that case.
-pub fn cut_json<'t>(name: &str, text: &'t str) -> Result<Vec<(usize, &'t str)>, Mistake> {
+pub fn split_json<'t>(name: &str, text: &'t str) -> Result<Vec<(usize, &'t str)>, DocumentError> {
     let (pieces, broken) = split::split_json(text);
     match broken {
         None => Ok(pieces.iter().map(|p| (p.line, p.text)).collect()),
-        Some((line, column, message)) => {
-            Err(Mistake { place: TextLocation { file: name.into(), line, column }, message, shown: None, width: 1 })
-        }
+        Some((line, column, message)) => Err(DocumentError {
+            location: TextLocation { file: name.into(), line, column },
+            message,
+            shown: None,
+            width: 1,
+        }),
     }
 }
 
-fn texts(path: &str, passed_over: &mut Vec<PathBuf>) -> io::Result<Vec<(String, String)>> {
+fn texts(path: &str, skipped: &mut Vec<PathBuf>) -> io::Result<Vec<(String, String)>> {
     if path == "-" {
         let text =
             bounded::read(io::stdin(), MAX_FILE_BYTES).and_then(as_text).map_err(|e| named("standard input", &e))?;
@@ -192,12 +195,12 @@ fn texts(path: &str, passed_over: &mut Vec<PathBuf>) -> io::Result<Vec<(String, 
     if Path::new(path).is_dir() {
         let is_read = |file: &mut PathBuf| {
             let ending = file.extension().and_then(|e| e.to_str()).unwrap_or_default();
-            ENDINGS.iter().any(|known| known.eq_ignore_ascii_case(ending))
+            EXTENSIONS.iter().any(|known| known.eq_ignore_ascii_case(ending))
         };
-        passed_over.extend(files.extract_if(.., |file| !is_read(file)));
+        skipped.extend(files.extract_if(.., |file| !is_read(file)));
     }
     if files.is_empty() {
-        let kinds = ENDINGS.map(|e| format!(".{e}")).join(", ");
+        let kinds = EXTENSIONS.map(|e| format!(".{e}")).join(", ");
         return Err(io::Error::other(format!("{path}: the directory has no {kinds} file")));
     }
     let read = |file: PathBuf| {
@@ -237,51 +240,56 @@ fn named(name: &str, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{name}: {why}"))
 }
 
-fn read_piece(name: &Arc<str>, piece: &Piece<'_>) -> Result<Gathered, Vec<Mistake>> {
-    if let Some(spec) = piece.json.then(|| good_json(piece.text)).flatten() {
+fn read_piece(name: &Arc<str>, piece: &Piece<'_>) -> Result<LoadedDocuments, Vec<DocumentError>> {
+    if let Some(spec) = piece.json.then(|| valid_json(piece.text)).flatten() {
         let place = TextLocation { file: name.clone(), line: piece.line, column: piece.column };
-        return Ok(Gathered { found: vec![Found { spec, place }], ..Gathered::default() });
+        return Ok(LoadedDocuments { flows: vec![LoadedFlow { spec, location: place }], ..LoadedDocuments::default() });
     }
-    let with_lines = |mut mistakes: Vec<Mistake>| {
-        location::show_lines(&mut mistakes, piece);
-        mistakes
+    let with_lines = |mut errors: Vec<DocumentError>| {
+        location::show_lines(&mut errors, piece);
+        errors
     };
     let unreadable =
-        |fault: location::Fault| told_by_json(name, piece).unwrap_or_else(|| with_lines(vec![fault.at(name)]));
+        |fault: location::Fault| json_errors(name, piece).unwrap_or_else(|| with_lines(vec![fault.at(name)]));
     let tree = tree::parse(piece).map_err(unreadable)?;
-    let mut all = Gathered::default();
-    let mut mistakes = Vec::new();
+    let mut all = LoadedDocuments::default();
+    let mut errors = Vec::new();
     for node in tree.documents() {
         let read = match catalog::is_catalog(node) {
             true => catalog::read_node(name, node).map(|one| all.catalogs.push(one)),
-            false => read_node(name, node).map(|one| all.found.push(one)),
+            false => read_node(name, node).map(|one| all.flows.push(one)),
         };
-        mistakes.extend(read.err().into_iter().flatten());
+        errors.extend(read.err().into_iter().flatten());
     }
-    if mistakes.is_empty() { Ok(all) } else { Err(with_lines(mistakes)) }
+    if errors.is_empty() { Ok(all) } else { Err(with_lines(errors)) }
 }
 
 /// Finds the errors in a JSON document that the YAML parser cannot read, because it contains characters that YAML
 /// forbids.
-fn told_by_json(name: &Arc<str>, piece: &Piece<'_>) -> Option<Vec<Mistake>> {
+fn json_errors(name: &Arc<str>, piece: &Piece<'_>) -> Option<Vec<DocumentError>> {
     match serde_json::from_str::<Document>(piece.text) {
         _ if !piece.json => None,
         Ok(document) => {
             let problems = checked(document).err()?;
-            Some(problems.iter().map(|problem| whole(name, piece, &problem.to_string())).collect())
+            Some(problems.iter().map(|problem| error_at_start(name, piece, &problem.to_string())).collect())
         }
         Err(error) if error.is_data() => {
             let column =
                 if error.line() == 1 { piece.column + error.column().max(1) - 1 } else { error.column().max(1) };
             let place = TextLocation { file: name.clone(), line: piece.line + error.line() - 1, column };
-            Some(vec![Mistake { place, message: split::without_place(&error), shown: None, width: 1 }])
+            Some(vec![DocumentError {
+                location: place,
+                message: split::without_location(&error),
+                shown: None,
+                width: 1,
+            }])
         }
         Err(_) => None,
     }
 }
 
-fn read_node(name: &Arc<str>, node: &Node) -> Result<Found, Vec<Mistake>> {
-    Ok(Found { spec: read_checked(name, node, checked)?, place: node.find("id").place(name) })
+fn read_node(name: &Arc<str>, node: &Node) -> Result<LoadedFlow, Vec<DocumentError>> {
+    Ok(LoadedFlow { spec: read_checked(name, node, checked)?, location: node.find("id").place(name) })
 }
 
 /// Deserialises a document and validates it with `check`. Reports the errors of both steps together.
@@ -289,7 +297,7 @@ fn read_checked<D: DeserializeOwned, T>(
     name: &Arc<str>,
     node: &Node,
     check: impl FnOnce(D) -> Result<T, Vec<SpecProblem>>,
-) -> Result<T, Vec<Mistake>> {
+) -> Result<T, Vec<DocumentError>> {
     let recovery::Recovered { value, mut faults, repairs } = recovery::read(node);
     let was_repaired = !faults.is_empty();
     let problems = match value.map(check) {
@@ -314,10 +322,10 @@ fn checked(document: Document) -> Result<Spec, Vec<SpecProblem>> {
 
 fn check_size(document: &impl Serialize) -> Result<(), SpecProblem> {
     let length = serde_json::to_vec(document).map_or(0, |json| json.len());
-    if length <= DOCUMENT_MAX {
+    if length <= MAX_DOCUMENT_BYTES {
         return Ok(());
     }
-    let message = format!("the document is too long: {length} bytes as JSON; the limit is {DOCUMENT_MAX}");
+    let message = format!("the document is too long: {length} bytes as JSON; the limit is {MAX_DOCUMENT_BYTES}");
     Err(SpecProblem { path: String::new(), message })
 }
 
@@ -334,9 +342,9 @@ fn check_secrets(document: &impl HasSecrets) -> Result<(), SpecProblem> {
     Err(SpecProblem { path: String::new(), message })
 }
 
-fn whole(name: &Arc<str>, piece: &Piece<'_>, message: &str) -> Mistake {
+fn error_at_start(name: &Arc<str>, piece: &Piece<'_>, message: &str) -> DocumentError {
     let place = TextLocation { file: name.clone(), line: piece.line, column: piece.column };
-    Mistake { place, message: message.to_owned(), shown: None, width: 1 }
+    DocumentError { location: place, message: message.to_owned(), shown: None, width: 1 }
 }
 
 #[cfg(test)]

@@ -19,16 +19,16 @@ use std::{
 use tokio::time::sleep;
 use tracing::{info, warn};
 
-pub use gate::{Caller, TlsGate};
+pub use gate::{AcceptedConnection, TlsGate};
 pub use tenure_store_embedded::Stream;
 
-use access::Reminder;
-use authority::{Broken, Ends};
-use certificates::Files;
+use access::ExpiryReminder;
+use authority::{IdentityError, TlsConfigs};
+use certificates::CertificateFiles;
 use secret::{SecretSource, Secrets};
 
 /// The interval between checks for a changed secret or certificate file.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The identity of a node in a cluster that has a secret.
 #[derive(Debug)]
@@ -37,12 +37,12 @@ pub struct Identity {
     /// The host names at which clients reach this node's API.
     names: Vec<String>,
     /// The operator's own certificate files, used instead of the certificates derived from the secret.
-    own: Option<Files>,
+    own: Option<CertificateFiles>,
     /// Whether peers and clients without the secret are accepted too.
     open: bool,
     now: RwLock<Arc<DerivedKeys>>,
     /// Tracks which expiring API tokens have been warned about today.
-    pub reminder: Reminder,
+    pub reminder: ExpiryReminder,
 }
 
 /// The keys and TLS configurations derived from the current secrets.
@@ -51,11 +51,11 @@ pub struct DerivedKeys {
     /// The cluster secrets.
     pub secrets: Secrets,
     /// The TLS configurations for outgoing and incoming connections.
-    pub ends: Ends,
+    pub tls: TlsConfigs,
     /// When the operator's own certificate expires, in Unix seconds.
     pub certificate_expires: Option<u64>,
     /// A hash of the operator's certificate files, used to detect changes.
-    mark: u64,
+    files_hash: u64,
 }
 
 impl Identity {
@@ -68,16 +68,16 @@ impl Identity {
         node: &str,
         names: Vec<String>,
         source: &SecretSource,
-        own: Option<Files>,
+        own: Option<CertificateFiles>,
         open: bool,
     ) -> Result<Arc<Identity>, String> {
         if let SecretSource::File(path) = source {
             tenure_connect::secret::protect_file(path);
         }
         let secrets = source.read().map_err(|why| format!("cannot load the cluster secret: {why}"))?;
-        let known = DerivedKeys::of(node, &names, secrets, own.as_ref()).map_err(|error| error.to_string())?;
-        let (node, now) = (node.to_owned(), RwLock::new(Arc::new(known)));
-        Ok(Arc::new(Identity { node, names, own, open, now, reminder: Reminder::default() }))
+        let keys = DerivedKeys::of(node, &names, secrets, own.as_ref()).map_err(|error| error.to_string())?;
+        let (node, now) = (node.to_owned(), RwLock::new(Arc::new(keys)));
+        Ok(Arc::new(Identity { node, names, own, open, now, reminder: ExpiryReminder::default() }))
     }
 
     /// Returns whether nodes authenticate each other with the operator's own certificate authority.
@@ -103,7 +103,7 @@ impl Identity {
     /// Periodically reloads the secret and the certificate files, and warns when a certificate is about to expire.
     /// Existing connections are not affected.
     pub async fn follow(self: Arc<Self>, source: SecretSource) {
-        let (mut told, mut warned) = (String::new(), None);
+        let (mut last_error, mut warned) = (String::new(), None);
         loop {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
             let warning = self.now().certificate_expires.and_then(|at| certificates::expiry_warning(at, now));
@@ -112,31 +112,31 @@ impl Identity {
                 warn!("{warning}");
             }
             warned = warning;
-            sleep(LOOK_EVERY).await;
+            sleep(RELOAD_INTERVAL).await;
             match source.read().and_then(|secrets| self.change(secrets).map_err(|error| error.to_string())) {
                 Ok(true) => info!(
                     "reloaded the cluster secret; number of accepted secrets: {}",
                     self.now().secrets.iter().count()
                 ),
-                Ok(false) => told.clear(),
-                Err(why) if why == told => (),
+                Ok(false) => last_error.clear(),
+                Err(why) if why == last_error => (),
                 Err(why) => {
                     warn!("cannot reload the cluster secret or TLS certificates; keeping the current ones: {why}");
-                    told = why;
+                    last_error = why;
                 }
             }
         }
     }
 
-    fn change(&self, secrets: Secrets) -> Result<bool, Broken> {
-        let (now, mark) = (self.now(), self.own.as_ref().map_or(0, Files::mark));
+    fn change(&self, secrets: Secrets) -> Result<bool, IdentityError> {
+        let (now, files_hash) = (self.now(), self.own.as_ref().map_or(0, CertificateFiles::content_hash));
         let has_changed = secrets != now.secrets;
-        if !has_changed && mark == now.mark {
+        if !has_changed && files_hash == now.files_hash {
             return Ok(false);
         }
-        let known = DerivedKeys::of(&self.node, &self.names, secrets, self.own.as_ref())?;
-        *self.now.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(known);
-        if mark != now.mark {
+        let keys = DerivedKeys::of(&self.node, &self.names, secrets, self.own.as_ref())?;
+        *self.now.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(keys);
+        if files_hash != now.files_hash {
             info!("reloaded the TLS certificates");
         }
         Ok(has_changed)
@@ -144,12 +144,17 @@ impl Identity {
 }
 
 impl DerivedKeys {
-    fn of(node: &str, names: &[String], secrets: Secrets, own: Option<&Files>) -> Result<DerivedKeys, Broken> {
+    fn of(
+        node: &str,
+        names: &[String],
+        secrets: Secrets,
+        own: Option<&CertificateFiles>,
+    ) -> Result<DerivedKeys, IdentityError> {
         secrets.iter().for_each(tenure_connect::secret::protect);
         // Hash the files before loading them, so that a change in between is detected by the next check.
-        let mark = own.map_or(0, Files::mark);
-        let mut ends = authority::ends(node, names, &secrets)?;
-        own.map_or(Ok(()), |own| own.change(&mut ends))?;
-        Ok(DerivedKeys { secrets, ends, certificate_expires: own.and_then(Files::expires), mark })
+        let files_hash = own.map_or(0, CertificateFiles::content_hash);
+        let mut tls = authority::tls_configs(node, names, &secrets)?;
+        own.map_or(Ok(()), |own| own.apply_to(&mut tls))?;
+        Ok(DerivedKeys { secrets, tls, certificate_expires: own.and_then(CertificateFiles::expires), files_hash })
     }
 }

@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// How long a dead node stays listed.
-const DEAD_KEPT: Duration = Duration::from_secs(3600);
+const DEAD_NODE_TTL: Duration = Duration::from_secs(3600);
 
 /// A handle to the server's view of the cluster, shared by the API and the tasks that update it. Clones share the same
 /// state.
@@ -127,13 +127,13 @@ impl ReadModel {
         let node = report.node.clone();
         let flows: Vec<FlowId> = report.flows.iter().map(|flow| flow.flow.clone()).collect();
         let mut snapshot = self.write();
-        for id in snapshot.statuses.hear(now, report) {
+        for id in snapshot.statuses.receive(now, report) {
             snapshot.changes.changed(&id);
         }
         for id in flows {
             let Some((health, condition, state, reason)) = snapshot.examine(now, &id) else { continue };
-            if health.is_news(condition, reason.as_ref().map(|reason| reason.code)) {
-                self.0.events.publish(Event::flow_said(now, &id, &node, condition, state, reason));
+            if health.should_report(condition, reason.as_ref().map(|reason| reason.code)) {
+                self.0.events.publish(Event::flow_reported(now, &id, &node, condition, state, reason));
             }
         }
     }
@@ -141,13 +141,13 @@ impl ReadModel {
     /// Applies a catalog's status report, unless a newer coordinator has already sent one.
     pub fn catalog_reported(&self, now: Moment, mut status: CatalogStatus) {
         let snapshot = &mut *self.write();
-        if let Some((known, heard)) = snapshot.catalog_status(&status.catalog) {
-            if known.office > status.office {
+        if let Some((known, received_at)) = snapshot.catalog_status(&status.catalog) {
+            if known.leadership > status.leadership {
                 return;
             }
             // A new coordinator does not know about earlier reads. Carry their age over, because operators alert on it.
             if status.read_age_ms.is_none() {
-                status.read_age_ms = known.read_age_ms.map(|age| age + now.since(heard).as_millis() as u64);
+                status.read_age_ms = known.read_age_ms.map(|age| age + now.since(received_at).as_millis() as u64);
                 status.rows = known.rows;
             }
         }
@@ -192,8 +192,8 @@ impl ClusterSnapshot {
     }
 
     /// Returns the record of the flow's last stop.
-    pub fn verdict(&self, id: &FlowId) -> Option<&StopRecord> {
-        self.records().stop_records.get(id).map(|verdict| &verdict.value)
+    pub fn stop_record(&self, id: &FlowId) -> Option<&StopRecord> {
+        self.records().stop_records.get(id).map(|stop_record| &stop_record.value)
     }
 
     /// Returns one flow, if it exists.
@@ -211,8 +211,8 @@ impl ClusterSnapshot {
 
     /// Returns a catalog's latest status report and the time at which it arrived.
     pub fn catalog_status(&self, name: &CatalogName) -> Option<(&CatalogStatus, Moment)> {
-        let (status, heard) = self.catalogs.get(name)?;
-        (status.generation >= self.records().catalogs.get(name)?.created).then_some((status, *heard))
+        let (status, received_at) = self.catalogs.get(name)?;
+        (status.generation >= self.records().catalogs.get(name)?.created).then_some((status, *received_at))
     }
 
     /// Returns the catalog that a flow belongs to. `flow` may be newer than this snapshot, and may name a catalog that
@@ -239,7 +239,7 @@ impl ClusterSnapshot {
 
     /// Iterates over the nodes that died recently and have not returned.
     pub fn dead(&self, now: Moment) -> impl Iterator<Item = (&NodeName, &DeadNode)> {
-        let is_recent = move |dead: &DeadNode| now.since(dead.at) < DEAD_KEPT;
+        let is_recent = move |dead: &DeadNode| now.since(dead.at) < DEAD_NODE_TTL;
         self.dead.iter().filter(move |(name, dead)| is_recent(dead) && !self.records().nodes.contains_key(*name))
     }
 
@@ -263,7 +263,7 @@ impl ClusterSnapshot {
             }
             _ => (),
         }
-        self.mirror.hear(event);
+        self.mirror.apply(event);
         for id in changed {
             self.examine(now, &id);
         }
@@ -276,12 +276,12 @@ impl ClusterSnapshot {
     }
 
     /// Marks a node's flows as changed, because their state depends on the node's, and tracks whether the node died.
-    fn node_changed(&mut self, now: Moment, name: &NodeName, is_there: bool) {
-        self.dead.retain(|_, dead| now.since(dead.at) < DEAD_KEPT);
+    fn node_changed(&mut self, now: Moment, name: &NodeName, has_session: bool) {
+        self.dead.retain(|_, dead| now.since(dead.at) < DEAD_NODE_TTL);
         let (records, changes) = (self.mirror.latest(), &mut self.changes);
-        let its_own = records.assignments.iter().filter(|(_, assignment)| assignment.value.node == *name);
-        its_own.for_each(|(id, _)| changes.changed(id));
-        if is_there {
+        let node_assignments = records.assignments.iter().filter(|(_, assignment)| assignment.value.node == *name);
+        node_assignments.for_each(|(id, _)| changes.changed(id));
+        if has_session {
             self.dead.remove(name);
         } else if let Some(node) = records.nodes.get(name).filter(|node| !node.value.leaving) {
             self.dead.insert(name.clone(), DeadNode { at: now, record: Arc::clone(&node.value) });
@@ -304,16 +304,16 @@ impl ClusterSnapshot {
         let (state, reason) = observed(&Facts {
             flow: &record.value,
             generation: record.modified,
-            verdict: self.verdict(id),
+            stop_record: self.stop_record(id),
             assignment,
             holder_live: holder.is_some(),
             holder_suspected: holder.is_some_and(|node| node.suspected),
             unplaced: self.unplaced.get(id),
-            word: status.map(|status| status.word(now)),
+            report: status.map(|status| status.to_reported_status(now)),
         });
         let condition = FlowCondition::of(record.value.desired, state, reason.as_ref());
         // No event marks the moment when a holder stopped reporting, so measure from its last report.
-        let silent_for = || status.filter(|_| condition.is_down()).map(|status| now.since(status.heard));
+        let silent_for = || status.filter(|_| condition.is_failing()).map(|status| now.since(status.received_at));
         let down_for = self.healths.get(id).and_then(|health| health.down_for(now)).or_else(silent_for);
         let catalog = self.owner_of(&record.value);
         ObservedFlow { id, record, assignment, holder, catalog, status, state, reason, condition, down_for }
@@ -323,7 +323,7 @@ impl ClusterSnapshot {
 impl<'a> ObservedFlow<'a> {
     /// Returns the flow's assignment, unless it has been released.
     pub fn held(&self) -> Option<&'a Assignment> {
-        self.assignment.filter(|assignment| assignment.is_out())
+        self.assignment.filter(|assignment| assignment.is_active())
     }
 
     /// Returns the flow's current fencing token.
@@ -366,8 +366,8 @@ mod tests {
             read_model.watched(Moment(0), [WatchEvent::Begin].into_iter().chain(flows).chain(ready).collect());
         };
         let known = || ["a", "b"].map(|id| read_model.snapshot().statuses().flow(&FlowId::new(id).unwrap()).is_some());
-        let said = |id: &str| serde_json::json!({"flow": id, "token": Token::first(1, 1), "stage": "running", "rates": Rates::default()});
-        let flows = ["a", "b"].map(|id| serde_json::from_value(said(id)).unwrap()).to_vec();
+        let report = |id: &str| serde_json::json!({"flow": id, "token": Token::first(1, 1), "stage": "running", "rates": Rates::default()});
+        let flows = ["a", "b"].map(|id| serde_json::from_value(report(id)).unwrap()).to_vec();
         let node = NodeName::new("n1").unwrap();
 
         listed(&["a"], 1);
@@ -387,8 +387,8 @@ mod tests {
         let list = vec![WatchEvent::Begin, WatchEvent::Has(record("a")), WatchEvent::Ready(Revision(1))];
         read_model.watched(Moment(0), list);
         assert_eq!(read_model.snapshot().flow(Moment(7000), &a).unwrap().down_for, Some(Duration::from_secs(7)));
-        let looked = read_model.snapshot().changes().latest();
+        let last_poll = read_model.snapshot().changes().latest();
         read_model.watched(Moment(0), vec![WatchEvent::Changed(Fact::Flow(a.clone(), None))]);
-        assert_eq!(read_model.snapshot().changes().since(looked).unwrap().gone, [&a]);
+        assert_eq!(read_model.snapshot().changes().since(last_poll).unwrap().gone, [&a]);
     }
 }

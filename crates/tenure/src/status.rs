@@ -9,7 +9,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use tenure_core::{
-    flow::{HolderStage, Reason, state::Word},
+    flow::{HolderStage, Reason, state::ReportedStatus},
     id::{FlowId, NodeName, SessionId},
     moment::Moment,
     placement::measured::{CounterSample, ProcessorTime, Processors},
@@ -17,9 +17,9 @@ use tenure_core::{
 };
 
 /// Interval between a node's full reports, which are sent even if nothing has changed.
-pub const EVERY: Duration = Duration::from_secs(5);
+pub const FULL_REPORT_INTERVAL: Duration = Duration::from_secs(5);
 /// A report older than this is stale, because two full reports in a row have been missed.
-pub const STALE: Duration = Duration::from_secs(12);
+pub const MAX_REPORT_AGE: Duration = Duration::from_secs(12);
 
 /// A status report that a node pushes to the servers.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -73,14 +73,14 @@ pub struct Rates {
     pub bytes: u64,
     /// Number of records committed (durable in the sink).
     #[serde(rename = "settled")]
-    pub settled: u64,
+    pub committed: u64,
     /// Number of records rejected as invalid.
     pub rejected: u64,
     /// Number of records dropped as duplicates, because their position was not above the committed one.
     pub repeated: u64,
     /// Number of records filtered out by the codec's `where`.
     #[serde(default, rename = "unwanted")]
-    pub unwanted: u64,
+    pub filtered: u64,
 }
 
 /// The latest report about a flow, with its sender and the time it was received.
@@ -93,7 +93,7 @@ pub struct FlowStatus {
     /// The sender's session.
     pub session: SessionId,
     /// When the report was received, by the receiver's clock.
-    pub heard: Moment,
+    pub received_at: Moment,
     /// When the current stage was first reported under the current token, by the receiver's clock.
     pub since: Moment,
 }
@@ -103,12 +103,12 @@ pub struct FlowStatus {
 #[derive(Debug, Default)]
 pub struct Statuses {
     flows: HashMap<FlowId, FlowStatus>,
-    nodes: BTreeMap<NodeName, Heard>,
+    nodes: BTreeMap<NodeName, LastNodeReport>,
 }
 
 /// The metadata of the latest report received from a node.
 #[derive(Clone, Copy, Debug)]
-struct Heard {
+struct LastNodeReport {
     session: SessionId,
     number: u64,
     at: Moment,
@@ -120,7 +120,7 @@ struct Heard {
 impl Statuses {
     /// Records a node's report, and returns the flows whose stage, reason or token changed. A report that arrives out
     /// of order is ignored, and so is a flow's entry if its token is lower than the known one.
-    pub fn hear(&mut self, now: Moment, push: NodeReport) -> Vec<FlowId> {
+    pub fn receive(&mut self, now: Moment, push: NodeReport) -> Vec<FlowId> {
         let NodeReport { node, session, number, complete, time, flows } = push;
         if self.nodes.get(&node).is_some_and(|known| (known.session, known.number) >= (session, number)) {
             return Vec::new();
@@ -128,15 +128,15 @@ impl Statuses {
         let known = self.nodes.get(&node).filter(|known| known.session == session);
         let before = known.and_then(|known| known.time);
         let processors = time.zip(before).and_then(|(time, before)| time.since(before)).or_else(|| known?.processors);
-        self.nodes.insert(node.clone(), Heard { session, number, at: now, time: time.or(before), processors });
+        self.nodes.insert(node.clone(), LastNodeReport { session, number, at: now, time: time.or(before), processors });
         if complete {
             let named: std::collections::HashSet<&FlowId> = flows.iter().map(|f| &f.flow).collect();
-            self.flows.retain(|id, told| told.node != node || named.contains(id));
+            self.flows.retain(|id, status| status.node != node || named.contains(id));
         }
-        flows.into_iter().filter_map(|report| self.hear_one(now, report, &node, session)).collect()
+        flows.into_iter().filter_map(|report| self.receive_flow(now, report, &node, session)).collect()
     }
 
-    fn hear_one(&mut self, now: Moment, report: FlowReport, node: &NodeName, session: SessionId) -> Option<FlowId> {
+    fn receive_flow(&mut self, now: Moment, report: FlowReport, node: &NodeName, session: SessionId) -> Option<FlowId> {
         let known = self.flows.get(&report.flow);
         if known.is_some_and(|k| k.report.token > report.token) {
             return None;
@@ -147,28 +147,28 @@ impl Statuses {
         let since =
             known.filter(|k| (k.report.token, k.report.stage) == (report.token, report.stage)).map_or(now, |k| k.since);
         let id = report.flow.clone();
-        self.flows.insert(id.clone(), FlowStatus { report, node: node.clone(), session, heard: now, since });
+        self.flows.insert(id.clone(), FlowStatus { report, node: node.clone(), session, received_at: now, since });
         (!same).then_some(id)
     }
 
     /// Whether a node has reported in this session before, but not recently. A node that has never reported does not
     /// count as silent, because this server may have only just started.
     pub fn is_silent(&self, node: &NodeName, session: SessionId, now: Moment) -> bool {
-        self.nodes.get(node).is_some_and(|heard| heard.session == session && now.since(heard.at) > STALE)
+        self.nodes.get(node).is_some_and(|last| last.session == session && now.since(last.at) > MAX_REPORT_AGE)
     }
 
     /// Returns a node's CPU load over the last few seconds, if the node has reported it recently.
     pub fn processors(&self, node: &NodeName, session: SessionId, now: Moment) -> Option<Processors> {
-        self.nodes.get(node).filter(|heard| heard.session == session && now.since(heard.at) <= STALE)?.processors
+        self.nodes.get(node).filter(|last| last.session == session && now.since(last.at) <= MAX_REPORT_AGE)?.processors
     }
 
     /// Returns the CPU times of the nodes that reported recently, and the counters of all running flows.
     pub fn sample(&self, now: Moment) -> CounterSample {
-        let nodes = self.nodes.iter().filter(|(_, heard)| now.since(heard.at) <= STALE);
+        let nodes = self.nodes.iter().filter(|(_, last)| now.since(last.at) <= MAX_REPORT_AGE);
         let flows = self.flows.values().map(|status| &status.report).filter(|it| it.stage == HolderStage::Running);
         CounterSample {
-            nodes: nodes.filter_map(|(name, heard)| Some((name.clone(), (heard.session, heard.time?)))).collect(),
-            flows: flows.map(|it| (it.flow.clone(), (it.token, it.rates.bytes, it.rates.settled))).collect(),
+            nodes: nodes.filter_map(|(name, last)| Some((name.clone(), (last.session, last.time?)))).collect(),
+            flows: flows.map(|it| (it.flow.clone(), (it.token, it.rates.bytes, it.rates.committed))).collect(),
         }
     }
 
@@ -185,14 +185,19 @@ impl Statuses {
 
 impl FlowStatus {
     /// Converts the report into the input that [`tenure_core::flow::state::observed`] requires.
-    pub fn word(&self, now: Moment) -> Word<'_> {
+    pub fn to_reported_status(&self, now: Moment) -> ReportedStatus<'_> {
         let FlowReport { token, stage, reason, .. } = &self.report;
-        Word { token: *token, stage: *stage, reason: reason.as_ref(), fresh: now.since(self.heard) <= STALE }
+        ReportedStatus {
+            token: *token,
+            stage: *stage,
+            reason: reason.as_ref(),
+            fresh: now.since(self.received_at) <= MAX_REPORT_AGE,
+        }
     }
 
     /// Returns the time since data last arrived from the upstream, including the age of the report itself.
     pub fn last_record_age(&self, now: Moment) -> Option<Duration> {
-        self.report.last_record_age_ms.map(|ms| Duration::from_millis(ms) + now.since(self.heard))
+        self.report.last_record_age_ms.map(|ms| Duration::from_millis(ms) + now.since(self.received_at))
     }
 }
 
@@ -231,21 +236,21 @@ mod tests {
     #[test]
     fn a_lesser_token_does_not_overwrite_a_greater_one() {
         let mut statuses = Statuses::default();
-        statuses.hear(Moment(0), push("n1", 1, 1, false, vec![flow("a", 2, HolderStage::Running)]));
-        statuses.hear(Moment(1), push("n2", 1, 1, false, vec![flow("a", 1, HolderStage::Ended)]));
+        statuses.receive(Moment(0), push("n1", 1, 1, false, vec![flow("a", 2, HolderStage::Running)]));
+        statuses.receive(Moment(1), push("n2", 1, 1, false, vec![flow("a", 1, HolderStage::Ended)]));
         assert_eq!(stage(&statuses, "a"), Some(HolderStage::Running));
     }
 
     #[test]
     fn a_late_push_is_ignored_and_a_new_life_starts_counting_anew() {
         let mut statuses = Statuses::default();
-        statuses.hear(Moment(0), push("n1", 1, 7, false, vec![flow("a", 1, HolderStage::Running)]));
+        statuses.receive(Moment(0), push("n1", 1, 7, false, vec![flow("a", 1, HolderStage::Running)]));
         assert!(
-            statuses.hear(Moment(1), push("n1", 1, 6, false, vec![flow("a", 1, HolderStage::Starting)])).is_empty()
+            statuses.receive(Moment(1), push("n1", 1, 6, false, vec![flow("a", 1, HolderStage::Starting)])).is_empty()
         );
         assert_eq!(stage(&statuses, "a"), Some(HolderStage::Running));
         assert_eq!(
-            statuses.hear(Moment(2), push("n1", 2, 1, false, vec![flow("a", 1, HolderStage::Waiting)])).len(),
+            statuses.receive(Moment(2), push("n1", 2, 1, false, vec![flow("a", 1, HolderStage::Waiting)])).len(),
             1
         );
     }
@@ -253,12 +258,12 @@ mod tests {
     #[test]
     fn a_complete_push_forgets_what_it_does_not_name() {
         let mut statuses = Statuses::default();
-        statuses.hear(
+        statuses.receive(
             Moment(0),
             push("n1", 1, 1, false, vec![flow("a", 1, HolderStage::Running), flow("b", 1, HolderStage::Running)]),
         );
-        statuses.hear(Moment(0), push("n2", 1, 1, false, vec![flow("c", 1, HolderStage::Running)]));
-        statuses.hear(Moment(1), push("n1", 1, 2, true, vec![flow("b", 1, HolderStage::Running)]));
+        statuses.receive(Moment(0), push("n2", 1, 1, false, vec![flow("c", 1, HolderStage::Running)]));
+        statuses.receive(Moment(1), push("n1", 1, 2, true, vec![flow("b", 1, HolderStage::Running)]));
         assert_eq!(
             [stage(&statuses, "a"), stage(&statuses, "b"), stage(&statuses, "c")].map(|s| s.is_some()),
             [false, true, true]
@@ -269,10 +274,10 @@ mod tests {
     fn a_stage_is_known_since_it_was_first_said() {
         let mut statuses = Statuses::default();
         let since = |statuses: &Statuses| statuses.flow(&FlowId::new("a").unwrap()).unwrap().since;
-        statuses.hear(Moment(1), push("n1", 1, 1, false, vec![flow("a", 1, HolderStage::Running)]));
-        statuses.hear(Moment(9), push("n1", 1, 2, false, vec![flow("a", 1, HolderStage::Running)]));
+        statuses.receive(Moment(1), push("n1", 1, 1, false, vec![flow("a", 1, HolderStage::Running)]));
+        statuses.receive(Moment(9), push("n1", 1, 2, false, vec![flow("a", 1, HolderStage::Running)]));
         assert_eq!(since(&statuses), Moment(1));
-        statuses.hear(Moment(10), push("n1", 1, 3, false, vec![flow("a", 1, HolderStage::Waiting)]));
+        statuses.receive(Moment(10), push("n1", 1, 3, false, vec![flow("a", 1, HolderStage::Waiting)]));
         assert_eq!(since(&statuses), Moment(10));
     }
 
@@ -280,7 +285,7 @@ mod tests {
     fn a_node_that_used_to_tell_is_silent_when_it_does_not_even_if_it_had_nothing_to_tell() {
         let (mut statuses, n1) = (Statuses::default(), NodeName::new("n1").unwrap());
         assert!(!statuses.is_silent(&n1, SessionId(1), Moment(99_000)));
-        statuses.hear(Moment(0), push("n1", 1, 1, true, vec![]));
+        statuses.receive(Moment(0), push("n1", 1, 1, true, vec![]));
         assert!(!statuses.is_silent(&n1, SessionId(1), Moment(12_000)));
         assert!(statuses.is_silent(&n1, SessionId(1), Moment(12_001)));
         assert!(!statuses.is_silent(&n1, SessionId(2), Moment(12_001)));
@@ -289,10 +294,10 @@ mod tests {
     #[test]
     fn a_word_grows_stale_and_an_age_grows() {
         let mut statuses = Statuses::default();
-        statuses.hear(Moment(0), push("n1", 1, 1, false, vec![flow("a", 1, HolderStage::Running)]));
-        let told = statuses.flow(&FlowId::new("a").unwrap()).unwrap();
-        assert!(told.word(Moment(12_000)).fresh);
-        assert!(!told.word(Moment(12_001)).fresh);
-        assert_eq!(told.last_record_age(Moment(100)), Some(Duration::from_millis(105)));
+        statuses.receive(Moment(0), push("n1", 1, 1, false, vec![flow("a", 1, HolderStage::Running)]));
+        let status = statuses.flow(&FlowId::new("a").unwrap()).unwrap();
+        assert!(status.to_reported_status(Moment(12_000)).fresh);
+        assert!(!status.to_reported_status(Moment(12_001)).fresh);
+        assert_eq!(status.last_record_age(Moment(100)), Some(Duration::from_millis(105)));
     }
 }

@@ -10,10 +10,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::server::GUARD;
+use crate::server::GUARD_SCRIPT;
 
 /// Maximum time to wait for the browser to start. It is generous because test machines are busy.
-const PATIENCE: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The names under which distributions install the browser.
 const PROGRAMS: [&str; 3] = ["chromium", "chromium-browser", "google-chrome"];
 
@@ -40,7 +40,7 @@ impl Chromium {
         let profile = tempfile::Builder::new().prefix("tenure-browser-").tempdir().expect("a directory").keep();
         let log = fs::File::create(profile.join("log")).expect("the log");
         let mut command = Command::new("sh");
-        command.env("END_WITH", "TERM").args(["-c", GUARD]).arg(&profile).arg(program);
+        command.env("END_WITH", "TERM").args(["-c", GUARD_SCRIPT]).arg(&profile).arg(program);
         command.args(["--headless=new", "--disable-gpu", "--no-first-run", "--disable-background-networking"]);
         // The sandbox requires privileges that containers do not grant, and the browser only loads our own pages.
         command.args(["--no-sandbox", "--disable-dev-shm-usage", "--remote-debugging-port=0"]);
@@ -67,12 +67,12 @@ impl Chromium {
 fn listening(profile: &Path) -> (u16, String) {
     let start = Instant::now();
     loop {
-        let said = fs::read_to_string(profile.join("DevToolsActivePort")).unwrap_or_default();
-        if let Some((port, path)) = said.split_once('\n').filter(|(_, path)| path.starts_with('/')) {
+        let contents = fs::read_to_string(profile.join("DevToolsActivePort")).unwrap_or_default();
+        if let Some((port, path)) = contents.split_once('\n').filter(|(_, path)| path.starts_with('/')) {
             return (port.parse().expect("a port"), path.trim().to_owned());
         }
         let log = || fs::read_to_string(profile.join("log")).unwrap_or_default();
-        assert!(start.elapsed() < PATIENCE, "the browser did not start; its log:\n{}", log());
+        assert!(start.elapsed() < STARTUP_TIMEOUT, "the browser did not start; its log:\n{}", log());
         thread::sleep(Duration::from_millis(20));
     }
 }

@@ -12,12 +12,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use crate::{network, server::GUARD};
+use crate::{network, server::GUARD_SCRIPT};
 
 /// The environment variable that holds the path of `DynamoDBLocal.jar`.
 const VARIABLE: &str = "TENURE_DYNAMODB_LOCAL";
 /// Maximum time to wait for the server to start. It is generous because test machines are busy.
-const PATIENCE: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running DynamoDB Local server without any tables. It accepts any access key and keeps its data in memory only. It
 /// exits when this value is dropped or the test process dies.
@@ -45,7 +45,7 @@ impl DynamoDbLocal {
         let dir = tempfile::Builder::new().prefix("tenure-dynamodb-").tempdir().expect("a temporary directory");
         let listener = TcpListener::bind(("127.0.0.1", 0)).expect("a free loopback port");
         let port = listener.local_addr().expect("its address").port();
-        let (tell, told) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         let place = dir.path().to_owned();
         thread::spawn(move || {
             // DynamoDB Local listens on all interfaces, so run it in a network namespace that has only loopback. If
@@ -54,12 +54,12 @@ impl DynamoDbLocal {
             let listener = is_alone.then_some(listener);
             let guard = launch(&program, &place, port);
             wait(&place, port);
-            tell.send(guard).expect("the starting thread waits for the guard");
+            sender.send(guard).expect("the starting thread waits for the guard");
             if let Some(listener) = listener {
-                carry(&listener, port);
+                forward(&listener, port);
             }
         });
-        let guard = told.recv().expect("DynamoDB Local starts; if not, see the panic above");
+        let guard = receiver.recv().expect("DynamoDB Local starts; if not, see the panic above");
         DynamoDbLocal { _dir: dir, port, guard }
     }
 
@@ -83,7 +83,7 @@ fn launch(program: &Path, dir: &Path, port: u16) -> Child {
     let log = fs::File::create(dir.join("log")).expect("the log");
     let libraries = program.with_file_name("DynamoDBLocal_lib");
     let mut command = Command::new("sh");
-    command.env("END_WITH", "KILL").args(["-c", GUARD]).arg(dir);
+    command.env("END_WITH", "KILL").args(["-c", GUARD_SCRIPT]).arg(dir);
     // This server stands in for a remote service, for which a node waits less than a second. So raise its CPU priority
     // above other tests, if this user is allowed to, and limit the time that it spends on JIT compilation.
     command.args(["nice", "-n", "-10", "java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]);
@@ -99,7 +99,7 @@ fn launch(program: &Path, dir: &Path, port: u16) -> Child {
 fn warm_up(port: u16) -> io::Result<String> {
     let request = |operation: &str, body: &str| {
         let mut stream = TcpStream::connect(("127.0.0.1", port))?;
-        stream.set_read_timeout(Some(PATIENCE))?;
+        stream.set_read_timeout(Some(STARTUP_TIMEOUT))?;
         let request = format!(
             "POST / HTTP/1.0\r\nX-Amz-Target: DynamoDB_20120810.{operation}\r\nContent-Length: {}\r\n\
              Content-Type: application/x-amz-json-1.0\r\nAuthorization: AWS4-HMAC-SHA256 \
@@ -128,7 +128,7 @@ fn wait(dir: &Path, port: u16) {
     while !warm_up(port).is_ok_and(|response| response.contains("TableDescription")) {
         let log = || fs::read_to_string(dir.join("log")).unwrap_or_default();
         assert!(
-            start.elapsed() < PATIENCE,
+            start.elapsed() < STARTUP_TIMEOUT,
             "DynamoDB Local did not start; is Java installed (Debian: apt-get install default-jre-headless)? \
              Its log:\n{}",
             log()
@@ -139,7 +139,7 @@ fn wait(dir: &Path, port: u16) {
 
 /// Forwards connections from `listener`, which stays in the network namespace where it was created, to `port` in this
 /// thread's namespace. Returns once nothing listens on that port.
-fn carry(listener: &TcpListener, port: u16) {
+fn forward(listener: &TcpListener, port: u16) {
     while let (Ok((outer, _)), Ok(inner)) = (listener.accept(), TcpStream::connect(("127.0.0.1", port))) {
         for (from, to) in [(&outer, &inner), (&inner, &outer)] {
             to.set_nodelay(true).expect("a socket");

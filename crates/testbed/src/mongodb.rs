@@ -17,12 +17,12 @@ use rustix::process::{Pid, Signal, kill_process};
 
 pub use self::documentdb::DocumentDb;
 use self::wire::{BOOLEAN, STRING};
-use crate::{port::free_port, processes::children, server::GUARD};
+use crate::{port::free_port, processes::children, server::GUARD_SCRIPT};
 
 /// The environment variable that holds the path of `mongod`.
 const VARIABLE: &str = "TENURE_MONGOD";
 /// Maximum time to wait for the server to start or respond. It is generous because test machines are busy.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A running `mongod` without any data or users. It exits when this value is dropped or the test process dies.
 #[derive(Debug)]
@@ -51,7 +51,9 @@ impl MongoDb {
     pub fn initiated(self) -> MongoDb {
         const IS_PRIMARY: &[u8] = b"isWritablePrimary\0\x01";
         self.command("replSetInitiate").expect("mongod answers");
-        self.wait(|| self.command("hello").is_ok_and(|said| said.windows(IS_PRIMARY.len()).any(|it| it == IS_PRIMARY)));
+        self.wait(|| {
+            self.command("hello").is_ok_and(|response| response.windows(IS_PRIMARY.len()).any(|it| it == IS_PRIMARY))
+        });
         self
     }
 
@@ -68,7 +70,7 @@ impl MongoDb {
         });
         let dir = tempfile::Builder::new().prefix("tenure-mongodb-").tempdir().expect("a temporary directory");
         let (port, mut command) = (free_port(), Command::new("sh"));
-        command.env("END_WITH", "KILL").args(["-c", GUARD]).arg(dir.path()).arg(program);
+        command.env("END_WITH", "KILL").args(["-c", GUARD_SCRIPT]).arg(dir.path()).arg(program);
         command.args(["--dbpath", ".", "--logpath", "log", "--nounixsocket", "--wiredTigerCacheSizeGB", "0.25"]);
         command.args(["--bind_ip", "127.0.0.1", "--port", &port.to_string()]);
         command.args(["--setParameter", "enableTestCommands=1"]).args(arguments);
@@ -83,7 +85,7 @@ impl MongoDb {
         let start = Instant::now();
         while !is_up() {
             let log = || fs::read_to_string(self.dir.path().join("log")).unwrap_or_default();
-            assert!(start.elapsed() < PATIENCE, "mongod did not start; its log:\n{}", log());
+            assert!(start.elapsed() < TIMEOUT, "mongod did not start; its log:\n{}", log());
             thread::sleep(Duration::from_millis(20));
         }
     }
@@ -123,7 +125,7 @@ impl Drop for MongoDb {
 /// Sends a command on a new connection, and returns the response message.
 fn exchange(port: u16, command: &[u8]) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(("127.0.0.1", port))?;
-    stream.set_read_timeout(Some(PATIENCE))?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
     stream.write_all(&wire::message(None, command))?;
     wire::read_message(&mut stream)
 }

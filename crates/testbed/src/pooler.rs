@@ -12,11 +12,11 @@ use std::{
 use crate::{
     installed::unprivileged,
     port::free_port,
-    server::{GUARD, Postgres},
+    server::{GUARD_SCRIPT, Postgres},
 };
 
 /// Maximum time to wait for PgBouncer to start.
-const PATIENCE: Duration = Duration::from_secs(20);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A running PgBouncer in transaction mode. It exits when this value is dropped or the test process dies.
 #[derive(Debug)]
@@ -51,7 +51,7 @@ impl PgBouncer {
         // Debian installs PgBouncer in `/usr/sbin`, which is not on an ordinary user's `PATH`.
         command.env("PATH", format!("{}:/usr/sbin", std::env::var("PATH").unwrap_or_default()));
         command.env("END_WITH", "TERM");
-        command.args(["-c", GUARD]).arg(dir.path()).args(["pgbouncer", "-q"]).arg(&file);
+        command.args(["-c", GUARD_SCRIPT]).arg(dir.path()).args(["pgbouncer", "-q"]).arg(&file);
         command.current_dir("/").process_group(0);
         command.stdin(Stdio::piped()).stdout(log.try_clone().expect("the log")).stderr(log);
         let guard = command.spawn().expect("sh runs");
@@ -59,7 +59,7 @@ impl PgBouncer {
         while TcpStream::connect(("127.0.0.1", port)).is_err() {
             let log = || fs::read_to_string(dir.path().join("log")).unwrap_or_default();
             assert!(
-                start.elapsed() < PATIENCE,
+                start.elapsed() < STARTUP_TIMEOUT,
                 "PgBouncer did not start; is it installed (Debian: apt-get install pgbouncer)? Its log:\n{}",
                 log()
             );

@@ -24,12 +24,12 @@ use crate::{
 };
 
 /// Maximum time to wait for a server to start or shut down. It is generous because test machines are busy.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A shell script that runs a server and stops it when standard input closes, which happens however the test process
 /// exits. It sends the signal named by `END_WITH`, even to a frozen server, and then removes the server's directory
 /// unless it read the line `keep`.
-pub(crate) const GUARD: &str = r#"exec 3<&0
+pub(crate) const GUARD_SCRIPT: &str = r#"exec 3<&0
 "$@" </dev/null &
 server=$!
 read -r word <&3
@@ -40,9 +40,9 @@ wait $server
 
 /// Fast settings for tests. `fsync` is off because data written by a killed process is safe in the kernel; only a power
 /// cut would lose it.
-const FOR_TESTS: &[&str] = &["shared_buffers=64MB", "fsync=off", "full_page_writes=off"];
+const TEST_SETTINGS: &[&str] = &["shared_buffers=64MB", "fsync=off", "full_page_writes=off"];
 /// Production-like settings: more memory and WAL space for large writes, and PostgreSQL's defaults otherwise.
-const DURABLE: &[&str] = &["shared_buffers=1GB", "max_wal_size=4GB"];
+const DURABLE_SETTINGS: &[&str] = &["shared_buffers=1GB", "max_wal_size=4GB"];
 
 /// A running PostgreSQL server with an empty database cluster of its own.
 #[derive(Debug)]
@@ -77,7 +77,7 @@ impl Postgres {
     /// See [`Postgres::start`].
     pub fn start_durable() -> Postgres {
         let mut server = Postgres::initialised();
-        server.settings = DURABLE;
+        server.settings = DURABLE_SETTINGS;
         server.start_again();
         server
     }
@@ -162,7 +162,7 @@ impl Postgres {
             address: Ipv4Addr::LOCALHOST.into(),
             port: free_port(),
             user,
-            settings: FOR_TESTS,
+            settings: TEST_SETTINGS,
             guard: Mutex::new(None),
             databases: AtomicU32::new(0),
         }
@@ -207,8 +207,8 @@ impl Postgres {
         let mut psql = self.program("psql");
         psql.args(["-XAtq", "-v", "ON_ERROR_STOP=1", "-d", url, "-c", sql]);
         let out = psql.output().expect("psql runs");
-        let said = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end().to_owned();
-        if out.status.success() { Ok(said(&out.stdout)) } else { Err(said(&out.stderr)) }
+        let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end().to_owned();
+        if out.status.success() { Ok(text(&out.stdout)) } else { Err(text(&out.stderr)) }
     }
 
     /// Kills every process of the server with SIGKILL, like a crash of its container.
@@ -229,7 +229,12 @@ impl Postgres {
     pub fn start_again(&self) {
         let log = fs::OpenOptions::new().create(true).append(true).open(self.log()).expect("the log");
         let mut guarded = self.as_user(Command::new("sh"));
-        guarded.args(["-c", GUARD]).arg(self.dir.path()).arg(self.bin.join("postgres")).arg("-D").arg(self.data_dir());
+        guarded
+            .args(["-c", GUARD_SCRIPT])
+            .arg(self.dir.path())
+            .arg(self.bin.join("postgres"))
+            .arg("-D")
+            .arg(self.data_dir());
         guarded.args(["-p", &self.port.to_string()]);
         let listen = format!("listen_addresses={}", self.address);
         let settings = [listen.as_str(), "unix_socket_directories=", "max_connections=300"];
@@ -356,8 +361,8 @@ impl Postgres {
         while !done() {
             let log = || fs::read_to_string(self.log()).unwrap_or_default();
             assert!(
-                start.elapsed() < PATIENCE,
-                "timed out after {PATIENCE:?} waiting for {what}; the server's log:\n{}",
+                start.elapsed() < TIMEOUT,
+                "timed out after {TIMEOUT:?} waiting for {what}; the server's log:\n{}",
                 log()
             );
             thread::sleep(Duration::from_millis(10));

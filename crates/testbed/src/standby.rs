@@ -72,17 +72,17 @@ impl Postgres {
     /// Freezes all the server's processes to simulate a hang. The kernel still accepts connections and acknowledges
     /// data, but nothing responds. End the freeze with [`Postgres::thaw`] or [`Postgres::kill9`].
     pub fn freeze(&self) {
-        self.tell_all(Signal::STOP);
+        self.signal_all(Signal::STOP);
         // Signal again, to catch processes that the postmaster forked just before it was stopped.
-        self.tell_all(Signal::STOP);
+        self.signal_all(Signal::STOP);
     }
 
     /// Resumes a frozen server.
     pub fn thaw(&self) {
-        self.tell_all(Signal::CONT);
+        self.signal_all(Signal::CONT);
     }
 
-    fn tell_all(&self, signal: Signal) {
+    fn signal_all(&self, signal: Signal) {
         for pid in self.processes() {
             // The process may have just exited.
             let _gone = kill_process(pid, signal);

@@ -12,7 +12,7 @@ use prometheus_client::registry::Registry;
 use tenure::{
     api::{
         backend::{
-            ApiSettings, ApplyEffect, ApplyOutcome, Backend, ClusterStatus, FlowChange, PlanPreview, Raft, Refusal,
+            ApiSettings, ApplyEffect, ApplyOutcome, Backend, BackendError, ClusterStatus, FlowChange, PlanPreview, Raft,
         },
         condition::IfMatch,
     },
@@ -60,7 +60,7 @@ struct Inner {
 /// Settings with next to no patience: what has not stopped at once does not stop at all here.
 pub(super) fn settings() -> ApiSettings {
     ApiSettings {
-        stop_within: Duration::from_micros(100),
+        stop_timeout: Duration::from_micros(100),
         loopback_only: true,
         identity: None,
         directors: Default::default(),
@@ -93,7 +93,7 @@ impl FakeBackend {
             let record = Node {
                 holder: Holder(1),
                 boot: "b".to_owned(),
-                home: "h".to_owned(),
+                data_dir_id: "h".to_owned(),
                 api: format!("{node}.example:7070"),
                 peer: None,
                 runs_flows: true,
@@ -147,11 +147,11 @@ impl FakeBackend {
         assert!(done.is_ok(), "{done:?}");
     }
 
-    fn commit(&self, txn: Txn) -> Result<Revision, Refusal> {
+    fn commit(&self, txn: Txn) -> Result<Revision, BackendError> {
         let mut inner = self.inner();
         let before = inner.state.revision();
         let Reply::Committed(committed) = inner.state.apply(Command::Txn(txn)) else {
-            return Err(Refusal::Unknown("no answer to a commit".to_owned()));
+            return Err(BackendError::Unknown("no answer to a commit".to_owned()));
         };
         let changes = inner.state.changes_since(before, &Prefixes::all()).unwrap_or_default();
         let told = changes.into_iter().filter_map(|change| {
@@ -163,19 +163,19 @@ impl FakeBackend {
             .watched(Moment(0), told.chain([WatchEvent::At(core_revision(inner.state.revision()))]).collect());
         match committed {
             Committed::Done(at) => Ok(core_revision(at)),
-            Committed::Refused(_) => Err(Refusal::Raced),
-            Committed::Unavailable(why) => Err(Refusal::Unavailable(why.why)),
-            Committed::Unknown(why) => Err(Refusal::Unknown(why)),
+            Committed::Refused(_) => Err(BackendError::Raced),
+            Committed::Unavailable(why) => Err(BackendError::Unavailable(why.why)),
+            Committed::Unknown(why) => Err(BackendError::Unknown(why)),
         }
     }
 
-    fn apply_one(&self, spec: &Spec, only_if: &IfMatch) -> Result<(ApplyEffect, Revision), Refusal> {
+    fn apply_one(&self, spec: &Spec, only_if: &IfMatch) -> Result<(ApplyEffect, Revision), BackendError> {
         let (planned, at) = {
             let snapshot = self.read_model.snapshot();
             let there = snapshot.records().flows.get(&spec.id);
             let at = there.map(|there| there.modified);
             if !only_if.allows(at.unwrap_or_default()) {
-                return Err(Refusal::Stale { now: at.unwrap_or_default() });
+                return Err(BackendError::Stale { now: at.unwrap_or_default() });
             }
             let seen = there.map(|there| seen(snapshot.records(), &spec.id, there));
             (requests::applied(seen, spec.document())?, at)
@@ -186,18 +186,18 @@ impl FakeBackend {
         }
     }
 
-    fn change_one(&self, id: &FlowId, change: &FlowChange, only_if: &IfMatch) -> Result<Revision, Refusal> {
+    fn change_one(&self, id: &FlowId, change: &FlowChange, only_if: &IfMatch) -> Result<Revision, BackendError> {
         let (changed, at) = {
             let snapshot = self.read_model.snapshot();
-            let missing = || Refusal::NotFound { what: "flow", name: id.to_string() };
+            let missing = || BackendError::NotFound { kind: "flow", name: id.to_string() };
             let there = snapshot.records().flows.get(id).ok_or_else(missing)?;
             if !only_if.allows(there.modified) {
-                return Err(Refusal::Stale { now: there.modified });
+                return Err(BackendError::Stale { now: there.modified });
             }
             let seen = seen(snapshot.records(), id, there);
             let changed = requests::changed(id, seen, change, LINEAGE, snapshot.revision())?;
             if let FlowChange::Move { to } = change {
-                can_have(snapshot.records(), id, to).map_err(|why| Refusal::NotNow(why.reason().detail))?;
+                can_have(snapshot.records(), id, to).map_err(|why| BackendError::WrongState(why.reason().detail))?;
             }
             (changed, there.modified)
         };
@@ -205,7 +205,7 @@ impl FakeBackend {
         let at = self.commit(requests::put_flow(id, Some(at), &flow))?;
         if let Some(outcome) = flow.desired.outcome().filter(|_| self.inner().stops) {
             let verdict = StopRecord { outcome, generation: at, token: Token::first(1, 1), forced: flow.force };
-            let txn = Txn::new().put(keys::verdict(id), encode(&verdict));
+            let txn = Txn::new().put(keys::stop_record(id), encode(&verdict));
             self.write(if flow.forget { txn.delete(keys::flow(id)) } else { txn });
         }
         Ok(at)
@@ -236,13 +236,18 @@ impl Backend for FakeBackend {
         Box::pin(ready(specs.iter().map(one).collect()))
     }
 
-    fn change(&self, flow: FlowId, change: FlowChange, only_if: IfMatch) -> BoxFuture<'_, Result<Revision, Refusal>> {
+    fn change(
+        &self,
+        flow: FlowId,
+        change: FlowChange,
+        only_if: IfMatch,
+    ) -> BoxFuture<'_, Result<Revision, BackendError>> {
         Box::pin(ready(self.change_one(&flow, &change, &only_if)))
     }
 
-    fn cordon(&self, node: NodeName, cordon: Option<Cordon>) -> BoxFuture<'_, Result<Revision, Refusal>> {
+    fn cordon(&self, node: NodeName, cordon: Option<Cordon>) -> BoxFuture<'_, Result<Revision, BackendError>> {
         let known = self.read_model.snapshot().records().nodes.contains_key(&node);
-        let missing = Refusal::NotFound { what: "node", name: node.to_string() };
+        let missing = BackendError::NotFound { kind: "node", name: node.to_string() };
         Box::pin(ready(if known { self.commit(requests::put_cordon(&node, cordon)) } else { Err(missing) }))
     }
 
@@ -263,18 +268,18 @@ impl Backend for FakeBackend {
         }))
     }
 
-    fn remove_member(&self, name: NodeName) -> BoxFuture<'_, Result<(), Refusal>> {
+    fn remove_member(&self, name: NodeName) -> BoxFuture<'_, Result<(), BackendError>> {
         let mut inner = self.inner();
         let before = inner.voters.len();
         inner.voters.retain(|voter| voter != name.as_str());
         let gone = inner.voters.len() < before;
-        let missing = Refusal::NotFound { what: "member", name: name.to_string() };
+        let missing = BackendError::NotFound { kind: "member", name: name.to_string() };
         Box::pin(ready(if gone { Ok(()) } else { Err(missing) }))
     }
 
-    fn plan(&self) -> BoxFuture<'_, Result<PlanPreview, Refusal>> {
+    fn plan(&self) -> BoxFuture<'_, Result<PlanPreview, BackendError>> {
         let snapshot = self.read_model.snapshot();
-        Box::pin(ready(Ok(preview::said(snapshot.records(), snapshot.revision()))))
+        Box::pin(ready(Ok(preview::plan_preview(snapshot.records(), snapshot.revision()))))
     }
 
     fn ready(&self) -> Result<(), String> {

@@ -47,7 +47,7 @@ impl Watch {
 /// The ad that a director has heard under that name within its time.
 pub(crate) fn heard<'d>(world: &World, director: &'d Director, name: &ServiceName) -> Option<&'d Ad> {
     let (_, record) = director.ads().find(|(known, _)| *known == name)?;
-    (world.now.since(record.heard) <= record.ad.ttl.0).then_some(&record.ad)
+    (world.now.since(record.last_seen) <= record.ad.ttl.0).then_some(&record.ad)
 }
 
 /// The services that live and have their names to themselves.

@@ -85,7 +85,7 @@ impl Story {
 
     /// At another address, with a clock that is up to an hour off.
     fn restart(&mut self, service: usize) {
-        let (instance, started) = (self.world.dice.roll(), self.world.now.0 + self.below(7_200_000) as u64);
+        let (instance, started) = (self.world.dice.next_u64(), self.world.now.0 + self.below(7_200_000) as u64);
         let it = &mut self.world.services[service];
         (it.is_alive, it.ad.url) = (true, url("service", instance));
         if service >= self.plain {

@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tenure_core::{
-    director::{Ad, BaseUrl, Director, Downtime, Prefix, Question, SyncPage},
+    director::{Ad, BaseUrl, Director, DirectorSyncRequest, Downtime, Prefix, SyncPage},
     id::ServiceName,
-    moment::{Dice, Moment},
+    moment::{Moment, Rng},
 };
 
 const TICK: u64 = 100;
@@ -30,7 +30,7 @@ enum Event {
     Question {
         from: usize,
         to: usize,
-        question: Question,
+        question: DirectorSyncRequest,
     },
     /// For that life of a director; none if it failed.
     Answer {
@@ -70,7 +70,7 @@ pub(crate) struct Network {
 
 pub(crate) struct World {
     pub(crate) now: Moment,
-    pub(crate) dice: Dice,
+    pub(crate) dice: Rng,
     pub(crate) hosts: Vec<Host>,
     pub(crate) services: Vec<Service>,
     pub(crate) network: Network,
@@ -103,7 +103,7 @@ impl World {
         let (hosts, all) = ((0..directors).map(|_| Host::default()).collect(), (0..services).map(service).collect());
         let (network, heard, events) = Default::default();
         let mut world =
-            World { now: Moment(1 << 40), dice: Dice::from_seed(seed), hosts, services: all, network, heard, events };
+            World { now: Moment(1 << 40), dice: Rng::from_seed(seed), hosts, services: all, network, heard, events };
         (0..directors).for_each(|host| world.start(host));
         (0..services).for_each(|n| world.after((n * 10_000 / services) as u64, Event::Beat(n)));
         world.after(0, Event::Tick);
@@ -122,7 +122,7 @@ impl World {
 
     pub(crate) fn start(&mut self, host: usize) {
         self.kill(host);
-        let (life, (written, downtimes)) = (self.dice.roll(), std::mem::take(&mut self.hosts[host].file));
+        let (life, (written, downtimes)) = (self.dice.next_u64(), std::mem::take(&mut self.hosts[host].file));
         let mut director = Director::new(self.now, life, url("director", host));
         director.configure(&[url("director", usize::from(host == 0))]);
         director.restore(written, downtimes);
@@ -180,7 +180,7 @@ impl World {
                     return;
                 };
                 let caller = (service.name.clone(), ad.url.clone());
-                if director.hear(now, service.name.clone(), ad).is_ok() {
+                if director.receive(now, service.name.clone(), ad).is_ok() {
                     self.heard.insert(caller, now);
                     service.knows.extend(director.directors(now).map(|(url, _)| number(url)));
                 }
@@ -209,7 +209,7 @@ impl World {
         }
     }
 
-    fn answer(&mut self, asker: usize, asked: usize, question: Question) {
+    fn answer(&mut self, asker: usize, asked: usize, question: DirectorSyncRequest) {
         let life = question.who;
         let page = self.hosts[asked].director.as_mut().and_then(|director| director.page(self.now, question));
         if let Some((requests, bytes)) = &mut self.network.traffic {

@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use tenure_store_embedded::{FileHandle, Filesystem, Hold, LogBackend, StorageBackend};
+use tenure_store_embedded::{DirLock, FileHandle, Filesystem, LogBackend, StorageBackend};
 
 use crate::{clock::Pulse, dice::Dice};
 
@@ -389,7 +389,7 @@ struct Open {
 #[derive(Debug)]
 struct Lock(Attached);
 
-impl Hold for Lock {}
+impl DirLock for Lock {}
 
 impl Drop for Lock {
     fn drop(&mut self) {
@@ -431,7 +431,7 @@ impl Attached {
 }
 
 impl Filesystem for Attached {
-    fn take(&self, _dir: &Path) -> io::Result<Option<Box<dyn Hold>>> {
+    fn lock_dir(&self, _dir: &Path) -> io::Result<Option<Box<dyn DirLock>>> {
         let mut bits = self.platter.bits();
         bits.check(self.process)?;
         if std::mem::replace(&mut bits.taken, true) {
@@ -440,7 +440,7 @@ impl Filesystem for Attached {
         Ok(Some(Box::new(Lock(self.clone()))))
     }
 
-    fn names(&self, _dir: &Path) -> io::Result<Vec<String>> {
+    fn file_names(&self, _dir: &Path) -> io::Result<Vec<String>> {
         let bits = self.platter.bits();
         bits.check(self.process)?;
         Ok(bits.names.keys().cloned().collect())
@@ -485,7 +485,7 @@ impl Filesystem for Attached {
         Ok(())
     }
 
-    fn sync_names(&self, _dir: &Path) -> io::Result<()> {
+    fn sync_dir(&self, _dir: &Path) -> io::Result<()> {
         let bits = &mut *self.platter.bits();
         bits.operate(self.process)?;
         if Target::takes(&mut bits.fail_next_sync, false) {

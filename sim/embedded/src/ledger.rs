@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use tenure_store::{Change, Entry, Key, Revision, state::RESTORE_PACE};
+use tenure_store::{Change, Entry, Key, Revision, state::MAX_IDS_PER_SECOND};
 
 use crate::{
     clock::Time,
@@ -142,7 +142,7 @@ impl Ledger {
     /// The revisions in gaps; or in leaps, with which a restored store goes on: nobody made those.
     fn missing(&self, leaps: bool) -> u64 {
         let sizes = self.gaps.iter().map(|(from, to)| to.0 - from.0);
-        sizes.filter(|size| (*size >= RESTORE_PACE) == leaps).sum()
+        sizes.filter(|size| (*size >= MAX_IDS_PER_SECOND) == leaps).sum()
     }
 
     /// All revisions with what they changed.

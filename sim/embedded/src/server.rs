@@ -32,8 +32,8 @@ const FORGET_MS: u64 = 4_000;
 
 fn timing() -> RaftTiming {
     RaftTiming {
-        relief: Duration::from_millis(RELIEF_MS),
-        forget: Duration::from_millis(FORGET_MS),
+        voter_timeout: Duration::from_millis(RELIEF_MS),
+        learner_timeout: Duration::from_millis(FORGET_MS),
         ..RaftTiming::default()
     }
 }

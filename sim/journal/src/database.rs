@@ -11,7 +11,7 @@ use tenure_sim_embedded::{
     history::{Course, Recorder},
 };
 use tenure_store_journal::{
-    driver::{Failed, If, JournalRow, Page, Space},
+    driver::{DriverError, If, JournalRow, Page, Space},
     table::MemoryTable,
 };
 use tokio::sync::oneshot;
@@ -43,7 +43,7 @@ pub(crate) enum Told {
 /// Who waits for an answer, and where.
 pub(crate) struct Caller {
     pub(crate) place: Place,
-    pub(crate) to: oneshot::Sender<Result<Told, Failed>>,
+    pub(crate) to: oneshot::Sender<Result<Told, DriverError>>,
 }
 
 /// What is on its way.
@@ -56,7 +56,7 @@ enum Parcel {
         rows: Vec<JournalRow>,
         caller: Option<Caller>,
     },
-    Answer(Caller, Result<Told, Failed>),
+    Answer(Caller, Result<Told, DriverError>),
 }
 
 /// How the way is between the servers and the database.
@@ -237,7 +237,7 @@ impl Inside {
     /// A connection that is silent is given up after a while.
     fn say_nothing(&mut self, caller: Option<Caller>) {
         if let Some(caller) = caller {
-            let silent = Err(Failed::NoAnswer("the connection is silent".to_owned()));
+            let silent = Err(DriverError::NoResponse("the connection is silent".to_owned()));
             self.post((30, 900), Parcel::Answer(caller, silent));
         }
     }
@@ -246,7 +246,7 @@ impl Inside {
         let (ordinary, from) = ((0, self.way.delay_ms), caller.place);
         if self.now() < self.away_until || self.is_cut_off(caller.place) {
             if self.dice.chance(50) {
-                let refused = Err(Failed::NotSent("there is no connection".to_owned()));
+                let refused = Err(DriverError::NotSent("there is no connection".to_owned()));
                 return self.post((1, 20), Parcel::Answer(caller, refused));
             }
             // It may wait somewhere until there is a way again.
@@ -317,7 +317,7 @@ impl Inside {
 
     fn happen(&mut self, from: Place, verb: Verb, caller: Option<Caller>) {
         if self.now() < self.read_only_until && !matches!(verb, Verb::Read(..)) {
-            let refused = Err(Failed::NotSent("cannot write in a read-only transaction".to_owned()));
+            let refused = Err(DriverError::NotSent("cannot write in a read-only transaction".to_owned()));
             if let Some(caller) = caller {
                 self.check_backoff(from);
                 self.post((0, self.way.delay_ms), Parcel::Answer(caller, refused));

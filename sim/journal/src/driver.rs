@@ -1,7 +1,7 @@
 //! A server's connection to the database.
 
 use futures_util::future::BoxFuture;
-use tenure_store_journal::driver::{Driver, Failed, If, JournalRow, Page, Space};
+use tenure_store_journal::driver::{Driver, DriverError, If, JournalRow, Page, Space};
 use tokio::sync::oneshot;
 
 use crate::database::{Caller, Database, Place, Told, Verb};
@@ -13,13 +13,13 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    async fn ask(&self, verb: Verb) -> Result<Told, Failed> {
+    async fn ask(&self, verb: Verb) -> Result<Told, DriverError> {
         let (to, answer) = oneshot::channel();
         self.database.ask(verb, Caller { place: self.place, to });
-        answer.await.unwrap_or_else(|_| Err(Failed::NoAnswer("the connection broke".to_owned())))
+        answer.await.unwrap_or_else(|_| Err(DriverError::NoResponse("the connection broke".to_owned())))
     }
 
-    async fn does(&self, verb: Verb) -> Result<bool, Failed> {
+    async fn does(&self, verb: Verb) -> Result<bool, DriverError> {
         match self.ask(verb).await? {
             Told::Done(done) => Ok(done),
             Told::Rows(_) => unreachable!("rows answer a read only"),
@@ -28,7 +28,7 @@ impl Connection {
 }
 
 impl Driver for Connection {
-    fn read(&self, space: Space, from: u64) -> BoxFuture<'_, Result<Page, Failed>> {
+    fn read(&self, space: Space, from: u64) -> BoxFuture<'_, Result<Page, DriverError>> {
         Box::pin(async move {
             match self.ask(Verb::Read(space, from)).await? {
                 Told::Rows(page) => Ok(page),
@@ -37,15 +37,15 @@ impl Driver for Connection {
         })
     }
 
-    fn put(&self, space: Space, row: JournalRow, condition: If) -> BoxFuture<'_, Result<bool, Failed>> {
+    fn put(&self, space: Space, row: JournalRow, condition: If) -> BoxFuture<'_, Result<bool, DriverError>> {
         Box::pin(self.does(Verb::Put(space, row, condition)))
     }
 
-    fn remove(&self, space: Space, at: u64, tag: u64) -> BoxFuture<'_, Result<bool, Failed>> {
+    fn remove(&self, space: Space, at: u64, tag: u64) -> BoxFuture<'_, Result<bool, DriverError>> {
         Box::pin(self.does(Verb::Remove(space, at, tag)))
     }
 
-    fn trim(&self, space: Space, below: u64) -> BoxFuture<'_, Result<(), Failed>> {
+    fn trim(&self, space: Space, below: u64) -> BoxFuture<'_, Result<(), DriverError>> {
         Box::pin(async move { self.does(Verb::Trim(space, below)).await.map(drop) })
     }
 }

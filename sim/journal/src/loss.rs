@@ -7,7 +7,7 @@ use tenure_sim_embedded::{
     history::{Answer, Call, Course, History, Op},
     invariant::Violation,
 };
-use tenure_store::{Committed, LeaseId, Renewal, Revision, state::RESTORE_PACE};
+use tenure_store::{Committed, LeaseId, Renewal, Revision, state::MAX_IDS_PER_SECOND};
 
 use crate::{
     course::{holds, reached},
@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// What goes on after a loss has numbers that are higher by more than a run ever gives out.
-const LEAP: u64 = RESTORE_PACE / 2;
+const LEAP: u64 = MAX_IDS_PER_SECOND / 2;
 
 /// The invariants that this simulation adds to those of the embedded store's, with their sentences.
 pub const SENTENCES: [(&str, &str); 5] = [

@@ -98,7 +98,7 @@ impl Server {
         let (tell, noted) = (Arc::clone(&appended), Arc::clone(&slot));
         let recovery = Recovery { silence: Duration::from_millis(SILENCE_MS), clock: wall::clock, begin };
         let settings = Settings {
-            snapshot_every: world.snapshot_every,
+            entries_per_snapshot: world.snapshot_every,
             hooks: Hooks {
                 appended: Arc::new(move || tell.store(true, Ordering::Relaxed)),
                 unreadable: Arc::new(move |why| lock(&noted).unreadable = Some(why.to_string())),

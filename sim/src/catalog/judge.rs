@@ -53,8 +53,9 @@ impl Judge {
             (self.unapproved, self.approved) = (0, self.ever_approved.clone());
         }
         let stands_on = |prefix: &str| txn.guards.iter().any(|guard| guard.key().starts_with(prefix));
-        let office =
-            was(keys::OFFICE).and_then(|it| decode::<CoordinatorRecord>(it).ok()).filter(|_| stands_on(keys::OFFICE));
+        let office = was(keys::LEADERSHIP)
+            .and_then(|it| decode::<CoordinatorRecord>(it).ok())
+            .filter(|_| stands_on(keys::LEADERSHIP));
         let is_of_catalog = stands_on(keys::CATALOGS) || stands_on(keys::SYNCS);
         self.commits += u64::from(is_of_catalog);
         for op in &txn.ops {

@@ -13,7 +13,7 @@ use tenure_connect::rows::{RowList, RowReader};
 use tenure_core::{
     catalog::RowSource,
     id::{FlowId, NodeName},
-    moment::Dice,
+    moment::Rng,
 };
 
 use crate::{
@@ -72,7 +72,7 @@ pub struct List {
     pub(super) rows: BTreeMap<u64, Row>,
     pub(super) manner: Manner,
     pub(super) answers: BTreeMap<NodeName, Vec<Answer>>,
-    pub(super) dice: Dice,
+    pub(super) dice: Rng,
 }
 
 /// The flow of a feed.
@@ -82,7 +82,7 @@ pub fn flow_id(feed: u64) -> FlowId {
 
 impl List {
     /// With a row for every feed.
-    pub fn new(dice: Dice) -> List {
+    pub fn new(dice: Rng) -> List {
         let rows = FEEDS.map(|feed| (feed, Row::default())).collect();
         List { rows, manner: Manner::Truthful, answers: BTreeMap::new(), dice }
     }

@@ -23,7 +23,7 @@ use tenure_core::{
     catalog::CatalogDocument,
     flow::State,
     id::FlowId,
-    moment::Dice,
+    moment::Rng,
     record::{Desired, Flow},
 };
 
@@ -77,7 +77,7 @@ impl Scenario {
         Some(this)
     }
 
-    async fn chaos(self, mut dice: Dice, peace: Time) {
+    async fn chaos(self, mut dice: Rng, peace: Time) {
         let executor = &self.around.executor;
         executor.sleep(Duration::from_secs(4)).await;
         self.apply(0, self.document.clone());
@@ -91,7 +91,7 @@ impl Scenario {
         }
     }
 
-    fn befall(&self, dice: &mut Dice) {
+    fn befall(&self, dice: &mut Rng) {
         use Manner::{Clashes, Empty, Fails, HalfBad, Lacks, Nameless, Stalls, TwoBad, WrongPort};
         let lies = [Fails, Stalls, Empty, Lacks(2), Lacks(6), Lacks(40), TwoBad, HalfBad, Nameless, Clashes, WrongPort];
         let (feed, server) = (FEEDS.start + dice.below(FEEDS.count() as u64), dice.below(3) as usize);
@@ -182,7 +182,7 @@ impl Scenario {
         lock(&self.list).rows.entry(last).or_default().key += 1;
         pass(WATCHED);
         self.cluster.look_at_all(|server| self.judge_rows(server, last..last + 1));
-        let office = self.cluster.look(|server| server.read_model.snapshot().records().office.clone()).flatten();
+        let office = self.cluster.look(|server| server.read_model.snapshot().records().leadership.clone()).flatten();
         let reader = (0..self.cluster.len())
             .find(|it| office.as_ref().is_some_and(|office| office.value.node == self.cluster.name(*it)));
         reader.into_iter().for_each(|machine| self.cluster.leave(machine, Duration::from_secs(1)));

@@ -28,7 +28,7 @@ impl Invariant for EpochGrows {
     fn check(&mut self, _: Time, event: &Event) -> Result<(), String> {
         let Event::Assigned { flow, assignment, .. } = event else { return Ok(()) };
         // What is let go gives nobody a token; a restored store may say it of an old one.
-        if !assignment.is_out() {
+        if !assignment.is_active() {
             return Ok(());
         }
         let (token, owner) = (assignment.token, (assignment.node.clone(), assignment.session));

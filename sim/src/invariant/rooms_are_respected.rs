@@ -61,7 +61,7 @@ impl Invariant for RoomsAreRespected {
             Event::Up { node, capacity: Some(capacity), .. } => drop(self.rooms.insert(node.clone(), *capacity)),
             Event::Assigned { flow, at, assignment } => {
                 // To raise a fence takes no room.
-                let has_it = assignment.is_out() && assignment.purpose == Purpose::Run;
+                let has_it = assignment.is_active() && assignment.purpose == Purpose::Run;
                 let holder = has_it.then(|| (assignment.node.clone(), assignment.session));
                 let before = self.holders.insert(flow.clone(), holder.clone()).flatten();
                 let (_, given) = self.telling.get_or_insert_with(|| (*at, BTreeMap::new()));

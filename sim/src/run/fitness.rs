@@ -16,7 +16,7 @@ use tenure_core::{
         spec::{Secret, Sink},
     },
     id::{FlowId, NodeName},
-    moment::Dice,
+    moment::Rng,
     record::Node,
 };
 
@@ -36,7 +36,7 @@ type Holders = BTreeMap<FlowId, NodeName>;
 
 impl Stage {
     /// Plays every scene once. Returns None after a violation.
-    pub(super) fn play_fitness(&self, mut dice: Dice) -> Option<()> {
+    pub(super) fn play_fitness(&self, mut dice: Rng) -> Option<()> {
         self.await_recovery()?;
         self.lose_a_route(&mut dice)?;
         self.start_without_a_route(&mut dice)?;
@@ -46,7 +46,7 @@ impl Stage {
         self.suspend_a_flow_without_a_place()
     }
 
-    fn lose_a_route(&self, dice: &mut Dice) -> Option<()> {
+    fn lose_a_route(&self, dice: &mut Rng) -> Option<()> {
         let (machine, sink) = self.pick_a_writer(dice)?;
         let (name, link) = (self.cluster.name(machine), (Place::Machine(machine), Place::Sink(sink)));
         self.around.history.note(format!("{name} loses its route to db{sink}"));
@@ -69,7 +69,7 @@ impl Stage {
         self.await_recovery()
     }
 
-    fn start_without_a_route(&self, dice: &mut Dice) -> Option<()> {
+    fn start_without_a_route(&self, dice: &mut Rng) -> Option<()> {
         let (machine, sink) = self.pick_a_writer(dice)?;
         let (name, link) = (self.cluster.name(machine), (Place::Machine(machine), Place::Sink(sink)));
         let has_nothing = || !self.holders().values().any(|holder| *holder == name);
@@ -87,7 +87,7 @@ impl Stage {
     }
 
     /// The outage ends at a random moment, which may lie between a node's check and that of its witness.
-    fn stop_a_database(&self, dice: &mut Dice) -> Option<()> {
+    fn stop_a_database(&self, dice: &mut Rng) -> Option<()> {
         let (_, sink) = self.pick_a_writer(dice)?;
         let (before, outage) = (self.holders(), Duration::from_millis(5_000 + dice.below(60_000)));
         let is_calm = || self.holders() == before && self.all_nodes(Node::is_fit);
@@ -123,7 +123,7 @@ impl Stage {
     }
 
     /// A machine, and a database that it writes to.
-    fn pick_a_writer(&self, dice: &mut Dice) -> Option<(usize, usize)> {
+    fn pick_a_writer(&self, dice: &mut Rng) -> Option<(usize, usize)> {
         let holders = self.holders();
         let writes = |&(machine, sink): &(usize, usize)| {
             self.flows_of(sink).any(|flow| holders.get(flow) == Some(&self.cluster.name(machine)))

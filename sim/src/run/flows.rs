@@ -6,7 +6,7 @@ use tenure::read_model::ClusterSnapshot;
 use tenure_core::{
     flow::{Document, Spec},
     id::FlowId,
-    moment::Dice,
+    moment::Rng,
 };
 
 use crate::upstream::{Class, Feed};
@@ -17,7 +17,7 @@ pub(super) const SINKS: usize = 2;
 const UNFENCED_ONE_IN: usize = 25;
 
 /// A flow and its feed.
-pub(super) fn flow(n: usize, dice: &mut Dice) -> (Spec, Feed) {
+pub(super) fn flow(n: usize, dice: &mut Rng) -> (Spec, Feed) {
     let class = match dice.below(10) {
         0 | 1 => Class::Forgets,
         2 | 3 => Class::Overlaps(1 + dice.below(20)),

@@ -39,7 +39,7 @@ impl Stage {
 
     fn judge_holder(&self, cluster_state: &ClusterState, id: &FlowId) {
         let holder = cluster_state.assignments.get(id);
-        if !holder.is_some_and(|a| a.value.is_out() && cluster_state.is_live(&a.value.node, a.value.session)) {
+        if !holder.is_some_and(|a| a.value.is_active() && cluster_state.is_live(&a.value.node, a.value.session)) {
             let has = holder.map(|a| a.value.to_string());
             let wanted = cluster_state.flows.get(id).map(|flow| format!("{:?}", flow.value.desired));
             self.accuse("every_flow_runs", format!("{id} has no live holder: {has:?}, wanted {wanted:?}"));

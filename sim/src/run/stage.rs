@@ -9,7 +9,7 @@ use std::{
 use tenure_core::{
     flow::Spec,
     id::{FlowId, NodeName},
-    moment::Dice,
+    moment::Rng,
 };
 
 use super::{
@@ -59,7 +59,7 @@ pub struct Size {
 
 impl Size {
     /// The standard trial, and some corners.
-    pub fn of(dice: &mut Dice) -> Size {
+    pub fn of(dice: &mut Rng) -> Size {
         let chaos = Duration::from_secs(500);
         let faults = 20 + dice.below(41);
         match dice.below(20) {
@@ -80,7 +80,7 @@ pub(super) struct Stage {
 }
 
 impl Stage {
-    pub(super) fn build(dice: &Dice, size: Size, seed: u64, keep: bool) -> Stage {
+    pub(super) fn build(dice: &Rng, size: Size, seed: u64, keep: bool) -> Stage {
         let has_catalog = catalog::SEEDS.contains(&seed);
         let executor = Executor::new();
         let history = History::new(executor.clone(), keep);
@@ -147,6 +147,6 @@ impl Stage {
 }
 
 /// A clock that is so many millionths wrong at the most.
-fn rated(dice: &mut Dice, ppm: u64) -> Clock {
+fn rated(dice: &mut Rng, ppm: u64) -> Clock {
     Clock::new(1_000 + dice.below(1 << 40), dice.below(2 * ppm + 1) as i64 - ppm as i64)
 }

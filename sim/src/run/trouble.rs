@@ -223,7 +223,7 @@ impl Stage {
     fn mute_the_coordinator(&self, span: Duration) {
         let office = self
             .cluster
-            .look(|backend| backend.read_model.snapshot().records().office.as_ref().map(|o| o.value.node.clone()));
+            .look(|backend| backend.read_model.snapshot().records().leadership.as_ref().map(|o| o.value.node.clone()));
         let Some(office) = office.flatten() else { return };
         let Some(machine) = (0..self.cluster.len()).find(|machine| self.cluster.name(*machine) == office) else {
             return;

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures_util::{FutureExt as _, future::BoxFuture};
 use tenure::runtime::checkpoints::CheckpointWriter;
 use tenure_connect::{
-    connectors::{Looked, Setup, SinkOpener},
+    connectors::{FenceTokens, Setup, SinkOpener},
     record::Position,
     sink::{
         FlowSink,
@@ -79,8 +79,8 @@ impl SinkOpener for TransferConnectors {
         Box::pin(ready(Ok(sink)))
     }
 
-    fn look(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, Looked> {
-        self.others.sinks.look(flows)
+    fn read_fences(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, FenceTokens> {
+        self.others.sinks.read_fences(flows)
     }
 }
 

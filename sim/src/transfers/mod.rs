@@ -12,7 +12,7 @@ use futures_util::{
 };
 use serde_json::json;
 use tenure::{
-    api::backend::{FlowChange, NotSignaled, TransferBackend},
+    api::backend::{FlowChange, SignalError, TransferBackend},
     records::{
         decode,
         keys::{self, KeyKind},
@@ -22,7 +22,7 @@ use tenure::{
 use tenure_core::{
     checkpoint::Checkpoint,
     id::FlowId,
-    moment::Dice,
+    moment::Rng,
     record::{Desired, Flow},
     transfer::{
         FoundTransfer, TransferState,
@@ -63,7 +63,7 @@ impl ControlPlane {
         for number in 0..TRANSFERS {
             around
                 .executor
-                .spawn(OUTSIDE, Box::pin(this.clone().conduct(number, Dice::from_seed(partners.luck(u64::MAX)))));
+                .spawn(OUTSIDE, Box::pin(this.clone().conduct(number, Rng::from_seed(partners.luck(u64::MAX)))));
         }
         let troubled = partners.clone();
         around.executor.after(peace.since(Time::default()), move || troubled.calm());
@@ -75,7 +75,7 @@ impl ControlPlane {
     }
 
     /// The life of one transfer. Every second one is finite, and every third is left to run.
-    async fn conduct(self, number: u64, mut dice: Dice) {
+    async fn conduct(self, number: u64, mut dice: Rng) {
         let (id, executor) = (format!("t{number}"), &self.around.executor);
         let flow = flow_id(&id);
         executor.sleep(dice.jitter(self.peace.since(Time::default()))).await;
@@ -111,7 +111,7 @@ impl ControlPlane {
         }
     }
 
-    async fn insist(&self, flow: &FlowId, signal: &Signal, dice: &mut Dice) -> Result<TransferState, Denial> {
+    async fn insist(&self, flow: &FlowId, signal: &Signal, dice: &mut Rng) -> Result<TransferState, Denial> {
         loop {
             let [told, _twin] = [dice.below(3), dice.below(3)].map(|server| {
                 let ((tell, told), flow, signal) = (oneshot::channel(), flow.clone(), signal.clone());
@@ -122,7 +122,7 @@ impl ControlPlane {
             });
             match select(told, self.around.executor.sleep(STOP_WITHIN)).await {
                 Either::Left((Ok(Ok(answer)), _)) => return Ok(answer.state),
-                Either::Left((Ok(Err(NotSignaled::Denied(denial))), _)) => return Err(denial),
+                Either::Left((Ok(Err(SignalError::Denied(denial))), _)) => return Err(denial),
                 _ => (),
             }
             self.around.executor.sleep(Duration::from_millis(300)).await;
@@ -194,7 +194,7 @@ fn judge(partners: &Partners, txn: &Txn, before: &Snapshot) {
         if let Some(KeyKind::Flow(_)) = keys::parse(key) {
             let [old, new] = [&old.value, new].map(|bytes| decode::<Flow>(bytes).expect("a flow"));
             let Some((was, is)) = old.transfer.as_ref().zip(new.transfer.as_ref()) else { continue };
-            partners.require("one_flow_an_id", old != new && is.answered.starts_with(&was.answered), (was, is));
+            partners.require("one_flow_an_id", old != new && is.responses.starts_with(&was.responses), (was, is));
             let stays = (old.desired, old.completed) == (new.desired, new.completed);
             partners.require("final_states_stay", old.desired != Desired::Terminated || stays, key);
         } else if let [Ok(old), Ok(new)] = [&old.value, new].map(|bytes| decode::<Checkpoint>(bytes)) {

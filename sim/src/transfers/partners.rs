@@ -7,7 +7,7 @@ use std::{
 
 use tenure_core::{
     id::FlowId,
-    moment::Dice,
+    moment::Rng,
     transfer::{
         ID_PREFIX,
         notifications::{Delivery, Notification},
@@ -24,7 +24,7 @@ pub(super) const LENGTH: u64 = 30;
 pub struct Partners {
     history: History,
     /// None once they make no more trouble.
-    dice: Arc<Mutex<Option<Dice>>>,
+    dice: Arc<Mutex<Option<Rng>>>,
     accounts: Arc<Mutex<BTreeMap<FlowId, Account>>>,
 }
 
@@ -46,7 +46,7 @@ pub(super) fn flow_id(transfer: &str) -> FlowId {
 }
 
 impl Partners {
-    pub(crate) fn new(history: History, dice: Dice) -> Partners {
+    pub(crate) fn new(history: History, dice: Rng) -> Partners {
         Partners { history, dice: Arc::new(Mutex::new(Some(dice))), accounts: Arc::default() }
     }
 

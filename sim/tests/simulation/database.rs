@@ -19,7 +19,7 @@ use tenure_core::{
     flow::{Document, OnLeaseLoss, Spec},
     grant::{Grant, Validity},
     id::FlowId,
-    moment::{Dice, Moment},
+    moment::{Moment, Rng},
     token::{Holder, Token},
 };
 use tenure_sim::{
@@ -70,7 +70,7 @@ enum What {
 
 /// Tokens that are equal, one more and one less; holders that are right and wrong; batches that come
 /// in order, twice, and too early.
-fn script(mut dice: Dice) -> Vec<Step> {
+fn script(mut dice: Rng) -> Vec<Step> {
     let mut epochs = [0_u64; FLOWS];
     let mut numbers = [0_i64; FLOWS];
     // A handle writes into the table that its last claim found.
@@ -192,7 +192,7 @@ impl Side {
                 let position = position.map(|at| Position(at.to_string().into()));
                 let batch = Batch { rows, position, ..Batch::default() };
                 let written = handle.write(grant.permit(Moment(0)).unwrap(), seq, batch).await;
-                if let Written::Settled { .. } = written {
+                if let Written::Committed { .. } = written {
                     settled[step.flow] = seq as i64;
                 }
                 match written {
@@ -202,7 +202,7 @@ impl Side {
             }
             What::Look => {
                 let all = self.specs.iter().enumerate().map(|(flow, spec)| (id(flow), Arc::clone(spec))).collect();
-                let looked = self.racks[step.process].look(all).await;
+                let looked = self.racks[step.process].read_fences(all).await;
                 let token = |(flow, token): (FlowId, Result<Option<Token>, _>)| format!("{flow} {:?}", token.unwrap());
                 looked.into_iter().map(token).collect::<Vec<_>>().join(", ")
             }
@@ -223,7 +223,7 @@ type Kept = Vec<(Vec<i64>, usize)>;
 fn modelled(script: Vec<Step>) -> (Vec<String>, Kept) {
     let executor = Executor::new();
     let history = History::new(Arc::clone(&executor), false);
-    let dice = Dice::from_seed(1);
+    let dice = Rng::from_seed(1);
     let net = Net::new(dice.fork("net"));
     let database = Database::new(0, Arc::clone(&executor), history.clone(), dice.fork("db"));
     for step in &script {
@@ -294,7 +294,7 @@ async fn real(script: Vec<Step>) -> (Vec<String>, Kept) {
 
 #[tokio::test]
 async fn the_modelled_database_answers_as_a_real_server_does() {
-    let script = script(Dice::from_seed(20_261_121));
+    let script = script(Rng::from_seed(20_261_121));
     let (theirs, there) = real(script.clone()).await;
     // On a thread of its own: channels within a runtime's task ask it to let others run now and then.
     let (ours, here) = std::thread::spawn(|| modelled(script)).join().unwrap();

@@ -3,11 +3,11 @@
 use std::path::PathBuf;
 
 /// Maximum total size of the checked-in inputs of one target, in bytes.
-const BYTES: usize = 8 * 1024;
-const FILES: usize = 32;
+const MAX_BYTES: usize = 8 * 1024;
+const MAX_FILES: usize = 32;
 /// The fixed cost of an input in addition to its length, so that the size limit and the file limit are reached at about
 /// the same time.
-const FILE_COST: usize = BYTES / FILES;
+const FILE_COST: usize = MAX_BYTES / MAX_FILES;
 
 /// A fuzz input and its coverage.
 #[derive(Debug)]
@@ -56,8 +56,8 @@ pub(super) fn choose(inputs: Vec<Input>, known: &[Input]) -> Vec<PathBuf> {
     let end = inputs.iter().chain(known).filter_map(|input| input.edges.last()).max().map_or(0, |last| last + 1);
     let mut is_known = vec![false; end as usize];
     known.iter().for_each(|input| input.mark(&mut is_known));
-    let (mut left, mut room, mut chosen) = (inputs, BYTES, Vec::new());
-    while chosen.len() < FILES {
+    let (mut left, mut room, mut chosen) = (inputs, MAX_BYTES, Vec::new());
+    while chosen.len() < MAX_FILES {
         left.retain_mut(|input| {
             input.edges.retain(|edge| !is_known[*edge as usize]);
             !input.edges.is_empty() && input.length <= room
@@ -111,8 +111,8 @@ mod tests {
     #[test]
     fn what_is_kept_is_small() {
         let long = (0..20).map(|n| input("a", 1000, &[n])).collect();
-        assert_eq!(chosen(long, &[]).len(), BYTES / 1000);
+        assert_eq!(chosen(long, &[]).len(), MAX_BYTES / 1000);
         let short = (0..100).map(|n| input("a", 1, &[n])).collect();
-        assert_eq!(chosen(short, &[]).len(), FILES);
+        assert_eq!(chosen(short, &[]).len(), MAX_FILES);
     }
 }

@@ -139,15 +139,15 @@ fn only_one_place_reads_the_clock_for_decisions() {
 #[test]
 fn the_time_of_day_is_read_only_where_the_architecture_says() {
     let allowed = [
-        "crates/aws/",                              // Signatures and credentials contain dates.
-        "crates/fleet/",                            // This crate is not part of a node.
-        "crates/connect/src/sink/rejected_file.rs", // Rejected records are timestamped for users.
-        "crates/connect/src/source/refusal.rs",     // `Retry-After` may contain a date.
-        "crates/tenure/src/calendar.rs",            // Times shown to users, and downtime numbers.
-        "crates/tenure/src/cli/",                   // Times shown to users.
-        "crates/tenure/src/identity.rs",            // Certificates have an expiry date.
-        "crates/tenure/src/identity/access.rs",     // API tokens have an expiry date.
-        "crates/tenure/src/runtime/engine.rs",      // A restore derives new revisions from the time.
+        "crates/aws/",                                 // Signatures and credentials contain dates.
+        "crates/fleet/",                               // This crate is not part of a node.
+        "crates/connect/src/sink/rejected_file.rs",    // Rejected records are timestamped for users.
+        "crates/connect/src/source/error_response.rs", // `Retry-After` may contain a date.
+        "crates/tenure/src/calendar.rs",               // Times shown to users, and downtime numbers.
+        "crates/tenure/src/cli/",                      // Times shown to users.
+        "crates/tenure/src/identity.rs",               // Certificates have an expiry date.
+        "crates/tenure/src/identity/access.rs",        // API tokens have an expiry date.
+        "crates/tenure/src/runtime/engine.rs",         // A restore derives new revisions from the time.
     ];
     Rule::within(&["crates/"])
         .without_tests()

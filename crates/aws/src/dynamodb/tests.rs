@@ -8,7 +8,7 @@ use crate::{
     signature::{Request, Scope, sign},
 };
 
-const WITHIN: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 const KEYS: [(&str, &str); 4] = [
     ("AWS_REGION", "eu-west-1"),
     ("AWS_ACCESS_KEY_ID", "AKID"),
@@ -20,16 +20,16 @@ fn dynamodb(url: &str) -> DynamoDb {
     DynamoDb::new(Provider::new(environment(url, &KEYS), client()), None, None).unwrap()
 }
 
-async fn refused(status: u16, body: Value) -> Error {
+async fn error_for(status: u16, body: Value) -> Error {
     let mock = Mock::start(move |_| (status, body.to_string())).await;
-    dynamodb(&mock.url).call("PutItem", &json!({}), WITHIN).await.unwrap_err()
+    dynamodb(&mock.url).call("PutItem", &json!({}), TIMEOUT).await.unwrap_err()
 }
 
 #[tokio::test]
 async fn a_call_is_signed_as_it_goes_over_the_wire() {
     let mock = Mock::start(|_| (200, r#"{"Count":0}"#.into())).await;
-    let answer = dynamodb(&mock.url).call("Query", &json!({ "TableName": "t" }), WITHIN).await.unwrap();
-    assert_eq!(answer, json!({ "Count": 0 }));
+    let response = dynamodb(&mock.url).call("Query", &json!({ "TableName": "t" }), TIMEOUT).await.unwrap();
+    assert_eq!(response, json!({ "Count": 0 }));
     let [call]: [Call; 1] = mock.calls().try_into().unwrap();
     assert_eq!((call.line.as_str(), &call.body[..]), ("POST /", &br#"{"TableName":"t"}"#[..]));
     assert_eq!(call.header("x-amz-target"), "DynamoDB_20120810.Query");
@@ -51,25 +51,25 @@ async fn a_call_is_signed_as_it_goes_over_the_wire() {
 async fn what_programs_act_on_is_known_by_its_type() {
     let named = |name: &str| json!({ "__type": format!("com.amazonaws.dynamodb.v20120810#{name}"), "message": "m" });
     for (name, why) in [
-        ("ConditionalCheckFailedException", RefusalKind::Condition),
-        ("TransactionConflictException", RefusalKind::Conflict),
-        ("TransactionInProgressException", RefusalKind::Conflict),
-        ("ProvisionedThroughputExceededException", RefusalKind::Throttled),
-        ("ThrottlingException", RefusalKind::Throttled),
-        ("ResourceNotFoundException", RefusalKind::NotFound),
-        ("ExpiredTokenException", RefusalKind::Credentials),
-        ("AccessDeniedException", RefusalKind::Other),
+        ("ConditionalCheckFailedException", AwsRejectionKind::Condition),
+        ("TransactionConflictException", AwsRejectionKind::Conflict),
+        ("TransactionInProgressException", AwsRejectionKind::Conflict),
+        ("ProvisionedThroughputExceededException", AwsRejectionKind::Throttled),
+        ("ThrottlingException", AwsRejectionKind::Throttled),
+        ("ResourceNotFoundException", AwsRejectionKind::NotFound),
+        ("ExpiredTokenException", AwsRejectionKind::Credentials),
+        ("AccessDeniedException", AwsRejectionKind::Other),
     ] {
-        let expected = AwsRefusal { why, code: name.to_owned(), message: "m".to_owned() };
-        assert_eq!(refused(400, named(name)).await, Error::Refused(expected));
+        let expected = AwsRejection { kind: why, code: name.to_owned(), message: "m".to_owned() };
+        assert_eq!(error_for(400, named(name)).await, Error::Rejected(expected));
     }
     let reasons = ["None", "ConditionalCheckFailed", "TransactionConflict"].map(|code| json!({ "Code": code }));
     let mut cancelled = named("TransactionCanceledException");
     cancelled["CancellationReasons"] = json!(reasons);
-    let Error::Refused(refusal) = refused(400, cancelled).await else { panic!("expected a rejection") };
+    let Error::Rejected(rejection) = error_for(400, cancelled).await else { panic!("expected a rejection") };
     assert_eq!(
-        refusal.why,
-        RefusalKind::Cancelled(vec![None, Some(RefusalKind::Condition), Some(RefusalKind::Conflict)])
+        rejection.kind,
+        AwsRejectionKind::Cancelled(vec![None, Some(AwsRejectionKind::Condition), Some(AwsRejectionKind::Conflict)])
     );
 }
 
@@ -77,10 +77,10 @@ async fn what_programs_act_on_is_known_by_its_type() {
 async fn a_complaint_about_the_clock_is_shown_whole_and_one_about_the_signature_without_the_token() {
     let clock = "Signature expired: 20300101T000000Z is now earlier than 20300101T001000Z (20300101T001500Z - 5 min.)";
     let kind = "com.amazon.coral.service#InvalidSignatureException";
-    let error = refused(400, json!({ "__type": kind, "message": clock })).await.to_string();
+    let error = error_for(400, json!({ "__type": kind, "message": clock })).await.to_string();
     assert_eq!(error, format!("DynamoDB rejected the request: InvalidSignatureException: {clock}"));
     let canonical = "The Canonical String should have been 'x-amz-security-token:TOKEN'";
-    let error = refused(400, json!({ "__type": kind, "message": canonical })).await.to_string();
+    let error = error_for(400, json!({ "__type": kind, "message": canonical })).await.to_string();
     assert!(error.ends_with("'x-amz-security-token:(hidden)'"), "{error}");
 }
 
@@ -91,18 +91,18 @@ async fn what_surely_never_left_is_told_from_what_has_no_answer() {
     let url = format!("http://{}", closed.local_addr().unwrap());
     let open = dynamodb(&url);
     let silent = open.call("PutItem", &parameters, Duration::from_millis(50)).await;
-    assert!(matches!(silent, Err(Error::NoAnswer(_))), "{silent:?}");
+    assert!(matches!(silent, Err(Error::NoResponse(_))), "{silent:?}");
     drop(closed);
-    let unreachable = dynamodb(&url).call("PutItem", &parameters, WITHIN).await;
+    let unreachable = dynamodb(&url).call("PutItem", &parameters, TIMEOUT).await;
     assert!(matches!(unreachable, Err(Error::NotSent(_))), "{unreachable:?}");
 
     let disabled = environment(&url, &[KEYS[0], ("AWS_EC2_METADATA_DISABLED", "true")]);
     let nobody = DynamoDb::new(Provider::new(disabled, client()), None, None).unwrap();
-    let unsigned = nobody.call("PutItem", &parameters, WITHIN).await;
+    let unsigned = nobody.call("PutItem", &parameters, TIMEOUT).await;
     assert!(matches!(&unsigned, Err(Error::NotSent(why)) if why.contains("no AWS credentials")), "{unsigned:?}");
 
-    let broken = refused(500, json!({ "__type": "x#InternalServerError", "message": "m" })).await;
-    assert!(matches!(&broken, Error::NoAnswer(why) if why.contains("InternalServerError")), "{broken:?}");
-    let strange = refused(502, json!("a proxy's page")).await;
-    assert!(matches!(strange, Error::NoAnswer(_)), "{strange:?}");
+    let broken = error_for(500, json!({ "__type": "x#InternalServerError", "message": "m" })).await;
+    assert!(matches!(&broken, Error::NoResponse(why) if why.contains("InternalServerError")), "{broken:?}");
+    let strange = error_for(502, json!("a proxy's page")).await;
+    assert!(matches!(strange, Error::NoResponse(_)), "{strange:?}");
 }

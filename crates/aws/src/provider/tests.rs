@@ -7,7 +7,7 @@ use super::*;
 use crate::mock::{Mock, client, environment};
 
 /// Expiry of the first credentials, 2030-01-01, as time since the Unix epoch.
-const END: Duration = Duration::from_secs(1_893_456_000);
+const EXPIRY_SINCE_EPOCH: Duration = Duration::from_secs(1_893_456_000);
 
 /// Returns a provider whose container endpoint issues a new key on every request. The first key expires in 2030 and the
 /// others in 2031. Request number `n` fails if `is_broken(n)`.
@@ -26,8 +26,8 @@ async fn provider(is_broken: impl Fn(usize) -> bool + Clone + Send + Sync + 'sta
     (mock, Provider::new(environment, client()))
 }
 
-fn before_the_end(by: Duration) -> SystemTime {
-    UNIX_EPOCH + END - by
+fn before_expiry(by: Duration) -> SystemTime {
+    UNIX_EPOCH + EXPIRY_SINCE_EPOCH - by
 }
 
 async fn id(provider: &Provider, now: SystemTime) -> String {
@@ -37,12 +37,12 @@ async fn id(provider: &Provider, now: SystemTime) -> String {
 #[tokio::test]
 async fn temporary_credentials_are_replaced_before_they_end_and_nobody_waits_for_that() {
     let (mock, provider) = provider(|_| false).await;
-    let early = before_the_end(Duration::from_secs(3600));
+    let early = before_expiry(Duration::from_secs(3600));
     for _ in 0..3 {
         assert_eq!(id(&provider, early).await, "K1");
     }
     // The runtime has one thread, so the refresh that this call starts cannot finish before the call returns.
-    let late = before_the_end(AHEAD);
+    let late = before_expiry(REFRESH_WINDOW);
     assert_eq!(id(&provider, late).await, "K1");
     let search = provider.lock().search.clone().unwrap().1;
     assert_eq!(search.await.unwrap().id, "K2");
@@ -53,7 +53,7 @@ async fn temporary_credentials_are_replaced_before_they_end_and_nobody_waits_for
 #[tokio::test]
 async fn many_who_ask_at_once_cause_one_search_which_outlives_them() {
     let (mock, provider) = provider(|_| false).await;
-    let now = before_the_end(Duration::from_secs(3600));
+    let now = before_expiry(Duration::from_secs(3600));
     assert!(provider.at(now).now_or_never().is_none(), "a caller that gives up immediately still starts the search");
     let all = futures_util::future::join_all((0..20).map(|_| provider.at(now))).await;
     assert!(all.iter().all(|one| one.as_ref().unwrap().id == "K1"));
@@ -63,30 +63,30 @@ async fn many_who_ask_at_once_cause_one_search_which_outlives_them() {
 #[tokio::test]
 async fn a_renewal_that_fails_costs_nothing_until_the_end_and_is_tried_again() {
     let (mock, provider) = provider(|n| n == 2 || n == 3).await;
-    let late = before_the_end(Duration::from_secs(60));
-    assert_eq!(id(&provider, before_the_end(Duration::from_secs(3600))).await, "K1");
+    let late = before_expiry(Duration::from_secs(60));
+    assert_eq!(id(&provider, before_expiry(Duration::from_secs(3600))).await, "K1");
     assert_eq!(id(&provider, late).await, "K1");
     let search = provider.lock().search.clone().unwrap().1;
     search.await.unwrap_err();
     assert_eq!(id(&provider, late).await, "K1");
     assert_eq!(mock.calls().len(), 2, "searches are rate-limited");
-    let over = provider.at(UNIX_EPOCH + END).await.unwrap_err();
+    let over = provider.at(UNIX_EPOCH + EXPIRY_SINCE_EPOCH).await.unwrap_err();
     assert!(over.to_string().contains("500"), "{over}");
-    assert_eq!(id(&provider, UNIX_EPOCH + END + PAUSE).await, "K4");
+    assert_eq!(id(&provider, UNIX_EPOCH + EXPIRY_SINCE_EPOCH + MIN_SEARCH_INTERVAL).await, "K4");
 }
 
 #[tokio::test]
 async fn credentials_that_aws_refuses_are_looked_for_anew() {
     let (_mock, provider) = provider(|_| false).await;
-    let now = before_the_end(Duration::from_secs(3600));
+    let now = before_expiry(Duration::from_secs(3600));
     let first = provider.at(now).await.unwrap();
-    provider.refused(&first);
-    assert_eq!(id(&provider, now + PAUSE).await, "K1");
+    provider.mark_rejected(&first);
+    assert_eq!(id(&provider, now + MIN_SEARCH_INTERVAL).await, "K1");
     let search = provider.lock().search.clone().unwrap().1;
     search.await.unwrap();
-    provider.refused(&first);
-    assert_eq!(id(&provider, now + PAUSE * 2).await, "K2");
-    assert!(!provider.lock().is_refused, "a late rejection applies only to the old credentials");
+    provider.mark_rejected(&first);
+    assert_eq!(id(&provider, now + MIN_SEARCH_INTERVAL * 2).await, "K2");
+    assert!(!provider.lock().is_rejected, "a late rejection applies only to the old credentials");
 }
 
 const ROLE: &str = "arn:aws:iam::123456789012:role/reader";
@@ -111,10 +111,10 @@ async fn a_role_is_assumed_once_for_all_its_users_and_again_before_it_expires() 
     .await;
     let own = with_keys(&sts);
     let role = || own.clone().assuming(ROLE).unwrap();
-    let early = before_the_end(Duration::from_secs(3600));
+    let early = before_expiry(Duration::from_secs(3600));
     assert_eq!([id(&role(), early).await, id(&role(), early).await, id(&own, early).await], ["R0", "R0", "OWN"]);
-    assert_eq!(id(&role(), before_the_end(AHEAD)).await, "R0");
-    assert_eq!(id(&role(), UNIX_EPOCH + END).await, "R1");
+    assert_eq!(id(&role(), before_expiry(REFRESH_WINDOW)).await, "R0");
+    assert_eq!(id(&role(), UNIX_EPOCH + EXPIRY_SINCE_EPOCH).await, "R1");
     let calls = sts.calls();
     assert_eq!(calls.len(), 2);
     let body = "Action=AssumeRole&Version=2011-06-15&RoleArn=arn%3Aaws%3Aiam%3A%3A123456789012%3Arole%2Freader\

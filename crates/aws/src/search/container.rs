@@ -4,16 +4,16 @@ use std::{fs, net::IpAddr, time::Duration};
 
 use reqwest::{Client, Url, header::AUTHORIZATION};
 
-use super::{Found, Issued, Missing, ask};
+use super::{FoundCredentials, Issued, Missing, send_request};
 use crate::environment::Environment;
 
-const PATIENCE: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Addresses of the ECS and EKS agents. They do not support TLS. Apart from loopback, no other host may receive the
 /// authorisation token over plain HTTP.
-const AGENTS: [&str; 3] = ["169.254.170.2", "169.254.170.23", "fd00:ec2::23"];
+const AGENT_ADDRESSES: [&str; 3] = ["169.254.170.2", "169.254.170.23", "fd00:ec2::23"];
 
-pub(super) async fn find(environment: &Environment, http: &Client) -> Result<Found, Missing> {
+pub(super) async fn find(environment: &Environment, http: &Client) -> Result<FoundCredentials, Missing> {
     let relative = environment.get("AWS_CONTAINER_CREDENTIALS_RELATIVE_URI");
     let url = if let Some(path) = relative {
         format!("{}{path}", environment.hosts.container)
@@ -29,7 +29,7 @@ pub(super) async fn find(environment: &Environment, http: &Client) -> Result<Fou
         request = request.header(AUTHORIZATION, token);
     }
     let broken = |why: String| Missing::Broken(format!("container credentials endpoint: {why}"));
-    let (status, text) = ask(request, PATIENCE).await.map_err(broken)?;
+    let (status, text) = send_request(request, TIMEOUT).await.map_err(broken)?;
     if !status.is_success() {
         return Err(broken(format!("responded with {status}; check that the task or pod has an IAM role")));
     }
@@ -48,8 +48,8 @@ fn check(url: &str) -> Result<(), String> {
     let name = "AWS_CONTAINER_CREDENTIALS_FULL_URI";
     let url = Url::parse(url).map_err(|error| format!("{name} is not a URL: {error}"))?;
     let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
-    let is_here = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
-    if url.scheme() == "https" || (url.scheme() == "http" && (is_here || AGENTS.contains(&host))) {
+    let is_loopback = host == "localhost" || host.parse::<IpAddr>().is_ok_and(|address| address.is_loopback());
+    if url.scheme() == "https" || (url.scheme() == "http" && (is_loopback || AGENT_ADDRESSES.contains(&host))) {
         Ok(())
     } else {
         Err(format!("{name} points to {host}, which is not on this machine, so it must use https"))

@@ -2,7 +2,7 @@
 
 use reqwest::Client;
 
-use super::{Found, NoCredentials, sts};
+use super::{FoundCredentials, NoCredentials, sts};
 use crate::{environment::Misconfigured, provider::Provider};
 
 pub(crate) fn check_arn(arn: &str) -> Result<(), Misconfigured> {
@@ -15,16 +15,15 @@ pub(crate) fn check_arn(arn: &str) -> Result<(), Misconfigured> {
 }
 
 /// Fetches credentials for the role `arn` from STS. They are valid for one hour.
-pub(crate) async fn assume(arn: &str, source: &Provider, http: &Client) -> Result<Found, NoCredentials> {
+pub(crate) async fn assume(arn: &str, source: &Provider, http: &Client) -> Result<FoundCredentials, NoCredentials> {
     let credentials = source.credentials().await?;
-    let failed =
-        |why: String| NoCredentials(format!("cannot assume the role {arn}: {}", credentials.taken_out_of(&why)));
+    let failed = |why: String| NoCredentials(format!("cannot assume the role {arn}: {}", credentials.redact(&why)));
     let endpoint = sts::endpoint(&source.environment).map_err(failed)?;
     let form = sts::form(&source.environment, "AssumeRole", arn, &[]);
     let found = sts::send(endpoint.post(http, &[sts::CONTENT_TYPE], form, &credentials), &endpoint).await;
     if found.is_err() {
         // The process's own keys may have been rotated, so refresh them before the next attempt.
-        source.refused(&credentials);
+        source.mark_rejected(&credentials);
     }
     found.map_err(failed)
 }

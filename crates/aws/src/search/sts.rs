@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use reqwest::RequestBuilder;
 
-use super::{Found, ask, date};
+use super::{FoundCredentials, date, send_request};
 use crate::{credentials::Credentials, endpoint::Endpoint, environment::Environment, signature::query};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -16,23 +16,23 @@ pub(super) fn endpoint(environment: &Environment) -> Result<Endpoint, String> {
 
 /// Builds the form body of a request to assume a role. Tokens go in the body, because URLs are more likely to be
 /// logged.
-pub(super) fn form(environment: &Environment, action: &str, role: &str, further: &[(&str, &str)]) -> String {
+pub(super) fn form(environment: &Environment, action: &str, role: &str, extra: &[(&str, &str)]) -> String {
     let session = environment.get("AWS_ROLE_SESSION_NAME").unwrap_or_else(|| "tenure".to_owned());
     let common = [("Action", action), ("Version", "2011-06-15"), ("RoleArn", role), ("RoleSessionName", &session)];
-    query(&[&common[..], further].concat())
+    query(&[&common[..], extra].concat())
 }
 
 /// Sends a request to assume a role. The error may quote secrets from the request, which the caller must redact.
-pub(super) async fn send(request: RequestBuilder, endpoint: &Endpoint) -> Result<Found, String> {
+pub(super) async fn send(request: RequestBuilder, endpoint: &Endpoint) -> Result<FoundCredentials, String> {
     let host = &endpoint.host;
-    let (status, text) = ask(request, TIMEOUT).await.map_err(|why| format!("{host}: {why}"))?;
+    let (status, text) = send_request(request, TIMEOUT).await.map_err(|why| format!("{host}: {why}"))?;
     if !status.is_success() {
         let [code, message] = ["Code", "Message"].map(|name| element(&text, name).unwrap_or_default());
         return Err(format!("{host} responded with {status}: {code}: {message}"));
     }
     let read = |name| element(&text, name).ok_or_else(|| format!("the response from {host} has no {name}"));
     let credentials = Credentials::new(read("AccessKeyId")?, read("SecretAccessKey")?, Some(read("SessionToken")?));
-    Ok(Found { credentials, until: Some(date(&read("Expiration")?)?) })
+    Ok(FoundCredentials { credentials, expires_at: Some(date(&read("Expiration")?)?) })
 }
 
 /// Returns the text of the first XML element called `name`. STS responses are simple XML without attributes or CDATA
@@ -40,6 +40,6 @@ pub(super) async fn send(request: RequestBuilder, endpoint: &Endpoint) -> Result
 fn element(xml: &str, name: &str) -> Option<String> {
     let (_, rest) = xml.split_once(&format!("<{name}>"))?;
     let (text, _) = rest.split_once(&format!("</{name}>"))?;
-    let marks = [("&lt;", "<"), ("&gt;", ">"), ("&quot;", "\""), ("&apos;", "'"), ("&#39;", "'"), ("&amp;", "&")];
-    Some(marks.iter().fold(text.trim().to_owned(), |text, (written, mark)| text.replace(written, mark)))
+    let entities = [("&lt;", "<"), ("&gt;", ">"), ("&quot;", "\""), ("&apos;", "'"), ("&#39;", "'"), ("&amp;", "&")];
+    Some(entities.iter().fold(text.trim().to_owned(), |text, (written, mark)| text.replace(written, mark)))
 }

@@ -23,11 +23,11 @@ async fn found(mock: &str, variables: &[(&str, &str)]) -> Result<Credentials, St
 /// Mocks the metadata service of an instance with a role. Like version 2 of the real service, it requires a session
 /// token.
 fn instance(call: &Call) -> (u16, String) {
-    let is_told = call.header("x-aws-ec2-metadata-token") == "T";
+    let has_token = call.header("x-aws-ec2-metadata-token") == "T";
     match call.line.as_str() {
         "PUT /latest/api/token" if !call.header("x-aws-ec2-metadata-token-ttl-seconds").is_empty() => (200, "T".into()),
-        "GET /latest/meta-data/iam/security-credentials/" if is_told => (200, "worker\n".into()),
-        "GET /latest/meta-data/iam/security-credentials/worker" if is_told => (200, ISSUED.into()),
+        "GET /latest/meta-data/iam/security-credentials/" if has_token => (200, "worker\n".into()),
+        "GET /latest/meta-data/iam/security-credentials/worker" if has_token => (200, ISSUED.into()),
         _ => (401, String::new()),
     }
 }

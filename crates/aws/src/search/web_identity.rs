@@ -4,21 +4,26 @@ use std::fs;
 
 use reqwest::Client;
 
-use super::{Found, Missing, sts};
+use super::{FoundCredentials, Missing, sts};
 use crate::environment::Environment;
 
-const FILE: &str = "AWS_WEB_IDENTITY_TOKEN_FILE";
+const TOKEN_FILE_VARIABLE: &str = "AWS_WEB_IDENTITY_TOKEN_FILE";
 
-pub(super) async fn find(environment: &Environment, http: &Client) -> Result<Found, Missing> {
-    let Some(path) = environment.get(FILE) else { return Err(Missing::Unset(format!("{FILE} is not set"))) };
-    asked(environment, http, &path).await.map_err(Missing::Broken)
+pub(super) async fn find(environment: &Environment, http: &Client) -> Result<FoundCredentials, Missing> {
+    let Some(path) = environment.get(TOKEN_FILE_VARIABLE) else {
+        return Err(Missing::Unset(format!("{TOKEN_FILE_VARIABLE} is not set")));
+    };
+    fetch(environment, http, &path).await.map_err(Missing::Broken)
 }
 
-async fn asked(environment: &Environment, http: &Client, path: &str) -> Result<Found, String> {
-    let role = environment.get("AWS_ROLE_ARN").ok_or_else(|| format!("{FILE} is set, but AWS_ROLE_ARN is not"))?;
-    let token = fs::read_to_string(path).map_err(|error| format!("cannot read {path} (from {FILE}): {error}"))?;
+async fn fetch(environment: &Environment, http: &Client, path: &str) -> Result<FoundCredentials, String> {
+    let role = environment
+        .get("AWS_ROLE_ARN")
+        .ok_or_else(|| format!("{TOKEN_FILE_VARIABLE} is set, but AWS_ROLE_ARN is not"))?;
+    let token = fs::read_to_string(path)
+        .map_err(|error| format!("cannot read {path} (from {TOKEN_FILE_VARIABLE}): {error}"))?;
     if token.trim().is_empty() {
-        return Err(format!("{path} (from {FILE}) is empty"));
+        return Err(format!("{path} (from {TOKEN_FILE_VARIABLE}) is empty"));
     }
     let (token, endpoint) = (token.trim(), sts::endpoint(environment)?);
     let form = sts::form(environment, "AssumeRoleWithWebIdentity", &role, &[("WebIdentityToken", token)]);

@@ -5,7 +5,7 @@ use std::fmt;
 use tenure_core::flow::spec::{Condition, Values};
 
 use super::{
-    ndjson::{self, Places, Wants, unquoted},
+    ndjson::{self, PointerTree, ValueTarget, unquoted},
     scan::Raw,
 };
 
@@ -17,22 +17,22 @@ pub(crate) struct Found<'m> {
 }
 
 /// A compiled condition on messages. An array matches if any of its elements does.
-pub(crate) struct Test {
-    place: Places,
+pub(crate) struct ConditionMatcher {
+    place: PointerTree,
     /// The accepted values. `None` accepts any value except `null`.
     values: Option<Values>,
     /// Whether the condition applies to the entire message rather than to one of its fields.
-    is_whole: bool,
-    told: String,
+    targets_root: bool,
+    description: String,
 }
 
-impl Test {
-    pub(crate) fn new(condition: &Condition) -> Test {
-        Test {
-            place: Places::of(&condition.at, Wants::Position),
+impl ConditionMatcher {
+    pub(crate) fn new(condition: &Condition) -> ConditionMatcher {
+        ConditionMatcher {
+            place: PointerTree::of(&condition.at, ValueTarget::Position),
             values: condition.is.clone(),
-            is_whole: condition.at.is_empty(),
-            told: condition.to_string(),
+            targets_root: condition.at.is_empty(),
+            description: condition.to_string(),
         }
     }
 
@@ -46,7 +46,7 @@ impl Test {
         if !text.trim_start().starts_with('[') {
             return None;
         }
-        let whole = value(text, &mut Places::of("", Wants::Position))?;
+        let whole = value(text, &mut PointerTree::of("", ValueTarget::Position))?;
         let (mut first, mut number) = (None, 0);
         ndjson::elements(whole, |element| {
             number += 1;
@@ -61,25 +61,25 @@ impl Test {
         let text = match self.place.value(text) {
             Ok(value) => value.and_then(plain),
             // A line that is not JSON has no fields, so it can only be matched as a whole.
-            Err(_) if self.is_whole => Some(text.trim().to_owned()),
+            Err(_) if self.targets_root => Some(text.trim().to_owned()),
             Err(_) => return false,
         };
         self.values.as_ref().map_or(text.is_some(), |values| values.include(text.as_deref()))
     }
 }
 
-impl fmt::Display for Test {
+impl fmt::Display for ConditionMatcher {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.told)
+        f.write_str(&self.description)
     }
 }
 
 /// Returns the value at `pointer` in `message` as text, or `None` if the value is missing or `null`.
 pub(crate) fn found(message: &str, pointer: &str) -> Option<String> {
-    plain(value(message, &mut Places::of(pointer, Wants::Position))?)
+    plain(value(message, &mut PointerTree::of(pointer, ValueTarget::Position))?)
 }
 
-fn value<'t>(text: &'t str, place: &mut Places) -> Option<Raw<'t>> {
+fn value<'t>(text: &'t str, place: &mut PointerTree) -> Option<Raw<'t>> {
     place.value(text).ok()?
 }
 
@@ -96,12 +96,12 @@ mod tests {
     use super::*;
 
     fn holds(condition: &str, message: &str) -> bool {
-        Test::new(&serde_json::from_str(condition).unwrap()).find(message.as_bytes()).is_some()
+        ConditionMatcher::new(&serde_json::from_str(condition).unwrap()).find(message.as_bytes()).is_some()
     }
 
     #[test]
     fn what_stands_among_others_is_found_by_itself() {
-        let mut ping = Test::new(&serde_json::from_str(r#"{"at": "/ping"}"#).unwrap());
+        let mut ping = ConditionMatcher::new(&serde_json::from_str(r#"{"at": "/ping"}"#).unwrap());
         for (message, text, is_alone) in [
             (r#"{"ping": 1}"#, r#"{"ping": 1}"#, true),
             (r#"[{"ping": 1}]"#, r#"{"ping": 1}"#, true),

@@ -9,7 +9,7 @@ use crate::record::{Cell, Position, Row, Rows};
 
 /// Maximum number of records remembered from one request body or polled response. All of its records are remembered, up
 /// to this limit, because the entire body may be sent again.
-pub(super) const BODY_HISTORY: usize = 65_536;
+pub(super) const MAX_BODY_HISTORY: usize = 65_536;
 
 /// The hashes of a record's position and of its bytes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -107,7 +107,7 @@ impl History {
     /// it did. `highest` is the highest position kept so far.
     pub(super) fn rotate_at(&mut self, size: usize, highest: Option<&Position>) -> bool {
         let Generation { unindexed, indexed, unknown, .. } = &self.current;
-        let is_due = *unknown >= size || unindexed.len() + indexed.len() >= BODY_HISTORY;
+        let is_due = *unknown >= size || unindexed.len() + indexed.len() >= MAX_BODY_HISTORY;
         if is_due {
             let next = Generation { floor: highest.cloned(), ..Generation::default() };
             self.previous = std::mem::replace(&mut self.current, next);

@@ -4,17 +4,17 @@ use std::borrow::Cow;
 
 use memchr::{memchr, memchr2, memrchr3};
 
-use super::ndjson::{SEPARATOR, is_whole};
-use crate::record::REJECTED_KEEP;
+use super::ndjson::{SEPARATOR, is_complete};
+use crate::record::MAX_REJECTED_BYTES;
 
 /// One line, without its terminator.
 #[derive(PartialEq, Eq, Debug)]
 pub(super) enum Line<'a> {
     /// A line within the length limit. The bytes are borrowed if the line was contained in one chunk.
-    Whole(Cow<'a, [u8]>),
+    Complete(Cow<'a, [u8]>),
     /// A line that exceeds the length limit. Only its start is kept.
     Long {
-        /// The first [`REJECTED_KEEP`] bytes of the line.
+        /// The first [`MAX_REJECTED_BYTES`] bytes of the line.
         head: Vec<u8>,
         /// The full length of the line in bytes, including a trailing carriage return.
         length: u64,
@@ -24,7 +24,7 @@ pub(super) enum Line<'a> {
 impl Line<'_> {
     /// Creates an oversized line of `length` bytes that begins with `start`.
     pub(super) fn cut(start: &[u8], length: u64) -> Line<'static> {
-        Line::Long { head: start[..start.len().min(REJECTED_KEEP)].to_vec(), length }
+        Line::Long { head: start[..start.len().min(MAX_REJECTED_BYTES)].to_vec(), length }
     }
 }
 
@@ -82,7 +82,8 @@ impl Framer {
     /// Removes and returns the next line of `input`. Returns `None`, having consumed all of `input`, if the line is not
     /// complete yet.
     pub(super) fn next<'a>(&mut self, input: &mut &'a [u8]) -> Option<Line<'a>> {
-        let end = self.end.or_else(|| if self.is_json { self.learn(input) } else { self.end_of_text(input) });
+        let end =
+            self.end.or_else(|| if self.is_json { self.detect_terminator(input) } else { self.end_of_text(input) });
         if self.backlog.is_some()
             && let Some(line) = end.and_then(|end| self.next_of_backlog(end))
         {
@@ -107,7 +108,7 @@ impl Framer {
         };
         self.backlog = Some((from + length + 1) as u32);
         let line = self.head[from..from + length].to_vec();
-        Some(if line.len() <= self.max { Line::Whole(line.into()) } else { long(line) })
+        Some(if line.len() <= self.max { Line::Complete(line.into()) } else { long(line) })
     }
 
     fn end_of_text(&mut self, input: &[u8]) -> Option<u8> {
@@ -119,7 +120,7 @@ impl Framer {
     }
 
     /// Detects the line terminator as soon as the first one has arrived.
-    fn learn(&mut self, input: &[u8]) -> Option<u8> {
+    fn detect_terminator(&mut self, input: &[u8]) -> Option<u8> {
         let may_end = |byte: &u8| matches!(*byte, b'\n' | b'\r' | 0 | SEPARATOR);
         if self.head.last() == Some(&b'\r') || input.iter().any(may_end) {
             self.end = self.find_end(input, may_end);
@@ -137,7 +138,7 @@ impl Framer {
             _ => (&*self.head, false),
         };
         let head = memrchr3(b'\r', 0, SEPARATOR, head).map_or(head, |at| &head[at + 1..]);
-        if ended && is_whole(head) {
+        if ended && is_complete(head) {
             return Some(b'\r');
         }
         let head = if ended { &[] } else { head };
@@ -146,7 +147,7 @@ impl Framer {
             let at = from + input[from..].iter().position(&may_end)?;
             let is_record = || {
                 let before = if from == 0 { head } else { &[] };
-                before.len() + at - from <= self.max && is_whole(&[before, &input[from..at]].concat())
+                before.len() + at - from <= self.max && is_complete(&[before, &input[from..at]].concat())
             };
             match (input[at], input.get(at + 1)) {
                 (b'\n', _) | (b'\r', Some(b'\n')) => break Some(b'\n'),
@@ -159,7 +160,7 @@ impl Framer {
 
     /// Treats an entire message as one line.
     pub(super) fn line_of<'a>(&self, bytes: &'a [u8]) -> Line<'a> {
-        if bytes.len() <= self.max { Line::Whole(bytes.into()) } else { Line::cut(bytes, bytes.len() as u64) }
+        if bytes.len() <= self.max { Line::Complete(bytes.into()) } else { Line::cut(bytes, bytes.len() as u64) }
     }
 
     /// Returns the buffered start of the incomplete line.
@@ -183,7 +184,7 @@ impl Framer {
             return self.take();
         }
         let line = chomp(rest);
-        if line.len() <= self.max { Line::Whole(line.into()) } else { Line::cut(rest, rest.len() as u64) }
+        if line.len() <= self.max { Line::Complete(line.into()) } else { Line::cut(rest, rest.len() as u64) }
     }
 
     fn keep(&mut self, bytes: &[u8]) {
@@ -194,9 +195,9 @@ impl Framer {
             return;
         }
         self.skipped = length;
-        self.head.truncate(REJECTED_KEEP);
-        self.head.shrink_to(REJECTED_KEEP);
-        let room = REJECTED_KEEP - self.head.len();
+        self.head.truncate(MAX_REJECTED_BYTES);
+        self.head.shrink_to(MAX_REJECTED_BYTES);
+        let room = MAX_REJECTED_BYTES - self.head.len();
         self.head.extend_from_slice(&bytes[..bytes.len().min(room)]);
     }
 
@@ -211,14 +212,14 @@ impl Framer {
             return long(head);
         }
         head.truncate(fits);
-        Line::Whole(head.into())
+        Line::Complete(head.into())
     }
 }
 
 fn long(mut line: Vec<u8>) -> Line<'static> {
     let length = line.len() as u64;
-    line.truncate(REJECTED_KEEP);
-    line.shrink_to(REJECTED_KEEP);
+    line.truncate(MAX_REJECTED_BYTES);
+    line.shrink_to(MAX_REJECTED_BYTES);
     Line::Long { head: line, length }
 }
 
@@ -238,7 +239,7 @@ mod tests {
         for mut chunk in chunks.iter().copied() {
             while let Some(line) = framer.next(&mut chunk) {
                 lines.push(match line {
-                    Line::Whole(line) => Line::Whole(line.into_owned().into()),
+                    Line::Complete(line) => Line::Complete(line.into_owned().into()),
                     Line::Long { head, length } => Line::Long { head, length },
                 });
             }
@@ -246,16 +247,16 @@ mod tests {
         lines
     }
 
-    fn whole(text: &str) -> Line<'static> {
-        Line::Whole(text.as_bytes().to_vec().into())
+    fn complete(text: &str) -> Line<'static> {
+        Line::Complete(text.as_bytes().to_vec().into())
     }
 
     #[test]
     fn a_line_within_one_chunk_is_not_copied() {
         let mut input = &b"one\r\ntwo\nthr"[..];
         let mut framer = Framer::of_json(10);
-        assert!(matches!(framer.next(&mut input), Some(Line::Whole(Cow::Borrowed(b"one")))));
-        assert!(matches!(framer.next(&mut input), Some(Line::Whole(Cow::Borrowed(b"two")))));
+        assert!(matches!(framer.next(&mut input), Some(Line::Complete(Cow::Borrowed(b"one")))));
+        assert!(matches!(framer.next(&mut input), Some(Line::Complete(Cow::Borrowed(b"two")))));
         assert_eq!(framer.next(&mut input), None);
         assert_eq!(framer.unfinished(), 3);
     }
@@ -263,8 +264,8 @@ mod tests {
     #[test]
     fn the_end_of_a_message_ends_a_line() {
         let mut framer = Framer::new(10);
-        assert_eq!(cut(&mut framer, &[b"one\ntw", b"o"]), [whole("one")]);
-        assert_eq!(framer.end(), Some(whole("two")));
+        assert_eq!(cut(&mut framer, &[b"one\ntw", b"o"]), [complete("one")]);
+        assert_eq!(framer.end(), Some(complete("two")));
         assert_eq!(framer.end(), None);
     }
 
@@ -272,7 +273,7 @@ mod tests {
     fn a_line_of_the_longest_length_fits_with_its_carriage_return() {
         for chunks in [&[&b"1234\r\n12345\n1234\n"[..]][..], &[b"1234", b"\r\n123", b"45\n1234\n"]] {
             let long = Line::Long { head: b"12345".to_vec(), length: 5 };
-            assert_eq!(cut(&mut Framer::of_json(4), chunks), [whole("1234"), long, whole("1234")]);
+            assert_eq!(cut(&mut Framer::of_json(4), chunks), [complete("1234"), long, complete("1234")]);
         }
     }
 
@@ -282,20 +283,20 @@ mod tests {
         let chunk = vec![b'x'; 64 * 1024];
         for _ in 0..160 {
             assert_eq!(cut(&mut framer, &[&chunk]), []);
-            assert!(framer.head.capacity() <= REJECTED_KEEP, "{}", framer.head.capacity());
+            assert!(framer.head.capacity() <= MAX_REJECTED_BYTES, "{}", framer.head.capacity());
         }
         let lines = cut(&mut framer, &[b"yz\nnext\n"]);
         assert_eq!(
             lines,
-            [Line::Long { head: vec![b'x'; REJECTED_KEEP], length: 10 * 1024 * 1024 + 2 }, whole("next")]
+            [Line::Long { head: vec![b'x'; MAX_REJECTED_BYTES], length: 10 * 1024 * 1024 + 2 }, complete("next")]
         );
         assert_eq!(framer.head.capacity(), 0, "nothing is held between lines");
     }
 
     #[test]
     fn text_lines_end_with_a_carriage_return_until_a_line_feed_arrives() {
-        assert_eq!(cut(&mut Framer::new(10), &[b"one\rtw", b"o\r"]), [whole("one"), whole("two")]);
-        assert_eq!(cut(&mut Framer::new(10), &[b"one\na\rb\r\n"]), [whole("one"), whole("a\rb")]);
+        assert_eq!(cut(&mut Framer::new(10), &[b"one\rtw", b"o\r"]), [complete("one"), complete("two")]);
+        assert_eq!(cut(&mut Framer::new(10), &[b"one\na\rb\r\n"]), [complete("one"), complete("a\rb")]);
     }
 
     proptest! {

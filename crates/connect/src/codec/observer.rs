@@ -1,18 +1,18 @@
 //! Tracks a flow's recent messages, so that the flow's reason can quote the upstream.
 
-use tenure_core::flow::symptom::{GREETING_RECORDS, Symptom, SymptomKind};
+use tenure_core::flow::symptom::{MAX_GREETING_RECORDS, Symptom, SymptomKind};
 
 /// Maximum number of bytes quoted from a message.
-const SAMPLE_BYTES: usize = 300;
+const MAX_SAMPLE_BYTES: usize = 300;
 /// A connection that closes after at most this many messages has usually sent an error, even if it looks like a record.
-const GREETING_MESSAGES: u8 = GREETING_RECORDS as u8;
+const MAX_GREETING_MESSAGES: u8 = MAX_GREETING_RECORDS as u8;
 
 #[derive(Debug, Default)]
 pub(super) struct Observer {
     symptom: Option<Box<Symptom>>,
     /// The start of this connection's latest message, if that may be an error.
     last_message: Vec<u8>,
-    /// How many messages this connection has sent, up to one more than [`GREETING_MESSAGES`].
+    /// How many messages this connection has sent, up to one more than [`MAX_GREETING_MESSAGES`].
     messages: u8,
     has_good_records: bool,
 }
@@ -25,17 +25,17 @@ impl Observer {
     /// Records that a message was read. `has_position` is true if it contained a record with a position, in which case
     /// it is not an error message.
     pub(super) fn message(&mut self, bytes: &[u8], has_position: bool, is_good: bool) {
-        self.messages = (self.messages + 1).min(GREETING_MESSAGES + 1);
+        self.messages = (self.messages + 1).min(MAX_GREETING_MESSAGES + 1);
         let may_be_error = !has_position && (!is_good || self.is_in_greeting());
         self.last_message.clear();
         if may_be_error {
-            self.last_message.extend(&bytes[..bytes.len().min(SAMPLE_BYTES + 1)]);
+            self.last_message.extend(&bytes[..bytes.len().min(MAX_SAMPLE_BYTES + 1)]);
         }
     }
 
     /// True while the connection has sent so few messages that they may be only a greeting or an error.
     pub(super) fn is_in_greeting(&self) -> bool {
-        self.messages <= GREETING_MESSAGES
+        self.messages <= MAX_GREETING_MESSAGES
     }
 
     pub(super) fn good_record(&mut self) {
@@ -44,11 +44,11 @@ impl Observer {
 
     /// Records that a message had its array of records. The array may be empty, which is how an API reports that there
     /// is no new data.
-    pub(super) fn no_news(&mut self) {
+    pub(super) fn array_found(&mut self) {
         self.symptom.take_if(|symptom| symptom.kind == SymptomKind::NoArray);
     }
 
-    pub(super) fn odd(&mut self, kind: SymptomKind, bytes: &[u8]) {
+    pub(super) fn note_symptom(&mut self, kind: SymptomKind, bytes: &[u8]) {
         let is_about_rows = |kind| matches!(kind, SymptomKind::NoPosition | SymptomKind::NullRow);
         match &mut self.symptom {
             _ if kind == SymptomKind::Filtered && self.has_good_records => (),
@@ -80,10 +80,10 @@ impl Observer {
 
 /// Returns the start of a message as a single line of text.
 pub(crate) fn sample(bytes: &[u8]) -> String {
-    let start = String::from_utf8_lossy(&bytes[..bytes.len().min(SAMPLE_BYTES)]);
+    let start = String::from_utf8_lossy(&bytes[..bytes.len().min(MAX_SAMPLE_BYTES)]);
     let mut sample = String::with_capacity(start.len() + 3);
     for line in start.lines().map(str::trim).filter(|line| !line.is_empty()) {
         sample.extend([if sample.is_empty() { "" } else { " " }, line]);
     }
-    sample + if bytes.len() > SAMPLE_BYTES { "..." } else { "" }
+    sample + if bytes.len() > MAX_SAMPLE_BYTES { "..." } else { "" }
 }

@@ -19,7 +19,7 @@ use crate::record::{Batch, Position, Rejected, Rows};
 /// Base memory limit for the rows of one message. The limit grows by [`ROW_BYTES_PER_BYTE`] for each byte of the
 /// message. Columns copy values, and a `^/` column copies a value into every row, so a small message could otherwise
 /// fill a node's memory.
-const MESSAGE_ROW_BYTES: usize = 32 * 1024 * 1024;
+const MAX_MESSAGE_ROW_BYTES: usize = 32 * 1024 * 1024;
 const ROW_BYTES_PER_BYTE: usize = 3;
 
 /// Classifies the records of one flow.
@@ -80,7 +80,7 @@ impl Records {
     /// Decodes one line or message into the batch.
     pub(super) fn message(&mut self, text: &str, batch: &mut Batch) -> Decoded {
         let (extent, rejected) = (batch.rows.extent(), batch.rejected.len());
-        let limit = MESSAGE_ROW_BYTES + ROW_BYTES_PER_BYTE * text.len();
+        let limit = MAX_MESSAGE_ROW_BYTES + ROW_BYTES_PER_BYTE * text.len();
         let max_weight = batch.rows.weight() + limit;
         let mut reading = Reading {
             batch,
@@ -151,7 +151,7 @@ impl Records {
     fn elements<'t>(&mut self, each: &mut Message, text: &'t str, limit: usize, reading: &mut Reading<'_, 't>) {
         match each.read(text, limit) {
             Ok((Read { position: Some(records), is_wanted, .. }, around)) if records.text != "null" => {
-                self.observer.no_news();
+                self.observer.array_found();
                 reading.context = context_of(around);
                 ndjson::elements_while(records, |record| {
                     if record.len() <= self.max_record as usize {
@@ -167,12 +167,12 @@ impl Records {
                     let error = "the message has no records where the codec's `each` points";
                     return reading.reject(Rejected::valid(error, text.as_bytes()));
                 }
-                reading.decoded.unwanted += usize::from(position.is_none());
-                self.observer.odd(SymptomKind::NoArray, text.as_bytes());
+                reading.decoded.filtered += usize::from(position.is_none());
+                self.observer.note_symptom(SymptomKind::NoArray, text.as_bytes());
             }
             Ok(_) => {
-                reading.decoded.unwanted += 1;
-                self.observer.odd(SymptomKind::Filtered, text.as_bytes());
+                reading.decoded.filtered += 1;
+                self.observer.note_symptom(SymptomKind::Filtered, text.as_bytes());
             }
             Err(error) => {
                 reading.is_too_heavy = each.weight() > limit;
@@ -188,10 +188,10 @@ impl Records {
             reading.is_too_heavy = true;
             return;
         }
-        if !is_wanted || matches!(content, Content::Unwanted) {
+        if !is_wanted || matches!(content, Content::Filtered) {
             self.repeats.iter_mut().zip(&mark).for_each(|(repeats, mark)| repeats.pass(mark));
-            self.observer.odd(SymptomKind::Filtered, text.as_bytes());
-            reading.decoded.unwanted += 1;
+            self.observer.note_symptom(SymptomKind::Filtered, text.as_bytes());
+            reading.decoded.filtered += 1;
             reading.batch.rows.pop();
             if self.latest.as_ref().zip(mark.as_ref()).is_some_and(|(latest, mark)| !mark.may_follow(latest)) {
                 return;
@@ -208,7 +208,7 @@ impl Records {
     fn wanted(&mut self, text: &str, mark: Option<&Mark<'_>>, content: Content, reading: &mut Reading<'_, '_>) {
         let mut novelty = Novelty::Rising;
         if let (Some(repeats), Some(mark)) = (&mut self.repeats, mark) {
-            novelty = repeats.judge(mark, Fingerprint::of(mark, text.as_bytes(), reading.context));
+            novelty = repeats.classify(mark, Fingerprint::of(mark, text.as_bytes(), reading.context));
             reading.decoded.behind += usize::from(repeats.is_going_back());
         }
         let error = match (novelty, content) {
@@ -219,7 +219,7 @@ impl Records {
                 reading.decoded.repeated += 1;
                 return reading.batch.rows.pop();
             }
-            (_, Content::Unfit(error)) => error,
+            (_, Content::Invalid(error)) => error,
             (Novelty::Unknown, _) if !self.takes_repeats => format!(
                 "position {} is not above the positions before it, and it is not known whether this record \
                  is already stored",
@@ -228,12 +228,12 @@ impl Records {
             (_, content) => {
                 match (mark, content) {
                     (None, _) if self.rows.has_positions() => {
-                        self.observer.odd(SymptomKind::NoPosition, text.as_bytes())
+                        self.observer.note_symptom(SymptomKind::NoPosition, text.as_bytes())
                     }
-                    (_, Content::NullRow) => self.observer.odd(SymptomKind::NullRow, text.as_bytes()),
+                    (_, Content::NullRow) => self.observer.note_symptom(SymptomKind::NullRow, text.as_bytes()),
                     _ => self.observer.good_record(),
                 }
-                self.rows.look_for_values(&reading.batch.rows);
+                self.rows.track_empty_columns(&reading.batch.rows);
                 reading.decoded.rows += 1;
                 reading.decoded.late += usize::from(novelty != Novelty::Rising);
                 return;

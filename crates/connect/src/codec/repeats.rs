@@ -8,22 +8,22 @@
 use std::cmp::Ordering;
 
 use tenure_core::flow::{
-    promise::is_told_position,
+    guarantees::sends_position,
     spec::{PositionOrder, Spec},
 };
 
 use super::{
     Mark,
-    history::{BODY_HISTORY, Fingerprint, History, Match},
+    history::{Fingerprint, History, MAX_BODY_HISTORY, Match},
 };
 use crate::record::Position;
 
 /// The number of records in one generation of a stream's history. It is small because thousands of flows each keep two
 /// generations, at 16 bytes per record.
-const STREAM_HISTORY: usize = 64;
+const STREAM_HISTORY_SIZE: usize = 64;
 /// The number of records in one generation of an `ingest` source's history. It is larger because senders retry after
 /// several seconds and their requests can arrive out of order.
-const INGEST_HISTORY: usize = 1024;
+const INGEST_HISTORY_SIZE: usize = 1024;
 
 /// Whether a record is new or a duplicate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -62,7 +62,7 @@ pub struct Repeats {
     is_ingest: bool,
     is_polled: bool,
     /// Whether the resume position is sent to the upstream. If so, it has no reason to replay much older records.
-    is_told: bool,
+    sends_position: bool,
 }
 
 /// A summary of the records received on the current connection or response.
@@ -88,7 +88,7 @@ struct Connection {
 /// Tracks the highest position, both as of the last finished message and within the current one.
 #[derive(Debug, Default)]
 struct Highest {
-    settled: Option<Position>,
+    committed: Option<Position>,
     /// The highest position in the current message. Valid only while `has_risen`; otherwise kept to reuse its
     /// allocation.
     next: Position,
@@ -96,12 +96,12 @@ struct Highest {
 }
 
 impl Highest {
-    fn at(settled: Option<Position>) -> Highest {
-        Highest { settled, ..Highest::default() }
+    fn at(committed: Option<Position>) -> Highest {
+        Highest { committed, ..Highest::default() }
     }
 
     fn compare(&self, mark: &Mark<'_>) -> Ordering {
-        self.settled.as_ref().and_then(|settled| mark.compare(settled)).unwrap_or(Ordering::Greater)
+        self.committed.as_ref().and_then(|committed| mark.compare(committed)).unwrap_or(Ordering::Greater)
     }
 
     /// Records a position above the committed one. The records of a message may be in any order.
@@ -112,9 +112,9 @@ impl Highest {
         }
     }
 
-    fn settle(&mut self) -> bool {
+    fn commit(&mut self) -> bool {
         if self.has_risen {
-            std::mem::swap(self.settled.get_or_insert_default(), &mut self.next);
+            std::mem::swap(self.committed.get_or_insert_default(), &mut self.next);
         }
         std::mem::take(&mut self.has_risen)
     }
@@ -136,7 +136,7 @@ impl Repeats {
             lowest: [None, None],
             is_ingest: spec.source.ingest.is_some(),
             is_polled: spec.source.http.as_ref().is_some_and(|http| http.every.is_some()),
-            is_told: is_told_position(spec),
+            sends_position: sends_position(spec),
         }))
     }
 
@@ -150,7 +150,7 @@ impl Repeats {
     }
 
     /// Classifies a record that passed the `where` filter, and adds it to the history.
-    pub(super) fn judge(&mut self, mark: &Mark<'_>, print: Fingerprint) -> Novelty {
+    pub(super) fn classify(&mut self, mark: &Mark<'_>, print: Fingerprint) -> Novelty {
         let order = self.kept.compare(mark);
         let is_live = self.connection.has_moved_on || self.is_ingest;
         self.connection.has_positions = true;
@@ -163,7 +163,7 @@ impl Repeats {
         if order == Ordering::Greater {
             self.foreign.take_if(|foreign| mark.is_above(foreign));
             if let Some(passed) = self.passed.take_if(|passed| passed.compare(mark) == Ordering::Less) {
-                self.foreign = passed.settled;
+                self.foreign = passed.committed;
             }
         }
         if self.passed.is_some() {
@@ -179,8 +179,8 @@ impl Repeats {
         self.history.add(print, self.is_polled && found == Match::Record);
         let novelty = match found {
             Match::Record => Novelty::Repeat,
-            Match::Position => self.judge_known_position(mark, print, is_highest, is_live),
-            Match::None => self.judge_unknown_position(mark, is_highest, is_live),
+            Match::Position => self.classify_known_position(mark, print, is_highest, is_live),
+            Match::None => self.classify_unknown_position(mark, is_highest, is_live),
         };
         self.connection.has_met_start |= is_highest;
         if found == Match::Record {
@@ -191,7 +191,7 @@ impl Repeats {
 
     /// Classifies a record whose position matches a different remembered record. It is either an additional record at
     /// that position or a copy with a modified field.
-    fn judge_known_position(
+    fn classify_known_position(
         &mut self,
         mark: &Mark<'_>,
         print: Fingerprint,
@@ -208,13 +208,13 @@ impl Repeats {
             return Novelty::Unknown;
         }
         // Items of a polled list can change between polls, for example in a view counter.
-        let is_copy = if self.is_polled { !self.shares_positions } else { !is_highest && !self.is_told };
+        let is_copy = if self.is_polled { !self.shares_positions } else { !is_highest && !self.sends_position };
         self.connection.has_assumed_ids |= is_copy && self.is_polled;
         if is_copy { Novelty::Repeat } else { Novelty::Unknown }
     }
 
     /// Classifies a record whose position matches no remembered record.
-    fn judge_unknown_position(&self, mark: &Mark<'_>, is_highest: bool, is_live: bool) -> Novelty {
+    fn classify_unknown_position(&self, mark: &Mark<'_>, is_highest: bool, is_live: bool) -> Novelty {
         // One record at the stored position was certainly stored. A second record at that position may not have been.
         let is_past_replay = is_live || self.connection.has_caught_up || is_highest && self.connection.has_met_start;
         let was_missing_before = || self.lowest[1].as_ref().is_some_and(|lowest| mark.is_above(lowest));
@@ -239,7 +239,7 @@ impl Repeats {
         }
         let kept = &self.kept;
         let passed = self.passed.get_or_insert_with(|| Highest {
-            settled: kept.settled.clone(),
+            committed: kept.committed.clone(),
             next: kept.next.clone(),
             has_risen: kept.has_risen,
         });
@@ -253,18 +253,18 @@ impl Repeats {
 
     /// Ends a message. Returns the resume position if it has advanced.
     pub(super) fn end_message(&mut self) -> Option<&Position> {
-        let kept_rose = self.kept.settle();
-        let passed_rose = self.passed.as_mut().map(Highest::settle);
+        let kept_rose = self.kept.commit();
+        let passed_rose = self.passed.as_mut().map(Highest::commit);
         self.connection.has_moved_on |= kept_rose || passed_rose == Some(true);
         self.connection.has_caught_up = self.connection.has_met_start;
         self.history.end_message();
-        let size = if self.is_ingest || self.is_polled { BODY_HISTORY } else { STREAM_HISTORY };
-        if self.history.rotate_at(size, self.kept.settled.as_ref()) {
+        let size = if self.is_ingest || self.is_polled { MAX_BODY_HISTORY } else { STREAM_HISTORY_SIZE };
+        if self.history.rotate_at(size, self.kept.committed.as_ref()) {
             self.lowest = [None, None];
         }
         self.connection.has_assumed_ids = false;
         self.before_message = self.connection;
-        self.passed.as_ref().unwrap_or(&self.kept).settled.as_ref().filter(|_| passed_rose.unwrap_or(kept_rose))
+        self.passed.as_ref().unwrap_or(&self.kept).committed.as_ref().filter(|_| passed_rose.unwrap_or(kept_rose))
     }
 
     /// Rolls back the current message, because none of its records were kept.
@@ -277,8 +277,8 @@ impl Repeats {
 
     /// Ends a request or response body.
     pub(super) fn end_body(&mut self) {
-        let size = if self.is_ingest { INGEST_HISTORY } else { STREAM_HISTORY };
-        self.history.rotate_at(size, self.kept.settled.as_ref());
+        let size = if self.is_ingest { INGEST_HISTORY_SIZE } else { STREAM_HISTORY_SIZE };
+        self.history.rotate_at(size, self.kept.committed.as_ref());
         (self.connection.latest, self.connection.replayed) = (None, None);
     }
 

@@ -1,16 +1,16 @@
 //! Converts a record to a row.
 
-use tenure_core::flow::spec::{Codec, Ndjson, Sink, Spec, Values, around};
+use tenure_core::flow::spec::{Codec, Ndjson, Sink, Spec, Values, envelope_pointer};
 
 use super::{
     Mark,
     date_columns::DateColumns,
-    ndjson::{self, Fields, Places, Wants},
+    ndjson::{self, Fields, PointerTree, ValueTarget},
 };
 use crate::record::{Cell, Row, Rows};
 
 /// After this many rows without a value in a column, the column's JSON pointer is probably wrong.
-const EMPTY_COLUMN_ROWS: u32 = 1_000;
+const EMPTY_COLUMN_THRESHOLD: u32 = 1_000;
 
 /// Builds the rows of one flow.
 #[derive(Debug)]
@@ -29,7 +29,7 @@ pub(super) struct RowReader {
 
 #[derive(Debug)]
 struct Json {
-    places: Places,
+    places: PointerTree,
     /// The pointer to the position, if the flow has one.
     position: Option<Box<str>>,
     has_sessions: bool,
@@ -51,9 +51,9 @@ pub(super) enum Content {
     /// A row in which every column that maps to a field is null.
     NullRow,
     /// The record is filtered out by `where`.
-    Unwanted,
+    Filtered,
     /// The record cannot be converted to a row. Contains the error message.
-    Unfit(String),
+    Invalid(String),
 }
 
 impl RowReader {
@@ -107,20 +107,20 @@ impl RowReader {
             }
             return Record {
                 mark: None,
-                content: self.dates.rewrite(rows).map_or_else(Content::Unfit, |()| Content::Row),
+                content: self.dates.rewrite(rows).map_or_else(Content::Invalid, |()| Content::Row),
             };
         };
         match json.read(text, rows, max_weight) {
-            Ok(record @ Record { content: Content::Unwanted, .. }) => record,
+            Ok(record @ Record { content: Content::Filtered, .. }) => record,
             Ok(Record { mark, content }) => {
-                Record { mark, content: self.dates.rewrite(rows).map_or_else(Content::Unfit, |()| content) }
+                Record { mark, content: self.dates.rewrite(rows).map_or_else(Content::Invalid, |()| content) }
             }
-            Err(error) => Record { mark: None, content: Content::Unfit(error) },
+            Err(error) => Record { mark: None, content: Content::Invalid(error) },
         }
     }
 
     /// Notes which columns have a value in the last row. Does nothing once every column has had a value.
-    pub(super) fn look_for_values(&mut self, rows: &Rows) {
+    pub(super) fn track_empty_columns(&mut self, rows: &Rows) {
         if self.empty != 0 {
             let cells = rows.row(rows.len() - 1).iter().take(64).enumerate();
             cells.filter(|(_, cell)| *cell != Cell::Null).for_each(|(column, _)| self.empty &= !(1 << column));
@@ -130,27 +130,27 @@ impl RowReader {
 
     /// Returns the first column that has been empty for so long that its JSON pointer may be wrong.
     pub(super) fn empty_column(&self) -> Option<usize> {
-        (self.empty != 0 && self.rows >= EMPTY_COLUMN_ROWS).then(|| self.empty.trailing_zeros() as usize)
+        (self.empty != 0 && self.rows >= EMPTY_COLUMN_THRESHOLD).then(|| self.empty.trailing_zeros() as usize)
     }
 }
 
 impl Json {
     fn new(columns: &[Option<Box<str>>], codec: &Ndjson) -> Json {
-        let mut places = Places::default();
+        let mut places = PointerTree::default();
         let own = columns.iter().enumerate().filter_map(|(column, place)| Some((column, place.as_ref()?)));
-        let own = own.filter(|(_, place)| around(place).is_none());
+        let own = own.filter(|(_, place)| envelope_pointer(place).is_none());
         own.for_each(|(column, pointer)| places.add_column(pointer, column));
         let position = codec.position.as_ref().map(|position| position.pointer());
         if let Some(pointer) = position {
-            places.add(pointer, Wants::Position);
+            places.add(pointer, ValueTarget::Position);
         }
         let session = codec.position.as_ref().and_then(|position| position.session());
         if let Some(pointer) = session {
-            places.add(pointer, Wants::Session);
+            places.add(pointer, ValueTarget::Session);
         }
-        let only = codec.only.iter().filter(|(place, _)| around(place).is_none());
+        let only = codec.only.iter().filter(|(place, _)| envelope_pointer(place).is_none());
         for (at, (pointer, _)) in only.clone().enumerate() {
-            places.add(pointer, Wants::Condition(at));
+            places.add(pointer, ValueTarget::Condition(at));
         }
         Json {
             places,
@@ -166,19 +166,19 @@ impl Json {
         let read = self.places.read(text, &self.conditions, rows, max_weight)?;
         let pointer = self.position.as_deref().unwrap_or_default();
         let mark = match read.position {
-            Some(raw) if self.has_sessions => ndjson::mark_within(read.session, raw, pointer),
+            Some(raw) if self.has_sessions => ndjson::mark_in_session(read.session, raw, pointer),
             Some(raw) => ndjson::mark(raw, pointer),
             None => Ok(None),
         };
         if !read.is_wanted {
-            return Ok(Record { mark: mark.unwrap_or_default(), content: Content::Unwanted });
+            return Ok(Record { mark: mark.unwrap_or_default(), content: Content::Filtered });
         }
         let mark = mark?;
         let content = match read.fields {
             _ if !self.has_field_columns => Content::Row,
             Fields::Present => Content::Row,
             Fields::Null => Content::NullRow,
-            Fields::Missing if text.starts_with('[') => Content::Unfit(
+            Fields::Missing if text.starts_with('[') => Content::Invalid(
                 "the record is an array and has none of the columns' fields; if its elements are the \
                  records, set `each: \"\"` in the codec"
                     .to_owned(),
@@ -188,7 +188,7 @@ impl Json {
             Fields::Missing if self.has_record_column && (mark.is_some() || self.position.is_none()) => {
                 Content::NullRow
             }
-            Fields::Missing => Content::Unfit("the record has none of the columns' fields".to_owned()),
+            Fields::Missing => Content::Invalid("the record has none of the columns' fields".to_owned()),
         };
         Ok(Record { mark, content })
     }

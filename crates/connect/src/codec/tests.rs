@@ -111,7 +111,7 @@ fn each_element_of_an_array_is_a_record() {
     for none in [r#"{"data": []}"#, r#"{"data": null}"#] {
         assert_eq!(message(&inner, none).1, Batch::default(), "{none}");
     }
-    assert_eq!(message(&inner, r#"{"type": "heartbeat"}"#).0, Decoded { unwanted: 1, ..Decoded::default() });
+    assert_eq!(message(&inner, r#"{"type": "heartbeat"}"#).0, Decoded { filtered: 1, ..Decoded::default() });
     assert_eq!(message(&inner, "{").0, Decoded::REJECTED);
 }
 
@@ -124,10 +124,10 @@ fn a_record_takes_from_its_message_what_stands_around_it() {
     let update = r#"{"arg": {"id": "BTC"}, "data": [{"px": 1, "arg": 5}, {"px": 9}, {"px": 2}], "type": "update"}"#;
     let row = |px| [Cell::Text("BTC"), Cell::Number(px), Cell::Json(update)];
     let (decoded, batch) = message(&spec, update);
-    assert_eq!(decoded, Decoded { rows: 2, unwanted: 1, ..Decoded::default() });
+    assert_eq!(decoded, Decoded { rows: 2, filtered: 1, ..Decoded::default() });
     assert_eq!(batch.rows, [row("1"), row("2")].into_iter().collect());
     let snapshot = r#"{"type": "snapshot", "arg": {"id": "ETH"}, "data": [{"px": 1}]}"#;
-    assert_eq!(message(&spec, snapshot).0, Decoded { unwanted: 1, ..Decoded::default() });
+    assert_eq!(message(&spec, snapshot).0, Decoded { filtered: 1, ..Decoded::default() });
     // Values from one message must not leak into the next.
     let bare = r#"{"type": "update", "data": [{"px": 1}]}"#;
     let (_, batch) = message(&spec, &format!("{update}\n{bare}"));
@@ -148,7 +148,7 @@ fn only_wanted_records_are_rows_and_the_others_move_the_position_too() {
         r#"{"type": "x", "seq": true}"#,
     ];
     let (decoded, batch) = message(&spec, &lines.join("\n"));
-    assert_eq!(decoded, Decoded { rows: 2, unwanted: 5, ..MOVED });
+    assert_eq!(decoded, Decoded { rows: 2, filtered: 5, ..MOVED });
     assert_eq!(
         (batch.rows, batch.position),
         (rows([Cell::Number("1"), Cell::Number("2")]), Some(Position("3".into())))
@@ -413,7 +413,7 @@ fn a_feed_that_numbers_each_day_anew_loses_nothing() {
     );
     assert_eq!(batch.rows, rows([Cell::Number("8"), Cell::Number("9"), Cell::Number("1")]));
     assert_eq!(batch.position, Some(Position(r#"["b",1]"#.into())));
-    assert_eq!(in_session(r#"["b",1]"#), Some(["b".to_owned(), "1".to_owned()]));
+    assert_eq!(split_session_position(r#"["b",1]"#), Some(["b".to_owned(), "1".to_owned()]));
 }
 
 #[test]

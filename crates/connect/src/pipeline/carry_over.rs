@@ -7,7 +7,7 @@ use std::{
 };
 
 use tenure_core::{
-    flow::{Spec, supervisor::BACKOFF_MAX},
+    flow::{Spec, supervisor::MAX_BACKOFF},
     id::FlowId,
     moment::Moment,
 };
@@ -16,7 +16,7 @@ use super::Parts;
 use crate::{codec::Repeats, sink::Claimed};
 
 /// How long the state is kept. A flow that has not restarted by then has been removed or runs on another node.
-const KEPT_FOR: Duration = Duration::from_secs(2 * 3600);
+const CARRY_OVER_TTL: Duration = Duration::from_secs(2 * 3600);
 
 /// Information from an HTTP source's responses that applies to its next request.
 #[derive(Clone, Debug, Default)]
@@ -49,7 +49,7 @@ impl CarryOvers {
     pub(super) fn leave(&self, left: CarryOver) {
         let mut all = self.all();
         if all.len() == all.capacity() {
-            all.retain(|_, other| left.ended.since(other.ended) < KEPT_FOR);
+            all.retain(|_, other| left.ended.since(other.ended) < CARRY_OVER_TTL);
         }
         all.insert(left.spec.id.clone(), left);
     }
@@ -67,7 +67,7 @@ impl CarryOvers {
             (left.repeats, left.request.etag) = (None, None);
         }
         // Cap the delay at the maximum backoff, because no reason is shown for this wait and a restart does not end it.
-        Some((left.request.clone(), left.ended.after(left.request.retry.min(BACKOFF_MAX))))
+        Some((left.request.clone(), left.ended.after(left.request.retry.min(MAX_BACKOFF))))
     }
 
     /// Removes the flow's entry and returns its duplicate-detection state. Call this only once the source is open, so

@@ -4,20 +4,20 @@ use std::sync::{Arc, atomic::Ordering};
 
 use tenure_core::flow::{
     Exit, Reason,
-    promise::is_told_position,
+    guarantees::sends_position,
     reason::Code,
     spec::Sink,
     supervisor::{made_progress, next_request},
 };
 use tenure_core::moment::Moment;
 
-use super::{Body, Parts, Start, carry_over::CarryOver, unless_stopped};
+use super::{Parts, RunningPipeline, Start, carry_over::CarryOver, unless_stopped};
 use crate::sink::Claimed;
 
-impl Body {
+impl RunningPipeline {
     /// Finishes the attempt and returns its exit, or returns `None` if the flow continues with another request.
     pub(super) async fn finish(&mut self, exit: Exit) -> Option<Exit> {
-        let exit = self.ask_again(exit).await.err()?;
+        let exit = self.send_next_request(exit).await.err()?;
         self.leave_for_next_attempt();
         if let Some(rest) = self.parts.sink.finish() {
             (self.source, self.closing, self.writing) = (None, None, None);
@@ -49,12 +49,12 @@ impl Body {
 
     /// Reopens the source if only an HTTP response has ended. All of its records are committed by now, so the flow
     /// continues from that position under the same claim.
-    async fn ask_again(&mut self, exit: Exit) -> Result<(), Exit> {
+    async fn send_next_request(&mut self, exit: Exit) -> Result<(), Exit> {
         let Some(requests) = &mut self.requests else { return Err(exit) };
         let Parts { spec, opener, world, stop, gauge, .. } = &self.parts;
         let position = gauge.position();
-        let went_on = position != requests.current.position;
-        if went_on && is_told_position(spec) {
+        let has_advanced = position != requests.current.position;
+        if has_advanced && sends_position(spec) {
             requests.next.etag = None;
         }
         requests.next.had_records = Moment(gauge.last_record.load(Ordering::Relaxed)) >= requests.current.at;
@@ -62,18 +62,18 @@ impl Body {
         if !(std::mem::take(&mut requests.is_complete) && has_ended) {
             return Err(exit);
         }
-        let pause =
-            next_request(spec, requests.next.retry, went_on, world.now().since(requests.current.at)).ok_or(exit)?;
+        let pause = next_request(spec, requests.next.retry, has_advanced, world.now().since(requests.current.at))
+            .ok_or(exit)?;
         if !self.intake.decoder.is_behind() {
-            gauge.repeating.is_over();
+            gauge.repeating.clear();
         }
         unless_stopped(stop, world.sleep(pause)).await?;
-        self.parts.must_hold()?;
+        self.parts.check_grant()?;
         let open = opener.open_if_changed(spec, position.as_ref(), requests.next.etag.as_deref());
         requests.current = Start { at: world.now(), position };
         let source = unless_stopped(stop, open).await?.map_err(Exit::Failed)?;
         self.intake.start(&*source);
-        (self.source, self.heard) = (Some(source), world.now());
+        (self.source, self.idle_since) = (Some(source), world.now());
         Ok(())
     }
 
@@ -82,12 +82,12 @@ impl Body {
         let (position, ended) = (gauge.position(), world.now());
         let has_moved = position != self.started.position && position.as_ref().is_some_and(|it| !it.0.is_empty());
         let progress =
-            made_progress(spec, has_moved, gauge.settled.load(Ordering::Relaxed), ended.since(self.started.at));
+            made_progress(spec, has_moved, gauge.committed.load(Ordering::Relaxed), ended.since(self.started.at));
         gauge.made_progress.store(progress, Ordering::Relaxed);
 
         let repeats = self.intake.decoder.take_repeats();
         if repeats.is_some() || self.requests.is_some() {
-            let is_all_stored = !self.intake.has_forgotten && self.intake.is_empty() && self.writing.is_none();
+            let is_all_stored = !self.intake.has_discarded && self.intake.is_empty() && self.writing.is_none();
             memory.carry_overs().leave(CarryOver {
                 spec: Arc::clone(spec),
                 origin: grant.origin,

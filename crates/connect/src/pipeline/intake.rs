@@ -3,7 +3,7 @@
 use std::{collections::VecDeque, sync::atomic::Ordering, time::Duration};
 
 use tenure_core::{
-    flow::{Spec, symptom::GREETING_RECORDS},
+    flow::{Spec, symptom::MAX_GREETING_RECORDS},
     moment::Moment,
 };
 
@@ -22,19 +22,19 @@ pub const BATCH_RECORDS: usize = 2048;
 pub const BATCH_BYTES: usize = 512 * 1024;
 /// Maximum factor by which the window grows while the feed outpaces a fast sink, so that each commit carries more. When
 /// many flows share a sink, their writes take longer and their windows stay small.
-pub const WIDEST: usize = 8;
+pub const MAX_WINDOW_FACTOR: usize = 8;
 /// Minimum window, in records. The window shrinks while the sink is slow, because the records of a failed attempt are
 /// sent again and a slow batch delays other flows.
-pub const NARROWEST: usize = 32;
+pub const MIN_WINDOW_RECORDS: usize = 32;
 /// The window can grow beyond its default if a batch is written in less than this time.
-const QUICK: Duration = Duration::from_millis(100);
+const FAST_WRITE_THRESHOLD: Duration = Duration::from_millis(100);
 /// A sink is considered slow if a write takes at least this long.
-pub(super) const SLOW: Duration = Duration::from_millis(400);
+pub(super) const SLOW_WRITE_THRESHOLD: Duration = Duration::from_millis(400);
 /// Target for the duration of a write. If a write takes longer, the window shrinks in proportion.
-const IN_GOOD_TIME: Duration = Duration::from_secs(1);
+const WINDOW_SHRINK_THRESHOLD: Duration = Duration::from_secs(1);
 /// Maximum number of bytes to read beyond a full window from an upstream that expects keepalives or replies. Reading
 /// must continue because the upstream's pings are mixed in with the data.
-const AHEAD_BYTES: usize = 8 * 1024 * 1024;
+const MAX_READ_AHEAD_BYTES: usize = 8 * 1024 * 1024;
 
 pub(super) struct Intake {
     pub(super) decoder: Decoder,
@@ -60,7 +60,7 @@ pub(super) struct Intake {
     /// Whether the gauge currently shows a symptom.
     has_symptom: bool,
     /// Whether any records were read and then discarded without being stored.
-    pub(super) has_forgotten: bool,
+    pub(super) has_discarded: bool,
     /// The time and value of the last position that advanced without a row.
     passed: Option<Box<(Moment, Position)>>,
 }
@@ -76,10 +76,10 @@ struct Rest {
 }
 
 impl Intake {
-    pub(super) fn new(spec: &Spec, settled: Option<Position>, share: Share, window: usize) -> Intake {
+    pub(super) fn new(spec: &Spec, committed: Option<Position>, share: Share, window: usize) -> Intake {
         Intake {
-            has_position: settled.is_some(),
-            decoder: Decoder::new(spec, settled.filter(|position| !position.0.is_empty())),
+            has_position: committed.is_some(),
+            decoder: Decoder::new(spec, committed.filter(|position| !position.0.is_empty())),
             pending: Batch::default(),
             rejected: 0,
             window,
@@ -90,7 +90,7 @@ impl Intake {
             ahead_bytes: 0,
             secrets: None,
             has_symptom: false,
-            has_forgotten: false,
+            has_discarded: false,
             passed: None,
         }
     }
@@ -104,7 +104,7 @@ impl Intake {
     /// Redacts the flow's secrets from text received from the upstream.
     pub(super) fn without_secrets(&self, text: String) -> String {
         match &self.secrets {
-            Some(secrets) => secrets.hidden(text),
+            Some(secrets) => secrets.redact(text),
             None => text,
         }
     }
@@ -124,7 +124,7 @@ impl Intake {
         waiting >= self.window
             || self.weight() >= BATCH_BYTES * self.window / BATCH_RECORDS
             // An empty batch always accepts a record, or the flow could never make progress.
-            || (waiting > 0 && self.share.is_short())
+            || (waiting > 0 && self.share.is_exhausted())
     }
 
     fn waiting(&self) -> usize {
@@ -136,18 +136,18 @@ impl Intake {
     }
 
     /// Adjusts the window after the batch in flight was committed. `took` is the duration of the write.
-    pub(super) fn settled(&mut self, took: Duration) {
-        if took > IN_GOOD_TIME {
-            let fitting = self.window as u128 * IN_GOOD_TIME.as_millis() / took.as_millis();
-            self.window = (fitting as usize).max(NARROWEST);
-        } else if took > SLOW && self.window > BATCH_RECORDS {
+    pub(super) fn committed(&mut self, took: Duration) {
+        if took > WINDOW_SHRINK_THRESHOLD {
+            let fitting = self.window as u128 * WINDOW_SHRINK_THRESHOLD.as_millis() / took.as_millis();
+            self.window = (fitting as usize).max(MIN_WINDOW_RECORDS);
+        } else if took > SLOW_WRITE_THRESHOLD && self.window > BATCH_RECORDS {
             self.window = (self.window / 2).max(BATCH_RECORDS);
-        } else if took < if self.window < BATCH_RECORDS { SLOW } else { QUICK }
+        } else if took < if self.window < BATCH_RECORDS { SLOW_WRITE_THRESHOLD } else { FAST_WRITE_THRESHOLD }
             && self.is_full()
             && self.sent_records >= self.window / 2
         {
             // Grow only after a large batch, because a small batch is fast with any sink.
-            self.window = (self.window * 2).min(BATCH_RECORDS * WIDEST);
+            self.window = (self.window * 2).min(BATCH_RECORDS * MAX_WINDOW_FACTOR);
         }
         self.sent = 0;
         self.share.set(self.weight() + self.ahead_bytes);
@@ -157,15 +157,15 @@ impl Intake {
         self.pending.is_empty() && self.ahead.is_empty()
     }
 
-    pub(super) fn forget(&mut self) {
-        self.has_forgotten |= !self.is_empty();
+    pub(super) fn discard(&mut self) {
+        self.has_discarded |= !self.is_empty();
         self.pending = Batch::default();
         self.rejected = 0;
         self.ahead = VecDeque::new();
         self.ahead_bytes = 0;
     }
 
-    pub(super) fn send_off(&mut self) -> Batch {
+    pub(super) fn take_batch(&mut self) -> Batch {
         (self.sent, self.sent_records) = (self.weight(), self.waiting());
         self.rejected = 0;
         std::mem::take(&mut self.pending)
@@ -182,13 +182,13 @@ impl Intake {
     }
 
     fn take_in(&mut self, Chunk { bytes, end }: Chunk<'_>, parts: &Parts) {
-        let whole = match end {
+        let complete = match end {
             End::Record => self.decoder.message(bytes, &mut self.pending),
             End::Oversized(length) => Some(self.decoder.reject_oversized(bytes, length, &mut self.pending)),
             End::Position => Some(self.decoder.position(bytes, &mut self.pending)),
             End::Open | End::Closed | End::Broken => None,
         };
-        if let Some(decoded) = whole {
+        if let Some(decoded) = complete {
             self.weigh(decoded);
             self.note(decoded, parts);
         } else if let Some(done) = self.decode(bytes, end, parts) {
@@ -197,7 +197,7 @@ impl Intake {
     }
 
     pub(super) fn has_room_ahead(&self) -> bool {
-        self.ahead_bytes < AHEAD_BYTES && self.share.has_plenty()
+        self.ahead_bytes < MAX_READ_AHEAD_BYTES && self.share.may_read_ahead()
     }
 
     fn keep(&mut self, bytes: &[u8], end: End, begun: bool) {
@@ -207,7 +207,7 @@ impl Intake {
     }
 
     /// Decodes the next buffered chunk if the window has room. Returns true if it made progress.
-    pub(super) fn digest(&mut self, parts: &Parts) -> bool {
+    pub(super) fn decode_buffered(&mut self, parts: &Parts) -> bool {
         if self.is_full() {
             return false;
         }
@@ -267,13 +267,13 @@ impl Intake {
     /// size.
     fn weigh(&mut self, Decoded { rejected, .. }: Decoded) {
         for rejected in self.pending.rejected.iter_mut().rev().take(rejected) {
-            self.secrets.iter().for_each(|secrets| secrets.take_out_of(rejected));
+            self.secrets.iter().for_each(|secrets| secrets.redact_rejected(rejected));
             self.rejected += rejected.raw.len();
         }
     }
 
     fn note(&mut self, decoded: Decoded, parts: &Parts) {
-        let Decoded { rows, repeated, unwanted, rejected, late, behind, .. } = decoded;
+        let Decoded { rows, repeated, filtered: unwanted, rejected, late, behind, .. } = decoded;
         let gauge = &parts.gauge;
         self.share.set(self.sent + self.weight() + self.ahead_bytes);
         self.note_position(decoded, parts);
@@ -281,9 +281,9 @@ impl Intake {
             gauge.empty_column.store(self.decoder.empty_column().map_or(0, |at| at as u64 + 1), Ordering::Relaxed);
         }
         if rows > late || rows > 0 && behind == 0 {
-            gauge.repeating.is_over();
+            gauge.repeating.clear();
         } else if repeated + behind > 0 {
-            gauge.repeating.holds(parts.world.now());
+            gauge.repeating.start(parts.world.now());
             gauge.went_back.store(behind > 0, Ordering::Relaxed);
         }
         // The sender of an ingest flow does not resume from a position, so late records cannot be missed.
@@ -291,9 +291,9 @@ impl Intake {
             gauge.is_out_of_order.store(true, Ordering::Relaxed);
         }
         if self.decoder.unfinished() == 0 || decoded.records() > 0 {
-            gauge.unended.is_over();
+            gauge.incomplete_record.clear();
         } else {
-            gauge.unended.holds(parts.world.now());
+            gauge.incomplete_record.start(parts.world.now());
         }
         // Rejected records do not count as activity. They may be the upstream's `pong` messages, which show that it is
         // alive but not that the feed is.
@@ -301,7 +301,7 @@ impl Intake {
             gauge.last_record.store(parts.world.now().0, Ordering::Relaxed);
         }
         gauge.repeated.fetch_add(repeated as u64, Ordering::Relaxed);
-        gauge.unwanted.fetch_add(unwanted as u64, Ordering::Relaxed);
+        gauge.filtered.fetch_add(unwanted as u64, Ordering::Relaxed);
         if let Some(last) = self.pending.rejected.last().filter(|_| rejected > 0) {
             gauge.set_last_rejected(format!("{} ({})", sample(&last.raw), last.error));
         }
@@ -316,7 +316,7 @@ impl Intake {
     fn note_position(&mut self, decoded: Decoded, parts: &Parts) {
         // Store an empty position to record that rows arrived without one. `verify` and `explain` check for it. Wait
         // until after the first few messages, because a quiet feed's greeting has no position either.
-        let is_past_greeting = || self.decoder.symptom().is_some_and(|symptom| symptom.count > GREETING_RECORDS);
+        let is_past_greeting = || self.decoder.symptom().is_some_and(|symptom| symptom.count > MAX_GREETING_RECORDS);
         if decoded.lacks_position && !self.has_position && is_past_greeting() {
             self.pending.position.get_or_insert_default();
         }

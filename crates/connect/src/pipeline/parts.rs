@@ -47,12 +47,12 @@ impl Parts {
         (self.on_phase)(phase);
     }
 
-    pub(super) fn must_hold(&self) -> Result<(), Exit> {
-        self.grant.permit(self.world.now()).map(drop).ok_or_else(doubtful)
+    pub(super) fn check_grant(&self) -> Result<(), Exit> {
+        self.grant.permit(self.world.now()).map(drop).ok_or_else(lease_unconfirmed)
     }
 }
 
-pub(super) fn doubtful() -> Exit {
+pub(super) fn lease_unconfirmed() -> Exit {
     Exit::Failed(Reason::new(
         Code::LeaseDoubtful,
         "this node's session was not renewed in time; the flow is strict, so it stops until the session is renewed",

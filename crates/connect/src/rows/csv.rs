@@ -11,7 +11,7 @@ use std::{
 
 use serde_json::value::RawValue;
 
-use super::{COLUMNS_MAX, RowList, folded, unquoted_value};
+use super::{MAX_LIST_COLUMNS, RowList, folded, unquoted_value};
 
 const SEPARATORS: [char; 4] = [',', ';', '\t', '|'];
 
@@ -116,8 +116,8 @@ impl<'t> Records<'t> {
     fn record(&mut self) -> Result<Record<'t>, String> {
         let mut record = Record { line: self.line, fields: vec![self.field()?] };
         while let Some(rest) = self.rest.strip_prefix(self.separator) {
-            if record.fields.len() == COLUMNS_MAX {
-                return Err(format!("line {} has more than {COLUMNS_MAX} fields", record.line));
+            if record.fields.len() == MAX_LIST_COLUMNS {
+                return Err(format!("line {} has more than {MAX_LIST_COLUMNS} fields", record.line));
             }
             self.rest = rest;
             record.fields.push(self.field()?);

@@ -3,16 +3,16 @@
 use std::time::Duration;
 
 use serde_json::{Value, json};
-use tenure_aws::{AwsRefusal, DynamoDb, Error, Provider, RefusalKind};
+use tenure_aws::{AwsRejection, AwsRejectionKind, DynamoDb, Error, Provider};
 use tenure_core::catalog::DynamoDbRows;
 
 use super::RowList;
 
 /// Timeout for fetching one page of up to 1 MB.
-const PAGE_WITHIN: Duration = Duration::from_secs(15);
+const PAGE_TIMEOUT: Duration = Duration::from_secs(15);
 /// Delays in milliseconds before each retry of a throttled page. Failing instead would mean reading all earlier pages
 /// again.
-const PAUSES_MS: [u64; 4] = [100, 500, 2000, 5000];
+const RETRY_DELAYS_MS: [u64; 4] = [100, 500, 2000, 5000];
 
 pub(super) async fn read(from: &DynamoDbRows, aws: &Provider) -> Result<RowList, String> {
     let client = DynamoDb::new(aws.clone(), from.region.as_deref(), from.endpoint.as_deref());
@@ -32,13 +32,13 @@ pub(super) async fn read(from: &DynamoDbRows, aws: &Provider) -> Result<RowList,
 }
 
 async fn page(client: &DynamoDb, scan: &Value) -> Result<Value, Error> {
-    let mut pauses = PAUSES_MS.into_iter();
+    let mut pauses = RETRY_DELAYS_MS.into_iter();
     loop {
-        match (client.call("Scan", scan, PAGE_WITHIN).await, pauses.next()) {
-            (Err(Error::Refused(AwsRefusal { why: RefusalKind::Throttled, .. })), Some(pause)) => {
+        match (client.call("Scan", scan, PAGE_TIMEOUT).await, pauses.next()) {
+            (Err(Error::Rejected(AwsRejection { kind: AwsRejectionKind::Throttled, .. })), Some(pause)) => {
                 tokio::time::sleep(Duration::from_millis(pause)).await;
             }
-            (answer, _) => return answer,
+            (response, _) => return response,
         }
     }
 }

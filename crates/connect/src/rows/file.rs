@@ -8,13 +8,13 @@ use std::{
 
 use tenure_core::catalog::FileRows;
 
-use super::{BYTES_MAX, RowList, blocking, list::check_length, text};
+use super::{MAX_LIST_BYTES, RowList, blocking, list::check_length, text};
 use crate::secret;
 
 pub(super) async fn read(from: &FileRows) -> Result<RowList, String> {
     let FileRows { path, format, items } = from.clone();
     let rows = blocking(move || {
-        let bytes = unchanged(&path).map_err(|error| error.to_string())?;
+        let bytes = read_unchanged(&path).map_err(|error| error.to_string())?;
         check_length(bytes.len())?;
         secret::check_not_protected(Some(&path), &bytes)?;
         let ending = Path::new(&path).extension().unwrap_or_default().to_string_lossy();
@@ -24,7 +24,7 @@ pub(super) async fn read(from: &FileRows) -> Result<RowList, String> {
 }
 
 /// Reads the file, and fails if it was modified during the read.
-fn unchanged(path: &str) -> io::Result<Vec<u8>> {
+fn read_unchanged(path: &str) -> io::Result<Vec<u8>> {
     // Opening a named pipe could block forever.
     if !fs::metadata(path)?.is_file() {
         return Err(io::Error::other("not a regular file"));
@@ -32,7 +32,7 @@ fn unchanged(path: &str) -> io::Result<Vec<u8>> {
     let file = File::open(path)?;
     let stamp = || file.metadata().and_then(|about| Ok((about.len(), about.modified()?)));
     let (before, mut bytes) = (stamp()?, Vec::new());
-    (&file).take(BYTES_MAX as u64 + 1).read_to_end(&mut bytes)?;
+    (&file).take(MAX_LIST_BYTES as u64 + 1).read_to_end(&mut bytes)?;
     if stamp()? != before {
         return Err(io::Error::other(
             "the file changed while it was being read; to update it, write a new file and rename it into place",

@@ -13,7 +13,7 @@ use url::Url;
 use super::{
     RowList, blocking,
     list::check_length,
-    paging::{self, PageSigns},
+    paging::{self, PagingInfo},
     resolved, text,
 };
 use crate::{
@@ -42,7 +42,7 @@ pub(super) async fn read(from: &HttpRows, client: &HttpClient) -> Result<RowList
     let mut url = Url::parse(&from.url).map_err(|error| format!("`url`: {error}"))?;
     // The query string may contain a secret, so messages leave it out.
     let first = from.url.split('?').next().unwrap_or_default();
-    let (mut all, mut earlier, mut visited) = (RowList::default(), PageSigns::default(), BTreeSet::new());
+    let (mut all, mut earlier, mut visited) = (RowList::default(), PagingInfo::default(), BTreeSet::new());
     for number in 1..=MAX_PAGES {
         let place = if number == 1 { first.to_owned() } else { format!("page {number} of {first}") };
         let placed = |why: String| format!("{place}: {why}");
@@ -58,7 +58,9 @@ pub(super) async fn read(from: &HttpRows, client: &HttpClient) -> Result<RowList
         };
         visited.insert(url);
         if visited.contains(&next) {
-            return Err(placed(paging::refusal("the link to the next page points to a page that was already read")));
+            return Err(placed(paging::incomplete_list_error(
+                "the link to the next page points to a page that was already read",
+            )));
         }
         (url, earlier) = (next, signs);
     }
@@ -67,7 +69,7 @@ pub(super) async fn read(from: &HttpRows, client: &HttpClient) -> Result<RowList
 
 impl PagedRead<'_> {
     /// Fetches `target`, which is `url` as text. `place` names the page in errors.
-    async fn page(&mut self, target: &str, url: &Url, place: &str) -> Result<(RowList, PageSigns), String> {
+    async fn page(&mut self, target: &str, url: &Url, place: &str) -> Result<(RowList, PagingInfo), String> {
         let HttpRows { tls_ca, format, items, item, .. } = self.from.clone();
         let mut request = Request::get(target).header(ACCEPT, "application/json, */*;q=0.5");
         if let Some(bearer) = &self.bearer {
@@ -108,7 +110,7 @@ impl PagedRead<'_> {
             self.bytes += more.len();
             check_length(self.bytes)?;
         }
-        let mut signs = PageSigns::of_headers(&head.headers, url);
+        let mut signs = PagingInfo::of_headers(&head.headers, url);
         let parse = move || {
             let bytes = to_utf8(&bytes, named).map_or(bytes, String::into_bytes);
             let rows = text::parse_inspecting(&bytes, format, &items, &item, |body| signs.read_body(body, &items))?;

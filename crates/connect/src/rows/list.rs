@@ -11,12 +11,12 @@ use serde_json::value::{RawValue, to_raw_value};
 use tenure_core::catalog::RowFormat;
 
 /// Maximum number of rows in a list.
-pub const ROWS_MAX: usize = 100_000;
+pub const MAX_LIST_ROWS: usize = 100_000;
 /// Maximum size of a list, in bytes of JSON.
-pub const BYTES_MAX: usize = 64 * 1024 * 1024;
+pub const MAX_LIST_BYTES: usize = 64 * 1024 * 1024;
 
 /// Maximum number of columns in a row.
-pub const COLUMNS_MAX: usize = 100_000;
+pub const MAX_LIST_COLUMNS: usize = 100_000;
 
 /// The rows returned by one read of a catalog's source.
 #[derive(Default)]
@@ -53,7 +53,7 @@ impl RowList {
     }
 
     fn check_limits(&self) -> Result<(), String> {
-        if self.rows.len() > ROWS_MAX {
+        if self.rows.len() > MAX_LIST_ROWS {
             return Err(too_many_rows());
         }
         check_length(self.bytes)
@@ -70,24 +70,24 @@ impl IntoIterator for RowList {
 }
 
 pub(super) fn too_many_rows() -> String {
-    format!("the list has more than {ROWS_MAX} rows; split it into several catalogs")
+    format!("the list has more than {MAX_LIST_ROWS} rows; split it into several catalogs")
 }
 
 pub(super) fn check_length(bytes: usize) -> Result<(), String> {
-    if bytes > BYTES_MAX {
+    if bytes > MAX_LIST_BYTES {
         return Err(format!(
             "the list is larger than {} MiB; leave out columns, or split it into several catalogs",
-            BYTES_MAX >> 20
+            MAX_LIST_BYTES >> 20
         ));
     }
     Ok(())
 }
 
 /// Returns the part of `value` that a JSON pointer (RFC 6901) refers to.
-pub fn within<'v>(value: &'v RawValue, pointer: &str) -> Option<&'v RawValue> {
+pub fn at_pointer<'v>(value: &'v RawValue, pointer: &str) -> Option<&'v RawValue> {
     pointer.split('/').skip(1).try_fold(value, |value, part| {
         if value.get().starts_with('[') {
-            return elements(value.get(), ROWS_MAX)?.get(part.parse::<usize>().ok()?).copied();
+            return elements(value.get(), MAX_LIST_ROWS)?.get(part.parse::<usize>().ok()?).copied();
         }
         members(value)?.remove(&part.replace("~1", "/").replace("~0", "~"))
     })
@@ -132,7 +132,7 @@ pub fn members(json: &RawValue) -> Option<BTreeMap<String, &RawValue>> {
         fn visit_map<A: MapAccess<'j>>(self, mut all: A) -> Result<Self::Value, A::Error> {
             let mut members = BTreeMap::new();
             while let Some((name, value)) = all.next_entry()? {
-                if members.insert(name, value).is_none() && members.len() > COLUMNS_MAX {
+                if members.insert(name, value).is_none() && members.len() > MAX_LIST_COLUMNS {
                     return Err(A::Error::custom("too many members"));
                 }
             }
@@ -150,11 +150,11 @@ mod tests {
     #[test]
     fn a_list_ends_at_its_limits() {
         let mut many = RowList::default();
-        assert_eq!((0..).find(|row| many.push(row).is_err()), Some(ROWS_MAX));
-        many.rows.truncate(ROWS_MAX);
+        assert_eq!((0..).find(|row| many.push(row).is_err()), Some(MAX_LIST_ROWS));
+        many.rows.truncate(MAX_LIST_ROWS);
         let mut pages = RowList::default();
         assert!(pages.push(&1).is_ok() && pages.append(many).unwrap_err().contains("100000 rows"));
-        let mut long = RowList { rows: Vec::new(), bytes: BYTES_MAX - 1, format: None };
+        let mut long = RowList { rows: Vec::new(), bytes: MAX_LIST_BYTES - 1, format: None };
         assert!(long.push(&1).is_ok() && long.push(&1).unwrap_err().contains("64 MiB"));
     }
 }

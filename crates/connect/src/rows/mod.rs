@@ -21,7 +21,7 @@ use tenure_core::{
 };
 
 pub use self::{
-    list::{BYTES_MAX, COLUMNS_MAX, ROWS_MAX, RowList, elements, members, within},
+    list::{MAX_LIST_BYTES, MAX_LIST_COLUMNS, MAX_LIST_ROWS, RowList, at_pointer, elements, members},
     text::parse,
     yaml::cause_of_error as cause_of_yaml_error,
 };
@@ -72,7 +72,7 @@ impl RowSources {
             RowSource::Http(from) => Box::pin(http::read(from, &self.http)),
             RowSource::File(from) => Box::pin(file::read(from)),
             RowSource::Exec(from) => Box::pin(async {
-                let printed = self.exec.output(&from.name, BYTES_MAX).await.map_err(|reason| reason.detail)?;
+                let printed = self.exec.output(&from.name, MAX_LIST_BYTES).await.map_err(|reason| reason.detail)?;
                 blocking(move || parse(&printed, RowFormat::Ndjson, "", "")).await
             }),
         }
@@ -90,9 +90,9 @@ pub fn folded(name: &str) -> String {
 fn unquoted_value(text: &str) -> String {
     let digits = text.strip_suffix(".0").unwrap_or(text);
     let digits = digits.strip_prefix('-').unwrap_or(digits);
-    let is_whole =
+    let is_integer =
         digits == "0" || !digits.is_empty() && !digits.starts_with('0') && digits.bytes().all(|b| b.is_ascii_digit());
-    if is_whole { text.to_owned() } else { serde_json::Value::from(text).to_string() }
+    if is_integer { text.to_owned() } else { serde_json::Value::from(text).to_string() }
 }
 
 /// Runs `work` on the blocking thread pool, so that slow file access or parsing up to 64 MiB does not stall the threads
@@ -102,5 +102,5 @@ async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, String> + 
 }
 
 async fn resolved(secret: &Secret) -> Result<String, String> {
-    secret::resolve_elsewhere(secret).await.map_err(|reason| reason.detail)
+    secret::resolve_async(secret).await.map_err(|reason| reason.detail)
 }

@@ -13,19 +13,19 @@ use serde_json::Value;
 use tenure_core::catalog::MongoDbRows;
 
 use super::{RowList, resolved};
-use crate::sink::mongodb::{parse_url, spoken};
+use crate::sink::mongodb::{error_message, parse_url};
 
 /// Default server selection timeout. The driver's default of 30 s would use up half of the time allowed for a read.
-const FIND_SERVER_WITHIN: Duration = Duration::from_secs(10);
+const SERVER_SELECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub(super) async fn read(from: &MongoDbRows) -> Result<RowList, String> {
     let mut options = parse_url(&resolved(&from.url).await?).await.map_err(|reason| reason.detail)?;
-    options.server_selection_timeout.get_or_insert(FIND_SERVER_WITHIN);
+    options.server_selection_timeout.get_or_insert(SERVER_SELECTION_TIMEOUT);
     options.app_name.get_or_insert_with(|| "tenure catalog".to_owned());
     let of_url = options.default_database.clone();
     let named = from.collection.split_once('.').or(of_url.as_deref().map(|database| (database, &*from.collection)));
     let (database, name) = named.ok_or("`url` does not name a database; write `collection: DATABASE.COLLECTION`")?;
-    let failed = |error: Error| format!("mongodb {database}.{name}: {}", spoken(&error));
+    let failed = |error: Error| format!("mongodb {database}.{name}: {}", error_message(&error));
     let database = Client::with_options(options).map_err(failed)?.database(database);
 
     let mut found = database.collection::<Document>(name).find(doc! {}).await.map_err(failed)?;

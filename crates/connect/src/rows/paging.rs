@@ -12,7 +12,7 @@ use hyper::{
 use serde_json::value::RawValue;
 use url::Url;
 
-use super::{elements, members, within};
+use super::{at_pointer, elements, members};
 
 /// Maximum nesting depth at which paging fields are searched in an object that encloses the list, as in
 /// `meta.pagination.links.next`.
@@ -97,7 +97,7 @@ struct StatedCount {
 
 /// The paging fields of one response. Each `String` describes a field, such as "the field meta.has_more".
 #[derive(Default, Debug)]
-pub(super) struct PageSigns {
+pub(super) struct PagingInfo {
     /// The description of the field that links to the next page, and the URL as written.
     next_url: Option<(String, String)>,
     more: Option<String>,
@@ -111,10 +111,10 @@ pub(super) struct PageSigns {
     pages: Option<StatedCount>,
 }
 
-impl PageSigns {
+impl PagingInfo {
     /// Collects the paging information in the headers of the response from `url`.
-    pub(super) fn of_headers(headers: &HeaderMap, url: &Url) -> PageSigns {
-        let mut signs = PageSigns::default();
+    pub(super) fn of_headers(headers: &HeaderMap, url: &Url) -> PagingInfo {
+        let mut signs = PagingInfo::default();
         for (name, value) in headers {
             let (place, value) = (format!("the header {name}"), String::from_utf8_lossy(value.as_bytes()));
             if name == LINK {
@@ -134,7 +134,7 @@ impl PageSigns {
         for (end, _) in items.match_indices('/') {
             let (outer, inner) = (&items[..end], items[end + 1..].split('/').next().unwrap_or_default());
             let path = outer.split('/').skip(1).map(|part| format!("{part}.")).collect::<String>();
-            let fields = within(body, outer).and_then(members).unwrap_or_default();
+            let fields = at_pointer(body, outer).and_then(members).unwrap_or_default();
             for (name, value) in fields.iter().filter(|(name, _)| *name != inner) {
                 self.read_field(&path, name, value, MAX_DEPTH);
             }
@@ -147,10 +147,12 @@ impl PageSigns {
     /// Fails if the link is not a valid URL or has a different origin.
     pub(super) fn next_url(&self, url: &Url) -> Result<Option<Url>, String> {
         let Some((place, written)) = &self.next_url else { return Ok(None) };
-        let mut next = url.join(written).map_err(|error| refusal(&format!("{place} is not a valid URL ({error})")))?;
+        let mut next = url
+            .join(written)
+            .map_err(|error| incomplete_list_error(&format!("{place} is not a valid URL ({error})")))?;
         if next.origin() != url.origin() {
             let origin = next.origin().ascii_serialization();
-            return Err(refusal(&format!(
+            return Err(incomplete_list_error(&format!(
                 "{place} leads to {origin}, and only links within the same origin are followed"
             )));
         }
@@ -160,7 +162,7 @@ impl PageSigns {
 
     /// Keeps the higher of this page's totals and an earlier page's. If the list has shrunk since the earlier page, a
     /// row may have been skipped.
-    pub(super) fn keep_totals_of(&mut self, earlier: PageSigns) {
+    pub(super) fn keep_totals_of(&mut self, earlier: PagingInfo) {
         self.rows = self.rows.take().max(earlier.rows);
         self.pages = self.pages.take().max(earlier.pages);
     }
@@ -174,7 +176,9 @@ impl PageSigns {
         // A service that pages by URL ends its list by leaving the URL out, whatever cursor it sends.
         let cursor = self.cursor.as_ref().filter(|_| !self.is_flagged_last && !self.has_empty_next && pages == 1);
         if let Some(place) = self.more.as_ref().or(token).or(cursor) {
-            return Err(refusal(&format!("{place} indicates more rows, but there is no URL for the next page")));
+            return Err(incomplete_list_error(&format!(
+                "{place} indicates more rows, but there is no URL for the next page"
+            )));
         }
         for (stated, read, unit) in [(&self.rows, rows, "rows"), (&self.pages, pages, "pages")] {
             if let Some(StatedCount { number, place }) = stated.as_ref().filter(|it| it.number > read as u64) {
@@ -182,7 +186,7 @@ impl PageSigns {
                 return Err(if pages > 1 {
                     format!("{why}; it may have changed during the read")
                 } else {
-                    refusal(&why)
+                    incomplete_list_error(&why)
                 });
             }
         }
@@ -266,7 +270,7 @@ impl PageSigns {
 }
 
 /// Builds the error message for a list that has more pages which cannot be fetched.
-pub(super) fn refusal(why: &str) -> String {
+pub(super) fn incomplete_list_error(why: &str) -> String {
     format!(
         "the response is one page of several: {why}; use a command (`exec`) to fetch all pages, or set \
          `paged: false` if the response is complete"

@@ -19,14 +19,14 @@ const BEGIN: &str = "BEGIN READ ONLY; SET LOCAL TimeZone = 'UTC'; SET LOCAL stat
 pub(super) async fn read(from: &PostgresRows) -> Result<RowList, String> {
     let url = Secret::Value(resolved(&from.url).await?);
     let server = Inspection::open(&url, "tenure catalog").await.map_err(|reason| reason.detail)?;
-    let failed = |error: tokio_postgres::Error| server.blame(&error).detail;
+    let failed = |error: tokio_postgres::Error| server.error_reason(&error).detail;
     server.client.batch_execute(BEGIN).await.map_err(failed)?;
     // The line break terminates any `--` comment at the end of the user's query.
     let query = format!("SELECT to_jsonb(r.*)::text FROM ({}\n) r", from.query.trim_end().trim_end_matches(';'));
     let no_parameters = std::iter::empty::<(i32, Type)>();
-    let mut answer = pin!(server.client.query_typed_raw(&query, no_parameters).await.map_err(failed)?);
+    let mut results = pin!(server.client.query_typed_raw(&query, no_parameters).await.map_err(failed)?);
     let mut rows = RowList::default();
-    while let Some(row) = answer.try_next().await.map_err(failed)? {
+    while let Some(row) = results.try_next().await.map_err(failed)? {
         let json = serde_json::from_str::<&RawValue>(row.try_get(0).map_err(failed)?);
         rows.push(json.map_err(|error| error.to_string())?)?;
     }

@@ -7,7 +7,7 @@ use encoding_rs::{Encoding, UTF_8, WINDOWS_1252};
 use serde_json::value::RawValue;
 use tenure_core::catalog::RowFormat;
 
-use super::{ROWS_MAX, RowList, csv, elements, within, yaml};
+use super::{MAX_LIST_ROWS, RowList, at_pointer, csv, elements, yaml};
 
 /// Parses the rows in a text. `items` is the JSON pointer to the list, and `item` is the pointer to the row within each
 /// element.
@@ -27,17 +27,17 @@ pub(super) fn parse_inspecting(
     inspect: impl FnOnce(&RawValue),
 ) -> Result<RowList, String> {
     let text = decoded(bytes)?;
-    let of_document = |whole: &RawValue| {
-        inspect(whole);
-        of_array(whole, items, item)
+    let of_document = |document: &RawValue| {
+        inspect(document);
+        of_array(document, items, item)
     };
     let no_json = |error| format!("not JSON: {error}");
     let rows = match format {
         RowFormat::Csv => csv::parse(&text),
         RowFormat::Ndjson => {
-            let values = serde_json::Deserializer::from_str(&text).into_iter().take(ROWS_MAX + 1);
+            let values = serde_json::Deserializer::from_str(&text).into_iter().take(MAX_LIST_ROWS + 1);
             match values.collect::<Result<Vec<&RawValue>, _>>().map_err(no_json)?.as_slice() {
-                [whole] if whole.get().starts_with('[') => of_array(whole, items, item),
+                [document] if document.get().starts_with('[') => of_array(document, items, item),
                 elements => of_elements(elements, item),
             }
         }
@@ -105,8 +105,8 @@ fn is_utf8(bytes: &[u8]) -> bool {
     std::str::from_utf8(bytes).is_ok() || bytes.utf8_chunks().any(|chunk| has_evidence(chunk.valid()))
 }
 
-fn of_array(whole: &RawValue, items: &str, item: &str) -> Result<RowList, String> {
-    let elements = within(whole, items).and_then(|list| elements(list.get(), ROWS_MAX));
+fn of_array(document: &RawValue, items: &str, item: &str) -> Result<RowList, String> {
+    let elements = at_pointer(document, items).and_then(|list| elements(list.get(), MAX_LIST_ROWS));
     let place = if items.is_empty() { "the top level" } else { items };
     of_elements(
         &elements.ok_or_else(|| format!("there is no list at {place}; set `items` to the JSON pointer of the list"))?,
@@ -117,7 +117,7 @@ fn of_array(whole: &RawValue, items: &str, item: &str) -> Result<RowList, String
 fn of_elements(elements: &[&RawValue], item: &str) -> Result<RowList, String> {
     let mut rows = RowList::default();
     // An element that has nothing at `item` becomes an invalid row, so that it is not mistaken for a deleted row.
-    elements.iter().try_for_each(|element| rows.push(&within(element, item)))?;
+    elements.iter().try_for_each(|element| rows.push(&at_pointer(element, item)))?;
     Ok(rows)
 }
 
@@ -235,9 +235,9 @@ mod tests {
         let bomb: String = (1..12).map(|n| format!("- &a{n} [{}]\n", format!("*a{},", n - 1).repeat(9))).collect();
         for (text, format, why) in [
             (format!("- &a0 {}\n{bomb}", "x".repeat(1000)), RowFormat::Yaml, "expand to too much"),
-            ("- 1\n".repeat(ROWS_MAX + 1), RowFormat::Yaml, "100000 rows"),
+            ("- 1\n".repeat(MAX_LIST_ROWS + 1), RowFormat::Yaml, "100000 rows"),
             ("- ".repeat(100), RowFormat::Yaml, "nested"),
-            (format!("[{}1]", "1,".repeat(ROWS_MAX)), RowFormat::Json, "100000 rows"),
+            (format!("[{}1]", "1,".repeat(MAX_LIST_ROWS)), RowFormat::Json, "100000 rows"),
             (",".repeat(100_000), RowFormat::Csv, "100000 fields"),
         ] {
             let error = rows(text.as_bytes(), format).unwrap_err();

@@ -7,7 +7,7 @@ use serde_json::value::RawValue;
 use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle, ScanError, StrInput};
 
 use super::{
-    COLUMNS_MAX, ROWS_MAX,
+    MAX_LIST_COLUMNS, MAX_LIST_ROWS,
     list::{check_length, too_many_rows},
     unquoted_value,
 };
@@ -133,7 +133,7 @@ impl<'t> Reader<'t> {
 
     fn sequence(&mut self, depth: usize) -> Result<String, String> {
         let mut json = String::from("[");
-        for count in 0..=ROWS_MAX {
+        for count in 0..=MAX_LIST_ROWS {
             let event = self.next()?;
             if matches!(event, Event::SequenceEnd) {
                 return Ok(json + "]");
@@ -146,7 +146,7 @@ impl<'t> Reader<'t> {
 
     fn mapping(&mut self, depth: usize) -> Result<String, String> {
         let (mut own, mut merged) = (BTreeMap::new(), BTreeMap::new());
-        while own.len() + merged.len() <= COLUMNS_MAX {
+        while own.len() + merged.len() <= MAX_LIST_COLUMNS {
             let (key, style) = match self.next()? {
                 Event::MappingEnd => {
                     merged.append(&mut own);
@@ -172,6 +172,6 @@ impl<'t> Reader<'t> {
                 return Err(format!("line {line}: a key is given twice in one mapping"));
             }
         }
-        Err(format!("line {}: a mapping has more than {COLUMNS_MAX} keys", self.line))
+        Err(format!("line {}: a mapping has more than {MAX_LIST_COLUMNS} keys", self.line))
     }
 }

@@ -14,30 +14,30 @@ use tenure_core::{
     flow::{Reason, reason::Code},
     grant::Permit,
     id::FlowId,
-    moment::{Dice, Moment},
+    moment::{Moment, Rng},
 };
 use tokio::sync::{mpsc, oneshot};
 
 use super::{
     Written,
-    committer::{Answer, BatchId, Committer, Effect, Input, Payload, Submission, Target, Ticket, Work},
+    committer::{BatchId, Committer, Effect, Input, Payload, Submission, Target, Ticket, Work, WorkResult},
 };
 use crate::world::World;
 
 /// A command for a writer. A writer has at most one [`WriterCommand::Do`] in progress, so its queue stays short.
 #[derive(Debug)]
-pub enum Order<P> {
+pub enum WriterCommand<P> {
     /// Do this work and send back the result.
     Do(BatchId, Work<P>),
     /// Cancel this work as soon as possible, even if the sink has not responded.
-    Cut(BatchId),
+    Cancel(BatchId),
 }
 
 /// Completes when the committer cancels `batch`.
-pub(super) async fn cut<P>(orders: &mut mpsc::UnboundedReceiver<Order<P>>, batch: BatchId) {
+pub(super) async fn cancelled<P>(commands: &mut mpsc::UnboundedReceiver<WriterCommand<P>>, batch: BatchId) {
     loop {
-        match orders.recv().await {
-            Some(Order::Cut(which)) if which == batch => return,
+        match commands.recv().await {
+            Some(WriterCommand::Cancel(which)) if which == batch => return,
             // A writer works on one batch at a time, so any other command is stale.
             Some(_) => {}
             // The hub has been dropped and no caller is waiting, so the work can be cancelled.
@@ -47,15 +47,15 @@ pub(super) async fn cut<P>(orders: &mut mpsc::UnboundedReceiver<Order<P>>, batch
 }
 
 /// Sends a command to one writer without blocking.
-pub type ToWriter<P> = Box<dyn Fn(Order<P>) + Send + Sync>;
+pub type ToWriter<P> = Box<dyn Fn(WriterCommand<P>) + Send + Sync>;
 
 /// The channel on which writers send their results. It can be used from any thread.
-pub type Answers = mpsc::UnboundedSender<(BatchId, Answer)>;
+pub type ResultSender = mpsc::UnboundedSender<(BatchId, WorkResult)>;
 
 /// The handle through which flows submit batches to the committer task. A flow has at most one write in flight, so the
 /// queue is never longer than the number of flows.
 pub struct Group<P> {
-    wishes: mpsc::UnboundedSender<HandleRequest<P>>,
+    requests: mpsc::UnboundedSender<HandleRequest<P>>,
     tickets: AtomicU64,
 }
 
@@ -67,17 +67,17 @@ enum HandleRequest<P> {
 
 /// A guard that withdraws the submission if the caller stops waiting for the result.
 struct Waiting<'w, P> {
-    wishes: &'w mpsc::UnboundedSender<HandleRequest<P>>,
+    requests: &'w mpsc::UnboundedSender<HandleRequest<P>>,
     flow: &'w FlowId,
     ticket: Ticket,
-    told: bool,
+    replied: bool,
 }
 
 impl<P> Drop for Waiting<'_, P> {
     fn drop(&mut self) {
-        if !self.told {
+        if !self.replied {
             // If the task has exited, there is nothing to withdraw.
-            drop(self.wishes.send(HandleRequest::Withdraw(self.flow.clone(), self.ticket)));
+            drop(self.requests.send(HandleRequest::Withdraw(self.flow.clone(), self.ticket)));
         }
     }
 }
@@ -86,15 +86,15 @@ impl<P: Payload> Group<P> {
     /// Starts the committer task. `rng` generates the nonces, so its seed must be different in every process.
     pub fn start(
         world: Arc<dyn World>,
-        dice: Dice,
+        rng: Rng,
         writers: Vec<ToWriter<P>>,
-        answers: mpsc::UnboundedReceiver<(BatchId, Answer)>,
+        results: mpsc::UnboundedReceiver<(BatchId, WorkResult)>,
     ) -> Group<P> {
-        let (wishes, incoming) = mpsc::unbounded_channel();
-        let machine = Committer::new(writers.len(), dice);
-        let shell = Shell { machine, world: Arc::clone(&world), writers, waiting: HashMap::new() };
-        world.spawn(Box::pin(shell.run(incoming, answers)));
-        Group { wishes, tickets: AtomicU64::new(0) }
+        let (requests, incoming) = mpsc::unbounded_channel();
+        let machine = Committer::new(writers.len(), rng);
+        let shell = CommitterTask { machine, world: Arc::clone(&world), writers, waiting: HashMap::new() };
+        world.spawn(Box::pin(shell.run(incoming, results)));
+        Group { requests, tickets: AtomicU64::new(0) }
     }
 
     /// Submits one flow's batch and waits for the result.
@@ -111,13 +111,13 @@ impl<P: Payload> Group<P> {
             until: permit.until.cloned(),
             load: load.into(),
         };
-        let (tell, told) = oneshot::channel();
-        if self.wishes.send(HandleRequest::Submit(submission, tell)).is_err() {
+        let (reply, receiver) = oneshot::channel();
+        if self.requests.send(HandleRequest::Submit(submission, reply)).is_err() {
             return gone();
         }
-        let mut waiting = Waiting { wishes: &self.wishes, flow: &grant.flow, ticket, told: false };
-        let written = told.await.unwrap_or_else(|_| gone());
-        waiting.told = true;
+        let mut waiting = Waiting { requests: &self.requests, flow: &grant.flow, ticket, replied: false };
+        let written = receiver.await.unwrap_or_else(|_| gone());
+        waiting.replied = true;
         written
     }
 }
@@ -129,27 +129,27 @@ fn gone() -> Written {
     ))
 }
 
-struct Shell<P> {
+struct CommitterTask<P> {
     machine: Committer<P>,
     world: Arc<dyn World>,
     writers: Vec<ToWriter<P>>,
     waiting: HashMap<Ticket, oneshot::Sender<Written>>,
 }
 
-impl<P: Payload> Shell<P> {
+impl<P: Payload> CommitterTask<P> {
     async fn run(
         mut self,
         mut incoming: mpsc::UnboundedReceiver<HandleRequest<P>>,
-        mut answers: mpsc::UnboundedReceiver<(BatchId, Answer)>,
+        mut results: mpsc::UnboundedReceiver<(BatchId, WorkResult)>,
     ) {
         let mut stepped = self.world.now();
         loop {
             let input = tokio::select! {
                 biased;
-                Some((batch, answer)) = answers.recv() => Input::Answer(batch, answer),
+                Some((batch, result)) = results.recv() => Input::WorkResult(batch, result),
                 request = incoming.recv() => match request {
-                    Some(HandleRequest::Submit(submission, tell)) => {
-                        self.waiting.insert(submission.ticket, tell);
+                    Some(HandleRequest::Submit(submission, reply)) => {
+                        self.waiting.insert(submission.ticket, reply);
                         Input::Submit(submission)
                     }
                     Some(HandleRequest::Withdraw(flow, ticket)) => {
@@ -178,12 +178,12 @@ impl<P: Payload> Shell<P> {
 
     fn carry_out(&mut self, effect: Effect<P>) {
         match effect {
-            Effect::Do { batch, writer, work } => (self.writers[writer])(Order::Do(batch, work)),
-            Effect::Cut { batch, writer } => (self.writers[writer])(Order::Cut(batch)),
+            Effect::Do { batch, writer, work } => (self.writers[writer])(WriterCommand::Do(batch, work)),
+            Effect::Cancel { batch, writer } => (self.writers[writer])(WriterCommand::Cancel(batch)),
             Effect::Reply(ticket, written) => {
                 // The caller may have dropped its future, in which case the result is discarded.
-                if let Some(tell) = self.waiting.remove(&ticket) {
-                    drop(tell.send(written));
+                if let Some(reply) = self.waiting.remove(&ticket) {
+                    drop(reply.send(written));
                 }
             }
         }
@@ -242,12 +242,12 @@ mod tests {
 
     #[tokio::test]
     async fn a_batch_that_lingers_is_sent_whatever_the_clock_did_between_two_looks() {
-        let (answer, answers) = mpsc::unbounded_channel();
+        let (result, results) = mpsc::unbounded_channel();
         let writer = move |order| match order {
-            Order::Do(batch, _) => drop(answer.send((batch, Answer::Done { aside: Vec::new() }))),
-            Order::Cut(_) => {}
+            WriterCommand::Do(batch, _) => drop(result.send((batch, WorkResult::Done { rejected_rows: Vec::new() }))),
+            WriterCommand::Cancel(_) => {}
         };
-        let group = Group::start(Arc::new(Busy::default()), Dice::from_seed(1), vec![Box::new(writer)], answers);
+        let group = Group::start(Arc::new(Busy::default()), Rng::from_seed(1), vec![Box::new(writer)], results);
         let grant = Grant {
             flow: FlowId::new("f").expect("an id"),
             token: Token::first(1, 1),
@@ -261,7 +261,7 @@ mod tests {
             let written = group.write(permit, seq, "t".into(), OneRow);
             // Nothing else happens that would wake the task.
             let written = tokio::time::timeout(Duration::from_secs(10), written).await;
-            assert_eq!(written, Ok(Written::Settled { rows: 1, rejected: 0 }), "batch {seq}");
+            assert_eq!(written, Ok(Written::Committed { rows: 1, rejected: 0 }), "batch {seq}");
         }
     }
 }

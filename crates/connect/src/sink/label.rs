@@ -11,7 +11,7 @@ pub struct SinkLabel<'s>(pub &'s Sink);
 
 impl SinkLabel<'_> {
     /// Returns `reason` with this label prepended to its detail.
-    pub(super) fn blamed(self, reason: &Reason) -> Reason {
+    pub(super) fn annotate(self, reason: &Reason) -> Reason {
         Reason::new(reason.code, format!("{self}: {}", reason.detail))
     }
 }
@@ -37,10 +37,10 @@ mod tests {
 
     #[test]
     fn a_place_is_told_from_the_document_alone() {
-        let told = |json: &str| SinkLabel(&serde_json::from_str(json).unwrap()).to_string();
-        let postgres = told(r#"{"postgres": {"url": {"env": "PG_URL"}, "table": "trades"}}"#);
+        let label = |json: &str| SinkLabel(&serde_json::from_str(json).unwrap()).to_string();
+        let postgres = label(r#"{"postgres": {"url": {"env": "PG_URL"}, "table": "trades"}}"#);
         assert_eq!(postgres, "postgres table trades (url: PG_URL)");
-        assert_eq!(told(r#"{"sqlite": {"path": "feeds.db", "table": "t"}}"#), "sqlite feeds.db table t");
-        assert_eq!(told(r#"{"stdout": {}}"#), "standard output");
+        assert_eq!(label(r#"{"sqlite": {"path": "feeds.db", "table": "t"}}"#), "sqlite feeds.db table t");
+        assert_eq!(label(r#"{"stdout": {}}"#), "standard output");
     }
 }

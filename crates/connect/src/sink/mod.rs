@@ -11,7 +11,7 @@ pub mod label;
 #[cfg(feature = "mongodb")]
 pub mod mongodb;
 pub mod postgres;
-pub(crate) mod refusals;
+pub(crate) mod rejections;
 pub mod sqlite;
 pub mod stdout;
 
@@ -26,17 +26,17 @@ use tenure_core::{
     },
     grant::{Grant, Permit},
     id::FlowId,
-    moment::Dice,
+    moment::Rng,
     token::Token,
 };
 
-pub use self::rejected::ASIDE_KEPT;
+pub use self::rejected::MAX_REJECTED_PER_FLOW;
 use crate::record::{Batch, Position};
 
 /// Returns the scope of a flow's position: the table, and the place in the records that the position is read from. The
 /// scope is stored next to the position, which is meaningless in any other scope, and like the position it outlives the
 /// flow.
-pub fn about(spec: &Spec) -> Box<str> {
+pub fn position_scope(spec: &Spec) -> Box<str> {
     let table = spec.sink.table().map_or("", |table| table.name);
     let pointer = spec.codec.position().map_or("", |position| position.pointer());
     let session = spec.codec.position().and_then(|position| position.session()).unwrap_or_default();
@@ -62,8 +62,8 @@ pub fn without_mongodb() -> Reason {
 
 /// Returns a randomly seeded RNG for a hub's nonces. Panics if the operating system provides no randomness, without
 /// which the node could not have started.
-fn nonces() -> Dice {
-    Dice::from_seed(getrandom::u64().expect("the operating system provides random numbers"))
+fn nonce_rng() -> Rng {
+    Rng::from_seed(getrandom::u64().expect("the operating system provides random numbers"))
 }
 
 /// The result of a successful claim: the point from which the flow resumes. This is the only source of a resume
@@ -89,7 +89,7 @@ pub enum ClaimError {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Written {
     /// The batch is durable and is recorded in the fence row.
-    Settled {
+    Committed {
         /// The number of rows stored in the user's table.
         rows: u64,
         /// The number of rejected records: those that the batch already contained, plus the rows that the table
@@ -138,7 +138,7 @@ pub trait FlowSink: Send + Sync {
 
     /// Notifies the sink that the flow is stopping, so writes are no longer retried. Returns true if the queued records
     /// need not be written, because the next holder will read them again.
-    fn stops(&self) -> bool {
+    fn begin_stop(&self) -> bool {
         false
     }
 
@@ -155,7 +155,7 @@ pub trait FlowSink: Send + Sync {
 
     /// Returns a warning about the sink to show while the flow runs, such as why it is slow or which guarantee it
     /// cannot give. Must not block.
-    fn remark(&self) -> Option<Reason> {
+    fn warning(&self) -> Option<Reason> {
         None
     }
 }
@@ -163,7 +163,7 @@ pub trait FlowSink: Send + Sync {
 /// The part of a sink that flows share. There is one hub per distinct address.
 pub trait Hub: Send + Sync {
     /// Reads the fencing tokens of these flows in one statement. Flows that have no fence row are omitted.
-    fn look(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, Token>, Reason>>;
+    fn read_fences(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, Token>, Reason>>;
 }
 
 impl fmt::Display for ClaimError {

@@ -23,26 +23,27 @@ use tokio::runtime::Handle;
 #[cfg(feature = "mongodb")]
 use super::mongodb::MongoDbHub;
 use super::{
-    FlowSink, Hub, about,
-    blocking::Opening,
+    FlowSink, Hub,
+    blocking::BlockingPool,
     http::{Checkpoints, HttpReceiver, PushSink},
     label::SinkLabel,
+    position_scope,
     postgres::PostgresHub,
-    refusals::Refusals,
     rejected_file::WithRejectedFile,
+    rejections::RejectionStreaks,
     sqlite::SqliteHub,
     stdout::StdoutHub,
 };
 use crate::{
     access::FlowAccess,
-    connectors::{Looked, SinkOpener},
+    connectors::{FenceTokens, SinkOpener},
     source::tls::Trust,
     world::World,
 };
 
 /// Maximum time that a fence query waits to read the files that hold a sink's address. A flow whose node has an
 /// unconfirmed lease queries its fence every second.
-const RESOLVE_MAX: Duration = Duration::from_millis(2500);
+const RESOLVE_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// The sinks of one node.
 pub struct Sinks(Arc<Registry>);
@@ -51,8 +52,8 @@ struct Registry {
     application_name: Box<str>,
     world: Arc<dyn World>,
     runtime: Handle,
-    opening: Opening,
-    refusals: Refusals,
+    blocking: BlockingPool,
+    rejections: RejectionStreaks,
     trust: Trust,
     checkpoints: OnceLock<Arc<dyn Checkpoints>>,
     rejected_dir: OnceLock<PathBuf>,
@@ -73,7 +74,7 @@ struct Open {
     stdout: Weak<StdoutHub>,
     /// The hubs by address as written in flow documents, before secrets and links are resolved. Each entry is the hub
     /// that the address last resolved to.
-    spelled: HashMap<Database, Weak<dyn Hub>>,
+    by_spec_address: HashMap<Database, Weak<dyn Hub>>,
 }
 
 impl Sinks {
@@ -89,8 +90,8 @@ impl Sinks {
             application_name: application_name.into(),
             world,
             runtime: Handle::current(),
-            opening: Opening::default(),
-            refusals: Refusals::default(),
+            blocking: BlockingPool::default(),
+            rejections: RejectionStreaks::default(),
             trust: Trust::default(),
             checkpoints: OnceLock::new(),
             rejected_dir: OnceLock::new(),
@@ -174,7 +175,7 @@ impl Registry {
         if let Some(hub) = held() {
             return Ok(hub);
         }
-        let _alone = self.starting.lock().unwrap_or_else(PoisonError::into_inner);
+        let _starting = self.starting.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(hub) = held() {
             return Ok(hub);
         }
@@ -189,8 +190,8 @@ impl Registry {
     fn remember<H: Hub + 'static>(&self, database: Database, hub: &Arc<H>) {
         let hub: Weak<dyn Hub> = Arc::<H>::downgrade(hub);
         let mut open = self.opened();
-        if open.spelled.insert(database, hub).is_none() {
-            open.spelled.retain(|_, hub| hub.strong_count() > 0);
+        if open.by_spec_address.insert(database, hub).is_none() {
+            open.by_spec_address.retain(|_, hub| hub.strong_count() > 0);
         }
     }
 
@@ -214,15 +215,15 @@ impl Registry {
     }
 
     fn bare_handle(&self, spec: &Spec) -> Result<Arc<dyn FlowSink>, Reason> {
-        let _within = self.runtime.enter();
+        let _guard = self.runtime.enter();
         Ok(match &spec.sink {
             Sink::Sqlite(sqlite) => {
-                Arc::new(self.sqlite(&sqlite.path)?.handle(sqlite, about(spec), self.refusals.clone()))
+                Arc::new(self.sqlite(&sqlite.path)?.handle(sqlite, position_scope(spec), self.rejections.clone()))
             }
             #[cfg(feature = "mongodb")]
             Sink::MongoDb(sink) => {
-                let hub = self.mongodb(&sink.url).map_err(|reason| SinkLabel(&spec.sink).blamed(&reason))?;
-                hub.handle(sink, about(spec), self.refusals.clone())
+                let hub = self.mongodb(&sink.url).map_err(|reason| SinkLabel(&spec.sink).annotate(&reason))?;
+                hub.handle(sink, position_scope(spec), self.rejections.clone())
             }
             #[cfg(not(feature = "mongodb"))]
             Sink::MongoDb(_) => return Err(super::without_mongodb()),
@@ -236,8 +237,8 @@ impl Registry {
             }
             Sink::Stdout(_) => Arc::new(self.stdout().handle()),
             Sink::Postgres(postgres) => {
-                let hub = self.postgres(postgres).map_err(|reason| SinkLabel(&spec.sink).blamed(&reason))?;
-                hub.handle(postgres, about(spec), self.refusals.clone())
+                let hub = self.postgres(postgres).map_err(|reason| SinkLabel(&spec.sink).annotate(&reason))?;
+                hub.handle(postgres, position_scope(spec), self.rejections.clone())
             }
         })
     }
@@ -248,16 +249,16 @@ impl Registry {
 
     fn hub(&self, sink: &Sink) -> Result<Arc<dyn Hub>, Reason> {
         self.check_access(sink)?;
-        let _within = self.runtime.enter();
+        let _guard = self.runtime.enter();
         Ok(match sink {
             Sink::Sqlite(sqlite) => self.sqlite(&sqlite.path)?,
             #[cfg(feature = "mongodb")]
-            Sink::MongoDb(it) => self.mongodb(&it.url).map_err(|reason| SinkLabel(sink).blamed(&reason))?,
+            Sink::MongoDb(it) => self.mongodb(&it.url).map_err(|reason| SinkLabel(sink).annotate(&reason))?,
             #[cfg(not(feature = "mongodb"))]
             Sink::MongoDb(_) => return Err(super::without_mongodb()),
             // Neither sink has fences, and the stdout hub reports none.
             Sink::Stdout(_) | Sink::Http(_) => self.stdout(),
-            Sink::Postgres(postgres) => self.postgres(postgres).map_err(|reason| SinkLabel(sink).blamed(&reason))?,
+            Sink::Postgres(postgres) => self.postgres(postgres).map_err(|reason| SinkLabel(sink).annotate(&reason))?,
         })
     }
 
@@ -269,14 +270,14 @@ impl Registry {
         spec: Arc<Spec>,
         flows: Vec<FlowId>,
     ) -> (Vec<FlowId>, Result<Arc<dyn Hub>, Reason>) {
-        let known = database.and_then(|database| self.opened().spelled.get(&database).and_then(Weak::upgrade));
+        let known = database.and_then(|database| self.opened().by_spec_address.get(&database).and_then(Weak::upgrade));
         if let Some(hub) = known {
             return (flows, Ok(hub));
         }
         let registry = Arc::clone(self);
         let hub = tokio::select! {
-            hub = self.opening.clone().elsewhere(move || registry.hub(&spec.sink)) => hub,
-            () = self.world.sleep(RESOLVE_MAX) => Err(Reason::new(
+            hub = self.blocking.clone().run(move || registry.hub(&spec.sink)) => hub,
+            () = self.world.sleep(RESOLVE_TIMEOUT) => Err(Reason::new(
                 Code::SinkUnreachable,
                 "timed out reading the files that hold the sink's address; check the disk that they are on",
             )),
@@ -288,12 +289,12 @@ impl Registry {
 impl SinkOpener for Sinks {
     fn open(&self, spec: Arc<Spec>) -> BoxFuture<'static, Result<Arc<dyn FlowSink>, Reason>> {
         let registry = Arc::clone(&self.0);
-        Box::pin(self.0.opening.clone().elsewhere(move || registry.handle(&spec)))
+        Box::pin(self.0.blocking.clone().run(move || registry.handle(&spec)))
     }
 
     /// Reads the fencing tokens of these flows. A sink that does not respond produces errors only for its own flows. No
     /// file is read for a hub that is already open.
-    fn look(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, Looked> {
+    fn read_fences(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, FenceTokens> {
         let registry = Arc::clone(&self.0);
         Box::pin(async move {
             let mut places: HashMap<Option<Database>, (Arc<Spec>, Vec<FlowId>)> = HashMap::new();
@@ -301,31 +302,31 @@ impl SinkOpener for Sinks {
                 places.entry(spec.sink.database()).or_insert_with(|| (spec, Vec::new())).1.push(flow);
             }
             let found = places.into_iter().map(|(database, (spec, flows))| registry.find(database, spec, flows));
-            let mut looked = Looked::new();
+            let mut tokens = FenceTokens::new();
             let mut hubs: Vec<(Arc<dyn Hub>, Vec<FlowId>)> = Vec::new();
             for (flows, hub) in join_all(found).await {
                 match hub {
-                    Err(reason) => looked.extend(flows.into_iter().map(|flow| (flow, Err(reason.clone())))),
+                    Err(reason) => tokens.extend(flows.into_iter().map(|flow| (flow, Err(reason.clone())))),
                     Ok(hub) => match hubs.iter_mut().find(|(known, _)| Arc::ptr_eq(known, &hub)) {
                         Some((_, more)) => more.extend(flows),
                         None => hubs.push((hub, flows)),
                     },
                 }
             }
-            let answers = join_all(hubs.into_iter().map(|(hub, flows)| look_at(hub, flows))).await;
-            looked.extend(answers.into_iter().flatten());
-            looked
+            let results = join_all(hubs.into_iter().map(|(hub, flows)| read_hub_fences(hub, flows))).await;
+            tokens.extend(results.into_iter().flatten());
+            tokens
         })
     }
 }
 
-async fn look_at(hub: Arc<dyn Hub>, flows: Vec<FlowId>) -> Looked {
-    let fences = hub.look(flows.clone()).await;
-    let told = |flow: FlowId| match &fences {
+async fn read_hub_fences(hub: Arc<dyn Hub>, flows: Vec<FlowId>) -> FenceTokens {
+    let fences = hub.read_fences(flows.clone()).await;
+    let result = |flow: FlowId| match &fences {
         Ok(fences) => (flow.clone(), Ok(fences.get(&flow).copied())),
         Err(reason) => (flow, Err(reason.clone())),
     };
-    flows.into_iter().map(told).collect::<BTreeMap<_, _>>()
+    flows.into_iter().map(result).collect::<BTreeMap<_, _>>()
 }
 
 #[cfg(test)]
@@ -334,9 +335,9 @@ mod tests {
 
     use super::*;
 
-    struct Patient;
+    struct NoTimeouts;
 
-    impl World for Patient {
+    impl World for NoTimeouts {
         fn now(&self) -> Moment {
             Moment(0)
         }
@@ -350,10 +351,10 @@ mod tests {
 
     #[tokio::test]
     async fn a_sink_is_not_opened_on_the_thread_that_awaits_it() {
-        let home = tempfile::tempdir().unwrap();
-        let disk = home.path().join("secret");
+        let dir = tempfile::tempdir().unwrap();
+        let disk = dir.path().join("secret");
         assert!(std::process::Command::new("mkfifo").arg(&disk).status().unwrap().success());
-        let sinks = Sinks::new("tenure/test/1", Arc::new(Patient));
+        let sinks = Sinks::new("tenure/test/1", Arc::new(NoTimeouts));
         let opening = tokio::spawn(sinks.open(spec_with_secret(&disk)));
         // The runtime's only thread keeps running while the read of the secret is blocked.
         tokio::task::yield_now().await;
@@ -377,13 +378,13 @@ mod tests {
         // Nothing listens on port 1.
         std::fs::write(secret.path(), "postgres://nobody@127.0.0.1:1/none").unwrap();
         let spec = spec_with_secret(secret.path());
-        let sinks = Sinks::new("tenure/test/1", Arc::new(Patient));
+        let sinks = Sinks::new("tenure/test/1", Arc::new(NoTimeouts));
         let flow = FlowId::new("f").unwrap();
-        let told = async || sinks.look(vec![(flow.clone(), Arc::clone(&spec))]).await.remove(&flow).unwrap();
+        let result = async || sinks.read_fences(vec![(flow.clone(), Arc::clone(&spec))]).await.remove(&flow).unwrap();
         let handle = sinks.open(Arc::clone(&spec)).await.unwrap();
         drop(secret);
-        assert_eq!(told().await.unwrap_err().code, Code::SinkUnreachable);
+        assert_eq!(result().await.unwrap_err().code, Code::SinkUnreachable);
         drop(handle);
-        assert_eq!(told().await.unwrap_err().code, Code::SecretMissing);
+        assert_eq!(result().await.unwrap_err().code, Code::SecretMissing);
     }
 }

@@ -7,28 +7,28 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
-use super::committer::RefusedRow;
+use super::committer::RejectedRow;
 use crate::record::{Cell, Rejected, Row};
 
 /// Number of rejected records that `tenure_rejected` keeps per flow; older ones are deleted. This covers a night of a
 /// feed that sends a bad record every half second.
-pub const ASIDE_KEPT: usize = 100_000;
+pub const MAX_REJECTED_PER_FLOW: usize = 100_000;
 
 /// Number of rejected records of a flow between two deletions of its oldest ones.
-const COUNTED_EVERY: u32 = 1_000;
+const RECORDS_PER_CLEANUP: u32 = 1_000;
 
 /// The number of records rejected per flow since its oldest ones were last deleted.
 #[derive(Default)]
-pub(super) struct AsideCounts(Mutex<HashMap<Box<str>, u32>>);
+pub(super) struct CleanupCounters(Mutex<HashMap<Box<str>, u32>>);
 
-impl AsideCounts {
+impl CleanupCounters {
     /// Counts one rejected record, and returns whether it is time to delete the flow's oldest. That is the case for the
     /// first record, because the number already stored is unknown, and then periodically.
-    pub(super) fn one_more(&self, flow: &str) -> bool {
+    pub(super) fn count_and_check(&self, flow: &str) -> bool {
         let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match kept.get_mut(flow) {
             Some(count) => {
-                *count = (*count + 1) % COUNTED_EVERY;
+                *count = (*count + 1) % RECORDS_PER_CLEANUP;
                 *count == 0
             }
             None => kept.insert(flow.into(), 0).is_none(),
@@ -38,8 +38,8 @@ impl AsideCounts {
 
 /// Converts a row that the table rejected into a rejected record. Its content is the record itself if that is the only
 /// cell, and otherwise a JSON object of the cells.
-pub(super) fn refused_row(columns: &[Box<str>], row: Row<'_>, refused: &RefusedRow) -> Rejected {
-    Rejected::valid(refused.error.clone(), readable(columns, row.iter()).as_bytes())
+pub(super) fn rejected_record(columns: &[Box<str>], row: Row<'_>, rejected: &RejectedRow) -> Rejected {
+    Rejected::valid(rejected.error.clone(), readable(columns, row.iter()).as_bytes())
 }
 
 /// Formats a row as text: the record itself if that is the only cell, and otherwise a JSON object of the cells.

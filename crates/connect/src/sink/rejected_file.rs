@@ -62,16 +62,16 @@ impl FlowSink for WithRejectedFile {
         })
     }
 
-    fn stops(&self) -> bool {
-        self.sink.stops()
+    fn begin_stop(&self) -> bool {
+        self.sink.begin_stop()
     }
 
     fn finish(&self) -> Option<BoxFuture<'static, ()>> {
         self.sink.finish()
     }
 
-    fn remark(&self) -> Option<Reason> {
-        self.sink.remark()
+    fn warning(&self) -> Option<Reason> {
+        self.sink.warning()
     }
 }
 

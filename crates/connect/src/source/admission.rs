@@ -2,14 +2,14 @@
 
 use tenure_core::flow::Spec;
 
-use crate::{codec::Decoder, record::Batch, sink::ASIDE_KEPT};
+use crate::{codec::Decoder, record::Batch, sink::MAX_REJECTED_PER_FLOW};
 
 /// A body of up to this size is kept in full even if all of it is rejected.
-const SMALL_BYTES: usize = 16 * 1024;
+const MAX_UNCHECKED_BYTES: usize = 16 * 1024;
 
 /// The reason why a request body is rejected.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum BodyRefusal {
+pub enum BodyRejection {
     /// A record or the body is too large to be kept in full.
     TooLarge(String),
     /// The body has unreadable records, and the sink cannot keep them as rejected records.
@@ -18,11 +18,11 @@ pub enum BodyRefusal {
 
 /// Whether the body must be checked. False if [`admit`] is certain to accept it.
 pub(super) fn is_needed(spec: &Spec, body: &[u8]) -> bool {
-    !body.is_empty() && (body.len() > SMALL_BYTES || spec.sink.database().is_none())
+    !body.is_empty() && (body.len() > MAX_UNCHECKED_BYTES || spec.sink.database().is_none())
 }
 
 /// Checks a body by decoding it as the flow would, and discards the rows.
-pub(super) fn admit(spec: &Spec, body: &[u8]) -> Result<(), BodyRefusal> {
+pub(super) fn admit(spec: &Spec, body: &[u8]) -> Result<(), BodyRejection> {
     let (mut decoder, mut batch, mut rejected) = (Decoder::new(spec, None), Batch::default(), 0);
     let mut check = |batch: &mut Batch, line: usize| {
         let all = std::mem::take(batch).rejected;
@@ -30,15 +30,15 @@ pub(super) fn admit(spec: &Spec, body: &[u8]) -> Result<(), BodyRefusal> {
         if let Some(cut) = all.iter().find(|it| !it.is_complete()) {
             let why = cut.error.split("; only the first").next().unwrap_or_default();
             let fix = "send smaller records, or set `each` or a higher `max_line` in the codec";
-            return Err(BodyRefusal::TooLarge(format!("record {line}: {why}; {fix}")));
+            return Err(BodyRejection::TooLarge(format!("record {line}: {why}; {fix}")));
         }
         match all.first() {
             Some(first) if spec.sink.database().is_none() => {
-                Err(BodyRefusal::Unreadable(format!("record {line}: {}", first.error)))
+                Err(BodyRejection::Unreadable(format!("record {line}: {}", first.error)))
             }
-            Some(first) if rejected > ASIDE_KEPT / 2 => Err(BodyRefusal::Unreadable(format!(
+            Some(first) if rejected > MAX_REJECTED_PER_FLOW / 2 => Err(BodyRejection::Unreadable(format!(
                 "more than {} records would be rejected: {}",
-                ASIDE_KEPT / 2,
+                MAX_REJECTED_PER_FLOW / 2,
                 first.error
             ))),
             _ => Ok(()),

@@ -10,11 +10,11 @@ use std::{
 use tokio::io::{AsyncRead, ReadBuf};
 
 /// Size of the read buffer in bytes, and so the maximum size of one read.
-const SCRATCH: usize = 64 * 1024;
+const READ_BUFFER_BYTES: usize = 64 * 1024;
 
 thread_local! {
     /// The read buffer, shared by all sources on this thread. It is in use only for the duration of one read.
-    static BUFFER: RefCell<Box<[u8]>> = RefCell::new(vec![0; SCRATCH].into());
+    static BUFFER: RefCell<Box<[u8]>> = RefCell::new(vec![0; READ_BUFFER_BYTES].into());
 }
 
 /// Reads once and passes the bytes to `take`. An empty slice means the end of the stream.

@@ -11,32 +11,32 @@ use std::{
 use tenure_core::flow::{
     Reason,
     reason::Code,
-    spec::{Document, Hello, MessageKind, Step, Talk, fill_message},
+    spec::{ControlMessages, Document, Hello, MessageKind, Step, fill_message},
 };
 use tokio::time::{Instant, Sleep, sleep, timeout_at};
 
 use super::{Chunk, End, Source, read_ahead::ReadAhead};
-use crate::codec::{Test, found};
+use crate::codec::{ConditionMatcher, found};
 
 /// A source that can also send messages to its upstream.
-pub(super) trait Line: Source {
+pub(super) trait DuplexSource: Source {
     /// Queues a message. It is sent while the source is being polled.
-    fn say(&mut self, said: Said);
+    fn send(&mut self, outgoing: Outgoing);
 
     /// Ready when all queued messages have been sent.
-    fn poll_said(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Reason>>;
+    fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Reason>>;
 }
 
 /// A message to send to the upstream.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Said {
+pub(super) enum Outgoing {
     Text(String),
     /// A protocol-level ping, such as a WebSocket ping frame.
     Ping,
 }
 
 /// The values for the placeholders in a flow's message templates.
-pub(super) struct Names {
+pub(super) struct PlaceholderValues {
     pub(super) position: String,
     /// The feed session of the position, if the flow uses `position.session`.
     pub(super) session: Option<String>,
@@ -45,7 +45,7 @@ pub(super) struct Names {
     pub(super) opaque: Vec<String>,
 }
 
-impl Names {
+impl PlaceholderValues {
     fn is_opaque(&self, name: &str) -> bool {
         self.opaque.iter().any(|opaque| opaque == name)
     }
@@ -59,23 +59,23 @@ impl Names {
 /// The messages that a flow sends and expects on its connection.
 pub(super) struct Script {
     steps: Vec<Turn>,
-    keepalive: Option<(Duration, Said)>,
+    keepalive: Option<(Duration, Outgoing)>,
     replies: Vec<Reply>,
-    names: Names,
+    names: PlaceholderValues,
     /// The terminator appended to each message.
     ending: &'static str,
     read_ahead: ReadAhead,
     /// Deadline for completing the `hello` steps.
-    until: Instant,
+    deadline: Instant,
 }
 
 enum Turn {
-    Say(String),
-    Expect(Test),
+    Send(String),
+    Expect(ConditionMatcher),
 }
 
 struct Reply {
-    to: Test,
+    to: ConditionMatcher,
     /// The reply template. With `None`, the matching message is dropped without a reply.
     template: Option<String>,
 }
@@ -83,26 +83,29 @@ struct Reply {
 impl Script {
     /// Builds the script of a flow. `ending` is appended to each message that lacks it, except for a `hello` that is a
     /// single string.
-    pub(super) fn of(document: &Document, names: Names, ending: &'static str, until: Instant) -> Script {
-        let Talk { hello, keepalive, answers } = document.source.talk();
+    pub(super) fn of(document: &Document, names: PlaceholderValues, ending: &'static str, deadline: Instant) -> Script {
+        let ControlMessages { hello, keepalive, answers } = document.source.control_messages();
         let fill =
             |template: &str, kind| fill_message(template, kind, |name| names.value(name), |name| names.is_opaque(name));
         let message = |template: &String| ended(fill(template, MessageKind::Step), ending);
         let steps = match hello {
             None => Vec::new(),
-            Some(Hello::Text(text)) => vec![Turn::Say(fill(text, MessageKind::Hello))],
+            Some(Hello::Text(text)) => vec![Turn::Send(fill(text, MessageKind::Hello))],
             Some(Hello::Steps(steps)) => {
                 let turn = |step: &Step| match step {
-                    Step::Send(template) => Turn::Say(message(template)),
-                    Step::Expect(condition) => Turn::Expect(Test::new(condition)),
+                    Step::Send(template) => Turn::Send(message(template)),
+                    Step::Expect(condition) => Turn::Expect(ConditionMatcher::new(condition)),
                 };
                 steps.iter().map(turn).collect()
             }
         };
-        let said = |send: &Option<String>| send.as_ref().map_or(Said::Ping, |template| Said::Text(message(template)));
-        let keepalive = keepalive.map(|keepalive| (keepalive.every.0, said(&keepalive.send)));
-        let replies =
-            answers.iter().map(|answer| Reply { to: Test::new(&answer.to), template: answer.send.clone() }).collect();
+        let outgoing =
+            |send: &Option<String>| send.as_ref().map_or(Outgoing::Ping, |template| Outgoing::Text(message(template)));
+        let keepalive = keepalive.map(|keepalive| (keepalive.every.0, outgoing(&keepalive.send)));
+        let replies = answers
+            .iter()
+            .map(|auto_reply| Reply { to: ConditionMatcher::new(&auto_reply.to), template: auto_reply.send.clone() })
+            .collect();
         Script {
             steps,
             keepalive,
@@ -110,7 +113,7 @@ impl Script {
             names,
             ending,
             read_ahead: ReadAhead::new(document.codec.max_record()),
-            until,
+            deadline,
         }
     }
 }
@@ -123,19 +126,20 @@ fn ended(mut text: String, ending: &str) -> String {
 }
 
 /// Runs the `hello` steps. Returns the unwrapped connection if the flow has nothing more to send afterwards.
-pub(super) async fn begin<L: Line + 'static>(line: L, script: Script) -> Result<Box<dyn Source>, Reason> {
-    let Script { steps, keepalive, replies, names, ending, read_ahead, until } = script;
-    let mut talk = Conversation { line, early: VecDeque::new(), read_ahead, beat: None, replies, names, ending };
+pub(super) async fn begin<L: DuplexSource + 'static>(line: L, script: Script) -> Result<Box<dyn Source>, Reason> {
+    let Script { steps, keepalive, replies, names, ending, read_ahead, deadline } = script;
+    let mut talk =
+        Conversation { line, early: VecDeque::new(), read_ahead, keepalive_timer: None, replies, names, ending };
     // Look for an expected response only among the messages received after the last send.
     let mut from = 0;
     for step in steps {
         match step {
-            Turn::Say(text) => {
-                talk.line.say(Said::Text(text));
-                poll_fn(|cx| talk.line.poll_said(cx)).await?;
+            Turn::Send(text) => {
+                talk.line.send(Outgoing::Text(text));
+                poll_fn(|cx| talk.line.poll_flush(cx)).await?;
                 from = talk.early.len();
             }
-            Turn::Expect(test) => from = talk.expect(test, from, until).await?,
+            Turn::Expect(test) => from = talk.expect(test, from, deadline).await?,
         }
     }
     if talk.replies.is_empty() {
@@ -145,14 +149,15 @@ pub(super) async fn begin<L: Line + 'static>(line: L, script: Script) -> Result<
     if keepalive.is_none() && talk.replies.is_empty() && talk.early.is_empty() {
         return Ok(Box::new(talk.line));
     }
-    talk.beat = keepalive.map(|(every, said)| Beat { every, said, next: Box::pin(sleep(every)) });
+    talk.keepalive_timer =
+        keepalive.map(|(every, outgoing)| KeepaliveTimer { every, outgoing, next: Box::pin(sleep(every)) });
     Ok(Box::new(talk))
 }
 
 /// Maximum number of bytes quoted from an unexpected response.
-const LAST_WORDS: usize = 300;
+const MAX_QUOTED_BYTES: usize = 300;
 /// Maximum number of bytes that may arrive before an expected response.
-const EARLY_MAX: usize = 8 * 1024 * 1024;
+const MAX_EARLY_BYTES: usize = 8 * 1024 * 1024;
 
 /// A connection that sends keepalives or replies, or that holds data received during the `hello` steps.
 struct Conversation<L> {
@@ -160,22 +165,22 @@ struct Conversation<L> {
     /// Data that arrived during the `hello` steps.
     early: VecDeque<(Vec<u8>, End)>,
     read_ahead: ReadAhead,
-    beat: Option<Beat>,
+    keepalive_timer: Option<KeepaliveTimer>,
     replies: Vec<Reply>,
-    names: Names,
+    names: PlaceholderValues,
     ending: &'static str,
 }
 
-struct Beat {
+struct KeepaliveTimer {
     every: Duration,
-    said: Said,
+    outgoing: Outgoing,
     next: Pin<Box<Sleep>>,
 }
 
-impl<L: Line> Conversation<L> {
+impl<L: DuplexSource> Conversation<L> {
     /// Waits for the expected response, removes it from `early` unless it is in an array with data, and returns its
     /// index.
-    async fn expect(&mut self, mut test: Test, from: usize, until: Instant) -> Result<usize, Reason> {
+    async fn expect(&mut self, mut test: ConditionMatcher, from: usize, deadline: Instant) -> Result<usize, Reason> {
         let (mut seen, mut came) = (from, 0);
         loop {
             for at in seen..self.early.len() {
@@ -192,10 +197,10 @@ impl<L: Line> Conversation<L> {
                 came += message.len();
                 early.push_back((message.to_vec(), end));
             };
-            let heard = poll_fn(|cx| line.poll_next(cx, &mut |chunk| read_ahead.hear(chunk, &mut keep)));
-            let wrong = match timeout_at(until, heard).await {
-                Ok(Ok(())) if came <= EARLY_MAX => {
-                    self.answer_from(seen, &mut test);
+            let received = poll_fn(|cx| line.poll_next(cx, &mut |chunk| read_ahead.push(chunk, &mut keep)));
+            let error = match timeout_at(deadline, received).await {
+                Ok(Ok(())) if came <= MAX_EARLY_BYTES => {
+                    self.reply_from(seen, &mut test);
                     continue;
                 }
                 Ok(Ok(())) => {
@@ -207,25 +212,25 @@ impl<L: Line> Conversation<L> {
             let last = self.early.iter().skip(from).last().map_or_else(
                 || "received nothing".to_owned(),
                 |(message, _)| {
-                    let words = &message[..message.len().min(LAST_WORDS)];
+                    let words = &message[..message.len().min(MAX_QUOTED_BYTES)];
                     format!("last message received: {}", String::from_utf8_lossy(words).trim())
                 },
             );
-            return Err(Reason::new(wrong.code, format!("{}; waited for {test}; {last}", wrong.detail)));
+            return Err(Reason::new(error.code, format!("{}; waited for {test}; {last}", error.detail)));
         }
     }
 
     /// Replies to the messages that arrived during a `hello` step, because the upstream may wait for a reply before it
     /// continues.
-    fn answer_from(&mut self, mut at: usize, awaited: &mut Test) {
+    fn reply_from(&mut self, mut at: usize, awaited: &mut ConditionMatcher) {
         while let Some((message, _)) = self.early.get(at) {
-            let answer = match awaited.find(message) {
+            let auto_reply = match awaited.find(message) {
                 Some(_) => None,
-                None => answer(&mut self.replies, message, &self.names),
+                None => auto_reply(&mut self.replies, message, &self.names),
             };
-            let is_alone = answer.as_ref().is_some_and(|answer| answer.is_alone);
-            if let Some(text) = answer.and_then(|answer| answer.text) {
-                self.line.say(Said::Text(ended(text, self.ending)));
+            let is_alone = auto_reply.as_ref().is_some_and(|auto_reply| auto_reply.is_alone);
+            if let Some(text) = auto_reply.and_then(|auto_reply| auto_reply.text) {
+                self.line.send(Outgoing::Text(ended(text, self.ending)));
             }
             if is_alone {
                 self.early.remove(at);
@@ -236,17 +241,17 @@ impl<L: Line> Conversation<L> {
     }
 }
 
-impl<L: Line> Source for Conversation<L> {
+impl<L: DuplexSource> Source for Conversation<L> {
     fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>> {
         if let Some((bytes, end)) = self.early.pop_front() {
             take(Chunk { bytes: &bytes, end });
             return Poll::Ready(Ok(()));
         }
-        let Conversation { line, read_ahead, beat, replies, names, ending, .. } = self;
-        if let Some(beat) = beat {
-            while beat.next.as_mut().poll(cx).is_ready() {
-                line.say(beat.said.clone());
-                beat.next.as_mut().reset(Instant::now() + beat.every);
+        let Conversation { line, read_ahead, keepalive_timer, replies, names, ending, .. } = self;
+        if let Some(keepalive_timer) = keepalive_timer {
+            while keepalive_timer.next.as_mut().poll(cx).is_ready() {
+                line.send(keepalive_timer.outgoing.clone());
+                keepalive_timer.next.as_mut().reset(Instant::now() + keepalive_timer.every);
             }
         }
         if replies.is_empty() {
@@ -254,19 +259,19 @@ impl<L: Line> Source for Conversation<L> {
         }
         let mut answers = Vec::new();
         let read = line.poll_next(cx, &mut |chunk| {
-            read_ahead.hear(chunk, &mut |message, end| {
-                let answer = answer(replies, message, names);
-                if answer.as_ref().is_none_or(|answer| !answer.is_alone) {
+            read_ahead.push(chunk, &mut |message, end| {
+                let auto_reply = auto_reply(replies, message, names);
+                if auto_reply.as_ref().is_none_or(|auto_reply| !auto_reply.is_alone) {
                     take(Chunk { bytes: message, end });
                 }
-                answers.extend(answer.and_then(|answer| answer.text).map(|text| ended(text, ending)));
+                answers.extend(auto_reply.and_then(|auto_reply| auto_reply.text).map(|text| ended(text, ending)));
             });
         });
         if let Poll::Ready(Err(_)) = read {
             read_ahead.rest().into_iter().for_each(|rest| take(Chunk { bytes: &rest, end: End::Open }));
         }
         // The replies are sent on the next poll, which follows immediately because more data may be ready.
-        answers.into_iter().for_each(|answer| line.say(Said::Text(answer)));
+        answers.into_iter().for_each(|auto_reply| line.send(Outgoing::Text(auto_reply)));
         read
     }
 
@@ -274,8 +279,8 @@ impl<L: Line> Source for Conversation<L> {
         self.line.poll_close(cx)
     }
 
-    fn is_waited_for(&self) -> bool {
-        self.beat.is_some() || !self.replies.is_empty() || self.line.is_waited_for()
+    fn needs_polling(&self) -> bool {
+        self.keepalive_timer.is_some() || !self.replies.is_empty() || self.line.needs_polling()
     }
 }
 
@@ -286,13 +291,13 @@ struct AutoReply {
     is_alone: bool,
 }
 
-fn answer(replies: &mut [Reply], message: &[u8], names: &Names) -> Option<AutoReply> {
+fn auto_reply(replies: &mut [Reply], message: &[u8], names: &PlaceholderValues) -> Option<AutoReply> {
     replies.iter_mut().find_map(|Reply { to, template }| {
-        let question = to.find(message)?;
-        let value = |name: &str| if name.starts_with('/') { found(question.text, name) } else { names.value(name) };
+        let request = to.find(message)?;
+        let value = |name: &str| if name.starts_with('/') { found(request.text, name) } else { names.value(name) };
         let text = template
             .as_ref()
-            .map(|template| fill_message(template, MessageKind::Answer, value, |name| names.is_opaque(name)));
-        Some(AutoReply { text, is_alone: question.is_alone })
+            .map(|template| fill_message(template, MessageKind::Reply, value, |name| names.is_opaque(name)));
+        Some(AutoReply { text, is_alone: request.is_alone })
     })
 }

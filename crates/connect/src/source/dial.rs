@@ -10,17 +10,17 @@ use tenure_core::flow::{Reason, reason::Code};
 use tokio::net::TcpStream;
 
 use super::names;
-use crate::{attempts::first_of, descriptors};
+use crate::{attempts::first_success, descriptors};
 
 /// Idle time before the first TCP keepalive probe.
-const PROBE_AFTER: Duration = Duration::from_secs(15);
+const KEEPALIVE_DELAY: Duration = Duration::from_secs(15);
 /// Interval between TCP keepalive probes.
-const PROBE_EVERY: Duration = Duration::from_secs(5);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 /// Number of unanswered keepalive probes after which the connection is closed.
-const PROBES: u32 = 3;
+const MAX_KEEPALIVE_PROBES: u32 = 3;
 
 /// Delay before the next address of a host is tried while the previous attempt is still pending (RFC 8305).
-const HEAD_START: Duration = Duration::from_millis(250);
+const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 /// Connects to `host:port`, using the first of its addresses that accepts.
 pub(super) async fn dial(address: &str) -> Result<TcpStream, Reason> {
@@ -37,9 +37,9 @@ pub(crate) async fn dial_where(address: &str, is_allowed: impl Fn(IpAddr) -> boo
     if addresses.is_empty() && !refused.is_empty() {
         return Err(unreachable(&"the address is outside the allowed networks"));
     }
-    let stream = any_of(addresses).await.map_err(|refusals| match refusals.into_iter().next() {
-        Some(Refusal::NoRoom(reason)) => reason,
-        Some(Refusal::Failed(error)) => unreachable(&error),
+    let stream = any_of(addresses).await.map_err(|errors| match errors.into_iter().next() {
+        Some(DialError::NoDescriptors(reason)) => reason,
+        Some(DialError::Failed(error)) => unreachable(&error),
         None => unreachable(&"the host name resolves to no address"),
     })?;
     // Disable Nagle's algorithm. Outgoing messages are hellos and pongs, which are small and which the upstream waits
@@ -50,28 +50,31 @@ pub(crate) async fn dial_where(address: &str, is_allowed: impl Fn(IpAddr) -> boo
 }
 
 /// Why a connection attempt failed: this node is out of file descriptors, or the connect call failed.
-enum Refusal {
-    NoRoom(Reason),
+enum DialError {
+    NoDescriptors(Reason),
     Failed(std::io::Error),
 }
 
-async fn any_of(addresses: Vec<SocketAddr>) -> Result<TcpStream, Vec<Refusal>> {
+async fn any_of(addresses: Vec<SocketAddr>) -> Result<TcpStream, Vec<DialError>> {
     let attempts = addresses.into_iter().map(|address| async move {
-        descriptors::room().map_err(Refusal::NoRoom)?;
-        TcpStream::connect(address).await.map_err(Refusal::Failed)
+        descriptors::room().map_err(DialError::NoDescriptors)?;
+        TcpStream::connect(address).await.map_err(DialError::Failed)
     });
-    first_of(attempts, HEAD_START).await
+    first_success(attempts, CONNECTION_ATTEMPT_DELAY).await
 }
 
 /// Enables TCP keepalive. Without probes, a half-open connection is indistinguishable from an idle feed.
 fn keep_alive(stream: &TcpStream) -> rustix::io::Result<()> {
     sockopt::set_socket_keepalive(stream, true)?;
-    sockopt::set_tcp_keepidle(stream, PROBE_AFTER)?;
-    sockopt::set_tcp_keepintvl(stream, PROBE_EVERY)?;
-    sockopt::set_tcp_keepcnt(stream, PROBES)?;
+    sockopt::set_tcp_keepidle(stream, KEEPALIVE_DELAY)?;
+    sockopt::set_tcp_keepintvl(stream, KEEPALIVE_INTERVAL)?;
+    sockopt::set_tcp_keepcnt(stream, MAX_KEEPALIVE_PROBES)?;
     // Linux sends no probes while data is unacknowledged, and retransmits for 15 minutes instead. Limit that time too.
     #[cfg(target_os = "linux")]
-    sockopt::set_tcp_user_timeout(stream, (PROBE_AFTER + PROBE_EVERY * PROBES).as_millis() as u32)?;
+    sockopt::set_tcp_user_timeout(
+        stream,
+        (KEEPALIVE_DELAY + KEEPALIVE_INTERVAL * MAX_KEEPALIVE_PROBES).as_millis() as u32,
+    )?;
     Ok(())
 }
 

@@ -7,14 +7,14 @@ use serde::de::IgnoredAny;
 use super::{Chunk, End};
 
 /// Upper limit for the `retry` delay that a server requests.
-const RETRY_MAX: Duration = Duration::from_secs(3600);
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(3600);
 
 /// A parser for an event stream. An event is emitted only when its terminating blank line arrives.
 #[derive(Default)]
 pub(super) struct Events {
     /// Maximum number of bytes kept for a line or an event. An event that reaches this size is later rejected as too
     /// long.
-    most: usize,
+    max_bytes: usize,
     /// Whether an event without an ID inherits the previous one. False with `order: increasing`, where such an event
     /// would be dropped as a repeat.
     inherits_id: bool,
@@ -36,7 +36,7 @@ impl Events {
     /// Creates a parser. Events without an ID inherit `last_id`; pass `None` to disable inheritance.
     pub(super) fn new(max_line: usize, last_id: Option<&str>) -> Events {
         Events {
-            most: max_line + 16,
+            max_bytes: max_line + 16,
             inherits_id: last_id.is_some(),
             id: last_id.unwrap_or_default().into(),
             ..Events::default()
@@ -51,7 +51,7 @@ impl Events {
                 continue;
             }
             let end = memchr::memchr2(b'\r', b'\n', bytes);
-            append(&mut self.line, &bytes[..end.unwrap_or(bytes.len())], self.most);
+            append(&mut self.line, &bytes[..end.unwrap_or(bytes.len())], self.max_bytes);
             let Some(end) = end else { return };
             (self.after_cr, bytes) = (bytes[end] == b'\r', &bytes[end + 1..]);
             let line = std::mem::take(&mut self.line);
@@ -66,12 +66,13 @@ impl Events {
         let (name, value) = memchr::memchr(b':', line).map_or((line, &[][..]), |at| (&line[..at], &line[at + 1..]));
         let value = value.strip_prefix(b" ").unwrap_or(value);
         match name {
-            b"data" => [value, b"\n"].into_iter().for_each(|part| append(&mut self.data, part, self.most)),
+            b"data" => [value, b"\n"].into_iter().for_each(|part| append(&mut self.data, part, self.max_bytes)),
             b"event" => self.kind = value.to_vec(),
             b"id" if !value.contains(&0) => (self.id, self.has_id) = (value.to_vec(), true),
             b"retry" => {
                 let millis = String::from_utf8_lossy(value).parse();
-                self.retry = millis.map_or(self.retry, |millis| Some(Duration::from_millis(millis).min(RETRY_MAX)));
+                self.retry =
+                    millis.map_or(self.retry, |millis| Some(Duration::from_millis(millis).min(MAX_RETRY_DELAY)));
             }
             _ => (),
         }
@@ -110,8 +111,8 @@ impl Events {
     }
 }
 
-fn append(to: &mut Vec<u8>, bytes: &[u8], most: usize) {
-    to.extend(&bytes[..bytes.len().min(most - to.len())]);
+fn append(to: &mut Vec<u8>, bytes: &[u8], max_bytes: usize) {
+    to.extend(&bytes[..bytes.len().min(max_bytes - to.len())]);
 }
 
 /// Writes `text` as a JSON string. Works on bytes, so that invalid UTF-8 reaches the codec and is rejected unchanged.

@@ -21,7 +21,7 @@ use tracing::info;
 use super::{
     Chunk, End, Source,
     bytes::poll_read,
-    conversation::{Line, Said, Script, begin},
+    conversation::{DuplexSource, Outgoing, Script, begin},
     secrets::SourceSecrets,
     spawner,
     tcp::poll_send,
@@ -29,14 +29,14 @@ use super::{
 
 /// The environment variables that a command inherits. All others are removed, because a node's environment holds the
 /// secrets of all its flows.
-const ENVIRONMENT: [&str; 10] =
+const INHERITED_VARIABLES: [&str; 10] =
     ["PATH", "HOME", "USER", "LOGNAME", "LANG", "LC_ALL", "TZ", "TMPDIR", "SSL_CERT_FILE", "SSL_CERT_DIR"];
 /// Maximum number of bytes from the end of a command's standard error that are quoted in a reason.
-const LAST_WORDS: usize = 1024;
+const MAX_STDERR_BYTES: usize = 1024;
 /// Maximum time to wait for a command to exit after it has closed its output.
-const EXIT_WITHIN: Duration = Duration::from_secs(1);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time to wait for a command to exit after SIGTERM, before it is killed.
-const END_WITHIN: Duration = Duration::from_secs(2);
+const TERMINATE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The commands that a node may run, by the name that flows use: `[exec.NAME] command = [..]`.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -55,14 +55,14 @@ impl ExecList {
 
     /// Runs a configured command to completion and returns its output. Fails if the output exceeds `max_bytes` or the
     /// command does not exit successfully.
-    pub(crate) async fn output(&self, name: &str, most: usize) -> Result<Vec<u8>, Reason> {
+    pub(crate) async fn output(&self, name: &str, max_bytes: usize) -> Result<Vec<u8>, Reason> {
         let child = spawner::spawn(name, self.command(name)?).await?;
         let (mut running, mut printed) =
             (Box::new(Running::new(child, name.into(), SourceSecrets::default())), Vec::new());
         drop(running.stdin.take());
         while std::future::poll_fn(|cx| running.poll_next(cx, &mut |chunk| printed.extend(chunk.bytes))).await {
-            if printed.len() > most {
-                let detail = format!("the command {name:?} printed more than {} MiB", most >> 20);
+            if printed.len() > max_bytes {
+                let detail = format!("the command {name:?} printed more than {} MiB", max_bytes >> 20);
                 return Err(Reason::new(Code::SourceFailed, detail));
             }
         }
@@ -82,7 +82,7 @@ impl ExecList {
         };
         let mut command = Command::new(program);
         command.args(arguments).env_clear();
-        command.envs(ENVIRONMENT.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
+        command.envs(INHERITED_VARIABLES.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         Ok(command)
     }
@@ -137,20 +137,20 @@ impl Source for Feed {
 
     fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if let Some(running) = self.take() {
-            *self = Feed::Closing(Box::pin(running.asked_to_end()));
+            *self = Feed::Closing(Box::pin(running.terminate()));
         }
         if let Feed::Closing(closing) = self { closing.as_mut().poll(cx) } else { Poll::Ready(()) }
     }
 }
 
-impl Line for Feed {
-    fn say(&mut self, said: Said) {
-        if let (Feed::Running(running), Said::Text(text)) = (self, said) {
+impl DuplexSource for Feed {
+    fn send(&mut self, outgoing: Outgoing) {
+        if let (Feed::Running(running), Outgoing::Text(text)) = (self, outgoing) {
             running.out.extend_from_slice(text.as_bytes());
         }
     }
 
-    fn poll_said(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Reason>> {
+    fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Reason>> {
         if let Feed::Running(running) = self {
             ready!(running.poll_said(cx));
         }
@@ -179,7 +179,7 @@ struct Running {
     stdin: Option<ChildStdin>,
     stdout: Option<ChildStdout>,
     stderr: Option<ChildStderr>,
-    last_words: Vec<u8>,
+    stderr_tail: Vec<u8>,
     /// Bytes queued for the command's standard input.
     out: Vec<u8>,
     /// The secrets passed to the command, which are redacted from its error output.
@@ -190,12 +190,12 @@ impl Running {
     fn new(mut child: Child, name: Box<str>, secrets: SourceSecrets) -> Running {
         let group = Group(child.id().and_then(|id| Pid::from_raw(id.cast_signed())));
         let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
-        Running { name, group, child, stdin, stdout, stderr, last_words: Vec::new(), out: Vec::new(), secrets }
+        Running { name, group, child, stdin, stdout, stderr, stderr_tail: Vec::new(), out: Vec::new(), secrets }
     }
 
     /// Returns true after passing a chunk to `take`, and false at the end of the output.
     fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<bool> {
-        self.listen(cx);
+        self.drain_stderr(cx);
         let _leaving = self.poll_said(cx);
         let Some(stdout) = &mut self.stdout else { return Poll::Ready(false) };
         poll_read(stdout, cx, |bytes| {
@@ -218,16 +218,16 @@ impl Running {
 
     /// Drains standard error so that it never blocks the command. Logs each line, and keeps the last bytes for the
     /// reason.
-    fn listen(&mut self, cx: &mut Context<'_>) {
+    fn drain_stderr(&mut self, cx: &mut Context<'_>) {
         while let Some(stderr) = &mut self.stderr {
-            let (words, name, secrets) = (&mut self.last_words, &self.name, &self.secrets);
+            let (stderr_text, name, secrets) = (&mut self.stderr_tail, &self.name, &self.secrets);
             match poll_read(stderr, cx, |bytes| {
-                for line in secrets.hidden(String::from_utf8_lossy(bytes).into_owned()).lines() {
-                    let line: String = line.chars().take(LAST_WORDS).collect();
+                for line in secrets.redact(String::from_utf8_lossy(bytes).into_owned()).lines() {
+                    let line: String = line.chars().take(MAX_STDERR_BYTES).collect();
                     info!(command = %name, "command wrote to stderr: {line:?}");
                 }
-                words.extend_from_slice(bytes);
-                words.drain(..words.len().saturating_sub(LAST_WORDS));
+                stderr_text.extend_from_slice(bytes);
+                stderr_text.drain(..stderr_text.len().saturating_sub(MAX_STDERR_BYTES));
                 bytes.is_empty()
             }) {
                 Poll::Pending => return,
@@ -239,12 +239,12 @@ impl Running {
 
     /// Sends SIGTERM and gives the command and its descendants time to clean up, for example to remove a lock file.
     /// They are finished when no process holds the output pipes open.
-    async fn asked_to_end(mut self: Box<Self>) {
+    async fn terminate(mut self: Box<Self>) {
         drop(self.stdin.take());
         self.group.signal(Signal::TERM);
         let ending = async {
             std::future::poll_fn(|cx| {
-                self.listen(cx);
+                self.drain_stderr(cx);
                 while let Some(stdout) = &mut self.stdout {
                     match ready!(poll_read(stdout, cx, |bytes| bytes.is_empty())) {
                         Ok(false) => {}
@@ -256,21 +256,21 @@ impl Running {
             .await;
             self.child.wait().await
         };
-        let _late = timeout(END_WITHIN, ending).await;
+        let _late = timeout(TERMINATE_TIMEOUT, ending).await;
     }
 
     async fn ended(mut self: Box<Self>) -> Reason {
         drop((self.stdin.take(), self.stdout.take()));
-        let heard = timeout(
-            EXIT_WITHIN,
+        let drained = timeout(
+            EXIT_TIMEOUT,
             std::future::poll_fn(|cx| {
-                self.listen(cx);
+                self.drain_stderr(cx);
                 if self.stderr.is_some() { Poll::Pending } else { Poll::Ready(()) }
             }),
         );
         // A descendant may keep the pipe open, so use whatever has arrived by the timeout.
-        let _late = heard.await;
-        let exit = timeout(EXIT_WITHIN, self.child.wait()).await;
+        let _late = drained.await;
+        let exit = timeout(EXIT_TIMEOUT, self.child.wait()).await;
         self.group.kill();
         self.reason(exit.ok().and_then(Result::ok))
     }
@@ -280,11 +280,14 @@ impl Running {
             Some(status) => format!("ended with {status}"),
             None => "closed its output without exiting and was killed".to_owned(),
         };
-        let words = String::from_utf8_lossy(&self.last_words);
-        let said =
-            if words.trim().is_empty() { String::new() } else { format!("; last error output: {}", words.trim()) };
+        let stderr_text = String::from_utf8_lossy(&self.stderr_tail);
+        let suffix = if stderr_text.trim().is_empty() {
+            String::new()
+        } else {
+            format!("; last error output: {}", stderr_text.trim())
+        };
         let code = if exit.is_some_and(|status| status.success()) { Code::SourceClosed } else { Code::SourceFailed };
-        Reason::new(code, format!("the command {:?} {how}{said}", self.name))
+        Reason::new(code, format!("the command {:?} {how}{suffix}", self.name))
     }
 }
 

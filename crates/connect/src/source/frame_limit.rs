@@ -16,10 +16,10 @@ use tokio_tungstenite::tungstenite::protocol::frame::{
     coding::{Data, OpCode},
 };
 
-use crate::record::REJECTED_KEEP;
+use crate::record::MAX_REJECTED_BYTES;
 
 /// Maximum length of a frame header, in bytes.
-const MAX_HEADER: usize = 14;
+const MAX_HEADER_BYTES: usize = 14;
 
 /// Wraps a stream of WebSocket frames, and truncates every message that exceeds a limit.
 pub(super) struct FrameLimit<S> {
@@ -82,7 +82,7 @@ impl Filter {
     /// Reads all or part of a frame header. Returns the number of input bytes consumed.
     fn header(&mut self, input: &[u8], out: &mut VecDeque<u8>) -> io::Result<usize> {
         let before = self.header.len();
-        self.header.extend(&input[..input.len().min(MAX_HEADER - before)]);
+        self.header.extend(&input[..input.len().min(MAX_HEADER_BYTES - before)]);
         let mut cursor = Cursor::new(&self.header);
         let Some((mut header, length)) = FrameHeader::parse(&mut cursor).map_err(io::Error::other)? else {
             return Ok(self.header.len() - before);
@@ -97,7 +97,7 @@ impl Filter {
             let before = std::mem::take(&mut self.length);
             let total = before.saturating_add(length);
             if total > self.limit {
-                self.passing = self.limit.min(REJECTED_KEEP as u64).saturating_sub(before);
+                self.passing = self.limit.min(MAX_REJECTED_BYTES as u64).saturating_sub(before);
                 self.dropping = length - self.passing;
             }
             if header.is_final {

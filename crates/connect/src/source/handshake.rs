@@ -11,14 +11,14 @@ use tokio::{
 use tokio_tungstenite::tungstenite::handshake::{client::generate_key, derive_accept_key};
 
 use super::{
-    refusal::{Refusal, WORDS_MAX, WORDS_WITHIN},
-    upstreams::Call,
+    error_response::{ERROR_BODY_TIMEOUT, HttpErrorResponse, MAX_ERROR_BODY_BYTES},
+    upstreams::ConnectionAttempt,
 };
 
 /// Maximum size of the response headers, in bytes.
-const HEAD_MAX: usize = 64 * 1024;
+const MAX_HEAD_BYTES: usize = 64 * 1024;
 /// Maximum number of response headers.
-const HEADERS_MAX: usize = 128;
+const MAX_HEADERS: usize = 128;
 
 /// The parameters of an upgrade request.
 pub(super) struct Request<'r> {
@@ -33,7 +33,12 @@ pub(super) struct Request<'r> {
 }
 
 /// Performs the handshake. Returns any bytes that arrived after the response.
-pub(super) async fn shake<S>(stream: &mut S, place: &str, request: Request<'_>, call: &Call) -> Result<Vec<u8>, Reason>
+pub(super) async fn perform<S>(
+    stream: &mut S,
+    place: &str,
+    request: Request<'_>,
+    call: &ConnectionAttempt,
+) -> Result<Vec<u8>, Reason>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
@@ -43,20 +48,20 @@ where
     let key = generate_key();
     stream.write_all(request.text(&key).as_bytes()).await.map_err(|error| failed(&error))?;
     stream.flush().await.map_err(|error| failed(&error))?;
-    let mut came = Vec::new();
+    let mut received = Vec::new();
     let end = loop {
-        match memchr::memmem::find(&came, b"\r\n\r\n") {
-            Some(end) if is_interim(&came) => {
-                came.drain(..end + 4);
+        match memchr::memmem::find(&received, b"\r\n\r\n") {
+            Some(end) if is_interim(&received) => {
+                received.drain(..end + 4);
                 continue;
             }
             Some(end) => break end + 4,
             None => (),
         }
-        if came.len() > HEAD_MAX {
+        if received.len() > MAX_HEAD_BYTES {
             return Err(failed(&"the response headers are too large"));
         }
-        let read = stream.read_buf(&mut came).await;
+        let read = stream.read_buf(&mut received).await;
         if !matches!(read, Ok(1..)) {
             call.was_closed();
         }
@@ -64,26 +69,26 @@ where
             return Err(failed(&"the server closed the connection without a response"));
         }
     };
-    let rest = came.split_off(end);
-    let mut headers = [httparse::EMPTY_HEADER; HEADERS_MAX];
-    let mut answer = httparse::Response::new(&mut headers);
-    answer.parse(&came).map_err(|error| failed(&error))?;
-    let answer = UpgradeResponse(answer);
-    if answer.0.code != Some(101) {
-        let refusal = Refusal {
-            status: answer.0.code.unwrap_or_default(),
-            phrase: answer.0.reason.unwrap_or_default(),
-            retry_after: answer.header("retry-after"),
-            location: answer.header("location"),
+    let rest = received.split_off(end);
+    let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
+    let mut response = httparse::Response::new(&mut headers);
+    response.parse(&received).map_err(|error| failed(&error))?;
+    let response = UpgradeResponse(response);
+    if response.0.code != Some(101) {
+        let rejection = HttpErrorResponse {
+            status: response.0.code.unwrap_or_default(),
+            phrase: response.0.reason.unwrap_or_default(),
+            retry_after: response.header("retry-after"),
+            location: response.header("location"),
         };
-        refusal.heed(call, request.flow);
-        let words = refusal.words(answer.body(stream, rest).await);
+        rejection.apply_backoff(call, request.flow);
+        let description = rejection.describe(response.body(stream, rest).await);
         return Err(Reason::new(
             Code::SourceFailed,
-            format!("{place} responded with {words} instead of opening a WebSocket"),
+            format!("{place} responded with {description} instead of opening a WebSocket"),
         ));
     }
-    answer.check(&key, request.subprotocols).map_err(|wrong| failed(&wrong))?;
+    response.check(&key, request.subprotocols).map_err(|error| failed(&error))?;
     Ok(rest)
 }
 
@@ -147,17 +152,18 @@ impl UpgradeResponse<'_, '_> {
     }
 
     /// Reads the start of the body of an error response.
-    async fn body<S: AsyncRead + Unpin>(&self, stream: &mut S, mut said: Vec<u8>) -> Vec<u8> {
-        let length = self.header("content-length").and_then(|length| length.parse().ok()).unwrap_or(WORDS_MAX);
+    async fn body<S: AsyncRead + Unpin>(&self, stream: &mut S, mut body: Vec<u8>) -> Vec<u8> {
+        let length =
+            self.header("content-length").and_then(|length| length.parse().ok()).unwrap_or(MAX_ERROR_BODY_BYTES);
         let all = async {
-            while said.len() < length.min(WORDS_MAX) {
-                if !matches!(stream.read_buf(&mut said).await, Ok(1..)) {
+            while body.len() < length.min(MAX_ERROR_BODY_BYTES) {
+                if !matches!(stream.read_buf(&mut body).await, Ok(1..)) {
                     break;
                 }
             }
         };
         // On a timeout, use whatever has arrived.
-        let _late = timeout(WORDS_WITHIN, all).await;
-        said
+        let _late = timeout(ERROR_BODY_TIMEOUT, all).await;
+        body
     }
 }

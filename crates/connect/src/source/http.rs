@@ -22,20 +22,20 @@ use url::Url;
 use self::body::{Framing, ResponseBody};
 use super::{
     End, Source,
-    conversation::Names,
+    conversation::PlaceholderValues,
+    error_response::{ERROR_BODY_TIMEOUT, HttpErrorResponse, MAX_ERROR_BODY_BYTES},
     events::Events,
-    refusal::{Refusal, WORDS_MAX, WORDS_WITHIN},
     request,
     secrets::SourceSecrets,
     tls::{Files, Trust},
-    upstreams::Call,
+    upstreams::ConnectionAttempt,
 };
 use crate::{
-    http::{HttpBody, HttpClient, Timeouts, basic, charset, content_coding, header_map},
+    http::{HttpBody, HttpClient, Timeouts, basic_auth, charset, content_coding, header_map},
     reach::Reach,
 };
 
-const REDIRECTS_MAX: usize = 5;
+const MAX_REDIRECTS: usize = 5;
 const EVENT_STREAM: &str = "text/event-stream";
 
 /// A GET request with all placeholders filled in.
@@ -58,7 +58,7 @@ impl<'d> Get<'d> {
     pub(super) fn new(
         document: &'d Document,
         http: &'d HttpSource,
-        names: &'d Names,
+        names: &'d PlaceholderValues,
         secrets: &SourceSecrets,
         etag: Option<&'d str>,
     ) -> Result<Get<'d>, Reason> {
@@ -78,18 +78,24 @@ impl<'d> Get<'d> {
         ];
         let public = header_map(public.into_iter().filter(|(_, value)| !value.is_empty()))?;
         let written = request::headers(&http.headers, names, secrets)?;
-        let private = header_map(basic(&uri).map(|user| (AUTHORIZATION.to_string(), user)).into_iter().chain(written))?;
+        let private =
+            header_map(basic_auth(&uri).map(|user| (AUTHORIZATION.to_string(), user)).into_iter().chain(written))?;
         Ok(Get { document, http, uri, address, public, private, last_id, etag })
     }
 
     /// Sends the request, and checks the status and headers of the response.
-    pub(super) async fn open(&self, trust: Trust, call: Call, timeout: Duration) -> Result<Box<dyn Source>, Reason> {
+    pub(super) async fn open(
+        &self,
+        trust: Trust,
+        call: ConnectionAttempt,
+        timeout: Duration,
+    ) -> Result<Box<dyn Source>, Reason> {
         let response = self.http.response_timeout.map_or(timeout, |span| span.0);
-        let answer = self.follow(trust, Timeouts { connect: timeout, response }).await;
-        if answer.as_ref().is_err_and(|reason| reason.code == Code::SourceClosed) {
+        let reply = self.follow(trust, Timeouts { connect: timeout, response }).await;
+        if reply.as_ref().is_err_and(|reason| reason.code == Code::SourceClosed) {
             call.was_closed();
         }
-        let (head, mut body) = answer?.into_parts();
+        let (head, mut body) = reply?.into_parts();
         let header = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
         let is_polled = self.http.every.is_some();
         let framing = match head.status {
@@ -103,18 +109,19 @@ impl<'d> Get<'d> {
             StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED => Framing::Lines,
             status => {
                 let (status, phrase) = (status.as_u16(), status.canonical_reason().unwrap_or_default());
-                let refusal = Refusal { status, phrase, retry_after: header(RETRY_AFTER), location: header(LOCATION) };
-                refusal.heed(&call, &self.document.id);
+                let rejection =
+                    HttpErrorResponse { status, phrase, retry_after: header(RETRY_AFTER), location: header(LOCATION) };
+                rejection.apply_backoff(&call, &self.document.id);
                 return Err(self.failed(&format!(
                     "responded with {}",
-                    refusal.words(body.beginning(WORDS_MAX, WORDS_WITHIN).await)
+                    rejection.describe(body.read_prefix(MAX_ERROR_BODY_BYTES, ERROR_BODY_TIMEOUT).await)
                 )));
             }
         };
         // A proxy may end a stream cleanly in the middle of a line, so a clean end alone does not prove that the last
         // line is complete.
-        let is_whole = header(CONTENT_LENGTH).is_some() || is_polled && header(TRANSFER_ENCODING).is_some();
-        let (end, place) = (if is_whole { End::Record } else { End::Closed }, request::shown(&self.http.url));
+        let is_complete = header(CONTENT_LENGTH).is_some() || is_polled && header(TRANSFER_ENCODING).is_some();
+        let (end, place) = (if is_complete { End::Record } else { End::Closed }, request::shown(&self.http.url));
         let is_unchanged = head.status == StatusCode::NOT_MODIFIED;
         let etag = if is_unchanged { self.etag } else { header(ETAG) };
         let etag = etag.filter(|_| is_polled && !self.http.events).map(Box::from);
@@ -141,7 +148,7 @@ impl<'d> Get<'d> {
     async fn follow(&self, trust: Trust, timeouts: Timeouts) -> Result<Response<HttpBody>, Reason> {
         let mut client = HttpClient { reach: Reach::Anywhere, trust };
         let (mut uri, mut is_own) = (self.uri.clone(), true);
-        for _ in 0..=REDIRECTS_MAX {
+        for _ in 0..=MAX_REDIRECTS {
             let (mut request, mut files) =
                 (Request::new(Bytes::new()), Files { ca: self.http.tls_ca.clone(), ..Files::default() });
             (*request.uri_mut(), *request.headers_mut()) = (uri.clone(), self.public.clone());
@@ -149,8 +156,8 @@ impl<'d> Get<'d> {
                 request.headers_mut().extend(self.private.clone());
                 (files.certificate, files.key) = (self.http.tls_cert.clone(), self.http.tls_key.clone());
             }
-            let answer = client.send_with(request, files, Some(timeouts)).await?;
-            let Some(next) = redirect(&uri, &answer) else { return Ok(answer) };
+            let reply = client.send_with(request, files, Some(timeouts)).await?;
+            let Some(next) = redirect(&uri, &reply) else { return Ok(reply) };
             if request::is_secure(&uri) && !request::is_secure(&next) {
                 return Err(self.failed("redirects from https to http, which is not allowed"));
             }
@@ -162,11 +169,11 @@ impl<'d> Get<'d> {
                 ));
             }
             if !is_own {
-                client.reach = Reach::redirected_by(answer.body().server);
+                client.reach = Reach::redirected_by(reply.body().server);
             }
             uri = next;
         }
-        Err(self.failed(&format!("redirects more than {REDIRECTS_MAX} times")))
+        Err(self.failed(&format!("redirects more than {MAX_REDIRECTS} times")))
     }
 
     /// Chooses how to split the body into records. Fails if the content type or encoding does not suit the flow.
@@ -180,13 +187,13 @@ impl<'d> Get<'d> {
         }
         let (codec, kind) =
             (&self.document.codec, header(CONTENT_TYPE).unwrap_or_else(|| "no content type".to_owned()));
-        let (most, wants_json) = (codec.max_message() as usize, matches!(codec, Codec::Ndjson(_)));
+        let (max_bytes, wants_json) = (codec.max_message() as usize, matches!(codec, Codec::Ndjson(_)));
         let ends = self.http.every.is_some() || headers.contains_key(CONTENT_LENGTH);
         match (self.http.events, kind == EVENT_STREAM) {
             (true, true) => {
                 let rises = codec.position().is_some_and(|it| it.order() == PositionOrder::Increasing);
                 let inherited = Some(self.last_id).filter(|_| !(rises && self.document.resumes_by_event_id()));
-                let mut events = Events::new(most, inherited);
+                let mut events = Events::new(max_bytes, inherited);
                 events.resumes_by_id = self.document.resumes_by_event_id();
                 Ok(Framing::Events(events))
             }
@@ -195,7 +202,7 @@ impl<'d> Get<'d> {
                 Err(self.failed("responded with an event stream; set `events: true` in the source"))
             }
             (false, _) if wants_json && ends && (kind.ends_with("/json") || kind.ends_with("+json")) => {
-                Ok(Framing::Message { gathered: Vec::new(), most })
+                Ok(Framing::Message { gathered: Vec::new(), max_bytes })
             }
             (false, _) => Ok(Framing::Lines),
         }
@@ -206,9 +213,9 @@ impl<'d> Get<'d> {
     }
 }
 
-fn redirect(from: &Uri, answer: &Response<HttpBody>) -> Option<Uri> {
+fn redirect(from: &Uri, reply: &Response<HttpBody>) -> Option<Uri> {
     let location =
-        answer.headers().get(LOCATION).filter(|_| matches!(answer.status().as_u16(), 301..=303 | 307 | 308))?;
+        reply.headers().get(LOCATION).filter(|_| matches!(reply.status().as_u16(), 301..=303 | 307 | 308))?;
     Url::parse(&from.to_string()).ok()?.join(&String::from_utf8_lossy(location.as_bytes())).ok()?.as_str().parse().ok()
 }
 

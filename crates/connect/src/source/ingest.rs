@@ -13,12 +13,12 @@ use tenure_core::{
 };
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
-pub use super::admission::BodyRefusal;
+pub use super::admission::BodyRejection;
 use super::{Chunk, End, Source, admission};
 use crate::secret::{self, is_same};
 
 /// Maximum number of request bodies queued for one flow.
-const WAITING_MAX: usize = 16;
+const MAX_QUEUED_BODIES: usize = 16;
 
 /// Limits concurrent body checks. Each check occupies a CPU core and uses up to five times the body's size in memory.
 static ADMISSIONS: Semaphore = Semaphore::const_new(2);
@@ -38,7 +38,7 @@ struct Inlet {
 
 struct Post {
     body: Bytes,
-    tell: oneshot::Sender<Ingested>,
+    reply: oneshot::Sender<Ingested>,
 }
 
 /// The outcome of a POST to an ingest flow.
@@ -53,7 +53,7 @@ pub enum Ingested {
     /// Nothing was stored, because too many requests are queued.
     Busy,
     /// Nothing was stored, because part of the body could not have been kept.
-    Refused(BodyRefusal),
+    Refused(BodyRejection),
     /// The flow ended while processing the body. Some of its records may be stored.
     Unknown,
 }
@@ -62,7 +62,7 @@ impl Inlets {
     /// Passes a request body to `flow` and waits for the outcome.
     pub async fn post(&self, flow: &FlowId, token: &str, body: Bytes) -> Ingested {
         let Some(inlet) = self.all().get(flow).cloned() else { return Ingested::NotHere };
-        match secret::resolve_elsewhere(&inlet.token).await {
+        match secret::resolve_async(&inlet.token).await {
             Ok(expected) if is_same(token, &expected) => (),
             Ok(_) => return Ingested::WrongToken,
             // The token file may be in the middle of being replaced, so let the sender retry.
@@ -73,20 +73,20 @@ impl Inlets {
             let (spec, body) = (Arc::clone(&inlet.spec), body.clone());
             match tokio::task::spawn_blocking(move || admission::admit(&spec, &body)).await {
                 Ok(Ok(())) => (),
-                Ok(Err(refusal)) => return Ingested::Refused(refusal),
+                Ok(Err(rejection)) => return Ingested::Refused(rejection),
                 Err(_) => return Ingested::NotHere,
             }
         }
-        let (tell, told) = oneshot::channel();
-        match inlet.posts.try_send(Post { body, tell }) {
-            Ok(()) => told.await.unwrap_or(Ingested::Unknown),
+        let (reply, outcome) = oneshot::channel();
+        match inlet.posts.try_send(Post { body, reply }) {
+            Ok(()) => outcome.await.unwrap_or(Ingested::Unknown),
             Err(mpsc::error::TrySendError::Full(_)) => Ingested::Busy,
             Err(mpsc::error::TrySendError::Closed(_)) => Ingested::NotHere,
         }
     }
 
     pub(super) fn open(&self, spec: &Arc<Spec>, token: &Secret) -> Box<dyn Source> {
-        let (posts, waiting) = mpsc::channel(WAITING_MAX);
+        let (posts, waiting) = mpsc::channel(MAX_QUEUED_BODIES);
         self.all().insert(spec.id.clone(), Inlet { spec: Arc::clone(spec), token: token.clone(), posts });
         Box::new(Feed { flow: spec.id.clone(), inlets: self.clone(), waiting, taken: Vec::new() })
     }
@@ -116,7 +116,7 @@ impl Source for Feed {
         if !self.taken.is_empty() {
             return Poll::Pending;
         }
-        if ready!(self.waiting.poll_recv_many(cx, &mut self.taken, WAITING_MAX)) == 0 {
+        if ready!(self.waiting.poll_recv_many(cx, &mut self.taken, MAX_QUEUED_BODIES)) == 0 {
             return Poll::Ready(Err(Reason::new(
                 Code::SourceClosed,
                 "a newer attempt of the flow now receives its records",
@@ -126,8 +126,8 @@ impl Source for Feed {
         Poll::Ready(Ok(()))
     }
 
-    fn settled(&mut self) {
-        self.taken.drain(..).for_each(|post| _ = post.tell.send(Ingested::Stored));
+    fn committed(&mut self) {
+        self.taken.drain(..).for_each(|post| _ = post.reply.send(Ingested::Stored));
     }
 
     fn poll_close(&mut self, _: &mut Context<'_>) -> Poll<()> {
@@ -138,7 +138,7 @@ impl Source for Feed {
 impl Drop for Feed {
     fn drop(&mut self) {
         self.waiting.close();
-        std::iter::from_fn(|| self.waiting.try_recv().ok()).for_each(|post| _ = post.tell.send(Ingested::NotHere));
+        std::iter::from_fn(|| self.waiting.try_recv().ok()).for_each(|post| _ = post.reply.send(Ingested::NotHere));
         let mut all = self.inlets.all();
         if all.get(&self.flow).is_some_and(|inlet| inlet.posts.is_closed()) {
             all.remove(&self.flow);

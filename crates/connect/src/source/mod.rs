@@ -26,7 +26,7 @@ mod http;
 pub mod ingest;
 mod names;
 pub mod opener;
-pub(crate) mod refusal;
+pub(crate) mod error_response;
 mod request;
 mod secrets;
 mod spawner;
@@ -36,7 +36,7 @@ mod upstreams;
 mod websocket;
 
 /// Timeout for opening a source, including name resolution, handshakes and the `hello` steps.
-pub const OPEN_WITHIN: Duration = Duration::from_secs(10);
+pub const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An open feed. It is polled rather than awaited, so that an idle feed needs neither a future nor a read buffer.
 pub trait Source: Send {
@@ -52,7 +52,7 @@ pub trait Source: Send {
     }
 
     /// Notifies the source that everything it has delivered so far is durable.
-    fn settled(&mut self) {}
+    fn committed(&mut self) {}
 
     /// Returns how the response ended, which affects the next request. Call this after the source has ended.
     fn ending(&self) -> Ending {
@@ -70,7 +70,7 @@ pub trait Source: Send {
     }
 
     /// True if the upstream expects replies or keepalives, which are sent only while the source is polled.
-    fn is_waited_for(&self) -> bool {
+    fn needs_polling(&self) -> bool {
         false
     }
 }
@@ -132,7 +132,7 @@ pub trait Opener: Send + Sync {
     }
 
     /// Returns what is delaying a flow that is being opened, other than its upstream's response.
-    fn hurdle(&self, _document: &Document) -> Option<Reason> {
+    fn blocker(&self, _document: &Document) -> Option<Reason> {
         None
     }
 

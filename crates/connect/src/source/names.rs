@@ -16,27 +16,27 @@ use tokio::sync::Semaphore;
 
 /// Maximum number of concurrent lookups. Each lookup blocks a thread until the system resolver gives up, even if no
 /// flow is waiting any more, and files and databases need those threads too.
-const AT_ONCE: usize = 256;
+const MAX_LOOKUPS: usize = 256;
 /// Maximum number of concurrent lookups of names that failed last time. The remaining slots are reserved for other
 /// names.
-const TROUBLED_AT_ONCE: usize = 192;
+const MAX_FAILING_LOOKUPS: usize = 192;
 /// How long a result that arrived after all callers gave up is kept for the next caller.
-const LATE_MAX: Duration = Duration::from_secs(30);
+const LATE_RESULT_TTL: Duration = Duration::from_secs(30);
 
-type Answer = Result<Arc<[SocketAddr]>, Arc<str>>;
+type LookupResult = Result<Arc<[SocketAddr]>, Arc<str>>;
 
-static TURNS: Semaphore = Semaphore::const_new(AT_ONCE);
-static TROUBLED_TURNS: Semaphore = Semaphore::const_new(TROUBLED_AT_ONCE);
+static LOOKUP_PERMITS: Semaphore = Semaphore::const_new(MAX_LOOKUPS);
+static FAILING_LOOKUP_PERMITS: Semaphore = Semaphore::const_new(MAX_FAILING_LOOKUPS);
 static RESOLVER: Mutex<Option<Resolver>> = Mutex::new(None);
 
 #[derive(Default)]
 struct Resolver {
     /// The lookups in progress. Flows that request the same name share one lookup.
-    asked: HashMap<String, Shared<BoxFuture<'static, Answer>>>,
+    in_progress: HashMap<String, Shared<BoxFuture<'static, LookupResult>>>,
     /// Results that arrived after all callers had given up.
     late: HashMap<String, (Instant, Vec<SocketAddr>)>,
     /// Names whose last lookup failed.
-    troubled: HashSet<String>,
+    failing: HashSet<String>,
 }
 
 /// Resolves `host:port`. The result alternates between IPv4 and IPv6, starting with the system's preferred address.
@@ -46,16 +46,16 @@ pub(super) async fn addresses(place: &str) -> io::Result<Vec<SocketAddr>> {
     }
     let bare = with_interface(place);
     let place = bare.as_deref().unwrap_or(place);
-    let answer = {
+    let lookup = {
         let mut resolver = resolver();
         let resolver = resolver.get_or_insert_default();
-        if let Some((_, found)) = resolver.late.remove(place).filter(|(came, _)| came.elapsed() < LATE_MAX) {
-            return Ok(by_turns(&found));
+        if let Some((_, found)) = resolver.late.remove(place).filter(|(came, _)| came.elapsed() < LATE_RESULT_TTL) {
+            return Ok(interleave_families(&found));
         }
-        let is_troubled = resolver.troubled.contains(place);
-        resolver.asked.entry(place.to_owned()).or_insert_with(|| look_up(place, is_troubled)).clone()
+        let is_failing = resolver.failing.contains(place);
+        resolver.in_progress.entry(place.to_owned()).or_insert_with(|| look_up(place, is_failing)).clone()
     };
-    answer.await.map(|found| by_turns(&found)).map_err(|error| io::Error::other(&*error))
+    lookup.await.map(|found| interleave_families(&found)).map_err(|error| io::Error::other(&*error))
 }
 
 fn resolver() -> MutexGuard<'static, Option<Resolver>> {
@@ -63,18 +63,19 @@ fn resolver() -> MutexGuard<'static, Option<Resolver>> {
 }
 
 /// A guard that removes a lookup from the in-progress map, however the lookup ends.
-struct Question(String);
+struct LookupGuard(String);
 
-impl Question {
+impl LookupGuard {
     fn note(&self, found: &io::Result<Vec<SocketAddr>>) {
         let mut resolver = resolver();
         let resolver = resolver.get_or_insert_default();
         // The in-progress map holds one reference itself, so a waiting caller means more than one.
-        let is_awaited = resolver.asked.get(&self.0).is_some_and(|asked| asked.strong_count() > Some(1));
+        let is_awaited =
+            resolver.in_progress.get(&self.0).is_some_and(|in_progress| in_progress.strong_count() > Some(1));
         match found {
-            Err(_) => drop(resolver.troubled.insert(self.0.clone())),
+            Err(_) => drop(resolver.failing.insert(self.0.clone())),
             Ok(found) => {
-                resolver.troubled.remove(&self.0);
+                resolver.failing.remove(&self.0);
                 if !is_awaited {
                     resolver.late.insert(self.0.clone(), (Instant::now(), found.clone()));
                 }
@@ -83,36 +84,36 @@ impl Question {
     }
 }
 
-impl Drop for Question {
+impl Drop for LookupGuard {
     fn drop(&mut self) {
-        resolver().get_or_insert_default().asked.remove(&self.0);
+        resolver().get_or_insert_default().in_progress.remove(&self.0);
     }
 }
 
-fn look_up(place: &str, is_troubled: bool) -> Shared<BoxFuture<'static, Answer>> {
-    let question = Question(place.to_owned());
+fn look_up(place: &str, is_failing: bool) -> Shared<BoxFuture<'static, LookupResult>> {
+    let guard = LookupGuard(place.to_owned());
     let look_up = async move {
-        let behind = if is_troubled { TROUBLED_TURNS.acquire().await.ok() } else { None };
-        let turn = TURNS.acquire().await;
-        let look = move || {
-            let found = question.0.to_socket_addrs().map(Iterator::collect);
-            question.note(&found);
-            drop((behind, turn, question));
+        let behind = if is_failing { FAILING_LOOKUP_PERMITS.acquire().await.ok() } else { None };
+        let turn = LOOKUP_PERMITS.acquire().await;
+        let resolve = move || {
+            let found = guard.0.to_socket_addrs().map(Iterator::collect);
+            guard.note(&found);
+            drop((behind, turn, guard));
             found.map(Arc::from)
         };
-        tokio::task::spawn_blocking(look).await.unwrap_or_else(|gone| Err(io::Error::other(gone)))
+        tokio::task::spawn_blocking(resolve).await.unwrap_or_else(|gone| Err(io::Error::other(gone)))
     };
-    let told = |found: Result<io::Result<Arc<[SocketAddr]>>, _>| match found {
+    let convert = |found: Result<io::Result<Arc<[SocketAddr]>>, _>| match found {
         Ok(found) => found.map_err(|error| error.to_string().into()),
         Err(_) => Err("the DNS lookup was cancelled".into()),
     };
     // Run the lookup in its own task, because the first caller may give up before the others. Spawn it when the future
     // is first polled, not here where the resolver is locked: a runtime that is shutting down drops a new task
     // immediately, and dropping the guard takes the same lock.
-    async move { told(tokio::spawn(look_up).await) }.boxed().shared()
+    async move { convert(tokio::spawn(look_up).await) }.boxed().shared()
 }
 
-fn by_turns(found: &[SocketAddr]) -> Vec<SocketAddr> {
+fn interleave_families(found: &[SocketAddr]) -> Vec<SocketAddr> {
     let is_first_family = |address: &&SocketAddr| address.is_ipv4() == found[0].is_ipv4();
     let (first, second): (Vec<_>, Vec<_>) = found.iter().partition(is_first_family);
     let mut second = second.into_iter();
@@ -142,9 +143,12 @@ mod tests {
     #[test]
     fn the_families_take_turns() {
         let mixed = found(&["[::1]:1", "[::2]:1", "[::3]:1", "1.1.1.1:1"]);
-        assert_eq!(by_turns(&mixed), found(&["[::1]:1", "1.1.1.1:1", "[::2]:1", "[::3]:1"]));
-        assert_eq!(by_turns(&found(&["1.1.1.1:1", "[::1]:1", "[::2]:1"])), found(&["1.1.1.1:1", "[::1]:1", "[::2]:1"]));
-        assert_eq!(by_turns(&[]), []);
+        assert_eq!(interleave_families(&mixed), found(&["[::1]:1", "1.1.1.1:1", "[::2]:1", "[::3]:1"]));
+        assert_eq!(
+            interleave_families(&found(&["1.1.1.1:1", "[::1]:1", "[::2]:1"])),
+            found(&["1.1.1.1:1", "[::1]:1", "[::2]:1"])
+        );
+        assert_eq!(interleave_families(&[]), []);
     }
 
     #[tokio::test]
@@ -152,7 +156,7 @@ mod tests {
         for _ in 0..2 {
             let all = addresses("localhost:7").await.unwrap();
             assert!(all.iter().all(|address| address.ip().is_loopback() && address.port() == 7) && !all.is_empty());
-            assert!(!resolver().get_or_insert_default().asked.contains_key("localhost:7"));
+            assert!(!resolver().get_or_insert_default().in_progress.contains_key("localhost:7"));
         }
         assert!(addresses("no port").await.is_err());
     }

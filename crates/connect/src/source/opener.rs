@@ -14,8 +14,8 @@ use tenure_core::{
 use tokio::time::{Instant, timeout};
 
 use super::{
-    OPEN_WITHIN, Opener, Source,
-    conversation::{Names, Script},
+    OPEN_TIMEOUT, Opener, Source,
+    conversation::{PlaceholderValues, Script},
     exec::{self, ExecList},
     http::Get,
     ingest::Inlets,
@@ -24,9 +24,9 @@ use super::{
     tcp,
     tls::Trust,
     upstreams::Upstreams,
-    websocket::{self, Invitation},
+    websocket::{self, WebSocketTarget},
 };
-use crate::{access::FlowAccess, codec::in_session, descriptors, record::Position};
+use crate::{access::FlowAccess, codec::split_session_position, descriptors, record::Position};
 
 /// The opener for all source types in this build.
 #[derive(Clone)]
@@ -36,7 +36,7 @@ pub struct Sources {
     trust: Trust,
     inlets: Inlets,
     upstreams: Arc<Upstreams>,
-    within: Duration,
+    timeout_after: Duration,
 }
 
 type Opening = BoxFuture<'static, Result<Box<dyn Source>, Reason>>;
@@ -51,7 +51,7 @@ impl Sources {
             trust: Trust::default(),
             inlets: Inlets::default(),
             upstreams,
-            within: OPEN_WITHIN,
+            timeout_after: OPEN_TIMEOUT,
         }
     }
 
@@ -73,10 +73,10 @@ impl Sources {
         Sources { inlets, ..self }
     }
 
-    /// Overrides the default timeout for opening a source, [`OPEN_WITHIN`].
+    /// Overrides the default timeout for opening a source, [`OPEN_TIMEOUT`].
     #[must_use]
-    pub fn within(self, within: Duration) -> Sources {
-        Sources { within, ..self }
+    pub fn timeout_after(self, timeout_after: Duration) -> Sources {
+        Sources { timeout_after, ..self }
     }
 }
 
@@ -108,21 +108,21 @@ impl Opener for Sources {
     fn open_if_changed(&self, spec: &Arc<Spec>, position: Option<&Position>, etag: Option<&str>) -> Opening {
         let (all, spec, position, etag) = (self.clone(), Arc::clone(spec), position.cloned(), etag.map(str::to_owned));
         Box::pin(async move {
-            all.in_time(all.check_access(&spec)).await?;
-            let secrets = all.in_time(SourceSecrets::of(&spec)).await?;
+            all.with_timeout(all.check_access(&spec)).await?;
+            let secrets = all.with_timeout(SourceSecrets::of(&spec)).await?;
             match all.open(&spec, &secrets, position, etag.as_deref()).await {
                 Ok(source) => Ok(secrets.guard(source)),
-                Err(reason) => Err(secrets.taken_out_of(reason)),
+                Err(reason) => Err(secrets.redact_reason(reason)),
             }
         })
     }
 
-    fn hurdle(&self, document: &Document) -> Option<Reason> {
+    fn blocker(&self, document: &Document) -> Option<Reason> {
         let plain = |name: &str| document.params.get(name)?.plain().map(str::to_owned);
         let address = document.source.tcp.as_ref().map(|tcp| tcp.address.clone());
         let address =
             address.or_else(|| request::address(&request::uri(document, document.source.url()?, plain).ok()?));
-        self.upstreams.hurdle(&address?, &document.id)
+        self.upstreams.blocker(&address?, &document.id)
     }
 }
 
@@ -138,25 +138,25 @@ impl Sources {
         let names = names(document, secrets, position);
         // The `hello` steps must finish shortly before the overall timeout, so that their more specific error is
         // reported.
-        let script = |names, ending| Script::of(document, names, ending, Instant::now() + self.within * 9 / 10);
+        let script = |names, ending| Script::of(document, names, ending, Instant::now() + self.timeout_after * 9 / 10);
         match document.source.given().next() {
             Some(SourceKind::Tcp(tcp)) => {
                 let call = self.upstreams.call(&tcp.address, &document.id).await;
-                self.in_time(tcp::open(tcp, script(names, "\n"), self.trust.clone(), call)).await
+                self.with_timeout(tcp::open(tcp, script(names, "\n"), self.trust.clone(), call)).await
             }
             Some(SourceKind::WebSocket(ws)) => {
-                let invitation = Invitation::new(document, ws, &names, secrets)?;
+                let invitation = WebSocketTarget::new(document, ws, &names, secrets)?;
                 let call = self.upstreams.call(&invitation.address, &document.id).await;
-                self.in_time(websocket::open(invitation, script(names, ""), self.trust.clone(), call)).await
+                self.with_timeout(websocket::open(invitation, script(names, ""), self.trust.clone(), call)).await
             }
             Some(SourceKind::Http(http)) => {
                 let get = Get::new(document, http, &names, secrets, etag)?;
                 let call = self.upstreams.call(&get.address, &document.id).await;
-                Box::pin(get.open(self.trust.clone(), call, self.within)).await
+                Box::pin(get.open(self.trust.clone(), call, self.timeout_after)).await
             }
             Some(SourceKind::Ingest(ingest)) => Ok(self.inlets.open(spec, &ingest.token)),
             Some(SourceKind::Exec(command)) => {
-                self.in_time(exec::open(self.exec.clone(), &command.name, script(names, "\n"), secrets)).await
+                self.with_timeout(exec::open(self.exec.clone(), &command.name, script(names, "\n"), secrets)).await
             }
             // A validated spec always has a source. This could only be a spec from another build.
             None => Err(Reason::new(Code::SourceFailed, "the flow has no source that this build supports")),
@@ -174,25 +174,26 @@ impl Sources {
         })
     }
 
-    async fn in_time<T>(&self, opening: impl Future<Output = Result<T, Reason>>) -> Result<T, Reason> {
-        let late =
-            |_| Reason::new(Code::SourceUnreachable, format!("opening the source timed out after {:?}", self.within));
-        timeout(self.within, opening).await.map_err(late)?
+    async fn with_timeout<T>(&self, opening: impl Future<Output = Result<T, Reason>>) -> Result<T, Reason> {
+        let late = |_| {
+            Reason::new(Code::SourceUnreachable, format!("opening the source timed out after {:?}", self.timeout_after))
+        };
+        timeout(self.timeout_after, opening).await.map_err(late)?
     }
 }
 
 /// Collects the values for the placeholders in the flow's templates.
-fn names(document: &Document, secrets: &SourceSecrets, position: Option<Position>) -> Names {
+fn names(document: &Document, secrets: &SourceSecrets, position: Option<Position>) -> PlaceholderValues {
     let mut position = position.map_or_else(String::new, |position| position.0.into());
     let mut session = None;
     if document.codec.position().is_some_and(|it| it.session().is_some()) {
-        let [within, number] = in_session(&position).unwrap_or_default();
-        (session, position) = (Some(within), number);
+        let [feed_session, number] = split_session_position(&position).unwrap_or_default();
+        (session, position) = (Some(feed_session), number);
     }
     let params = document.params.iter().map(|(name, text)| (name.clone(), secrets.text(text))).collect();
     let opaque = document
         .params
         .iter()
         .filter(|(_, text)| matches!(text, Text::Literal { .. } | Text::Secret(Secret::Value(_))));
-    Names { position, session, params, opaque: opaque.map(|(name, _)| name.clone()).collect() }
+    PlaceholderValues { position, session, params, opaque: opaque.map(|(name, _)| name.clone()).collect() }
 }

@@ -21,7 +21,7 @@ impl ReadAhead {
     }
 
     /// Calls `each` for every message that this chunk completes. Lines include their terminator.
-    pub(super) fn hear(&mut self, chunk: Chunk<'_>, each: &mut dyn FnMut(&[u8], End)) {
+    pub(super) fn push(&mut self, chunk: Chunk<'_>, each: &mut dyn FnMut(&[u8], End)) {
         let Chunk { mut bytes, end } = chunk;
         if matches!(end, End::Record | End::Oversized(_)) && self.head.is_empty() && !bytes.is_empty() {
             return each(bytes, end);
@@ -53,9 +53,9 @@ impl ReadAhead {
 mod tests {
     use super::*;
 
-    fn heard(read_ahead: &mut ReadAhead, bytes: &[u8], end: End) -> Vec<String> {
+    fn messages(read_ahead: &mut ReadAhead, bytes: &[u8], end: End) -> Vec<String> {
         let mut all = Vec::new();
-        read_ahead.hear(Chunk { bytes, end }, &mut |message, end| {
+        read_ahead.push(Chunk { bytes, end }, &mut |message, end| {
             all.push(format!("{}{}", String::from_utf8_lossy(message), if end == End::Open { "" } else { "|" }));
         });
         all
@@ -64,16 +64,16 @@ mod tests {
     #[test]
     fn lines_are_heard_whole_and_nothing_is_lost() {
         let mut read_ahead = ReadAhead::new(5);
-        assert_eq!(heard(&mut read_ahead, b"one\ntw", End::Open), ["one\n"]);
-        assert_eq!(heard(&mut read_ahead, b"o\n\nthree", End::Open), ["two\n", "\n"]);
-        assert_eq!(heard(&mut read_ahead, b"-and", End::Open), ["three-and"], "too long to be buffered");
-        assert_eq!(heard(&mut read_ahead, b"-more\nx", End::Open), ["-more\n"]);
-        assert_eq!(heard(&mut read_ahead, b"", End::Closed), ["x|"]);
-        assert_eq!(heard(&mut read_ahead, b"a\rb\0c\r\n", End::Open), ["a\r", "b\0", "c\r", "\n"]);
+        assert_eq!(messages(&mut read_ahead, b"one\ntw", End::Open), ["one\n"]);
+        assert_eq!(messages(&mut read_ahead, b"o\n\nthree", End::Open), ["two\n", "\n"]);
+        assert_eq!(messages(&mut read_ahead, b"-and", End::Open), ["three-and"], "too long to be buffered");
+        assert_eq!(messages(&mut read_ahead, b"-more\nx", End::Open), ["-more\n"]);
+        assert_eq!(messages(&mut read_ahead, b"", End::Closed), ["x|"]);
+        assert_eq!(messages(&mut read_ahead, b"a\rb\0c\r\n", End::Open), ["a\r", "b\0", "c\r", "\n"]);
     }
 
     #[test]
     fn a_message_is_heard_as_it_is() {
-        assert_eq!(heard(&mut ReadAhead::new(2), b"a\nb", End::Record), ["a\nb|"]);
+        assert_eq!(messages(&mut ReadAhead::new(2), b"a\nb", End::Record), ["a\nb|"]);
     }
 }

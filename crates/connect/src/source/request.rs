@@ -10,7 +10,7 @@ use tenure_core::flow::{
     spec::{Document, Text, fill, leading},
 };
 
-use super::{conversation::Names, secrets::SourceSecrets};
+use super::{conversation::PlaceholderValues, secrets::SourceSecrets};
 use crate::percent;
 
 /// The ASCII characters that are not allowed anywhere in a URL.
@@ -20,14 +20,14 @@ const FORBIDDEN: &AsciiSet =
 /// Fills in the placeholders of a URL. A plain parameter, or any placeholder at the start of the URL, is inserted as
 /// URL syntax. All other values are percent-encoded.
 pub(super) fn uri(document: &Document, url: &str, value: impl Fn(&str) -> Option<String>) -> Result<Uri, InvalidUri> {
-    let within = |name: &str| {
+    let encode_value = |name: &str| {
         let is_part =
             !matches!(name, "position" | "session") && matches!(document.params.get(name), Some(Text::Plain(_)));
         value(name).map(|value| if is_part { value } else { percent::component(&value) })
     };
     let begun = leading(url).and_then(|(name, rest)| Some((value(name)?, rest)));
     let (beginning, rest) = begun.unwrap_or((String::new(), url));
-    let (beginning, rest) = (beginning.split('#').next().unwrap_or_default(), fill(rest, within));
+    let (beginning, rest) = (beginning.split('#').next().unwrap_or_default(), fill(rest, encode_value));
     // If both parts have a query string, join them with `&`.
     let more = rest.strip_prefix('?').filter(|_| beginning.contains('?'));
     encoded(&more.map_or_else(|| format!("{beginning}{rest}"), |more| format!("{beginning}&{more}"))).parse()
@@ -45,7 +45,7 @@ pub(super) fn is_secure(uri: &Uri) -> bool {
 /// Returns the headers with their placeholders and secrets filled in.
 pub(super) fn headers(
     written: &BTreeMap<String, Text>,
-    names: &Names,
+    names: &PlaceholderValues,
     secrets: &SourceSecrets,
 ) -> Result<Vec<(String, String)>, Reason> {
     let header = |(name, value): (&String, &Text)| {

@@ -20,7 +20,7 @@ use super::{Chunk, Ending, Source};
 use crate::{percent, record::Rejected, secret};
 
 /// A prefix of a secret is redacted if it has at least this many bytes.
-const TELLING: usize = 8;
+const MIN_SECRET_PREFIX_BYTES: usize = 8;
 
 /// The values of a source's secrets at the time it was opened.
 #[derive(Clone, Default)]
@@ -70,13 +70,13 @@ impl SourceSecrets {
     }
 
     /// Redacts secrets from a reason. Upstreams may echo what they were sent, and any API user can read reasons.
-    pub(super) fn taken_out_of(&self, reason: Reason) -> Reason {
-        Reason::new(reason.code, self.hidden(reason.detail))
+    pub(super) fn redact_reason(&self, reason: Reason) -> Reason {
+        Reason::new(reason.code, self.redact(reason.detail))
     }
 
     /// Redacts secrets from a rejected record, which may be an error message from the upstream. The record may also be
     /// the only copy of a customer's data, so the host and path of a secret URL are not redacted.
-    pub(crate) fn take_out_of(&self, rejected: &mut Rejected) {
+    pub(crate) fn redact_rejected(&self, rejected: &mut Rejected) {
         let mut raw = Vec::with_capacity(rejected.raw.len());
         for chunk in rejected.raw.utf8_chunks() {
             raw.extend(self.without(chunk.valid().to_owned(), credentials).as_bytes());
@@ -84,11 +84,11 @@ impl SourceSecrets {
         }
         rejected.length = rejected.length - rejected.raw.len() as u64 + raw.len() as u64;
         rejected.raw = raw.into();
-        rejected.error = self.hidden(std::mem::take(&mut rejected.error).into()).into();
+        rejected.error = self.redact(std::mem::take(&mut rejected.error).into()).into();
     }
 
     /// Replaces each secret in `text` with its name in braces.
-    pub(crate) fn hidden(&self, text: String) -> String {
+    pub(crate) fn redact(&self, text: String) -> String {
         self.without(text, |value| [value, ""])
     }
 
@@ -99,12 +99,12 @@ impl SourceSecrets {
             let in_json = serde_json::Value::from(value.as_str()).to_string();
             // An upstream may echo only one component of a URL or of `Bearer KEY`.
             let parts = pieces(value).into_iter().flat_map(|piece| piece.split([' ', '/', '?', '&', '=', ':', '@']));
-            let parts = parts.filter(|part| part.len() >= TELLING);
+            let parts = parts.filter(|part| part.len() >= MIN_SECRET_PREFIX_BYTES);
             for value in [&percent::component(value), &in_json[1..in_json.len() - 1], value] {
                 text = text.replace(value, &format!("{{{name}}}"));
             }
             for part in parts {
-                text = without_beginnings(&text, part, &format!("{{{name}}}"));
+                text = without_prefixes(&text, part, &format!("{{{name}}}"));
             }
             text = without_base64(&text, value, &format!("{{{name}}}"));
         }
@@ -125,9 +125,9 @@ fn credentials(secret: &str) -> [&str; 2] {
 
 /// Replaces the secret and any significant prefix of it. Prefixes matter because long responses are truncated before
 /// they are redacted.
-fn without_beginnings(mut text: &str, secret: &str, by: &str) -> String {
+fn without_prefixes(mut text: &str, secret: &str, by: &str) -> String {
     let mut clean = String::new();
-    while let Some(at) = text.find(&secret[..secret.ceil_char_boundary(TELLING)]) {
+    while let Some(at) = text.find(&secret[..secret.ceil_char_boundary(MIN_SECRET_PREFIX_BYTES)]) {
         let same = text[at..].chars().zip(secret.chars()).take_while(|(one, other)| one == other);
         clean.extend([&text[..at], by]);
         text = &text[at + same.map(|(one, _)| one.len_utf8()).sum::<usize>()..];
@@ -144,8 +144,9 @@ fn without_base64(text: &str, secret: &str, by: &str) -> String {
             .with_decode_padding_mode(DecodePaddingMode::RequireNone),
     );
     // Search for the last long component, because the start of a URL or of `Bearer KEY` is not secret.
-    let key = secret.rsplit([' ', '/', '=']).find(|part| part.len() >= TELLING).unwrap_or(secret).as_bytes();
-    let key = &key[..key.len().min(TELLING)];
+    let key =
+        secret.rsplit([' ', '/', '=']).find(|part| part.len() >= MIN_SECRET_PREFIX_BYTES).unwrap_or(secret).as_bytes();
+    let key = &key[..key.len().min(MIN_SECRET_PREFIX_BYTES)];
     let holds_secret = |run: &str| {
         // Try all four alignments, because other letters may be adjacent to the encoded text.
         (0..4).filter_map(|skipped| run.get(skipped..)).any(|run| {
@@ -171,15 +172,15 @@ struct Guarded {
 
 impl Source for Guarded {
     fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>> {
-        self.source.poll_next(cx, take).map_err(|reason| self.secrets.taken_out_of(reason))
+        self.source.poll_next(cx, take).map_err(|reason| self.secrets.redact_reason(reason))
     }
 
     fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.source.poll_close(cx)
     }
 
-    fn settled(&mut self) {
-        self.source.settled();
+    fn committed(&mut self) {
+        self.source.committed();
     }
 
     fn ending(&self) -> Ending {
@@ -194,8 +195,8 @@ impl Source for Guarded {
         Some(self.secrets.clone())
     }
 
-    fn is_waited_for(&self) -> bool {
-        self.source.is_waited_for()
+    fn needs_polling(&self) -> bool {
+        self.source.needs_polling()
     }
 }
 
@@ -208,8 +209,8 @@ mod tests {
         let value = "wss://h/v1?token=0123456789abcdef".to_owned();
         let secrets =
             SourceSecrets([Known { name: "url".to_owned(), place: Secret::Value(value.clone()), value }].into());
-        let said = secrets.hidden("no /v1?token=0123456789abcdef, no 0123456789a..".to_owned());
-        assert_eq!(said, "no /v1?token={url}, no {url}..");
+        let redacted = secrets.redact("no /v1?token=0123456789abcdef, no 0123456789a..".to_owned());
+        assert_eq!(redacted, "no /v1?token={url}, no {url}..");
     }
 
     #[test]
@@ -219,11 +220,11 @@ mod tests {
             SourceSecrets([Known { name: "pw".to_owned(), place: Secret::Value(value.clone()), value }].into());
         for user in ["a", "ab", "abc"] {
             let header = base64::prelude::BASE64_STANDARD.encode(format!("{user}:hunter2-secret"));
-            let said = secrets.hidden(format!("401 (bad header: Basic {header})"));
-            assert_eq!(said.replace('=', ""), "401 (bad header: Basic {pw})");
+            let redacted = secrets.redact(format!("401 (bad header: Basic {header})"));
+            assert_eq!(redacted.replace('=', ""), "401 (bad header: Basic {pw})");
         }
         let mut rejected = Rejected::new("not JSON", b"ERR \xff bad login: AUTH hunter2-secret");
-        secrets.take_out_of(&mut rejected);
+        secrets.redact_rejected(&mut rejected);
         assert_eq!(rejected, Rejected::new("not JSON", b"ERR \xff bad login: AUTH {pw}"));
     }
 
@@ -233,7 +234,7 @@ mod tests {
         let secrets =
             SourceSecrets([Known { name: "u".to_owned(), place: Secret::Value(value.clone()), value }].into());
         let mut rejected = Rejected::new("x", b"instruments of api.example.com, k3y-0123456789");
-        secrets.take_out_of(&mut rejected);
+        secrets.redact_rejected(&mut rejected);
         assert_eq!(&*rejected.raw, b"instruments of api.example.com, {u}");
     }
 }

@@ -30,12 +30,12 @@ struct SpawnRequest {
 pub(super) async fn spawn(name: &str, mut command: Command) -> Result<Child, Reason> {
     command.kill_on_drop(true).process_group(0);
     prepare(&mut command);
-    let (reply, answer) = oneshot::channel();
+    let (reply, response) = oneshot::channel();
     let order = SpawnRequest { name: name.to_owned(), command, runtime: Handle::current(), reply };
     let gone = || not_started(name, &io::Error::other("the thread that spawns commands has exited"));
     let orders = orders().map_err(|error| not_started(name, &error))?;
     orders.send(order).map_err(|_| gone())?;
-    answer.await.map_err(|_| gone())?
+    response.await.map_err(|_| gone())?
 }
 
 fn not_started(name: &str, error: &io::Error) -> Reason {

@@ -12,14 +12,19 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use super::{
     Chunk, End, Source,
     bytes::poll_read,
-    conversation::{Line, Said, Script, begin},
+    conversation::{DuplexSource, Outgoing, Script, begin},
     dial::dial,
     tls::{Files, Trust},
-    upstreams::Call,
+    upstreams::ConnectionAttempt,
 };
 
 /// Connects, performs the TLS handshake if configured, and runs the `hello` steps.
-pub(super) async fn open(tcp: &Tcp, script: Script, trust: Trust, call: Call) -> Result<Box<dyn Source>, Reason> {
+pub(super) async fn open(
+    tcp: &Tcp,
+    script: Script,
+    trust: Trust,
+    call: ConnectionAttempt,
+) -> Result<Box<dyn Source>, Reason> {
     let stream = dial(&tcp.address).await?;
     if !tcp.tls {
         return begin(Connection { stream, call, close: End::Closed, out: Vec::new() }, script).await;
@@ -31,7 +36,7 @@ pub(super) async fn open(tcp: &Tcp, script: Script, trust: Trust, call: Call) ->
 
 struct Connection<S> {
     stream: S,
-    call: Call,
+    call: ConnectionAttempt,
     /// The meaning of the end of the stream. With TLS it is always a clean end, because reading fails if the peer sent
     /// no `close_notify`.
     close: End,
@@ -42,7 +47,7 @@ struct Connection<S> {
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Source for Connection<S> {
     fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>> {
         if !self.out.is_empty()
-            && let Poll::Ready(Err(reason)) = self.poll_said(cx)
+            && let Poll::Ready(Err(reason)) = self.poll_flush(cx)
         {
             return Poll::Ready(Err(reason));
         }
@@ -50,7 +55,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Source for Connection<S> {
         let close = *close;
         let read = ready!(poll_read(stream, cx, |bytes| {
             if !bytes.is_empty() {
-                call.hears();
+                call.received_data();
             }
             take(Chunk { bytes, end: if bytes.is_empty() { close } else { End::Open } });
             bytes.len()
@@ -61,21 +66,21 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Source for Connection<S> {
         Poll::Ready(match read {
             Ok(0) => Err(Reason::new(Code::SourceClosed, format!("{} closed the connection", self.call.address()))),
             Ok(_) => Ok(()),
-            Err(error) => Err(broke(self.call.address(), &error)),
+            Err(error) => Err(connection_failed(self.call.address(), &error)),
         })
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Line for Connection<S> {
-    fn say(&mut self, said: Said) {
-        if let Said::Text(text) = said {
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> DuplexSource for Connection<S> {
+    fn send(&mut self, outgoing: Outgoing) {
+        if let Outgoing::Text(text) = outgoing {
             self.out.extend_from_slice(text.as_bytes());
         }
     }
 
-    fn poll_said(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Reason>> {
+    fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Reason>> {
         let sent = ready!(poll_send(&mut self.stream, cx, &mut self.out));
-        Poll::Ready(sent.map_err(|error| broke(self.call.address(), &error)))
+        Poll::Ready(sent.map_err(|error| connection_failed(self.call.address(), &error)))
     }
 }
 
@@ -95,7 +100,7 @@ pub(super) fn poll_send<S: AsyncWrite + Unpin>(
     Pin::new(stream).poll_flush(cx)
 }
 
-fn broke(address: &str, error: &io::Error) -> Reason {
+fn connection_failed(address: &str, error: &io::Error) -> Reason {
     let hint = match error.get_ref().and_then(|error| error.downcast_ref()) {
         Some(rustls::Error::AlertReceived(rustls::AlertDescription::CertificateRequired)) => {
             "; the server requires a client certificate: set tls_cert"

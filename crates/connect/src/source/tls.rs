@@ -15,7 +15,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
 use crate::{
-    certificate::{self, Check, Judge},
+    certificate::{self, CertificateVerifier, Check},
     pem,
 };
 
@@ -52,7 +52,7 @@ impl Trust {
         stream: S,
         when_closed: impl FnOnce(),
     ) -> Result<Box<TlsStream<S>>, Reason> {
-        let failed = |error: &dyn fmt::Display| refused(format!("TLS handshake with {address} failed: {error}"));
+        let failed = |error: &dyn fmt::Display| source_failed(format!("TLS handshake with {address} failed: {error}"));
         let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
         let host = host.trim_start_matches('[').trim_end_matches(']');
         let name = ServerName::try_from(host.to_owned()).map_err(|error| failed(&error))?;
@@ -65,7 +65,7 @@ impl Trust {
             if matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset) {
                 when_closed();
             }
-            failed(&certificate::refusal(&error).unwrap_or_else(|| error.to_string()))
+            failed(&certificate::handshake_error_message(&error).unwrap_or_else(|| error.to_string()))
         })
     }
 
@@ -77,7 +77,7 @@ impl Trust {
     async fn config(&self, files: Files) -> Result<Arc<ClientConfig>, Reason> {
         let trust = self.clone();
         let read = tokio::task::spawn_blocking(move || trust.read(files));
-        read.await.unwrap_or_else(|gone| Err(refused(format!("cannot read the TLS certificates: {gone}"))))
+        read.await.unwrap_or_else(|gone| Err(source_failed(format!("cannot read the TLS certificates: {gone}"))))
     }
 
     fn read(&self, files: Files) -> Result<Arc<ClientConfig>, Reason> {
@@ -89,14 +89,15 @@ impl Trust {
         if let Some(same) = known.as_ref().filter(|known| known.changed == changed) {
             return Ok(same.config.clone());
         }
-        let config =
-            Arc::new(client(&files).map_err(|error| refused(format!("cannot set up TLS on this node: {error}")))?);
+        let config = Arc::new(
+            client(&files).map_err(|error| source_failed(format!("cannot set up TLS on this node: {error}")))?,
+        );
         *known = Some(Known { changed, config: config.clone() });
         Ok(config)
     }
 }
 
-fn refused(detail: String) -> Reason {
+fn source_failed(detail: String) -> Reason {
     Reason::new(Code::SourceFailed, detail)
 }
 
@@ -109,7 +110,7 @@ fn client(files: &Files) -> Result<ClientConfig, String> {
     if system.is_empty() && known.is_empty() {
         return Err("no certificate authority is trusted; install ca-certificates, or set tls_ca".to_owned());
     }
-    let judge = Judge::new(Check::IssuerAndName, known, system, &provider, "tls_ca");
+    let judge = CertificateVerifier::new(Check::IssuerAndName, known, system, &provider, "tls_ca");
     let config = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
         .map_err(|error| format!("TLS: {error}"))?

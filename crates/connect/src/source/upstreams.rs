@@ -31,7 +31,7 @@ struct Upstream {
     start: Instant,
     pace: Mutex<Pace>,
     /// The queue of waiting flows. The flow that holds this lock connects next.
-    line: tokio::sync::Mutex<()>,
+    queue: tokio::sync::Mutex<()>,
     waiting: AtomicUsize,
 }
 
@@ -42,22 +42,22 @@ impl Upstreams {
     }
 
     /// Waits until another connection to `host:port` may be opened.
-    pub(super) async fn call(&self, address: &str, flow: &FlowId) -> Call {
+    pub(super) async fn call(&self, address: &str, flow: &FlowId) -> ConnectionAttempt {
         let upstream = self.at(&address.to_ascii_lowercase());
         let begun = upstream.turn(flow).await;
-        Call { upstream, opened: begun, has_heard: false }
+        ConnectionAttempt { upstream, opened: begun, has_data: false }
     }
 
     /// Returns the reason why a new connection to `host:port` is being delayed, if it is.
-    pub(super) fn hurdle(&self, address: &str, flow: &FlowId) -> Option<Reason> {
+    pub(super) fn blocker(&self, address: &str, flow: &FlowId) -> Option<Reason> {
         let upstream = self.known().get(&address.to_ascii_lowercase()).cloned()?;
-        if let Some(wait) = upstream.pace().asked_of(upstream.now(), flow) {
+        if let Some(wait) = upstream.pace().delay_for(upstream.now(), flow) {
             let detail = format!("{address} refused this flow and asked it to wait; retrying in {} s", wait.as_secs());
             return Some(Reason::new(Code::Paced, detail));
         }
         let waiting = upstream.waiting.load(Ordering::Relaxed);
-        let hurdle = upstream.pace().hurdle(upstream.now()).filter(|_| waiting > 0)?;
-        let why = match hurdle {
+        let blocker = upstream.pace().throttle(upstream.now()).filter(|_| waiting > 0)?;
+        let why = match blocker {
             Throttle::Set(limit) => {
                 format!("new connections from this node to {address} are limited to {limit} by its configuration")
             }
@@ -67,7 +67,7 @@ impl Upstreams {
                      while none are refused"
                 )
             }
-            Throttle::Asked(span) => {
+            Throttle::Requested(span) => {
                 format!("{address} asked clients to wait another {} s before connecting", span.as_secs())
             }
         };
@@ -95,7 +95,7 @@ impl Upstreams {
             address: address.into(),
             start: self.start,
             pace: Mutex::new(Pace::new(limit)),
-            line: tokio::sync::Mutex::default(),
+            queue: tokio::sync::Mutex::default(),
             waiting: AtomicUsize::new(0),
         });
         known.insert(address.to_owned(), Arc::clone(&upstream));
@@ -113,12 +113,12 @@ impl Upstream {
     }
 
     async fn turn(&self, flow: &FlowId) -> Moment {
-        let asked = self.pace().asked_of(self.now(), flow);
-        if let Some(wait) = asked {
+        let requested_delay = self.pace().delay_for(self.now(), flow);
+        if let Some(wait) = requested_delay {
             sleep(wait).await;
         }
-        let _waits = Waits::on(&self.waiting);
-        let _next = self.line.lock().await;
+        let _waits = WaitGuard::on(&self.waiting);
+        let _next = self.queue.lock().await;
         loop {
             let now = self.now();
             let opened = self.pace().open(now);
@@ -131,16 +131,16 @@ impl Upstream {
 }
 
 /// A guard that counts one waiting flow. The count is decremented even if the wait is cancelled.
-struct Waits<'w>(&'w AtomicUsize);
+struct WaitGuard<'w>(&'w AtomicUsize);
 
-impl Waits<'_> {
-    fn on(waiting: &AtomicUsize) -> Waits<'_> {
+impl WaitGuard<'_> {
+    fn on(waiting: &AtomicUsize) -> WaitGuard<'_> {
         waiting.fetch_add(1, Ordering::Relaxed);
-        Waits(waiting)
+        WaitGuard(waiting)
     }
 }
 
-impl Drop for Waits<'_> {
+impl Drop for WaitGuard<'_> {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::Relaxed);
     }
@@ -148,22 +148,22 @@ impl Drop for Waits<'_> {
 
 /// Tracks one connection attempt and reports its outcome to the upstream's pacing. Created before the connection is
 /// opened.
-pub(super) struct Call {
+pub(super) struct ConnectionAttempt {
     upstream: Arc<Upstream>,
     opened: Moment,
     /// True once any data has been received.
-    has_heard: bool,
+    has_data: bool,
 }
 
-impl Call {
+impl ConnectionAttempt {
     /// Returns the upstream's `host:port`.
     pub(super) fn address(&self) -> &str {
         &self.upstream.address
     }
 
     /// Records that data was received.
-    pub(super) fn hears(&mut self) {
-        self.has_heard = true;
+    pub(super) fn received_data(&mut self) {
+        self.has_data = true;
     }
 
     /// Records that the upstream refused the connection as overloaded, and asked clients to wait for `wait`.
@@ -172,7 +172,7 @@ impl Call {
     }
 
     /// Like `was_refused`, for a rate limit (429) that may apply to this flow only.
-    pub(super) fn had_too_many_of(&self, flow: &FlowId, wait: Duration) {
+    pub(super) fn was_rate_limited(&self, flow: &FlowId, wait: Duration) {
         self.upstream.pace().refused_one(self.upstream.now(), flow, wait);
     }
 
@@ -184,7 +184,7 @@ impl Call {
 
     /// Records that the upstream closed the connection without giving a reason.
     pub(super) fn was_closed(&self) {
-        self.upstream.pace().closed((!self.has_heard).then_some(self.opened), self.upstream.now());
+        self.upstream.pace().closed((!self.has_data).then_some(self.opened), self.upstream.now());
     }
 
     /// Records that the upstream closed the connection for its own reasons, such as a shutdown.
@@ -204,12 +204,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn what_one_customer_is_refused_others_get_after_a_minute() {
         let upstreams = Upstreams::new(BTreeMap::new());
-        upstreams.call("h:1", &flow("bad")).await.had_too_many_of(&flow("bad"), Duration::from_secs(3600));
+        upstreams.call("h:1", &flow("bad")).await.was_rate_limited(&flow("bad"), Duration::from_secs(3600));
         let start = Instant::now();
         upstreams.call("h:1", &flow("good")).await;
         assert_eq!(start.elapsed().as_secs(), 60);
-        let told = upstreams.hurdle("h:1", &flow("bad")).unwrap().detail;
-        assert_eq!(told, "h:1 refused this flow and asked it to wait; retrying in 3540 s");
+        let detail = upstreams.blocker("h:1", &flow("bad")).unwrap().detail;
+        assert_eq!(detail, "h:1 refused this flow and asked it to wait; retrying in 3540 s");
         upstreams.call("h:1", &flow("bad")).await;
         assert_eq!(start.elapsed().as_secs(), 3600);
     }
@@ -218,22 +218,22 @@ mod tests {
     async fn who_waits_is_told_why_and_who_gives_up_holds_up_nobody() {
         let limits = [("Feed.example".to_owned(), "1/m".parse().unwrap())];
         let upstreams = Upstreams::new(limits.into());
-        assert!(upstreams.hurdle("feed.example:443", &flow("f")).is_none());
+        assert!(upstreams.blocker("feed.example:443", &flow("f")).is_none());
         let _first = upstreams.call("feed.example:443", &flow("f")).await;
         let f = flow("f");
         let gives_up = tokio::time::timeout(Duration::from_secs(10), upstreams.call("FEED.example:443", &f));
-        let told = async {
+        let detail = async {
             sleep(Duration::from_secs(1)).await;
-            upstreams.hurdle("feed.example:443", &flow("f")).unwrap().detail
+            upstreams.blocker("feed.example:443", &flow("f")).unwrap().detail
         };
-        let (gave_up, told) = tokio::join!(gives_up, told);
+        let (gave_up, detail) = tokio::join!(gives_up, detail);
         assert!(gave_up.is_err());
         assert_eq!(
-            told,
+            detail,
             "new connections from this node to feed.example:443 are limited to 1/1m by its configuration; \
              flows waiting on this node: 1"
         );
-        assert!(upstreams.hurdle("feed.example:443", &flow("f")).is_none(), "no flow is waiting any more");
+        assert!(upstreams.blocker("feed.example:443", &flow("f")).is_none(), "no flow is waiting any more");
         let other_port = upstreams.call("feed.example:80", &f);
         tokio::time::timeout(Duration::from_secs(1), other_port).await.ok().unwrap();
         let start = Instant::now();
@@ -246,15 +246,15 @@ mod tests {
         let upstreams = Upstreams::new(BTreeMap::new());
         for _ in 0..5 {
             let mut call = upstreams.call("h:1", &flow("f")).await;
-            call.hears();
+            call.received_data();
             call.was_closed();
         }
-        let learned = || upstreams.known()["h:1"].pace().hurdle(Moment(1));
+        let learned = || upstreams.known()["h:1"].pace().throttle(Moment(1));
         assert_eq!(learned(), None);
         sleep(Duration::from_secs(1)).await;
         for _ in 0..3 {
             let mut call = upstreams.call("h:1", &flow("f")).await;
-            call.hears();
+            call.received_data();
             call.was_rejected();
         }
         assert!(learned().is_some());

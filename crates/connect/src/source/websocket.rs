@@ -13,7 +13,7 @@ use tenure_core::{
     flow::{
         Reason,
         reason::Code,
-        spec::{Document, MESSAGE_MAX_DEFAULT, Subprotocols, WebSocket, fill},
+        spec::{DEFAULT_MAX_MESSAGE_BYTES, Document, Subprotocols, WebSocket, fill},
     },
     id::FlowId,
 };
@@ -30,24 +30,24 @@ use tokio_tungstenite::{
 
 use super::{
     Chunk, End, Source,
-    conversation::{Line, Names, Said, Script, begin},
+    conversation::{DuplexSource, Outgoing, PlaceholderValues, Script, begin},
     dial::dial,
     frame_limit::FrameLimit,
-    handshake::{Request, shake},
+    handshake::{Request, perform},
     request::{address, headers, is_secure, shown, uri},
     secrets::SourceSecrets,
     tls::{Files, Trust},
-    upstreams::Call,
+    upstreams::ConnectionAttempt,
 };
-use crate::http::{AGENT, basic};
+use crate::http::{DEFAULT_USER_AGENT, basic_auth};
 
 /// Delay before reconnecting to a server that reported a restart or overload (close code 1012 or 1013).
-const PAUSE: Duration = Duration::from_secs(5);
+const RESTART_DELAY: Duration = Duration::from_secs(5);
 /// Size of each connection's read buffer, in bytes. It is small because a node has many feeds and most are idle.
-const READ_BUFFER: usize = 4 * 1024;
+const READ_BUFFER_BYTES: usize = 4 * 1024;
 
 /// The address and request parameters of a WebSocket, with all placeholders filled in.
-pub(super) struct Invitation {
+pub(super) struct WebSocketTarget {
     uri: Uri,
     /// The server's address as `host:port`.
     pub(super) address: String,
@@ -62,13 +62,13 @@ pub(super) struct Invitation {
     is_finite: bool,
 }
 
-impl Invitation {
+impl WebSocketTarget {
     pub(super) fn new(
         document: &Document,
         ws: &WebSocket,
-        names: &Names,
+        names: &PlaceholderValues,
         secrets: &SourceSecrets,
-    ) -> Result<Invitation, Reason> {
+    ) -> Result<WebSocketTarget, Reason> {
         let failed = |detail: &dyn std::fmt::Display| {
             Reason::new(Code::SourceFailed, format!("invalid WebSocket URL: {detail}"))
         };
@@ -78,7 +78,8 @@ impl Invitation {
         }
         let address = address(&uri).ok_or_else(|| failed(&"it has no host"))?;
         let mut headers = headers(&ws.headers, names, secrets)?;
-        for (name, value) in [("User-Agent", Some(AGENT.to_owned())), ("Authorization", basic(&uri))] {
+        for (name, value) in [("User-Agent", Some(DEFAULT_USER_AGENT.to_owned())), ("Authorization", basic_auth(&uri))]
+        {
             if !headers.iter().any(|(given, _)| given.eq_ignore_ascii_case(name)) {
                 headers.extend(value.map(|value| (name.to_owned(), value)));
             }
@@ -89,7 +90,7 @@ impl Invitation {
             let detail = "a parameter in `subprotocol` contains a space, a comma or a non-ASCII character";
             return Err(Reason::new(Code::SourceFailed, detail));
         }
-        Ok(Invitation {
+        Ok(WebSocketTarget {
             uri,
             address,
             place: shown(&ws.url).into(),
@@ -98,7 +99,7 @@ impl Invitation {
             flow: document.id.clone(),
             files: Files { ca: ws.tls_ca.clone(), certificate: ws.tls_cert.clone(), key: ws.tls_key.clone() },
             // A message may contain many lines, so it may be larger than one record.
-            max_message: document.codec.max_record().max(MESSAGE_MAX_DEFAULT),
+            max_message: document.codec.max_record().max(DEFAULT_MAX_MESSAGE_BYTES),
             is_finite: document.source.finite,
         })
     }
@@ -106,53 +107,55 @@ impl Invitation {
 
 /// Connects, performs the WebSocket handshake, and runs the `hello` steps.
 pub(super) async fn open(
-    invitation: Invitation,
+    target: WebSocketTarget,
     script: Script,
     trust: Trust,
-    call: Call,
+    call: ConnectionAttempt,
 ) -> Result<Box<dyn Source>, Reason> {
-    let Invitation { uri, address, files, .. } = &invitation;
+    let WebSocketTarget { uri, address, files, .. } = &target;
     let stream = dial(address).await?;
     if is_secure(uri) {
         let stream = trust.encrypt(files.clone(), address, stream, || call.was_closed()).await?;
-        greet(stream, &invitation, script, call).await
+        greet(stream, &target, script, call).await
     } else {
-        greet(stream, &invitation, script, call).await
+        greet(stream, &target, script, call).await
     }
 }
 
-async fn greet<S>(mut stream: S, invitation: &Invitation, script: Script, call: Call) -> Result<Box<dyn Source>, Reason>
+async fn greet<S>(
+    mut stream: S,
+    target: &WebSocketTarget,
+    script: Script,
+    call: ConnectionAttempt,
+) -> Result<Box<dyn Source>, Reason>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let Invitation { uri, place, headers, subprotocols, flow, max_message, .. } = invitation;
+    let WebSocketTarget { uri, place, headers, subprotocols, flow, max_message, .. } = target;
     let host = uri.authority().map_or("", |authority| authority.as_str());
     let host = host.rsplit_once('@').map_or(host, |(_, host)| host);
     let path = uri.path_and_query().map_or("/", |path| path.as_str());
     let path = if path.starts_with('/') { path.to_owned() } else { format!("/{path}") };
     let request = Request { host, path: &path, subprotocols, flow, headers };
-    let came = shake(&mut stream, place, request, &call).await?;
+    let received = perform(&mut stream, place, request, &call).await?;
     let longest = *max_message as usize;
     let config = WebSocketConfig::default()
-        .read_buffer_size(READ_BUFFER)
+        .read_buffer_size(READ_BUFFER_BYTES)
         .write_buffer_size(0)
         .max_message_size(Some(longest))
         .max_frame_size(Some(longest));
-    let stream = FrameLimit::new(stream, &came, longest).map_err(|error| {
+    let stream = FrameLimit::new(stream, &received, longest).map_err(|error| {
         Reason::new(Code::SourceFailed, format!("the WebSocket connection to {place} failed: {error}"))
     })?;
     let socket = WebSocketStream::from_raw_socket(stream, Role::Client, Some(config)).await;
-    begin(
-        Socket { socket, place: Arc::clone(place), call, is_finite: invitation.is_finite, out: VecDeque::new() },
-        script,
-    )
-    .await
+    begin(Socket { socket, place: Arc::clone(place), call, is_finite: target.is_finite, out: VecDeque::new() }, script)
+        .await
 }
 
 struct Socket<S> {
     socket: WebSocketStream<FrameLimit<S>>,
     place: Arc<str>,
-    call: Call,
+    call: ConnectionAttempt,
     is_finite: bool,
     /// Messages queued for sending.
     out: VecDeque<Message>,
@@ -161,7 +164,7 @@ struct Socket<S> {
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Source for Socket<S> {
     fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>> {
         if !self.out.is_empty()
-            && let Poll::Ready(Err(reason)) = self.poll_said(cx)
+            && let Poll::Ready(Err(reason)) = self.poll_flush(cx)
         {
             return Poll::Ready(Err(reason));
         }
@@ -174,48 +177,48 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Source for Socket<S> {
             }
             Some(Ok(message)) => {
                 if let Message::Text(_) | Message::Binary(_) = message {
-                    self.call.hears();
+                    self.call.received_data();
                     let end = self.socket.get_mut().delivered().map_or(End::Record, End::Oversized);
                     take(Chunk { bytes: &message.into_data(), end });
                 }
                 // The WebSocket library replies to pings itself. The pong is sent on the next poll.
                 Ok(())
             }
-            Some(Err(error)) => Err(self.broke(&error)),
+            Some(Err(error)) => Err(self.connection_failed(&error)),
             None => Err(self.closed(None)),
         })
     }
 
     fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         // Send a close frame, or the server sees a broken connection. Do not wait for its reply.
-        let _said = Pin::new(&mut self.socket).poll_close(cx);
+        let _sent = Pin::new(&mut self.socket).poll_close(cx);
         Poll::Ready(())
     }
 
-    fn is_waited_for(&self) -> bool {
+    fn needs_polling(&self) -> bool {
         true
     }
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Line for Socket<S> {
-    fn say(&mut self, said: Said) {
-        self.out.push_back(match said {
-            Said::Text(text) => Message::text(text),
-            Said::Ping => Message::Ping(Default::default()),
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> DuplexSource for Socket<S> {
+    fn send(&mut self, outgoing: Outgoing) {
+        self.out.push_back(match outgoing {
+            Outgoing::Text(text) => Message::text(text),
+            Outgoing::Ping => Message::Ping(Default::default()),
         });
     }
 
-    fn poll_said(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Reason>> {
+    fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Reason>> {
         let mut socket = Pin::new(&mut self.socket);
         while !self.out.is_empty() {
             let sent = ready!(socket.as_mut().poll_ready(cx))
                 .and_then(|()| self.out.pop_front().map_or(Ok(()), |message| socket.as_mut().start_send(message)));
             if let Err(error) = sent {
-                return Poll::Ready(Err(self.broke(&error)));
+                return Poll::Ready(Err(self.connection_failed(&error)));
             }
         }
         let flushed = ready!(socket.poll_flush(cx));
-        Poll::Ready(flushed.map_err(|error| self.broke(&error)))
+        Poll::Ready(flushed.map_err(|error| self.connection_failed(&error)))
     }
 }
 
@@ -223,7 +226,7 @@ impl<S> Socket<S> {
     fn closed(&self, frame: Option<CloseFrame>) -> Reason {
         match frame.as_ref().map(|frame| frame.code) {
             Some(CloseCode::Normal) if self.is_finite => return Reason::new(Code::SourceEnded, "the feed has ended"),
-            Some(CloseCode::Restart | CloseCode::Again) => self.call.was_refused(PAUSE),
+            Some(CloseCode::Restart | CloseCode::Again) => self.call.was_refused(RESTART_DELAY),
             Some(CloseCode::Policy) => self.call.was_rejected(),
             // A server that is going away closes all connections, even new ones, so this is not a refusal.
             Some(CloseCode::Away) => self.call.was_lost(),
@@ -233,7 +236,7 @@ impl<S> Socket<S> {
         Reason::new(Code::SourceClosed, format!("{} closed the WebSocket{why}", self.place))
     }
 
-    fn broke(&self, error: &Error) -> Reason {
+    fn connection_failed(&self, error: &Error) -> Reason {
         let code = match error {
             // These errors occur when a server is killed or a load balancer drops the connection.
             Error::Protocol(ProtocolError::ResetWithoutClosingHandshake)

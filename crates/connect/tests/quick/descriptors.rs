@@ -12,7 +12,7 @@ use tenure_core::flow::{Document, Reason, reason::Code};
 use tenure_testbed::this_binary;
 use tokio::runtime::Builder;
 
-const LIMIT: u64 = 120;
+const MAX_OPEN_FILES: u64 = 120;
 
 #[test]
 fn flows_leave_the_last_descriptors_to_others_and_start_again_when_there_is_room() {
@@ -23,7 +23,7 @@ fn flows_leave_the_last_descriptors_to_others_and_start_again_when_there_is_room
 
 async fn run_out_of_descriptors() {
     let maximum = getrlimit(Resource::Nofile).maximum;
-    setrlimit(Resource::Nofile, Rlimit { current: Some(LIMIT), maximum }).unwrap();
+    setrlimit(Resource::Nofile, Rlimit { current: Some(MAX_OPEN_FILES), maximum }).unwrap();
     let listener = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = listener.local_addr().unwrap();
     let sources = Sources::new(ExecList::new([("feed".to_owned(), vec!["true".to_owned()])]));
@@ -41,7 +41,7 @@ async fn run_out_of_descriptors() {
             Ok(source) => running.push(source),
             Err(reason) => break reason,
         }
-        assert!(running.len() < LIMIT as usize, "no open was refused");
+        assert!(running.len() < MAX_OPEN_FILES as usize, "no open was refused");
     };
     assert_eq!(refused.code, Code::Paced);
     for word in ["120 open files", "ulimit -n", "LimitNOFILE="] {
@@ -51,10 +51,10 @@ async fn run_out_of_descriptors() {
     assert_eq!(sources.room(), Err(refused));
 
     let others: Vec<File> = std::iter::from_fn(|| File::open("/dev/null").ok()).collect();
-    assert_eq!(others.len() as u64, LIMIT / 4, "a quarter of a small limit is reserved");
+    assert_eq!(others.len() as u64, MAX_OPEN_FILES / 4, "a quarter of a small limit is reserved");
     assert!(sources.room().is_err(), "there is no room when no file can be opened at all");
-    let calls = others.iter().filter(descriptors::may_keep).count() as u64;
-    assert_eq!(calls, LIMIT / 8, "incoming connections may only use half of the reserve");
+    let connections = others.iter().filter(descriptors::may_keep).count() as u64;
+    assert_eq!(connections, MAX_OPEN_FILES / 8, "incoming connections may only use half of the reserve");
     drop(others);
 
     running.pop();

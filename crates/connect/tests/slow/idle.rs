@@ -54,7 +54,7 @@ fn an_idle_tcp_feed_costs_less_than_two_and_a_half_kibibytes() {
 }
 
 async fn measure_idle_feeds() {
-    const WARM: usize = 200;
+    const WARM_UP_FEEDS: usize = 200;
     const FEEDS: usize = 3000;
     // Each feed takes two descriptors, and many shells allow only 1,024 by default.
     tenure_connect::descriptors::raise_limit();
@@ -62,7 +62,7 @@ async fn measure_idle_feeds() {
     let address = listener.local_addr().unwrap();
     let kept = std::thread::spawn(move || {
         // Keep the server ends of the connections open. They only use kernel memory.
-        listener.incoming().take(WARM + FEEDS).map(Result::unwrap).collect::<Vec<_>>()
+        listener.incoming().take(WARM_UP_FEEDS + FEEDS).map(Result::unwrap).collect::<Vec<_>>()
     });
     let (sink, opener, world) = (Arc::new(Unused), Arc::new(Sources::new(ExecList::default())), world());
     let node = MemoryBudget::default();
@@ -71,12 +71,12 @@ async fn measure_idle_feeds() {
         r#"{{"id": "f", "source": {{"tcp": {{"address": "{address}"}}}}, "codec": {{"ndjson": {{"position": "/seq"}}}},
              "sink": {{"sqlite": {{"path": "x", "table": "t", "columns": {{"seq": "/seq"}}}}}}}}"#
     ));
-    let stop_all: Vec<StopSignal> = (0..WARM + FEEDS).map(|_| StopSignal::new()).collect();
-    let mut tasks = Vec::with_capacity(WARM + FEEDS);
-    let mut gauges = Vec::with_capacity(WARM + FEEDS);
+    let stop_all: Vec<StopSignal> = (0..WARM_UP_FEEDS + FEEDS).map(|_| StopSignal::new()).collect();
+    let mut tasks = Vec::with_capacity(WARM_UP_FEEDS + FEEDS);
+    let mut gauges = Vec::with_capacity(WARM_UP_FEEDS + FEEDS);
     let mut before = 0;
     for (at, stop) in stop_all.iter().enumerate() {
-        if at == WARM {
+        if at == WARM_UP_FEEDS {
             running(&gauges).await;
             before = resident();
         }

@@ -6,7 +6,9 @@ use serde_json::{Value, json};
 use tenure_connect::sink::{ClaimError, FlowSink};
 use tenure_core::{flow::reason::Code, grant::Grant, token::Token};
 
-use super::sinks::{Database, at, claimed, document, fenced, grant, open, rows, settled, sinks, spec, token_in, write};
+use super::sinks::{
+    Database, at, claimed, committed, document, fenced, grant, open, rows, sinks, spec, token_in, write,
+};
 
 /// Defines a module `fence` with one test for each guarantee below. The expression must create an empty database for
 /// each test.
@@ -40,8 +42,8 @@ pub(crate) async fn rows_and_position_land_together_and_the_next_claim_reads_the
     let sinks = sinks("a/1");
     let (sink, g) = (database.handle(&sinks, "f"), grant("f", 1, 1));
     assert_eq!(sink.claim(&g).await, claimed(0, None));
-    assert_eq!(write(&sink, &g, 1, at(r"p'1\", rows(0..3))).await, settled(3, 0));
-    assert_eq!(write(&sink, &g, 2, rows(3..4)).await, settled(1, 0));
+    assert_eq!(write(&sink, &g, 1, at(r"p'1\", rows(0..3))).await, committed(3, 0));
+    assert_eq!(write(&sink, &g, 2, rows(3..4)).await, committed(1, 0));
     assert_eq!(sink.claim(&g).await, claimed(2, Some(r"p'1\")), "claiming again changes nothing");
     assert_eq!(database.numbers(), [0, 1, 2, 3]);
     let restarted = Grant { origin: 5, ..grant("f", 2, 1) };
@@ -54,13 +56,13 @@ pub(crate) async fn a_stale_token_and_a_stale_sequence_write_nothing(database: &
     let (old, new) = (database.handle(&one, "f"), database.handle(&two, "f"));
     let (g1, g2) = (grant("f", 1, 1), grant("f", 2, 2));
     old.claim(&g1).await.unwrap();
-    assert_eq!(write(&old, &g1, 1, rows(0..1)).await, settled(1, 0));
+    assert_eq!(write(&old, &g1, 1, rows(0..1)).await, committed(1, 0));
     assert_eq!(new.claim(&g2).await, claimed(1, None));
     assert_eq!(write(&old, &g1, 2, rows(1..2)).await, fenced(2));
     assert_eq!(old.claim(&g1).await, Err(ClaimError::Higher(Token::first(1, 2))));
     let clone = grant("f", 2, 3);
     assert_eq!(old.claim(&clone).await, Err(ClaimError::Higher(Token::first(1, 2))), "same token, other holder");
-    assert_eq!(write(&new, &g2, 2, rows(2..3)).await, settled(1, 0));
+    assert_eq!(write(&new, &g2, 2, rows(2..3)).await, committed(1, 0));
     assert_eq!(write(&new, &g2, 2, rows(3..4)).await, fenced(2), "same token, stale sequence");
     assert_eq!(database.numbers(), [0, 2]);
 }
@@ -93,11 +95,11 @@ pub(crate) async fn a_fence_keeps_what_the_next_claim_goes_on_from(database: &dy
     let sinks = sinks("a/1");
     let (sink, g) = (database.handle(&sinks, "f"), grant("f", 1, 1));
     sink.claim(&g).await.unwrap();
-    assert_eq!(write(&sink, &g, 1, at("p", rows(0..1))).await, settled(1, 0));
+    assert_eq!(write(&sink, &g, 1, at("p", rows(0..1))).await, committed(1, 0));
     assert_eq!(sink.fence(&grant("f", 2, 2)).await, Ok(()));
     let next = grant("f", 3, 3);
     assert_eq!(sink.claim(&next).await, claimed(1, Some("p")));
-    assert_eq!(write(&sink, &next, 2, rows(1..2)).await, settled(1, 0));
+    assert_eq!(write(&sink, &next, 2, rows(1..2)).await, committed(1, 0));
     assert_eq!(database.numbers(), [0, 1]);
 }
 
@@ -118,7 +120,7 @@ pub(crate) async fn a_table_that_does_not_fit_keeps_no_flow_from_being_fenced_of
     let sinks = sinks("a/1");
     let (old, g1, g2) = (database.handle(&sinks, "f"), grant("f", 1, 1), grant("f", 2, 2));
     old.claim(&g1).await.unwrap();
-    assert_eq!(write(&old, &g1, 1, rows(0..1)).await, settled(1, 0));
+    assert_eq!(write(&old, &g1, 1, rows(0..1)).await, committed(1, 0));
     let changed = open(&sinks, &spec("f", database.unfit()));
     let Err(ClaimError::Failed(reason)) = changed.claim(&g2).await else { panic!() };
     assert_eq!(reason.code, Code::SinkRefuses);
@@ -138,10 +140,10 @@ pub(crate) async fn a_position_counts_for_the_rows_that_it_is_about_and_for_no_o
     let (t, u) = (handle("t", by("/n")), handle("u", by("/n")));
     let claim = async |sink: &Arc<dyn FlowSink>, epoch| sink.claim(&grant("f", epoch, 1)).await;
     assert_eq!(claim(&t, 1).await, claimed(0, None));
-    assert_eq!(write(&t, &grant("f", 1, 1), 1, at("1000", rows(0..1))).await, settled(1, 0));
+    assert_eq!(write(&t, &grant("f", 1, 1), 1, at("1000", rows(0..1))).await, committed(1, 0));
 
     assert_eq!(claim(&u, 2).await, claimed(1, None), "nothing is in this table yet");
-    assert_eq!(write(&u, &grant("f", 2, 1), 2, at("7", rows(0..1))).await, settled(1, 0));
+    assert_eq!(write(&u, &grant("f", 2, 1), 2, at("7", rows(0..1))).await, committed(1, 0));
     assert_eq!(t.fence(&grant("f", 3, 1)).await, Ok(()), "raising the fence alone does not depend on the table");
     assert_eq!(claim(&u, 4).await, claimed(2, Some("7")));
     let ordered = json!({"ndjson": {"position": {"at": "/n", "order": "increasing"}}});

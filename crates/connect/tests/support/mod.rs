@@ -22,13 +22,13 @@ use tenure_core::{
 
 /// Timeout for every wait in these tests. It is far longer than anything should take, so reaching it means that the
 /// test has failed.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A `World` that uses the system's monotonic clock and Tokio's timers.
 #[derive(Debug)]
-pub(crate) struct Real(Instant);
+pub(crate) struct RealWorld(Instant);
 
-impl World for Real {
+impl World for RealWorld {
     fn now(&self) -> Moment {
         Moment(1 + self.0.elapsed().as_millis() as u64)
     }
@@ -43,9 +43,9 @@ impl World for Real {
 }
 
 /// Returns a real `World`. All of them in this process share the same start time.
-pub(crate) fn world() -> Arc<Real> {
+pub(crate) fn world() -> Arc<RealWorld> {
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);
-    Arc::new(Real(*START))
+    Arc::new(RealWorld(*START))
 }
 
 /// Parses and validates a flow from a JSON document.
@@ -69,7 +69,7 @@ pub(crate) fn grant(on_lease_loss: OnLeaseLoss, epoch: u64) -> Grant {
 pub(crate) async fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     let start = Instant::now();
     while !holds() {
-        assert!(start.elapsed() < PATIENCE, "timed out waiting for: {what}");
+        assert!(start.elapsed() < TIMEOUT, "timed out waiting for: {what}");
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }

@@ -64,8 +64,8 @@ pub(crate) async fn write(sink: &Arc<dyn FlowSink>, grant: &Grant, seq: u64, bat
     sink.write(grant.permit(Moment(0)).unwrap(), seq, batch).await
 }
 
-pub(crate) fn settled(rows: u64, rejected: u64) -> Written {
-    Written::Settled { rows, rejected }
+pub(crate) fn committed(rows: u64, rejected: u64) -> Written {
+    Written::Committed { rows, rejected }
 }
 
 pub(crate) fn fenced(epoch: u64) -> Written {
@@ -144,6 +144,6 @@ pub(crate) async fn first_claims(database: &impl Database, sinks: &Sinks, flows:
 /// Reads the fencing token of the flow `f` from the sink.
 pub(crate) async fn token_in(database: &dyn Database, sinks: &Sinks) -> Option<Token> {
     let id = FlowId::new("f").unwrap();
-    let mut looked = sinks.look(vec![(id.clone(), spec("f", database.sink(json!({}))))]).await;
-    looked.remove(&id).unwrap().unwrap()
+    let mut fences = sinks.read_fences(vec![(id.clone(), spec("f", database.sink(json!({}))))]).await;
+    fences.remove(&id).unwrap().unwrap()
 }

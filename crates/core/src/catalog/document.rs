@@ -12,7 +12,7 @@ use crate::{
 };
 
 /// Minimum interval between two reads.
-pub(super) const EVERY_MIN: Span = Span(Duration::from_secs(1));
+pub(super) const MIN_READ_INTERVAL: Span = Span(Duration::from_secs(1));
 
 /// A catalog: a list of feeds that Tenure reads from an external system, and a template that turns each row of the list
 /// into a flow.
@@ -252,8 +252,8 @@ impl CatalogDocument {
     pub fn problems(&self) -> Vec<SpecProblem> {
         let mut all = Vec::new();
         let mut add = |path: &str, message: String| all.push(SpecProblem { path: path.to_owned(), message });
-        if self.every.0 < EVERY_MIN.0 {
-            add("every", format!("{} is too short; the interval must be at least {EVERY_MIN}", self.every));
+        if self.every.0 < MIN_READ_INTERVAL.0 {
+            add("every", format!("{} is too short; the interval must be at least {MIN_READ_INTERVAL}", self.every));
         }
         let pointers = match &self.from {
             RowSource::Http(HttpRows { url, items, item, .. }) => {

@@ -50,7 +50,7 @@ pub struct Listing {
     pub(super) good: BTreeMap<FlowId, Box<Document>>,
     pub(super) bad: Vec<BadRow>,
     /// The IDs of the bad rows.
-    pub(super) spoiled: BTreeSet<FlowId>,
+    pub(super) bad_ids: BTreeSet<FlowId>,
     /// The flows whose IDs match an invalid row ID after trimming and lower-casing. They do not count as missing.
     pub(super) resembled: BTreeSet<FlowId>,
     formers: Vec<FormerReading>,
@@ -69,7 +69,7 @@ impl Listing {
         };
         if let Some(id) = &bad.flow {
             self.bad.extend(self.good.remove(id).map(|_| twice(id)));
-            self.spoiled.insert(id.clone());
+            self.bad_ids.insert(id.clone());
         }
         self.resembled.extend(bad.invalid_id.as_deref().and_then(|id| FlowId::new(id).ok()));
         self.bad.push(bad);
@@ -107,7 +107,7 @@ impl Listing {
             }
             kept.push(document.id.clone());
             if is_bad_now || current.is_some_and(|id| self.good.remove(&id).is_none()) {
-                self.spoiled.insert(document.id);
+                self.bad_ids.insert(document.id);
             } else {
                 self.good.insert(document.id.clone(), document);
             }
@@ -124,6 +124,6 @@ impl Listing {
 
     /// True if any row, good or bad, has this flow's ID.
     pub(super) fn has(&self, id: &FlowId) -> bool {
-        self.good.contains_key(id) || self.spoiled.contains(id)
+        self.good.contains_key(id) || self.bad_ids.contains(id)
     }
 }

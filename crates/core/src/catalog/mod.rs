@@ -34,4 +34,4 @@ pub use template::TemplateValue;
 pub use waves::Activity;
 
 /// Up to this many bad rows, removals or failures are always tolerated, however short the list is.
-const FEW: usize = 3;
+const MIN_TOLERATED: usize = 3;

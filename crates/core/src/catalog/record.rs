@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use super::{CatalogDocument, ChangedFields};
 use crate::{
     id::{CatalogName, FlowId, Revision},
-    moment::Dice,
+    moment::Rng,
 };
 
 /// The stored definition of a catalog.
@@ -42,7 +42,7 @@ pub struct CatalogSync {
     pub wave: Option<Wave>,
     /// A counter that is incremented whenever a user requests a read.
     #[serde(rename = "asked")]
-    pub asked: u64,
+    pub reads_requested: u64,
     /// Earlier waves that failed, oldest first. Each holds back the changes that touch one of its fields.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub parked: Vec<Wave>,
@@ -79,7 +79,7 @@ pub struct ListDigest(u32);
 impl ListDigest {
     /// Computes the digest of the given flows. Their order does not matter.
     pub fn of<'a>(flows: impl IntoIterator<Item = &'a FlowId>) -> ListDigest {
-        let hash = |id: &FlowId| Dice::from_seed(1).fork(id.as_str()).roll() as u32;
+        let hash = |id: &FlowId| Rng::from_seed(1).fork(id.as_str()).next_u64() as u32;
         ListDigest(flows.into_iter().map(hash).fold(0, u32::wrapping_add))
     }
 }

@@ -2,18 +2,18 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{BadRow, CatalogSync, FEW, HeldFlows, ListDigest, RemovalPolicy, Survey};
+use super::{BadRow, CatalogSync, HeldFlows, ListDigest, MIN_TOLERATED, RemovalPolicy, Survey};
 use crate::{id::FlowId, moment::Moment};
 
 /// Number of consecutive complete reads in which a row must be missing. One is not enough, because a scan is not a
 /// snapshot and a source may be empty just after it starts.
-const READS: u32 = 3;
+const MIN_MISSING_READS: u32 = 3;
 /// The length of one bucket of the removal count, measured on the reader's monotonic clock.
-pub(super) const HOUR: Duration = Duration::from_secs(3600);
+pub(super) const BUCKET_PERIOD: Duration = Duration::from_secs(3600);
 /// The number of hourly buckets kept: the current one and a full day.
-const HOURS: usize = 25;
+const MAX_BUCKETS: usize = 25;
 /// Another catalog may take a flow over once its row has been missing in this many consecutive reads.
-const HAND_OVER_READS: u32 = 2;
+const MIN_HANDOVER_READS: u32 = 2;
 
 /// Tracks the flows whose rows are missing. A new reader starts counting from zero, which can only delay removals.
 #[derive(Debug, Default)]
@@ -54,7 +54,7 @@ impl Removals {
         }
         let absence = |id: &FlowId| {
             let (since, reads) = self.missing.get(id).map_or((now, 1), |it| (it.since, it.reads.saturating_add(1)));
-            let is_due = reads >= READS && now.since(since) >= policy.after.0;
+            let is_due = reads >= MIN_MISSING_READS && now.since(since) >= policy.after.0;
             (id.clone(), Absence { since, reads, is_due, is_claimed: false })
         };
         self.missing = survey.missing.iter().map(absence).collect();
@@ -75,7 +75,7 @@ impl Removals {
     /// True if the flow has been missing for long enough to be handed over to another catalog. A row without an ID
     /// prevents this, because it may be the flow's. An empty list delays it, because the source may be faulty.
     pub(super) fn releases(&self, id: &FlowId) -> bool {
-        let is_gone = |it: &Absence| if self.is_list_empty { it.is_due } else { it.reads >= HAND_OVER_READS };
+        let is_gone = |it: &Absence| if self.is_list_empty { it.is_due } else { it.reads >= MIN_HANDOVER_READS };
         !self.has_row_without_id && self.missing.get(id).is_some_and(is_gone)
     }
 
@@ -131,7 +131,7 @@ impl Removals {
 
     fn rule(&self, due: &[FlowId], sync: &CatalogSync, policy: RemovalPolicy) -> RemovalDecision {
         let removed: usize = sync.removed.iter().sum();
-        let most = policy.most.of(self.present + self.missing.len() + removed).max(FEW);
+        let most = policy.most.of(self.present + self.missing.len() + removed).max(MIN_TOLERATED);
         if sync.approved == Some(ListDigest::of(due)) {
             RemovalDecision::Approved
         } else if self.is_list_empty || self.has_row_without_id || removed + due.len() > most {
@@ -145,6 +145,6 @@ impl Removals {
 /// Starts a new hourly bucket. The list becomes empty after a day without removals.
 pub(super) fn shift(removed: &mut Vec<usize>) {
     removed.insert(0, 0);
-    removed.truncate(HOURS);
+    removed.truncate(MAX_BUCKETS);
     while removed.pop_if(|count| *count == 0).is_some() {}
 }

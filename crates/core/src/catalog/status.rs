@@ -6,7 +6,7 @@ use super::{BadRow, ChangedFields, ListDigest};
 use crate::id::{CatalogName, FlowId, Revision};
 
 /// Maximum number of bad rows or held flows listed in a status.
-pub(super) const NAMED_MAX: usize = 1000;
+pub(super) const MAX_LISTED: usize = 1000;
 
 /// The current status of a catalog.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -15,12 +15,12 @@ pub struct CatalogStatus {
     pub catalog: CatalogName,
     /// The revision at which the reporting coordinator was elected. A status from a later coordinator takes precedence.
     #[serde(rename = "office")]
-    pub office: Revision,
+    pub leadership: Revision,
     /// The revision of the catalog record that the reader uses.
     pub generation: Revision,
     /// The number of the latest requested read that has finished, or `None` until the first read finishes.
     #[serde(rename = "answered")]
-    pub answered: Option<u64>,
+    pub reads_completed: Option<u64>,
     /// Time since the last accepted read finished, in milliseconds.
     pub read_age_ms: Option<u64>,
     /// Why the last read was not accepted, if it was not.
@@ -69,7 +69,7 @@ pub struct HeldFlows {
 
 impl HeldFlows {
     pub(super) fn new(flows: &[FlowId], digest: ListDigest) -> HeldFlows {
-        let named = flows.iter().take(NAMED_MAX).cloned().collect();
+        let named = flows.iter().take(MAX_LISTED).cloned().collect();
         HeldFlows { count: flows.len(), flows: named, digest, fields: ChangedFields::default() }
     }
 }

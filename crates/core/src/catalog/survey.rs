@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{BadRow, ChangedFields, FEW, Listing, Owner, waves::interrupts};
+use super::{BadRow, ChangedFields, Listing, MIN_TOLERATED, Owner, waves::interrupts};
 use crate::{cluster_state::ClusterState, flow::Document, id::FlowId, record::Flow};
 
 /// If more than one row in this many is bad, the template or the source is probably at fault rather than the rows.
@@ -40,7 +40,7 @@ pub struct Survey {
 impl Survey {
     /// Compares a listing of the catalog `owner` with the flows in `state`.
     pub fn of(mut listing: Listing, owner: &Owner, adopt: bool, state: &ClusterState) -> Survey {
-        let is_own = |flow: &Flow| !flow.forget && foreign(flow, owner, adopt, state).is_none();
+        let is_own = |flow: &Flow| !flow.forget && ownership_conflict(flow, owner, adopt, state).is_none();
         listing.keep_former_readings(|id| Some(&state.flows.get(id).filter(|it| is_own(&it.value))?.value.document));
         let owned = || state.flows.iter().filter(|(_, flow)| is_kept_by(&flow.value, owner)).map(|(id, _)| id);
         let is_listed = |id: &FlowId| listing.has(id) || listing.resembled.contains(id);
@@ -53,7 +53,7 @@ impl Survey {
             missing: owned().filter(|id| !is_listed(id)).cloned().collect(),
             owned: owned().count(),
             intact: owned().filter(|id| listing.good.contains_key(*id)).count(),
-            claimed: listing.spoiled.into_iter().filter(is_of_another).map(|id| (id, None)).collect(),
+            claimed: listing.bad_ids.into_iter().filter(is_of_another).map(|id| (id, None)).collect(),
             bad: listing.bad,
             notices: listing.notices,
             ..Survey::default()
@@ -63,7 +63,7 @@ impl Survey {
                 survey.new.insert(id, document);
                 continue;
             };
-            if let Some(why) = foreign(flow, owner, adopt, state) {
+            if let Some(why) = ownership_conflict(flow, owner, adopt, state) {
                 survey.claimed.extend(is_of_another(&id).then(|| (id.clone(), Some(document))));
                 survey.bad.push(BadRow::of(id, why));
             } else if flow.document != *document || !is_kept_by(flow, owner) {
@@ -75,12 +75,12 @@ impl Survey {
 
     /// Returns why the read must be rejected, if it must. This guards against a wrong template or list, not against
     /// errors in individual customers' rows.
-    pub fn refusal(&self) -> Option<String> {
+    pub fn rejection(&self) -> Option<String> {
         let is_claimed = |row: &BadRow| row.flow.as_ref().is_some_and(|id| self.claimed.contains_key(id));
         let (bad, rows) = (self.bad.iter().filter(|row| !is_claimed(row)).count(), self.rows);
         let lost = self.owned - self.intact;
-        let are_flows_intact = lost < self.intact && lost <= FEW.max(self.owned / LOST_ONE_IN);
-        let are_too_many = bad > FEW && bad * BAD_ONE_IN > rows;
+        let are_flows_intact = lost < self.intact && lost <= MIN_TOLERATED.max(self.owned / LOST_ONE_IN);
+        let are_too_many = bad > MIN_TOLERATED && bad * BAD_ONE_IN > rows;
         (are_too_many && !are_flows_intact).then(|| format!("{bad} of {rows} rows are bad, more than a fifth"))
     }
 
@@ -117,7 +117,7 @@ pub(super) fn is_kept_by(flow: &Flow, owner: &Owner) -> bool {
 }
 
 /// Returns why the catalog may not write this flow, or `None` if it may.
-pub(super) fn foreign(flow: &Flow, owner: &Owner, adopt: bool, state: &ClusterState) -> Option<String> {
+pub(super) fn ownership_conflict(flow: &Flow, owner: &Owner, adopt: bool, state: &ClusterState) -> Option<String> {
     match state.owner_of(flow) {
         Some(other) if other != owner => Some(format!(
             "the ID belongs to the catalog {}; the flow is handed over once that catalog no longer lists it",

@@ -61,8 +61,8 @@ impl TemplateValue {
     fn change_at(&mut self, place: &[&str], change: &mut dyn FnMut(&mut Secret)) {
         let TemplateValue::Map(entries) = self else { return };
         if let [first, rest @ ..] = place {
-            let within = entries.iter_mut().filter(|(key, _)| *first == "*" || first == key);
-            return within.for_each(|(_, value)| value.change_at(rest, change));
+            let matching = entries.iter_mut().filter(|(key, _)| *first == "*" || first == key);
+            return matching.for_each(|(_, value)| value.change_at(rest, change));
         }
         let Some((key, TemplateValue::Scalar(Value::Text(text)))) = entries.first() else { return };
         let mut secret = match key.as_str() {

@@ -2,21 +2,21 @@
 
 use std::time::Duration;
 
-use super::{FEW, ListDigest, Wave};
+use super::{ListDigest, MIN_TOLERATED, Wave};
 use crate::{
-    flow::{Document, FlowCondition, health::STEADY, promise::stops_on_lease_loss, reason::Code},
+    flow::{Document, FlowCondition, guarantees::stops_on_lease_loss, health::RECOVERY_PERIOD, reason::Code},
     id::{FlowId, Revision},
     record::Desired,
 };
 
-pub(super) const FIRST: usize = 4;
-const LARGEST: usize = 256;
+pub(super) const FIRST_WAVE_SIZE: usize = 4;
+const MAX_WAVE_SIZE: usize = 256;
 /// Maximum number of parked waves. One more failed wave holds back all changes.
 pub(super) const MAX_PARKED: usize = 8;
 /// Delay between a wave's last change and its evaluation. Any sooner, a report of "running" may predate the change.
-pub(super) const JUDGED_AFTER: Duration = Duration::from_secs(10);
+pub(super) const EVALUATION_DELAY: Duration = Duration::from_secs(10);
 /// A wave that is still failing after this long is reported to the user.
-pub(super) const TOLD_AFTER: Duration = Duration::from_secs(60);
+pub(super) const FAILURE_REPORT_DELAY: Duration = Duration::from_secs(60);
 
 /// How active a flow is, which determines whether changing it would interrupt anything.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -46,8 +46,8 @@ impl Activity {
             (_, Some(Code::NoNews | Code::LeaseDoubtful)) => Activity::Unsettled,
             (FlowCondition::NeedsYou | FlowCondition::Retrying, _) => Activity::Idle,
             // An upstream may have requested a delay of hours, so do not wait for such a flow.
-            (_, Some(Code::Paced)) if lasted >= TOLD_AFTER => Activity::Idle,
-            _ if lasted < STEADY => Activity::Unsettled,
+            (_, Some(Code::Paced)) if lasted >= FAILURE_REPORT_DELAY => Activity::Idle,
+            _ if lasted < RECOVERY_PERIOD => Activity::Unsettled,
             // A flow with a wrong codec still connects, so also check that it stores records.
             (_, Some(Code::BadRecords | Code::RepeatsOnly)) if !stores => Activity::Idle,
             (FlowCondition::Running | FlowCondition::Notable, _) => Activity::Steady,
@@ -90,7 +90,7 @@ impl Wave {
         let is_down = |id: &&FlowId| is_kept(id) && activity(id) != Activity::Steady;
         let down: Vec<FlowId> = self.flows.iter().filter(is_down).cloned().collect();
         let lost = down.len() + gone;
-        if !down.is_empty() && lost > FEW && lost * 4 > self.flows.len() {
+        if !down.is_empty() && lost > MIN_TOLERATED && lost * 4 > self.flows.len() {
             WaveOutcome::Failed(down)
         } else if gone > 0 {
             WaveOutcome::Ended
@@ -103,7 +103,7 @@ impl Wave {
 /// Returns the size of the wave that follows `last`. The size is reset if the catalog has changed since `last` was
 /// planned.
 pub(super) fn size_after(last: &Wave, catalog: Revision) -> usize {
-    if last.since >= catalog { (last.flows.len() * 2).clamp(FIRST, LARGEST) } else { FIRST }
+    if last.since >= catalog { (last.flows.len() * 2).clamp(FIRST_WAVE_SIZE, MAX_WAVE_SIZE) } else { FIRST_WAVE_SIZE }
 }
 
 #[cfg(test)]

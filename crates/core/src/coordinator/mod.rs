@@ -17,7 +17,7 @@
 
 mod decide;
 mod workload;
-mod office;
+mod leadership;
 mod settings;
 #[cfg(test)]
 mod tests;
@@ -25,10 +25,10 @@ mod write;
 
 use std::{fmt, time::Duration};
 
-pub use office::Office;
-pub use settings::{Settings, WRITES_PER_COMMIT};
+pub use leadership::Leadership;
+pub use settings::{MAX_WRITES_PER_COMMIT, Settings};
 use workload::Workload;
-pub use write::{Action, GROUNDS_PER_WRITE, OPS_PER_WRITE, Precondition, RecordChange, Write};
+pub use write::{Action, MAX_OPS_PER_WRITE, MAX_PRECONDITIONS_PER_WRITE, Precondition, RecordChange, Write};
 
 use crate::{
     cluster_state::{ClusterState, Fact},
@@ -40,7 +40,7 @@ use crate::{
 
 /// Interval at which a retired coordinator repeats its resignation while the cluster state still shows it as the
 /// leader.
-const RESIGN_EVERY: Duration = Duration::from_millis(500);
+const RESIGN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Matches a commit with its result. The numbers increase, and one state machine never reuses them.
 pub type BatchNumber = u64;
@@ -54,7 +54,7 @@ pub enum Input {
     /// never between two changes of the same commit.
     Watched(WatchEvent<Fact>),
     /// The result of an [`Effect::Commit`]. Every commit gets exactly one result.
-    Answer(BatchNumber, BatchResult),
+    CommitResult(BatchNumber, BatchResult),
     /// The load measured in the round that just ended. It is used for one plan only, and only if the cluster is in a
     /// steady state.
     Measured(Measured),
@@ -89,13 +89,13 @@ pub enum Effect {
     /// under our lease. No result is needed, because the watch shows who won.
     Campaign(SessionId),
     /// Delete the coordinator record, if it still belongs to this term of leadership.
-    Resign(Office),
+    Resign(Leadership),
     /// Apply all of these writes atomically, provided that we are still the leader.
     Commit {
         /// Identifies the commit in [`Input::CommitResult`].
         batch: BatchNumber,
         /// The proof of leadership that guards the commit.
-        office: Office,
+        leadership: Leadership,
         /// At most [`MAX_WRITES_PER_COMMIT`] writes, each for a different flow.
         writes: Vec<Write>,
     },
@@ -103,7 +103,7 @@ pub enum Effect {
 
 /// The role that a coordinator state machine currently has.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum OfficeRole {
+pub enum CoordinatorRole {
     /// Another server is the leader, or this server cannot campaign right now.
     Standby,
     /// This server has campaigned for leadership and is waiting for the outcome.
@@ -122,25 +122,25 @@ pub enum OfficeRole {
 enum Term {
     Standby,
     Candidate {
-        asked: Moment,
+        requested_at: Moment,
     },
-    InOffice(Box<Workload>),
+    Leader(Box<Workload>),
     Deposed {
-        office: Office,
+        leadership: Leadership,
     },
     /// Resigned permanently. The session is kept because an earlier campaign may still succeed, or the resignation may
     /// have failed. `requested_at` is the time of the last resignation.
     Retired {
         session: Option<SessionId>,
-        asked: Option<Moment>,
+        requested_at: Option<Moment>,
     },
 }
 
 /// The leader according to the cluster state.
-enum OfficeSeen {
+enum ObservedLeader {
     NoClusterState,
     Vacant,
-    Ours(Office),
+    Ours(Leadership),
     Theirs,
 }
 
@@ -164,39 +164,39 @@ impl Coordinator {
     /// Processes one input and returns the effects to perform. This is the only way to change the machine's state.
     pub fn step(&mut self, now: Moment, input: Input) -> Vec<Effect> {
         let mut effects = Vec::new();
-        let mut whole = true;
+        let mut at_revision_boundary = true;
         match input {
             Input::Session(session) => self.session = session,
             Input::Watched(event) => {
-                whole = matches!(event, WatchEvent::Ready(_) | WatchEvent::At(_));
-                self.hear(event);
+                at_revision_boundary = matches!(event, WatchEvent::Ready(_) | WatchEvent::At(_));
+                self.on_watch_event(event);
             }
-            Input::Answer(batch, answer) => self.answered(now, batch, answer),
+            Input::CommitResult(batch, result) => self.on_commit_result(now, batch, result),
             Input::Measured(measured) => {
-                let works = matches!(&self.role, Term::InOffice(workload) if self.may_work(workload));
-                if let (Term::InOffice(workload), true) = (&mut self.role, works) {
+                let works = matches!(&self.role, Term::Leader(workload) if self.may_work(workload));
+                if let (Term::Leader(workload), true) = (&mut self.role, works) {
                     workload.measured(measured);
                 }
             }
             Input::Resign => effects.extend(self.resign(now)),
             Input::Tick => (),
         }
-        if whole {
-            self.take_post(now, &mut effects);
+        if at_revision_boundary {
+            self.update_role(now, &mut effects);
             self.work(now, &mut effects);
         }
         effects
     }
 
     /// Returns the current role.
-    pub fn post(&self) -> OfficeRole {
+    pub fn role(&self) -> CoordinatorRole {
         match &self.role {
-            Term::Standby => OfficeRole::Standby,
-            Term::Candidate { .. } => OfficeRole::Candidate,
-            Term::InOffice(_) if self.mirror.is_current() => OfficeRole::Active,
-            Term::InOffice(_) => OfficeRole::CatchingUp,
-            Term::Deposed { .. } => OfficeRole::Deposed,
-            Term::Retired { .. } => OfficeRole::Retired,
+            Term::Standby => CoordinatorRole::Standby,
+            Term::Candidate { .. } => CoordinatorRole::Candidate,
+            Term::Leader(_) if self.mirror.is_current() => CoordinatorRole::Active,
+            Term::Leader(_) => CoordinatorRole::CatchingUp,
+            Term::Deposed { .. } => CoordinatorRole::Deposed,
+            Term::Retired { .. } => CoordinatorRole::Retired,
         }
     }
 
@@ -213,92 +213,96 @@ impl Coordinator {
     /// Returns the time at which to send [`Input::Tick`], unless another input arrives first.
     pub fn wake_at(&self) -> Option<Moment> {
         match &self.role {
-            Term::Candidate { asked } => Some(asked.after(self.settings.campaign_every)),
-            Term::InOffice(workload) if self.may_work(workload) => {
-                Some(workload.wake_at(&self.settings, self.spacing()))
+            Term::Candidate { requested_at } => Some(requested_at.after(self.settings.campaign_interval)),
+            Term::Leader(workload) if self.may_work(workload) => {
+                Some(workload.wake_at(&self.settings, self.min_plan_interval()))
             }
             // No timer is needed: work resumes on an input, either a renewed session or a completed list.
-            Term::InOffice(_) => None,
-            Term::Retired { asked, .. } if matches!(self.seen(), OfficeSeen::Ours(_)) => {
-                asked.map(|asked| asked.after(RESIGN_EVERY))
+            Term::Leader(_) => None,
+            Term::Retired { requested_at, .. } if matches!(self.observed_leader(), ObservedLeader::Ours(_)) => {
+                requested_at.map(|requested_at| requested_at.after(RESIGN_RETRY_INTERVAL))
             }
             Term::Standby | Term::Deposed { .. } | Term::Retired { .. } => None,
         }
     }
 
-    fn hear(&mut self, event: WatchEvent<Fact>) {
-        if let Term::InOffice(workload) = &mut self.role {
+    fn on_watch_event(&mut self, event: WatchEvent<Fact>) {
+        if let Term::Leader(workload) = &mut self.role {
             match &event {
-                WatchEvent::Changed(fact) => workload.noticed(fact),
-                WatchEvent::Ready(at) => workload.read_anew(*at),
+                WatchEvent::Changed(fact) => workload.on_change(fact),
+                WatchEvent::Ready(at) => workload.on_reload(*at),
                 WatchEvent::At(at) => workload.reached(*at),
                 WatchEvent::Begin | WatchEvent::Has(_) => (),
             }
         }
-        self.mirror.hear(event);
+        self.mirror.apply(event);
     }
 
-    fn answered(&mut self, now: Moment, batch: BatchNumber, answer: BatchResult) {
-        let Term::InOffice(workload) = &mut self.role else { return };
-        if workload.answered(now, batch, answer, self.mirror.at()) == workload::AfterCommit::Deposed {
-            self.role = Term::Deposed { office: workload.office() };
+    fn on_commit_result(&mut self, now: Moment, batch: BatchNumber, result: BatchResult) {
+        let Term::Leader(workload) = &mut self.role else { return };
+        if workload.on_commit_result(now, batch, result, self.mirror.at()) == workload::AfterCommit::Deposed {
+            self.role = Term::Deposed { leadership: workload.leadership() };
         }
     }
 
     fn resign(&mut self, now: Moment) -> Option<Effect> {
-        let office = match &self.role {
-            Term::InOffice(workload) => Some(workload.office()),
+        let leadership = match &self.role {
+            Term::Leader(workload) => Some(workload.leadership()),
             Term::Standby | Term::Candidate { .. } | Term::Deposed { .. } => None,
             Term::Retired { .. } => return None,
         };
-        let session = office.map(|office| office.session()).or(self.session);
-        self.role = Term::Retired { session, asked: office.map(|_| now) };
-        office.map(Effect::Resign)
+        let session = leadership.map(|leadership| leadership.session()).or(self.session);
+        self.role = Term::Retired { session, requested_at: leadership.map(|_| now) };
+        leadership.map(Effect::Resign)
     }
 
-    fn seen(&self) -> OfficeSeen {
-        let Some(cluster_state) = self.mirror.cluster_state() else { return OfficeSeen::NoClusterState };
-        let Some(record) = &cluster_state.office else { return OfficeSeen::Vacant };
+    fn observed_leader(&self) -> ObservedLeader {
+        let Some(cluster_state) = self.mirror.cluster_state() else { return ObservedLeader::NoClusterState };
+        let Some(record) = &cluster_state.leadership else { return ObservedLeader::Vacant };
         // While our session is unconfirmed, we keep any leadership that we already have but do not accept a new one.
         let session = match (&self.role, self.session) {
             (_, Some(session)) => session,
-            (Term::InOffice(workload), None) => workload.office().session(),
-            (Term::Deposed { office }, None) => office.session(),
+            (Term::Leader(workload), None) => workload.leadership().session(),
+            (Term::Deposed { leadership }, None) => leadership.session(),
             (Term::Retired { session: Some(session), .. }, None) => *session,
             (Term::Standby | Term::Candidate { .. } | Term::Retired { session: None, .. }, None) => {
-                return OfficeSeen::Theirs;
+                return ObservedLeader::Theirs;
             }
         };
-        Office::won(record, &self.me, session).map_or(OfficeSeen::Theirs, OfficeSeen::Ours)
+        Leadership::won(record, &self.me, session).map_or(ObservedLeader::Theirs, ObservedLeader::Ours)
     }
 
     /// Updates the role to match the leader shown in the cluster state, campaigning or resigning as needed.
-    fn take_post(&mut self, now: Moment, effects: &mut Vec<Effect>) {
-        let seen = self.seen();
-        let campaign_every = self.settings.campaign_every;
+    fn update_role(&mut self, now: Moment, effects: &mut Vec<Effect>) {
+        let observed_leader = self.observed_leader();
+        let campaign_interval = self.settings.campaign_interval;
         let role = std::mem::replace(&mut self.role, Term::Standby);
-        self.role = match (role, seen) {
-            (Term::Retired { session, asked }, OfficeSeen::Ours(office))
-                if asked.is_none_or(|asked| now >= asked.after(RESIGN_EVERY)) =>
+        self.role = match (role, observed_leader) {
+            (Term::Retired { session, requested_at }, ObservedLeader::Ours(leadership))
+                if requested_at.is_none_or(|requested_at| now >= requested_at.after(RESIGN_RETRY_INTERVAL)) =>
             {
-                effects.push(Effect::Resign(office));
-                Term::Retired { session, asked: Some(now) }
+                effects.push(Effect::Resign(leadership));
+                Term::Retired { session, requested_at: Some(now) }
             }
             (retired @ Term::Retired { .. }, _) => retired,
-            (role, OfficeSeen::NoClusterState) => role,
-            (Term::InOffice(workload), OfficeSeen::Ours(office)) if workload.office() == office => {
-                Term::InOffice(workload)
+            (role, ObservedLeader::NoClusterState) => role,
+            (Term::Leader(workload), ObservedLeader::Ours(leadership)) if workload.leadership() == leadership => {
+                Term::Leader(workload)
             }
-            (Term::Deposed { office: lost }, OfficeSeen::Ours(office)) if lost == office => Term::Deposed { office },
-            (_, OfficeSeen::Ours(office)) => Term::InOffice(Box::new(Workload::new(office))),
-            (_, OfficeSeen::Theirs) => Term::Standby,
-            (Term::Candidate { asked }, OfficeSeen::Vacant) if now < asked.after(campaign_every) => {
-                Term::Candidate { asked }
+            (Term::Deposed { leadership: lost }, ObservedLeader::Ours(leadership)) if lost == leadership => {
+                Term::Deposed { leadership }
             }
-            (_, OfficeSeen::Vacant) => match self.session.filter(|_| self.mirror.is_current()) {
+            (_, ObservedLeader::Ours(leadership)) => Term::Leader(Box::new(Workload::new(leadership))),
+            (_, ObservedLeader::Theirs) => Term::Standby,
+            (Term::Candidate { requested_at }, ObservedLeader::Vacant)
+                if now < requested_at.after(campaign_interval) =>
+            {
+                Term::Candidate { requested_at }
+            }
+            (_, ObservedLeader::Vacant) => match self.session.filter(|_| self.mirror.is_current()) {
                 Some(session) => {
                     effects.push(Effect::Campaign(session));
-                    Term::Candidate { asked: now }
+                    Term::Candidate { requested_at: now }
                 }
                 None => Term::Standby,
             },
@@ -306,33 +310,33 @@ impl Coordinator {
     }
 
     fn work(&mut self, now: Moment, effects: &mut Vec<Effect>) {
-        let spacing = self.spacing();
-        let may_work = matches!(&self.role, Term::InOffice(workload) if self.may_work(workload));
-        let Term::InOffice(workload) = &mut self.role else { return };
+        let min_plan_interval = self.min_plan_interval();
+        let may_work = matches!(&self.role, Term::Leader(workload) if self.may_work(workload));
+        let Term::Leader(workload) = &mut self.role else { return };
         let Some(cluster_state) = self.mirror.cluster_state() else { return };
         if !may_work {
-            workload.put_down();
+            workload.clear_queue();
             return;
         }
-        workload.look(now, cluster_state, &self.settings, spacing);
+        workload.plan_if_due(now, cluster_state, &self.settings, min_plan_interval);
         while let Some(writes) = workload.next_commit(&self.settings, now) {
             self.batches += 1;
-            let (batch, office) = (self.batches, workload.office());
+            let (batch, leadership) = (self.batches, workload.leadership());
             workload.sent(batch, &writes);
-            effects.push(Effect::Commit { batch, office, writes });
+            effects.push(Effect::Commit { batch, leadership, writes });
         }
     }
 
     /// Returns true if our session is confirmed and the cluster state is complete.
     fn may_work(&self, workload: &Workload) -> bool {
-        self.session == Some(workload.office().session()) && self.mirror.is_current()
+        self.session == Some(workload.leadership().session()) && self.mirror.is_current()
     }
 
     /// Returns the minimum time between two plans, which grows with the number of flows.
-    fn spacing(&self) -> Duration {
+    fn min_plan_interval(&self) -> Duration {
         let flows = self.mirror.cluster_state().map_or(0, |cluster_state| cluster_state.flows.len());
         let thousands = u32::try_from(flows / 1000).unwrap_or(u32::MAX);
-        self.settings.plan_every + self.settings.plan_every_per_1000.saturating_mul(thousands)
+        self.settings.plan_interval + self.settings.plan_interval_per_1000.saturating_mul(thousands)
     }
 }
 
@@ -341,24 +345,24 @@ impl fmt::Display for Effect {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Effect::Campaign(session) => write!(f, "ask for the office as {session}"),
-            Effect::Resign(office) => write!(f, "resign {office}"),
-            Effect::Commit { batch, office, writes } => match writes.as_slice() {
-                [only] => write!(f, "commit #{batch} by {office}: {only}"),
-                many => write!(f, "commit #{batch} by {office}: {} writes", many.len()),
+            Effect::Resign(leadership) => write!(f, "resign {leadership}"),
+            Effect::Commit { batch, leadership, writes } => match writes.as_slice() {
+                [only] => write!(f, "commit #{batch} by {leadership}: {only}"),
+                many => write!(f, "commit #{batch} by {leadership}: {} writes", many.len()),
             },
         }
     }
 }
 
-impl fmt::Display for OfficeRole {
+impl fmt::Display for CoordinatorRole {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            OfficeRole::Standby => "standby",
-            OfficeRole::Candidate => "candidate",
-            OfficeRole::CatchingUp => "catching up",
-            OfficeRole::Active => "active",
-            OfficeRole::Deposed => "deposed",
-            OfficeRole::Retired => "retired",
+            CoordinatorRole::Standby => "standby",
+            CoordinatorRole::Candidate => "candidate",
+            CoordinatorRole::CatchingUp => "catching up",
+            CoordinatorRole::Active => "active",
+            CoordinatorRole::Deposed => "deposed",
+            CoordinatorRole::Retired => "retired",
         })
     }
 }

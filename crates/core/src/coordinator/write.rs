@@ -9,9 +9,9 @@ use crate::{
 
 /// Maximum number of store operations for one write: put the assignment, put the order in the holder's inbox, and
 /// delete the order from the former holder's inbox.
-pub const OPS_PER_WRITE: usize = 3;
+pub const MAX_OPS_PER_WRITE: usize = 3;
 /// Maximum number of preconditions of one write.
-pub const GROUNDS_PER_WRITE: usize = 4;
+pub const MAX_PRECONDITIONS_PER_WRITE: usize = 4;
 
 /// One change to the records of one flow. A write is only valid for the state that it was derived from, so it carries
 /// that state as preconditions. It is therefore safe to apply any prefix of a plan.
@@ -33,7 +33,7 @@ pub enum Action {
     /// Deletes the flow and its stop record. The assignment is kept as the high-water mark of the epoch.
     Forget,
     /// Writes the stop record of a flow that can no longer be running anywhere.
-    Judge,
+    RecordStop,
     /// Orders the holder to stop the flow.
     Stop,
     /// Assigns a node to raise the fence without running the flow.
@@ -58,7 +58,7 @@ pub enum Precondition {
     /// This session of the node still exists in the store.
     Live(NodeName, SessionId),
     /// This session of the node no longer exists in the store.
-    Over(NodeName, SessionId),
+    Ended(NodeName, SessionId),
 }
 
 /// The records that a write changes.
@@ -74,9 +74,9 @@ pub enum RecordChange {
         former: Option<NodeName>,
     },
     /// Writes the stop record.
-    Judge {
+    RecordStop {
         /// The stop record to write.
-        verdict: StopRecord,
+        stop_record: StopRecord,
         /// The released assignment to write, if the flow was still assigned. The order is then also deleted from that
         /// node's inbox.
         released: Option<Assignment>,
@@ -90,7 +90,7 @@ impl Write {
     pub fn assignment(&self) -> Option<&Assignment> {
         match &self.change {
             RecordChange::Assign { assignment, .. } => Some(assignment),
-            RecordChange::Judge { released, .. } => released.as_ref(),
+            RecordChange::RecordStop { released, .. } => released.as_ref(),
             RecordChange::Forget => None,
         }
     }
@@ -109,8 +109,8 @@ impl fmt::Display for Write {
                     (_, _) => write!(f, ": {node} @{epoch} for {}", a.generation),
                 }
             }
-            RecordChange::Judge { verdict, .. } => {
-                write!(f, ": {:?} at {} for {}", verdict.outcome, verdict.token, verdict.generation)
+            RecordChange::RecordStop { stop_record, .. } => {
+                write!(f, ": {:?} at {} for {}", stop_record.outcome, stop_record.token, stop_record.generation)
             }
             RecordChange::Forget => Ok(()),
         }
@@ -121,7 +121,7 @@ impl fmt::Display for Action {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Action::Forget => "forget",
-            Action::Judge => "judge",
+            Action::RecordStop => "judge",
             Action::Stop => "stop",
             Action::Close => "close",
             Action::Give => "give",

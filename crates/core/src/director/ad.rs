@@ -10,14 +10,14 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 use super::Prefix;
-use crate::{flow::spec::Span, id::FlowId, moment::Dice, token::Token};
+use crate::{flow::spec::Span, id::FlowId, moment::Rng, token::Token};
 
 /// Interval at which a service advertises, regardless of its `ttl`. If all directors have restarted, they wait for one
 /// such interval.
-pub const ADVERTISE_EVERY: Duration = Duration::from_secs(10);
-const TTLS: RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(600);
-const PREFIXES_MAX: usize = 1000;
-const TEXT_MAX: usize = 1024;
+pub const ADVERTISE_INTERVAL: Duration = Duration::from_secs(10);
+const TTL_RANGE: RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(600);
+const MAX_PREFIXES: usize = 1000;
+const MAX_TEXT_BYTES: usize = 1024;
 
 /// An advertisement. Ads are compared field by field, so the order of the fields matters.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -39,12 +39,12 @@ pub struct Ad {
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub flows: BTreeMap<FlowId, Token>,
     /// How long the service is offered to clients after its last advertisement.
-    #[serde(default = "usual_ttl")]
+    #[serde(default = "default_ttl")]
     pub ttl: Span,
 }
 
-fn usual_ttl() -> Span {
-    Span(ADVERTISE_EVERY * 3)
+fn default_ttl() -> Span {
+    Span(ADVERTISE_INTERVAL * 3)
 }
 
 impl Ad {
@@ -54,7 +54,15 @@ impl Ad {
 
     /// Creates an ad with only the required fields.
     pub fn new(url: BaseUrl, serves: BTreeSet<Prefix>) -> Ad {
-        Ad { started: 0, instance: String::new(), generation: 0, url, serves, flows: BTreeMap::new(), ttl: usual_ttl() }
+        Ad {
+            started: 0,
+            instance: String::new(),
+            generation: 0,
+            url,
+            serves,
+            flows: BTreeMap::new(),
+            ttl: default_ttl(),
+        }
     }
 
     /// Checks the ad against its limits.
@@ -62,11 +70,18 @@ impl Ad {
     /// # Errors
     /// Returns a message that names the invalid field and the accepted values.
     pub fn check(&self) -> Result<(), String> {
-        if !TTLS.contains(&self.ttl.0) {
-            return Err(format!("ttl: {} is not between {} and {}", self.ttl, Span(*TTLS.start()), Span(*TTLS.end())));
+        if !TTL_RANGE.contains(&self.ttl.0) {
+            return Err(format!(
+                "ttl: {} is not between {} and {}",
+                self.ttl,
+                Span(*TTL_RANGE.start()),
+                Span(*TTL_RANGE.end())
+            ));
         }
-        if self.serves.len() > PREFIXES_MAX || self.instance.len() > TEXT_MAX {
-            return Err(format!("serves may have at most {PREFIXES_MAX} paths, and instance at most {TEXT_MAX} bytes"));
+        if self.serves.len() > MAX_PREFIXES || self.instance.len() > MAX_TEXT_BYTES {
+            return Err(format!(
+                "serves may have at most {MAX_PREFIXES} paths, and instance at most {MAX_TEXT_BYTES} bytes"
+            ));
         }
         // Without an instance, a restarted service would count from 1 again and its new ads would look older than its
         // previous ones.
@@ -87,7 +102,9 @@ impl Ad {
 
     /// Returns a hash that directors exchange in place of an ad that both already have.
     pub(super) fn digest(&self) -> u64 {
-        Dice::from_seed(0).fork(&format!("{} {} {} {}", self.started, self.generation, self.url, self.instance)).roll()
+        Rng::from_seed(0)
+            .fork(&format!("{} {} {} {}", self.started, self.generation, self.url, self.instance))
+            .next_u64()
     }
 }
 
@@ -107,7 +124,7 @@ impl BaseUrl {
         let (host, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
         let scheme = scheme.to_ascii_lowercase();
         let is_plain = rest.bytes().all(|b| b.is_ascii_graphic() && !b"?#<>\"\\".contains(&b)) && !host.contains('@');
-        if !matches!(&*scheme, "http" | "https") || host.is_empty() || !is_plain || text.len() > TEXT_MAX {
+        if !matches!(&*scheme, "http" | "https") || host.is_empty() || !is_plain || text.len() > MAX_TEXT_BYTES {
             return Err(format!(
                 "{text:?} is not a valid URL; write https://HOST:PORT, without a user, a query or spaces"
             ));

@@ -11,30 +11,30 @@ pub struct AdRecord {
     /// The advertisement.
     pub ad: Ad,
     /// A lower bound on when any director last received this ad from its service.
-    pub heard: Moment,
+    pub last_seen: Moment,
     digest: u64,
     /// The table's sequence number when the ad was last replaced.
     changed: u64,
     /// The table's sequence number when this record last had an update for peers, and the value of `heard` at that
     /// time.
-    told: (u64, Moment),
+    published: (u64, Moment),
 }
 
 impl AdRecord {
-    pub(super) fn is_heard(&self, now: Moment) -> bool {
-        now.since(self.heard) <= self.ad.ttl.0
+    pub(super) fn is_live(&self, now: Moment) -> bool {
+        now.since(self.last_seen) <= self.ad.ttl.0
     }
 }
 
 /// Why an advertisement is rejected.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum AdRefusal {
+pub enum AdRejection {
     /// The same process has already sent a newer ad, with this generation.
     Older(u64),
     /// Another process, at this URL, is using the name.
     NameTaken(BaseUrl),
     /// The ad's URL points to a director, which would cause a redirect loop.
-    Circles,
+    RedirectLoop,
 }
 
 #[derive(Debug, Default)]
@@ -49,7 +49,7 @@ pub(super) struct Ads {
 }
 
 impl Ads {
-    pub(super) fn hear(&mut self, now: Moment, name: ServiceName, mut ad: Ad) -> Result<(), AdRefusal> {
+    pub(super) fn receive(&mut self, now: Moment, name: ServiceName, mut ad: Ad) -> Result<(), AdRejection> {
         if let Some(held) = self.records.get(&name) {
             if ad.is_of_the_same_process(&held.ad) {
                 ad.started = ad.started.max(held.ad.started);
@@ -59,14 +59,14 @@ impl Ads {
                 }
             } else if ad.started <= held.ad.started {
                 // Also reject the ad if both have withdrawn, or the two would keep replacing each other.
-                if held.is_heard(now) && (held.ad.offers() || !ad.offers()) {
-                    return Err(AdRefusal::NameTaken(held.ad.url.clone()));
+                if held.is_live(now) && (held.ad.offers() || !ad.offers()) {
+                    return Err(AdRejection::NameTaken(held.ad.url.clone()));
                 }
                 // An expired ad does not block a new process, so a wrong clock causes a delay of at most one `ttl`.
                 ad.started = held.ad.started.saturating_add(1);
             }
             if ad != held.ad && (ad.started, ad.generation) <= (held.ad.started, held.ad.generation) {
-                return Err(AdRefusal::Older(held.ad.generation));
+                return Err(AdRejection::Older(held.ad.generation));
             }
         }
         self.merge(name, ad.digest(), now, Some(ad));
@@ -75,17 +75,17 @@ impl Ads {
 
     /// Merges an ad into the table. A newer ad replaces the stored one, the same ad refreshes it, and an older ad is
     /// ignored. Returns false if only a digest was given and this director no longer has the ad.
-    pub(super) fn merge(&mut self, name: ServiceName, digest: u64, heard: Moment, ad: Option<Ad>) -> bool {
+    pub(super) fn merge(&mut self, name: ServiceName, digest: u64, last_seen: Moment, ad: Option<Ad>) -> bool {
         let held = self.records.get_mut(&name);
         match (ad.filter(|ad| held.as_ref().is_none_or(|held| *ad > held.ad)), held) {
-            (Some(ad), _) => self.replace(name, ad, heard),
+            (Some(ad), _) => self.replace(name, ad, last_seen),
             (None, Some(held)) if held.digest == digest => {
-                held.heard = held.heard.max(heard);
+                held.last_seen = held.last_seen.max(last_seen);
                 // Pass a refresh on to peers once per sixth of the `ttl`. A smaller step would circulate endlessly, and
                 // a larger one could let a live service expire on other directors.
-                if held.heard.since(held.told.1) >= held.ad.ttl.0 / 6 {
+                if held.last_seen.since(held.published.1) >= held.ad.ttl.0 / 6 {
                     self.number += 1;
-                    held.told = (self.number, held.heard);
+                    held.published = (self.number, held.last_seen);
                 }
             }
             (None, Some(_)) => (),
@@ -100,11 +100,11 @@ impl Ads {
             PageEntry(
                 name.clone(),
                 it.digest,
-                now.since(it.heard).as_millis() as u64,
+                now.since(it.last_seen).as_millis() as u64,
                 (it.changed > number).then(|| it.ad.clone()),
             )
         };
-        self.records.iter().filter(|(_, record)| record.told.0 > number).map(entry).collect()
+        self.records.iter().filter(|(_, record)| record.published.0 > number).map(entry).collect()
     }
 
     pub(super) fn retain(&mut self, keep: impl Fn(&ServiceName, &AdRecord) -> bool) {
@@ -114,7 +114,7 @@ impl Ads {
         }
     }
 
-    fn replace(&mut self, name: ServiceName, ad: Ad, heard: Moment) {
+    fn replace(&mut self, name: ServiceName, ad: Ad, last_seen: Moment) {
         self.remove(&name);
         for prefix in &ad.serves {
             self.by_prefix.entry(prefix.clone()).or_default().insert(name.clone());
@@ -125,7 +125,7 @@ impl Ads {
         self.number += 1;
         self.records.insert(
             name,
-            AdRecord { digest: ad.digest(), ad, heard, changed: self.number, told: (self.number, heard) },
+            AdRecord { digest: ad.digest(), ad, last_seen, changed: self.number, published: (self.number, last_seen) },
         );
     }
 

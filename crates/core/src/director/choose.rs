@@ -5,7 +5,7 @@ use std::{cmp::Reverse, time::Duration};
 use super::{Ad, Director, prefix::normalized};
 use crate::{
     id::{FlowId, ServiceName},
-    moment::{Dice, Moment},
+    moment::{Moment, Rng},
 };
 
 /// The result of looking up a path or a flow.
@@ -37,14 +37,14 @@ impl Director {
         let path = normalized(path);
         for prefix in std::iter::successors(Some(&*path), |path| Some(path.rsplit_once('/')?.0)) {
             let mut names: Vec<&ServiceName> = self.ads.by_prefix.get(prefix).into_iter().flatten().collect();
-            names.sort_by_cached_key(|name| Reverse(Dice::from_seed(0).fork(&path).fork(name.as_str()).roll()));
+            names.sort_by_cached_key(|name| Reverse(Rng::from_seed(0).fork(&path).fork(name.as_str()).next_u64()));
             // Do not fall back to a shorter prefix. That service would respond with 404 for data that is only
             // temporarily unavailable, and would accept uploads meant for the other service.
             if let Some(choice) = self.offered(now, &names) {
                 return choice;
             }
         }
-        if self.is_settled(now) { Choice::Nowhere } else { Choice::Unknown }
+        if self.is_warm(now) { Choice::Nowhere } else { Choice::Unknown }
     }
 
     /// Chooses the live node that advertises the flow with the highest fencing token. Never returns
@@ -58,9 +58,9 @@ impl Director {
 
     /// Returns why the service is not offered to clients, or `None` if it is.
     pub fn withheld(&self, now: Moment, name: &ServiceName) -> Option<Withheld<'_>> {
-        let silent = self.ads.records.get(name).filter(|record| !record.is_heard(now));
+        let silent = self.ads.records.get(name).filter(|record| !record.is_live(now));
         let downtime = self.downtimes.of(now, name).map(|(left, reason)| Withheld::Downtime(left, reason));
-        downtime.or(silent.map(|record| Withheld::Silent(now.since(record.heard))))
+        downtime.or(silent.map(|record| Withheld::Silent(now.since(record.last_seen))))
     }
 
     fn offered<'d>(&'d self, now: Moment, names: &[&'d ServiceName]) -> Option<Choice<'d>> {

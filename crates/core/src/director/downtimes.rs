@@ -6,11 +6,11 @@ use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-use super::FORGET_AFTER;
+use super::RETENTION_PERIOD;
 use crate::{id::ServiceName, moment::Moment};
 
 /// Maximum length of a downtime: one year.
-pub const DOWNTIME_MAX: Duration = Duration::from_secs(8760 * 3600);
+pub const MAX_DOWNTIME_PERIOD: Duration = Duration::from_secs(8760 * 3600);
 
 /// A downtime, with its durations relative to the moment at which it was sent or stored.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -51,7 +51,7 @@ impl Downtimes {
         (hint, by): (u64, u64),
     ) {
         let rank = (hint.max(self.held.get(&service).map_or(0, |held| held.rank.0) + 1), by);
-        let [left_ms, kept_ms] = [span, span + FORGET_AFTER].map(|span| span.as_millis() as u64);
+        let [left_ms, kept_ms] = [span, span + RETENTION_PERIOD].map(|span| span.as_millis() as u64);
         self.merge(now, vec![Downtime { service, rank, left_ms, kept_ms, reason }]);
     }
 
@@ -66,12 +66,12 @@ impl Downtimes {
         }
     }
 
-    pub(super) fn told(&self, now: Moment) -> Vec<Downtime> {
-        let told = |(service, held): (&ServiceName, &Held)| {
+    pub(super) fn snapshot(&self, now: Moment) -> Vec<Downtime> {
+        let snapshot = |(service, held): (&ServiceName, &Held)| {
             let [left_ms, kept_ms] = [held.ends, held.kept].map(|until| until.since(now).as_millis() as u64);
             Downtime { service: service.clone(), rank: held.rank, left_ms, kept_ms, reason: held.reason.clone() }
         };
-        self.held.iter().map(told).collect()
+        self.held.iter().map(snapshot).collect()
     }
 
     /// Returns the remaining time and the reason of the service's downtime, if it is in one.
@@ -81,8 +81,8 @@ impl Downtimes {
 
     /// Whether to keep an ad that was last received at `last_seen`. An ad is kept throughout a downtime, so that
     /// clients can be told about the downtime.
-    pub(super) fn keeps(&self, now: Moment, service: &ServiceName, heard: Moment) -> bool {
-        now.since(heard) < FORGET_AFTER || self.of(now, service).is_some()
+    pub(super) fn keeps(&self, now: Moment, service: &ServiceName, last_seen: Moment) -> bool {
+        now.since(last_seen) < RETENTION_PERIOD || self.of(now, service).is_some()
     }
 
     pub(super) fn forget(&mut self, now: Moment) {

@@ -15,12 +15,12 @@ mod prefix;
 
 use std::time::Duration;
 
-pub use ad::{ADVERTISE_EVERY, Ad, BaseUrl};
-pub use ads::{AdRecord, AdRefusal};
+pub use ad::{ADVERTISE_INTERVAL, Ad, BaseUrl};
+pub use ads::{AdRecord, AdRejection};
 pub use choose::{Choice, Withheld};
-pub use downtimes::{DOWNTIME_MAX, Downtime};
-pub use page::{Bookmark, PageEntry, Question, SyncPage};
-pub use peers::{ASK_EVERY, DirectorSet};
+pub use downtimes::{Downtime, MAX_DOWNTIME_PERIOD};
+pub use page::{Bookmark, DirectorSyncRequest, PageEntry, SyncPage};
+pub use peers::{DirectorSet, SYNC_INTERVAL};
 pub use prefix::Prefix;
 
 use self::{ads::Ads, downtimes::Downtimes};
@@ -28,11 +28,11 @@ use crate::{id::ServiceName, moment::Moment};
 
 /// An ad or a director that has not been seen for this long is forgotten. All directors do so at about the same time,
 /// so no tombstones are needed.
-pub const FORGET_AFTER: Duration = Duration::from_secs(3600);
+pub const RETENTION_PERIOD: Duration = Duration::from_secs(3600);
 /// After running for this long, a director has received an advertisement from every live service.
-pub const SETTLE_AFTER: Duration = Duration::from_secs(15);
+pub const WARM_UP_PERIOD: Duration = Duration::from_secs(15);
 /// If there was no tick for this long, the process was probably suspended and must warm up again.
-const SLEPT: Duration = Duration::from_secs(10);
+const SUSPEND_THRESHOLD: Duration = Duration::from_secs(10);
 
 /// The state of one director process.
 #[derive(Debug)]
@@ -43,7 +43,7 @@ pub struct Director {
     downtimes: Downtimes,
     peers: DirectorSet,
     /// The end of the warm-up. From then on, a path that this director does not know does not exist.
-    settles: Moment,
+    warm_at: Moment,
     ticked: Moment,
     swept: Moment,
 }
@@ -52,7 +52,7 @@ impl Director {
     /// Creates a director with no data. `id` must be random, and `url` is the address at which others reach it.
     pub fn new(now: Moment, id: u64, url: BaseUrl) -> Director {
         let (ads, downtimes, peers) = Default::default();
-        Director { id, url, ads, downtimes, peers, settles: now.after(SETTLE_AFTER), ticked: now, swept: now }
+        Director { id, url, ads, downtimes, peers, warm_at: now.after(WARM_UP_PERIOD), ticked: now, swept: now }
     }
 
     /// Sets the configured peers, which are polled for as long as they stay configured.
@@ -64,11 +64,11 @@ impl Director {
     ///
     /// # Errors
     /// Returns the reason if the ad is rejected.
-    pub fn hear(&mut self, now: Moment, name: ServiceName, ad: Ad) -> Result<(), AdRefusal> {
+    pub fn receive(&mut self, now: Moment, name: ServiceName, ad: Ad) -> Result<(), AdRejection> {
         if ad.url.is_below(&self.url) || self.peers.urls().any(|director| ad.url.is_below(director)) {
-            return Err(AdRefusal::Circles);
+            return Err(AdRejection::RedirectLoop);
         }
-        self.ads.hear(now, name, ad)
+        self.ads.receive(now, name, ad)
     }
 
     /// Starts a downtime of length `span` for a service; a zero `span` ends its downtime. `hint` is the wall-clock
@@ -79,7 +79,7 @@ impl Director {
 
     /// Returns all downtimes, including ended ones, in the form in which they are sent to peers and stored.
     pub fn downtimes(&self, now: Moment) -> Vec<Downtime> {
-        self.downtimes.told(now)
+        self.downtimes.snapshot(now)
     }
 
     /// Returns a counter that increases with every change to a downtime.
@@ -94,37 +94,37 @@ impl Director {
 
     /// Advances time and returns the sync requests to send now. The caller must finish each with [`Director::merge`] or
     /// [`Director::failed`].
-    pub fn tick(&mut self, now: Moment) -> Vec<(BaseUrl, Question)> {
-        if now.since(self.ticked) > SLEPT {
-            self.settles = now.after(SETTLE_AFTER);
+    pub fn tick(&mut self, now: Moment) -> Vec<(BaseUrl, DirectorSyncRequest)> {
+        if now.since(self.ticked) > SUSPEND_THRESHOLD {
+            self.warm_at = now.after(WARM_UP_PERIOD);
         }
         self.ticked = now;
-        if now.since(self.swept) > SLEPT {
+        if now.since(self.swept) > SUSPEND_THRESHOLD {
             self.swept = now;
             self.downtimes.forget(now);
-            self.ads.retain(|name, record| self.downtimes.keeps(now, name, record.heard));
+            self.ads.retain(|name, record| self.downtimes.keeps(now, name, record.last_seen));
         }
         let due = self.peers.due(now).into_iter();
-        due.map(|(url, after)| (url, Question { who: self.id, url: self.url.clone(), after })).collect()
+        due.map(|(url, after)| (url, DirectorSyncRequest { who: self.id, url: self.url.clone(), after })).collect()
     }
 
     /// Responds to a sync request with the updates that the caller lacks. Returns `None` if the caller is a different
     /// director with this one's URL, because the two could never synchronise.
-    pub fn page(&mut self, now: Moment, question: Question) -> Option<SyncPage> {
+    pub fn page(&mut self, now: Moment, request: DirectorSyncRequest) -> Option<SyncPage> {
         let upto = Bookmark { of: self.id, ads: self.ads.number, downtimes: self.downtimes.version };
-        let after = if question.who == self.id {
+        let after = if request.who == self.id {
             upto
-        } else if question.url == self.url {
+        } else if request.url == self.url {
             return None;
         } else {
-            self.peers.called_by(now, question.url);
+            self.peers.called_by(now, request.url);
             // A bookmark is valid only for the director process that issued it.
-            question.after.filter(|after| after.of == self.id).unwrap_or_default()
+            request.after.filter(|after| after.of == self.id).unwrap_or_default()
         };
         Some(SyncPage {
             url: self.url.clone(),
             upto,
-            is_settled: self.is_settled(now),
+            is_settled: self.is_warm(now),
             ads: self.ads.after(now, after.ads),
             downtimes: if upto.downtimes > after.downtimes { self.downtimes(now) } else { Vec::new() },
             directors: self.directors(now).map(|(url, age)| (url.clone(), age.as_millis() as u64)).collect(),
@@ -134,24 +134,24 @@ impl Director {
     /// Merges the response to a sync request sent to `from`. Its ages are counted from when the request was sent, or
     /// every slow hop would make a dead service look more recently seen.
     pub fn merge(&mut self, now: Moment, from: &BaseUrl, page: SyncPage) {
-        let Some(asked) = self.peers.asked(from) else { return };
+        let Some(sent_at) = self.peers.sent_at(from) else { return };
         if page.upto.of == self.id {
-            return self.peers.is_oneself(from);
+            return self.peers.resolved_to_self(from);
         }
-        self.downtimes.merge(asked, page.downtimes);
-        let mut is_whole = true;
+        self.downtimes.merge(sent_at, page.downtimes);
+        let mut is_complete = true;
         for PageEntry(name, digest, age, ad) in page.ads {
-            let heard = asked.before(Duration::from_millis(age));
-            if self.downtimes.keeps(now, &name, heard) {
-                is_whole &= self.ads.merge(name, digest, heard, ad);
+            let last_seen = sent_at.before(Duration::from_millis(age));
+            if self.downtimes.keeps(now, &name, last_seen) {
+                is_complete &= self.ads.merge(name, digest, last_seen, ad);
             }
         }
         for (url, age) in page.directors.into_iter().filter(|(url, _)| *url != self.url) {
-            self.peers.learn(url, asked.before(Duration::from_millis(age)));
+            self.peers.learn(url, sent_at.before(Duration::from_millis(age)));
         }
-        self.peers.answered(from, &page.url, is_whole.then_some(page.upto));
-        if page.is_settled && is_whole && now.since(asked) < SLEPT {
-            self.settles = now;
+        self.peers.responded(from, &page.url, is_complete.then_some(page.upto));
+        if page.is_settled && is_complete && now.since(sent_at) < SUSPEND_THRESHOLD {
+            self.warm_at = now;
         }
     }
 
@@ -161,18 +161,18 @@ impl Director {
     }
 
     /// True while any sync request is in flight.
-    pub fn is_asking(&self) -> bool {
-        self.peers.urls().any(|url| self.peers.asked(url).is_some())
+    pub fn is_syncing(&self) -> bool {
+        self.peers.urls().any(|url| self.peers.sent_at(url).is_some())
     }
 
     /// True if the director knows all services, and may therefore report that a path does not exist.
-    pub fn is_settled(&self, now: Moment) -> bool {
-        now >= self.settles && now.since(self.ticked) <= SLEPT
+    pub fn is_warm(&self, now: Moment) -> bool {
+        now >= self.warm_at && now.since(self.ticked) <= SUSPEND_THRESHOLD
     }
 
     /// Returns this director followed by its peers, each with the time since any director last saw it.
     pub fn directors(&self, now: Moment) -> impl Iterator<Item = (&BaseUrl, Duration)> {
-        std::iter::once((&self.url, Duration::ZERO)).chain(self.peers.heard(now))
+        std::iter::once((&self.url, Duration::ZERO)).chain(self.peers.last_seen(now))
     }
 
     /// Returns every known service, whether or not it is offered to clients.

@@ -7,7 +7,7 @@ use crate::id::ServiceName;
 
 /// A request for the changes that the caller has not seen yet.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Question {
+pub struct DirectorSyncRequest {
     /// The caller's ID, which lets a director recognise its own request under any host name.
     pub who: u64,
     /// The URL at which the caller can be reached.

@@ -3,15 +3,15 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{BaseUrl, Bookmark, FORGET_AFTER};
+use super::{BaseUrl, Bookmark, RETENTION_PERIOD};
 use crate::moment::Moment;
 
 /// Interval at which a director polls each of its peers.
-pub const ASK_EVERY: Duration = Duration::from_secs(1);
+pub const SYNC_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval for polling an alias of a known director. The alias may later resolve to a different director.
-const ALIAS_EVERY: Duration = Duration::from_secs(60);
+const ALIAS_SYNC_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum backoff after failed requests. The delay doubles up to this.
-const PAUSE_MAX: Duration = Duration::from_secs(8);
+const MAX_SYNC_BACKOFF: Duration = Duration::from_secs(8);
 
 /// The directors known to a director or to a service. Configured ones are always kept; discovered ones are kept for an
 /// hour after they were last seen.
@@ -22,9 +22,9 @@ pub struct DirectorSet(BTreeMap<BaseUrl, Peer>);
 struct Peer {
     is_configured: bool,
     /// When a director with this as its own URL was last seen, directly or through a peer.
-    heard: Option<Moment>,
+    last_seen: Option<Moment>,
     /// When the request in flight was sent, if there is one.
-    asked: Option<Moment>,
+    sent_at: Option<Moment>,
     due: Moment,
     failures: u32,
     bookmark: Option<Bookmark>,
@@ -38,16 +38,16 @@ impl DirectorSet {
     }
 
     /// Records that the director at `url` was seen at the given time.
-    pub fn learn(&mut self, url: BaseUrl, heard: Moment) {
+    pub fn learn(&mut self, url: BaseUrl, last_seen: Moment) {
         let peer = self.0.entry(url).or_default();
-        peer.heard = peer.heard.max(Some(heard));
+        peer.last_seen = peer.last_seen.max(Some(last_seen));
     }
 
     /// Drops the discovered directors that have not been seen for an hour.
     pub fn forget(&mut self, now: Moment) {
         self.0.retain(|_, peer| {
-            peer.heard = peer.heard.filter(|heard| now.since(*heard) < FORGET_AFTER);
-            peer.is_configured || peer.heard.is_some() || peer.asked.is_some()
+            peer.last_seen = peer.last_seen.filter(|last_seen| now.since(*last_seen) < RETENTION_PERIOD);
+            peer.is_configured || peer.last_seen.is_some() || peer.sent_at.is_some()
         });
     }
 
@@ -57,14 +57,14 @@ impl DirectorSet {
     }
 
     /// Returns each director's own URL and the time since it was last seen.
-    pub fn heard(&self, now: Moment) -> impl Iterator<Item = (&BaseUrl, Duration)> {
-        self.0.iter().filter_map(move |(url, peer)| Some((url, now.since(peer.heard?))))
+    pub fn last_seen(&self, now: Moment) -> impl Iterator<Item = (&BaseUrl, Duration)> {
+        self.0.iter().filter_map(move |(url, peer)| Some((url, now.since(peer.last_seen?))))
     }
 
     /// Records an incoming request from `url`. This shows that the peer is up, so any backoff ends.
     pub(super) fn called_by(&mut self, now: Moment, url: BaseUrl) {
         let peer = self.0.entry(url).or_default();
-        peer.heard = Some(now);
+        peer.last_seen = Some(now);
         if peer.failures > 0 {
             peer.due = now;
         }
@@ -73,42 +73,42 @@ impl DirectorSet {
     /// Returns the peers to poll now. Each peer has at most one request in flight.
     pub(super) fn due(&mut self, now: Moment) -> Vec<(BaseUrl, Option<Bookmark>)> {
         self.forget(now);
-        let ask = |(url, peer): (&BaseUrl, &mut Peer)| {
-            peer.asked = Some(now);
+        let start_request = |(url, peer): (&BaseUrl, &mut Peer)| {
+            peer.sent_at = Some(now);
             (url.clone(), peer.bookmark)
         };
-        self.0.iter_mut().filter(|(_, peer)| peer.asked.is_none() && now >= peer.due).map(ask).collect()
+        self.0.iter_mut().filter(|(_, peer)| peer.sent_at.is_none() && now >= peer.due).map(start_request).collect()
     }
 
-    pub(super) fn asked(&self, url: &BaseUrl) -> Option<Moment> {
-        self.0.get(url)?.asked
+    pub(super) fn sent_at(&self, url: &BaseUrl) -> Option<Moment> {
+        self.0.get(url)?.sent_at
     }
 
     /// Records a response from `url`. An alias is polled less often while its director responds under its `own` URL.
-    pub(super) fn answered(&mut self, url: &BaseUrl, own: &BaseUrl, bookmark: Option<Bookmark>) {
+    pub(super) fn responded(&mut self, url: &BaseUrl, own: &BaseUrl, bookmark: Option<Bookmark>) {
         let is_spare = url != own && self.0.get(own).is_some_and(|peer| peer.failures == 0 && peer.bookmark.is_some());
-        self.rest(url, if is_spare { ALIAS_EVERY } else { ASK_EVERY }, bookmark);
+        self.schedule_next(url, if is_spare { ALIAS_SYNC_INTERVAL } else { SYNC_INTERVAL }, bookmark);
     }
 
     /// Records that `url` resolved to this director. It is still polled, because it may be a name shared by all
     /// directors and the only way to find the others.
-    pub(super) fn is_oneself(&mut self, url: &BaseUrl) {
-        let is_alone = self.0.values().all(|peer| peer.heard.is_none());
-        self.rest(url, if is_alone { PAUSE_MAX } else { ALIAS_EVERY }, None);
+    pub(super) fn resolved_to_self(&mut self, url: &BaseUrl) {
+        let is_alone = self.0.values().all(|peer| peer.last_seen.is_none());
+        self.schedule_next(url, if is_alone { MAX_SYNC_BACKOFF } else { ALIAS_SYNC_INTERVAL }, None);
     }
 
-    fn rest(&mut self, url: &BaseUrl, span: Duration, bookmark: Option<Bookmark>) {
+    fn schedule_next(&mut self, url: &BaseUrl, span: Duration, bookmark: Option<Bookmark>) {
         if let Some(peer) = self.0.get_mut(url)
-            && let Some(asked) = peer.asked.take()
+            && let Some(sent_at) = peer.sent_at.take()
         {
-            (peer.due, peer.failures, peer.bookmark) = (asked.after(span), 0, bookmark);
+            (peer.due, peer.failures, peer.bookmark) = (sent_at.after(span), 0, bookmark);
         }
     }
 
     /// Records a failed request and backs off. Returns true for the first failure in a row.
     pub(super) fn failed(&mut self, now: Moment, url: &BaseUrl) -> bool {
         let Some(peer) = self.0.get_mut(url) else { return false };
-        (peer.asked, peer.due) = (None, now.after(PAUSE_MAX.min(ASK_EVERY * (1 << peer.failures.min(8)))));
+        (peer.sent_at, peer.due) = (None, now.after(MAX_SYNC_BACKOFF.min(SYNC_INTERVAL * (1 << peer.failures.min(8)))));
         peer.failures += 1;
         peer.failures == 1
     }

@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 /// The paths that a director serves itself.
 const RESERVED: [&str; 4] = ["/v1", "/healthz", "/readyz", "/metrics"];
-const LENGTH_MAX: usize = 1024;
+const MAX_PREFIX_BYTES: usize = 1024;
 /// Everything but the unreserved characters of RFC 3986.
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
@@ -27,7 +27,7 @@ impl Prefix {
     pub fn new(text: &str) -> Result<Prefix, String> {
         let path = normalized(text.trim_end_matches('/'));
         let is_odd = path.split('/').skip(1).any(|segment| matches!(segment, "" | "." | ".." | "%2A"));
-        if !text.starts_with('/') || is_odd || path.len() > LENGTH_MAX {
+        if !text.starts_with('/') || is_odd || path.len() > MAX_PREFIX_BYTES {
             return Err(format!(
                 "{text:?} is not a valid path; write one such as /data/eu, which also covers everything below it"
             ));

@@ -16,7 +16,7 @@ struct Scenario {
     /// The nodes whose process has died.
     dead: BTreeSet<NodeName>,
     /// Pairs `(from, to)` between which a firewall refuses connections on behalf of `to`.
-    walls: BTreeSet<(NodeName, NodeName)>,
+    firewalls: BTreeSet<(NodeName, NodeName)>,
     /// The servers that receive no reports from other servers.
     deaf: BTreeSet<NodeName>,
     /// The suspicions that were to be written, as (suspected node, writing server, delay in milliseconds).
@@ -37,7 +37,7 @@ fn node(peer: bool, session: SessionId) -> Stored<Arc<Node>> {
     let node = Node {
         holder: Holder(0),
         boot: text(),
-        home: text(),
+        data_dir_id: text(),
         api: text(),
         peer: peer.then(text),
         runs_flows: true,
@@ -63,21 +63,21 @@ impl Scenario {
                 .map(|server| (name(server), FailureDetector::new(name(server), Holder(0))))
                 .collect(),
             dead: BTreeSet::new(),
-            walls: BTreeSet::new(),
+            firewalls: BTreeSet::new(),
             deaf: BTreeSet::new(),
             suspicions: Vec::new(),
         };
         let all = servers.iter().map(|name| (name, true)).chain(workers.iter().map(|name| (name, false)));
         scenario.cluster_state.nodes =
             all.map(|(node_name, peer)| (name(node_name), node(peer, incarnation(node_name).session))).collect();
-        servers.iter().chain(workers).for_each(|node| scenario.speaks(node));
-        scenario.passes(Duration::from_millis(20));
+        servers.iter().chain(workers).for_each(|node| scenario.sends_message(node));
+        scenario.advance(Duration::from_millis(20));
         scenario
     }
 
-    fn speaks(&mut self, node: &str) {
+    fn sends_message(&mut self, node: &str) {
         for (_, detector) in self.servers.iter_mut().filter(|(server, _)| **server != name(node)) {
-            assert_eq!(detector.heard(incarnation(node).session.0, incarnation(node), &self.cluster_state), None);
+            assert_eq!(detector.on_message(incarnation(node).session.0, incarnation(node), &self.cluster_state), None);
         }
     }
 
@@ -91,7 +91,7 @@ impl Scenario {
     }
 
     /// Advances the clock by `time`, performing each server's due effects every 20 ms.
-    fn passes(&mut self, time: Duration) {
+    fn advance(&mut self, time: Duration) {
         let end = self.now.after(time);
         while self.now < end {
             for server in self.servers.keys().cloned().collect::<Vec<_>>() {
@@ -108,22 +108,22 @@ impl Scenario {
         match effect {
             Effect::Dial(to) => {
                 let is_refused =
-                    self.dead.contains(&to.node) || self.walls.contains(&(server.clone(), to.node.clone()));
-                let how = if is_refused { Dialed::Refused } else { Dialed::Taken };
-                let said = self.servers.get_mut(server).unwrap().dialed(self.now, to, how);
-                said.into_iter().for_each(|effect| self.perform(server, effect));
+                    self.dead.contains(&to.node) || self.firewalls.contains(&(server.clone(), to.node.clone()));
+                let how = if is_refused { Dialed::Refused } else { Dialed::Accepted };
+                let report = self.servers.get_mut(server).unwrap().dialed(self.now, to, how);
+                report.into_iter().for_each(|effect| self.perform(server, effect));
             }
-            Effect::Tell(failure) => {
-                let (deaf, walls, now) = (&self.deaf, &self.walls, self.now);
-                let hears = |to: &NodeName| !deaf.contains(to) && !walls.contains(&(server.clone(), to.clone()));
-                for (_, detector) in self.servers.iter_mut().filter(|(to, _)| *to != server && hears(to)) {
-                    detector.told(now, failure.clone());
+            Effect::Broadcast(failure) => {
+                let (deaf, firewalls, now) = (&self.deaf, &self.firewalls, self.now);
+                let receives = |to: &NodeName| !deaf.contains(to) && !firewalls.contains(&(server.clone(), to.clone()));
+                for (_, detector) in self.servers.iter_mut().filter(|(to, _)| *to != server && receives(to)) {
+                    detector.on_report(now, failure.clone());
                 }
             }
             Effect::Suspect(gone, after) => {
                 self.suspicions.push((gone.node.to_string(), server.to_string(), after.as_millis() as u64));
             }
-            Effect::TakeBack(_) => unreachable!("a suspicion is only cleared when the node sends a message"),
+            Effect::ClearSuspicion(_) => unreachable!("a suspicion is only cleared when the node sends a message"),
         }
     }
 
@@ -139,7 +139,7 @@ fn a_dead_process_is_suspected_by_all_servers_one_after_the_other() {
     for dead in ["n3", "w4"] {
         let mut scenario = Scenario::new(&["n1", "n2", "n3"], &["w4", "w5"]);
         scenario.dies(dead);
-        scenario.passes(Duration::from_millis(100));
+        scenario.advance(Duration::from_millis(100));
         assert_eq!(scenario.suspects(), [dead].into());
         let after: BTreeSet<u64> = scenario.suspicions.iter().map(|(_, _, after)| *after).collect();
         assert_eq!(after.len(), scenario.suspicions.len(), "each server has its own delay: {:?}", scenario.suspicions);
@@ -150,16 +150,16 @@ fn a_dead_process_is_suspected_by_all_servers_one_after_the_other() {
 fn a_node_that_only_lost_its_connections_is_not_suspected() {
     let mut scenario = Scenario::new(&["n1", "n2", "n3"], &["w4"]);
     ["n1", "n2", "n3", "w4"].iter().for_each(|node| scenario.loses_its_connections(node));
-    scenario.passes(5 * A_SECOND);
+    scenario.advance(5 * A_SECOND);
     assert_eq!(scenario.suspects(), [].into());
 }
 
 #[test]
 fn one_server_that_still_reaches_it_lets_the_motion_fail() {
     let mut scenario = Scenario::new(&["n1", "n2", "n3"], &["w4"]);
-    scenario.walls.extend([(name("n1"), name("w4")), (name("n2"), name("w4"))]);
+    scenario.firewalls.extend([(name("n1"), name("w4")), (name("n2"), name("w4"))]);
     scenario.loses_its_connections("w4");
-    scenario.passes(5 * A_SECOND);
+    scenario.advance(5 * A_SECOND);
     assert_eq!(scenario.suspects(), [].into());
 }
 
@@ -167,10 +167,10 @@ fn one_server_that_still_reaches_it_lets_the_motion_fail() {
 fn who_reaches_nobody_cannot_accuse_all_others() {
     let mut scenario = Scenario::new(&["n1", "n2", "n3"], &["w4"]);
     for node in ["n2", "n3", "w4"] {
-        scenario.walls.insert((name("n1"), name(node)));
+        scenario.firewalls.insert((name("n1"), name(node)));
         scenario.servers.get_mut(&name("n1")).unwrap().closed(incarnation(node).session.0);
     }
-    scenario.passes(5 * A_SECOND);
+    scenario.advance(5 * A_SECOND);
     assert_eq!(scenario.suspects(), [].into());
 }
 
@@ -179,7 +179,7 @@ fn of_five_servers_two_may_die_at_once() {
     let mut scenario = Scenario::new(&["n1", "n2", "n3", "n4", "n5"], &[]);
     scenario.dies("n1");
     scenario.dies("n4");
-    scenario.passes(Duration::from_millis(200));
+    scenario.advance(Duration::from_millis(200));
     assert_eq!(scenario.suspects(), ["n1", "n4"].into());
 }
 
@@ -187,9 +187,9 @@ fn of_five_servers_two_may_die_at_once() {
 fn a_server_that_lost_the_connection_before_finds_it_when_others_do() {
     let mut scenario = Scenario::new(&["n1", "n2", "n3"], &["w4"]);
     scenario.servers.get_mut(&name("n2")).unwrap().closed(incarnation("w4").session.0);
-    scenario.passes(Duration::from_millis(900));
+    scenario.advance(Duration::from_millis(900));
     scenario.dies("w4");
-    scenario.passes(Duration::from_millis(100));
+    scenario.advance(Duration::from_millis(100));
     assert_eq!(scenario.suspects(), ["w4"].into());
 }
 
@@ -197,37 +197,37 @@ fn a_server_that_lost_the_connection_before_finds_it_when_others_do() {
 fn an_address_that_never_took_a_connection_says_nothing_by_refusing() {
     let mut scenario = Scenario::new(&["n1"], &[]);
     scenario.cluster_state.nodes.insert(name("w4"), node(false, incarnation("w4").session));
-    scenario.walls.insert((name("n1"), name("w4")));
-    scenario.speaks("w4");
-    scenario.passes(A_SECOND);
+    scenario.firewalls.insert((name("n1"), name("w4")));
+    scenario.sends_message("w4");
+    scenario.advance(A_SECOND);
     scenario.loses_its_connections("w4");
-    scenario.passes(5 * A_SECOND);
+    scenario.advance(5 * A_SECOND);
     assert_eq!(scenario.suspects(), [].into());
 }
 
 #[test]
 fn who_speaks_before_the_records_are_read_is_known_later() {
     let mut scenario = Scenario::new(&["n1"], &[]);
-    scenario.speaks("w4");
-    scenario.passes(A_SECOND);
+    scenario.sends_message("w4");
+    scenario.advance(A_SECOND);
     assert!(scenario.servers[&name("n1")].is_busy(), "the detector must be polled again even without a new message");
     scenario.cluster_state.nodes.insert(name("w4"), node(false, incarnation("w4").session));
-    scenario.passes(A_SECOND);
+    scenario.advance(A_SECOND);
     assert!(!scenario.servers[&name("n1")].is_busy());
     scenario.dies("w4");
-    scenario.passes(Duration::from_millis(100));
+    scenario.advance(Duration::from_millis(100));
     assert_eq!(scenario.suspects(), ["w4"].into());
 }
 
 #[test]
 fn a_server_that_one_other_finds_gone_is_still_heard() {
     let mut scenario = Scenario::new(&["n1", "n2", "n3"], &["w4"]);
-    let walls = [("n1", "n3"), ("n1", "w4"), ("n2", "w4")];
-    scenario.walls.extend(walls.map(|(from, to)| (name(from), name(to))));
-    for (from, to) in walls {
+    let firewalls = [("n1", "n3"), ("n1", "w4"), ("n2", "w4")];
+    scenario.firewalls.extend(firewalls.map(|(from, to)| (name(from), name(to))));
+    for (from, to) in firewalls {
         scenario.servers.get_mut(&name(from)).unwrap().closed(incarnation(to).session.0);
     }
-    scenario.passes(5 * A_SECOND);
+    scenario.advance(5 * A_SECOND);
     assert_eq!(scenario.suspects(), [].into(), "n3 is still connected to w4");
 }
 
@@ -236,10 +236,10 @@ fn what_is_lost_on_the_way_is_said_and_written_again() {
     let mut scenario = Scenario::new(&["n1", "n2", "n3"], &["w4"]);
     scenario.deaf.extend([name("n1"), name("n2"), name("n3")]);
     scenario.dies("w4");
-    scenario.passes(A_SECOND);
+    scenario.advance(A_SECOND);
     assert_eq!(scenario.suspects(), [].into());
     scenario.deaf.clear();
-    scenario.passes(A_SECOND);
+    scenario.advance(A_SECOND);
     let by_one = scenario.suspicions.iter().filter(|(_, by, _)| by == "n1").count();
     assert!(by_one >= 3, "the write is retried until the suspicion is stored: {:?}", scenario.suspicions);
 }
@@ -248,20 +248,23 @@ fn what_is_lost_on_the_way_is_said_and_written_again() {
 fn who_speaks_is_no_longer_suspected_and_who_has_ended_concerns_nobody() {
     let mut scenario = Scenario::new(&["n1", "n2", "n3"], &["w4"]);
     scenario.dies("w4");
-    scenario.passes(A_SECOND);
+    scenario.advance(A_SECOND);
     let mut suspect = scenario.cluster_state.nodes[&name("w4")].clone();
     Arc::make_mut(&mut suspect.value).suspected = true;
     scenario.cluster_state.nodes.insert(name("w4"), suspect);
     scenario.suspicions.clear();
-    scenario.passes(A_SECOND);
+    scenario.advance(A_SECOND);
     assert_eq!(scenario.suspects(), [].into(), "the suspicion is already stored");
 
     let Scenario { servers, cluster_state, .. } = &mut scenario;
     let detector = servers.get_mut(&name("n1")).unwrap();
-    assert_eq!(detector.heard(9, incarnation("w4"), cluster_state), Some(Effect::TakeBack(incarnation("w4"))));
+    assert_eq!(
+        detector.on_message(9, incarnation("w4"), cluster_state),
+        Some(Effect::ClearSuspicion(incarnation("w4")))
+    );
 
     scenario.cluster_state.nodes.remove(&name("w4"));
-    scenario.passes(A_SECOND);
+    scenario.advance(A_SECOND);
     assert!(!scenario.servers.values().any(FailureDetector::is_busy));
 }
 
@@ -273,7 +276,7 @@ fn a_server_that_is_suspected_says_itself_that_it_lives_and_does_not_speak_for_a
     scenario.cluster_state.nodes.insert(name("n1"), suspect.clone());
     let Scenario { servers, cluster_state, now, .. } = &mut scenario;
     let detector = servers.get_mut(&name("n1")).unwrap();
-    assert_eq!(detector.due(*now, cluster_state), [Effect::TakeBack(incarnation("n1"))]);
+    assert_eq!(detector.due(*now, cluster_state), [Effect::ClearSuspicion(incarnation("n1"))]);
 
     Arc::make_mut(&mut suspect.value).holder = Holder(7);
     cluster_state.nodes.insert(name("n1"), suspect);
@@ -287,11 +290,11 @@ fn a_suspect_that_won_the_office_before_it_died_is_said_to_be_gone_once_more() {
     let mut suspect = scenario.cluster_state.nodes[&name("n3")].clone();
     Arc::make_mut(&mut suspect.value).suspected = true;
     scenario.cluster_state.nodes.insert(name("n3"), suspect);
-    scenario.passes(A_SECOND);
+    scenario.advance(A_SECOND);
     assert_eq!(scenario.suspects(), [].into(), "the suspicion is already stored");
     let at = Revision(99);
-    let office = CoordinatorRecord { node: name("n3"), session: incarnation("n3").session };
-    scenario.cluster_state.office = Some(Stored { value: office, created: at, modified: at });
-    scenario.passes(A_SECOND);
+    let coordinator = CoordinatorRecord { node: name("n3"), session: incarnation("n3").session };
+    scenario.cluster_state.leadership = Some(Stored { value: coordinator, created: at, modified: at });
+    scenario.advance(A_SECOND);
     assert_eq!(scenario.suspects(), ["n3"].into());
 }

@@ -17,14 +17,14 @@ use crate::{
 
 /// Number of consecutive checks that must fail on this node while a witness gets further, before the node is at fault.
 /// A single failure could come from the last moments of an outage that affected all nodes.
-const CONFIRMATIONS: u32 = 2;
+const MIN_CONFIRMATIONS: u32 = 2;
 /// A witness that has not published a result within this time is assumed to fail the check too.
 const WITNESS_TIMEOUT: Duration = Duration::from_secs(20);
 /// Delay before the same needs are checked again after a failure that all nodes share. It limits the writes to the
 /// store during a long outage.
-const SHARED_FAILURE_PAUSE: Duration = Duration::from_secs(20);
+const SHARED_FAILURE_RECHECK_DELAY: Duration = Duration::from_secs(20);
 /// Delay before the same needs are checked again after a check that passed even though flows are failing.
-const PASSED_PAUSE: Duration = Duration::from_secs(3);
+const PASSED_RECHECK_DELAY: Duration = Duration::from_secs(3);
 /// Maximum number of checks that a node repeats for other nodes at a time.
 const MAX_TESTIMONIES: usize = 4 * MAX_FAILURES;
 
@@ -127,13 +127,13 @@ impl Inspector {
             let Some(mut case) = self.cases.remove(&needs) else { continue };
             let pause = match result {
                 CheckResult::Passed if case.is_from_start => Duration::ZERO,
-                CheckResult::Passed | CheckResult::Obsolete => PASSED_PAUSE,
+                CheckResult::Passed | CheckResult::Obsolete => PASSED_RECHECK_DELAY,
                 CheckResult::Failed(error) => {
                     if case.stays_open(now, needs, error, cluster, &self.me) {
                         self.cases.insert(needs, case);
                         continue;
                     }
-                    SHARED_FAILURE_PAUSE
+                    SHARED_FAILURE_RECHECK_DELAY
                 }
             };
             self.paused.insert(needs, now.after(pause));
@@ -164,14 +164,14 @@ impl Inspector {
     /// Returns the checks that other nodes have requested this node to repeat.
     fn requests<'c>(&self, cluster: &'c ClusterState) -> BTreeMap<Needs, &'c FlowId> {
         let failures = cluster.nodes.values().flat_map(|node| &node.value.self_check).flat_map(|it| &it.failures);
-        let asked = failures.filter(|failure| failure.witnesses.contains(&self.me));
-        asked.take(MAX_TESTIMONIES).map(|failure| (failure.needs, &failure.flow)).collect()
+        let requested = failures.filter(|failure| failure.witnesses.contains(&self.me));
+        requested.take(MAX_TESTIMONIES).map(|failure| (failure.needs, &failure.flow)).collect()
     }
 }
 
 impl Case {
     fn is_own_fault(&self) -> bool {
-        self.confirmations >= CONFIRMATIONS
+        self.confirmations >= MIN_CONFIRMATIONS
     }
 
     /// Records a failed check. Returns false if the failure turns out to be shared with other nodes.

@@ -29,7 +29,7 @@ use crate::{
         spec::{Database, HasSecrets, Secret},
     },
     id::{FlowId, NodeName},
-    moment::Dice,
+    moment::Rng,
 };
 
 /// Maximum number of its own checks that a node tracks at a time. A node that is at fault for this many gives back
@@ -129,7 +129,7 @@ impl Needs {
         document.clone().change_secrets(&mut |secret| parts.extend([format!("secret {}", secret.origin())]));
         parts.extend(document.source.exec.iter().map(|exec| format!("command {}", exec.name)));
         parts.extend(document.source.tls_files().map(|path| format!("file {path}")));
-        Needs(parts.iter().fold(Dice::from_seed(1), |digest, part| digest.fork(part)).roll())
+        Needs(parts.iter().fold(Rng::from_seed(1), |digest, part| digest.fork(part)).next_u64())
     }
 }
 

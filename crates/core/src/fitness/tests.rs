@@ -45,7 +45,7 @@ impl Cluster {
         let record = Node {
             holder: Holder(1),
             boot: String::new(),
-            home: String::new(),
+            data_dir_id: String::new(),
             api: String::new(),
             peer: None,
             runs_flows: true,

@@ -60,7 +60,7 @@ impl FlowCondition {
     }
 
     /// Whether the flow is failing: it needs an operator or is being retried, as opposed to starting up normally.
-    pub fn is_down(self) -> bool {
+    pub fn is_failing(self) -> bool {
         matches!(self, FlowCondition::NeedsYou | FlowCondition::Retrying)
     }
 

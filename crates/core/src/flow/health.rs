@@ -8,14 +8,14 @@ use crate::moment::Moment;
 
 /// How long a flow must run before its outage counts as over. Many upstreams accept a connection and close it
 /// immediately, so a successful start is not enough.
-pub const STEADY: Duration = Duration::from_secs(5);
+pub const RECOVERY_PERIOD: Duration = Duration::from_secs(5);
 
 /// The recent history of one flow: when its outage began, and which condition was last reported.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Health {
     down_since: Option<Moment>,
     runs_since: Option<Moment>,
-    told: Option<(FlowCondition, Option<Code>)>,
+    last_reported: Option<(FlowCondition, Option<Code>)>,
 }
 
 impl Health {
@@ -24,7 +24,7 @@ impl Health {
         match condition {
             FlowCondition::Running | FlowCondition::Notable => {
                 let since = *self.runs_since.get_or_insert(now);
-                if now.since(since) >= STEADY {
+                if now.since(since) >= RECOVERY_PERIOD {
                     self.down_since = None;
                 }
             }
@@ -38,14 +38,14 @@ impl Health {
 
     /// Returns whether the condition last observed deserves an event, and if so remembers it as reported. Call this
     /// only when the event will be published.
-    pub fn is_news(&mut self, condition: FlowCondition, code: Option<Code>) -> bool {
-        let was_down = self.told.is_some_and(|(told, _)| told.is_down());
+    pub fn should_report(&mut self, condition: FlowCondition, code: Option<Code>) -> bool {
+        let was_down = self.last_reported.is_some_and(|(last_reported, _)| last_reported.is_failing());
         let is_retry = match condition {
             FlowCondition::Starting => was_down,
             FlowCondition::Running | FlowCondition::Notable => was_down && self.down_since.is_some(),
             _ => false,
         };
-        !is_retry && self.told.replace((condition, code)) != Some((condition, code))
+        !is_retry && self.last_reported.replace((condition, code)) != Some((condition, code))
     }
 
     /// Returns the duration of the current outage, or `None` if the flow is running or was stopped on request.
@@ -64,48 +64,48 @@ mod tests {
 
     /// Observes the conditions one second apart. Returns the indices of those that deserve an event, and the final
     /// health.
-    fn news(course: &[(FlowCondition, Option<Code>)]) -> (Vec<usize>, Health) {
+    fn reported_changes(course: &[(FlowCondition, Option<Code>)]) -> (Vec<usize>, Health) {
         let mut health = Health::default();
-        let is_news = |(second, (condition, code)): (usize, &(FlowCondition, Option<Code>))| {
+        let should_report = |(second, (condition, code)): (usize, &(FlowCondition, Option<Code>))| {
             health.observe(Moment(second as u64 * 1000), *condition);
-            health.is_news(*condition, *code).then_some(second)
+            health.should_report(*condition, *code).then_some(second)
         };
-        (course.iter().enumerate().filter_map(is_news).collect(), health)
+        (course.iter().enumerate().filter_map(should_report).collect(), health)
     }
 
     #[test]
     fn a_flow_that_starts_says_so_and_then_that_it_runs() {
-        assert_eq!(news(&[STARTING, RUNNING, RUNNING]).0, [0, 1]);
+        assert_eq!(reported_changes(&[STARTING, RUNNING, RUNNING]).0, [0, 1]);
     }
 
     #[test]
     fn retries_for_the_same_reason_are_one_trouble_whose_time_counts_on() {
         let course = [RUNNING, CLOSED, STARTING, CLOSED, STARTING, RUNNING, CLOSED];
-        let (told, health) = news(&course);
-        assert_eq!(told, [0, 1]);
+        let (reported, health) = reported_changes(&course);
+        assert_eq!(reported, [0, 1]);
         assert_eq!(health.down_for(Moment(7000)), Some(Duration::from_secs(6)));
     }
 
     #[test]
     fn another_reason_is_news() {
         let refused = (FlowCondition::Retrying, Some(Code::SourceUnreachable));
-        assert_eq!(news(&[CLOSED, STARTING, refused]).0, [0, 2]);
+        assert_eq!(reported_changes(&[CLOSED, STARTING, refused]).0, [0, 2]);
     }
 
     #[test]
     fn a_trouble_is_over_once_the_flow_has_run_for_a_while() {
         let mut course = vec![CLOSED];
         course.extend([RUNNING; 7]);
-        let (told, health) = news(&course);
-        assert_eq!(told, [0, 6], "five seconds after it began to run");
+        let (reported, health) = reported_changes(&course);
+        assert_eq!(reported, [0, 6], "five seconds after it began to run");
         assert_eq!(health.down_for(Moment(8000)), None);
     }
 
     #[test]
     fn a_flow_that_is_stopped_is_not_down_and_starts_anew_when_it_is_resumed() {
         let stopped = (FlowCondition::Stopped, None);
-        let (told, health) = news(&[CLOSED, stopped, STARTING, RUNNING]);
-        assert_eq!(told, [0, 1, 2, 3]);
+        let (reported, health) = reported_changes(&[CLOSED, stopped, STARTING, RUNNING]);
+        assert_eq!(reported, [0, 1, 2, 3]);
         assert_eq!(health.down_for(Moment(4000)), None);
     }
 }

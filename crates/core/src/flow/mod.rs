@@ -2,7 +2,7 @@
 
 pub mod condition;
 pub mod health;
-pub mod promise;
+pub mod guarantees;
 pub mod reason;
 pub mod spec;
 pub mod state;
@@ -11,8 +11,8 @@ pub mod symptom;
 pub mod vitals;
 
 pub use condition::FlowCondition;
+pub use guarantees::{Fencing, FlowGuarantees, OnLeaseLoss, Replay};
 pub use health::Health;
-pub use promise::{Fencing, OnLeaseLoss, Promise, Replay};
 pub use reason::Reason;
 pub use spec::{Document, Spec, SpecProblem};
 pub use state::{HolderStage, State};

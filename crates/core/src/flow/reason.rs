@@ -9,7 +9,7 @@ use crate::text::printable;
 
 /// The user-facing description of a reason code.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize)]
-pub struct About {
+pub struct CodeDescription {
     /// The code as it appears in the API. It is stable across releases.
     pub code: &'static str,
     /// A title of a few words, for tables and headings.
@@ -21,7 +21,7 @@ pub struct About {
 }
 
 /// Returns the descriptions of all reason codes and move causes, in the order of the manual.
-pub fn all() -> impl Iterator<Item = About> {
+pub fn all() -> impl Iterator<Item = CodeDescription> {
     Code::ALL.iter().map(|code| code.about()).chain(Cause::ALL.iter().map(|cause| cause.about()))
 }
 
@@ -40,10 +40,10 @@ macro_rules! codes {
             pub const ALL: &[$kind] = &[$($kind::$code),+];
 
             /// Returns the title, meaning and remedy of this code.
-            pub const fn about(self) -> About {
+            pub const fn about(self) -> CodeDescription {
                 let (code, title, meaning, remedy) =
                     match self { $($kind::$code => ($text, $title, $meaning, $remedy),)+ };
-                About { code, title, meaning, remedy }
+                CodeDescription { code, title, meaning, remedy }
             }
 
             /// The code as it appears in the API.
@@ -218,7 +218,7 @@ impl Code {
     }
 
     /// Returns this code if release 0.1.0 knows it, and otherwise the closest code that 0.1.0 knows.
-    fn nearest(self) -> Code {
+    fn nearest_in_first_release(self) -> Code {
         match self {
             Code::SourceEnded | Code::Completed => Code::SourceClosed,
             Code::SinkSlow => Code::SinkUnreachable,
@@ -232,7 +232,7 @@ impl Code {
 /// The reason why a flow that should be running is not, or a warning about a running flow. The code is stable across
 /// releases; the detail is free text.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-#[serde(from = "Told", into = "Told")]
+#[serde(from = "WireReason", into = "WireReason")]
 pub struct Reason {
     /// Machine-readable, such as `source_unreachable`.
     pub code: Code,
@@ -244,22 +244,22 @@ pub struct Reason {
 /// code is therefore sent as the closest code that 0.1.0 knows, with its real name in `exact`, where unknown names are
 /// ignored.
 #[derive(Serialize, Deserialize)]
-struct Told {
+struct WireReason {
     code: Code,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     exact: Option<String>,
     detail: String,
 }
 
-impl From<Reason> for Told {
-    fn from(Reason { code, detail }: Reason) -> Told {
-        let nearest = code.nearest();
-        Told { code: nearest, exact: (nearest != code).then(|| code.as_str().to_owned()), detail }
+impl From<Reason> for WireReason {
+    fn from(Reason { code, detail }: Reason) -> WireReason {
+        let nearest = code.nearest_in_first_release();
+        WireReason { code: nearest, exact: (nearest != code).then(|| code.as_str().to_owned()), detail }
     }
 }
 
-impl From<Told> for Reason {
-    fn from(Told { code, exact, detail }: Told) -> Reason {
+impl From<WireReason> for Reason {
+    fn from(WireReason { code, exact, detail }: WireReason) -> Reason {
         Reason::new(exact.and_then(|name| Code::named(&name)).unwrap_or(code), detail)
     }
 }
@@ -323,7 +323,7 @@ mod tests {
             let written = serde_json::to_value(Reason::new(code, "x")).unwrap();
             let released: ReleasedReason = serde_json::from_value(written.clone()).unwrap();
             assert_eq!(released.detail, "x");
-            assert_eq!(format!("{:?}", released.code), format!("{:?}", code.nearest()));
+            assert_eq!(format!("{:?}", released.code), format!("{:?}", code.nearest_in_first_release()));
             assert_eq!(serde_json::from_value::<Reason>(written).unwrap(), Reason::new(code, "x"));
         }
     }

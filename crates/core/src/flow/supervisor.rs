@@ -4,25 +4,25 @@
 use std::time::Duration;
 
 use super::{
-    promise::is_told_position,
+    guarantees::sends_position,
     reason::{Code, Reason},
-    spec::{Document, EVERY_MIN},
+    spec::{Document, MIN_REPEAT_INTERVAL},
 };
-use crate::{moment::Dice, token::Token};
+use crate::{moment::Rng, token::Token};
 
 /// Upper bound of the delay before the first retry. It doubles with each further failure.
-pub const BACKOFF_FIRST: Duration = Duration::from_millis(500);
+pub const INITIAL_BACKOFF: Duration = Duration::from_millis(500);
 /// Maximum delay before a retry.
-pub const BACKOFF_MAX: Duration = Duration::from_secs(30);
+pub const MAX_BACKOFF: Duration = Duration::from_secs(30);
 /// Initial backoff for operations that a user is waiting for, such as raising a fence. It doubles with each failure.
-pub const ASK_AGAIN_FIRST: Duration = Duration::from_millis(300);
+pub const INITIAL_URGENT_BACKOFF: Duration = Duration::from_millis(300);
 /// Maximum backoff for operations that a user is waiting for.
-pub const ASK_AGAIN_MAX: Duration = Duration::from_secs(3);
-/// If a pipeline ran for at least this long before it failed, its backoff is reset to [`BACKOFF_FIRST`].
-pub const HEALTHY_AFTER: Duration = Duration::from_secs(10);
+pub const MAX_URGENT_BACKOFF: Duration = Duration::from_secs(3);
+/// If a pipeline ran for at least this long before it failed, its backoff is reset to [`INITIAL_BACKOFF`].
+pub const HEALTHY_THRESHOLD: Duration = Duration::from_secs(10);
 /// How long a node that may have been replaced waits to learn of its successor, before it reports that the store has
 /// lost data.
-pub const SUCCESSOR_IS_HEARD_OF: Duration = Duration::from_secs(5);
+pub const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How a pipeline ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -64,7 +64,7 @@ pub struct Circumstances {
     /// The fencing token that the pipeline ran under.
     pub token: Token,
     /// Whether the pipeline had been asked to stop.
-    pub told: bool,
+    pub stop_requested: bool,
     /// Whether the node's session is live.
     pub live: bool,
     /// Whether another node may have taken over the flow without this node knowing.
@@ -77,8 +77,8 @@ pub enum Next {
     /// Restart the flow as a new attempt, after [`backoff`].
     Retry(Reason),
     /// Do not restart under this grant, because another holder has claimed the sink or the feed has ended.
-    Rest(Reason),
-    /// Do not restart yet. If no successor appears within [`SUCCESSOR_IS_HEARD_OF`], the store has lost data; see
+    Park(Reason),
+    /// Do not restart yet. If no successor appears within [`SUCCESSOR_TIMEOUT`], the store has lost data; see
     /// [`regressed`].
     AwaitSuccessor {
         /// The token that the sink holds.
@@ -104,7 +104,7 @@ pub fn after(exit: Exit, of: &Circumstances) -> Next {
         // The sink's token is not above ours, so this is not a takeover: the sink has lost data. The next claim reads
         // its current state.
         Exit::Fenced { by } if by <= ours => Next::Retry(went_back(by, ours)),
-        Exit::Fenced { by } => Next::Rest(fenced(by, ours)),
+        Exit::Fenced { by } => Next::Park(fenced(by, ours)),
         // The stored token may belong to a legitimate successor: it has the same lineage and a later epoch.
         Exit::Regressed { stored }
             if of.may_have_successor && stored.lineage == ours.lineage && stored.epoch > ours.epoch =>
@@ -113,12 +113,12 @@ pub fn after(exit: Exit, of: &Circumstances) -> Next {
         }
         Exit::Regressed { stored } => Next::Regressed { stored },
         Exit::Finished => Next::Complete,
-        Exit::Failed(reason) if of.told => Next::Over(Some(reason)),
+        Exit::Failed(reason) if of.stop_requested => Next::Over(Some(reason)),
         // The pipeline noticed the unconfirmed session before the node did.
         Exit::Failed(reason) if reason.code == Code::LeaseDoubtful => Next::AwaitSession(reason),
-        Exit::Failed(reason) if matches!(reason.code, Code::SourceEnded | Code::Incomplete) => Next::Rest(reason),
+        Exit::Failed(reason) if matches!(reason.code, Code::SourceEnded | Code::Incomplete) => Next::Park(reason),
         Exit::Failed(reason) => Next::Retry(reason),
-        Exit::Stopped | Exit::OrphanEnded if !of.told && of.live => {
+        Exit::Stopped | Exit::OrphanEnded if !of.stop_requested && of.live => {
             Next::Retry(Reason::new(Code::SourceClosed, "the pipeline stopped unexpectedly, without being asked to"))
         }
         Exit::Stopped | Exit::OrphanEnded => Next::Over(None),
@@ -128,11 +128,11 @@ pub fn after(exit: Exit, of: &Circumstances) -> Next {
 /// Returns the delay before the next HTTP request of the same attempt, after a response has ended normally. Load
 /// balancers end streams, so that alone is not a failure. Returns `None`, meaning a failure, if the response was short,
 /// the next request would be identical, and no delay was specified. `retry` is the delay that the upstream requested.
-pub fn next_request(flow: &Document, retry: Duration, went_on: bool, lasted: Duration) -> Option<Duration> {
+pub fn next_request(flow: &Document, retry: Duration, has_advanced: bool, lasted: Duration) -> Option<Duration> {
     match flow.source.http.as_ref()?.every {
         Some(every) => Some(every.0.max(retry)),
-        None if went_on && is_told_position(flow) || lasted >= HEALTHY_AFTER => Some(retry),
-        None => (!retry.is_zero()).then(|| retry.max(EVERY_MIN)),
+        None if has_advanced && sends_position(flow) || lasted >= HEALTHY_THRESHOLD => Some(retry),
+        None => (!retry.is_zero()).then(|| retry.max(MIN_REPEAT_INTERVAL)),
     }
 }
 
@@ -141,27 +141,27 @@ pub fn next_request(flow: &Document, retry: Duration, went_on: bool, lasted: Dur
 pub fn made_progress(flow: &Document, position_moved: bool, stored: u64, lasted: Duration) -> bool {
     match flow.codec.position() {
         Some(_) => position_moved,
-        None => stored > super::symptom::GREETING_RECORDS && lasted >= EVERY_MIN,
+        None => stored > super::symptom::MAX_GREETING_RECORDS && lasted >= MIN_REPEAT_INTERVAL,
     }
 }
 
 /// Exponential backoff with full jitter. The delay is random between zero and the doubled bound, so that a thousand
 /// flows that lost the same upstream do not all reconnect at once.
-pub fn backoff(failures: u32, dice: &mut Dice) -> Duration {
-    dice.jitter(backoff_span(failures))
+pub fn backoff(failures: u32, rng: &mut Rng) -> Duration {
+    rng.jitter(backoff_span(failures))
 }
 
 /// Returns the upper bound of the delay after the nth consecutive failure, counted from 1.
 pub fn backoff_span(failures: u32) -> Duration {
     let doublings = failures.saturating_sub(1).min(16);
-    BACKOFF_FIRST.saturating_mul(1 << doublings).min(BACKOFF_MAX)
+    INITIAL_BACKOFF.saturating_mul(1 << doublings).min(MAX_BACKOFF)
 }
 
 /// Returns the delay before retrying a failed fence operation or commit: between half and all of a bound that doubles.
 /// It is short because a user is waiting, and jittered so that ten thousand flows do not retry at once.
-pub fn ask_again_in(before: u32, dice: &mut Dice) -> Duration {
-    let span = ASK_AGAIN_FIRST.saturating_mul(1 << before.min(8)).min(ASK_AGAIN_MAX);
-    span / 2 + dice.jitter(span / 2)
+pub fn urgent_backoff(before: u32, rng: &mut Rng) -> Duration {
+    let span = INITIAL_URGENT_BACKOFF.saturating_mul(1 << before.min(8)).min(MAX_URGENT_BACKOFF);
+    span / 2 + rng.jitter(span / 2)
 }
 
 /// Returns the reason for a flow whose sink has been claimed by another holder.
@@ -207,37 +207,38 @@ mod tests {
     fn backoff_doubles_and_is_bounded() {
         let spans: Vec<u64> = (1..=9).map(|n| backoff_span(n).as_millis() as u64).collect();
         assert_eq!(spans, [500, 1000, 2000, 4000, 8000, 16_000, 30_000, 30_000, 30_000]);
-        assert_eq!(backoff_span(u32::MAX), BACKOFF_MAX);
+        assert_eq!(backoff_span(u32::MAX), MAX_BACKOFF);
     }
 
     #[test]
     fn being_fenced_is_not_a_failure_and_is_never_retried() {
         let (ours, by) = (Token::first(1, 3), Token::first(1, 9));
-        let of = Circumstances { token: ours, told: false, live: true, may_have_successor: false };
-        assert_eq!(after(Exit::Fenced { by }, &of), Next::Rest(fenced(by, ours)));
+        let of = Circumstances { token: ours, stop_requested: false, live: true, may_have_successor: false };
+        assert_eq!(after(Exit::Fenced { by }, &of), Next::Park(fenced(by, ours)));
         assert_eq!(after(Exit::Regressed { stored: by }, &of), Next::Regressed { stored: by });
-        let told = Circumstances { told: true, ..of };
+        let told = Circumstances { stop_requested: true, ..of };
         assert_eq!(after(Exit::Stopped, &told), Next::Over(None));
         assert_eq!(after(Exit::OrphanEnded, &told), Next::Over(None));
     }
 
     #[test]
     fn a_failure_is_retried_unless_the_flow_was_told_to_end() {
-        let of = Circumstances { token: Token::first(1, 3), told: false, live: true, may_have_successor: false };
+        let of =
+            Circumstances { token: Token::first(1, 3), stop_requested: false, live: true, may_have_successor: false };
         let failed = Reason::new(Code::SourceClosed, "x");
         assert_eq!(after(Exit::Failed(failed.clone()), &of), Next::Retry(failed.clone()));
-        let told = Circumstances { told: true, ..of };
+        let told = Circumstances { stop_requested: true, ..of };
         assert_eq!(after(Exit::Failed(failed.clone()), &told), Next::Over(Some(failed)));
-        assert!(backoff(3, &mut Dice::from_seed(1)) <= backoff_span(3));
+        assert!(backoff(3, &mut Rng::from_seed(1)) <= backoff_span(3));
     }
 
     #[test]
     fn the_same_request_is_never_repeated_without_a_pause() {
-        let pause = |http: &str, retry, went_on, lasted| {
+        let pause = |http: &str, retry, has_advanced, lasted| {
             let flow =
                 format!(r#"{{"id":"a","source":{{"http":{http}}},"codec":{{"lines":{{}}}},"sink":{{"stdout":{{}}}}}}"#);
             let [retry, lasted] = [retry, lasted].map(Duration::from_millis);
-            next_request(&serde_json::from_str(&flow).unwrap(), retry, went_on, lasted).map(|it| it.as_millis())
+            next_request(&serde_json::from_str(&flow).unwrap(), retry, has_advanced, lasted).map(|it| it.as_millis())
         };
         let (told, untold) = (r#"{"url":"http://h/{position}"}"#, r#"{"url":"http://h/"}"#);
         assert_eq!(

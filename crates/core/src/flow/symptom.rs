@@ -2,15 +2,15 @@
 
 use std::time::Duration;
 
-use super::{Reason, reason::Code, vitals::TOLD_AFTER};
+use super::{Reason, reason::Code, vitals::STALL_REPORT_DELAY};
 
 /// This many records at the start of a feed may be a greeting or an error rather than data.
-pub const GREETING_RECORDS: u64 = 3;
+pub const MAX_GREETING_RECORDS: u64 = 3;
 /// A flow that has had no good record shows its notice immediately after this many bad messages.
-const MANY: u64 = 100;
+const IMMEDIATE_NOTICE_COUNT: u64 = 100;
 /// A flow that has had good records shows a notice only after this many consecutive bad ones, because feeds mix in a
 /// few status messages.
-const SEVERAL: u64 = 10;
+const MIN_CONSECUTIVE_BAD_RECORDS: u64 = 10;
 
 /// The kind of problem with a message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -44,14 +44,14 @@ impl Symptom {
     /// hours.
     pub fn notice(&self, lasted: Duration, is_polled: bool) -> Option<Reason> {
         let Symptom { kind, count, sample, follows_good_records } = self;
-        let (is_long, is_many) = (lasted >= TOLD_AFTER, *count >= MANY);
+        let (is_long, is_many) = (lasted >= STALL_REPORT_DELAY, *count >= IMMEDIATE_NOTICE_COUNT);
         let is_due = match (kind, follows_good_records) {
             (SymptomKind::Filtered, false) => is_many || is_long && is_polled,
             (SymptomKind::Filtered, true) => false,
             (_, false) => is_many || is_long,
             (SymptomKind::NoArray, true) => is_long && is_polled,
             (SymptomKind::NoPosition | SymptomKind::NullRow, true) => {
-                is_long && *count >= if is_polled { 2 } else { SEVERAL }
+                is_long && *count >= if is_polled { 2 } else { MIN_CONSECUTIVE_BAD_RECORDS }
             }
         };
         let what = match kind {

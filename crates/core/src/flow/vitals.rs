@@ -5,7 +5,7 @@ use std::time::Duration;
 use super::{Reason, reason::Code, symptom::Symptom};
 
 /// A flow reports a reason once its sink or its feed has made no progress for this long.
-pub const TOLD_AFTER: Duration = Duration::from_secs(10);
+pub const STALL_REPORT_DELAY: Duration = Duration::from_secs(10);
 
 /// The holder's observations of a flow whose source is open. All durations are measured up to now.
 #[derive(Clone, Debug, Default)]
@@ -43,11 +43,11 @@ pub struct Vitals {
 impl Vitals {
     /// Returns why nothing is being stored, or why storing is slow. Problems of the sink take precedence, because the
     /// feed is not read while the sink is blocked.
-    pub fn trouble(&self) -> Option<Reason> {
+    pub fn problem(&self) -> Option<Reason> {
         if self.blocked.is_some() {
             return self.blocked.clone();
         }
-        let long = |span: Option<Duration>| span.filter(|span| *span >= TOLD_AFTER).map(|span| span.as_secs());
+        let long = |span: Option<Duration>| span.filter(|span| *span >= STALL_REPORT_DELAY).map(|span| span.as_secs());
         let because = || self.remark.as_ref().map_or(String::new(), |remark| format!(": {}", remark.detail));
         if let Some(seconds) = long(self.writing) {
             let detail = format!("the sink has been writing one batch for {seconds} s{}", because());
@@ -130,7 +130,7 @@ mod tests {
     use super::*;
 
     fn code(vitals: &Vitals) -> Option<Code> {
-        vitals.trouble().map(|reason| reason.code)
+        vitals.problem().map(|reason| reason.code)
     }
 
     fn seconds(seconds: u64) -> Option<Duration> {
@@ -147,7 +147,7 @@ mod tests {
         assert_eq!(code(&Vitals { unended: seconds(10), ..Vitals::default() }), Some(Code::Quiet));
         let hangs = Vitals { writing: seconds(12), remark: Some(Reason::new(Code::SinkSlow, "busy")), ..repeats };
         assert_eq!(
-            hangs.trouble().unwrap().to_string(),
+            hangs.problem().unwrap().to_string(),
             "sink_slow: the sink has been writing one batch for 12 s: busy"
         );
         assert_eq!(code(&Vitals { writing: seconds(9), slow: seconds(9), ..Vitals::default() }), None);

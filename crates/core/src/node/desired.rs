@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::{Leaving, NodeMachine};
 use crate::{
-    flow::promise::stops_on_lease_loss,
+    flow::guarantees::stops_on_lease_loss,
     id::{FlowId, Revision},
     record::{InboxOrder, Outcome, Phase, Purpose},
 };
@@ -25,13 +25,13 @@ pub(super) enum DesiredStage {
 impl NodeMachine {
     /// Returns the flow's order, if this node is supposed to run the flow or hand it over.
     pub fn held(&self, flow: &FlowId) -> Option<Arc<InboxOrder>> {
-        match self.want(flow) {
+        match self.desired_stage(flow) {
             DesiredStage::Run(order, _) | DesiredStage::HandOver(order, _) => Some(order),
             DesiredStage::Nothing { .. } | DesiredStage::Release(..) | DesiredStage::Conclude(..) => None,
         }
     }
 
-    pub(super) fn want(&self, flow: &FlowId) -> DesiredStage {
+    pub(super) fn desired_stage(&self, flow: &FlowId) -> DesiredStage {
         let Some((order, at)) = self.inbox.order(flow) else { return DesiredStage::Nothing { flush: false } };
         if self.session() != Some(order.assignment.session) {
             return DesiredStage::Nothing { flush: false };
@@ -41,7 +41,7 @@ impl NodeMachine {
         }
         let order = Arc::clone(order);
         match (order.assignment.purpose, &order.assignment.phase) {
-            (Purpose::Run, Phase::Held) if self.lets_go() => DesiredStage::Release(order, at),
+            (Purpose::Run, Phase::Held) if self.is_releasing() => DesiredStage::Release(order, at),
             (Purpose::Run, Phase::Held) => DesiredStage::Run(order, at),
             (Purpose::Run, Phase::Leaving { .. }) => DesiredStage::HandOver(order, at),
             (Purpose::Run | Purpose::Close, Phase::Stopping)
@@ -63,7 +63,7 @@ pub(super) fn same_content(a: &InboxOrder, b: &InboxOrder) -> bool {
 }
 
 /// Returns true if a flow that could not continue under the order `then` is worth retrying under the order `now`.
-pub(super) fn asks_anew(then: &InboxOrder, now: &InboxOrder) -> bool {
+pub(super) fn allows_retry(then: &InboxOrder, now: &InboxOrder) -> bool {
     !same_content(then, now) || !then.assignment.token.same_owner(now.assignment.token)
 }
 

@@ -49,10 +49,10 @@ pub enum Effect {
     /// Release the flow so that its next owner can claim a token above this one. The sink holds this token, which no
     /// owner in this cluster could otherwise reach, and an operator has confirmed that nothing runs under it any more.
     /// The result is reported as for a release.
-    Outgrow(FlowId, Arc<InboxOrder>, Revision, FencedBefore, Token),
+    ReleaseAbove(FlowId, Arc<InboxOrder>, Revision, FencedBefore, Token),
     /// Record in the assignment which earlier writers are fenced off, which only this node knows. The node does not
     /// wait for the result.
-    Note(FlowId, Arc<InboxOrder>, Revision, FencedBefore),
+    RecordFenced(FlowId, Arc<InboxOrder>, Revision, FencedBefore),
     /// Mark the feed as complete in the flow record, which leads to an ordinary stop. The result is an
     /// `Input::Committed`.
     Complete(FlowId, Arc<InboxOrder>, Revision),
@@ -72,7 +72,7 @@ pub enum Effect {
         revision: Revision,
     },
     /// Read the fences of these flows, with one query per sink.
-    Look(Vec<(FlowId, Arc<InboxOrder>)>),
+    ReadFences(Vec<(FlowId, Arc<InboxOrder>)>),
     /// Mark the node as leaving in its record.
     MarkLeaving(SessionId),
     /// Close the session now, because the node has no flows left.
@@ -82,7 +82,7 @@ pub enum Effect {
 }
 
 /// Maximum number of flows that one log line lists by name.
-const NAMED_MAX: usize = 8;
+const MAX_NAMED_FLOWS: usize = 8;
 
 /// Formats the effect as one line for the log and the test transcripts.
 impl fmt::Display for Effect {
@@ -99,7 +99,7 @@ impl fmt::Display for Effect {
             Effect::Abort(flow) => write!(f, "abort: {flow} does not end"),
             Effect::CloseFence(flow, token, order, fenced_before) => {
                 write!(f, "close the fence of {flow} at {token}")?;
-                match order.flow.forms(*fenced_before).count() {
+                match order.flow.active_documents(*fenced_before).count() {
                     1 => Ok(()),
                     sinks => write!(f, " in {sinks} sinks"),
                 }
@@ -111,19 +111,21 @@ impl fmt::Display for Effect {
                 }
             },
             Effect::Complete(flow, ..) => write!(f, "complete {flow}"),
-            Effect::Note(flow, _, at, fenced_before) => {
+            Effect::RecordFenced(flow, _, at, fenced_before) => {
                 write!(f, "note what was over of {flow} before {}, standing on {at}", fenced_before.before)
             }
             Effect::Release(flow, _, at, _) => write!(f, "release {flow}, standing on {at}"),
-            Effect::Outgrow(flow, _, at, _, token) => write!(f, "release {flow} to outgrow {token}, standing on {at}"),
-            Effect::Conclude { flow, outcome, token, forced, revision, .. } => {
-                let word = if *forced { " by force" } else { "" };
-                write!(f, "conclude {flow} {outcome:?}{word} at {token}, standing on {revision}")
+            Effect::ReleaseAbove(flow, _, at, _, token) => {
+                write!(f, "release {flow} to outgrow {token}, standing on {at}")
             }
-            Effect::Look(flows) => {
+            Effect::Conclude { flow, outcome, token, forced, revision, .. } => {
+                let suffix = if *forced { " by force" } else { "" };
+                write!(f, "conclude {flow} {outcome:?}{suffix} at {token}, standing on {revision}")
+            }
+            Effect::ReadFences(flows) => {
                 write!(f, "look at the fences of")?;
-                flows.iter().take(NAMED_MAX).try_for_each(|(flow, _)| write!(f, " {flow}"))?;
-                match flows.len().saturating_sub(NAMED_MAX) {
+                flows.iter().take(MAX_NAMED_FLOWS).try_for_each(|(flow, _)| write!(f, " {flow}"))?;
+                match flows.len().saturating_sub(MAX_NAMED_FLOWS) {
                     0 => Ok(()),
                     more => write!(f, " and {more} more"),
                 }

@@ -17,12 +17,12 @@ pub(super) struct InFlightWrites {
     ran: Option<Arc<InboxOrder>>,
     /// Whether a pipeline for that order has claimed the fence, so that the sink rejects every earlier holder.
     claimed: bool,
-    last: Last,
+    last: LastWriter,
 }
 
 /// The state of the latest pipeline that got far enough to write.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
-enum Last {
+enum LastWriter {
     /// There was no such pipeline, or it exited with no write in flight.
     #[default]
     Over,
@@ -40,20 +40,20 @@ impl InFlightWrites {
 
     /// Records that a pipeline is starting under this order. Returns the earlier writers that are already fenced off.
     pub(super) fn starts(&mut self, order: &Arc<InboxOrder>) -> FencedBefore {
-        self.turn_to(order);
+        self.switch_to(order);
         self.ran = Some(Arc::clone(order));
         self.fenced_before
     }
 
     /// Records that this attempt has claimed the fence and opened its source, so it may write from now on.
     pub(super) fn opened(&mut self, attempt: Token) {
-        (self.claimed, self.last) = (true, Last::Open(attempt));
+        (self.claimed, self.last) = (true, LastWriter::Open(attempt));
     }
 
     /// Records that this attempt has exited. `clean` means that no write was in flight.
     pub(super) fn ended(&mut self, attempt: Token, clean: bool) {
-        if self.last == Last::Open(attempt) {
-            self.last = if clean { Last::Over } else { Last::Unsure };
+        if self.last == LastWriter::Open(attempt) {
+            self.last = if clean { LastWriter::Over } else { LastWriter::Unsure };
         }
     }
 
@@ -66,34 +66,34 @@ impl InFlightWrites {
 
     /// Returns this owner's knowledge of fenced-off writers if it is worth storing, that is, if it rules out a former
     /// document that the stored assignment does not.
-    pub(super) fn untold(&self, order: &InboxOrder) -> Option<FencedBefore> {
-        let matters =
-            order.flow.forms(order.assignment.fenced_before).count() > order.flow.forms(self.fenced_before).count();
+    pub(super) fn unrecorded(&self, order: &InboxOrder) -> Option<FencedBefore> {
+        let matters = order.flow.active_documents(order.assignment.fenced_before).count()
+            > order.flow.active_documents(self.fenced_before).count();
         matters.then_some(self.fenced_before)
     }
 
     /// Returns the earlier writers that are fenced off when the holder starts to act on this order.
     pub(super) fn before(&mut self, order: &Arc<InboxOrder>) -> FencedBefore {
-        self.turn_to(order);
+        self.switch_to(order);
         self.fenced_before
     }
 
     /// Returns the writers that are fenced off once this owner releases the flow.
     pub(super) fn after(&mut self, order: &Arc<InboxOrder>) -> FencedBefore {
-        self.turn_to(order);
+        self.switch_to(order);
         self.past(order, order)
     }
 
     /// Switches to `order`. If the previous pipeline ran with different content, works out whether its writes can still
     /// be in flight. Versions of the flow between the two orders were never run, so they can be ignored.
-    fn turn_to(&mut self, order: &Arc<InboxOrder>) {
+    fn switch_to(&mut self, order: &Arc<InboxOrder>) {
         let Some(ran) = self.ran.take() else { return };
         if !same_content(&ran, order) {
             self.fenced_before = self.past(&ran, order);
-            (self.claimed, self.last) = (false, Last::Over);
+            (self.claimed, self.last) = (false, LastWriter::Over);
             return;
         }
-        if self.knows_all_others(&ran) {
+        if self.is_only_writer(&ran) {
             self.fenced_before.before = order.assignment.generation;
         }
         self.ran = Some(Arc::clone(order));
@@ -101,7 +101,7 @@ impl InFlightWrites {
 
     /// Returns the writers that are fenced off after the pipeline for `ran` has exited and before `next` starts.
     fn past(&self, ran: &InboxOrder, next: &InboxOrder) -> FencedBefore {
-        if self.knows_all_others(ran) && self.last == Last::Over {
+        if self.is_only_writer(ran) && self.last == LastWriter::Over {
             FencedBefore { before: next.assignment.generation, alone: true }
         } else {
             FencedBefore { alone: false, ..self.fenced_before }
@@ -109,7 +109,7 @@ impl InFlightWrites {
     }
 
     /// Returns true if the only writes that can be in flight are this node's own, under the order `ran`.
-    fn knows_all_others(&self, ran: &InboxOrder) -> bool {
-        (self.fenced_before.alone || self.claimed) && ran.flow.forms(self.fenced_before).count() == 1
+    fn is_only_writer(&self, ran: &InboxOrder) -> bool {
+        (self.fenced_before.alone || self.claimed) && ran.flow.active_documents(self.fenced_before).count() == 1
     }
 }

@@ -17,7 +17,7 @@ use crate::{
 pub(super) struct Inbox {
     orders: BTreeMap<FlowId, (Arc<InboxOrder>, Revision)>,
     /// The orders received so far from a listing that is in progress.
-    coming: Option<BTreeMap<FlowId, (Arc<InboxOrder>, Revision)>>,
+    listing: Option<BTreeMap<FlowId, (Arc<InboxOrder>, Revision)>>,
     /// The revision up to which all changes have been received. Stale events and listings are ignored: accepting a
     /// listing older than the orders already acted on would stop flows and then restart them under tokens that were
     /// already used.
@@ -43,17 +43,17 @@ impl Inbox {
     }
 
     fn list(&mut self, flow: FlowId, order: Arc<InboxOrder>, at: Revision) {
-        if let Some(coming) = &mut self.coming {
-            coming.insert(flow, (order, at));
+        if let Some(listing) = &mut self.listing {
+            listing.insert(flow, (order, at));
         }
     }
 
     /// Completes a listing. Returns true if it replaced the orders, and false if it was stale.
     fn listed(&mut self, at: Revision) -> bool {
-        let coming = self.coming.take().filter(|_| at >= self.horizon);
+        let listing = self.listing.take().filter(|_| at >= self.horizon);
         self.horizon = self.horizon.max(at);
-        let counts = coming.is_some();
-        self.orders = coming.unwrap_or_else(|| std::mem::take(&mut self.orders));
+        let counts = listing.is_some();
+        self.orders = listing.unwrap_or_else(|| std::mem::take(&mut self.orders));
         counts
     }
 
@@ -71,52 +71,52 @@ impl Inbox {
         at > self.horizon && self.orders.remove(flow).is_some()
     }
 
-    fn told(&mut self, at: Revision) {
+    fn advance_to(&mut self, at: Revision) {
         self.horizon = self.horizon.max(at);
     }
 }
 
 impl NodeMachine {
     pub(super) fn inbox_begin(&mut self, now: Moment) {
-        self.hearing.stirs(now);
-        self.inbox.coming = Some(BTreeMap::new());
+        self.stall_detector.on_activity(now);
+        self.inbox.listing = Some(BTreeMap::new());
     }
 
     pub(super) fn inbox_has(&mut self, now: Moment, flow: FlowId, order: Arc<InboxOrder>, at: Revision) {
-        self.hearing.stirs(now);
+        self.stall_detector.on_activity(now);
         self.inbox.list(flow, order, at);
     }
 
     pub(super) fn inbox_ready(&mut self, now: Moment, at: Revision) {
-        self.hearing.heard(at);
+        self.stall_detector.on_revision(at);
         if self.inbox.listed(at) {
-            self.look_at_all(now);
+            self.reconcile_all(now);
         }
     }
 
     pub(super) fn inbox_put(&mut self, now: Moment, flow: FlowId, order: Arc<InboxOrder>, at: Revision) {
-        self.hearing.stirs(now);
+        self.stall_detector.on_activity(now);
         if self.inbox.put(flow.clone(), order, at) {
-            self.look(now, &flow);
+            self.reconcile(now, &flow);
         }
     }
 
     pub(super) fn inbox_gone(&mut self, now: Moment, flow: FlowId, at: Revision) {
-        self.hearing.stirs(now);
+        self.stall_detector.on_activity(now);
         if self.inbox.gone(&flow, at) {
-            self.look(now, &flow);
+            self.reconcile(now, &flow);
         }
     }
 
     pub(super) fn inbox_reached(&mut self, at: Revision) {
-        self.hearing.heard(at);
-        self.inbox.told(at);
+        self.stall_detector.on_revision(at);
+        self.inbox.advance_to(at);
     }
 
-    pub(super) fn look_at_all(&mut self, now: Moment) {
+    pub(super) fn reconcile_all(&mut self, now: Moment) {
         let all: BTreeSet<FlowId> = self.inbox.orders.keys().chain(self.flows.keys()).cloned().collect();
         for flow in all {
-            self.look(now, &flow);
+            self.reconcile(now, &flow);
         }
     }
 }

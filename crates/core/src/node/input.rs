@@ -52,14 +52,14 @@ pub enum Input {
     /// A pipeline has exited. Each [`Effect::Start`](super::Effect::Start) leads to exactly one such event.
     Exited(FlowId, Token, Exit),
     /// The fences in the flow's former sinks have been raised to the token of this running attempt.
-    LeftFenced(FlowId, Token),
+    FormerSinksFenced(FlowId, Token),
     /// The result of [`Effect::CloseFence`](super::Effect::CloseFence).
     FenceClosed(FlowId, Token, Closed),
     /// The result of [`Effect::HandOver`](super::Effect::HandOver), [`Effect::Release`](super::Effect::Release),
     /// [`Effect::ReleaseAbove`](super::Effect::ReleaseAbove) or [`Effect::Conclude`](super::Effect::Conclude).
     Committed(FlowId, Revision, CommitResult),
     /// The result of [`Effect::ReadFences`](super::Effect::ReadFences) for one flow.
-    Looked(FlowId, FenceLook),
+    FenceRead(FlowId, FenceReading),
     /// Hand over all flows and shut down (SIGTERM).
     Leave {
         /// Whether there is no other node that could take a flow.
@@ -109,9 +109,9 @@ pub enum CommitResult {
 /// The result of reading the fence of an orphan, which is a flow that keeps running while the node's session is
 /// unconfirmed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum FenceLook {
+pub enum FenceReading {
     /// The token in the fence row, or `None` if there is no row.
     Fence(Option<Token>),
     /// The sink did not respond.
-    Silence,
+    NoResponse,
 }

@@ -1,6 +1,6 @@
 //! Graceful shutdown. Each flow is handed over, released, or as a last resort stopped when the session ends.
 
-use super::{DRAIN_MAX, Effect, LET_GO_DOUBTFUL, LET_GO_MAX, NodeMachine, session::SessionState};
+use super::{DRAIN_TIMEOUT, Effect, NodeMachine, RELEASE_TIMEOUT, UNCONFIRMED_RELEASE_TIMEOUT, session::SessionState};
 use crate::{moment::Moment, session::Standing};
 
 /// The progress of a node's shutdown. Every stage is limited in time, so the process always exits.
@@ -18,7 +18,7 @@ pub(super) enum Leaving {
         by: Moment,
     },
     /// No other node has taken the remaining flows, so they are released for a node that joins later.
-    LettingGo {
+    Releasing {
         by: Moment,
     },
     /// The release could not be written to the store. The remaining flows are stopped, and the session is closed.
@@ -31,11 +31,11 @@ impl NodeMachine {
         match self.leaving {
             Leaving::No => self.mark_leaving(),
             Leaving::HandingOver { .. } if alone => (),
-            Leaving::HandingOver { .. } | Leaving::LettingGo { .. } | Leaving::Ending => return,
+            Leaving::HandingOver { .. } | Leaving::Releasing { .. } | Leaving::Ending => return,
         }
         let next = match alone {
-            true => Leaving::LettingGo { by: now.after(LET_GO_MAX) },
-            false => Leaving::HandingOver { by: now.after(DRAIN_MAX) },
+            true => Leaving::Releasing { by: now.after(RELEASE_TIMEOUT) },
+            false => Leaving::HandingOver { by: now.after(DRAIN_TIMEOUT) },
         };
         self.enter(now, next);
     }
@@ -47,24 +47,25 @@ impl NodeMachine {
     }
 
     /// Returns true if the flows that this node holds should be released.
-    pub(super) fn lets_go(&self) -> bool {
-        matches!(self.leaving, Leaving::LettingGo { .. })
+    pub(super) fn is_releasing(&self) -> bool {
+        matches!(self.leaving, Leaving::Releasing { .. })
     }
 
-    pub(super) fn get_on_with_leaving(&mut self, now: Moment) {
+    pub(super) fn advance_shutdown(&mut self, now: Moment) {
         match self.leaving {
             Leaving::HandingOver { by } if by <= now && self.standing == Standing::Live => {
-                self.enter(now, Leaving::LettingGo { by: now.after(LET_GO_MAX) });
+                self.enter(now, Leaving::Releasing { by: now.after(RELEASE_TIMEOUT) });
             }
-            Leaving::HandingOver { by } | Leaving::LettingGo { by } if by <= now => self.enter(now, Leaving::Ending),
+            Leaving::HandingOver { by } | Leaving::Releasing { by } if by <= now => self.enter(now, Leaving::Ending),
             // Give up early: no other node can take the flows, and the release cannot be written to the store.
-            Leaving::LettingGo { by }
-                if self.standing == Standing::Doubtful && by <= now.after(LET_GO_MAX - LET_GO_DOUBTFUL) =>
+            Leaving::Releasing { by }
+                if self.standing == Standing::Unconfirmed
+                    && by <= now.after(RELEASE_TIMEOUT - UNCONFIRMED_RELEASE_TIMEOUT) =>
             {
                 self.enter(now, Leaving::Ending);
             }
             Leaving::No => return,
-            Leaving::HandingOver { .. } | Leaving::LettingGo { .. } | Leaving::Ending => (),
+            Leaving::HandingOver { .. } | Leaving::Releasing { .. } | Leaving::Ending => (),
         }
         if self.has_nothing_left() {
             self.out.push(Effect::CloseSession(self.session()));
@@ -75,7 +76,7 @@ impl NodeMachine {
 
     fn enter(&mut self, now: Moment, next: Leaving) {
         self.leaving = next;
-        self.look_at_all(now);
+        self.reconcile_all(now);
     }
 
     fn has_nothing_left(&self) -> bool {

@@ -43,45 +43,45 @@ use std::{
 };
 
 pub use effect::Effect;
-pub use input::{Closed, CommitResult, FenceLook, Input};
+pub use input::{Closed, CommitResult, FenceReading, Input};
 pub use rate_limit::StartLimit;
 pub use stage::{Local, Stage};
 
 use self::{inbox::Inbox, leaving::Leaving, session::SessionState};
 use crate::{
     id::{FlowId, NodeName, SessionId},
-    moment::{Dice, Moment},
+    moment::{Moment, Rng},
     session::{StallDetector, Standing, Timing},
 };
 
 /// Maximum time for a stopping pipeline to commit the records that it has read, before it is aborted.
-pub const FLUSH_MAX: Duration = Duration::from_secs(5);
+pub const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time after its abort at which a pipeline that has still not exited is abandoned as stuck. An abort only takes effect
 /// at an `await`, which a pipeline that blocks its thread never reaches.
-pub const STUCK_AFTER: Duration = Duration::from_secs(1);
+pub const STUCK_TIMEOUT: Duration = Duration::from_secs(1);
 /// The shorter [`STUCK_TIMEOUT`] for a strict flow whose session is not live, because another node may start reading
 /// soon. It is part of [`ABORT_TIMEOUT`](crate::session::ABORT_TIMEOUT); the remainder allows for the runtime checking
 /// the time only periodically.
-pub const STUCK_AFTER_STRICT: Duration = Duration::from_millis(250);
+pub const STRICT_STUCK_TIMEOUT: Duration = Duration::from_millis(250);
 /// Time after its abort at which a pipeline that has not exited is first suspected of being stuck.
-pub const SUSPECT_AFTER: Duration = Duration::from_millis(150);
+pub const STUCK_CHECK_DELAY: Duration = Duration::from_millis(150);
 /// Interval at which the fences of running flows are read while the session is unconfirmed.
-pub const LOOK_EVERY: Duration = Duration::from_secs(1);
+pub const FENCE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum time that a flow keeps reading while the session is unconfirmed and its sink does not respond.
-pub const LOOK_PATIENCE: Duration = Duration::from_secs(3);
+pub const FENCE_POLL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum time to wait for the result of a commit or a fence update. After that, the request is treated as failed and
 /// retried.
-pub const ANSWER_MAX: Duration = Duration::from_secs(30);
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay before a failed renewal is retried. A random jitter of up to the same length is added.
-pub const RENEW_RETRY: Duration = Duration::from_millis(150);
+pub const RENEW_RETRY_DELAY: Duration = Duration::from_millis(150);
 /// Maximum time that a node which is shutting down waits for other nodes to take over its flows.
-pub const DRAIN_MAX: Duration = Duration::from_secs(30);
+pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time that a node which is shutting down spends releasing the flows that no other node took. After that, it
 /// stops them and closes its session.
-pub const LET_GO_MAX: Duration = Duration::from_secs(10);
+pub const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The shorter [`RELEASE_TIMEOUT`] that applies while the store is not responding. When all nodes of a cluster shut
 /// down together, the last ones have no quorum and will never regain it.
-pub const LET_GO_DOUBTFUL: Duration = Duration::from_secs(2);
+pub const UNCONFIRMED_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The configuration of a node state machine.
 #[derive(Clone, Debug)]
@@ -93,7 +93,7 @@ pub struct Setup {
     /// Maximum number of flows that the node starts per second.
     pub starts_per_second: u32,
     /// The source of randomness for jitter.
-    pub dice: Dice,
+    pub rng: Rng,
 }
 
 /// The node state machine. See the module documentation.
@@ -103,15 +103,15 @@ pub struct NodeMachine {
     session_state: SessionState,
     /// The session's standing when it was last evaluated.
     standing: Standing,
-    hearing: StallDetector,
+    stall_detector: StallDetector,
     leaving: Leaving,
     inbox: Inbox,
     flows: BTreeMap<FlowId, Local>,
     rate_limit: StartLimit,
     /// Timers for backoffs and timeouts, by due time and flow. A timer that is no longer relevant to its flow is
     /// harmless.
-    agenda: BTreeSet<(Moment, FlowId)>,
-    look_at: Moment,
+    timers: BTreeSet<(Moment, FlowId)>,
+    next_fence_poll: Moment,
     out: Vec<Effect>,
 }
 
@@ -123,13 +123,13 @@ impl NodeMachine {
             setup,
             session_state: SessionState::Closed { retry_at: Moment(0) },
             standing: Standing::Lost,
-            hearing: StallDetector::default(),
+            stall_detector: StallDetector::default(),
             leaving: Leaving::No,
             inbox: Inbox::default(),
             flows: BTreeMap::new(),
             rate_limit,
-            agenda: BTreeSet::new(),
-            look_at: Moment(0),
+            timers: BTreeSet::new(),
+            next_fence_poll: Moment(0),
             out: Vec::new(),
         }
     }
@@ -154,10 +154,10 @@ impl NodeMachine {
             Input::Running(flow, token) => self.running(now, flow, token),
             Input::Progressed(flow, token) => self.progressed(&flow, token),
             Input::Exited(flow, token, exit) => self.exited(now, flow, token, exit),
-            Input::LeftFenced(flow, token) => self.left_fenced(flow, token),
+            Input::FormerSinksFenced(flow, token) => self.former_sinks_fenced(flow, token),
             Input::FenceClosed(flow, token, closed) => self.fence_closed(now, flow, token, closed),
-            Input::Committed(flow, revision, answer) => self.committed(now, flow, revision, answer),
-            Input::Looked(flow, look) => self.looked(now, flow, look),
+            Input::Committed(flow, revision, result) => self.committed(now, flow, revision, result),
+            Input::FenceRead(flow, reading) => self.on_fence_read(now, flow, reading),
             Input::Leave { alone } => self.leave(now, alone),
             Input::Tick => (),
         }
@@ -167,15 +167,15 @@ impl NodeMachine {
 
     /// Does all work that is due. In a steady state, the cost does not depend on the number of flows.
     fn pass_time(&mut self, now: Moment) {
-        if self.hearing.must_reopen(now) {
+        if self.stall_detector.must_reopen(now) {
             self.out.push(Effect::ReopenInbox);
         }
-        self.judge(now);
-        self.keep_session(now);
-        self.call_the_due(now);
-        self.start_what_may(now);
-        self.look_at_fences(now);
-        self.get_on_with_leaving(now);
+        self.update_standing(now);
+        self.maintain_session(now);
+        self.fire_timers(now);
+        self.start_queued(now);
+        self.poll_fences(now);
+        self.advance_shutdown(now);
     }
 
     /// Returns the current session, if there is one.
@@ -190,7 +190,7 @@ impl NodeMachine {
 
     /// Returns true if the inbox watch is known to lag behind the store.
     pub fn is_stalled(&self) -> bool {
-        self.hearing.is_stalled()
+        self.stall_detector.is_stalled()
     }
 
     /// Returns true if flows are queued behind the start rate limit.

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use super::{Effect, FenceLook, LOOK_EVERY, LOOK_PATIENCE, Local, NodeMachine, Stage};
+use super::{Effect, FENCE_POLL_INTERVAL, FENCE_POLL_TIMEOUT, FenceReading, Local, NodeMachine, Stage};
 use crate::{
     flow::{Reason, reason::Code, supervisor::taken_over},
     id::FlowId,
@@ -15,20 +15,20 @@ use crate::{
 };
 
 impl NodeMachine {
-    pub(super) fn begin_doubt(&mut self, now: Moment) {
-        self.look_at = now;
-        self.flows.values_mut().for_each(|local| local.answered = now);
+    pub(super) fn start_fence_polling(&mut self, now: Moment) {
+        self.next_fence_poll = now;
+        self.flows.values_mut().for_each(|local| local.last_fence_response = now);
     }
 
-    pub(super) fn look_at_fences(&mut self, now: Moment) {
-        if self.standing != Standing::Doubtful || now < self.look_at {
+    pub(super) fn poll_fences(&mut self, now: Moment) {
+        if self.standing != Standing::Unconfirmed || now < self.next_fence_poll {
             return;
         }
-        self.look_at = now.after(LOOK_EVERY);
-        self.end_the_unanswered(now);
+        self.next_fence_poll = now.after(FENCE_POLL_INTERVAL);
+        self.stop_timed_out_orphans(now);
         let orphans: Vec<_> = self.orphans().map(|(flow, order, _)| (flow.clone(), Arc::clone(order))).collect();
         if !orphans.is_empty() {
-            self.out.push(Effect::Look(orphans));
+            self.out.push(Effect::ReadFences(orphans));
         }
     }
 
@@ -46,8 +46,8 @@ impl NodeMachine {
     }
 
     /// Stops the orphans whose sink has not responded to a fence poll within the timeout.
-    fn end_the_unanswered(&mut self, now: Moment) {
-        let silent = self.orphans().filter(|(_, _, local)| now.since(local.answered) >= LOOK_PATIENCE);
+    fn stop_timed_out_orphans(&mut self, now: Moment) {
+        let silent = self.orphans().filter(|(_, _, local)| now.since(local.last_fence_response) >= FENCE_POLL_TIMEOUT);
         let silent: Vec<FlowId> = silent.map(|(flow, ..)| flow.clone()).collect();
         let why = "neither the store nor the sink is responding, so this node cannot determine whether another node \
             has taken over the flow";
@@ -56,17 +56,17 @@ impl NodeMachine {
         }
     }
 
-    pub(super) fn looked(&mut self, now: Moment, flow: FlowId, look: FenceLook) {
+    pub(super) fn on_fence_read(&mut self, now: Moment, flow: FlowId, reading: FenceReading) {
         let Some(local) = self.flows.get_mut(&flow) else { return };
         let Stage::Running { token, .. } = local.stage else { return };
-        match look {
-            FenceLook::Fence(Some(stored)) if stored > token => {
-                if self.standing == Standing::Doubtful {
+        match reading {
+            FenceReading::Fence(Some(stored)) if stored > token => {
+                if self.standing == Standing::Unconfirmed {
                     self.end_orphan(now, flow, taken_over(stored, token));
                 }
             }
-            FenceLook::Fence(_) => local.answered = now,
-            FenceLook::Silence => (),
+            FenceReading::Fence(_) => local.last_fence_response = now,
+            FenceReading::NoResponse => (),
         }
     }
 

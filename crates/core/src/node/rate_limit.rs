@@ -22,7 +22,7 @@ pub struct StartLimit {
 /// The capacity of a bucket, in milliseconds' worth of starts.
 const BURST_MS: u64 = 100;
 /// The cost of one start, in thousandths of a token.
-const ONE: u64 = 1000;
+const START_COST: u64 = 1000;
 
 impl StartLimit {
     /// Creates a limiter that allows `per_second` starts per second (at least one).
@@ -33,7 +33,7 @@ impl StartLimit {
     }
 
     /// Adds the flow to the queue. A flow that is already queued keeps its place.
-    pub fn ask(&mut self, flow: FlowId) {
+    pub fn enqueue(&mut self, flow: FlowId) {
         if self.waiting.insert(flow.clone()) {
             self.queue.push_back(flow);
         }
@@ -42,7 +42,7 @@ impl StartLimit {
     /// Dequeues the next flow if the rate limit allows a start now. No token is used until `spend` is called, so a flow
     /// that no longer needs to start does not delay the others.
     pub fn take(&mut self, now: Moment) -> Option<FlowId> {
-        if !self.allows_start(now) || self.milli_tokens < ONE {
+        if !self.allows_start(now) || self.milli_tokens < START_COST {
             return None;
         }
         let flow = self.queue.pop_front()?;
@@ -53,17 +53,17 @@ impl StartLimit {
     /// Returns true if a flow that has already had its turn may start now.
     pub fn allows_start(&mut self, now: Moment) -> bool {
         self.fill(now);
-        self.milli_starts >= ONE
+        self.milli_starts >= START_COST
     }
 
     /// Records that a flow has started.
     pub fn started(&mut self) {
-        self.milli_starts = self.milli_starts.saturating_sub(ONE);
+        self.milli_starts = self.milli_starts.saturating_sub(START_COST);
     }
 
     /// Records that the flow last returned by `take` has used its turn.
     pub fn spend(&mut self) {
-        self.milli_tokens = self.milli_tokens.saturating_sub(ONE);
+        self.milli_tokens = self.milli_tokens.saturating_sub(START_COST);
     }
 
     /// Returns true if any flow is queued.
@@ -80,7 +80,7 @@ impl StartLimit {
     fn fill(&mut self, now: Moment) {
         let passed = now.since(self.filled).as_millis() as u64;
         self.filled = self.filled.max(now);
-        let room = (u64::from(self.per_second) * BURST_MS).max(ONE);
+        let room = (u64::from(self.per_second) * BURST_MS).max(START_COST);
         for bucket in [&mut self.milli_tokens, &mut self.milli_starts] {
             *bucket = bucket.saturating_add(passed.saturating_mul(u64::from(self.per_second))).min(room);
         }
@@ -91,16 +91,16 @@ impl StartLimit {
 mod tests {
     use super::*;
 
-    fn asked_by(per_second: u32, flows: usize) -> StartLimit {
+    fn with_queued_flows(per_second: u32, flows: usize) -> StartLimit {
         let mut rate_limit = StartLimit::new(per_second);
-        (0..flows).for_each(|n| rate_limit.ask(FlowId::new(&format!("f{n}")).unwrap()));
+        (0..flows).for_each(|n| rate_limit.enqueue(FlowId::new(&format!("f{n}")).unwrap()));
         rate_limit
     }
 
     #[test]
     fn the_pace_holds_over_a_second_whatever_the_ticks() {
         for tick in [1, 7, 20, 130] {
-            let mut rate_limit = asked_by(500, 5000);
+            let mut rate_limit = with_queued_flows(500, 5000);
             let mut started = 0;
             for now in (0..=1000).step_by(tick) {
                 while rate_limit.take(Moment(now)).is_some() {
@@ -114,7 +114,7 @@ mod tests {
 
     #[test]
     fn one_a_second_is_still_one_a_second() {
-        let mut rate_limit = asked_by(1, 3);
+        let mut rate_limit = with_queued_flows(1, 3);
         assert!(rate_limit.take(Moment(0)).is_some());
         rate_limit.spend();
         assert!(rate_limit.take(Moment(999)).is_none());
@@ -124,14 +124,14 @@ mod tests {
 
     #[test]
     fn a_turn_that_nobody_wants_any_more_is_passed_on() {
-        let mut rate_limit = asked_by(1, 3);
+        let mut rate_limit = with_queued_flows(1, 3);
         assert!((0..3).all(|_| rate_limit.take(Moment(0)).is_some()), "none of them was spent");
     }
 
     #[test]
     fn who_asks_twice_waits_once() {
-        let mut rate_limit = asked_by(500, 1);
-        rate_limit.ask(FlowId::new("f0").unwrap());
+        let mut rate_limit = with_queued_flows(500, 1);
+        rate_limit.enqueue(FlowId::new("f0").unwrap());
         assert!(rate_limit.take(Moment(0)).is_some());
         assert!(!rate_limit.is_waiting());
     }

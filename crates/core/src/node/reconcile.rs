@@ -3,22 +3,23 @@
 use std::{mem::discriminant, sync::Arc, time::Duration};
 
 use super::{
-    ANSWER_MAX, Effect, FLUSH_MAX, Local, NodeMachine, STUCK_AFTER, STUCK_AFTER_STRICT, SUSPECT_AFTER, Stage,
-    desired::{DesiredStage, asks_anew, is_strict, same_content},
+    Effect, FLUSH_TIMEOUT, Local, NodeMachine, RESPONSE_TIMEOUT, STRICT_STUCK_TIMEOUT, STUCK_CHECK_DELAY,
+    STUCK_TIMEOUT, Stage,
+    desired::{DesiredStage, allows_retry, is_strict, same_content},
     stage::Fenced,
 };
 use crate::{
-    flow::{Reason, reason::Code, supervisor::HEALTHY_AFTER},
+    flow::{Reason, reason::Code, supervisor::HEALTHY_THRESHOLD},
     id::{FlowId, Revision},
     moment::Moment,
     record::InboxOrder,
-    session::{ABORT_MAX, Standing},
+    session::{ABORT_TIMEOUT, Standing},
 };
 
 impl NodeMachine {
     /// Moves one flow a step towards its desired stage. Calling this again without a new event has no effect.
-    pub(super) fn look(&mut self, now: Moment, flow: &FlowId) {
-        let want = self.want(flow);
+    pub(super) fn reconcile(&mut self, now: Moment, flow: &FlowId) {
+        let want = self.desired_stage(flow);
         let (mut local, is_new) = match (self.flows.remove(flow), &want) {
             (Some(local), _) => (local, false),
             (None, DesiredStage::Nothing { .. }) => return,
@@ -36,20 +37,20 @@ impl NodeMachine {
 
     /// Takes the next step towards `want`. Returns false once a flow that should not be here can be forgotten.
     fn steer(&mut self, now: Moment, flow: &FlowId, local: &mut Local, want: DesiredStage) -> bool {
-        self.hurry(now, flow, local);
+        self.expedite_stop(now, flow, local);
         match want {
             DesiredStage::Nothing { flush } => return self.wind_down(now, flow, local, flush),
-            DesiredStage::Run(order, at) => self.see_it_runs(now, flow, local, order, at),
+            DesiredStage::Run(order, at) => self.ensure_running(now, flow, local, order, at),
             DesiredStage::HandOver(order, at) => {
-                if !self.runs_on_for_now(local, &order) && self.is_at_rest(now, flow, local, at) {
-                    self.commits(now, flow, local, at);
+                if !self.defers_handover(local, &order) && self.ensure_idle(now, flow, local, at) {
+                    self.begin_commit(now, flow, local, at);
                     let fenced_before = local.fenced_at_end(&order);
                     self.out.push(Effect::HandOver(flow.clone(), order, at, fenced_before));
                 }
             }
             DesiredStage::Release(order, at) => {
-                if self.is_at_rest(now, flow, local, at) {
-                    self.commits(now, flow, local, at);
+                if self.ensure_idle(now, flow, local, at) {
+                    self.begin_commit(now, flow, local, at);
                     let fenced_before = local.fenced_at_end(&order);
                     self.out.push(Effect::Release(flow.clone(), order, at, fenced_before));
                 }
@@ -58,11 +59,11 @@ impl NodeMachine {
                 // If the stop has since been forced, do not keep waiting for the sink's response to the earlier
                 // request.
                 let hurried = matches!(local.stage, Stage::Closing { at, .. } if at != revision && order.flow.force);
-                if hurried || self.is_at_rest(now, flow, local, revision) {
+                if hurried || self.ensure_idle(now, flow, local, revision) {
                     match local.closed.filter(|closed| closed.at == revision) {
                         None => self.close_fence(now, flow, local, order, revision),
                         Some(Fenced { token, forced, .. }) => {
-                            self.commits(now, flow, local, revision);
+                            self.begin_commit(now, flow, local, revision);
                             let flow = flow.clone();
                             self.out.push(Effect::Conclude { flow, outcome, token, forced, order, revision });
                         }
@@ -92,20 +93,20 @@ impl NodeMachine {
     }
 
     /// Handles a flow that should run: starts it, leaves it running, or restarts it with its new content.
-    fn see_it_runs(&mut self, now: Moment, flow: &FlowId, local: &mut Local, order: Arc<InboxOrder>, at: Revision) {
+    fn ensure_running(&mut self, now: Moment, flow: &FlowId, local: &mut Local, order: Arc<InboxOrder>, at: Revision) {
         local.adopt(&order.assignment);
-        if let Some(stored) = local.to_outgrow(&order) {
+        if let Some(stored) = local.token_to_exceed(&order) {
             // No attempt under the current epoch can exceed the sink's token, so the flow has to be released.
-            if self.is_at_rest(now, flow, local, at) {
-                self.commits(now, flow, local, at);
+            if self.ensure_idle(now, flow, local, at) {
+                self.begin_commit(now, flow, local, at);
                 let fenced_before = local.fenced_at_end(&order);
-                self.out.push(Effect::Outgrow(flow.clone(), order, at, fenced_before, stored));
+                self.out.push(Effect::ReleaseAbove(flow.clone(), order, at, fenced_before, stored));
             }
             return;
         }
-        if local.finished.as_ref().is_some_and(|then| !asks_anew(then, &order)) {
-            if self.is_at_rest(now, flow, local, at) {
-                self.commits(now, flow, local, at);
+        if local.finished.as_ref().is_some_and(|then| !allows_retry(then, &order)) {
+            if self.ensure_idle(now, flow, local, at) {
+                self.begin_commit(now, flow, local, at);
                 self.out.push(Effect::Complete(flow.clone(), order, at));
             }
             return;
@@ -117,12 +118,12 @@ impl NodeMachine {
             Stage::Idle => self.enqueue(flow, local),
             Stage::Resting { parked: None, at: rested } if *rested != at => self.enqueue(flow, local),
             Stage::Resting { parked: Some(then), .. } | Stage::Backoff { order: then, .. }
-                if asks_anew(then, &order) =>
+                if allows_retry(then, &order) =>
             {
                 local.failures = 0;
                 self.enqueue(flow, local);
             }
-            Stage::Running { .. } => self.see_it_runs_rightly(now, flow, local, order),
+            Stage::Running { .. } => self.ensure_up_to_date(now, flow, local, order),
             // These stages end with a result or a timer, which triggers another reconciliation.
             Stage::Queued
             | Stage::Resting { .. }
@@ -133,7 +134,7 @@ impl NodeMachine {
         }
     }
 
-    fn see_it_runs_rightly(&mut self, now: Moment, flow: &FlowId, local: &mut Local, order: Arc<InboxOrder>) {
+    fn ensure_up_to_date(&mut self, now: Moment, flow: &FlowId, local: &mut Local, order: Arc<InboxOrder>) {
         let Stage::Running { token, order: runs, .. } = &mut local.stage else { return };
         if !token.same_owner(order.assignment.token) {
             self.halt(now, flow, local, true);
@@ -149,20 +150,20 @@ impl NodeMachine {
         } else {
             // Keep the old pipeline running until the flow may start again. Otherwise an update of ten thousand flows
             // would stop them all while they wait for the rate limit, or stop flows that cannot be restarted right now.
-            self.rate_limit.ask(flow.clone());
+            self.rate_limit.enqueue(flow.clone());
         }
     }
 
     /// Returns true if a flow that should be handed over keeps running until the store responds again. The handover
     /// cannot be written now, so stopping would leave the feed without a reader.
-    fn runs_on_for_now(&self, local: &Local, order: &InboxOrder) -> bool {
+    fn defers_handover(&self, local: &Local, order: &InboxOrder) -> bool {
         let Stage::Running { token, order: runs, .. } = &local.stage else { return false };
-        self.standing == Standing::Doubtful && !is_strict(runs) && token.same_owner(order.assignment.token)
+        self.standing == Standing::Unconfirmed && !is_strict(runs) && token.same_owner(order.assignment.token)
     }
 
     /// Returns true if the flow is idle and the order at revision `at` can be carried out. If its pipeline is running,
     /// begins to stop it.
-    fn is_at_rest(&mut self, now: Moment, flow: &FlowId, local: &mut Local, at: Revision) -> bool {
+    fn ensure_idle(&mut self, now: Moment, flow: &FlowId, local: &mut Local, at: Revision) -> bool {
         local.has_turn = false;
         match &local.stage {
             Stage::Running { .. } => {
@@ -177,21 +178,21 @@ impl NodeMachine {
         }
     }
 
-    fn commits(&mut self, now: Moment, flow: &FlowId, local: &mut Local, at: Revision) {
+    fn begin_commit(&mut self, now: Moment, flow: &FlowId, local: &mut Local, at: Revision) {
         local.stage = Stage::Committing { at };
-        self.awaits_an_answer(now, flow, local);
+        self.start_response_timer(now, flow, local);
     }
 
-    fn awaits_an_answer(&mut self, now: Moment, flow: &FlowId, local: &mut Local) {
-        local.asked = now;
-        self.agenda.insert((now.after(ANSWER_MAX), flow.clone()));
+    fn start_response_timer(&mut self, now: Moment, flow: &FlowId, local: &mut Local) {
+        local.requested_at = now;
+        self.timers.insert((now.after(RESPONSE_TIMEOUT), flow.clone()));
     }
 
     fn close_fence(&mut self, now: Moment, flow: &FlowId, local: &mut Local, order: Arc<InboxOrder>, at: Revision) {
         let token = local.claim(&order);
         let fenced_before = local.in_flight.before(&order);
         local.stage = Stage::Closing { token, order: Arc::clone(&order), at };
-        self.awaits_an_answer(now, flow, local);
+        self.start_response_timer(now, flow, local);
         self.out.push(Effect::CloseFence(flow.clone(), token, order, fenced_before));
     }
 
@@ -199,7 +200,7 @@ impl NodeMachine {
     pub(super) fn halt(&mut self, now: Moment, flow: &FlowId, local: &mut Local, flush: bool) {
         let (token, order, latest) = match &local.stage {
             Stage::Running { token, order, open_since } => {
-                if open_since.is_some_and(|since| now.since(since) >= HEALTHY_AFTER) {
+                if open_since.is_some_and(|since| now.since(since) >= HEALTHY_THRESHOLD) {
                     local.failures = 0;
                 }
                 (*token, Arc::clone(order), Moment(u64::MAX))
@@ -216,17 +217,17 @@ impl NodeMachine {
         let span = match (is_urgent, flush) {
             (true, _) => self.urgent_span(),
             (false, false) => self.setup.timing.stop_budget,
-            (false, true) => FLUSH_MAX,
+            (false, true) => FLUSH_TIMEOUT,
         };
         let by = now.after(span).min(latest);
-        self.agenda.insert((by.after(SUSPECT_AFTER), flow.clone()));
+        self.timers.insert((by.after(STUCK_CHECK_DELAY), flow.clone()));
         local.stage = Stage::Halting { token, flush, by, order };
         self.out.push(Effect::Halt { flow: flow.clone(), token, flush, by });
     }
 
     /// Returns the time allowed for an urgent stop: the stop budget, less the time that an abort may take.
     fn urgent_span(&self) -> Duration {
-        self.setup.timing.stop_budget.saturating_sub(ABORT_MAX)
+        self.setup.timing.stop_budget.saturating_sub(ABORT_TIMEOUT)
     }
 
     /// Returns true if the flow must stop quickly, because it is strict and another node may start reading it soon.
@@ -236,23 +237,23 @@ impl NodeMachine {
 
     /// Handles a pipeline that was aborted but has not exited. A fenced flow continues without it, because the sink
     /// rejects anything that it still writes. For a strict flow, only exiting the process can stop the reading.
-    pub(super) fn is_stuck(&mut self, now: Moment, flow: &FlowId) {
+    pub(super) fn check_stuck(&mut self, now: Moment, flow: &FlowId) {
         let Some(local) = self.flows.get_mut(flow) else { return };
         let Stage::Halting { token, order, by, .. } = &local.stage else { return };
         let (token, order, by) = (*token, Arc::clone(order), *by);
         // After the process was frozen, every deadline has passed. Allow a grace period so that a healthy pipeline can
         // report its exit.
         let suspected = *local.suspected.get_or_insert(now);
-        let grace = STUCK_AFTER_STRICT - SUSPECT_AFTER;
-        let given_up = by.after(STUCK_AFTER).max(suspected.after(grace));
+        let grace = STRICT_STUCK_TIMEOUT - STUCK_CHECK_DELAY;
+        let given_up = by.after(STUCK_TIMEOUT).max(suspected.after(grace));
         if now < suspected.after(grace) {
-            self.agenda.insert((suspected.after(grace), flow.clone()));
+            self.timers.insert((suspected.after(grace), flow.clone()));
         } else if self.is_urgent(&order) {
             self.out.push(Effect::Abort(flow.clone()));
         } else if now < given_up {
-            self.agenda.insert((given_up, flow.clone()));
+            self.timers.insert((given_up, flow.clone()));
         } else if is_strict(&order) {
-            self.agenda.insert((now.after(STUCK_AFTER), flow.clone()));
+            self.timers.insert((now.after(STUCK_TIMEOUT), flow.clone()));
         } else if let Some(local) = self.flows.get_mut(flow)
             && local.end(token).is_some()
         {
@@ -263,13 +264,13 @@ impl NodeMachine {
                  reject its writes",
             ));
             self.out.push(Effect::Report(flow.clone()));
-            self.look(now, flow);
+            self.reconcile(now, flow);
         }
     }
 
     /// Shortens the deadline of a strict flow that began flushing while the session was live. Once the session is not
     /// live, the flow must stop within the stop budget.
-    fn hurry(&mut self, now: Moment, flow: &FlowId, local: &mut Local) {
+    fn expedite_stop(&mut self, now: Moment, flow: &FlowId, local: &mut Local) {
         let Stage::Halting { flush, by, order, .. } = &local.stage else { return };
         if !self.is_urgent(order) {
             return;
@@ -280,7 +281,7 @@ impl NodeMachine {
         } else {
             // The deadline is early enough, but the stop has only now become urgent, so schedule another check for a
             // stuck pipeline.
-            self.agenda.insert((by.after(SUSPECT_AFTER), flow.clone()));
+            self.timers.insert((by.after(STUCK_CHECK_DELAY), flow.clone()));
         }
     }
 
@@ -288,13 +289,13 @@ impl NodeMachine {
 
     fn enqueue(&mut self, flow: &FlowId, local: &mut Local) {
         local.stage = Stage::Queued;
-        self.rate_limit.ask(flow.clone());
+        self.rate_limit.enqueue(flow.clone());
     }
 
-    pub(super) fn start_what_may(&mut self, now: Moment) {
+    pub(super) fn start_queued(&mut self, now: Moment) {
         while self.rate_limit.is_waiting() && self.may_start() {
             let Some(flow) = self.rate_limit.take(now) else { return };
-            if self.uses_its_turn(now, &flow) {
+            if self.use_turn(now, &flow) {
                 self.rate_limit.spend();
             }
         }
@@ -302,8 +303,8 @@ impl NodeMachine {
 
     /// Starts a flow, or stops it so that it restarts with its new content. Returns false if neither is needed any
     /// more.
-    fn uses_its_turn(&mut self, now: Moment, flow: &FlowId) -> bool {
-        let DesiredStage::Run(order, _) = self.want(flow) else { return false };
+    fn use_turn(&mut self, now: Moment, flow: &FlowId) -> bool {
+        let DesiredStage::Run(order, _) = self.desired_stage(flow) else { return false };
         let Some(mut local) = self.flows.remove(flow) else { return false };
         let used = match &local.stage {
             Stage::Queued => {
@@ -335,9 +336,9 @@ impl NodeMachine {
         let token = local.claim(&order);
         let fenced_before = local.in_flight.starts(&order);
         local.stage = Stage::Running { token, order: Arc::clone(&order), open_since: None };
-        local.answered = now;
+        local.last_fence_response = now;
         local.has_turn = false;
-        local.outdone = None;
+        local.blocking_token = None;
         self.out.push(Effect::Start(flow.clone(), token, order, fenced_before));
     }
 }

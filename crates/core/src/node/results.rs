@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use super::{
-    ANSWER_MAX, Closed, CommitResult, Effect, Local, NodeMachine, SUSPECT_AFTER, Stage,
+    Closed, CommitResult, Effect, Local, NodeMachine, RESPONSE_TIMEOUT, STUCK_CHECK_DELAY, Stage,
     desired::{DesiredStage, same_content},
     stage::{Ended, Fenced},
 };
@@ -12,7 +12,8 @@ use crate::{
         Exit, Reason,
         reason::Code,
         supervisor::{
-            Circumstances, HEALTHY_AFTER, Next, SUCCESSOR_IS_HEARD_OF, after, ask_again_in, backoff, fenced, regressed,
+            Circumstances, HEALTHY_THRESHOLD, Next, SUCCESSOR_TIMEOUT, after, backoff, fenced, regressed,
+            urgent_backoff,
         },
     },
     id::{FlowId, Revision},
@@ -33,7 +34,7 @@ impl NodeMachine {
             *open_since = Some(now);
             local.reason = None;
             local.in_flight.opened(token);
-            self.tell_what_is_over(&flow);
+            self.record_fenced_writers(&flow);
             self.out.push(Effect::Report(flow));
         } else if local.is_ending(token) {
             // The pipeline opened its source before it received the order to stop, so it may have written.
@@ -49,25 +50,25 @@ impl NodeMachine {
     }
 
     /// Records that the fences in all of the flow's former sinks have been raised to this attempt's token.
-    pub(super) fn left_fenced(&mut self, flow: FlowId, token: Token) {
+    pub(super) fn former_sinks_fenced(&mut self, flow: FlowId, token: Token) {
         let Some(local) = self.flows.get_mut(&flow) else { return };
         if let Stage::Running { token: runs, order, .. } = &local.stage
             && *runs == token
         {
             local.in_flight.fenced_off(order);
-            self.tell_what_is_over(&flow);
+            self.record_fenced_writers(&flow);
         }
     }
 
     /// Stores which earlier writers are fenced off, because that knowledge would be lost with this node. The write is
     /// best effort: if it never succeeds, a later stop only raises the fence in more sinks than necessary.
-    fn tell_what_is_over(&mut self, flow: &FlowId) {
+    fn record_fenced_writers(&mut self, flow: &FlowId) {
         let Some(Local { stage: Stage::Running { order, .. }, in_flight, .. }) = self.flows.get(flow) else { return };
-        let (Some(fenced_before), Some((latest, at))) = (in_flight.untold(order), self.inbox.order(flow)) else {
+        let (Some(fenced_before), Some((latest, at))) = (in_flight.unrecorded(order), self.inbox.order(flow)) else {
             return;
         };
         if same_content(latest, order) && latest.assignment.token.same_owner(order.assignment.token) {
-            self.out.push(Effect::Note(flow.clone(), Arc::clone(latest), at, fenced_before));
+            self.out.push(Effect::RecordFenced(flow.clone(), Arc::clone(latest), at, fenced_before));
         }
     }
 
@@ -76,22 +77,23 @@ impl NodeMachine {
         let Some(local) = self.flows.get_mut(&flow) else { return };
         let Some(ended) = local.end(token) else { return }; // A stale event from an earlier attempt.
         local.in_flight.ended(token, is_clean(now, &ended, &exit));
-        if ended.open_since.is_some_and(|since| now.since(since) >= HEALTHY_AFTER) {
+        if ended.open_since.is_some_and(|since| now.since(since) >= HEALTHY_THRESHOLD) {
             local.failures = 0;
         }
         let at = self.inbox.order(&flow).map_or(Revision(0), |(_, at)| at);
-        match after(exit, &Circumstances { token, told: ended.told, live, may_have_successor }) {
+        match after(exit, &Circumstances { token, stop_requested: ended.was_stop_requested, live, may_have_successor })
+        {
             Next::Retry(reason) => self.failed(now, &flow, ended.order, reason),
-            Next::Rest(reason) => local.park(ended.order, at, reason),
+            Next::Park(reason) => local.park(ended.order, at, reason),
             Next::AwaitSuccessor { stored } => {
-                let until = now.after(SUCCESSOR_IS_HEARD_OF);
+                let until = now.after(SUCCESSOR_TIMEOUT);
                 local.park(ended.order, at, fenced(stored, token));
-                local.doubted = Some((until, stored, token));
-                self.agenda.insert((until, flow.clone()));
+                local.awaiting_successor = Some((until, stored, token));
+                self.timers.insert((until, flow.clone()));
             }
             Next::Regressed { stored } => {
                 local.park(ended.order, at, regressed(stored, token));
-                local.outdone = Some((stored, self.inbox.restarts(&flow)));
+                local.blocking_token = Some((stored, self.inbox.restarts(&flow)));
             }
             Next::Complete => local.finished = Some(ended.order),
             Next::AwaitSession(reason) => local.reason = Some(reason),
@@ -99,39 +101,39 @@ impl NodeMachine {
             Next::Over(error) => local.last_error = error.or(local.last_error.take()),
         }
         self.out.push(Effect::Report(flow.clone()));
-        self.look(now, &flow);
+        self.reconcile(now, &flow);
     }
 
     /// Returns true if the flow may have been assigned to another node without this node knowing.
     fn may_have_a_successor(&self, flow: &FlowId, ours: Token) -> bool {
-        self.standing != Standing::Live || self.hearing.is_stalled() || !self.is_to_run(flow, ours)
+        self.standing != Standing::Live || self.stall_detector.is_stalled() || !self.is_to_run(flow, ours)
     }
 
     fn is_to_run(&self, flow: &FlowId, ours: Token) -> bool {
-        matches!(self.want(flow), DesiredStage::Run(order, _) if order.assignment.token.same_owner(ours))
+        matches!(self.desired_stage(flow), DesiredStage::Run(order, _) if order.assignment.token.same_owner(ours))
     }
 
     /// Handles the end of the wait for a successor after the flow was fenced off. If we would have seen a reassignment
     /// by now and still hold the flow, reports that the store has gone back. Otherwise keeps waiting.
-    fn doubt_is_due(&mut self, now: Moment, flow: &FlowId) {
-        let (has_heard, is_ours) = match self.flows.get(flow).and_then(|local| local.doubted) {
+    fn check_successor_wait(&mut self, now: Moment, flow: &FlowId) {
+        let (is_up_to_date, is_ours) = match self.flows.get(flow).and_then(|local| local.awaiting_successor) {
             Some((until, _, ours)) if until <= now => {
-                (self.standing == Standing::Live && !self.hearing.is_stalled(), self.is_to_run(flow, ours))
+                (self.standing == Standing::Live && !self.stall_detector.is_stalled(), self.is_to_run(flow, ours))
             }
             _ => return,
         };
         let Some(local) = self.flows.get_mut(flow) else { return };
-        let Some((_, stored, ours)) = local.doubted.take() else { return };
+        let Some((_, stored, ours)) = local.awaiting_successor.take() else { return };
         if !matches!(local.stage, Stage::Resting { parked: Some(_), .. }) {
             return;
         }
-        if !has_heard {
-            let until = now.after(SUCCESSOR_IS_HEARD_OF);
-            local.doubted = Some((until, stored, ours));
-            self.agenda.insert((until, flow.clone()));
+        if !is_up_to_date {
+            let until = now.after(SUCCESSOR_TIMEOUT);
+            local.awaiting_successor = Some((until, stored, ours));
+            self.timers.insert((until, flow.clone()));
         } else if is_ours {
             local.reason = Some(regressed(stored, ours));
-            local.outdone = Some((stored, self.inbox.restarts(flow)));
+            local.blocking_token = Some((stored, self.inbox.restarts(flow)));
             self.out.push(Effect::Report(flow.clone()));
         }
     }
@@ -141,34 +143,34 @@ impl NodeMachine {
         local.failures = local.failures.saturating_add(1);
         local.reason = Some(reason.clone());
         local.last_error = Some(reason);
-        let span = backoff(local.failures, &mut self.setup.dice);
+        let span = backoff(local.failures, &mut self.setup.rng);
         self.back_off(flow, now.after(span), order, None);
     }
 
     fn back_off(&mut self, flow: &FlowId, until: Moment, order: Arc<InboxOrder>, retry_of: Option<Revision>) {
         if let Some(local) = self.flows.get_mut(flow) {
             local.stage = Stage::Backoff { until, order, retry_of };
-            self.agenda.insert((until, flow.clone()));
+            self.timers.insert((until, flow.clone()));
         }
     }
 
     /// Fires the timers that are due. Timers are never cancelled; a stale one finds its flow in another stage and does
     /// nothing.
-    pub(super) fn call_the_due(&mut self, now: Moment) {
-        while self.agenda.first().is_some_and(|(at, _)| *at <= now) {
-            let Some((_, flow)) = self.agenda.pop_first() else { return };
-            self.doubt_is_due(now, &flow);
+    pub(super) fn fire_timers(&mut self, now: Moment) {
+        while self.timers.first().is_some_and(|(at, _)| *at <= now) {
+            let Some((_, flow)) = self.timers.pop_first() else { return };
+            self.check_successor_wait(now, &flow);
             let Some(local) = self.flows.get_mut(&flow) else { continue };
-            let overdue = now.since(local.asked) >= ANSWER_MAX;
+            let overdue = now.since(local.requested_at) >= RESPONSE_TIMEOUT;
             match &local.stage {
                 Stage::Backoff { until, .. } if *until <= now => {
                     local.stage = Stage::Idle;
-                    self.look(now, &flow);
+                    self.reconcile(now, &flow);
                 }
-                Stage::Halting { by, .. } if by.after(SUSPECT_AFTER) <= now => self.is_stuck(now, &flow),
+                Stage::Halting { by, .. } if by.after(STUCK_CHECK_DELAY) <= now => self.check_stuck(now, &flow),
                 Stage::Closing { token, .. } if overdue => {
                     let token = *token;
-                    self.fence_closed(now, flow, token, Closed::Failed(no_answer()));
+                    self.fence_closed(now, flow, token, Closed::Failed(fence_timeout_reason()));
                 }
                 Stage::Committing { at } if overdue => {
                     let at = *at;
@@ -222,21 +224,21 @@ impl NodeMachine {
             }
         }
         self.out.push(Effect::Report(flow.clone()));
-        self.look(now, &flow);
+        self.reconcile(now, &flow);
     }
 
-    pub(super) fn committed(&mut self, now: Moment, flow: FlowId, revision: Revision, answer: CommitResult) {
+    pub(super) fn committed(&mut self, now: Moment, flow: FlowId, revision: Revision, result: CommitResult) {
         let Some(local) = self.flows.get_mut(&flow) else { return };
         if !matches!(local.stage, Stage::Committing { at } if at == revision) {
             return; // A stale result.
         }
-        match answer {
+        match result {
             // The inbox will deliver the new state. Nothing is retried for this revision of the order.
             CommitResult::Done | CommitResult::Refused => {
                 local.retries = 0;
                 local.stage = Stage::Resting { at: revision, parked: None };
             }
-            CommitResult::TargetGone => return self.keep_from_a_gone_target(now, flow, revision),
+            CommitResult::TargetGone => return self.release_after_target_gone(now, flow, revision),
             CommitResult::NotNow => {
                 local.stage = Stage::Idle;
                 if let Some(order) =
@@ -246,12 +248,12 @@ impl NodeMachine {
                 }
             }
         }
-        self.look(now, &flow);
+        self.reconcile(now, &flow);
     }
 
     /// Releases a flow whose next holder has disappeared. No node runs it until the coordinator assigns it again.
-    fn keep_from_a_gone_target(&mut self, now: Moment, flow: FlowId, revision: Revision) {
-        if let DesiredStage::HandOver(order, at) = self.want(&flow)
+    fn release_after_target_gone(&mut self, now: Moment, flow: FlowId, revision: Revision) {
+        if let DesiredStage::HandOver(order, at) = self.desired_stage(&flow)
             && at == revision
         {
             let fenced_before = self.flows.get_mut(&flow).map(|local| local.fenced_at_end(&order)).unwrap_or_default();
@@ -261,12 +263,12 @@ impl NodeMachine {
         if let Some(local) = self.flows.get_mut(&flow) {
             local.stage = Stage::Resting { at: revision, parked: None };
         }
-        self.look(now, &flow);
+        self.reconcile(now, &flow);
     }
 
     fn retry(&mut self, now: Moment, flow: &FlowId, order: Arc<InboxOrder>, of: Revision) {
         let Some(local) = self.flows.get_mut(flow) else { return };
-        let span = ask_again_in(local.retries, &mut self.setup.dice);
+        let span = urgent_backoff(local.retries, &mut self.setup.rng);
         local.retries = local.retries.saturating_add(1);
         self.back_off(flow, now.after(span), order, Some(of));
     }
@@ -290,7 +292,7 @@ impl Local {
 fn is_clean(now: Moment, ended: &Ended, exit: &Exit) -> bool {
     match exit {
         Exit::Finished => true,
-        Exit::Stopped => ended.settles_by.is_some_and(|by| now < by),
+        Exit::Stopped => ended.flush_deadline.is_some_and(|by| now < by),
         Exit::Failed(reason) => {
             matches!(reason.code, Code::SourceUnreachable | Code::SourceClosed | Code::SourceFailed | Code::SourceEnded)
         }
@@ -298,6 +300,6 @@ fn is_clean(now: Moment, ended: &Ended, exit: &Exit) -> bool {
     }
 }
 
-fn no_answer() -> Reason {
+fn fence_timeout_reason() -> Reason {
     Reason::new(Code::SinkUnreachable, "the request to raise the fence in the sink timed out; retrying")
 }

@@ -1,6 +1,6 @@
 //! Opens and renews the node's session, and reacts when it becomes unconfirmed or is lost.
 
-use super::{Effect, Leaving, NodeMachine, RENEW_RETRY};
+use super::{Effect, Leaving, NodeMachine, RENEW_RETRY_DELAY};
 use crate::{
     id::{Revision, SessionId},
     moment::Moment,
@@ -66,13 +66,13 @@ impl NodeMachine {
         *renewing = false;
         *renew_at = sent.after(self.setup.timing.renew);
         self.out.push(Effect::Validity(session.valid_until()));
-        self.hearing.expect(now, committed);
+        self.stall_detector.expect(now, committed);
     }
 
     pub(super) fn renew_failed(&mut self, now: Moment) {
         let SessionState::Open { renewing, renew_at, .. } = &mut self.session_state else { return };
         *renewing = false;
-        *renew_at = now.after(RENEW_RETRY + self.setup.dice.jitter(RENEW_RETRY));
+        *renew_at = now.after(RENEW_RETRY_DELAY + self.setup.rng.jitter(RENEW_RETRY_DELAY));
     }
 
     pub(super) fn session_gone(&mut self, now: Moment) {
@@ -81,25 +81,25 @@ impl NodeMachine {
         self.out.push(Effect::Validity(Moment(0)));
         // A store that was rolled back ends every session, so accept lower revisions from now on.
         self.inbox.forget_horizon();
-        self.hearing.forget();
+        self.stall_detector.reset();
     }
 
     /// Evaluates the session's standing, and reconciles every flow if it has changed.
-    pub(super) fn judge(&mut self, now: Moment) {
+    pub(super) fn update_standing(&mut self, now: Moment) {
         let standing = self.session_state.standing(now);
         if standing == self.standing {
             return;
         }
         self.standing = standing;
         match standing {
-            Standing::Doubtful => self.begin_doubt(now),
+            Standing::Unconfirmed => self.start_fence_polling(now),
             Standing::Lost => self.rate_limit.clear(),
             Standing::Live => (),
         }
-        self.look_at_all(now);
+        self.reconcile_all(now);
     }
 
-    pub(super) fn keep_session(&mut self, now: Moment) {
+    pub(super) fn maintain_session(&mut self, now: Moment) {
         match &mut self.session_state {
             // Nothing from the old session is reused, so the next one is only opened after the last flow has stopped.
             SessionState::Closed { retry_at }
@@ -119,6 +119,6 @@ impl NodeMachine {
     /// Returns true if flows may be started. They may not while the session is unconfirmed or the inbox watch is
     /// stalled.
     pub(super) fn may_start(&self) -> bool {
-        self.standing == Standing::Live && !self.hearing.is_stalled()
+        self.standing == Standing::Live && !self.stall_detector.is_stalled()
     }
 }

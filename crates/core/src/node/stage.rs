@@ -91,7 +91,7 @@ pub struct Local {
     /// The latest failure under this owner. It is kept even after the flow is running again.
     pub last_error: Option<Reason>,
     /// The time at which the sink last responded to a fence poll, or at which polling began.
-    pub answered: Moment,
+    pub last_fence_response: Moment,
     /// Whether the flow used its turn under the start rate limit to stop, and so may restart without queueing again.
     pub(super) has_turn: bool,
     /// The fence that was raised for a stop, provided that no pipeline has started since.
@@ -100,15 +100,15 @@ pub struct Local {
     /// The time at which an aborted pipeline was first found to be still running.
     pub(super) suspected: Option<Moment>,
     /// The time of the last request for a fence update or a commit.
-    pub(super) asked: Moment,
+    pub(super) requested_at: Moment,
     /// Set when the sink holds a greater token than ours, as (deadline, the sink's token, our token). The token most
     /// likely belongs to a newer holder that we have not learned of yet. If we are still the holder at the deadline,
     /// the store has gone back.
-    pub(super) doubted: Option<(Moment, Token, Token)>,
+    pub(super) awaiting_successor: Option<(Moment, Token, Token)>,
     /// Set when the flow is parked because the sink holds a token above any that the store knows of. Holds that token
     /// and the flow's restart count at the time. A higher count means that an operator has since restarted the flow to
     /// override the token.
-    pub(super) outdone: Option<(Token, u64)>,
+    pub(super) blocking_token: Option<(Token, u64)>,
     /// The order under which the flow's feed reached its end, if it has.
     pub(super) finished: Option<Arc<InboxOrder>>,
     /// The number of consecutive failed attempts at a commit or a fence update.
@@ -132,9 +132,9 @@ pub(super) struct Ended {
     pub(super) order: Arc<InboxOrder>,
     pub(super) open_since: Option<Moment>,
     /// Whether the pipeline had been ordered to stop.
-    pub(super) told: bool,
+    pub(super) was_stop_requested: bool,
     /// The deadline for committing the records that the pipeline had read, if it was ordered to flush.
-    pub(super) settles_by: Option<Moment>,
+    pub(super) flush_deadline: Option<Moment>,
 }
 
 impl Local {
@@ -144,14 +144,14 @@ impl Local {
         let token = self.next.unwrap_or(order.assignment.token);
         self.next = Some(token.next_attempt());
         self.closed = None;
-        self.doubted = None;
+        self.awaiting_successor = None;
         self.finished = None;
         token
     }
 
     /// Returns the sink's greater token if an operator has since restarted the flow in order to override it.
-    pub(super) fn to_outgrow(&self, order: &InboxOrder) -> Option<Token> {
-        self.outdone.filter(|(_, restarts)| order.flow.restarts > *restarts).map(|(stored, _)| stored)
+    pub(super) fn token_to_exceed(&self, order: &InboxOrder) -> Option<Token> {
+        self.blocking_token.filter(|(_, restarts)| order.flow.restarts > *restarts).map(|(stored, _)| stored)
     }
 
     /// Resets the per-owner state, such as attempt and failure counts, if the assignment has a new owner (epoch).
@@ -161,7 +161,7 @@ impl Local {
             self.next = Some(owner);
             self.in_flight = InFlightWrites::of(assignment);
             self.closed = None;
-            self.outdone = None;
+            self.blocking_token = None;
             self.failures = 0;
             self.retries = 0;
             self.reason = None;
@@ -185,12 +185,18 @@ impl Local {
     /// the event is stale.
     pub(super) fn end(&mut self, token: Token) -> Option<Ended> {
         let ended = match &self.stage {
-            Stage::Running { token: runs, order, open_since } if *runs == token => {
-                Ended { order: Arc::clone(order), open_since: *open_since, told: false, settles_by: None }
-            }
-            Stage::Halting { token: runs, order, flush, by } if *runs == token => {
-                Ended { order: Arc::clone(order), open_since: None, told: true, settles_by: flush.then_some(*by) }
-            }
+            Stage::Running { token: runs, order, open_since } if *runs == token => Ended {
+                order: Arc::clone(order),
+                open_since: *open_since,
+                was_stop_requested: false,
+                flush_deadline: None,
+            },
+            Stage::Halting { token: runs, order, flush, by } if *runs == token => Ended {
+                order: Arc::clone(order),
+                open_since: None,
+                was_stop_requested: true,
+                flush_deadline: flush.then_some(*by),
+            },
             Stage::Idle
             | Stage::Queued
             | Stage::Running { .. }

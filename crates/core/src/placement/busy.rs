@@ -11,46 +11,48 @@ use super::{Location, Measured, Move, PlacementInput, Policy, Processors, plan};
 use crate::record::Why;
 
 /// CPU load at or above which a node tries to swap flows, in thousandths of its available CPU.
-const BUSY: u64 = 700;
+const BUSY_THRESHOLD: u64 = 700;
 /// Minimum difference in load between two nodes for a swap, in thousandths.
-const GAP: u64 = 200;
+const MIN_LOAD_GAP: u64 = 200;
 /// Upper bound on the minimum gain that a swap must bring, in thousandths of a processor. A flow is a single task, so
 /// moving a quarter of a processor is worthwhile even on the largest node.
-const STEP: u64 = 250;
+const WORTHWHILE_GAIN_THRESHOLD: u64 = 250;
 /// Maximum number of swap partners considered for each busy node. Up to `MAX_TRIES_PER_PARTNER` swaps with each of them
 /// are tested with the planner.
-const ASKED: usize = 8;
-const TRIES: usize = 16;
+const MAX_PARTNERS: usize = 8;
+const MAX_TRIES_PER_PARTNER: usize = 16;
 /// Maximum number of flows, summed over all planner runs, that one round may process. The coordinator does nothing else
 /// in the meantime.
-const PLANNED_MAX: usize = 1_000_000;
+const MAX_PLANNED_FLOWS: usize = 1_000_000;
 
 /// Returns the moves for this round's swaps: two moves per swap, and at most one swap per node. Only call this when the
 /// cluster is in a steady state.
-pub fn relieve(input: &PlacementInput, measured: &Measured, policy: &Policy) -> Vec<Move> {
-    relieve_within(1 + PLANNED_MAX / input.flows.len().max(1), input, measured, policy)
+pub fn plan_swaps(input: &PlacementInput, measured: &Measured, policy: &Policy) -> Vec<Move> {
+    plan_swaps_with_budget(1 + MAX_PLANNED_FLOWS / input.flows.len().max(1), input, measured, policy)
 }
 
 /// Finds swaps using at most `plans` runs of the planner. The busy nodes share this budget, and runs that one node does
 /// not use pass to the next.
-fn relieve_within(mut plans: usize, input: &PlacementInput, measured: &Measured, policy: &Policy) -> Vec<Move> {
-    let Some(mut traders) = traders(input, measured).filter(|_| policy.rebalance) else { return Vec::new() };
-    traders.sort_by_key(|trader| (trader.busy(), Reverse(trader.node)));
+fn plan_swaps_with_budget(mut plans: usize, input: &PlacementInput, measured: &Measured, policy: &Policy) -> Vec<Move> {
+    let Some(mut swap_nodes) = swap_nodes(input, measured).filter(|_| policy.rebalance) else { return Vec::new() };
+    swap_nodes.sort_by_key(|candidate| (candidate.busy(), Reverse(candidate.node)));
     let (mut after, mut moves) = (input.clone(), Vec::new());
-    while let Some(busy) = traders.pop_if(|trader| trader.busy() >= BUSY) {
-        let helpers = traders.iter().take_while(|helper| helper.busy() + GAP <= busy.busy()).enumerate();
-        let helpers =
-            helpers.filter(|(_, helper)| helper.flows.iter().any(|it| may_run(input, it.flow, busy.node))).take(ASKED);
-        let trades =
-            helpers.flat_map(|(at, helper)| busy.trades(helper, input).take(TRIES).map(move |flows| (at, flows)));
-        let waiting = traders.iter().filter(|trader| trader.busy() >= BUSY).count();
-        let share = (plans / (1 + waiting)).max(TRIES).min(plans);
-        let found = trades.take(share).find(|(_, flows)| {
+    while let Some(busy) = swap_nodes.pop_if(|candidate| candidate.busy() >= BUSY_THRESHOLD) {
+        let helpers = swap_nodes.iter().take_while(|helper| helper.busy() + MIN_LOAD_GAP <= busy.busy()).enumerate();
+        let helpers = helpers
+            .filter(|(_, helper)| helper.flows.iter().any(|it| may_run(input, it.flow, busy.node)))
+            .take(MAX_PARTNERS);
+        let swaps = helpers.flat_map(|(at, helper)| {
+            busy.swaps(helper, input).take(MAX_TRIES_PER_PARTNER).map(move |flows| (at, flows))
+        });
+        let waiting = swap_nodes.iter().filter(|candidate| candidate.busy() >= BUSY_THRESHOLD).count();
+        let share = (plans / (1 + waiting)).max(MAX_TRIES_PER_PARTNER).min(plans);
+        let found = swaps.take(share).find(|(_, flows)| {
             plans -= 1;
-            leaves_nothing_to_do(&mut after, *flows, policy)
+            try_swap(&mut after, *flows, policy)
         });
         let Some((at, [gives, takes])) = found else { continue };
-        let (busy, helper) = (&input.nodes[busy.node], &input.nodes[traders.remove(at).node]);
+        let (busy, helper) = (&input.nodes[busy.node], &input.nodes[swap_nodes.remove(at).node]);
         moves.extend([(gives, busy, helper), (takes, helper, busy)].map(|(flow, from, to)| Move {
             flow: input.flows[flow].id.clone(),
             from: Some(from.name.clone()),
@@ -67,7 +69,7 @@ fn may_run(input: &PlacementInput, flow: usize, node: usize) -> bool {
 }
 
 /// Swaps two flows in `input` and returns true, unless the planner would then make further moves.
-fn leaves_nothing_to_do(input: &mut PlacementInput, flows: [usize; 2], policy: &Policy) -> bool {
+fn try_swap(input: &mut PlacementInput, flows: [usize; 2], policy: &Policy) -> bool {
     let swap = |input: &mut PlacementInput| {
         let [one, other] = input
             .flows
@@ -76,15 +78,15 @@ fn leaves_nothing_to_do(input: &mut PlacementInput, flows: [usize; 2], policy: &
         std::mem::swap(&mut one.location, &mut other.location);
     };
     swap(input);
-    let rests = plan(input, policy).moves.is_empty();
-    if !rests {
+    let is_stable = plan(input, policy).moves.is_empty();
+    if !is_stable {
         swap(input);
     }
-    rests
+    is_stable
 }
 
 /// A node that can take part in a swap.
-struct Trader {
+struct SwapNode {
     node: usize,
     processors: Processors,
     /// The node's movable flows, in ascending order of traffic.
@@ -95,30 +97,30 @@ struct Trader {
 struct Share {
     work: u64,
     /// The flow's share of its node's CPU demand, in thousandths of a processor.
-    wants: u64,
+    cpu: u64,
     flow: usize,
 }
 
-impl Trader {
+impl SwapNode {
     fn busy(&self) -> u64 {
         self.processors.busy()
     }
 
     /// Returns the pairs of flows (ours, theirs) whose swap would narrow the load gap to `helper` without reversing it,
     /// starting with our highest-traffic flow.
-    fn trades(&self, helper: &Trader, input: &PlacementInput) -> impl Iterator<Item = [usize; 2]> {
+    fn swaps(&self, helper: &SwapNode, input: &PlacementInput) -> impl Iterator<Item = [usize; 2]> {
         let (mine, theirs) = (self.processors.allowed, helper.processors.allowed);
         let most = (self.busy() - helper.busy()) * mine * theirs / (1000 * (mine + theirs).max(1));
-        let least = (most / 4).min(mine / 40).min(STEP);
+        let least = (most / 4).min(mine / 40).min(WORTHWHILE_GAIN_THRESHOLD);
         let offered = self.flows.iter().rev().filter(move |gives| may_run(input, gives.flow, helper.node));
         offered.filter_map(move |gives| {
             // A small gain is not worth interrupting two flows. The traffic must differ too: on an overloaded host
             // every flow appears to need a lot of CPU, so equal flows would be swapped forever.
             let is_worth_it =
-                |takes: &&Share| gives.wants > takes.wants + least && gives.work > takes.work + takes.work / 2;
+                |takes: &&Share| gives.cpu > takes.cpu + least && gives.work > takes.work + takes.work / 2;
             let given = &input.flows[gives.flow];
             let fitting = helper.flows.iter().take_while(is_worth_it).filter(|takes| {
-                gives.wants - takes.wants <= most
+                gives.cpu - takes.cpu <= most
                     && input.flows[takes.flow].weight == given.weight
                     && may_run(input, takes.flow, self.node)
             });
@@ -129,31 +131,31 @@ impl Trader {
 }
 
 /// Returns the nodes that accept flows, or `None` if any node has not reported its load or any flow is moving.
-fn traders(input: &PlacementInput, measured: &Measured) -> Option<Vec<Trader>> {
+fn swap_nodes(input: &PlacementInput, measured: &Measured) -> Option<Vec<SwapNode>> {
     let mut held = vec![Vec::new(); input.nodes.len()];
     for (number, flow) in input.flows.iter().enumerate() {
         match flow.location {
-            Location::On { node, asked } => held[node as usize].push((number, flow, asked)),
+            Location::On { node, pinned } => held[node as usize].push((number, flow, pinned)),
             Location::MovingTo(_) => return None,
             Location::Nowhere(_) => (),
         }
     }
-    let mut traders = Vec::new();
+    let mut swap_nodes = Vec::new();
     for (node, (slot, held)) in input.nodes.iter().zip(held).enumerate() {
         let processors = *measured.nodes.get(&slot.name)?;
         let all: u64 = held.iter().filter_map(|(_, flow, _)| measured.flows.get(&flow.id)).sum();
         // The incoming flow arrives before the outgoing one has left, so the node needs spare capacity for it.
         let room = slot.capacity.unwrap_or(u64::MAX).saturating_sub(held.iter().map(|(_, flow, _)| flow.weight).sum());
-        let free = held.iter().filter(|(_, flow, asked)| !asked && flow.requested.is_none() && flow.weight <= room);
+        let free = held.iter().filter(|(_, flow, pinned)| !pinned && flow.requested.is_none() && flow.weight <= room);
         let mut flows = Vec::from_iter(free.filter_map(|(number, flow, _)| {
             let work = *measured.flows.get(&flow.id).filter(|_| !measured.started.contains(&flow.id))?;
-            let wants = u128::from(work) * u128::from(processors.wanted) / u128::from(all.max(1));
-            Some(Share { work, wants: wants as u64, flow: *number })
+            let cpu = u128::from(work) * u128::from(processors.wanted) / u128::from(all.max(1));
+            Some(Share { work, cpu: cpu as u64, flow: *number })
         }));
         flows.sort_unstable();
-        traders.extend(slot.state.takes().then_some(Trader { node, processors, flows }));
+        swap_nodes.extend(slot.state.takes().then_some(SwapNode { node, processors, flows }));
     }
-    Some(traders)
+    Some(swap_nodes)
 }
 
 #[cfg(test)]

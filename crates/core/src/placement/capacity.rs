@@ -44,13 +44,13 @@ struct Capacity<'p> {
     /// The remaining capacity of each node that has a limit.
     free: HashMap<&'p NodeName, u64>,
     /// The (node, flow) pairs whose weight has already been counted.
-    there: HashSet<(&'p NodeName, &'p FlowId)>,
+    counted: HashSet<(&'p NodeName, &'p FlowId)>,
 }
 
 impl<'p> Capacity<'p> {
     fn of(cluster_state: &'p ClusterState, written: impl Fn(&FlowId) -> Option<&'p Assignment>) -> Capacity<'p> {
         let limited = cluster_state.nodes.iter().filter_map(|(name, node)| Some((name, node.value.capacity?)));
-        let mut nodes = Capacity { free: limited.collect(), there: HashSet::new() };
+        let mut nodes = Capacity { free: limited.collect(), counted: HashSet::new() };
         if nodes.free.is_empty() {
             return nodes;
         }
@@ -67,7 +67,7 @@ impl<'p> Capacity<'p> {
 
     fn count(&mut self, node: &'p NodeName, records: &Records<'p>) {
         if let Some(free) = self.free.get_mut(node)
-            && self.there.insert((node, records.id))
+            && self.counted.insert((node, records.id))
         {
             *free = free.saturating_sub(records.flow.value.weight());
         }
@@ -75,7 +75,7 @@ impl<'p> Capacity<'p> {
 
     fn take(&mut self, cluster_state: &ClusterState, m: &Move) -> bool {
         let Some(free) = self.free.get_mut(&m.to) else { return true };
-        let Some(flow) = cluster_state.flows.get(&m.flow).filter(|_| !self.there.contains(&(&m.to, &m.flow))) else {
+        let Some(flow) = cluster_state.flows.get(&m.flow).filter(|_| !self.counted.contains(&(&m.to, &m.flow))) else {
             return true;
         };
         let left = free.checked_sub(flow.value.weight());
@@ -87,7 +87,7 @@ impl<'p> Capacity<'p> {
 /// Returns the live nodes on which an assignment uses capacity: the holder, even if it is stopping or handing over, and
 /// the target of a handover.
 fn weighs_on<'p>(cluster_state: &ClusterState, assignment: &'p Assignment) -> impl Iterator<Item = &'p NodeName> {
-    let reads = assignment.is_out() && assignment.purpose == Purpose::Run;
+    let reads = assignment.is_active() && assignment.purpose == Purpose::Run;
     let next = match &assignment.phase {
         Phase::Leaving { to, to_session, .. } => Some((to, *to_session)),
         Phase::Held | Phase::Stopping | Phase::Released => None,

@@ -50,7 +50,7 @@ pub enum NoPlace {
 }
 
 /// Maximum number of nodes that an explanation lists by name.
-const NAMED_MAX: usize = 3;
+const MAX_NAMED_NODES: usize = 3;
 
 impl NoPlace {
     /// Converts this into the reason shown for a flow that should be running but is not.
@@ -68,10 +68,10 @@ impl NoPlace {
         if !open.is_empty() {
             return full(view, layout, flow, open);
         }
-        let would_do = || view.nodes.iter().filter(|node| node.has(require));
-        let count = would_do().count();
+        let eligible = || view.nodes.iter().filter(|node| node.has(require));
+        let count = eligible().count();
         if count > 0 {
-            let nodes = would_do().take(NAMED_MAX).map(|node| (node.name.clone(), node.state)).collect();
+            let nodes = eligible().take(MAX_NAMED_NODES).map(|node| (node.name.clone(), node.state)).collect();
             return NoPlace::Closed { nodes, count };
         }
         match view.nodes.iter().any(|node| node.is_labelled(&require.labels)) {

@@ -8,7 +8,7 @@ use super::{
     plan::plan,
     policy::Policy,
 };
-use crate::{id::NodeName, moment::Dice, record::Why};
+use crate::{id::NodeName, moment::Rng, record::Why};
 
 /// A method of assigning flows to nodes.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -35,9 +35,9 @@ pub struct Compared {
     /// The total measured load of the flows on each node, in order of node name.
     pub loads: Vec<u64>,
     /// The number of flows that move when one node leaves, and the unavoidable minimum: that node's own flows.
-    pub goes: (usize, usize),
+    pub on_leave: (usize, usize),
     /// The number of flows that move when one node joins, and the unavoidable minimum: an even share.
-    pub comes: (usize, usize),
+    pub on_join: (usize, usize),
     /// The number of flows on nodes that lack their required labels.
     pub misplaced: usize,
     /// The number of nodes that exceed their capacity.
@@ -57,38 +57,38 @@ pub fn compare(input: &PlacementInput, load: impl Fn(usize) -> u64) -> Vec<Compa
 }
 
 fn compared(input: &PlacementInput, method: PlacementMethod, load: &impl Fn(usize) -> u64) -> Compared {
-    let homes = method.homes(input);
-    let now = placed(input, &homes);
+    let owners = method.owners(input);
+    let now = placed(input, &owners);
     let per_node = |of: &dyn Fn(usize) -> u64| {
         let mut sums = vec![0; input.nodes.len()];
-        homes.iter().enumerate().filter_map(|(flow, home)| Some((flow, (*home)?))).for_each(|(flow, home)| {
-            sums[home as usize] += of(flow);
+        owners.iter().enumerate().filter_map(|(flow, owner)| Some((flow, (*owner)?))).for_each(|(flow, owner)| {
+            sums[owner as usize] += of(flow);
         });
         sums
     };
     let weights = per_node(&|flow| input.flows[flow].weight);
-    let on = |home: u32| &input.nodes[home as usize];
-    let misplaced = homes
+    let on = |owner: u32| &input.nodes[owner as usize];
+    let misplaced = owners
         .iter()
         .zip(&input.flows)
-        .filter(|(home, flow)| home.is_some_and(|home| !on(home).has(&input.requires[flow.require as usize])));
+        .filter(|(owner, flow)| owner.is_some_and(|owner| !on(owner).has(&input.requires[flow.require as usize])));
     let overfull =
         input.nodes.iter().zip(&weights).filter(|(node, weight)| node.capacity.is_some_and(|c| **weight > c));
     let (misplaced, overfull) = (misplaced.count(), overfull.count());
     Compared {
         method,
         loads: per_node(load),
-        goes: goes(&now, method),
-        comes: comes(&now, method),
+        on_leave: on_leave(&now, method),
+        on_join: on_join(&now, method),
         misplaced,
         overfull,
-        unplaced: homes.iter().filter(|home| home.is_none()).count(),
+        unplaced: owners.iter().filter(|owner| owner.is_none()).count(),
         weights,
     }
 }
 
 /// Removes the last node. Returns the number of flows that move, and the number that were on that node.
-fn goes(now: &PlacementInput, method: PlacementMethod) -> (usize, usize) {
+fn on_leave(now: &PlacementInput, method: PlacementMethod) -> (usize, usize) {
     let Some(last) = now.nodes.len().checked_sub(1).filter(|last| *last > 0) else { return (0, 0) };
     let mut after = now.clone();
     after.nodes.truncate(last);
@@ -98,32 +98,32 @@ fn goes(now: &PlacementInput, method: PlacementMethod) -> (usize, usize) {
             (flow.location, orphans) = (Location::Nowhere(Why::New), orphans + 1);
         }
     }
-    (moved(now, &method.homes(&after)), orphans)
+    (moved(now, &method.owners(&after)), orphans)
 }
 
 /// Adds a copy of the last node. Returns the number of flows that move, and the new node's fair share.
-fn comes(now: &PlacementInput, method: PlacementMethod) -> (usize, usize) {
+fn on_join(now: &PlacementInput, method: PlacementMethod) -> (usize, usize) {
     let Some(last) = now.nodes.last() else { return (0, 0) };
     let mut after = now.clone();
     // The new name sorts last, so the indexes of the other nodes do not change.
     let name = NodeName::new(&format!("{}z", last.name)).unwrap_or_else(|_| last.name.clone());
     after.nodes.push(NodeSlot { name, ..last.clone() });
-    (moved(now, &method.homes(&after)), now.flows.len() / after.nodes.len())
+    (moved(now, &method.owners(&after)), now.flows.len() / after.nodes.len())
 }
 
-fn moved(now: &PlacementInput, homes: &[Option<u32>]) -> usize {
-    let changed = |(flow, home): &(&super::FlowSlot, &Option<u32>)| match flow.location {
-        Location::On { node, .. } => home.is_some_and(|home| home != node),
+fn moved(now: &PlacementInput, owners: &[Option<u32>]) -> usize {
+    let changed = |(flow, owner): &(&super::FlowSlot, &Option<u32>)| match flow.location {
+        Location::On { node, .. } => owner.is_some_and(|owner| owner != node),
         Location::Nowhere(_) | Location::MovingTo(_) => false,
     };
-    now.flows.iter().zip(homes).filter(changed).count()
+    now.flows.iter().zip(owners).filter(changed).count()
 }
 
-fn placed(input: &PlacementInput, homes: &[Option<u32>]) -> PlacementInput {
+fn placed(input: &PlacementInput, owners: &[Option<u32>]) -> PlacementInput {
     let mut after = input.clone();
-    for (flow, home) in after.flows.iter_mut().zip(homes) {
-        let asked = matches!(flow.location, Location::On { asked: true, .. });
-        flow.location = home.map_or(Location::Nowhere(Why::New), |node| Location::On { node, asked });
+    for (flow, owner) in after.flows.iter_mut().zip(owners) {
+        let pinned = matches!(flow.location, Location::On { pinned: true, .. });
+        flow.location = owner.map_or(Location::Nowhere(Why::New), |node| Location::On { node, pinned });
         flow.requested = None;
     }
     after
@@ -131,29 +131,30 @@ fn placed(input: &PlacementInput, homes: &[Option<u32>]) -> PlacementInput {
 
 impl PlacementMethod {
     /// Returns the index of the node that this method chooses for each flow, in the order of the input's flows.
-    pub fn homes(self, input: &PlacementInput) -> Vec<Option<u32>> {
+    pub fn owners(self, input: &PlacementInput) -> Vec<Option<u32>> {
         if self == PlacementMethod::Planner {
             return planned(input);
         }
         let nodes: Vec<(u32, u64)> = (0..).zip(input.nodes.iter().map(|node| hash(node.name.as_str()))).collect();
         let weight: u64 = input.flows.iter().map(|flow| flow.weight).sum();
         let mut left = vec![(weight * 11).div_ceil(nodes.len().max(1) as u64 * 10); nodes.len()];
-        let home = |(id, weight): (u64, u64)| match self {
+        let owner = |(id, weight): (u64, u64)| match self {
             PlacementMethod::Modulo => nodes.get((id % nodes.len().max(1) as u64) as usize).map(|(node, _)| *node),
             PlacementMethod::Planner | PlacementMethod::Consistent | PlacementMethod::Bounded => {
                 let lacks = |node: u32| {
                     if self == PlacementMethod::Bounded { weight.saturating_sub(left[node as usize]) } else { 0 }
                 };
-                let best =
-                    nodes.iter().max_by_key(|(node, name)| (Reverse(lacks(*node)), Dice::from_seed(id ^ name).roll()));
-                let home = best.map(|(node, _)| *node);
-                if let (PlacementMethod::Bounded, Some(home)) = (self, home) {
-                    left[home as usize] = left[home as usize].saturating_sub(weight);
+                let best = nodes
+                    .iter()
+                    .max_by_key(|(node, name)| (Reverse(lacks(*node)), Rng::from_seed(id ^ name).next_u64()));
+                let owner = best.map(|(node, _)| *node);
+                if let (PlacementMethod::Bounded, Some(owner)) = (self, owner) {
+                    left[owner as usize] = left[owner as usize].saturating_sub(weight);
                 }
-                home
+                owner
             }
         };
-        input.flows.iter().map(|flow| (hash(flow.id.as_str()), flow.weight)).map(home).collect()
+        input.flows.iter().map(|flow| (hash(flow.id.as_str()), flow.weight)).map(owner).collect()
     }
 }
 
@@ -169,7 +170,7 @@ fn planned(input: &PlacementInput) -> Vec<Option<u32>> {
 
 /// Hashes `text`, with the same result on every machine.
 fn hash(text: &str) -> u64 {
-    Dice::from_seed(0).fork(text).roll()
+    Rng::from_seed(0).fork(text).next_u64()
 }
 
 /// Returns the ratio of the highest load to the mean load.

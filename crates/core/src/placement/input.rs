@@ -100,7 +100,7 @@ pub enum Location {
         /// The index of the holder.
         node: u32,
         /// Whether the flow is on this node because an operator moved it there.
-        asked: bool,
+        pinned: bool,
     },
     /// The flow is already moving to this node, so the planner must not touch it.
     MovingTo(u32),
@@ -114,12 +114,15 @@ impl PlacementInput {
 
     /// Builds the planner's view with overrides for some flows. The coordinator overrides a flow if it has a write that
     /// the cluster state does not show yet, or if its holder has timed out.
-    pub(crate) fn with<'p>(cluster_state: &'p ClusterState, seen: impl Fn(&FlowId) -> Override<'p>) -> PlacementInput {
+    pub(crate) fn with<'p>(
+        cluster_state: &'p ClusterState,
+        override_for: impl Fn(&FlowId) -> Override<'p>,
+    ) -> PlacementInput {
         let mut builder = Builder::new(cluster_state);
         for records in Records::all(cluster_state) {
             let as_recorded =
                 || builder.place(records.lifecycle(cluster_state), records.assignment.map(|a| a.value.as_ref()));
-            let place = match seen(records.id) {
+            let place = match override_for(records.id) {
                 Override::AsRecorded => as_recorded(),
                 Override::Stuck => {
                     let place = as_recorded();
@@ -127,7 +130,7 @@ impl PlacementInput {
                     place
                 }
                 Override::Given(assignment) => builder.given(assignment),
-                Override::Homeless(why) => Some(Location::Nowhere(why)),
+                Override::Unassigned(why) => Some(Location::Nowhere(why)),
                 Override::Ignored => None,
             };
             if let Some(place) = place {
@@ -156,7 +159,7 @@ pub(crate) enum Override<'p> {
     /// Treat the flow as if this assignment were already stored.
     Given(&'p Assignment),
     /// Treat the flow as unassigned.
-    Homeless(Why),
+    Unassigned(Why),
     /// Leave the flow out of the plan.
     Ignored,
 }
@@ -202,10 +205,10 @@ impl<'p> Builder<'p> {
     /// Returns the location of a flow, or `None` if the flow does not concern the planner.
     fn place(&self, lifecycle: Lifecycle, assignment: Option<&Assignment>) -> Option<Location> {
         match lifecycle {
-            Lifecycle::Homeless { why, .. } => Some(Location::Nowhere(why)),
+            Lifecycle::Unassigned { why, .. } => Some(Location::Nowhere(why)),
             Lifecycle::Running { node, .. } => {
-                let asked = assignment.is_some_and(|a| a.why == Why::Asked);
-                self.nodes.get(&node).map(|node| Location::On { node: *node, asked })
+                let pinned = assignment.is_some_and(|a| a.why == Why::Requested);
+                self.nodes.get(&node).map(|node| Location::On { node: *node, pinned })
             }
             Lifecycle::Moving { from, to, to_live, .. } => {
                 // If the target is gone, the holder releases the flow on its own. Until then, the flow counts against
@@ -218,7 +221,7 @@ impl<'p> Builder<'p> {
             | Lifecycle::Halting { .. }
             | Lifecycle::Closing { .. }
             | Lifecycle::ToClose { .. }
-            | Lifecycle::ToJudge { .. }
+            | Lifecycle::ToRecordStop { .. }
             | Lifecycle::ToForget
             | Lifecycle::Stopped => None,
         }
@@ -236,7 +239,7 @@ impl<'p> Builder<'p> {
     }
 
     fn keep_room_for(&mut self, records: &Records<'p>, place: Option<&Location>) {
-        let holder = records.assignment.filter(|a| a.value.is_out()).and_then(|a| self.nodes.get(&a.value.node));
+        let holder = records.assignment.filter(|a| a.value.is_active()).and_then(|a| self.nodes.get(&a.value.node));
         let Some(holder) = holder.filter(|holder| place != Some(&Location::MovingTo(**holder))) else { return };
         let capacity = &mut self.view.nodes[*holder as usize].capacity;
         *capacity = capacity.map(|most| most.saturating_sub(records.flow.value.weight()));

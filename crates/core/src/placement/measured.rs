@@ -12,9 +12,9 @@ use crate::{
 
 /// The cost of processing one record, expressed as a number of bytes. A rough estimate is enough, because the next
 /// round measures the actual effect of a swap.
-const RECORD_BYTES: u64 = 100;
+const RECORD_COST_BYTES: u64 = 100;
 /// Minimum time between two samples for a meaningful measurement, in milliseconds.
-const SPAN_MIN_MS: u64 = 500;
+const MIN_SAMPLE_SPAN_MS: u64 = 500;
 
 /// The CPU counters that a process reports about itself.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -31,7 +31,7 @@ impl ProcessorTime {
     /// Returns the average CPU demand since the `earlier` sample, or `None` if the two are too close together or out of
     /// order.
     pub fn since(self, earlier: ProcessorTime) -> Option<Processors> {
-        let span = self.at_ms.checked_sub(earlier.at_ms).filter(|span| *span >= SPAN_MIN_MS)?;
+        let span = self.at_ms.checked_sub(earlier.at_ms).filter(|span| *span >= MIN_SAMPLE_SPAN_MS)?;
         let wanted = self.wanted_ms.checked_sub(earlier.wanted_ms)?.checked_mul(1000)? / span;
         Some(Processors { allowed: self.allowed, wanted })
     }
@@ -81,7 +81,7 @@ impl CounterSample {
             Some((name.clone(), time.since(*then)?))
         });
         let mut measured = Measured { nodes: nodes.collect(), ..Measured::default() };
-        let work = |(_, bytes, records): &(Token, u64, u64)| bytes + records * RECORD_BYTES;
+        let work = |(_, bytes, records): &(Token, u64, u64)| bytes + records * RECORD_COST_BYTES;
         for (id, now) in &self.flows {
             let then = earlier.flows.get(id).filter(|then| then.0 == now.0);
             measured.flows.insert(id.clone(), work(now).saturating_sub(then.map_or(0, work)));
@@ -106,8 +106,8 @@ mod tests {
         };
         let Measured { nodes, flows, started } = sample(1, 15).since(&sample(1, 5));
         assert_eq!(Vec::from_iter(nodes.into_values().map(Processors::busy).chain(flows.into_values())), [300, 1070]);
-        let anew = sample(2, 15).since(&sample(1, 5));
-        assert_eq!((started.len(), anew.started.len(), anew.nodes.len()), (0, 1, 0));
+        let restarted = sample(2, 15).since(&sample(1, 5));
+        assert_eq!((started.len(), restarted.started.len(), restarted.nodes.len()), (0, 1, 0));
         assert!(sample(1, 5).since(&sample(1, 5)).nodes.is_empty(), "there is no newer sample");
     }
 }

@@ -24,7 +24,7 @@ pub mod capacity;
 pub mod score;
 pub mod input;
 
-pub use busy::relieve;
+pub use busy::plan_swaps;
 pub use capacity::{Fitting, fitting};
 pub use explain::NoPlace;
 pub use input::{FlowSlot, Location, NodeSlot, PlacementInput};

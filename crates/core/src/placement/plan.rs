@@ -119,7 +119,7 @@ pub(super) fn plan_on_open_nodes(view: &PlacementInput, policy: &Policy) -> Plan
         planner.place_the_unplaced();
         let mut moved = planner.unplaced.len() < waiting;
         // This loop terminates, because each pass only improves its own goal and never worsens a higher-priority one.
-        while planner.relieve_the_overloaded()
+        while planner.evict_from_overloaded()
             || policy.rebalance && planner.spread_out()
             || policy.rebalance && planner.even_out(policy.slack)
         {
@@ -167,9 +167,9 @@ impl<'v> Planner<'v> {
             match &self.layout.flow(flow).location {
                 Location::Nowhere(why) => self.unplace(flow, why.clone()),
                 Location::MovingTo(node) => self.layout.put(flow, *node),
-                Location::On { node, asked } => {
+                Location::On { node, pinned } => {
                     self.layout.put(flow, *node);
-                    self.free[flow as usize] = !asked && self.view.nodes[*node as usize].state == SlotState::Open;
+                    self.free[flow as usize] = !pinned && self.view.nodes[*node as usize].state == SlotState::Open;
                 }
             }
         }
@@ -197,28 +197,28 @@ impl<'v> Planner<'v> {
 
     /// Moves as few flows as necessary off nodes that are over capacity, provided that other nodes can take them. A
     /// node can be over capacity after its limit or a flow's weight was changed.
-    fn relieve_the_overloaded(&mut self) -> bool {
+    fn evict_from_overloaded(&mut self) -> bool {
         let overloaded: BTreeSet<u32> =
             (0..self.view.nodes.len() as u32).filter(|node| self.excess(*node) > 0).collect();
         self.stuck.clear();
         if overloaded.is_empty() {
             return false;
         }
-        let mut sitting: BTreeMap<u32, BTreeSet<(u64, Reverse<u32>)>> = BTreeMap::new();
+        let mut flows_by_node: BTreeMap<u32, BTreeSet<(u64, Reverse<u32>)>> = BTreeMap::new();
         for flow in 0..self.view.flows.len() as u32 {
             let held = !matches!(self.layout.flow(flow).location, Location::MovingTo(_));
             if let Some(node) = self.layout.at(flow).filter(|node| held && overloaded.contains(node)) {
-                sitting.entry(node).or_default().insert((self.layout.flow(flow).weight, Reverse(flow)));
+                flows_by_node.entry(node).or_default().insert((self.layout.flow(flow).weight, Reverse(flow)));
             }
         }
         let mut moved = false;
-        for (node, mut flows) in sitting {
+        for (node, mut flows) in flows_by_node {
             while let excess @ 1.. = self.excess(node) {
                 // Pick the lightest flow that removes the whole excess, or else the heaviest flow.
                 let enough = flows.range((excess, Reverse(u32::MAX))..).next().copied();
                 let Some(first) = enough.or_else(|| flows.last().copied()) else { break };
                 flows.remove(&first);
-                moved |= self.relieve(node, first.1.0);
+                moved |= self.evict(node, first.1.0);
             }
         }
         moved
@@ -228,7 +228,7 @@ impl<'v> Planner<'v> {
         self.view.nodes[node as usize].capacity.map_or(0, |most| self.layout.load(node).saturating_sub(most))
     }
 
-    fn relieve(&mut self, node: u32, flow: u32) -> bool {
+    fn evict(&mut self, node: u32, flow: u32) -> bool {
         self.layout.take(flow);
         let best = self.layout.best(flow).filter(|best| best.node != node);
         self.layout.put(flow, best.map_or(node, |best| best.node));
@@ -247,16 +247,16 @@ impl<'v> Planner<'v> {
     fn grant_requests(&mut self) {
         for flow in 0..self.view.flows.len() as u32 {
             let Some(request) = self.layout.flow(flow).requested else { continue };
-            let settled = matches!(self.layout.flow(flow).location, Location::MovingTo(_));
-            if settled || self.layout.at(flow) == Some(request) || !self.layout.may_have(flow, request) {
+            let is_moving = matches!(self.layout.flow(flow).location, Location::MovingTo(_));
+            if is_moving || self.layout.at(flow) == Some(request) || !self.layout.may_have(flow, request) {
                 continue;
             }
             self.layout.shift(flow, request);
-            self.why[flow as usize] = Some(Why::Asked);
+            self.why[flow as usize] = Some(Why::Requested);
             self.free[flow as usize] = false;
         }
         let why = &self.why;
-        self.unplaced.retain(|flow| why[*flow as usize] != Some(Why::Asked));
+        self.unplaced.retain(|flow| why[*flow as usize] != Some(Why::Requested));
     }
 
     /// Places the unplaced flows: those with the fewest eligible nodes first, then the heaviest, so that light flows
@@ -311,13 +311,13 @@ impl<'v> Planner<'v> {
         }
         let flow = flows.iter().copied().max_by_key(|flow| {
             let FlowSlot { weight, epoch, .. } = &self.view.flows[*flow as usize];
-            (!self.has_home(*flow), *weight, Reverse(*epoch), Reverse(*flow))
+            (!self.is_assigned(*flow), *weight, Reverse(*epoch), Reverse(*flow))
         })?;
         let best = self.layout.best(flow)?;
         (best.group + 2 <= self.layout.group_size(group, *from)).then_some((flow, *from, best.node))
     }
 
-    fn has_home(&self, flow: u32) -> bool {
+    fn is_assigned(&self, flow: u32) -> bool {
         matches!(self.view.flows[flow as usize].location, Location::On { .. })
     }
 
@@ -333,7 +333,7 @@ impl<'v> Planner<'v> {
             let mut moved = false;
             let mut givers: BTreeSet<(u64, u32)> = all.iter().map(|node| (self.layout.load(*node), *node)).collect();
             while let Some((_, from)) = givers.pop_last() {
-                let Some((flow, to)) = self.relief(from, slack, &mut candidates) else { continue };
+                let Some((flow, to)) = self.best_move_from(from, slack, &mut candidates) else { continue };
                 let was = self.layout.load(to);
                 self.layout.shift(flow, to);
                 candidates.put(self, to, flow);
@@ -352,7 +352,7 @@ impl<'v> Planner<'v> {
 
     /// Chooses the best flow to move off node `from`, and its target node. The flow is removed from the node's
     /// candidates.
-    fn relief(&self, from: u32, slack: u64, candidates: &mut Candidates) -> Option<(u32, u32)> {
+    fn best_move_from(&self, from: u32, slack: u64, candidates: &mut Candidates) -> Option<(u32, u32)> {
         let heavy = self.layout.load(from);
         // Most nodes have nothing to give up, and this check finds that out without sorting their flows.
         let widest = heavy.saturating_sub(self.layout.lightest(0).next()?.0);
@@ -403,7 +403,7 @@ impl<'v> Planner<'v> {
             (Some(_), Why::Balance { .. }) => 2,
             (Some(_), _) => 1,
         });
-        plan.moves = self.as_room_is_made(plan.moves);
+        plan.moves = self.order_by_capacity(plan.moves);
         for flow in unplaced {
             let at = self.layout.at(flow);
             plan.unplaced.push(Unplaced {
@@ -421,7 +421,7 @@ impl<'v> Planner<'v> {
 
     /// Orders the moves so that each comes after those that free capacity for it. No prefix of the plan then relies on
     /// capacity that no earlier move frees. A flow stops counting against its node as soon as its move is listed.
-    fn as_room_is_made(&self, moves: Vec<Move>) -> Vec<Move> {
+    fn order_by_capacity(&self, moves: Vec<Move>) -> Vec<Move> {
         let mut loads = self.before.clone();
         let (mut ordered, mut waiting) = (Vec::with_capacity(moves.len()), moves);
         loop {
@@ -531,7 +531,7 @@ impl Candidates {
 
 fn candidate(planner: &Planner<'_>, flow: u32) -> Candidate {
     let FlowSlot { weight, epoch, .. } = planner.layout.flow(flow);
-    (*weight, !planner.has_home(flow), Reverse(*epoch), Reverse(flow))
+    (*weight, !planner.is_assigned(flow), Reverse(*epoch), Reverse(flow))
 }
 
 /// Formats the plan as a one-line summary for the log and the test transcripts.

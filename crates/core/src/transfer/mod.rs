@@ -20,7 +20,7 @@ use crate::{
 /// The prefix of the ID of every transfer's flow.
 pub const ID_PREFIX: &str = "dps.";
 /// Maximum number of ended transfers that are kept.
-pub const ENDED_KEPT: usize = 10_000;
+pub const MAX_ENDED_TRANSFERS: usize = 10_000;
 
 /// A transfer's records at one revision.
 #[derive(Clone, Copy, Debug)]
@@ -31,17 +31,17 @@ pub struct FoundTransfer<'r> {
     pub at: Revision,
     /// The transfer.
     pub transfer: &'r Transfer,
-    verdict: Option<&'r StopRecord>,
+    stop_record: Option<&'r StopRecord>,
 }
 
 impl<'r> FoundTransfer<'r> {
     /// Extracts the transfer from a flow's records. Returns `None` if the flow is not a transfer.
     pub fn of(records: Records<'r>) -> Option<FoundTransfer<'r>> {
-        let (flow, verdict) = (&*records.flow.value, records.verdict.map(|verdict| &verdict.value));
+        let (flow, stop_record) = (&*records.flow.value, records.stop_record.map(|stop_record| &stop_record.value));
         // Ignore a stop record that is older than this flow. Stop records outlive their flows, and a user's flow may
         // have had the same ID.
-        let verdict = verdict.filter(|verdict| verdict.generation >= records.flow.created);
-        Some(FoundTransfer { flow, at: records.flow.modified, transfer: flow.transfer.as_deref()?, verdict })
+        let stop_record = stop_record.filter(|stop_record| stop_record.generation >= records.flow.created);
+        Some(FoundTransfer { flow, at: records.flow.modified, transfer: flow.transfer.as_deref()?, stop_record })
     }
 
     /// Returns every transfer in the cluster.
@@ -63,9 +63,9 @@ impl<'r> FoundTransfer<'r> {
 
     /// Returns the state that the transfer has actually reached.
     pub fn reached(&self) -> TransferState {
-        let answers =
+        let confirms =
             |it: &StopRecord| Some(it.outcome) == self.flow.desired.outcome() && it.generation > self.transfer.since;
-        if self.verdict.is_some_and(answers) { self.desired() } else { self.transfer.reached }
+        if self.stop_record.is_some_and(confirms) { self.desired() } else { self.transfer.reached }
     }
 
     /// Returns the flow's record, updated to show that the control plane has been notified of the transfer's end.

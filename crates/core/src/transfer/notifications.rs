@@ -10,8 +10,8 @@ use crate::{
 
 /// How long a rejected notification is retried. A notification can overtake the response to `start`, and is then
 /// rejected temporarily.
-const REFUSED_FOR: Duration = Duration::from_secs(60);
-const AT_ONCE: usize = 32;
+const REJECTION_RETRY_PERIOD: Duration = Duration::from_secs(60);
+const MAX_IN_FLIGHT: usize = 32;
 
 /// A notification that is due to be sent.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -37,10 +37,10 @@ pub enum Delivery {
 
 /// The delivery attempts made by the current coordinator.
 #[derive(Debug, Default)]
-pub struct NotificationSchedule(BTreeMap<FlowId, Tries>);
+pub struct NotificationSchedule(BTreeMap<FlowId, DeliveryAttempts>);
 
 #[derive(Debug, Default)]
-struct Tries {
+struct DeliveryAttempts {
     count: u32,
     next: Moment,
     is_under_way: bool,
@@ -48,10 +48,10 @@ struct Tries {
 }
 
 impl NotificationSchedule {
-    /// Returns the notifications to send now. The caller must report each outcome to [`NotificationSchedule::tried`].
+    /// Returns the notifications to send now. The caller must report each outcome to [`NotificationSchedule::record_attempt`].
     pub fn due(&mut self, now: Moment, state: &ClusterState) -> Vec<(FlowId, Notification)> {
         let (mut before, mut due) = (std::mem::take(&mut self.0), Vec::new());
-        let room = AT_ONCE.saturating_sub(before.values().filter(|tries| tries.is_under_way).count());
+        let room = MAX_IN_FLIGHT.saturating_sub(before.values().filter(|tries| tries.is_under_way).count());
         let is_due = |it: &FoundTransfer<'_>| !it.transfer.notified && it.reached() == TransferState::Completed;
         for (records, FoundTransfer { transfer, .. }) in FoundTransfer::all(state).filter(|(_, it)| is_due(it)) {
             let tries = before.remove(records.id).unwrap_or_default();
@@ -72,12 +72,13 @@ impl NotificationSchedule {
 
     /// Records the outcome of an attempt, and returns true if the transfer should be marked as notified. If that mark
     /// is lost, the notification is sent again.
-    pub fn tried(&mut self, now: Moment, flow: &FlowId, delivery: Delivery) -> bool {
+    pub fn record_attempt(&mut self, now: Moment, flow: &FlowId, delivery: Delivery) -> bool {
         let tries = self.0.entry(flow.clone()).or_default();
         (tries.count, tries.is_under_way) = (tries.count + 1, false);
         tries.next = now.after(backoff_span(tries.count));
         tries.refused_since = (delivery == Delivery::Refused).then(|| tries.refused_since.unwrap_or(now));
-        delivery == Delivery::Accepted || tries.refused_since.is_some_and(|since| now.since(since) >= REFUSED_FOR)
+        delivery == Delivery::Accepted
+            || tries.refused_since.is_some_and(|since| now.since(since) >= REJECTION_RETRY_PERIOD)
     }
 }
 
@@ -89,7 +90,7 @@ mod tests {
     fn a_minute_of_refusals_ends_the_tries_and_no_outage_does() {
         let (mut notifier, flow) = (NotificationSchedule::default(), FlowId::new("f").unwrap());
         let tries = [(0, Refused), (50, Failed), (9000, Failed), (9001, Refused), (9060, Refused), (9061, Refused)];
-        let ends = tries.map(|(second, delivery)| notifier.tried(Moment(second * 1000), &flow, delivery));
+        let ends = tries.map(|(second, delivery)| notifier.record_attempt(Moment(second * 1000), &flow, delivery));
         assert_eq!(ends, [false, false, false, false, false, true]);
     }
 }

@@ -15,7 +15,7 @@ use crate::{
 
 /// The labels that every transfer's flow gets.
 const LABELS: [&str; 3] = ["dataset", "agreement", "counterparty"];
-const VALUE_MAX: usize = 1024;
+const MAX_VALUE_BYTES: usize = 1024;
 /// The only profile whose specification requires https.
 const HTTPS_ONLY: &str = "https://w3id.org/dspace-sig/profile/http-push";
 
@@ -111,10 +111,10 @@ impl Profile {
             ));
         }
         for name in open {
-            flow.params.insert(name.clone(), Text::Literal { text: strangers(&name, value(&name))? });
+            flow.params.insert(name.clone(), Text::Literal { text: external_value(&name, value(&name))? });
         }
         for name in LABELS {
-            flow.labels.insert(name.to_owned(), strangers(name, value(name))?);
+            flow.labels.insert(name.to_owned(), external_value(name, value(name))?);
         }
         let checked = flow.check().map_err(|all| all.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))?;
         Ok(checked.into_document())
@@ -123,15 +123,15 @@ impl Profile {
 
 /// Returns the placeholders and parameter columns that the flow uses but has no value for.
 fn open_names(flow: &Document) -> BTreeSet<String> {
-    let talk = flow.source.talk();
+    let talk = flow.source.control_messages();
     let sent = talk
         .keepalive
         .map(|it| &it.send)
         .into_iter()
         .chain(talk.answers.iter().map(|it| &it.send))
         .filter_map(Option::as_deref);
-    let asked = flow.source.headers().filter_map(|(_, text)| text.plain()).chain(flow.source.url());
-    let texts = talk.hello.into_iter().flat_map(Hello::texts).chain(sent).chain(asked);
+    let requested = flow.source.headers().filter_map(|(_, text)| text.plain()).chain(flow.source.url());
+    let texts = talk.hello.into_iter().flat_map(Hello::texts).chain(sent).chain(requested);
     let columns =
         flow.sink.table().into_iter().flat_map(|table| table.columns.values()).filter_map(|column| column.param());
     let is_open = |name: &&str| !matches!(*name, "position" | "session") && !flow.params.contains_key(*name);
@@ -146,12 +146,12 @@ fn server_of(url: &str) -> &str {
 
 /// Validates a value from an external caller. A line break could inject a second command to the upstream, and `..`
 /// could select another path.
-fn strangers(name: &str, value: Option<String>) -> Result<String, String> {
+fn external_value(name: &str, value: Option<String>) -> Result<String, String> {
     let value =
         value.ok_or_else(|| format!("metadata has no string or number under {name:?}, which the profile requires"))?;
-    if value.contains(char::is_control) || value == ".." || value.len() > VALUE_MAX {
+    if value.contains(char::is_control) || value == ".." || value.len() > MAX_VALUE_BYTES {
         return Err(format!(
-            "the value of {name:?} has a control character, is `..`, or is longer than {VALUE_MAX} bytes"
+            "the value of {name:?} has a control character, is `..`, or is longer than {MAX_VALUE_BYTES} bytes"
         ));
     }
     Ok(value)

@@ -19,7 +19,7 @@ use crate::{
 };
 
 /// Maximum number of message IDs remembered per transfer.
-const ANSWERED_MAX: usize = 8;
+const MAX_REMEMBERED_MESSAGES: usize = 8;
 
 /// One request from a control plane.
 #[derive(Clone, Debug)]
@@ -71,7 +71,7 @@ pub enum SignalDecision {
     /// Wait, because a stop is in progress.
     Wait,
     /// Respond with success and this state.
-    Answer(TransferState),
+    Respond(TransferState),
 }
 
 /// Why a request is permanently rejected.
@@ -100,14 +100,14 @@ pub fn decide(records: Option<Records<'_>>, signal: &Signal) -> Result<SignalDec
         (Some(None), Verb::Create(..)) => return Err(Denial::Taken),
         (_, _) => return Err(Denial::Unknown),
     };
-    let known = found.transfer.answered.iter().find(|(message, _)| Some(message) == signal.message.as_ref());
+    let known = found.transfer.responses.iter().find(|(message, _)| Some(message) == signal.message.as_ref());
     let desired = found.desired();
     let next = match (&signal.verb, known, desired) {
-        (Verb::Status, ..) => return Ok(SignalDecision::Answer(found.reached())),
+        (Verb::Status, ..) => return Ok(SignalDecision::Respond(found.reached())),
         (Verb::Create(digest, _), ..) if *digest != found.transfer.digest => return Err(Denial::Taken),
-        (_, Some((_, state)), _) => return Ok(answer(found, *state)),
+        (_, Some((_, state)), _) => return Ok(respond(found, *state)),
         (Verb::Create(..), _, Prepared | Started | Suspended) => {
-            return Ok(SignalDecision::Answer(first_state(&found.flow.document)));
+            return Ok(SignalDecision::Respond(first_state(&found.flow.document)));
         }
         (Verb::Started, _, Prepared | Started | Suspended) | (Verb::Resume(_), _, Started | Suspended) => Started,
         (Verb::Suspend, _, Started | Suspended) => Suspended,
@@ -117,7 +117,7 @@ pub fn decide(records: Option<Records<'_>>, signal: &Signal) -> Result<SignalDec
     };
     let flow = changed(found, signal, next)?;
     Ok(if desired.is_final() || flow == *found.flow {
-        answer(found, next)
+        respond(found, next)
     } else {
         SignalDecision::Commit(Box::new(flow))
     })
@@ -125,9 +125,9 @@ pub fn decide(records: Option<Records<'_>>, signal: &Signal) -> Result<SignalDec
 
 /// Decides whether to respond now. A request to stop gets its response once the stop has taken effect, or once the
 /// control plane has withdrawn it.
-fn answer(found: FoundTransfer<'_>, state: TransferState) -> SignalDecision {
+fn respond(found: FoundTransfer<'_>, state: TransferState) -> SignalDecision {
     let is_stop = !matches!(state, Prepared | Started);
-    if is_stop && found.reached() != found.desired() { SignalDecision::Wait } else { SignalDecision::Answer(state) }
+    if is_stop && found.reached() != found.desired() { SignalDecision::Wait } else { SignalDecision::Respond(state) }
 }
 
 fn first_state(document: &Document) -> TransferState {
@@ -140,8 +140,8 @@ fn created(
     NewTransfer { id, profile, callback, document }: NewTransfer,
 ) -> SignalDecision {
     let (digest, reached) = (digest.to_owned(), first_state(&document));
-    let answered = signal.message.iter().map(|message| (message.clone(), reached)).collect();
-    let transfer = Transfer { id, profile, digest, callback, reached, since: Revision(0), notified: false, answered };
+    let responses = signal.message.iter().map(|message| (message.clone(), reached)).collect();
+    let transfer = Transfer { id, profile, digest, callback, reached, since: Revision(0), notified: false, responses };
     SignalDecision::Commit(Box::new(Flow { transfer: Some(Box::new(transfer)), ..Flow::new(document) }))
 }
 
@@ -163,9 +163,9 @@ fn changed(found: FoundTransfer<'_>, signal: &Signal, next: TransferState) -> Re
         let sink = address.clone().and_then(|address| address.sink_in(&transfer.profile));
         flow.document.sink = Sink::Http(sink.map_err(Denial::Invalid)?);
     }
-    transfer.answered.extend(signal.message.iter().map(|message| (message.clone(), next)));
-    if transfer.answered.len() > ANSWERED_MAX {
-        transfer.answered.remove(1);
+    transfer.responses.extend(signal.message.iter().map(|message| (message.clone(), next)));
+    if transfer.responses.len() > MAX_REMEMBERED_MESSAGES {
+        transfer.responses.remove(1);
     }
     Ok(Flow { transfer: Some(Box::new(transfer)), ..flow })
 }

@@ -43,7 +43,7 @@ pub struct Transfer {
     pub notified: bool,
     /// The IDs of the first and the most recent messages, each with the state that was returned for it.
     #[serde(rename = "answered")]
-    pub answered: Vec<(String, TransferState)>,
+    pub responses: Vec<(String, TransferState)>,
 }
 
 impl TransferState {

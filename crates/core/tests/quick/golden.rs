@@ -10,8 +10,8 @@ fn run(transcript: &str, mut perform: impl FnMut(&str) -> Vec<String>) -> String
     for line in transcript.lines().filter(|line| !line.starts_with("  ")) {
         writeln!(out, "{line}").unwrap();
         if let Some(command) = line.strip_prefix("> ") {
-            for said in perform(command) {
-                writeln!(out, "  {said}").unwrap();
+            for output in perform(command) {
+                writeln!(out, "  {output}").unwrap();
             }
         }
     }
@@ -21,26 +21,27 @@ fn run(transcript: &str, mut perform: impl FnMut(&str) -> Vec<String>) -> String
 /// Runs each transcript in a directory against a fresh world, and compares its output.
 pub(crate) fn compare<W>(dir: &str, new: fn() -> W, perform: fn(&mut W, &str) -> Vec<String>) {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/quick").join(dir);
-    let mut wrong = Vec::new();
+    let mut mismatches = Vec::new();
     let mut files: Vec<_> = fs::read_dir(dir).unwrap().map(|entry| entry.unwrap().path()).collect();
     files.retain(|path| path.extension().is_some_and(|ext| ext == "txt"));
     files.sort();
     assert!(!files.is_empty());
     for path in files {
-        let told = fs::read_to_string(&path).unwrap();
+        let expected = fs::read_to_string(&path).unwrap();
         let mut world = new();
-        let happened = run(&told, |command| perform(&mut world, command));
+        let actual = run(&expected, |command| perform(&mut world, command));
         if std::env::var_os("UPDATE").is_some() {
-            fs::write(&path, happened).unwrap();
-        } else if let Some((line, (a, b))) = told.lines().zip(happened.lines()).enumerate().find(|(_, (a, b))| a != b) {
-            wrong.push(format!("{}:{}:\n  expected: {a}\n  actual:   {b}", path.display(), line + 1));
-        } else if told.lines().count() != happened.lines().count() {
-            wrong.push(format!("{}: the expected and the actual output differ in length", path.display()));
+            fs::write(&path, actual).unwrap();
+        } else if let Some((line, (a, b))) = expected.lines().zip(actual.lines()).enumerate().find(|(_, (a, b))| a != b)
+        {
+            mismatches.push(format!("{}:{}:\n  expected: {a}\n  actual:   {b}", path.display(), line + 1));
+        } else if expected.lines().count() != actual.lines().count() {
+            mismatches.push(format!("{}: the expected and the actual output differ in length", path.display()));
         }
     }
     assert!(
-        wrong.is_empty(),
+        mismatches.is_empty(),
         "transcripts differ; run again with UPDATE=1 if the new output is correct:\n{}",
-        wrong.join("\n")
+        mismatches.join("\n")
     );
 }

@@ -4,59 +4,59 @@
 use proptest::{prelude::*, test_runner::RngSeed};
 use tenure_testbed::size::size;
 
-use super::world::{Deed, World};
+use super::world::{ChaosEvent, World};
 
 /// Uses a fixed seed, so every run tests the same cases. For more or different cases, set for example
 /// `PROPTEST_CASES=20000 PROPTEST_RNG_SEED=7`.
 fn config() -> ProptestConfig {
-    let asked = ProptestConfig::default();
-    let rng_seed = match asked.rng_seed {
+    let from_env = ProptestConfig::default();
+    let rng_seed = match from_env.rng_seed {
         RngSeed::Random => RngSeed::Fixed(1),
         fixed @ RngSeed::Fixed(_) => fixed,
     };
-    ProptestConfig { cases: asked.cases.max(256), rng_seed, failure_persistence: None, ..asked }
+    ProptestConfig { cases: from_env.cases.max(256), rng_seed, failure_persistence: None, ..from_env }
 }
 
 proptest! {
     #![proptest_config(config())]
 
     #[test]
-    fn a_node_keeps_the_rules_in_chaos_and_heals_in_peace(deeds in chaos(), leave in prop::option::weighted(0.2, any::<bool>())) {
+    fn a_node_keeps_the_rules_in_chaos_and_heals_in_peace(events in chaos(), leave in prop::option::weighted(0.2, any::<bool>())) {
         let mut world = World::new();
-        deeds.into_iter().for_each(|deed| world.suffer(deed));
-        world.suffer(Deed::Leave(leave));
-        world.make_peace();
+        events.into_iter().for_each(|event| world.inject(event));
+        world.inject(ChaosEvent::Leave(leave));
+        world.recover();
         world.must_have_healed();
     }
 
     #[test]
-    fn a_node_that_leaves_ends_though_nothing_works_any_more(deeds in chaos(), alone in any::<bool>()) {
+    fn a_node_that_leaves_ends_though_nothing_works_any_more(events in chaos(), alone in any::<bool>()) {
         let mut world = World::new();
-        deeds.into_iter().for_each(|deed| world.suffer(deed));
-        world.suffer(Deed::Leave(Some(alone)));
-        world.break_for_good();
+        events.into_iter().for_each(|event| world.inject(event));
+        world.inject(ChaosEvent::Leave(Some(alone)));
+        world.fail_permanently();
         world.must_have_left();
     }
 }
 
-fn chaos() -> impl Strategy<Value = Vec<Deed>> {
-    prop::collection::vec(any_deed(), 0..160)
+fn chaos() -> impl Strategy<Value = Vec<ChaosEvent>> {
+    prop::collection::vec(any_event(), 0..160)
 }
 
-fn any_deed() -> impl Strategy<Value = Deed> {
+fn any_event() -> impl Strategy<Value = ChaosEvent> {
     let byte = any::<u8>;
     prop_oneof![
-        10 => (1u64..900).prop_map(Deed::Pass),
-        1 => (900u64..9000).prop_map(Deed::Freeze),
-        8 => (1u8..6).prop_map(Deed::Hear),
-        1 => Just(Deed::BreakWatch),
-        12 => (byte(), byte()).prop_map(|(which, how)| Deed::Answer { which, how }),
-        8 => (byte(), byte()).prop_map(|(which, how)| Deed::Pipeline { which, how }),
-        10 => (byte(), byte()).prop_map(|(flow, what)| Deed::Order { flow, what }),
-        1 => Just(Deed::Expire),
-        1 => any::<bool>().prop_map(Deed::Store),
-        1 => any::<bool>().prop_map(Deed::Sink),
-        1 => prop::option::weighted(0.05, any::<bool>()).prop_map(Deed::Leave),
+        10 => (1u64..900).prop_map(ChaosEvent::Pass),
+        1 => (900u64..9000).prop_map(ChaosEvent::Freeze),
+        8 => (1u8..6).prop_map(ChaosEvent::Deliver),
+        1 => Just(ChaosEvent::BreakWatch),
+        12 => (byte(), byte()).prop_map(|(which, how)| ChaosEvent::Respond { which, how }),
+        8 => (byte(), byte()).prop_map(|(which, how)| ChaosEvent::Pipeline { which, how }),
+        10 => (byte(), byte()).prop_map(|(flow, what)| ChaosEvent::Order { flow, what }),
+        1 => Just(ChaosEvent::Expire),
+        1 => any::<bool>().prop_map(ChaosEvent::Store),
+        1 => any::<bool>().prop_map(ChaosEvent::Sink),
+        1 => prop::option::weighted(0.05, any::<bool>()).prop_map(ChaosEvent::Leave),
     ]
 }
 

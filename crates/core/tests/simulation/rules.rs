@@ -4,10 +4,10 @@ use std::collections::BTreeMap;
 
 use tenure_core::{
     flow::OnLeaseLoss,
-    flow::promise::promise,
+    flow::guarantees::guarantees,
     id::{FlowId, SessionId},
     moment::Moment,
-    node::STUCK_AFTER,
+    node::STUCK_TIMEOUT,
     record::InboxOrder,
     session::Timing,
     token::Token,
@@ -86,7 +86,7 @@ impl Rules {
     /// Returns true if the pipeline may be abandoned: it is so overdue that it counts as stuck, and its sink fences it
     /// off.
     fn may_be_given_up(&self, pipeline: &Pipeline) -> bool {
-        let stuck = pipeline.halt_by.is_some_and(|by| by.after(STUCK_AFTER) <= self.now);
+        let stuck = pipeline.halt_by.is_some_and(|by| by.after(STUCK_TIMEOUT) <= self.now);
         stuck && !is_strict(&pipeline.order)
     }
 
@@ -128,5 +128,5 @@ impl Rules {
 }
 
 pub(crate) fn is_strict(order: &InboxOrder) -> bool {
-    promise(&order.flow.document).on_lease_loss == OnLeaseLoss::Stop
+    guarantees(&order.flow.document).on_lease_loss == OnLeaseLoss::Stop
 }

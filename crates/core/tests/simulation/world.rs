@@ -10,8 +10,8 @@ use std::{
 use tenure_core::{
     flow::{Document, Exit, Reason, reason::Code},
     id::{FlowId, NodeName, Revision, SessionId},
-    moment::{Dice, Moment},
-    node::{Closed, CommitResult, Effect, FenceLook, Input, NodeMachine, Setup, Stage},
+    moment::{Moment, Rng},
+    node::{Closed, CommitResult, Effect, FenceReading, Input, NodeMachine, Setup, Stage},
     record::{Assignment, Desired, Flow, InboxOrder, Phase, Purpose, Why},
     session::Timing,
     token::Token,
@@ -20,19 +20,19 @@ use tenure_core::{
 use super::rules::Rules;
 
 const FLOWS: u8 = 4;
-const STEP: u64 = 100;
+const STEP_MS: u64 = 100;
 /// The length of the recovery phase, in milliseconds. It covers the longest backoff and the timeouts of a shutdown.
-const PEACE: u64 = 60_000;
+const RECOVERY_MS: u64 = 60_000;
 
 /// An event that the test can inflict on the node.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum Deed {
+pub(crate) enum ChaosEvent {
     Pass(u64),
     Freeze(u64),
     /// The watch delivers this many events.
-    Hear(u8),
+    Deliver(u8),
     BreakWatch,
-    Answer {
+    Respond {
         which: u8,
         how: u8,
     },
@@ -54,12 +54,12 @@ pub(crate) enum Deed {
 
 /// A request from the node that has not been responded to yet.
 #[derive(Debug)]
-enum Question {
+enum Request {
     Open { sent: Moment },
     Renew { sent: Moment, session: SessionId },
     Close { flow: FlowId, token: Token },
     Commit { flow: FlowId, revision: Revision, kind: Kind },
-    Look { flows: Vec<FlowId> },
+    ReadFences { flows: Vec<FlowId> },
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -81,12 +81,12 @@ pub(crate) struct World {
     /// The events that the watch has not delivered yet.
     inputs: VecDeque<Input>,
     fences: BTreeMap<FlowId, Token>,
-    questions: Vec<Question>,
+    requests: Vec<Request>,
     target_gone: bool,
     store: bool,
     sink: bool,
     leaving: bool,
-    asked_lately: u64,
+    recent_effects: u64,
 }
 
 impl World {
@@ -101,36 +101,36 @@ impl World {
             epochs: BTreeMap::new(),
             inputs: VecDeque::new(),
             fences: BTreeMap::new(),
-            questions: Vec::new(),
+            requests: Vec::new(),
             target_gone: false,
             store: true,
             sink: true,
             leaving: false,
-            asked_lately: 0,
+            recent_effects: 0,
         }
     }
 
     // --- chaos ---------------------------------------------------------------------------------
 
-    pub(crate) fn suffer(&mut self, deed: Deed) {
-        match deed {
-            Deed::Pass(ms) => self.pass(ms),
-            Deed::Freeze(ms) => {
+    pub(crate) fn inject(&mut self, event: ChaosEvent) {
+        match event {
+            ChaosEvent::Pass(ms) => self.pass(ms),
+            ChaosEvent::Freeze(ms) => {
                 self.now = self.now.after(Duration::from_millis(ms));
-                self.tell(Input::Tick);
+                self.send(Input::Tick);
             }
-            Deed::Hear(count) => self.hear(usize::from(count)),
-            Deed::BreakWatch => self.break_watch(),
-            Deed::Answer { which, how } => self.answer(which, how),
-            Deed::Pipeline { which, how } => self.pipeline(which, how),
-            Deed::Order { flow, what } => self.order(&flow_id(flow % FLOWS), what),
-            Deed::Expire => self.expire(),
-            Deed::Store(up) => self.store = up,
-            Deed::Sink(up) => self.sink = up,
-            Deed::Leave(None) => (),
-            Deed::Leave(Some(alone)) => {
+            ChaosEvent::Deliver(count) => self.deliver(usize::from(count)),
+            ChaosEvent::BreakWatch => self.break_watch(),
+            ChaosEvent::Respond { which, how } => self.respond(which, how),
+            ChaosEvent::Pipeline { which, how } => self.pipeline(which, how),
+            ChaosEvent::Order { flow, what } => self.order(&flow_id(flow % FLOWS), what),
+            ChaosEvent::Expire => self.expire(),
+            ChaosEvent::Store(up) => self.store = up,
+            ChaosEvent::Sink(up) => self.sink = up,
+            ChaosEvent::Leave(None) => (),
+            ChaosEvent::Leave(Some(alone)) => {
                 self.leaving = true;
-                self.tell(Input::Leave { alone });
+                self.send(Input::Leave { alone });
             }
         }
     }
@@ -138,15 +138,15 @@ impl World {
     fn pass(&mut self, ms: u64) {
         let until = self.now.after(Duration::from_millis(ms));
         while self.now < until {
-            self.now = self.now.after(Duration::from_millis(STEP)).min(until);
-            self.tell(Input::Tick);
+            self.now = self.now.after(Duration::from_millis(STEP_MS)).min(until);
+            self.send(Input::Tick);
         }
     }
 
-    fn hear(&mut self, count: usize) {
+    fn deliver(&mut self, count: usize) {
         for _ in 0..count {
-            let Some(word) = self.inputs.pop_front() else { return };
-            self.tell(word);
+            let Some(event) = self.inputs.pop_front() else { return };
+            self.send(event);
         }
     }
 
@@ -167,7 +167,7 @@ impl World {
 
     // --- the node ------------------------------------------------------------------------------
 
-    fn tell(&mut self, input: Input) {
+    fn send(&mut self, input: Input) {
         self.rules.time_is(self.now);
         let effects = self.machine.step(self.now, input);
         assert!(!self.rules.has_left || effects.is_empty(), "effects after shutdown: {effects:?}");
@@ -181,29 +181,31 @@ impl World {
     }
 
     fn perform(&mut self, effect: Effect) {
-        self.asked_lately += u64::from(!matches!(effect, Effect::Renew(_) | Effect::Validity(_)));
+        self.recent_effects += u64::from(!matches!(effect, Effect::Renew(_) | Effect::Validity(_)));
         match effect {
             Effect::OpenSession => {
                 self.rules.begins_or_ends();
-                self.ask_once(Question::Open { sent: self.now });
+                self.request_once(Request::Open { sent: self.now });
             }
-            Effect::Renew(session) => self.ask_once(Question::Renew { sent: self.now, session }),
+            Effect::Renew(session) => self.request_once(Request::Renew { sent: self.now, session }),
             Effect::ReopenInbox => self.break_watch(),
             Effect::Start(flow, token, order, _) => self.rules.starts(self.now, &flow, token, &order),
             Effect::Halt { flow, token, by, .. } => self.rules.halts(&flow, token, by),
             Effect::CloseFence(flow, token, ..) => {
                 self.rules.lets_go(&flow);
                 self.rules.uses(&flow, token);
-                self.questions.push(Question::Close { flow, token });
+                self.requests.push(Request::Close { flow, token });
             }
-            Effect::HandOver(flow, _, revision, _) => self.ask_to_commit(flow, revision, Kind::HandOver),
-            Effect::Release(flow, _, revision, _) | Effect::Outgrow(flow, _, revision, ..) => {
-                self.ask_to_commit(flow, revision, Kind::Release)
+            Effect::HandOver(flow, _, revision, _) => self.request_commit(flow, revision, Kind::HandOver),
+            Effect::Release(flow, _, revision, _) | Effect::ReleaseAbove(flow, _, revision, ..) => {
+                self.request_commit(flow, revision, Kind::Release)
             }
-            Effect::Conclude { flow, token, revision, .. } => self.ask_to_commit(flow, revision, Kind::Conclude(token)),
-            Effect::Look(flows) => {
+            Effect::Conclude { flow, token, revision, .. } => {
+                self.request_commit(flow, revision, Kind::Conclude(token))
+            }
+            Effect::ReadFences(flows) => {
                 let flows = flows.into_iter().map(|(flow, _)| flow).collect();
-                self.questions.push(Question::Look { flows });
+                self.requests.push(Request::ReadFences { flows });
             }
             Effect::CloseSession(_) => {
                 self.rules.begins_or_ends();
@@ -211,8 +213,11 @@ impl World {
                 self.session = None;
             }
             Effect::Validity(until) => self.rules.session = self.rules.session.map(|(id, _)| (id, until)),
-            Effect::Abort(_) | Effect::Note(..) | Effect::Complete(..) | Effect::MarkLeaving(_) | Effect::Report(_) => {
-            }
+            Effect::Abort(_)
+            | Effect::RecordFenced(..)
+            | Effect::Complete(..)
+            | Effect::MarkLeaving(_)
+            | Effect::Report(_) => {}
         }
     }
 
@@ -222,68 +227,68 @@ impl World {
         self.rules.starts_over();
         (self.session, self.machine) = (None, new_machine());
         self.inputs.clear();
-        self.questions.clear();
+        self.requests.clear();
         self.break_watch();
         if self.leaving {
-            self.tell(Input::Leave { alone: true });
+            self.send(Input::Leave { alone: true });
         }
     }
 
-    fn ask_once(&mut self, question: Question) {
-        let same = |q: &Question| std::mem::discriminant(q) == std::mem::discriminant(&question);
-        assert!(!self.questions.iter().any(same), "duplicate request: {question:?}");
-        self.questions.push(question);
+    fn request_once(&mut self, request: Request) {
+        let same = |q: &Request| std::mem::discriminant(q) == std::mem::discriminant(&request);
+        assert!(!self.requests.iter().any(same), "duplicate request: {request:?}");
+        self.requests.push(request);
     }
 
-    fn ask_to_commit(&mut self, flow: FlowId, revision: Revision, kind: Kind) {
+    fn request_commit(&mut self, flow: FlowId, revision: Revision, kind: Kind) {
         self.rules.lets_go(&flow);
-        self.questions.push(Question::Commit { flow, revision, kind });
+        self.requests.push(Request::Commit { flow, revision, kind });
     }
 
     // --- responses -----------------------------------------------------------------------------
 
     /// Responds to one pending request. A `how` of 0 means success, and higher values select worse outcomes.
-    fn answer(&mut self, which: u8, how: u8) {
-        if self.questions.is_empty() {
+    fn respond(&mut self, which: u8, how: u8) {
+        if self.requests.is_empty() {
             return;
         }
-        let question = self.questions.remove(usize::from(which) % self.questions.len());
-        match question {
-            Question::Open { sent } => self.answer_open(sent, how),
-            Question::Renew { sent, session } => self.answer_renew(sent, session, how),
-            Question::Close { flow, token } => self.answer_close(flow, token, how),
-            Question::Commit { flow, revision, kind } => self.answer_commit(flow, revision, kind, how),
-            Question::Look { flows } => flows.into_iter().for_each(|flow| self.answer_look(flow, how)),
+        let request = self.requests.remove(usize::from(which) % self.requests.len());
+        match request {
+            Request::Open { sent } => self.respond_to_open(sent, how),
+            Request::Renew { sent, session } => self.respond_to_renew(sent, session, how),
+            Request::Close { flow, token } => self.respond_to_close(flow, token, how),
+            Request::Commit { flow, revision, kind } => self.respond_to_commit(flow, revision, kind, how),
+            Request::ReadFences { flows } => flows.into_iter().for_each(|flow| self.respond_to_fence_read(flow, how)),
         }
     }
 
-    fn answer_open(&mut self, sent: Moment, how: u8) {
+    fn respond_to_open(&mut self, sent: Moment, how: u8) {
         if !self.store || how > 200 {
-            return self.tell(Input::SessionFailed);
+            return self.send(Input::SessionFailed);
         }
         self.revision += 1;
         let session = SessionId(self.revision);
         self.session = Some(session);
         self.inputs.push_back(Input::InboxAt(Revision(self.revision)));
         self.rules.session = Some((session, sent.after(Timing::default().valid)));
-        self.tell(Input::SessionOpened { session, sent });
+        self.send(Input::SessionOpened { session, sent });
     }
 
-    fn answer_renew(&mut self, sent: Moment, session: SessionId, how: u8) {
+    fn respond_to_renew(&mut self, sent: Moment, session: SessionId, how: u8) {
         if !self.store || how > 200 {
-            return self.tell(Input::RenewFailed);
+            return self.send(Input::RenewFailed);
         }
         if self.session != Some(session) {
             self.rules.session = None;
-            return self.tell(Input::SessionGone);
+            return self.send(Input::SessionGone);
         }
         if let Some((_, until)) = &mut self.rules.session {
             *until = (*until).max(sent.after(Timing::default().valid));
         }
-        self.tell(Input::Renewed { sent, committed: Revision(self.revision) });
+        self.send(Input::Renewed { sent, committed: Revision(self.revision) });
     }
 
-    fn answer_close(&mut self, flow: FlowId, token: Token, how: u8) {
+    fn respond_to_close(&mut self, flow: FlowId, token: Token, how: u8) {
         let fence = self.fences.get(&flow).copied();
         let happens = self.sink && how < 220 && fence <= Some(token);
         if happens {
@@ -294,13 +299,13 @@ impl World {
             Some(stored) if stored > token => Closed::Higher(stored),
             Some(_) | None => Closed::Done,
         };
-        self.tell(Input::FenceClosed(flow, token, closed));
+        self.send(Input::FenceClosed(flow, token, closed));
     }
 
-    fn answer_commit(&mut self, flow: FlowId, revision: Revision, kind: Kind, how: u8) {
+    fn respond_to_commit(&mut self, flow: FlowId, revision: Revision, kind: Kind, how: u8) {
         let order = self.orders.get(&flow).filter(|(_, at)| *at == revision).map(|(order, _)| Arc::clone(order));
         let stands = order.filter(|order| self.session == Some(order.assignment.session));
-        let answer = match &stands {
+        let respond = match &stands {
             _ if !self.store || how > 220 => CommitResult::NotNow,
             None => CommitResult::Refused,
             Some(_) if kind == Kind::HandOver && self.target_gone => CommitResult::TargetGone,
@@ -309,7 +314,7 @@ impl World {
                 if how > 180 { CommitResult::NotNow } else { CommitResult::Done }
             }
         };
-        self.tell(Input::Committed(flow, revision, answer));
+        self.send(Input::Committed(flow, revision, respond));
     }
 
     fn commit(&mut self, flow: &FlowId, kind: Kind) {
@@ -329,13 +334,13 @@ impl World {
         self.fences.insert(flow.clone(), token);
     }
 
-    fn answer_look(&mut self, flow: FlowId, how: u8) {
-        let look = match how {
-            ..160 if self.sink => FenceLook::Fence(self.fences.get(&flow).copied()),
-            ..220 => FenceLook::Silence,
+    fn respond_to_fence_read(&mut self, flow: FlowId, how: u8) {
+        let reading = match how {
+            ..160 if self.sink => FenceReading::Fence(self.fences.get(&flow).copied()),
+            ..220 => FenceReading::NoResponse,
             _ => return,
         };
-        self.tell(Input::Looked(flow, look));
+        self.send(Input::FenceRead(flow, reading));
     }
 
     // --- pipelines -----------------------------------------------------------------------------
@@ -356,7 +361,7 @@ impl World {
             (_, None, None) => return self.open(&flow, pipeline.token),
         };
         self.rules.pipelines.remove(&flow);
-        self.tell(Input::Exited(flow, pipeline.token, exit));
+        self.send(Input::Exited(flow, pipeline.token, exit));
     }
 
     fn open(&mut self, flow: &FlowId, token: Token) {
@@ -364,7 +369,7 @@ impl World {
         if self.sink && !pipeline.open {
             pipeline.open = true;
             self.fences.insert(flow.clone(), token);
-            self.tell(Input::Running(flow.clone(), token));
+            self.send(Input::Running(flow.clone(), token));
         }
     }
 
@@ -452,38 +457,38 @@ impl World {
     // --- recovery ------------------------------------------------------------------------------
 
     /// Runs the recovery phase, in which nothing fails and every request gets an immediate response.
-    pub(crate) fn make_peace(&mut self) {
+    pub(crate) fn recover(&mut self) {
         (self.store, self.sink) = (true, true);
-        for _ in 0..PEACE / STEP {
-            self.answer_everything();
-            self.pass(STEP);
+        for _ in 0..RECOVERY_MS / STEP_MS {
+            self.respond_to_all();
+            self.pass(STEP_MS);
         }
     }
 
     /// Runs with the store and the sinks permanently down. Pipelines still exit when they are ordered to.
-    pub(crate) fn break_for_good(&mut self) {
+    pub(crate) fn fail_permanently(&mut self) {
         (self.store, self.sink) = (false, false);
-        for _ in 0..PEACE / STEP {
-            (0..self.questions.len()).for_each(|_| self.answer(0, 0));
+        for _ in 0..RECOVERY_MS / STEP_MS {
+            (0..self.requests.len()).for_each(|_| self.respond(0, 0));
             let all = u8::try_from(self.rules.pipelines.len()).unwrap_or(u8::MAX);
             (0..all).rev().for_each(|which| self.pipeline(which, 0));
-            self.pass(STEP);
+            self.pass(STEP_MS);
         }
     }
 
-    fn answer_everything(&mut self) {
+    fn respond_to_all(&mut self) {
         for _ in 0..100 {
             self.renew_orders();
-            self.hear(usize::MAX);
-            (0..self.questions.len()).for_each(|_| self.answer(0, 0));
+            self.deliver(usize::MAX);
+            (0..self.requests.len()).for_each(|_| self.respond(0, 0));
             let busy = self.rules.pipelines.values().filter(|p| !p.open || p.halt_by.is_some()).count();
             let all = u8::try_from(self.rules.pipelines.len()).unwrap_or(u8::MAX);
             (0..all).for_each(|which| self.pipeline(which, 0));
-            if busy == 0 && self.inputs.is_empty() && self.questions.is_empty() {
+            if busy == 0 && self.inputs.is_empty() && self.requests.is_empty() {
                 return;
             }
         }
-        panic!("the node does not become idle: {:?}", self.questions);
+        panic!("the node does not become idle: {:?}", self.requests);
     }
 
     /// Simulates the coordinator assigning the old session's flows to the new session.
@@ -507,9 +512,9 @@ impl World {
         }
         let session = self.session.expect("the node has a session after recovery");
         for (flow, (order, _)) in &self.orders {
-            let (flows, told) = (self.machine.flows(), &order.assignment);
+            let (flows, assignment) = (self.machine.flows(), &order.assignment);
             assert_eq!(
-                (told.session, told.purpose, &told.phase),
+                (assignment.session, assignment.purpose, &assignment.phase),
                 (session, Purpose::Run, &Phase::Held),
                 "{flow} is stuck: {flows:?}"
             );
@@ -523,12 +528,12 @@ impl World {
             );
         }
         assert_eq!(self.machine.flows().len(), self.orders.len(), "{:?}", self.machine.flows());
-        self.asked_lately = 0;
+        self.recent_effects = 0;
         for _ in 0..50 {
-            self.pass(STEP);
-            self.answer_everything();
+            self.pass(STEP_MS);
+            self.respond_to_all();
         }
-        assert_eq!(self.asked_lately, 0, "an idle node only renews its session");
+        assert_eq!(self.recent_effects, 0, "an idle node only renews its session");
     }
 
     pub(crate) fn must_have_left(&self) {
@@ -540,15 +545,15 @@ impl World {
     pub(crate) fn run_many(&mut self, count: usize) {
         let timing = Timing::default();
         let name = NodeName::new("n1").unwrap();
-        self.machine = NodeMachine::new(Setup { name, timing, starts_per_second: 100_000, dice: Dice::from_seed(3) });
-        self.tell(Input::Tick);
-        self.answer(0, 0);
+        self.machine = NodeMachine::new(Setup { name, timing, starts_per_second: 100_000, rng: Rng::from_seed(3) });
+        self.send(Input::Tick);
+        self.respond(0, 0);
         let session = self.session.unwrap();
         for nr in 0..count {
             let flow = FlowId::new(&format!("f{nr}")).unwrap();
             self.give(&flow, session, Purpose::Run, record(&flow, false));
         }
-        self.hear(usize::MAX);
+        self.deliver(usize::MAX);
         self.pass(500);
         assert_eq!(self.rules.pipelines.len(), count);
     }
@@ -572,17 +577,17 @@ impl World {
 
     /// Lists the same orders again, and returns the number of effects that this causes.
     pub(crate) fn list_again(&mut self) -> u64 {
-        self.asked_lately = 0;
+        self.recent_effects = 0;
         self.rules.session = self.session.map(|session| (session, self.now.after(Duration::from_secs(1))));
         self.break_watch();
-        self.hear(usize::MAX);
-        self.asked_lately
+        self.deliver(usize::MAX);
+        self.recent_effects
     }
 }
 
 fn new_machine() -> NodeMachine {
     let name = NodeName::new("n1").unwrap();
-    let setup = Setup { name, timing: Timing::default(), starts_per_second: 50, dice: Dice::from_seed(3) };
+    let setup = Setup { name, timing: Timing::default(), starts_per_second: 50, rng: Rng::from_seed(3) };
     NodeMachine::new(setup)
 }
 

@@ -11,7 +11,7 @@ use super::{
 };
 
 /// Approximate number of bytes generated at a time for one reader.
-const CHUNK: usize = 64 * 1024;
+const CHUNK_BYTES: usize = 64 * 1024;
 
 /// The way that records are delimited on the wire.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -55,7 +55,7 @@ pub(super) struct Cursor {
     /// Number of bytes already sent of `extra` if that is set, or else of record `next`.
     taken: usize,
     /// Bytes that are not a record, such as a pong, to send before the next record.
-    aside: Option<Arc<[u8]>>,
+    extra: Option<Arc<[u8]>>,
 }
 
 /// A buffer for the bytes to write to a socket, reused between calls to avoid allocating.
@@ -68,8 +68,8 @@ pub(super) struct Scratch {
 
 impl Cursor {
     /// Creates a cursor for a reader that already has all records up to and including `after`.
-    pub(super) fn new(framing: Framing, after: u64, aside: Option<Arc<[u8]>>) -> Cursor {
-        Cursor { framing, next: after.saturating_add(1), taken: 0, aside }
+    pub(super) fn new(framing: Framing, after: u64, extra: Option<Arc<[u8]>>) -> Cursor {
+        Cursor { framing, next: after.saturating_add(1), taken: 0, extra }
     }
 
     /// Returns the sequence number of the next record that the reader needs.
@@ -78,16 +78,16 @@ impl Cursor {
     }
 
     /// Whether non-record bytes are waiting, in which case there is something to send regardless of the schedule.
-    pub(super) fn has_aside(&self) -> bool {
-        self.aside.is_some()
+    pub(super) fn has_extra(&self) -> bool {
+        self.extra.is_some()
     }
 
     /// Queues non-record bytes before the next record. Returns `false` and does nothing if a record is partly sent or
     /// other such bytes are waiting.
-    pub(super) fn put_aside(&mut self, bytes: Vec<u8>) -> bool {
-        let free = self.aside.is_none() && self.taken == 0;
+    pub(super) fn queue_extra(&mut self, bytes: Vec<u8>) -> bool {
+        let free = self.extra.is_none() && self.taken == 0;
         if free {
-            self.aside = Some(bytes.into());
+            self.extra = Some(bytes.into());
         }
         free
     }
@@ -95,17 +95,17 @@ impl Cursor {
     /// Returns the next bytes to send: about 64 KiB at most, ending no later than record `upto`. The result is empty if
     /// the reader is up to date.
     pub(super) fn offer<'s>(&'s self, content: Content<'_>, upto: u64, scratch: &'s mut Scratch) -> &'s [u8] {
-        if let Some(aside) = &self.aside {
-            let rest = &aside[self.taken..];
-            return &rest[..rest.len().min(CHUNK)];
+        if let Some(extra) = &self.extra {
+            let rest = &extra[self.taken..];
+            return &rest[..rest.len().min(CHUNK_BYTES)];
         }
         scratch.bytes.clear();
         scratch.ends.clear();
         for seq in self.next..=upto {
-            let born = content.schedule.born(seq);
+            let born = content.schedule.produced_at(seq);
             self.framing.wrap(&mut scratch.bytes, |out| render(content.name, seq, born, content.wall, out));
             scratch.ends.push(scratch.bytes.len());
-            if scratch.bytes.len() >= CHUNK {
+            if scratch.bytes.len() >= CHUNK_BYTES {
                 break;
             }
         }
@@ -115,36 +115,36 @@ impl Cursor {
 
     /// Advances the cursor after the socket accepted `bytes` bytes of the data that [`Cursor::offer`] returned for the
     /// same `scratch`.
-    pub(super) fn took(&mut self, bytes: usize, scratch: &Scratch) {
+    pub(super) fn advance(&mut self, bytes: usize, scratch: &Scratch) {
         let reached = self.taken + bytes;
-        if let Some(aside) = &self.aside {
-            let done = reached == aside.len();
+        if let Some(extra) = &self.extra {
+            let done = reached == extra.len();
             self.taken = if done { 0 } else { reached };
             if done {
-                self.aside = None;
+                self.extra = None;
             }
             return;
         }
-        let whole = scratch.ends.partition_point(|end| *end <= reached);
-        let start = if whole == 0 { 0 } else { scratch.ends[whole - 1] };
-        self.next += whole as u64;
+        let complete = scratch.ends.partition_point(|end| *end <= reached);
+        let start = if complete == 0 { 0 } else { scratch.ends[complete - 1] };
+        self.next += complete as u64;
         self.taken = reached - start;
     }
 
     /// Returns the time at which there will be more to send, assuming that the reader is up to date.
     pub(super) fn due(&self, schedule: Schedule) -> Moment {
-        if self.has_aside() { Moment(0) } else { schedule.born(self.next) }
+        if self.has_extra() { Moment(0) } else { schedule.produced_at(self.next) }
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use tenure_core::moment::Dice;
+    use tenure_core::moment::Rng;
 
     use super::*;
 
     fn content() -> Content<'static> {
-        Content { name: "f001", schedule: Schedule::new(5.0, &mut Dice::from_seed(1)), wall: 0 }
+        Content { name: "f001", schedule: Schedule::new(5.0, &mut Rng::from_seed(1)), wall: 0 }
     }
 
     /// Returns all the bytes received by a reader that accepts at most `bite` bytes at a time.
@@ -158,7 +158,7 @@ mod tests {
             }
             let bite = bite.min(offered.len());
             got.extend_from_slice(&offered[..bite]);
-            cursor.took(bite, &scratch);
+            cursor.advance(bite, &scratch);
         }
     }
 
@@ -195,16 +195,16 @@ mod tests {
     #[test]
     fn other_bytes_go_between_records_and_never_into_one() {
         let mut cursor = Cursor::new(Framing::Lines, 0, Some(b"first\n".to_vec().into()));
-        assert!(!cursor.put_aside(b"no".to_vec()), "other bytes are already waiting");
+        assert!(!cursor.queue_extra(b"no".to_vec()), "other bytes are already waiting");
         let mut scratch = Scratch::default();
         assert_eq!(cursor.offer(content(), 3, &mut scratch), b"first\n");
-        cursor.took(6, &scratch);
+        cursor.advance(6, &scratch);
         let offered = cursor.offer(content(), 3, &mut scratch).len();
-        cursor.took(offered - 1, &scratch);
-        assert!(!cursor.put_aside(b"no".to_vec()), "a record is half sent");
+        cursor.advance(offered - 1, &scratch);
+        assert!(!cursor.queue_extra(b"no".to_vec()), "a record is half sent");
         assert_eq!(cursor.next(), 3);
         assert_eq!(read(&mut cursor, 3, 1), b"\n");
-        assert!(cursor.put_aside(b"yes".to_vec()));
+        assert!(cursor.queue_extra(b"yes".to_vec()));
         assert_eq!(read(&mut cursor, 3, 1), b"yes");
     }
 
@@ -212,6 +212,6 @@ mod tests {
     fn a_reader_far_behind_gets_a_bounded_chunk_at_once() {
         let cursor = Cursor::new(Framing::Lines, 0, None);
         let mut scratch = Scratch::default();
-        assert!(cursor.offer(content(), u64::MAX, &mut scratch).len() < CHUNK + 1000);
+        assert!(cursor.offer(content(), u64::MAX, &mut scratch).len() < CHUNK_BYTES + 1000);
     }
 }

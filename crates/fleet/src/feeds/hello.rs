@@ -10,11 +10,11 @@ use tokio::{
 
 use super::{
     cursor::Framing,
-    websocket::{self, Frames, Said},
+    websocket::{self, Frames, ReaderMessage},
 };
 
 /// Maximum size of a hello in bytes, including any HTTP headers.
-const HELLO_MAX: usize = 16 * 1024;
+const MAX_HELLO_BYTES: usize = 16 * 1024;
 
 /// A reader's subscription request.
 #[derive(Debug)]
@@ -34,53 +34,53 @@ pub(super) struct Hello {
 /// or violates the protocol.
 pub(super) async fn receive(read: &OwnedReadHalf, write: &mut OwnedWriteHalf) -> io::Result<Hello> {
     let mut bytes = Vec::new();
-    let line_end = past(read, &mut bytes, b"\n").await?;
+    let line_end = read_past(read, &mut bytes, b"\n").await?;
     let line = String::from_utf8_lossy(&bytes[..line_end]).into_owned();
     if let Some((feed, after)) = parse(&line) {
         return Ok(Hello { feed, after, framing: Framing::Lines, frames: Frames::default() });
     }
     if !line.starts_with("GET ") {
-        return Err(no_hello(&line));
+        return Err(invalid_hello(&line));
     }
-    let body = past(read, &mut bytes, b"\r\n\r\n").await?;
-    let answer = websocket::accept(&String::from_utf8_lossy(&bytes[..body])).ok_or_else(|| no_hello(&line))?;
-    write.write_all(answer.as_bytes()).await?;
+    let body = read_past(read, &mut bytes, b"\r\n\r\n").await?;
+    let response = websocket::accept(&String::from_utf8_lossy(&bytes[..body])).ok_or_else(|| invalid_hello(&line))?;
+    write.write_all(response.as_bytes()).await?;
     first_message(read, bytes.split_off(body)).await
 }
 
 async fn first_message(read: &OwnedReadHalf, mut bytes: Vec<u8>) -> io::Result<Hello> {
     let mut frames = Frames::default();
     loop {
-        let said = frames.take(&bytes).map_err(|_| no_hello("an invalid or unsupported WebSocket frame"))?;
-        match said.into_iter().find(|said| !matches!(said, Said::Ping(_))) {
-            Some(Said::Text(text)) => {
+        let message = frames.take(&bytes).map_err(|_| invalid_hello("an invalid or unsupported WebSocket frame"))?;
+        match message.into_iter().find(|message| !matches!(message, ReaderMessage::Ping(_))) {
+            Some(ReaderMessage::Text(text)) => {
                 let text = String::from_utf8_lossy(&text);
-                let (feed, after) = parse(&text).ok_or_else(|| no_hello(&text))?;
+                let (feed, after) = parse(&text).ok_or_else(|| invalid_hello(&text))?;
                 return Ok(Hello { feed, after, framing: Framing::Messages, frames });
             }
             Some(_) => return Err(io::ErrorKind::UnexpectedEof.into()),
             None => {
                 bytes.clear();
-                more(read, &mut bytes).await?;
+                read_more(read, &mut bytes).await?;
             }
         }
     }
 }
 
 /// Reads until `bytes` contains `mark`, and returns the offset just after it.
-async fn past(read: &OwnedReadHalf, bytes: &mut Vec<u8>, mark: &[u8]) -> io::Result<usize> {
+async fn read_past(read: &OwnedReadHalf, bytes: &mut Vec<u8>, mark: &[u8]) -> io::Result<usize> {
     loop {
         if let Some(at) = bytes.windows(mark.len()).position(|some| some == mark) {
             return Ok(at + mark.len());
         }
-        if bytes.len() > HELLO_MAX {
-            return Err(no_hello("too long"));
+        if bytes.len() > MAX_HELLO_BYTES {
+            return Err(invalid_hello("too long"));
         }
-        more(read, bytes).await?;
+        read_more(read, bytes).await?;
     }
 }
 
-async fn more(read: &OwnedReadHalf, bytes: &mut Vec<u8>) -> io::Result<()> {
+async fn read_more(read: &OwnedReadHalf, bytes: &mut Vec<u8>) -> io::Result<()> {
     loop {
         read.readable().await?;
         match read.try_read_buf(bytes) {
@@ -105,8 +105,8 @@ fn parse(line: &str) -> Option<(String, Option<u64>)> {
     Some((feed.to_owned(), after))
 }
 
-fn no_hello(said: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("expected `SUBSCRIBE feed FROM position`, got {said:?}"))
+fn invalid_hello(received: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("expected `SUBSCRIBE feed FROM position`, got {received:?}"))
 }
 
 #[cfg(test)]

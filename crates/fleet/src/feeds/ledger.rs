@@ -145,7 +145,7 @@ fn overlaps_of(feed: usize, visits: &[Visit], end: Moment) -> Vec<Overlap> {
 
 /// Statistics on the lengths of gaps, the periods in which a feed had no reader.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub struct Figures {
+pub struct GapStats {
     /// Number of gaps.
     pub count: usize,
     /// The median gap length.
@@ -156,16 +156,16 @@ pub struct Figures {
     pub longest: Duration,
 }
 
-impl Figures {
+impl GapStats {
     /// Computes the statistics of `lengths`. Percentiles use the nearest-rank method, so each is a value that actually
     /// occurred.
-    pub fn of(mut lengths: Vec<Duration>) -> Figures {
+    pub fn of(mut lengths: Vec<Duration>) -> GapStats {
         lengths.sort_unstable();
         let rank = |percent: usize| {
             let index = (lengths.len() * percent).div_ceil(100).max(1) - 1;
             lengths.get(index).copied().unwrap_or_default()
         };
-        Figures {
+        GapStats {
             count: lengths.len(),
             p50: rank(50),
             p99: rank(99),
@@ -174,9 +174,9 @@ impl Figures {
     }
 }
 
-impl std::fmt::Display for Figures {
+impl std::fmt::Display for GapStats {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Figures { count, p50, p99, longest } = self;
+        let GapStats { count, p50, p99, longest } = self;
         write!(f, "{count} gaps, p50 {} ms, p99 {} ms", p50.as_millis(), p99.as_millis())?;
         write!(f, ", longest {} ms", longest.as_millis())
     }
@@ -275,8 +275,8 @@ mod tests {
     fn figures_are_values_that_occurred() {
         let lengths = (1..=200).map(Duration::from_millis).collect();
         let ms = Duration::from_millis;
-        assert_eq!(Figures::of(lengths), Figures { count: 200, p50: ms(100), p99: ms(198), longest: ms(200) });
-        assert_eq!(Figures::of(vec![]), Figures::default());
-        assert_eq!(Figures::of(vec![ms(7)]).p99, ms(7));
+        assert_eq!(GapStats::of(lengths), GapStats { count: 200, p50: ms(100), p99: ms(198), longest: ms(200) });
+        assert_eq!(GapStats::of(vec![]), GapStats::default());
+        assert_eq!(GapStats::of(vec![ms(7)]).p99, ms(7));
     }
 }

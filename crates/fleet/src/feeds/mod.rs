@@ -15,7 +15,7 @@
 mod cursor;
 mod hello;
 pub mod ledger;
-pub mod manner;
+pub mod behaviour;
 pub mod schedule;
 mod server;
 mod websocket;
@@ -33,8 +33,8 @@ use std::{
 use tenure_core::moment::Moment;
 use tokio::net::TcpSocket;
 
-pub use ledger::{Figures, Gap, Ledger, Overlap, Visit};
-pub use manner::Manner;
+pub use behaviour::FeedBehaviour;
+pub use ledger::{Gap, GapStats, Ledger, Overlap, Visit};
 use server::{Shared, lock};
 
 /// Length of the listen queue. It is large because all the flows of a cluster connect at once.
@@ -116,8 +116,8 @@ impl FeedServer {
     }
 
     /// Changes a feed's behaviour and disconnects its current reader. Panics if there is no such feed.
-    pub fn misbehave(&self, feed: usize, manner: Manner) {
-        self.shared.set_manner(feed, manner);
+    pub fn misbehave(&self, feed: usize, behaviour: FeedBehaviour) {
+        self.shared.set_behaviour(feed, behaviour);
     }
 
     /// Disconnects every reader at once, to simulate a restart of the upstream.
@@ -168,7 +168,7 @@ impl FeedServer {
     }
 
     /// Returns the CPU time that the server has used, as of the last tick.
-    pub fn busy(&self) -> Duration {
+    pub fn cpu_time(&self) -> Duration {
         Duration::from_micros(self.shared.busy.load(Ordering::Relaxed))
     }
 }
@@ -209,9 +209,9 @@ impl FeedReport {
     }
 
     /// Returns statistics on the gaps that began during `from..until`.
-    pub fn gaps_between(&self, from: Moment, until: Moment) -> Figures {
-        let within = self.gaps.iter().filter(|gap| from <= gap.from && gap.from < until);
-        Figures::of(within.map(|gap| gap.length).collect())
+    pub fn gaps_between(&self, from: Moment, until: Moment) -> GapStats {
+        let in_range = self.gaps.iter().filter(|gap| from <= gap.from && gap.from < until);
+        GapStats::of(in_range.map(|gap| gap.length).collect())
     }
 }
 

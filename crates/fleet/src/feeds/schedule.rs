@@ -3,7 +3,7 @@
 
 use std::{io::Write, time::Duration};
 
-use tenure_core::moment::{Dice, Moment};
+use tenure_core::moment::{Moment, Rng};
 
 /// The schedule of one feed. Record `n` (counting from 1) exists from `first + (n - 1) x period` onwards, whether or
 /// not a reader is connected.
@@ -15,10 +15,10 @@ pub struct Schedule {
 
 impl Schedule {
     /// Creates a schedule of `rate` records per second, with the first record at a random time in the first period.
-    pub fn new(rate: f64, dice: &mut Dice) -> Schedule {
+    pub fn new(rate: f64, rng: &mut Rng) -> Schedule {
         let period = Duration::from_secs_f64(1.0 / rate.clamp(0.000_1, 10_000.0));
         let period_us = period.as_micros() as u64;
-        Schedule { first_us: dice.below(period_us), period_us }
+        Schedule { first_us: rng.below(period_us), period_us }
     }
 
     /// Returns the number of records that exist at time `at`. Their sequence numbers are `1..=produced`.
@@ -30,7 +30,7 @@ impl Schedule {
     }
 
     /// Returns the first whole millisecond at which record `seq` exists.
-    pub fn born(&self, seq: u64) -> Moment {
+    pub fn produced_at(&self, seq: u64) -> Moment {
         let us = self.period_us.saturating_mul(seq.saturating_sub(1)).saturating_add(self.first_us);
         Moment(us.div_ceil(1000))
     }
@@ -38,9 +38,9 @@ impl Schedule {
 
 /// Appends record `seq` of a feed as JSON, without a newline. `wall` is the server's start time in Unix milliseconds.
 /// The same arguments always produce the same bytes.
-pub(super) fn render(feed: &str, seq: u64, born: Moment, wall: u64, out: &mut Vec<u8>) {
-    let cents = 5_000 + Dice::from_seed(seq).fork(feed).below(10_000);
-    let at = wall + born.0;
+pub(super) fn render(feed: &str, seq: u64, produced_at: Moment, wall: u64, out: &mut Vec<u8>) {
+    let cents = 5_000 + Rng::from_seed(seq).fork(feed).below(10_000);
+    let at = wall + produced_at.0;
     // Writing into memory cannot fail.
     let _done = write!(out, r#"{{"feed":"{feed}","seq":{seq},"at":{at},"price":{}.{:02}}}"#, cents / 100, cents % 100);
 }
@@ -50,32 +50,32 @@ mod tests {
     use super::*;
 
     fn schedules() -> Vec<Schedule> {
-        let mut dice = Dice::from_seed(3);
-        [0.5, 1.0, 3.0, 5.0, 7.3, 1000.0].iter().map(|rate| Schedule::new(*rate, &mut dice)).collect()
+        let mut rng = Rng::from_seed(3);
+        [0.5, 1.0, 3.0, 5.0, 7.3, 1000.0].iter().map(|rate| Schedule::new(*rate, &mut rng)).collect()
     }
 
     #[test]
     fn a_record_exists_from_its_birth_and_not_a_millisecond_before() {
         for schedule in schedules() {
             for seq in 1..200 {
-                let born = schedule.born(seq);
-                assert!(schedule.produced(born) >= seq, "{schedule:?} {seq}");
-                assert!(born.0 == 0 || schedule.produced(Moment(born.0 - 1)) < seq, "{schedule:?} {seq}");
+                let produced_at = schedule.produced_at(seq);
+                assert!(schedule.produced(produced_at) >= seq, "{schedule:?} {seq}");
+                assert!(produced_at.0 == 0 || schedule.produced(Moment(produced_at.0 - 1)) < seq, "{schedule:?} {seq}");
             }
         }
     }
 
     #[test]
     fn a_rate_is_kept_over_a_long_time() {
-        let schedule = Schedule::new(5.0, &mut Dice::from_seed(1));
+        let schedule = Schedule::new(5.0, &mut Rng::from_seed(1));
         let hour = Moment(3_600_000);
         assert!(schedule.produced(hour).abs_diff(18_000) <= 1, "{}", schedule.produced(hour));
     }
 
     #[test]
     fn feeds_start_at_moments_of_their_own_within_the_first_period() {
-        let mut dice = Dice::from_seed(9);
-        let births: Vec<u64> = (0..100).map(|_| Schedule::new(5.0, &mut dice).born(1).0).collect();
+        let mut rng = Rng::from_seed(9);
+        let births: Vec<u64> = (0..100).map(|_| Schedule::new(5.0, &mut rng).produced_at(1).0).collect();
         assert!(births.iter().all(|ms| *ms <= 200));
         assert!(births.iter().collect::<std::collections::BTreeSet<_>>().len() > 30);
     }

@@ -13,7 +13,7 @@ use std::{
 };
 
 use rustix::time::{ClockId, clock_gettime};
-use tenure_core::moment::{Dice, Moment};
+use tenure_core::moment::{Moment, Rng};
 use tokio::{
     net::{
         TcpListener, TcpStream,
@@ -24,25 +24,24 @@ use tokio::{
 };
 
 use super::{
-    FeedPlan, Manner,
+    FeedBehaviour, FeedPlan, behaviour,
     cursor::{Content, Cursor, Framing, Scratch},
     hello::{self, Hello},
     ledger::{Ledger, Visit},
-    manner,
     schedule::Schedule,
-    websocket::{self, Frames, Said},
+    websocket::{self, Frames, ReaderMessage},
     wheel::Wheel,
 };
 
 /// Maximum time to wait for a new connection's `SUBSCRIBE` message.
-const HELLO_WITHIN: Duration = Duration::from_secs(10);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of bytes sent to one reader in one turn, so that a reader that is catching up does not starve the
 /// others.
-const TURN_MAX: usize = 512 * 1024;
+const MAX_TURN_BYTES: usize = 512 * 1024;
 /// Number of records by which a flooding feed stays ahead of its reader.
-const FLOOD: u64 = 4_000;
+const FLOOD_RECORDS: u64 = 4_000;
 /// Number of slots in the timer wheel. With the default tick of 50 ms, the wheel covers 25 s.
-const SLOTS: usize = 512;
+const WHEEL_SLOTS: usize = 512;
 
 /// One feed.
 #[derive(Debug)]
@@ -54,7 +53,7 @@ pub(super) struct Feed {
 
 #[derive(Clone, Copy, Debug, Default)]
 struct FeedState {
-    manner: Manner,
+    behaviour: FeedBehaviour,
     /// The highest sequence number that flooding has produced, ahead of the schedule.
     flooded: u64,
     /// The last sequence number, set when production stops.
@@ -87,11 +86,11 @@ pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
 
 impl Shared {
     pub(super) fn new(plan: &FeedPlan) -> Shared {
-        let mut dice = Dice::from_seed(plan.seed);
+        let mut rng = Rng::from_seed(plan.seed);
         let width = plan.feeds.saturating_sub(1).to_string().len().max(3);
         let feed = |number| Feed {
             name: format!("f{number:0width$}").into(),
-            schedule: Schedule::new(plan.rate, &mut dice),
+            schedule: Schedule::new(plan.rate, &mut rng),
             state: Mutex::default(),
         };
         let feeds: Vec<Feed> = (0..plan.feeds).map(feed).collect();
@@ -142,17 +141,17 @@ impl Shared {
     fn served(&self, feed: usize, next: u64) -> u64 {
         let feed = &self.feeds[feed];
         let mut state = lock(&feed.state);
-        if state.manner == Manner::Silent {
+        if state.behaviour == FeedBehaviour::Silent {
             return 0;
         }
-        if state.manner == Manner::Flood && state.last.is_none() {
-            state.flooded = state.flooded.max(next + FLOOD);
+        if state.behaviour == FeedBehaviour::Flood && state.last.is_none() {
+            state.flooded = state.flooded.max(next + FLOOD_RECORDS);
         }
         state.last.unwrap_or_else(|| feed.schedule.produced(self.now()).max(state.flooded))
     }
 
-    pub(super) fn set_manner(&self, feed: usize, manner: Manner) {
-        lock(&self.feeds[feed].state).manner = manner;
+    pub(super) fn set_behaviour(&self, feed: usize, behaviour: FeedBehaviour) {
+        lock(&self.feeds[feed].state).behaviour = behaviour;
         self.hang_up(|reader| reader.feed == feed);
     }
 
@@ -163,8 +162,8 @@ impl Shared {
         }
     }
 
-    fn manner(&self, feed: usize) -> Manner {
-        lock(&self.feeds[feed].state).manner
+    fn behaviour(&self, feed: usize) -> FeedBehaviour {
+        lock(&self.feeds[feed].state).behaviour
     }
 
     fn content(&self, feed: usize) -> Content<'_> {
@@ -200,7 +199,7 @@ pub(super) async fn serve(shared: Arc<Shared>, listener: TcpListener) {
 async fn accept(shared: &Arc<Shared>, listener: TcpListener) {
     loop {
         match listener.accept().await {
-            Ok((stream, peer)) => drop(tokio::spawn(meet(shared.clone(), stream, peer))),
+            Ok((stream, peer)) => drop(tokio::spawn(handle_connection(shared.clone(), stream, peer))),
             Err(error) => {
                 tracing::warn!(%error, "the feed server cannot accept a connection; check the open file limit; retrying");
                 sleep(Duration::from_millis(50)).await;
@@ -210,13 +209,13 @@ async fn accept(shared: &Arc<Shared>, listener: TcpListener) {
 }
 
 /// Handles one connection until it is closed.
-async fn meet(shared: Arc<Shared>, stream: TcpStream, peer: SocketAddr) {
+async fn handle_connection(shared: Arc<Shared>, stream: TcpStream, peer: SocketAddr) {
     // Records are small and are sent as they are produced. Nagle's algorithm would add to every latency that is
     // measured against this server.
     let _best_effort = stream.set_nodelay(true);
     let (read, mut write) = stream.into_split();
     // The future is boxed so that its state does not take up memory for the rest of the connection's life.
-    let hello = match timeout(HELLO_WITHIN, Box::pin(hello::receive(&read, &mut write))).await {
+    let hello = match timeout(HELLO_TIMEOUT, Box::pin(hello::receive(&read, &mut write))).await {
         Ok(Ok(hello)) => hello,
         Ok(Err(error)) => {
             return tracing::debug!(%peer, %error, "cannot read a reader's SUBSCRIBE message; closing the connection");
@@ -228,15 +227,15 @@ async fn meet(shared: Arc<Shared>, stream: TcpStream, peer: SocketAddr) {
     let Some(feed) = shared.index.get(hello.feed.as_str()).copied() else {
         return tracing::debug!(%peer, feed = hello.feed, "a reader subscribed to an unknown feed; closing the connection");
     };
-    let manner = shared.manner(feed);
-    if manner == Manner::Refuse {
+    let behaviour = shared.behaviour(feed);
+    if behaviour == FeedBehaviour::Refuse {
         // A zero linger time makes the close send a reset instead of a FIN.
         let _best_effort = write.as_ref().set_zero_linger();
         return;
     }
     let Hello { after, framing, frames, .. } = hello;
     let after = after.unwrap_or_else(|| shared.produced(feed));
-    let cursor = Cursor::new(framing, after, manner::aside(manner, framing));
+    let cursor = Cursor::new(framing, after, behaviour::preamble(behaviour, framing));
     let reader = open(&shared, feed, peer, after, cursor, write);
     let framed = (framing == Framing::Messages).then_some(frames);
     watch(&shared, &reader, &read, framed).await;
@@ -275,7 +274,7 @@ async fn watch(shared: &Shared, reader: &Reader, read: &OwnedReadHalf, mut frame
             readable = read.readable() => readable,
             () = reader.gone.notified() => return,
         };
-        if readable.is_err() || !listen(shared, reader, read, &mut frames) {
+        if readable.is_err() || !read_from_reader(shared, reader, read, &mut frames) {
             return;
         }
     }
@@ -283,27 +282,27 @@ async fn watch(shared: &Shared, reader: &Reader, read: &OwnedReadHalf, mut frame
 
 /// Handles data from the reader, and returns false if it has disconnected. The buffer is on the stack, so idle readers
 /// do not hold one.
-fn listen(shared: &Shared, reader: &Reader, read: &OwnedReadHalf, frames: &mut Option<Frames>) -> bool {
+fn read_from_reader(shared: &Shared, reader: &Reader, read: &OwnedReadHalf, frames: &mut Option<Frames>) -> bool {
     let mut bytes = [0; 1024];
     match read.try_read(&mut bytes) {
         Ok(0) => false,
         Ok(length) => match frames.as_mut().map(|frames| frames.take(&bytes[..length])) {
             None => true,
             Some(Err(_)) => false,
-            Some(Ok(said)) => said.into_iter().all(|said| answer(shared, reader, said)),
+            Some(Ok(message)) => message.into_iter().all(|message| handle_message(shared, reader, message)),
         },
         Err(error) => error.kind() == io::ErrorKind::WouldBlock,
     }
 }
 
-fn answer(shared: &Shared, reader: &Reader, said: Said) -> bool {
-    match said {
-        Said::Text(_) => true,
-        Said::Close => false,
-        Said::Ping(body) => {
+fn handle_message(shared: &Shared, reader: &Reader, message: ReaderMessage) -> bool {
+    match message {
+        ReaderMessage::Text(_) => true,
+        ReaderMessage::Close => false,
+        ReaderMessage::Ping(body) => {
             // A pong cannot be sent in the middle of a record, so skip it. The reader will ping again.
             if let Some((cursor, _)) = lock(&reader.line).as_mut()
-                && !cursor.put_aside(websocket::pong(&body))
+                && !cursor.queue_extra(websocket::pong(&body))
             {
                 return true;
             }
@@ -321,7 +320,7 @@ fn advance(shared: &Shared, reader: &Reader, scratch: &mut Scratch) -> Option<Mo
     let content = shared.content(reader.feed);
     let soon = shared.now().after(shared.tick);
     let mut turn = 0;
-    while turn < TURN_MAX {
+    while turn < MAX_TURN_BYTES {
         let upto = shared.served(reader.feed, cursor.next());
         let offered = cursor.offer(content, upto, scratch);
         if offered.is_empty() {
@@ -329,7 +328,7 @@ fn advance(shared: &Shared, reader: &Reader, scratch: &mut Scratch) -> Option<Mo
         }
         match write.try_write(offered) {
             Ok(taken) => {
-                cursor.took(taken, scratch);
+                cursor.advance(taken, scratch);
                 turn += taken;
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Some(soon),
@@ -347,7 +346,7 @@ fn advance(shared: &Shared, reader: &Reader, scratch: &mut Scratch) -> Option<Mo
 
 /// Runs the timer wheel forever. On each tick, sends records to every reader that is due.
 async fn turn(shared: &Shared) {
-    let mut wheel: Wheel<Arc<Reader>> = Wheel::new(SLOTS);
+    let mut wheel: Wheel<Arc<Reader>> = Wheel::new(WHEEL_SLOTS);
     let mut ticks = interval(shared.tick);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
     let (mut due, mut scratch) = (Vec::new(), Scratch::default());

@@ -11,7 +11,7 @@ use tokio_tungstenite::tungstenite::Message;
 
 use super::*;
 
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn server(feeds: usize, rate: f64) -> FeedServer {
     FeedServer::start(&FeedPlan { rate, tick: Duration::from_millis(5), ..FeedPlan::new(feeds) }).unwrap()
@@ -19,7 +19,7 @@ fn server(feeds: usize, rate: f64) -> FeedServer {
 
 fn subscribe(server: &FeedServer, feed: &str, position: &str) -> TcpStream {
     let mut stream = TcpStream::connect(server.address()).unwrap();
-    stream.set_read_timeout(Some(PATIENCE)).unwrap();
+    stream.set_read_timeout(Some(TIMEOUT)).unwrap();
     stream.write_all(format!("SUBSCRIBE {feed} FROM {position}\n").as_bytes()).unwrap();
     stream
 }
@@ -32,9 +32,9 @@ fn seqs(stream: impl Read, count: usize) -> Vec<u64> {
 }
 
 fn eventually(what: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !condition() {
-        assert!(Instant::now() < deadline, "timed out after {PATIENCE:?} waiting until {what}");
+        assert!(Instant::now() < deadline, "timed out after {TIMEOUT:?} waiting until {what}");
         std::thread::sleep(Duration::from_millis(2));
     }
 }
@@ -107,7 +107,7 @@ fn a_reader_that_takes_nothing_costs_no_memory_and_gets_all_in_the_end() {
     let server = server(1, 10_000.0);
     let mut slow = subscribe(&server, "f000", "");
     eventually("the first reader is seen", || server.read_now() == 1);
-    server.misbehave(0, Manner::Proper);
+    server.misbehave(0, FeedBehaviour::Normal);
     eventually("the first reader is disconnected", || server.read_now() == 0);
     let mut rest = Vec::new();
     slow.read_to_end(&mut rest).unwrap();
@@ -154,7 +154,7 @@ fn a_web_socket_reader_gets_one_record_per_message_and_its_pings_answered() {
 #[test]
 fn a_refusing_feed_resets_and_counts_no_reader() {
     let server = server(1, 50.0);
-    server.misbehave(0, Manner::Refuse);
+    server.misbehave(0, FeedBehaviour::Refuse);
     let mut stream = subscribe(&server, "f000", "");
     assert!(!matches!(stream.read(&mut [0; 10]), Ok(n) if n > 0));
     assert_eq!(server.report().never_read, 1);
@@ -163,7 +163,7 @@ fn a_refusing_feed_resets_and_counts_no_reader() {
 #[test]
 fn a_flooding_feed_is_far_ahead_of_its_schedule_and_can_still_be_counted() {
     let server = server(1, 1.0);
-    server.misbehave(0, Manner::Flood);
+    server.misbehave(0, FeedBehaviour::Flood);
     let flooded = subscribe(&server, "f000", "");
     assert_eq!(seqs(&flooded, 50_000), (1..=50_000).collect::<Vec<_>>());
     server.stop_production();
@@ -176,12 +176,12 @@ fn a_flooding_feed_is_far_ahead_of_its_schedule_and_can_still_be_counted() {
 #[test]
 fn bad_lines_come_before_proper_records() {
     let server = server(2, 100.0);
-    server.misbehave(0, Manner::LongLine);
-    server.misbehave(1, Manner::HalfUtf8);
+    server.misbehave(0, FeedBehaviour::LongLine);
+    server.misbehave(1, FeedBehaviour::HalfUtf8);
     let mut long = BufReader::new(subscribe(&server, "f000", ""));
     let mut line = Vec::new();
     long.read_until(b'\n', &mut line).unwrap();
-    assert_eq!(line.len(), manner::LONG_LINE + 1);
+    assert_eq!(line.len(), behaviour::LONG_LINE_BYTES + 1);
     assert_eq!(seqs(long, 3), [1, 2, 3]);
     let mut half = BufReader::new(subscribe(&server, "f001", ""));
     line.clear();
@@ -193,12 +193,12 @@ fn bad_lines_come_before_proper_records() {
 #[test]
 fn a_silent_feed_has_a_reader_and_sends_nothing() {
     let server = server(1, 1_000.0);
-    server.misbehave(0, Manner::Silent);
+    server.misbehave(0, FeedBehaviour::Silent);
     let mut stream = subscribe(&server, "f000", "");
     eventually("the reader is seen", || server.read_now() == 1);
     stream.set_read_timeout(Some(Duration::from_millis(50))).unwrap();
     assert!(stream.read(&mut [0; 10]).is_err());
-    server.misbehave(0, Manner::Proper);
+    server.misbehave(0, FeedBehaviour::Normal);
     eventually("the reader is disconnected", || server.read_now() == 0);
 }
 
@@ -250,9 +250,9 @@ fn ten_thousand_readers_cost_a_fraction_of_one_core() {
         }
         println!("all readers connected after {:?}", server.now());
         tokio::time::sleep(Duration::from_secs(5)).await;
-        let (busy, at, records) = (server.busy(), Instant::now(), received.load(Ordering::Relaxed));
+        let (busy, at, records) = (server.cpu_time(), Instant::now(), received.load(Ordering::Relaxed));
         tokio::time::sleep(Duration::from_secs(10)).await;
-        let share = (server.busy() - busy).as_secs_f64() / at.elapsed().as_secs_f64();
+        let share = (server.cpu_time() - busy).as_secs_f64() / at.elapsed().as_secs_f64();
         let pace = (received.load(Ordering::Relaxed) - records) as f64 / at.elapsed().as_secs_f64();
         println!("{READERS} readers, {pace:.0} records/s, {:.1} % of one core", share * 100.0);
         assert!(share < 0.9, "{share}");

@@ -4,7 +4,7 @@
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 
 /// Maximum size in bytes of a frame from a reader. Readers only send hello, ping and close frames, which are short.
-const READER_FRAME_MAX: u64 = 16 * 1024;
+const MAX_READER_FRAME_BYTES: u64 = 16 * 1024;
 
 const TEXT: u8 = 0x1;
 const CLOSE: u8 = 0x8;
@@ -13,7 +13,7 @@ const PONG: u8 = 0xA;
 
 /// A WebSocket message from a reader.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Said {
+pub(super) enum ReaderMessage {
     /// A text message.
     Text(Vec<u8>),
     /// A ping, with the payload to return in the pong.
@@ -24,7 +24,7 @@ pub(super) enum Said {
 
 /// The reader violated the protocol, or used a feature that this server does not support.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) struct Garbled;
+pub(super) struct InvalidFrame;
 
 /// Reassembles frames from the bytes read from a socket. Holds no buffer between frames.
 #[derive(Debug, Default)]
@@ -34,37 +34,37 @@ pub(super) struct Frames {
 
 impl Frames {
     /// Adds bytes from the socket and returns the messages that are now complete.
-    pub(super) fn take(&mut self, bytes: &[u8]) -> Result<Vec<Said>, Garbled> {
+    pub(super) fn take(&mut self, bytes: &[u8]) -> Result<Vec<ReaderMessage>, InvalidFrame> {
         self.pending.extend_from_slice(bytes);
-        let mut said = Vec::new();
+        let mut messages = Vec::new();
         let mut used = 0;
         while let Some((frame, length)) = parse(&self.pending[used..])? {
-            said.extend(frame);
+            messages.extend(frame);
             used += length;
         }
         self.pending.drain(..used);
         if self.pending.is_empty() {
             self.pending = Vec::new();
         }
-        Ok(said)
+        Ok(messages)
     }
 }
 
 /// Parses the frame at the start of `bytes` and returns it with its total length, or `None` if it is incomplete.
-fn parse(bytes: &[u8]) -> Result<Option<(Option<Said>, usize)>, Garbled> {
+fn parse(bytes: &[u8]) -> Result<Option<(Option<ReaderMessage>, usize)>, InvalidFrame> {
     let [first, second, rest @ ..] = bytes else { return Ok(None) };
-    let (masked, whole) = (second & 0x80 != 0, first & 0x80 != 0);
-    if !masked || !whole {
-        return Err(Garbled);
+    let (masked, is_final) = (second & 0x80 != 0, first & 0x80 != 0);
+    if !masked || !is_final {
+        return Err(InvalidFrame);
     }
     let (length, rest) = match second & 0x7f {
         126 if rest.len() < 2 => return Ok(None),
         126 => (u64::from(u16::from_be_bytes([rest[0], rest[1]])), &rest[2..]),
-        127 => return Err(Garbled),
+        127 => return Err(InvalidFrame),
         short => (u64::from(short), rest),
     };
-    if length > READER_FRAME_MAX {
-        return Err(Garbled);
+    if length > MAX_READER_FRAME_BYTES {
+        return Err(InvalidFrame);
     }
     let length = length as usize;
     if rest.len() < 4 + length {
@@ -72,14 +72,14 @@ fn parse(bytes: &[u8]) -> Result<Option<(Option<Said>, usize)>, Garbled> {
     }
     let (mask, body) = rest.split_at(4);
     let body: Vec<u8> = body[..length].iter().zip(mask.iter().cycle()).map(|(byte, mask)| byte ^ mask).collect();
-    let said = match first & 0x0f {
-        TEXT => Some(Said::Text(body)),
-        PING => Some(Said::Ping(body)),
-        CLOSE => Some(Said::Close),
+    let message = match first & 0x0f {
+        TEXT => Some(ReaderMessage::Text(body)),
+        PING => Some(ReaderMessage::Ping(body)),
+        CLOSE => Some(ReaderMessage::Close),
         PONG => None,
-        _ => return Err(Garbled),
+        _ => return Err(InvalidFrame),
     };
-    Ok(Some((said, bytes.len() - rest.len() + 4 + length)))
+    Ok(Some((message, bytes.len() - rest.len() + 4 + length)))
 }
 
 /// Appends a complete text frame whose payload is written by `body`.
@@ -150,23 +150,24 @@ mod tests {
             [masked(TEXT, b"hello"), masked(PING, b"are you there"), masked(TEXT, &long), masked(CLOSE, &[])].concat();
         for piece in [1, 2, 3, 7, 1000] {
             let mut frames = Frames::default();
-            let said: Vec<Said> = stream.chunks(piece).flat_map(|bytes| frames.take(bytes).unwrap()).collect();
+            let messages: Vec<ReaderMessage> =
+                stream.chunks(piece).flat_map(|bytes| frames.take(bytes).unwrap()).collect();
             let expected = [
-                Said::Text(b"hello".into()),
-                Said::Ping(b"are you there".into()),
-                Said::Text(long.clone()),
-                Said::Close,
+                ReaderMessage::Text(b"hello".into()),
+                ReaderMessage::Ping(b"are you there".into()),
+                ReaderMessage::Text(long.clone()),
+                ReaderMessage::Close,
             ];
-            assert_eq!(said, expected, "in pieces of {piece}");
+            assert_eq!(messages, expected, "in pieces of {piece}");
             assert_eq!(frames.pending.capacity(), 0);
         }
     }
 
     #[test]
     fn an_unmasked_or_huge_frame_is_refused() {
-        assert_eq!(Frames::default().take(&[0x81, 1, b'x']), Err(Garbled));
-        assert_eq!(Frames::default().take(&[0x81, 0xff, 0, 0, 0, 0, 1, 0, 0, 0]), Err(Garbled));
-        assert_eq!(Frames::default().take(&[0x81, 0xfe, 0xff, 0xff]), Err(Garbled));
+        assert_eq!(Frames::default().take(&[0x81, 1, b'x']), Err(InvalidFrame));
+        assert_eq!(Frames::default().take(&[0x81, 0xff, 0, 0, 0, 0, 1, 0, 0, 0]), Err(InvalidFrame));
+        assert_eq!(Frames::default().take(&[0x81, 0xfe, 0xff, 0xff]), Err(InvalidFrame));
     }
 
     #[test]

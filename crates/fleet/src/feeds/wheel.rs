@@ -17,11 +17,11 @@ impl<T> Wheel<T> {
 
     /// Schedules an item to be returned once the wheel reaches `tick`. If that tick has passed, the item is returned at
     /// the next one.
-    pub(super) fn put(&mut self, tick: u64, thing: T) {
+    pub(super) fn put(&mut self, tick: u64, item: T) {
         let last = self.turned + self.slots.len() as u64 - 1;
         let tick = tick.clamp(self.turned + 1, last);
         let slot = tick as usize % self.slots.len();
-        self.slots[slot].push(thing);
+        self.slots[slot].push(item);
     }
 
     /// Advances the wheel to `tick` and appends all items that are due to `due`.

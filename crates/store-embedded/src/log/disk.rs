@@ -24,7 +24,7 @@ use crate::{
 };
 
 /// Length of the magic number at the start of a redb file, in bytes.
-const MAGIC: usize = 9;
+const MAGIC_LEN: usize = 9;
 /// The log's file name in the data directory.
 pub(crate) const FILE: &str = "raft.redb";
 
@@ -92,7 +92,7 @@ impl fmt::Debug for LogBackend {
 pub(crate) struct Stamp {
     pub(crate) cluster: u128,
     pub(crate) member: u64,
-    pub(crate) home: u128,
+    pub(crate) dir_id: u128,
 }
 
 /// The contents of the log file, as read at startup.
@@ -124,7 +124,7 @@ impl fmt::Debug for Disk {
 pub(crate) enum LogOp<'a> {
     Put(u64, &'a [u8]),
     Meta(&'static str, &'a [u8]),
-    Forget(&'static str),
+    RemoveMeta(&'static str),
     Remove(RangeInclusive<u64>),
 }
 
@@ -141,17 +141,17 @@ pub(crate) fn seal_meta<T: Serialize>(key: &'static str, value: &T) -> Vec<u8> {
 impl Disk {
     /// Opens the log, reads all of it and verifies every record. `has_identity` is `false` while the directory has no
     /// identity file, in which case the log cannot contain anything that was acknowledged.
-    pub(crate) fn open(path: &Path, backend: &LogBackend, is_ours: bool) -> Result<(Disk, Loaded), EngineError> {
+    pub(crate) fn open(path: &Path, backend: &LogBackend, has_identity: bool) -> Result<(Disk, Loaded), EngineError> {
         let delay = backend.delay.clone();
-        let refused = |e| EngineError::io(path.display(), e);
-        let backend = Boxed((backend.open)(path).map_err(refused)?);
-        if !is_ours && backend.is_unfinished().map_err(refused)? {
+        let io_error = |e| EngineError::io(path.display(), e);
+        let backend = Boxed((backend.open)(path).map_err(io_error)?);
+        if !has_identity && backend.is_unfinished().map_err(io_error)? {
             tracing::info!("creation of {} was interrupted by a crash; creating it again", path.display());
-            backend.set_len(0).map_err(refused)?;
+            backend.set_len(0).map_err(io_error)?;
         }
         // redb may panic on a corrupt file, because it asserts some invariants. Treat a panic as corruption.
         let opened = catch_unwind(AssertUnwindSafe(|| {
-            let refuse = |e: DatabaseError| refusal(path, e.into());
+            let refuse = |e: DatabaseError| classify_error(path, e.into());
             let mut database = Database::builder().create_with_backend(backend).map_err(refuse)?;
             // Check all pages now. Otherwise a page that was corrupted while the file was closed would be noticed only
             // when it is read, and an index page perhaps never.
@@ -181,20 +181,20 @@ impl Disk {
     /// Durably writes the stamp. The caller is responsible for syncing the file's directory entry.
     pub(crate) fn stamp(&self, stamp: &Stamp) -> Result<(), EngineError> {
         let record = seal_meta(STAMP, stamp);
-        self.try_write([LogOp::Meta(STAMP, &record)]).map_err(|e| refusal(&self.path, e))
+        self.try_write([LogOp::Meta(STAMP, &record)]).map_err(|e| classify_error(&self.path, e))
     }
 
     /// Atomically and durably clears the log and gives it a new stamp. If `after` is given, the log keeps that vote and
     /// continues after that log ID.
-    pub(crate) fn begin_anew(&self, stamp: &Stamp, after: Option<(&Vote, &LogId)>) -> Result<(), EngineError> {
+    pub(crate) fn reset(&self, stamp: &Stamp, after: Option<(&Vote, &LogId)>) -> Result<(), EngineError> {
         let mut records = vec![(STAMP, seal_meta(STAMP, stamp))];
         if let Some((vote, last)) = after {
             records.extend([(VOTE, seal_meta(VOTE, vote)), (PURGED, seal_meta(PURGED, last))]);
         }
-        let forgotten = [VOTE, PURGED, COMMITTED].map(LogOp::Forget);
+        let forgotten = [VOTE, PURGED, COMMITTED].map(LogOp::RemoveMeta);
         let meta = records.iter().map(|(key, record)| LogOp::Meta(key, record));
         let changes = [LogOp::Remove(0..=u64::MAX)].into_iter().chain(forgotten).chain(meta);
-        self.try_write(changes).map_err(|e| refusal(&self.path, e))
+        self.try_write(changes).map_err(|e| classify_error(&self.path, e))
     }
 
     /// Writes the changes in one durable transaction. After an error, nothing more may be acknowledged.
@@ -218,7 +218,7 @@ impl Disk {
                     LogOp::Meta(key, record) => {
                         meta.insert(key, record)?;
                     }
-                    LogOp::Forget(key) => drop(meta.remove(key)?),
+                    LogOp::RemoveMeta(key) => drop(meta.remove(key)?),
                     LogOp::Remove(range) => log.retain_in(range, |_, _| false)?,
                 }
             }
@@ -262,7 +262,7 @@ impl Disk {
 
 /// Classifies a redb error. A full or failing disk is an I/O error, so that the operator is not advised to wipe the
 /// data. A truncated or invalid file is corruption.
-fn refusal(path: &Path, e: redb::Error) -> EngineError {
+fn classify_error(path: &Path, e: redb::Error) -> EngineError {
     use std::io::ErrorKind::{InvalidData, InvalidInput, UnexpectedEof};
     match e {
         redb::Error::Io(e) if !matches!(e.kind(), UnexpectedEof | InvalidData | InvalidInput) => {
@@ -288,11 +288,11 @@ impl Boxed {
     /// Whether redb was interrupted while creating the file. redb writes the magic number last, after everything else
     /// is durable. Corruption of a single byte cannot turn the whole magic number into zeros.
     fn is_unfinished(&self) -> Result<bool, std::io::Error> {
-        let mut magic = [0; MAGIC];
+        let mut magic = [0; MAGIC_LEN];
         match self.0.len()? {
             0 => Ok(false),
-            len if len < MAGIC as u64 => Ok(true),
-            _ => self.0.read(0, &mut magic).map(|()| magic == [0; MAGIC]),
+            len if len < MAGIC_LEN as u64 => Ok(true),
+            _ => self.0.read(0, &mut magic).map(|()| magic == [0; MAGIC_LEN]),
         }
     }
 }

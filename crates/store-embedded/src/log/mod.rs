@@ -29,7 +29,7 @@ use crate::{
 };
 
 /// Maximum bytes of entries in one replication request. A single larger entry is sent on its own.
-const SEND_BYTES_MAX: usize = 8 * 1024 * 1024;
+const MAX_REPLICATION_BYTES: usize = 8 * 1024 * 1024;
 
 /// The log and the vote. Cloning is cheap, and all clones share the same log.
 #[derive(Clone, Debug)]
@@ -155,7 +155,7 @@ impl RaftLogReader<Types> for Log {
         let memory = self.memory();
         let fits = |(at, (_, size)): &(usize, &(Entry, usize))| {
             bytes += size;
-            *at == 0 || bytes <= SEND_BYTES_MAX
+            *at == 0 || bytes <= MAX_REPLICATION_BYTES
         };
         Ok(memory.slice(start, end).enumerate().take_while(fits).map(|(_, (entry, _))| entry.clone()).collect())
     }
@@ -176,7 +176,7 @@ impl RaftLogStorage<Types> for Log {
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let (done, saved) = oneshot::channel();
         self.writer.submit(Write::Vote { record: disk::seal_meta(disk::VOTE, vote), done }).await?;
-        saved.await.map_err(|_| writer::gone())??;
+        saved.await.map_err(|_| writer::exited_error())??;
         self.memory().vote = Some(*vote);
         Ok(())
     }

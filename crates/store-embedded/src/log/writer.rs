@@ -8,9 +8,9 @@ use tokio::sync::{mpsc, oneshot};
 use super::disk::{COMMITTED, Disk, LogOp, PURGED, VOTE};
 use crate::{data_dir::DataDir, fatal::FatalHook, raft::Types};
 
-const QUEUE: usize = 4096;
-const BATCH_OPS: usize = 1024;
-const BATCH_BYTES: usize = 8 * 1024 * 1024;
+const QUEUE_CAPACITY: usize = 4096;
+const MAX_BATCH_OPS: usize = 1024;
+const MAX_BATCH_BYTES: usize = 8 * 1024 * 1024;
 
 /// Selects where disk I/O runs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -53,36 +53,36 @@ pub(super) enum Write {
 pub(super) struct Writer(mpsc::Sender<Write>);
 
 /// Returns the error for a writer that has exited, after a disk failure or a shutdown.
-pub(super) fn gone() -> io::Error {
+pub(super) fn exited_error() -> io::Error {
     io::Error::other("the Raft log writer has exited")
 }
 
 impl Writer {
     pub(super) fn start(disk: Disk, dir: DataDir, mode: WriterMode, fatal: FatalHook) -> Writer {
-        let mut pen = WriterTask { disk: Some(disk), dir: Some(dir), committed: None, fatal };
-        let (submit, mut queue) = mpsc::channel(QUEUE);
+        let mut task = WriterTask { disk: Some(disk), dir: Some(dir), committed: None, fatal };
+        let (submit, mut queue) = mpsc::channel(QUEUE_CAPACITY);
         match mode {
             WriterMode::Thread => drop(
                 thread::Builder::new()
                     .name("tenure-log".to_owned())
                     .spawn(move || {
                         while let Some(first) = queue.blocking_recv() {
-                            pen.write(drain(first, &mut queue));
+                            task.write(drain(first, &mut queue));
                         }
-                        pen.write(Vec::new());
+                        task.write(Vec::new());
                     })
                     .expect("the Raft log writer thread can be spawned"),
             ),
             WriterMode::Task => {
-                let delay = pen.disk.as_ref().and_then(Disk::delay);
+                let delay = task.disk.as_ref().and_then(Disk::delay);
                 tokio::spawn(async move {
                     while let Some(first) = queue.recv().await {
                         if let Some(delay) = &delay {
                             tokio::time::sleep(delay()).await;
                         }
-                        pen.write(drain(first, &mut queue));
+                        task.write(drain(first, &mut queue));
                     }
-                    pen.write(Vec::new());
+                    task.write(Vec::new());
                 });
             }
         }
@@ -91,14 +91,14 @@ impl Writer {
 
     /// Queues a write, waiting if the queue is full.
     pub(super) async fn submit(&self, write: Write) -> io::Result<()> {
-        self.0.send(write).await.map_err(|_| gone())
+        self.0.send(write).await.map_err(|_| exited_error())
     }
 }
 
 fn drain(first: Write, queue: &mut mpsc::Receiver<Write>) -> Vec<Write> {
     let mut bytes = first.size();
     let mut batch = vec![first];
-    while batch.len() < BATCH_OPS && bytes < BATCH_BYTES {
+    while batch.len() < MAX_BATCH_OPS && bytes < MAX_BATCH_BYTES {
         let Ok(next) = queue.try_recv() else { break };
         bytes += next.size();
         batch.push(next);
@@ -124,8 +124,8 @@ impl WriterTask {
             }
         }
         let stops = batch.is_empty() || batch.iter().any(|write| matches!(write, Write::Stop { .. }));
-        let must = stops || batch.iter().any(|write| !matches!(write, Write::Committed { .. }));
-        let result = if must { self.commit(&batch) } else { Ok(()) };
+        let must_write = stops || batch.iter().any(|write| !matches!(write, Write::Committed { .. }));
+        let result = if must_write { self.commit(&batch) } else { Ok(()) };
         if stops {
             // Close the file before responding, because the caller may reopen it immediately.
             self.disk = None;
@@ -142,7 +142,7 @@ impl WriterTask {
         if let Err(why) = &result {
             let what = format!("{} could not be written durably: {why}", disk.path().display());
             self.disk = None;
-            self.fatal.pull(what);
+            self.fatal.trigger(what);
         }
         result
     }

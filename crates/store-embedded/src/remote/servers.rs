@@ -5,10 +5,10 @@ use std::{collections::BTreeSet, mem, time::Duration};
 use tenure_store::Key;
 use tokio::time::Instant;
 
-use crate::{status::MemberStatus, wire::WatchAsk};
+use crate::{status::MemberStatus, wire::WatchRequest};
 
 /// Maximum number of watched prefix sets for which the client remembers the last server used.
-const WATCHES_MAX: usize = 64;
+const MAX_REMEMBERED_WATCHES: usize = 64;
 
 /// A client's list of servers.
 pub(super) struct Servers {
@@ -20,18 +20,18 @@ pub(super) struct Servers {
     /// The prefixes of recent watches, each with the server on which it was last opened. The newest is last.
     watched: Vec<(Vec<Key>, String)>,
     /// The time of the last response from any server, or of the client's creation if there has been none.
-    heard: Instant,
+    last_response: Instant,
 }
 
 impl Servers {
     pub(super) fn new(seeds: Vec<String>) -> Servers {
         let order = shuffled(seeds.clone());
-        Servers { order, seeds, members: Vec::new(), watched: Vec::new(), heard: Instant::now() }
+        Servers { order, seeds, members: Vec::new(), watched: Vec::new(), last_response: Instant::now() }
     }
 
     /// Replaces the seeds. New addresses are tried first, because a client that receives new seeds has probably lost
     /// contact with all the servers that it knew.
-    pub(super) fn seek(&mut self, seeds: Vec<String>) {
+    pub(super) fn set_seeds(&mut self, seeds: Vec<String>) {
         self.seeds = seeds;
         self.order.retain(|addr| self.seeds.contains(addr) || self.members.iter().any(|member| member.addr == *addr));
         let unknown = self.seeds.iter().filter(|addr| !self.order.contains(addr)).cloned().collect();
@@ -40,12 +40,12 @@ impl Servers {
     }
 
     /// Records that a server has responded.
-    pub(super) fn hear(&mut self) {
-        self.heard = Instant::now();
+    pub(super) fn record_response(&mut self) {
+        self.last_response = Instant::now();
     }
 
     pub(super) fn silent_for(&self) -> Duration {
-        self.heard.elapsed()
+        self.last_response.elapsed()
     }
 
     pub(super) fn order(&self) -> &[String] {
@@ -83,11 +83,11 @@ impl Servers {
     /// Returns the order in which to try servers for a watch. A reader that resumes from a revision has abandoned its
     /// previous watch. That watch's server is tried last, because it may be stalled: it may respond and forward
     /// requests but receive no new entries.
-    pub(super) fn order_to_watch(&self, ask: &WatchAsk) -> Vec<String> {
+    pub(super) fn order_to_watch(&self, request: &WatchRequest) -> Vec<String> {
         let mut order = self.order.clone();
-        let last = self.watched.iter().find(|(prefixes, _)| *prefixes == ask.prefixes).map(|(_, addr)| addr);
+        let last = self.watched.iter().find(|(prefixes, _)| *prefixes == request.prefixes).map(|(_, addr)| addr);
         let last = last.and_then(|last| order.iter().position(|addr| addr == last));
-        if let (Some(last), Some(_)) = (last, ask.from) {
+        if let (Some(last), Some(_)) = (last, request.from) {
             order.rotate_left(last + 1);
         }
         order
@@ -95,7 +95,7 @@ impl Servers {
 
     pub(super) fn note_watch(&mut self, prefixes: Vec<Key>, addr: String) {
         self.watched.retain(|(other, _)| *other != prefixes);
-        if self.watched.len() >= WATCHES_MAX {
+        if self.watched.len() >= MAX_REMEMBERED_WATCHES {
             self.watched.remove(0);
         }
         self.watched.push((prefixes, addr));
@@ -127,44 +127,45 @@ mod tests {
         Servers { order: list(addrs), ..Servers::new(list(addrs)) }
     }
 
-    fn ask(prefix: &str, from: Option<u64>) -> WatchAsk {
-        WatchAsk { prefixes: vec![prefix.into()], from: from.map(Revision) }
+    fn request(prefix: &str, from: Option<u64>) -> WatchRequest {
+        WatchRequest { prefixes: vec![prefix.into()], from: from.map(Revision) }
     }
 
     /// Opens a watch as if every server accepted it, and returns the chosen address.
-    fn open(servers: &mut Servers, ask: &WatchAsk) -> String {
-        let addr = servers.order_to_watch(ask).into_iter().next().expect("a server");
-        servers.note_watch(ask.prefixes.clone(), addr.clone());
+    fn open(servers: &mut Servers, request: &WatchRequest) -> String {
+        let addr = servers.order_to_watch(request).into_iter().next().expect("a server");
+        servers.note_watch(request.prefixes.clone(), addr.clone());
         addr
     }
 
     #[test]
     fn a_watch_that_was_given_up_is_opened_again_at_every_other_server_first() {
         let mut servers = servers(&["a", "b", "c"]);
-        assert_eq!(open(&mut servers, &ask("x", None)), "a");
+        assert_eq!(open(&mut servers, &request("x", None)), "a");
         // Opening another watch in between does not reset this watch's rotation.
-        assert_eq!(open(&mut servers, &ask("y", None)), "a");
-        assert_eq!(open(&mut servers, &ask("x", Some(1))), "b");
-        assert_eq!(open(&mut servers, &ask("y", Some(1))), "b");
-        assert_eq!(open(&mut servers, &ask("x", Some(1))), "c");
+        assert_eq!(open(&mut servers, &request("y", None)), "a");
+        assert_eq!(open(&mut servers, &request("x", Some(1))), "b");
+        assert_eq!(open(&mut servers, &request("y", Some(1))), "b");
+        assert_eq!(open(&mut servers, &request("x", Some(1))), "c");
         // Changing the order for ordinary requests does not reset the rotation either.
         servers.order.rotate_left(2);
-        assert_eq!(open(&mut servers, &ask("x", Some(1))), "a");
+        assert_eq!(open(&mut servers, &request("x", Some(1))), "a");
     }
 
     #[test]
     fn the_only_server_is_asked_again() {
         let mut servers = servers(&["a"]);
-        assert_eq!(open(&mut servers, &ask("x", None)), "a");
-        assert_eq!(open(&mut servers, &ask("x", Some(1))), "a");
+        assert_eq!(open(&mut servers, &request("x", None)), "a");
+        assert_eq!(open(&mut servers, &request("x", Some(1))), "a");
     }
 
     #[test]
     fn only_so_many_watches_are_remembered() {
         let mut servers = servers(&["a"]);
-        (0..=WATCHES_MAX).for_each(|n| servers.note_watch(vec![n.to_string().as_str().into()], "a".to_owned()));
-        assert_eq!(servers.watched.len(), WATCHES_MAX);
-        assert!(!servers.watched.iter().any(|(prefixes, _)| *prefixes == ask("0", None).prefixes));
+        (0..=MAX_REMEMBERED_WATCHES)
+            .for_each(|n| servers.note_watch(vec![n.to_string().as_str().into()], "a".to_owned()));
+        assert_eq!(servers.watched.len(), MAX_REMEMBERED_WATCHES);
+        assert!(!servers.watched.iter().any(|(prefixes, _)| *prefixes == request("0", None).prefixes));
     }
 
     fn members(addrs: &[&str]) -> Vec<MemberStatus> {
@@ -177,11 +178,11 @@ mod tests {
         let mut servers = servers(&["a", "b"]);
         servers.learn(&members(&["b", "c"]));
         assert_eq!(servers.order(), ["a", "b", "c"]);
-        servers.seek(list(&["d"]));
+        servers.set_seeds(list(&["d"]));
         assert_eq!(servers.order(), ["d", "b", "c"]);
         servers.learn(&members(&["e"]));
         assert_eq!(servers.order(), ["d", "e"]);
-        servers.seek(list(&[]));
+        servers.set_seeds(list(&[]));
         assert_eq!(servers.order(), ["e"]);
     }
 }

@@ -80,8 +80,8 @@ impl Bench for ClusterBench {
         })
     }
 
-    fn lose_next_answer(&self) {
-        self.cluster.network.lose_next_answer();
+    fn lose_next_response(&self) {
+        self.cluster.network.lose_next_response();
     }
 }
 
@@ -132,8 +132,8 @@ impl Bench for GateBench {
         Box::pin(ready(()))
     }
 
-    fn lose_next_answer(&self) {
-        self.network.lose_next_answer();
+    fn lose_next_response(&self) {
+        self.network.lose_next_response();
     }
 }
 

@@ -11,15 +11,15 @@ use futures_util::future::join_all;
 use tenure_store::{Committed, Store, Txn};
 use tenure_store_embedded::{Embedded, EngineConfig, EngineError, LogBackend, StorageBackend, WriterMode};
 
-use crate::support::{self, Noted, done, get, put};
+use crate::support::{self, FatalRecorder, done, get, put};
 
 fn alone(dir: &Path) -> EngineConfig {
     EngineConfig::new(dir.join("data"), "alone", "127.0.0.1:0")
 }
 
 /// Like [`alone`], but records fatal errors instead of aborting.
-fn noting(dir: &Path) -> (EngineConfig, Noted) {
-    let noted = Noted::default();
+fn recording_fatals(dir: &Path) -> (EngineConfig, FatalRecorder) {
+    let noted = FatalRecorder::default();
     (EngineConfig { fatal: noted.hook(), ..alone(dir) }, noted)
 }
 
@@ -27,7 +27,7 @@ async fn start(config: &EngineConfig) -> Embedded {
     Embedded::start(config.clone()).await.expect("the server starts")
 }
 
-async fn refusal(config: &EngineConfig) -> String {
+async fn corruption_error(config: &EngineConfig) -> String {
     match Embedded::start(config.clone()).await {
         Ok(_) => panic!("it started"),
         Err(e @ EngineError::Damaged { .. }) => e.to_string(),
@@ -36,10 +36,10 @@ async fn refusal(config: &EngineConfig) -> String {
 }
 
 /// A small deterministic RNG, so that a failure can be reproduced from its seed.
-struct Dice(u64);
+struct Rng(u64);
 
-impl Dice {
-    fn roll(&mut self, below: u64) -> u64 {
+impl Rng {
+    fn next_below(&mut self, below: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
         self.0 ^= self.0 << 17;
@@ -49,10 +49,10 @@ impl Dice {
 
 /// A simulated disk with a volatile cache. A crash keeps all synced data and a random subset of the unsynced sectors.
 #[derive(Clone, Debug, Default)]
-struct Platter(Arc<Mutex<Bits>>);
+struct FakeDisk(Arc<Mutex<DiskState>>);
 
 #[derive(Debug, Default)]
-struct Bits {
+struct DiskState {
     durable: Vec<u8>,
     current: Vec<u8>,
     unsynced: Vec<Unsynced>,
@@ -69,100 +69,100 @@ enum Unsynced {
 
 const SECTOR: usize = 512;
 
-impl Platter {
-    fn bits(&self) -> MutexGuard<'_, Bits> {
+impl FakeDisk {
+    fn state(&self) -> MutexGuard<'_, DiskState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn backend(&self) -> LogBackend {
-        let platter = self.clone();
-        LogBackend::new(move |_| Ok(Box::new(platter.clone())))
+        let disk = self.clone();
+        LogBackend::new(move |_| Ok(Box::new(disk.clone())))
     }
 
     fn die_after(&self, syncs: u64) {
-        self.bits().syncs_left = Some(syncs);
+        self.state().syncs_left = Some(syncs);
     }
 
     /// Returns the disk as the next start would find it after a crash.
-    fn after_a_crash(&self, dice: &mut Dice) -> Platter {
-        let bits = self.bits();
-        let mut image = bits.durable.clone();
-        for write in &bits.unsynced {
+    fn after_a_crash(&self, rng: &mut Rng) -> FakeDisk {
+        let state = self.state();
+        let mut image = state.durable.clone();
+        for write in &state.unsynced {
             match write {
-                Unsynced::Len(len) if dice.roll(2) == 0 => image.resize(*len, 0),
+                Unsynced::Len(len) if rng.next_below(2) == 0 => image.resize(*len, 0),
                 Unsynced::Len(_) => {}
                 Unsynced::Bytes(at, bytes) => {
                     for (n, sector) in bytes.chunks(SECTOR).enumerate() {
-                        if dice.roll(2) == 0 {
-                            lay(&mut image, at + n * SECTOR, sector);
+                        if rng.next_below(2) == 0 {
+                            write_at(&mut image, at + n * SECTOR, sector);
                         }
                     }
                 }
             }
         }
-        Platter(Arc::new(Mutex::new(Bits { durable: image.clone(), current: image, ..Bits::default() })))
+        FakeDisk(Arc::new(Mutex::new(DiskState { durable: image.clone(), current: image, ..DiskState::default() })))
     }
 }
 
-fn lay(image: &mut Vec<u8>, at: usize, bytes: &[u8]) {
+fn write_at(image: &mut Vec<u8>, at: usize, bytes: &[u8]) {
     if image.len() < at + bytes.len() {
         image.resize(at + bytes.len(), 0);
     }
     image[at..at + bytes.len()].copy_from_slice(bytes);
 }
 
-impl Bits {
+impl DiskState {
     fn check(&self) -> io::Result<()> {
         if self.dead { Err(io::Error::other("the disk is gone")) } else { Ok(()) }
     }
 }
 
-impl StorageBackend for Platter {
+impl StorageBackend for FakeDisk {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.bits().current.len() as u64)
+        Ok(self.state().current.len() as u64)
     }
 
     fn read(&self, offset: u64, out: &mut [u8]) -> io::Result<()> {
-        let bits = self.bits();
+        let state = self.state();
         let at = offset as usize;
-        let bytes = bits.current.get(at..at + out.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
+        let bytes = state.current.get(at..at + out.len()).ok_or(io::ErrorKind::UnexpectedEof)?;
         out.copy_from_slice(bytes);
         Ok(())
     }
 
     fn set_len(&self, len: u64) -> io::Result<()> {
-        let mut bits = self.bits();
-        bits.check()?;
-        bits.current.resize(len as usize, 0);
-        bits.unsynced.push(Unsynced::Len(len as usize));
+        let mut state = self.state();
+        state.check()?;
+        state.current.resize(len as usize, 0);
+        state.unsynced.push(Unsynced::Len(len as usize));
         Ok(())
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        let mut bits = self.bits();
-        bits.check()?;
-        match &mut bits.syncs_left {
+        let mut state = self.state();
+        state.check()?;
+        match &mut state.syncs_left {
             Some(0) => {
-                bits.dead = true;
-                return bits.check();
+                state.dead = true;
+                return state.check();
             }
             Some(left) => *left -= 1,
             None => {}
         }
-        for write in std::mem::take(&mut bits.unsynced) {
+        for write in std::mem::take(&mut state.unsynced) {
             match write {
-                Unsynced::Len(len) => bits.durable.resize(len, 0),
-                Unsynced::Bytes(at, bytes) => lay(&mut bits.durable, at, &bytes),
+                Unsynced::Len(len) => state.durable.resize(len, 0),
+                Unsynced::Bytes(at, bytes) => write_at(&mut state.durable, at, &bytes),
             }
         }
         Ok(())
     }
 
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
-        let mut bits = self.bits();
-        bits.check()?;
-        lay(&mut bits.current, offset as usize, data);
-        bits.unsynced.push(Unsynced::Bytes(offset as usize, data.to_vec()));
+        let mut state = self.state();
+        state.check()?;
+        write_at(&mut state.current, offset as usize, data);
+        state.unsynced.push(Unsynced::Bytes(offset as usize, data.to_vec()));
         Ok(())
     }
 }
@@ -182,13 +182,13 @@ async fn commit_until_failure(store: &Arc<dyn Store>, from: u64) -> u64 {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_was_acknowledged_survives_a_crash_that_tears_and_loses_unsynced_writes() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut dice = Dice(0x7e4a_11c3);
-    let mut platter = Platter::default();
+    let mut rng = Rng(0x7e4a_11c3);
+    let mut disk = FakeDisk::default();
     let mut acknowledged = 0;
     for round in 0..30 {
-        let (config, noted) = noting(dir.path());
+        let (config, noted) = recording_fatals(dir.path());
         // Take frequent snapshots, to check that they stay consistent with the surviving log.
-        let config = EngineConfig { log_backend: platter.backend(), snapshot_entries: 40, ..config };
+        let config = EngineConfig { log_backend: disk.backend(), snapshot_entries: 40, ..config };
         let server = start(&config).await;
         let store = server.store();
         let found = store.read(vec!["k/".into()]).await.expect("a read").entries;
@@ -196,11 +196,11 @@ async fn what_was_acknowledged_survives_a_crash_that_tears_and_loses_unsynced_wr
         for (n, entry) in found.iter().enumerate() {
             assert_eq!(*entry.value, (n as u64).to_le_bytes(), "round {round}");
         }
-        platter.die_after(2 + dice.roll(60));
+        disk.die_after(2 + rng.next_below(60));
         acknowledged = commit_until_failure(&store, found.len() as u64).await;
         assert!(noted.happened(), "a failed sync must end the process");
         server.shutdown().await;
-        platter = platter.after_a_crash(&mut dice);
+        disk = disk.after_a_crash(&mut rng);
     }
     assert!(acknowledged > 100, "too few commits were acknowledged: {acknowledged}");
 }
@@ -208,12 +208,12 @@ async fn what_was_acknowledged_survives_a_crash_that_tears_and_loses_unsynced_wr
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn after_a_failed_sync_nothing_is_acknowledged_and_the_file_is_named() {
     let dir = tempfile::tempdir().expect("a directory");
-    let platter = Platter::default();
-    let (config, noted) = noting(dir.path());
-    let server = start(&EngineConfig { log_backend: platter.backend(), ..config }).await;
+    let disk = FakeDisk::default();
+    let (config, noted) = recording_fatals(dir.path());
+    let server = start(&EngineConfig { log_backend: disk.backend(), ..config }).await;
     let store = server.store();
     put(&store, "a", "1").await;
-    platter.die_after(0);
+    disk.die_after(0);
     assert!(matches!(store.commit(Txn::new().put("a", *b"2")).await, Committed::Unknown(_)));
     assert!(!matches!(store.commit(Txn::new().put("a", *b"3")).await, Committed::Done(_)));
     let fatal = noted.first().expect("the fatal hook was triggered");
@@ -224,19 +224,19 @@ async fn after_a_failed_sync_nothing_is_acknowledged_and_the_file_is_named() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_disk_that_does_not_work_at_the_start_is_not_called_damaged() {
     let dir = tempfile::tempdir().expect("a directory");
-    let platter = Platter::default();
-    let (config, _noted) = noting(dir.path());
-    let config = EngineConfig { log_backend: platter.backend(), ..config };
+    let disk = FakeDisk::default();
+    let (config, _noted) = recording_fatals(dir.path());
+    let config = EngineConfig { log_backend: disk.backend(), ..config };
     let server = start(&config).await;
     put(&server.store(), "a", "1").await;
     server.shutdown().await;
-    platter.bits().dead = true;
+    disk.state().dead = true;
     match Embedded::start(config.clone()).await {
         Err(EngineError::Io { .. }) => {}
         Err(other) => panic!("{other}"),
         Ok(_) => panic!("it started without a disk"),
     }
-    platter.bits().dead = false;
+    disk.state().dead = false;
     let server = start(&config).await;
     assert!(get(&server.store(), "a").await.is_some());
     server.shutdown().await;
@@ -307,12 +307,12 @@ async fn a_flipped_bit_is_refused_or_harmless_but_never_loses_a_commit() {
     let log = config.data_dir.join("raft.redb");
     let original = fs::read(&log).expect("the log");
     let written: Vec<usize> = (0..original.len()).filter(|at| original[*at] != 0).collect();
-    let mut dice = Dice(0x51ed_270b);
+    let mut rng = Rng(0x51ed_270b);
     let mut refused = 0;
     for _ in 0..80 {
-        let at = written[dice.roll(written.len() as u64) as usize];
+        let at = written[rng.next_below(written.len() as u64) as usize];
         let mut bad = original.clone();
-        bad[at] ^= 1 << dice.roll(8);
+        bad[at] ^= 1 << rng.next_below(8);
         fs::write(&log, &bad).expect("written");
         match Embedded::start(config.clone()).await {
             Err(EngineError::Damaged { file, .. }) => {
@@ -334,7 +334,7 @@ async fn a_flipped_bit_is_refused_or_harmless_but_never_loses_a_commit() {
     assert!(!copies.is_empty());
     copies.iter().for_each(|at| bad[*at] ^= 1);
     fs::write(&log, &bad).expect("written");
-    refusal(&config).await;
+    corruption_error(&config).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -360,14 +360,14 @@ async fn damage_is_refused_with_the_file_and_the_remedy() {
     for (file, damage) in cases {
         let sound = fs::read(file).expect("the file");
         damage(file);
-        let text = refusal(&config).await;
+        let text = corruption_error(&config).await;
         assert!(text.contains("empty this server's data directory and restart it"), "{text}");
         fs::write(file, sound).expect("put back");
     }
-    let aside: Vec<_> = snapshots(&config).into_iter().map(|path| (fs::read(&path).expect("read"), path)).collect();
-    aside.iter().for_each(|(_, path)| fs::remove_file(path).expect("removed"));
-    assert!(refusal(&config).await.contains("no snapshot covers"));
-    aside.iter().for_each(|(bytes, path)| fs::write(path, bytes).expect("put back"));
+    let saved: Vec<_> = snapshots(&config).into_iter().map(|path| (fs::read(&path).expect("read"), path)).collect();
+    saved.iter().for_each(|(_, path)| fs::remove_file(path).expect("removed"));
+    assert!(corruption_error(&config).await.contains("no snapshot covers"));
+    saved.iter().for_each(|(bytes, path)| fs::write(path, bytes).expect("put back"));
     let server = start(&config).await;
     assert!(get(&server.store(), "k/99").await.is_some());
     server.shutdown().await;

@@ -12,11 +12,11 @@ use tenure_store_embedded::{Embedded, EngineConfig, Notifier, RaftTiming, Remote
 
 use crate::support::{self, Network, gated::Gated, get, put, wait_for};
 
-const PATIENCE: Duration = Duration::from_millis(300);
+const RETRY_WINDOW: Duration = Duration::from_millis(300);
 
 /// Creates a client with a short retry window.
 fn client(addrs: Vec<String>) -> (Remote, Arc<dyn Store>) {
-    let timing = RaftTiming { offer: PATIENCE, ..RaftTiming::default() };
+    let timing = RaftTiming { retry_window: RETRY_WINDOW, ..RaftTiming::default() };
     let remote = Remote::connect_by(Arc::new(TcpTransport), addrs, timing);
     (remote.clone(), Arc::new(remote))
 }
@@ -32,7 +32,7 @@ async fn a_client_finds_servers_after_all_were_replaced() {
     let (remote, store) = client(Vec::new());
     assert_eq!(unavailable(&store).await, "no server address is known");
     let (one, two) = (gated.open().await, gated.open().await);
-    remote.seek(vec![one.0.clone()]);
+    remote.set_seeds(vec![one.0.clone()]);
     put(&store, "a", "1").await;
     remote.status().await.expect("a status");
     let known: BTreeSet<String> = remote.members().into_iter().map(|member| member.addr).collect();
@@ -42,9 +42,9 @@ async fn a_client_finds_servers_after_all_were_replaced() {
     gated.close(two).await;
     unavailable(&store).await;
     let silent = remote.silent_for();
-    assert!(silent >= PATIENCE, "{silent:?}");
+    assert!(silent >= RETRY_WINDOW, "{silent:?}");
     let three = gated.open().await;
-    remote.seek(vec![three.0.clone()]);
+    remote.set_seeds(vec![three.0.clone()]);
     assert!(get(&store, "a").await.is_some(), "the client uses the new seed");
     assert!(remote.silent_for() < silent);
 }
@@ -81,7 +81,7 @@ impl Write for Log {
 }
 
 impl Log {
-    fn says(&self, what: &str) -> bool {
+    fn contains(&self, what: &str) -> bool {
         String::from_utf8_lossy(&self.0.lock().unwrap_or_else(PoisonError::into_inner)).contains(what)
     }
 }
@@ -101,7 +101,7 @@ async fn clients_of_a_cluster_that_began_anew_are_refused_and_their_log_says_why
     gated.cluster.send_replace(8);
     assert_eq!(watch.next().await, None);
     assert!(unavailable(&store).await.contains("another cluster"));
-    assert!(log.says(&format!("cannot connect to {addr}: it belongs to another cluster")));
+    assert!(log.contains(&format!("cannot connect to {addr}: it belongs to another cluster")));
     put(&client(vec![addr]).1, "a", "2").await;
 }
 
@@ -121,18 +121,18 @@ async fn what_is_told_while_a_server_is_away_is_told_once_when_it_is_back() {
     let gated = Gated::default();
     let (addr, gate) = gated.open().await;
     let notifier = Notifier::new(Arc::new(TcpTransport));
-    notifier.keep(BTreeSet::from([addr.clone()]));
-    gated.hear(1).await;
+    notifier.set_servers(BTreeSet::from([addr.clone()]));
+    gated.wait_for_notifications(1).await;
     gate.close().await;
     for _ in 0..100 {
-        notifier.tell();
+        notifier.notify();
     }
     let gate = gated.open_at(&addr).await;
-    gated.hear(2).await;
-    notifier.tell();
-    gated.hear(3).await;
+    gated.wait_for_notifications(2).await;
+    notifier.notify();
+    gated.wait_for_notifications(3).await;
     gate.close().await;
-    assert_eq!(gated.heard(), 3);
+    assert_eq!(gated.notifications(), 3);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -140,12 +140,12 @@ async fn who_is_no_server_any_more_is_told_nothing() {
     let (former, other) = (Gated::default(), Gated::default());
     let ((gone, gate), (there, _gate)) = (former.open().await, other.open().await);
     let notifier = Notifier::new(Arc::new(TcpTransport));
-    notifier.keep(BTreeSet::from([gone, there.clone()]));
-    former.hear(1).await;
-    other.hear(1).await;
-    notifier.keep(BTreeSet::from([there]));
-    notifier.tell();
-    other.hear(2).await;
+    notifier.set_servers(BTreeSet::from([gone, there.clone()]));
+    former.wait_for_notifications(1).await;
+    other.wait_for_notifications(1).await;
+    notifier.set_servers(BTreeSet::from([there]));
+    notifier.notify();
+    other.wait_for_notifications(2).await;
     gate.close().await;
-    assert_eq!(former.heard(), 1);
+    assert_eq!(former.notifications(), 1);
 }

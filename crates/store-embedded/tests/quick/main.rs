@@ -6,6 +6,6 @@ mod support;
 mod contract;
 mod disk;
 mod gate;
-mod heirs;
+mod successors;
 mod recovered;
 mod room;

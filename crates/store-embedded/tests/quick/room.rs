@@ -11,31 +11,31 @@ use std::{
 
 use rustix::io::Errno;
 use tenure_store::Txn;
-use tenure_store_embedded::{Embedded, EngineConfig, FileHandle, Filesystem, Hold, System};
+use tenure_store_embedded::{DirLock, Embedded, EngineConfig, FileHandle, Filesystem, System};
 
-use crate::support::{Noted, put, wait_for};
+use crate::support::{FatalRecorder, put, wait_for};
 
 /// The real file system, except that creating a snapshot file fails while `exhausted` is set.
 #[derive(Debug)]
-struct Crowded {
+struct ExhaustedFilesystem {
     error: Errno,
-    crowded: AtomicBool,
+    exhausted: AtomicBool,
     refused: AtomicU64,
 }
 
-impl Crowded {
-    fn by(error: Errno) -> Arc<Crowded> {
-        Arc::new(Crowded { error, crowded: AtomicBool::new(true), refused: AtomicU64::new(0) })
+impl ExhaustedFilesystem {
+    fn by(error: Errno) -> Arc<ExhaustedFilesystem> {
+        Arc::new(ExhaustedFilesystem { error, exhausted: AtomicBool::new(true), refused: AtomicU64::new(0) })
     }
 }
 
-impl Filesystem for Crowded {
-    fn take(&self, dir: &Path) -> io::Result<Option<Box<dyn Hold>>> {
-        System.take(dir)
+impl Filesystem for ExhaustedFilesystem {
+    fn lock_dir(&self, dir: &Path) -> io::Result<Option<Box<dyn DirLock>>> {
+        System.lock_dir(dir)
     }
 
-    fn names(&self, dir: &Path) -> io::Result<Vec<String>> {
-        System.names(dir)
+    fn file_names(&self, dir: &Path) -> io::Result<Vec<String>> {
+        System.file_names(dir)
     }
 
     fn open(&self, path: &Path) -> io::Result<Arc<dyn FileHandle>> {
@@ -44,7 +44,7 @@ impl Filesystem for Crowded {
 
     fn create(&self, path: &Path) -> io::Result<Arc<dyn FileHandle>> {
         let is_snapshot = path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("snapshot-"));
-        if is_snapshot && self.crowded.load(Ordering::SeqCst) {
+        if is_snapshot && self.exhausted.load(Ordering::SeqCst) {
             self.refused.fetch_add(1, Ordering::SeqCst);
             return Err(self.error.into());
         }
@@ -59,14 +59,14 @@ impl Filesystem for Crowded {
         System.remove(path)
     }
 
-    fn sync_names(&self, dir: &Path) -> io::Result<()> {
-        System.sync_names(dir)
+    fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        System.sync_dir(dir)
     }
 }
 
 /// Starts a server that takes a snapshot every 20 entries.
-async fn start(dir: &Path, filesystem: Arc<Crowded>) -> (Embedded, Noted) {
-    let noted = Noted::default();
+async fn start(dir: &Path, filesystem: Arc<ExhaustedFilesystem>) -> (Embedded, FatalRecorder) {
+    let noted = FatalRecorder::default();
     let config = EngineConfig {
         fatal: noted.hook(),
         snapshot_entries: 20,
@@ -78,7 +78,7 @@ async fn start(dir: &Path, filesystem: Arc<Crowded>) -> (Embedded, Noted) {
 
 async fn a_snapshot_waits_for_room(error: Errno) {
     let dir = tempfile::tempdir().expect("a directory");
-    let filesystem = Crowded::by(error);
+    let filesystem = ExhaustedFilesystem::by(error);
     let (server, noted) = start(dir.path(), Arc::clone(&filesystem)).await;
     for n in 0..30 {
         put(&server.store(), &format!("before/{n}"), "v").await;
@@ -87,9 +87,9 @@ async fn a_snapshot_waits_for_room(error: Errno) {
     for n in 0..30 {
         put(&server.store(), &format!("meanwhile/{n}"), "v").await;
     }
-    filesystem.crowded.store(false, Ordering::SeqCst);
+    filesystem.exhausted.store(false, Ordering::SeqCst);
     wait_for("a snapshot is taken", || async {
-        let names = System.names(&dir.path().join("data")).expect("the data directory");
+        let names = System.file_names(&dir.path().join("data")).expect("the data directory");
         names.iter().any(|name| name.starts_with("snapshot-") && !name.ends_with(".tmp")).then_some(())
     })
     .await;
@@ -105,7 +105,7 @@ async fn a_snapshot_that_finds_no_room_is_taken_later_and_the_store_goes_on() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_snapshot_that_a_failing_disk_refuses_ends_the_process() {
     let dir = tempfile::tempdir().expect("a directory");
-    let (server, noted) = start(dir.path(), Crowded::by(Errno::IO)).await;
+    let (server, noted) = start(dir.path(), ExhaustedFilesystem::by(Errno::IO)).await;
     wait_for("the process would end", || async {
         drop(server.store().commit(Txn::new().put("k", *b"v")).await);
         noted.first()

@@ -18,7 +18,7 @@ fn alike(root: &std::path::Path, count: usize, expect: usize) -> Vec<EngineConfi
     configs
 }
 
-async fn found_one_cluster(count: usize, expect: usize) {
+async fn bootstrap_one_cluster(count: usize, expect: usize) {
     let dir = tempfile::tempdir().expect("a directory");
     let starting = alike(dir.path(), count, expect).into_iter().enumerate().map(async |(n, config)| {
         tokio::time::sleep(Duration::from_millis(n as u64 * 350 % 900)).await;
@@ -40,8 +40,8 @@ async fn found_one_cluster(count: usize, expect: usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn as_many_as_expected_and_more_found_one_cluster() {
-    found_one_cluster(3, 3).await;
-    found_one_cluster(5, 3).await;
+    bootstrap_one_cluster(3, 3).await;
+    bootstrap_one_cluster(5, 3).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

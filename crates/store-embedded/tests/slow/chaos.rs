@@ -15,19 +15,19 @@ use tenure_store_embedded::{RaftTiming, Remote};
 
 use crate::support::{Cluster, wait_for};
 
-const STORM: Duration = Duration::from_secs(15);
+const FAULT_PERIOD: Duration = Duration::from_secs(15);
 
 /// The commit results that one client received, by key.
 #[derive(Default)]
-struct Heard {
+struct CommitResults {
     done: BTreeMap<String, Revision>,
     not_done: Vec<String>,
     unknown: Vec<String>,
     refused: Vec<String>,
 }
 
-async fn commit_until(name: &str, store: Arc<dyn Store>, over: &AtomicBool) -> Heard {
-    let mut heard = Heard::default();
+async fn commit_until(name: &str, store: Arc<dyn Store>, over: &AtomicBool) -> CommitResults {
+    let mut results = CommitResults::default();
     for n in 0.. {
         if over.load(Ordering::Relaxed) {
             break;
@@ -35,13 +35,13 @@ async fn commit_until(name: &str, store: Arc<dyn Store>, over: &AtomicBool) -> H
         let key = format!("{name}/{n:06}");
         let txn = Txn::new().guard(Guard::Absent(key.as_str().into())).put(key.as_str(), *b"1");
         match store.commit(txn).await {
-            Committed::Done(at) => drop(heard.done.insert(key, at)),
-            Committed::Refused(_) => heard.refused.push(key),
-            Committed::Unavailable(_) => heard.not_done.push(key),
-            Committed::Unknown(_) => heard.unknown.push(key),
+            Committed::Done(at) => drop(results.done.insert(key, at)),
+            Committed::Refused(_) => results.refused.push(key),
+            Committed::Unavailable(_) => results.not_done.push(key),
+            Committed::Unknown(_) => results.unknown.push(key),
         }
     }
-    heard
+    results
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -60,19 +60,19 @@ async fn every_answer_given_in_a_storm_turns_out_to_be_true() {
         })
         .collect();
     let start = Instant::now();
-    let mut dice = 0x9e37_79b9_u64;
-    while start.elapsed() < STORM {
-        dice = dice.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        let (who, long) = ((dice >> 33) as usize % 3, 100 + (dice >> 40) % 1_500);
+    let mut rng = 0x9e37_79b9_u64;
+    while start.elapsed() < FAULT_PERIOD {
+        rng = rng.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        let (who, long) = ((rng >> 33) as usize % 3, 100 + (rng >> 40) % 1_500);
         cluster.network.isolate(&addrs[who]);
-        if (dice >> 60).is_multiple_of(4) {
+        if (rng >> 60).is_multiple_of(4) {
             // Lose quorum for longer than a commit is retried.
             cluster.network.isolate(&addrs[(who + 1) % 3]);
-            tokio::time::sleep(RaftTiming::default().offer).await;
+            tokio::time::sleep(RaftTiming::default().retry_window).await;
         }
         tokio::time::sleep(Duration::from_millis(long)).await;
         cluster.network.heal();
-        tokio::time::sleep(Duration::from_millis(100 + (dice >> 50) % 700)).await;
+        tokio::time::sleep(Duration::from_millis(100 + (rng >> 50) % 700)).await;
     }
     over.store(true, Ordering::Relaxed);
     let mut all = Vec::new();
@@ -85,25 +85,25 @@ async fn every_answer_given_in_a_storm_turns_out_to_be_true() {
             .await;
     let there: BTreeMap<String, Revision> =
         there.entries.into_iter().map(|entry| (entry.key.to_string(), entry.modified)).collect();
-    for heard in &all {
-        for (key, at) in &heard.done {
+    for results in &all {
+        for (key, at) in &results.done {
             assert_eq!(there.get(key), Some(at), "{key} was acknowledged");
         }
-        for key in &heard.not_done {
+        for key in &results.not_done {
             assert!(!there.contains_key(key), "{key} was reported as not committed");
         }
         assert!(
-            heard.refused.is_empty(),
+            results.refused.is_empty(),
             "each key was sent once, so these commits were repeated: {:?}",
-            heard.refused
+            results.refused
         );
     }
-    let explained: usize = all.iter().map(|heard| heard.done.len() + heard.unknown.len()).sum();
+    let explained: usize = all.iter().map(|results| results.done.len() + results.unknown.len()).sum();
     assert!(there.len() <= explained);
-    let count = |of: fn(&Heard) -> usize| all.iter().map(of).sum::<usize>();
+    let count = |of: fn(&CommitResults) -> usize| all.iter().map(of).sum::<usize>();
     let (done, not, unknown) = (count(|h| h.done.len()), count(|h| h.not_done.len()), count(|h| h.unknown.len()));
     println!("{done} commits done, {not} surely not, {unknown} unknown");
-    assert!(all.iter().all(|heard| heard.done.len() > 20), "every client made progress");
+    assert!(all.iter().all(|results| results.done.len() > 20), "every client made progress");
     wait_for("everybody agrees", || async {
         let mut digests: Vec<_> = cluster.servers.iter().map(|server| server.digest()).collect();
         digests.dedup();

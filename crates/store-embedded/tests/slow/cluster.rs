@@ -13,7 +13,7 @@ use tenure_store_embedded::{
 
 use crate::support::{self, Cluster, done, get, put, wait_for};
 
-const MINUTE: Duration = Duration::from_secs(60);
+const LONG_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn voters(server: &Embedded) -> BTreeSet<u64> {
     server.status().voters().map(|member| member.id).collect()
@@ -167,7 +167,7 @@ async fn a_server_that_leads_at_another_address_is_found_there_at_once() {
         server.shutdown().await;
     }
     // Only the third server starts an election, and it does so after a request's retry window has passed.
-    let offer = RaftTiming::default().offer;
+    let offer = RaftTiming::default().retry_window;
     for (config, election) in cluster.configs.iter_mut().zip([20, 20, 3].map(Duration::from_secs)) {
         config.timing = RaftTiming { election_min: election, election_max: election + offer / 10, ..config.timing };
     }
@@ -228,8 +228,8 @@ async fn a_deposed_leader_renews_no_lease_and_ends_none() {
     done(old.commit(Txn::new().put_leased("a", *b"1", lease)).await);
     cluster.network.isolate(cluster.servers[leader].addr());
     // The renewal must fail even right after the partition, because each one needs a fresh quorum confirmation.
-    let answer = tokio::time::timeout(MINUTE, old.keep_alive(lease)).await.expect("an answer");
-    assert!(answer.is_err(), "{answer:?}");
+    let response = tokio::time::timeout(LONG_TIMEOUT, old.keep_alive(lease)).await.expect("an answer");
+    assert!(response.is_err(), "{response:?}");
     let other = cluster.store((leader + 1) % 3);
     wait_for("a new leader", || async {
         let new = cluster.servers.iter().position(|server| {
@@ -272,13 +272,13 @@ async fn without_a_quorum_nothing_is_read_or_written_and_it_is_said_so() {
         matches!(store.commit(Txn::new().put("a", *b"3")).await, Committed::Done(_)).then_some(())
     })
     .await;
-    hear(&mut watch, "3").await;
+    wait_for_put(&mut watch, "3").await;
     cluster.shutdown().await;
 }
 
 /// Waits until the watch reports a put of this value.
-async fn hear(watch: &mut Box<dyn Watch>, value: &str) {
-    let heard = async {
+async fn wait_for_put(watch: &mut Box<dyn Watch>, value: &str) {
+    let received = async {
         while let Some(batch) = watch.next().await {
             if batch.iter().any(|change| matches!(change, Change::Put(entry) if *entry.value == *value.as_bytes())) {
                 return;
@@ -286,7 +286,7 @@ async fn hear(watch: &mut Box<dyn Watch>, value: &str) {
         }
         panic!("the watch ended");
     };
-    tokio::time::timeout(support::PATIENCE, heard).await.expect("in time");
+    tokio::time::timeout(support::WAIT_TIMEOUT, received).await.expect("in time");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -294,7 +294,7 @@ async fn a_forwarded_commit_whose_answer_is_lost_is_unknown_and_happened_once() 
     let cluster = Cluster::of(3).await;
     let store = cluster.store(cluster.follower().await);
     put(&store, "a", "1").await;
-    cluster.network.lose_next_answer();
+    cluster.network.lose_next_response();
     let committed = store.commit(Txn::new().guard(Guard::Absent("b".into())).put("b", *b"1")).await;
     assert!(matches!(committed, Committed::Unknown(_)), "{committed}");
     let first = wait_for("it happened", || get(&store, "b")).await;
@@ -317,16 +317,16 @@ async fn a_follower_that_was_away_for_long_gets_a_snapshot() {
     cluster.network.heal();
     wait_for("it has caught up", || async { (cluster.servers[away].digest() == digest).then_some(()) }).await;
     // A watch that spans the snapshot must either deliver every change or close. It must not skip changes.
-    let mut told = 0;
+    let mut delivered = 0;
     let across = async {
         while let Some(batch) = watch.next().await {
-            told += batch.iter().filter(|change| matches!(change, Change::Put(_))).count();
-            if told == 400 {
+            delivered += batch.iter().filter(|change| matches!(change, Change::Put(_))).count();
+            if delivered == 400 {
                 return;
             }
         }
     };
-    tokio::time::timeout(support::PATIENCE, across).await.expect("the watch delivers everything or closes");
+    tokio::time::timeout(support::WAIT_TIMEOUT, across).await.expect("the watch delivers everything or closes");
     assert!(get(&cluster.store(away), "k/399").await.is_some());
     cluster.shutdown().await;
 }
@@ -338,7 +338,7 @@ async fn a_client_goes_on_with_another_server_when_its_own_dies_or_hangs() {
     let remote = Remote::connect_by(cluster.network.at("client"), addrs, RaftTiming::default());
     wait_for("it knows all servers", || async { (remote.members().len() == 3).then_some(()) }).await;
     let store: Arc<dyn Store> = Arc::new(remote);
-    let lease = store.grant(MINUTE).await.expect("a lease");
+    let lease = store.grant(LONG_TIMEOUT).await.expect("a lease");
     put(&store, "a", "1").await;
     // The client's server hangs: it is running but never responds.
     cluster.network.isolate(cluster.servers[0].addr());
@@ -372,7 +372,7 @@ async fn a_clients_watch_ends_when_its_server_hangs_and_goes_on_at_another() {
     let leader = cluster.leader().await;
     put(&cluster.store(leader), "a", "2").await;
     let mut again = wait_for("another watch", || async { remote.watch(vec!["a".into()], Some(seen)).await.ok() }).await;
-    hear(&mut again, "2").await;
+    wait_for_put(&mut again, "2").await;
     cluster.network.heal();
     cluster.shutdown().await;
 }
@@ -386,15 +386,15 @@ async fn news_arrive_in_order_and_the_oldest_are_dropped_while_nobody_listens() 
     let (inlet, mut inbox) = AppInbox::new(16);
     let config = EngineConfig { app: Some(inlet), ..EngineConfig::new(dir.path().join("data"), "one", addr) };
     let server = Embedded::start(config).await.expect("it starts");
-    let mut heard = Vec::new();
-    while heard.last() != Some(&9) {
-        let next = tokio::time::timeout(support::PATIENCE, inbox.next()).await.expect("in time");
+    let mut received = Vec::new();
+    while received.last() != Some(&9) {
+        let next = tokio::time::timeout(support::WAIT_TIMEOUT, inbox.next()).await.expect("in time");
         let Some(Incoming::Frame { frame, .. }) = next else { panic!("{next:?} is no frame") };
-        heard.extend(frame);
+        received.extend(frame);
     }
     // The sender may have dequeued one older frame before the others were dropped.
-    assert!(heard.ends_with(&[6, 7, 8, 9]) && heard.len() <= 5, "{heard:?}");
-    assert_eq!(sender.dropped() as usize + heard.len(), 10);
+    assert!(received.ends_with(&[6, 7, 8, 9]) && received.len() <= 5, "{received:?}");
+    assert_eq!(sender.dropped() as usize + received.len(), 10);
     server.shutdown().await;
 }
 
@@ -411,14 +411,14 @@ async fn the_end_of_a_connection_is_told_after_its_frames_and_a_new_one_is_opene
         let config =
             EngineConfig { app: Some(inlet), ..EngineConfig::new(dir.path().join("data"), "one", addr.clone()) };
         let server = Embedded::start(config).await.expect("it starts");
-        let mut next = async || tokio::time::timeout(support::PATIENCE, inbox.next()).await.expect("in time");
-        tokio::time::timeout(support::PATIENCE, openings.recv()).await.expect("in time").expect("a connection");
+        let mut next = async || tokio::time::timeout(support::WAIT_TIMEOUT, inbox.next()).await.expect("in time");
+        tokio::time::timeout(support::WAIT_TIMEOUT, openings.recv()).await.expect("in time").expect("a connection");
         sender.send(vec![life]);
-        let Some(Incoming::Frame { line, frame }) = next().await else { panic!("no frame") };
+        let Some(Incoming::Frame { connection: line, frame }) = next().await else { panic!("no frame") };
         assert_eq!(frame, [life], "nothing was sent into the connection that had ended");
         if life == 1 {
             drop(sender);
-            assert_eq!(next().await, Some(Incoming::Closed { line }));
+            assert_eq!(next().await, Some(Incoming::Closed { connection: line }));
             return server.shutdown().await;
         }
         server.shutdown().await;

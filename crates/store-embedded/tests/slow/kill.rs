@@ -44,14 +44,14 @@ fn start_victim(dir: &Path) -> (Child, BufReader<ChildStdout>) {
         .stderr(Stdio::inherit())
         .spawn()
         .expect("the victim runs");
-    let says = BufReader::new(victim.stdout.take().expect("the victim's stdout"));
-    (victim, says)
+    let stdout = BufReader::new(victim.stdout.take().expect("the victim's stdout"));
+    (victim, stdout)
 }
 
 /// Finds the next line that contains `kind`, and returns the number and the word that follow it.
-fn heard(says: &mut BufReader<ChildStdout>, kind: &str) -> Option<(u64, String)> {
+fn next_report(stdout: &mut BufReader<ChildStdout>, kind: &str) -> Option<(u64, String)> {
     let mut line = String::new();
-    while says.read_line(&mut line).ok()? > 0 {
+    while stdout.read_line(&mut line).ok()? > 0 {
         // The last line of a killed process may be truncated.
         if let (true, Some(rest)) = (line.ends_with('\n'), line.split(kind).nth(1)) {
             let mut words = rest.split_whitespace();
@@ -69,8 +69,8 @@ fn acknowledged_commits_are_never_lost() {
     let mut acknowledged = 0;
     let mut pause = 0x2545_f491_u64;
     for round in 0..ROUNDS {
-        let (mut victim, mut says) = start_victim(dir.path());
-        let (found, sound) = heard(&mut says, "found ").expect("the victim found its data");
+        let (mut victim, mut stdout) = start_victim(dir.path());
+        let (found, sound) = next_report(&mut stdout, "found ").expect("the victim found its data");
         assert!(found >= acknowledged, "round {round}: {acknowledged} acknowledged, {found} found");
         assert_eq!(sound, "true", "round {round}");
         pause = pause.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
@@ -85,7 +85,7 @@ fn acknowledged_commits_are_never_lost() {
             victim.wait().expect("gone");
         });
         let mut kill = (enough > 0).then_some(kill);
-        while let Some((number, _)) = heard(&mut says, "done ") {
+        while let Some((number, _)) = next_report(&mut stdout, "done ") {
             acknowledged = number + 1;
             if acknowledged >= found + enough {
                 kill = None;

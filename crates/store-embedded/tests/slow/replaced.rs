@@ -6,11 +6,11 @@ use std::{collections::BTreeSet, time::Duration};
 use futures_util::future::join_all;
 use tenure_store_embedded::{Embedded, EngineConfig, RaftTiming};
 
-use crate::support::{Cluster, Noted, get, put, wait_for};
+use crate::support::{Cluster, FatalRecorder, get, put, wait_for};
 
 /// Shortens the time after which a dead voter loses its vote to two seconds.
 fn quick(config: EngineConfig) -> EngineConfig {
-    EngineConfig { timing: RaftTiming { relief: Duration::from_secs(2), ..RaftTiming::default() }, ..config }
+    EngineConfig { timing: RaftTiming { voter_timeout: Duration::from_secs(2), ..RaftTiming::default() }, ..config }
 }
 
 async fn three() -> Cluster {
@@ -35,7 +35,7 @@ async fn living_voters(cluster: &Cluster, count: usize) {
     put(&cluster.store(0), "written", "then").await;
 }
 
-async fn ends_well(cluster: Cluster) {
+async fn check_and_shut_down(cluster: Cluster) {
     let last = cluster.servers.len() - 1;
     assert!(get(&cluster.store(last), "kept").await.is_some(), "what was written first is there");
     cluster.shutdown().await;
@@ -57,7 +57,7 @@ async fn a_new_server_comes_before_each_old_one_leaves() {
         first_leaves(&mut cluster).await;
         living_voters(&cluster, 3).await;
     }
-    ends_well(cluster).await;
+    check_and_shut_down(cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -68,7 +68,7 @@ async fn each_old_server_leaves_before_a_new_one_comes() {
         add(&mut cluster).await;
         living_voters(&cluster, 3).await;
     }
-    ends_well(cluster).await;
+    check_and_shut_down(cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -80,7 +80,7 @@ async fn servers_that_die_are_relieved_by_new_ones() {
         add(&mut cluster).await;
         living_voters(&cluster, 3).await;
     }
-    ends_well(cluster).await;
+    check_and_shut_down(cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -103,7 +103,7 @@ async fn servers_that_lose_their_disks_come_back_under_their_names_without_an_op
         .await;
         assert_eq!(names.len(), 3);
     }
-    ends_well(cluster).await;
+    check_and_shut_down(cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -124,7 +124,7 @@ async fn all_old_servers_leave_at_once_and_the_new_ones_go_on() {
         }));
         assert!(left.await.iter().all(Result::is_ok));
         living_voters(&cluster, 3).await;
-        ends_well(cluster).await;
+        check_and_shut_down(cluster).await;
     }
 }
 
@@ -140,7 +140,7 @@ async fn the_last_server_keeps_its_vote_and_others_may_come_again() {
     add(&mut cluster).await;
     add(&mut cluster).await;
     living_voters(&cluster, 3).await;
-    ends_well(cluster).await;
+    check_and_shut_down(cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -156,7 +156,7 @@ async fn five_become_three_as_they_die_and_three_stay_three() {
     cluster.servers.remove(follower).shutdown().await;
     tokio::time::sleep(Duration::from_secs(3)).await;
     assert_eq!(cluster.servers[cluster.leader().await].status().voters().count(), 3);
-    ends_well(cluster).await;
+    check_and_shut_down(cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -177,7 +177,7 @@ async fn a_removed_server_that_starts_with_its_old_disk_joins_anew() {
     again.shutdown().await;
     cluster.servers.push(Embedded::start(config).await.expect("it goes on"));
     living_voters(&cluster, 3).await;
-    ends_well(cluster).await;
+    check_and_shut_down(cluster).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -186,7 +186,7 @@ async fn a_removed_server_that_hears_of_it_only_later_ends_and_joins_when_it_is_
     let (old, config) = (cluster.servers.remove(0), cluster.configs.remove(0));
     old.leave().await.expect("it gives its vote back");
     old.shutdown().await;
-    let noted = Noted::default();
+    let noted = FatalRecorder::default();
     cluster.network.isolate(&config.bind);
     let alone = Embedded::start(EngineConfig { fatal: noted.hook(), ..config.clone() })
         .await
@@ -198,22 +198,22 @@ async fn a_removed_server_that_hears_of_it_only_later_ends_and_joins_when_it_is_
     alone.shutdown().await;
     cluster.servers.push(Embedded::start(config).await.expect("the server rejoins"));
     living_voters(&cluster, 3).await;
-    ends_well(cluster).await;
+    check_and_shut_down(cluster).await;
 }
 
 /// Starts three servers that remove an unreachable learner after three seconds. Also returns that setting, for adding a
 /// fourth server.
-async fn soon_forgotten() -> (Cluster, fn(EngineConfig) -> EngineConfig) {
+async fn with_short_learner_timeout() -> (Cluster, fn(EngineConfig) -> EngineConfig) {
     let brief = |config| {
         let config = quick(config);
-        EngineConfig { timing: RaftTiming { forget: Duration::from_secs(3), ..config.timing }, ..config }
+        EngineConfig { timing: RaftTiming { learner_timeout: Duration::from_secs(3), ..config.timing }, ..config }
     };
     (Cluster::with(3, brief).await, brief)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_newcomer_has_not_been_silent_for_as_long_as_its_leader_leads() {
-    let (mut cluster, brief) = soon_forgotten().await;
+    let (mut cluster, brief) = with_short_learner_timeout().await;
     tokio::time::sleep(Duration::from_secs(4)).await;
     cluster.grow_with(brief).await;
     let newcomer = cluster.servers[3].status().id;
@@ -227,8 +227,8 @@ async fn a_newcomer_has_not_been_silent_for_as_long_as_its_leader_leads() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_that_was_forgotten_while_it_was_cut_off_ends_and_joins_when_it_is_started_again() {
-    let (mut cluster, brief) = soon_forgotten().await;
-    let noted = Noted::default();
+    let (mut cluster, brief) = with_short_learner_timeout().await;
+    let noted = FatalRecorder::default();
     cluster.grow_with(|config| EngineConfig { fatal: noted.hook(), ..brief(config) }).await;
     let (away, config) = (cluster.servers.remove(3), cluster.configs.remove(3));
     wait_for("it to be a member", || async { away.status().has_quorum.then_some(()) }).await;

@@ -12,7 +12,7 @@ use tenure_store_embedded::{Notifier, TcpTransport};
 
 use crate::support::{self, Cluster, done, gated::Gated};
 
-const LONG: Duration = Duration::from_secs(3);
+const MEASUREMENT_PERIOD: Duration = Duration::from_secs(3);
 
 /// Returns the CPU time that this process has used so far, in seconds.
 fn processor_time() -> f64 {
@@ -26,7 +26,7 @@ async fn commits_per_second(store: &Arc<dyn Store>, writers: usize) -> (f64, Dur
     let start = Instant::now();
     let write = |writer: usize| async move {
         let mut times = Vec::new();
-        while start.elapsed() < LONG {
+        while start.elapsed() < MEASUREMENT_PERIOD {
             let sent = Instant::now();
             done(store.commit(Txn::new().put(format!("k/{writer}"), vec![7; 200])).await);
             times.push(sent.elapsed());
@@ -49,8 +49,8 @@ async fn measure() {
             println!("{servers} servers, {writers:3} writers: {rate:8.0} commits/s, median {median:?}");
         }
         let before = processor_time();
-        tokio::time::sleep(LONG).await;
-        let busy = (processor_time() - before) / LONG.as_secs_f64() * 100.0;
+        tokio::time::sleep(MEASUREMENT_PERIOD).await;
+        let busy = (processor_time() - before) / MEASUREMENT_PERIOD.as_secs_f64() * 100.0;
         println!("{servers} servers at rest in one process: {busy:.1} % of one core");
         cluster.shutdown().await;
     }
@@ -81,15 +81,15 @@ async fn measure_word_that_there_is_more() {
     let gated = Gated::default();
     let (addr, _gate) = gated.open().await;
     let notifier = Notifier::new(Arc::new(TcpTransport));
-    notifier.keep([addr].into());
-    gated.hear(1).await;
+    notifier.set_servers([addr].into());
+    gated.wait_for_notifications(1).await;
     let mut times = Vec::new();
     for count in 2..1_000 {
         tokio::time::sleep(Duration::from_millis(1)).await;
-        let told = Instant::now();
-        notifier.tell();
-        gated.hear(count).await;
-        times.push(told.elapsed());
+        let sent_at = Instant::now();
+        notifier.notify();
+        gated.wait_for_notifications(count).await;
+        times.push(sent_at.elapsed());
     }
     times.sort();
     println!("notification latency between servers: median {:?}, p99 {:?}", times[500], times[990]);

@@ -9,14 +9,14 @@ use tenure_store::memory::Memory;
 use tenure_store_embedded::{AppInbox, Gate, OpenGate, TcpTransport, Transport};
 use tokio::sync::watch;
 
-use super::{PATIENCE, free_addr};
+use super::{WAIT_TIMEOUT, free_addr};
 
 /// The state that the test gates share.
 pub(crate) struct Gated {
     pub(crate) memory: Memory,
     pub(crate) cluster: watch::Sender<u128>,
     /// Total number of new-data notifications that the gates have received.
-    heard: watch::Sender<usize>,
+    notifications: watch::Sender<usize>,
     names: Arc<Mutex<BTreeMap<String, String>>>,
 }
 
@@ -25,7 +25,7 @@ impl Default for Gated {
         Gated {
             memory: Memory::new(),
             cluster: watch::Sender::new(7),
-            heard: watch::Sender::default(),
+            notifications: watch::Sender::default(),
             names: Arc::default(),
         }
     }
@@ -40,14 +40,14 @@ impl Gated {
     }
 
     pub(crate) async fn open_at(&self, addr: &str) -> OpenGate {
-        let (names, heard) = (Arc::clone(&self.names), self.heard.clone());
+        let (names, notifications) = (Arc::clone(&self.names), self.notifications.clone());
         self.names(|names| names.insert(addr.to_owned(), format!("server at {addr}")));
         let gate = Gate {
             store: Arc::new(self.memory.clone()),
             cluster: self.cluster.subscribe(),
             servers: Box::new(move || names.lock().unwrap_or_else(PoisonError::into_inner).clone()),
             app: AppInbox::new(1).0,
-            more: Box::new(move || heard.send_modify(|heard| *heard += 1)),
+            on_new_data: Box::new(move || notifications.send_modify(|notifications| *notifications += 1)),
         };
         gate.open(TcpTransport.listen(addr).await.expect("the address is free"))
     }
@@ -59,14 +59,15 @@ impl Gated {
     }
 
     /// Waits until the gates have received `count` notifications in total.
-    pub(crate) async fn hear(&self, count: usize) {
-        let mut heard = self.heard.subscribe();
-        let heard = tokio::time::timeout(PATIENCE, heard.wait_for(|heard| *heard >= count)).await;
-        drop(heard.expect("the notification arrives in time"));
+    pub(crate) async fn wait_for_notifications(&self, count: usize) {
+        let mut notifications = self.notifications.subscribe();
+        let notifications =
+            tokio::time::timeout(WAIT_TIMEOUT, notifications.wait_for(|notifications| *notifications >= count)).await;
+        drop(notifications.expect("the notification arrives in time"));
     }
 
-    pub(crate) fn heard(&self) -> usize {
-        *self.heard.borrow()
+    pub(crate) fn notifications(&self) -> usize {
+        *self.notifications.borrow()
     }
 
     fn names<T>(&self, with: impl FnOnce(&mut BTreeMap<String, String>) -> T) -> T {

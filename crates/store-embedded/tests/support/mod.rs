@@ -25,7 +25,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 pub(crate) mod gated;
 
 /// Maximum time that a test waits for an expected event.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
+pub(crate) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Polls `reached` until it returns `Some`. Panics after the timeout.
 #[track_caller]
@@ -35,12 +35,12 @@ pub(crate) fn wait_for<T, F: Future<Output = Option<T>>>(
 ) -> impl Future<Output = T> {
     let what = what.to_owned();
     async move {
-        let until = Instant::now() + PATIENCE;
+        let until = Instant::now() + WAIT_TIMEOUT;
         loop {
             if let Some(found) = reached().await {
                 return found;
             }
-            assert!(Instant::now() < until, "timed out after {PATIENCE:?} waiting for: {what}");
+            assert!(Instant::now() < until, "timed out after {WAIT_TIMEOUT:?} waiting for: {what}");
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
@@ -53,9 +53,9 @@ pub(crate) struct Network(Arc<Mutex<Faults>>);
 #[derive(Debug, Default)]
 struct Faults {
     /// Addresses that can neither send nor receive.
-    islands: HashSet<String>,
+    isolated: HashSet<String>,
     /// Whether to deliver the next commit, but drop its response and break its connection.
-    lose_answer: bool,
+    lose_response: bool,
 }
 
 impl Network {
@@ -64,44 +64,44 @@ impl Network {
     }
 
     /// Returns the transport for a process at the given address.
-    pub(crate) fn at(&self, home: &str) -> Arc<dyn Transport> {
-        Arc::new(Wire { network: self.clone(), home: home.to_owned() })
+    pub(crate) fn at(&self, local_addr: &str) -> Arc<dyn Transport> {
+        Arc::new(Wire { network: self.clone(), local_addr: local_addr.to_owned() })
     }
 
     /// Partitions an address: sent bytes are dropped, nothing arrives, and new connections hang.
     pub(crate) fn isolate(&self, addr: &str) {
-        self.faults(|faults| faults.islands.insert(addr.to_owned()));
+        self.faults(|faults| faults.isolated.insert(addr.to_owned()));
     }
 
     /// Ends all partitions. Connections that were cut stay broken.
     pub(crate) fn heal(&self) {
-        self.faults(|faults| faults.islands.clear());
+        self.faults(|faults| faults.isolated.clear());
     }
 
     /// Drops the response to the next commit.
-    pub(crate) fn lose_next_answer(&self) {
-        self.faults(|faults| faults.lose_answer = true);
+    pub(crate) fn lose_next_response(&self) {
+        self.faults(|faults| faults.lose_response = true);
     }
 
     fn is_cut(&self, one: &str, other: &str) -> bool {
-        self.faults(|faults| faults.islands.contains(one) || faults.islands.contains(other))
+        self.faults(|faults| faults.isolated.contains(one) || faults.isolated.contains(other))
     }
 }
 
 #[derive(Debug)]
 struct Wire {
     network: Network,
-    home: String,
+    local_addr: String,
 }
 
 impl Transport for Wire {
     fn connect<'a>(&'a self, addr: &'a str, purpose: LinkPurpose) -> BoxFuture<'a, io::Result<Box<dyn Stream>>> {
         Box::pin(async move {
-            while self.network.is_cut(&self.home, addr) {
+            while self.network.is_cut(&self.local_addr, addr) {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
             let inner = TcpTransport.connect(addr, purpose).await?;
-            let ends = (self.home.clone(), addr.to_owned());
+            let ends = (self.local_addr.clone(), addr.to_owned());
             let network = self.network.clone();
             Ok(Box::new(Cuttable { inner, network, ends, purpose, severed: false, doomed: None }) as Box<dyn Stream>)
         })
@@ -125,7 +125,7 @@ struct Cuttable {
 
 /// Delay before a doomed connection breaks, so that its requests have time to execute. Breaking it at the first
 /// response could lose the commit itself, because other responses may arrive first.
-const DOOM: Duration = Duration::from_secs(1);
+const BREAK_DELAY: Duration = Duration::from_secs(1);
 
 impl Cuttable {
     fn is_severed(&mut self) -> bool {
@@ -177,8 +177,8 @@ impl AsyncWrite for Cuttable {
         if self.is_severed() {
             return Poll::Ready(Ok(bytes.len()));
         }
-        if self.carries_a_commit(bytes) && self.network.faults(|faults| std::mem::take(&mut faults.lose_answer)) {
-            self.doomed = Some(tokio::time::Instant::now() + DOOM);
+        if self.carries_a_commit(bytes) && self.network.faults(|faults| std::mem::take(&mut faults.lose_response)) {
+            self.doomed = Some(tokio::time::Instant::now() + BREAK_DELAY);
         }
         Pin::new(&mut self.inner).poll_write(cx, bytes)
     }
@@ -199,9 +199,9 @@ pub(crate) fn free_addr() -> String {
 
 /// Records fatal errors instead of aborting the process.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Noted(Arc<Mutex<Vec<Fatal>>>, Arc<AtomicBool>);
+pub(crate) struct FatalRecorder(Arc<Mutex<Vec<Fatal>>>, Arc<AtomicBool>);
 
-impl Noted {
+impl FatalRecorder {
     pub(crate) fn hook(&self) -> FatalHook {
         let noted = self.clone();
         FatalHook::new(move |fatal| {

@@ -72,7 +72,7 @@ pub(super) fn definition(table: &str) -> Value {
 }
 
 /// Whether a table description from `DescribeTable` has the journal's key schema.
-pub(super) fn is_ours(table: &Value) -> bool {
+pub(super) fn has_journal_keys(table: &Value) -> bool {
     let ours = definition("");
     let is_known = |wanted: &Value| table["AttributeDefinitions"].as_array().is_some_and(|all| all.contains(wanted));
     table["KeySchema"] == ours["KeySchema"]
@@ -88,8 +88,9 @@ mod tests {
         let text = schema("t1", None);
         let definition = definition("t1");
         for key in definition["KeySchema"].as_array().unwrap() {
-            let told = format!("AttributeName={},KeyType={}", key["AttributeName"], key["KeyType"]).replace('"', "");
-            assert!(text.contains(&told), "{told} is missing in:\n{text}");
+            let argument =
+                format!("AttributeName={},KeyType={}", key["AttributeName"], key["KeyType"]).replace('"', "");
+            assert!(text.contains(&argument), "{argument} is missing in:\n{text}");
         }
         let policy: Value = serde_json::from_str(&text[text.find("\n{").unwrap()..]).unwrap();
         assert_eq!(policy["Statement"][0]["Resource"], "arn:aws:dynamodb:*:*:table/t1");

@@ -20,18 +20,18 @@ use tokio_postgres::{
     error::{Severity, SqlState},
 };
 
-use crate::{backoff::jittered_pause, driver::Failed};
+use crate::{backoff::jittered_backoff, driver::DriverError};
 
 /// Delay after the first failed login. It doubles with each further failure.
-const PAUSE: Duration = Duration::from_millis(125);
+const INITIAL_BACKOFF: Duration = Duration::from_millis(125);
 /// Maximum delay between logins when the login itself fails.
-const REFUSED: Duration = Duration::from_secs(1);
+const MAX_REJECTED_BACKOFF: Duration = Duration::from_secs(1);
 /// Maximum delay between logins when the database accepts the login and then stops responding. It is longer because
 /// each abandoned statement may still be waiting there and occupying a connection slot.
-const SILENT: Duration = Duration::from_secs(4);
+const MAX_UNRESPONSIVE_BACKOFF: Duration = Duration::from_secs(4);
 /// Makes PostgreSQL cancel a statement that is waiting for a lock soon after its client disconnects. Older versions do
 /// not have this setting. Behind a pooler another client may inherit it, which is harmless.
-const CHECK: &str = "SET client_connection_check_interval = '1s'";
+const SET_CONNECTION_CHECK: &str = "SET client_connection_check_interval = '1s'";
 
 /// A logged-in client and the task that drives its connection. Aborting the task closes the connection immediately.
 pub type LoggedIn = (Client, AbortHandle);
@@ -41,7 +41,7 @@ pub type Login = Arc<dyn Fn() -> BoxFuture<'static, Result<LoggedIn, String>> + 
 
 /// A login in progress, or its result. The login continues even if the caller that started it gives up, because the
 /// last host to be tried may be the one that responds.
-type Opening = Shared<BoxFuture<'static, Result<Arc<Open>, String>>>;
+type LoginAttempt = Shared<BoxFuture<'static, Result<Arc<OpenConnection>, String>>>;
 
 /// A connection that is re-established, with backoff, whenever it breaks.
 pub(super) struct Reconnecting(Mutex<Logins>);
@@ -50,16 +50,16 @@ pub(super) struct Reconnecting(Mutex<Logins>);
 struct Logins {
     /// How long the database may send nothing while a request is waiting.
     response_timeout: Duration,
-    last: Option<Opening>,
+    last: Option<LoginAttempt>,
     /// Number of consecutive failed logins.
-    in_vain: u32,
+    failures: u32,
     /// The earliest time for the next login.
     next: Option<Instant>,
 }
 
-pub(super) struct Open {
+pub(super) struct OpenConnection {
     client: Client,
-    bytes: AbortHandle,
+    io_task: AbortHandle,
     response_timeout: Duration,
     progress: Mutex<Progress>,
 }
@@ -67,9 +67,9 @@ pub(super) struct Open {
 /// Tracks when a connection last responded.
 struct Progress {
     /// Whether the connection has ever responded.
-    answered: bool,
+    has_responded: bool,
     /// Whether a request has been sent since the last response.
-    owed: bool,
+    awaits_response: bool,
     /// The time of the last response, or of the first request after it.
     since: Instant,
 }
@@ -80,28 +80,28 @@ impl Reconnecting {
     }
 
     /// Returns a connection that is believed to be healthy, logging in again if necessary.
-    pub(super) async fn session(&self, login: &Login) -> Result<Arc<Open>, String> {
+    pub(super) async fn session(&self, login: &Login) -> Result<Arc<OpenConnection>, String> {
         let opening = self.0.lock().unwrap_or_else(PoisonError::into_inner).opening(login)?;
         opening.await
     }
 }
 
 impl Logins {
-    fn opening(&mut self, login: &Login) -> Result<Opening, String> {
-        let (why, most) = match self.last.as_ref().map(|last| (last, last.peek())) {
+    fn opening(&mut self, login: &Login) -> Result<LoginAttempt, String> {
+        let (why, max_backoff) = match self.last.as_ref().map(|last| (last, last.peek())) {
             Some((last, None)) => return Ok(last.clone()),
             Some((last, Some(Ok(open)))) if open.is_good() => return Ok(last.clone()),
-            Some((_, Some(Ok(open)))) if !open.progress().answered => (open.timed_out(), SILENT),
-            Some((_, Some(Err(why)))) => (why.clone(), REFUSED),
+            Some((_, Some(Ok(open)))) if !open.progress().has_responded => (open.timed_out(), MAX_UNRESPONSIVE_BACKOFF),
+            Some((_, Some(Err(why)))) => (why.clone(), MAX_REJECTED_BACKOFF),
             Some((_, Some(Ok(_)))) | None => {
-                self.in_vain = 0;
+                self.failures = 0;
                 (String::new(), Duration::ZERO)
             }
         };
         let now = Instant::now();
         let next = *self.next.get_or_insert_with(|| {
-            let pause = jittered_pause(PAUSE, most, self.in_vain);
-            self.in_vain += 1;
+            let pause = jittered_backoff(INITIAL_BACKOFF, max_backoff, self.failures);
+            self.failures += 1;
             now + pause
         });
         if now < next {
@@ -110,8 +110,8 @@ impl Logins {
         self.next = None;
         let (login, response_timeout) = (login(), self.response_timeout);
         let opening = async move {
-            let open = Open::new(login.await?, response_timeout);
-            drop(timeout(response_timeout, open.run(CHECK)).await);
+            let open = OpenConnection::new(login.await?, response_timeout);
+            drop(timeout(response_timeout, open.run(SET_CONNECTION_CHECK)).await);
             Ok(open)
         };
         let opening = opening.boxed().shared();
@@ -120,10 +120,10 @@ impl Logins {
     }
 }
 
-impl Open {
-    fn new((client, bytes): LoggedIn, response_timeout: Duration) -> Arc<Open> {
-        let progress = Mutex::new(Progress { answered: false, owed: false, since: Instant::now() });
-        Arc::new(Open { client, bytes, response_timeout, progress })
+impl OpenConnection {
+    fn new((client, io_task): LoggedIn, response_timeout: Duration) -> Arc<OpenConnection> {
+        let progress = Mutex::new(Progress { has_responded: false, awaits_response: false, since: Instant::now() });
+        Arc::new(OpenConnection { client, io_task, response_timeout, progress })
     }
 
     fn progress(&self) -> MutexGuard<'_, Progress> {
@@ -132,7 +132,7 @@ impl Open {
 
     fn is_good(&self) -> bool {
         let progress = self.progress();
-        let is_overdue = progress.owed && progress.since.elapsed() >= self.response_timeout;
+        let is_overdue = progress.awaits_response && progress.since.elapsed() >= self.response_timeout;
         !self.client.is_closed() && !is_overdue
     }
 
@@ -143,27 +143,27 @@ impl Open {
 
     /// Sends a request and waits for its response. If the connection is silent for too long, it is closed, whichever
     /// request it is stuck on, because all later requests would queue behind that one.
-    pub(super) async fn answer<'a, T, F: Future<Output = Result<T, Error>>>(
+    pub(super) async fn response<'a, T, F: Future<Output = Result<T, Error>>>(
         &'a self,
-        ask: impl FnOnce(&'a Client) -> F,
-    ) -> Result<T, Failed> {
+        send: impl FnOnce(&'a Client) -> F,
+    ) -> Result<T, DriverError> {
         {
             let progress = &mut *self.progress();
-            if !progress.owed {
-                (progress.owed, progress.since) = (true, Instant::now());
+            if !progress.awaits_response {
+                (progress.awaits_response, progress.since) = (true, Instant::now());
             }
         }
-        let mut call = pin!(ask(&self.client));
+        let mut call = pin!(send(&self.client));
         loop {
             let overdue = self.progress().since + self.response_timeout;
-            if let Ok(answer) = timeout_at(overdue, &mut call).await {
-                *self.progress() = Progress { answered: true, owed: false, since: Instant::now() };
-                return answer.map_err(|error| self.failed(&error));
+            if let Ok(response) = timeout_at(overdue, &mut call).await {
+                *self.progress() = Progress { has_responded: true, awaits_response: false, since: Instant::now() };
+                return response.map_err(|error| self.failed(&error));
             }
             // Other requests may have received responses in the meantime, which extends the deadline.
             if self.progress().since + self.response_timeout <= Instant::now() {
-                self.bytes.abort();
-                return Err(Failed::NoAnswer(self.timed_out()));
+                self.io_task.abort();
+                return Err(DriverError::NoResponse(self.timed_out()));
             }
         }
     }
@@ -174,25 +174,29 @@ impl Open {
 
     /// Classifies an error. A statement that the server rejected had no effect. After any other error the outcome is
     /// unknown.
-    fn failed(&self, error: &Error) -> Failed {
+    fn failed(&self, error: &Error) -> DriverError {
         if error.code() == Some(&SqlState::READ_ONLY_SQL_TRANSACTION) {
             // Another server has become the primary. Close the connection, because only a new login can find that
             // server.
-            self.bytes.abort();
+            self.io_task.abort();
         }
         let refused = error.as_db_error().is_some_and(|error| error.parsed_severity() == Some(Severity::Error));
-        if refused { Failed::NotSent(told(error)) } else { Failed::NoAnswer(told(error)) }
+        if refused {
+            DriverError::NotSent(describe_error(error))
+        } else {
+            DriverError::NoResponse(describe_error(error))
+        }
     }
 }
 
-impl Drop for Open {
+impl Drop for OpenConnection {
     fn drop(&mut self) {
-        self.bytes.abort();
+        self.io_task.abort();
     }
 }
 
 /// Formats a PostgreSQL error for the user, with its SQLSTATE code or its cause.
-pub(super) fn told(error: &Error) -> String {
+pub(super) fn describe_error(error: &Error) -> String {
     match error.as_db_error() {
         Some(error) => format!("{} ({})", error.message(), error.code().code()),
         None => {
@@ -209,7 +213,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_database_that_refuses_logins_is_not_overrun_by_them() {
-        let (logins, line) = (Arc::new(AtomicU32::new(0)), Reconnecting::new(Duration::from_millis(800)));
+        let (logins, connection) = (Arc::new(AtomicU32::new(0)), Reconnecting::new(Duration::from_millis(800)));
         let counted = Arc::clone(&logins);
         let login: Login = Arc::new(move || {
             counted.fetch_add(1, Ordering::Relaxed);
@@ -217,7 +221,7 @@ mod tests {
         });
         let begin = Instant::now();
         while begin.elapsed() < Duration::from_secs(10) {
-            let refused = line.session(&login).await.err();
+            let refused = connection.session(&login).await.err();
             assert_eq!(refused.as_deref(), Some("too many clients (53300)"));
             tokio::time::sleep(Duration::from_millis(20)).await;
         }

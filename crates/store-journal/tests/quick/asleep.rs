@@ -5,11 +5,11 @@ use std::{sync::Arc, time::Duration};
 use tenure_store::{Committed, Store, Txn};
 use tenure_store_journal::{Journal, Settings, driver::Driver, table::SharedTable};
 
-use crate::support::{Way, keys, put, settings};
+use crate::support::{DatabaseLink, keys, put, settings};
 
 /// Returns settings for a server that reads the log only when it gets a request, as if it were stalled in between.
 fn asleep(name: &str) -> Settings {
-    Settings { look: Duration::from_secs(3600), snapshot_every: 20, ..settings(name) }
+    Settings { poll_interval: Duration::from_secs(3600), entries_per_snapshot: 20, ..settings(name) }
 }
 
 #[tokio::test(start_paused = true)]
@@ -34,11 +34,11 @@ async fn a_server_that_slept_through_two_snapshots_writes_where_others_read() {
 #[tokio::test(start_paused = true)]
 async fn a_commit_without_an_answer_that_others_have_trimmed_is_not_made_again() {
     let table = SharedTable::default();
-    let way = Way::to(Arc::new(table.clone()));
-    let patient = Settings { patience: Duration::from_secs(5), ..asleep("patient") };
+    let way = DatabaseLink::to(Arc::new(table.clone()));
+    let patient = Settings { request_timeout: Duration::from_secs(5), ..asleep("patient") };
     let patient = Journal::open(Arc::clone(&way) as Arc<dyn Driver>, patient).await.expect("a store");
     let awake = Journal::open(Arc::new(table), asleep("awake")).await.expect("a store");
-    way.lose_next_answer();
+    way.lose_next_response();
     let others = async {
         tokio::time::sleep(Duration::from_millis(10)).await;
         for n in 0..100 {

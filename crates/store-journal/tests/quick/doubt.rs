@@ -12,7 +12,7 @@ use futures_util::future::{BoxFuture, join_all};
 use tenure_store::{Committed, Guard, Store, Txn};
 use tenure_store_journal::{
     Journal, Settings,
-    driver::{Driver, Failed, If, JournalRow, Page, Space},
+    driver::{Driver, DriverError, If, JournalRow, Page, Space},
     table::{MemoryTable, SharedTable},
 };
 use tokio::time::sleep;
@@ -20,32 +20,32 @@ use tokio::time::sleep;
 use crate::support::settings;
 
 /// An unreliable link to the database. Any request may be lost, delayed or duplicated, and any response may be lost.
-struct BadWay {
+struct UnreliableLink {
     to: SharedTable,
-    dice: Mutex<u64>,
+    rng: Mutex<u64>,
     /// The percentage of requests affected by each kind of fault.
-    share: u64,
-    well: Arc<AtomicBool>,
+    fault_percent: u64,
+    is_healthy: Arc<AtomicBool>,
 }
 
-impl BadWay {
-    fn roll(&self, below: u64) -> u64 {
-        let mut dice = self.dice.lock().unwrap();
+impl UnreliableLink {
+    fn random_below(&self, below: u64) -> u64 {
+        let mut rng = self.rng.lock().unwrap();
         // This is the `SplitMix` generator by Steele et al.
-        *dice = dice.wrapping_add(0x9e37_79b9_7f4a_7c15);
-        let mixed = (*dice ^ (*dice >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        *rng = rng.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mixed = (*rng ^ (*rng >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         (mixed ^ (mixed >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb) % below
     }
 
     fn call<T: Send + 'static>(
         &self,
         verb: impl Fn(&mut MemoryTable) -> T + Send + 'static,
-    ) -> BoxFuture<'_, Result<T, Failed>> {
+    ) -> BoxFuture<'_, Result<T, DriverError>> {
         Box::pin(async move {
-            sleep(Duration::from_micros(self.roll(3_000))).await;
-            let fate = if self.well.load(Relaxed) { 100 } else { self.roll(100) / self.share };
-            let late = Duration::from_millis(self.roll(200));
-            let (to, lost) = (self.to.clone(), Err(Failed::NoAnswer("lost".to_owned())));
+            sleep(Duration::from_micros(self.random_below(3_000))).await;
+            let fate = if self.is_healthy.load(Relaxed) { 100 } else { self.random_below(100) / self.fault_percent };
+            let late = Duration::from_millis(self.random_below(200));
+            let (to, lost) = (self.to.clone(), Err(DriverError::NoResponse("lost".to_owned())));
             match fate {
                 0 => lost,
                 1 => {
@@ -60,12 +60,12 @@ impl BadWay {
                     lost
                 }
                 3 => {
-                    let answer = verb(&mut self.to.rows());
+                    let response = verb(&mut self.to.rows());
                     tokio::spawn(async move {
                         sleep(late).await;
                         drop(verb(&mut to.rows()));
                     });
-                    Ok(answer)
+                    Ok(response)
                 }
                 _ => Ok(verb(&mut self.to.rows())),
             }
@@ -73,20 +73,20 @@ impl BadWay {
     }
 }
 
-impl Driver for BadWay {
-    fn read(&self, space: Space, from: u64) -> BoxFuture<'_, Result<Page, Failed>> {
+impl Driver for UnreliableLink {
+    fn read(&self, space: Space, from: u64) -> BoxFuture<'_, Result<Page, DriverError>> {
         self.call(move |table| table.read(space, from))
     }
 
-    fn put(&self, space: Space, row: JournalRow, condition: If) -> BoxFuture<'_, Result<bool, Failed>> {
+    fn put(&self, space: Space, row: JournalRow, condition: If) -> BoxFuture<'_, Result<bool, DriverError>> {
         self.call(move |table| table.put(space, row.clone(), condition))
     }
 
-    fn remove(&self, space: Space, at: u64, tag: u64) -> BoxFuture<'_, Result<bool, Failed>> {
+    fn remove(&self, space: Space, at: u64, tag: u64) -> BoxFuture<'_, Result<bool, DriverError>> {
         self.call(move |table| table.remove(space, at, tag))
     }
 
-    fn trim(&self, space: Space, below: u64) -> BoxFuture<'_, Result<(), Failed>> {
+    fn trim(&self, space: Space, below: u64) -> BoxFuture<'_, Result<(), DriverError>> {
         self.call(move |table| table.trim(space, below))
     }
 }
@@ -94,17 +94,18 @@ impl Driver for BadWay {
 /// Lets six writers on three servers increment one counter. Returns the final count, the number of acknowledged commits
 /// and the number of commits with an unknown outcome.
 async fn count(seed: u64) -> (u64, u64, u64) {
-    let (table, well) = (SharedTable::default(), Arc::new(AtomicBool::new(true)));
+    let (table, is_healthy) = (SharedTable::default(), Arc::new(AtomicBool::new(true)));
     // For odd seeds, use a timeout so short that some commits end with an unknown outcome.
-    let patience = Duration::from_millis(if seed.is_multiple_of(2) { 2_000 } else { 30 });
-    let settings = |name: &str| Settings { patience, snapshot_every: 50, ..settings(name) };
+    let request_timeout = Duration::from_millis(if seed.is_multiple_of(2) { 2_000 } else { 30 });
+    let settings = |name: &str| Settings { request_timeout, entries_per_snapshot: 50, ..settings(name) };
     let mut servers = Vec::new();
     for (n, name) in ["one", "two", "three"].into_iter().enumerate() {
-        let dice = Mutex::new(seed * 10 + n as u64);
-        let way = BadWay { to: table.clone(), dice, share: 3 + seed % 8, well: Arc::clone(&well) };
-        servers.push(Journal::open(Arc::new(way), settings(name)).await.expect("a store"));
+        let rng = Mutex::new(seed * 10 + n as u64);
+        let link =
+            UnreliableLink { to: table.clone(), rng, fault_percent: 3 + seed % 8, is_healthy: Arc::clone(&is_healthy) };
+        servers.push(Journal::open(Arc::new(link), settings(name)).await.expect("a store"));
     }
-    well.store(false, Relaxed);
+    is_healthy.store(false, Relaxed);
     let (done, unknown) = (AtomicU64::new(0), AtomicU64::new(0));
     join_all((0..6).map(|writer| {
         let (store, done, unknown) = (&servers[writer % 3], &done, &unknown);
@@ -127,7 +128,7 @@ async fn count(seed: u64) -> (u64, u64, u64) {
         }
     }))
     .await;
-    well.store(true, Relaxed);
+    is_healthy.store(true, Relaxed);
     // Let the delayed requests arrive.
     sleep(Duration::from_secs(1)).await;
     let fresh = Journal::open(Arc::new(table), settings("fresh")).await.expect("a store");

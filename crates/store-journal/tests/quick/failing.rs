@@ -9,7 +9,7 @@ use futures_util::future::BoxFuture;
 use tenure_store::{Committed, Renewal, Store, TimeoutScale, Txn};
 use tenure_store_journal::{
     Journal,
-    driver::{Driver, Failed, If, JournalRow, Page, Space},
+    driver::{Driver, DriverError, If, JournalRow, Page, Space},
     table::{MemoryTable, SharedTable},
 };
 use tokio::time::{Instant, sleep};
@@ -37,14 +37,14 @@ impl Faulty {
         self.faults.lock().unwrap()
     }
 
-    async fn receive(&self, is_append: bool) -> Result<(), Failed> {
+    async fn receive(&self, is_append: bool) -> Result<(), DriverError> {
         let (delay, is_rejected) = {
             let faults = &mut *self.faults();
             faults.requests += 1;
             (faults.delay, faults.reject_all || (faults.reject_appends && is_append))
         };
         sleep(delay).await;
-        if is_rejected { Err(Failed::NotSent("access denied".to_owned())) } else { Ok(()) }
+        if is_rejected { Err(DriverError::NotSent("access denied".to_owned())) } else { Ok(()) }
     }
 
     async fn requests_in_ten_seconds(&self) -> usize {
@@ -55,7 +55,7 @@ impl Faulty {
 }
 
 impl Driver for Faulty {
-    fn read(&self, space: Space, from: u64) -> BoxFuture<'_, Result<Page, Failed>> {
+    fn read(&self, space: Space, from: u64) -> BoxFuture<'_, Result<Page, DriverError>> {
         Box::pin(async move {
             self.receive(false).await?;
             let stale = self.faults().stale.take_if(|_| space == Space::Log);
@@ -63,21 +63,21 @@ impl Driver for Faulty {
         })
     }
 
-    fn put(&self, space: Space, row: JournalRow, condition: If) -> BoxFuture<'_, Result<bool, Failed>> {
+    fn put(&self, space: Space, row: JournalRow, condition: If) -> BoxFuture<'_, Result<bool, DriverError>> {
         Box::pin(async move {
             self.receive(space == Space::Log).await?;
             self.table.put(space, row, condition).await
         })
     }
 
-    fn remove(&self, space: Space, at: u64, tag: u64) -> BoxFuture<'_, Result<bool, Failed>> {
+    fn remove(&self, space: Space, at: u64, tag: u64) -> BoxFuture<'_, Result<bool, DriverError>> {
         Box::pin(async move {
             self.receive(false).await?;
             self.table.remove(space, at, tag).await
         })
     }
 
-    fn trim(&self, space: Space, below: u64) -> BoxFuture<'_, Result<(), Failed>> {
+    fn trim(&self, space: Space, below: u64) -> BoxFuture<'_, Result<(), DriverError>> {
         self.table.trim(space, below)
     }
 }
@@ -98,11 +98,11 @@ async fn the_request_rate_during_an_outage_does_not_depend_on_the_callers() {
     sleep(Duration::from_secs(3)).await;
     let requests = database.requests_in_ten_seconds().await;
     assert!((15..=41).contains(&requests), "{requests} requests in ten seconds");
-    assert_eq!(journal.pulse().error.as_deref(), Some("access denied"));
+    assert_eq!(journal.database_health().error.as_deref(), Some("access denied"));
 
     database.faults().reject_all = false;
     sleep(Duration::from_millis(600)).await;
-    assert_eq!(journal.pulse().error, None);
+    assert_eq!(journal.database_health().error, None);
     put(&journal, "again", b"1").await;
 }
 
@@ -116,7 +116,7 @@ async fn a_rejected_commit_reports_the_rejection_while_reads_go_on() {
         assert!(matches!(&committed, Committed::Unavailable(error) if error.why == "access denied"), "{committed}");
         assert_eq!(keys(&journal, "").await, [""; 0]);
     }
-    assert_eq!(journal.pulse().error.as_deref(), Some("access denied"));
+    assert_eq!(journal.database_health().error.as_deref(), Some("access denied"));
 }
 
 #[tokio::test(start_paused = true)]

@@ -10,12 +10,12 @@ use futures_util::future::{BoxFuture, ready};
 use tenure_store::{Change, Committed, Renewal, Store, Txn};
 use tenure_store_journal::{
     Journal, Recovery, Settings,
-    driver::{Driver, Failed, If, JournalRow, Page, Space},
+    driver::{Driver, DriverError, If, JournalRow, Page, Space},
     table::{MemoryTable, SharedTable},
 };
 use tokio::time::{Instant, sleep};
 
-use crate::support::{Way, keys, open, put, settings};
+use crate::support::{DatabaseLink, keys, open, put, settings};
 
 #[tokio::test(start_paused = true)]
 async fn nobody_is_served_until_nobody_counts_on_what_is_forgotten() {
@@ -65,14 +65,14 @@ async fn the_state_before_a_loss_is_returned_once_after_the_journal_reopens() {
     *table.rows() = MemoryTable::default();
     assert!(one.read(vec![]).await.is_err());
     assert_eq!(one.take_lost(), None, "the journal has not reopened yet");
-    silence_of(&one).await;
+    time_until_served(&one).await;
     let lost = one.take_lost().expect("the state before the loss");
     assert_eq!(lost.entries.iter().map(|entry| entry.key.to_string()).collect::<Vec<_>>(), ["kept", "lost"]);
     assert_eq!(one.take_lost(), None);
 }
 
 /// Returns how long it takes until the server serves reads again.
-async fn silence_of(server: &Journal) -> Duration {
+async fn time_until_served(server: &Journal) -> Duration {
     let start = Instant::now();
     while server.read(vec![]).await.is_err() {
         sleep(Duration::from_millis(10)).await;
@@ -88,7 +88,7 @@ async fn the_silence_outlasts_a_lease_that_is_longer_than_this_servers() {
     let backup = table.rows().clone();
     put(&one, "lost", b"1").await;
     *table.rows() = backup;
-    assert!(silence_of(&one).await >= Duration::from_secs(30));
+    assert!(time_until_served(&one).await >= Duration::from_secs(30));
 }
 
 #[tokio::test(start_paused = true)]
@@ -101,7 +101,7 @@ async fn a_loss_within_the_silence_has_a_whole_one_of_its_own() {
     assert!(one.read(vec![]).await.is_err());
     sleep(Duration::from_millis(800)).await;
     *table.rows() = backup;
-    assert!(silence_of(&one).await >= Duration::from_secs(1));
+    assert!(time_until_served(&one).await >= Duration::from_secs(1));
 }
 
 #[tokio::test(start_paused = true)]
@@ -137,9 +137,9 @@ async fn of_two_losses_nothing_is_given_out_twice() {
 #[tokio::test(start_paused = true)]
 async fn the_silence_counts_only_while_the_journal_is_seen() {
     let table = SharedTable::default();
-    let way = Way::to(Arc::new(table.clone()));
+    let driver = DatabaseLink::to(Arc::new(table.clone()));
     let one = open(Arc::new(table.clone()), "one").await;
-    let two = open(Arc::clone(&way) as Arc<dyn Driver>, "two").await;
+    let two = open(Arc::clone(&driver) as Arc<dyn Driver>, "two").await;
     let backup = table.rows().clone();
     put(&one, "lost", b"1").await;
     *table.rows() = backup;
@@ -149,7 +149,7 @@ async fn the_silence_counts_only_while_the_journal_is_seen() {
     }
     // While server two is cut off, it cannot see whether another server has resumed and served clients.
     drop(one);
-    way.cut(Duration::from_secs(5));
+    driver.cut(Duration::from_secs(5));
     sleep(Duration::from_secs(5)).await;
     let start = Instant::now();
     while two.read(vec![]).await.is_err() {
@@ -161,7 +161,7 @@ async fn the_silence_counts_only_while_the_journal_is_seen() {
 #[tokio::test(start_paused = true)]
 async fn a_snapshot_that_comes_after_its_log_is_forgotten_is_not_believed() {
     let table = SharedTable::default();
-    let often = |name: &str| Settings { snapshot_every: 20, ..settings(name) };
+    let often = |name: &str| Settings { entries_per_snapshot: 20, ..settings(name) };
     let one = Journal::open(Arc::new(table.clone()), often("one")).await.expect("a store");
     put(&one, "kept", b"1").await;
     let backup = table.rows().clone();
@@ -187,22 +187,22 @@ struct Lagging {
 }
 
 impl Driver for Lagging {
-    fn read(&self, space: Space, from: u64) -> BoxFuture<'_, Result<Page, Failed>> {
+    fn read(&self, space: Space, from: u64) -> BoxFuture<'_, Result<Page, DriverError>> {
         match self.then.lock().unwrap().take() {
             Some(then) => Box::pin(ready(Ok(then.read(space, from)))),
             None => self.now.read(space, from),
         }
     }
 
-    fn put(&self, space: Space, row: JournalRow, condition: If) -> BoxFuture<'_, Result<bool, Failed>> {
+    fn put(&self, space: Space, row: JournalRow, condition: If) -> BoxFuture<'_, Result<bool, DriverError>> {
         self.now.put(space, row, condition)
     }
 
-    fn remove(&self, space: Space, at: u64, tag: u64) -> BoxFuture<'_, Result<bool, Failed>> {
+    fn remove(&self, space: Space, at: u64, tag: u64) -> BoxFuture<'_, Result<bool, DriverError>> {
         self.now.remove(space, at, tag)
     }
 
-    fn trim(&self, space: Space, below: u64) -> BoxFuture<'_, Result<(), Failed>> {
+    fn trim(&self, space: Space, below: u64) -> BoxFuture<'_, Result<(), DriverError>> {
         self.now.trim(space, below)
     }
 }
@@ -211,15 +211,16 @@ impl Driver for Lagging {
 async fn what_a_replica_lacks_and_a_newer_snapshot_has_is_not_lost() {
     // With 10 further commits the missing entry is still in the log. With 100 it is only in a snapshot.
     for others in [10, 100] {
-        lacks_and_reads(others).await;
+        check_lagging_read(others).await;
     }
 }
 
-async fn lacks_and_reads(others: u8) {
+async fn check_lagging_read(others: u8) {
     let table = SharedTable::default();
-    let way = Arc::new(Lagging { now: table.clone(), then: Mutex::default() });
-    let settings = |name: &str| Settings { look: Duration::from_secs(3600), snapshot_every: 20, ..settings(name) };
-    let one = Journal::open(Arc::clone(&way) as Arc<dyn Driver>, settings("one")).await.expect("a store");
+    let driver = Arc::new(Lagging { now: table.clone(), then: Mutex::default() });
+    let settings =
+        |name: &str| Settings { poll_interval: Duration::from_secs(3600), entries_per_snapshot: 20, ..settings(name) };
+    let one = Journal::open(Arc::clone(&driver) as Arc<dyn Driver>, settings("one")).await.expect("a store");
     for n in 0..15 {
         put(&one, "k", &[n]).await;
     }
@@ -231,21 +232,21 @@ async fn lacks_and_reads(others: u8) {
         tokio::task::yield_now().await;
     }
     assert!(!table.rows().read(Space::Snapshot, 0).rows.is_empty(), "there is no snapshot yet");
-    *way.then.lock().unwrap() = Some(then);
+    *driver.then.lock().unwrap() = Some(then);
     let before = two.read(vec![]).await.expect("a read").at;
     assert_eq!(one.read(vec![]).await.map(|read| read.at), Ok(before));
     assert_eq!(one.position(), two.position());
 }
 
 /// A driver that applies writes immediately but delays the response until other servers have polled.
-struct Late(SharedTable);
+struct DelayedResponses(SharedTable);
 
-impl Driver for Late {
-    fn read(&self, space: Space, from: u64) -> BoxFuture<'_, Result<Page, Failed>> {
+impl Driver for DelayedResponses {
+    fn read(&self, space: Space, from: u64) -> BoxFuture<'_, Result<Page, DriverError>> {
         self.0.read(space, from)
     }
 
-    fn put(&self, space: Space, row: JournalRow, condition: If) -> BoxFuture<'_, Result<bool, Failed>> {
+    fn put(&self, space: Space, row: JournalRow, condition: If) -> BoxFuture<'_, Result<bool, DriverError>> {
         Box::pin(async move {
             let done = self.0.put(space, row, condition).await;
             sleep(Duration::from_millis(150)).await;
@@ -253,11 +254,11 @@ impl Driver for Late {
         })
     }
 
-    fn remove(&self, space: Space, at: u64, tag: u64) -> BoxFuture<'_, Result<bool, Failed>> {
+    fn remove(&self, space: Space, at: u64, tag: u64) -> BoxFuture<'_, Result<bool, DriverError>> {
         self.0.remove(space, at, tag)
     }
 
-    fn trim(&self, space: Space, below: u64) -> BoxFuture<'_, Result<(), Failed>> {
+    fn trim(&self, space: Space, below: u64) -> BoxFuture<'_, Result<(), DriverError>> {
         self.0.trim(space, below)
     }
 }
@@ -272,7 +273,7 @@ async fn nobody_writes_between_the_large_commits_of_who_makes_the_loss_good() {
     let open = async |name| {
         let known = settings(name);
         let recovery = Recovery { begin: |_, _| Ok((0..5).map(large).collect()), ..known.recovery };
-        let opened = Journal::open(Arc::new(Late(table.clone())), Settings { recovery, ..known }).await;
+        let opened = Journal::open(Arc::new(DelayedResponses(table.clone())), Settings { recovery, ..known }).await;
         opened.expect("a store")
     };
     let (one, two) = (open("one").await, open("two").await);

@@ -23,7 +23,7 @@ fn file(format: u8) -> PathBuf {
 }
 
 /// Encodes a row's body as hex. Long runs of one byte are abbreviated, as in `ff*1000`.
-fn written(body: &[u8]) -> String {
+fn encode_body(body: &[u8]) -> String {
     let runs = body.chunk_by(|one, next| one == next);
     runs.fold(String::new(), |mut text, run| {
         match run.len() {
@@ -57,9 +57,9 @@ fn recorded(format: u8) -> (SharedTable, (u64, u64)) {
 }
 
 /// Builds a table that contains an example of everything a journal can hold.
-async fn lived() -> SharedTable {
+async fn sample_table() -> SharedTable {
     let table = SharedTable::default();
-    let often = Settings { snapshot_every: 16, ..settings("one") };
+    let often = Settings { entries_per_snapshot: 16, ..settings("one") };
     let one = Journal::open(Arc::new(table.clone()), often).await.expect("a store");
     for n in 0..40 {
         put(&one, &format!("k{}", n % 7), &[n]).await;
@@ -83,12 +83,12 @@ async fn lived() -> SharedTable {
 #[tokio::test(start_paused = true)]
 async fn each_recorded_journal_gives_its_state() {
     if std::env::var_os("RECORD").is_some() {
-        let table = lived().await;
+        let table = sample_table().await;
         let (next, digest) = open(Arc::new(table.clone()), "reader").await.position();
         let mut text = format!("{next} {digest}\n");
         for space in SPACES {
             for row in table.rows().read(space, 0).rows {
-                writeln!(text, "{} {} {} | {}", space as u8, row.at, row.tag, written(&row.body))
+                writeln!(text, "{} {} {} | {}", space as u8, row.at, row.tag, encode_body(&row.body))
                     .expect("writing to a String cannot fail");
             }
         }
@@ -106,14 +106,14 @@ async fn each_recorded_journal_gives_its_state() {
 #[tokio::test(start_paused = true)]
 async fn whoever_cannot_read_a_newer_format_says_so_and_ends() {
     let table = SharedTable::default();
-    let (told, mut ended) = tokio::sync::mpsc::unbounded_channel();
-    let hooks = Hooks { unreadable: Arc::new(move |why| drop(told.send(why.to_string()))), ..Hooks::default() };
+    let (error_tx, mut error_rx) = tokio::sync::mpsc::unbounded_channel();
+    let hooks = Hooks { unreadable: Arc::new(move |why| drop(error_tx.send(why.to_string()))), ..Hooks::default() };
     let one = Journal::open(Arc::new(table.clone()), Settings { hooks, ..settings("one") }).await.expect("a store");
     let last = table.rows().read(Space::Log, 0).rows.pop().expect("an entry");
     let newer = JournalRow { at: last.at + 1, tag: 9, body: vec![99, 0] };
     assert!(table.rows().put(Space::Log, newer, If::After(last.tag)));
 
-    let why = ended.recv().await.expect("the hook is called");
+    let why = error_rx.recv().await.expect("the hook is called");
     assert!(why.contains("format 99") && why.contains("newer release"), "{why}");
     assert!(one.read(vec![]).await.is_err());
     let refused = Journal::open(Arc::new(table), settings("two")).await.err().expect("no store");

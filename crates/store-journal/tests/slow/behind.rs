@@ -11,7 +11,7 @@ use tokio_postgres::NoTls;
 
 use crate::database::{connect, server};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn row(at: u64) -> JournalRow {
     JournalRow { at, tag: at + 100, body: vec![1] }
@@ -30,18 +30,18 @@ async fn no_entry_is_put_where_postgresql_is_removing_one() {
         tokio::spawn(connection);
         client
     };
-    let (trim, look) = (session().await, session().await);
+    let (trim, monitor) = (session().await, session().await);
     let remove = format!("BEGIN; DELETE FROM {TABLE} WHERE space = 0 AND at < 3");
     trim.batch_execute(&remove).await.expect("the first entries are deleted");
     let late = JournalRow { tag: 7, ..row(2) };
     let put = tokio::spawn(async move { journal.put(Space::Log, late, If::After(101)).await });
     let waits = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'";
     let waiting = async {
-        while look.query_one(waits, &[]).await.expect("a query result").get::<_, i64>(0) == 0 {
+        while monitor.query_one(waits, &[]).await.expect("a query result").get::<_, i64>(0) == 0 {
             sleep(Duration::from_millis(10)).await;
         }
     };
-    timeout(PATIENCE, waiting).await.expect("the late writer waits for the trim");
+    timeout(TIMEOUT, waiting).await.expect("the late writer waits for the trim");
     trim.batch_execute("COMMIT").await.expect("the trim commits");
     assert_eq!(put.await.expect("the write completes"), Ok(false));
 }

@@ -12,11 +12,15 @@ use crate::{
 };
 
 const TTL: Duration = Duration::from_secs(5);
-const AWAY: Duration = Duration::from_secs(7);
+const OUTAGE_PERIOD: Duration = Duration::from_secs(7);
 
 async fn open(url: &str, name: &str) -> Journal {
     // Use the production defaults.
-    let settings = Settings { patience: Duration::from_secs(2), look: Duration::from_millis(200), ..settings(name) };
+    let settings = Settings {
+        request_timeout: Duration::from_secs(2),
+        poll_interval: Duration::from_millis(200),
+        ..settings(name)
+    };
     Journal::open(std::sync::Arc::new(connect(url).await), settings).await.expect("a store")
 }
 
@@ -32,7 +36,7 @@ async fn an_outage_of_the_database_ends_no_lease_and_loses_no_commit() {
         let two = two.clone();
         async move {
             let (mut done, mut unknown, start) = (0, 0, Instant::now());
-            while start.elapsed() < Duration::from_secs(1) + AWAY + Duration::from_secs(3) {
+            while start.elapsed() < Duration::from_secs(1) + OUTAGE_PERIOD + Duration::from_secs(3) {
                 match two.commit(Txn::new().put(format!("n/{done}/{unknown}"), *b"1")).await {
                     Committed::Done(_) => done += 1,
                     Committed::Unknown(_) => unknown += 1,
@@ -46,7 +50,7 @@ async fn an_outage_of_the_database_ends_no_lease_and_loses_no_commit() {
     sleep(Duration::from_secs(1)).await;
     assert!(matches!(one.keep_alive(lease).await, Ok(Renewal::Alive { .. })));
     server.kill9();
-    sleep(AWAY).await;
+    sleep(OUTAGE_PERIOD).await;
     server.start_again();
     let alive = async {
         loop {
@@ -61,6 +65,8 @@ async fn an_outage_of_the_database_ends_no_lease_and_loses_no_commit() {
 
     let (done, unknown) = commits.await.expect("commits");
     let there = keys(&one, "n/").await.len();
-    println!("acknowledged {done}, unknown {unknown}, there {there}; the lease outlived {AWAY:?} without its database");
+    println!(
+        "acknowledged {done}, unknown {unknown}, there {there}; the lease outlived {OUTAGE_PERIOD:?} without its database"
+    );
     assert!(done > 50 && (done..=done + unknown).contains(&there));
 }

@@ -5,7 +5,7 @@ use std::sync::{Arc, OnceLock};
 use futures_util::FutureExt as _;
 use tenure_store::TimeoutScale;
 use tenure_store_journal::{
-    driver::Unopened,
+    driver::TableOpenError,
     postgres::{Login, Postgres, TABLE},
 };
 use tokio_postgres::{Config, NoTls, config::TargetSessionAttrs};
@@ -43,10 +43,10 @@ pub(crate) fn login(urls: &[String]) -> Login {
 /// Opens the journal table in the database at `url`. Logins can time out on a busy machine, so this retries, as a node
 /// does.
 pub(crate) async fn connect(url: &str) -> Postgres {
-    let mut opened = Err(Unopened::Away("not attempted yet".to_owned()));
+    let mut opened = Err(TableOpenError::Unreachable("not attempted yet".to_owned()));
     for _ in 0..40 {
         opened = Postgres::open(login(&[url.to_owned()]), TABLE, TimeoutScale::default()).await;
-        if !matches!(opened, Err(Unopened::Away(_))) {
+        if !matches!(opened, Err(TableOpenError::Unreachable(_))) {
             break;
         }
     }

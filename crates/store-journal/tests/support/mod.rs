@@ -13,19 +13,19 @@ use futures_util::future::BoxFuture;
 use tenure_store::{Committed, Store, Txn, contract::Bench};
 use tenure_store_journal::{
     Journal, Recovery, Settings,
-    driver::{Driver, Failed, If, JournalRow, Page, Space},
+    driver::{Driver, DriverError, If, JournalRow, Page, Space},
 };
 use tokio::time::Instant;
 
 /// Length of a simulated outage. It exceeds the request timeout in these tests.
-const AWAY: Duration = Duration::from_millis(750);
+const OUTAGE_PERIOD: Duration = Duration::from_millis(750);
 
 /// Returns journal settings with short timeouts for tests.
 pub(crate) fn settings(name: &str) -> Settings {
     let recovery = Recovery { silence: Duration::from_secs(1), clock: || 1_000, begin: |_, _| Ok(Vec::new()) };
     Settings {
-        patience: Duration::from_millis(700),
-        look: Duration::from_millis(100),
+        request_timeout: Duration::from_millis(700),
+        poll_interval: Duration::from_millis(100),
         ..Settings::new(name, format!("{name}:1"), recovery)
     }
 }
@@ -48,17 +48,17 @@ pub(crate) async fn keys(store: &Journal, prefix: &str) -> Vec<String> {
 }
 
 /// A link to a database that tests can cut.
-pub(crate) struct Way {
+pub(crate) struct DatabaseLink {
     to: Arc<dyn Driver>,
     /// Whether to lose the response to the next log write and then cut the link for a while.
     lose_next: AtomicBool,
     cut_until: Mutex<Option<Instant>>,
 }
 
-impl Way {
+impl DatabaseLink {
     /// Creates a working link to the given driver.
-    pub(crate) fn to(to: Arc<dyn Driver>) -> Arc<Way> {
-        Arc::new(Way { to, lose_next: AtomicBool::new(false), cut_until: Mutex::default() })
+    pub(crate) fn to(to: Arc<dyn Driver>) -> Arc<DatabaseLink> {
+        Arc::new(DatabaseLink { to, lose_next: AtomicBool::new(false), cut_until: Mutex::default() })
     }
 
     /// Fails all requests for the given time.
@@ -67,47 +67,47 @@ impl Way {
     }
 
     /// Lets the next log write succeed but loses its response, and then cuts the link for a while.
-    pub(crate) fn lose_next_answer(&self) {
+    pub(crate) fn lose_next_response(&self) {
         self.lose_next.store(true, Ordering::SeqCst);
     }
 
-    fn check(&self) -> Result<(), Failed> {
+    fn check(&self) -> Result<(), DriverError> {
         match *self.cut_until.lock().unwrap() {
-            Some(until) if Instant::now() < until => Err(Failed::NotSent("the link is cut".to_owned())),
+            Some(until) if Instant::now() < until => Err(DriverError::NotSent("the link is cut".to_owned())),
             _ => Ok(()),
         }
     }
 }
 
-impl Driver for Way {
-    fn read(&self, space: Space, from: u64) -> BoxFuture<'_, Result<Page, Failed>> {
+impl Driver for DatabaseLink {
+    fn read(&self, space: Space, from: u64) -> BoxFuture<'_, Result<Page, DriverError>> {
         Box::pin(async move {
             self.check()?;
             self.to.read(space, from).await
         })
     }
 
-    fn put(&self, space: Space, row: JournalRow, condition: If) -> BoxFuture<'_, Result<bool, Failed>> {
+    fn put(&self, space: Space, row: JournalRow, condition: If) -> BoxFuture<'_, Result<bool, DriverError>> {
         Box::pin(async move {
             self.check()?;
             let lost = space == Space::Log && self.lose_next.swap(false, Ordering::SeqCst);
             let done = self.to.put(space, row, condition).await;
             if lost {
-                self.cut(AWAY);
-                return Err(Failed::NoAnswer("the response was lost".to_owned()));
+                self.cut(OUTAGE_PERIOD);
+                return Err(DriverError::NoResponse("the response was lost".to_owned()));
             }
             done
         })
     }
 
-    fn remove(&self, space: Space, at: u64, tag: u64) -> BoxFuture<'_, Result<bool, Failed>> {
+    fn remove(&self, space: Space, at: u64, tag: u64) -> BoxFuture<'_, Result<bool, DriverError>> {
         Box::pin(async move {
             self.check()?;
             self.to.remove(space, at, tag).await
         })
     }
 
-    fn trim(&self, space: Space, below: u64) -> BoxFuture<'_, Result<(), Failed>> {
+    fn trim(&self, space: Space, below: u64) -> BoxFuture<'_, Result<(), DriverError>> {
         Box::pin(async move {
             self.check()?;
             self.to.trim(space, below).await
@@ -119,17 +119,17 @@ impl Driver for Way {
 pub(crate) struct Pair {
     here: Journal,
     there: Journal,
-    way: Arc<Way>,
+    link: Arc<DatabaseLink>,
     start: Instant,
 }
 
 impl Pair {
     /// Opens two servers, each with its own driver.
     pub(crate) async fn over(one: Arc<dyn Driver>, other: Arc<dyn Driver>) -> Pair {
-        let way = Way::to(one);
-        let here = open(Arc::clone(&way) as Arc<dyn Driver>, "here").await;
+        let link = DatabaseLink::to(one);
+        let here = open(Arc::clone(&link) as Arc<dyn Driver>, "here").await;
         let there = open(other, "there").await;
-        Pair { here, there, way, start: Instant::now() }
+        Pair { here, there, link, start: Instant::now() }
     }
 }
 
@@ -166,7 +166,7 @@ impl Bench for Pair {
 
     /// Loses the next response and starts an outage. After a lost response alone, the journal would find out the
     /// outcome. The outcome only stays unknown if the outage outlasts the request timeout.
-    fn lose_next_answer(&self) {
-        self.way.lose_next_answer();
+    fn lose_next_response(&self) {
+        self.link.lose_next_response();
     }
 }

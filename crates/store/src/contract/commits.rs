@@ -3,7 +3,9 @@
 use futures_util::future::join_all;
 
 use super::{Bench, delete, done, get, key, put, read, refused};
-use crate::{Committed, Guard, KEY_MAX, Revision, TXN_BYTES_MAX, TXN_GUARDS_MAX, TXN_OPS_MAX, Txn, VALUE_MAX};
+use crate::{
+    Committed, Guard, MAX_KEY_BYTES, MAX_TXN_BYTES, MAX_TXN_GUARDS, MAX_TXN_OPS, MAX_VALUE_BYTES, Revision, Txn,
+};
 
 /// Every commit that changes a key has a higher revision than all earlier commits. Writing the same value again counts
 /// as a change.
@@ -30,8 +32,8 @@ pub async fn all_changes_of_one_commit_share_its_revision(bench: &dyn Bench) {
 /// A commit that changes nothing (only guards, or the deletion of an absent key) succeeds at the current revision.
 pub async fn a_commit_that_changes_nothing_uses_up_no_revision(bench: &dyn Bench) {
     let at = put(bench, "a", "1").await;
-    let look = Txn::new().guard(Guard::Unchanged(key("a"), at));
-    assert_eq!(bench.store().commit(look).await, Committed::Done(at));
+    let guard_only = Txn::new().guard(Guard::Unchanged(key("a"), at));
+    assert_eq!(bench.store().commit(guard_only).await, Committed::Done(at));
     assert_eq!(bench.store().commit(Txn::new().delete("absent")).await, Committed::Done(at));
     assert_eq!(bench.store().commit(Txn::new()).await, Committed::Done(at));
     assert_eq!(read(bench, &[""]).await.at, at);
@@ -52,7 +54,7 @@ pub async fn a_refused_commit_names_its_guard_and_changes_nothing(bench: &dyn Be
 pub async fn every_kind_of_guard_holds_and_fails_when_it_should(bench: &dyn Bench) {
     let born = put(bench, "a", "1").await;
     let now = put(bench, "a", "2").await;
-    let judged = [
+    let cases = [
         (Guard::Absent(key("none")), true),
         (Guard::Absent(key("a")), false),
         (Guard::Unchanged(key("a"), now), true),
@@ -65,7 +67,7 @@ pub async fn every_kind_of_guard_holds_and_fails_when_it_should(bench: &dyn Benc
         (Guard::NotCreatedAt(key("a"), now), true),
         (Guard::NotCreatedAt(key("none"), born), true),
     ];
-    for (guard, holds) in judged {
+    for (guard, holds) in cases {
         let committed = bench.store().commit(Txn::new().guard(guard.clone())).await;
         let expected = if holds { Committed::Done(now) } else { Committed::Refused(guard.clone()) };
         assert_eq!(committed, expected, "{guard}");
@@ -92,10 +94,10 @@ pub async fn of_racing_guarded_commits_exactly_one_wins(bench: &dyn Bench) {
     let (here, there) = (bench.store(), bench.other_handle());
     let absent = Guard::Absent(key("prize"));
     let bid = |n: u8| Txn::new().guard(absent.clone()).put("prize", [n]);
-    let answers = join_all((0..16).map(|n| if n % 2 == 0 { here.commit(bid(n)) } else { there.commit(bid(n)) })).await;
-    let winners: Vec<usize> = (0..16).filter(|n| matches!(answers[*n], Committed::Done(_))).collect();
-    assert_eq!(winners.len(), 1, "{answers:?}");
-    assert_eq!(answers.iter().filter(|answer| **answer == Committed::Refused(absent.clone())).count(), 15);
+    let results = join_all((0..16).map(|n| if n % 2 == 0 { here.commit(bid(n)) } else { there.commit(bid(n)) })).await;
+    let winners: Vec<usize> = (0..16).filter(|n| matches!(results[*n], Committed::Done(_))).collect();
+    assert_eq!(winners.len(), 1, "{results:?}");
+    assert_eq!(results.iter().filter(|result| **result == Committed::Refused(absent.clone())).count(), 15);
     let prize = get(bench, "prize").await.expect("somebody won");
     assert_eq!(usize::from(prize.value[0]), winners[0]);
 }
@@ -105,32 +107,32 @@ pub async fn of_racing_guarded_commits_exactly_one_wins(bench: &dyn Bench) {
 pub async fn a_malformed_commit_changes_nothing(bench: &dyn Bench) {
     let before = read(bench, &[""]).await;
     let many = |count: usize| (0..count).fold(Txn::new(), |txn, n| txn.put(format!("k{n}"), *b"1"));
-    let part = vec![0; TXN_BYTES_MAX / 4];
+    let part = vec![0; MAX_TXN_BYTES / 4];
     let malformed = [
-        many(TXN_OPS_MAX + 1),
-        (0..=TXN_GUARDS_MAX).fold(many(1), |txn, n| txn.guard(Guard::Absent(key(&format!("g{n}"))))),
+        many(MAX_TXN_OPS + 1),
+        (0..=MAX_TXN_GUARDS).fold(many(1), |txn, n| txn.guard(Guard::Absent(key(&format!("g{n}"))))),
         many(1).put("k0", *b"2"),
         many(1).delete("k0"),
-        many(1).put("k".repeat(KEY_MAX + 1), *b"1"),
+        many(1).put("k".repeat(MAX_KEY_BYTES + 1), *b"1"),
         many(1).put("", *b"1"),
-        many(1).put("large", vec![0; VALUE_MAX + 1]),
+        many(1).put("large", vec![0; MAX_VALUE_BYTES + 1]),
         (0..4).fold(many(1), |txn, n| txn.put(format!("part{n}"), part.as_slice())),
     ];
     for txn in malformed {
-        let complaint = txn.complaint().expect("it is malformed");
-        assert_eq!(bench.store().commit(txn).await, Committed::Unavailable(complaint));
+        let error = txn.validation_error().expect("it is malformed");
+        assert_eq!(bench.store().commit(txn).await, Committed::Unavailable(error));
     }
     assert_eq!(read(bench, &[""]).await, before);
 }
 
 /// A commit that is exactly at the limits is stored byte for byte.
 pub async fn a_commit_at_the_limits_is_kept_whole(bench: &dyn Bench) {
-    let (long, large) = ("k".repeat(KEY_MAX), vec![0xa5; VALUE_MAX]);
-    let txn = (2..TXN_OPS_MAX).fold(Txn::new(), |txn, n| txn.put(format!("many/{n:03}"), [0, 0xff, 10]));
-    let txn = (0..TXN_GUARDS_MAX).fold(txn, |txn, n| txn.guard(Guard::Absent(key(&format!("g{n}")))));
+    let (long, large) = ("k".repeat(MAX_KEY_BYTES), vec![0xa5; MAX_VALUE_BYTES]);
+    let txn = (2..MAX_TXN_OPS).fold(Txn::new(), |txn, n| txn.put(format!("many/{n:03}"), [0, 0xff, 10]));
+    let txn = (0..MAX_TXN_GUARDS).fold(txn, |txn, n| txn.guard(Guard::Absent(key(&format!("g{n}")))));
     done(bench.store().commit(txn.put(long.as_str(), *b"").put("large", large.as_slice())).await);
     let many = read(bench, &["many/"]).await.entries;
-    assert_eq!(many.len(), TXN_OPS_MAX - 2);
+    assert_eq!(many.len(), MAX_TXN_OPS - 2);
     assert!(many.iter().all(|entry| *entry.value == [0, 0xff, 10]));
     assert_eq!(get(bench, &long).await.map(|entry| entry.value.len()), Some(0));
     assert!(get(bench, "large").await.is_some_and(|entry| *entry.value == *large));
@@ -140,7 +142,7 @@ pub async fn a_commit_at_the_limits_is_kept_whole(bench: &dyn Bench) {
 /// later read shows whether it was applied.
 pub async fn an_unanswered_commit_is_unknown_and_never_repeated(bench: &dyn Bench) {
     let before = put(bench, "a", "1").await;
-    bench.lose_next_answer();
+    bench.lose_next_response();
     let committed = bench.store().commit(Txn::new().put("a", *b"2")).await;
     assert!(matches!(committed, Committed::Unknown(_)), "{committed}");
     let after = get(bench, "a").await.expect("it was there before");

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use futures_util::future::{Either, select};
 
-use super::{Bench, PATIENCE, STEP, keys};
+use super::{Bench, POLL_INTERVAL, WAIT_TIMEOUT, keys};
 use crate::{Change, Entry, Key, Revision, Watch, prefixes::Prefixes};
 
 /// Mirrors the keys under some prefixes through a watch, and reopens the watch when it closes. Checks that every event
@@ -17,15 +17,15 @@ pub(super) struct Follower<'b> {
     seen: Option<Revision>,
     loading: Option<BTreeMap<Key, Entry>>,
     image: BTreeMap<Key, Entry>,
-    heard: Vec<Change>,
+    received: Vec<Change>,
 }
 
 impl<'b> Follower<'b> {
     pub(super) async fn open(bench: &'b dyn Bench, prefixes: &[&str], from: Option<Revision>) -> Follower<'b> {
         let prefixes = keys(prefixes);
         let watch = open(bench, &prefixes, from).await;
-        let (loading, image, heard) = (None, BTreeMap::new(), Vec::new());
-        Follower { bench, prefixes, watch, seen: from, loading, image, heard }
+        let (loading, image, received) = (None, BTreeMap::new(), Vec::new());
+        Follower { bench, prefixes, watch, seen: from, loading, image, received }
     }
 
     /// Waits until all changes up to revision `at` have arrived, and returns the events received since the last call.
@@ -33,18 +33,18 @@ impl<'b> Follower<'b> {
         while self.loading.is_some() || self.seen < Some(at) {
             self.step().await;
         }
-        std::mem::take(&mut self.heard)
+        std::mem::take(&mut self.received)
     }
 
     /// Asserts that the watch starts with a listing, waits for the listing to complete, and returns the events
     /// received.
     pub(super) async fn list(&mut self) -> Vec<Change> {
         self.step().await;
-        assert_eq!(self.heard.first(), Some(&Change::Begin), "the watch should begin with a list");
+        assert_eq!(self.received.first(), Some(&Change::Begin), "the watch should begin with a list");
         while self.loading.is_some() {
             self.step().await;
         }
-        std::mem::take(&mut self.heard)
+        std::mem::take(&mut self.received)
     }
 
     /// Returns the mirrored entries in key order.
@@ -56,9 +56,9 @@ impl<'b> Follower<'b> {
         match self.next().await {
             Some(batch) => {
                 let last = batch.last().cloned();
-                batch.into_iter().for_each(|change| self.hear(change));
-                let is_whole = self.loading.is_some() || matches!(last, Some(Change::Ready(_) | Change::At(_)));
-                assert!(is_whole, "a batch ends with {last:?} instead of `At` or `Ready`");
+                batch.into_iter().for_each(|change| self.apply(change));
+                let is_complete = self.loading.is_some() || matches!(last, Some(Change::Ready(_) | Change::At(_)));
+                assert!(is_complete, "a batch ends with {last:?} instead of `At` or `Ready`");
             }
             None => {
                 self.loading = None;
@@ -69,8 +69,8 @@ impl<'b> Follower<'b> {
 
     async fn next(&mut self) -> Option<Vec<Change>> {
         let mut next = self.watch.next();
-        for _ in 0..PATIENCE.as_millis() / STEP.as_millis() {
-            match select(next, self.bench.pass(STEP)).await {
+        for _ in 0..WAIT_TIMEOUT.as_millis() / POLL_INTERVAL.as_millis() {
+            match select(next, self.bench.pass(POLL_INTERVAL)).await {
                 Either::Left((batch, _)) => {
                     assert_ne!(batch, Some(Vec::new()), "a batch is never empty");
                     return batch;
@@ -78,10 +78,10 @@ impl<'b> Follower<'b> {
                 Either::Right(((), again)) => next = again,
             }
         }
-        panic!("a watch of {:?} was silent for {PATIENCE:?}; seen is {:?}", self.prefixes, self.seen);
+        panic!("a watch of {:?} was silent for {WAIT_TIMEOUT:?}; seen is {:?}", self.prefixes, self.seen);
     }
 
-    fn hear(&mut self, change: Change) {
+    fn apply(&mut self, change: Change) {
         self.check(&change);
         match &change {
             Change::Begin => self.loading = Some(BTreeMap::new()),
@@ -97,7 +97,7 @@ impl<'b> Follower<'b> {
             Change::Gone(key, _) => drop(self.image.remove(key)),
             Change::At(at) => self.seen = Some(*at),
         }
-        self.heard.push(change);
+        self.received.push(change);
     }
 
     fn check(&self, change: &Change) {
@@ -114,7 +114,7 @@ impl<'b> Follower<'b> {
                     "{change:?} arrived after all changes up to {:?} were delivered",
                     self.seen
                 );
-                let last = self.heard.iter().rev().find_map(Change::revision);
+                let last = self.received.iter().rev().find_map(Change::revision);
                 assert!(change.revision() >= last, "{change:?} after {last:?}");
             }
             Change::At(_) => assert!(change.revision() >= self.seen, "{change:?} after {:?}", self.seen),

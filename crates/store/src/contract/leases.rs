@@ -2,17 +2,17 @@
 
 use std::time::Duration;
 
-use super::{Bench, PATIENCE, done, follower::Follower, get, grant, put, read};
+use super::{Bench, WAIT_TIMEOUT, done, follower::Follower, get, grant, put, read};
 use crate::{Change, Committed, LeaseId, Renewal, Revision, Txn};
 
 /// A TTL longer than any test, for leases that end only when they are revoked.
-const LONG: Duration = Duration::from_secs(600);
+const LONG_TTL: Duration = Duration::from_secs(600);
 /// Number of attempts before a bench is considered too slow for a conclusive result.
-const TRIES: usize = 10;
+const MAX_ATTEMPTS: usize = 10;
 
 /// Revoking a lease deletes all of its keys in one commit, and returns that commit's revision.
 pub async fn a_revoked_lease_takes_its_keys_in_one_commit(bench: &dyn Bench) {
-    let lease = grant(bench, LONG).await;
+    let lease = grant(bench, LONG_TTL).await;
     put(bench, "free", "1").await;
     let start = put_leased(bench, &["a/1", "a/2", "b"], lease).await;
     assert_eq!(get(bench, "b").await.and_then(|entry| entry.lease), Some(lease));
@@ -28,7 +28,7 @@ pub async fn a_revoked_lease_takes_its_keys_in_one_commit(bench: &dyn Bench) {
 /// Revoking a lease that has already ended, or that has no keys, succeeds and changes nothing.
 pub async fn a_lease_can_be_revoked_twice(bench: &dyn Bench) {
     let at = put(bench, "a", "1").await;
-    let lease = grant(bench, LONG).await;
+    let lease = grant(bench, LONG_TTL).await;
     for _ in 0..2 {
         assert_eq!(bench.store().revoke(lease).await, Committed::Done(at));
     }
@@ -36,7 +36,7 @@ pub async fn a_lease_can_be_revoked_twice(bench: &dyn Bench) {
 
 /// A put without a lease detaches the key from its previous lease.
 pub async fn a_key_put_again_without_its_lease_survives_it(bench: &dyn Bench) {
-    let lease = grant(bench, LONG).await;
+    let lease = grant(bench, LONG_TTL).await;
     put_leased(bench, &["kept", "goes"], lease).await;
     put(bench, "kept", "2").await;
     done(bench.store().revoke(lease).await);
@@ -46,7 +46,7 @@ pub async fn a_key_put_again_without_its_lease_survives_it(bench: &dyn Bench) {
 
 /// A put with a different lease attaches the key to that lease only.
 pub async fn a_key_tied_to_another_lease_goes_with_that_one(bench: &dyn Bench) {
-    let (first, second) = (grant(bench, LONG).await, grant(bench, LONG).await);
+    let (first, second) = (grant(bench, LONG_TTL).await, grant(bench, LONG_TTL).await);
     put_leased(bench, &["a"], first).await;
     put_leased(bench, &["a"], second).await;
     done(bench.store().revoke(first).await);
@@ -57,7 +57,7 @@ pub async fn a_key_tied_to_another_lease_goes_with_that_one(bench: &dyn Bench) {
 
 /// A key cannot be attached to a lease that has ended or never existed. The whole commit fails.
 pub async fn a_put_tied_to_a_missing_lease_changes_nothing(bench: &dyn Bench) {
-    let ended = grant(bench, LONG).await;
+    let ended = grant(bench, LONG_TTL).await;
     done(bench.store().revoke(ended).await);
     let before = read(bench, &[""]).await;
     for lease in [ended, LeaseId(ended.0 + 1_000)] {
@@ -76,23 +76,23 @@ pub async fn a_lease_that_is_not_renewed_ends_by_one_commit_and_is_gone_for_good
     let start = put_leased(bench, &["a", "b"], lease).await;
     let mut follower = Follower::open(bench, &[""], Some(start)).await;
     let at = wait_until_gone(bench, "a").await;
-    let heard = gone(follower.until(at).await);
-    assert_eq!(heard.iter().map(|(key, _)| &**key).collect::<Vec<_>>(), ["a", "b"]);
-    assert_eq!(heard[0].1, heard[1].1, "one lease, one commit");
-    assert!(heard[0].1 > start);
+    let received = gone(follower.until(at).await);
+    assert_eq!(received.iter().map(|(key, _)| &**key).collect::<Vec<_>>(), ["a", "b"]);
+    assert_eq!(received[0].1, received[1].1, "one lease, one commit");
+    assert!(received[0].1 > start);
     assert_eq!(bench.store().keep_alive(lease).await, Ok(Renewal::Gone));
     assert_eq!(bench.store().keep_alive(lease).await, Ok(Renewal::Gone));
 }
 
 /// A lease stays alive as long as renewals arrive in time, and for a full TTL after the last one.
 pub async fn a_lease_lives_its_time_after_each_renewal(bench: &dyn Bench) {
-    for _ in 0..TRIES {
+    for _ in 0..MAX_ATTEMPTS {
         if lives_through_renewals(bench).await {
             return;
         }
     }
     panic!(
-        "the bench is too slow: in {TRIES} attempts, the renewals and reads never completed within {:?}",
+        "the bench is too slow: in {MAX_ATTEMPTS} attempts, the renewals and reads never completed within {:?}",
         bench.ttl()
     );
 }
@@ -100,7 +100,7 @@ pub async fn a_lease_lives_its_time_after_each_renewal(bench: &dyn Bench) {
 /// A renewal returns a revision that is no older than any commit acknowledged before it, and no newer than a later
 /// read.
 pub async fn a_renewal_carries_the_committed_revision(bench: &dyn Bench) {
-    let lease = grant(bench, LONG).await;
+    let lease = grant(bench, LONG_TTL).await;
     for value in ["1", "2", "3"] {
         let at = put(bench, "a", value).await;
         match bench.store().keep_alive(lease).await {
@@ -108,17 +108,17 @@ pub async fn a_renewal_carries_the_committed_revision(bench: &dyn Bench) {
                 assert!(committed >= at, "{committed} after {at} was acknowledged");
                 assert!(read(bench, &["a"]).await.at >= committed);
             }
-            other => panic!("a lease of {LONG:?} should live, but: {other:?}"),
+            other => panic!("a lease of {LONG_TTL:?} should live, but: {other:?}"),
         }
     }
 }
 
 /// Lease IDs only increase, so a delayed request for an old lease never affects a new one.
 pub async fn a_lease_id_is_never_given_twice(bench: &dyn Bench) {
-    let mut last = grant(bench, LONG).await;
+    let mut last = grant(bench, LONG_TTL).await;
     for _ in 0..8 {
         done(bench.store().revoke(last).await);
-        let next = grant(bench, LONG).await;
+        let next = grant(bench, LONG_TTL).await;
         assert!(next > last, "{next} after {last}");
         last = next;
     }
@@ -129,8 +129,8 @@ async fn put_leased(bench: &dyn Bench, names: &[&str], lease: LeaseId) -> Revisi
     done(bench.store().commit(txn).await)
 }
 
-fn gone(heard: Vec<Change>) -> Vec<(crate::Key, Revision)> {
-    let mut gone: Vec<_> = heard
+fn gone(received: Vec<Change>) -> Vec<(crate::Key, Revision)> {
+    let mut gone: Vec<_> = received
         .into_iter()
         .filter_map(|change| match change {
             Change::Gone(key, at) => Some((key, at)),
@@ -144,7 +144,7 @@ fn gone(heard: Vec<Change>) -> Vec<(crate::Key, Revision)> {
 
 /// Polls until the key is absent, and returns the revision of that read.
 async fn wait_until_gone(bench: &dyn Bench, name: &str) -> Revision {
-    let until = bench.now() + PATIENCE;
+    let until = bench.now() + WAIT_TIMEOUT;
     while bench.now() < until {
         let seen = read(bench, &[name]).await;
         if seen.entries.is_empty() {
@@ -152,7 +152,7 @@ async fn wait_until_gone(bench: &dyn Bench, name: &str) -> Revision {
         }
         bench.pass(bench.ttl() / 4).await;
     }
-    panic!("{name} is still there {PATIENCE:?} later");
+    panic!("{name} is still there {WAIT_TIMEOUT:?} later");
 }
 
 /// Checks that a lease survives several renewals. Returns `false` if the bench was too slow for a conclusive result.

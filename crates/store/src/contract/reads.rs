@@ -2,7 +2,7 @@
 
 use futures_util::future::join;
 
-use super::{Bench, done, keys, let_others_run, put, read};
+use super::{Bench, done, keys, put, read, yield_now};
 use crate::Txn;
 
 /// A read that starts after a commit was acknowledged sees that commit, through any handle.
@@ -24,20 +24,20 @@ pub async fn a_read_of_several_prefixes_is_of_one_revision(bench: &dyn Bench) {
     let write = async {
         for n in 1..64u8 {
             done(writer.commit(Txn::new().put("left/x", [n]).put("right/x", [n])).await);
-            let_others_run().await;
+            yield_now().await;
         }
     };
-    let look = async {
+    let read_all = async {
         for _ in 1..64 {
             let seen = reader.read(keys(&["right/", "left/"])).await.expect("a store that is up can be read");
             assert_eq!(seen.entries.len(), 2);
             let (left, right) = (&seen.entries[0], &seen.entries[1]);
             assert_eq!((&left.value, left.modified), (&right.value, right.modified));
             assert!(seen.at >= left.modified);
-            let_others_run().await;
+            yield_now().await;
         }
     };
-    join(write, look).await;
+    join(write, read_all).await;
 }
 
 /// Overlapping or repeated prefixes return each entry once, in byte order of the keys. A full key also works as a

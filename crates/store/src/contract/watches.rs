@@ -3,7 +3,7 @@
 
 use futures_util::future::join;
 
-use super::{Bench, delete, done, follower::Follower, let_others_run, put, read};
+use super::{Bench, delete, done, follower::Follower, put, read, yield_now};
 use crate::{Change, Revision, Txn};
 
 /// A watch without a start revision lists the current entries, reports the listing's revision, and continues from
@@ -40,36 +40,36 @@ pub async fn a_watch_from_a_revision_skips_nothing_and_repeats_nothing(bench: &d
             let name = format!("a/{}", n % 7);
             let txn = if n % 5 == 0 { Txn::new().delete(name.as_str()) } else { Txn::new().put(name.as_str(), [n]) };
             written.push(done(store.commit(txn.put("a/last", [n])).await));
-            let_others_run().await;
+            yield_now().await;
         }
         written.last().copied().expect("something was written")
     };
     // One watch is opened before the first commit and read only at the end. Another is reopened repeatedly from the
     // revision that it has reached.
-    let mut patient = Follower::open(bench, &["a/"], Some(start)).await;
+    let mut single = Follower::open(bench, &["a/"], Some(start)).await;
     let hop = async {
-        let (mut seen, mut heard) = (start, Vec::new());
+        let (mut seen, mut received) = (start, Vec::new());
         while seen < Revision(start.0 + 150) {
             let mut follower = Follower::open(bench, &["a/"], Some(seen)).await;
-            let_others_run().await;
+            yield_now().await;
             let now = read(bench, &["a/"]).await.at;
-            heard.extend(follower.until(now).await);
-            seen = heard.iter().rev().find_map(Change::revision).unwrap_or(seen);
+            received.extend(follower.until(now).await);
+            seen = received.iter().rev().find_map(Change::revision).unwrap_or(seen);
         }
-        (seen, heard)
+        (seen, received)
     };
-    let (end, (seen, mut heard)) = join(write, hop).await;
-    heard.extend(Follower::open(bench, &["a/"], Some(seen)).await.until(end).await);
-    let all = patient.until(end).await;
+    let (end, (seen, mut received)) = join(write, hop).await;
+    received.extend(Follower::open(bench, &["a/"], Some(seen)).await.until(end).await);
+    let all = single.until(end).await;
     assert_eq!(
-        without_progress(heard),
+        without_progress(received),
         without_progress(all.clone()),
         "the reopened watches and the single watch received different changes"
     );
     let lasts = all.iter().filter(|change| change.key().is_some_and(|key| &**key == "a/last"));
     assert_eq!(lasts.filter_map(Change::revision).collect::<Vec<_>>(), written);
     let there = read(bench, &["a/"]).await.entries;
-    let mut replayed = patient.image();
+    let mut replayed = single.image();
     replayed.retain(|entry| entry.modified > start);
     assert_eq!(replayed, there.into_iter().filter(|entry| entry.modified > start).collect::<Vec<_>>());
 }
@@ -83,11 +83,11 @@ pub async fn a_watch_hears_its_own_prefixes_and_no_others(bench: &dyn Bench) {
     let first = done(bench.store().commit(txn).await);
     let entry = read(bench, &["a/1"]).await.entries.remove(0);
     let last = delete(bench, "a/1").await;
-    let mut heard = without_progress(follower.until(last).await);
+    let mut received = without_progress(follower.until(last).await);
     // The order of changes within one commit is unspecified.
-    heard[..2].sort_by_key(|change| change.key().cloned());
+    received[..2].sort_by_key(|change| change.key().cloned());
     let expected = [Change::Put(entry), Change::Gone("b/1".into(), first), Change::Gone("a/1".into(), last)];
-    assert_eq!(heard, expected);
+    assert_eq!(received, expected);
 }
 
 /// A watch from a revision whose history has been discarded starts with a full listing, and then continues normally.
@@ -104,8 +104,8 @@ pub async fn a_watch_from_forgotten_history_begins_with_a_list(bench: &dyn Bench
     assert_eq!(follower.image(), read(bench, &["a/"]).await.entries);
     // A watch from a revision that is still in the history resumes without a listing.
     let mut other = Follower::open(bench, &["a/"], Some(now)).await;
-    let heard = without_progress(other.until(at).await);
-    assert!(matches!(heard.as_slice(), [Change::Put(entry)] if entry.modified == at), "{heard:?}");
+    let received = without_progress(other.until(at).await);
+    assert!(matches!(received.as_slice(), [Change::Put(entry)] if entry.modified == at), "{received:?}");
 }
 
 /// A reader may be ahead of the store, for example after a restore from an older backup. It receives a full listing
@@ -126,7 +126,7 @@ pub async fn a_watch_carries_progress_at_rest(bench: &dyn Bench) {
     }
 }
 
-fn without_progress(mut heard: Vec<Change>) -> Vec<Change> {
-    heard.retain(|change| change.key().is_some());
-    heard
+fn without_progress(mut received: Vec<Change>) -> Vec<Change> {
+    received.retain(|change| change.key().is_some());
+    received
 }

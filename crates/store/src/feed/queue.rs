@@ -12,7 +12,7 @@ use crate::{Change, Revision, Watch, prefixes::Prefixes, state::StoreState};
 
 /// Maximum weight of the changes queued for a slow reader before its watch is closed. The weight is the bytes of keys
 /// and values, plus [`CHANGE_WEIGHT`] per change. The initial listing or replay does not count.
-pub const QUEUE_WEIGHT_MAX: usize = 32 * 1024 * 1024;
+pub const MAX_QUEUE_WEIGHT: usize = 32 * 1024 * 1024;
 /// The overhead counted for each queued change, in bytes, in addition to its key and value.
 pub const CHANGE_WEIGHT: usize = 64;
 /// Approximate maximum weight of a batch, so that it fits into one network frame. The changes of a single revision are
@@ -23,15 +23,15 @@ pub const BATCH_WEIGHT: usize = 512 * 1024;
 #[derive(Default)]
 pub(super) struct Queue {
     waiting: Mutex<Waiting>,
-    news: Notify,
+    notify: Notify,
 }
 
 #[derive(Default)]
 struct Waiting {
     batches: VecDeque<Batch>,
     /// Total weight of the queued batches, excluding the initial listing or replay.
-    late: usize,
-    over: bool,
+    backlog: usize,
+    closed: bool,
 }
 
 struct Batch {
@@ -47,7 +47,7 @@ impl Queue {
     pub(super) fn opened_with(opening: Vec<Vec<Change>>) -> Queue {
         let batches = opening.into_iter().map(|changes| Batch::new(changes, true)).collect();
         let waiting = Waiting { batches, ..Waiting::default() };
-        Queue { waiting: Mutex::new(waiting), news: Notify::new() }
+        Queue { waiting: Mutex::new(waiting), notify: Notify::new() }
     }
 
     /// Queues batches, and returns whether the reader is still keeping up. If it is not, the queue is cleared to free
@@ -55,16 +55,16 @@ impl Queue {
     pub(super) fn push(&self, batches: Vec<Vec<Change>>) -> bool {
         let mut waiting = self.waiting();
         batches.into_iter().for_each(|changes| waiting.push(Batch::new(changes, false)));
-        if waiting.late > QUEUE_WEIGHT_MAX {
-            *waiting = Waiting { over: true, ..Waiting::default() };
+        if waiting.backlog > MAX_QUEUE_WEIGHT {
+            *waiting = Waiting { closed: true, ..Waiting::default() };
         }
-        self.news.notify_one();
-        !waiting.over
+        self.notify.notify_one();
+        !waiting.closed
     }
 
     pub(super) fn end(&self) {
-        self.waiting().over = true;
-        self.news.notify_one();
+        self.waiting().closed = true;
+        self.notify.notify_one();
     }
 
     /// Locks the queue. Poisoning is ignored, because no code can panic partway through an update.
@@ -77,9 +77,9 @@ impl Waiting {
     fn push(&mut self, batch: Batch) {
         match (self.batches.back_mut().and_then(|last| last.changes.last_mut()), &batch.changes[..]) {
             // Replace the previous progress marker, so that markers cannot fill an idle reader's queue.
-            (Some(Change::At(told)), [Change::At(now)]) => *told = *now,
+            (Some(Change::At(previous)), [Change::At(now)]) => *previous = *now,
             _ => {
-                self.late += batch.weight;
+                self.backlog += batch.weight;
                 self.batches.push_back(batch);
             }
         }
@@ -88,10 +88,10 @@ impl Waiting {
     /// Removes the next batch, merged with any small batches that follow it.
     fn take(&mut self) -> Option<Vec<Change>> {
         let Batch { mut changes, mut weight, is_opening } = self.batches.pop_front()?;
-        self.late -= if is_opening { 0 } else { weight };
+        self.backlog -= if is_opening { 0 } else { weight };
         while let Some(more) = self.batches.pop_front_if(|next| weight + next.weight <= BATCH_WEIGHT) {
             weight += more.weight;
-            self.late -= if more.is_opening { 0 } else { more.weight };
+            self.backlog -= if more.is_opening { 0 } else { more.weight };
             changes.extend(more.changes);
         }
         Some(changes)
@@ -109,14 +109,14 @@ impl Watch for Reader {
     fn next(&mut self) -> BoxFuture<'_, Option<Vec<Change>>> {
         Box::pin(async {
             loop {
-                let (batch, over) = {
+                let (batch, closed) = {
                     let mut waiting = self.0.waiting();
-                    (waiting.take(), waiting.over)
+                    (waiting.take(), waiting.closed)
                 };
-                if batch.is_some() || over {
+                if batch.is_some() || closed {
                     return batch;
                 }
-                self.0.news.notified().await;
+                self.0.notify.notified().await;
             }
         })
     }
@@ -124,12 +124,12 @@ impl Watch for Reader {
 
 /// Splits the changes up to revision `at` into batches of complete revisions. Each batch ends with `At`, from which a
 /// reader can resume.
-pub(super) fn whole_revisions(changes: Vec<Change>, at: Revision) -> Vec<Vec<Change>> {
+pub(super) fn batch_by_revision(changes: Vec<Change>, at: Revision) -> Vec<Vec<Change>> {
     let (mut batches, mut batch, mut filled) = (Vec::new(), Vec::new(), 0);
     for change in changes {
         let before = batch.last().and_then(Change::revision);
-        if let Some(told) = before.filter(|told| filled > BATCH_WEIGHT && change.revision() > Some(*told)) {
-            batch.push(Change::At(told));
+        if let Some(previous) = before.filter(|previous| filled > BATCH_WEIGHT && change.revision() > Some(*previous)) {
+            batch.push(Change::At(previous));
             batches.push(std::mem::take(&mut batch));
             filled = 0;
         }

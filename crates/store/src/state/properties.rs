@@ -57,8 +57,8 @@ impl Model {
     }
 
     fn commit(&mut self, txn: Txn) -> Committed {
-        if let Some(complaint) = txn.complaint() {
-            return Committed::Unavailable(complaint);
+        if let Some(error) = txn.validation_error() {
+            return Committed::Unavailable(error);
         }
         if let Some(guard) = txn.guards.iter().find(|guard| !guard.holds(self.now().get(guard.key()))) {
             return Committed::Refused(guard.clone());

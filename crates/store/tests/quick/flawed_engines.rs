@@ -13,7 +13,7 @@ use futures_util::{
 };
 use tenure_store::{
     Change, Committed, Guard, Key, LeaseId, Op, Renewal, Revision, Snapshot, Store, Txn, Unavailable, Watch,
-    contract::{Bench, PROMISES},
+    contract::{Bench, CONTRACT_TESTS},
     memory::{InjectedFault, Memory},
 };
 
@@ -22,222 +22,225 @@ type Open = fn(&Memory, Vec<Key>, Option<Revision>) -> Box<dyn Watch>;
 
 /// An engine's implementation of each store operation, on top of the memory engine. A flaw replaces one operation.
 #[derive(Clone, Copy)]
-struct Verbs {
+struct Operations {
     read: fn(&Memory, Vec<Key>) -> Snapshot,
     commit: fn(&Memory, Txn) -> Committed,
     open: Open,
-    hear: fn(Batch) -> Batch,
+    map_batch: fn(Batch) -> Batch,
     grant: fn(&Memory, Duration) -> LeaseId,
     keep_alive: fn(&Memory, LeaseId) -> Renewal,
     revoke: fn(&Memory, LeaseId) -> Committed,
 }
 
-const SOUND: Verbs = Verbs { read, commit, open, hear: |batch| batch, grant, keep_alive, revoke };
+const SOUND: Operations = Operations { read, commit, open, map_batch: |batch| batch, grant, keep_alive, revoke };
 
 /// Each flaw's description, the name of the contract test that must catch it, and its implementation.
-const FLAWS: &[(&str, &str, Verbs)] = &[
+const FLAWS: &[(&str, &str, Operations)] = &[
     (
         "a write of the same value is skipped",
         "every_commit_that_changes_something_has_a_greater_revision",
-        Verbs { commit: skip_equal_writes, ..SOUND },
+        Operations { commit: skip_equal_writes, ..SOUND },
     ),
     (
         "each operation is a commit of its own",
         "all_changes_of_one_commit_share_its_revision",
-        Verbs { commit: one_by_one, ..SOUND },
+        Operations { commit: one_by_one, ..SOUND },
     ),
     (
         "a commit without effect is counted",
         "a_commit_that_changes_nothing_uses_up_no_revision",
-        Verbs { commit: count_all, ..SOUND },
+        Operations { commit: count_all, ..SOUND },
     ),
     (
         "the operations happen although the guards fail",
         "a_refused_commit_names_its_guard_and_changes_nothing",
-        Verbs { commit: refuse_but_do, ..SOUND },
+        Operations { commit: refuse_but_do, ..SOUND },
     ),
     (
         "the guard that is named is not the one that failed",
         "a_refused_commit_names_its_guard_and_changes_nothing",
-        Verbs { commit: name_the_first_guard, ..SOUND },
+        Operations { commit: name_the_first_guard, ..SOUND },
     ),
     (
         "one kind of guard passes for keys that do not exist",
         "every_kind_of_guard_holds_and_fails_when_it_should",
-        Verbs { commit: pass_absent_keys, ..SOUND },
+        Operations { commit: pass_absent_keys, ..SOUND },
     ),
     (
         "every rewrite begins a new life",
         "a_life_of_a_key_survives_rewrites_and_ends_with_the_key",
-        Verbs { commit: rewrite_anew, ..SOUND },
+        Operations { commit: recreate_on_rewrite, ..SOUND },
     ),
     (
         "guards are not looked at",
         "of_racing_guarded_commits_exactly_one_wins",
-        Verbs { commit: |memory, txn| commit(memory, Txn { guards: Vec::new(), ..txn }), ..SOUND },
+        Operations { commit: |memory, txn| commit(memory, Txn { guards: Vec::new(), ..txn }), ..SOUND },
     ),
     (
         "what is malformed is cut until it fits",
         "a_malformed_commit_changes_nothing",
-        Verbs { commit: cut_to_size, ..SOUND },
+        Operations { commit: cut_to_size, ..SOUND },
     ),
     (
         "large values lose their last byte",
         "a_commit_at_the_limits_is_kept_whole",
-        Verbs { commit: clip_values, ..SOUND },
+        Operations { commit: clip_values, ..SOUND },
     ),
     (
         "a lost answer is called done",
         "an_unanswered_commit_is_unknown_and_never_repeated",
-        Verbs { commit: guess_done, ..SOUND },
+        Operations { commit: guess_done, ..SOUND },
     ),
     (
         "what got no answer is sent again",
         "an_unanswered_commit_is_unknown_and_never_repeated",
-        Verbs { commit: send_again, ..SOUND },
+        Operations { commit: send_again, ..SOUND },
     ),
-    ("reads lack the last commit", "a_read_sees_every_acknowledged_commit", Verbs { read: read_behind, ..SOUND }),
+    ("reads lack the last commit", "a_read_sees_every_acknowledged_commit", Operations { read: read_behind, ..SOUND }),
     (
         "the second half of a read lacks the last commit",
         "a_read_of_several_prefixes_is_of_one_revision",
-        Verbs { read: read_torn, ..SOUND },
+        Operations { read: read_torn, ..SOUND },
     ),
     (
         "prefixes are read one by one and joined",
         "a_read_gives_each_entry_once_in_key_order",
-        Verbs { read: read_joined, ..SOUND },
+        Operations { read: read_joined, ..SOUND },
     ),
     (
         "a watch does not list",
         "a_watch_without_a_start_begins_with_a_list",
-        Verbs { open: |memory, keys, from| open(memory, keys, from.or(Some(memory.revision()))), ..SOUND },
+        Operations { open: |memory, keys, from| open(memory, keys, from.or(Some(memory.revision()))), ..SOUND },
     ),
     (
         "the list of a watch lacks what was written last",
         "a_watch_list_holds_every_acknowledged_commit",
-        Verbs { hear: list_behind, ..SOUND },
+        Operations { map_batch: list_behind, ..SOUND },
     ),
     (
         "some changes get lost",
         "a_watch_from_a_revision_skips_nothing_and_repeats_nothing",
-        Verbs { hear: lose_some, ..SOUND },
+        Operations { map_batch: lose_some, ..SOUND },
     ),
     (
         "changes come twice",
         "a_watch_from_a_revision_skips_nothing_and_repeats_nothing",
-        Verbs { hear: |batch| [batch.clone(), batch].concat(), ..SOUND },
+        Operations { map_batch: |batch| [batch.clone(), batch].concat(), ..SOUND },
     ),
     (
         "changes come out of order",
         "a_watch_from_a_revision_skips_nothing_and_repeats_nothing",
-        Verbs { hear: |batch| batch.into_iter().rev().collect(), ..SOUND },
+        Operations { map_batch: |batch| batch.into_iter().rev().collect(), ..SOUND },
     ),
     (
         "the changes of one revision come in pieces",
         "a_watch_from_a_revision_skips_nothing_and_repeats_nothing",
-        Verbs { hear: |batch| batch.into_iter().take(1).collect(), ..SOUND },
+        Operations { map_batch: |batch| batch.into_iter().take(1).collect(), ..SOUND },
     ),
     (
         "a watch goes on one revision too late",
         "a_watch_from_a_revision_skips_nothing_and_repeats_nothing",
-        Verbs { open: open_late, ..SOUND },
+        Operations { open: open_late, ..SOUND },
     ),
     (
         "a watch hears all there is",
         "a_watch_hears_its_own_prefixes_and_no_others",
-        Verbs { open: |memory, _, from| open(memory, vec!["".into()], from), ..SOUND },
+        Operations { open: |memory, _, from| open(memory, vec!["".into()], from), ..SOUND },
     ),
     (
         "forgotten history is passed over in silence",
         "a_watch_from_forgotten_history_begins_with_a_list",
-        Verbs { open: hide_the_gap, ..SOUND },
+        Operations { open: hide_the_gap, ..SOUND },
     ),
     (
         "an impossible start is taken for the present",
         "a_watch_from_a_revision_that_never_was_begins_with_a_list",
-        Verbs { open: |memory, keys, from| open(memory, keys, from.map(|at| at.min(memory.revision()))), ..SOUND },
+        Operations { open: |memory, keys, from| open(memory, keys, from.map(|at| at.min(memory.revision()))), ..SOUND },
     ),
     (
         "there is progress only where there are changes",
         "a_watch_carries_progress_at_rest",
-        Verbs { hear: |batch| if matches!(batch[..], [Change::At(_)]) { Vec::new() } else { batch }, ..SOUND },
+        Operations {
+            map_batch: |batch| if matches!(batch[..], [Change::At(_)]) { Vec::new() } else { batch },
+            ..SOUND
+        },
     ),
     (
         "a revoke removes key after key",
         "a_revoked_lease_takes_its_keys_in_one_commit",
-        Verbs { revoke: revoke_one_by_one, ..SOUND },
+        Operations { revoke: revoke_one_by_one, ..SOUND },
     ),
-    ("a second revoke is an error", "a_lease_can_be_revoked_twice", Verbs { revoke: revoke_once, ..SOUND }),
+    ("a second revoke is an error", "a_lease_can_be_revoked_twice", Operations { revoke: revoke_once, ..SOUND }),
     (
         "a put without a lease keeps the tie",
         "a_key_put_again_without_its_lease_survives_it",
-        Verbs { commit: never_untie, ..SOUND },
+        Operations { commit: never_untie, ..SOUND },
     ),
     (
         "the first tie is for ever",
         "a_key_tied_to_another_lease_goes_with_that_one",
-        Verbs { commit: keep_the_first_tie, ..SOUND },
+        Operations { commit: keep_the_first_tie, ..SOUND },
     ),
     (
         "a missing lease is passed over",
         "a_put_tied_to_a_missing_lease_changes_nothing",
-        Verbs { commit: pass_over_missing_leases, ..SOUND },
+        Operations { commit: pass_over_missing_leases, ..SOUND },
     ),
     (
         "leases never end",
         "a_lease_that_is_not_renewed_ends_by_one_commit_and_is_gone_for_good",
-        Verbs { grant: |memory, _| grant(memory, Duration::from_secs(1_000_000)), ..SOUND },
+        Operations { grant: |memory, _| grant(memory, Duration::from_secs(1_000_000)), ..SOUND },
     ),
     (
         "what is gone is renewed",
         "a_lease_that_is_not_renewed_ends_by_one_commit_and_is_gone_for_good",
-        Verbs { keep_alive: |memory, _| Renewal::Alive { committed: memory.revision() }, ..SOUND },
+        Operations { keep_alive: |memory, _| Renewal::Alive { committed: memory.revision() }, ..SOUND },
     ),
     (
         "leases end early",
         "a_lease_lives_its_time_after_each_renewal",
-        Verbs { grant: |memory, ttl| grant(memory, ttl / 3), ..SOUND },
+        Operations { grant: |memory, ttl| grant(memory, ttl / 3), ..SOUND },
     ),
     (
         "renewals do not count",
         "a_lease_lives_its_time_after_each_renewal",
-        Verbs { keep_alive: forget_to_renew, ..SOUND },
+        Operations { keep_alive: forget_to_renew, ..SOUND },
     ),
     (
         "a renewal tells an older revision",
         "a_renewal_carries_the_committed_revision",
-        Verbs { keep_alive: renew_behind, ..SOUND },
+        Operations { keep_alive: renew_behind, ..SOUND },
     ),
     (
         "a renewal tells a revision still to come",
         "a_renewal_carries_the_committed_revision",
-        Verbs { keep_alive: renew_ahead, ..SOUND },
+        Operations { keep_alive: renew_ahead, ..SOUND },
     ),
-    ("there is one lease id", "a_lease_id_is_never_given_twice", Verbs { grant: |_, _| LeaseId(1), ..SOUND }),
+    ("there is one lease id", "a_lease_id_is_never_given_twice", Operations { grant: |_, _| LeaseId(1), ..SOUND }),
 ];
 
 #[test]
 fn every_flaw_breaks_the_promise_it_is_written_beside() {
-    for (flaw, promise, verbs) in FLAWS {
-        assert!(!is_kept(promise, *verbs), "{promise} holds although {flaw}");
+    for (flaw, promise, operations) in FLAWS {
+        assert!(!is_kept(promise, *operations), "{promise} holds although {flaw}");
     }
 }
 
 #[test]
 fn no_promise_is_without_a_flaw_that_breaks_it() {
-    for promise in PROMISES {
+    for promise in CONTRACT_TESTS {
         assert!(FLAWS.iter().any(|(_, breaks, _)| *breaks == promise.name), "{} is never broken", promise.name);
         assert!(is_kept(promise.name, SOUND), "{} is broken by the sound engine", promise.name);
     }
 }
 
-fn is_kept(name: &str, verbs: Verbs) -> bool {
-    let promise = PROMISES.iter().find(|promise| promise.name == name).expect("a promise of that name");
-    let bench = Flawed { memory: Memory::new(), verbs };
+fn is_kept(name: &str, operations: Operations) -> bool {
+    let promise = CONTRACT_TESTS.iter().find(|promise| promise.name == name).expect("a promise of that name");
+    let bench = Flawed { memory: Memory::new(), operations };
     catch_unwind(AssertUnwindSafe(|| {
-        let mut judging = (promise.judge)(&bench);
+        let mut running = (promise.run)(&bench);
         // A busy loop is enough, because the test waits only for its bench, which is always ready.
-        while (&mut judging).now_or_never().is_none() {}
+        while (&mut running).now_or_never().is_none() {}
     }))
     .is_ok()
 }
@@ -291,14 +294,14 @@ fn pass_absent_keys(memory: &Memory, mut txn: Txn) -> Committed {
     commit(memory, txn)
 }
 
-fn rewrite_anew(memory: &Memory, txn: Txn) -> Committed {
+fn recreate_on_rewrite(memory: &Memory, txn: Txn) -> Committed {
     let deletes = txn.ops.iter().map(|op| Op::Delete(op.key().clone())).collect();
     drop(commit(memory, Txn { guards: txn.guards.clone(), ops: deletes }));
     commit(memory, txn)
 }
 
 fn cut_to_size(memory: &Memory, mut txn: Txn) -> Committed {
-    while txn.complaint().is_some() {
+    while txn.validation_error().is_some() {
         txn.guards.pop();
         txn.ops.pop();
     }
@@ -456,12 +459,12 @@ fn retie(memory: &Memory, txn: Txn, tie: impl Fn(&Key, Option<LeaseId>) -> Optio
 
 struct Flawed {
     memory: Memory,
-    verbs: Verbs,
+    operations: Operations,
 }
 
 struct FlawedWatch {
     inner: Box<dyn Watch>,
-    hear: fn(Batch) -> Batch,
+    map_batch: fn(Batch) -> Batch,
 }
 
 fn at_once<T>(future: BoxFuture<'_, T>) -> T {
@@ -472,9 +475,9 @@ impl Watch for FlawedWatch {
     fn next(&mut self) -> BoxFuture<'_, Option<Batch>> {
         Box::pin(async {
             loop {
-                let heard = (self.hear)(self.inner.next().await?);
-                if !heard.is_empty() {
-                    return Some(heard);
+                let batch = (self.map_batch)(self.inner.next().await?);
+                if !batch.is_empty() {
+                    return Some(batch);
                 }
             }
         })
@@ -483,36 +486,36 @@ impl Watch for FlawedWatch {
 
 impl Store for Flawed {
     fn read(&self, prefixes: Vec<Key>) -> BoxFuture<'_, Result<Snapshot, Unavailable>> {
-        Box::pin(async { Ok((self.verbs.read)(&self.memory, prefixes)) })
+        Box::pin(async { Ok((self.operations.read)(&self.memory, prefixes)) })
     }
 
     fn commit(&self, txn: Txn) -> BoxFuture<'_, Committed> {
-        Box::pin(async { (self.verbs.commit)(&self.memory, txn) })
+        Box::pin(async { (self.operations.commit)(&self.memory, txn) })
     }
 
     fn watch(&self, prefixes: Vec<Key>, from: Option<Revision>) -> BoxFuture<'_, Result<Box<dyn Watch>, Unavailable>> {
         Box::pin(async move {
-            let inner = (self.verbs.open)(&self.memory, prefixes, from);
-            Ok(Box::new(FlawedWatch { inner, hear: self.verbs.hear }) as Box<dyn Watch>)
+            let inner = (self.operations.open)(&self.memory, prefixes, from);
+            Ok(Box::new(FlawedWatch { inner, map_batch: self.operations.map_batch }) as Box<dyn Watch>)
         })
     }
 
     fn grant(&self, ttl: Duration) -> BoxFuture<'_, Result<LeaseId, Unavailable>> {
-        Box::pin(async move { Ok((self.verbs.grant)(&self.memory, ttl)) })
+        Box::pin(async move { Ok((self.operations.grant)(&self.memory, ttl)) })
     }
 
     fn keep_alive(&self, lease: LeaseId) -> BoxFuture<'_, Result<Renewal, Unavailable>> {
-        Box::pin(async move { Ok((self.verbs.keep_alive)(&self.memory, lease)) })
+        Box::pin(async move { Ok((self.operations.keep_alive)(&self.memory, lease)) })
     }
 
     fn revoke(&self, lease: LeaseId) -> BoxFuture<'_, Committed> {
-        Box::pin(async move { (self.verbs.revoke)(&self.memory, lease) })
+        Box::pin(async move { (self.operations.revoke)(&self.memory, lease) })
     }
 }
 
 impl Bench for Flawed {
     fn store(&self) -> Arc<dyn Store> {
-        Arc::new(Flawed { memory: self.memory.clone(), verbs: self.verbs })
+        Arc::new(Flawed { memory: self.memory.clone(), operations: self.operations })
     }
 
     fn ttl(&self) -> Duration {
@@ -533,7 +536,7 @@ impl Bench for Flawed {
         Box::pin(ready(()))
     }
 
-    fn lose_next_answer(&self) {
-        self.memory.fail_next(InjectedFault::LostAnswer);
+    fn lose_next_response(&self) {
+        self.memory.fail_next(InjectedFault::LostResponse);
     }
 }

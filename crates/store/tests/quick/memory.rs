@@ -34,8 +34,8 @@ impl Bench for MemoryBench {
         Box::pin(ready(()))
     }
 
-    fn lose_next_answer(&self) {
-        self.0.fail_next(InjectedFault::LostAnswer);
+    fn lose_next_response(&self) {
+        self.0.fail_next(InjectedFault::LostResponse);
     }
 }
 

@@ -14,11 +14,11 @@ use tokio::{
 
 use crate::{
     plan,
-    support::cluster::{PATIENCE, until},
+    support::cluster::{TIMEOUT, until},
 };
 
 /// Delay before retrying a refused connection.
-const RETRY: Duration = Duration::from_millis(1);
+const RETRY_DELAY: Duration = Duration::from_millis(1);
 
 /// Cuts the given number of connections, one per feed, and returns the longest time that any feed had no reader.
 pub(crate) async fn longest_gap(connections: usize) -> Duration {
@@ -28,14 +28,14 @@ pub(crate) async fn longest_gap(connections: usize) -> Duration {
     for name in server.names() {
         readers.spawn(read(server.address(), format!("SUBSCRIBE {name} FROM now\n")));
     }
-    until("every feed has a reader", PATIENCE, async || server.read_now() == connections).await;
+    until("every feed has a reader", TIMEOUT, async || server.read_now() == connections).await;
     let since = server.now();
     server.hang_up_all();
     let is_over = async || {
         let gone = server.ledger().left_between(since, Moment(u64::MAX)).len();
         gone == connections && server.read_now() == connections
     };
-    until("every feed has a reader again", PATIENCE, is_over).await;
+    until("every feed has a reader again", TIMEOUT, is_over).await;
     server.report().gaps_between(since, server.now()).longest
 }
 
@@ -43,7 +43,7 @@ pub(crate) async fn longest_gap(connections: usize) -> Duration {
 async fn read(address: SocketAddr, hello: String) {
     loop {
         let Ok(mut stream) = TcpStream::connect(address).await else {
-            sleep(RETRY).await;
+            sleep(RETRY_DELAY).await;
             continue;
         };
         if stream.write_all(hello.as_bytes()).await.is_ok() {

@@ -17,37 +17,37 @@ use tokio::{task::JoinSet, time::sleep};
 use crate::{VICTIMS, support::cluster::Bed};
 
 /// Number of busy threads per CPU core, enough to leave each node only a small share of the CPU.
-const BUSY_PER_CORE: usize = 4;
+const BUSY_THREADS_PER_CORE: usize = 4;
 /// Number of bytes written between two `fsync` calls.
-const BLOCK: usize = 1 << 20;
+const BLOCK_BYTES: usize = 1 << 20;
 /// Time for which a node is frozen. It is shorter than the session TTL (5 s), so the node keeps its session.
-const FREEZE: Duration = Duration::from_secs(3);
+const FREEZE_PERIOD: Duration = Duration::from_secs(3);
 /// Time to wait after a disturbance. It is longer than the session TTL, so any node wrongly considered dead has been
 /// replaced by then.
-const AFTERMATH: Duration = Duration::from_secs(6);
+const OBSERVATION_PERIOD: Duration = Duration::from_secs(6);
 
 /// Overloads the CPU and disk for `length`, freezes one node of each kind, and resets all connections between nodes.
 pub(crate) async fn disturb(bed: &mut Bed, length: Duration) {
     let since = bed.server.now();
     storm(bed.fleet.dir(), length).await;
-    account(bed, since, &format!("{length:?} of CPU and disk overload")).await;
+    assert_no_reader_changed(bed, since, &format!("{length:?} of CPU and disk overload")).await;
     for victim in VICTIMS {
         // Note the time before choosing the victim, because `find` may itself freeze a leader.
         let since = bed.server.now();
         let node = victim.find(bed).await;
         bed.fleet.freeze(node).expect("the process is stopped");
-        sleep(FREEZE).await;
+        sleep(FREEZE_PERIOD).await;
         bed.fleet.thaw(node).expect("the process goes on");
-        account(bed, since, &format!("SIGSTOP of {victim:?} for {FREEZE:?}")).await;
+        assert_no_reader_changed(bed, since, &format!("SIGSTOP of {victim:?} for {FREEZE_PERIOD:?}")).await;
     }
     let since = bed.server.now();
     let reset = reset_connections(&bed.fleet);
-    account(bed, since, &format!("{reset} connections between nodes reset")).await;
+    assert_no_reader_changed(bed, since, &format!("{reset} connections between nodes reset")).await;
 }
 
 /// Prints the number of feeds that changed their reader after `since`, and asserts that it is zero.
-async fn account(bed: &mut Bed, since: Moment, what: &str) {
-    sleep(AFTERMATH).await;
+async fn assert_no_reader_changed(bed: &mut Bed, since: Moment, what: &str) {
+    sleep(OBSERVATION_PERIOD).await;
     let changed = bed.left_since(since).len();
     println!("{what}: {changed} feeds changed their reader");
     assert_eq!(changed, 0, "feeds changed their reader although no node died");
@@ -58,7 +58,7 @@ async fn account(bed: &mut Bed, since: Moment, what: &str) {
 async fn storm(dir: &Path, length: Duration) {
     let end = Instant::now() + length;
     let mut work: JoinSet<io::Result<()>> = JoinSet::new();
-    for _ in 0..BUSY_PER_CORE * available_parallelism().map_or(2, usize::from) {
+    for _ in 0..BUSY_THREADS_PER_CORE * available_parallelism().map_or(2, usize::from) {
         work.spawn_blocking(move || {
             while Instant::now() < end {}
             Ok(())
@@ -74,7 +74,7 @@ async fn storm(dir: &Path, length: Duration) {
 }
 
 fn write_and_sync(path: &Path, end: Instant) -> io::Result<()> {
-    let (file, block) = (File::create(path)?, vec![7_u8; BLOCK]);
+    let (file, block) = (File::create(path)?, vec![7_u8; BLOCK_BYTES]);
     while Instant::now() < end {
         // Always write at the same offset, to keep the disk busy without filling it.
         file.write_all_at(&block, 0)?;
@@ -89,7 +89,7 @@ fn reset_connections(fleet: &Fleet) -> usize {
     let ss = Command::new("ss").args(["-K", "-t", "-n", "-H", &peers.join(" or ")]).output();
     let ss = ss.expect("ss, which resets connections, can be run");
     let reset = String::from_utf8_lossy(&ss.stdout).lines().count();
-    let said = String::from_utf8_lossy(&ss.stderr);
-    assert!(reset > 0, "ss -K reset no connections; it requires root and kernel support: {}", said.trim());
+    let stderr = String::from_utf8_lossy(&ss.stderr);
+    assert!(reset > 0, "ss -K reset no connections; it requires root and kernel support: {}", stderr.trim());
     reset
 }

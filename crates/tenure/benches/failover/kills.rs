@@ -2,24 +2,24 @@
 
 use std::time::Duration;
 
-use tenure_fleet::feeds::Figures;
+use tenure_fleet::feeds::GapStats;
 use tokio::time::sleep;
 
 use crate::{
     ROLES, Side, VICTIMS, Victim, bare, compare,
-    support::cluster::{PATIENCE, Part},
+    support::cluster::{NodeKind, TIMEOUT},
 };
 
 /// A gap longer than this means that failover waited for the session to expire (5 s) instead of being triggered by
 /// failure detection.
-const LEASE: Duration = Duration::from_secs(2);
+const LEASE_WAIT_THRESHOLD: Duration = Duration::from_secs(2);
 /// The allowed gap as a multiple of the bare loop's gap. The margin is there because a node reconnects while also doing
 /// other work.
-const FACTOR: f64 = 1.3;
+const MAX_GAP_FACTOR: f64 = 1.3;
 /// Additional time allowed for detecting the failure, planning, and committing the new assignments.
-const EXTRA: Duration = Duration::from_millis(20);
+const MAX_EXTRA_DELAY: Duration = Duration::from_millis(20);
 /// Time for which the cluster is left idle before each kill.
-const REST: Duration = Duration::from_secs(1);
+const IDLE_PERIOD: Duration = Duration::from_secs(1);
 
 /// The measurements for one killed node.
 struct Death {
@@ -53,36 +53,38 @@ async fn kill(side: &mut Side, number: usize, victim: Victim) -> Death {
     let bed = &mut side.bed;
     let node = match victim {
         // A store in a database has no Raft leader.
-        Victim::Server(Part::Leader) if !is_embedded => Victim::Server(Part::Plain).find(bed).await,
+        Victim::Server(NodeKind::Leader) if !is_embedded => Victim::Server(NodeKind::Plain).find(bed).await,
         victim => victim.find(bed).await,
     };
     let flows = bed.even().await;
-    sleep(REST).await;
+    sleep(IDLE_PERIOD).await;
     let lost = bed.of(&flows, node);
     let bare = bare::longest_gap(lost.len()).await;
     let since = bed.kill(node);
-    bed.seen_gone(&lost, since).await;
+    bed.wait_for_disconnects(&lost, since).await;
     bed.all_read(flows.len()).await;
     let gap = bed.server.report().gaps_between(since, bed.server.now()).longest;
     println!("{number:>4}  {victim:?}: {} feeds, longest gap {gap:?}, bare loop {bare:?}{note}", lost.len());
     bed.start(node).await;
     if is_embedded {
-        bed.fleet.voters(ROLES.len() - 1, PATIENCE).await.expect("all servers vote again");
+        bed.fleet.voters(ROLES.len() - 1, TIMEOUT).await.expect("all servers vote again");
     }
     Death { victim, gap, bare }
 }
 
 fn sum_up(deaths: &[Death], note: &str) {
-    println!("median and longest gaps; the allowed gap is {FACTOR} x the bare loop + {EXTRA:?}{note}");
+    println!(
+        "median and longest gaps; the allowed gap is {MAX_GAP_FACTOR} x the bare loop + {MAX_EXTRA_DELAY:?}{note}"
+    );
     for victim in VICTIMS {
         let of_kind: Vec<&Death> = deaths.iter().filter(|death| death.victim == victim).collect();
         if of_kind.is_empty() {
             continue;
         }
-        let gap = Figures::of(of_kind.iter().map(|death| death.gap).collect());
-        let bare = Figures::of(of_kind.iter().map(|death| death.bare).collect());
-        let allowed = |bare: Duration| bare.mul_f64(FACTOR) + EXTRA;
-        let waited = of_kind.iter().filter(|death| death.gap > LEASE).count();
+        let gap = GapStats::of(of_kind.iter().map(|death| death.gap).collect());
+        let bare = GapStats::of(of_kind.iter().map(|death| death.bare).collect());
+        let allowed = |bare: Duration| bare.mul_f64(MAX_GAP_FACTOR) + MAX_EXTRA_DELAY;
+        let waited = of_kind.iter().filter(|death| death.gap > LEASE_WAIT_THRESHOLD).count();
         println!(
             "{victim:?}: gap {:?} and {:?}, bare loop {:?} and {:?}, allowed {:?} and {:?}; {waited} of {} waited for the lease",
             gap.p50,

@@ -21,11 +21,11 @@ mod moves;
 
 use std::time::Duration;
 
-use tenure_fleet::feeds::{FeedPlan, Figures};
+use tenure_fleet::feeds::{FeedPlan, GapStats};
 use tenure_testbed::server::Postgres;
 use tenure_testbed::size::setting;
 
-use crate::support::cluster::{Bed, Part};
+use crate::support::cluster::{Bed, NodeKind};
 
 /// The roles of the nodes: three voting servers, followed by one worker.
 const ROLES: [&str; 4] = ["all", "all", "all", "worker"];
@@ -36,11 +36,15 @@ const ARGUMENTS: &[&str] = &["--starts-per-second", "5000"];
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Victim {
     Worker,
-    Server(Part),
+    Server(NodeKind),
 }
 
-const VICTIMS: [Victim; 4] =
-    [Victim::Worker, Victim::Server(Part::Coordinator), Victim::Server(Part::Leader), Victim::Server(Part::Plain)];
+const VICTIMS: [Victim; 4] = [
+    Victim::Worker,
+    Victim::Server(NodeKind::Coordinator),
+    Victim::Server(NodeKind::Leader),
+    Victim::Server(NodeKind::Plain),
+];
 
 impl Victim {
     async fn find(self, bed: &mut Bed) -> usize {
@@ -81,7 +85,7 @@ impl Side {
 
 /// Prints the ratio of the times with the store in PostgreSQL to the times with the embedded store.
 fn compare(what: &str, embedded: Vec<Duration>, database: Vec<Duration>) {
-    let (embedded, database) = (Figures::of(embedded), Figures::of(database));
+    let (embedded, database) = (GapStats::of(embedded), GapStats::of(database));
     let times = |database: Duration, embedded: Duration| database.as_secs_f64() / embedded.as_secs_f64();
     println!(
         "{what}, store in PostgreSQL vs embedded: median {:?} and {:?}, {:.2} times; longest {:?} and {:?}, \

@@ -4,12 +4,12 @@ use std::time::{Duration, Instant};
 
 use reqwest::Method;
 use serde_json::json;
-use tenure_fleet::feeds::Figures;
+use tenure_fleet::feeds::GapStats;
 use tokio::time::sleep;
 
 use crate::{
     Side, compare,
-    support::cluster::{Bed, PATIENCE},
+    support::cluster::{Bed, TIMEOUT},
 };
 
 /// The measurements for one move.
@@ -33,7 +33,7 @@ pub(crate) async fn move_by_turns(sides: &mut [Side], moves: usize) {
     }
     let all = |moved: &[Moved], of: fn(&Moved) -> Duration| moved.iter().map(of).collect::<Vec<_>>();
     for (side, moved) in sides.iter().zip(&moved) {
-        let (took, gap) = (Figures::of(all(moved, |one| one.took)), Figures::of(all(moved, |one| one.gap)));
+        let (took, gap) = (GapStats::of(all(moved, |one| one.took)), GapStats::of(all(moved, |one| one.gap)));
         println!(
             "{moves} moves: new reader after {:?} and {:?} (median and longest), no reader for {:?} and {:?}{}",
             took.p50,
@@ -64,7 +64,7 @@ async fn move_one(bed: &mut Bed, feed: usize) -> Moved {
         if visits.last().is_some_and(|last| last.from >= since) {
             break visits.to_vec();
         }
-        assert!(start.elapsed() < PATIENCE, "{name} did not move in time");
+        assert!(start.elapsed() < TIMEOUT, "{name} did not move in time");
         sleep(Duration::from_millis(2)).await;
     };
     let [.., former, new] = &visits[..] else { panic!("it had a reader before") };

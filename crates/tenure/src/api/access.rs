@@ -11,38 +11,40 @@ use tracing::{info, warn};
 
 use super::{
     backend::ApiSettings,
-    director::{ADS, SYNC},
-    guard::changes,
-    ingest::INLETS,
-    listener::Way,
+    director::{ADS_PATH, SYNC_PATH},
+    guard::is_mutating,
+    ingest::INLETS_PATH,
+    listener::ConnectionInfo,
     problem::Problem,
 };
 use crate::identity::{
     Identity,
-    access::{self, Access, AccessRole, Invalid},
+    access::{self, Access, AccessRole, InvalidToken},
 };
 
 /// Paths that need no API token, because load balancers and service managers call them.
-const FOR_ALL: [&str; 2] = ["/healthz", "/readyz"];
+const PUBLIC_PATHS: [&str; 2] = ["/healthz", "/readyz"];
 /// The `WWW-Authenticate` value that makes a browser prompt for a password.
 const CHALLENGE: HeaderValue = HeaderValue::from_static("Basic realm=\"tenure: any name, and a token as password\"");
 
 /// Middleware that rejects requests which the caller is not permitted to make. No API token is needed if the API
 /// listens only on loopback, or for plain HTTP requests to a node that is configured to accept unprotected connections.
-pub(super) async fn shown(State(settings): State<ApiSettings>, mut request: Request, next: Next) -> Response {
+pub(super) async fn require_token(State(settings): State<ApiSettings>, mut request: Request, next: Next) -> Response {
     let Some(identity) = settings.identity.as_deref().filter(|_| !settings.loopback_only) else {
         return next.run(request).await;
     };
-    let protected = request.extensions().get::<ConnectInfo<Way>>().is_some_and(|ConnectInfo(way)| way.protected);
-    if FOR_ALL.contains(&request.uri().path()) || identity.is_open() && !protected {
+    let protected =
+        request.extensions().get::<ConnectInfo<ConnectionInfo>>().is_some_and(|ConnectInfo(way)| way.protected);
+    if PUBLIC_PATHS.contains(&request.uri().path()) || identity.is_open() && !protected {
         return next.run(request).await;
     }
-    match may(identity, protected, &request) {
+    match authorize(identity, protected, &request) {
         Ok(access) => {
             // Do not log advertisements, director syncs and ingested records: they arrive constantly and change no
             // setting.
-            let is_routine = [SYNC, ADS, INLETS].iter().any(|path| request.uri().path().starts_with(path));
-            if changes(request.method()) && !is_routine {
+            let is_routine =
+                [SYNC_PATH, ADS_PATH, INLETS_PATH].iter().any(|path| request.uri().path().starts_with(path));
+            if is_mutating(request.method()) && !is_routine {
                 let (method, path) = (request.method(), request.uri().path());
                 info!(caller = %access.name, %method, path, "received a request to make a change");
             }
@@ -60,33 +62,33 @@ pub(super) async fn shown(State(settings): State<ApiSettings>, mut request: Requ
     }
 }
 
-fn may(identity: &Identity, protected: bool, request: &Request) -> Result<Access, Problem> {
+fn authorize(identity: &Identity, protected: bool, request: &Request) -> Result<Access, Problem> {
     if !protected {
         let detail = "this API requires HTTPS when it listens beyond loopback, except for /healthz and /readyz";
         return Err(Problem::new(StatusCode::BAD_REQUEST, "https_required", detail).hint("use an https:// URL"));
     }
-    let refused = |detail: &str| {
+    let unauthorized = |detail: &str| {
         Problem::new(StatusCode::UNAUTHORIZED, "token_required", detail).hint(
             "create an API token with `tenure token NAME` on a node, then send it as `Authorization: Bearer \
              TOKEN` or set TENURE_TOKEN",
         )
     };
-    let token = token(request.headers()).ok_or_else(|| refused("the request has no API token"))?;
+    let token = token(request.headers()).ok_or_else(|| unauthorized("the request has no API token"))?;
     let access = Access::check(&token, &identity.now().secrets, &access::day(0)).map_err(|invalid| match invalid {
-        Invalid::Malformed => refused("the API token is malformed"),
-        Invalid::Foreign => refused("the API token was not signed with this cluster's secret"),
-        Invalid::Over(day) => refused(&format!("the API token has expired; it was valid until {day}")),
+        InvalidToken::Malformed => unauthorized("the API token is malformed"),
+        InvalidToken::Foreign => unauthorized("the API token was not signed with this cluster's secret"),
+        InvalidToken::Expired(day) => unauthorized(&format!("the API token has expired; it was valid until {day}")),
     })?;
-    if access.role == AccessRole::Read && changes(request.method()) {
+    if access.role == AccessRole::Read && is_mutating(request.method()) {
         let detail = format!("the API token {} is read-only and cannot make changes", access.name);
         return Err(Problem::new(StatusCode::FORBIDDEN, "read_only_token", detail));
     }
     let path = request.uri().path();
-    let is_for_this = match access.advertises() {
-        Some((service, _)) => path.strip_prefix(ADS) == Some(&service),
-        None => (access.role == AccessRole::Director) == (path == SYNC),
+    let is_in_scope = match access.advertises() {
+        Some((service, _)) => path.strip_prefix(ADS_PATH) == Some(&service),
+        None => (access.role == AccessRole::Director) == (path == SYNC_PATH),
     };
-    if !is_for_this {
+    if !is_in_scope {
         return Err(Problem::wrong_token(&access.name, path));
     }
     if identity.reminder.is_due(&access) {
@@ -97,12 +99,13 @@ fn may(identity: &Identity, protected: bool, request: &Request) -> Result<Access
 
 /// Extracts the API token from a `Bearer` header, or from the password of the `Basic` header that a browser sends.
 fn token(headers: &HeaderMap) -> Option<String> {
-    let (scheme, said) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
+    let (scheme, credentials) = headers.get(header::AUTHORIZATION)?.to_str().ok()?.split_once(' ')?;
     if scheme.eq_ignore_ascii_case("bearer") {
-        return Some(said.trim().to_owned());
+        return Some(credentials.trim().to_owned());
     }
-    let said = scheme.eq_ignore_ascii_case("basic").then(|| BASE64_STANDARD.decode(said.trim()).ok()).flatten()?;
-    Some(String::from_utf8(said).ok()?.split_once(':')?.1.to_owned())
+    let credentials =
+        scheme.eq_ignore_ascii_case("basic").then(|| BASE64_STANDARD.decode(credentials.trim()).ok()).flatten()?;
+    Some(String::from_utf8(credentials).ok()?.split_once(':')?.1.to_owned())
 }
 
 #[cfg(test)]

@@ -46,20 +46,25 @@ pub trait Backend: Send + Sync + 'static {
 
     /// Applies `change` to a flow. Returns the revision of the flow record afterwards, which is its current revision if
     /// the change had no effect.
-    fn change(&self, flow: FlowId, change: FlowChange, only_if: IfMatch) -> BoxFuture<'_, Result<Revision, Refusal>>;
+    fn change(
+        &self,
+        flow: FlowId,
+        change: FlowChange,
+        only_if: IfMatch,
+    ) -> BoxFuture<'_, Result<Revision, BackendError>>;
 
     /// Sets a node's cordon, or uncordons the node if `cordon` is `None`. Returns the revision of the change.
-    fn cordon(&self, node: NodeName, cordon: Option<Cordon>) -> BoxFuture<'_, Result<Revision, Refusal>>;
+    fn cordon(&self, node: NodeName, cordon: Option<Cordon>) -> BoxFuture<'_, Result<Revision, BackendError>>;
 
     /// Returns the status of the store and of the coordinator leadership.
     fn cluster(&self) -> BoxFuture<'_, ClusterStatus>;
 
     /// Removes a permanently lost server from the Raft group, so that it no longer counts towards the quorum. Fails if
     /// there is no such member, or if the store engine does not use Raft.
-    fn remove_member(&self, name: NodeName) -> BoxFuture<'_, Result<(), Refusal>>;
+    fn remove_member(&self, name: NodeName) -> BoxFuture<'_, Result<(), BackendError>>;
 
     /// Returns the moves that the planner would make now, without changing anything.
-    fn plan(&self) -> BoxFuture<'_, Result<PlanPreview, Refusal>>;
+    fn plan(&self) -> BoxFuture<'_, Result<PlanPreview, BackendError>>;
 
     /// Succeeds when this node has a session and a complete cluster state, and has become a Raft voter if it is meant
     /// to be one.
@@ -69,26 +74,27 @@ pub trait Backend: Send + Sync + 'static {
     fn registry(&self) -> &Registry;
 
     /// Returns the catalog operations, which need the cluster's sealing keys. Fails if this backend has no keys.
-    fn catalogs(&self) -> Result<&dyn CatalogBackend, Refusal> {
-        Err(Refusal::NotNow("this server does not support catalogs".to_owned()))
+    fn catalogs(&self) -> Result<&dyn CatalogBackend, BackendError> {
+        Err(BackendError::WrongState("this server does not support catalogs".to_owned()))
     }
 
     /// Returns the export and import operations. Fails if this backend has no store.
-    fn backups(&self) -> Result<&dyn BackupBackend, Refusal> {
-        Err(Refusal::NotNow("this server has no store to export or import".to_owned()))
+    fn backups(&self) -> Result<&dyn BackupBackend, BackendError> {
+        Err(BackendError::WrongState("this server has no store to export or import".to_owned()))
     }
 }
 
 /// The operations that the API needs from a server for catalogs and sealed secrets.
 pub trait CatalogBackend: Send + Sync {
     /// Creates or replaces a catalog. Returns the revision of its record.
-    fn apply_catalog(&self, document: CatalogDocument) -> BoxFuture<'_, Result<(ApplyEffect, Revision), Refusal>>;
+    fn apply_catalog(&self, document: CatalogDocument) -> BoxFuture<'_, Result<(ApplyEffect, Revision), BackendError>>;
 
     /// Reads a catalog's list on this server and previews the result, without changing anything.
-    fn check_catalog(&self, document: CatalogDocument) -> BoxFuture<'_, Result<CatalogPreview, Refusal>>;
+    fn check_catalog(&self, document: CatalogDocument) -> BoxFuture<'_, Result<CatalogPreview, BackendError>>;
 
     /// Applies `change` to an existing catalog. Returns the revision of the change.
-    fn change_catalog(&self, name: CatalogName, change: CatalogChange) -> BoxFuture<'_, Result<Revision, Refusal>>;
+    fn change_catalog(&self, name: CatalogName, change: CatalogChange)
+    -> BoxFuture<'_, Result<Revision, BackendError>>;
 
     /// Seals the secrets of these flows as an apply would, so that a dry run can compare them with the stored flows. If
     /// the keys are unavailable, the specs are left unchanged.
@@ -96,7 +102,7 @@ pub trait CatalogBackend: Send + Sync {
 
     /// Generates a new sealing key and seals every record with it. Returns the number of records. With `force`, keys
     /// that none of this node's secrets can decrypt are discarded.
-    fn rekey(&self, force: bool) -> BoxFuture<'_, Result<usize, Refusal>>;
+    fn rekey(&self, force: bool) -> BoxFuture<'_, Result<usize, BackendError>>;
 }
 
 /// The operations that the dataspace data plane needs from a server.
@@ -107,13 +113,13 @@ pub trait TransferBackend: Backend {
         &self,
         flow: FlowId,
         signal: Signal,
-        stop_within: Duration,
-    ) -> BoxFuture<'_, Result<Signaled, NotSignaled>>;
+        stop_timeout: Duration,
+    ) -> BoxFuture<'_, Result<SignalOutcome, SignalError>>;
 }
 
 /// The result of a successful control plane request.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Signaled {
+pub struct SignalOutcome {
     /// The state of the transfer after the request.
     pub state: TransferState,
     /// The transfer's profile.
@@ -125,11 +131,11 @@ pub struct Signaled {
 
 /// The reason why a control plane request failed.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum NotSignaled {
+pub enum SignalError {
     /// The transfer state rules do not allow the request.
     Denied(Denial),
     /// The cluster rejected the request, and a retry would not help.
-    Refused(Refusal),
+    Refused(BackendError),
     /// The stop is committed to the store but not yet confirmed.
     StopPending,
     /// The store is not responding. Retrying the request reveals whether it took effect.
@@ -199,7 +205,7 @@ pub struct ApplyOutcome {
     /// The flow's ID.
     pub flow: FlowId,
     /// The effect of the apply and the revision of the flow record, or the error.
-    pub result: Result<(ApplyEffect, Revision), Refusal>,
+    pub result: Result<(ApplyEffect, Revision), BackendError>,
 }
 
 /// The effect of applying a document.
@@ -226,11 +232,11 @@ impl ApplyEffect {
 
 /// The reason why a backend request failed. Each variant states whether anything was changed.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Refusal {
+pub enum BackendError {
     /// There is no such flow, node or member. Nothing was changed.
     NotFound {
         /// The kind of object: `flow`, `node`, `member` or `catalog`.
-        what: &'static str,
+        kind: &'static str,
         /// The name that was requested.
         name: String,
     },
@@ -250,7 +256,7 @@ pub enum Refusal {
     /// A catalog's source did not return a complete list. Nothing was changed.
     Unreadable(String),
     /// The current state of the flow or cluster does not allow the request. Nothing was changed.
-    NotNow(String),
+    WrongState(String),
     /// The request is invalid in any state. Nothing was changed.
     Invalid(String),
     /// The store cannot accept writes at the moment. Nothing was changed.
@@ -259,28 +265,28 @@ pub enum Refusal {
     Unknown(String),
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for BackendError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Refusal::NotFound { what, name } => write!(f, "there is no {what} {name:?}"),
-            Refusal::Stale { now: Revision(0) } => {
+            BackendError::NotFound { kind, name } => write!(f, "there is no {kind} {name:?}"),
+            BackendError::Stale { now: Revision(0) } => {
                 f.write_str("the request's precondition requires an existing record, but there is none")
             }
-            Refusal::Stale { now } => {
+            BackendError::Stale { now } => {
                 write!(f, "the record is at revision {}, which does not satisfy the request's precondition", now.0)
             }
-            Refusal::Raced => f.write_str("the record was modified concurrently by another request"),
-            Refusal::OlderNode(unread) => write!(f, "{unread}"),
-            Refusal::Owned(catalog) => {
+            BackendError::Raced => f.write_str("the record was modified concurrently by another request"),
+            BackendError::OlderNode(unread) => write!(f, "{unread}"),
+            BackendError::Owned(catalog) => {
                 write!(f, "the flow belongs to the catalog {catalog}; change or remove its row in the catalog instead")
             }
-            Refusal::Transfer => f.write_str(
+            BackendError::Transfer => f.write_str(
                 "flows named dps.* are dataspace transfers, which only their control plane can start and stop",
             ),
-            Refusal::Unreadable(why) => write!(f, "cannot read the catalog's list: {why}"),
-            Refusal::NotNow(why) | Refusal::Invalid(why) => f.write_str(why),
-            Refusal::Unavailable(why) => write!(f, "the cluster cannot accept writes at the moment: {why}"),
-            Refusal::Unknown(why) => write!(f, "the store's response was lost: {why}"),
+            BackendError::Unreadable(why) => write!(f, "cannot read the catalog's list: {why}"),
+            BackendError::WrongState(why) | BackendError::Invalid(why) => f.write_str(why),
+            BackendError::Unavailable(why) => write!(f, "the cluster cannot accept writes at the moment: {why}"),
+            BackendError::Unknown(why) => write!(f, "the store's response was lost: {why}"),
         }
     }
 }
@@ -308,9 +314,9 @@ pub struct ClusterStatus {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DatabaseStatus {
     /// The location of the database, in human-readable form.
-    pub place: String,
+    pub location: String,
     /// The latency of the last request to the database.
-    pub answers_in: Duration,
+    pub latency: Duration,
     /// The last error from the database, for as long as requests keep failing.
     pub error: Option<String>,
     /// The servers that write to the database.
@@ -374,7 +380,7 @@ pub struct PlannedMove {
 #[derive(Clone, Debug)]
 pub struct ApiSettings {
     /// Maximum time that suspend, terminate and delete wait for the flow to stop: twice the session TTL.
-    pub stop_within: Duration,
+    pub stop_timeout: Duration,
     /// Whether the API is bound to a loopback address. If so, it serves only requests whose `Host` is a loopback host,
     /// so that a web page cannot reach it through DNS rebinding.
     pub loopback_only: bool,

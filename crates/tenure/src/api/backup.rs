@@ -12,7 +12,7 @@ use serde::Deserialize;
 
 use super::{
     Shared,
-    backend::Refusal,
+    backend::BackendError,
     problem::{Problem, ProblemView},
     request,
     views::{AcknowledgedView, ExportHeader, ExportView, ImportRequest, ImportView},
@@ -21,13 +21,13 @@ use super::{
 /// The operations that the API needs from a server for backups.
 pub trait BackupBackend: Send + Sync {
     /// Reads all flows and catalogs at one revision.
-    fn export(&self) -> BoxFuture<'_, Result<ExportView, Refusal>>;
+    fn export(&self) -> BoxFuture<'_, Result<ExportView, BackendError>>;
 
     /// Creates the records that do not exist yet. Safe to retry after any error.
-    fn import(&self, request: ImportRequest) -> BoxFuture<'_, Result<ImportView, Refusal>>;
+    fn import(&self, request: ImportRequest) -> BoxFuture<'_, Result<ImportView, BackendError>>;
 
     /// Clears the record of a data loss in the store. Returns false if there was no such record.
-    fn acknowledge_loss(&self) -> BoxFuture<'_, Result<bool, Refusal>>;
+    fn acknowledge_loss(&self) -> BoxFuture<'_, Result<bool, BackendError>>;
 }
 
 /// Exports all flows and catalogs at one revision, with their secrets sealed (encrypted). The request changes nothing,
@@ -59,11 +59,11 @@ pub(super) async fn import(State(app): State<Shared>, body: Body) -> Result<Json
     export.check().map_err(invalid)?;
     let request: ImportRequest = serde_json::from_slice(&bytes).map_err(|error| invalid(error.to_string()))?;
     let may_write = !request.check_only;
-    let problem = |refusal: Refusal| match refusal {
-        Refusal::Unavailable(_) | Refusal::Unknown(_) | Refusal::Raced if may_write => {
-            Problem::from(refusal).changed("some records may have been imported; it is safe to repeat the import")
+    let problem = |error: BackendError| match error {
+        BackendError::Unavailable(_) | BackendError::Unknown(_) | BackendError::Raced if may_write => {
+            Problem::from(error).changed("some records may have been imported; it is safe to repeat the import")
         }
-        _ => refusal.into(),
+        _ => error.into(),
     };
     Ok(Json(app.backend.backups()?.import(request).await.map_err(problem)?))
 }

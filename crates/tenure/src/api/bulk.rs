@@ -12,14 +12,14 @@ use axum::{
 use futures_util::StreamExt;
 use serde::Deserialize;
 use tenure_core::{
-    flow::{Spec, spec::DOCUMENT_MAX},
+    flow::{Spec, spec::MAX_DOCUMENT_BYTES},
     id::FlowId,
 };
 use tokio::time::timeout;
 use utoipa::IntoParams;
 
 use super::{
-    BODY_MAX, BULK_MAX, Shared,
+    MAX_BODY_BYTES, MAX_BULK_BYTES, Shared,
     condition::IfMatch,
     flows::forecast,
     problem::{Problem, ProblemView},
@@ -29,14 +29,14 @@ use super::{
 use crate::documents::{self, MAX_DOCUMENTS};
 
 /// Maximum number of flows passed to the backend at a time.
-const CHUNK: usize = 512;
+const MAX_CHUNK_FLOWS: usize = 512;
 /// Maximum length of an NDJSON line in bytes: the largest allowed document, plus room for white space.
-const LINE_MAX: usize = 2 * DOCUMENT_MAX;
+const MAX_LINE_BYTES: usize = 2 * MAX_DOCUMENT_BYTES;
 /// A chunk is passed to the backend early once its documents total this many bytes.
-const CHUNK_BYTES: usize = 4 * 1024 * 1024;
+const MAX_CHUNK_BYTES: usize = 4 * 1024 * 1024;
 /// Maximum number of invalid documents that get their own outcome, each with up to `MAX_DETAIL_BYTES` of error text.
 /// Further invalid documents are only counted.
-const MAX_NAMED_MISTAKES: usize = 1_000;
+const MAX_REPORTED_ERRORS: usize = 1_000;
 const MAX_DETAIL_BYTES: usize = 4 * 1024;
 
 #[derive(Deserialize, IntoParams)]
@@ -60,14 +60,17 @@ pub(super) async fn apply(
     body: Body,
 ) -> Result<Json<ApplyView>, Problem> {
     let only_if = IfMatch::of(&headers)?;
-    let mut work = Work::new(&app, query.dry_run, only_if);
-    let done =
-        if is_ndjson(&headers) { lines(Arrival::of(body), &mut work).await } else { whole(body, &mut work).await };
+    let mut work = BulkApply::new(&app, query.dry_run, only_if);
+    let done = if is_ndjson(&headers) {
+        read_lines(BodyReader::of(body), &mut work).await
+    } else {
+        read_array(body, &mut work).await
+    };
     if let Err(problem) = done {
-        return Err(work.after_all(problem));
+        return Err(work.with_progress(problem));
     }
     work.flush().await;
-    work.verdict().map(Json)
+    work.finish().map(Json)
 }
 
 fn is_ndjson(headers: &HeaderMap) -> bool {
@@ -76,35 +79,35 @@ fn is_ndjson(headers: &HeaderMap) -> bool {
 }
 
 /// A streaming request body that enforces the size limit and the read timeout.
-pub(super) struct Arrival {
+pub(super) struct BodyReader {
     stream: BodyDataStream,
-    taken: usize,
+    bytes_read: usize,
 }
 
-impl Arrival {
-    pub(super) fn of(body: Body) -> Arrival {
-        Arrival { stream: body.into_data_stream(), taken: 0 }
+impl BodyReader {
+    pub(super) fn of(body: Body) -> BodyReader {
+        BodyReader { stream: body.into_data_stream(), bytes_read: 0 }
     }
 
     pub(super) async fn next(&mut self) -> Result<Option<axum::body::Bytes>, Problem> {
         let next = timeout(request::BODY_TIMEOUT, self.stream.next()).await.map_err(|_| request::too_slow())?;
         let Some(part) = next else { return Ok(None) };
-        let part = part.map_err(|error| request::broken(&error))?;
-        self.taken += part.len();
-        if self.taken > BULK_MAX { Err(Problem::too_large(BULK_MAX)) } else { Ok(Some(part)) }
+        let part = part.map_err(|error| request::incomplete_body(&error))?;
+        self.bytes_read += part.len();
+        if self.bytes_read > MAX_BULK_BYTES { Err(Problem::too_large(MAX_BULK_BYTES)) } else { Ok(Some(part)) }
     }
 }
 
-async fn lines(mut arrival: Arrival, work: &mut Work<'_>) -> Result<(), Problem> {
+async fn read_lines(mut reader: BodyReader, work: &mut BulkApply<'_>) -> Result<(), Problem> {
     let mut rest: Vec<u8> = Vec::new();
     let (mut number, mut reserved) = (0, None);
-    while let Some(part) = arrival.next().await? {
-        request::reserve(&mut reserved, arrival.taken.min(CHUNK_BYTES))?;
+    while let Some(part) = reader.next().await? {
+        request::reserve(&mut reserved, reader.bytes_read.min(MAX_CHUNK_BYTES))?;
         let mut ends = part.split_inclusive(|b| *b == b'\n');
         for piece in &mut ends {
             rest.extend_from_slice(piece);
-            if rest.len() > LINE_MAX {
-                let detail = format!("line {} is longer than {LINE_MAX} bytes", number + 1);
+            if rest.len() > MAX_LINE_BYTES {
+                let detail = format!("line {} is longer than {MAX_LINE_BYTES} bytes", number + 1);
                 return Err(Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "line_too_long", detail));
             }
             if rest.last() == Some(&b'\n') {
@@ -120,16 +123,16 @@ async fn lines(mut arrival: Arrival, work: &mut Work<'_>) -> Result<(), Problem>
     Ok(())
 }
 
-async fn whole(body: Body, work: &mut Work<'_>) -> Result<(), Problem> {
-    let all = request::body_up_to(body, BULK_MAX).await?;
-    for (line, text) in documents::cut_json("body", request::text(&all)?).map_err(|m| Problem::bad_document(&[m]))? {
+async fn read_array(body: Body, work: &mut BulkApply<'_>) -> Result<(), Problem> {
+    let all = request::body_up_to(body, MAX_BULK_BYTES).await?;
+    for (line, text) in documents::split_json("body", request::text(&all)?).map_err(|m| Problem::bad_document(&[m]))? {
         work.take(line, text).await?;
     }
     Ok(())
 }
 
 /// The state of a bulk apply: the flows waiting to be passed to the backend, and the outcomes so far.
-struct Work<'a> {
+struct BulkApply<'a> {
     app: &'a Shared,
     dry_run: bool,
     only_if: IfMatch,
@@ -137,15 +140,15 @@ struct Work<'a> {
     chunk: Vec<Spec>,
     chunk_bytes: usize,
     documents: usize,
-    mistakes: usize,
+    errors: usize,
     done: ApplyView,
     unavailable: Option<String>,
 }
 
-impl<'a> Work<'a> {
-    fn new(app: &'a Shared, dry_run: bool, only_if: IfMatch) -> Work<'a> {
+impl<'a> BulkApply<'a> {
+    fn new(app: &'a Shared, dry_run: bool, only_if: IfMatch) -> BulkApply<'a> {
         let done = ApplyView::default();
-        Work {
+        BulkApply {
             app,
             dry_run,
             only_if,
@@ -153,7 +156,7 @@ impl<'a> Work<'a> {
             chunk: Vec::new(),
             chunk_bytes: 0,
             documents: 0,
-            mistakes: 0,
+            errors: 0,
             done,
             unavailable: None,
         }
@@ -173,38 +176,38 @@ impl<'a> Work<'a> {
         // Yield regularly, because flows run on this thread too.
         tokio::task::consume_budget().await;
         let read = match text.len() {
-            ..=BODY_MAX if self.mistakes < MAX_NAMED_MISTAKES => documents::from_json("body", line, text)
-                .map_err(|mistakes| mistakes.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")),
-            ..=BODY_MAX => documents::good_json(text).ok_or_else(String::new),
+            ..=MAX_BODY_BYTES if self.errors < MAX_REPORTED_ERRORS => documents::from_json("body", line, text)
+                .map_err(|errors| errors.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n")),
+            ..=MAX_BODY_BYTES => documents::valid_json(text).ok_or_else(String::new),
             length => {
-                Err(format!("line {line}: the document is too long: {length} bytes; the limit is {DOCUMENT_MAX}"))
+                Err(format!("line {line}: the document is too long: {length} bytes; the limit is {MAX_DOCUMENT_BYTES}"))
             }
         };
         match read {
             Ok(spec) if self.seen.insert(spec.id.clone()) => {
                 self.chunk.push(spec);
                 self.chunk_bytes += text.len();
-                if self.chunk.len() == CHUNK || self.chunk_bytes >= CHUNK_BYTES {
+                if self.chunk.len() == MAX_CHUNK_FLOWS || self.chunk_bytes >= MAX_CHUNK_BYTES {
                     self.flush().await;
                 }
             }
-            _ if self.mistakes >= MAX_NAMED_MISTAKES => self.done.failed += 1,
+            _ if self.errors >= MAX_REPORTED_ERRORS => self.done.failed += 1,
             Ok(spec) => {
-                self.refuse(
+                self.reject(
                     spec.id.as_str(),
                     "given_twice",
                     &format!("line {line}: the flow ID appears twice in this request"),
                 )
                 .await;
             }
-            Err(detail) => self.refuse(&id_of(text, line), "bad_document", &detail).await,
+            Err(detail) => self.reject(&id_of(text, line), "bad_document", &detail).await,
         }
         Ok(())
     }
 
-    async fn refuse(&mut self, id: &str, code: &str, detail: &str) {
+    async fn reject(&mut self, id: &str, code: &str, detail: &str) {
         self.flush().await;
-        self.mistakes += 1;
+        self.errors += 1;
         let [id, detail] = [id, detail].map(|text| &text[..text.floor_char_boundary(MAX_DETAIL_BYTES)]);
         self.done.add(OutcomeView::failed(id, code, detail));
     }
@@ -233,7 +236,7 @@ impl<'a> Work<'a> {
     }
 
     /// Returns the outcomes, or an error if the cluster was unavailable and no flow could be applied.
-    fn verdict(self) -> Result<ApplyView, Problem> {
+    fn finish(self) -> Result<ApplyView, Problem> {
         match self.unavailable {
             Some(detail) if self.done.applied == 0 => Err(Problem::unavailable(detail)),
             _ => Ok(self.done),
@@ -241,7 +244,7 @@ impl<'a> Work<'a> {
     }
 
     /// Adds to `problem` how many flows were applied before the request failed.
-    fn after_all(&self, problem: Problem) -> Problem {
+    fn with_progress(&self, problem: Problem) -> Problem {
         match self.done.applied {
             0 => problem,
             n => problem.changed(format!("{n} flows were applied before the error; it is safe to apply them again")),

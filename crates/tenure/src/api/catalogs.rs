@@ -7,7 +7,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::{
     Shared,
-    backend::{ApplyEffect, CatalogChange, Refusal},
+    backend::{ApplyEffect, BackendError, CatalogChange},
     bulk::ApplyQuery,
     problem::{Problem, ProblemView},
     request::{self, Params, Path},
@@ -45,8 +45,8 @@ pub(super) async fn list(State(app): State<Shared>) -> Json<CatalogPage> {
 #[utoipa::path(get, path = "/v1/catalogs/{name}", tag = "catalogs", operation_id = "show_catalog", params(("name" = String, Path)),
     responses((status = 200, body = CatalogView), (status = 404, body = ProblemView)))]
 pub(super) async fn show(State(app): State<Shared>, Path(name): Path<String>) -> Result<Json<CatalogView>, Problem> {
-    let view = CatalogView::of(&app.backend.read_model().snapshot(), &named(&name)?, app.backend.now());
-    Ok(Json(view.ok_or(Refusal::NotFound { what: "catalog", name })?))
+    let view = CatalogView::of(&app.backend.read_model().snapshot(), &catalog_name(&name)?, app.backend.now());
+    Ok(Json(view.ok_or(BackendError::NotFound { kind: "catalog", name })?))
 }
 
 /// Creates or replaces a catalog. Its list is read immediately afterwards. A dry run reads the list on the server that
@@ -62,9 +62,9 @@ pub(super) async fn put(
 ) -> Result<(StatusCode, Json<CatalogOutcomeView>), Problem> {
     let bytes = request::body(body).await?;
     let document = documents::catalog_from_json("body", request::text(&bytes)?);
-    let document = document
-        .map_err(|mistakes| Problem::bad_document(&mistakes).hint("`tenure schema catalog` prints the schema"))?;
-    if document.catalog != named(&name)? {
+    let document =
+        document.map_err(|errors| Problem::bad_document(&errors).hint("`tenure schema catalog` prints the schema"))?;
+    if document.catalog != catalog_name(&name)? {
         let detail = format!("the path names catalog {name}, the document names {}", document.catalog);
         return Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "id_mismatch", detail));
     }
@@ -104,14 +104,14 @@ pub(super) async fn read(State(app): State<Shared>, Path(name): Path<String>) ->
     responses((status = 200, body = CatalogOutcomeView), (status = 404, body = ProblemView), (status = 409, body = ProblemView), (status = 422, body = ProblemView)))]
 pub(super) async fn approve(State(app): State<Shared>, Path(name): Path<String>, body: Body) -> Outcome {
     let Approval { digest } = request::options(body).await?;
-    change(&app, name, CatalogChange::Approve(digest.parse().map_err(Refusal::Invalid)?), "approved").await
+    change(&app, name, CatalogChange::Approve(digest.parse().map_err(BackendError::Invalid)?), "approved").await
 }
 
 async fn change(app: &Shared, name: String, change: CatalogChange, outcome: &str) -> Outcome {
-    let revision = app.backend.catalogs()?.change_catalog(named(&name)?, change).await?;
+    let revision = app.backend.catalogs()?.change_catalog(catalog_name(&name)?, change).await?;
     Ok(Json(CatalogOutcomeView { name, outcome: outcome.to_owned(), revision: Some(revision.0), preview: None }))
 }
 
-fn named(given: &str) -> Result<CatalogName, Problem> {
+fn catalog_name(given: &str) -> Result<CatalogName, Problem> {
     CatalogName::new(given).map_err(|error| Problem::bad_name(&error))
 }

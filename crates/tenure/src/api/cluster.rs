@@ -7,7 +7,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::{
     Shared,
-    backend::Refusal,
+    backend::BackendError,
     problem::{Problem, ProblemView},
     request::{self, Params, Path, node_name},
     views::{ClusterView, CompareWith, ComparisonView, MemberGoneView, PlanView, RekeyView},
@@ -41,7 +41,7 @@ pub(super) async fn remove(
             "{name} has a live session; stop it first (`tenure up` shuts down on SIGTERM), or, if it is \
              already dead, wait for its session to expire"
         );
-        return Err(Refusal::NotNow(why).into());
+        return Err(BackendError::WrongState(why).into());
     }
     app.backend.remove_member(name.clone()).await?;
     Ok(Json(MemberGoneView { name: name.to_string() }))
@@ -62,8 +62,8 @@ pub(super) struct RekeyOptions {
     responses((status = 200, body = RekeyView), (status = 409, body = ProblemView), (status = 503, body = ProblemView)))]
 pub(super) async fn rekey(State(app): State<Shared>, body: Body) -> Result<Json<RekeyView>, Problem> {
     let RekeyOptions { force } = request::options(body).await?;
-    let partly = |refusal| {
-        Problem::from(refusal)
+    let partly = |error| {
+        Problem::from(error)
             .changed("some records may already be sealed with the new key; it is safe to repeat the request")
     };
     Ok(Json(RekeyView { records: app.backend.catalogs()?.rekey(force).await.map_err(partly)? }))

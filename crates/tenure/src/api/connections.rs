@@ -24,9 +24,9 @@ pub(super) struct Connections {
 pub(super) struct Slot {
     port_started: Instant,
     /// The time of the last read or write, in microseconds since the port was opened.
-    moved: AtomicU64,
+    last_active: AtomicU64,
     /// Whether the headers of the connection's first request have arrived.
-    has_asked: AtomicBool,
+    has_request: AtomicBool,
     is_evicted: AtomicBool,
     waker: AtomicWaker,
 }
@@ -45,15 +45,15 @@ impl Connections {
         }
         if open.len() >= self.limit || is_short_of_files {
             let slots = open.iter().enumerate().filter_map(|(at, slot)| Some((at, slot.upgrade()?)));
-            let (at, idle) = slots.min_by_key(|(_, slot)| (slot.has_asked(), slot.moved()))?;
+            let (at, idle) = slots.min_by_key(|(_, slot)| (slot.has_request(), slot.last_active()))?;
             open.swap_remove(at);
             idle.is_evicted.store(true, Ordering::Release);
             idle.waker.wake();
         }
         let slot = Arc::new(Slot {
             port_started: self.started,
-            moved: 0.into(),
-            has_asked: false.into(),
+            last_active: 0.into(),
+            has_request: false.into(),
             is_evicted: false.into(),
             waker: AtomicWaker::new(),
         });
@@ -66,19 +66,19 @@ impl Connections {
 impl Slot {
     /// Records that the connection has just read or written data.
     pub(super) fn touch(&self) {
-        self.moved.store(self.port_started.elapsed().as_micros() as u64, Ordering::Relaxed);
+        self.last_active.store(self.port_started.elapsed().as_micros() as u64, Ordering::Relaxed);
     }
 
-    pub(super) fn moved(&self) -> Instant {
-        self.port_started + Duration::from_micros(self.moved.load(Ordering::Relaxed))
+    pub(super) fn last_active(&self) -> Instant {
+        self.port_started + Duration::from_micros(self.last_active.load(Ordering::Relaxed))
     }
 
-    pub(super) fn set_asked(&self) {
-        self.has_asked.store(true, Ordering::Relaxed);
+    pub(super) fn set_has_request(&self) {
+        self.has_request.store(true, Ordering::Relaxed);
     }
 
-    pub(super) fn has_asked(&self) -> bool {
-        self.has_asked.load(Ordering::Relaxed)
+    pub(super) fn has_request(&self) -> bool {
+        self.has_request.load(Ordering::Relaxed)
     }
 
     /// Returns whether the connection was evicted, and registers the task to be woken on eviction.
@@ -99,14 +99,14 @@ mod tests {
         let port = Connections::up_to(3);
         assert!(port.admit(true).is_none(), "there is no connection to evict");
         let mut slots = Vec::new();
-        let mut evicted_after_next = async |asks: bool| {
+        let mut evicted_after_next = async |sends_request: bool| {
             tokio::time::advance(Duration::from_secs(1)).await;
             slots.push(port.admit(false).unwrap());
-            slots.last().into_iter().filter(|_| asks).for_each(|slot| slot.set_asked());
+            slots.last().into_iter().filter(|_| sends_request).for_each(|slot| slot.set_has_request());
             (0..slots.len()).filter(|at| slots[*at].is_evicted(&Context::from_waker(Waker::noop()))).collect::<Vec<_>>()
         };
-        for asks in [true, false, true] {
-            assert!(evicted_after_next(asks).await.is_empty());
+        for sends_request in [true, false, true] {
+            assert!(evicted_after_next(sends_request).await.is_empty());
         }
         assert_eq!(evicted_after_next(true).await, [1]);
         assert_eq!(evicted_after_next(true).await, [0, 1]);

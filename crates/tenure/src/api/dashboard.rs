@@ -14,7 +14,7 @@ use super::problem::Problem;
 
 /// The content security policy. It allows only the dashboard's own files to run, and stops scripts from turning text
 /// into markup.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; base-uri 'none'; \
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; connect-src 'self'; img-src data:; base-uri 'none'; \
     form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'; trusted-types 'none'";
 const PAGE: &str = include_str!("dashboard/index.html");
 
@@ -38,7 +38,7 @@ async fn index(headers: HeaderMap) -> Response {
     let accepts = headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok());
     if accepts.flat_map(|value| value.split(',')).any(|kind| kind.trim().to_ascii_lowercase().starts_with("text/html"))
     {
-        return answer("text/html; charset=utf-8", PAGE);
+        return file_response("text/html; charset=utf-8", PAGE);
     }
     let links = ["/v1/flows", "/v1/nodes", "/v1/cluster", "/v1/plan", "/v1/events", "/metrics", "/openapi.json"];
     let vary = [(header::VARY, "accept")];
@@ -47,17 +47,17 @@ async fn index(headers: HeaderMap) -> Response {
 
 async fn file(Path(name): Path<String>) -> Response {
     match FILES.iter().find(|(known, _)| *known == name) {
-        Some((name, text)) if name.ends_with(".css") => answer("text/css; charset=utf-8", text),
-        Some((_, text)) => answer("text/javascript; charset=utf-8", text),
+        Some((name, text)) if name.ends_with(".css") => file_response("text/css; charset=utf-8", text),
+        Some((_, text)) => file_response("text/javascript; charset=utf-8", text),
         None => Problem::new(StatusCode::NOT_FOUND, "path_not_found", format!("the dashboard has no file {name:?}"))
             .into_response(),
     }
 }
 
-fn answer(kind: &'static str, text: &'static str) -> Response {
+fn file_response(kind: &'static str, text: &'static str) -> Response {
     let headers = [
         (header::CONTENT_TYPE, kind),
-        (header::CONTENT_SECURITY_POLICY, POLICY),
+        (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
         // The next release serves different contents under the same names.
         (header::CACHE_CONTROL, "no-cache"),
         (header::VARY, "accept"),
@@ -79,9 +79,9 @@ mod tests {
         let quoted = |text: &'static str, mark: &str| -> Vec<&str> {
             text.split(mark).skip(1).filter_map(|rest| rest.split('"').next()).collect()
         };
-        let mut asked: BTreeSet<&str> = quoted(PAGE, "\"/dashboard/").into_iter().collect();
-        FILES.iter().for_each(|(_, text)| asked.extend(quoted(text, "from \"./")));
-        assert_eq!(asked, known);
+        let mut referenced: BTreeSet<&str> = quoted(PAGE, "\"/dashboard/").into_iter().collect();
+        FILES.iter().for_each(|(_, text)| referenced.extend(quoted(text, "from \"./")));
+        assert_eq!(referenced, known);
     }
 
     #[test]

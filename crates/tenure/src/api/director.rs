@@ -21,18 +21,18 @@ use axum::{
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 use tenure_core::{
-    director::{Ad, AdRecord, AdRefusal, DOWNTIME_MAX, Director},
+    director::{Ad, AdRecord, AdRejection, Director, MAX_DOWNTIME_PERIOD},
     flow::spec::Span,
     id::ServiceName,
 };
 use tokio::net::TcpListener;
 
 use super::{
-    BODY_MAX, BULK_MAX, access,
+    MAX_BODY_BYTES, MAX_BULK_BYTES, access,
     backend::ApiSettings,
     exposition::exposition,
     guard, health,
-    listener::{Listener, Way},
+    listener::{ConnectionInfo, Listener},
     problem::Problem,
     request::{self, Path},
     views::{AdView, AdsView, DirectorsView, DowntimeRequest},
@@ -43,10 +43,10 @@ use crate::{
 };
 
 /// The path at which directors fetch each other's tables.
-pub const SYNC: &str = "/v1/sync";
+pub const SYNC_PATH: &str = "/v1/sync";
 /// The path prefix to which services send advertisements, followed by the service name.
-pub const ADS: &str = "/v1/ads/";
-const REASON_MAX: usize = 1024;
+pub const ADS_PATH: &str = "/v1/ads/";
+const MAX_REASON_BYTES: usize = 1024;
 
 type Live = State<Arc<LiveDirector>>;
 
@@ -62,22 +62,22 @@ pub async fn serve(port: TcpListener, director: Arc<LiveDirector>, settings: Api
         .route("/v1/ads/{name}", put(advertise))
         .route("/v1/downtimes/{name}", put(downtime))
         .route("/v1/locate/{id}", get(redirect::to_flow))
-        .route(SYNC, post(sync))
+        .route(SYNC_PATH, post(sync))
         .route("/v1/{*rest}", any(async || unknown(StatusCode::NOT_FOUND, "path_not_found")))
         .route("/healthz", get(health::alive))
         .route("/readyz", get(ready))
         .route("/metrics", get(metrics))
         .method_not_allowed_fallback(async || unknown(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed"))
-        .route_layer(middleware::from_fn_with_state(settings.clone(), access::shown))
-        .route_layer(middleware::from_fn_with_state(settings.loopback_only, guard::who_asks))
+        .route_layer(middleware::from_fn_with_state(settings.clone(), access::require_token))
+        .route_layer(middleware::from_fn_with_state(settings.loopback_only, guard::check_origin))
         .fallback(redirect::to_service)
-        .layer(middleware::from_fn(guard::hears_out))
+        .layer(middleware::from_fn(guard::buffer_small_body))
         .with_state(director);
-    axum::serve(listener, router.into_make_service_with_connect_info::<Way>()).await
+    axum::serve(listener, router.into_make_service_with_connect_info::<ConnectionInfo>()).await
 }
 
 /// Returns the handler for `GET /v1/directors` on a node, which lists the directors that the node knows.
-pub(super) fn known<S: Clone + Send + Sync + 'static>(settings: &ApiSettings) -> MethodRouter<S> {
+pub(super) fn known_directors<S: Clone + Send + Sync + 'static>(settings: &ApiSettings) -> MethodRouter<S> {
     let directors = settings.directors.clone();
     get(move || std::future::ready(Json(directors.borrow().clone())))
 }
@@ -109,7 +109,7 @@ fn view(table: &Director, name: &ServiceName, record: Option<&AdRecord>) -> AdVi
         url: ad.map(|ad| ad.url.clone()),
         serves: ad.iter().flat_map(|ad| &ad.serves).map(ToString::to_string).collect(),
         flows: ad.map_or(0, |ad| ad.flows.len()),
-        heard_ms: record.map(|it| now().since(it.heard).as_millis() as u64),
+        heard_ms: record.map(|it| now().since(it.last_seen).as_millis() as u64),
         state: state.unwrap_or(if ad.is_some_and(Ad::offers) { "offered" } else { "withdrawn" }).to_owned(),
         detail,
     }
@@ -123,15 +123,15 @@ async fn advertise(
 ) -> Result<Json<DirectorsView>, Problem> {
     let scope = caller.as_ref().and_then(|caller| caller.advertises());
     // A node's advertisement lists all of its flows, so it gets the larger body limit.
-    let body = request::body_up_to(body, if scope.is_some() { BODY_MAX } else { BULK_MAX }).await?;
-    let fields: BTreeMap<String, IgnoredAny> = parsed(&body)?;
-    if let Some(strange) = fields.keys().find(|field| !Ad::FIELDS.contains(&field.as_str())) {
+    let body = request::body_up_to(body, if scope.is_some() { MAX_BODY_BYTES } else { MAX_BULK_BYTES }).await?;
+    let fields: BTreeMap<String, IgnoredAny> = parse_json(&body)?;
+    if let Some(unknown_field) = fields.keys().find(|field| !Ad::FIELDS.contains(&field.as_str())) {
         return Err(invalid(format!(
-            "unknown field {strange:?} in the advertisement; the valid fields are {}",
+            "unknown field {unknown_field:?} in the advertisement; the valid fields are {}",
             Ad::FIELDS.join(", ")
         )));
     }
-    let ad: Ad = parsed(&body)?;
+    let ad: Ad = parse_json(&body)?;
     ad.check().map_err(invalid)?;
     if let Some((service, paths)) = scope {
         let beyond = ad.serves.iter().find(|path| !paths.iter().any(|own| path.is_below(own))).map(ToString::to_string);
@@ -140,21 +140,21 @@ async fn advertise(
         }
     }
     let mut table = live.table();
-    table.hear(now(), name.clone(), ad).map_err(|refusal| match refusal {
-        AdRefusal::NameTaken(url) => {
+    table.receive(now(), name.clone(), ad).map_err(|error| match error {
+        AdRejection::NameTaken(url) => {
             Problem::new(StatusCode::CONFLICT, "name_taken", format!("another process advertises {name}, at {url}"))
                 .hint(
                     "choose another name, or keep retrying: the name becomes free once the other process has \
                      not advertised for its ttl",
                 )
         }
-        AdRefusal::Older(known) => Problem::new(
+        AdRejection::Older(known) => Problem::new(
             StatusCode::CONFLICT,
             "older_ad",
             format!("this instance has already sent a different advertisement with generation {known}"),
         )
         .hint("increase `generation` with each change, or omit it"),
-        AdRefusal::Circles => {
+        AdRejection::RedirectLoop => {
             invalid("url: this is the URL of a director, which would cause a redirect loop".to_owned())
         }
     })?;
@@ -162,11 +162,11 @@ async fn advertise(
 }
 
 async fn downtime(State(live): Live, Path(name): Path<ServiceName>, body: Body) -> Result<Json<AdView>, Problem> {
-    let DowntimeRequest { span, reason } = parsed(&request::body(body).await?)?;
-    if span.0 > DOWNTIME_MAX || reason.len() > REASON_MAX {
+    let DowntimeRequest { span, reason } = parse_json(&request::body(body).await?)?;
+    if span.0 > MAX_DOWNTIME_PERIOD || reason.len() > MAX_REASON_BYTES {
         return Err(invalid(format!(
-            "a downtime can last at most {}, and its reason can have at most {REASON_MAX} bytes",
-            Span(DOWNTIME_MAX)
+            "a downtime can last at most {}, and its reason can have at most {MAX_REASON_BYTES} bytes",
+            Span(MAX_DOWNTIME_PERIOD)
         )));
     }
     live.table().set_downtime(now(), name.clone(), span.0, reason, time_of_day());
@@ -179,8 +179,8 @@ async fn downtime(State(live): Live, Path(name): Path<ServiceName>, body: Body) 
 }
 
 async fn sync(State(live): Live, body: Body) -> Result<Response, Problem> {
-    let question = parsed(&request::body(body).await?)?;
-    let page = live.table().page(now(), question).ok_or_else(|| {
+    let sync_request = parse_json(&request::body(body).await?)?;
+    let page = live.table().page(now(), sync_request).ok_or_else(|| {
         Problem::new(
             StatusCode::CONFLICT,
             "url_shared",
@@ -196,15 +196,15 @@ async fn sync(State(live): Live, body: Body) -> Result<Response, Problem> {
 /// Reports ready even before the director's table is complete. Otherwise a load balancer would withhold the
 /// advertisements that complete it.
 async fn ready(State(live): Live) -> Json<Value> {
-    Json(json!({ "ready": true, "settled": live.table().is_settled(now()) }))
+    Json(json!({ "ready": true, "settled": live.table().is_warm(now()) }))
 }
 
 async fn metrics(State(live): Live, headers: HeaderMap) -> Response {
-    exposition(&headers, &[&live.counters.beside(&live.table())])
+    exposition(&headers, &[&live.counters.registry(&live.table())])
 }
 
 /// Parses the body as JSON whatever its content type, because `curl -d` labels JSON as form data.
-fn parsed<T: DeserializeOwned>(body: &[u8]) -> Result<T, Problem> {
+fn parse_json<T: DeserializeOwned>(body: &[u8]) -> Result<T, Problem> {
     serde_json::from_str(request::text(body)?.trim_start_matches('\u{feff}'))
         .map_err(|error| invalid(format!("body: {error}")))
 }

@@ -11,8 +11,8 @@ use prometheus_client::{
     registry::Registry,
 };
 
-const OPEN_METRICS: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-const TEXT: &str = "text/plain; version=0.0.4; charset=utf-8";
+const OPEN_METRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
+const TEXT_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Encodes the registries as one response, in the format that the caller accepts.
 pub(super) fn exposition(headers: &HeaderMap, registries: &[&Registry]) -> Response {
@@ -23,9 +23,9 @@ pub(super) fn exposition(headers: &HeaderMap, registries: &[&Registry]) -> Respo
     }
     encode_eof(&mut body).unwrap_or_default();
     if wants_text(headers) {
-        return ([(header::CONTENT_TYPE, TEXT)], older(&body)).into_response();
+        return ([(header::CONTENT_TYPE, TEXT_CONTENT_TYPE)], legacy_text(&body)).into_response();
     }
-    ([(header::CONTENT_TYPE, OPEN_METRICS)], body).into_response()
+    ([(header::CONTENT_TYPE, OPEN_METRICS_CONTENT_TYPE)], body).into_response()
 }
 
 /// Returns whether the `Accept` header lists `text/plain` but not OpenMetrics.
@@ -37,19 +37,19 @@ fn wants_text(headers: &HeaderMap) -> bool {
 
 /// Converts OpenMetrics to the older text format, in which a counter's metadata uses the sample name, ending in
 /// `_total`.
-fn older(text: &str) -> String {
+fn legacy_text(text: &str) -> String {
     let counters: HashSet<&str> =
         text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.strip_suffix(" counter")).collect();
-    let mut older = String::with_capacity(text.len());
+    let mut legacy_text = String::with_capacity(text.len());
     for line in text.lines().filter(|line| *line != "# EOF" && !line.starts_with("# UNIT ")) {
         let mut words = line.splitn(4, ' ');
         match (words.next(), words.next(), words.next(), words.next()) {
             (Some("#"), Some(what), Some(name), Some(rest)) if counters.contains(name) => {
-                older.extend(["# ", what, " ", name, "_total ", rest]);
+                legacy_text.extend(["# ", what, " ", name, "_total ", rest]);
             }
-            _ => older.push_str(line),
+            _ => legacy_text.push_str(line),
         }
-        older.push('\n');
+        legacy_text.push('\n');
     }
-    older
+    legacy_text
 }

@@ -19,7 +19,7 @@ use utoipa::IntoParams;
 
 use super::{
     Shared,
-    backend::{ApplyEffect, ApplyOutcome, Refusal},
+    backend::{ApplyEffect, ApplyOutcome, BackendError},
     condition::{IfMatch, entity_tag},
     problem::{Problem, ProblemView},
     request::{self, Params, Path, flow_id},
@@ -31,9 +31,9 @@ use crate::{
 };
 
 /// Number of flows in a page when the request sets no `limit`.
-const PAGE: usize = 1000;
+const DEFAULT_PAGE_SIZE: usize = 1000;
 /// Maximum number of flows in a page.
-const PAGE_MAX: usize = 10_000;
+const MAX_PAGE_SIZE: usize = 10_000;
 
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
@@ -65,17 +65,18 @@ struct Filter {
 impl Filter {
     fn of(query: &ListQuery) -> Result<Filter, Problem> {
         let bad = |detail: String| Problem::new(StatusCode::BAD_REQUEST, "bad_query", detail);
-        let states = words(query.state.as_deref()).iter().map(|s| s.parse().map_err(bad)).collect::<Result<_, _>>()?;
-        let label = |word: String| match word.split_once('=') {
+        let states =
+            list_items(query.state.as_deref()).iter().map(|s| s.parse().map_err(bad)).collect::<Result<_, _>>()?;
+        let label = |item: String| match item.split_once('=') {
             Some((key, value)) => Ok((key.to_owned(), value.to_owned())),
-            None => Err(bad(format!("label: {word:?} must have the form key=value"))),
+            None => Err(bad(format!("label: {item:?} must have the form key=value"))),
         };
-        let labels = words(query.label.as_deref()).into_iter().map(label).collect::<Result<_, _>>()?;
+        let labels = list_items(query.label.as_deref()).into_iter().map(label).collect::<Result<_, _>>()?;
         let node = query.node.as_deref().map(request::node_name).transpose()?;
         Ok(Filter { states, node, labels })
     }
 
-    fn takes(&self, flow: &ObservedFlow<'_>) -> bool {
+    fn matches(&self, flow: &ObservedFlow<'_>) -> bool {
         let labels = &flow.record.value.document.labels;
         (self.states.is_empty() || self.states.contains(&flow.state))
             && self.node.as_ref().is_none_or(|node| flow.held().is_some_and(|held| held.node == *node))
@@ -84,15 +85,15 @@ impl Filter {
 }
 
 /// Splits `text` at commas, except those escaped with a backslash.
-fn words(text: Option<&str>) -> Vec<String> {
-    let mut words: Vec<String> = Vec::new();
+fn list_items(text: Option<&str>) -> Vec<String> {
+    let mut list_items: Vec<String> = Vec::new();
     for part in text.into_iter().flat_map(|text| text.split(',')) {
-        match words.last_mut().filter(|word| word.ends_with('\\')) {
-            Some(word) => word.replace_range(word.len() - 1.., &format!(",{part}")),
-            None => words.push(part.to_owned()),
+        match list_items.last_mut().filter(|item| item.ends_with('\\')) {
+            Some(item) => item.replace_range(item.len() - 1.., &format!(",{part}")),
+            None => list_items.push(part.to_owned()),
         }
     }
-    words
+    list_items
 }
 
 /// Lists flows in order of ID. Each page reflects a single revision of the store.
@@ -104,22 +105,22 @@ pub(super) async fn list(
 ) -> Result<Json<FlowPage>, Problem> {
     let filter = Filter::of(&query)?;
     let after = query.cursor.as_deref().map(flow_id).transpose()?;
-    let limit = query.limit.unwrap_or(PAGE);
-    if !(1..=PAGE_MAX).contains(&limit) {
-        let detail = format!("limit: {limit} is out of range; it must be between 1 and {PAGE_MAX}");
+    let limit = query.limit.unwrap_or(DEFAULT_PAGE_SIZE);
+    if !(1..=MAX_PAGE_SIZE).contains(&limit) {
+        let detail = format!("limit: {limit} is out of range; it must be between 1 and {MAX_PAGE_SIZE}");
         return Err(Problem::new(StatusCode::BAD_REQUEST, "bad_query", detail));
     }
     let now = app.backend.now();
     let snapshot = app.backend.read_model().snapshot();
     let revision = snapshot.revision().0;
-    let mark = Some(format!("{}{}", app.marks, snapshot.changes().latest()));
-    let since = query.since.as_deref().and_then(|mark| mark.strip_prefix(&app.marks)?.parse().ok());
+    let mark = Some(format!("{}{}", app.mark_prefix, snapshot.changes().latest()));
+    let since = query.since.as_deref().and_then(|mark| mark.strip_prefix(&app.mark_prefix)?.parse().ok());
     let changed = since.filter(|_| after.is_none()).and_then(|number| snapshot.changes().since(number));
     if let Some(mut changed) = changed.filter(|changed| changed.flows.len() <= limit) {
         changed.flows.sort_unstable();
         let (mut flows, mut gone) = (Vec::new(), changed.gone);
         for id in changed.flows {
-            match snapshot.flow(now, id).filter(|flow| filter.takes(flow)) {
+            match snapshot.flow(now, id).filter(|flow| filter.matches(flow)) {
                 Some(flow) => flows.push(FlowLine::of(&flow, now)),
                 None => gone.push(id),
             }
@@ -130,7 +131,7 @@ pub(super) async fn list(
     let mut flows = Vec::new();
     let mut next = None;
     for flow in snapshot.flows(now, after.as_ref()) {
-        if !filter.takes(&flow) {
+        if !filter.matches(&flow) {
             continue;
         }
         if flows.len() == limit {
@@ -207,7 +208,7 @@ pub(super) async fn history(State(app): State<Shared>, Path(id): Path<String>) -
 
 /// Returns the error for a flow that does not exist.
 pub(super) fn not_found(id: &FlowId) -> Problem {
-    Refusal::NotFound { what: "flow", name: id.to_string() }.into()
+    BackendError::NotFound { kind: "flow", name: id.to_string() }.into()
 }
 
 /// Predicts the outcome of applying this document, for a dry run.
@@ -220,10 +221,10 @@ pub(super) fn forecast(snapshot: &ClusterSnapshot, spec: &Spec) -> OutcomeView {
     let owner = snapshot.records().flows.get(&spec.id).and_then(|flow| snapshot.owner_of(&flow.value));
     let result = match (owner, unread(spec.document(), snapshot.records().versions())) {
         _ if snapshot.records().flows.get(&spec.id).is_some_and(|flow| flow.value.transfer.is_some()) => {
-            Err(Refusal::Transfer)
+            Err(BackendError::Transfer)
         }
-        (Some(catalog), _) => Err(Refusal::Owned(catalog.clone())),
-        (None, Some(unread)) if effect != ApplyEffect::Unchanged => Err(Refusal::OlderNode(unread)),
+        (Some(catalog), _) => Err(BackendError::Owned(catalog.clone())),
+        (None, Some(unread)) if effect != ApplyEffect::Unchanged => Err(BackendError::OlderNode(unread)),
         _ => Ok((effect, at)),
     };
     ApplyOutcome { flow: spec.id.clone(), result }.into()

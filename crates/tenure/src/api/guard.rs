@@ -8,14 +8,16 @@ use axum::{
     response::{IntoResponse, Response},
 };
 
-use super::{BODY_MAX, BULK_MAX, problem::Problem, request};
+use super::{MAX_BODY_BYTES, MAX_BULK_BYTES, problem::Problem, request};
 
 /// Reads a small HTTP/2 request body completely before handling the request, even if it is then rejected or redirected.
 /// A response that is sent before the body has arrived resets the stream, and some versions of curl show the reset
 /// instead of the response.
-pub(super) async fn hears_out(request: Request, next: Next) -> Response {
-    const SMALL: u64 = 64 * 1024;
-    if request.version() != Version::HTTP_2 || !matches!(request.body().size_hint().exact(), Some(1..=SMALL)) {
+pub(super) async fn buffer_small_body(request: Request, next: Next) -> Response {
+    const MAX_BUFFERED_BYTES: u64 = 64 * 1024;
+    if request.version() != Version::HTTP_2
+        || !matches!(request.body().size_hint().exact(), Some(1..=MAX_BUFFERED_BYTES))
+    {
         return next.run(request).await;
     }
     let (head, body) = request.into_parts();
@@ -27,18 +29,18 @@ pub(super) async fn hears_out(request: Request, next: Next) -> Response {
 
 /// Blocks requests from other websites. Any web page can make a browser call a loopback address, either through DNS
 /// rebinding (detected by the `Host` header) or with a cross-origin request (detected by the `Origin` header).
-pub(super) async fn who_asks(State(loopback_only): State<bool>, request: Request, next: Next) -> Response {
-    let asked = host(&request);
-    if loopback_only && asked.as_deref().is_some_and(|host| !is_loopback(host)) {
+pub(super) async fn check_origin(State(loopback_only): State<bool>, request: Request, next: Next) -> Response {
+    let requested_host = host(&request);
+    if loopback_only && requested_host.as_deref().is_some_and(|host| !is_loopback(host)) {
         let detail = format!(
             "this API listens on a loopback address and does not accept the host name {:?}",
-            asked.unwrap_or_default()
+            requested_host.unwrap_or_default()
         );
         return Problem::new(StatusCode::FORBIDDEN, "host_not_allowed", detail)
             .hint("use 127.0.0.1 or localhost in the URL")
             .into_response();
     }
-    if changes(request.method()) && is_foreign(request.headers(), asked.as_deref()) {
+    if is_mutating(request.method()) && is_cross_origin(request.headers(), requested_host.as_deref()) {
         return Problem::new(
             StatusCode::FORBIDDEN,
             "origin_not_allowed",
@@ -51,9 +53,10 @@ pub(super) async fn who_asks(State(loopback_only): State<bool>, request: Request
 
 /// Rejects a request whose `Content-Length` exceeds the limit, before reading any of the body.
 pub(super) async fn body_length(request: Request, next: Next) -> Response {
-    let limit = if is_bulk(&request) { BULK_MAX } else { BODY_MAX };
-    let said = request.headers().get(header::CONTENT_LENGTH).and_then(|v| v.to_str().ok()?.parse::<usize>().ok());
-    if said.is_some_and(|length| length > limit) {
+    let limit = if is_bulk(&request) { MAX_BULK_BYTES } else { MAX_BODY_BYTES };
+    let declared_length =
+        request.headers().get(header::CONTENT_LENGTH).and_then(|v| v.to_str().ok()?.parse::<usize>().ok());
+    if declared_length.is_some_and(|length| length > limit) {
         return Problem::too_large(limit).into_response();
     }
     next.run(request).await
@@ -65,7 +68,7 @@ pub(super) fn is_bulk(request: &Request) -> bool {
 }
 
 /// Returns whether `method` can modify state.
-pub(super) fn changes(method: &Method) -> bool {
+pub(super) fn is_mutating(method: &Method) -> bool {
     !matches!(*method, Method::GET | Method::HEAD | Method::OPTIONS)
 }
 
@@ -82,7 +85,7 @@ fn is_loopback(host: &str) -> bool {
     name.eq_ignore_ascii_case("localhost") || name.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
-fn is_foreign(headers: &HeaderMap, host: Option<&str>) -> bool {
+fn is_cross_origin(headers: &HeaderMap, host: Option<&str>) -> bool {
     let Some(origin) = headers.get(header::ORIGIN) else { return false };
     let authority = origin.to_str().ok().and_then(|o| o.split_once("://")).map(|(_, authority)| authority);
     authority.is_none() || authority != host

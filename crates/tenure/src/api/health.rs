@@ -27,10 +27,10 @@ use super::{
 
 /// Counts handled requests by method, route and response status.
 #[derive(Default)]
-pub(super) struct Calls(Family<CallLabels, Counter>);
+pub(super) struct RequestCounters(Family<RequestLabels, Counter>);
 
 #[derive(Clone, PartialEq, Eq, Hash, Debug, EncodeLabelSet)]
-struct CallLabels {
+struct RequestLabels {
     method: &'static str,
     path: String,
     status: u16,
@@ -52,7 +52,7 @@ pub(super) async fn alive() -> Json<Value> {
 #[utoipa::path(get, path = "/readyz", tag = "health", operation_id = "readyz", params(ReadyQuery),
     responses((status = 200), (status = 503, body = ProblemView)))]
 pub(super) async fn ready(State(app): State<Shared>, uri: Uri) -> Result<Json<Value>, Problem> {
-    app.settings.health.judge(app.backend.ready(), &ReadyQuery::of(&uri))?;
+    app.settings.health.check_ready(app.backend.ready(), &ReadyQuery::of(&uri))?;
     Ok(Json(json!({ "ready": true, "node": app.backend.me().as_str() })))
 }
 
@@ -62,8 +62,8 @@ pub(super) async fn count(State(app): State<Shared>, request: Request, next: Nex
     let method = known(request.method());
     let path = request.extensions().get::<MatchedPath>().map_or("other", |p| p.as_str()).to_owned();
     let response = next.run(request).await;
-    let labels = CallLabels { method, path, status: response.status().as_u16() };
-    app.calls.0.get_or_create(&labels).inc();
+    let labels = RequestLabels { method, path, status: response.status().as_u16() };
+    app.request_counters.0.get_or_create(&labels).inc();
     response
 }
 
@@ -78,15 +78,15 @@ pub(super) async fn metrics(State(app): State<Shared>, headers: HeaderMap) -> Re
     own.register(
         "api_calls",
         "Number of API requests handled, by method, route and response status",
-        app.calls.0.clone(),
+        app.request_counters.0.clone(),
     );
     cluster_state(&app, &mut own);
     nodes(&app, &mut own);
     catalogs(&app, &mut own);
     let cluster = super::cluster::view(&app).await;
-    let complaints: Gauge = Gauge::default();
-    complaints.set(cluster.complaints.len() as i64);
-    own.register("cluster_complaints", "Number of problems that `tenure cluster status` reports", complaints);
+    let problems: Gauge = Gauge::default();
+    problems.set(cluster.complaints.len() as i64);
+    own.register("cluster_complaints", "Number of problems that `tenure cluster status` reports", problems);
     exposition(&headers, &[app.backend.registry(), &own])
 }
 
@@ -119,7 +119,7 @@ fn cluster_state(app: &Shared, registry: &mut Registry) {
         "Latest store revision that this node has seen",
         single(snapshot.revision().0 as i64),
     );
-    let coordinator = snapshot.records().has_office(app.backend.me());
+    let coordinator = snapshot.records().is_coordinator(app.backend.me());
     registry.register("coordinator", "1 if this node is the coordinator, otherwise 0", single(i64::from(coordinator)));
 }
 

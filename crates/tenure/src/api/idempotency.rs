@@ -20,34 +20,34 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 
 use super::{
     Shared,
-    bulk::Arrival,
-    guard::{changes, is_bulk},
+    bulk::BodyReader,
+    guard::{is_bulk, is_mutating},
     problem::Problem,
     request,
 };
 
 /// Maximum number of cached responses.
-const KEPT: usize = 1024;
+const MAX_CACHED_RESPONSES: usize = 1024;
 /// Maximum size of a cached response body in bytes. Larger responses are not cached.
-const ANSWER_MAX: usize = 1024 * 1024;
+const MAX_RESPONSE_BYTES: usize = 1024 * 1024;
 /// Maximum length of an idempotency key in bytes.
-pub(super) const KEY_MAX: usize = 255;
+pub(super) const MAX_KEY_BYTES: usize = 255;
 
 /// A cache of the responses to requests that had an idempotency key.
 #[derive(Clone, Default)]
-pub(super) struct Answers(Arc<Mutex<Kept>>);
+pub(super) struct ResponseCache(Arc<Mutex<CacheEntries>>);
 
 #[derive(Default)]
-struct Kept {
+struct CacheEntries {
     by_key: HashMap<String, Entry>,
     order: VecDeque<String>,
 }
 
 struct Entry {
     /// A hash of the request's method, URI and body. The body of a bulk apply is not included.
-    call: u64,
+    request_hash: u64,
     /// The response, or `None` while the request is in progress.
-    answer: Option<StoredResponse>,
+    response: Option<StoredResponse>,
     /// The hash of the body, for a bulk apply.
     bulk: Option<u64>,
 }
@@ -59,7 +59,7 @@ struct Digest(Arc<Mutex<Hashed>>);
 #[derive(Default)]
 struct Hashed {
     hasher: DefaultHasher,
-    is_whole: bool,
+    is_complete: bool,
 }
 
 #[derive(Clone)]
@@ -69,56 +69,56 @@ struct StoredResponse {
     body: Bytes,
 }
 
-enum Begun {
+enum Lookup {
     First(Ticket),
     Repeat(StoredResponse, Option<u64>),
-    UnderWay,
-    OtherCall,
+    InProgress,
+    DifferentRequest,
 }
 
 /// A reservation of an idempotency key. Dropping it releases the key, unless a response was cached.
 struct Ticket {
-    answers: Answers,
+    cache: ResponseCache,
     key: String,
-    answered: bool,
+    is_cached: bool,
 }
 
 /// Middleware that replays the cached response to a repeated request, and caches the response to a new one.
 pub(super) async fn remember(State(app): State<Shared>, request: Request, next: Next) -> Response {
     let key = request.headers().get("idempotency-key").cloned();
-    let Some(key) = key.filter(|_| changes(request.method())) else { return next.run(request).await };
+    let Some(key) = key.filter(|_| is_mutating(request.method())) else { return next.run(request).await };
     let key = match key.to_str() {
-        Ok(text) if (1..=KEY_MAX).contains(&text.len()) => text.to_owned(),
+        Ok(text) if (1..=MAX_KEY_BYTES).contains(&text.len()) => text.to_owned(),
         _ => {
-            let detail = format!("an Idempotency-Key must have 1 to {KEY_MAX} visible ASCII characters");
+            let detail = format!("an Idempotency-Key must have 1 to {MAX_KEY_BYTES} visible ASCII characters");
             return Problem::new(StatusCode::BAD_REQUEST, "bad_idempotency_key", detail).into_response();
         }
     };
-    let (call, request) = match fingerprint(request).await {
+    let (request_hash, request) = match fingerprint(request).await {
         Ok(both) => both,
         Err(problem) => return problem.into_response(),
     };
-    match app.answers.begin(&key, call) {
-        Begun::First(ticket) if is_bulk(&request) => {
+    match app.response_cache.begin(&key, request_hash) {
+        Lookup::First(ticket) if is_bulk(&request) => {
             let digest = Digest::default();
             let response = next.run(request.map(|body| digest.over(body))).await;
             ticket.keep(response, Some(&digest)).await
         }
-        Begun::First(ticket) => ticket.keep(next.run(request).await, None).await,
-        Begun::Repeat(answer, None) => answer.into_response(),
-        Begun::Repeat(answer, Some(bulk)) => match Digest::of(request.into_body()).await {
-            Ok(digest) if digest == Some(bulk) => answer.into_response(),
+        Lookup::First(ticket) => ticket.keep(next.run(request).await, None).await,
+        Lookup::Repeat(stored, None) => stored.into_response(),
+        Lookup::Repeat(stored, Some(bulk)) => match Digest::of(request.into_body()).await {
+            Ok(digest) if digest == Some(bulk) => stored.into_response(),
             Ok(_) => reused(),
             Err(problem) => problem.into_response(),
         },
-        Begun::UnderWay => Problem::new(
+        Lookup::InProgress => Problem::new(
             StatusCode::CONFLICT,
             "still_under_way",
             "a request with this Idempotency-Key is still in progress",
         )
         .retry_after(1)
         .into_response(),
-        Begun::OtherCall => reused(),
+        Lookup::DifferentRequest => reused(),
     }
 }
 
@@ -134,22 +134,22 @@ impl Digest {
         let (parts, end) = (self.clone(), self.clone());
         let hashed = body.into_data_stream().inspect_ok(move |part| parts.lock().hasher.write(part));
         Body::from_stream(hashed.chain(stream::poll_fn(move |_| {
-            end.lock().is_whole = true;
+            end.lock().is_complete = true;
             Poll::Ready(None)
         })))
     }
 
     /// Returns the hash, or `None` if the body has not been read to its end.
-    fn whole(&self) -> Option<u64> {
+    fn finish(&self) -> Option<u64> {
         let read = self.lock();
-        read.is_whole.then(|| read.hasher.finish())
+        read.is_complete.then(|| read.hasher.finish())
     }
 
     async fn of(body: Body) -> Result<Option<u64>, Problem> {
         let digest = Digest::default();
-        let mut arrival = Arrival::of(digest.over(body));
-        while arrival.next().await?.is_some() {}
-        Ok(digest.whole())
+        let mut reader = BodyReader::of(digest.over(body));
+        while reader.next().await?.is_some() {}
+        Ok(digest.finish())
     }
 
     fn lock(&self) -> MutexGuard<'_, Hashed> {
@@ -172,23 +172,23 @@ async fn fingerprint(request: Request) -> Result<(u64, Request), Problem> {
     Ok((hasher.finish(), Request::from_parts(parts, Body::from(bytes))))
 }
 
-impl Answers {
-    fn begin(&self, key: &str, call: u64) -> Begun {
+impl ResponseCache {
+    fn begin(&self, key: &str, request_hash: u64) -> Lookup {
         let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match kept.by_key.get(key) {
-            Some(entry) if entry.call != call => return Begun::OtherCall,
-            Some(Entry { answer: Some(answer), bulk, .. }) => return Begun::Repeat(answer.clone(), *bulk),
-            Some(_) => return Begun::UnderWay,
+            Some(entry) if entry.request_hash != request_hash => return Lookup::DifferentRequest,
+            Some(Entry { response: Some(stored), bulk, .. }) => return Lookup::Repeat(stored.clone(), *bulk),
+            Some(_) => return Lookup::InProgress,
             None => (),
         }
-        if kept.order.len() == KEPT
+        if kept.order.len() == MAX_CACHED_RESPONSES
             && let Some(oldest) = kept.order.pop_front()
         {
             kept.by_key.remove(&oldest);
         }
         kept.order.push_back(key.to_owned());
-        kept.by_key.insert(key.to_owned(), Entry { call, answer: None, bulk: None });
-        Begun::First(Ticket { answers: self.clone(), key: key.to_owned(), answered: false })
+        kept.by_key.insert(key.to_owned(), Entry { request_hash, response: None, bulk: None });
+        Lookup::First(Ticket { cache: self.clone(), key: key.to_owned(), is_cached: false })
     }
 }
 
@@ -197,26 +197,26 @@ impl Ticket {
     async fn keep(mut self, response: Response, digest: Option<&Digest>) -> Response {
         let (parts, body) = response.into_parts();
         let body = axum::body::to_bytes(body, usize::MAX).await.unwrap_or_default();
-        let answer = StoredResponse { status: parts.status, headers: parts.headers, body };
-        let bulk = digest.map(Digest::whole);
-        let passing =
-            answer.status.is_server_error() || matches!(answer.status, StatusCode::CONFLICT) || bulk == Some(None);
-        if !passing && answer.body.len() <= ANSWER_MAX {
-            let mut kept = self.answers.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let stored = StoredResponse { status: parts.status, headers: parts.headers, body };
+        let bulk = digest.map(Digest::finish);
+        let is_transient =
+            stored.status.is_server_error() || matches!(stored.status, StatusCode::CONFLICT) || bulk == Some(None);
+        if !is_transient && stored.body.len() <= MAX_RESPONSE_BYTES {
+            let mut kept = self.cache.0.lock().unwrap_or_else(PoisonError::into_inner);
             if let Some(entry) = kept.by_key.get_mut(&self.key) {
-                entry.answer = Some(answer.clone());
+                entry.response = Some(stored.clone());
                 entry.bulk = bulk.flatten();
-                self.answered = true;
+                self.is_cached = true;
             }
         }
-        (answer.status, answer.headers, answer.body).into_response()
+        (stored.status, stored.headers, stored.body).into_response()
     }
 }
 
 impl Drop for Ticket {
     fn drop(&mut self) {
-        if !self.answered {
-            let mut kept = self.answers.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if !self.is_cached {
+            let mut kept = self.cache.0.lock().unwrap_or_else(PoisonError::into_inner);
             kept.by_key.remove(&self.key);
             kept.order.retain(|key| *key != self.key);
         }

@@ -16,7 +16,7 @@ use axum::{
 };
 use tenure_connect::{
     http::charset,
-    source::ingest::{BodyRefusal, Ingested, Inlets},
+    source::ingest::{BodyRejection, Ingested, Inlets},
 };
 use tenure_core::{id::FlowId, record::Desired};
 use tokio::time::{Instant, sleep};
@@ -24,25 +24,25 @@ use tokio::time::{Instant, sleep};
 use super::{
     access,
     backend::{ApiSettings, Backend},
-    problem::{PERHAPS, Problem},
+    problem::{MAYBE_CHANGED, Problem},
     request::{self, Path},
-    uploads::{UPLOAD_MAX, Uploads},
+    uploads::{MAX_UPLOAD_BYTES, Uploads},
 };
 use crate::identity::http::NeighbourClients;
 
 /// The path prefix at which a node receives the bodies that servers forward to it.
-pub(super) const INLETS: &str = "/internal/inlets/";
+pub(super) const INLETS_PATH: &str = "/internal/inlets/";
 /// The header that carries the sender's ingest token, because `Authorization` carries the forwarding server's API
 /// token.
-const TOKEN: &str = "tenure-ingest-token";
+const INGEST_TOKEN_HEADER: &str = "tenure-ingest-token";
 /// Maximum size of a body that is read before its token is checked. For a larger body, the holder must first accept an
 /// empty body with the same token.
-const UNCHECKED_MAX: u64 = 64 * 1024;
+const MAX_UNCHECKED_BYTES: u64 = 64 * 1024;
 /// Maximum time to wait for a flow to start running, for example because it is new or is moving.
-const HOLDER_WITHIN: Duration = Duration::from_secs(5);
-const LOOK_EVERY: Duration = Duration::from_millis(25);
+const HOLDER_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Maximum time to wait for the holder to store a body. Shorter than the request timeout of an `http` sink.
-const STORED_WITHIN: Duration = Duration::from_secs(20);
+const STORE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The HTTP status with which the holder reports each outcome to the forwarding server.
 const STATUSES: [(Ingested, StatusCode); 4] = [
     (Ingested::Stored, StatusCode::NO_CONTENT),
@@ -65,48 +65,48 @@ pub(super) fn public(backend: Arc<dyn Backend>, settings: &ApiSettings) -> Route
         Endpoint { backend, settings: settings.clone(), uploads: Uploads::new(), neighbours: OnceLock::new() };
     let only_post =
         async || Problem::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", "records must be sent with POST");
-    Router::new().route("/data/{id}", post(take).fallback(only_post)).with_state(Arc::new(endpoint))
+    Router::new().route("/data/{id}", post(receive).fallback(only_post)).with_state(Arc::new(endpoint))
 }
 
 pub(super) fn between_nodes(settings: &ApiSettings) -> Router {
     Router::new()
-        .route(&format!("{INLETS}{{id}}"), post(take_here))
-        .route_layer(middleware::from_fn_with_state(settings.clone(), access::shown))
+        .route(&format!("{INLETS_PATH}{{id}}"), post(receive_forwarded))
+        .route_layer(middleware::from_fn_with_state(settings.clone(), access::require_token))
         .with_state(settings.inlets.clone())
 }
 
-async fn take_here(
+async fn receive_forwarded(
     State(inlets): State<Inlets>,
     Path(id): Path<FlowId>,
     headers: HeaderMap,
     body: Body,
 ) -> Result<StatusCode, Problem> {
-    let token = headers.get(TOKEN).and_then(|token| token.to_str().ok()).unwrap_or_default();
-    let became = inlets.post(&id, token, request::body_up_to(body, UPLOAD_MAX).await?).await;
-    if let Ingested::Refused(refusal) = became {
-        return Err(refused(refusal));
+    let token = headers.get(INGEST_TOKEN_HEADER).and_then(|token| token.to_str().ok()).unwrap_or_default();
+    let outcome = inlets.post(&id, token, request::body_up_to(body, MAX_UPLOAD_BYTES).await?).await;
+    if let Ingested::Refused(error) = outcome {
+        return Err(to_problem(error));
     }
-    Ok(STATUSES.iter().find(|(it, _)| *it == became).map_or(StatusCode::SERVICE_UNAVAILABLE, |(_, status)| *status))
+    Ok(STATUSES.iter().find(|(it, _)| *it == outcome).map_or(StatusCode::SERVICE_UNAVAILABLE, |(_, status)| *status))
 }
 
-fn refused(refusal: BodyRefusal) -> Problem {
-    match refusal {
-        BodyRefusal::TooLarge(why) => Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "body_too_large", why),
-        BodyRefusal::Unreadable(why) => Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "bad_records", why),
+fn to_problem(error: BodyRejection) -> Problem {
+    match error {
+        BodyRejection::TooLarge(why) => Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "body_too_large", why),
+        BodyRejection::Unreadable(why) => Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "bad_records", why),
     }
 }
 
 /// Converts the holder's response into an outcome.
 async fn of_response(response: reqwest::Response) -> Ingested {
-    let refusal = match response.status() {
-        StatusCode::PAYLOAD_TOO_LARGE => BodyRefusal::TooLarge,
-        StatusCode::UNPROCESSABLE_ENTITY => BodyRefusal::Unreadable,
+    let error = match response.status() {
+        StatusCode::PAYLOAD_TOO_LARGE => BodyRejection::TooLarge,
+        StatusCode::UNPROCESSABLE_ENTITY => BodyRejection::Unreadable,
         status => return STATUSES.into_iter().find(|(_, it)| *it == status).map_or(Ingested::Unknown, |(it, _)| it),
     };
     response
         .json::<Problem>()
         .await
-        .map_or(Ingested::Unknown, |problem| Ingested::Refused(refusal(problem.detail.clone())))
+        .map_or(Ingested::Unknown, |problem| Ingested::Refused(error(problem.detail.clone())))
 }
 
 /// Converts the body to UTF-8 if its byte order mark or `Content-Type` indicates another encoding.
@@ -115,17 +115,18 @@ fn as_utf8(body: Bytes, headers: &HeaderMap) -> Bytes {
     tenure_connect::encoding::to_utf8(&body, named).map_or(body, Bytes::from)
 }
 
-async fn take(
+async fn receive(
     State(endpoint): State<Arc<Endpoint>>,
     Path(id): Path<FlowId>,
     headers: HeaderMap,
     body: Body,
 ) -> Result<StatusCode, Problem> {
-    let shown = headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()).ok_or_else(wrong_token)?;
-    let token = shown
+    let authorization =
+        headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()).ok_or_else(wrong_token)?;
+    let token = authorization
         .split_once(' ')
         .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
-        .map_or(shown, |(_, token)| token.trim());
+        .map_or(authorization, |(_, token)| token.trim());
     if headers.get(header::CONTENT_ENCODING).is_some_and(|encoding| encoding != "identity") {
         return Err(Problem::new(
             StatusCode::UNSUPPORTED_MEDIA_TYPE,
@@ -134,7 +135,7 @@ async fn take(
         ));
     }
     endpoint.wait_for(&id).await?;
-    if body.size_hint().upper().is_some_and(|length| length <= UNCHECKED_MAX) {
+    if body.size_hint().upper().is_some_and(|length| length <= MAX_UNCHECKED_BYTES) {
         return deliver(&endpoint, &id, token, as_utf8(request::body(body).await?, &headers)).await;
     }
     deliver(&endpoint, &id, token, Bytes::new()).await?;
@@ -147,29 +148,29 @@ fn wrong_token() -> Problem {
 }
 
 async fn deliver(endpoint: &Endpoint, id: &FlowId, token: &str, body: Bytes) -> Result<StatusCode, Problem> {
-    let until = Instant::now() + HOLDER_WITHIN;
+    let until = Instant::now() + HOLDER_TIMEOUT;
     loop {
-        let became = match endpoint.holder(id)? {
-            Some(holder) => tokio::time::timeout(STORED_WITHIN, endpoint.hand_to(holder, id, token, body.clone()))
+        let outcome = match endpoint.holder(id)? {
+            Some(holder) => tokio::time::timeout(STORE_TIMEOUT, endpoint.forward_to(holder, id, token, body.clone()))
                 .await
                 .unwrap_or(Ingested::Unknown),
             None => Ingested::NotHere,
         };
-        match became {
+        match outcome {
             Ingested::Stored => return Ok(StatusCode::NO_CONTENT),
-            Ingested::NotHere if Instant::now() < until => sleep(LOOK_EVERY).await,
-            Ingested::NotHere => return Err(Problem::not_now("no_home", "the flow is not running at the moment")),
+            Ingested::NotHere if Instant::now() < until => sleep(POLL_INTERVAL).await,
+            Ingested::NotHere => return Err(Problem::retry_later("no_home", "the flow is not running at the moment")),
             Ingested::WrongToken => return Err(wrong_token()),
             Ingested::Busy => {
-                return Err(Problem::not_now("busy", "too many requests are queued for this flow; retry later"));
+                return Err(Problem::retry_later("busy", "too many requests are queued for this flow; retry later"));
             }
-            Ingested::Refused(refusal) => return Err(refused(refusal)),
+            Ingested::Refused(error) => return Err(to_problem(error)),
             Ingested::Unknown => {
-                return Err(Problem::not_now(
+                return Err(Problem::retry_later(
                     "outcome_unknown",
                     "the flow was interrupted before it confirmed the records; send them again",
                 )
-                .changed(PERHAPS));
+                .changed(MAYBE_CHANGED));
             }
         }
     }
@@ -185,9 +186,9 @@ impl Endpoint {
     /// Waits briefly for an unknown flow to appear, because this server may learn of a new flow slightly later than the
     /// sender.
     async fn wait_for(&self, id: &FlowId) -> Result<(), Problem> {
-        let until = Instant::now() + HOLDER_WITHIN / 5;
+        let until = Instant::now() + HOLDER_TIMEOUT / 5;
         while Instant::now() < until && self.holder(id).is_err_and(|problem| problem.status == 404) {
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
         self.holder(id).map(drop)
     }
@@ -221,13 +222,13 @@ impl Endpoint {
         ))
     }
 
-    async fn hand_to(&self, holder: Holder, id: &FlowId, token: &str, body: Bytes) -> Ingested {
+    async fn forward_to(&self, holder: Holder, id: &FlowId, token: &str, body: Bytes) -> Ingested {
         let Holder::At(api) = holder else { return self.settings.inlets.post(id, token, body).await };
         let make = || NeighbourClients::new(self.backend.me().as_str(), self.settings.identity.clone()).ok();
         let Some(neighbours) = self.neighbours.get_or_init(make) else { return Ingested::NotHere };
         for node in neighbours.urls(&api) {
-            let Ok(call) = neighbours.call(Method::POST, &node, &format!("{INLETS}{id}"), None) else { continue };
-            match call.header(TOKEN, token).body(body.clone()).send().await {
+            let Ok(call) = neighbours.call(Method::POST, &node, &format!("{INLETS_PATH}{id}"), None) else { continue };
+            match call.header(INGEST_TOKEN_HEADER, token).body(body.clone()).send().await {
                 Ok(response) => return of_response(response).await,
                 Err(error) if error.is_connect() => (),
                 Err(_) => return Ingested::Unknown,

@@ -108,7 +108,7 @@ pub(super) async fn delete(
 ) -> Result<Json<ReachedView>, Problem> {
     let id = flow_id(&id)?;
     let revision = app.backend.change(id.clone(), FlowChange::Forget { force }, IfMatch::of(&headers)?).await?;
-    match app.until(|snapshot| forgotten(snapshot, &id, revision)).await {
+    match app.wait_until(|snapshot| forgotten(snapshot, &id, revision)).await {
         Some(Stopped::ByForce) if !force => Err(by_force(&id, "forgotten")
             .hint("to get the sink's confirmation, apply the flow again and then remove it without force")),
         Some(_) => Ok(reached(&id, "forgotten", revision)),
@@ -181,17 +181,17 @@ async fn stop(
 ) -> Result<Json<ReachedView>, Problem> {
     let id = flow_id(id)?;
     let revision = app.backend.change(id.clone(), change, IfMatch::of(headers)?).await?;
-    let word = match outcome {
+    let state = match outcome {
         Outcome::Suspended => "suspended",
         Outcome::Terminated => "terminated",
     };
-    match app.until(|snapshot| stopped(snapshot, &id, outcome, revision)).await {
-        Some(Stopped::Yes) => Ok(reached(&id, word, revision)),
-        Some(Stopped::ByForce) if force => Ok(reached(&id, word, revision)),
+    match app.wait_until(|snapshot| stopped(snapshot, &id, outcome, revision)).await {
+        Some(Stopped::Yes) => Ok(reached(&id, state, revision)),
+        Some(Stopped::ByForce) if force => Ok(reached(&id, state, revision)),
         Some(Stopped::ByForce) => {
-            Err(by_force(&id, word).hint("repeat the request to wait for the sink's confirmation"))
+            Err(by_force(&id, state).hint("repeat the request to wait for the sink's confirmation"))
         }
-        Some(Stopped::Overtaken) => {
+        Some(Stopped::Superseded) => {
             let detail = format!("another request changed the desired state of flow {id} before it had stopped");
             let problem = Problem::new(StatusCode::CONFLICT, "overtaken", detail);
             Err(problem.changed("the stop was accepted, and then superseded by another request"))
@@ -203,11 +203,11 @@ async fn stop(
 }
 
 /// Returns the error for a caller that did not use `force`, when another caller's forced request stopped the flow.
-fn by_force(id: &FlowId, word: &str) -> Problem {
+fn by_force(id: &FlowId, state: &str) -> Problem {
     let detail =
         format!("flow {id} was stopped by another request that used force, and a sink did not confirm the stop");
     Problem::new(StatusCode::CONFLICT, "stopped_by_force", detail)
-        .changed(format!("the flow is {word}, but some of its records may still reach that sink"))
+        .changed(format!("the flow is {state}, but some of its records may still reach that sink"))
 }
 
 fn reached(id: &FlowId, state: &str, revision: Revision) -> Json<ReachedView> {
@@ -216,23 +216,23 @@ fn reached(id: &FlowId, state: &str, revision: Revision) -> Json<ReachedView> {
 
 impl App {
     /// Waits until `check` returns a value for the current cluster state, for at most the stop timeout.
-    async fn until<T>(&self, look: impl Fn(&ClusterSnapshot) -> Option<T>) -> Option<T> {
+    async fn wait_until<T>(&self, check: impl Fn(&ClusterSnapshot) -> Option<T>) -> Option<T> {
         // Subscribe before the first check, so that no change is missed in between.
         let mut revisions = self.backend.read_model().revisions();
-        let deadline = Instant::now() + self.settings.stop_within;
+        let deadline = Instant::now() + self.settings.stop_timeout;
         loop {
-            if let Some(seen) = look(&self.backend.read_model().snapshot()) {
+            if let Some(seen) = check(&self.backend.read_model().snapshot()) {
                 return Some(seen);
             }
             match timeout_at(deadline, revisions.changed()).await {
                 Ok(Ok(())) => (),
-                Ok(Err(_)) | Err(_) => return look(&self.backend.read_model().snapshot()),
+                Ok(Err(_)) | Err(_) => return check(&self.backend.read_model().snapshot()),
             }
         }
     }
 
     fn pending(&self, id: &FlowId, then: &str) -> Problem {
-        let waited: Duration = self.settings.stop_within;
+        let waited: Duration = self.settings.stop_timeout;
         let detail = format!("flow {id} has not stopped within {} s; {then}", waited.as_secs_f32());
         Problem::new(StatusCode::GATEWAY_TIMEOUT, "stop_pending", detail)
             .changed("the desired state was changed, and the stop is still in progress")

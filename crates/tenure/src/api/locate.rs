@@ -10,7 +10,7 @@ use axum::{
 use super::{
     Shared,
     flows::not_found,
-    listener::Way,
+    listener::ConnectionInfo,
     problem::{Problem, ProblemView},
     request::{Path, flow_id},
     views::{FlowView, LocateView},
@@ -23,7 +23,7 @@ use crate::identity::http::schemes;
     responses((status = 307, body = LocateView), (status = 404, body = ProblemView), (status = 503, body = ProblemView)))]
 pub(super) async fn locate(
     State(app): State<Shared>,
-    way: Option<Extension<ConnectInfo<Way>>>,
+    connection: Option<Extension<ConnectInfo<ConnectionInfo>>>,
     Path(id): Path<String>,
 ) -> Result<Response, Problem> {
     let id = flow_id(&id)?;
@@ -34,17 +34,21 @@ pub(super) async fn locate(
     // Sessions cannot expire without a quorum, so the records may still name a dead node.
     let is_silent = flow.held().is_some_and(|held| snapshot.statuses().is_silent(&held.node, held.session, now));
     let holder = flow.holder.filter(|node| !node.suspected && !is_silent);
-    let home = view.line.node.clone().zip(holder.map(|node| node.api.clone()));
-    let Some((node, api)) = home else {
+    let location_of_holder = view.line.node.clone().zip(holder.map(|node| node.api.clone()));
+    let Some((node, api)) = location_of_holder else {
         let why = view.line.reason.map(|r| format!(": {}", r.detail)).unwrap_or_default();
         let detail = format!("no live node holds flow {id} at the moment; it is {}{why}", view.line.state);
-        return Err(Problem::not_now("no_home", detail));
+        return Err(Problem::retry_later("no_home", detail));
     };
     // Keep the request's scheme if possible: a client that called this node without an API token has none for the
     // holder either.
-    let came = if way.is_some_and(|Extension(ConnectInfo(way))| way.protected) { "https" } else { "http" };
+    let request_scheme = if connection.is_some_and(|Extension(ConnectInfo(connection))| connection.protected) {
+        "https"
+    } else {
+        "http"
+    };
     let schemes = schemes(app.settings.identity.as_deref(), &api);
-    let scheme = schemes.iter().find(|scheme| **scheme == came).unwrap_or(&schemes[0]);
+    let scheme = schemes.iter().find(|scheme| **scheme == request_scheme).unwrap_or(&schemes[0]);
     let location = HeaderValue::from_str(&format!("{scheme}://{api}/v1/flows/{id}"))
         .map_err(|_| Problem::unavailable(format!("node {node} has an invalid API address: {api:?}")))?;
     let body = LocateView { id: id.to_string(), node, api, token: view.line.token.unwrap_or_default() };

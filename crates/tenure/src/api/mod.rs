@@ -5,7 +5,7 @@ mod access;
 mod bulk;
 mod catalogs;
 mod cluster;
-mod complaints;
+mod cluster_problems;
 mod dashboard;
 pub mod condition;
 mod connections;
@@ -53,17 +53,17 @@ use tower::ServiceExt as _;
 use utoipa_axum::{router::OpenApiRouter, routes};
 
 use backend::{ApiSettings, Backend};
-use health::Calls;
-use idempotency::Answers;
-use listener::{Listener, Way};
+use health::RequestCounters;
+use idempotency::ResponseCache;
+use listener::{ConnectionInfo, Listener};
 use problem::Problem;
 use readiness::NodeHealth;
 use relay::Relay;
 
 /// Maximum size of a request body, in bytes.
-pub const BODY_MAX: usize = 2 * 1024 * 1024;
+pub const MAX_BODY_BYTES: usize = 2 * 1024 * 1024;
 /// Maximum size of the body of a bulk apply, in bytes. That body is streamed.
-pub const BULK_MAX: usize = 64 * 1024 * 1024;
+pub const MAX_BULK_BYTES: usize = 64 * 1024 * 1024;
 
 /// Determines whether this node handles requests itself or relays them to a server.
 pub enum Front {
@@ -77,10 +77,10 @@ pub enum Front {
 struct App {
     backend: Arc<dyn Backend>,
     settings: ApiSettings,
-    calls: Calls,
-    answers: Answers,
+    request_counters: RequestCounters,
+    response_cache: ResponseCache,
     /// The prefix of the change marks that this process issues, which distinguishes them from those of other processes.
-    marks: String,
+    mark_prefix: String,
 }
 
 type Shared = Arc<App>;
@@ -94,26 +94,30 @@ pub async fn serve(listener: TcpListener, front: impl Future<Output = Front>, se
     // On loopback the API serves only plain HTTP. Detecting TLS would wait for the first byte, and a client that
     // connects early may send nothing for a long time.
     let identity = settings.identity.clone().filter(|_| !settings.loopback_only);
-    let listener = Listener::on(listener, settings.stop_within, identity)?;
-    let behind = Arc::new(OnceLock::new());
-    let state = (Arc::clone(&behind), settings.health.clone());
-    let waiting = Router::new().fallback(answer).layer(middleware::from_fn(guard::hears_out)).with_state(state);
-    let found = async {
+    let listener = Listener::on(listener, settings.stop_timeout, identity)?;
+    let inner_router = Arc::new(OnceLock::new());
+    let state = (Arc::clone(&inner_router), settings.health.clone());
+    let waiting =
+        Router::new().fallback(dispatch).layer(middleware::from_fn(guard::buffer_small_body)).with_state(state);
+    let install_router = async {
         let router = match front.await {
             Front::Server(backend) => router(backend, settings),
             Front::Relay(relay) => relay::router(*relay, &settings),
         };
-        behind.get_or_init(|| router);
+        inner_router.get_or_init(|| router);
         std::future::pending::<Infallible>().await
     };
     tokio::select! {
-        served = axum::serve(listener, waiting.into_make_service_with_connect_info::<Way>()) => served,
-        never = found => match never {},
+        served = axum::serve(listener, waiting.into_make_service_with_connect_info::<ConnectionInfo>()) => served,
+        never = install_router => match never {},
     }
 }
 
-async fn answer(State((behind, node)): State<(Arc<OnceLock<Router>>, NodeHealth)>, request: Request) -> Response {
-    match behind.get() {
+async fn dispatch(
+    State((inner_router, node)): State<(Arc<OnceLock<Router>>, NodeHealth)>,
+    request: Request,
+) -> Response {
+    match inner_router.get() {
         Some(router) => router.clone().oneshot(request).await.unwrap_or_else(|never| match never {}),
         None if request.uri().path() == "/healthz" => health::alive().await.into_response(),
         None => node.not_in_a_cluster().into_response(),
@@ -122,23 +126,29 @@ async fn answer(State((behind, node)): State<(Arc<OnceLock<Router>>, NodeHealth)
 
 /// Returns the router for a server's API.
 pub fn router(backend: Arc<dyn Backend>, settings: ApiSettings) -> Router {
-    let (loopback_only, asked) = (settings.loopback_only, settings.clone());
-    let marks = format!("{}:{:08x}:", backend.me(), getrandom::u32().unwrap_or_default());
+    let (loopback_only, access_settings) = (settings.loopback_only, settings.clone());
+    let mark_prefix = format!("{}:{:08x}:", backend.me(), getrandom::u32().unwrap_or_default());
     let data = ingest::public(Arc::clone(&backend), &settings).merge(ingest::between_nodes(&settings));
-    let app = Arc::new(App { backend, settings, calls: Calls::default(), answers: Answers::default(), marks });
+    let app = Arc::new(App {
+        backend,
+        settings,
+        request_counters: RequestCounters::default(),
+        response_cache: ResponseCache::default(),
+        mark_prefix,
+    });
     let (router, _) = documented().split_for_parts();
     router
         .merge(dashboard::router())
-        .route("/v1/directors", director::known(&asked))
+        .route("/v1/directors", director::known_directors(&access_settings))
         .route("/metrics", get(health::metrics))
-        .route("/openapi.json", get(openapi::answer))
+        .route("/openapi.json", get(openapi::serve))
         .fallback(unknown_path)
         .method_not_allowed_fallback(unknown_method)
         .layer(middleware::from_fn_with_state(app.clone(), idempotency::remember))
         .layer(middleware::from_fn_with_state(app.clone(), health::count))
         .layer(middleware::from_fn(guard::body_length))
-        .layer(middleware::from_fn_with_state(asked, access::shown))
-        .layer(middleware::from_fn_with_state(loopback_only, guard::who_asks))
+        .layer(middleware::from_fn_with_state(access_settings, access::require_token))
+        .layer(middleware::from_fn_with_state(loopback_only, guard::check_origin))
         .with_state(app)
         .merge(data)
 }

@@ -7,10 +7,10 @@ use tenure_core::{flow::State as FlowState, id::NodeName, record::Cordon};
 
 use super::{
     Shared,
-    backend::Refusal,
+    backend::BackendError,
     problem::{Problem, ProblemView},
     request::{Path, node_name},
-    views::{CordonView, DeadNodeView, NodePage, NodeView, cordon_word},
+    views::{CordonView, DeadNodeView, NodePage, NodeView, cordon_name},
 };
 
 /// Lists all nodes, at a single revision of the store.
@@ -25,38 +25,38 @@ pub(super) async fn list(State(app): State<Shared>) -> Json<NodePage> {
 pub(super) async fn read(State(app): State<Shared>, Path(name): Path<String>) -> Result<Json<NodeView>, Problem> {
     let name = node_name(&name)?;
     let found = page(&app).await.nodes.into_iter().find(|node| node.name == name.as_str());
-    found.map(Json).ok_or_else(|| Refusal::NotFound { what: "node", name: name.to_string() }.into())
+    found.map(Json).ok_or_else(|| BackendError::NotFound { kind: "node", name: name.to_string() }.into())
 }
 
 /// Drains a node: it gets no new flows, and hands over its current flows to other nodes.
 #[utoipa::path(post, path = "/v1/nodes/{name}/drain", tag = "nodes", operation_id = "drain_node", params(("name" = String, Path)),
     responses((status = 200, body = CordonView), (status = 404, body = ProblemView)))]
 pub(super) async fn drain(state: State<Shared>, name: Path<String>) -> Result<Json<CordonView>, Problem> {
-    say(state, name, Some(Cordon::Draining)).await
+    set_cordon(state, name, Some(Cordon::Draining)).await
 }
 
 /// Cordons a node: it gets no new flows, but keeps its current flows.
 #[utoipa::path(post, path = "/v1/nodes/{name}/cordon", tag = "nodes", operation_id = "cordon_node", params(("name" = String, Path)),
     responses((status = 200, body = CordonView), (status = 404, body = ProblemView)))]
 pub(super) async fn cordon(state: State<Shared>, name: Path<String>) -> Result<Json<CordonView>, Problem> {
-    say(state, name, Some(Cordon::Cordoned)).await
+    set_cordon(state, name, Some(Cordon::Cordoned)).await
 }
 
 /// Ends a cordon or drain, so that the node can get flows again.
 #[utoipa::path(post, path = "/v1/nodes/{name}/uncordon", tag = "nodes", operation_id = "uncordon_node", params(("name" = String, Path)),
     responses((status = 200, body = CordonView), (status = 404, body = ProblemView)))]
 pub(super) async fn uncordon(state: State<Shared>, name: Path<String>) -> Result<Json<CordonView>, Problem> {
-    say(state, name, None).await
+    set_cordon(state, name, None).await
 }
 
-async fn say(
+async fn set_cordon(
     State(app): State<Shared>,
     Path(name): Path<String>,
     cordon: Option<Cordon>,
 ) -> Result<Json<CordonView>, Problem> {
     let name = node_name(&name)?;
     let revision = app.backend.cordon(name.clone(), cordon).await?;
-    let cordon = cordon.map(|c| cordon_word(c).to_owned());
+    let cordon = cordon.map(|c| cordon_name(c).to_owned());
     Ok(Json(CordonView { name: name.to_string(), cordon, revision: revision.0 }))
 }
 
@@ -70,7 +70,7 @@ async fn page(app: &Shared) -> NodePage {
         records.nodes.iter().map(|(name, node)| (name, NodeView::live(name, node))).collect();
     for (name, cordon) in &records.cordons {
         let node = nodes.entry(name).or_insert_with(|| NodeView::gone(name));
-        node.cordon = Some(cordon_word(cordon.value).to_owned());
+        node.cordon = Some(cordon_name(cordon.value).to_owned());
     }
     for flow in snapshot.flows(now, None) {
         let Some(held) = flow.held() else { continue };
@@ -81,13 +81,13 @@ async fn page(app: &Shared) -> NodePage {
         node.running += u64::from(flow.state == FlowState::Running);
     }
     for (name, node) in &mut nodes {
-        node.coordinator = records.has_office(name);
+        node.coordinator = records.is_coordinator(name);
         node.raft_leader = raft.leader.as_deref() == Some(name.as_str());
         // Sessions cannot expire without a quorum, so a dead node may still have one.
-        let life = records.nodes.get(*name).filter(|node| !node.value.suspected);
-        let processors = life.and_then(|life| snapshot.statuses().processors(name, life.session(), now));
+        let live_node = records.nodes.get(*name).filter(|node| !node.value.suspected);
+        let processors = live_node.and_then(|live_node| snapshot.statuses().processors(name, live_node.session(), now));
         node.busy_percent = processors.map(|processors| processors.busy() / 10);
-        if life.is_some_and(|life| snapshot.statuses().is_silent(name, life.session(), now)) {
+        if live_node.is_some_and(|live_node| snapshot.statuses().is_silent(name, live_node.session(), now)) {
             node.state = "silent".to_owned();
         }
     }

@@ -24,7 +24,7 @@ pub fn document() -> Value {
     for call in document["paths"].as_object_mut().into_iter().flat_map(Map::values_mut).filter_map(Value::as_object_mut)
     {
         let changing = call.iter_mut().filter(|(method, _)| matches!(method.as_str(), "put" | "post" | "delete"));
-        changing.for_each(|(_, operation)| repeatable(operation));
+        changing.for_each(|(_, operation)| add_idempotency_key(operation));
     }
     if let Some(schemas) = document["components"]["schemas"].as_object_mut() {
         embed(schemas, "Flow", flow_schema());
@@ -36,14 +36,14 @@ pub fn document() -> Value {
 }
 
 /// Adds the `Idempotency-Key` header parameter to an operation that makes changes.
-fn repeatable(operation: &mut Value) {
+fn add_idempotency_key(operation: &mut Value) {
     let key = json!({
         "name": "Idempotency-Key",
         "in": "header",
         "required": false,
         "description": "Makes a retry safe: if the same request is sent again to the same server with the same key, the \
             server replays its first response.",
-        "schema": { "type": "string", "minLength": 1, "maxLength": super::idempotency::KEY_MAX },
+        "schema": { "type": "string", "minLength": 1, "maxLength": super::idempotency::MAX_KEY_BYTES },
     });
     match operation["parameters"].as_array_mut() {
         Some(parameters) => parameters.push(key),
@@ -67,7 +67,7 @@ pub(super) fn flow_ref() -> RefOr<Schema> {
 }
 
 /// Serves `/openapi.json`.
-pub(super) async fn answer() -> Response {
+pub(super) async fn serve() -> Response {
     static TEXT: OnceLock<String> = OnceLock::new();
     let text = TEXT.get_or_init(|| document().to_string());
     ([(header::CONTENT_TYPE, "application/json")], text.as_str()).into_response()
@@ -75,7 +75,7 @@ pub(super) async fn answer() -> Response {
 
 /// Adds `schema` to the OpenAPI schemas under the name `kind`, and each of its `$defs` as `kind.NAME`.
 fn embed(schemas: &mut Map<String, Value>, kind: &str, mut schema: Value) {
-    repoint(&mut schema, kind);
+    rewrite_refs(&mut schema, kind);
     let parts = schema.as_object_mut().and_then(|object| {
         object.remove("$schema");
         object.remove("$defs")
@@ -86,15 +86,15 @@ fn embed(schemas: &mut Map<String, Value>, kind: &str, mut schema: Value) {
     schemas.insert(kind.to_owned(), schema);
 }
 
-fn repoint(value: &mut Value, kind: &str) {
+fn rewrite_refs(value: &mut Value, kind: &str) {
     match value {
         Value::Object(map) => {
             if let Some(Value::String(target)) = map.get_mut("$ref") {
                 *target = target.replace("#/$defs/", &format!("#/components/schemas/{kind}."));
             }
-            map.values_mut().for_each(|inner| repoint(inner, kind));
+            map.values_mut().for_each(|inner| rewrite_refs(inner, kind));
         }
-        Value::Array(items) => items.iter_mut().for_each(|inner| repoint(inner, kind)),
+        Value::Array(items) => items.iter_mut().for_each(|inner| rewrite_refs(inner, kind)),
         Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => (),
     }
 }

@@ -10,8 +10,8 @@ use axum::{
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::backend::Refusal;
-use crate::documents::Mistake;
+use super::backend::BackendError;
+use crate::documents::DocumentError;
 
 /// An API error. It is boxed to keep the `Result` of every handler small.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -50,9 +50,9 @@ pub struct ProblemView {
 }
 
 /// The `changed` text for a request that failed before it changed anything.
-pub const NOTHING: &str = "nothing was changed";
+pub const NOTHING_CHANGED: &str = "nothing was changed";
 /// The `changed` text for a request whose outcome is unknown because a response was lost.
-pub const PERHAPS: &str = "the request may or may not have taken effect; check the current state before retrying";
+pub const MAYBE_CHANGED: &str = "the request may or may not have taken effect; check the current state before retrying";
 
 impl Problem {
     /// Creates an error for a request that changed nothing. The title is derived from the code.
@@ -63,7 +63,7 @@ impl Problem {
             status: status.as_u16(),
             code: code.to_owned(),
             detail: detail.into(),
-            changed: NOTHING.to_owned(),
+            changed: NOTHING_CHANGED.to_owned(),
             hint: None,
             revision: None,
             mistakes: Vec::new(),
@@ -93,14 +93,14 @@ impl Problem {
     }
 
     /// Creates the error for an invalid document.
-    pub fn bad_document(mistakes: &[Mistake]) -> Problem {
-        let detail = match mistakes {
+    pub fn bad_document(errors: &[DocumentError]) -> Problem {
+        let detail = match errors {
             [one] => one.to_string(),
             [first, rest @ ..] => format!("{first} (and {} more)", rest.len()),
             [] => "the document is empty".to_owned(),
         };
         let mut problem = Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "bad_document", detail);
-        problem.0.mistakes = mistakes.iter().map(Mistake::to_string).collect();
+        problem.0.mistakes = errors.iter().map(DocumentError::to_string).collect();
         problem.hint("`tenure schema flow` prints the schema; `tenure check FILE` checks a file")
     }
 
@@ -120,13 +120,13 @@ impl Problem {
     }
 
     /// Creates a 503 error that asks the client to retry in one second.
-    pub fn not_now(code: &str, detail: impl Into<String>) -> Problem {
+    pub fn retry_later(code: &str, detail: impl Into<String>) -> Problem {
         Problem::new(StatusCode::SERVICE_UNAVAILABLE, code, detail).retry_after(1)
     }
 
     /// Creates the error for when no server is reachable or accepts writes.
     pub fn unavailable(detail: impl Into<String>) -> Problem {
-        Problem::not_now("cluster_unavailable", detail)
+        Problem::retry_later("cluster_unavailable", detail)
             .hint("running flows continue; retry, and check `tenure cluster status`")
     }
 
@@ -144,11 +144,11 @@ impl Deref for Problem {
     }
 }
 
-impl From<Refusal> for Problem {
-    fn from(refusal: Refusal) -> Problem {
-        let detail = refusal.to_string();
-        match refusal {
-            Refusal::NotFound { what, .. } => {
+impl From<BackendError> for Problem {
+    fn from(error: BackendError) -> Problem {
+        let detail = error.to_string();
+        match error {
+            BackendError::NotFound { kind: what, .. } => {
                 let list = match what {
                     "node" => "tenure node ls",
                     "member" => "tenure cluster members",
@@ -158,28 +158,28 @@ impl From<Refusal> for Problem {
                 Problem::new(StatusCode::NOT_FOUND, &format!("{what}_not_found"), detail)
                     .hint(format!("`{list}` lists the existing ones"))
             }
-            Refusal::Stale { now } => {
+            BackendError::Stale { now } => {
                 let mut problem = Problem::new(StatusCode::PRECONDITION_FAILED, "stale_revision", detail);
                 problem.0.revision = Some(now.0);
                 problem.hint("read the record again, and retry with its current revision if the change still applies")
             }
-            Refusal::Raced => Problem::new(StatusCode::CONFLICT, "raced", detail).hint("try again").retry_after(1),
-            Refusal::OlderNode(unread) => Problem::new(StatusCode::CONFLICT, "older_node", detail).hint(format!(
+            BackendError::Raced => Problem::new(StatusCode::CONFLICT, "raced", detail).hint("try again").retry_after(1),
+            BackendError::OlderNode(unread) => Problem::new(StatusCode::CONFLICT, "older_node", detail).hint(format!(
                 "upgrade every node to release {} or later, or do not use this feature until then",
                 unread.since
             )),
-            Refusal::Owned(_) => Problem::new(StatusCode::CONFLICT, "owned", detail)
+            BackendError::Owned(_) => Problem::new(StatusCode::CONFLICT, "owned", detail)
                 .hint("`tenure flow suspend` stops the flow regardless of its catalog row"),
-            Refusal::Transfer => Problem::new(StatusCode::CONFLICT, "owned", detail).hint(
+            BackendError::Transfer => Problem::new(StatusCode::CONFLICT, "owned", detail).hint(
                 "to terminate the transfer without its control plane, send POST /dataflows/ID/terminate to \
                  the dps.listen address",
             ),
-            Refusal::Unreadable(_) => Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "list_unreadable", detail),
-            Refusal::NotNow(_) => Problem::new(StatusCode::CONFLICT, "not_now", detail),
-            Refusal::Invalid(_) => Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "invalid", detail),
-            Refusal::Unavailable(_) => Problem::unavailable(detail),
-            Refusal::Unknown(_) => Problem::new(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown", detail)
-                .changed(PERHAPS)
+            BackendError::Unreadable(_) => Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "list_unreadable", detail),
+            BackendError::WrongState(_) => Problem::new(StatusCode::CONFLICT, "not_now", detail),
+            BackendError::Invalid(_) => Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "invalid", detail),
+            BackendError::Unavailable(_) => Problem::unavailable(detail),
+            BackendError::Unknown(_) => Problem::new(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown", detail)
+                .changed(MAYBE_CHANGED)
                 .hint("it is safe to retry: a change that has already been made is not made twice"),
         }
     }

@@ -14,10 +14,10 @@ use reqwest::{Client, Url};
 use super::{
     guard,
     problem::Problem,
-    relay::{CHANGE_PATIENCE, pass},
+    relay::{CHANGE_TIMEOUT, forward_request},
 };
 
-struct Elsewhere {
+struct RemoteCluster {
     server: Url,
     client: Client,
 }
@@ -28,28 +28,28 @@ pub fn router(server: Url, client: Client) -> Router {
     Router::new()
         .fallback(forward)
         .layer(middleware::from_fn(guard::body_length))
-        .layer(middleware::from_fn_with_state(true, guard::who_asks))
-        .with_state(Arc::new(Elsewhere { server, client }))
+        .layer(middleware::from_fn_with_state(true, guard::check_origin))
+        .with_state(Arc::new(RemoteCluster { server, client }))
 }
 
-async fn forward(State(there): State<Arc<Elsewhere>>, request: Request) -> Result<Response, Problem> {
+async fn forward(State(remote): State<Arc<RemoteCluster>>, request: Request) -> Result<Response, Problem> {
     let (parts, body) = request.into_parts();
-    let mut url = there.server.clone();
+    let mut url = remote.server.clone();
     url.set_path(&format!("{}{}", url.path().trim_end_matches('/'), parts.uri.path()));
     url.set_query(parts.uri.query());
     let has_body = [header::CONTENT_LENGTH, header::TRANSFER_ENCODING].iter().any(|h| parts.headers.contains_key(h));
     let body = if has_body { reqwest::Body::wrap_stream(body.into_data_stream()) } else { reqwest::Body::default() };
-    let call = there.client.request(parts.method, url);
-    let mut answer = match pass(call, &parts.headers, body, CHANGE_PATIENCE).await {
-        Ok(answer) => answer,
-        Err(lost) if lost.sent => return Err(lost.problem(there.server.as_str())),
-        Err(lost) => return Err(Problem::unavailable(format!("cannot reach {}: {}", there.server, lost.why))),
+    let call = remote.client.request(parts.method, url);
+    let mut response = match forward_request(call, &parts.headers, body, CHANGE_TIMEOUT).await {
+        Ok(response) => response,
+        Err(lost) if lost.sent => return Err(lost.problem(remote.server.as_str())),
+        Err(lost) => return Err(Problem::unavailable(format!("cannot reach {}: {}", remote.server, lost.why))),
     };
     // Rewrite redirects to point at this proxy, because the caller would need an API token at the other node.
-    let location = answer.headers().get(header::LOCATION).and_then(|location| location.to_str().ok()?.parse().ok());
+    let location = response.headers().get(header::LOCATION).and_then(|location| location.to_str().ok()?.parse().ok());
     let here = location.as_ref().and_then(Uri::path_and_query).map(|path| HeaderValue::from_str(path.as_str()));
     if let Some(Ok(here)) = here {
-        answer.headers_mut().insert(header::LOCATION, here);
+        response.headers_mut().insert(header::LOCATION, here);
     }
-    Ok(answer.into_response())
+    Ok(response.into_response())
 }

@@ -44,7 +44,7 @@ impl ReadyQuery {
 
 impl NodeHealth {
     /// Decides whether the node is ready, from its self-checks and its cluster membership.
-    pub(super) fn judge(&self, in_cluster: Result<(), String>, query: &ReadyQuery) -> Result<(), Problem> {
+    pub(super) fn check_ready(&self, in_cluster: Result<(), String>, query: &ReadyQuery) -> Result<(), Problem> {
         let self_check = self.self_check.borrow().clone().unwrap_or_default();
         if let Some(failure) = self_check.own_fault() {
             return Err(not_ready(&format!("this node {}", own_fault(failure))));
@@ -82,5 +82,5 @@ pub(super) fn own_fault(Failure { flow, reason, .. }: &Failure) -> String {
 }
 
 fn not_ready(why: &str) -> Problem {
-    Problem::not_now("not_ready", printable(why).into_owned())
+    Problem::retry_later("not_ready", printable(why).into_owned())
 }

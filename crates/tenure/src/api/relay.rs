@@ -23,12 +23,12 @@ use tenure_core::{
 };
 
 use super::{
-    BODY_MAX, access,
+    MAX_BODY_BYTES, access,
     backend::ApiSettings,
     dashboard, director,
     exposition::exposition,
     guard, health, openapi,
-    problem::{PERHAPS, Problem},
+    problem::{MAYBE_CHANGED, Problem},
     readiness::{NodeHealth, ReadyQuery},
     request, unknown_path,
     views::{FlowView, LocateView},
@@ -36,7 +36,7 @@ use super::{
 
 use crate::identity::{
     access::Access,
-    http::{NeighbourClients, innermost},
+    http::{NeighbourClients, root_cause},
 };
 use crate::read_model::ReadModel;
 
@@ -60,14 +60,14 @@ pub type OwnFlows = Arc<dyn Fn(FlowId) -> BoxFuture<'static, Option<(Moment, Rea
 pub type Readiness = Arc<dyn Fn() -> Result<(), String> + Send + Sync>;
 
 /// Maximum time for a server to respond to a liveness check before it is skipped.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(1);
+const LIVENESS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time for a server to start responding to a read before it is skipped, since it may be frozen.
-const READ_PATIENCE: Duration = Duration::from_secs(3);
+const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum time for a server to respond to a change. It is long because a change may wait for a flow to stop, or for
 /// the ten thousand commits of a bulk apply.
-pub(super) const CHANGE_PATIENCE: Duration = Duration::from_secs(120);
+pub(super) const CHANGE_TIMEOUT: Duration = Duration::from_secs(120);
 /// The header that marks a relayed request, so that it is never relayed in a loop.
-const RELAYED: HeaderName = HeaderName::from_static("tenure-relayed");
+const RELAYED_HEADER: HeaderName = HeaderName::from_static("tenure-relayed");
 /// Hop-by-hop headers, which apply to a single connection and are not forwarded.
 const HOP_BY_HOP: [HeaderName; 8] = [
     header::CONNECTION,
@@ -100,21 +100,21 @@ pub fn router(relay: Relay, settings: &ApiSettings) -> Router {
     Router::new()
         .merge(dashboard::router())
         .route("/v1/{*rest}", any(forward))
-        .route("/v1/directors", director::known(settings))
+        .route("/v1/directors", director::known_directors(settings))
         .route("/healthz", get(health::alive))
         .route("/readyz", get(move |relay, uri| ready(relay, uri, node.clone())))
         .route("/metrics", get(metrics))
-        .route("/openapi.json", get(openapi::answer))
+        .route("/openapi.json", get(openapi::serve))
         .fallback(unknown_path)
         .layer(middleware::from_fn(guard::body_length))
-        .layer(middleware::from_fn_with_state(settings.clone(), access::shown))
-        .layer(middleware::from_fn_with_state(settings.loopback_only, guard::who_asks))
+        .layer(middleware::from_fn_with_state(settings.clone(), access::require_token))
+        .layer(middleware::from_fn_with_state(settings.loopback_only, guard::check_origin))
         .with_state(Arc::new(relay))
         .merge(super::ingest::between_nodes(settings))
 }
 
 async fn ready(State(relay): State<Arc<Relay>>, uri: Uri, node: NodeHealth) -> Response {
-    match node.judge((relay.ready)(), &ReadyQuery::of(&uri)) {
+    match node.check_ready((relay.ready)(), &ReadyQuery::of(&uri)) {
         Ok(()) => Json(json!({ "ready": true, "node": relay.name.as_str(), "relays": true })).into_response(),
         Err(problem) => problem.into_response(),
     }
@@ -124,38 +124,38 @@ async fn metrics(State(relay): State<Arc<Relay>>, headers: HeaderMap) -> Respons
     exposition(&headers, &[&relay.registry])
 }
 
-const OWN_WORD_AFTER: Duration = Duration::from_secs(2);
+const LOCAL_FALLBACK_DELAY: Duration = Duration::from_secs(2);
 
 async fn forward(State(relay): State<Arc<Relay>>, request: Request) -> Response {
-    if request.headers().contains_key(RELAYED) {
+    if request.headers().contains_key(RELAYED_HEADER) {
         let detail = format!("the request was relayed to {}, which is a worker and not a server", relay.name);
         return Problem::unavailable(detail).into_response();
     }
     let path = Some(request.uri().path().to_owned()).filter(|_| request.method() == Method::GET);
     // Frozen servers take a long time to time out, so fall back to the local view after a delay.
     let meanwhile = async {
-        tokio::time::sleep(OWN_WORD_AFTER).await;
-        relay.own_word(path.clone()).await
+        tokio::time::sleep(LOCAL_FALLBACK_DELAY).await;
+        relay.local_response(path.clone()).await
     };
     let forwarded = tokio::select! {
         forwarded = relay.forward(request) => forwarded,
         Some(own) = meanwhile => return own,
     };
     match forwarded {
-        Ok(answer) if answer.status() != StatusCode::SERVICE_UNAVAILABLE => answer,
-        refused => relay.own_word(path).await.unwrap_or_else(|| refused.into_response()),
+        Ok(response) if response.status() != StatusCode::SERVICE_UNAVAILABLE => response,
+        refused => relay.local_response(path).await.unwrap_or_else(|| refused.into_response()),
     }
 }
 
 /// A request body that is either buffered and can be resent, or streamed and can be sent only once.
-enum Load {
-    Kept(axum::body::Bytes),
+enum RequestBody {
+    Buffered(axum::body::Bytes),
     Stream(Body),
 }
 
 impl Relay {
     /// Responds from local state to a read of a flow that runs on this node. Returns `None` for any other path.
-    async fn own_word(&self, path: Option<String>) -> Option<Response> {
+    async fn local_response(&self, path: Option<String>) -> Option<Response> {
         let (call, id) =
             path.as_deref()?.rsplit_once('/').filter(|(call, _)| ["/v1/flows", "/v1/locate"].contains(call))?;
         let id = FlowId::new(id).ok()?;
@@ -180,32 +180,32 @@ impl Relay {
         let (parts, body) = request.into_parts();
         let length = parts.headers.get(header::CONTENT_LENGTH).and_then(|v| v.to_str().ok()?.parse::<usize>().ok());
         let bodiless = length.is_none() && !parts.headers.contains_key(header::TRANSFER_ENCODING);
-        let keep = bodiless || length.is_some_and(|l| l <= BODY_MAX);
-        let load = if keep { Load::Kept(request::body(body).await?) } else { Load::Stream(body) };
+        let keep = bodiless || length.is_some_and(|l| l <= MAX_BODY_BYTES);
+        let load = if keep { RequestBody::Buffered(request::body(body).await?) } else { RequestBody::Stream(body) };
         let servers: Vec<String> = (self.servers)().await.iter().flat_map(|addr| self.neighbours.urls(addr)).collect();
         let caller = parts.extensions.get::<Access>();
         match load {
-            Load::Kept(bytes) => {
+            RequestBody::Buffered(bytes) => {
                 for server in &servers {
                     // A frozen server still accepts connections, and the outcome of a change sent to it would be
                     // unknown, so check that it is alive first.
-                    if guard::changes(&parts.method) && !self.answers(server).await {
+                    if guard::is_mutating(&parts.method) && !self.is_alive(server).await {
                         continue;
                     }
                     let send =
                         self.send(server, &parts.method, &parts.uri, &parts.headers, bytes.clone().into(), caller);
                     match send.await {
-                        Ok(answer) => return Ok(answer),
+                        Ok(response) => return Ok(response),
                         // Try the next server if nothing was sent, or if the request is a read.
-                        Err(Lost { sent: false, .. }) => (),
-                        Err(_) if !guard::changes(&parts.method) => (),
+                        Err(ForwardError { sent: false, .. }) => (),
+                        Err(_) if !guard::is_mutating(&parts.method) => (),
                         Err(lost) => return Err(lost.problem(server)),
                     }
                 }
             }
-            Load::Stream(body) => {
+            RequestBody::Stream(body) => {
                 for server in &servers {
-                    if self.answers(server).await {
+                    if self.is_alive(server).await {
                         let body = reqwest::Body::wrap_stream(body.into_data_stream());
                         let send = self.send(server, &parts.method, &parts.uri, &parts.headers, body, caller);
                         return send.await.map_err(|lost| lost.problem(server));
@@ -213,14 +213,14 @@ impl Relay {
                 }
             }
         }
-        let asked = if servers.is_empty() { "no servers are known".to_owned() } else { servers.join(", ") };
-        Err(Problem::unavailable(format!("worker {} cannot reach any server ({asked})", self.name)))
+        let attempted = if servers.is_empty() { "no servers are known".to_owned() } else { servers.join(", ") };
+        Err(Problem::unavailable(format!("worker {} cannot reach any server ({attempted})", self.name)))
     }
 
     /// Returns whether `server` responds to a liveness check. Used before sending a request that cannot be resent.
-    async fn answers(&self, server: &str) -> bool {
+    async fn is_alive(&self, server: &str) -> bool {
         let Ok(call) = self.neighbours.call(Method::GET, server, "/healthz", None) else { return false };
-        call.timeout(CONNECT_PATIENCE).send().await.is_ok_and(|answer| answer.status().is_success())
+        call.timeout(LIVENESS_TIMEOUT).send().await.is_ok_and(|response| response.status().is_success())
     }
 
     async fn send(
@@ -231,33 +231,33 @@ impl Relay {
         headers: &HeaderMap,
         body: reqwest::Body,
         caller: Option<&Access>,
-    ) -> Result<Response, Lost> {
+    ) -> Result<Response, ForwardError> {
         let path = uri.path_and_query().map_or("/", |p| p.as_str());
         let call = self.neighbours.call(method.clone(), server, path, caller);
-        let call = call.map_err(|error| Lost { sent: false, why: error.to_string() })?;
-        let patience = if guard::changes(method) { CHANGE_PATIENCE } else { READ_PATIENCE };
-        pass(call.header(RELAYED, "1"), headers, body, patience).await
+        let call = call.map_err(|error| ForwardError { sent: false, why: error.to_string() })?;
+        let timeout = if guard::is_mutating(method) { CHANGE_TIMEOUT } else { READ_TIMEOUT };
+        forward_request(call.header(RELAYED_HEADER, "1"), headers, body, timeout).await
     }
 }
 
 /// Forwards a request with the caller's headers, and streams the response back.
-pub(super) async fn pass(
+pub(super) async fn forward_request(
     call: RequestBuilder,
-    said: &HeaderMap,
+    request_headers: &HeaderMap,
     body: reqwest::Body,
-    patience: Duration,
-) -> Result<Response, Lost> {
-    let mut said = without_hop_by_hop(said);
+    timeout: Duration,
+) -> Result<Response, ForwardError> {
+    let mut request_headers = without_hop_by_hop(request_headers);
     // The origin and the API token were already checked on this node.
-    said.remove(header::ORIGIN);
-    said.remove(header::AUTHORIZATION);
-    let answer = match tokio::time::timeout(patience, call.headers(said).body(body).send()).await {
-        Ok(Ok(answer)) => answer,
-        Ok(Err(error)) => return Err(Lost { sent: !error.is_connect(), why: innermost(&error) }),
-        Err(_) => return Err(Lost { sent: true, why: format!("no response within {patience:?}") }),
+    request_headers.remove(header::ORIGIN);
+    request_headers.remove(header::AUTHORIZATION);
+    let response = match tokio::time::timeout(timeout, call.headers(request_headers).body(body).send()).await {
+        Ok(Ok(response)) => response,
+        Ok(Err(error)) => return Err(ForwardError { sent: !error.is_connect(), why: root_cause(&error) }),
+        Err(_) => return Err(ForwardError { sent: true, why: format!("no response within {timeout:?}") }),
     };
-    let headers = without_hop_by_hop(answer.headers());
-    Ok((answer.status(), headers, Body::from_stream(answer.bytes_stream())).into_response())
+    let headers = without_hop_by_hop(response.headers());
+    Ok((response.status(), headers, Body::from_stream(response.bytes_stream())).into_response())
 }
 
 fn without_hop_by_hop(headers: &HeaderMap) -> HeaderMap {
@@ -266,17 +266,17 @@ fn without_hop_by_hop(headers: &HeaderMap) -> HeaderMap {
 }
 
 /// The error for a forwarded request that got no response.
-pub(super) struct Lost {
+pub(super) struct ForwardError {
     /// Whether the request may have reached the server.
     pub(super) sent: bool,
     pub(super) why: String,
 }
 
-impl Lost {
+impl ForwardError {
     pub(super) fn problem(&self, server: &str) -> Problem {
         let detail = format!("the response from server {server} was lost: {}", self.why);
         Problem::new(StatusCode::GATEWAY_TIMEOUT, "outcome_unknown", detail)
-            .changed(PERHAPS)
+            .changed(MAYBE_CHANGED)
             .hint("it is safe to retry: a change that has already been made is not made twice")
     }
 }

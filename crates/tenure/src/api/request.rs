@@ -15,16 +15,16 @@ use tokio::{
     time::timeout,
 };
 
-use super::{BODY_MAX, BULK_MAX, problem::Problem};
+use super::{MAX_BODY_BYTES, MAX_BULK_BYTES, problem::Problem};
 
 /// Maximum time for a request body to arrive.
 pub(super) const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of bytes of each body that can be read without reserving memory, however busy the server is.
-const FREE_BYTES: usize = 16 * 1024;
+const UNRESERVED_BYTES: usize = 16 * 1024;
 
 /// The memory budget for all request bodies in this process, beyond `UNRESERVED_BYTES` each. One permit is one byte.
 /// `ingest` uploads have a separate budget.
-static BODY_MEMORY: Semaphore = Semaphore::const_new(2 * BULK_MAX + BULK_MAX / 2);
+static BODY_MEMORY: Semaphore = Semaphore::const_new(2 * MAX_BULK_BYTES + MAX_BULK_BYTES / 2);
 
 /// A buffered body, which holds its memory reservation until it is dropped.
 struct Reserved {
@@ -40,8 +40,8 @@ impl AsRef<[u8]> for Reserved {
 
 /// Grows the reservation `held` to cover a body of `length` bytes.
 pub(super) fn reserve(held: &mut Option<SemaphorePermit<'static>>, length: usize) -> Result<(), Problem> {
-    let needed = length.saturating_sub(FREE_BYTES + held.as_ref().map_or(0, SemaphorePermit::num_permits));
-    let busy = |_| Problem::not_now("busy", "too many large requests are in progress; retry later");
+    let needed = length.saturating_sub(UNRESERVED_BYTES + held.as_ref().map_or(0, SemaphorePermit::num_permits));
+    let busy = |_| Problem::retry_later("busy", "too many large requests are in progress; retry later");
     let more = BODY_MEMORY.try_acquire_many(needed as u32).map_err(busy)?;
     match held {
         Some(held) => held.merge(more),
@@ -88,7 +88,7 @@ pub(super) fn node_name(given: &str) -> Result<NodeName, Problem> {
 
 /// Reads a complete body, up to the default size limit.
 pub(super) async fn body(body: Body) -> Result<Bytes, Problem> {
-    body_up_to(body, BODY_MAX).await
+    body_up_to(body, MAX_BODY_BYTES).await
 }
 
 /// Reads a complete body of up to `limit` bytes.
@@ -97,7 +97,7 @@ pub(super) async fn body_up_to(body: Body, limit: usize) -> Result<Bytes, Proble
     let read = async {
         let (mut parts, mut all) = (body.into_data_stream(), Reserved { bytes: Vec::new(), permits: None });
         while let Some(part) = parts.next().await {
-            let part = part.map_err(|error| broken(&error))?;
+            let part = part.map_err(|error| incomplete_body(&error))?;
             if all.bytes.len() + part.len() > limit {
                 return Err(Problem::too_large(limit));
             }
@@ -115,19 +115,19 @@ pub(super) async fn body_up_to(body: Body, limit: usize) -> Result<Bytes, Proble
 }
 
 pub(super) fn too_slow() -> Problem {
-    Problem::not_now("body_broken", "the body did not arrive within a minute; send smaller requests")
+    Problem::retry_later("body_broken", "the body did not arrive within a minute; send smaller requests")
 }
 
 /// Reads a complete body of up to `limit` bytes. The caller must reserve the memory and apply a timeout.
 pub(super) async fn unreserved_body(body: Body, limit: usize) -> Result<Bytes, Problem> {
     axum::body::to_bytes(body, limit).await.map_err(|error| {
         let too_long = std::error::Error::source(&error).is_some_and(|e| e.to_string().contains("length limit"));
-        if too_long { Problem::too_large(limit) } else { broken(&error) }
+        if too_long { Problem::too_large(limit) } else { incomplete_body(&error) }
     })
 }
 
 /// Returns the error for a body that arrived incomplete.
-pub(super) fn broken(error: &axum::Error) -> Problem {
+pub(super) fn incomplete_body(error: &axum::Error) -> Problem {
     Problem::new(StatusCode::BAD_REQUEST, "body_broken", format!("the body arrived incomplete: {error}"))
 }
 

@@ -1,7 +1,7 @@
 //! Decides when a stop request can succeed. Success guarantees that the flow writes nothing more to its sink.
 
 use tenure_core::{
-    flow::state::answers,
+    flow::state::is_stop_confirmed,
     id::{FlowId, Revision},
     record::Outcome,
 };
@@ -16,19 +16,21 @@ pub enum Stopped {
     /// The flow was stopped by force, without the sink's confirmation.
     ByForce,
     /// Another request changed the flow's desired state before it had stopped.
-    Overtaken,
+    Superseded,
 }
 
 /// Returns the outcome of the stop that was committed at `revision`, or `None` if it is still in progress.
 pub fn stopped(snapshot: &ClusterSnapshot, id: &FlowId, outcome: Outcome, revision: Revision) -> Option<Stopped> {
-    if let Some(verdict) = snapshot.verdict(id).filter(|verdict| answers(Some(verdict), outcome, revision)) {
-        return Some(if verdict.forced { Stopped::ByForce } else { Stopped::Yes });
+    if let Some(stop_record) =
+        snapshot.stop_record(id).filter(|stop_record| is_stop_confirmed(Some(stop_record), outcome, revision))
+    {
+        return Some(if stop_record.forced { Stopped::ByForce } else { Stopped::Yes });
     }
     match snapshot.records().flows.get(id) {
         // A snapshot from before the commit still shows the previous desired state.
         _ if snapshot.revision() < revision => None,
         Some(flow) if flow.value.desired.outcome() == Some(outcome) => None,
-        _ => Some(Stopped::Overtaken),
+        _ => Some(Stopped::Superseded),
     }
 }
 
@@ -40,6 +42,6 @@ pub fn forgotten(snapshot: &ClusterSnapshot, id: &FlowId, revision: Revision) ->
         snapshot.revision() >= revision && snapshot.records().flows.get(id).is_none_or(|flow| !flow.value.forget);
     // The stop record outlives its flow. Check it, because a stop that any caller forced lacks the guarantee that other
     // callers expect.
-    let forced = snapshot.verdict(id).is_some_and(|verdict| verdict.forced);
+    let forced = snapshot.stop_record(id).is_some_and(|stop_record| stop_record.forced);
     gone.then_some(if forced { Stopped::ByForce } else { Stopped::Yes })
 }

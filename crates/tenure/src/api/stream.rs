@@ -20,7 +20,7 @@ use super::{
 use crate::{calendar::Calendar, events::Event};
 
 /// Maximum time between lines on the stream, so that a dead connection is detected.
-const KEEP_ALIVE: Duration = Duration::from_secs(15);
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
 #[derive(Deserialize, IntoParams)]
 #[serde(deny_unknown_fields)]
@@ -45,17 +45,18 @@ pub(super) async fn events(
     headers: HeaderMap,
 ) -> Sse<impl Stream<Item = Result<Frame, Infallible>>> {
     let latest = app.backend.read_model().events().latest();
-    let asked = query.after.clone().or_else(|| Some(headers.get("last-event-id")?.to_str().ok()?.to_owned()));
+    let requested = query.after.clone().or_else(|| Some(headers.get("last-event-id")?.to_str().ok()?.to_owned()));
     // Ignore an ID from another server, and one that is too high because it dates from before this server restarted.
     let newest = *latest.borrow();
     let mine = format!("{}:", app.backend.me());
-    let after = asked.and_then(|id| id.strip_prefix(&mine)?.parse().ok()).filter(|n| *n <= newest).unwrap_or(newest);
+    let after =
+        requested.and_then(|id| id.strip_prefix(&mine)?.parse().ok()).filter(|n| *n <= newest).unwrap_or(newest);
     let reader = Reader { app, latest, after, ready: VecDeque::new(), query };
     let frames = stream::unfold(reader, |mut reader| async move {
         let event = reader.next().await?;
         Some((Ok(frame(&event)), reader))
     });
-    Sse::new(frames).keep_alive(KeepAlive::new().interval(KEEP_ALIVE))
+    Sse::new(frames).keep_alive(KeepAlive::new().interval(KEEP_ALIVE_INTERVAL))
 }
 
 struct Reader {
@@ -71,7 +72,7 @@ impl Reader {
         loop {
             while let Some(event) = self.ready.pop_front() {
                 self.after = event.number;
-                if self.wants(&event) {
+                if self.matches(&event) {
                     return Some(self.view(event));
                 }
             }
@@ -82,8 +83,8 @@ impl Reader {
         }
     }
 
-    fn wants(&self, event: &Event) -> bool {
-        let fits = |asked: &Option<String>, has: Option<&str>| asked.as_deref().is_none_or(|a| has == Some(a));
+    fn matches(&self, event: &Event) -> bool {
+        let fits = |requested: &Option<String>, has: Option<&str>| requested.as_deref().is_none_or(|a| has == Some(a));
         fits(&self.query.flow, event.flow.as_ref().map(|f| f.as_str()))
             && fits(&self.query.node, event.node.as_ref().map(|n| n.as_str()))
     }

@@ -35,7 +35,7 @@ fn document(id: &str) -> String {
     )
 }
 
-fn bench() -> (Arc<FakeBackend>, Router) {
+fn fixture() -> (Arc<FakeBackend>, Router) {
     let backend = Arc::new(FakeBackend::new());
     backend.add_node("n1");
     backend.add_node("n2");
@@ -77,7 +77,7 @@ async fn applied(router: &Router, ids: &[&str]) {
     }
 }
 
-fn says(backend: &FakeBackend, flow: &str, stage: HolderStage, reason: Option<Reason>) {
+fn report_status(backend: &FakeBackend, flow: &str, stage: HolderStage, reason: Option<Reason>) {
     let report = FlowReport {
         flow: FlowId::new(flow).unwrap(),
         token: Token { lineage: 1, epoch: 1, attempt: 2 },
@@ -95,12 +95,12 @@ fn says(backend: &FakeBackend, flow: &str, stage: HolderStage, reason: Option<Re
 
 #[tokio::test]
 async fn a_flow_is_put_read_listed_and_deleted() {
-    let (backend, router) = bench();
+    let (backend, router) = fixture();
     let (status, put) = call(&router, "PUT", "/v1/flows/a", document("a")).await;
     assert_eq!((status, put["outcome"].as_str(), put["revision"].as_u64()), (201, Some("created"), Some(1)));
     assert_eq!(call(&router, "PUT", "/v1/flows/a", document("a")).await.1["outcome"], "unchanged");
     backend.assign("a", "n1", Phase::Held);
-    says(&backend, "a", HolderStage::Running, None);
+    report_status(&backend, "a", HolderStage::Running, None);
 
     let (status, flow) = call(&router, "GET", "/v1/flows/a", "").await;
     assert_eq!(status, 200);
@@ -133,7 +133,7 @@ async fn a_flow_is_put_read_listed_and_deleted() {
 
 #[tokio::test]
 async fn a_path_that_is_no_text_is_refused_like_everything_else() {
-    let (_, router) = bench();
+    let (_, router) = fixture();
     for path in ["/v1/flows/%ff", "/v1/nodes/%ff", "/v1/locate/a%c3"] {
         let (status, problem) = call(&router, "GET", path, "").await;
         assert_eq!((status, problem["code"].as_str()), (400, Some("bad_path")), "{path}");
@@ -142,7 +142,7 @@ async fn a_path_that_is_no_text_is_refused_like_everything_else() {
 
 #[tokio::test]
 async fn a_list_has_pages_and_filters() {
-    let (backend, router) = bench();
+    let (backend, router) = fixture();
     applied(&router, &["a", "b", "c", "d", "e"]).await;
     backend.assign("b", "n2", Phase::Held);
     let (_, first) = call(&router, "GET", "/v1/flows?limit=2", "").await;
@@ -167,25 +167,25 @@ async fn a_list_has_pages_and_filters() {
 
 #[tokio::test]
 async fn a_flow_that_does_not_run_has_a_reason() {
-    let (backend, router) = bench();
+    let (backend, router) = fixture();
     applied(&router, &["a", "b"]).await;
     backend.assign("a", "n1", Phase::Held);
-    says(&backend, "a", HolderStage::Waiting, Some(Reason::new(Code::SourceUnreachable, "h:1 refused")));
+    report_status(&backend, "a", HolderStage::Waiting, Some(Reason::new(Code::SourceUnreachable, "h:1 refused")));
     let why = Reason::new(Code::NoNode, "no node has zone=eu");
     backend.read_model().set_unplaced(BTreeMap::from([(FlowId::new("b").unwrap(), why)]));
     let (_, page) = call(&router, "GET", "/v1/flows", "").await;
-    let told: Vec<_> = page["flows"]
+    let actual: Vec<_> = page["flows"]
         .as_array()
         .unwrap()
         .iter()
         .map(|f| (f["state"].as_str().unwrap(), f["reason"]["code"].as_str().unwrap()))
         .collect();
-    assert_eq!(told, [("waiting", "source_unreachable"), ("pending", "no_node")]);
+    assert_eq!(actual, [("waiting", "source_unreachable"), ("pending", "no_node")]);
 }
 
 #[tokio::test]
 async fn suspend_answers_when_the_flow_has_stopped() {
-    let (_, router) = bench();
+    let (_, router) = fixture();
     applied(&router, &["a"]).await;
     let (status, reached) = call(&router, "POST", "/v1/flows/a/suspend", "").await;
     assert_eq!((status, reached["state"].as_str(), reached["revision"].as_u64()), (200, Some("suspended"), Some(2)));
@@ -196,7 +196,7 @@ async fn suspend_answers_when_the_flow_has_stopped() {
 
 #[tokio::test]
 async fn a_stop_that_is_not_reached_is_said_and_the_wish_is_kept() {
-    let (backend, router) = bench();
+    let (backend, router) = fixture();
     applied(&router, &["a"]).await;
     backend.assign("a", "n1", Phase::Stopping);
     backend.behaviour().stops = false;
@@ -210,7 +210,7 @@ async fn a_stop_that_is_not_reached_is_said_and_the_wish_is_kept() {
 
 #[tokio::test]
 async fn restart_and_move_take_their_options_and_nothing_else() {
-    let (_, router) = bench();
+    let (_, router) = fixture();
     applied(&router, &["a"]).await;
     assert_eq!(call(&router, "POST", "/v1/flows/a/restart", "").await.0, 200);
     assert_eq!(call(&router, "POST", "/v1/flows/a/restart", r#"{"from_start":true}"#).await.0, 200);
@@ -221,7 +221,7 @@ async fn restart_and_move_take_their_options_and_nothing_else() {
 
 #[tokio::test]
 async fn if_match_is_a_condition() {
-    let (_, router) = bench();
+    let (_, router) = fixture();
     applied(&router, &["a"]).await;
     let changed = document("a").replace("acme", "other");
     let (status, problem) =
@@ -237,7 +237,7 @@ async fn if_match_is_a_condition() {
 
 #[tokio::test]
 async fn a_flow_can_be_made_only_if_it_is_new_and_changed_only_if_it_is_there() {
-    let (_, router) = bench();
+    let (_, router) = fixture();
     let put = async |header: &str, id: &str, customer: &str| {
         let document = document(id).replace("acme", customer);
         json(send_with(&router, "PUT", &format!("/v1/flows/{id}"), &[(header, "*")], document).await).await
@@ -248,13 +248,13 @@ async fn a_flow_can_be_made_only_if_it_is_new_and_changed_only_if_it_is_there() 
     assert_eq!(put("if-none-match", "a", "y").await.0, 412);
     assert_eq!(put("if-match", "a", "z").await.0, 200);
     let read = send(&router, "GET", "/v1/flows/a", "").await;
-    let told = [header::ETAG, header::CACHE_CONTROL].map(|name| read.headers()[name].to_str().unwrap().to_owned());
-    assert_eq!(told, ["\"2\"", "no-store"]);
+    let actual = [header::ETAG, header::CACHE_CONTROL].map(|name| read.headers()[name].to_str().unwrap().to_owned());
+    assert_eq!(actual, ["\"2\"", "no-store"]);
 }
 
 #[tokio::test]
 async fn a_wrong_document_is_told_with_its_place() {
-    let (backend, router) = bench();
+    let (backend, router) = fixture();
     let wrong = document("a").replace("\"codec\"", "\"codex\"");
     let (status, problem) = call(&router, "PUT", "/v1/flows/a", wrong).await;
     assert_eq!((status, problem["code"].as_str()), (422, Some("bad_document")));
@@ -269,20 +269,20 @@ async fn a_wrong_document_is_told_with_its_place() {
 
 #[tokio::test]
 async fn many_flows_are_applied_in_one_call_as_array_or_lines() {
-    let (_, router) = bench();
+    let (_, router) = fixture();
     let array = format!("[{}]", (0..600).map(|n| document(&format!("f{n}"))).collect::<Vec<_>>().join(",\n"));
     let (status, all) = call(&router, "POST", "/v1/flows", array).await;
     assert_eq!((status, &all["applied"], &all["failed"]), (200, &600.into(), &0.into()));
     let lines = format!("{}\n{}\n\n{}\n{}", document("f1"), "{\"id\": \"x\"}", document("y"), document("y"));
     let response = send_with(&router, "POST", "/v1/flows", &[("content-type", "application/x-ndjson")], lines).await;
     let (_, all) = json(response).await;
-    let told: Vec<_> = all["outcomes"]
+    let actual: Vec<_> = all["outcomes"]
         .as_array()
         .unwrap()
         .iter()
         .map(|o| (o["id"].as_str().unwrap(), o["outcome"].as_str().unwrap()))
         .collect();
-    assert_eq!(told, [("f1", "unchanged"), ("x", "failed"), ("y", "created"), ("y", "failed")]);
+    assert_eq!(actual, [("f1", "unchanged"), ("x", "failed"), ("y", "created"), ("y", "failed")]);
     assert_eq!(
         all["outcomes"][1]["error"]["detail"],
         ["source", "codec", "sink"].map(|key| format!("body:2:1: the key `{key}` is missing")).join("\n")
@@ -292,7 +292,7 @@ async fn many_flows_are_applied_in_one_call_as_array_or_lines() {
 
 #[tokio::test]
 async fn a_dry_run_changes_nothing() {
-    let (backend, router) = bench();
+    let (backend, router) = fixture();
     applied(&router, &["a"]).await;
     let body = format!("[{},{}]", document("a"), document("b"));
     let (_, all) = call(&router, "POST", "/v1/flows?dry_run=true", body).await;
@@ -303,7 +303,7 @@ async fn a_dry_run_changes_nothing() {
 /// The fake nodes report a version that cannot be parsed, which counts as the oldest release.
 #[tokio::test]
 async fn a_dry_run_says_what_an_older_node_could_not_read() {
-    let (_backend, router) = bench();
+    let (_backend, router) = fixture();
     let sink = r#"{"sqlite":{"path":"x.db","table":"t","on_conflict":"skip"}}"#;
     let body = format!(
         r#"[{},{{"id":"b","source":{{"tcp":{{"address":"h:1"}}}},"codec":{{"lines":{{}}}},"sink":{sink}}}]"#,
@@ -319,8 +319,8 @@ async fn a_dry_run_says_what_an_older_node_could_not_read() {
 
 #[tokio::test]
 async fn a_body_that_is_too_long_is_refused() {
-    let (backend, router) = bench();
-    let long = vec![b' '; BODY_MAX + 1];
+    let (backend, router) = fixture();
+    let long = vec![b' '; MAX_BODY_BYTES + 1];
     let (status, problem) = call(&router, "PUT", "/v1/flows/a", long.clone()).await;
     assert_eq!((status, problem["code"].as_str()), (413, Some("body_too_large")));
     // The limit also applies without a `Content-Length`, because the body is counted as it arrives.
@@ -328,8 +328,8 @@ async fn a_body_that_is_too_long_is_refused() {
     let stream = || Body::from_stream(futures_util::stream::iter(parts.clone()));
     assert_eq!(call(&router, "PUT", "/v1/flows/a", stream()).await.0, 413);
     assert_eq!(call(&router, "POST", "/v1/flows", stream()).await.0, 200);
-    let said = [("content-length", "67108865")];
-    assert_eq!(send_with(&router, "POST", "/v1/flows", &said, "").await.status(), 413);
+    let declared = [("content-length", "67108865")];
+    assert_eq!(send_with(&router, "POST", "/v1/flows", &declared, "").await.status(), 413);
     let first = futures_util::stream::iter([Ok(Bytes::from(format!("{}\n", document("a")).repeat(1)))]);
     let blank_lines = Bytes::from((" ".repeat(1023) + "\n").repeat(1024));
     let rest = futures_util::stream::iter((0..65).map(move |_| Ok::<_, std::io::Error>(blank_lines.clone())));
@@ -342,14 +342,14 @@ async fn a_body_that_is_too_long_is_refused() {
 
 #[tokio::test]
 async fn a_stop_does_not_pass_over_what_it_is_asked_in_the_wrong_place() {
-    let (_, router) = bench();
+    let (_, router) = fixture();
     let (status, problem) = call(&router, "POST", "/v1/flows/a/suspend?force=true", "").await;
     assert_eq!((status, &problem["code"]), (400, &"bad_query".into()), "{problem}");
 }
 
 #[tokio::test]
 async fn a_stop_by_force_answers_nobody_who_asked_without() {
-    let (backend, router) = bench();
+    let (backend, router) = fixture();
     applied(&router, &["a"]).await;
     backend.behaviour().by_force = true;
     let (status, problem) = call(&router, "POST", "/v1/flows/a/suspend", "").await;
@@ -360,7 +360,7 @@ async fn a_stop_by_force_answers_nobody_who_asked_without() {
 
 #[tokio::test]
 async fn a_removal_by_force_answers_nobody_who_asked_without() {
-    let (backend, router) = bench();
+    let (backend, router) = fixture();
     applied(&router, &["a", "b"]).await;
     backend.behaviour().by_force = true;
     let (status, problem) = call(&router, "DELETE", "/v1/flows/a", "").await;
@@ -372,7 +372,7 @@ async fn a_removal_by_force_answers_nobody_who_asked_without() {
 
 #[tokio::test]
 async fn without_a_quorum_writes_are_refused_and_reads_go_on() {
-    let (backend, router) = bench();
+    let (backend, router) = fixture();
     applied(&router, &["a"]).await;
     backend.behaviour().down = true;
     for (method, path, body) in [
@@ -394,11 +394,11 @@ async fn without_a_quorum_writes_are_refused_and_reads_go_on() {
 
 #[tokio::test]
 async fn nodes_are_listed_with_what_they_have() {
-    let (backend, router) = bench();
+    let (backend, router) = fixture();
     applied(&router, &["a", "b"]).await;
     backend.assign("a", "n1", Phase::Held);
     backend.assign("b", "n1", Phase::Held);
-    says(&backend, "a", HolderStage::Running, None);
+    report_status(&backend, "a", HolderStage::Running, None);
     backend.elect(Some("n2"));
     let (_, page) = call(&router, "GET", "/v1/nodes", "").await;
     let (n1, n2) = (&page["nodes"][0], &page["nodes"][1]);
@@ -427,12 +427,12 @@ async fn nodes_are_listed_with_what_they_have() {
 
 #[tokio::test]
 async fn locate_redirects_to_the_holder_or_says_why_not() {
-    let (backend, router) = bench();
+    let (backend, router) = fixture();
     applied(&router, &["a"]).await;
     assert_eq!(call(&router, "GET", "/v1/locate/zz", "").await.0, 404);
-    let homeless = send(&router, "GET", "/v1/locate/a", "").await;
-    assert!(homeless.headers().contains_key(header::RETRY_AFTER));
-    assert_eq!(json(homeless).await.1["code"], "no_home");
+    let unassigned = send(&router, "GET", "/v1/locate/a", "").await;
+    assert!(unassigned.headers().contains_key(header::RETRY_AFTER));
+    assert_eq!(json(unassigned).await.1["code"], "no_home");
     backend.assign("a", "n2", Phase::Held);
     let found = send(&router, "GET", "/v1/locate/a", "").await;
     assert_eq!(found.status(), 307);
@@ -441,7 +441,7 @@ async fn locate_redirects_to_the_holder_or_says_why_not() {
 
 #[tokio::test]
 async fn a_repeated_call_with_a_key_gets_the_first_answer() {
-    let (backend, router) = bench();
+    let (backend, router) = fixture();
     let keyed =
         async |path: &str, id: &str| send_with(&router, "PUT", path, &[("idempotency-key", "k1")], document(id)).await;
     assert_eq!(keyed("/v1/flows/a", "a").await.status(), 201);
@@ -458,7 +458,7 @@ async fn a_repeated_call_with_a_key_gets_the_first_answer() {
 
 #[tokio::test]
 async fn a_key_of_one_bulk_call_does_not_answer_another() {
-    let (backend, router) = bench();
+    let (backend, router) = fixture();
     let keyed = async |parts: &[String]| {
         let parts: Vec<_> = parts.iter().map(|part| Ok::<_, std::io::Error>(Bytes::from(part.clone()))).collect();
         let headers = [("idempotency-key", "k"), ("content-type", "application/x-ndjson")];
@@ -481,7 +481,7 @@ async fn a_key_of_one_bulk_call_does_not_answer_another() {
 
 #[tokio::test]
 async fn web_pages_are_kept_out() {
-    let (_, router) = bench();
+    let (_, router) = fixture();
     let code = async |method: &str, headers: &[(&str, &str)]| {
         let mut request = Request::builder().method(method).uri("/v1/nodes/n1/drain");
         for (name, value) in headers {
@@ -502,7 +502,7 @@ async fn web_pages_are_kept_out() {
 
 #[tokio::test]
 async fn events_go_on_after_the_last_one_seen() {
-    let (backend, router) = bench();
+    let (backend, router) = fixture();
     backend.elect(Some("n2"));
     backend.elect(None);
     // The first two events are the two nodes joining.
@@ -520,7 +520,7 @@ async fn the_manual_names_no_metric_that_is_not_there() {
 
     use crate::{director::counters::Counters, manual};
 
-    let (backend, router) = bench();
+    let (backend, router) = fixture();
     // A metric with labels appears only once it has a sample, so make a request and add a catalog and a certificate.
     send(&router, "GET", "/v1/flows", "").await;
     let catalog = r#"{"document": {"catalog": "c", "from": {"exec": {"name": "x"}}, "flow": {}}}"#;
@@ -535,9 +535,9 @@ async fn the_manual_names_no_metric_that_is_not_there() {
     let mut known = String::from_utf8(body.to_vec()).unwrap();
     encode(&mut known, &Metrics::default().registry()).unwrap();
     let (director, mut of_directors) = (Counters::default(), String::new());
-    director.answered(307);
+    director.count_response(307);
     let table = Director::new(Moment(0), 1, "http://127.0.0.1:7072".to_owned().try_into().unwrap());
-    encode(&mut of_directors, &director.beside(&table)).unwrap();
+    encode(&mut of_directors, &director.registry(&table)).unwrap();
 
     let [nodes, directors] = [&known, &of_directors].map(|text| manual::metrics::metrics(text));
     manual::assert_generated("docs/reference/metrics.md", &format!("## Nodes\n\n{nodes}## Directors\n\n{directors}"));
@@ -552,7 +552,7 @@ async fn the_manual_names_no_metric_that_is_not_there() {
 
 #[tokio::test]
 async fn numbers_are_there_for_prometheus() {
-    let (_, router) = bench();
+    let (_, router) = fixture();
     applied(&router, &["a"]).await;
     let response = send(&router, "GET", "/metrics", "").await;
     let text =
@@ -564,7 +564,7 @@ async fn numbers_are_there_for_prometheus() {
 
 #[tokio::test]
 async fn who_takes_plain_text_alone_gets_the_older_format() {
-    let (_, router) = bench();
+    let (_, router) = fixture();
     assert_eq!(call(&router, "BREW", "/v1/flows", "").await.0, 405);
     let format = async |accept: &str| {
         let response = send_with(&router, "GET", "/metrics", &[("accept", accept)], "").await;
@@ -589,19 +589,19 @@ async fn who_takes_plain_text_alone_gets_the_older_format() {
 
 #[tokio::test]
 async fn what_is_not_there_is_a_problem_too() {
-    let (_, router) = bench();
+    let (_, router) = fixture();
     assert_eq!(call(&router, "GET", "/v2/flows", "").await.1["code"], "path_not_found");
     assert_eq!(call(&router, "PATCH", "/v1/flows/a", "").await.1["code"], "method_not_allowed");
 }
 
 #[tokio::test]
 async fn a_cluster_that_misses_voters_says_which_and_how_many_more_it_can_spare() {
-    let (backend, router) = bench();
+    let (backend, router) = fixture();
     backend.elect(Some("n1"));
     backend.behaviour().voters = ["n1", "n2"].map(str::to_owned).to_vec();
     let (_, cluster) = call(&router, "GET", "/v1/cluster", "").await;
     assert_eq!((cluster["health"].as_str(), &cluster["complaints"]), (Some("ok"), &Value::Array(vec![])));
-    for (voters, complaint) in [
+    for (voters, expected_problem) in [
         (
             &["n1", "n2", "n3"][..],
             "voter n3 is gone; losing one more server loses quorum (running flows would continue)",
@@ -615,7 +615,7 @@ async fn a_cluster_that_misses_voters_says_which_and_how_many_more_it_can_spare(
         let (_, cluster) = call(&router, "GET", "/v1/cluster", "").await;
         assert_eq!(
             (cluster["health"].as_str(), cluster["complaints"][0].as_str()),
-            (Some("degraded"), Some(complaint))
+            (Some("degraded"), Some(expected_problem))
         );
     }
     backend.add_node("n3");
@@ -627,7 +627,7 @@ async fn a_cluster_that_misses_voters_says_which_and_how_many_more_it_can_spare(
 
 #[tokio::test]
 async fn only_a_server_that_is_gone_can_be_removed() {
-    let (backend, router) = bench();
+    let (backend, router) = fixture();
     backend.behaviour().voters = ["n1", "n2", "n3"].map(str::to_owned).to_vec();
     let (status, problem) = call(&router, "DELETE", "/v1/cluster/members/n2", "").await;
     assert_eq!(status, 409);
@@ -723,8 +723,8 @@ async fn a_worker_relays_to_the_first_server_that_answers() {
 async fn a_worker_without_a_server_says_so() {
     let dead = TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().to_string();
     let worker = server(worker(vec![dead])).await;
-    let answer = http::plain().build().unwrap().get(format!("http://{worker}/v1/flows")).send().await.unwrap();
-    assert!(answer.headers().contains_key("retry-after"));
-    let problem: Value = answer.json().await.unwrap();
+    let response = http::plain().build().unwrap().get(format!("http://{worker}/v1/flows")).send().await.unwrap();
+    assert!(response.headers().contains_key("retry-after"));
+    let problem: Value = response.json().await.unwrap();
     assert_eq!((&problem["code"], &problem["status"]), (&"cluster_unavailable".into(), &503.into()));
 }

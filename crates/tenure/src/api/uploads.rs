@@ -16,12 +16,12 @@ use tokio::{
 use super::{problem::Problem, request};
 
 /// Maximum size of an `ingest` body in bytes: three times the largest batch of an `http` sink.
-pub(super) const UPLOAD_MAX: usize = 16 * 1024 * 1024;
+pub(super) const MAX_UPLOAD_BYTES: usize = 16 * 1024 * 1024;
 /// The total memory budget, as a number of maximum-size bodies. `MAX_UPLOADS_PER_FLOW` is the share that one flow may
 /// use.
-const IN_ALL: usize = 16;
-const OF_ONE_FLOW: usize = 2;
-const ROOM_WITHIN: Duration = Duration::from_secs(5);
+const MAX_UPLOADS: usize = 16;
+const MAX_UPLOADS_PER_FLOW: usize = 2;
+const RESERVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The memory budgets for uploads, in total and per flow. One permit is one byte.
 pub(super) struct Uploads {
@@ -30,13 +30,13 @@ pub(super) struct Uploads {
 }
 
 /// Permits from the flow's budget and from the total budget. Dropping them releases the memory.
-type Room = [OwnedSemaphorePermit; 2];
+type Reservation = [OwnedSemaphorePermit; 2];
 
 /// A body that holds its memory reservation until it is dropped. It may stay queued for its flow after the sender has
 /// disconnected.
 struct Upload {
     bytes: Bytes,
-    _room: Room,
+    _reservation: Reservation,
 }
 
 impl AsRef<[u8]> for Upload {
@@ -47,25 +47,25 @@ impl AsRef<[u8]> for Upload {
 
 impl Uploads {
     pub(super) fn new() -> Uploads {
-        Uploads { all: Arc::new(Semaphore::new(IN_ALL * UPLOAD_MAX)), shares: Mutex::default() }
+        Uploads { all: Arc::new(Semaphore::new(MAX_UPLOADS * MAX_UPLOAD_BYTES)), shares: Mutex::default() }
     }
 
     /// Reserves memory for the largest size that the body may have, then reads it and releases the excess.
     pub(super) async fn read(&self, flow: &FlowId, body: Body) -> Result<Bytes, Problem> {
-        let most = body.size_hint().upper().unwrap_or(UPLOAD_MAX as u64);
-        if most > UPLOAD_MAX as u64 {
-            return Err(Problem::too_large(UPLOAD_MAX));
+        let max_length = body.size_hint().upper().unwrap_or(MAX_UPLOAD_BYTES as u64);
+        if max_length > MAX_UPLOAD_BYTES as u64 {
+            return Err(Problem::too_large(MAX_UPLOAD_BYTES));
         }
-        let Ok(Some(mut room)) = timeout(ROOM_WITHIN, self.room(flow, most as u32)).await else {
-            return Err(Problem::not_now("busy", "too many large requests are in progress; retry later"));
+        let Ok(Some(mut room)) = timeout(RESERVE_TIMEOUT, self.room(flow, max_length as u32)).await else {
+            return Err(Problem::retry_later("busy", "too many large requests are in progress; retry later"));
         };
-        let read = timeout(request::BODY_TIMEOUT, request::unreserved_body(body, UPLOAD_MAX));
+        let read = timeout(request::BODY_TIMEOUT, request::unreserved_body(body, MAX_UPLOAD_BYTES));
         let bytes = read.await.map_err(|_| request::too_slow())??;
         room.iter_mut().for_each(|permit| drop(permit.split(permit.num_permits().saturating_sub(bytes.len()))));
-        Ok(Bytes::from_owner(Upload { bytes, _room: room }))
+        Ok(Bytes::from_owner(Upload { bytes, _reservation: room }))
     }
 
-    async fn room(&self, flow: &FlowId, bytes: u32) -> Option<Room> {
+    async fn room(&self, flow: &FlowId, bytes: u32) -> Option<Reservation> {
         let own = self.share(flow).acquire_many_owned(bytes).await.ok()?;
         Some([own, Arc::clone(&self.all).acquire_many_owned(bytes).await.ok()?])
     }
@@ -73,7 +73,11 @@ impl Uploads {
     fn share(&self, flow: &FlowId) -> Arc<Semaphore> {
         let mut shares = self.shares.lock().unwrap_or_else(PoisonError::into_inner);
         shares.retain(|_, share| Arc::strong_count(share) > 1);
-        Arc::clone(shares.entry(flow.clone()).or_insert_with(|| Arc::new(Semaphore::new(OF_ONE_FLOW * UPLOAD_MAX))))
+        Arc::clone(
+            shares
+                .entry(flow.clone())
+                .or_insert_with(|| Arc::new(Semaphore::new(MAX_UPLOADS_PER_FLOW * MAX_UPLOAD_BYTES))),
+        )
     }
 }
 
@@ -91,10 +95,10 @@ mod tests {
     async fn senders_that_hang_fill_the_room_only_if_they_are_of_many_flows_and_only_for_a_minute() {
         let uploads = Uploads::new();
         let send = async |n, body| uploads.read(&flow(n), body).await.map(drop).map_err(|problem| problem.code.clone());
-        for (flows, answer) in [(IN_ALL, Err("busy".to_owned())), (1, Ok(()))] {
+        for (flows, expected) in [(MAX_UPLOADS, Err("busy".to_owned())), (1, Ok(()))] {
             let hangs = |n| send(n % flows, Body::from_stream(stream::pending::<std::io::Result<Bytes>>()));
-            let (hung, other) = tokio::join!(join_all((0..IN_ALL).map(hangs)), send(99, "row".into()));
-            assert_eq!((&hung[0], other), (&Err("body_broken".to_owned()), answer), "{flows} flows");
+            let (hung, other) = tokio::join!(join_all((0..MAX_UPLOADS).map(hangs)), send(99, "row".into()));
+            assert_eq!((&hung[0], other), (&Err("body_broken".to_owned()), expected), "{flows} flows");
         }
     }
 
@@ -103,8 +107,8 @@ mod tests {
         let (uploads, body) = (Uploads::new(), Body::from_stream(stream::iter([std::io::Result::Ok("row")])));
         let taken = || {
             [
-                IN_ALL * UPLOAD_MAX - uploads.all.available_permits(),
-                OF_ONE_FLOW * UPLOAD_MAX - uploads.share(&flow(0)).available_permits(),
+                MAX_UPLOADS * MAX_UPLOAD_BYTES - uploads.all.available_permits(),
+                MAX_UPLOADS_PER_FLOW * MAX_UPLOAD_BYTES - uploads.share(&flow(0)).available_permits(),
             ]
         };
         let read = uploads.read(&flow(0), body).await.unwrap();
@@ -113,6 +117,6 @@ mod tests {
         assert_eq!(taken(), [3, 3], "the memory stays reserved while a clone is queued");
         drop(queued);
         assert_eq!(taken(), [0, 0]);
-        assert_eq!(uploads.read(&flow(0), vec![0; 3 * UPLOAD_MAX].into()).await.unwrap_err().status, 413);
+        assert_eq!(uploads.read(&flow(0), vec![0; 3 * MAX_UPLOAD_BYTES].into()).await.unwrap_err().status, 413);
     }
 }

@@ -18,7 +18,7 @@ use super::{
 };
 use crate::{
     api::views::{ApplyView, OutcomeView, ReachedView},
-    documents::{Found, Gathered},
+    documents::{LoadedDocuments, LoadedFlow},
 };
 
 pub(super) const EXAMPLES: &str = "\
@@ -36,11 +36,11 @@ A flow document:
 Run `tenure schema flow` for the complete schema, and `tenure explain FILE` for a flow's guarantees.";
 
 /// Maximum number of flows in one request.
-const CHUNK: usize = 500;
+const MAX_FLOWS_PER_REQUEST: usize = 500;
 /// Maximum size, in bytes, of a file with an unknown extension that is searched for flow documents before pruning.
-const PERHAPS_MAX: u64 = 16 * 1024 * 1024;
+const MAX_SKIPPED_FILE_BYTES: u64 = 16 * 1024 * 1024;
 /// Maximum number of removal requests in flight.
-const REMOVALS: usize = 64;
+const MAX_CONCURRENT_REMOVALS: usize = 64;
 
 /// The arguments of `tenure apply`.
 #[derive(Args)]
@@ -58,7 +58,7 @@ pub(super) struct Apply {
 
 /// The result of `tenure apply`, as printed with `--output json`.
 #[derive(Serialize, Default)]
-struct Done {
+struct ApplyResult {
     #[serde(flatten)]
     view: ApplyView,
     removed: Vec<String>,
@@ -69,11 +69,11 @@ struct Done {
 
 impl Apply {
     pub(super) async fn run(&self, client: &Client) -> Result<(), Failure> {
-        let all = Gathered::from_paths(&self.files)?;
-        if !all.mistakes.is_empty() {
-            return Err(Failure::Documents(all.mistakes));
+        let all = LoadedDocuments::from_paths(&self.files)?;
+        if !all.errors.is_empty() {
+            return Err(Failure::Documents(all.errors));
         }
-        let is_empty = all.found.is_empty() && all.catalogs.is_empty();
+        let is_empty = all.flows.is_empty() && all.catalogs.is_empty();
         if is_empty && self.prune {
             return Err(Failure::Usage(
                 "no documents were found, so --prune would remove every flow; use `tenure flow rm` to remove flows"
@@ -88,26 +88,26 @@ impl Apply {
         if is_empty {
             note(&format!("no flow documents found in {}", self.files.join(", ")));
         }
-        let mut done = Done { dry_run: self.dry_run, ..Done::default() };
+        let mut done = ApplyResult { dry_run: self.dry_run, ..ApplyResult::default() };
         let sent = self.send(client, &all, &mut done).await;
-        let whole = sent.is_ok() && done.view.failed == 0 && done.catalogs.iter().all(catalog::Applied::is_well);
-        let removed = if whole && self.prune { self.remove(client, &all, &mut done).await } else { Ok(()) };
+        let all_applied = sent.is_ok() && done.view.failed == 0 && done.catalogs.iter().all(catalog::Applied::is_ok);
+        let removed = if all_applied && self.prune { self.remove(client, &all, &mut done).await } else { Ok(()) };
         // Report the changes that were made, even if a later step failed.
-        tell(client.format, &done)?;
-        if self.prune && !whole {
+        print_result(client.format, &done)?;
+        if self.prune && !all_applied {
             error("no flows were pruned, because some documents could not be applied");
         }
         sent.and(removed)?;
         if client.format == Format::Table {
-            wording::warn(&all.found);
-            machines::warn_of_nodes(client, &all.found).await;
+            wording::warn(&all.flows);
+            machines::warn_of_nodes(client, &all.flows).await;
         }
-        if whole { Ok(()) } else { Err(Failure::Said(1)) }
+        if all_applied { Ok(()) } else { Err(Failure::Reported(1)) }
     }
 
-    async fn send(&self, client: &Client, all: &Gathered, done: &mut Done) -> Result<(), Failure> {
-        let bar = bar(all.found.len(), "applied");
-        for chunk in all.found.chunks(CHUNK) {
+    async fn send(&self, client: &Client, all: &LoadedDocuments, done: &mut ApplyResult) -> Result<(), Failure> {
+        let bar = bar(all.flows.len(), "applied");
+        for chunk in all.flows.chunks(MAX_FLOWS_PER_REQUEST) {
             let view: ApplyView = client.read(self.request(client, chunk)).await?;
             bar.inc(chunk.len() as u64);
             done.view.applied += view.applied;
@@ -122,7 +122,7 @@ impl Apply {
         Ok(())
     }
 
-    fn request(&self, client: &Client, chunk: &[Found]) -> reqwest::RequestBuilder {
+    fn request(&self, client: &Client, chunk: &[LoadedFlow]) -> reqwest::RequestBuilder {
         let query = if self.dry_run { vec![("dry_run", "true".to_owned())] } else { Vec::new() };
         let mut body = Vec::new();
         for found in chunk {
@@ -134,15 +134,15 @@ impl Apply {
     }
 
     /// Removes the flows that are not in the files. A failed removal does not stop the others.
-    async fn remove(&self, client: &Client, all: &Gathered, done: &mut Done) -> Result<(), Failure> {
-        let kept: BTreeSet<&str> = all.found.iter().map(|f| f.spec.id.as_str()).collect();
+    async fn remove(&self, client: &Client, all: &LoadedDocuments, done: &mut ApplyResult) -> Result<(), Failure> {
+        let kept: BTreeSet<&str> = all.flows.iter().map(|f| f.spec.id.as_str()).collect();
         let (_, flows) = client.flows(&[]).await?;
         let unowned =
             flows.into_iter().filter(|flow| flow.catalog.is_none() && flow.transfer.is_none()).map(|flow| flow.id);
         let surplus: Vec<String> = unowned.filter(|id| !kept.contains(id.as_str())).collect();
-        for file in &all.passed_over {
-            let there = perhaps_documents(file);
-            let ids: BTreeSet<&str> = there.found.iter().map(|found| found.spec.id.as_str()).collect();
+        for file in &all.skipped {
+            let there = read_skipped_file(file);
+            let ids: BTreeSet<&str> = there.flows.iter().map(|found| found.spec.id.as_str()).collect();
             if let Some(flow) = surplus.iter().find(|id| ids.contains(id.as_str())) {
                 return Err(Failure::Conflict(format!(
                     "no flows were pruned: {flow} is defined in {}, which was skipped because of its \
@@ -160,7 +160,7 @@ impl Apply {
             let gone: Result<ReachedView, Failure> = client.delete(&["v1", "flows", &id], &[]).await;
             (id, gone)
         });
-        let mut removals = stream::iter(removals).buffer_unordered(REMOVALS);
+        let mut removals = stream::iter(removals).buffer_unordered(MAX_CONCURRENT_REMOVALS);
         let mut failures = Failures::new(client.format);
         while let Some((id, gone)) = removals.next().await {
             bar.inc(1);
@@ -177,24 +177,24 @@ impl Apply {
 
 /// Reads a file that was skipped because of its extension, so that `--prune` does not remove flows defined in it. Pipes
 /// and very large files are treated as empty.
-fn perhaps_documents(file: &Path) -> Gathered {
-    let is_short = std::fs::metadata(file).is_ok_and(|found| found.is_file() && found.len() <= PERHAPS_MAX);
+fn read_skipped_file(file: &Path) -> LoadedDocuments {
+    let is_short = std::fs::metadata(file).is_ok_and(|found| found.is_file() && found.len() <= MAX_SKIPPED_FILE_BYTES);
     let text = if is_short { std::fs::read_to_string(file).unwrap_or_default() } else { String::new() };
-    Gathered::from_text(&file.display().to_string(), &text)
+    LoadedDocuments::from_text(&file.display().to_string(), &text)
 }
 
 /// Returns a progress bar on standard error. It is hidden for small jobs, and if standard error is not a terminal.
-fn bar(length: usize, word: &'static str) -> ProgressBar {
-    if length <= CHUNK {
+fn bar(length: usize, verb: &'static str) -> ProgressBar {
+    if length <= MAX_FLOWS_PER_REQUEST {
         return ProgressBar::hidden();
     }
     let style = ProgressStyle::with_template("{bar:40} {pos}/{len} {msg}  {per_sec}, {eta} left")
         .unwrap_or_else(|_| ProgressStyle::default_bar());
-    ProgressBar::new(length as u64).with_style(style).with_message(word)
+    ProgressBar::new(length as u64).with_style(style).with_message(verb)
 }
 
-fn tell(format: Format, done: &Done) -> Result<(), Failure> {
-    done.catalogs.iter().filter(|_| format != Format::Json).try_for_each(|applied| applied.tell(format))?;
+fn print_result(format: Format, done: &ApplyResult) -> Result<(), Failure> {
+    done.catalogs.iter().filter(|_| format != Format::Json).try_for_each(|applied| applied.print(format))?;
     match format {
         Format::Table if !done.catalogs.is_empty() && done.view.outcomes.is_empty() && done.removed.is_empty() => {
             return Ok(());
@@ -216,7 +216,7 @@ fn tell(format: Format, done: &Done) -> Result<(), Failure> {
     if done.removed.len() <= 20 {
         done.removed.iter().try_for_each(|id| show::line(format!("{id} removed")))?;
     }
-    let of = |word: &str| view.outcomes.iter().filter(|o| o.outcome == word).count();
+    let of = |outcome: &str| view.outcomes.iter().filter(|o| o.outcome == outcome).count();
     let mut parts = vec![
         format!("{} created", of("created")),
         format!("{} updated", of("updated")),

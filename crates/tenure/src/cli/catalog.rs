@@ -1,6 +1,6 @@
 //! `tenure catalog`: manages catalogs, the lists of feeds that the cluster reads periodically.
 
-mod told;
+mod output;
 
 use std::time::{Duration, Instant};
 
@@ -19,7 +19,7 @@ use super::{
 };
 use crate::{
     api::views::{CatalogLine, CatalogOutcomeView, CatalogPage, CatalogView},
-    documents::Gathered,
+    documents::LoadedDocuments,
 };
 
 pub(super) const EXAMPLES: &str = "\
@@ -31,10 +31,10 @@ Examples:
 Run `tenure schema catalog` for the schema of a catalog document.";
 
 /// Maximum time to wait for a catalog read. A read takes at most a minute, and may be queued behind another one.
-const READ_PATIENCE: Duration = Duration::from_secs(150);
+const READ_TIMEOUT: Duration = Duration::from_secs(150);
 /// Stop waiting for a catalog's new flows if none is created for this long.
-const CREATE_PATIENCE: Duration = Duration::from_secs(10);
-const LOOK_EVERY: Duration = Duration::from_millis(250);
+const CREATE_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The subcommands of `tenure catalog`.
 #[derive(Subcommand)]
@@ -89,35 +89,35 @@ pub(super) struct Applied {
 impl Catalog {
     pub(super) async fn run(&self, client: &Client) -> Result<(), Failure> {
         let is_table = client.format == Format::Table;
-        let say = |outcome: CatalogOutcomeView, words: &str| match is_table {
+        let print_outcome = |outcome: CatalogOutcomeView, words: &str| match is_table {
             true => show::line(format!("{}: {words}", outcome.name)),
             false => show::json(client.format, &outcome),
         };
         match self {
             Catalog::Ls => {
                 let page: CatalogPage = client.get(&["v1", "catalogs"], &[]).await?;
-                if is_table { told::list(&page.catalogs) } else { show::list(client.format, &page, &page.catalogs) }
+                if is_table { output::list(&page.catalogs) } else { show::list(client.format, &page, &page.catalogs) }
             }
             Catalog::Show { name } => {
                 let view: CatalogView = client.get(&["v1", "catalogs", name], &[]).await?;
-                if is_table { told::one(&view) } else { show::json(client.format, &view) }
+                if is_table { output::one(&view) } else { show::json(client.format, &view) }
             }
             Catalog::Check { files } => check(client, files).await,
             Catalog::Read { name } => {
-                let asked: CatalogOutcomeView = client.post(&["v1", "catalogs", name, "read"], None).await?;
-                let outcome = CatalogOutcomeView { outcome: "read".to_owned(), ..asked };
+                let response: CatalogOutcomeView = client.post(&["v1", "catalogs", name, "read"], None).await?;
+                let outcome = CatalogOutcomeView { outcome: "read".to_owned(), ..response };
                 let read = Applied { outcome, status: Some(after_read(client, name).await?) };
-                read.tell(client.format)?;
-                if read.is_well() { Ok(()) } else { Err(Failure::Said(1)) }
+                read.print(client.format)?;
+                if read.is_ok() { Ok(()) } else { Err(Failure::Reported(1)) }
             }
             Catalog::Approve { name, digest } => {
                 let body = json!({ "digest": digest });
-                say(client.post(&["v1", "catalogs", name, "approve"], Some(&body)).await?, "approved")
+                print_outcome(client.post(&["v1", "catalogs", name, "approve"], Some(&body)).await?, "approved")
             }
             Catalog::Rm { name, with_flows } => {
                 let outcome =
                     client.delete(&["v1", "catalogs", name], &[("with_flows", with_flows.to_string())]).await?;
-                say(
+                print_outcome(
                     outcome,
                     if *with_flows { "removing the catalog and its flows" } else { "removed; its flows keep running" },
                 )
@@ -127,9 +127,9 @@ impl Catalog {
 }
 
 async fn check(client: &Client, files: &[String]) -> Result<(), Failure> {
-    let all = Gathered::from_paths(files)?;
-    if !all.mistakes.is_empty() {
-        return Err(Failure::Documents(all.mistakes));
+    let all = LoadedDocuments::from_paths(files)?;
+    if !all.errors.is_empty() {
+        return Err(Failure::Documents(all.errors));
     }
     if all.catalogs.is_empty() {
         return Err(Failure::failed(format!(
@@ -137,14 +137,14 @@ async fn check(client: &Client, files: &[String]) -> Result<(), Failure> {
             files.join(", ")
         )));
     }
-    let mut is_well = true;
+    let mut is_ok = true;
     for found in &all.catalogs {
         let checked = apply(client, &found.document, true).await?;
-        checked.tell(client.format)?;
-        checked.outcome.preview.iter().filter(|_| client.format == Format::Table).try_for_each(told::preview)?;
-        is_well &= checked.is_well();
+        checked.print(client.format)?;
+        checked.outcome.preview.iter().filter(|_| client.format == Format::Table).try_for_each(output::preview)?;
+        is_ok &= checked.is_ok();
     }
-    if is_well { Ok(()) } else { Err(Failure::Said(1)) }
+    if is_ok { Ok(()) } else { Err(Failure::Reported(1)) }
 }
 
 /// Applies a catalog and, unless this is a dry run, waits until its rows have been read.
@@ -159,11 +159,11 @@ pub(super) async fn apply(client: &Client, document: &CatalogDocument, dry_run: 
 /// Waits until the catalog has been read and its new flows have been created, and returns its status.
 async fn after_read(client: &Client, name: &str) -> Result<CatalogLine, Failure> {
     let spinner = ProgressBar::new_spinner();
-    let (mut end, mut left) = (Instant::now() + READ_PATIENCE, None);
+    let (mut end, mut left) = (Instant::now() + READ_TIMEOUT, None);
     loop {
         let mut line: CatalogLine = client.get(&["v1", "catalogs", name], &[]).await?;
         if !line.awaits_read && left.replace(line.to_create) != Some(line.to_create) {
-            end = Instant::now() + CREATE_PATIENCE;
+            end = Instant::now() + CREATE_TIMEOUT;
         }
         if left == Some(0) || Instant::now() > end {
             spinner.finish_and_clear();
@@ -176,7 +176,7 @@ async fn after_read(client: &Client, name: &str) -> Result<CatalogLine, Failure>
         }
         spinner.set_message(left.map_or(format!("reading {name}"), |left| format!("{left} flows left to create")));
         spinner.tick();
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -186,17 +186,17 @@ impl Applied {
     }
 
     /// Whether the catalog was read successfully.
-    pub(super) fn is_well(&self) -> bool {
+    pub(super) fn is_ok(&self) -> bool {
         self.error().is_none()
     }
 
-    pub(super) fn tell(&self, format: Format) -> Result<(), Failure> {
+    pub(super) fn print(&self, format: Format) -> Result<(), Failure> {
         if format != Format::Table {
             return show::json(format, self);
         }
         let CatalogOutcomeView { name, outcome, preview, .. } = &self.outcome;
-        preview.iter().try_for_each(|it| show::line(format!("{name} would be {outcome}: {}", told::forecast(it))))?;
-        self.status.iter().try_for_each(|it| show::line(format!("{name} {outcome}: {}", told::summary(it))))?;
+        preview.iter().try_for_each(|it| show::line(format!("{name} would be {outcome}: {}", output::forecast(it))))?;
+        self.status.iter().try_for_each(|it| show::line(format!("{name} {outcome}: {}", output::summary(it))))?;
         if let Some(why) = self.error() {
             error(&format!("{name}: the read failed, so no flows were changed: {}", show::printable(why)));
         }

@@ -4,7 +4,7 @@ use clap::{ArgGroup, Args};
 use serde_json::json;
 
 use super::{failure::Failure, files::Files, format::Format, machines, show, wording};
-use crate::documents::Gathered;
+use crate::documents::LoadedDocuments;
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -22,17 +22,17 @@ pub(super) struct Check {
 
 impl Check {
     pub(super) fn run(&self, format: Format) -> Result<(), Failure> {
-        let all = Gathered::from_paths(&self.files.all())?;
-        if !all.mistakes.is_empty() {
-            return Err(Failure::Documents(all.mistakes));
+        let all = LoadedDocuments::from_paths(&self.files.all())?;
+        if !all.errors.is_empty() {
+            return Err(Failure::Documents(all.errors));
         }
-        match (all.found.len() + all.catalogs.len(), format) {
+        match (all.flows.len() + all.catalogs.len(), format) {
             (0, _) => Err(Failure::no_document(&self.files.all())),
             (n, Format::Json | Format::Ndjson) => show::json(format, &json!({ "documents": n })),
             (n, Format::Table) => {
                 show::line(format!("{}, no errors", show::count(n, "document")))?;
-                wording::warn(&all.found);
-                machines::warn_of_files(&all.found);
+                wording::warn(&all.flows);
+                machines::warn_of_files(&all.flows);
                 Ok(())
             }
         }

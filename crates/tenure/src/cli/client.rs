@@ -9,7 +9,7 @@ use reqwest::{
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use super::{Ask, failure::Failure, format::Format, own::Own, show};
+use super::{ClientOptions, failure::Failure, format::Format, local_node::LocalNode, show};
 use crate::{
     api::{
         problem::Problem,
@@ -19,14 +19,14 @@ use crate::{
 };
 
 /// The API address of a node with default settings.
-const SERVER: &str = "http://127.0.0.1:7070";
+const DEFAULT_SERVER: &str = "http://127.0.0.1:7070";
 /// The environment variable that holds the API token. There is no flag for it, because other users of a machine can
 /// read command lines.
-const TOKEN: &str = "TENURE_TOKEN";
+const TOKEN_VARIABLE: &str = "TENURE_TOKEN";
 /// Maximum time to wait for a node to accept a connection.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Number of flows to request per page.
-const PAGE: usize = 2000;
+const PAGE_SIZE: usize = 2000;
 
 /// An HTTP client for one node, together with the output format.
 pub(super) struct Client {
@@ -36,40 +36,40 @@ pub(super) struct Client {
 }
 
 impl Client {
-    pub(super) fn new(ask: &Ask) -> Result<Client, Failure> {
-        let (server, builder) = Client::ways(ask)?;
+    pub(super) fn new(options: &ClientOptions) -> Result<Client, Failure> {
+        let (server, builder) = Client::url_and_builder(options)?;
         let http = builder.build().map_err(|error| Failure::failed(error.to_string()))?;
-        Ok(Client { server, http, format: ask.output })
+        Ok(Client { server, http, format: options.output })
     }
 
     /// Returns the node's URL, and a client builder that is set up with the TLS configuration and API token for it.
-    pub(super) fn ways(ask: &Ask) -> Result<(Url, ClientBuilder), Failure> {
-        let own = LazyCell::new(|| Own::read().ok());
-        let own_url = || own.as_ref().map_or_else(|| SERVER.to_owned(), Own::url);
-        let asked = ask.server.clone().unwrap_or_else(own_url);
-        let given = if asked.contains("://") { asked.clone() } else { format!("http://{asked}") };
-        let usage = |why: String| Failure::Usage(format!("--server {asked}: {why}"));
+    pub(super) fn url_and_builder(options: &ClientOptions) -> Result<(Url, ClientBuilder), Failure> {
+        let own = LazyCell::new(|| LocalNode::read().ok());
+        let own_url = || own.as_ref().map_or_else(|| DEFAULT_SERVER.to_owned(), LocalNode::url);
+        let address = options.server.clone().unwrap_or_else(own_url);
+        let given = if address.contains("://") { address.clone() } else { format!("http://{address}") };
+        let usage = |why: String| Failure::Usage(format!("--server {address}: {why}"));
         let server = Url::parse(&given).map_err(|error| usage(error.to_string()))?;
         if !matches!(server.scheme(), "http" | "https") || server.host().is_none() {
-            return Err(usage(format!("expected a URL such as {SERVER}")));
+            return Err(usage(format!("expected a URL such as {DEFAULT_SERVER}")));
         }
         let builder = if server.scheme() == "https" {
-            let token = std::env::var(TOKEN).ok().filter(|token| !token.trim().is_empty());
+            let token = std::env::var(TOKEN_VARIABLE).ok().filter(|token| !token.trim().is_empty());
             let token = token.or_else(|| own.as_ref()?.token());
             let token = token.ok_or_else(|| {
                 usage(format!(
-                    "an API token is required; create one with `tenure token NAME` on a node, and set {TOKEN} to it"
+                    "an API token is required; create one with `tenure token NAME` on a node, and set {TOKEN_VARIABLE} to it"
                 ))
             })?;
-            let none = || usage(format!("{TOKEN} does not contain a token from `tenure token`"));
+            let none = || usage(format!("{TOKEN_VARIABLE} does not contain a token from `tenure token`"));
             let tls = client_of(&cluster_of(&token).ok_or_else(none)?);
-            let shown = HeaderValue::from_str(&format!("Bearer {}", token.trim())).map_err(|_| none())?;
+            let authorization = HeaderValue::from_str(&format!("Bearer {}", token.trim())).map_err(|_| none())?;
             http::client(tls.map_err(|error| Failure::failed(error.to_string()))?)
-                .default_headers(HeaderMap::from_iter([(AUTHORIZATION, shown)]))
+                .default_headers(HeaderMap::from_iter([(AUTHORIZATION, authorization)]))
         } else {
             http::plain()
         };
-        Ok((server, builder.connect_timeout(CONNECT_PATIENCE)))
+        Ok((server, builder.connect_timeout(CONNECT_TIMEOUT)))
     }
 
     pub(super) async fn get<T: DeserializeOwned>(&self, path: &[&str], query: &[(&str, String)]) -> Result<T, Failure> {
@@ -99,7 +99,7 @@ impl Client {
         let mut flows = Vec::new();
         let mut cursor: Option<String> = None;
         loop {
-            let mut query = vec![("limit", PAGE.to_string())];
+            let mut query = vec![("limit", PAGE_SIZE.to_string())];
             query.extend(filter.iter().cloned());
             query.extend(cursor.map(|cursor| ("cursor", cursor)));
             let page: FlowPage = self.get(&["v1", "flows"], &query).await?;
@@ -125,8 +125,8 @@ impl Client {
 
     /// Sends a request and parses the JSON response. An error response becomes a `Failure`.
     pub(super) async fn read<T: DeserializeOwned>(&self, request: RequestBuilder) -> Result<T, Failure> {
-        let answer = self.send(request).await?;
-        let body = answer.bytes().await.map_err(|error| self.unreachable(&error))?;
+        let response = self.send(request).await?;
+        let body = response.bytes().await.map_err(|error| self.unreachable(&error))?;
         self.parse(&body).map_err(|error| {
             Failure::failed(format!(
                 "cannot parse the response from {}, which may be running a different release: {error}",
@@ -146,27 +146,27 @@ impl Client {
 
     /// Sends a request, and turns a response with an error status into a `Failure`.
     pub(super) async fn send(&self, request: RequestBuilder) -> Result<Response, Failure> {
-        let answer = request.send().await.map_err(|error| self.unreachable(&error))?;
-        let status = answer.status();
+        let response = request.send().await.map_err(|error| self.unreachable(&error))?;
+        let status = response.status();
         if status.is_success() {
-            return Ok(answer);
+            return Ok(response);
         }
-        let body = answer.bytes().await.unwrap_or_default();
+        let body = response.bytes().await.unwrap_or_default();
         Err(match serde_json::from_slice::<Problem>(&body) {
             Ok(problem) => problem.into(),
-            Err(_) => self.foreign(status),
+            Err(_) => self.unexpected_status(status),
         })
     }
 
-    fn foreign(&self, status: StatusCode) -> Failure {
+    fn unexpected_status(&self, status: StatusCode) -> Failure {
         Failure::failed(format!("{} responded with {status} and no error details; is it a Tenure node?", self.server))
     }
 
     fn unreachable(&self, error: &reqwest::Error) -> Failure {
-        let why = http::innermost(error);
+        let why = http::root_cause(error);
         if why.starts_with("invalid peer certificate") {
             return Failure::Unavailable(format!(
-                "{} is not the cluster that {TOKEN} was created for, or the cluster's secret has changed \
+                "{} is not the cluster that {TOKEN_VARIABLE} was created for, or the cluster's secret has changed \
                  ({why})\n  create a new API token with `tenure token NAME` on a node",
                 self.server.as_str().trim_end_matches('/')
             ));

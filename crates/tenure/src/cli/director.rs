@@ -7,15 +7,15 @@ use reqwest::Method;
 use tenure_core::{director::BaseUrl, flow::spec::Span};
 
 use super::{
-    Ask,
+    ClientOptions,
     client::Client,
     failure::{Failure, note},
     format::Format,
-    show, threads, up,
+    runtime, show, up,
 };
 use crate::{
     api::views::{AdView, AdsView, DirectorsView, DowntimeRequest},
-    config::{DIRECTOR, RawDirector},
+    config::{DEFAULT_DIRECTOR_ADDRESS, RawDirector},
     director::discovery::resolve,
 };
 
@@ -34,7 +34,7 @@ Examples:
     tenure director downtime files-eu --for 2h --reason \"new disks\"";
 
 /// A director that does not respond to a health check within this time is skipped.
-const PATIENCE: Duration = Duration::from_secs(3);
+const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Args)]
 pub(super) struct Director {
@@ -51,11 +51,11 @@ enum Verb {
     /// Start a director.
     Up(Box<RawDirector>),
     #[command(flatten)]
-    Call(Call),
+    ClientCommand(ClientCommand),
 }
 
 #[derive(Subcommand)]
-enum Call {
+enum ClientCommand {
     /// List the directors, and when each was last seen.
     Ls,
     /// List the advertised services, when each was last seen, and why a service is not being offered to clients.
@@ -77,37 +77,37 @@ enum Call {
 }
 
 impl Director {
-    pub(super) fn run(self, ask: &Ask) -> Result<ExitCode, Failure> {
+    pub(super) fn run(self, options: &ClientOptions) -> Result<ExitCode, Failure> {
         match self.verb {
-            Verb::Up(raw) => up::director(*raw, self.directors, ask.output),
-            Verb::Call(call) => threads()?.block_on(async {
-                call.run(&first_that_answers(self.directors, ask.output).await?).await.map(|()| ExitCode::SUCCESS)
+            Verb::Up(raw) => up::director(*raw, self.directors, options.output),
+            Verb::ClientCommand(call) => runtime()?.block_on(async {
+                call.run(&first_reachable(self.directors, options.output).await?).await.map(|()| ExitCode::SUCCESS)
             }),
         }
     }
 }
 
-async fn first_that_answers(mut given: Vec<String>, output: Format) -> Result<Client, Failure> {
-    given.extend(given.is_empty().then(|| format!("http://{DIRECTOR}")));
-    let mut silent = Vec::new();
+async fn first_reachable(mut given: Vec<String>, output: Format) -> Result<Client, Failure> {
+    given.extend(given.is_empty().then(|| format!("http://{DEFAULT_DIRECTOR_ADDRESS}")));
+    let mut errors = Vec::new();
     for url in given {
         let url = BaseUrl::new(&url).map_err(|why| Failure::Usage(format!("--directors: {why}")))?;
-        for director in resolve(&url).await.map_err(|why| silent.push(why)).unwrap_or_default() {
-            let client = Client::new(&Ask { server: Some(director.to_string()), output })?;
-            match client.request(Method::GET, &["healthz"], &[]).timeout(PATIENCE).send().await {
+        for director in resolve(&url).await.map_err(|why| errors.push(why)).unwrap_or_default() {
+            let client = Client::new(&ClientOptions { server: Some(director.to_string()), output })?;
+            match client.request(Method::GET, &["healthz"], &[]).timeout(HEALTH_CHECK_TIMEOUT).send().await {
                 Ok(_) => return Ok(client),
-                Err(error) => silent.push(format!("{director}: {}", crate::identity::http::innermost(&error))),
+                Err(error) => errors.push(format!("{director}: {}", crate::identity::http::root_cause(&error))),
             }
         }
     }
     let remedy = "start one with `tenure director up`, or specify directors with --directors";
-    Err(Failure::Unavailable(format!("no director is reachable: {}\n  {remedy}", silent.join("; "))))
+    Err(Failure::Unavailable(format!("no director is reachable: {}\n  {remedy}", errors.join("; "))))
 }
 
-impl Call {
+impl ClientCommand {
     async fn run(self, client: &Client) -> Result<(), Failure> {
         match self {
-            Call::Ls => {
+            ClientCommand::Ls => {
                 let all: DirectorsView = client.get(&["v1", "directors"], &[]).await?;
                 let mut table = show::table(&["DIRECTOR", "LAST SEEN"]);
                 table.add_rows(all.directors.iter().map(|it| [it.url.to_string(), ago(it.heard_ms)]));
@@ -117,11 +117,15 @@ impl Call {
                     show::list(client.format, &all, &all.directors)
                 }
             }
-            Call::Ads => {
+            ClientCommand::Ads => {
                 let all: AdsView = client.get(&["v1", "ads"], &[]).await?;
-                if client.format == Format::Table { tell(&all.ads) } else { show::list(client.format, &all, &all.ads) }
+                if client.format == Format::Table {
+                    print_ads(&all.ads)
+                } else {
+                    show::list(client.format, &all, &all.ads)
+                }
             }
-            Call::Downtime { service, span, reason, end: _ } => {
+            ClientCommand::Downtime { service, span, reason, end: _ } => {
                 let body =
                     DowntimeRequest { span: span.unwrap_or(Span(Duration::ZERO)), reason: reason.unwrap_or_default() };
                 let ad: AdView =
@@ -129,13 +133,13 @@ impl Call {
                 if ad.url.is_none() {
                     note(&format!("no service named {service} is known; check the name"));
                 }
-                if client.format == Format::Table { tell(&[ad]) } else { show::json(client.format, &ad) }
+                if client.format == Format::Table { print_ads(&[ad]) } else { show::json(client.format, &ad) }
             }
         }
     }
 }
 
-fn tell(ads: &[AdView]) -> Result<(), Failure> {
+fn print_ads(ads: &[AdView]) -> Result<(), Failure> {
     let mut table = show::table(&["SERVICE", "STATE", "URL", "SERVES", "LAST SEEN", "REASON"]);
     for AdView { name, url, serves, flows, heard_ms, state, detail } in ads {
         let serves =

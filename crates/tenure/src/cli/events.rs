@@ -21,7 +21,7 @@ Examples:
   tenure events --output ndjson | jq .detail      print one JSON object per event, for scripts";
 
 /// Delay before reconnecting after the event stream was interrupted.
-const AGAIN_AFTER: Duration = Duration::from_secs(1);
+const RECONNECT_DELAY: Duration = Duration::from_secs(1);
 
 /// The arguments of `tenure events`.
 #[derive(Args)]
@@ -56,16 +56,16 @@ pub(super) async fn follow(
     query: &[(&str, String)],
     mut after: Option<String>,
     lost: impl Fn(&str),
-    mut hear: impl FnMut(EventView) -> Result<(), Failure>,
+    mut on_event: impl FnMut(EventView) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let mut answered = false;
+    let mut has_connected = false;
     loop {
-        match listen(client, query, &mut after, &mut answered, &mut hear).await {
+        match listen(client, query, &mut after, &mut has_connected, &mut on_event).await {
             Ok(()) => (),
-            Err(Failure::Unavailable(why)) if answered => lost(&why),
+            Err(Failure::Unavailable(why)) if has_connected => lost(&why),
             Err(other) => return Err(other),
         }
-        tokio::time::sleep(AGAIN_AFTER).await;
+        tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }
 
@@ -73,13 +73,13 @@ async fn listen(
     client: &Client,
     query: &[(&str, String)],
     after: &mut Option<String>,
-    answered: &mut bool,
-    hear: &mut impl FnMut(EventView) -> Result<(), Failure>,
+    has_connected: &mut bool,
+    on_event: &mut impl FnMut(EventView) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
     let query: Vec<(&str, String)> = query.iter().cloned().chain(after.clone().map(|after| ("after", after))).collect();
     let request = client.request(Method::GET, &["v1", "events"], &query).header(ACCEPT, "text/event-stream");
     let mut stream = client.send(request).await?.bytes_stream();
-    *answered = true;
+    *has_connected = true;
     let mut text = Vec::new();
     while let Some(part) = stream.next().await {
         let Ok(part) = part else { return Ok(()) };
@@ -88,7 +88,7 @@ async fn listen(
             let line: Vec<u8> = text.drain(..=end).collect();
             if let Some(event) = event(client, &line) {
                 *after = Some(event.id.clone());
-                hear(event)?;
+                on_event(event)?;
             }
         }
     }

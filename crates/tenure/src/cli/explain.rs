@@ -2,23 +2,23 @@
 //! document, so no cluster is needed. If a cluster is reachable and runs the flow, a problem that it reports can
 //! withdraw a guarantee.
 
-mod doubts;
+mod caveats;
 
 use clap::{ArgGroup, Args};
 use serde::Serialize;
 use tenure_connect::sink::sqlite::ONE_MACHINE;
 use tenure_core::{
     flow::{
-        Fencing, OnLeaseLoss, Promise, Replay, Spec,
-        promise::promise,
-        reason::{self, About},
+        Fencing, FlowGuarantees, OnLeaseLoss, Replay, Spec,
+        guarantees::guarantees,
+        reason::{self, CodeDescription},
         spec::{Codec, OnConflict, PositionOrder, Sink},
     },
     session::Timing,
 };
 
-use super::{Ask, failure::Failure, files::Files, format::Format, show};
-use crate::documents::Gathered;
+use super::{ClientOptions, failure::Failure, files::Files, format::Format, show};
+use crate::documents::LoadedDocuments;
 
 /// Maximum width of a line of explanation, in characters.
 const WIDTH: usize = 90;
@@ -36,31 +36,31 @@ pub(super) struct Explain {
 
 /// The explanation of one flow, as `--output json` prints it.
 #[derive(Serialize)]
-struct Explained {
+struct Explanation {
     id: String,
     path: String,
-    promise: Promise,
+    promise: FlowGuarantees,
     on_lease_loss: OnLeaseLoss,
     because: Vec<(&'static str, String)>,
     notes: Vec<String>,
 }
 
 impl Explain {
-    pub(super) fn run(&self, ask: &Ask) -> Result<(), Failure> {
+    pub(super) fn run(&self, ask: &ClientOptions) -> Result<(), Failure> {
         let format = ask.output;
         if self.reasons {
             return reasons(format);
         }
-        let all = Gathered::from_paths(&self.files.all())?;
-        if !all.mistakes.is_empty() {
-            return Err(Failure::Documents(all.mistakes));
+        let all = LoadedDocuments::from_paths(&self.files.all())?;
+        if !all.errors.is_empty() {
+            return Err(Failure::Documents(all.errors));
         }
-        if all.found.is_empty() {
+        if all.flows.is_empty() {
             return Err(Failure::no_document(&self.files.all()));
         }
-        let mut explained: Vec<Explained> = all.found.iter().map(|found| explain(&found.spec)).collect();
-        for (explained, doubt) in explained.iter_mut().zip(doubts::about(ask, &all.found)) {
-            doubt.into_iter().for_each(|doubt| explained.withdraw(doubt));
+        let mut explained: Vec<Explanation> = all.flows.iter().map(|found| explain(&found.spec)).collect();
+        for (explained, lease_loss) in explained.iter_mut().zip(caveats::about(ask, &all.flows)) {
+            lease_loss.into_iter().for_each(|lease_loss| explained.withdraw(lease_loss));
         }
         match format {
             Format::Table => explained.iter().try_for_each(|one| show::line(one.text() + "\n")),
@@ -70,7 +70,7 @@ impl Explain {
 }
 
 fn reasons(format: Format) -> Result<(), Failure> {
-    let all: Vec<About> = reason::all().collect();
+    let all: Vec<CodeDescription> = reason::all().collect();
     if format != Format::Table {
         return show::list(format, &all, &all);
     }
@@ -79,17 +79,17 @@ fn reasons(format: Format) -> Result<(), Failure> {
     show::print(&table)
 }
 
-fn explain(spec: &Spec) -> Explained {
-    let promise = promise(spec.document());
+fn explain(spec: &Spec) -> Explanation {
+    let promise = guarantees(spec.document());
     let strict = spec.on_lease_loss();
     let because = vec![
         ("data", data(spec, promise)),
         ("stale holder", format!("{}\nbecause {}", promise.fencing, fencing_because(spec))),
         ("readers", readers(promise.one_reader).to_owned()),
-        ("doubt", doubt(strict, spec, promise)),
+        ("doubt", lease_loss(strict, spec, promise)),
         ("gaps", gaps(strict)),
     ];
-    Explained {
+    Explanation {
         id: spec.id.to_string(),
         path: path(spec),
         promise,
@@ -99,12 +99,12 @@ fn explain(spec: &Spec) -> Explained {
     }
 }
 
-impl Explained {
+impl Explanation {
     /// Replaces the delivery guarantee with an explanation of why it cannot be confirmed.
-    fn withdraw(&mut self, doubt: doubts::Doubt) {
-        let because = match doubt {
-            doubts::Doubt::Suspected(why) => why,
-            doubts::Doubt::Reported(why) => {
+    fn withdraw(&mut self, lease_loss: caveats::Caveat) {
+        let because = match lease_loss {
+            caveats::Caveat::Suspected(why) => why,
+            caveats::Caveat::Reported(why) => {
                 if self.promise.replay == Replay::Resumes {
                     self.promise.replay = Replay::Depends;
                 }
@@ -152,7 +152,7 @@ fn pointer(spec: &Spec) -> Option<&str> {
     }
 }
 
-fn data(spec: &Spec, promise: Promise) -> String {
+fn data(spec: &Spec, promise: FlowGuarantees) -> String {
     if spec.source.ingest.is_none() {
         return format!("{}\nbecause {}", promise.replay, replay_because(spec, promise));
     }
@@ -174,7 +174,7 @@ fn data(spec: &Spec, promise: Promise) -> String {
     )
 }
 
-fn replay_because(spec: &Spec, promise: Promise) -> String {
+fn replay_because(spec: &Spec, promise: FlowGuarantees) -> String {
     match (pointer(spec), &spec.sink) {
         (Some(at), Sink::Http(_)) => format!(
             "each record has its position at {at:?}, and the position that the receiver has accepted is \
@@ -227,7 +227,7 @@ fn readers(one: bool) -> &'static str {
     }
 }
 
-fn doubt(on: OnLeaseLoss, spec: &Spec, promise: Promise) -> String {
+fn lease_loss(on: OnLeaseLoss, spec: &Spec, promise: FlowGuarantees) -> String {
     let given = spec.supervision.on_lease_loss.is_some();
     let chosen = if given { "set in the document" } else { "by default" };
     match on {
@@ -266,7 +266,7 @@ fn gaps(on: OnLeaseLoss) -> String {
     )
 }
 
-fn notes(spec: &Spec, promise: Promise) -> Vec<String> {
+fn notes(spec: &Spec, promise: FlowGuarantees) -> Vec<String> {
     let mut notes = Vec::new();
     if promise.replay == Replay::Depends && spec.source.ingest.is_none() {
         notes.push(format!("if the feed can resume from a position, put {{position}} into {}", ask(spec)));
@@ -364,14 +364,14 @@ fn ask(spec: &Spec) -> &'static str {
 mod tests {
     use super::*;
 
-    fn said(sink: &str, codec: &str, source: &str) -> String {
+    fn explanation(sink: &str, codec: &str, source: &str) -> String {
         let text = format!("id: a\nsource: {source}\ncodec: {codec}\nsink: {sink}\n");
-        let all = Gathered::from_text("f", &text);
-        assert_eq!(all.mistakes, []);
-        explain(&all.found[0].spec).text()
+        let all = LoadedDocuments::from_text("f", &text);
+        assert_eq!(all.errors, []);
+        explain(&all.flows[0].spec).text()
     }
 
-    fn plain(text: &str) -> String {
+    fn single_spaced(text: &str) -> String {
         text.split_whitespace().collect::<Vec<_>>().join(" ")
     }
 
@@ -380,21 +380,21 @@ mod tests {
 
     #[test]
     fn a_resuming_feed_into_a_database_is_promised_exactly_once() {
-        let text = said(SQLITE, SEQ, "{ tcp: { address: \"h:1\", hello: \"{position}\" } }");
+        let text = explanation(SQLITE, SEQ, "{ tcp: { address: \"h:1\", hello: \"{position}\" } }");
         assert!(text.starts_with("a: tcp -> ndjson -> sqlite\n  data          exactly once"), "{text}");
-        assert!(plain(&text).contains("freezes inside a transaction blocks every other writer"), "{text}");
-        assert!(plain(&text).contains("an SQLite file belongs to one machine"), "{text}");
+        assert!(single_spaced(&text).contains("freezes inside a transaction blocks every other writer"), "{text}");
+        assert!(single_spaced(&text).contains("an SQLite file belongs to one machine"), "{text}");
         assert!(text.contains("ride_through (by default)"), "{text}");
-        assert!(!plain(&text).contains("does not use {position}"), "{text}");
+        assert!(!single_spaced(&text).contains("does not use {position}"), "{text}");
     }
 
     #[test]
     fn a_feed_that_is_not_told_its_position_is_not_promised_exactly_once() {
-        let opaque = plain(&said(SQLITE, SEQ, "{ websocket: { url: \"ws://h/\" } }"));
+        let opaque = single_spaced(&explanation(SQLITE, SEQ, "{ websocket: { url: \"ws://h/\" } }"));
         assert!(opaque.contains("depends on the feed") && opaque.contains("stored at least once"), "{opaque}");
         assert!(opaque.contains("put {position} into the url or the hello"), "{opaque}");
         let rising = "{ ndjson: { position: { at: /seq, order: increasing } } }";
-        let rising = plain(&said(SQLITE, rising, "{ exec: { name: x } }"));
+        let rising = single_spaced(&explanation(SQLITE, rising, "{ exec: { name: x } }"));
         assert!(
             rising.contains("depends on the feed")
                 && rising.contains("each record that the feed sends is stored exactly once"),
@@ -404,22 +404,29 @@ mod tests {
 
     #[test]
     fn a_feed_that_cannot_resume_is_promised_at_most_once() {
-        let text = said("{ stdout: {} }", "{ lines: {} }", "{ tcp: { address: \"h:1\" } }");
+        let text = explanation("{ stdout: {} }", "{ lines: {} }", "{ tcp: { address: \"h:1\" } }");
         assert!(text.contains("at most once across a handover"), "{text}");
-        assert!(text.contains("stop (by default)") && plain(&text).contains("cannot tell a stale holder"), "{text}");
+        assert!(
+            text.contains("stop (by default)") && single_spaced(&text).contains("cannot tell a stale holder"),
+            "{text}"
+        );
     }
 
     #[test]
     fn a_postgres_sink_says_when_its_server_is_checked() {
-        let text = plain(&said("{ postgres: { url: { env: NOT_SET_HERE }, table: t } }", SEQ, "{ exec: { name: x } }"));
+        let text = single_spaced(&explanation(
+            "{ postgres: { url: { env: NOT_SET_HERE }, table: t } }",
+            SEQ,
+            "{ exec: { name: x } }",
+        ));
         assert!(text.contains("`require`, or none, does so only if `sslrootcert` is given"), "{text}");
     }
 
     #[test]
     fn a_feed_that_is_not_asked_for_its_position_is_warned_of() {
-        let text = said(SQLITE, SEQ, "{ tcp: { address: \"h:1\" }, readers: one }");
-        assert!(plain(&text).contains("does not use {position}"), "{text}");
-        assert!(plain(&text).contains("because the upstream accepts only one connection"), "{text}");
+        let text = explanation(SQLITE, SEQ, "{ tcp: { address: \"h:1\" }, readers: one }");
+        assert!(single_spaced(&text).contains("does not use {position}"), "{text}");
+        assert!(single_spaced(&text).contains("because the upstream accepts only one connection"), "{text}");
     }
 
     #[test]
@@ -431,7 +438,7 @@ mod tests {
             ("{ stdout: {} }", rising, "at least"),
             ("{ http: { url: \"https://h/\" } }", rising, "at least"),
         ] {
-            let text = plain(&said(sink, codec, "{ ingest: { token: { env: T } } }"));
+            let text = single_spaced(&explanation(sink, codec, "{ ingest: { token: { env: T } } }"));
             assert!(text.contains(&format!("data {how_often} once, if the sender retries")), "{text}");
         }
     }

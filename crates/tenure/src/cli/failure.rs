@@ -11,7 +11,7 @@ use serde_json::json;
 use tenure_core::text::{printable_json, printable_lines};
 
 use super::format::Format;
-use crate::{api::problem::Problem, documents::Mistake};
+use crate::{api::problem::Problem, documents::DocumentError};
 
 /// The reason why a command failed.
 #[derive(Debug)]
@@ -27,11 +27,11 @@ pub(super) enum Failure {
     /// The cluster is unreachable or does not accept writes (exit code 5).
     Unavailable(String),
     /// The documents contain errors (exit code 1).
-    Documents(Vec<Mistake>),
+    Documents(Vec<DocumentError>),
     /// The reader of standard output has closed the pipe (exit code 0).
-    Unread,
+    BrokenPipe,
     /// The errors have already been printed, and only this exit code remains to be returned.
-    Said(u8),
+    Reported(u8),
 }
 
 impl Failure {
@@ -46,14 +46,14 @@ impl Failure {
 
     /// Prints the error and returns the exit code.
     pub(super) fn report(self, format: Format) -> ExitCode {
-        ExitCode::from(self.say(format))
+        ExitCode::from(self.print(format))
     }
 
     /// Prints the error to standard error, and returns the exit code as a number.
-    fn say(self, format: Format) -> u8 {
+    fn print(self, format: Format) -> u8 {
         let code = self.code();
         match (self, format) {
-            (Failure::Unread | Failure::Said(_), _) => (),
+            (Failure::BrokenPipe | Failure::Reported(_), _) => (),
             (Failure::Documents(mistakes), Format::Table) => documents(&mistakes),
             (Failure::Documents(mistakes), Format::Json | Format::Ndjson) => {
                 let mistakes: Vec<String> = mistakes.iter().map(ToString::to_string).collect();
@@ -81,26 +81,26 @@ impl Failure {
 
     fn about(self, what: &str) -> Failure {
         // Many messages already begin with their subject, so do not repeat it.
-        let said = |message: String| if message.starts_with(what) { message } else { format!("{what}: {message}") };
+        let prefixed = |message: String| if message.starts_with(what) { message } else { format!("{what}: {message}") };
         match self {
-            Failure::Failed(m) => Failure::Failed(said(m)),
-            Failure::Usage(m) => Failure::Usage(said(m)),
-            Failure::NotFound(m) => Failure::NotFound(said(m)),
-            Failure::Conflict(m) => Failure::Conflict(said(m)),
-            Failure::Unavailable(m) => Failure::Unavailable(said(m)),
-            whole @ (Failure::Documents(_) | Failure::Unread | Failure::Said(_)) => whole,
+            Failure::Failed(m) => Failure::Failed(prefixed(m)),
+            Failure::Usage(m) => Failure::Usage(prefixed(m)),
+            Failure::NotFound(m) => Failure::NotFound(prefixed(m)),
+            Failure::Conflict(m) => Failure::Conflict(prefixed(m)),
+            Failure::Unavailable(m) => Failure::Unavailable(prefixed(m)),
+            other @ (Failure::Documents(_) | Failure::BrokenPipe | Failure::Reported(_)) => other,
         }
     }
 
     fn code(&self) -> u8 {
         match self {
-            Failure::Unread => 0,
+            Failure::BrokenPipe => 0,
             Failure::Failed(_) | Failure::Documents(_) => 1,
             Failure::Usage(_) => 2,
             Failure::NotFound(_) => 3,
             Failure::Conflict(_) => 4,
             Failure::Unavailable(_) => 5,
-            Failure::Said(code) => *code,
+            Failure::Reported(code) => *code,
         }
     }
 }
@@ -123,11 +123,11 @@ impl Failures {
     /// # Errors
     /// Returns the failure itself if standard output is closed, because there is then no point in continuing.
     pub(super) fn note(&mut self, what: &str, failure: Failure) -> Result<(), Failure> {
-        if let Failure::Unread = failure {
+        if let Failure::BrokenPipe = failure {
             return Err(failure);
         }
         // Higher exit codes are more severe: not found, then conflict, then cluster unavailable.
-        self.worst = self.worst.max(Some(failure.about(what).say(self.format)));
+        self.worst = self.worst.max(Some(failure.about(what).print(self.format)));
         Ok(())
     }
 
@@ -136,7 +136,7 @@ impl Failures {
     /// # Errors
     /// Returns the highest exit code if any failure was recorded.
     pub(super) fn end(self) -> Result<(), Failure> {
-        self.worst.map_or(Ok(()), |code| Err(Failure::Said(code)))
+        self.worst.map_or(Ok(()), |code| Err(Failure::Reported(code)))
     }
 }
 
@@ -148,7 +148,7 @@ pub(super) fn error(message: &str) {
 /// Prints a line to standard error. Write errors are ignored, so that the exit code is right even if the stream is
 /// closed.
 fn line(text: impl Display) {
-    let _unread = writeln!(anstream::stderr(), "{text}");
+    let _ignored = writeln!(anstream::stderr(), "{text}");
 }
 
 /// Prints a note. It goes to standard error, so that it does not disturb programs that parse standard output.
@@ -156,7 +156,7 @@ pub(super) fn note(message: &str) {
     line(format_args!("{} {}", "note:".bold(), printable_lines(message)));
 }
 
-fn documents(mistakes: &[Mistake]) {
+fn documents(mistakes: &[DocumentError]) {
     let terminal = io::IsTerminal::is_terminal(&io::stderr());
     for mistake in mistakes {
         line(printable_lines(&mistake.to_string()));
@@ -171,7 +171,7 @@ fn documents(mistakes: &[Mistake]) {
 impl From<io::Error> for Failure {
     fn from(error: io::Error) -> Failure {
         match error.kind() {
-            io::ErrorKind::BrokenPipe => Failure::Unread,
+            io::ErrorKind::BrokenPipe => Failure::BrokenPipe,
             _ => Failure::Failed(error.to_string()),
         }
     }
@@ -183,7 +183,7 @@ impl From<Problem> for Failure {
         if problem.mistakes.len() > 1 {
             message.extend(problem.mistakes.iter().map(|m| format!("\n  {m}")));
         }
-        if problem.changed != crate::api::problem::NOTHING {
+        if problem.changed != crate::api::problem::NOTHING_CHANGED {
             message.push_str(&format!("\n  {}", problem.changed));
         }
         if let Some(hint) = &problem.hint {
@@ -213,7 +213,7 @@ mod tests {
         }
         assert_eq!(failures.end().unwrap_err().code(), 4);
         assert!(Failures::new(Format::Table).end().is_ok());
-        assert!(Failures::new(Format::Table).note("x", Failure::Unread).is_err());
+        assert!(Failures::new(Format::Table).note("x", Failure::BrokenPipe).is_err());
     }
 
     #[test]

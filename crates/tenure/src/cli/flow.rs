@@ -139,8 +139,8 @@ impl Ids {
     async fn each(&self, client: &Client, verb: &str, options: Option<Value>) -> Result<(), Failure> {
         let mut failures = Failures::new(client.format);
         for id in &self.ids {
-            match ask(client, verb, id, options.as_ref()).await {
-                Ok(reached) => say(client.format, verb, &reached)?,
+            match send_command(client, verb, id, options.as_ref()).await {
+                Ok(reached) => print_outcome(client.format, verb, &reached)?,
                 Err(failure) => failures.note(id, failure)?,
             }
         }
@@ -148,7 +148,7 @@ impl Ids {
     }
 }
 
-async fn ask(client: &Client, verb: &str, id: &str, options: Option<&Value>) -> Result<ReachedView, Failure> {
+async fn send_command(client: &Client, verb: &str, id: &str, options: Option<&Value>) -> Result<ReachedView, Failure> {
     match verb {
         "rm" => {
             let force = options.map(|_| ("force", "true".to_owned()));
@@ -158,14 +158,14 @@ async fn ask(client: &Client, verb: &str, id: &str, options: Option<&Value>) -> 
     }
 }
 
-fn say(format: Format, verb: &str, reached: &ReachedView) -> Result<(), Failure> {
+fn print_outcome(format: Format, verb: &str, reached: &ReachedView) -> Result<(), Failure> {
     match format {
-        Format::Table => show::line(told(verb, reached)),
+        Format::Table => show::line(outcome_line(verb, reached)),
         Format::Json | Format::Ndjson => show::json(Format::Ndjson, reached),
     }
 }
 
-fn told(verb: &str, reached: &ReachedView) -> String {
+fn outcome_line(verb: &str, reached: &ReachedView) -> String {
     let ReachedView { id, state, .. } = reached;
     match verb {
         "restart" => format!("{id} is restarting ({state})"),
@@ -253,11 +253,11 @@ fn rates_line(rates: &RatesView) -> String {
 }
 
 fn totals_line(rates: &RatesView) -> String {
-    let aside = if rates.rejected > 0 { format!(", {} rejected", rates.rejected) } else { String::new() };
-    let again = if rates.repeated > 0 { format!(", {} repeated", rates.repeated) } else { String::new() };
-    let unwanted = if rates.unwanted > 0 { format!(", {} filtered", rates.unwanted) } else { String::new() };
+    let rejected = if rates.rejected > 0 { format!(", {} rejected", rates.rejected) } else { String::new() };
+    let repeated = if rates.repeated > 0 { format!(", {} repeated", rates.repeated) } else { String::new() };
+    let filtered = if rates.unwanted > 0 { format!(", {} filtered", rates.unwanted) } else { String::new() };
     format!(
-        "{} committed{aside}{again}{unwanted}, {} received by this holder",
+        "{} committed{rejected}{repeated}{filtered}, {} received by this holder",
         rates.settled,
         show::bytes(rates.bytes as f64)
     )
@@ -270,7 +270,7 @@ fn ms_span(ms: u64) -> String {
 async fn why(client: &Client, id: &str) -> Result<(), Failure> {
     let flow: FlowView = client.get(&["v1", "flows", id], &[]).await?;
     match client.format {
-        Format::Table => show::line(story(&flow)),
+        Format::Table => show::line(explanation(&flow)),
         Format::Json | Format::Ndjson => {
             let FlowView { line, holder, why, past, last_error, state_for_ms, .. } = &flow;
             show::json(
@@ -283,28 +283,28 @@ async fn why(client: &Client, id: &str) -> Result<(), Failure> {
 }
 
 /// Returns the text that `tenure flow why` prints.
-fn story(flow: &FlowView) -> String {
+fn explanation(flow: &FlowView) -> String {
     let line = &flow.line;
-    let mut said = vec![show::with_flag(headline(flow), &line.condition)];
+    let mut lines = vec![show::with_flag(headline(flow), &line.condition)];
     if let Some(reason) = &line.reason {
-        said.push(format!("  reason      {} ({})", reason.detail, reason.code));
-        said.extend(Code::named(&reason.code).map(|code| format!("  remedy      {}", code.about().remedy)));
+        lines.push(format!("  reason      {} ({})", reason.detail, reason.code));
+        lines.extend(Code::named(&reason.code).map(|code| format!("  remedy      {}", code.about().remedy)));
     }
     if let Some(error) = flow.last_error.as_ref().filter(|e| line.reason.as_ref() != Some(*e)) {
-        said.push(format!("  last error  {} ({})", error.detail, error.code));
+        lines.push(format!("  last error  {} ({})", error.detail, error.code));
     }
     if let (Some(holder), Some(why)) = (&flow.holder, &flow.why) {
         let token = line.token.as_deref().unwrap_or("-");
-        said.push(format!("  placement   {}; session s{}, fencing token {token}", why.detail, holder.session));
-        said.extend(holder.leaving_to.as_ref().map(|to| format!("  moving to   {to}")));
+        lines.push(format!("  placement   {}; session s{}, fencing token {token}", why.detail, holder.session));
+        lines.extend(holder.leaving_to.as_ref().map(|to| format!("  moving to   {to}")));
     }
     let mut earlier: Vec<&PastView> = flow.past.iter().rev().skip(usize::from(flow.holder.is_some())).collect();
     earlier.truncate(8);
     for (n, past) in earlier.iter().enumerate() {
-        let word = if n == 0 { "previously" } else { "" };
-        said.push(format!("  {word:<11} {} (epoch {}): {}", past.node, past.epoch, past.why.detail));
+        let label = if n == 0 { "previously" } else { "" };
+        lines.push(format!("  {label:<11} {} (epoch {}): {}", past.node, past.epoch, past.why.detail));
     }
-    said.join("\n")
+    lines.join("\n")
 }
 
 fn headline(flow: &FlowView) -> String {
@@ -316,12 +316,14 @@ fn headline(flow: &FlowView) -> String {
             format!("{id} is suspended and writes nothing to its sink; run `tenure flow resume {id}` to resume it")
         }
         (StateView::Terminated, _) => format!("{id} is terminated and writes nothing to its sink"),
-        (state, Some(node)) => format!("{id} should be {}, but is {state} on {node}{since}", asked(desired)),
-        (state, None) => format!("{id} should be {}, but is {state} and has no node", asked(desired)),
+        (state, Some(node)) => {
+            format!("{id} should be {}, but is {state} on {node}{since}", desired_state_name(desired))
+        }
+        (state, None) => format!("{id} should be {}, but is {state} and has no node", desired_state_name(desired)),
     }
 }
 
-fn asked(desired: &str) -> &str {
+fn desired_state_name(desired: &str) -> &str {
     if desired == "run" { "running" } else { desired }
 }
 
@@ -334,7 +336,7 @@ mod tests {
 
     use axum::{http::StatusCode, response::IntoResponse};
 
-    use super::{super::Ask, *};
+    use super::{super::ClientOptions, *};
     use crate::api::problem::Problem;
 
     fn view(value: Value) -> FlowView {
@@ -354,7 +356,7 @@ mod tests {
     #[test]
     fn why_tells_where_why_there_since_when_and_before() {
         assert_eq!(
-            story(&view(json!({}))),
+            explanation(&view(json!({}))),
             "a is running on n2 (for at least 3m 12s)\n  placement   holder n1 gone; session s9, fencing \
              token 1.2.0\n  previously  n1 (epoch 1): new"
         );
@@ -365,21 +367,21 @@ mod tests {
         let waiting = view(json!({ "state": "pending", "node": null, "holder": null, "past": [], "state_for_ms": null,
             "condition": "needs_you",
             "reason": { "code": "no_node", "detail": "no node has zone=eu" } }));
-        let said = story(&waiting);
+        let text = explanation(&waiting);
         assert!(
-            said.starts_with(
+            text.starts_with(
                 "a should be running, but is pending and has no node [needs attention]\n  reason      no node has zone=eu \
                  (no_node)\n  remedy "
             ),
-            "{said}"
+            "{text}"
         );
     }
 
     #[tokio::test]
     async fn one_flow_that_fails_keeps_no_other_from_its_turn() {
-        let asked = Arc::new(Mutex::new(Vec::new()));
-        let seen = asked.clone();
-        let answer = move |uri: axum::http::Uri| {
+        let requested = Arc::new(Mutex::new(Vec::new()));
+        let seen = requested.clone();
+        let handler = move |uri: axum::http::Uri| {
             let id = uri.path().trim_start_matches("/v1/flows/").to_owned();
             seen.lock().unwrap().push(id.clone());
             async move {
@@ -392,12 +394,12 @@ mod tests {
         };
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let server = listener.local_addr().unwrap().to_string();
-        tokio::spawn(axum::serve(listener, axum::Router::new().fallback(answer)).into_future());
+        tokio::spawn(axum::serve(listener, axum::Router::new().fallback(handler)).into_future());
 
-        let client = Client::new(&Ask { server: Some(server), output: Format::Table }).unwrap();
+        let client = Client::new(&ClientOptions { server: Some(server), output: Format::Table }).unwrap();
         let ids = Ids { ids: ["a", "b", "c"].map(str::to_owned).to_vec() };
         let ended = ids.each(&client, "rm", None).await;
-        assert!(matches!(ended, Err(Failure::Said(4))), "{ended:?}");
-        assert_eq!(*asked.lock().unwrap(), ["a", "b", "c"]);
+        assert!(matches!(ended, Err(Failure::Reported(4))), "{ended:?}");
+        assert_eq!(*requested.lock().unwrap(), ["a", "b", "c"]);
     }
 }

@@ -9,11 +9,11 @@ use tenure_core::flow::{Spec, spec::Sink};
 use super::{client::Client, failure::note};
 use crate::{
     api::views::{NodePage, NodeView},
-    documents::Found,
+    documents::LoadedFlow,
 };
 
 /// Prints the warning if any document has a file sink. Used when there is no cluster to query.
-pub(super) fn warn_of_files(found: &[Found]) {
+pub(super) fn warn_of_files(found: &[LoadedFlow]) {
     if found.iter().any(|found| writes_file(&found.spec)) {
         note(ONE_MACHINE);
     }
@@ -21,14 +21,17 @@ pub(super) fn warn_of_files(found: &[Found]) {
 
 /// Prints the warning for applied flows that could actually run on more than one machine. The apply has already
 /// succeeded, so an error while listing the nodes is ignored.
-pub(super) async fn warn_of_nodes(client: &Client, found: &[Found]) {
+pub(super) async fn warn_of_nodes(client: &Client, found: &[LoadedFlow]) {
     if !found.iter().any(|found| writes_file(&found.spec)) {
         return;
     }
     let Ok(page) = client.get::<NodePage>(&["v1", "nodes"], &[]).await else { return };
-    let parted: Vec<&str> =
-        found.iter().filter(|found| may_part(&found.spec, &page.nodes)).map(|found| found.spec.id.as_str()).collect();
-    match parted.as_slice() {
+    let spanning: Vec<&str> = found
+        .iter()
+        .filter(|found| may_span_machines(&found.spec, &page.nodes))
+        .map(|found| found.spec.id.as_str())
+        .collect();
+    match spanning.as_slice() {
         [] => {}
         [one] => note(&format!("{one} may run on several machines: {ONE_MACHINE}")),
         [first, others @ ..] => {
@@ -43,7 +46,7 @@ fn writes_file(spec: &Spec) -> bool {
 
 /// Whether the flow writes a file and could run on more than one machine. If the servers use a loopback address, all
 /// nodes must be on the same machine.
-fn may_part(spec: &Spec, nodes: &[NodeView]) -> bool {
+fn may_span_machines(spec: &Spec, nodes: &[NodeView]) -> bool {
     let is_loopback = |peer: &String| peer.parse().is_ok_and(|address: SocketAddr| address.ip().is_loopback());
     let may_hold = |node: &&NodeView| {
         node.role.as_deref() != Some("server")
@@ -84,10 +87,10 @@ mod tests {
         let pinned = spec(json!({ "sqlite": { "path": "f.db", "table": "t" } }), json!({ "name": "n2" }));
         let (one, two) = (node("n1", "all", "10.0.0.1:7071"), node("n2", "all", "10.0.0.2:7071"));
         let both = [one.clone(), two];
-        assert!(may_part(&anywhere, &both));
-        assert!(!may_part(&pinned, &both));
-        assert!(!may_part(&spec(json!({ "stdout": {} }), json!({})), &both));
-        assert!(!may_part(&anywhere, &[one, node("n2", "server", "10.0.0.2:7071")]));
-        assert!(!may_part(&anywhere, &[node("n1", "all", "127.0.0.1:1"), node("n2", "all", "127.0.0.1:2")]));
+        assert!(may_span_machines(&anywhere, &both));
+        assert!(!may_span_machines(&pinned, &both));
+        assert!(!may_span_machines(&spec(json!({ "stdout": {} }), json!({})), &both));
+        assert!(!may_span_machines(&anywhere, &[one, node("n2", "server", "10.0.0.2:7071")]));
+        assert!(!may_span_machines(&anywhere, &[node("n1", "all", "127.0.0.1:1"), node("n2", "all", "127.0.0.1:2")]));
     }
 }

@@ -41,8 +41,8 @@ fn documented_subcommands(command: &Command) -> impl Iterator<Item = &Command> {
 /// Renders one command and its subcommands. Global options are left out, because they are listed once at the top.
 fn section(command: &Command) -> io::Result<String> {
     let mut own = command.clone().mut_args(|arg| {
-        let told = arg.is_global_set() || arg.get_id() == "help";
-        arg.help_heading(None).hide(told)
+        let is_global = arg.is_global_set() || arg.get_id() == "help";
+        arg.help_heading(None).hide(is_global)
     });
     let usage = own.render_usage().to_string().replace("Usage: ", "").replace('-', "\\-");
     let mut text = Roff::new().control("SS", [usage.as_str()]).to_roff();
@@ -76,14 +76,14 @@ mod tests {
     #[test]
     fn the_page_has_every_command_with_its_options_and_variables() {
         let page = page().unwrap();
-        for told in [
+        for expected in [
             ".SS \"tenure flow move \\-\\-to <NODE> <ID>...\"",
             ".SS \"tenure health [OPTIONS]\"",
             "\\fB\\-\\-bootstrap\\-expect\\fR \\fI<N>\\fR",
             "TENURE_BOOTSTRAP_EXPECT",
             "tenure demo \\-\\-seconds 30",
         ] {
-            assert!(page.contains(told), "{told}: {page}");
+            assert!(page.contains(expected), "{expected}: {page}");
         }
         assert!(!page.contains("tenure help") && !page.contains("tenure flow help"), "{page}");
         assert_eq!(page.matches("\\fBTENURE_SERVER").count(), 1, "global options are listed once: {page}");

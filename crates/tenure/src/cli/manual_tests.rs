@@ -8,7 +8,7 @@ use super::*;
 use crate::{
     api::openapi,
     config::RawConfig,
-    documents::{Gathered, Template},
+    documents::{LoadedDocuments, Template},
     identity::secret::Secrets,
     manual::{self, assert_generated, examples, pages, read},
 };
@@ -69,8 +69,8 @@ fn every_example_of_a_flow_is_one() {
     let all = documents_with("id:");
     assert!(all.len() >= 3);
     for (page, example) in all {
-        let read = Gathered::from_text(&page, &example);
-        assert!(!read.found.is_empty() && read.mistakes.is_empty(), "{example}{:?}", read.mistakes);
+        let read = LoadedDocuments::from_text(&page, &example);
+        assert!(!read.flows.is_empty() && read.errors.is_empty(), "{example}{:?}", read.errors);
     }
 }
 
@@ -86,8 +86,8 @@ fn every_example_of_a_catalog_makes_a_flow_of_a_row() {
     all.extend(sources.map(|source| (page.to_owned(), format!("catalog: c\nfrom: {source}\nflow: {template}\n"))));
     let row = r#"{"feed_id": 7, "customer": "acme", "host": "h", "url": "wss://h/", "api_key": "k", "enabled": true}"#;
     for (page, example) in all {
-        let read = Gathered::from_text(&page, &example);
-        assert_eq!(read.mistakes, [], "{example}");
+        let read = LoadedDocuments::from_text(&page, &example);
+        assert_eq!(read.errors, [], "{example}");
         let flow = Template::new(&read.catalogs[0].document).unwrap().fill(1, serde_json::from_str(row).unwrap());
         assert!(flow.unwrap().unwrap().id.as_str().ends_with(".7"), "{example}");
     }

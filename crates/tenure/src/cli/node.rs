@@ -20,11 +20,11 @@ Examples:
   tenure node uncordon n2         let n2 take flows again";
 
 /// If no flow leaves a draining node for this long, the command prints what is blocking the drain.
-const STALLED_AFTER: Duration = Duration::from_secs(5);
+const STALL_THRESHOLD: Duration = Duration::from_secs(5);
 /// Maximum number of flows to list when a drain is blocked.
-const NAMED: usize = 3;
+const MAX_LISTED_FLOWS: usize = 3;
 /// Interval at which a draining node is polled.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The subcommands of `tenure node`.
 #[derive(Subcommand)]
@@ -65,11 +65,11 @@ impl Node {
             Node::Ls => ls(client).await,
             Node::Show { name } => show_one(client, name).await,
             Node::Drain { name, wait } => {
-                say(client, name, "drain").await?;
-                if *wait { drained(client, name).await } else { Ok(()) }
+                set_cordon(client, name, "drain").await?;
+                if *wait { wait_until_drained(client, name).await } else { Ok(()) }
             }
-            Node::Cordon { name } => say(client, name, "cordon").await,
-            Node::Uncordon { name } => say(client, name, "uncordon").await,
+            Node::Cordon { name } => set_cordon(client, name, "cordon").await,
+            Node::Uncordon { name } => set_cordon(client, name, "uncordon").await,
         }
     }
 }
@@ -87,7 +87,7 @@ async fn ls(client: &Client) -> Result<(), Failure> {
             Cell::new(show::or_dash(node.role.as_ref())),
             Cell::new(node.flows),
             Cell::new(node.running),
-            Cell::new(offices(node)),
+            Cell::new(elected_roles(node)),
             Cell::new(show::or_dash(node.api.as_ref())),
             Cell::new(show::labels(&node.labels)),
             Cell::new(busy(node)),
@@ -120,7 +120,7 @@ fn busy(node: &NodeView) -> String {
     show::or_dash(node.busy_percent.map(|percent| format!("{percent} %")))
 }
 
-fn offices(node: &NodeView) -> String {
+fn elected_roles(node: &NodeView) -> String {
     let all: Vec<&str> = [(node.coordinator, "coordinator"), (node.raft_leader, "leader")]
         .iter()
         .filter(|(has, _)| *has)
@@ -139,7 +139,7 @@ async fn show_one(client: &Client, name: &str) -> Result<(), Failure> {
         ("state", node.unfit.as_ref().map_or_else(|| node.state.clone(), |why| format!("{}, but {why}", node.state))),
         ("cordon", show::or_dash(node.cordon.clone())),
         ("type", show::or_dash(node.role.clone())),
-        ("roles", offices(&node)),
+        ("roles", elected_roles(&node)),
         ("flows", format!("{} ({} running)", node.flows, node.running)),
         ("busy", busy(&node)),
         ("capacity", node.capacity.map_or_else(|| "no limit".to_owned(), |c| c.to_string())),
@@ -151,12 +151,12 @@ async fn show_one(client: &Client, name: &str) -> Result<(), Failure> {
     ])
 }
 
-async fn say(client: &Client, name: &str, word: &str) -> Result<(), Failure> {
-    let said: CordonView = client.post(&["v1", "nodes", name, word], None).await?;
+async fn set_cordon(client: &Client, name: &str, action: &str) -> Result<(), Failure> {
+    let response: CordonView = client.post(&["v1", "nodes", name, action], None).await?;
     if client.format != Format::Table {
-        return show::json(client.format, &said);
+        return show::json(client.format, &response);
     }
-    show::line(match said.cordon.as_deref() {
+    show::line(match response.cordon.as_deref() {
         Some("draining") => format!("{name} is draining: it hands its flows over and takes no new ones"),
         Some(_) => format!("{name} is cordoned: it takes no new flows"),
         None => format!("{name} is uncordoned: it takes flows again"),
@@ -164,32 +164,34 @@ async fn say(client: &Client, name: &str, word: &str) -> Result<(), Failure> {
 }
 
 /// Prints the planner's reasons for the flows that no other node can take.
-async fn why_not(client: &Client) -> Result<(), Failure> {
+async fn print_blockers(client: &Client) -> Result<(), Failure> {
     let plan: PlanView = client.get(&["v1", "plan"], &[]).await?;
-    for unplaced in plan.unplaced.iter().take(NAMED) {
+    for unplaced in plan.unplaced.iter().take(MAX_LISTED_FLOWS) {
         error(&format!("{}: {}", unplaced.flow, unplaced.reason.detail));
     }
-    if plan.unplaced.len() > NAMED {
-        error(&format!("and {} more; run `tenure plan` to list them all", plan.unplaced.len() - NAMED));
+    if plan.unplaced.len() > MAX_LISTED_FLOWS {
+        error(&format!("and {} more; run `tenure plan` to list them all", plan.unplaced.len() - MAX_LISTED_FLOWS));
     }
     Ok(())
 }
 
-async fn drained(client: &Client, name: &str) -> Result<(), Failure> {
+async fn wait_until_drained(client: &Client, name: &str) -> Result<(), Failure> {
     let bar = indicatif::ProgressBar::no_length();
     bar.set_style(
         indicatif::ProgressStyle::with_template("{spinner} {msg}")
             .unwrap_or_else(|_| indicatif::ProgressStyle::default_spinner()),
     );
-    let (mut left, mut since, mut told) = (u64::MAX, Instant::now(), false);
+    let (mut left, mut since, mut has_warned) = (u64::MAX, Instant::now(), false);
     loop {
         let node: NodeView = client.get(&["v1", "nodes", name], &[]).await?;
         if node.flows != left {
             (left, since) = (node.flows, Instant::now());
-        } else if !told && since.elapsed() >= STALLED_AFTER {
-            told = true;
-            bar.suspend(|| error(&format!("no flow has left {name} for {} s; still waiting", STALLED_AFTER.as_secs())));
-            why_not(client).await?;
+        } else if !has_warned && since.elapsed() >= STALL_THRESHOLD {
+            has_warned = true;
+            bar.suspend(|| {
+                error(&format!("no flow has left {name} for {} s; still waiting", STALL_THRESHOLD.as_secs()))
+            });
+            print_blockers(client).await?;
         }
         if node.flows == 0 {
             bar.finish_and_clear();
@@ -200,6 +202,6 @@ async fn drained(client: &Client, name: &str) -> Result<(), Failure> {
             };
         }
         bar.set_message(format!("{} left on {name}", show::count(node.flows as usize, "flow")));
-        tokio::time::sleep(LOOK_EVERY).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

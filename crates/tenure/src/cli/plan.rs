@@ -20,7 +20,7 @@ pub(super) async fn run(client: &Client) -> Result<(), Failure> {
     if client.format != Format::Table {
         return show::json(client.format, &plan);
     }
-    if is_at_rest(&plan) {
+    if is_empty_plan(&plan) {
         return show::line("nothing to do: every flow is where it should be");
     }
     if !plan.moves.is_empty() {
@@ -41,7 +41,7 @@ pub(super) async fn run(client: &Client) -> Result<(), Failure> {
 }
 
 /// Whether the plan is empty: no flow has to move, and none is waiting to be placed.
-fn is_at_rest(plan: &PlanView) -> bool {
+fn is_empty_plan(plan: &PlanView) -> bool {
     plan.moves.is_empty() && plan.unplaced.is_empty()
 }
 
@@ -69,8 +69,8 @@ mod tests {
     #[test]
     fn a_plan_that_only_waits_for_room_is_something_to_do() {
         let waits = json!([{ "flow": "a", "from": null, "to": "n1", "why": "new", "waits_for_room": true }]);
-        assert!(!is_at_rest(&plan(waits, 1)));
-        assert!(is_at_rest(&plan(json!([]), 0)));
+        assert!(!is_empty_plan(&plan(waits, 1)));
+        assert!(is_empty_plan(&plan(json!([]), 0)));
     }
 
     #[test]

@@ -30,8 +30,8 @@ pub(super) fn problems<'a>(flows: impl IntoIterator<Item = &'a FlowLine>) -> Vec
     let mut found: BTreeMap<(usize, &str), Problem<'a>> = BTreeMap::new();
     for flow in flows {
         let is_stuck = |reason: &ReasonView| flow.condition == "stopping" && reason.code != "stopping";
-        let is_trouble = |reason: &&ReasonView| rank(flow) <= FlowCondition::Notable as usize || is_stuck(reason);
-        let Some(reason) = flow.reason.as_ref().filter(is_trouble) else { continue };
+        let is_problem = |reason: &&ReasonView| rank(flow) <= FlowCondition::Notable as usize || is_stuck(reason);
+        let Some(reason) = flow.reason.as_ref().filter(is_problem) else { continue };
         let new = || Problem { condition: &flow.condition, reason, flows: 0, down_for: Duration::ZERO };
         let problem = found.entry((rank(flow), &reason.code)).or_insert_with(new);
         problem.flows += 1;

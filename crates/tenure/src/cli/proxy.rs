@@ -6,7 +6,7 @@ use clap::Args;
 use reqwest::redirect::Policy;
 use tokio::net::TcpListener;
 
-use super::{Ask, client::Client, failure::Failure, show};
+use super::{ClientOptions, client::Client, failure::Failure, show};
 use crate::api;
 
 pub(super) const EXAMPLES: &str = "\
@@ -25,12 +25,12 @@ pub(super) struct Proxy {
 }
 
 impl Proxy {
-    pub(super) async fn run(&self, ask: &Ask) -> Result<(), Failure> {
+    pub(super) async fn run(&self, options: &ClientOptions) -> Result<(), Failure> {
         if !self.listen.ip().is_loopback() {
             let why = "other machines could use the proxy without an API token; use a loopback address";
             return Err(Failure::Usage(format!("--listen {}: {why}", self.listen)));
         }
-        let (server, client) = Client::ways(ask)?;
+        let (server, client) = Client::url_and_builder(options)?;
         let client = client.redirect(Policy::none()).build().map_err(|error| Failure::failed(error.to_string()))?;
         let busy = |error: io::Error| {
             Failure::failed(format!("cannot listen on {}: {error}; choose another address with --listen", self.listen))

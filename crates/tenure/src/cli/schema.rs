@@ -25,7 +25,7 @@ Examples:
 pub(super) struct Schema {
     /// The schema to print.
     #[arg(default_value = "flow")]
-    of: Of,
+    of: SchemaKind,
     /// The kind of database, for `store`.
     #[arg(default_value = "postgres")]
     database: DatabaseKind,
@@ -35,7 +35,7 @@ pub(super) struct Schema {
 }
 
 #[derive(Clone, Copy, ValueEnum)]
-enum Of {
+enum SchemaKind {
     /// The JSON Schema of a flow document.
     Flow,
     /// The JSON Schema of a catalog document.
@@ -49,10 +49,10 @@ enum Of {
 impl Schema {
     pub(super) fn run(&self) -> Result<(), Failure> {
         match self.of {
-            Of::Flow => show::json(Format::Json, &openapi::flow_schema()),
-            Of::Catalog => show::json(Format::Json, &openapi::catalog_schema()),
-            Of::Api => show::json(Format::Json, &openapi::document()),
-            Of::Store => show::line(config::schema(self.database, self.table.as_deref()).trim_end()),
+            SchemaKind::Flow => show::json(Format::Json, &openapi::flow_schema()),
+            SchemaKind::Catalog => show::json(Format::Json, &openapi::catalog_schema()),
+            SchemaKind::Api => show::json(Format::Json, &openapi::document()),
+            SchemaKind::Store => show::line(config::schema(self.database, self.table.as_deref()).trim_end()),
         }
     }
 }

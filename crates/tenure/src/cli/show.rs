@@ -39,9 +39,9 @@ pub(super) fn json<T: Serialize>(format: Format, value: &T) -> Result<(), Failur
 }
 
 /// Prints `items` one per line for NDJSON, and otherwise `document` as a single JSON value.
-pub(super) fn list<T: Serialize, L: Serialize>(format: Format, whole: &L, items: &[T]) -> Result<(), Failure> {
+pub(super) fn list<T: Serialize, L: Serialize>(format: Format, document: &L, items: &[T]) -> Result<(), Failure> {
     if format != Format::Ndjson {
-        return json(format, whole);
+        return json(format, document);
     }
     let mut out = io::BufWriter::new(io::stdout().lock());
     for item in items {

@@ -9,9 +9,9 @@ fn the_command_line_is_whole() {
 
 #[test]
 fn what_comes_later_is_absent_and_not_stubbed() {
-    let told = Cli::command().render_long_help().to_string();
+    let help = Cli::command().render_long_help().to_string();
     for absent in ["backup", "restore", "gaps"] {
-        assert!(!told.lines().any(|l| l.trim_start().starts_with(absent)), "{absent}");
+        assert!(!help.lines().any(|l| l.trim_start().starts_with(absent)), "{absent}");
     }
 }
 
@@ -35,6 +35,6 @@ fn every_command_says_what_it_does() {
 #[test]
 fn server_and_output_may_stand_anywhere() {
     for words in [["tenure", "--output", "json", "flow", "ls"], ["tenure", "flow", "ls", "--output", "json"]] {
-        assert_eq!(Cli::try_parse_from(words).unwrap().ask.output, Format::Json);
+        assert_eq!(Cli::try_parse_from(words).unwrap().client_options.output, Format::Json);
     }
 }

@@ -3,7 +3,7 @@
 use clap::Args;
 use tenure_core::{director::Prefix, id::ServiceName};
 
-use super::{failure::Failure, own::Own, show};
+use super::{failure::Failure, local_node::LocalNode, show};
 use crate::identity::{
     access::{Access, AccessRole, day, is_name},
     authority,
@@ -51,13 +51,13 @@ pub(super) struct Token {
 
 impl Token {
     pub(super) fn run(&self) -> Result<(), Failure> {
-        let secrets = Own::read().map_err(Failure::Usage)?.secrets.ok_or_else(|| {
+        let secrets = LocalNode::read().map_err(Failure::Usage)?.secrets.ok_or_else(|| {
             Failure::Usage(
                 "no cluster secret found; run this command with the same TENURE_SECRET as the cluster's nodes"
                     .to_owned(),
             )
         })?;
-        let broken = |error: authority::Broken| Failure::failed(error.to_string());
+        let broken = |error: authority::IdentityError| Failure::failed(error.to_string());
         let Some(name) = self.name.as_ref().filter(|_| !self.ca) else {
             return show::line(authority::certificates(&secrets).map_err(broken)?.trim_end());
         };

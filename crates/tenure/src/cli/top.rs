@@ -21,14 +21,14 @@ use super::{client::Client, events, failure::Failure, show};
 use crate::api::views::{ClusterView, FlowLine, FlowPage, NodePage};
 
 /// The width and height to assume if the terminal does not report its size.
-const USUAL: (usize, usize) = (80, 24);
+const DEFAULT_TERMINAL_SIZE: (usize, usize) = (80, 24);
 /// Interval between full reloads of all flows, which are needed because incremental updates do not include rates and
 /// ages. On a slow connection, the interval grows to `FULL_RELOAD_FACTOR` times the duration of the last reload.
-const WHOLE_EVERY: Duration = Duration::from_secs(10);
-const WHOLE_FACTOR: u32 = 60;
+const FULL_RELOAD_INTERVAL: Duration = Duration::from_secs(10);
+const FULL_RELOAD_FACTOR: u32 = 60;
 /// If a response takes longer than this, the screen is marked as stale.
-const LATE: Duration = Duration::from_secs(8);
-const PAGE: usize = 10_000;
+const STALE_THRESHOLD: Duration = Duration::from_secs(8);
+const PAGE_SIZE: usize = 10_000;
 
 /// The arguments of `tenure top`.
 #[derive(Args)]
@@ -44,7 +44,7 @@ struct LastResponses {
     flows: BTreeMap<String, FlowLine>,
     mark: Option<String>,
     /// The time at which the next full reload is due.
-    whole_at: Option<Instant>,
+    next_full_reload: Option<Instant>,
 }
 
 impl Top {
@@ -52,7 +52,7 @@ impl Top {
     pub(super) async fn run(&self, client: &Client) -> Result<(), Failure> {
         let activity = Mutex::new(Activity::default());
         if !io::stdout().is_terminal() {
-            let lines = look(client, &mut LastResponses::default(), &activity, (160, usize::MAX)).await?;
+            let lines = fetch_screen(client, &mut LastResponses::default(), &activity, (160, usize::MAX)).await?;
             return show::styled(&lines.join("\n"));
         }
         let first: ClusterView = client.get(&["v1", "cluster"], &[]).await?;
@@ -64,7 +64,7 @@ impl Top {
             after,
             |_| (),
             |event| {
-                activity.lock().unwrap_or_else(PoisonError::into_inner).hear(&event);
+                activity.lock().unwrap_or_else(PoisonError::into_inner).record(&event);
                 Ok(())
             },
         );
@@ -81,16 +81,17 @@ impl Top {
 
     async fn refresh(&self, client: &Client, activity: &Mutex<Activity>) -> Result<(), Failure> {
         let (mut seen, mut painter) = (LastResponses::default(), Painter::default());
-        let mut answered = Instant::now();
+        let mut last_response = Instant::now();
         loop {
-            let size = terminal_size::terminal_size().map_or(USUAL, |(Width(w), Height(h))| (w.into(), h.into()));
+            let size = terminal_size::terminal_size()
+                .map_or(DEFAULT_TERMINAL_SIZE, |(Width(w), Height(h))| (w.into(), h.into()));
             // Keep showing the last screen, with a header that marks it as stale.
-            let old = move |why: &str| format!("STALE for {}: {why}", show::span(answered.elapsed()));
-            let mut looking = pin!(look(client, &mut seen, activity, size));
+            let old = move |why: &str| format!("STALE for {}: {why}", show::span(last_response.elapsed()));
+            let mut fetching = pin!(fetch_screen(client, &mut seen, activity, size));
             let lines = loop {
-                match tokio::time::timeout(LATE, &mut looking).await {
+                match tokio::time::timeout(STALE_THRESHOLD, &mut fetching).await {
                     Ok(Ok(lines)) => {
-                        answered = Instant::now();
+                        last_response = Instant::now();
                         break lines;
                     }
                     Ok(Err(Failure::Unavailable(why))) => break painter.with_first_line(&old(&why)),
@@ -116,7 +117,7 @@ fn draw(mut lines: Vec<String>, painter: &mut Painter, size: (usize, usize)) -> 
     out.flush()
 }
 
-async fn look(
+async fn fetch_screen(
     client: &Client,
     seen: &mut LastResponses,
     activity: &Mutex<Activity>,
@@ -133,21 +134,22 @@ impl LastResponses {
     /// Fetches only the flows that changed, to save bandwidth, unless a full reload is due.
     async fn read(&mut self, client: &Client) -> Result<(), Failure> {
         let began = Instant::now();
-        let is_due = self.whole_at.is_none_or(|at| began >= at);
-        let mut query = vec![("limit", PAGE.to_string())];
+        let is_due = self.next_full_reload.is_none_or(|at| began >= at);
+        let mut query = vec![("limit", PAGE_SIZE.to_string())];
         query.extend(self.mark.clone().filter(|_| !is_due).map(|mark| ("since", mark)));
         let FlowPage { flows, mut next, mark, gone, .. } = client.get(&["v1", "flows"], &query).await?;
         match gone {
             Some(gone) => gone.iter().for_each(|id| drop(self.flows.remove(id))),
             None => {
                 self.flows.clear();
-                self.whole_at = Some(Instant::now() + WHOLE_EVERY.max(began.elapsed() * WHOLE_FACTOR));
+                self.next_full_reload =
+                    Some(Instant::now() + FULL_RELOAD_INTERVAL.max(began.elapsed() * FULL_RELOAD_FACTOR));
             }
         }
         self.mark = mark;
         self.flows.extend(flows.into_iter().map(|flow| (flow.id.clone(), flow)));
         while let Some(cursor) = next {
-            let query = [("limit", PAGE.to_string()), ("cursor", cursor)];
+            let query = [("limit", PAGE_SIZE.to_string()), ("cursor", cursor)];
             let page: FlowPage = client.get(&["v1", "flows"], &query).await?;
             self.flows.extend(page.flows.into_iter().map(|flow| (flow.id.clone(), flow)));
             next = page.next;

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     config::{Config, LogFormat, RawConfig, RawDirector},
-    documents::Gathered,
+    documents::LoadedDocuments,
     runtime::{self, error::StartError, stderr},
 };
 
@@ -46,44 +46,44 @@ On SIGTERM or Ctrl-C, the node hands its flows over and shuts down. A second sig
 immediately. Closing the terminal counts as the first signal, unless the node was started with nohup.";
 
 /// Maximum time to wait for the remaining log lines to be written after the node has shut down.
-const LAST_LINES: Duration = Duration::from_secs(1);
+const LOG_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Runs a node, and returns after it has shut down.
 pub(super) fn run(raw: RawConfig, format: Format) -> Result<ExitCode, Failure> {
     let config = match raw.with_file().and_then(RawConfig::on_this_host) {
         Ok(config) => config,
-        Err(complaints) => return Ok(refuse(&complaints)),
+        Err(problems) => return Ok(reject_settings(&problems)),
     };
-    let flows = Gathered::from_paths(&config.flows)?;
-    if !flows.mistakes.is_empty() {
-        return Err(Failure::Documents(flows.mistakes));
+    let flows = LoadedDocuments::from_paths(&config.flows)?;
+    if !flows.errors.is_empty() {
+        return Err(Failure::Documents(flows.errors));
     }
     log(&config);
     config.warnings.iter().for_each(|warning| warn!("{warning}"));
-    Ok(end(config.log_format, runtime::up::run(config, flows), format))
+    Ok(finish(config.log_format, runtime::up::run(config, flows), format))
 }
 
 /// Runs a director, and returns after it has shut down.
 pub(super) fn director(raw: RawDirector, directors: Vec<String>, format: Format) -> Result<ExitCode, Failure> {
     let config = match raw.check(directors) {
         Ok(config) => config,
-        Err(complaints) => return Ok(refuse(&complaints)),
+        Err(problems) => return Ok(reject_settings(&problems)),
     };
     log(&config.process);
-    Ok(end(config.process.log_format, super::threads()?.block_on(crate::director::up::run(config)), format))
+    Ok(finish(config.process.log_format, super::runtime()?.block_on(crate::director::up::run(config)), format))
 }
 
-fn refuse(complaints: &[String]) -> ExitCode {
-    complaints.iter().for_each(|complaint| error(complaint));
+fn reject_settings(problems: &[String]) -> ExitCode {
+    problems.iter().for_each(|problem| error(problem));
     ExitCode::from(2)
 }
 
-fn end(log: LogFormat, ended: Result<(), StartError>, format: Format) -> ExitCode {
+fn finish(log: LogFormat, ended: Result<(), StartError>, format: Format) -> ExitCode {
     let in_json = log == LogFormat::Json;
     if let (Err(fault), true) = (&ended, in_json) {
-        stderr::say(Level::ERROR, fault);
+        stderr::write_line(Level::ERROR, fault);
     }
-    stderr::settle(LAST_LINES);
+    stderr::flush(LOG_FLUSH_TIMEOUT);
     match ended {
         Ok(()) => ExitCode::SUCCESS,
         Err(_) if in_json => ExitCode::FAILURE,
@@ -94,15 +94,15 @@ fn end(log: LogFormat, ended: Result<(), StartError>, format: Format) -> ExitCod
 /// Prints the failure with a timeout, so that a blocked reader of standard error cannot keep the process from exiting
 /// and being restarted by its supervisor.
 fn report(failure: Failure, format: Format) -> ExitCode {
-    let (told, code) = mpsc::channel();
-    thread::spawn(move || told.send(failure.report(format)));
-    code.recv_timeout(LAST_LINES).unwrap_or(ExitCode::FAILURE)
+    let (sender, code) = mpsc::channel();
+    thread::spawn(move || sender.send(failure.report(format)));
+    code.recv_timeout(LOG_FLUSH_TIMEOUT).unwrap_or(ExitCode::FAILURE)
 }
 
 /// Sets up logging. Logs go to standard error, because standard output is reserved for `stdout` sinks. A blocked reader
 /// of the log must not delay lease renewals or a panicking thread.
 fn log(config: &Config) {
-    stderr::take_panics();
+    stderr::install_panic_hook();
     let filter = tracing_subscriber::EnvFilter::new(&config.log);
     let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| stderr::Log);
     match config.log_format {
@@ -110,7 +110,7 @@ fn log(config: &Config) {
             lines.fmt_fields(stderr::PrintableFields).with_ansi(io::IsTerminal::is_terminal(&io::stderr())).init()
         }
         LogFormat::Json => {
-            stderr::speak_json();
+            stderr::enable_json();
             lines.json().init();
         }
     }

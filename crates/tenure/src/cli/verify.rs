@@ -2,7 +2,7 @@
 //! `--cluster`.
 
 mod audit;
-mod told;
+mod output;
 mod watch;
 
 use std::{collections::BTreeMap, time::Duration};
@@ -19,12 +19,12 @@ use super::{
 };
 use crate::{
     api::views::{FlowLine, StateView},
-    documents::Gathered,
+    documents::LoadedDocuments,
     verify::{
-        databases::{OpenSink, Trouble},
+        databases::{OpenSink, VerifyError},
         finding::Finding,
         moment,
-        roster::{ClusterWord, KnownCluster},
+        roster::{KnownCluster, ReportedFlowState},
         target::{CheckedSink, Claims},
     },
 };
@@ -147,14 +147,14 @@ impl Verify {
             }
             return Ok(vec![CheckedSink::bare(database, &claims)]);
         }
-        let all = Gathered::from_paths(&self.files)?;
-        if !all.mistakes.is_empty() {
-            return Err(Failure::Documents(all.mistakes));
+        let all = LoadedDocuments::from_paths(&self.files)?;
+        if !all.errors.is_empty() {
+            return Err(Failure::Documents(all.errors));
         }
-        if all.found.is_empty() {
+        if all.flows.is_empty() {
             return Err(Failure::no_document(&self.files));
         }
-        let targets = CheckedSink::of(all.found.iter().map(|found| &found.spec), &claims);
+        let targets = CheckedSink::of(all.flows.iter().map(|found| &found.spec), &claims);
         if targets.is_empty() {
             let what = self.table.as_ref().map_or("a database sink".to_owned(), |t| format!("a table named {t}"));
             return Err(Failure::NotFound(format!("no flow in {} writes to {what}", self.files.join(", "))));
@@ -177,70 +177,74 @@ impl Verify {
                 Err(failure) => failures.note(&about(&target.database), failure)?,
             }
         }
-        told::reports(client.format, &reports, self.all)?;
+        output::reports(client.format, &reports, self.all)?;
         failures.end()
     }
 
-    async fn report(&self, client: &Client, target: &CheckedSink) -> Result<told::Told, Failure> {
+    async fn report(&self, client: &Client, target: &CheckedSink) -> Result<output::SinkReport, Failure> {
         let sink = self.open(target).await?;
         let report = match self.cluster {
-            true => beside_cluster(client, &sink, target).await?,
-            false => moment::judge(target, &sink.moment(target).await?, None),
+            true => compare_with_cluster(client, &sink, target).await?,
+            false => moment::judge(target, &sink.read_facts(target).await?, None),
         };
-        Ok(told::Told { sink: sink.name(), report })
+        Ok(output::SinkReport { sink: sink.name(), report })
     }
 }
 
 /// Maximum number of times to query the cluster again if the server's view may be behind the sink.
-const ASKED_AGAIN: usize = 3;
-const BEHIND: Duration = Duration::from_secs(1);
+const MAX_CLUSTER_RETRIES: usize = 3;
+const CLUSTER_RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Compares a sink with the cluster's view from before and after the sink's snapshot. A flow that was running before
 /// must have claimed its fence by the snapshot, and any claim in the snapshot must be known to the cluster afterwards.
 /// A server may lag slightly behind the sink, so the second query is retried.
-async fn beside_cluster(client: &Client, sink: &OpenSink, target: &CheckedSink) -> Result<moment::Report, Failure> {
+async fn compare_with_cluster(
+    client: &Client,
+    sink: &OpenSink,
+    target: &CheckedSink,
+) -> Result<moment::Report, Failure> {
     let before = cluster(client).await?;
-    let facts = sink.moment(target).await?;
-    let mut word = KnownCluster { before, after: cluster(client).await? };
-    let mut report = moment::judge(target, &facts, Some(&word));
-    for _ in 0..ASKED_AGAIN {
+    let facts = sink.read_facts(target).await?;
+    let mut known = KnownCluster { before, after: cluster(client).await? };
+    let mut report = moment::judge(target, &facts, Some(&known));
+    for _ in 0..MAX_CLUSTER_RETRIES {
         if !report.findings.iter().any(|finding| finding.code == "fence_above_cluster") {
             break;
         }
-        sleep(BEHIND).await;
-        word.after = cluster(client).await?;
-        report = moment::judge(target, &facts, Some(&word));
+        sleep(CLUSTER_RETRY_DELAY).await;
+        known.after = cluster(client).await?;
+        report = moment::judge(target, &facts, Some(&known));
     }
     Ok(report)
 }
 
-async fn cluster(client: &Client) -> Result<BTreeMap<String, ClusterWord>, Failure> {
+async fn cluster(client: &Client) -> Result<BTreeMap<String, ReportedFlowState>, Failure> {
     let (_, flows) = client.flows(&[]).await?;
-    Ok(flows.into_iter().map(|line| (line.id.clone(), told(&line))).collect())
+    Ok(flows.into_iter().map(|line| (line.id.clone(), cluster_view_of(&line))).collect())
 }
 
-fn told(line: &FlowLine) -> ClusterWord {
+fn cluster_view_of(line: &FlowLine) -> ReportedFlowState {
     let mut parts = line.token.iter().flat_map(|token| token.split('.')).map_while(|part| part.parse().ok());
-    ClusterWord { owner: parts.next().zip(parts.next()), running: line.state == StateView::Running }
+    ReportedFlowState { owner: parts.next().zip(parts.next()), running: line.state == StateView::Running }
 }
 
-impl From<Trouble> for Failure {
-    fn from(trouble: Trouble) -> Failure {
-        match trouble {
-            Trouble::Missing(what) => Failure::NotFound(what),
-            Trouble::Unreachable(what) => Failure::Unavailable(what),
-            Trouble::Refused(what) => Failure::failed(what),
+impl From<VerifyError> for Failure {
+    fn from(error: VerifyError) -> Failure {
+        match error {
+            VerifyError::Missing(what) => Failure::NotFound(what),
+            VerifyError::Unreachable(what) => Failure::Unavailable(what),
+            VerifyError::Refused(what) => Failure::failed(what),
         }
     }
 }
 
 /// Returns a failure with exit code 1 if any finding is a violation.
-fn verdict<'f>(findings: impl IntoIterator<Item = &'f Finding>) -> Result<(), Failure> {
-    if findings.into_iter().any(Finding::is_violation) { Err(Failure::Said(1)) } else { Ok(()) }
+fn fail_on_violation<'f>(findings: impl IntoIterator<Item = &'f Finding>) -> Result<(), Failure> {
+    if findings.into_iter().any(Finding::is_violation) { Err(Failure::Reported(1)) } else { Ok(()) }
 }
 
 /// Summarises findings, such as `no violations`, `1 violation` or `2 violations and 1 note`.
-fn in_short<'f>(findings: impl IntoIterator<Item = &'f Finding>) -> String {
+fn summarise<'f>(findings: impl IntoIterator<Item = &'f Finding>) -> String {
     let (violations, notes): (Vec<&Finding>, Vec<&Finding>) = findings.into_iter().partition(|f| f.is_violation());
     match (violations.len(), notes.len()) {
         (0, 0) => "no violations".to_owned(),

@@ -31,7 +31,7 @@ pub(super) struct Wait {
 }
 
 #[derive(Serialize)]
-struct Settled {
+struct ReadyCluster {
     nodes: usize,
     running: usize,
     down: usize,
@@ -44,7 +44,7 @@ impl Wait {
             let polled = timeout_at(deadline.max(Instant::now() + MIN_POLL_TIMEOUT), self.poll(client)).await;
             let polled = polled.unwrap_or_else(|_| Err(Failure::Unavailable("the node is not responding".to_owned())));
             let (why, failure): (String, fn(String) -> Failure) = match polled {
-                Ok(Ok(settled)) => return settled.print(client.format),
+                Ok(Ok(ready)) => return ready.print(client.format),
                 Ok(Err(why)) => (why, Failure::Failed),
                 // Keep polling, because the node that we are connected to may be the one being restarted.
                 Err(Failure::Unavailable(why)) => (why, Failure::Unavailable),
@@ -62,7 +62,7 @@ impl Wait {
     }
 
     /// Checks the cluster once. The inner error describes what is not ready yet.
-    async fn poll(&self, client: &Client) -> Result<Result<Settled, String>, Failure> {
+    async fn poll(&self, client: &Client) -> Result<Result<ReadyCluster, String>, Failure> {
         let cluster: ClusterView = client.get(&["v1", "cluster"], &[]).await?;
         // Servers of release 0.2.0 do not report `stable`, so fall back to their health.
         if !cluster.stable && cluster.health != "ok" {
@@ -86,7 +86,7 @@ impl Wait {
         flows.retain(|flow| flow.desired == "run");
         let down: Vec<&FlowLine> = flows.iter().filter(|it| !matches!(&*it.condition, "running" | "notable")).collect();
         Ok(match down.first().filter(|_| down.len() > self.allow_down) {
-            None => Ok(Settled { nodes, running: flows.len() - down.len(), down: down.len() }),
+            None => Ok(ReadyCluster { nodes, running: flows.len() - down.len(), down: down.len() }),
             Some(FlowLine { id, reason, .. }) => {
                 let why = reason.as_ref().map(|it| format!(" ({}: {})", it.code, it.detail)).unwrap_or_default();
                 let (count, total, states) = (down.len(), flows.len(), tally(down.iter().copied()));
@@ -98,7 +98,7 @@ impl Wait {
     }
 }
 
-impl Settled {
+impl ReadyCluster {
     fn print(&self, format: Format) -> Result<(), Failure> {
         if format != Format::Table {
             return show::json(format, self);

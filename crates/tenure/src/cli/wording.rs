@@ -3,12 +3,12 @@
 use tenure_core::flow::Spec;
 
 use super::failure::note;
-use crate::documents::Found;
+use crate::documents::LoadedFlow;
 
 /// Warns if a message to an upstream ends with a literal backslash and `n`. YAML interprets `\n` only in double quotes.
-pub(super) fn warn(found: &[Found]) {
+pub(super) fn warn(found: &[LoadedFlow]) {
     let mut all = found.iter().filter_map(|found| Some((found, unquoted(&found.spec)?)));
-    if let Some((Found { spec, place }, text)) = all.next() {
+    if let Some((LoadedFlow { spec, location: place }, text)) = all.next() {
         let others = match all.count() {
             0 => String::new(),
             others => format!(" (and {others} more)"),
@@ -22,7 +22,7 @@ pub(super) fn warn(found: &[Found]) {
 }
 
 fn unquoted(spec: &Spec) -> Option<&str> {
-    let talk = spec.source.talk();
+    let talk = spec.source.control_messages();
     let greeting = talk.hello.into_iter().flat_map(|hello| hello.texts());
     let later = talk.keepalive.and_then(|keepalive| keepalive.send.as_deref());
     let answers = talk.answers.iter().filter_map(|answer| answer.send.as_deref());

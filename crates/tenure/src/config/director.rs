@@ -8,13 +8,13 @@ use tenure_core::director::BaseUrl;
 use super::{Config, LogFormat, RawConfig};
 
 /// The default listen address of a director.
-pub const DIRECTOR: &str = "127.0.0.1:7072";
+pub const DEFAULT_DIRECTOR_ADDRESS: &str = "127.0.0.1:7072";
 
 /// The options of `tenure director up`, before validation.
 #[derive(Args, Debug)]
 pub struct RawDirector {
     /// The address to listen on.
-    #[arg(long, env = "TENURE_LISTEN", value_name = "ADDR", default_value = DIRECTOR)]
+    #[arg(long, env = "TENURE_LISTEN", value_name = "ADDR", default_value = DEFAULT_DIRECTOR_ADDRESS)]
     listen: String,
     /// The host or URL at which others reach this director. It must identify this director alone, so do not use a name
     /// that several directors share [default: the listen address].
@@ -82,12 +82,12 @@ impl RawDirector {
             log_format,
             ..RawConfig::default()
         };
-        let own_words = |it: &String| {
+        let reword_for_director = |it: &String| {
             it.replacen("api:", "listen:", 1)
                 .replace("control the cluster", "redirect clients anywhere")
                 .replace("all nodes", "all directors")
         };
-        let process = raw.with_secret().check().map_err(|all| Vec::from_iter(all.iter().map(own_words)))?;
+        let process = raw.with_secret().check().map_err(|all| Vec::from_iter(all.iter().map(reword_for_director)))?;
         Ok(DirectorConfig { process, url })
     }
 }

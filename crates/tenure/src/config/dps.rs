@@ -17,7 +17,7 @@ use tenure_core::{
 use super::address;
 
 /// Minimum length of the secret path segment, so that it cannot be guessed.
-const PATH_MIN: usize = 16;
+const MIN_PATH_LENGTH: usize = 16;
 
 /// The `[dps]` section as written, before validation.
 #[derive(Deserialize, Clone, PartialEq, Debug, Default)]
@@ -57,41 +57,40 @@ pub struct DpsConfig {
 }
 
 impl RawDps {
-    pub(super) fn check(self, is_encrypted: bool, wrong: &mut Vec<String>) -> DpsConfig {
+    pub(super) fn check(self, is_encrypted: bool, problems: &mut Vec<String>) -> DpsConfig {
         let RawDps { listen, path, data, url, reach, tls_ca, control_plane, profile: profiles } = self;
-        let listen = listen.map(|it| address("dps.listen", Some(&it), ([127, 0, 0, 1], 7074).into(), wrong));
-        let data = data.map(|it| address("dps.data", Some(&it), ([127, 0, 0, 1], 7075).into(), wrong));
+        let listen = listen.map(|it| address("dps.listen", Some(&it), ([127, 0, 0, 1], 7074).into(), problems));
+        let data = data.map(|it| address("dps.data", Some(&it), ([127, 0, 0, 1], 7075).into(), problems));
         if path.is_none() && listen.is_some_and(|listen| !listen.ip().is_loopback()) {
-            wrong.push(
+            problems.push(
                 "dps.path: anyone who can reach dps.listen could start transfers; set dps.path to a secret path \
                  segment, such as { env = \"DPS_PATH\" }"
                     .to_owned(),
             );
         }
-        let path = path.and_then(|path| segment(&path).map_err(|why| wrong.push(format!("dps.path: {why}"))).ok());
+        let path = path.and_then(|path| segment(&path).map_err(|why| problems.push(format!("dps.path: {why}"))).ok());
         let own = data
             .filter(|data| !data.ip().is_unspecified())
             .map(|data| format!("http{}://{data}", if is_encrypted { "s" } else { "" }));
         let url = url.or_else(|| BaseUrl::new(&own?).ok());
         if listen.is_none() && !profiles.is_empty() {
-            wrong.push(
+            problems.push(
                 "dps.listen: required when profiles are defined, so that a control plane can reach this node"
                     .to_owned(),
             );
         }
         if (url.is_none() || data.is_none()) && profiles.values().any(|profile| profile.receive.is_some()) {
-            wrong.push(
+            problems.push(
                 "dps.data: a profile has `receive`, so set dps.data to a listen address, and dps.url to the URL \
                  at which senders reach it"
                     .to_owned(),
             );
         }
         let config = DpsConfig { listen, path, data, url, is_encrypted, reach, tls_ca, control_plane, profiles };
-        wrong.extend(
-            config
-                .profiles
-                .iter()
-                .filter_map(|(name, it)| Some(format!("dps.profile.{name}: {}", config.try_out(name, it).err()?))),
+        problems.extend(
+            config.profiles.iter().filter_map(|(name, it)| {
+                Some(format!("dps.profile.{name}: {}", config.check_profile(name, it).err()?))
+            }),
         );
         config
     }
@@ -99,11 +98,14 @@ impl RawDps {
 
 fn segment(path: &Secret) -> Result<String, String> {
     let path = secret::resolve(path).map_err(|reason| reason.detail)?;
-    let is_good = path.len() >= PATH_MIN && path.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b));
+    let is_good =
+        path.len() >= MIN_PATH_LENGTH && path.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b));
     if is_good {
         Ok(path)
     } else {
-        Err(format!("must be at least {PATH_MIN} letters and digits; generate a value with `openssl rand -hex 16`"))
+        Err(format!(
+            "must be at least {MIN_PATH_LENGTH} letters and digits; generate a value with `openssl rand -hex 16`"
+        ))
     }
 }
 
@@ -117,7 +119,7 @@ impl DpsConfig {
     }
 
     /// Builds sample flows from a profile, so that errors in it appear at startup rather than on the first transfer.
-    fn try_out(&self, name: &str, profile: &Profile) -> Result<(), String> {
+    fn check_profile(&self, name: &str, profile: &Profile) -> Result<(), String> {
         if !name.to_ascii_lowercase().ends_with("push") || profile.send.is_none() && profile.receive.is_none() {
             return Err(
                 "a profile's name must end in `push`, and it must have `send`, `receive` or both; pull transfers \
@@ -141,7 +143,7 @@ mod tests {
         let send = |name: &str, source: &str| {
             format!("listen = '127.0.0.1:1'\n[dps.profile.{name}.send]\ncodec.lines = {{}}\nsource = {source}")
         };
-        for (text, words) in [
+        for (text, expected) in [
             ("listen = '0.0.0.0:7074'".to_owned(), "secret path segment"),
             ("path.value = 'short'".to_owned(), "at least 16"),
             (send("a-pull", "{ exec.name = 'x' }"), "pull transfers are not supported"),
@@ -150,9 +152,9 @@ mod tests {
             (send("a-push", "{ websocket.url = '{url}' }"), "choose the server"),
             ("reach = ['10.0.0.0']\n".to_owned() + &send("a-push", "{ exec.name = 'x' }"), "not a network"),
         ] {
-            let said =
+            let problems =
                 RawConfig::from_text("t", &format!("[dps]\n{text}")).and_then(RawConfig::check).unwrap_err().join("\n");
-            assert!(said.contains(words), "{said}");
+            assert!(problems.contains(expected), "{problems}");
         }
     }
 }

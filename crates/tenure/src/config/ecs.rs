@@ -10,16 +10,16 @@ use serde::Deserialize;
 use tenure_connect::disk::Disk;
 use tokio::time::sleep;
 
-use super::{DATA, RawConfig};
+use super::{DEFAULT_DATA_DIR, RawConfig};
 use crate::identity::http;
 
 /// The environment variable that holds the URL of the task metadata endpoint.
-const VARIABLE: &str = "ECS_CONTAINER_METADATA_URI_V4";
+const METADATA_URL_VARIABLE: &str = "ECS_CONTAINER_METADATA_URI_V4";
 /// Timeout for each request to the metadata endpoint.
-const PATIENCE: Duration = Duration::from_secs(2);
-const TRIES: usize = 3;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+const MAX_ATTEMPTS: usize = 3;
 /// Delay between attempts. The endpoint may refuse connections at first, because it starts together with the container.
-const AGAIN: Duration = Duration::from_millis(300);
+const RETRY_DELAY: Duration = Duration::from_millis(300);
 
 #[derive(Deserialize, Default, Debug)]
 #[serde(rename_all = "PascalCase", default)]
@@ -63,7 +63,7 @@ impl Task {
     /// Whether the directory `data`, which is on a disk of this kind, is deleted when the task stops.
     fn is_ephemeral(&self, data: &Path, disk: Disk) -> bool {
         match disk {
-            Disk::Layers => true,
+            Disk::Overlay => true,
             Disk::Network => false,
             // A replacement task on Fargate never gets its predecessor's local volumes.
             Disk::Local | Disk::Fuse => self.launch_type == "FARGATE" || self.is_on_task_volume(data),
@@ -96,24 +96,24 @@ impl Task {
 /// # Errors
 /// Fails if the metadata cannot be fetched. The settings are then unchanged, so the host name is used.
 pub(super) fn complete(raw: &mut RawConfig) -> Result<(), String> {
-    let Some(url) = std::env::var(VARIABLE).ok().filter(|url| !url.is_empty()) else { return Ok(()) };
-    raw.complete_for(&ask(&format!("{url}/task"))?);
+    let Some(url) = std::env::var(METADATA_URL_VARIABLE).ok().filter(|url| !url.is_empty()) else { return Ok(()) };
+    raw.complete_for(&fetch_task(&format!("{url}/task"))?);
     Ok(())
 }
 
-fn ask(url: &str) -> Result<Task, String> {
+fn fetch_task(url: &str) -> Result<Task, String> {
     let threads = tokio::runtime::Builder::new_current_thread().enable_all().build();
     let threads = threads.map_err(|error| error.to_string())?;
     threads.block_on(async {
-        let client = http::plain().timeout(PATIENCE).build().map_err(|error| error.to_string())?;
+        let client = http::plain().timeout(REQUEST_TIMEOUT).build().map_err(|error| error.to_string())?;
         let mut why = String::new();
-        for _ in 0..TRIES {
-            let answer = async { client.get(url).send().await?.error_for_status()?.json::<Task>().await };
-            match answer.await {
+        for _ in 0..MAX_ATTEMPTS {
+            let response = async { client.get(url).send().await?.error_for_status()?.json::<Task>().await };
+            match response.await {
                 Ok(task) => return Ok(task),
-                Err(error) => why = http::innermost(&error),
+                Err(error) => why = http::root_cause(&error),
             }
-            sleep(AGAIN).await;
+            sleep(RETRY_DELAY).await;
         }
         Err(format!("cannot fetch the ECS task metadata from {url}: {why}; using the host name instead"))
     })
@@ -131,16 +131,16 @@ impl RawConfig {
         }
         let networks = task.containers.iter().flat_map(|container| &container.networks);
         let own = networks.filter(|network| network.mode == "awsvpc").flat_map(|n| n.v4.iter().chain(&n.v6)).next();
-        if self.tells_no_address() {
+        if self.listens_on_wildcard() {
             self.advertise = self.advertise.take().or(own.map(IpAddr::to_string));
         }
-        let data = self.data.as_deref().unwrap_or(Path::new(DATA));
+        let data = self.data.as_deref().unwrap_or(Path::new(DEFAULT_DATA_DIR));
         let data = path::absolute(data).unwrap_or_else(|_| data.to_owned());
         self.ephemeral = self.ephemeral.or_else(|| Some(task.is_ephemeral(&data, Disk::under(&data))));
     }
 
     /// Whether the node listens on a wildcard address such as `0.0.0.0`, which cannot be advertised.
-    fn tells_no_address(&self) -> bool {
+    fn listens_on_wildcard(&self) -> bool {
         let given = [&self.api, &self.peer].into_iter().flatten();
         given.filter_map(|address| address.parse::<SocketAddr>().ok()).any(|address| address.ip().is_unspecified())
     }
@@ -171,9 +171,9 @@ mod tests {
         assert_eq!(known.label, Some(vec!["zone=us-west-2d".to_owned()]));
 
         let text = |text: &str| Some(text.to_owned());
-        let said =
+        let explicit =
             RawConfig { name: text("n"), advertise: text("h"), label: Some(vec!["zone=a".to_owned()]), ..everywhere };
-        let kept = RawConfig { ephemeral: completed(said.clone(), TASK).ephemeral, ..said };
+        let kept = RawConfig { ephemeral: completed(explicit.clone(), TASK).ephemeral, ..explicit };
         assert_eq!(completed(kept.clone(), TASK), kept);
     }
 
@@ -200,7 +200,7 @@ mod tests {
             let task = json!({ "Family": "feeds", "Revision": "26", "LaunchType": "EC2", "Containers": containers });
             serde_json::from_value::<Task>(task).unwrap().is_ephemeral(Path::new("/data/node"), disk)
         };
-        assert!(is_ephemeral(&[], Disk::Layers));
+        assert!(is_ephemeral(&[], Disk::Overlay));
         for (volumes, expected) in [
             (&[][..], false),
             (&[(anonymous, "/data")], true),

@@ -17,14 +17,14 @@ use crate::documents::{
 
 /// Parses the text of a settings file. `name` identifies the file in error messages.
 pub(super) fn read(name: &str, text: &str) -> Result<RawConfig, Vec<String>> {
-    let said = |fault: Fault| vec![format!("{}: {}", fault.spot.place(&Arc::from(name)), fault.message)];
+    let to_messages = |fault: Fault| vec![format!("{}: {}", fault.spot.place(&Arc::from(name)), fault.message)];
     let lines = Lines::of(text);
     let table = DeTable::parse(text).map_err(|error| {
         let spot = lines.spot(error.span().unwrap_or(0..0));
-        said(Fault { spot, message: format!("malformed TOML: {}", error.message().replace('\n', "; ")) })
+        to_messages(Fault { spot, message: format!("malformed TOML: {}", error.message().replace('\n', "; ")) })
     })?;
     let tree = Node { spot: lines.spot(0..0), value: lines.table(table.into_inner()) };
-    diagnosis::read(&tree).map_err(said)
+    diagnosis::read(&tree).map_err(to_messages)
 }
 
 /// Deserialises labels from either a table, `{ zone = "eu" }`, or a list, `["zone=eu"]`.

@@ -7,7 +7,7 @@ use tenure_core::id::NodeName;
 /// Returns the host name, adjusted to be a valid node name.
 pub(super) fn from_host() -> NodeName {
     let host = rustix::system::uname();
-    bent(&host.nodename().to_string_lossy())
+    sanitised(&host.nodename().to_string_lossy())
 }
 
 /// Resolves the host's own name to an address that other machines can reach, which works in most container networks.
@@ -18,7 +18,7 @@ pub(super) fn address_of_host() -> Option<IpAddr> {
     found.map(|address| address.ip()).find(|ip| !ip.is_loopback() && !ip.is_unspecified())
 }
 
-fn bent(host: &str) -> NodeName {
+fn sanitised(host: &str) -> NodeName {
     let kept = |c: char| if c.is_ascii_alphanumeric() || matches!(c, '.' | '_') { c.to_ascii_lowercase() } else { '-' };
     let name: String = host.chars().map(kept).skip_while(|c| !c.is_ascii_alphanumeric()).take(63).collect();
     NodeName::new(&name).or_else(|_| NodeName::new("node")).expect("`node` is a valid node name")
@@ -33,8 +33,8 @@ mod tests {
         for (host, name) in
             [("Build-7.Example.COM", "build-7.example.com"), ("_x y", "x-y"), ("", "node"), ("ä", "node")]
         {
-            assert_eq!(bent(host).as_str(), name, "{host}");
+            assert_eq!(sanitised(host).as_str(), name, "{host}");
         }
-        assert_eq!(bent(&"x".repeat(99)).as_str().len(), 63);
+        assert_eq!(sanitised(&"x".repeat(99)).as_str().len(), 63);
     }
 }

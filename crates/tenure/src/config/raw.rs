@@ -11,10 +11,10 @@ use super::{LogFormat, RawDps, Role, file};
 use crate::identity::secret::{Secrets, VARIABLE};
 
 /// The syntax of a label on the command line.
-pub(super) const LABEL: &str = "K=V";
+pub(super) const LABEL_SYNTAX: &str = "K=V";
 
 /// The settings file that is read by default, if it exists.
-const FILE: &str = "tenure.toml";
+const DEFAULT_SETTINGS_FILE: &str = "tenure.toml";
 
 /// A node's settings before validation, from flags and environment variables or from the settings file.
 #[derive(Args, Deserialize, Clone, PartialEq, Debug, Default)]
@@ -74,7 +74,7 @@ pub struct RawConfig {
     #[arg(long, env = "TENURE_STORE_PASSWORD_FILE", value_name = "FILE")]
     pub store_password_file: Option<PathBuf>,
     /// A label for this node, such as zone=eu, which flows can select with `placement.require`. Can be repeated.
-    #[arg(long, env = "TENURE_LABEL", value_name = LABEL, num_args = 1.., value_delimiter = ',')]
+    #[arg(long, env = "TENURE_LABEL", value_name = LABEL_SYNTAX, num_args = 1.., value_delimiter = ',')]
     #[serde(deserialize_with = "file::labels")]
     pub label: Option<Vec<String>>,
     /// Maximum total weight of the flows on this node. A flow has weight 1 unless it sets `placement.weight` [default:
@@ -185,7 +185,7 @@ impl RawConfig {
     pub fn with_file(mut self) -> Result<RawConfig, Vec<String>> {
         self = self.with_secret();
         let named = self.config.clone();
-        let path = named.clone().unwrap_or_else(|| PathBuf::from(FILE));
+        let path = named.clone().unwrap_or_else(|| PathBuf::from(DEFAULT_SETTINGS_FILE));
         let read = bounded::read_file(&path, MAX_FILE_BYTES);
         match read.and_then(|bytes| {
             encoding::text_of(&bytes)

@@ -9,7 +9,7 @@ use tenure_store_journal::postgres::TABLE;
 
 use crate::identity::http;
 
-const STORES: &str =
+const SUPPORTED_STORES: &str =
     "embedded (which needs no other system), memory, postgres://USER@HOST/DATABASE or dynamodb://TABLE";
 
 /// The storage backend for the cluster's state.
@@ -105,7 +105,7 @@ impl fmt::Debug for PostgresStore {
 
 impl StoreKind {
     /// Whether nodes discover the servers through the store itself, so that `--join` is not needed.
-    pub fn names_servers(&self) -> bool {
+    pub fn discovers_servers(&self) -> bool {
         match self {
             StoreKind::Embedded | StoreKind::Memory => false,
             StoreKind::Database(_) => true,
@@ -127,8 +127,10 @@ impl StoreKind {
             ("memory", _) => Ok(StoreKind::Memory),
             (_, Some("dynamodb")) => dynamodb(given).map_err(|why| format!("store: {why}")),
             // Do not echo a value that is not a URL, because it may be a misplaced password.
-            (_, None) => Err(format!("store: unknown kind of store; expected {STORES}")),
-            (_, Some(scheme)) => Err(format!("store: {scheme} is not supported as a store; expected {STORES}")),
+            (_, None) => Err(format!("store: unknown kind of store; expected {SUPPORTED_STORES}")),
+            (_, Some(scheme)) => {
+                Err(format!("store: {scheme} is not supported as a store; expected {SUPPORTED_STORES}"))
+            }
         }
     }
 }
@@ -155,7 +157,7 @@ fn postgres(url: &str, password_file: Option<PathBuf>) -> Result<StoreKind, Stri
         .filter(|parameter| !parameter.is_empty())
         .partition(|parameter| parameter.starts_with("table="));
     let url = if theirs.is_empty() { place.to_owned() } else { format!("{place}?{}", theirs.join("&")) };
-    let table = words(&ours.join("&"))?.pop().map_or_else(|| TABLE.to_owned(), |(_, table)| table);
+    let table = parse_query(&ours.join("&"))?.pop().map_or_else(|| TABLE.to_owned(), |(_, table)| table);
     if table.is_empty() || table.contains('\0') {
         return Err("the `table` parameter is not a valid table name".to_owned());
     }
@@ -175,7 +177,7 @@ fn dynamodb(url: &str) -> Result<StoreKind, String> {
             .to_owned());
     }
     let mut store = DynamoDbStore { table: table.to_owned(), region: None, endpoint: None, role_arn: None };
-    for (name, value) in words(parameters)? {
+    for (name, value) in parse_query(parameters)? {
         match name.as_str() {
             "region" => store.region = Some(value),
             "endpoint" => store.endpoint = Some(value),
@@ -187,7 +189,7 @@ fn dynamodb(url: &str) -> Result<StoreKind, String> {
 }
 
 /// Parses a URL query string of the form `name=value&name=value`.
-fn words(parameters: &str) -> Result<Vec<(String, String)>, String> {
+fn parse_query(parameters: &str) -> Result<Vec<(String, String)>, String> {
     let written = reqwest::Url::parse(&format!("store:?{parameters}")).map_err(|error| error.to_string())?;
     Ok(written.query_pairs().into_owned().collect())
 }
@@ -234,10 +236,10 @@ mod tests {
         };
         let parsed = parse(Some("dynamodb://tenure?region=eu-west-1"));
         assert_eq!(parsed, Ok(StoreKind::Database(JournalDatabase::DynamoDb(store))));
-        for (wrong, told) in
+        for (wrong, expected) in
             [("dynamodb://", "dynamodb://TABLE"), ("dynamodb://a b", "letters"), ("dynamodb://abc?zone=1", "zone")]
         {
-            assert!(parse(Some(wrong)).is_err_and(|why| why.contains(told)), "{wrong}");
+            assert!(parse(Some(wrong)).is_err_and(|why| why.contains(expected)), "{wrong}");
         }
     }
 
@@ -248,8 +250,8 @@ mod tests {
         for wrong in
             ["postgres://me:hunter2@@h/d", "postgres://me:hunter2@h/d?sslmod=x", "me:hunter2@h", "etcd://hunter2@h"]
         {
-            let complaint = parse(Some(wrong)).unwrap_err();
-            assert!(complaint.starts_with("store: ") && !complaint.contains("hunter2"), "{complaint}");
+            let problem = parse(Some(wrong)).unwrap_err();
+            assert!(problem.starts_with("store: ") && !problem.contains("hunter2"), "{problem}");
         }
     }
 

@@ -8,11 +8,11 @@ struct Up {
     raw: RawConfig,
 }
 
-fn flags(words: &[&str]) -> RawConfig {
-    Up::try_parse_from(std::iter::once("up").chain(words.iter().copied())).unwrap().raw
+fn flags(arguments: &[&str]) -> RawConfig {
+    Up::try_parse_from(std::iter::once("up").chain(arguments.iter().copied())).unwrap().raw
 }
 
-fn complaints(words: &[&str]) -> Vec<String> {
+fn problems(words: &[&str]) -> Vec<String> {
     flags(words).check_at(|| None).unwrap_err()
 }
 
@@ -58,7 +58,7 @@ fn a_longer_session_lengthens_only_the_timeouts_that_are_not_given() {
 
 #[test]
 fn all_complaints_come_at_once() {
-    let said = complaints(
+    let reported = problems(
         &"--name N! --api 0.0.0.0:7070 --peer x --join nowhere --store etcd://h --label zone --starts-per-second 0 --log a=b=c --session-ttl 3s"
             .split(' ')
             .collect::<Vec<_>>(),
@@ -75,16 +75,16 @@ fn all_complaints_come_at_once() {
         "starts-per-second: 0",
         "log:",
     ];
-    assert_eq!(said.len(), starts.len(), "{said:#?}");
-    for (said, start) in said.iter().zip(starts) {
-        assert!(said.starts_with(start), "{said} / {start}");
+    assert_eq!(reported.len(), starts.len(), "{reported:#?}");
+    for (reported, start) in reported.iter().zip(starts) {
+        assert!(reported.starts_with(start), "{reported} / {start}");
     }
 }
 
 #[test]
 fn an_address_that_others_reach_needs_a_word() {
-    assert!(complaints(&["--api", "0.0.0.0:7070"])[0].contains("--insecure"));
-    assert!(complaints(&["--peer", "10.0.0.1:7071"])[0].contains("--insecure"));
+    assert!(problems(&["--api", "0.0.0.0:7070"])[0].contains("--insecure"));
+    assert!(problems(&["--peer", "10.0.0.1:7071"])[0].contains("--insecure"));
     assert!(flags(&["--api", "10.0.0.1:7070", "--insecure"]).check().unwrap().insecure);
     assert!(flags(&["--api", "localhost:1", "--peer", "[::1]:2"]).check().is_ok());
 }
@@ -106,11 +106,11 @@ fn a_cluster_with_a_secret_may_be_reached_and_a_weak_one_is_none() {
 
 #[test]
 fn as_many_servers_as_are_expected_have_to_find_each_other() {
-    assert!(complaints(&["--bootstrap-expect", "3"])[0].contains("--join"));
-    assert!(complaints(&["--bootstrap-expect", "0"])[0].starts_with("bootstrap-expect: "));
+    assert!(problems(&["--bootstrap-expect", "3"])[0].contains("--join"));
+    assert!(problems(&["--bootstrap-expect", "0"])[0].starts_with("bootstrap-expect: "));
     let config = flags(&["--bootstrap-expect", "3", "--join", "a:1,b:1", "--ephemeral"]).check().unwrap();
     assert_eq!((config.bootstrap_expect, config.ephemeral), (Some(3), true));
-    assert!(complaints(&["--force-new-cluster", "--role", "worker", "--join", "a:1"])[0].starts_with("force-new"));
+    assert!(problems(&["--force-new-cluster", "--role", "worker", "--join", "a:1"])[0].starts_with("force-new"));
 }
 
 #[test]
@@ -118,22 +118,22 @@ fn an_address_of_every_interface_needs_a_name_for_others() {
     let everywhere = || flags(&["--api", "0.0.0.0:7070", "--insecure"]);
     assert!(everywhere().check_at(|| None).unwrap_err()[0].starts_with("advertise:"));
     let config = everywhere().check_at(|| Some([10, 0, 1, 7].into())).unwrap();
-    assert_eq!(config.told(config.api), "10.0.1.7:7070");
+    assert_eq!(config.advertised_address(config.api), "10.0.1.7:7070");
     let config = flags(&["--api", "0.0.0.0:7070", "--insecure", "--advertise", "h7"]).check().unwrap();
-    assert_eq!(config.told(config.api), "h7:7070");
-    assert_eq!(flags(&[]).check().unwrap().told(([127, 0, 0, 1], 9).into()), "127.0.0.1:9");
+    assert_eq!(config.advertised_address(config.api), "h7:7070");
+    assert_eq!(flags(&[]).check().unwrap().advertised_address(([127, 0, 0, 1], 9).into()), "127.0.0.1:9");
 }
 
 #[test]
 fn what_does_not_go_with_a_store_is_refused_by_name() {
     let alone = ["--store", "postgres://h/d", "--join", "h:7071", "--bootstrap-expect", "3", "--force-new-cluster"];
     let refused = |arguments: &[&str]| {
-        complaints(arguments).iter().filter(|why| why.contains("not used with a database store")).count()
+        problems(arguments).iter().filter(|why| why.contains("not used with a database store")).count()
     };
     assert_eq!((refused(&alone), refused(&[&alone[..], &["--role", "worker"]].concat())), (3, 2));
-    assert!(complaints(&["--store", "sqlite"])[0].contains("expected embedded ("));
-    assert!(complaints(&["--role", "worker"])[0].contains("--join"));
-    assert!(complaints(&["--role", "worker", "--join", "h:1", "--flows", "f.yaml"])[0].starts_with("flows:"));
+    assert!(problems(&["--store", "sqlite"])[0].contains("expected embedded ("));
+    assert!(problems(&["--role", "worker"])[0].contains("--join"));
+    assert!(problems(&["--role", "worker", "--join", "h:1", "--flows", "f.yaml"])[0].starts_with("flows:"));
 }
 
 #[test]

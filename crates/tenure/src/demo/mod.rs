@@ -3,7 +3,7 @@
 //! lost and duplicated records and to measure the longest gap.
 
 mod show;
-mod story;
+mod scenario;
 
 use std::{ffi::OsString, process::ExitCode, time::Duration};
 
@@ -69,21 +69,21 @@ pub async fn run(args: Args) -> Result<ExitCode> {
     }
     let dir = tempfile::Builder::new().prefix("tenure-demo-").tempdir().into_diagnostic();
     let dir = dir.wrap_err("cannot create a directory for the demo; set TMPDIR to a writable directory")?;
-    let told = story::tell(&args, dir.path()).await;
-    if !args.keep && matches!(told, Ok(code) if code == ExitCode::SUCCESS) {
+    let result = scenario::run(&args, dir.path()).await;
+    if !args.keep && matches!(result, Ok(code) if code == ExitCode::SUCCESS) {
         // Ignore a failed cleanup, because the directory is in the system's temporary directory anyway.
         let _removed = dir.close();
-        return told;
+        return result;
     }
     let kept = dir.keep();
-    told.map_err(|error| {
+    result.map_err(|error| {
         let causes: Vec<String> = error.chain().map(ToString::to_string).collect();
         miette!(help = format!("the nodes' data and logs are kept in {}", kept.display()), "{}", causes.join(": "))
     })
 }
 
 /// Maximum time to wait, after the feeds have stopped, for all records that were sent to be stored.
-pub const SETTLE: Duration = Duration::from_secs(10);
+pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[cfg(test)]
 mod tests {

@@ -10,11 +10,11 @@ use std::{
 use indicatif::{ProgressBar, ProgressStyle};
 
 /// Interval between progress lines when standard output is not a terminal.
-const LINE_EVERY: Duration = Duration::from_secs(5);
+const PROGRESS_LINE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Prints the demo's events and progress.
 #[derive(Debug)]
-pub(super) struct Show {
+pub(super) struct DemoOutput {
     start: Instant,
     bar: Option<ProgressBar>,
     last_line: Mutex<Instant>,
@@ -30,9 +30,9 @@ pub(super) struct NodeRow {
     pub(super) roles: String,
 }
 
-impl Show {
+impl DemoOutput {
     /// Creates the output, with a progress bar if the demo's `length` is known and a spinner otherwise.
-    pub(super) fn new(length: Option<Duration>) -> Show {
+    pub(super) fn new(length: Option<Duration>) -> DemoOutput {
         let bar = std::io::stdout().is_terminal().then(|| match length {
             Some(length) => {
                 let style = ProgressStyle::with_template("  {bar:24} {msg}");
@@ -43,11 +43,11 @@ impl Show {
                 ProgressBar::new_spinner().with_style(style.unwrap_or_else(|_| plain()))
             }
         });
-        Show { start: Instant::now(), bar, last_line: Mutex::new(Instant::now()) }
+        DemoOutput { start: Instant::now(), bar, last_line: Mutex::new(Instant::now()) }
     }
 
     /// Prints an event, prefixed with the time since the demo started.
-    pub(super) fn say(&self, what: &str) {
+    pub(super) fn event(&self, what: &str) {
         self.line(&format!("{:>6.1} s  {what}", self.start.elapsed().as_secs_f64()));
     }
 
@@ -61,16 +61,16 @@ impl Show {
 
     /// Updates the progress bar with the elapsed time and a status text. Without a terminal, prints the status
     /// periodically instead.
-    pub(super) fn progress(&self, done: Duration, how: &str) {
+    pub(super) fn progress(&self, done: Duration, status: &str) {
         if let Some(bar) = &self.bar {
             bar.set_position(done.as_millis() as u64);
-            bar.set_message(how.to_owned());
+            bar.set_message(status.to_owned());
             return;
         }
         let mut last = self.last_line.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
-        if last.elapsed() >= LINE_EVERY {
+        if last.elapsed() >= PROGRESS_LINE_INTERVAL {
             *last = Instant::now();
-            self.say(how);
+            self.event(status);
         }
     }
 

@@ -12,13 +12,13 @@ use crate::{
     identity::{
         Identity,
         access::{Access, AccessRole},
-        http::{NeighbourClients, innermost},
+        http::{NeighbourClients, root_cause},
     },
     runtime::error::StartError,
 };
 
 /// Maximum time for a request to a director. A complete table can be a few megabytes.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct DirectorClient {
     clients: NeighbourClients,
@@ -56,15 +56,16 @@ impl DirectorClient {
             .clients
             .call(method, director.as_str(), path, Some(&self.access))
             .map_err(|error| error.to_string())?;
-        let answer = call.json(body).timeout(ANSWER_WITHIN).send().await.map_err(|error| match innermost(&error) {
-            why if why.starts_with("invalid peer certificate") => {
-                format!("{why}; check that both processes have the same TENURE_SECRET")
-            }
-            why => why,
-        })?;
-        match answer.status() {
-            status if status.is_success() => answer.json().await.map_err(|error| innermost(&error)),
-            status => Err(answer
+        let response =
+            call.json(body).timeout(REQUEST_TIMEOUT).send().await.map_err(|error| match root_cause(&error) {
+                why if why.starts_with("invalid peer certificate") => {
+                    format!("{why}; check that both processes have the same TENURE_SECRET")
+                }
+                why => why,
+            })?;
+        match response.status() {
+            status if status.is_success() => response.json().await.map_err(|error| root_cause(&error)),
+            status => Err(response
                 .json()
                 .await
                 .map_or_else(|_| format!("the director responded with {status}"), |it: Problem| it.detail.clone())),

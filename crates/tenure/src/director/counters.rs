@@ -4,7 +4,7 @@ use prometheus_client::{
     metrics::{counter::Counter, family::Family, gauge::ConstGauge},
     registry::Registry,
 };
-use tenure_core::director::{ADVERTISE_EVERY, Director};
+use tenure_core::director::{ADVERTISE_INTERVAL, Director};
 
 use super::now;
 
@@ -12,20 +12,20 @@ use super::now;
 pub(crate) struct Counters {
     pub(crate) pages: Counter,
     pub(crate) page_bytes: Counter,
-    pub(super) questions: Counter,
-    answers: Family<[(&'static str, u16); 1], Counter>,
+    pub(super) sync_requests: Counter,
+    responses: Family<[(&'static str, u16); 1], Counter>,
 }
 
 impl Counters {
-    pub(crate) fn answered(&self, status: u16) {
-        self.answers.get_or_create(&[("status", status)]).inc();
+    pub(crate) fn count_response(&self, status: u16) {
+        self.responses.get_or_create(&[("status", status)]).inc();
     }
 
     /// Returns a registry with these counters and with gauges for the current contents of `table`.
-    pub(crate) fn beside(&self, table: &Director) -> Registry {
+    pub(crate) fn registry(&self, table: &Director) -> Registry {
         let (mut all, now) = (Registry::with_prefix("tenure_director"), now());
-        all.register("answers", "Number of responses to clients, by HTTP status", self.answers.clone());
-        all.register("questions", "Number of sync requests sent to other directors", self.questions.clone());
+        all.register("answers", "Number of responses to clients, by HTTP status", self.responses.clone());
+        all.register("questions", "Number of sync requests sent to other directors", self.sync_requests.clone());
         all.register("pages", "Number of sync responses sent to other directors", self.pages.clone());
         all.register(
             "page_bytes",
@@ -33,15 +33,15 @@ impl Counters {
             self.page_bytes.clone(),
         );
         let offered = table.ads().filter(|(name, it)| it.ad.offers() && table.withheld(now, name).is_none()).count();
-        let heard = table.directors(now).filter(|(_, age)| *age < ADVERTISE_EVERY).count();
+        let recently_seen = table.directors(now).filter(|(_, age)| *age < ADVERTISE_INTERVAL).count();
         for (name, help, value) in [
             ("services", "Number of services that this director knows", table.ads().count()),
             ("offered", "Number of services that clients are currently redirected to", offered),
-            ("directors", "Number of directors seen within the last ten seconds, including this one", heard),
+            ("directors", "Number of directors seen within the last ten seconds, including this one", recently_seen),
             (
                 "settled",
                 "1 if this director's table of services is complete, otherwise 0",
-                usize::from(table.is_settled(now)),
+                usize::from(table.is_warm(now)),
             ),
         ] {
             all.register(name, help, ConstGauge::new(value as i64));

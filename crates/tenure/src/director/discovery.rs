@@ -10,13 +10,13 @@ use tracing::warn;
 
 use crate::{
     api::views::DirectorView,
-    identity::http::{self, innermost},
+    identity::http::{self, root_cause},
 };
 
-const READ_EVERY: Duration = Duration::from_secs(60);
+const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// The interval between attempts while any discovery document has never been read successfully.
-const TRY_EVERY: Duration = Duration::from_secs(5);
-const READ_WITHIN: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A discovery document: either Tenure's list of directors or the metadata of a Pelican federation.
 #[derive(Deserialize)]
@@ -35,10 +35,10 @@ pub async fn resolve(url: &BaseUrl) -> Result<Vec<BaseUrl>, String> {
         return Ok(vec![url.clone()]);
     }
     let read = async {
-        let client = http::public().https_only(url.as_str().starts_with("https:")).timeout(READ_WITHIN).build()?;
+        let client = http::public().https_only(url.as_str().starts_with("https:")).timeout(READ_TIMEOUT).build()?;
         client.get(url.as_str()).send().await?.error_for_status()?.json().await
     };
-    let listing: Listing = read.await.map_err(|error| format!("cannot read {url}: {}", innermost(&error)))?;
+    let listing: Listing = read.await.map_err(|error| format!("cannot read {url}: {}", root_cause(&error)))?;
     let ours = listing.directors.into_iter().flatten().map(|director| director.url);
     let mut all: Vec<BaseUrl> = ours.chain(listing.director_advertise_endpoints.into_iter().flatten()).collect();
     all.extend(listing.director_endpoint.filter(|_| all.is_empty()).and_then(|url| BaseUrl::new(&url).ok()));
@@ -52,7 +52,7 @@ pub async fn resolve(url: &BaseUrl) -> Result<Vec<BaseUrl>, String> {
 /// Resolves the configured URLs periodically, and publishes the directors after each round. If a document cannot be
 /// read, its last contents are used.
 pub(super) fn follow(given: Vec<BaseUrl>) -> watch::Receiver<Vec<BaseUrl>> {
-    let (tell, told) = watch::channel(given.iter().filter(|url| !url.has_path()).cloned().collect());
+    let (sender, receiver) = watch::channel(given.iter().filter(|url| !url.has_path()).cloned().collect());
     tokio::spawn(async move {
         let mut known = BTreeMap::new();
         loop {
@@ -62,9 +62,9 @@ pub(super) fn follow(given: Vec<BaseUrl>) -> watch::Receiver<Vec<BaseUrl>> {
                         .map_err(|why| warn!("cannot refresh the list of directors: {why}; retrying")),
                 );
             }
-            tell.send_replace(known.values().flatten().cloned().collect());
-            sleep(if known.len() < given.len() { TRY_EVERY } else { READ_EVERY }).await;
+            sender.send_replace(known.values().flatten().cloned().collect());
+            sleep(if known.len() < given.len() { RETRY_INTERVAL } else { REFRESH_INTERVAL }).await;
         }
     });
-    told
+    receiver
 }

@@ -13,7 +13,7 @@ use tenure_core::director::{Director, Downtime};
 
 use super::{now, time_of_day};
 
-const FORMAT: u32 = 1;
+const FORMAT_VERSION: u32 = 1;
 
 pub(super) struct DowntimeFile {
     path: PathBuf,
@@ -45,7 +45,7 @@ impl DowntimeFile {
             read => read.map_err(|error| unreadable(error.to_string()))?,
         };
         let content: Content = serde_json::from_slice(&bytes).map_err(|error| unreadable(error.to_string()))?;
-        if content.format > FORMAT {
+        if content.format > FORMAT_VERSION {
             return Err(unreadable("it was written by a later release".to_owned()));
         }
         director.restore(
@@ -62,7 +62,7 @@ impl DowntimeFile {
             fs::create_dir_all(self.path.parent().unwrap_or(&dir))?;
             let mut file = File::create(&new)?;
             file.write_all(&serde_json::to_vec_pretty(&Content {
-                format: FORMAT,
+                format: FORMAT_VERSION,
                 written_ms: time_of_day(),
                 downtimes,
             })?)?;

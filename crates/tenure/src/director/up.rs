@@ -4,7 +4,7 @@ use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use reqwest::Method;
 use tenure_connect::descriptors::raise_limit;
-use tenure_core::director::{ASK_EVERY, BaseUrl, Director, Question};
+use tenure_core::director::{BaseUrl, Director, DirectorSyncRequest, SYNC_INTERVAL};
 use tokio::{
     net::TcpSocket,
     sync::watch,
@@ -14,11 +14,11 @@ use tracing::{Level, error, warn};
 
 use super::{LiveDirector, client::DirectorClient, counters::Counters, discovery, downtime_file::DowntimeFile, now};
 use crate::{
-    api::{self, director::SYNC},
+    api::{self, director::SYNC_PATH},
     config::DirectorConfig,
     identity::access::AccessRole,
     runtime::{
-        data_dir::draw_holder,
+        data_dir::random_holder,
         error::StartError,
         signals::Signals,
         stderr,
@@ -26,11 +26,11 @@ use crate::{
     },
 };
 
-const TICK: Duration = Duration::from_millis(50);
+const TICK_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum time to keep the port closed while waiting for another director's table. A client whose connection is
 /// refused tries the next address, whereas one that gets a 503 does not.
-const TABLE_WITHIN: Duration = Duration::from_secs(2);
-const BACKLOG: u32 = 4096;
+const FIRST_TABLE_TIMEOUT: Duration = Duration::from_secs(2);
+const LISTEN_BACKLOG: u32 = 4096;
 
 /// Runs a director until it receives a shutdown signal.
 ///
@@ -51,23 +51,23 @@ pub async fn run(DirectorConfig { process: config, url }: DirectorConfig) -> Res
     let client = Arc::new(DirectorClient::new(&config, identity.clone(), AccessRole::Director)?);
 
     let mut configured = discovery::follow(config.directors.clone());
-    let _or_later = timeout(TABLE_WITHIN, configured.changed()).await;
-    let mut table = Director::new(now(), draw_holder().0 as u64, url.clone());
+    let _or_later = timeout(FIRST_TABLE_TIMEOUT, configured.changed()).await;
+    let mut table = Director::new(now(), random_holder().0 as u64, url.clone());
     let file = DowntimeFile::open(&config.data, bound.port(), &mut table).map_err(StartError)?;
     let live = Arc::new(LiveDirector { table: table.into(), file: file.into(), counters: Counters::default() });
     live.save().await.map_err(StartError)?;
-    tokio::spawn(keep_saved(Arc::clone(&live)));
+    tokio::spawn(save_loop(Arc::clone(&live)));
 
     let serve = async {
-        let _or_without = timeout(TABLE_WITHIN, first_table(&live)).await;
-        let port = socket.listen(BACKLOG)?;
-        stderr::say(Level::INFO, format_args!("director is up on {url}"));
+        let _or_without = timeout(FIRST_TABLE_TIMEOUT, first_table(&live)).await;
+        let port = socket.listen(LISTEN_BACKLOG)?;
+        stderr::write_line(Level::INFO, format_args!("director is up on {url}"));
         api::director::serve(port, Arc::clone(&live), api_settings(&config, &identity)).await
     };
     tokio::select! {
         biased;
-        () = keep_asking(&live, &client, &configured) => (),
-        () = signals.end() => (),
+        () = sync_loop(&live, &client, &configured) => (),
+        () = signals.shutdown_requested() => (),
         served = serve => served.map_err(no_port)?,
     }
     live.save().await.map_err(StartError)
@@ -82,41 +82,42 @@ fn bind(address: SocketAddr) -> io::Result<(TcpSocket, SocketAddr)> {
 }
 
 async fn first_table(live: &LiveDirector) {
-    let waits = |table: &Director| table.is_asking() && !table.is_settled(now());
+    let waits = |table: &Director| table.is_syncing() && !table.is_warm(now());
     while waits(&live.table()) {
-        sleep(TICK / 5).await;
+        sleep(TICK_INTERVAL / 5).await;
     }
 }
 
-async fn keep_asking(
-    live: &Arc<LiveDirector>,
-    client: &Arc<DirectorClient>,
-    configured: &watch::Receiver<Vec<BaseUrl>>,
-) {
+async fn sync_loop(live: &Arc<LiveDirector>, client: &Arc<DirectorClient>, configured: &watch::Receiver<Vec<BaseUrl>>) {
     loop {
         live.table().configure(&configured.borrow());
-        for (director, question) in live.table().tick(now()) {
-            tokio::spawn(ask(Arc::clone(live), Arc::clone(client), director, question));
+        for (director, request) in live.table().tick(now()) {
+            tokio::spawn(sync_with(Arc::clone(live), Arc::clone(client), director, request));
         }
-        sleep(TICK).await;
+        sleep(TICK_INTERVAL).await;
     }
 }
 
-async fn ask(live: Arc<LiveDirector>, client: Arc<DirectorClient>, director: BaseUrl, question: Question) {
-    live.counters.questions.inc();
-    match client.call(Method::POST, &director, SYNC, &question).await {
+async fn sync_with(
+    live: Arc<LiveDirector>,
+    client: Arc<DirectorClient>,
+    director: BaseUrl,
+    request: DirectorSyncRequest,
+) {
+    live.counters.sync_requests.inc();
+    match client.call(Method::POST, &director, SYNC_PATH, &request).await {
         Ok(page) => live.table().merge(now(), &director, page),
         Err(why) => {
-            if live.table().failed(now(), &director) && director != question.url {
+            if live.table().failed(now(), &director) && director != request.url {
                 warn!(%director, why, "cannot fetch the table from a director; retrying");
             }
         }
     }
 }
 
-async fn keep_saved(live: Arc<LiveDirector>) {
+async fn save_loop(live: Arc<LiveDirector>) {
     loop {
         let saved = live.save().await.inspect_err(|why| error!("{why}"));
-        sleep(if saved.is_ok() { TICK } else { ASK_EVERY * 10 }).await;
+        sleep(if saved.is_ok() { TICK_INTERVAL } else { SYNC_INTERVAL * 10 }).await;
     }
 }

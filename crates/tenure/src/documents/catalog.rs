@@ -5,30 +5,30 @@ use std::sync::Arc;
 use tenure_core::catalog::CatalogDocument;
 
 use super::{
-    Mistake, TextLocation, check_secrets, check_size, read_checked,
+    DocumentError, TextLocation, check_secrets, check_size, read_checked,
     template::Template,
     tree::{Node, Value},
 };
 
 /// A valid catalog document and its location.
 #[derive(Clone, PartialEq, Debug)]
-pub struct FoundCatalog {
+pub struct LoadedCatalog {
     /// The document, validated as far as is possible without rows.
     pub document: CatalogDocument,
     /// The location of the document in its file.
-    pub place: TextLocation,
+    pub location: TextLocation,
 }
 
 pub(super) fn is_catalog(node: &Node) -> bool {
     matches!(&node.value, Value::Map(entries) if entries.iter().any(|(key, _)| key.name == "catalog"))
 }
 
-pub(super) fn read_node(name: &Arc<str>, node: &Node) -> Result<FoundCatalog, Vec<Mistake>> {
+pub(super) fn read_node(name: &Arc<str>, node: &Node) -> Result<LoadedCatalog, Vec<DocumentError>> {
     let document = read_checked(name, node, |document: CatalogDocument| {
         let mut problems = document.problems();
         problems.extend([check_size(&document), check_secrets(&document)].into_iter().filter_map(Result::err));
         problems.extend(Template::problems_of(&document));
         if problems.is_empty() { Ok(document) } else { Err(problems) }
     })?;
-    Ok(FoundCatalog { document, place: node.find("catalog").place(name) })
+    Ok(LoadedCatalog { document, location: node.find("catalog").place(name) })
 }

@@ -8,7 +8,7 @@ use serde::de::{
 };
 
 use super::{
-    location::{Fault, LineColumn, in_words, most_similar},
+    location::{Fault, LineColumn, most_similar, suggest_name},
     tree::{Key, Node, Value},
 };
 
@@ -19,7 +19,7 @@ pub(crate) fn read<T: DeserializeOwned>(node: &Node) -> Result<T, Fault> {
 
 /// Like [`read`], but also returns what is needed to repair the error.
 pub(super) fn attempt<T: DeserializeOwned>(node: &Node) -> Result<T, ReadFailure> {
-    T::deserialize(Reader(node)).map_err(|Trouble { spot, message, path, cause }| ReadFailure {
+    T::deserialize(Reader(node)).map_err(|ReadError { spot, message, path, cause }| ReadFailure {
         fault: Fault { spot: spot.unwrap_or(node.spot), message },
         path,
         cause,
@@ -46,43 +46,43 @@ pub(super) enum ErrorCause {
 
 /// A deserialisation error. Its location is set by the innermost reader that it passes through.
 #[derive(Debug)]
-struct Trouble {
+struct ReadError {
     spot: Option<LineColumn>,
     message: String,
     path: Vec<usize>,
     cause: ErrorCause,
 }
 
-impl Trouble {
-    fn new(message: impl Into<String>) -> Trouble {
-        Trouble { spot: None, message: message.into(), path: Vec::new(), cause: ErrorCause::InvalidValue }
+impl ReadError {
+    fn new(message: impl Into<String>) -> ReadError {
+        ReadError { spot: None, message: message.into(), path: Vec::new(), cause: ErrorCause::InvalidValue }
     }
 
-    fn at(self, spot: LineColumn) -> Trouble {
-        Trouble { spot: self.spot.or(Some(spot)), ..self }
+    fn at(self, spot: LineColumn) -> ReadError {
+        ReadError { spot: self.spot.or(Some(spot)), ..self }
     }
 
     /// Records that the error is in the entry or item with this index.
-    fn in_child(mut self, index: usize) -> Trouble {
+    fn in_child(mut self, index: usize) -> ReadError {
         self.path.insert(0, index);
         self
     }
 }
 
-impl fmt::Display for Trouble {
+impl fmt::Display for ReadError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)
     }
 }
 
-impl std::error::Error for Trouble {}
+impl std::error::Error for ReadError {}
 
-impl de::Error for Trouble {
-    fn custom<T: fmt::Display>(message: T) -> Trouble {
-        Trouble::new(message.to_string())
+impl de::Error for ReadError {
+    fn custom<T: fmt::Display>(message: T) -> ReadError {
+        ReadError::new(message.to_string())
     }
 
-    fn invalid_type(found: Unexpected<'_>, expected: &dyn Expected) -> Trouble {
+    fn invalid_type(found: Unexpected<'_>, expected: &dyn Expected) -> ReadError {
         let wanted = expected.to_string();
         let quotes = wanted == "a string"
             && matches!(
@@ -95,33 +95,33 @@ impl de::Error for Trouble {
             text if text.starts_with("struct ") => "a mapping",
             text => text,
         };
-        Trouble::new(format!("expected {wanted}, found {}{hint}", found_words(&found)))
+        ReadError::new(format!("expected {wanted}, found {}{hint}", describe(&found)))
     }
 
-    fn unknown_field(field: &str, expected: &'static [&'static str]) -> Trouble {
-        let message = format!("unknown key `{field}`; {}", in_words(field, expected));
-        Trouble { cause: ErrorCause::UnknownKey(most_similar(field, expected)), ..Trouble::new(message) }
+    fn unknown_field(field: &str, expected: &'static [&'static str]) -> ReadError {
+        let message = format!("unknown key `{field}`; {}", suggest_name(field, expected));
+        ReadError { cause: ErrorCause::UnknownKey(most_similar(field, expected)), ..ReadError::new(message) }
     }
 
-    fn unknown_variant(variant: &str, expected: &'static [&'static str]) -> Trouble {
-        let message = format!("unknown name `{variant}`; {}", in_words(variant, expected));
-        Trouble { cause: ErrorCause::UnknownKey(most_similar(variant, expected)), ..Trouble::new(message) }
+    fn unknown_variant(variant: &str, expected: &'static [&'static str]) -> ReadError {
+        let message = format!("unknown name `{variant}`; {}", suggest_name(variant, expected));
+        ReadError { cause: ErrorCause::UnknownKey(most_similar(variant, expected)), ..ReadError::new(message) }
     }
 
-    fn missing_field(field: &'static str) -> Trouble {
-        Trouble { cause: ErrorCause::MissingKey(field), ..Trouble::new(format!("the key `{field}` is missing")) }
+    fn missing_field(field: &'static str) -> ReadError {
+        ReadError { cause: ErrorCause::MissingKey(field), ..ReadError::new(format!("the key `{field}` is missing")) }
     }
 }
 
-fn found_words(found: &Unexpected<'_>) -> String {
+fn describe(found: &Unexpected<'_>) -> String {
     match found {
         Unexpected::Map => "a mapping".to_owned(),
         Unexpected::Seq => "a list".to_owned(),
         Unexpected::Unit | Unexpected::Option => "nothing".to_owned(),
         // The text may be an entire file in another format, so show only its start.
-        Unexpected::Str(text) if text.len() > SHOWN_MAX || text.contains('\n') => {
+        Unexpected::Str(text) if text.len() > MAX_QUOTED_BYTES || text.contains('\n') => {
             let line = text.lines().next().unwrap_or_default();
-            let end = line.floor_char_boundary(SHOWN_MAX);
+            let end = line.floor_char_boundary(MAX_QUOTED_BYTES);
             format!("text that begins with {:?}", &line[..end])
         }
         other => other.to_string(),
@@ -129,12 +129,12 @@ fn found_words(found: &Unexpected<'_>) -> String {
 }
 
 /// Maximum length of a text that an error quotes, in bytes.
-const SHOWN_MAX: usize = 60;
+const MAX_QUOTED_BYTES: usize = 60;
 
 struct Reader<'t>(&'t Node);
 
 /// Parses a boolean in the spellings that databases and spreadsheets use.
-pub(super) fn truth(text: &str) -> Option<bool> {
+pub(super) fn parse_bool(text: &str) -> Option<bool> {
     match text.to_ascii_lowercase().as_str() {
         "true" | "t" | "yes" | "y" | "1" | "1.0" => Some(true),
         "false" | "f" | "no" | "n" | "0" | "0.0" => Some(false),
@@ -147,7 +147,7 @@ impl<'t> Reader<'t> {
         if let Value::Untyped(text) = &self.0.value { Some(text) } else { None }
     }
 
-    fn any<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Trouble> {
+    fn any<'de, V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ReadError> {
         match &self.0.value {
             Value::Null => visitor.visit_unit(),
             Value::Bool(value) => visitor.visit_bool(*value),
@@ -162,61 +162,61 @@ impl<'t> Reader<'t> {
 
     /// Improves the error for `Position` and `Column`, which are either a pointer or a mapping. Serde's error for an
     /// untagged enum does not say which variant failed or why.
-    fn untagged_words(&self, trouble: Trouble) -> Trouble {
-        let known: &'static [&'static str] = if trouble.message.ends_with("untagged enum Position") {
+    fn explain_untagged(&self, error: ReadError) -> ReadError {
+        let known: &'static [&'static str] = if error.message.ends_with("untagged enum Position") {
             &["at", "order", "session"]
-        } else if trouble.message.ends_with("untagged enum Column") {
+        } else if error.message.ends_with("untagged enum Column") {
             &["at", "type", "param", "date_order"]
         } else {
-            return trouble;
+            return error;
         };
         let Value::Map(entries) = &self.0.value else {
             let message =
                 format!("expected a JSON pointer such as /seq, or a mapping with {}", known[..2].join(" and "));
-            return Trouble::new(message);
+            return ReadError::new(message);
         };
         if let Some(error) = unknown_key(entries, known) {
             return error;
         }
         let wrong = entries.iter().find(|(_, value)| !matches!(value.value, Value::Text(_) | Value::Untyped(_)));
         match (wrong, entries.iter().find(|(key, _)| key.name == "order")) {
-            (Some((key, value)), _) => Trouble::new(format!("expected a string for `{}`", key.name)).at(value.spot),
+            (Some((key, value)), _) => ReadError::new(format!("expected a string for `{}`", key.name)).at(value.spot),
             (None, Some((_, order))) if entries.iter().any(|(key, _)| key.name == "at") => {
-                Trouble::new("expected opaque or increasing").at(order.spot)
+                ReadError::new("expected opaque or increasing").at(order.spot)
             }
             (None, None) if entries.iter().any(|(key, _)| key.name == "param") => {
-                Trouble::new("give `at` or `param`, not both; a `param` takes only a `type`")
+                ReadError::new("give `at` or `param`, not both; a `param` takes only a `type`")
             }
             (None, None) if entries.iter().any(|(key, _)| key.name == "at") => {
-                Trouble::new("`date_order` must be dmy or mdy")
+                ReadError::new("`date_order` must be dmy or mdy")
             }
-            (None, _) => Trouble::new("the key `at` is missing"),
+            (None, _) => ReadError::new("the key `at` is missing"),
         }
     }
 }
 
 /// Returns the error for the first key that is not in `known`.
-fn unknown_key(entries: &[(Key, Node)], known: &'static [&'static str]) -> Option<Trouble> {
+fn unknown_key(entries: &[(Key, Node)], known: &'static [&'static str]) -> Option<ReadError> {
     let (index, (key, _)) = entries.iter().enumerate().find(|(_, (key, _))| !known.contains(&key.name.as_str()))?;
-    Some(<Trouble as de::Error>::unknown_field(&key.name, known).at(key.spot).in_child(index))
+    Some(<ReadError as de::Error>::unknown_field(&key.name, known).at(key.spot).in_child(index))
 }
 
 impl<'de> Deserializer<'de> for Reader<'_> {
-    type Error = Trouble;
+    type Error = ReadError;
 
-    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Trouble> {
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ReadError> {
         let spot = self.0.spot;
-        self.any(visitor).map_err(|trouble| trouble.at(spot))
+        self.any(visitor).map_err(|error| error.at(spot))
     }
 
-    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Trouble> {
-        match self.untyped().and_then(truth) {
-            Some(truth) => visitor.visit_bool(truth),
+    fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ReadError> {
+        match self.untyped().and_then(parse_bool) {
+            Some(parse_bool) => visitor.visit_bool(parse_bool),
             None => self.deserialize_any(visitor),
         }
     }
 
-    fn deserialize_i64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Trouble> {
+    fn deserialize_i64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ReadError> {
         if let Value::Spelled(_, number) = &self.0.value {
             return Reader(number).deserialize_any(visitor);
         }
@@ -233,19 +233,19 @@ impl<'de> Deserializer<'de> for Reader<'_> {
         }
     }
 
-    fn deserialize_u32<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Trouble> {
+    fn deserialize_u32<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ReadError> {
         self.deserialize_i64(visitor)
     }
 
-    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Trouble> {
+    fn deserialize_option<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, ReadError> {
         let node = self.0;
         match node.value {
             Value::Null => visitor.visit_none(),
-            _ => visitor.visit_some(self).map_err(|trouble| Reader(node).untagged_words(trouble).at(node.spot)),
+            _ => visitor.visit_some(self).map_err(|error| Reader(node).explain_untagged(error).at(node.spot)),
         }
     }
 
-    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &'static str, visitor: V) -> Result<V::Value, Trouble> {
+    fn deserialize_newtype_struct<V: Visitor<'de>>(self, _: &'static str, visitor: V) -> Result<V::Value, ReadError> {
         visitor.visit_newtype_struct(self)
     }
 
@@ -254,28 +254,28 @@ impl<'de> Deserializer<'de> for Reader<'_> {
         name: &'static str,
         variants: &'static [&'static str],
         visitor: V,
-    ) -> Result<V::Value, Trouble> {
+    ) -> Result<V::Value, ReadError> {
         let spot = self.0.spot;
-        let one_of = || Trouble::new(format!("expected a mapping with exactly one of {}", variants.join(", ")));
+        let one_of = || ReadError::new(format!("expected a mapping with exactly one of {}", variants.join(", ")));
         match &self.0.value {
             Value::Text(_) if name == "Secret" => {
-                Err(Trouble::new("a secret is given as { env: NAME }, { file: PATH } or { value: SECRET }"))
+                Err(ReadError::new("a secret is given as { env: NAME }, { file: PATH } or { value: SECRET }"))
             }
             Value::Text(text) | Value::Untyped(text) => visitor
                 .visit_enum(Choice { name: text, spot, value: None })
                 // The unknown name is a value here, so there is no key to correct.
-                .map_err(|trouble| Trouble { cause: ErrorCause::InvalidValue, ..trouble }),
+                .map_err(|error| ReadError { cause: ErrorCause::InvalidValue, ..error }),
             Value::Map(entries) => match entries.as_slice() {
                 [(key, value)] => visitor
                     .visit_enum(Choice { name: &key.name, spot: key.spot, value: Some(value) })
-                    .map_err(|trouble| trouble.in_child(0)),
+                    .map_err(|error| error.in_child(0)),
                 [] => Err(one_of()),
                 // An unknown key is a more helpful error than "too many keys".
                 [_, (second, _), ..] => Err(unknown_key(entries, variants).unwrap_or_else(|| one_of().at(second.spot))),
             },
             _ => Err(one_of()),
         }
-        .map_err(|trouble| trouble.at(spot))
+        .map_err(|error| error.at(spot))
     }
 
     serde::forward_to_deserialize_any! {
@@ -287,9 +287,9 @@ impl<'de> Deserializer<'de> for Reader<'_> {
 struct Items<'t>(Enumerate<Iter<'t, Node>>);
 
 impl<'de> SeqAccess<'de> for Items<'_> {
-    type Error = Trouble;
+    type Error = ReadError;
 
-    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, Trouble> {
+    fn next_element_seed<T: DeserializeSeed<'de>>(&mut self, seed: T) -> Result<Option<T::Value>, ReadError> {
         self.0
             .next()
             .map(|(index, node)| seed.deserialize(Reader(node)).map_err(|t| t.at(node.spot).in_child(index)))
@@ -303,19 +303,19 @@ struct Entries<'t> {
 }
 
 impl<'de> MapAccess<'de> for Entries<'_> {
-    type Error = Trouble;
+    type Error = ReadError;
 
-    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, Trouble> {
+    fn next_key_seed<K: DeserializeSeed<'de>>(&mut self, seed: K) -> Result<Option<K::Value>, ReadError> {
         let Some((index, (key, value))) = self.entries.next() else { return Ok(None) };
         self.value = Some((index, value));
-        let name: StrDeserializer<'_, Trouble> = key.name.as_str().into_deserializer();
-        seed.deserialize(name).map(Some).map_err(|trouble| trouble.at(key.spot).in_child(index))
+        let name: StrDeserializer<'_, ReadError> = key.name.as_str().into_deserializer();
+        seed.deserialize(name).map(Some).map_err(|error| error.at(key.spot).in_child(index))
     }
 
-    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, Trouble> {
-        let (index, node) = self.value.take().ok_or_else(|| Trouble::new("a value without a key"))?;
+    fn next_value_seed<V: DeserializeSeed<'de>>(&mut self, seed: V) -> Result<V::Value, ReadError> {
+        let (index, node) = self.value.take().ok_or_else(|| ReadError::new("a value without a key"))?;
         let read = seed.deserialize(Reader(node));
-        read.map_err(|trouble| Reader(node).untagged_words(trouble).at(node.spot).in_child(index))
+        read.map_err(|error| Reader(node).explain_untagged(error).at(node.spot).in_child(index))
     }
 }
 
@@ -327,40 +327,40 @@ struct Choice<'t> {
 }
 
 impl<'de, 't> EnumAccess<'de> for Choice<'t> {
-    type Error = Trouble;
+    type Error = ReadError;
     type Variant = Choice<'t>;
 
-    fn variant_seed<V: DeserializeSeed<'de>>(self, seed: V) -> Result<(V::Value, Choice<'t>), Trouble> {
-        let name: StrDeserializer<'_, Trouble> = self.name.into_deserializer();
-        let variant = seed.deserialize(name).map_err(|trouble| trouble.at(self.spot))?;
+    fn variant_seed<V: DeserializeSeed<'de>>(self, seed: V) -> Result<(V::Value, Choice<'t>), ReadError> {
+        let name: StrDeserializer<'_, ReadError> = self.name.into_deserializer();
+        let variant = seed.deserialize(name).map_err(|error| error.at(self.spot))?;
         Ok((variant, self))
     }
 }
 
 impl<'de> VariantAccess<'de> for Choice<'_> {
-    type Error = Trouble;
+    type Error = ReadError;
 
-    fn unit_variant(self) -> Result<(), Trouble> {
+    fn unit_variant(self) -> Result<(), ReadError> {
         match self.value {
             None => Ok(()),
             Some(node) => {
-                Err(Trouble::new(format!("`{}` takes no options; write the name alone", self.name)).at(node.spot))
+                Err(ReadError::new(format!("`{}` takes no options; write the name alone", self.name)).at(node.spot))
             }
         }
     }
 
-    fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, Trouble> {
-        let bare = || Trouble::new(format!("`{0}` takes options; write {{ {0}: {{}} }}", self.name)).at(self.spot);
+    fn newtype_variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<T::Value, ReadError> {
+        let bare = || ReadError::new(format!("`{0}` takes options; write {{ {0}: {{}} }}", self.name)).at(self.spot);
         let node = self.value.ok_or_else(bare)?;
-        seed.deserialize(Reader(node)).map_err(|trouble| trouble.at(node.spot))
+        seed.deserialize(Reader(node)).map_err(|error| error.at(node.spot))
     }
 
-    fn tuple_variant<V: Visitor<'de>>(self, _: usize, _: V) -> Result<V::Value, Trouble> {
-        Err(Trouble::new("a list of options is not allowed here").at(self.spot))
+    fn tuple_variant<V: Visitor<'de>>(self, _: usize, _: V) -> Result<V::Value, ReadError> {
+        Err(ReadError::new("a list of options is not allowed here").at(self.spot))
     }
 
-    fn struct_variant<V: Visitor<'de>>(self, _: &'static [&'static str], visitor: V) -> Result<V::Value, Trouble> {
-        let node = self.value.ok_or_else(|| Trouble::new("options are missing").at(self.spot))?;
+    fn struct_variant<V: Visitor<'de>>(self, _: &'static [&'static str], visitor: V) -> Result<V::Value, ReadError> {
+        let node = self.value.ok_or_else(|| ReadError::new("options are missing").at(self.spot))?;
         Reader(node).deserialize_any(visitor)
     }
 }

@@ -17,9 +17,9 @@ pub struct TextLocation {
 
 /// One error in a document, with its location.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Mistake {
+pub struct DocumentError {
     /// The location of the error.
-    pub place: TextLocation,
+    pub location: TextLocation,
     /// A description of the error and, where possible, how to fix it.
     pub message: String,
     /// The text of the line with the error, if it can be shown.
@@ -50,25 +50,26 @@ impl LineColumn {
 }
 
 impl Fault {
-    pub(crate) fn at(self, file: &Arc<str>) -> Mistake {
-        Mistake { place: self.spot.place(file), message: self.message, shown: None, width: self.spot.width }
+    pub(crate) fn at(self, file: &Arc<str>) -> DocumentError {
+        DocumentError { location: self.spot.place(file), message: self.message, shown: None, width: self.spot.width }
     }
 }
 
 /// Attaches to each error the text of its line, in one pass over the document.
-pub(super) fn show_lines(mistakes: &mut [Mistake], piece: &Piece<'_>) {
+pub(super) fn show_lines(errors: &mut [DocumentError], piece: &Piece<'_>) {
     // If the document starts in the middle of a line (as an array element does), the start of that line is not
     // available, and the underline would be in the wrong column.
     if piece.column != 1 {
         return;
     }
-    let mut in_order: Vec<&mut Mistake> = mistakes.iter_mut().collect();
-    in_order.sort_by_key(|mistake| mistake.place.line);
+    let mut in_order: Vec<&mut DocumentError> = errors.iter_mut().collect();
+    in_order.sort_by_key(|error| error.location.line);
     let mut lines = (piece.line..).zip(piece.text.lines()).peekable();
-    for mistake in in_order {
-        while lines.next_if(|(number, _)| *number < mistake.place.line).is_some() {}
-        let line = lines.peek().filter(|(number, line)| *number == mistake.place.line && line.len() <= 4 * SHOWN_MAX);
-        mistake.shown = line.map(|(_, line)| (*line).to_owned());
+    for error in in_order {
+        while lines.next_if(|(number, _)| *number < error.location.line).is_some() {}
+        let line =
+            lines.peek().filter(|(number, line)| *number == error.location.line && line.len() <= 4 * MAX_SHOWN_LINE);
+        error.shown = line.map(|(_, line)| (*line).to_owned());
     }
 }
 
@@ -78,32 +79,32 @@ impl fmt::Display for TextLocation {
     }
 }
 
-impl fmt::Display for Mistake {
+impl fmt::Display for DocumentError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}", self.place, self.message)
+        write!(f, "{}: {}", self.location, self.message)
     }
 }
 
 /// Longer lines are not shown, because an underline below a wrapped line would not help.
-const SHOWN_MAX: usize = 160;
+const MAX_SHOWN_LINE: usize = 160;
 
-impl Mistake {
+impl DocumentError {
     /// Formats the line with the error underlined, for a terminal.
     pub fn snippet(&self) -> Option<String> {
-        let line = self.shown.as_deref().filter(|l| l.chars().count() <= SHOWN_MAX)?;
-        let number = self.place.line.to_string();
+        let line = self.shown.as_deref().filter(|l| l.chars().count() <= MAX_SHOWN_LINE)?;
+        let number = self.location.line.to_string();
         let margin = " ".repeat(number.len());
         // Keep tabs as tabs, so that the underline stays aligned with the text above it.
         let before: String =
-            line.chars().take(self.place.column - 1).map(|c| if c == '\t' { '\t' } else { ' ' }).collect();
-        let room = line.chars().count().saturating_sub(self.place.column - 1);
+            line.chars().take(self.location.column - 1).map(|c| if c == '\t' { '\t' } else { ' ' }).collect();
+        let room = line.chars().count().saturating_sub(self.location.column - 1);
         let mark = "^".repeat(self.width.clamp(1, room.max(1)));
         Some(format!("{margin} |\n{number} | {line}\n{margin} | {before}{mark}"))
     }
 }
 
 /// Formats the hint for an unknown name: the most similar valid name, if there is one, and the list of valid names.
-pub fn in_words(name: &str, known: &[&str]) -> String {
+pub fn suggest_name(name: &str, known: &[&str]) -> String {
     let list = known.join(", ");
     match most_similar(name, known) {
         Some(nearest) if known.len() > 1 => format!("did you mean `{nearest}`? Valid names: {list}"),

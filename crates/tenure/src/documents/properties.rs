@@ -9,7 +9,7 @@ use proptest::{
     sample::{Index, select},
 };
 use tenure_core::flow::{
-    promise::OnLeaseLoss,
+    guarantees::OnLeaseLoss,
     spec::{
         self, AnswerRule, Codec, Column, Condition, Exec, Hello, Keepalive, Lines, Ndjson, OnConflict, OrderedPosition,
         Placement, Position, PositionOrder, Postgres, Readers, Secret, Sink, Source, Span, Sqlite, Stdout, Step,
@@ -54,9 +54,9 @@ fn a_secret() -> impl Strategy<Value = Text> {
     prop_oneof![3 => a_text().prop_map(Text::Plain), 1 => secret.prop_map(Text::Secret)]
 }
 
-type Said = (Option<Hello>, Option<Keepalive>, Vec<AnswerRule>);
+type Conversation = (Option<Hello>, Option<Keepalive>, Vec<AnswerRule>);
 
-fn a_talk() -> impl Strategy<Value = Said> {
+fn a_talk() -> impl Strategy<Value = Conversation> {
     let step = prop_oneof![a_text().prop_map(Step::Send), a_condition().prop_map(Step::Expect)];
     let hello = prop_oneof![2 => a_text().prop_map(Hello::Text), 1 => vec(step, 0..3).prop_map(Hello::Steps)];
     let keepalive = (0..100_000u64, option::of(a_text()))
@@ -273,23 +273,23 @@ proptest! {
         let again: Document = serde_json::from_str(&json).unwrap();
         prop_assert_eq!(&again, &document);
         let as_json = from_json("f", 1, &json);
-        let as_yaml = Gathered::from_text("f", &format!("---\n{json}\n"));
+        let as_yaml = LoadedDocuments::from_text("f", &format!("---\n{json}\n"));
         match document.check() {
             Ok(spec) => {
                 prop_assert_eq!(as_json, Ok(spec.clone()), "{}", json);
                 // YAML may reject a document with a character that it forbids, but must never read it as a different
                 // document.
-                prop_assert!(as_yaml.mistakes.is_empty() || !yaml_holds(&json), "{json}: {:?}", as_yaml.mistakes);
-                prop_assert!(as_yaml.found.iter().all(|found| found.spec == spec), "{json}");
-                prop_assert_eq!(as_yaml.found.len() + as_yaml.mistakes.len(), 1);
+                prop_assert!(as_yaml.errors.is_empty() || !yaml_holds(&json), "{json}: {:?}", as_yaml.errors);
+                prop_assert!(as_yaml.flows.iter().all(|found| found.spec == spec), "{json}");
+                prop_assert_eq!(as_yaml.flows.len() + as_yaml.errors.len(), 1);
             }
             Err(problems) => {
                 // JSON and YAML must both report all errors, with the same messages.
                 let words: Vec<String> = problems.iter().map(ToString::to_string).collect();
-                let said = |mistakes: Vec<Mistake>| mistakes.into_iter().map(|m| m.message).collect::<Vec<_>>();
-                prop_assert_eq!(&said(as_json.unwrap_err()), &words, "{}", json);
-                prop_assert!(said(as_yaml.mistakes) == words || !yaml_holds(&json), "{json}");
-                prop_assert!(as_yaml.found.is_empty());
+                let messages = |mistakes: Vec<DocumentError>| mistakes.into_iter().map(|m| m.message).collect::<Vec<_>>();
+                prop_assert_eq!(&messages(as_json.unwrap_err()), &words, "{}", json);
+                prop_assert!(messages(as_yaml.errors) == words || !yaml_holds(&json), "{json}");
+                prop_assert!(as_yaml.flows.is_empty());
             }
         }
     }
@@ -304,14 +304,14 @@ proptest! {
 
     #[test]
     fn any_text_gives_specs_or_mistakes_with_their_places(text in prop_oneof![yaml_like(), "\\PC{0,80}"]) {
-        let all = Gathered::from_text("f", &text);
+        let all = LoadedDocuments::from_text("f", &text);
         let lines = text.split(['\n', '\r', '\u{85}', '\u{2028}', '\u{2029}']).count();
-        for mistake in &all.mistakes {
-            prop_assert!((1..=lines + 1).contains(&mistake.place.line) && mistake.place.column >= 1, "{}", mistake);
+        for mistake in &all.errors {
+            prop_assert!((1..=lines + 1).contains(&mistake.location.line) && mistake.location.column >= 1, "{}", mistake);
             drop(mistake.snippet());
         }
-        for found in &all.found {
-            prop_assert!((1..=lines).contains(&found.place.line), "{}", found.place);
+        for found in &all.flows {
+            prop_assert!((1..=lines).contains(&found.location.line), "{}", found.location);
         }
     }
 }

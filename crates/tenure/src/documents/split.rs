@@ -65,7 +65,7 @@ pub(crate) fn split_json(text: &str) -> (Vec<Piece<'_>>, Option<SplitError>) {
             Ok(raw) => raw.get(),
             Err(error) => {
                 let (line, column) = (error.line(), error.column().max(1));
-                return (pieces, Some((line, column, format!("malformed JSON: {}", without_place(&error)))));
+                return (pieces, Some((line, column, format!("malformed JSON: {}", without_location(&error)))));
             }
         };
         let parts = if raw.starts_with('[') {
@@ -85,7 +85,7 @@ pub(crate) fn split_json(text: &str) -> (Vec<Piece<'_>>, Option<SplitError>) {
 }
 
 /// Removes the location from the end of a `serde_json` message, because the location is reported separately.
-pub(super) fn without_place(error: &serde_json::Error) -> String {
+pub(super) fn without_location(error: &serde_json::Error) -> String {
     let text = error.to_string();
     text.rsplit_once(" at line ").map_or(text.clone(), |(message, _)| message.to_owned())
 }

@@ -19,7 +19,7 @@ use tenure_core::{
 };
 
 use self::{
-    place::Place,
+    place::FieldKind,
     row::{Row, is_within},
     slot::Slot,
 };
@@ -31,9 +31,9 @@ use super::{
 };
 
 /// Maximum length of the error message for a row, in bytes. The message may quote a long value.
-const WHY_MAX: usize = 400;
+const MAX_ROW_ERROR_BYTES: usize = 400;
 /// Maximum number of missing columns that are reported.
-const NOTICES_MAX: usize = 20;
+const MAX_NOTICES: usize = 20;
 
 /// A parsed template, ready to be filled with rows.
 #[derive(Debug)]
@@ -106,7 +106,7 @@ impl Template {
         let Recovered { value, faults, repairs } = recovery::read(&tree);
         let is_of_rows = |path: &str| {
             let within = |own: &str| own == path || own.strip_suffix(".at") == Some(path);
-            self.slots().any(|(own, slot)| slot.place != Place::Id && within(own))
+            self.slots().any(|(own, slot)| slot.place != FieldKind::Id && within(own))
         };
         let problems = value.and_then(|document| checked(document).err()).unwrap_or_default();
         let problems = problems.iter().filter(|it| !is_of_rows(&it.path) && !repairs.may_explain(it));
@@ -131,7 +131,7 @@ impl Template {
             let stand_in = slot::column_named_lower(column);
             !self.lowers(column) || !absent(BTreeSet::from([stand_in.as_str()]), rows).is_empty()
         };
-        absent(columns, rows).into_iter().filter(has_no_stand_in).take(NOTICES_MAX).map(notice).collect()
+        absent(columns, rows).into_iter().filter(has_no_stand_in).take(MAX_NOTICES).map(notice).collect()
     }
 
     /// Builds the flow for a row, or returns `None` if `where` excludes the row. `number` is the row's number, for
@@ -146,7 +146,7 @@ impl Template {
     }
 
     fn bad_row(&self, number: usize, json: &RawValue, why: &str) -> BadRow {
-        let shortened = |text: &str| text[..text.floor_char_boundary(WHY_MAX)].to_owned();
+        let shortened = |text: &str| text[..text.floor_char_boundary(MAX_ROW_ERROR_BYTES)].to_owned();
         let mut bad = BadRow { flow: None, why: format!("row {number}: {}", shortened(why)), invalid_id: None };
         let Some((id, row)) = self.id().zip(Row::of(json)) else { return bad };
         if let Some(flow) = id.fill(Some(&row)).ok().flatten().and_then(|id| FlowId::new(&id).ok()) {
@@ -170,11 +170,11 @@ impl Template {
                 continue;
             }
             let text = cell.map(|cell| cell.text);
-            let truth = text.as_deref().and_then(diagnosis::truth).map(|truth| truth.to_string());
+            let truth = text.as_deref().and_then(diagnosis::parse_bool).map(|truth| truth.to_string());
             if values.include(text.as_deref()) || truth.as_ref().is_some_and(|truth| values.include(Some(truth))) {
                 continue;
             }
-            if truth.is_some() || text.is_none_or(|text| text.is_empty()) || !values.are_truths() {
+            if truth.is_some() || text.is_none_or(|text| text.is_empty()) || !values.are_booleans() {
                 return Ok(None);
             }
             unclear = Some(column);
@@ -214,7 +214,7 @@ impl Template {
             }
             Shape::Slot(slot) => match slot.fill(row).map_err(|message| Fault { spot: here, message })? {
                 None => return Ok(None),
-                Some(text) if slot.place == Place::Param => {
+                Some(text) if slot.place == FieldKind::Param => {
                     let kind = if slot.is_secret { "value" } else { "text" };
                     Value::Map(vec![entry(kind, Node { spot: here, value: Value::Text(text) })])
                 }
@@ -238,7 +238,7 @@ impl Template {
     }
 
     fn id(&self) -> Option<&Slot> {
-        self.slots().map(|(_, slot)| slot).find(|slot| slot.place == Place::Id)
+        self.slots().map(|(_, slot)| slot).find(|slot| slot.place == FieldKind::Id)
     }
 
     /// Adds the value at `path` and all of its children to `parts`, and returns its index.
@@ -290,9 +290,9 @@ fn shape_of(scalar: &spec::Value, path: &[&str], secrets: &[String]) -> Result<S
     if let [TemplatePiece::Text(text)] = pieces.as_slice() {
         return Ok(Shape::Fixed(Value::Text(text.clone())));
     }
-    let place = Place::of(path)?;
+    let place = FieldKind::of(path)?;
     let secret = slot::columns(&pieces).find(|column| secrets.iter().any(|secret| is_within(column, secret)));
-    if let (Some(column), Place::Id | Place::Plain) = (secret, place) {
+    if let (Some(column), FieldKind::Id | FieldKind::Plain) = (secret, place) {
         return Err(format!(
             "{column} is a secret and would be visible here; secrets are allowed only in `params` and `{{ \
              value: }}`"

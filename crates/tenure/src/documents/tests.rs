@@ -13,29 +13,29 @@ placement: { weight: 1, require: { zone: eu }, spread: customer }
 supervision: { freshness: 30s, on_lease_loss: ride_through }
 ";
 
-fn mistakes(text: &str) -> Vec<String> {
-    Gathered::from_text("f.yaml", text).mistakes.iter().map(Mistake::to_string).collect()
+fn errors(text: &str) -> Vec<String> {
+    LoadedDocuments::from_text("f.yaml", text).errors.iter().map(DocumentError::to_string).collect()
 }
 
 fn only(text: &str) -> String {
-    let all = mistakes(text);
+    let all = errors(text);
     assert_eq!(all.len(), 1, "{all:?}");
     all[0].clone()
 }
 
 #[test]
 fn the_contracts_example_is_read() {
-    let all = Gathered::from_text("f.yaml", GOOD);
-    assert_eq!(all.mistakes, []);
-    assert_eq!(all.found[0].spec.id.as_str(), "acme.trades");
-    assert_eq!(all.found[0].place.to_string(), "f.yaml:1:5");
+    let all = LoadedDocuments::from_text("f.yaml", GOOD);
+    assert_eq!(all.errors, []);
+    assert_eq!(all.flows[0].spec.id.as_str(), "acme.trades");
+    assert_eq!(all.flows[0].location.to_string(), "f.yaml:1:5");
 }
 
 #[test]
 fn yaml_and_json_say_the_same() {
-    let yaml = Gathered::from_text("f", GOOD).found.pop().unwrap().spec;
+    let yaml = LoadedDocuments::from_text("f", GOOD).flows.pop().unwrap().spec;
     let json = serde_json::to_string_pretty(yaml.document()).unwrap();
-    assert_eq!(Gathered::from_text("f", &json).found.pop().unwrap().spec, yaml);
+    assert_eq!(LoadedDocuments::from_text("f", &json).flows.pop().unwrap().spec, yaml);
 }
 
 #[test]
@@ -133,24 +133,24 @@ fn a_wrong_document_does_not_hide_the_others() {
         "{GOOD}---\nid: b\nsource: {{}}\ncodec: {{ xml: {{}} }}\nsink: {{ stdout: {{}} }}\n---\n{}",
         GOOD.replace("acme.trades", "c")
     );
-    let all = Gathered::from_text("f.yaml", &text);
-    assert_eq!(all.found.iter().map(|f| f.spec.id.as_str()).collect::<Vec<_>>(), ["acme.trades", "c"]);
-    assert_eq!(all.found[1].place.to_string(), "f.yaml:17:5");
-    let said: Vec<String> = all.mistakes.iter().map(Mistake::to_string).collect();
-    assert!(said.len() == 2 && said[0].starts_with("f.yaml:13:1: source: "), "{said:?}");
-    assert_eq!(said[1], "f.yaml:14:10: unknown name `xml`; valid names: ndjson, lines");
+    let all = LoadedDocuments::from_text("f.yaml", &text);
+    assert_eq!(all.flows.iter().map(|f| f.spec.id.as_str()).collect::<Vec<_>>(), ["acme.trades", "c"]);
+    assert_eq!(all.flows[1].location.to_string(), "f.yaml:17:5");
+    let messages: Vec<String> = all.errors.iter().map(DocumentError::to_string).collect();
+    assert!(messages.len() == 2 && messages[0].starts_with("f.yaml:13:1: source: "), "{messages:?}");
+    assert_eq!(messages[1], "f.yaml:14:10: unknown name `xml`; valid names: ndjson, lines");
 }
 
 #[test]
 fn a_list_of_documents_is_as_good_as_many_documents() {
     let one = "- { id: a, source: { tcp: { address: \"h:1\" } }, codec: { lines: {} }, sink: { stdout: {} } }\n";
-    let all = Gathered::from_text("f.yaml", &format!("{one}{}", one.replace("id: a", "id: b")));
-    assert_eq!((all.found.len(), all.mistakes), (2, vec![]));
+    let all = LoadedDocuments::from_text("f.yaml", &format!("{one}{}", one.replace("id: a", "id: b")));
+    assert_eq!((all.flows.len(), all.errors), (2, vec![]));
     let json = r#"[ {"id":"a","source":{"tcp":{"address":"h:1"}},"codec":{"lines":{}},"sink":{"stdout":{}}},
   {"id":"b","source":{"tcp":{"address":"h"}},"codec":{"lines":{}},"sink":{"stdout":{}}} ]"#;
-    let all = Gathered::from_text("f.json", json);
-    assert_eq!(all.found.len(), 1);
-    assert_eq!(all.mistakes[0].to_string(), "f.json:2:40: source.tcp.address: \"h\" is not host:port");
+    let all = LoadedDocuments::from_text("f.json", json);
+    assert_eq!(all.flows.len(), 1);
+    assert_eq!(all.errors[0].to_string(), "f.json:2:40: source.tcp.address: \"h\" is not host:port");
 }
 
 #[test]
@@ -161,10 +161,10 @@ fn ndjson_is_read_line_by_line() {
         )
     };
     let text = format!("{}\n{}\n{}\n", line("a", 1), line("b", -5), line("c", 2));
-    let all = Gathered::from_text("f.ndjson", &text);
-    assert_eq!(all.found.len(), 2);
+    let all = LoadedDocuments::from_text("f.ndjson", &text);
+    assert_eq!(all.flows.len(), 2);
     assert_eq!(
-        all.mistakes[0].to_string(),
+        all.errors[0].to_string(),
         "f.ndjson:2:110: placement.weight: -5 is out of range; it must be 1 to 1000000"
     );
 }
@@ -172,8 +172,10 @@ fn ndjson_is_read_line_by_line() {
 #[test]
 fn a_list_is_not_taken_for_the_last_document_in_it() {
     let one = |id: &str| {
-        serde_json::to_string(Gathered::from_text("f", &GOOD.replace("acme.trades", id)).found[0].spec.document())
-            .unwrap()
+        serde_json::to_string(
+            LoadedDocuments::from_text("f", &GOOD.replace("acme.trades", id)).flows[0].spec.document(),
+        )
+        .unwrap()
     };
     assert!(from_json("body", 1, &one("a")).is_ok());
     for list in [
@@ -181,8 +183,9 @@ fn a_list_is_not_taken_for_the_last_document_in_it() {
         format!(" [{}]", one("a")),
         format!("# list\n- {}\n- {}", one("a"), one("b")),
     ] {
-        let said: Vec<String> = from_json("body", 7, &list).unwrap_err().iter().map(Mistake::to_string).collect();
-        assert_eq!(said, ["body:7:1: expected one document, found a list"]);
+        let messages: Vec<String> =
+            from_json("body", 7, &list).unwrap_err().iter().map(DocumentError::to_string).collect();
+        assert_eq!(messages, ["body:7:1: expected one document, found a list"]);
     }
 }
 
@@ -195,19 +198,19 @@ fn a_character_that_yaml_cannot_hold_does_not_hide_what_is_wrong_with_json() {
             '\u{7f}'
         )
     };
-    let said = |weight: &str| from_json("body", 1, &json(weight)).unwrap_err()[0].to_string();
+    let messages = |weight: &str| from_json("body", 1, &json(weight)).unwrap_err()[0].to_string();
     assert!(from_json("body", 1, &json("1")).is_ok());
-    assert_eq!(said("0"), "body:1:1: placement.weight: 0 is out of range; it must be 1 to 1000000");
-    assert_eq!(said("\"x\""), "body:2:46: invalid type: string \"x\", expected i64");
+    assert_eq!(messages("0"), "body:1:1: placement.weight: 0 is out of range; it must be 1 to 1000000");
+    assert_eq!(messages("\"x\""), "body:2:46: invalid type: string \"x\", expected i64");
 }
 
 #[test]
 fn an_id_given_twice_is_refused_at_its_second_place() {
-    let mut all = Gathered::from_text("f.yaml", &format!("{GOOD}---\n{GOOD}"));
-    all.find_twins();
-    assert_eq!(all.found.len(), 1);
+    let mut all = LoadedDocuments::from_text("f.yaml", &format!("{GOOD}---\n{GOOD}"));
+    all.remove_duplicates();
+    assert_eq!(all.flows.len(), 1);
     assert_eq!(
-        all.mistakes[0].to_string(),
+        all.errors[0].to_string(),
         "f.yaml:12:5: the id acme.trades is defined twice; the first definition is at f.yaml:1:5"
     );
 }
@@ -215,7 +218,7 @@ fn an_id_given_twice_is_refused_at_its_second_place() {
 #[test]
 fn everything_wrong_with_a_readable_document_is_named_at_once() {
     let bad = GOOD.replace("weight: 1", "weight: 0").replace("127.0.0.1:9001", "x").replace("/price", "price");
-    assert_eq!(mistakes(&bad).len(), 3);
+    assert_eq!(errors(&bad).len(), 3);
 }
 
 #[test]
@@ -225,13 +228,13 @@ fn a_bomb_of_aliases_is_refused() {
         let repeats = format!("*l{}, ", n - 1).repeat(10);
         text.push_str(&format!("x{n}: &l{n} [{repeats}]\n"));
     }
-    assert!(!mistakes(&text).is_empty());
+    assert!(!errors(&text).is_empty());
 }
 
 #[test]
 fn a_snippet_marks_what_is_meant() {
-    let all = Gathered::from_text("f.yaml", &GOOD.replace("spread: customer", "spraed: customer"));
-    let snippet = all.mistakes[0].snippet().unwrap();
+    let all = LoadedDocuments::from_text("f.yaml", &GOOD.replace("spread: customer", "spraed: customer"));
+    let snippet = all.errors[0].snippet().unwrap();
     let (line, mark) = snippet.split_once('\n').unwrap().1.split_once('\n').unwrap();
     assert_eq!(line.find("spraed"), mark.find("^^^^^^"), "{snippet}");
 }
@@ -241,9 +244,9 @@ fn thousands_of_documents_are_read_quickly() {
     let count = tenure_testbed::size::size(2_000, 10_000);
     let text: String = (0..count).map(|n| format!("{}---\n", GOOD.replace("acme.trades", &format!("f{n}")))).collect();
     let start = std::time::Instant::now();
-    let mut all = Gathered::from_text("f.yaml", &text);
-    all.find_twins();
-    assert_eq!((all.found.len(), all.mistakes.len()), (count, 0));
+    let mut all = LoadedDocuments::from_text("f.yaml", &text);
+    all.remove_duplicates();
+    assert_eq!((all.flows.len(), all.errors.len()), (count, 0));
     // The limit is generous, because a reader with quadratic cost would take minutes.
     assert!(start.elapsed() < std::time::Duration::from_secs(60), "{:?}", start.elapsed());
 }
@@ -251,15 +254,18 @@ fn thousands_of_documents_are_read_quickly() {
 #[test]
 fn a_file_of_something_else_is_not_shown_whole() {
     let csv = "time,price\n".to_owned() + &"2026-01-01,1\n".repeat(1000);
-    let said = &Gathered::from_text("f.csv", &csv).mistakes[0].message;
-    assert!(said.contains("expected a mapping") && said.contains("\"time,price ") && said.len() < 200, "{said}");
+    let messages = &LoadedDocuments::from_text("f.csv", &csv).errors[0].message;
+    assert!(
+        messages.contains("expected a mapping") && messages.contains("\"time,price ") && messages.len() < 200,
+        "{messages}"
+    );
 }
 
 #[test]
 fn the_letter_case_of_an_ending_does_not_matter() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("GLOBEX.YAML"), GOOD).unwrap();
-    assert_eq!(Gathered::from_paths(&[dir.path().display().to_string()]).unwrap().found.len(), 1);
+    assert_eq!(LoadedDocuments::from_paths(&[dir.path().display().to_string()]).unwrap().flows.len(), 1);
 }
 
 /// Changes to [`GOOD`] that each cause exactly one error, and that touch different keys.
@@ -279,7 +285,7 @@ const TYPOS: [(&str, &str); 9] = [
 fn any_combination_of_errors_is_reported_in_one_run_and_none_is_invented() {
     // A change moves the rest of its line, so compare lines and messages but not columns.
     let errors = |text: &str| -> std::collections::BTreeSet<(usize, String)> {
-        Gathered::from_text("f", text).mistakes.into_iter().map(|it| (it.place.line, it.message)).collect()
+        LoadedDocuments::from_text("f", text).errors.into_iter().map(|it| (it.location.line, it.message)).collect()
     };
     let alone = TYPOS.map(|(from, to)| errors(&GOOD.replace(from, to)));
     assert!(alone.iter().all(|errors| errors.len() == 1), "{alone:?}");
@@ -294,8 +300,8 @@ fn any_combination_of_errors_is_reported_in_one_run_and_none_is_invented() {
 fn every_missing_key_is_reported() {
     let missing =
         |keys: &[&str]| Vec::from_iter(keys.iter().map(|key| format!("f.yaml:1:1: the key `{key}` is missing")));
-    assert_eq!(mistakes("labels: {}"), missing(&["id", "source", "codec", "sink"]));
-    assert_eq!(mistakes("catalog: c"), missing(&["from", "flow"]));
+    assert_eq!(errors("labels: {}"), missing(&["id", "source", "codec", "sink"]));
+    assert_eq!(errors("catalog: c"), missing(&["from", "flow"]));
 }
 
 #[test]
@@ -311,13 +317,13 @@ flow:
   sink: { sqlite: { path: f.db, table: 1st } }
   placement: { wieght: 1 }
 ";
-    let lines: Vec<usize> = Gathered::from_text("f", text).mistakes.iter().map(|it| it.place.line).collect();
-    assert_eq!(lines, [2, 3, 5, 6, 6, 7, 8, 9], "{:#?}", mistakes(text));
+    let lines: Vec<usize> = LoadedDocuments::from_text("f", text).errors.iter().map(|it| it.location.line).collect();
+    assert_eq!(lines, [2, 3, 5, 6, 6, 7, 8, 9], "{:#?}", errors(text));
 }
 
 #[test]
 fn the_search_for_errors_in_an_oversized_document_ends_early() {
     let labels: String = (0..60_000).map(|n| format!("l{n}: [], ")).collect();
-    let errors = mistakes(&GOOD.replace("zone: eu }\nparams", &format!("{labels} }}\nparams")));
+    let errors = errors(&GOOD.replace("zone: eu }\nparams", &format!("{labels} }}\nparams")));
     assert!((2..10).contains(&errors.len()), "{} errors", errors.len());
 }

@@ -11,13 +11,13 @@ use tenure_core::{director::Prefix, id::ServiceName};
 use time::UtcDateTime;
 
 use super::{
-    authority::{Broken, derive, public_key},
+    authority::{IdentityError, derive, public_key},
     secret::Secrets,
 };
 
 /// The prefix of every API token.
-const KIND: &str = "tenure1";
-const DAY: u64 = 86_400;
+const TOKEN_PREFIX: &str = "tenure1";
+const SECONDS_PER_DAY: u64 = 86_400;
 
 /// The permissions that an API token grants.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -45,39 +45,39 @@ pub struct Access {
 
 /// Limits warnings about expiring API tokens to one per token name and day.
 #[derive(Debug, Default)]
-pub struct Reminder(Mutex<BTreeSet<(String, String)>>);
+pub struct ExpiryReminder(Mutex<BTreeSet<(String, String)>>);
 
 /// The number of days before a token's expiry at which warnings begin.
-const REMINDED: u64 = 14;
+const EXPIRY_WARNING_DAYS: u64 = 14;
 
-impl Reminder {
+impl ExpiryReminder {
     /// Returns whether to warn now that this token expires soon. Tokens that expire by tomorrow are ignored, because
     /// nodes and commands generate one-day tokens that need no renewal.
     pub fn is_due(&self, access: &Access) -> bool {
-        if access.until <= day(1) || access.until > day(REMINDED) {
+        if access.until <= day(1) || access.until > day(EXPIRY_WARNING_DAYS) {
             return false;
         }
-        let (today, mut told) = (day(0), self.0.lock().unwrap_or_else(PoisonError::into_inner));
-        told.retain(|(on, _)| *on == today);
-        told.insert((today, access.name.clone()))
+        let (today, mut warned) = (day(0), self.0.lock().unwrap_or_else(PoisonError::into_inner));
+        warned.retain(|(on, _)| *on == today);
+        warned.insert((today, access.name.clone()))
     }
 }
 
 /// The reason why an API token is invalid.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Invalid {
+pub enum InvalidToken {
     /// The text does not have the format of a token.
     Malformed,
     /// The token was not signed with any of this cluster's secrets.
     Foreign,
     /// The token has expired; this was its last valid day.
-    Over(String),
+    Expired(String),
 }
 
 /// Returns the UTC date `ahead` days from now, as `YYYYMMDD`.
 pub fn day(ahead: u64) -> String {
     let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |now| now.as_secs());
-    let then = i64::try_from(now.saturating_add(ahead.saturating_mul(DAY))).unwrap_or(i64::MAX);
+    let then = i64::try_from(now.saturating_add(ahead.saturating_mul(SECONDS_PER_DAY))).unwrap_or(i64::MAX);
     let then = UtcDateTime::from_unix_timestamp(then).unwrap_or(UtcDateTime::MAX);
     format!("{:04}{:02}{:02}", then.year(), then.month() as u8, then.day())
 }
@@ -113,19 +113,19 @@ impl Access {
         Some((parts.next()?.to_owned(), parts.filter_map(|path| Prefix::new(path).ok()).collect()))
     }
 
-    fn said(&self) -> String {
-        format!("{KIND}.{}.{}.{}", self.role.as_str(), self.name, self.until)
+    fn payload(&self) -> String {
+        format!("{TOKEN_PREFIX}.{}.{}.{}", self.role.as_str(), self.name, self.until)
     }
 
     /// Creates a token for this access, signed with the first secret.
     ///
     /// # Errors
     /// Fails only if key derivation fails, which is not expected.
-    pub fn token(&self, secrets: &Secrets) -> Result<String, Broken> {
+    pub fn token(&self, secrets: &Secrets) -> Result<String, IdentityError> {
         let first = secrets.iter().next().ok_or("there is no cluster secret")?;
-        let (said, authority) = (self.said(), public_key(secrets)?);
-        let signature = hmac::sign(&key(first)?, said.as_bytes());
-        Ok(format!("{said}.{}.{}", hex::encode(signature), hex::encode(authority)))
+        let (payload, authority) = (self.payload(), public_key(secrets)?);
+        let signature = hmac::sign(&key(first)?, payload.as_bytes());
+        Ok(format!("{payload}.{}.{}", hex::encode(signature), hex::encode(authority)))
     }
 
     /// Creates one token per secret, separated by commas. Nodes send these to each other, because during a secret
@@ -133,8 +133,8 @@ impl Access {
     ///
     /// # Errors
     /// Fails only if key derivation fails, which is not expected.
-    pub fn tokens(&self, secrets: &Secrets) -> Result<String, Broken> {
-        let all: Result<Vec<String>, Broken> = secrets.each().map(|secret| self.token(&secret)).collect();
+    pub fn tokens(&self, secrets: &Secrets) -> Result<String, IdentityError> {
+        let all: Result<Vec<String>, IdentityError> = secrets.each().map(|secret| self.token(&secret)).collect();
         Ok(all?.join(","))
     }
 
@@ -143,37 +143,39 @@ impl Access {
     ///
     /// # Errors
     /// If no token is valid, returns the reason why the first one is not.
-    pub fn check(tokens: &str, secrets: &Secrets, today: &str) -> Result<Access, Invalid> {
+    pub fn check(tokens: &str, secrets: &Secrets, today: &str) -> Result<Access, InvalidToken> {
         let mut checked = tokens.split(',').map(|token| Access::check_one(token, secrets, today));
-        let first = checked.next().unwrap_or(Err(Invalid::Malformed));
+        let first = checked.next().unwrap_or(Err(InvalidToken::Malformed));
         first.or_else(|why| checked.find_map(Result::ok).ok_or(why))
     }
 
-    fn check_one(token: &str, secrets: &Secrets, today: &str) -> Result<Access, Invalid> {
+    fn check_one(token: &str, secrets: &Secrets, today: &str) -> Result<Access, InvalidToken> {
         let parts: Vec<&str> = token.trim().split('.').collect();
-        let [KIND, role, name, until, signature, _] = parts[..] else { return Err(Invalid::Malformed) };
+        let [TOKEN_PREFIX, role, name, until, signature, _] = parts[..] else { return Err(InvalidToken::Malformed) };
         let role = [AccessRole::Read, AccessRole::Admin, AccessRole::Advertise, AccessRole::Director]
             .into_iter()
             .find(|known| known.as_str() == role);
-        let (Some(role), Some(signature)) = (role, hex::decode(signature).ok()) else { return Err(Invalid::Malformed) };
+        let (Some(role), Some(signature)) = (role, hex::decode(signature).ok()) else {
+            return Err(InvalidToken::Malformed);
+        };
         let access = Access { role, name: name.to_owned(), until: until.to_owned() };
-        let said = access.said();
-        let ours = |secret| key(secret).is_ok_and(|key| hmac::verify(&key, said.as_bytes(), &signature).is_ok());
+        let payload = access.payload();
+        let ours = |secret| key(secret).is_ok_and(|key| hmac::verify(&key, payload.as_bytes(), &signature).is_ok());
         if !secrets.iter().any(ours) {
-            return Err(Invalid::Foreign);
+            return Err(InvalidToken::Foreign);
         }
-        if until < today { Err(Invalid::Over(until.to_owned())) } else { Ok(access) }
+        if until < today { Err(InvalidToken::Expired(until.to_owned())) } else { Ok(access) }
     }
 }
 
 /// Returns the public key of the cluster's certificate authority, which is embedded in the token so that clients can
 /// verify the server.
 pub fn cluster_of(token: &str) -> Option<[u8; 32]> {
-    let (_, authority) = token.trim().strip_prefix(KIND)?.rsplit_once('.')?;
+    let (_, authority) = token.trim().strip_prefix(TOKEN_PREFIX)?.rsplit_once('.')?;
     hex::decode(authority).ok()?.try_into().ok()
 }
 
-fn key(secret: &[u8]) -> Result<Key, Broken> {
+fn key(secret: &[u8]) -> Result<Key, IdentityError> {
     Ok(Key::new(HMAC_SHA256, &derive(secret, "access tokens")?))
 }
 
@@ -199,32 +201,32 @@ mod tests {
         assert_eq!(check(OLD, "20270131"), Ok(access()));
         let both = format!("{NEW} {OLD}");
         assert_eq!(check(&both, "20261231"), Ok(access()));
-        assert_eq!(check(OLD, "20270201"), Err(Invalid::Over("20270131".to_owned())));
-        assert_eq!(check(NEW, "20270131"), Err(Invalid::Foreign));
+        assert_eq!(check(OLD, "20270201"), Err(InvalidToken::Expired("20270131".to_owned())));
+        assert_eq!(check(NEW, "20270131"), Err(InvalidToken::Foreign));
         assert_eq!(cluster_of(&token), Some(public_key(&secrets(OLD)).unwrap()));
 
         let of_a_node = access().tokens(&secrets(&both)).unwrap();
         for known in [OLD, NEW] {
             assert_eq!(Access::check(&of_a_node, &secrets(known), "20270131"), Ok(access()));
         }
-        assert_eq!(Access::check(&of_a_node, &secrets(&OLD.replace('0', "9")), "20270131"), Err(Invalid::Foreign));
+        assert_eq!(Access::check(&of_a_node, &secrets(&OLD.replace('0', "9")), "20270131"), Err(InvalidToken::Foreign));
     }
 
     #[test]
     fn whoever_changes_a_word_of_a_token_has_none() {
         let token = access().token(&secrets(OLD)).unwrap();
-        for (word, other) in [(".read.", ".admin."), (".ci.", ".me."), ("20270131", "20990131")] {
-            let forged = token.replace(word, other);
-            assert_eq!(Access::check(&forged, &secrets(OLD), "20270101"), Err(Invalid::Foreign), "{forged}");
+        for (part, other) in [(".read.", ".admin."), (".ci.", ".me."), ("20270131", "20990131")] {
+            let forged = token.replace(part, other);
+            assert_eq!(Access::check(&forged, &secrets(OLD), "20270101"), Err(InvalidToken::Foreign), "{forged}");
         }
         for text in ["", "tenure1", "tenure1.read.ci.20270131.x.y", &token[1..]] {
-            assert_eq!(Access::check(text, &secrets(OLD), "20270101"), Err(Invalid::Malformed), "{text}");
+            assert_eq!(Access::check(text, &secrets(OLD), "20270101"), Err(InvalidToken::Malformed), "{text}");
         }
     }
 
     #[test]
     fn that_a_token_ends_soon_is_told_once_a_day_and_not_of_those_made_for_a_day() {
-        let (reminder, until) = (Reminder::default(), |days| Access { until: day(days), ..access() });
+        let (reminder, until) = (ExpiryReminder::default(), |days| Access { until: day(days), ..access() });
         let due: Vec<bool> = [300, 1, 10, 10].map(|days| reminder.is_due(&until(days))).into();
         assert_eq!(due, [false, false, true, false]);
     }

@@ -23,22 +23,22 @@ use rustls::{
 use super::secret::Secrets;
 
 /// The DNS name in every node's peer certificate, which connecting nodes verify.
-pub const PEER: &str = "peer.tenure";
+pub const PEER_NAME: &str = "peer.tenure";
 /// The DNS name in every node's API certificate.
-const API: &str = "api.tenure";
+const API_NAME: &str = "api.tenure";
 /// An ALPN protocol that nodes and the `tenure` command offer in order to get the API certificate derived from the
 /// secret. It is never negotiated.
-pub(super) const MEMBERS: &[u8] = b"tenure";
+pub(super) const MEMBER_ALPN: &[u8] = b"tenure";
 /// The PKCS#8 encoding of an Ed25519 private key, without the final 32 key bytes (RFC 8410).
-const ED25519: [u8; 16] = *b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
+const ED25519_PKCS8_PREFIX: [u8; 16] = *b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
 /// An error in deriving keys or in building TLS configurations from them. It is not expected unless the operator's
 /// certificate files are invalid.
-pub type Broken = Box<dyn Error + Send + Sync>;
+pub type IdentityError = Box<dyn Error + Send + Sync>;
 
 /// A node's TLS configurations.
 #[derive(Clone, Debug)]
-pub struct Ends {
+pub struct TlsConfigs {
     /// The configuration for connections to other nodes.
     pub client: Arc<ClientConfig>,
     /// The configuration for connections from other nodes.
@@ -48,7 +48,7 @@ pub struct Ends {
 }
 
 /// Derives a 32-byte key for `purpose`. Keys for different purposes are independent.
-pub(super) fn derive(secret: &[u8], purpose: &str) -> Result<[u8; 32], Broken> {
+pub(super) fn derive(secret: &[u8], purpose: &str) -> Result<[u8; 32], IdentityError> {
     let mut key = [0; 32];
     let secret = Salt::new(HKDF_SHA256, b"tenure 1").extract(secret);
     let filled = secret.expand(&[purpose.as_bytes()], HKDF_SHA256).and_then(|material| material.fill(&mut key));
@@ -57,8 +57,8 @@ pub(super) fn derive(secret: &[u8], purpose: &str) -> Result<[u8; 32], Broken> {
 }
 
 /// Derives the certificate authority, whose key and name are the same in every process that knows the secret.
-fn authority(secret: &[u8]) -> Result<(CertificateParams, KeyPair), Broken> {
-    let pkcs8 = [&ED25519[..], &derive(secret, "node authority")?].concat();
+fn authority(secret: &[u8]) -> Result<(CertificateParams, KeyPair), IdentityError> {
+    let pkcs8 = [&ED25519_PKCS8_PREFIX[..], &derive(secret, "node authority")?].concat();
     let key = KeyPair::from_pkcs8_der_and_sign_algo(&PrivatePkcs8KeyDer::from(pkcs8), &PKCS_ED25519)?;
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, name_of(key.public_key_raw()));
@@ -75,15 +75,15 @@ fn name_of(authority: &[u8]) -> String {
 ///
 /// # Errors
 /// Fails only if key or certificate generation fails, which is not expected.
-pub fn ends(node: &str, names: &[String], secrets: &Secrets) -> Result<Ends, Broken> {
+pub fn tls_configs(node: &str, names: &[String], secrets: &Secrets) -> Result<TlsConfigs, IdentityError> {
     let authorities = secrets.iter().map(authority).collect::<Result<Vec<_>, _>>()?;
     let (roots, provider) = (Arc::new(roots(&authorities)?), Arc::new(provider::default_provider()));
-    let (chain, key) = certificate(&authorities, node, &[PEER.to_owned()], &PKCS_ED25519)?;
+    let (chain, key) = certificate(&authorities, node, &[PEER_NAME.to_owned()], &PKCS_ED25519)?;
     let callers = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider)).build()?;
     let client = ClientConfig::builder_with_provider(Arc::clone(&provider)).with_protocol_versions(&[&TLS13])?;
     let server = ServerConfig::builder_with_provider(Arc::clone(&provider)).with_protocol_versions(&[&TLS13])?;
     // The API uses an ECDSA key and also allows TLS 1.2, for compatibility with browsers and older clients.
-    let names: Vec<String> = [API, "localhost", "127.0.0.1", "::1"]
+    let names: Vec<String> = [API_NAME, "localhost", "127.0.0.1", "::1"]
         .into_iter()
         .map(str::to_owned)
         .chain(names.iter().filter(|name| name.is_ascii()).cloned())
@@ -92,7 +92,7 @@ pub fn ends(node: &str, names: &[String], secrets: &Secrets) -> Result<Ends, Bro
     let api = ServerConfig::builder_with_provider(provider).with_protocol_versions(&[&TLS13, &TLS12])?;
     let mut api = api.with_no_client_auth().with_single_cert(api_chain, api_key)?;
     api.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    Ok(Ends {
+    Ok(TlsConfigs {
         client: Arc::new(client.with_root_certificates(roots).with_client_auth_cert(chain.clone(), key.clone_key())?),
         server: Arc::new(server.with_client_cert_verifier(callers).with_single_cert(chain, key)?),
         api: Arc::new(api),
@@ -106,7 +106,7 @@ fn certificate(
     node: &str,
     names: &[String],
     kind: &'static SignatureAlgorithm,
-) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), Broken> {
+) -> Result<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>), IdentityError> {
     let [(first, first_key), others @ ..] = authorities else { return Err("there is no cluster secret".into()) };
     let (mut leaf, key) = (CertificateParams::new(names)?, KeyPair::generate_for(kind)?);
     leaf.distinguished_name.push(DnType::CommonName, node);
@@ -121,7 +121,7 @@ fn certificate(
 ///
 /// # Errors
 /// Fails only if key derivation fails, which is not expected.
-pub fn public_key(secrets: &Secrets) -> Result<[u8; 32], Broken> {
+pub fn public_key(secrets: &Secrets) -> Result<[u8; 32], IdentityError> {
     let first = secrets.iter().next().ok_or("there is no cluster secret")?;
     Ok(authority(first)?.1.public_key_raw().try_into()?)
 }
@@ -130,7 +130,7 @@ pub fn public_key(secrets: &Secrets) -> Result<[u8; 32], Broken> {
 ///
 /// # Errors
 /// Fails only if key derivation fails, which is not expected.
-pub fn certificates(secrets: &Secrets) -> Result<String, Broken> {
+pub fn certificates(secrets: &Secrets) -> Result<String, IdentityError> {
     let pem = |secret| authority(secret).and_then(|(params, key)| Ok(params.self_signed(&key)?.pem()));
     secrets.iter().map(pem).collect()
 }
@@ -140,7 +140,7 @@ pub fn certificates(secrets: &Secrets) -> Result<String, Broken> {
 ///
 /// # Errors
 /// Fails if the system's root certificates cannot be used.
-pub fn client_of(public_key: &[u8; 32]) -> Result<ClientConfig, Broken> {
+pub fn client_of(public_key: &[u8; 32]) -> Result<ClientConfig, IdentityError> {
     // These are the X.509 DER encodings of SET { SEQUENCE { commonName, UTF8String } } and { Ed25519, BIT STRING }.
     let subject = [b"\x31\x18\x30\x16\x06\x03\x55\x04\x03\x0c\x0f", name_of(public_key).as_bytes()].concat();
     let key = [b"\x30\x05\x06\x03\x2b\x65\x70\x03\x21\x00", &public_key[..]].concat();
@@ -153,18 +153,18 @@ pub fn client_of(public_key: &[u8; 32]) -> Result<ClientConfig, Broken> {
 ///
 /// # Errors
 /// Fails only if key derivation fails, which is not expected.
-pub fn client_of_members(secrets: &Secrets) -> Result<ClientConfig, Broken> {
+pub fn client_of_members(secrets: &Secrets) -> Result<ClientConfig, IdentityError> {
     let authorities = secrets.iter().map(authority).collect::<Result<Vec<_>, _>>()?;
     client_that_trusts(roots(&authorities)?, RootCertStore::empty())
 }
 
 /// Returns a client configuration that trusts no certificate, for clients that use only plain HTTP.
-pub fn client_of_nobody() -> ClientConfig {
+pub fn client_without_roots() -> ClientConfig {
     client_of_roots(RootCertStore::empty())
 }
 
 /// Returns a client configuration that trusts the system's root certificates.
-pub fn client_of_the_system() -> ClientConfig {
+pub fn client_with_system_roots() -> ClientConfig {
     client_of_roots(system())
 }
 
@@ -181,20 +181,20 @@ fn client_of_roots(roots: RootCertStore) -> ClientConfig {
     client.with_root_certificates(roots).with_no_client_auth()
 }
 
-fn client_that_trusts(cluster: RootCertStore, system: RootCertStore) -> Result<ClientConfig, Broken> {
+fn client_that_trusts(cluster: RootCertStore, system: RootCertStore) -> Result<ClientConfig, IdentityError> {
     let provider = Arc::new(provider::default_provider());
     let verifier = |roots: RootCertStore| {
         WebPkiServerVerifier::builder_with_provider(Arc::new(roots), Arc::clone(&provider)).build()
     };
     let system = (!system.is_empty()).then(|| verifier(system)).transpose()?;
-    let trust = Trust { cluster: verifier(cluster)?, system };
+    let trust = ClusterVerifier { cluster: verifier(cluster)?, system };
     let client = ClientConfig::builder_with_provider(provider).with_protocol_versions(&[&TLS13, &TLS12])?;
     let mut client = client.dangerous().with_custom_certificate_verifier(Arc::new(trust)).with_no_client_auth();
-    client.alpn_protocols = vec![MEMBERS.to_vec(), b"http/1.1".to_vec()];
+    client.alpn_protocols = vec![MEMBER_ALPN.to_vec(), b"http/1.1".to_vec()];
     Ok(client)
 }
 
-fn roots(authorities: &[(CertificateParams, KeyPair)]) -> Result<RootCertStore, Broken> {
+fn roots(authorities: &[(CertificateParams, KeyPair)]) -> Result<RootCertStore, IdentityError> {
     let mut roots = RootCertStore::empty();
     for (params, key) in authorities {
         roots.add(params.self_signed(key)?.der().clone())?;
@@ -205,12 +205,12 @@ fn roots(authorities: &[(CertificateParams, KeyPair)]) -> Result<RootCertStore, 
 /// A verifier that accepts a cluster certificate under any host name, because node addresses change. Other certificates
 /// are verified normally against the system's roots, if there are any.
 #[derive(Debug)]
-struct Trust {
+struct ClusterVerifier {
     cluster: Arc<WebPkiServerVerifier>,
     system: Option<Arc<WebPkiServerVerifier>>,
 }
 
-impl ServerCertVerifier for Trust {
+impl ServerCertVerifier for ClusterVerifier {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
@@ -219,10 +219,10 @@ impl ServerCertVerifier for Trust {
         ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        let node = ServerName::try_from(API).map_err(|error| rustls::Error::General(error.to_string()))?;
-        self.cluster.verify_server_cert(leaf, chain, &node, ocsp, now).or_else(|stranger| match &self.system {
-            Some(system) => system.verify_server_cert(leaf, chain, name, ocsp, now).map_err(|_| stranger),
-            None => Err(stranger),
+        let node = ServerName::try_from(API_NAME).map_err(|error| rustls::Error::General(error.to_string()))?;
+        self.cluster.verify_server_cert(leaf, chain, &node, ocsp, now).or_else(|cluster_error| match &self.system {
+            Some(system) => system.verify_server_cert(leaf, chain, name, ocsp, now).map_err(|_| cluster_error),
+            None => Err(cluster_error),
         })
     }
 

@@ -27,16 +27,16 @@ use rustls::{
 use tenure_connect::pem;
 use x509_cert::{Certificate, der::Decode as _};
 
-use super::authority::{Broken, Ends, MEMBERS, PEER};
+use super::authority::{IdentityError, MEMBER_ALPN, PEER_NAME, TlsConfigs};
 
-const DAY_SECONDS: u64 = 24 * 3600;
+const SECONDS_PER_DAY: u64 = 24 * 3600;
 /// The number of days before a certificate's expiry at which warnings begin.
 const WARNING_DAYS: u64 = 14;
 
 /// Returns a warning if a certificate that expires at `expires` has expired or will soon. Both times are in Unix
 /// seconds.
 pub fn expiry_warning(expires: u64, now: u64) -> Option<String> {
-    let when = match expires.checked_sub(now).map(|left| left / DAY_SECONDS) {
+    let when = match expires.checked_sub(now).map(|left| left / SECONDS_PER_DAY) {
         None => "has expired".to_owned(),
         Some(0) => "expires within a day".to_owned(),
         Some(days @ ..WARNING_DAYS) => format!("expires in less than {} days", days + 1),
@@ -49,7 +49,7 @@ pub fn expiry_warning(expires: u64, now: u64) -> Option<String> {
 
 /// The paths of the operator's PEM files.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Files {
+pub struct CertificateFiles {
     /// The certificate chain that this node presents.
     pub cert: PathBuf,
     /// The private key of the certificate.
@@ -58,10 +58,10 @@ pub struct Files {
     pub ca: Option<PathBuf>,
 }
 
-impl Files {
+impl CertificateFiles {
     /// Returns a hash of the files' contents, to detect changes. An unreadable file counts as empty; the error is
     /// reported when the file is loaded.
-    pub(super) fn mark(&self) -> u64 {
+    pub(super) fn content_hash(&self) -> u64 {
         let mut hasher = DefaultHasher::new();
         for file in [Some(&self.cert), Some(&self.key), self.ca.as_ref()].into_iter().flatten() {
             fs::read(file).unwrap_or_default().hash(&mut hasher);
@@ -84,12 +84,13 @@ impl Files {
     ///
     /// # Errors
     /// Fails if a file cannot be read or is invalid.
-    pub(super) fn change(&self, ends: &mut Ends) -> Result<(), Broken> {
+    pub(super) fn apply_to(&self, ends: &mut TlsConfigs) -> Result<(), IdentityError> {
         let provider = Arc::new(provider::default_provider());
         let [cert, key] = [&self.cert, &self.key].map(|file| file.display().to_string());
-        let shown = Arc::new(pem::own(("tls-cert", &cert), ("tls-key", &key), &provider)?);
+        let certified_key = Arc::new(pem::own(("tls-cert", &cert), ("tls-key", &key), &provider)?);
         let mut api = ServerConfig::clone(&ends.api);
-        api.cert_resolver = Arc::new(Shown { to_members: api.cert_resolver, to_others: Arc::clone(&shown) as _ });
+        api.cert_resolver =
+            Arc::new(ApiCertResolver { to_members: api.cert_resolver, to_others: Arc::clone(&certified_key) as _ });
         ends.api = Arc::new(api);
         let Some(ca) = &self.ca else { return Ok(()) };
         let mut roots = RootCertStore::empty();
@@ -99,18 +100,23 @@ impl Files {
         let roots = Arc::new(roots);
         // Verify our own certificate now. Otherwise other nodes would reject it, and only their logs would show why.
         let own = pem::certificates("tls-cert", &cert)?;
-        let judge = WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider)).build()?;
+        let verifier =
+            WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider)).build()?;
         if let [leaf, chain @ ..] = &own[..] {
-            let taken = judge.verify_server_cert(leaf, chain, &ServerName::try_from(PEER)?, &[], UnixTime::now());
-            taken.map_err(|error| {
-                format!("tls-cert {cert}: other nodes would not accept this certificate for {PEER}: {error}")
+            let verified =
+                verifier.verify_server_cert(leaf, chain, &ServerName::try_from(PEER_NAME)?, &[], UnixTime::now());
+            verified.map_err(|error| {
+                format!("tls-cert {cert}: other nodes would not accept this certificate for {PEER_NAME}: {error}")
             })?;
         }
         let signed = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider)).build()?;
         let client = ClientConfig::builder_with_provider(Arc::clone(&provider)).with_protocol_versions(&[&TLS13])?;
         let server = ServerConfig::builder_with_provider(provider).with_protocol_versions(&[&TLS13])?;
-        ends.client = Arc::new(client.with_root_certificates(roots).with_client_cert_resolver(Arc::clone(&shown) as _));
-        ends.server = Arc::new(server.with_client_cert_verifier(Arc::new(Member(signed))).with_cert_resolver(shown));
+        ends.client =
+            Arc::new(client.with_root_certificates(roots).with_client_cert_resolver(Arc::clone(&certified_key) as _));
+        ends.server = Arc::new(
+            server.with_client_cert_verifier(Arc::new(PeerVerifier(signed))).with_cert_resolver(certified_key),
+        );
         Ok(())
     }
 }
@@ -118,14 +124,14 @@ impl Files {
 /// Selects the API certificate: the one derived from the secret for nodes and the `tenure` command, and the operator's
 /// for all other clients.
 #[derive(Debug)]
-struct Shown {
+struct ApiCertResolver {
     to_members: Arc<dyn ResolvesServerCert>,
     to_others: Arc<dyn ResolvesServerCert>,
 }
 
-impl ResolvesServerCert for Shown {
+impl ResolvesServerCert for ApiCertResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
-        let is_member = hello.alpn().is_some_and(|mut said| said.any(|protocol| protocol == MEMBERS));
+        let is_member = hello.alpn().is_some_and(|mut offered| offered.any(|protocol| protocol == MEMBER_ALPN));
         if is_member { &self.to_members } else { &self.to_others }.resolve(hello)
     }
 }
@@ -133,9 +139,9 @@ impl ResolvesServerCert for Shown {
 /// Accepts only client certificates that are valid for `peer.tenure`, because a company's authority also signs
 /// certificates for many other purposes.
 #[derive(Debug)]
-struct Member(Arc<dyn ClientCertVerifier>);
+struct PeerVerifier(Arc<dyn ClientCertVerifier>);
 
-impl ClientCertVerifier for Member {
+impl ClientCertVerifier for PeerVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         self.0.root_hint_subjects()
     }
@@ -147,7 +153,7 @@ impl ClientCertVerifier for Member {
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
         let verified = self.0.verify_client_cert(leaf, chain, now)?;
-        let name = ServerName::try_from(PEER).map_err(|error| rustls::Error::General(error.to_string()))?;
+        let name = ServerName::try_from(PEER_NAME).map_err(|error| rustls::Error::General(error.to_string()))?;
         verify_server_name(&ParsedCertificate::try_from(leaf)?, &name)?;
         Ok(verified)
     }

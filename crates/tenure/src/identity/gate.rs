@@ -14,15 +14,15 @@ use tracing::{debug, warn};
 
 /// Maximum time for a handshake. Up to `MAX_HANDSHAKES` run concurrently, so that a silent client cannot block the
 /// others.
-const HANDSHAKE: Duration = Duration::from_secs(5);
-const HANDSHAKES: usize = 256;
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+const MAX_HANDSHAKES: usize = 256;
 /// When all handshake slots are in use, the oldest handshake is aborted once it has run for this long.
-const HANDSHAKE_WHEN_FULL: Duration = Duration::from_millis(250);
+const OVERLOAD_HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(250);
 /// The delay before retrying after `accept` fails, which gives the system time to recover.
-const PAUSE: Duration = Duration::from_millis(100);
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
 /// An incoming connection that has completed its handshake.
-pub struct Caller {
+pub struct AcceptedConnection {
     /// The connection.
     pub stream: Box<dyn Stream>,
     /// The client's address.
@@ -36,20 +36,20 @@ pub struct Caller {
 /// A listener that yields connections once their handshake has completed.
 pub struct TlsGate {
     at: SocketAddr,
-    callers: mpsc::Receiver<Caller>,
+    connections: mpsc::Receiver<AcceptedConnection>,
     task: JoinHandle<()>,
 }
 
 impl TlsGate {
     /// Starts accepting connections on `port`, and runs `handshake` on each. A connection whose handshake fails is
     /// closed.
-    pub fn keep<M, F>(port: TcpListener, meet: M) -> io::Result<TlsGate>
+    pub fn start<M, F>(port: TcpListener, handshake: M) -> io::Result<TlsGate>
     where
         M: Fn(TcpStream) -> F + Send + 'static,
         F: Future<Output = io::Result<(Box<dyn Stream>, bool)>> + Send + 'static,
     {
-        let (met, callers) = mpsc::channel(1);
-        Ok(TlsGate { at: port.local_addr()?, callers, task: tokio::spawn(take(port, meet, met)) })
+        let (sender, connections) = mpsc::channel(1);
+        Ok(TlsGate { at: port.local_addr()?, connections, task: tokio::spawn(accept_loop(port, handshake, sender)) })
     }
 
     /// Returns the local address of the listener.
@@ -58,8 +58,8 @@ impl TlsGate {
     }
 
     /// Returns the next connection, or `None` if the listener is closed.
-    pub async fn next(&mut self) -> Option<Caller> {
-        self.callers.recv().await
+    pub async fn next(&mut self) -> Option<AcceptedConnection> {
+        self.connections.recv().await
     }
 }
 
@@ -69,43 +69,44 @@ impl Drop for TlsGate {
     }
 }
 
-async fn take<M, F>(port: TcpListener, meet: M, met: mpsc::Sender<Caller>)
+async fn accept_loop<M, F>(port: TcpListener, handshake: M, sender: mpsc::Sender<AcceptedConnection>)
 where
     M: Fn(TcpStream) -> F,
     F: Future<Output = io::Result<(Box<dyn Stream>, bool)>> + Send + 'static,
 {
-    let places = Arc::new(Semaphore::new(HANDSHAKES.min(descriptors::connections_per_port() / 2)));
-    let mut meetings: VecDeque<(Instant, AbortHandle)> = VecDeque::new();
+    let slots = Arc::new(Semaphore::new(MAX_HANDSHAKES.min(descriptors::connections_per_port() / 2)));
+    let mut handshakes: VecDeque<(Instant, AbortHandle)> = VecDeque::new();
     loop {
-        meetings.retain(|(_, meeting)| !meeting.is_finished());
-        let oldest = meetings.front().map_or_else(Instant::now, |(since, _)| *since);
-        let Ok(Ok(place)) = timeout_at(oldest + HANDSHAKE_WHEN_FULL, Arc::clone(&places).acquire_owned()).await else {
-            meetings.pop_front().into_iter().for_each(|(_, meeting)| meeting.abort());
+        handshakes.retain(|(_, attempt)| !attempt.is_finished());
+        let oldest = handshakes.front().map_or_else(Instant::now, |(since, _)| *since);
+        let Ok(Ok(slot)) = timeout_at(oldest + OVERLOAD_HANDSHAKE_TIMEOUT, Arc::clone(&slots).acquire_owned()).await
+        else {
+            handshakes.pop_front().into_iter().for_each(|(_, attempt)| attempt.abort());
             // Wait for the slot, which is released only when the aborted task has been dropped.
-            drop(timeout(PAUSE, places.acquire()).await);
+            drop(timeout(ACCEPT_BACKOFF, slots.acquire()).await);
             continue;
         };
         let (stream, from) = match port.accept().await {
             Ok(caller) => caller,
             Err(error) => {
                 warn!(%error, "cannot accept a connection; retrying");
-                sleep(PAUSE).await;
+                sleep(ACCEPT_BACKOFF).await;
                 continue;
             }
         };
         let is_short_of_files = !descriptors::may_keep(&stream);
-        let (meeting, met) = (meet(stream), met.clone());
+        let (attempt, sender) = (handshake(stream), sender.clone());
         let task = tokio::spawn(async move {
-            let _place = place;
-            match timeout(HANDSHAKE, meeting).await {
+            let _slot = slot;
+            match timeout(HANDSHAKE_TIMEOUT, attempt).await {
                 // Sending fails only if the listener has been closed.
                 Ok(Ok((stream, protected))) => {
-                    drop(met.send(Caller { stream, from, protected, is_short_of_files }).await)
+                    drop(sender.send(AcceptedConnection { stream, from, protected, is_short_of_files }).await)
                 }
                 Ok(Err(error)) => debug!(%from, "rejected a connection: {error}"),
                 Err(_) => debug!(%from, "closed a connection because its handshake timed out"),
             }
         });
-        meetings.push_back((Instant::now(), task.abort_handle()));
+        handshakes.push_back((Instant::now(), task.abort_handle()));
     }
 }

@@ -14,11 +14,11 @@ use tenure_aws::{Environment, Provider};
 use super::{
     DerivedKeys, Identity,
     access::{self, Access, AccessRole},
-    authority::{self, Broken},
+    authority::{self, IdentityError},
 };
 
 /// Maximum time to connect to another node before it is skipped.
-const CONNECT_PATIENCE: Duration = Duration::from_secs(1);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns a client builder that uses the TLS configuration `tls` and no proxy.
 pub fn client(tls: ClientConfig) -> ClientBuilder {
@@ -27,22 +27,22 @@ pub fn client(tls: ClientConfig) -> ClientBuilder {
 
 /// Returns a client builder for plain HTTP.
 pub fn plain() -> ClientBuilder {
-    client(authority::client_of_nobody())
+    client(authority::client_without_roots())
 }
 
 /// Returns a client builder that trusts the system's root certificates.
 pub fn public() -> ClientBuilder {
-    client(authority::client_of_the_system())
+    client(authority::client_with_system_roots())
 }
 
 /// Returns this process's AWS credential provider and HTTP clients. They are set up lazily, so an invalid proxy or CA
 /// bundle is reported on the first request.
-pub fn aws(connect_within: Duration) -> Provider {
-    Provider::configured(Environment::of_this_process(), connect_within)
+pub fn aws(connect_timeout: Duration) -> Provider {
+    Provider::configured(Environment::of_this_process(), connect_timeout)
 }
 
 /// Returns the root cause of a failed request, without the errors that wrap it.
-pub fn innermost(error: &reqwest::Error) -> String {
+pub fn root_cause(error: &reqwest::Error) -> String {
     let mut why: &dyn Error = error;
     while let Some(deeper) = why.source() {
         why = deeper;
@@ -77,8 +77,8 @@ impl NeighbourClients {
     ///
     /// # Errors
     /// Fails only if the HTTP client cannot be built, which is not expected.
-    pub fn new(node: &str, identity: Option<Arc<Identity>>) -> Result<NeighbourClients, Broken> {
-        let plain = plain().connect_timeout(CONNECT_PATIENCE).redirect(Policy::none()).build()?;
+    pub fn new(node: &str, identity: Option<Arc<Identity>>) -> Result<NeighbourClients, IdentityError> {
+        let plain = plain().connect_timeout(CONNECT_TIMEOUT).redirect(Policy::none()).build()?;
         Ok(NeighbourClients { node: node.to_owned(), identity, client: Mutex::default(), plain })
     }
 
@@ -98,7 +98,7 @@ impl NeighbourClients {
         server: &str,
         path: &str,
         caller: Option<&Access>,
-    ) -> Result<RequestBuilder, Broken> {
+    ) -> Result<RequestBuilder, IdentityError> {
         let url = format!("{server}{path}");
         let Some(identity) = self.identity.as_ref().filter(|_| server.starts_with("https:")) else {
             return Ok(self.plain.request(method, url));
@@ -112,14 +112,14 @@ impl NeighbourClients {
         Ok(self.client(known)?.request(method, url).bearer_auth(tokens))
     }
 
-    fn client(&self, known: Arc<DerivedKeys>) -> Result<Client, Broken> {
+    fn client(&self, known: Arc<DerivedKeys>) -> Result<Client, IdentityError> {
         let mut made = self.client.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some((_, client)) = made.as_ref().filter(|(of, _)| Arc::ptr_eq(of, &known)) {
             return Ok(client.clone());
         }
         let tls = authority::client_of_members(&known.secrets)?;
         // Redirects, such as those of `locate`, are passed back to the original client.
-        let client = client(tls).connect_timeout(CONNECT_PATIENCE).redirect(Policy::none()).build()?;
+        let client = client(tls).connect_timeout(CONNECT_TIMEOUT).redirect(Policy::none()).build()?;
         *made = Some((known, client.clone()));
         Ok(client)
     }

@@ -12,7 +12,7 @@ use tenure_connect::{bounded, encoding, secret};
 pub const VARIABLE: &str = secret::CLUSTER_VARIABLE;
 /// Minimum length of a secret. Any client can obtain a certificate derived from the secret, and test guesses against it
 /// offline.
-const SHORTEST: usize = 32;
+const MIN_SECRET_LENGTH: usize = 32;
 /// Advice on generating a strong secret, appended to errors.
 const REMEDY: &str = "generate one with `openssl rand -hex 32`";
 
@@ -30,9 +30,9 @@ impl Secrets {
         if all.is_empty() {
             return Err(format!("the secret is empty; {REMEDY}"));
         }
-        match all.iter().find(|secret| secret.len() < SHORTEST) {
+        match all.iter().find(|secret| secret.len() < MIN_SECRET_LENGTH) {
             Some(short) => Err(format!(
-                "a secret of {} characters is too easy to guess, so at least {SHORTEST} are required; {REMEDY}",
+                "a secret of {} characters is too easy to guess, so at least {MIN_SECRET_LENGTH} are required; {REMEDY}",
                 short.len()
             )),
             None => Ok(Secrets(all)),
@@ -107,8 +107,8 @@ mod tests {
     fn what_can_be_guessed_is_no_secret_and_is_not_repeated_in_the_complaint() {
         for (text, why) in [(" \n", "empty"), ("hunter2", "7 characters"), (&*format!("{OLD} hunter2"), "7 characters")]
         {
-            let complaint = Secrets::parse(text).unwrap_err();
-            assert!(complaint.contains(why) && !complaint.contains("hunter2"), "{complaint}");
+            let error = Secrets::parse(text).unwrap_err();
+            assert!(error.contains(why) && !error.contains("hunter2"), "{error}");
         }
         assert_eq!(format!("{:?}", Secrets::parse(OLD).unwrap()), "Secrets(1)");
     }

@@ -14,29 +14,29 @@ use super::{
     as_seen, encode, join, keys, plans,
     requests::{self, FlowAsRead},
 };
-use crate::api::backend::{ApplyEffect, Refusal};
+use crate::api::backend::{ApplyEffect, BackendError};
 
 /// Returns the effect of applying a catalog document to the current state, and the transaction that applies it.
-pub fn applied(state: &ClusterState, document: &CatalogDocument) -> Result<(ApplyEffect, Txn), Refusal> {
+pub fn applied(state: &ClusterState, document: &CatalogDocument) -> Result<(ApplyEffect, Txn), BackendError> {
     if let Some(unread) = unread_catalog(document, state.versions()) {
-        return Err(Refusal::OlderNode(unread));
+        return Err(BackendError::OlderNode(unread));
     }
     let name = &document.catalog;
     let record = encode(&Catalog { document: document.clone(), forget: false });
-    let txn = standing(state, name);
-    match state.catalogs.get(name).map(|there| &*there.value) {
+    let txn = guarded_txn(state, name);
+    match state.catalogs.get(name).map(|existing| &*existing.value) {
         None => {
             let txn = txn.put(keys::sync(name), encode(&CatalogSync::default()));
             Ok((ApplyEffect::Created, txn.put(keys::catalog(name), record)))
         }
-        Some(there) if there.forget => {
-            Err(Refusal::NotNow(format!("{name} is being removed; apply it again once the removal has finished")))
-        }
-        Some(there) if !document.flow.keeps_ids_of(&there.document.flow) => Err(Refusal::Invalid(format!(
+        Some(existing) if existing.forget => Err(BackendError::WrongState(format!(
+            "{name} is being removed; apply it again once the removal has finished"
+        ))),
+        Some(existing) if !document.flow.keeps_ids_of(&existing.document.flow) => Err(BackendError::Invalid(format!(
             "cannot change flow.id of {name}: positions are stored by flow ID, so every feed would start \
              again from scratch. If you intend that, first remove the catalog together with its flows"
         ))),
-        Some(there) if there.document == *document => Ok((ApplyEffect::Unchanged, txn)),
+        Some(existing) if existing.document == *document => Ok((ApplyEffect::Unchanged, txn)),
         Some(_) => Ok((ApplyEffect::Updated, txn.put(keys::catalog(name), record))),
     }
 }
@@ -44,14 +44,14 @@ pub fn applied(state: &ClusterState, document: &CatalogDocument) -> Result<(Appl
 /// Writes a catalog's record, provided that the stored record is still the one in `state`.
 pub fn put_catalog(state: &ClusterState, catalog: &Catalog) -> Txn {
     let name = &catalog.document.catalog;
-    standing(state, name).put(keys::catalog(name), encode(catalog))
+    guarded_txn(state, name).put(keys::catalog(name), encode(catalog))
 }
 
 /// Writes a catalog's sync record, provided that the stored records are still those in `state`. Passing `None` removes
 /// the catalog.
 pub fn put_sync(state: &ClusterState, name: &CatalogName, sync: Option<&CatalogSync>) -> Txn {
     let seen = state.syncs.get(name);
-    let txn = standing(state, name).guard(as_seen(keys::sync(name), seen.map(|seen| seen.modified)));
+    let txn = guarded_txn(state, name).guard(as_seen(keys::sync(name), seen.map(|seen| seen.modified)));
     match sync {
         Some(sync) if seen.is_some_and(|seen| seen.value == *sync) => txn,
         Some(sync) => txn.put(keys::sync(name), encode(sync)),
@@ -60,7 +60,7 @@ pub fn put_sync(state: &ClusterState, name: &CatalogName, sync: Option<&CatalogS
 }
 
 /// Starts a transaction that only commits if the catalog's record is still the one in `state`.
-fn standing(state: &ClusterState, name: &CatalogName) -> Txn {
+fn guarded_txn(state: &ClusterState, name: &CatalogName) -> Txn {
     Txn::new().guard(as_seen(keys::catalog(name), state.catalogs.get(name).map(|seen| seen.modified)))
 }
 
@@ -69,26 +69,30 @@ fn standing(state: &ClusterState, name: &CatalogName) -> Txn {
 /// # Errors
 /// Fails if one of the flows cannot be changed at the moment.
 pub fn commit(state: &ClusterState, commit: &CatalogCommit) -> Result<Txn, BadRow> {
-    let CatalogCommit { office, owner, put, remove, sync } = commit;
-    let mut txn = put_sync(state, &owner.catalog, sync.as_ref()).guard(plans::in_office(office));
-    let seen = |id: &FlowId| state.flows.get(id).map(|there| FlowAsRead::within(state, id, there));
+    let CatalogCommit { leadership, owner, put, remove, sync } = commit;
+    let mut txn = put_sync(state, &owner.catalog, sync.as_ref()).guard(plans::leadership_guard(leadership));
+    let seen = |id: &FlowId| state.flows.get(id).map(|existing| FlowAsRead::from_state(state, id, existing));
     let mut write = |id: &FlowId, flow: Flow| join(&mut txn, &requests::put_flow(id, seen(id).map(|it| it.at), &flow));
     for document in put {
-        let bad = |refusal: Refusal| BadRow::of(document.id.clone(), refusal.to_string());
+        let bad = |error: BackendError| BadRow::of(document.id.clone(), error.to_string());
         let flow = with_document(state, seen(&document.id), document).map_err(bad)?;
         write(&document.id, Flow { owner: Some(owner.clone()), ..flow });
     }
-    for (id, there) in remove.iter().filter_map(|id| state.flows.get_key_value(id)) {
-        write(id, requests::forgotten(&there.value, false));
+    for (id, existing) in remove.iter().filter_map(|id| state.flows.get_key_value(id)) {
+        write(id, requests::forgotten(&existing.value, false));
     }
     Ok(txn)
 }
 
 /// Returns the flow record with `document` applied, just as a user's `apply` would leave it. Anything else that users
 /// have set on the flow, such as its desired state, is kept.
-fn with_document(state: &ClusterState, seen: Option<FlowAsRead<'_>>, document: &Document) -> Result<Flow, Refusal> {
+fn with_document(
+    state: &ClusterState,
+    seen: Option<FlowAsRead<'_>>,
+    document: &Document,
+) -> Result<Flow, BackendError> {
     if let Some(unread) = unread(document, state.versions()) {
-        return Err(Refusal::OlderNode(unread));
+        return Err(BackendError::OlderNode(unread));
     }
     let Some(seen) = seen else { return Ok(Flow::new(document.clone())) };
     let changed = requests::applied(Some(seen), document)?;

@@ -35,8 +35,8 @@ pub fn inbox_input(change: Change) -> Option<Input> {
             | KeyKind::Node(_)
             | KeyKind::Cordon(_)
             | KeyKind::Assignment(_)
-            | KeyKind::Verdict(_)
-            | KeyKind::Office
+            | KeyKind::StopRecord(_)
+            | KeyKind::Leadership
             | KeyKind::Cluster
             | KeyKind::Catalog(_)
             | KeyKind::Sync(_)
@@ -59,7 +59,7 @@ fn order(entry: &Entry) -> Option<(FlowId, Arc<InboxOrder>, Revision)> {
 
 /// Returns the key prefixes of all records that make up the cluster state.
 pub fn cluster_state_prefixes() -> Vec<tenure_store::Key> {
-    [keys::FLOWS, keys::NODES, keys::CORDONS, keys::ASSIGNMENTS, keys::VERDICTS, keys::OFFICE, keys::CLUSTER]
+    [keys::FLOWS, keys::NODES, keys::CORDONS, keys::ASSIGNMENTS, keys::STOP_RECORDS, keys::LEADERSHIP, keys::CLUSTER]
         .into_iter()
         .chain([keys::CATALOGS, keys::SYNCS, keys::SEALING])
         .map(Into::into)
@@ -79,8 +79,8 @@ pub fn watch_event(change: Change) -> Option<WatchEvent<Fact>> {
             KeyKind::Node(name) => Fact::Node(name, None),
             KeyKind::Cordon(name) => Fact::Cordon(name, None),
             KeyKind::Assignment(id) => Fact::Assignment(id, None),
-            KeyKind::Verdict(id) => Fact::StopRecord(id, None),
-            KeyKind::Office => Fact::Office(None),
+            KeyKind::StopRecord(id) => Fact::StopRecord(id, None),
+            KeyKind::Leadership => Fact::Leadership(None),
             KeyKind::Cluster => Fact::Cluster(None),
             KeyKind::Catalog(name) => Fact::Catalog(name, None),
             KeyKind::Sync(name) => Fact::Sync(name, None),
@@ -99,8 +99,8 @@ pub fn fact(entry: &Entry) -> Option<Fact> {
         KeyKind::Node(name) => stored(entry).map(|s| Fact::Node(name, Some(s))),
         KeyKind::Cordon(name) => stored(entry).map(|s| Fact::Cordon(name, Some(s))),
         KeyKind::Assignment(id) => stored(entry).map(|s| Fact::Assignment(id, Some(s))),
-        KeyKind::Verdict(id) => stored(entry).map(|s| Fact::StopRecord(id, Some(s))),
-        KeyKind::Office => stored(entry).map(|s| Fact::Office(Some(s))),
+        KeyKind::StopRecord(id) => stored(entry).map(|s| Fact::StopRecord(id, Some(s))),
+        KeyKind::Leadership => stored(entry).map(|s| Fact::Leadership(Some(s))),
         KeyKind::Cluster => stored(entry).map(|s| Fact::Cluster(Some(s))),
         KeyKind::Catalog(name) => stored(entry).map(|s| Fact::Catalog(name, Some(s))),
         KeyKind::Sync(name) => stored(entry).map(|s| Fact::Sync(name, Some(s))),

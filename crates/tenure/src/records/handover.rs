@@ -13,7 +13,7 @@ use super::{as_seen, encode, keys, store_revision};
 /// Starts a transaction with the guards that every write by a holder needs: its session is still live, and the
 /// assignment has not changed since the inbox order was written. One commit writes both the assignment and the order,
 /// so they have the same revision.
-fn standing_on(flow: &FlowId, node: &NodeName, session: SessionId, order: Revision) -> Txn {
+fn holder_txn(flow: &FlowId, node: &NodeName, session: SessionId, order: Revision) -> Txn {
     Txn::new()
         .guard(Guard::Unchanged(keys::assignment(flow), store_revision(order)))
         .guard(Guard::CreatedAt(keys::node(node), tenure_store::Revision(session.0)))
@@ -27,7 +27,7 @@ pub fn hand_over(flow: &FlowId, order: &InboxOrder, revision: Revision, fenced_b
     let next = mine.next(to.clone(), *to_session, mine.token.lineage, Purpose::Run, mine.generation, why.clone());
     let next_order = InboxOrder { assignment: next, flow: order.flow.clone() };
     Some(
-        standing_on(flow, &mine.node, mine.session, revision)
+        holder_txn(flow, &mine.node, mine.session, revision)
             .guard(Guard::CreatedAt(keys::node(to), tenure_store::Revision(to_session.0)))
             .put(keys::assignment(flow), encode(&next_order.assignment))
             .put(keys::order(to, flow), encode(&next_order))
@@ -46,7 +46,7 @@ pub fn target_key(order: &InboxOrder) -> Option<Key> {
 /// Releases the flow, and records in `fenced_before` which earlier writers are known to be fenced.
 pub fn release(flow: &FlowId, order: &InboxOrder, revision: Revision, fenced_before: FencedBefore) -> Txn {
     let mine = &order.assignment;
-    standing_on(flow, &mine.node, mine.session, revision)
+    holder_txn(flow, &mine.node, mine.session, revision)
         .put(keys::assignment(flow), encode(&mine.released(fenced_before)))
         .delete(keys::order(&mine.node, flow))
 }
@@ -55,7 +55,7 @@ pub fn release(flow: &FlowId, order: &InboxOrder, revision: Revision, fenced_bef
 /// ran.
 pub fn complete(flow: &FlowId, order: &InboxOrder, revision: Revision) -> Txn {
     let mine = &order.assignment;
-    standing_on(flow, &mine.node, mine.session, revision)
+    holder_txn(flow, &mine.node, mine.session, revision)
         .guard(as_seen(keys::flow(flow), Some(mine.generation)))
         .put(keys::flow(flow), encode(&order.flow.completed()))
 }
@@ -66,18 +66,18 @@ pub fn checkpoint(flow: &FlowId, seen: Option<Revision>, checkpoint: &Checkpoint
 }
 
 /// Records in the assignment which of the flow's earlier writers are known to be fenced.
-pub fn note(flow: &FlowId, order: &InboxOrder, revision: Revision, fenced_before: FencedBefore) -> Txn {
+pub fn put_fenced_before(flow: &FlowId, order: &InboxOrder, revision: Revision, fenced_before: FencedBefore) -> Txn {
     let assignment = Assignment { fenced_before, ..order.assignment.clone() };
     let order = InboxOrder { assignment, flow: order.flow.clone() };
     let mine = &order.assignment;
-    standing_on(flow, &mine.node, mine.session, revision)
+    holder_txn(flow, &mine.node, mine.session, revision)
         .put(keys::assignment(flow), encode(mine))
         .put(keys::order(&mine.node, flow), encode(&order))
 }
 
 /// Releases the flow and writes its stop record. From then on the sink accepts no write with a fencing token at or
 /// below `token`, unless the stop was `forced`.
-pub fn conclude(
+pub fn record_stop(
     flow: &FlowId,
     order: &InboxOrder,
     revision: Revision,
@@ -85,11 +85,11 @@ pub fn conclude(
     token: Token,
     forced: bool,
 ) -> Txn {
-    let verdict = StopRecord { outcome, generation: order.assignment.generation, token, forced };
+    let stop_record = StopRecord { outcome, generation: order.assignment.generation, token, forced };
     let mine = &order.assignment;
     // An unforced stop has raised the fence in every current and former sink above all earlier writers. A forced stop
     // gives no such guarantee.
     let fenced_before =
         if forced { mine.lost().fenced_before } else { FencedBefore { before: mine.generation, alone: true } };
-    release(flow, order, revision, fenced_before).put(keys::verdict(flow), encode(&verdict))
+    release(flow, order, revision, fenced_before).put(keys::stop_record(flow), encode(&stop_record))
 }

@@ -85,9 +85,9 @@ impl ImportRecords {
     }
 
     /// Returns whether any document contains a secret that matches the predicate.
-    pub fn has_secret(&self, is_such: impl Fn(&Secret) -> bool) -> bool {
-        self.catalogs.values().any(|it| it.document.has_secret(&is_such))
-            || self.flows.values().any(|it| it.has_secret(&is_such))
+    pub fn has_secret(&self, predicate: impl Fn(&Secret) -> bool) -> bool {
+        self.catalogs.values().any(|it| it.document.has_secret(&predicate))
+            || self.flows.values().any(|it| it.has_secret(&predicate))
     }
 
     /// Decrypts the secrets with the export's keys. A secret that they cannot decrypt is discarded. Otherwise the

@@ -15,9 +15,9 @@ pub const CORDONS: &str = "cordon/";
 /// Key prefix of assignments.
 pub const ASSIGNMENTS: &str = "assign/";
 /// Key prefix of stop records.
-pub const VERDICTS: &str = "verdict/";
+pub const STOP_RECORDS: &str = "verdict/";
 /// Key of the record that names the current coordinator.
-pub const OFFICE: &str = "office";
+pub const LEADERSHIP: &str = "office";
 /// Key of the cluster record, which holds the cluster's ID and lineage.
 pub const CLUSTER: &str = "cluster";
 /// Key prefix of catalog records.
@@ -52,8 +52,8 @@ pub fn assignment(id: &FlowId) -> Key {
 }
 
 /// The key of a flow's stop record.
-pub fn verdict(id: &FlowId) -> Key {
-    format!("{VERDICTS}{id}").into()
+pub fn stop_record(id: &FlowId) -> Key {
+    format!("{STOP_RECORDS}{id}").into()
 }
 
 /// The key prefix of a node's inbox, which holds one order for each flow assigned to the node.
@@ -99,11 +99,11 @@ pub enum KeyKind {
     /// A flow's assignment.
     Assignment(FlowId),
     /// A flow's stop record.
-    Verdict(FlowId),
+    StopRecord(FlowId),
     /// An order in a node's inbox.
     Order(NodeName, FlowId),
     /// The record that names the current coordinator.
-    Office,
+    Leadership,
     /// The cluster record.
     Cluster,
     /// A catalog's record.
@@ -116,8 +116,8 @@ pub enum KeyKind {
 
 /// Parses a store key. Returns `None` if it does not match any `KeyKind`.
 pub fn parse(key: &str) -> Option<KeyKind> {
-    if key == OFFICE {
-        return Some(KeyKind::Office);
+    if key == LEADERSHIP {
+        return Some(KeyKind::Leadership);
     }
     if key == CLUSTER {
         return Some(KeyKind::Cluster);
@@ -131,7 +131,7 @@ pub fn parse(key: &str) -> Option<KeyKind> {
     match kind {
         "flow" => flow().map(KeyKind::Flow),
         "assign" => flow().map(KeyKind::Assignment),
-        "verdict" => flow().map(KeyKind::Verdict),
+        "verdict" => flow().map(KeyKind::StopRecord),
         "node" => node().map(KeyKind::Node),
         "cordon" => node().map(KeyKind::Cordon),
         "catalog" => CatalogName::new(name).ok().map(KeyKind::Catalog),
@@ -154,11 +154,11 @@ mod tests {
         let pairs = [
             (flow(&id), KeyKind::Flow(id.clone())),
             (assignment(&id), KeyKind::Assignment(id.clone())),
-            (verdict(&id), KeyKind::Verdict(id.clone())),
+            (stop_record(&id), KeyKind::StopRecord(id.clone())),
             (node(&name), KeyKind::Node(name.clone())),
             (cordon(&name), KeyKind::Cordon(name.clone())),
             (order(&name, &id), KeyKind::Order(name.clone(), id.clone())),
-            (OFFICE.into(), KeyKind::Office),
+            (LEADERSHIP.into(), KeyKind::Leadership),
             (CLUSTER.into(), KeyKind::Cluster),
         ];
         for (key, kind) in pairs {

@@ -6,10 +6,10 @@ use tenure_store::{Committed, Guard, Key, Store, Txn, Unavailable};
 use super::{decode, encode, keys};
 
 /// Maximum lineage. Sinks store it as a signed 64-bit integer.
-const MAX: u64 = i64::MAX as u64;
+const MAX_LINEAGE: u64 = i64::MAX as u64;
 
 /// Creates the cluster record, with the cluster's random ID and initial lineage, unless the record already exists.
-pub fn found(id: String, lineage: u64) -> Txn {
+pub fn bootstrap(id: String, lineage: u64) -> Txn {
     let key: Key = keys::CLUSTER.into();
     Txn::new().guard(Guard::Absent(key.clone())).put(key, encode(&ClusterRecord { id, lineage, loss: None }))
 }
@@ -19,16 +19,16 @@ pub fn found(id: String, lineage: u64) -> Txn {
 ///
 /// # Errors
 /// The store is unavailable, or `lineage` is already the maximum.
-pub async fn outgrow(store: &dyn Store, lineage: u64) -> Result<(), Unavailable> {
-    let not_now = |why: &str| Unavailable { why: why.to_owned() };
-    if lineage >= MAX {
-        return Err(not_now("the lineage in the sink is already the maximum possible value"));
+pub async fn raise_above(store: &dyn Store, lineage: u64) -> Result<(), Unavailable> {
+    let unavailable_error = |why: &str| Unavailable { why: why.to_owned() };
+    if lineage >= MAX_LINEAGE {
+        return Err(unavailable_error("the lineage in the sink is already the maximum possible value"));
     }
     loop {
         let snapshot = store.read(vec![keys::CLUSTER.into()]).await?;
         let entry = snapshot.entries.into_iter().find(|entry| &*entry.key == keys::CLUSTER);
-        let entry = entry.ok_or_else(|| not_now("the cluster has not been bootstrapped yet"))?;
-        let cluster: ClusterRecord = decode(&entry.value).map_err(|error| not_now(&error.to_string()))?;
+        let entry = entry.ok_or_else(|| unavailable_error("the cluster has not been bootstrapped yet"))?;
+        let cluster: ClusterRecord = decode(&entry.value).map_err(|error| unavailable_error(&error.to_string()))?;
         if cluster.lineage > lineage {
             return Ok(());
         }
@@ -54,16 +54,16 @@ mod tests {
     #[test]
     fn a_lineage_rises_above_the_one_to_outgrow_and_never_falls() {
         let store = Memory::new();
-        let outgrow = |lineage| super::outgrow(&store, lineage).now_or_never().unwrap();
-        assert!(outgrow(7).is_err(), "there is no cluster");
-        let founded = ClusterRecord { id: "c".to_owned(), lineage: 100, loss: None };
-        let txn = Txn::new().put(keys::CLUSTER, encode(&founded));
+        let raise_above = |lineage| super::raise_above(&store, lineage).now_or_never().unwrap();
+        assert!(raise_above(7).is_err(), "there is no cluster");
+        let initial = ClusterRecord { id: "c".to_owned(), lineage: 100, loss: None };
+        let txn = Txn::new().put(keys::CLUSTER, encode(&initial));
         assert!(matches!(store.commit(txn).now_or_never(), Some(Committed::Done(_))));
         let now = || decode::<ClusterRecord>(&store.state().get(keys::CLUSTER).unwrap().value).unwrap();
         for (lineage, then) in [(99, 100), (100, 101), (700, 701), (3, 701)] {
-            outgrow(lineage).unwrap();
-            assert_eq!(now(), ClusterRecord { lineage: then, ..founded.clone() }, "above {lineage}");
+            raise_above(lineage).unwrap();
+            assert_eq!(now(), ClusterRecord { lineage: then, ..initial.clone() }, "above {lineage}");
         }
-        assert!(outgrow(MAX).is_err());
+        assert!(raise_above(MAX_LINEAGE).is_err());
     }
 }

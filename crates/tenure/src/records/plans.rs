@@ -3,7 +3,7 @@
 
 use tenure_core::{
     cluster_state::CoordinatorRecord,
-    coordinator::{BatchResult, Office, Precondition, RecordChange, Write},
+    coordinator::{BatchResult, Leadership, Precondition, RecordChange, Write},
     id::{FlowId, NodeName, SessionId},
     record::InboxOrder,
 };
@@ -14,30 +14,30 @@ use super::{KeyKind, core_revision, encode, join, keys, store_revision};
 /// Claims coordinator leadership if no server holds it. The leadership lasts as long as the session's lease.
 pub fn campaign(me: &NodeName, session: SessionId, lease: LeaseId) -> Txn {
     Txn::new()
-        .guard(Guard::Absent(keys::OFFICE.into()))
+        .guard(Guard::Absent(keys::LEADERSHIP.into()))
         .guard(Guard::CreatedAt(keys::node(me), Revision(session.0)))
-        .put_leased(keys::OFFICE, encode(&CoordinatorRecord { node: me.clone(), session }), lease)
+        .put_leased(keys::LEADERSHIP, encode(&CoordinatorRecord { node: me.clone(), session }), lease)
 }
 
 /// Gives up coordinator leadership.
-pub fn resign(office: &Office) -> Txn {
-    Txn::new().guard(in_office(office)).delete(keys::OFFICE)
+pub fn resign(leadership: &Leadership) -> Txn {
+    Txn::new().guard(leadership_guard(leadership)).delete(keys::LEADERSHIP)
 }
 
-pub(super) fn in_office(office: &Office) -> Guard {
-    Guard::CreatedAt(keys::OFFICE.into(), store_revision(office.created()))
+pub(super) fn leadership_guard(leadership: &Leadership) -> Guard {
+    Guard::CreatedAt(keys::LEADERSHIP.into(), store_revision(leadership.created()))
 }
 
 /// Packs the writes into transactions, which must be committed in order. There is only one, unless the flow documents
 /// are too large to fit. Every prefix of a plan is valid on its own, so splitting it is safe.
-pub fn commits(office: &Office, writes: &[Write]) -> Vec<Txn> {
-    let mut commits = vec![Txn::new().guard(in_office(office))];
+pub fn commits(leadership: &Leadership, writes: &[Write]) -> Vec<Txn> {
+    let mut commits = vec![Txn::new().guard(leadership_guard(leadership))];
     for write in writes {
-        let txn = one(write);
+        let txn = txn_for_write(write);
         match commits.last_mut().filter(|last| last.has_room_for(&txn)) {
             Some(last) => join(last, &txn),
             None => {
-                let mut next = Txn::new().guard(in_office(office));
+                let mut next = Txn::new().guard(leadership_guard(leadership));
                 join(&mut next, &txn);
                 commits.push(next);
             }
@@ -46,18 +46,19 @@ pub fn commits(office: &Office, writes: &[Write]) -> Vec<Txn> {
     commits
 }
 
-fn one(write: &Write) -> Txn {
-    let grounds = write.preconditions.iter().fold(Txn::new(), |txn, ground| txn.guard(guard(&write.flow, ground)));
-    put(grounds, write)
+fn txn_for_write(write: &Write) -> Txn {
+    let guarded =
+        write.preconditions.iter().fold(Txn::new(), |txn, precondition| txn.guard(guard(&write.flow, precondition)));
+    put(guarded, write)
 }
 
-fn guard(flow: &FlowId, ground: &Precondition) -> Guard {
-    match ground {
+fn guard(flow: &FlowId, precondition: &Precondition) -> Guard {
+    match precondition {
         Precondition::FlowAt(at) => Guard::Unchanged(keys::flow(flow), store_revision(*at)),
         Precondition::AssignmentAt(at) => Guard::Unchanged(keys::assignment(flow), store_revision(*at)),
         Precondition::NoAssignment => Guard::Absent(keys::assignment(flow)),
         Precondition::Live(node, session) => Guard::CreatedAt(keys::node(node), Revision(session.0)),
-        Precondition::Over(node, session) => Guard::NotCreatedAt(keys::node(node), Revision(session.0)),
+        Precondition::Ended(node, session) => Guard::NotCreatedAt(keys::node(node), Revision(session.0)),
     }
 }
 
@@ -74,8 +75,8 @@ fn put(txn: Txn, write: &Write) -> Txn {
                 Some(_) | None => txn,
             }
         }
-        RecordChange::Judge { verdict, released } => {
-            let txn = txn.put(keys::verdict(id), encode(verdict));
+        RecordChange::RecordStop { stop_record: verdict, released } => {
+            let txn = txn.put(keys::stop_record(id), encode(verdict));
             match released {
                 Some(released) => {
                     txn.put(keys::assignment(id), encode(released)).delete(keys::order(&released.node, id))
@@ -90,13 +91,13 @@ fn put(txn: Txn, write: &Write) -> Txn {
 }
 
 /// Converts the outcome of a commit into the result type of the coordinator state machine.
-pub fn answer(committed: Committed) -> BatchResult {
+pub fn batch_result(committed: Committed) -> BatchResult {
     match committed {
         Committed::Done(at) => BatchResult::Done(core_revision(at)),
         Committed::Refused(guard) => match keys::parse(guard.key()) {
-            Some(KeyKind::Office) => BatchResult::Deposed,
+            Some(KeyKind::Leadership) => BatchResult::Deposed,
             Some(
-                KeyKind::Flow(flow) | KeyKind::Assignment(flow) | KeyKind::Verdict(flow) | KeyKind::Order(_, flow),
+                KeyKind::Flow(flow) | KeyKind::Assignment(flow) | KeyKind::StopRecord(flow) | KeyKind::Order(_, flow),
             ) => BatchResult::Refused { by: Some(flow) },
             Some(
                 KeyKind::Node(_)

@@ -35,7 +35,7 @@ fn a_token() -> impl Strategy<Value = Token> {
 
 fn a_why() -> impl Strategy<Value = Why> {
     prop_oneof![
-        select(vec![Why::New, Why::Resumed, Why::Released, Why::Asked, Why::Close]),
+        select(vec![Why::New, Why::Resumed, Why::Released, Why::Requested, Why::Close]),
         a_node_name().prop_map(|node| Why::HolderGone { node }),
         a_node_name().prop_map(|node| Why::Draining { node }),
         (a_node_name(), proptest::option::of(a_node_name())).prop_map(|(node, busy)| Why::Balance { node, busy }),
@@ -90,7 +90,7 @@ prop_compose! {
         (runs_flows, leaving, suspected, lease) in (any::<bool>(), any::<bool>(), any::<bool>(), any::<u64>()),
     ) -> Node {
         let [boot, home, api, version] = <[String; 4]>::try_from(texts).unwrap();
-        Node { holder: Holder(holder), boot, home, api, peer, runs_flows, labels, capacity, leaving, suspected, version, lease, self_check: None }
+        Node { holder: Holder(holder), boot, data_dir_id: home, api, peer, runs_flows, labels, capacity, leaving, suspected, version, lease, self_check: None }
     }
 }
 
@@ -113,11 +113,11 @@ proptest! {
 
     #[test]
     fn every_key_names_one_thing_and_no_two_things_have_one_key(ids in vec(a_flow_id(), 2), names in vec(a_node_name(), 2)) {
-        let mut all = vec![(keys::OFFICE.into(), KeyKind::Office), (keys::CLUSTER.into(), KeyKind::Cluster)];
+        let mut all = vec![(keys::LEADERSHIP.into(), KeyKind::Leadership), (keys::CLUSTER.into(), KeyKind::Cluster)];
         for id in &ids {
             all.push((keys::flow(id), KeyKind::Flow(id.clone())));
             all.push((keys::assignment(id), KeyKind::Assignment(id.clone())));
-            all.push((keys::verdict(id), KeyKind::Verdict(id.clone())));
+            all.push((keys::stop_record(id), KeyKind::StopRecord(id.clone())));
             all.extend(names.iter().map(|name| (keys::order(name, id), KeyKind::Order(name.clone(), id.clone()))));
         }
         for name in &names {
@@ -127,15 +127,15 @@ proptest! {
         for (key, kind) in &all {
             let read = keys::parse(key);
             prop_assert_eq!(read.as_ref(), Some(kind));
-            prop_assert!(key.len() <= tenure_store::KEY_MAX);
+            prop_assert!(key.len() <= tenure_store::MAX_KEY_BYTES);
             prop_assert!(all.iter().all(|(other, what)| (other == key) == (what == kind)));
         }
     }
 
     #[test]
     fn an_inbox_holds_its_own_nodes_orders_only(names in vec(a_node_name(), 2), id in a_flow_id()) {
-        let within = keys::order(&names[0], &id).starts_with(keys::inbox(&names[1]).as_ref());
-        prop_assert_eq!(within, names[0] == names[1]);
+        let is_in_inbox = keys::order(&names[0], &id).starts_with(keys::inbox(&names[1]).as_ref());
+        prop_assert_eq!(is_in_inbox, names[0] == names[1]);
     }
 
     #[test]
@@ -146,9 +146,9 @@ proptest! {
             KeyKind::Node(name) => keys::node(&name),
             KeyKind::Cordon(name) => keys::cordon(&name),
             KeyKind::Assignment(id) => keys::assignment(&id),
-            KeyKind::Verdict(id) => keys::verdict(&id),
+            KeyKind::StopRecord(id) => keys::stop_record(&id),
             KeyKind::Order(node, id) => keys::order(&node, &id),
-            KeyKind::Office => keys::OFFICE.into(),
+            KeyKind::Leadership => keys::LEADERSHIP.into(),
             KeyKind::Cluster => keys::CLUSTER.into(),
             KeyKind::Catalog(name) => keys::catalog(&name),
             KeyKind::Sync(name) => keys::sync(&name),

@@ -5,18 +5,18 @@ use std::sync::Arc;
 
 use tenure_core::{
     cluster_state::{ClusterState, Stored},
-    flow::{Document, promise::stops_on_lease_loss, state::answers},
+    flow::{Document, guarantees::stops_on_lease_loss, state::is_stop_confirmed},
     id::{FlowId, NodeName, Revision},
-    record::{Assignment, Cordon, Desired, FORMER_DOCUMENTS_MAX, FencedBefore, Flow, FormerDocument, StopRecord},
+    record::{Assignment, Cordon, Desired, FencedBefore, Flow, FormerDocument, MAX_FORMER_DOCUMENTS, StopRecord},
 };
-use tenure_store::{Txn, VALUE_MAX, state::RESTORE_PACE};
+use tenure_store::{MAX_VALUE_BYTES, Txn, state::MAX_IDS_PER_SECOND};
 
 use super::{encode, keys};
-use crate::api::backend::{ApplyEffect, FlowChange, Refusal};
+use crate::api::backend::{ApplyEffect, BackendError, FlowChange};
 
 /// Maximum size of a flow record, in bytes. It leaves room for the inbox order, which contains both the flow and its
 /// assignment, to fit in one store value.
-const RECORD_MAX: usize = VALUE_MAX - 16 * 1024;
+const MAX_RECORD_BYTES: usize = MAX_VALUE_BYTES - 16 * 1024;
 
 /// A flow record as read from the store, together with the state of its stop.
 #[derive(Clone, Copy, Debug)]
@@ -26,7 +26,7 @@ pub struct FlowAsRead<'a> {
     /// The revision at which the record was last written.
     pub at: Revision,
     /// Whether the flow can no longer write to any sink: a stop was requested, and an unforced stop record confirms it.
-    pub at_rest: bool,
+    pub is_stopped: bool,
     /// Whether the requested stop was completed by force, without the sink's confirmation.
     pub forced: bool,
     /// The earlier writers of the flow that are known to be fenced, according to its assignment.
@@ -35,48 +35,54 @@ pub struct FlowAsRead<'a> {
 
 impl<'a> FlowAsRead<'a> {
     /// Combines a flow record at revision `at` with the flow's stop record and assignment.
-    pub fn new(flow: &'a Flow, at: Revision, verdict: Option<&StopRecord>, has: Option<&Assignment>) -> FlowAsRead<'a> {
-        let answer = verdict.filter(|_| flow.desired.outcome().is_some_and(|outcome| answers(verdict, outcome, at)));
-        let forced = answer.is_some_and(|verdict| verdict.forced);
+    pub fn new(
+        flow: &'a Flow,
+        at: Revision,
+        stop_record: Option<&StopRecord>,
+        assignment: Option<&Assignment>,
+    ) -> FlowAsRead<'a> {
+        let matching_stop = stop_record
+            .filter(|_| flow.desired.outcome().is_some_and(|outcome| is_stop_confirmed(stop_record, outcome, at)));
+        let forced = matching_stop.is_some_and(|stop_record| stop_record.forced);
         FlowAsRead {
             flow,
             at,
-            at_rest: answer.is_some() && !forced,
+            is_stopped: matching_stop.is_some() && !forced,
             forced,
-            fenced_before: has.map(|a| a.fenced_before).unwrap_or_default(),
+            fenced_before: assignment.map(|a| a.fenced_before).unwrap_or_default(),
         }
     }
 
     /// Like `new`, but takes the stop record and assignment from a cluster state. It is safe if the state does not
     /// contain the stop record yet, because the flow is then assumed not to have stopped.
-    pub fn within(state: &ClusterState, id: &FlowId, there: &'a Stored<Arc<Flow>>) -> FlowAsRead<'a> {
-        let verdict = state.stop_records.get(id).map(|verdict| &verdict.value);
-        FlowAsRead::new(&there.value, there.modified, verdict, state.assignments.get(id).map(|a| &*a.value))
+    pub fn from_state(state: &ClusterState, id: &FlowId, existing: &'a Stored<Arc<Flow>>) -> FlowAsRead<'a> {
+        let stop_record = state.stop_records.get(id).map(|stop_record| &stop_record.value);
+        FlowAsRead::new(&existing.value, existing.modified, stop_record, state.assignments.get(id).map(|a| &*a.value))
     }
 }
 
 /// Returns the effect of applying a document and the flow record to write, or `None` if the document is unchanged.
-pub fn applied(seen: Option<FlowAsRead<'_>>, document: &Document) -> Result<Option<(ApplyEffect, Flow)>, Refusal> {
-    let Some(seen @ FlowAsRead { flow: there, at_rest, .. }) = seen else {
+pub fn applied(seen: Option<FlowAsRead<'_>>, document: &Document) -> Result<Option<(ApplyEffect, Flow)>, BackendError> {
+    let Some(seen @ FlowAsRead { flow: existing, is_stopped, .. }) = seen else {
         return Ok(Some((ApplyEffect::Created, Flow::new(document.clone()))));
     };
-    if there.transfer.is_some() {
-        return Err(Refusal::Transfer);
+    if existing.transfer.is_some() {
+        return Err(BackendError::Transfer);
     }
-    if there.forget {
-        return Err(Refusal::NotNow(format!(
+    if existing.forget {
+        return Err(BackendError::WrongState(format!(
             "{} is being removed; apply it again once the removal has finished",
             document.id
         )));
     }
-    if there.document == *document {
+    if existing.document == *document {
         return Ok(None);
     }
-    let former_documents = if at_rest { Vec::new() } else { former_documents(seen, document)? };
-    let flow = Flow { document: document.clone(), former_documents, requested_node: None, ..there.clone() };
-    if encode(&flow).len() > RECORD_MAX {
-        return Err(Refusal::NotNow(format!(
-            "the document of {} and the earlier versions kept since its sink changed exceed {RECORD_MAX} \
+    let former_documents = if is_stopped { Vec::new() } else { former_documents(seen, document)? };
+    let flow = Flow { document: document.clone(), former_documents, requested_node: None, ..existing.clone() };
+    if encode(&flow).len() > MAX_RECORD_BYTES {
+        return Err(BackendError::WrongState(format!(
+            "the document of {} and the earlier versions kept since its sink changed exceed {MAX_RECORD_BYTES} \
              bytes in total; suspend and resume it first",
             document.id
         )));
@@ -85,16 +91,16 @@ pub fn applied(seen: Option<FlowAsRead<'_>>, document: &Document) -> Result<Opti
 }
 
 /// Returns the earlier documents that a holder may still be running once the flow's document changes to `next`.
-fn former_documents(seen: FlowAsRead<'_>, next: &Document) -> Result<Vec<FormerDocument>, Refusal> {
-    let FlowAsRead { flow: there, at, fenced_before, .. } = seen;
-    let mut former_documents = there.former_documents.clone();
+fn former_documents(seen: FlowAsRead<'_>, next: &Document) -> Result<Vec<FormerDocument>, BackendError> {
+    let FlowAsRead { flow: existing, at, fenced_before, .. } = seen;
+    let mut former_documents = existing.former_documents.clone();
     former_documents.retain(|form| form.until >= fenced_before.before);
-    former_documents.retain(|form| !acts_alike(&form.document, &there.document));
-    former_documents.push(FormerDocument { document: there.document.clone(), until: at });
+    former_documents.retain(|form| !acts_alike(&form.document, &existing.document));
+    former_documents.push(FormerDocument { document: existing.document.clone(), until: at });
     former_documents.retain(|form| !acts_alike(&form.document, next));
-    if former_documents.len() > FORMER_DOCUMENTS_MAX {
-        return Err(Refusal::NotNow(format!(
-            "the sink of {} has been changed {FORMER_DOCUMENTS_MAX} times since the flow last stopped, and \
+    if former_documents.len() > MAX_FORMER_DOCUMENTS {
+        return Err(BackendError::WrongState(format!(
+            "the sink of {} has been changed {MAX_FORMER_DOCUMENTS} times since the flow last stopped, and \
              every one of those sinks must be fenced at the next stop; suspend and resume it first",
             next.id
         )));
@@ -111,10 +117,10 @@ fn acts_alike(a: &Document, b: &Document) -> bool {
 /// Returns an origin greater than any that a sink may have seen. Revisions only increase within one store, but a
 /// replacement store counts from zero again while the sinks keep their old values. The lineage comes from the wall
 /// clock, so it keeps the origin increasing in that case.
-fn fresh_origin(there: &Flow, lineage: u64, now: Revision) -> u64 {
-    let bootstrap = lineage.saturating_mul(RESTORE_PACE);
+fn fresh_origin(existing: &Flow, lineage: u64, now: Revision) -> u64 {
+    let bootstrap = lineage.saturating_mul(MAX_IDS_PER_SECOND);
     let now = if now.0 < bootstrap { bootstrap + now.0 } else { now.0 };
-    now.max(there.origin + 1)
+    now.max(existing.origin + 1)
 }
 
 /// Returns the flow record to write for a requested change, or `None` if the change is already in effect. `lineage` is
@@ -125,54 +131,54 @@ pub fn changed(
     change: &FlowChange,
     lineage: u64,
     now: Revision,
-) -> Result<Option<Flow>, Refusal> {
-    let there = seen.flow;
-    let not_now = |why: &str| Err(Refusal::NotNow(format!("{id} {why}")));
-    if there.transfer.is_some() && !leaves_the_transfer_alone(there, change) {
-        return Err(Refusal::Transfer);
+) -> Result<Option<Flow>, BackendError> {
+    let existing = seen.flow;
+    let not_now = |why: &str| Err(BackendError::WrongState(format!("{id} {why}")));
+    if existing.transfer.is_some() && !is_allowed_on_transfer(existing, change) {
+        return Err(BackendError::Transfer);
     }
-    if there.forget && !matches!(change, FlowChange::Forget { .. }) {
+    if existing.forget && !matches!(change, FlowChange::Forget { .. }) {
         return not_now("is being removed");
     }
     match change {
-        FlowChange::Suspend { .. } if there.desired == Desired::Terminated => {
+        FlowChange::Suspend { .. } if existing.desired == Desired::Terminated => {
             not_now("has been terminated; resume it first if it should run again")
         }
         FlowChange::Suspend { force } => Ok(stopped(seen, Desired::Suspended, *force)),
         FlowChange::Terminate { force } => Ok(stopped(seen, Desired::Terminated, *force)),
-        FlowChange::Resume if there.desired == Desired::Run => Ok(None),
+        FlowChange::Resume if existing.desired == Desired::Run => Ok(None),
         FlowChange::Resume => {
-            let former_documents = if seen.at_rest { Vec::new() } else { there.former_documents.clone() };
+            let former_documents = if seen.is_stopped { Vec::new() } else { existing.former_documents.clone() };
             Ok(Some(Flow {
                 desired: Desired::Run,
                 force: false,
                 completed: false,
                 former_documents,
                 requested_node: None,
-                ..there.clone()
+                ..existing.clone()
             }))
         }
-        FlowChange::Restart { .. } | FlowChange::Move { .. } if there.desired != Desired::Run => {
+        FlowChange::Restart { .. } | FlowChange::Move { .. } if existing.desired != Desired::Run => {
             not_now("is suspended or terminated; resume it first")
         }
         FlowChange::Restart { from_start } => {
-            let origin = if *from_start { fresh_origin(there, lineage, now) } else { there.origin };
-            Ok(Some(Flow { restarts: there.restarts + 1, origin, requested_node: None, ..there.clone() }))
+            let origin = if *from_start { fresh_origin(existing, lineage, now) } else { existing.origin };
+            Ok(Some(Flow { restarts: existing.restarts + 1, origin, requested_node: None, ..existing.clone() }))
         }
         // A move request belongs to one revision of the record, and is carried out or skipped with that revision.
         // Repeating the request therefore writes a new record. The caller checks whether the flow is already on the
         // target node.
-        FlowChange::Move { to } => Ok(Some(Flow { requested_node: Some(to.clone()), ..there.clone() })),
-        FlowChange::Forget { force } if there.forget => Ok(stopped(seen, Desired::Terminated, *force)),
-        FlowChange::Forget { force } => Ok(Some(forgotten(there, *force))),
+        FlowChange::Move { to } => Ok(Some(Flow { requested_node: Some(to.clone()), ..existing.clone() })),
+        FlowChange::Forget { force } if existing.forget => Ok(stopped(seen, Desired::Terminated, *force)),
+        FlowChange::Forget { force } => Ok(Some(forgotten(existing, *force))),
     }
 }
 
 /// Returns whether users may make this change to a transfer's flow. They may move it, restart it, and force a stop that
 /// is already in progress.
-fn leaves_the_transfer_alone(there: &Flow, change: &FlowChange) -> bool {
+fn is_allowed_on_transfer(existing: &Flow, change: &FlowChange) -> bool {
     matches!(
-        (change, there.desired),
+        (change, existing.desired),
         (FlowChange::Move { .. } | FlowChange::Restart { .. }, _)
             | (FlowChange::Suspend { force: true }, Desired::Suspended)
             | (FlowChange::Terminate { force: true }, Desired::Terminated)
@@ -181,8 +187,8 @@ fn leaves_the_transfer_alone(there: &Flow, change: &FlowChange) -> bool {
 
 /// Returns the record of a flow that is marked for removal. An earlier `force` is not carried over, because the stop
 /// cannot be requested again once the flow is gone.
-pub fn forgotten(there: &Flow, force: bool) -> Flow {
-    Flow { desired: Desired::Terminated, forget: true, force, requested_node: None, ..there.clone() }
+pub fn forgotten(existing: &Flow, force: bool) -> Flow {
+    Flow { desired: Desired::Terminated, forget: true, force, requested_node: None, ..existing.clone() }
 }
 
 /// Returns whether a forced stop is in progress.
@@ -193,10 +199,10 @@ fn is_being_forced(seen: FlowAsRead<'_>) -> bool {
 /// Returns the record to write for a stop request, or `None` if nothing changes. A forced stop that is still in
 /// progress stays forced. A stop that was completed by force does not satisfy a later request without `force`.
 fn stopped(seen: FlowAsRead<'_>, desired: Desired, force: bool) -> Option<Flow> {
-    let there = seen.flow;
+    let existing = seen.flow;
     let force = force || is_being_forced(seen);
-    let is_so = there.desired == desired && there.force == force;
-    (!is_so).then(|| Flow { desired, force, requested_node: None, ..there.clone() })
+    let is_unchanged = existing.desired == desired && existing.force == force;
+    (!is_unchanged).then(|| Flow { desired, force, requested_node: None, ..existing.clone() })
 }
 
 /// Writes a flow record, provided that the stored one is still at revision `seen`.
@@ -233,15 +239,15 @@ mod tests {
     const OTHER: &str = r#"{"sqlite": {"path": "y.db", "table": "t"}}"#;
 
     fn running(flow: &Flow) -> FlowAsRead<'_> {
-        FlowAsRead { flow, at: Revision(7), at_rest: false, forced: false, fenced_before: FencedBefore::default() }
+        FlowAsRead { flow, at: Revision(7), is_stopped: false, forced: false, fenced_before: FencedBefore::default() }
     }
 
-    fn apply(there: &Flow, sink: &str) -> Flow {
-        applied(Some(running(there)), &flow(sink).document).unwrap().unwrap().1
+    fn apply(existing: &Flow, sink: &str) -> Flow {
+        applied(Some(running(existing)), &flow(sink).document).unwrap().unwrap().1
     }
 
-    fn change(there: &Flow, change: &FlowChange) -> Result<Option<Flow>, Refusal> {
-        changed(&FlowId::new("a").unwrap(), running(there), change, 0, Revision(2))
+    fn change(existing: &Flow, change: &FlowChange) -> Result<Option<Flow>, BackendError> {
+        changed(&FlowId::new("a").unwrap(), running(existing), change, 0, Revision(2))
     }
 
     #[test]
@@ -271,8 +277,8 @@ mod tests {
         let suspended = change(&moved, &FlowChange::Suspend { force: false }).unwrap().unwrap();
         assert_eq!(suspended.former_documents, moved.former_documents);
         let id = FlowId::new("a").unwrap();
-        let resumed = |at_rest| {
-            changed(&id, FlowAsRead { at_rest, ..running(&suspended) }, &FlowChange::Resume, 0, Revision(12))
+        let resumed = |is_stopped| {
+            changed(&id, FlowAsRead { is_stopped, ..running(&suspended) }, &FlowChange::Resume, 0, Revision(12))
                 .unwrap()
                 .unwrap()
                 .former_documents
@@ -297,20 +303,20 @@ mod tests {
     #[test]
     fn sinks_that_were_left_are_not_collected_without_end() {
         let place = |n: usize| ONE.replace("x.db", &format!("{n}.db"));
-        let many = (0..FORMER_DOCUMENTS_MAX).fold(flow(ONE), |there, n| apply(&there, &place(n)));
+        let many = (0..MAX_FORMER_DOCUMENTS).fold(flow(ONE), |existing, n| apply(&existing, &place(n)));
         let refused = applied(Some(running(&many)), &flow(OTHER).document);
         assert!(
-            matches!(&refused, Err(Refusal::NotNow(why)) if why.contains("suspend and resume it first")),
+            matches!(&refused, Err(BackendError::WrongState(why)) if why.contains("suspend and resume it first")),
             "{refused:?}"
         );
-        assert!(applied(Some(FlowAsRead { at_rest: true, ..running(&many) }), &flow(OTHER).document).is_ok());
+        assert!(applied(Some(FlowAsRead { is_stopped: true, ..running(&many) }), &flow(OTHER).document).is_ok());
     }
 
     #[test]
     fn force_can_be_added_to_a_stop_and_ends_with_it() {
-        let patient = change(&flow(ONE), &FlowChange::Suspend { force: false }).unwrap().unwrap();
-        assert_eq!(change(&patient, &FlowChange::Suspend { force: false }), Ok(None));
-        let forced = change(&patient, &FlowChange::Suspend { force: true }).unwrap().unwrap();
+        let unforced = change(&flow(ONE), &FlowChange::Suspend { force: false }).unwrap().unwrap();
+        assert_eq!(change(&unforced, &FlowChange::Suspend { force: false }), Ok(None));
+        let forced = change(&unforced, &FlowChange::Suspend { force: true }).unwrap().unwrap();
         assert!(forced.force);
         assert_eq!(change(&forced, &FlowChange::Suspend { force: false }), Ok(None), "the stop was already requested");
         assert!(change(&forced, &FlowChange::Terminate { force: false }).unwrap().unwrap().force);
@@ -322,25 +328,28 @@ mod tests {
     fn what_a_sink_did_not_say_is_not_counted_on() {
         let suspended = change(&flow(ONE), &FlowChange::Suspend { force: true }).unwrap().unwrap();
         let token = tenure_core::token::Token::first(1, 1);
-        let verdict = |forced| {
+        let stop_record = |forced| {
             let outcome = tenure_core::record::Outcome::Suspended;
             StopRecord { outcome, generation: Revision(7), token, forced }
         };
-        assert!(FlowAsRead::new(&suspended, Revision(7), Some(&verdict(false)), None).at_rest);
-        assert!(!FlowAsRead::new(&suspended, Revision(7), Some(&verdict(true)), None).at_rest);
-        assert!(!FlowAsRead::new(&suspended, Revision(8), Some(&verdict(false)), None).at_rest, "it was changed since");
+        assert!(FlowAsRead::new(&suspended, Revision(7), Some(&stop_record(false)), None).is_stopped);
+        assert!(!FlowAsRead::new(&suspended, Revision(7), Some(&stop_record(true)), None).is_stopped);
+        assert!(
+            !FlowAsRead::new(&suspended, Revision(8), Some(&stop_record(false)), None).is_stopped,
+            "it was changed since"
+        );
     }
 
     #[test]
     fn a_stop_that_was_answered_by_force_does_not_answer_a_request_that_asks_without() {
         let forced = change(&flow(ONE), &FlowChange::Suspend { force: true }).unwrap().unwrap();
-        let answered = FlowAsRead { forced: true, ..running(&forced) };
+        let force_stopped = FlowAsRead { forced: true, ..running(&forced) };
         let id = FlowId::new("a").unwrap();
-        let asked = |change| changed(&id, answered, &change, 0, Revision(9)).unwrap();
-        assert_eq!(asked(FlowChange::Suspend { force: true }), None);
-        assert!(!asked(FlowChange::Suspend { force: false }).unwrap().force);
-        assert!(!asked(FlowChange::Terminate { force: false }).unwrap().force);
-        assert!(!asked(FlowChange::Forget { force: false }).unwrap().force);
+        let request = |change| changed(&id, force_stopped, &change, 0, Revision(9)).unwrap();
+        assert_eq!(request(FlowChange::Suspend { force: true }), None);
+        assert!(!request(FlowChange::Suspend { force: false }).unwrap().force);
+        assert!(!request(FlowChange::Terminate { force: false }).unwrap().force);
+        assert!(!request(FlowChange::Forget { force: false }).unwrap().force);
     }
 
     #[test]
@@ -356,9 +365,9 @@ mod tests {
     #[test]
     fn a_record_stays_within_what_the_store_takes() {
         let mut long = flow(ONE);
-        long.document.labels.insert("a".into(), "b".repeat(RECORD_MAX));
+        long.document.labels.insert("a".into(), "b".repeat(MAX_RECORD_BYTES));
         let refused = applied(Some(running(&long)), &flow(OTHER).document);
-        assert!(matches!(refused, Err(Refusal::NotNow(_))), "{refused:?}");
+        assert!(matches!(refused, Err(BackendError::WrongState(_))), "{refused:?}");
     }
 
     #[test]
@@ -369,7 +378,7 @@ mod tests {
         let [lost, rebuilt] = [restarted(1_000, 90_000), restarted(1_001, 3)];
         assert!(rebuilt > lost, "a new store counts revisions from zero");
         // A restored store does not count from zero. Its revisions continue from the wall clock, like its lineage.
-        let restored = restarted(2_000, 2_000 * RESTORE_PACE + 7);
+        let restored = restarted(2_000, 2_000 * MAX_IDS_PER_SECOND + 7);
         assert!(rebuilt < restored && restored < restarted(2_001, 3));
     }
 

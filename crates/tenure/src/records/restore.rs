@@ -27,26 +27,26 @@ use super::{KeyKind, Undecodable, core_revision, decode, encode, join, keys};
 ///
 /// # Errors
 /// A record cannot be read.
-pub fn begin_again(all: &Snapshot, clock: u64) -> Result<Vec<Txn>, Undecodable> {
-    let heeded: BTreeMap<FlowId, Revision> =
-        all.entries.iter().filter_map(|entry| heeded(entry).transpose()).collect::<Result<_, _>>()?;
+pub fn prepare_restored_store(all: &Snapshot, clock: u64) -> Result<Vec<Txn>, Undecodable> {
+    let assigned_generation: BTreeMap<FlowId, Revision> =
+        all.entries.iter().filter_map(|entry| assigned_generation(entry).transpose()).collect::<Result<_, _>>()?;
     let mut parts = Vec::new();
     for entry in &all.entries {
         let part = match keys::parse(&entry.key) {
             Some(KeyKind::Cluster) => Some(next_lineage(entry, clock)?),
             Some(KeyKind::Assignment(_)) => Some(lost(entry)?),
-            Some(KeyKind::Flow(flow)) => Some(anew(entry, &flow, heeded.get(&flow).copied())?),
-            Some(KeyKind::Order(..) | KeyKind::Verdict(_)) => Some(Txn::new().delete(entry.key.clone())),
-            Some(KeyKind::Node(_) | KeyKind::Cordon(_) | KeyKind::Office) | None => None,
+            Some(KeyKind::Flow(flow)) => Some(rewrite_flow(entry, &flow, assigned_generation.get(&flow).copied())?),
+            Some(KeyKind::Order(..) | KeyKind::StopRecord(_)) => Some(Txn::new().delete(entry.key.clone())),
+            Some(KeyKind::Node(_) | KeyKind::Cordon(_) | KeyKind::Leadership) | None => None,
             Some(KeyKind::Catalog(_) | KeyKind::Sync(_) | KeyKind::Sealing) => None,
         };
         parts.extend(part);
     }
-    Ok(together(parts))
+    Ok(pack_commits(parts))
 }
 
 /// If the entry is an assignment, returns its flow ID and the revision of the flow record that it is based on.
-fn heeded(entry: &Entry) -> Result<Option<(FlowId, Revision)>, Undecodable> {
+fn assigned_generation(entry: &Entry) -> Result<Option<(FlowId, Revision)>, Undecodable> {
     let Some(KeyKind::Assignment(flow)) = keys::parse(&entry.key) else { return Ok(None) };
     let assignment: Assignment = decode(&entry.value)?;
     Ok(Some((flow, assignment.generation)))
@@ -65,19 +65,20 @@ fn lost(entry: &Entry) -> Result<Txn, Undecodable> {
     Ok(txn.put(entry.key.clone(), encode(&assignment.lost())))
 }
 
-fn anew(entry: &Entry, id: &FlowId, heeded: Option<Revision>) -> Result<Txn, Undecodable> {
+fn rewrite_flow(entry: &Entry, id: &FlowId, assigned_generation: Option<Revision>) -> Result<Txn, Undecodable> {
     let flow: Flow = decode(&entry.value)?;
     // A move request has the revision of its flow record. Keep it only if the assignment is older than that.
-    let requested_node =
-        flow.requested_node.filter(|_| heeded.is_none_or(|generation| generation < core_revision(entry.modified)));
-    let txn = if heeded.is_some() { Txn::new() } else { never_mind_who(id) };
+    let requested_node = flow
+        .requested_node
+        .filter(|_| assigned_generation.is_none_or(|generation| generation < core_revision(entry.modified)));
+    let txn = if assigned_generation.is_some() { Txn::new() } else { placeholder_assignment(id) };
     let txn = txn.guard(Guard::Unchanged(entry.key.clone(), entry.modified));
     Ok(txn.put(entry.key.clone(), encode(&Flow { requested_node, ..flow })))
 }
 
 /// Creates a released placeholder assignment for a flow that has none in the backup, because the flow may have been
 /// assigned after the backup was taken.
-fn never_mind_who(flow: &FlowId) -> Txn {
+fn placeholder_assignment(flow: &FlowId) -> Txn {
     let key = keys::assignment(flow);
     let nobody = Assignment {
         node: NodeName::new("nobody").expect("`nobody` is a valid node name"),
@@ -93,7 +94,7 @@ fn never_mind_who(flow: &FlowId) -> Txn {
     Txn::new().guard(Guard::Absent(key.clone())).put(key, encode(&nobody))
 }
 
-fn together(parts: Vec<Txn>) -> Vec<Txn> {
+fn pack_commits(parts: Vec<Txn>) -> Vec<Txn> {
     let mut commits: Vec<Txn> = Vec::new();
     for part in parts {
         match commits.last_mut().filter(|last| last.has_room_for(&part)) {
@@ -132,7 +133,7 @@ mod tests {
     }
 
     fn restored(store: &Memory, clock: u64) {
-        begin_again(&all(store), clock).unwrap().into_iter().for_each(|txn| commit(store, txn));
+        prepare_restored_store(&all(store), clock).unwrap().into_iter().for_each(|txn| commit(store, txn));
     }
 
     fn lineage_after(before: u64, clock: u64) -> u64 {
@@ -162,7 +163,7 @@ mod tests {
             Txn::new()
                 .put(keys::assignment(&held), encode(&assignment))
                 .put(keys::order(&node, &held), *b"an order")
-                .put(keys::verdict(&stopped), *b"a verdict"),
+                .put(keys::stop_record(&stopped), *b"a verdict"),
         );
         let before = store.revision();
         restored(&store, 9);
@@ -172,28 +173,32 @@ mod tests {
         assert_eq!((now(&held).phase, now(&held).fenced_before.alone), (Phase::Released, false));
         assert_eq!((now(&stopped).phase, now(&stopped).fenced_before.alone), (Phase::Released, false));
         assert!(state.get(&keys::order(&node, &held)).is_none());
-        assert!(state.get(&keys::verdict(&stopped)).is_none());
+        assert!(state.get(&keys::stop_record(&stopped)).is_none());
         assert!(state.get(&keys::flow(&held)).is_some());
     }
 
     #[test]
     fn a_move_that_was_made_is_not_asked_for_again() {
         let store = Memory::new();
-        let [made, asked, new] = ["made", "asked", "new"].map(|id| FlowId::new(id).unwrap());
+        let [made, requested, new] = ["made", "asked", "new"].map(|id| FlowId::new(id).unwrap());
         let node = NodeName::new("n2").unwrap();
-        let ids = [&made, &asked, &new];
+        let ids = [&made, &requested, &new];
         ids.into_iter().for_each(|id| commit(&store, put_flow(id, Some(&node))));
         let written = |id: &FlowId| core_revision(store.state().get(&keys::flow(id)).unwrap().modified);
-        let heeds = |generation| Assignment::first(node.clone(), SessionId(3), 1, Purpose::Run, generation, Why::Asked);
+        let heeds =
+            |generation| Assignment::first(node.clone(), SessionId(3), 1, Purpose::Run, generation, Why::Requested);
         let put = |txn: Txn, id, generation| txn.put(keys::assignment(id), encode(&heeds(generation)));
-        commit(&store, put(put(Txn::new(), &made, written(&made)), &asked, Revision(written(&asked).0 - 1)));
+        commit(&store, put(put(Txn::new(), &made, written(&made)), &requested, Revision(written(&requested).0 - 1)));
         restored(&store, 9);
         let state = store.state();
         let requested_node =
             |id: &FlowId| decode::<Flow>(&state.get(&keys::flow(id)).unwrap().value).unwrap().requested_node;
         assert_eq!(ids.map(requested_node), [None, Some(node.clone()), Some(node.clone())]);
         // The rest of the record is preserved.
-        assert_eq!(decode::<Flow>(&state.get(&keys::flow(&asked)).unwrap().value), Ok(flow(&asked, Some(&node))));
+        assert_eq!(
+            decode::<Flow>(&state.get(&keys::flow(&requested)).unwrap().value),
+            Ok(flow(&requested, Some(&node)))
+        );
     }
 
     #[test]

@@ -81,7 +81,8 @@ async fn try_open(store: &dyn Store, name: &NodeName, node: &Node, ttl: Duration
 /// Returns whether the record was left by an earlier session of this same node. That means either this process, or a
 /// process since the same boot that used this data directory, whose lock the caller holds.
 fn is_former_self(theirs: &Node, node: &Node) -> bool {
-    theirs.holder == node.holder || (!node.boot.is_empty() && theirs.boot == node.boot && theirs.home == node.home)
+    theirs.holder == node.holder
+        || (!node.boot.is_empty() && theirs.boot == node.boot && theirs.data_dir_id == node.data_dir_id)
 }
 
 /// Reads the node's current record from the store.
@@ -126,21 +127,21 @@ pub fn put_self_check(name: &NodeName, seen: &Stored<Arc<Node>>, self_check: Opt
 /// The node keeps its lease, so strict flows wait just as long as before. If the suspected node is the coordinator, it
 /// loses its leadership in the same commit and can no longer write as coordinator.
 pub fn suspect(incarnation: &Incarnation, suspected: bool, cluster_state: &ClusterState) -> Option<Txn> {
-    let has_office = suspected && cluster_state.has_office(&incarnation.node);
+    let is_coordinator = suspected && cluster_state.is_coordinator(&incarnation.node);
     let node = cluster_state.incarnation(&incarnation.node, incarnation.session)?;
-    if node.value.suspected == suspected && !has_office {
+    if node.value.suspected == suspected && !is_coordinator {
         return None;
     }
     let (key, lease) = (keys::node(&incarnation.node), LeaseId(node.value.lease));
     let record = Node { suspected, ..Node::clone(&node.value) };
     let unchanged = Guard::Unchanged(key.clone(), store_revision(node.modified));
     let txn = Txn::new().guard(unchanged).put_leased(key, encode(&record), lease);
-    Some(match cluster_state.office.as_ref().filter(|_| has_office) {
+    Some(match cluster_state.leadership.as_ref().filter(|_| is_coordinator) {
         // Delete the leadership record. Overwriting it would keep the creation revision, which the old coordinator uses
         // as proof of its leadership.
-        Some(office) => {
-            txn.guard(Guard::CreatedAt(keys::OFFICE.into(), store_revision(office.created))).delete(keys::OFFICE)
-        }
+        Some(leadership) => txn
+            .guard(Guard::CreatedAt(keys::LEADERSHIP.into(), store_revision(leadership.created)))
+            .delete(keys::LEADERSHIP),
         None => txn,
     })
 }

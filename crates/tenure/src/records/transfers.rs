@@ -1,7 +1,7 @@
 //! Cleanup of finished transfers, performed by the coordinator's server.
 
 use tenure_core::{cluster_state::ClusterState, transfer::retired};
-use tenure_store::{Guard, TXN_OPS_MAX, Txn};
+use tenure_store::{Guard, MAX_TXN_OPS, Txn};
 
 use super::{as_seen, keys, store_revision};
 
@@ -9,10 +9,10 @@ use super::{as_seen, keys, store_revision};
 /// flows the assignment and stop record outlive the flow, but a transfer's ID is never reused.
 pub fn retire(state: &ClusterState, kept: usize) -> Option<Txn> {
     let mut txn =
-        Txn::new().guard(Guard::CreatedAt(keys::OFFICE.into(), store_revision(state.office.as_ref()?.created)));
-    for it in retired(state, kept).into_iter().take(TXN_OPS_MAX / 4) {
+        Txn::new().guard(Guard::CreatedAt(keys::LEADERSHIP.into(), store_revision(state.leadership.as_ref()?.created)));
+    for it in retired(state, kept).into_iter().take(MAX_TXN_OPS / 4) {
         txn = txn.guard(as_seen(keys::flow(it.id), Some(it.flow.modified)));
-        txn = [keys::flow, keys::assignment, keys::verdict, keys::checkpoint]
+        txn = [keys::flow, keys::assignment, keys::stop_record, keys::checkpoint]
             .iter()
             .fold(txn, |txn, key| txn.delete(key(it.id)));
     }

@@ -8,17 +8,17 @@ use std::{env, os::unix::process::CommandExt as _, process::Command};
 use rustix::process::{Resource, getrlimit};
 
 /// Environment variable that limits the number of arenas. The C library reads it at program start.
-const VARIABLE: &str = "MALLOC_ARENA_MAX";
+const ARENA_MAX_ENV: &str = "MALLOC_ARENA_MAX";
 
 /// If the address space is limited, re-executes this process with a limit of two arenas. Call this before anything
 /// else.
 pub fn limit() {
     let is_needed = cfg!(target_env = "gnu") && getrlimit(Resource::As).current.is_some();
     if is_needed
-        && env::var_os(VARIABLE).is_none()
+        && env::var_os(ARENA_MAX_ENV).is_none()
         && let Ok(program) = env::current_exe()
     {
         // If `exec` fails, the process continues without the arena limit.
-        drop(Command::new(program).args(env::args_os().skip(1)).env(VARIABLE, "2").exec());
+        drop(Command::new(program).args(env::args_os().skip(1)).env(ARENA_MAX_ENV, "2").exec());
     }
 }

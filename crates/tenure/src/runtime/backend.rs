@@ -22,10 +22,10 @@ use tenure_core::{
     release::unread,
     transfer::ID_PREFIX,
 };
-use tenure_store::{Store, TXN_BYTES_MAX, Txn};
+use tenure_store::{MAX_TXN_BYTES, Store, Txn};
 
 use super::{
-    calls::{self, TRIES},
+    calls::{self, MAX_ATTEMPTS},
     cluster_keys::ClusterKeys,
     engine::Engine,
     lister::Lister,
@@ -35,7 +35,7 @@ use super::{
 use crate::{
     api::{
         backend::{
-            ApplyEffect, ApplyOutcome, Backend, CatalogBackend, ClusterStatus, FlowChange, PlanPreview, Refusal,
+            ApplyEffect, ApplyOutcome, Backend, BackendError, CatalogBackend, ClusterStatus, FlowChange, PlanPreview,
         },
         backup::BackupBackend,
         condition::IfMatch,
@@ -45,13 +45,13 @@ use crate::{
 };
 
 /// Maximum number of flows in one commit when many are applied at once.
-const APPLY_CHUNK: usize = 64;
+const MAX_FLOWS_PER_COMMIT: usize = 64;
 /// Generous estimate of the bytes that a flow's record and guard add to the size of its document.
-const RECORD_EXTRA: usize = 1024;
+const RECORD_OVERHEAD_BYTES: usize = 1024;
 /// Maximum number of concurrent commits for one apply request.
-const APPLY_COMMITS: usize = 4;
+const MAX_CONCURRENT_COMMITS: usize = 4;
 /// Maximum time that a response waits for the read model to catch up with the request's commit.
-const REACH_PATIENCE: Duration = Duration::from_secs(2);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The components that a server uses to handle API requests.
 pub struct ServerBackend {
@@ -93,73 +93,78 @@ impl Backend for ServerBackend {
 
     fn apply(&self, mut specs: Vec<Spec>, only_if: IfMatch) -> BoxFuture<'_, Vec<ApplyOutcome>> {
         Box::pin(async move {
-            if let Err(refusal) = self.seal(&mut specs).await {
-                let refused = |spec: &Spec| ApplyOutcome { flow: spec.id.clone(), result: Err(refusal.clone()) };
+            if let Err(error) = self.seal(&mut specs).await {
+                let refused = |spec: &Spec| ApplyOutcome { flow: spec.id.clone(), result: Err(error.clone()) };
                 return specs.iter().map(refused).collect();
             }
             let chunks = chunks(specs);
             let outcomes: Vec<Vec<ApplyOutcome>> = stream::iter(chunks)
                 .map(|chunk| self.apply_chunk(chunk, &only_if))
-                .buffered(APPLY_COMMITS)
+                .buffered(MAX_CONCURRENT_COMMITS)
                 .collect()
                 .await;
             let outcomes: Vec<ApplyOutcome> = outcomes.into_iter().flatten().collect();
             let last = outcomes.iter().filter_map(|o| o.result.as_ref().ok()).map(|(_, at)| *at).max();
             if let Some(at) = last {
-                self.reach(at).await;
+                self.wait_for_revision(at).await;
             }
             outcomes
         })
     }
 
-    fn change(&self, flow: FlowId, change: FlowChange, only_if: IfMatch) -> BoxFuture<'_, Result<Revision, Refusal>> {
+    fn change(
+        &self,
+        flow: FlowId,
+        change: FlowChange,
+        only_if: IfMatch,
+    ) -> BoxFuture<'_, Result<Revision, BackendError>> {
         Box::pin(async move {
             let at = self.change_flow(&flow, &change, &only_if).await?;
-            self.reach(at).await;
+            self.wait_for_revision(at).await;
             Ok(at)
         })
     }
 
-    fn cordon(&self, node: NodeName, cordon: Option<Cordon>) -> BoxFuture<'_, Result<Revision, Refusal>> {
+    fn cordon(&self, node: NodeName, cordon: Option<Cordon>) -> BoxFuture<'_, Result<Revision, BackendError>> {
         Box::pin(async move {
             let known = {
                 let snapshot = self.read_model.snapshot();
                 snapshot.records().nodes.contains_key(&node) || snapshot.records().cordons.contains_key(&node)
             };
             if !known {
-                return Err(Refusal::NotFound { what: "node", name: node.to_string() });
+                return Err(BackendError::NotFound { kind: "node", name: node.to_string() });
             }
             let at = self.commit(requests::put_cordon(&node, cordon)).await?;
-            self.reach(at).await;
+            self.wait_for_revision(at).await;
             Ok(at)
         })
     }
 
     fn cluster(&self) -> BoxFuture<'_, ClusterStatus> {
         Box::pin(async move {
-            let said = self.engine.said();
+            let status = self.engine.store_status();
             let snapshot = self.read_model.snapshot();
             let facts = snapshot.records().cluster.as_ref().map(|s| s.value.clone());
             ClusterStatus {
                 engine: self.engine.name(),
                 id: facts.as_ref().map(|c| c.id.clone()).unwrap_or_default(),
                 lineage: facts.map_or(0, |c| c.lineage),
-                raft: said.raft,
-                database: said.database,
+                raft: status.raft,
+                database: status.database,
                 revision: snapshot.revision(),
-                quorum: said.quorum,
+                quorum: status.quorum,
             }
         })
     }
 
-    fn remove_member(&self, name: NodeName) -> BoxFuture<'_, Result<(), Refusal>> {
+    fn remove_member(&self, name: NodeName) -> BoxFuture<'_, Result<(), BackendError>> {
         Box::pin(async move { self.engine.remove_member(&name).await })
     }
 
-    fn plan(&self) -> BoxFuture<'_, Result<PlanPreview, Refusal>> {
+    fn plan(&self) -> BoxFuture<'_, Result<PlanPreview, BackendError>> {
         Box::pin(async move {
             let snapshot = self.read_model.snapshot();
-            Ok(preview::said(snapshot.records(), snapshot.revision()))
+            Ok(preview::plan_preview(snapshot.records(), snapshot.revision()))
         })
     }
 
@@ -175,18 +180,18 @@ impl Backend for ServerBackend {
         &self.registry
     }
 
-    fn catalogs(&self) -> Result<&dyn CatalogBackend, Refusal> {
+    fn catalogs(&self) -> Result<&dyn CatalogBackend, BackendError> {
         Ok(self)
     }
 
-    fn backups(&self) -> Result<&dyn BackupBackend, Refusal> {
+    fn backups(&self) -> Result<&dyn BackupBackend, BackendError> {
         Ok(self)
     }
 }
 
 impl ServerBackend {
     /// Seals any plaintext secrets in the documents.
-    async fn seal(&self, documents: &mut [impl HasSecrets]) -> Result<(), Refusal> {
+    async fn seal(&self, documents: &mut [impl HasSecrets]) -> Result<(), BackendError> {
         if documents.iter().any(has_clear_secret) {
             let keyring = self.keys.for_sealing().await?;
             documents.iter_mut().for_each(|document| keyring.seal(document));
@@ -196,9 +201,9 @@ impl ServerBackend {
 
     /// Waits until the read model has caught up with revision `at`. A timeout is ignored, because the commit has
     /// succeeded either way.
-    async fn reach(&self, at: Revision) {
+    async fn wait_for_revision(&self, at: Revision) {
         let mut revisions = self.read_model.revisions();
-        drop(self.world.within(REACH_PATIENCE, revisions.wait_for(|now| *now >= at)).await);
+        drop(self.world.timeout(CATCH_UP_TIMEOUT, revisions.wait_for(|now| *now >= at)).await);
     }
 
     /// Applies a chunk of flows in one commit. If that commit conflicts or is too large, applies them one by one.
@@ -207,15 +212,15 @@ impl ServerBackend {
             let snapshot = self.read_model.snapshot();
             let cluster_state = snapshot.records();
             let plan = |spec: &Spec| {
-                let there = cluster_state.flows.get(&spec.id);
-                plan_apply(&snapshot, spec, there, only_if, self.is_data_plane)
+                let existing = cluster_state.flows.get(&spec.id);
+                plan_apply(&snapshot, spec, existing, only_if, self.is_data_plane)
             };
             specs.iter().map(plan).collect()
         };
         let mut txn = Txn::new();
         planned.iter().flatten().for_each(|planned| join(&mut txn, &planned.txn));
         // The commit may still be too large, because a record also contains the flow's earlier documents.
-        let shared = match txn.complaint() {
+        let shared = match txn.validation_error() {
             Some(_) => None,
             None if txn.guards.is_empty() => Some(Ok(Revision(0))),
             None => Some(self.commit(txn).await),
@@ -223,10 +228,10 @@ impl ServerBackend {
         let mut outcomes = Vec::with_capacity(specs.len());
         for (spec, planned) in specs.iter().zip(planned) {
             outcomes.push(match (planned, &shared) {
-                (Err(settled), _) => settled,
+                (Err(finished), _) => finished,
                 (Ok(planned), Some(Ok(at))) => planned.outcome(spec, *at),
-                (Ok(_), None | Some(Err(Refusal::Raced))) => self.apply_one(spec, only_if).await,
-                (Ok(_), Some(Err(refusal))) => ApplyOutcome { flow: spec.id.clone(), result: Err(refusal.clone()) },
+                (Ok(_), None | Some(Err(BackendError::Raced))) => self.apply_one(spec, only_if).await,
+                (Ok(_), Some(Err(error))) => ApplyOutcome { flow: spec.id.clone(), result: Err(error.clone()) },
             });
         }
         outcomes
@@ -234,71 +239,71 @@ impl ServerBackend {
 
     /// Applies one flow on top of its current record in the store, bypassing the possibly stale read model.
     async fn apply_one(&self, spec: &Spec, only_if: &IfMatch) -> ApplyOutcome {
-        for _ in 0..TRIES {
-            let there = match self.read_flow(&spec.id).await {
-                Ok(there) => there,
-                Err(refusal) => return ApplyOutcome { flow: spec.id.clone(), result: Err(refusal) },
+        for _ in 0..MAX_ATTEMPTS {
+            let existing = match self.read_flow(&spec.id).await {
+                Ok(existing) => existing,
+                Err(error) => return ApplyOutcome { flow: spec.id.clone(), result: Err(error) },
             };
             let planned = {
                 let snapshot = self.read_model.snapshot();
-                plan_apply(&snapshot, spec, there.as_ref(), only_if, self.is_data_plane)
+                plan_apply(&snapshot, spec, existing.as_ref(), only_if, self.is_data_plane)
             };
             let planned = match planned {
                 Ok(planned) => planned,
-                Err(settled) => return settled,
+                Err(finished) => return finished,
             };
             match self.commit(planned.txn.clone()).await {
                 Ok(at) => return planned.outcome(spec, at),
-                Err(Refusal::Raced) => (),
-                Err(refusal) => return ApplyOutcome { flow: spec.id.clone(), result: Err(refusal) },
+                Err(BackendError::Raced) => (),
+                Err(error) => return ApplyOutcome { flow: spec.id.clone(), result: Err(error) },
             }
         }
-        ApplyOutcome { flow: spec.id.clone(), result: Err(Refusal::Raced) }
+        ApplyOutcome { flow: spec.id.clone(), result: Err(BackendError::Raced) }
     }
 
-    async fn change_flow(&self, id: &FlowId, change: &FlowChange, only_if: &IfMatch) -> Result<Revision, Refusal> {
-        for _ in 0..TRIES {
-            let Some(there) = self.read_flow(id).await? else {
-                return Err(Refusal::NotFound { what: "flow", name: id.to_string() });
+    async fn change_flow(&self, id: &FlowId, change: &FlowChange, only_if: &IfMatch) -> Result<Revision, BackendError> {
+        for _ in 0..MAX_ATTEMPTS {
+            let Some(existing) = self.read_flow(id).await? else {
+                return Err(BackendError::NotFound { kind: "flow", name: id.to_string() });
             };
-            if !only_if.allows(there.modified) {
-                return Err(Refusal::Stale { now: there.modified });
+            if !only_if.allows(existing.modified) {
+                return Err(BackendError::Stale { now: existing.modified });
             }
             let changed = {
                 let snapshot = self.read_model.snapshot();
                 // Users may not remove a catalog's flow, but they may need to force a removal that the catalog has
                 // started.
-                if let (FlowChange::Forget { .. }, Some(catalog)) = (change, snapshot.owner_of(&there.value))
-                    && !there.value.forget
+                if let (FlowChange::Forget { .. }, Some(catalog)) = (change, snapshot.owner_of(&existing.value))
+                    && !existing.value.forget
                 {
-                    return Err(Refusal::Owned(catalog.clone()));
+                    return Err(BackendError::Owned(catalog.clone()));
                 }
-                let now = there.modified.max(snapshot.revision());
-                let seen = requests::FlowAsRead::within(snapshot.records(), id, &there);
+                let now = existing.modified.max(snapshot.revision());
+                let seen = requests::FlowAsRead::from_state(snapshot.records(), id, &existing);
                 let lineage = snapshot.records().cluster.as_ref().map_or(0, |cluster| cluster.value.lineage);
                 let changed = requests::changed(id, seen, change, lineage, now)?;
                 if let FlowChange::Move { to } = change {
                     if is_on(snapshot.records(), id, to) {
-                        return Ok(there.modified);
+                        return Ok(existing.modified);
                     }
                     may_move(snapshot.records(), id, to)?;
                 }
                 changed
             };
-            let Some(flow) = changed else { return Ok(there.modified) };
-            match self.commit(requests::put_flow(id, Some(there.modified), &flow)).await {
-                Err(Refusal::Raced) => (),
-                settled => return settled,
+            let Some(flow) = changed else { return Ok(existing.modified) };
+            match self.commit(requests::put_flow(id, Some(existing.modified), &flow)).await {
+                Err(BackendError::Raced) => (),
+                finished => return finished,
             }
         }
-        Err(Refusal::Raced)
+        Err(BackendError::Raced)
     }
 
-    async fn read_flow(&self, id: &FlowId) -> Result<Option<Stored<Arc<Flow>>>, Refusal> {
+    async fn read_flow(&self, id: &FlowId) -> Result<Option<Stored<Arc<Flow>>>, BackendError> {
         calls::read(&*self.world, &*self.store, keys::flow(id)).await
     }
 
-    async fn commit(&self, txn: Txn) -> Result<Revision, Refusal> {
+    async fn commit(&self, txn: Txn) -> Result<Revision, BackendError> {
         calls::commit(&*self.world, &*self.store, txn).await
     }
 }
@@ -325,8 +330,8 @@ fn chunks(specs: Vec<Spec>) -> Vec<Vec<Spec>> {
     let mut chunks: Vec<Vec<Spec>> = Vec::new();
     let mut bytes = 0;
     for spec in specs {
-        let size = encode(spec.document()).len() + RECORD_EXTRA;
-        match chunks.last_mut().filter(|chunk| chunk.len() < APPLY_CHUNK && bytes + size <= TXN_BYTES_MAX) {
+        let size = encode(spec.document()).len() + RECORD_OVERHEAD_BYTES;
+        match chunks.last_mut().filter(|chunk| chunk.len() < MAX_FLOWS_PER_COMMIT && bytes + size <= MAX_TXN_BYTES) {
             Some(chunk) => {
                 bytes += size;
                 chunk.push(spec);
@@ -344,49 +349,49 @@ fn chunks(specs: Vec<Spec>) -> Vec<Vec<Spec>> {
 fn plan_apply(
     snapshot: &ClusterSnapshot,
     spec: &Spec,
-    there: Option<&Stored<Arc<Flow>>>,
+    existing: Option<&Stored<Arc<Flow>>>,
     only_if: &IfMatch,
     is_data_plane: bool,
 ) -> Result<Planned, ApplyOutcome> {
-    let settled = |result| Err(ApplyOutcome { flow: spec.id.clone(), result });
-    let has = there.map_or(Revision(0), |s| s.modified);
+    let finished = |result| Err(ApplyOutcome { flow: spec.id.clone(), result });
+    let has = existing.map_or(Revision(0), |s| s.modified);
     if !only_if.allows(has) {
-        return settled(Err(Refusal::Stale { now: has }));
+        return finished(Err(BackendError::Stale { now: has }));
     }
-    if let Some(catalog) = there.and_then(|there| snapshot.owner_of(&there.value)) {
-        return settled(Err(Refusal::Owned(catalog.clone())));
+    if let Some(catalog) = existing.and_then(|existing| snapshot.owner_of(&existing.value)) {
+        return finished(Err(BackendError::Owned(catalog.clone())));
     }
-    if is_data_plane && there.is_none() && spec.id.as_str().starts_with(ID_PREFIX) {
-        return settled(Err(Refusal::Transfer));
+    if is_data_plane && existing.is_none() && spec.id.as_str().starts_with(ID_PREFIX) {
+        return finished(Err(BackendError::Transfer));
     }
     let cluster_state = snapshot.records();
-    let seen = there.map(|there| requests::FlowAsRead::within(cluster_state, &spec.id, there));
+    let seen = existing.map(|existing| requests::FlowAsRead::from_state(cluster_state, &spec.id, existing));
     match requests::applied(seen, spec.document()) {
-        Err(refusal) => settled(Err(refusal)),
+        Err(error) => finished(Err(error)),
         // The flow is unchanged only if the stored record is still the one we saw, so add a guard to the shared commit.
         Ok(None) => {
-            let unchanged = there.map(|s| s.modified);
+            let unchanged = existing.map(|s| s.modified);
             Ok(Planned { effect: ApplyEffect::Unchanged, txn: requests::as_seen(&spec.id, unchanged), unchanged })
         }
         Ok(Some((effect, flow))) => {
             if let Some(unread) = unread(spec.document(), cluster_state.versions()) {
-                return settled(Err(Refusal::OlderNode(unread)));
+                return finished(Err(BackendError::OlderNode(unread)));
             }
-            let txn = requests::put_flow(&spec.id, there.map(|s| s.modified), &flow);
+            let txn = requests::put_flow(&spec.id, existing.map(|s| s.modified), &flow);
             Ok(Planned { effect, txn, unchanged: None })
         }
     }
 }
 
 fn is_on(cluster_state: &ClusterState, id: &FlowId, node: &NodeName) -> bool {
-    cluster_state.assignments.get(id).is_some_and(|a| a.value.is_out() && a.value.node == *node)
+    cluster_state.assignments.get(id).is_some_and(|a| a.value.is_active() && a.value.node == *node)
 }
 
 /// Checks that the target node of a move exists and is allowed to run the flow.
-fn may_move(cluster_state: &ClusterState, id: &FlowId, to: &NodeName) -> Result<(), Refusal> {
+fn may_move(cluster_state: &ClusterState, id: &FlowId, to: &NodeName) -> Result<(), BackendError> {
     if !cluster_state.nodes.contains_key(to) {
-        return Err(Refusal::NotFound { what: "node", name: to.to_string() });
+        return Err(BackendError::NotFound { kind: "node", name: to.to_string() });
     }
     can_have(cluster_state, id, to)
-        .map_err(|why| Refusal::NotNow(format!("cannot move the flow to {to}: {}", why.reason().detail)))
+        .map_err(|why| BackendError::WrongState(format!("cannot move the flow to {to}: {}", why.reason().detail)))
 }

@@ -13,18 +13,18 @@ use tenure_core::{
     record::SealingRecord,
     release::{unread, unread_catalog},
 };
-use tenure_store::{Key, Snapshot, Store, Txn, state::RESTORE_PACE};
+use tenure_store::{Key, Snapshot, Store, Txn, state::MAX_IDS_PER_SECOND};
 
 use super::{
-    calls::{self, PATIENCE, TRIES},
+    calls::{self, MAX_ATTEMPTS, STORE_TIMEOUT},
     cluster_keys::ClusterKeys,
 };
 use crate::{
     api::{
-        backend::Refusal,
+        backend::BackendError,
         views::{ExportView, ExportedKeys, ImportConflict, ImportCounts, ImportRequest, ImportView},
     },
-    documents::{self, Mistake},
+    documents::{self, DocumentError},
     records::{
         Undecodable, export,
         import::{self, ImportAction, ImportRecords, ImportStage},
@@ -33,9 +33,9 @@ use crate::{
     },
 };
 
-/// Maximum lineage accepted from an export. A lineage is multiplied by [`RESTORE_PACE`] to make an origin, which sinks
+/// Maximum lineage accepted from an export. A lineage is multiplied by [`MAX_IDS_PER_SECOND`] to make an origin, which sinks
 /// store as a signed 64-bit integer.
-const MAX_LINEAGE: u64 = i64::MAX as u64 / RESTORE_PACE / 2;
+const MAX_LINEAGE: u64 = i64::MAX as u64 / MAX_IDS_PER_SECOND / 2;
 const MISSING_SECRET: &str = "the export contains sealed secrets that this server's TENURE_SECRET cannot decrypt; pass the exporting \
     cluster's secret with --old-secret-file FILE, or add it to TENURE_SECRET on this cluster's servers, after \
     their own secret and a space";
@@ -50,11 +50,11 @@ pub(super) struct Backups {
 
 impl Backups {
     /// Exports the current contents of the store.
-    pub(super) async fn export(&self) -> Result<ExportView, Refusal> {
+    pub(super) async fn export(&self) -> Result<ExportView, BackendError> {
         self.export_of(Arc::new(self.read(export::prefixes()).await?)).await
     }
 
-    pub(super) async fn export_of(&self, snapshot: Arc<Snapshot>) -> Result<ExportView, Refusal> {
+    pub(super) async fn export_of(&self, snapshot: Arc<Snapshot>) -> Result<ExportView, BackendError> {
         let keyring = export::record(&snapshot, keys::SEALING)?.and_then(|it| self.keys.open_foreign(&it));
         Ok(blocking(move || export::export(&snapshot, keyring.as_ref())).await??)
     }
@@ -64,10 +64,10 @@ impl Backups {
         &self,
         request: ImportRequest,
         nodes: &[(NodeName, String)],
-    ) -> Result<ImportView, Refusal> {
+    ) -> Result<ImportView, BackendError> {
         let ImportRequest { export, old_keys, check_only } = request;
         if export.lineage > MAX_LINEAGE {
-            return Err(Refusal::Invalid(format!(
+            return Err(BackendError::Invalid(format!(
                 "the export is damaged: its lineage {} is out of range",
                 export.lineage
             )));
@@ -82,7 +82,7 @@ impl Backups {
 
     /// Imports records that came from this same cluster. They are not validated again, because that was done when they
     /// were applied.
-    pub(super) async fn import_own(&self, export: &ExportView) -> Result<ImportView, Refusal> {
+    pub(super) async fn import_own(&self, export: &ExportView) -> Result<ImportView, BackendError> {
         let mut records = self.open(export, &[])?;
         self.seal(&mut records, false).await?;
         self.write(export.lineage, &records).await
@@ -90,11 +90,11 @@ impl Backups {
 
     /// Rejects the import if the cluster has a different catalog with the same name. That catalog would own the
     /// imported flows, and would change or remove them.
-    async fn check_catalogs(&self, records: &ImportRecords) -> Result<(), Refusal> {
+    async fn check_catalogs(&self, records: &ImportRecords) -> Result<(), BackendError> {
         let Some(prefixes) = records.prefixes(ImportStage::Catalogs) else { return Ok(()) };
         for (name, action) in records.plan(ImportStage::Catalogs, &self.read(prefixes).await?)? {
             if let ImportAction::Conflict(what) = action {
-                return Err(Refusal::NotNow(format!(
+                return Err(BackendError::WrongState(format!(
                     "this cluster already has a catalog {name} with a different {what}, which would change \
                      or remove the imported flows; remove that catalog or make it match the export, then \
                      import again"
@@ -105,8 +105,8 @@ impl Backups {
     }
 
     /// Decodes the records and decrypts their secrets.
-    fn open(&self, export: &ExportView, old_keys: &[String]) -> Result<ImportRecords, Refusal> {
-        let mut records = ImportRecords::decode(export).map_err(Refusal::Invalid)?;
+    fn open(&self, export: &ExportView, old_keys: &[String]) -> Result<ImportRecords, BackendError> {
+        let mut records = ImportRecords::decode(export).map_err(BackendError::Invalid)?;
         if records.has_secret(Secret::is_sealed) {
             let keyring = export.sealing.as_ref().map(|keys| self.keyring_of(export, keys, old_keys)).transpose()?;
             records.open(keyring.as_ref());
@@ -114,11 +114,17 @@ impl Backups {
         Ok(records)
     }
 
-    fn keyring_of(&self, export: &ExportView, keys: &ExportedKeys, old_keys: &[String]) -> Result<Keyring, Refusal> {
+    fn keyring_of(
+        &self,
+        export: &ExportView,
+        keys: &ExportedKeys,
+        old_keys: &[String],
+    ) -> Result<Keyring, BackendError> {
         let record = SealingRecord { wrapped: keys.wrapped.clone(), clear: keys.clear.clone() };
         let given: Result<Vec<KeyBytes>, _> = old_keys.iter().map(KeyBytes::from_hex).collect();
-        let given = given
-            .map_err(|error| Refusal::Invalid(format!("old_keys must have 64 hexadecimal digits each: {error}")))?;
+        let given = given.map_err(|error| {
+            BackendError::Invalid(format!("old_keys must have 64 hexadecimal digits each: {error}"))
+        })?;
         // A caller who has the keys can read the secrets anyway, so edited records are allowed.
         if let Some(keyring) = (WrappingKeys { keys: given, in_clear: true }).open(&record) {
             return Ok(keyring);
@@ -126,32 +132,32 @@ impl Backups {
         let keyring = self.keys.open_foreign(&record).ok_or_else(|| {
             let wrong = "the secret in --old-secret-file cannot decrypt the export's sealed secrets; use the \
                 TENURE_SECRET that the cluster had when it was exported";
-            Refusal::Invalid(if old_keys.is_empty() { MISSING_SECRET } else { wrong }.to_owned())
+            BackendError::Invalid(if old_keys.is_empty() { MISSING_SECRET } else { wrong }.to_owned())
         })?;
         // Without the signature check, any other caller could edit a flow so that it sends its secret to their own
         // address.
         match import::first_unsigned(export, &keyring) {
             None => Ok(keyring),
-            Some(name) => Err(Refusal::Invalid(format!(
+            Some(name) => Err(BackendError::Invalid(format!(
                 "{name} has sealed secrets and does not match its signature; to import an edited file, pass the exporting \
                  cluster's secret with --old-secret-file FILE"
             ))),
         }
     }
 
-    async fn seal(&self, records: &mut ImportRecords, check_only: bool) -> Result<(), Refusal> {
+    async fn seal(&self, records: &mut ImportRecords, check_only: bool) -> Result<(), BackendError> {
         if records.has_secret(|secret| matches!(secret, Secret::Value(_))) {
             records.seal(&if check_only { self.keys.for_comparing().await? } else { self.keys.for_sealing().await? });
         }
         Ok(())
     }
 
-    async fn write(&self, lineage: u64, records: &ImportRecords) -> Result<ImportView, Refusal> {
+    async fn write(&self, lineage: u64, records: &ImportRecords) -> Result<ImportView, BackendError> {
         // Raise the lineage first, so that every fencing token of an imported flow fences off the exporting cluster.
-        let timeout = self.store.scale_timeout(PATIENCE);
-        let raised = self.world.within(timeout, lineage::outgrow(&*self.store, lineage)).await;
-        let raised = raised.ok_or_else(|| Refusal::Unknown("timed out raising the lineage".to_owned()))?;
-        raised.map_err(|unavailable| Refusal::Unavailable(unavailable.why))?;
+        let timeout = self.store.scale_timeout(STORE_TIMEOUT);
+        let raised = self.world.timeout(timeout, lineage::raise_above(&*self.store, lineage)).await;
+        let raised = raised.ok_or_else(|| BackendError::Unknown("timed out raising the lineage".to_owned()))?;
+        raised.map_err(|unavailable| BackendError::Unavailable(unavailable.why))?;
         let (catalogs, mut conflicts) = self.write_stage(records, ImportStage::Catalogs, "catalog").await?;
         let (flows, more) = self.write_stage(records, ImportStage::Flows, "flow").await?;
         conflicts.extend(more);
@@ -165,10 +171,10 @@ impl Backups {
         records: &ImportRecords,
         stage: ImportStage,
         kind: &str,
-    ) -> Result<(ImportCounts, Vec<ImportConflict>), Refusal> {
+    ) -> Result<(ImportCounts, Vec<ImportConflict>), BackendError> {
         let Some(prefixes) = records.prefixes(stage) else { return Ok(Default::default()) };
         let (mut created, mut fewest_missing, mut stalls) = (BTreeSet::new(), usize::MAX, 0);
-        while stalls < TRIES {
+        while stalls < MAX_ATTEMPTS {
             let (mut unchanged, mut conflicts, mut missing) = (0, Vec::new(), Vec::new());
             let actions = records.plan(stage, &self.read(prefixes.clone()).await?)?;
             for (name, action) in actions.into_iter().filter(|(name, _)| !created.contains(name)) {
@@ -190,15 +196,19 @@ impl Backups {
             fewest_missing = fewest_missing.min(missing.len());
             match self.create(missing, &mut created).await {
                 Ok(()) => return Ok((ImportCounts { created: created.len() as u64, unchanged }, conflicts)),
-                Err(Refusal::Raced) => (),
-                Err(refusal) => return Err(refusal),
+                Err(BackendError::Raced) => (),
+                Err(error) => return Err(error),
             }
         }
-        Err(Refusal::Raced)
+        Err(BackendError::Raced)
     }
 
     /// Commits the records in batches as large as a transaction allows, and adds their names to `created`.
-    async fn create<'r>(&self, missing: Vec<(&'r str, Txn)>, created: &mut BTreeSet<&'r str>) -> Result<(), Refusal> {
+    async fn create<'r>(
+        &self,
+        missing: Vec<(&'r str, Txn)>,
+        created: &mut BTreeSet<&'r str>,
+    ) -> Result<(), BackendError> {
         let mut missing = missing.into_iter().peekable();
         while let Some((name, mut txn)) = missing.next() {
             let mut names = vec![name];
@@ -218,41 +228,41 @@ impl Backups {
         &self,
         prefixes: &[&str],
         plan: impl Fn(&Snapshot) -> Result<Option<Txn>, Undecodable>,
-    ) -> Result<Option<Revision>, Refusal> {
-        for _ in 0..TRIES {
+    ) -> Result<Option<Revision>, BackendError> {
+        for _ in 0..MAX_ATTEMPTS {
             let snapshot = self.read(prefixes.iter().copied().map(Into::into).collect()).await?;
             let Some(txn) = plan(&snapshot)? else { return Ok(None) };
             match self.commit(txn).await {
-                Err(Refusal::Raced) => (),
+                Err(BackendError::Raced) => (),
                 result => return result.map(Some),
             }
         }
-        Err(Refusal::Raced)
+        Err(BackendError::Raced)
     }
 
-    pub(super) async fn read(&self, prefixes: Vec<Key>) -> Result<Snapshot, Refusal> {
+    pub(super) async fn read(&self, prefixes: Vec<Key>) -> Result<Snapshot, BackendError> {
         calls::read_all(&*self.world, &*self.store, prefixes).await
     }
 
-    pub(super) async fn commit(&self, txn: Txn) -> Result<Revision, Refusal> {
+    pub(super) async fn commit(&self, txn: Txn) -> Result<Revision, BackendError> {
         calls::commit(&*self.world, &*self.store, txn).await
     }
 }
 
-impl From<Undecodable> for Refusal {
-    fn from(error: Undecodable) -> Refusal {
-        Refusal::NotNow(error.why)
+impl From<Undecodable> for BackendError {
+    fn from(error: Undecodable) -> BackendError {
+        BackendError::WrongState(error.why)
     }
 }
 
 /// Runs work over all records of a store on a blocking thread. With 100,000 flows it takes seconds, which would stall
 /// other tasks.
-pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, Refusal> {
-    tokio::task::spawn_blocking(work).await.map_err(|error| Refusal::NotNow(error.to_string()))
+pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, BackendError> {
+    tokio::task::spawn_blocking(work).await.map_err(|error| BackendError::WrongState(error.to_string()))
 }
 
 /// Validates the decrypted documents as `apply` would, because the export file may have been edited.
-fn check_documents(records: &ImportRecords) -> Result<(), Refusal> {
+fn check_documents(records: &ImportRecords) -> Result<(), BackendError> {
     fn text(document: &(impl HasSecrets + serde::Serialize)) -> String {
         let mut document = document.clone();
         // A secret that is still sealed was already unreadable in the exporting cluster.
@@ -263,29 +273,32 @@ fn check_documents(records: &ImportRecords) -> Result<(), Refusal> {
         });
         serde_json::to_string(&document).expect("documents are plain data with string keys")
     }
-    let invalid = |what: String, mistakes: Vec<Mistake>| {
-        let messages: Vec<String> = mistakes.into_iter().map(|mistake| mistake.message).collect();
-        Refusal::Invalid(format!("{what} is not valid: {}; fix it in the export, or remove it", messages.join("; ")))
+    let invalid = |what: String, errors: Vec<DocumentError>| {
+        let messages: Vec<String> = errors.into_iter().map(|error| error.message).collect();
+        BackendError::Invalid(format!(
+            "{what} is not valid: {}; fix it in the export, or remove it",
+            messages.join("; ")
+        ))
     };
     for (name, catalog) in &records.catalogs {
         documents::catalog_from_json("export", &text(&catalog.document))
-            .map_err(|mistakes| invalid(format!("the catalog {name}"), mistakes))?;
+            .map_err(|errors| invalid(format!("the catalog {name}"), errors))?;
     }
     for (id, flow) in &records.flows {
         let text = text(&flow.document);
-        if documents::good_json(&text).is_none() {
-            documents::from_json("export", 1, &text).map_err(|mistakes| invalid(format!("the flow {id}"), mistakes))?;
+        if documents::valid_json(&text).is_none() {
+            documents::from_json("export", 1, &text).map_err(|errors| invalid(format!("the flow {id}"), errors))?;
         }
     }
     Ok(())
 }
 
 /// Rejects documents that any of these nodes is too old to read.
-fn check_readable(records: &ImportRecords, nodes: &[(NodeName, String)]) -> Result<(), Refusal> {
+fn check_readable(records: &ImportRecords, nodes: &[(NodeName, String)]) -> Result<(), BackendError> {
     let versions = || nodes.iter().map(|(name, version)| (name, version.as_str()));
     let catalogs = records.catalogs.values().find_map(|catalog| unread_catalog(&catalog.document, versions()));
     let unreadable = catalogs.or_else(|| records.flows.values().find_map(|flow| unread(&flow.document, versions())));
-    unreadable.map_or(Ok(()), |it| Err(Refusal::OlderNode(it)))
+    unreadable.map_or(Ok(()), |it| Err(BackendError::OlderNode(it)))
 }
 
 #[cfg(test)]

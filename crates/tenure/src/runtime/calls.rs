@@ -8,45 +8,49 @@ use tenure_core::{cluster_state::Stored, id::Revision};
 use tenure_store::{Committed, Key, Snapshot, Store, Txn};
 
 use crate::{
-    api::backend::Refusal,
+    api::backend::BackendError,
     records::{core_revision, decode_watch},
 };
 
 /// Timeout for one store request, before it is scaled with the RPC timeout.
-pub(super) const PATIENCE: Duration = Duration::from_secs(5);
+pub(super) const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of attempts for a change that conflicts with concurrent writes.
-pub(super) const TRIES: usize = 5;
+pub(super) const MAX_ATTEMPTS: usize = 5;
 
 /// Reads one record from the store.
 pub(super) async fn read<T: DeserializeOwned>(
     world: &dyn World,
     store: &dyn Store,
     key: Key,
-) -> Result<Option<Stored<T>>, Refusal> {
+) -> Result<Option<Stored<T>>, BackendError> {
     record(&read_all(world, store, vec![key.clone()]).await?, key)
 }
 
 /// Reads all entries under the given key prefixes from the store.
-pub(super) async fn read_all(world: &dyn World, store: &dyn Store, prefixes: Vec<Key>) -> Result<Snapshot, Refusal> {
-    match world.within(store.scale_timeout(PATIENCE), store.read(prefixes)).await {
-        Some(read) => read.map_err(|unavailable| Refusal::Unavailable(unavailable.why)),
-        None => Err(Refusal::Unavailable("timed out reading from the store".to_owned())),
+pub(super) async fn read_all(
+    world: &dyn World,
+    store: &dyn Store,
+    prefixes: Vec<Key>,
+) -> Result<Snapshot, BackendError> {
+    match world.timeout(store.scale_timeout(STORE_TIMEOUT), store.read(prefixes)).await {
+        Some(read) => read.map_err(|unavailable| BackendError::Unavailable(unavailable.why)),
+        None => Err(BackendError::Unavailable("timed out reading from the store".to_owned())),
     }
 }
 
-pub(super) fn record<T: DeserializeOwned>(snapshot: &Snapshot, key: Key) -> Result<Option<Stored<T>>, Refusal> {
+pub(super) fn record<T: DeserializeOwned>(snapshot: &Snapshot, key: Key) -> Result<Option<Stored<T>>, BackendError> {
     // The read was by prefix, so the snapshot may also contain longer keys.
     let Some(entry) = snapshot.entries.iter().find(|entry| entry.key == key) else { return Ok(None) };
-    let unreadable = |error| Refusal::NotNow(format!("cannot read the record {key}: {error}"));
+    let unreadable = |error| BackendError::WrongState(format!("cannot read the record {key}: {error}"));
     decode_watch::stored(entry).map(Some).map_err(unreadable)
 }
 
-pub(super) async fn commit(world: &dyn World, store: &dyn Store, txn: Txn) -> Result<Revision, Refusal> {
-    match world.within(store.scale_timeout(PATIENCE), store.commit(txn)).await {
+pub(super) async fn commit(world: &dyn World, store: &dyn Store, txn: Txn) -> Result<Revision, BackendError> {
+    match world.timeout(store.scale_timeout(STORE_TIMEOUT), store.commit(txn)).await {
         Some(Committed::Done(at)) => Ok(core_revision(at)),
-        Some(Committed::Refused(_)) => Err(Refusal::Raced),
-        Some(Committed::Unavailable(unavailable)) => Err(Refusal::Unavailable(unavailable.why)),
-        Some(Committed::Unknown(why)) => Err(Refusal::Unknown(why)),
-        None => Err(Refusal::Unknown("timed out waiting for the store to confirm the commit".to_owned())),
+        Some(Committed::Refused(_)) => Err(BackendError::Raced),
+        Some(Committed::Unavailable(unavailable)) => Err(BackendError::Unavailable(unavailable.why)),
+        Some(Committed::Unknown(why)) => Err(BackendError::Unknown(why)),
+        None => Err(BackendError::Unknown("timed out waiting for the store to confirm the commit".to_owned())),
     }
 }

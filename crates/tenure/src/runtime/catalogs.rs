@@ -16,46 +16,46 @@ use tenure_core::{
 };
 use tracing::{info, warn};
 
-use super::{backend::ServerBackend, calls::PATIENCE};
+use super::{backend::ServerBackend, calls::STORE_TIMEOUT};
 use crate::records::{catalogs, plans};
 
-const TICK: Duration = Duration::from_millis(500);
+const TICK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Reconciles the catalogs while this server is the coordinator. `broadcast` sends a catalog's status to the other
 /// servers.
 ///
 /// Run this on the data path's threads. Processing a long list takes seconds, and the other threads must stay free to
 /// renew sessions.
-pub async fn reconcile(server: Arc<ServerBackend>, tell: impl Fn(&CatalogStatus) + Send) {
+pub async fn reconcile(server: Arc<ServerBackend>, broadcast: impl Fn(&CatalogStatus) + Send) {
     let mut machine = Reconciler::new(server.me.clone());
-    let mut under_way: FuturesUnordered<BoxFuture<'_, Input>> = FuturesUnordered::new();
+    let mut in_flight: FuturesUnordered<BoxFuture<'_, Input>> = FuturesUnordered::new();
     let (mut revisions, status) = (server.read_model.revisions(), server.node.status());
     loop {
         let awaited = machine.awaits();
         let reached = async { drop(revisions.wait_for(|now| Some(*now) >= awaited).await) };
         let input = tokio::select! {
             biased;
-            Some(input) = under_way.next() => input,
+            Some(input) = in_flight.next() => input,
             () = reached, if awaited.is_some() => Input::Tick,
-            () = server.world.sleep(TICK) => Input::Tick,
+            () = server.world.sleep(TICK_INTERVAL) => Input::Tick,
         };
-        let (now, session, mut told) = (server.world.now(), status.borrow().session, Vec::new());
+        let (now, session, mut to_broadcast) = (server.world.now(), status.borrow().session, Vec::new());
         let snapshot = server.read_model.snapshot();
         let activity = |id: &FlowId| snapshot.activity(now, id);
         let known = Knowledge { state: snapshot.records(), at: snapshot.revision(), session, activity: &activity };
         for effect in machine.step(now, known, input) {
             match effect {
-                Effect::Read(reader, catalog) => under_way.push(Box::pin(read(&server, reader, catalog))),
-                Effect::Commit(reader, decided) => under_way.push(commit(&server, known.state, reader, &decided)),
-                Effect::Tell(status) => {
+                Effect::Read(reader, catalog) => in_flight.push(Box::pin(read(&server, reader, catalog))),
+                Effect::Commit(reader, decided) => in_flight.push(commit(&server, known.state, reader, &decided)),
+                Effect::Report(status) => {
                     log(snapshot.catalog_status(&status.catalog).map(|(before, _)| before), &status);
-                    told.push(status);
+                    to_broadcast.push(status);
                 }
             }
         }
         drop(snapshot);
-        for status in told {
-            tell(&status);
+        for status in to_broadcast {
+            broadcast(&status);
             server.read_model.catalog_reported(now, status);
         }
     }
@@ -67,9 +67,9 @@ async fn read(server: &ServerBackend, reader: ReaderId, catalog: Arc<Catalog>) -
         // Avoid creating sealing keys in a cluster that has no secrets.
         let has_secrets = !document.secrets.is_empty() || document.has_secret(Secret::is_sealed);
         let keyring = if has_secrets { server.keys.for_sealing().await } else { Ok(Keyring::random()) };
-        let (keyring, mut opened) = (keyring.map_err(|refusal| refusal.to_string())?, document.clone());
+        let (keyring, mut opened) = (keyring.map_err(|error| error.to_string())?, document.clone());
         keyring.open(&mut opened);
-        server.check_nodes_can_read(&opened).map_err(|refusal| refusal.to_string())?;
+        server.check_nodes_can_read(&opened).map_err(|error| error.to_string())?;
         server.lister.list(opened, &keyring).await
     };
     Input::Read(reader, listed.await)
@@ -86,15 +86,15 @@ fn commit<'s>(
     let txn = catalogs::commit(state, decided);
     let (catalog, removed) = (decided.owner.catalog.clone(), decided.remove.clone());
     Box::pin(async move {
-        let answer = match txn {
-            Ok(txn) => server.world.within(server.store.scale_timeout(PATIENCE), server.store.commit(txn)).await,
+        let result = match txn {
+            Ok(txn) => server.world.timeout(server.store.scale_timeout(STORE_TIMEOUT), server.store.commit(txn)).await,
             Err(row) => return Input::Unwritable(reader, row),
         };
-        let answer = answer.map_or(BatchResult::Unknown, plans::answer);
-        if matches!(answer, BatchResult::Done(_)) && !removed.is_empty() {
+        let result = result.map_or(BatchResult::Unknown, plans::batch_result);
+        if matches!(result, BatchResult::Done(_)) && !removed.is_empty() {
             info!(%catalog, flows = ?removed, "removing flows of a catalog");
         }
-        Input::Answer(reader, answer)
+        Input::CommitFinished(reader, result)
     })
 }
 

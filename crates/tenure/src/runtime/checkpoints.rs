@@ -18,30 +18,30 @@ use tokio::sync::{Notify, watch};
 
 use super::calls;
 use crate::{
-    api::backend::Refusal,
+    api::backend::BackendError,
     records::{handover, join, keys},
 };
 
-const EVERY: Duration = Duration::from_secs(1);
-const AFTER_FAILURE: Duration = Duration::from_millis(50);
+const WRITE_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Maximum time to wait for a flow's final checkpoint to be written. It is below the five seconds that a pipeline has
 /// to shut down. After a timeout, the last second of records may be sent again.
-const FLUSH_WITHIN: Duration = Duration::from_secs(4);
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(4);
 /// Number of checkpoints that fit in one commit, even if every position has the maximum length and every byte is
 /// escaped.
-const PER_COMMIT: usize = 40;
-const COMMITS_AT_ONCE: usize = 8;
+const MAX_CHECKPOINTS_PER_COMMIT: usize = 40;
+const MAX_CONCURRENT_COMMITS: usize = 8;
 
 /// Writes checkpoints to the store. Each node has one, and clones share its state.
 #[derive(Clone)]
 pub struct CheckpointWriter {
     world: Arc<dyn World>,
     store: Arc<dyn Store>,
-    unwritten: watch::Sender<BTreeMap<FlowId, Noted>>,
-    hurry: Arc<Notify>,
+    unwritten: watch::Sender<BTreeMap<FlowId, PendingCheckpoint>>,
+    flush_requested: Arc<Notify>,
 }
 
-struct Noted {
+struct PendingCheckpoint {
     checkpoint: Checkpoint,
     session: Validity,
     /// Whether a pipeline that is shutting down is waiting for this checkpoint to be written.
@@ -51,22 +51,22 @@ struct Noted {
 impl CheckpointWriter {
     /// Creates the writer. It writes nothing until [`CheckpointWriter::run`] is called.
     pub fn new(world: Arc<dyn World>, store: Arc<dyn Store>) -> CheckpointWriter {
-        CheckpointWriter { world, store, unwritten: watch::Sender::default(), hurry: Arc::default() }
+        CheckpointWriter { world, store, unwritten: watch::Sender::default(), flush_requested: Arc::default() }
     }
 
     /// Writes checkpoints until the process exits.
     pub async fn run(self) {
         let mut next = Moment(0);
         loop {
-            self.world.within(next.since(self.world.now()), self.hurry.notified()).await;
+            self.world.timeout(next.since(self.world.now()), self.flush_requested.notified()).await;
             let now = self.world.now();
             let due = self.due(now, now >= next);
-            next = if now >= next { now.after(EVERY) } else { next };
-            let writes: Vec<_> = due.chunks(PER_COMMIT).map(|some| self.write(some)).collect();
-            let ends: Vec<_> = stream::iter(writes).buffer_unordered(COMMITS_AT_ONCE).collect().await;
+            next = if now >= next { now.after(WRITE_INTERVAL) } else { next };
+            let writes: Vec<_> = due.chunks(MAX_CHECKPOINTS_PER_COMMIT).map(|some| self.write(some)).collect();
+            let ends: Vec<_> = stream::iter(writes).buffer_unordered(MAX_CONCURRENT_COMMITS).collect().await;
             if ends.iter().any(Result::is_err) {
-                self.world.sleep(AFTER_FAILURE).await;
-                self.hurry.notify_one();
+                self.world.sleep(RETRY_DELAY).await;
+                self.flush_requested.notify_one();
             }
         }
     }
@@ -74,19 +74,19 @@ impl CheckpointWriter {
     /// Returns the checkpoints to write now. Checkpoints from a lost session are dropped, because their flow and all
     /// its records may have been removed since.
     fn due(&self, now: Moment, all: bool) -> Vec<(FlowId, Checkpoint)> {
-        self.unwritten.send_modify(|noted| noted.retain(|_, it| it.session.get() > Moment(0)));
-        let noted = self.unwritten.borrow();
-        let due = noted.iter().filter(|(_, it)| (all || it.is_awaited) && now < it.session.get());
+        self.unwritten.send_modify(|pending| pending.retain(|_, it| it.session.get() > Moment(0)));
+        let pending = self.unwritten.borrow();
+        let due = pending.iter().filter(|(_, it)| (all || it.is_awaited) && now < it.session.get());
         due.map(|(flow, it)| (flow.clone(), it.checkpoint.clone())).collect()
     }
 
-    async fn write(&self, some: &[(FlowId, Checkpoint)]) -> Result<(), Refusal> {
+    async fn write(&self, some: &[(FlowId, Checkpoint)]) -> Result<(), BackendError> {
         let (world, store) = (&*self.world, &*self.store);
-        let there =
+        let snapshot =
             calls::read_all(world, store, some.iter().map(|(flow, _)| keys::checkpoint(flow)).collect()).await?;
         let mut txn = Txn::new();
         for (flow, ours) in some {
-            let stored = calls::record::<Checkpoint>(&there, keys::checkpoint(flow))?;
+            let stored = calls::record::<Checkpoint>(&snapshot, keys::checkpoint(flow))?;
             if stored.as_ref().is_none_or(|stored| ours.is_after(&stored.value)) {
                 join(&mut txn, &handover::checkpoint(flow, stored.map(|stored| stored.modified), ours));
             }
@@ -94,10 +94,10 @@ impl CheckpointWriter {
         if !txn.ops.is_empty() {
             calls::commit(world, store, txn).await?;
         }
-        self.unwritten.send_modify(|noted| {
+        self.unwritten.send_modify(|pending| {
             for (flow, written) in some {
-                if noted.get(flow).is_some_and(|it| it.checkpoint == *written) {
-                    noted.remove(flow);
+                if pending.get(flow).is_some_and(|it| it.checkpoint == *written) {
+                    pending.remove(flow);
                 }
             }
         });
@@ -107,35 +107,39 @@ impl CheckpointWriter {
 
 impl Checkpoints for CheckpointWriter {
     fn latest(&self, flow: FlowId) -> BoxFuture<'static, Result<Option<Checkpoint>, Reason>> {
-        let (this, noted) = (self.clone(), self.unwritten.borrow().get(&flow).map(|it| it.checkpoint.clone()));
+        let (this, pending) = (self.clone(), self.unwritten.borrow().get(&flow).map(|it| it.checkpoint.clone()));
         Box::pin(async move {
             let stored = calls::read::<Checkpoint>(&*this.world, &*this.store, keys::checkpoint(&flow)).await;
             let stored = stored
                 .map_err(|why| Reason::new(Code::SinkUnreachable, format!("cannot read the flow's position: {why}")))?;
-            let both = stored.map(|stored| stored.value).into_iter().chain(noted);
-            Ok(both.reduce(|stored, noted| if noted.is_after(&stored) { noted } else { stored }))
+            let both = stored.map(|stored| stored.value).into_iter().chain(pending);
+            Ok(both.reduce(|stored, pending| if pending.is_after(&stored) { pending } else { stored }))
         })
     }
 
-    fn settled(&self, grant: &Grant, checkpoint: Checkpoint) {
+    fn committed(&self, grant: &Grant, checkpoint: Checkpoint) {
         // No task waits for new checkpoints, so there is no need to notify the receivers.
-        self.unwritten.send_if_modified(|noted| {
-            noted.insert(grant.flow.clone(), Noted { checkpoint, session: grant.validity.clone(), is_awaited: false });
+        self.unwritten.send_if_modified(|pending| {
+            pending.insert(
+                grant.flow.clone(),
+                PendingCheckpoint { checkpoint, session: grant.validity.clone(), is_awaited: false },
+            );
             false
         });
     }
 
     fn flush(&self, flow: FlowId) -> BoxFuture<'static, ()> {
-        self.unwritten.send_if_modified(|noted| {
-            noted.entry(flow.clone()).and_modify(|it| it.is_awaited = true);
+        self.unwritten.send_if_modified(|pending| {
+            pending.entry(flow.clone()).and_modify(|it| it.is_awaited = true);
             false
         });
-        self.hurry.notify_one();
+        self.flush_requested.notify_one();
         let (world, mut unwritten) = (Arc::clone(&self.world), self.unwritten.subscribe());
         Box::pin(async move {
-            let is_over =
-                |noted: &BTreeMap<FlowId, Noted>| noted.get(&flow).is_none_or(|it| world.now() >= it.session.get());
-            drop(world.within(FLUSH_WITHIN, unwritten.wait_for(is_over)).await);
+            let is_over = |pending: &BTreeMap<FlowId, PendingCheckpoint>| {
+                pending.get(&flow).is_none_or(|it| world.now() >= it.session.get())
+            };
+            drop(world.timeout(FLUSH_TIMEOUT, unwritten.wait_for(is_over)).await);
         })
     }
 }

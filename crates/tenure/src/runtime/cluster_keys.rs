@@ -12,9 +12,9 @@ use tenure_store::Store;
 use tokio::sync::{Mutex, watch};
 use tracing::{error, info};
 
-use super::calls::{self, PATIENCE, TRIES};
+use super::calls::{self, MAX_ATTEMPTS, STORE_TIMEOUT};
 use crate::{
-    api::backend::Refusal,
+    api::backend::BackendError,
     records::{
         keys,
         sealing::{self, WrappingKeys},
@@ -22,8 +22,8 @@ use crate::{
 };
 
 /// How often to check whether the node's cluster secret has changed.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-const LOCKED: &str = "this node's TENURE_SECRET cannot decrypt the cluster's sealing keys; list the previous secret in it \
+const SECRET_POLL_INTERVAL: Duration = Duration::from_millis(500);
+const CANNOT_DECRYPT_MESSAGE: &str = "this node's TENURE_SECRET cannot decrypt the cluster's sealing keys; list the previous secret in it \
     together with the new one. If the previous secret is lost, `tenure cluster rekey --force` creates new keys";
 
 /// Reads, creates and caches the keys that seal the cluster's secrets.
@@ -33,7 +33,7 @@ pub struct ClusterKeys {
     wrapping: Box<dyn Fn() -> WrappingKeys + Send + Sync>,
     known: watch::Sender<Option<Arc<Keyring>>>,
     /// Held while reading the keys from the store, so that a thousand flows starting together cause only one read.
-    asking: Mutex<()>,
+    read_lock: Mutex<()>,
 }
 
 impl ClusterKeys {
@@ -48,14 +48,14 @@ impl ClusterKeys {
             store,
             wrapping: Box::new(wrapping),
             known: watch::Sender::default(),
-            asking: Mutex::default(),
+            read_lock: Mutex::default(),
         })
     }
 
     /// Returns the keys for sealing, and creates them if necessary. They are read from the store every time, because a
     /// store that has lost recent commits may no longer have the cached keys.
-    pub(super) async fn for_sealing(&self) -> Result<Keyring, Refusal> {
-        self.update(|wrapping, there| match there {
+    pub(super) async fn for_sealing(&self) -> Result<Keyring, BackendError> {
+        self.update(|wrapping, existing| match existing {
             Some(record) => Ok((open(wrapping, record)?, record.clone())),
             None => Ok(wrapped(wrapping, Keyring::random())),
         })
@@ -63,7 +63,7 @@ impl ClusterKeys {
     }
 
     /// Returns the keys for a dry run. If the cluster has none, returns temporary keys and writes nothing.
-    pub(super) async fn for_comparing(&self) -> Result<Keyring, Refusal> {
+    pub(super) async fn for_comparing(&self) -> Result<Keyring, BackendError> {
         Ok(self.stored().await?.unwrap_or_else(Keyring::random))
     }
 
@@ -74,8 +74,8 @@ impl ClusterKeys {
 
     /// Adds a new key for all future sealing, and drops the copies of the keyring that are wrapped only for previous
     /// cluster secrets. With `force`, a keyring that cannot be decrypted is discarded.
-    pub(super) async fn renew(&self, force: bool) -> Result<Keyring, Refusal> {
-        self.update(|wrapping, there| match there.map(|record| open(wrapping, record)) {
+    pub(super) async fn renew(&self, force: bool) -> Result<Keyring, BackendError> {
+        self.update(|wrapping, existing| match existing.map(|record| open(wrapping, record)) {
             Some(Ok(keyring)) => Ok(wrapped(wrapping, keyring.with_new_key())),
             Some(Err(locked)) if !force => Err(locked),
             Some(Err(_)) | None => Ok(wrapped(wrapping, Keyring::random())),
@@ -92,22 +92,22 @@ impl ClusterKeys {
             if wrapping != done {
                 match self.wrap_for(&wrapping).await {
                     Ok(()) => done = wrapping,
-                    Err(Refusal::NotNow(why)) => {
+                    Err(BackendError::WrongState(why)) => {
                         error!("{why}");
                         done = wrapping;
                     }
                     Err(_) => (),
                 }
             }
-            self.world.sleep(LOOK_EVERY).await;
+            self.world.sleep(SECRET_POLL_INTERVAL).await;
         }
     }
 
-    async fn wrap_for(&self, wrapping: &WrappingKeys) -> Result<(), Refusal> {
-        let Some(there) = self.read().await? else { return Ok(()) };
-        let record = wrapping.added_to(&there.value, &open(wrapping, &there.value)?);
-        if record != there.value {
-            calls::commit(&*self.world, &*self.store, sealing::put(Some(there.modified), &record)).await?;
+    async fn wrap_for(&self, wrapping: &WrappingKeys) -> Result<(), BackendError> {
+        let Some(existing) = self.read().await? else { return Ok(()) };
+        let record = wrapping.added_to(&existing.value, &open(wrapping, &existing.value)?);
+        if record != existing.value {
+            calls::commit(&*self.world, &*self.store, sealing::put(Some(existing.modified), &record)).await?;
             info!("wrapped the sealing keys for this node's cluster secret");
         }
         Ok(())
@@ -115,44 +115,47 @@ impl ClusterKeys {
 
     async fn update(
         &self,
-        change: impl Fn(&WrappingKeys, Option<&SealingRecord>) -> Result<(Keyring, SealingRecord), Refusal>,
-    ) -> Result<Keyring, Refusal> {
-        for _ in 0..TRIES {
-            let (there, seen) = self.read().await?.map(|there| (there.value, there.modified)).unzip();
-            let (keyring, record) = change(&(self.wrapping)(), there.as_ref())?;
-            if there.as_ref() == Some(&record) {
+        change: impl Fn(&WrappingKeys, Option<&SealingRecord>) -> Result<(Keyring, SealingRecord), BackendError>,
+    ) -> Result<Keyring, BackendError> {
+        for _ in 0..MAX_ATTEMPTS {
+            let (existing, seen) = self.read().await?.map(|existing| (existing.value, existing.modified)).unzip();
+            let (keyring, record) = change(&(self.wrapping)(), existing.as_ref())?;
+            if existing.as_ref() == Some(&record) {
                 return Ok(keyring);
             }
             match calls::commit(&*self.world, &*self.store, sealing::put(seen, &record)).await {
-                Err(Refusal::Raced) => (),
-                settled => return settled.map(|_| keyring),
+                Err(BackendError::Raced) => (),
+                result => return result.map(|_| keyring),
             }
         }
-        Err(Refusal::Raced)
+        Err(BackendError::Raced)
     }
 
-    async fn stored(&self) -> Result<Option<Keyring>, Refusal> {
-        self.read().await?.map(|there| open(&(self.wrapping)(), &there.value)).transpose()
+    async fn stored(&self) -> Result<Option<Keyring>, BackendError> {
+        self.read().await?.map(|existing| open(&(self.wrapping)(), &existing.value)).transpose()
     }
 
-    async fn read(&self) -> Result<Option<Stored<SealingRecord>>, Refusal> {
+    async fn read(&self) -> Result<Option<Stored<SealingRecord>>, BackendError> {
         calls::read(&*self.world, &*self.store, keys::SEALING.into()).await
     }
 }
 
 impl KeySource for ClusterKeys {
-    fn having<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Arc<Keyring>, String>> {
+    fn keyring_with<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Arc<Keyring>, String>> {
         Box::pin(async move {
             let known = || self.known.borrow().clone().filter(|keyring| keyring.has(key));
             if let Some(keyring) = known() {
                 return Ok(keyring);
             }
-            let _asking =
-                self.world.within(PATIENCE, self.asking.lock()).await.ok_or("timed out waiting for the store")?;
+            let _guard = self
+                .world
+                .timeout(STORE_TIMEOUT, self.read_lock.lock())
+                .await
+                .ok_or("timed out waiting for the store")?;
             if let Some(keyring) = known() {
                 return Ok(keyring);
             }
-            let stored = self.stored().await.map_err(|refusal| refusal.to_string())?;
+            let stored = self.stored().await.map_err(|error| error.to_string())?;
             let keyring = Arc::new(stored.ok_or("the cluster has no sealing keys")?);
             self.known.send_replace(Some(Arc::clone(&keyring)));
             Ok(keyring)
@@ -160,8 +163,8 @@ impl KeySource for ClusterKeys {
     }
 }
 
-fn open(wrapping: &WrappingKeys, record: &SealingRecord) -> Result<Keyring, Refusal> {
-    wrapping.open(record).ok_or_else(|| Refusal::NotNow(LOCKED.to_owned()))
+fn open(wrapping: &WrappingKeys, record: &SealingRecord) -> Result<Keyring, BackendError> {
+    wrapping.open(record).ok_or_else(|| BackendError::WrongState(CANNOT_DECRYPT_MESSAGE.to_owned()))
 }
 
 fn wrapped(wrapping: &WrappingKeys, keyring: Keyring) -> (Keyring, SealingRecord) {

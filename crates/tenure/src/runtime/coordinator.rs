@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use tenure_connect::world::World;
 use tenure_core::{
     cluster_state::Fact,
-    coordinator::{Coordinator, Effect, Input, OfficeRole, Settings},
+    coordinator::{Coordinator, CoordinatorRole, Effect, Input, Settings},
     id::NodeName,
     mirror::WatchEvent,
     moment::Moment,
@@ -25,19 +25,19 @@ use super::{
 use crate::{read_model::ReadModel, records::plans};
 
 /// Timeout for a commit, after which its outcome counts as unknown. Scaled with the RPC timeout.
-const COMMIT_PATIENCE: Duration = Duration::from_secs(3);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Lower and upper bounds on how long the coordinator loop sleeps between timer checks.
-const TICK_MIN: Duration = Duration::from_millis(5);
-const TICK_MAX: Duration = Duration::from_millis(250);
+const MIN_TICK_INTERVAL: Duration = Duration::from_millis(5);
+const MAX_TICK_INTERVAL: Duration = Duration::from_millis(250);
 /// How often to refresh the reasons why flows cannot be placed.
-const SAY_EVERY: Duration = Duration::from_secs(1);
+const UNPLACED_REFRESH_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Handle to a running coordinator task, whether it is active or on standby.
 #[derive(Clone)]
 pub struct CoordinatorHandle {
     world: Arc<dyn Process>,
     inputs: mpsc::UnboundedSender<Input>,
-    post: watch::Receiver<OfficeRole>,
+    role: watch::Receiver<CoordinatorRole>,
     resign_timeout: Duration,
 }
 
@@ -46,14 +46,14 @@ impl CoordinatorHandle {
     /// timeout.
     pub async fn resign(&self) {
         drop(self.inputs.send(Input::Resign));
-        let mut post = self.post.clone();
-        let retired = post.wait_for(|post| *post == OfficeRole::Retired);
-        drop((&*self.world as &dyn World).within(self.resign_timeout, retired).await);
+        let mut role = self.role.clone();
+        let retired = role.wait_for(|role| *role == CoordinatorRole::Retired);
+        drop((&*self.world as &dyn World).timeout(self.resign_timeout, retired).await);
     }
 
     /// Returns the coordinator's current role.
-    pub fn post(&self) -> OfficeRole {
-        *self.post.borrow()
+    pub fn role(&self) -> CoordinatorRole {
+        *self.role.borrow()
     }
 }
 
@@ -65,27 +65,27 @@ pub fn start(
     store: Arc<dyn Store>,
     node: NodeHandle,
     read_model: ReadModel,
-    told: mpsc::UnboundedReceiver<Vec<WatchEvent<Fact>>>,
+    events: mpsc::UnboundedReceiver<Vec<WatchEvent<Fact>>>,
 ) -> CoordinatorHandle {
     let (inputs, inputs_in) = mpsc::unbounded_channel();
-    let (post_out, post) = watch::channel(OfficeRole::Standby);
-    let resign_timeout = store.scale_timeout(COMMIT_PATIENCE);
+    let (role_out, role) = watch::channel(CoordinatorRole::Standby);
+    let resign_timeout = store.scale_timeout(COMMIT_TIMEOUT);
     let shell = Shell {
         world: Arc::clone(&world),
         policy: settings.policy.clone(),
-        trade_every: settings.trade_every,
+        swap_interval: settings.swap_interval,
         machine: Coordinator::new(me.clone(), settings),
         me,
         store,
         node,
         read_model,
-        answers: inputs.clone(),
-        post: post_out,
-        said: Moment(0),
+        results: inputs.clone(),
+        role: role_out,
+        unplaced_refreshed_at: Moment(0),
         round: None,
     };
-    critical_task::spawn(&world, "the coordinator task", shell.run(inputs_in, told));
-    CoordinatorHandle { world, inputs, post, resign_timeout }
+    critical_task::spawn(&world, "the coordinator task", shell.run(inputs_in, events));
+    CoordinatorHandle { world, inputs, role, resign_timeout }
 }
 
 struct Shell {
@@ -96,10 +96,10 @@ struct Shell {
     store: Arc<dyn Store>,
     node: NodeHandle,
     read_model: ReadModel,
-    answers: mpsc::UnboundedSender<Input>,
-    post: watch::Sender<OfficeRole>,
-    said: Moment,
-    trade_every: Duration,
+    results: mpsc::UnboundedSender<Input>,
+    role: watch::Sender<CoordinatorRole>,
+    unplaced_refreshed_at: Moment,
+    swap_interval: Duration,
     /// When the current measurement round began, and the counter values at that time.
     round: Option<(Moment, CounterSample)>,
 }
@@ -108,12 +108,15 @@ impl Shell {
     async fn run(
         mut self,
         mut inputs: mpsc::UnboundedReceiver<Input>,
-        mut told: mpsc::UnboundedReceiver<Vec<WatchEvent<Fact>>>,
+        mut events: mpsc::UnboundedReceiver<Vec<WatchEvent<Fact>>>,
     ) {
         let mut status = self.node.status();
         loop {
-            let wake =
-                self.machine.wake_at().map_or(TICK_MAX, |at| at.since(self.world.now())).clamp(TICK_MIN, TICK_MAX);
+            let wake = self
+                .machine
+                .wake_at()
+                .map_or(MAX_TICK_INTERVAL, |at| at.since(self.world.now()))
+                .clamp(MIN_TICK_INTERVAL, MAX_TICK_INTERVAL);
             let input = tokio::select! {
                 biased;
                 changed = status.changed() => match changed {
@@ -121,7 +124,7 @@ impl Shell {
                     Err(_) => return, // The node has shut down, so the process is exiting.
                 },
                 Some(input) = inputs.recv() => Some(input),
-                Some(batch) = told.recv() => {
+                Some(batch) = events.recv() => {
                     for event in batch {
                         self.step(Input::Watched(event));
                     }
@@ -136,7 +139,7 @@ impl Shell {
                 self.step(input);
             }
             self.measure();
-            self.show();
+            self.publish_state();
         }
     }
 
@@ -144,9 +147,9 @@ impl Shell {
     /// coordinator, so an election never makes a swap happen earlier.
     fn measure(&mut self) {
         let now = self.world.now();
-        if self.machine.post() != OfficeRole::Active {
+        if self.machine.role() != CoordinatorRole::Active {
             self.round = None;
-        } else if self.round.as_ref().is_none_or(|(began, _)| now.since(*began) >= self.trade_every) {
+        } else if self.round.as_ref().is_none_or(|(began, _)| now.since(*began) >= self.swap_interval) {
             let sample = self.read_model.snapshot().statuses().sample(now);
             let measured = self.round.as_ref().map(|(_, before)| sample.since(before));
             self.round = Some((now, sample));
@@ -177,19 +180,19 @@ impl Shell {
                     self.commit(vec![plans::campaign(&self.me, session, lease)], |_| None);
                 }
             }
-            Effect::Resign(office) => {
-                let post = self.post.clone();
-                self.commit(vec![plans::resign(&office)], move |committed| {
+            Effect::Resign(leadership) => {
+                let role = self.role.clone();
+                self.commit(vec![plans::resign(&leadership)], move |committed| {
                     // On any other outcome, the state machine retries until this server is no longer the coordinator.
                     if let Committed::Done(_) | Committed::Refused(_) = committed {
-                        post.send_replace(OfficeRole::Retired);
+                        role.send_replace(CoordinatorRole::Retired);
                     }
                     None
                 });
             }
-            Effect::Commit { batch, office, writes } => {
-                self.commit(plans::commits(&office, &writes), move |committed| {
-                    Some(Input::Answer(batch, plans::answer(committed)))
+            Effect::Commit { batch, leadership, writes } => {
+                self.commit(plans::commits(&leadership, &writes), move |committed| {
+                    Some(Input::CommitResult(batch, plans::batch_result(committed)))
                 });
             }
         }
@@ -197,45 +200,46 @@ impl Shell {
 
     /// Commits the transactions in order and stops at the first one that fails. `then` receives the last result.
     fn commit(&self, txns: Vec<Txn>, then: impl FnOnce(Committed) -> Option<Input> + Send + 'static) {
-        let (store, answers) = (Arc::clone(&self.store), self.answers.clone());
+        let (store, results) = (Arc::clone(&self.store), self.results.clone());
         let world: Arc<dyn World> = self.world.clone();
         self.world.spawn(Box::pin(async move {
             let mut last = Committed::Unknown("there was nothing to commit".to_owned());
             for txn in txns {
-                let answered = world.within(store.scale_timeout(COMMIT_PATIENCE), store.commit(txn)).await;
-                last = answered.unwrap_or_else(|| Committed::Unknown("the commit timed out".to_owned()));
+                let result = world.timeout(store.scale_timeout(COMMIT_TIMEOUT), store.commit(txn)).await;
+                last = result.unwrap_or_else(|| Committed::Unknown("the commit timed out".to_owned()));
                 if !matches!(last, Committed::Done(_)) {
                     debug!(committed = %last, "a commit by the coordinator did not succeed");
                     break;
                 }
             }
             if let Some(input) = then(last) {
-                drop(answers.send(input));
+                drop(results.send(input));
             }
         }));
     }
 
-    fn show(&mut self) {
-        let post = self.machine.post();
-        let was = *self.post.borrow();
+    fn publish_state(&mut self) {
+        let role = self.machine.role();
+        let was = *self.role.borrow();
         // If this server has leadership to give up, report it as retired only once the resignation is committed.
-        let resigning = post == OfficeRole::Retired && matches!(was, OfficeRole::Active | OfficeRole::CatchingUp);
-        if post != was && was != OfficeRole::Retired && !resigning {
-            info!(role = %post, "coordinator role changed");
-            self.post.send_replace(post);
+        let resigning =
+            role == CoordinatorRole::Retired && matches!(was, CoordinatorRole::Active | CoordinatorRole::CatchingUp);
+        if role != was && was != CoordinatorRole::Retired && !resigning {
+            info!(role = %role, "coordinator role changed");
+            self.role.send_replace(role);
         }
         let now = self.world.now();
-        if now >= self.said.after(SAY_EVERY) {
-            self.said = now;
-            self.say_what_has_no_place();
+        if now >= self.unplaced_refreshed_at.after(UNPLACED_REFRESH_INTERVAL) {
+            self.unplaced_refreshed_at = now;
+            self.publish_unplaced();
         }
     }
 
     /// Publishes why each unplaced flow has no node. Every server can compute this, because the planner is a pure
     /// function of the cluster state.
-    fn say_what_has_no_place(&self) {
+    fn publish_unplaced(&self) {
         if let Some(cluster_state) = self.machine.cluster_state() {
-            self.read_model.set_unplaced(preview::why_homeless(cluster_state, &self.policy));
+            self.read_model.set_unplaced(preview::unplaced_reasons(cluster_state, &self.policy));
         }
     }
 }

@@ -19,7 +19,7 @@ use tracing::Level;
 use super::stderr;
 
 /// Set during an orderly shutdown, once critical tasks are allowed to exit.
-static DISMISSED: AtomicBool = AtomicBool::new(false);
+static IS_SHUTTING_DOWN: AtomicBool = AtomicBool::new(false);
 
 /// A `World` whose process can be aborted.
 pub trait Process: World {
@@ -34,7 +34,7 @@ pub fn spawn(process: &Arc<dyn Process>, what: &'static str, task: impl Future<O
     process.spawn(Box::pin(async move {
         let ended = std::panic::AssertUnwindSafe(task).catch_unwind().await;
         let how = if ended.is_ok() { "exited unexpectedly" } else { "panicked" };
-        if !DISMISSED.load(Ordering::SeqCst) {
+        if !IS_SHUTTING_DOWN.load(Ordering::SeqCst) {
             this.end(&format!("{what} {how}"));
         }
     }));
@@ -42,19 +42,19 @@ pub fn spawn(process: &Arc<dyn Process>, what: &'static str, task: impl Future<O
 
 /// Allows critical tasks to exit from now on. An orderly shutdown drops them one by one, so the remaining ones find
 /// their channels closed and return.
-pub(super) fn dismiss() {
-    DISMISSED.store(true, Ordering::SeqCst);
+pub(super) fn allow_exit() {
+    IS_SHUTTING_DOWN.store(true, Ordering::SeqCst);
 }
 
 /// Aborts the process immediately, without handing over any flows.
 pub fn end(why: &str) -> ! {
-    stderr::say(
+    stderr::write_line(
         Level::ERROR,
         format_args!(
             "tenure: {why}; this node cannot continue and is aborting so that other nodes take over its flows"
         ),
     );
-    stderr::settle(stderr::LAST_WORDS);
+    stderr::flush(stderr::FLUSH_TIMEOUT);
     process::abort();
 }
 
@@ -69,9 +69,9 @@ mod tests {
 
     /// A test process that runs tasks immediately, and records the reasons for aborting instead of aborting.
     #[derive(Default)]
-    struct Noting(Mutex<Vec<String>>);
+    struct RecordingProcess(Mutex<Vec<String>>);
 
-    impl World for Noting {
+    impl World for RecordingProcess {
         fn now(&self) -> Moment {
             Moment(0)
         }
@@ -85,7 +85,7 @@ mod tests {
         }
     }
 
-    impl Process for Noting {
+    impl Process for RecordingProcess {
         fn end(&self, why: &str) {
             self.0.lock().unwrap().push(why.to_owned());
         }
@@ -93,11 +93,11 @@ mod tests {
 
     #[test]
     fn a_task_that_ends_ends_the_process_unless_that_is_ending_in_order() {
-        let noting = Arc::new(Noting::default());
-        let process: Arc<dyn Process> = noting.clone();
+        let recording = Arc::new(RecordingProcess::default());
+        let process: Arc<dyn Process> = recording.clone();
         spawn(&process, "one", async {});
-        dismiss();
+        allow_exit();
         spawn(&process, "another", async {});
-        assert_eq!(*noting.0.lock().unwrap(), ["one exited unexpectedly"]);
+        assert_eq!(*recording.0.lock().unwrap(), ["one exited unexpectedly"]);
     }
 }

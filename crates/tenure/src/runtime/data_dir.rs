@@ -21,7 +21,7 @@ pub fn boot() -> String {
 ///
 /// # Panics
 /// If the operating system cannot provide random numbers.
-pub fn draw_holder() -> Holder {
+pub fn random_holder() -> Holder {
     Holder(random())
 }
 
@@ -35,7 +35,7 @@ fn random() -> u128 {
 /// A node's data directory, which stays locked until this value is dropped.
 #[derive(Debug)]
 pub struct DataDir {
-    home: String,
+    identity: String,
     _lock: File,
 }
 
@@ -58,14 +58,14 @@ impl DataDir {
             )
         })?;
         let meta = fs::metadata(dir)?;
-        let home = format!("{}/{}/{}", random_id(&dir.join("node.id"))?, meta.dev(), meta.ino());
-        Ok(DataDir { home, _lock: lock })
+        let identity = format!("{}/{}/{}", random_id(&dir.join("node.id"))?, meta.dev(), meta.ino());
+        Ok(DataDir { identity, _lock: lock })
     }
 
     /// Returns the directory's identity: its random ID, device and inode. A copy of the directory has a different
     /// identity.
-    pub fn home(&self) -> &str {
-        &self.home
+    pub fn identity(&self) -> &str {
+        &self.identity
     }
 }
 
@@ -103,8 +103,8 @@ mod tests {
         let first = DataDir::take(dir.path()).unwrap();
         let error = DataDir::take(dir.path()).unwrap_err().to_string();
         assert!(error.contains("in use by another tenure process"), "{error}");
-        let home = first.home().to_owned();
+        let identity = first.identity().to_owned();
         drop(first);
-        assert_eq!(DataDir::take(dir.path()).unwrap().home(), home);
+        assert_eq!(DataDir::take(dir.path()).unwrap().identity(), identity);
     }
 }

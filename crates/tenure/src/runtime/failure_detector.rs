@@ -6,7 +6,7 @@ use std::{sync::Arc, time::Duration};
 use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use tenure_core::{
     catalog::CatalogStatus,
-    failure_detector::{AGAIN, Dialed, Effect, FailureDetector, FailureReport, Incarnation},
+    failure_detector::{Dialed, Effect, FailureDetector, FailureReport, Incarnation, RETRY_INTERVAL},
     id::NodeName,
     record::Node,
     token::Holder,
@@ -19,11 +19,11 @@ use super::critical_task::Process;
 use crate::{read_model::ReadModel, records::sessions, status::NodeReport};
 
 /// How often an idle server checks whether it is suspected itself.
-const AT_REST: Duration = Duration::from_secs(5);
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// An event received from another node. `line` is the unique ID of a connection.
 #[derive(Debug)]
-pub enum Heard {
+pub enum PeerEvent {
     /// A status report about the node's flows.
     Report {
         /// The ID of the connection that delivered the report.
@@ -32,7 +32,7 @@ pub enum Heard {
         report: NodeReport,
     },
     /// Another server reports that a node's process is gone.
-    Found(FailureReport),
+    FailureReported(FailureReport),
     /// The coordinator reports a catalog's status.
     Catalog(Box<CatalogStatus>),
     /// The peer, or its kernel, closed a connection. All earlier messages on that connection have already been
@@ -48,9 +48,9 @@ pub trait Neighbours: Send + Sync {
     /// Probes a node by opening a connection and closing it again.
     fn dial(&self, node: &Node) -> BoxFuture<'static, Dialed>;
     /// Sends a failure report to every other server, without waiting for a response.
-    fn tell(&self, failure: &FailureReport);
+    fn broadcast(&self, failure: &FailureReport);
     /// Triggers an immediate election if the given node was the store's leader.
-    fn succeed(&self, node: &Node) -> BoxFuture<'static, ()>;
+    fn replace_leader(&self, node: &Node) -> BoxFuture<'static, ()>;
 }
 
 /// The connection probes that are in progress.
@@ -75,16 +75,16 @@ pub struct StatusListener {
 
 impl StatusListener {
     /// Handles incoming events until the process exits.
-    pub async fn listen(self, mut heard: mpsc::Receiver<Heard>) {
+    pub async fn listen(self, mut received: mpsc::Receiver<PeerEvent>) {
         let mut detector = FailureDetector::new(self.me.clone(), self.holder);
         let mut dials = Dials::new();
         loop {
-            let again = self.world.sleep(if detector.is_busy() { AGAIN } else { AT_REST });
+            let again = self.world.sleep(if detector.is_busy() { RETRY_INTERVAL } else { IDLE_CHECK_INTERVAL });
             // Poll in a fixed order so that simulation runs are deterministic.
             let effect = tokio::select! {
                 biased;
-                heard = heard.recv() => match heard {
-                    Some(heard) => self.hear(&mut detector, heard),
+                received = received.recv() => match received {
+                    Some(received) => self.handle_event(&mut detector, received),
                     // The store has shut down, and the process is about to exit.
                     None => std::future::pending().await,
                 },
@@ -98,17 +98,17 @@ impl StatusListener {
         }
     }
 
-    fn hear(&self, detector: &mut FailureDetector, heard: Heard) -> Option<Effect> {
-        match heard {
-            Heard::Report { line, report } => {
+    fn handle_event(&self, detector: &mut FailureDetector, received: PeerEvent) -> Option<Effect> {
+        match received {
+            PeerEvent::Report { line, report } => {
                 let incarnation = Incarnation { node: report.node.clone(), session: report.session };
-                let effect = detector.heard(line, incarnation, self.read_model.snapshot().records());
+                let effect = detector.on_message(line, incarnation, self.read_model.snapshot().records());
                 self.read_model.reported(self.world.now(), report);
                 return effect;
             }
-            Heard::Found(failure) => detector.told(self.world.now(), failure),
-            Heard::Catalog(status) => self.read_model.catalog_reported(self.world.now(), *status),
-            Heard::Closed { line } => detector.closed(line),
+            PeerEvent::FailureReported(failure) => detector.on_report(self.world.now(), failure),
+            PeerEvent::Catalog(status) => self.read_model.catalog_reported(self.world.now(), *status),
+            PeerEvent::Closed { line } => detector.closed(line),
         }
         None
     }
@@ -121,17 +121,17 @@ impl StatusListener {
                     dials.push(Box::pin(async move { (incarnation, dial.await) }));
                 }
             }
-            Effect::Tell(failure) => {
+            Effect::Broadcast(failure) => {
                 debug!(node = %failure.gone.node, "a node closed its connection and its host refuses new ones; notifying the other servers");
-                self.neighbours.tell(&failure);
+                self.neighbours.broadcast(&failure);
             }
             Effect::Suspect(incarnation, after) => {
                 if let Some(node) = self.node(&incarnation) {
-                    self.world.spawn(self.neighbours.succeed(&node));
+                    self.world.spawn(self.neighbours.replace_leader(&node));
                 }
                 self.write(incarnation, true, after);
             }
-            Effect::TakeBack(incarnation) => self.write(incarnation, false, Duration::ZERO),
+            Effect::ClearSuspicion(incarnation) => self.write(incarnation, false, Duration::ZERO),
         }
     }
 

@@ -9,35 +9,35 @@ use tracing::{error, info, warn};
 use super::backend::ServerBackend;
 use crate::{
     api::{
-        backend::{Backend, CatalogBackend, Refusal},
+        backend::{Backend, BackendError, CatalogBackend},
         condition::IfMatch,
     },
-    documents::Gathered,
+    documents::LoadedDocuments,
 };
 
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) async fn apply(server: Arc<ServerBackend>, all: Gathered) {
+pub(super) async fn apply(server: Arc<ServerBackend>, all: LoadedDocuments) {
     while server.ready().is_err() {
         server.world.sleep(Duration::from_millis(100)).await;
     }
     // A document that waits for an older node to leave must not hold up the others.
     let catalogs = join_all(all.catalogs.into_iter().map(|found| catalog(&server, found.document)));
-    let left = flows(&server, all.found.into_iter().map(|found| found.spec).collect(), false).await;
+    let left = flows(&server, all.flows.into_iter().map(|found| found.spec).collect(), false).await;
     join(flows(&server, left, true), catalogs).await;
 }
 
 async fn catalog(server: &ServerBackend, document: CatalogDocument) {
     let (catalog, mut has_warned) = (&document.catalog, false);
     while let Err(refusal) = server.apply_catalog(document.clone()).await {
-        if matches!(refusal, Refusal::OlderNode(_)) {
+        if matches!(refusal, BackendError::OlderNode(_)) {
             if !std::mem::replace(&mut has_warned, true) {
                 warn!(%catalog, error = %refusal, "cannot apply a catalog from --flows yet; waiting for the nodes on older releases to leave");
             }
-        } else if !passes(&refusal) {
+        } else if !is_transient(&refusal) {
             return error!(%catalog, error = %refusal, "cannot apply a catalog from --flows; skipping it");
         }
-        server.world.sleep(AGAIN).await;
+        server.world.sleep(RETRY_INTERVAL).await;
     }
 }
 
@@ -51,12 +51,12 @@ async fn flows(server: &ServerBackend, mut left: Vec<Spec>, awaits_older_nodes: 
         for (spec, outcome) in left.into_iter().zip(outcomes) {
             match outcome.result {
                 Ok(_) => (),
-                Err(Refusal::OlderNode(_)) if awaits_older_nodes => again.push(spec),
-                Err(refusal @ Refusal::OlderNode(_)) => {
+                Err(BackendError::OlderNode(_)) if awaits_older_nodes => again.push(spec),
+                Err(refusal @ BackendError::OlderNode(_)) => {
                     warn!(flow = %spec.id, error = %refusal, "cannot apply a flow from --flows yet; waiting for the nodes on older releases to leave");
                     postponed.push(spec);
                 }
-                Err(refusal) if passes(&refusal) => again.push(spec),
+                Err(refusal) if is_transient(&refusal) => again.push(spec),
                 Err(refusal) => {
                     error!(flow = %outcome.flow, error = %refusal, "cannot apply a flow from --flows; skipping it")
                 }
@@ -64,7 +64,7 @@ async fn flows(server: &ServerBackend, mut left: Vec<Spec>, awaits_older_nodes: 
         }
         left = again;
         if !left.is_empty() {
-            server.world.sleep(AGAIN).await;
+            server.world.sleep(RETRY_INTERVAL).await;
         } else if postponed.is_empty() {
             info!("applied the flows from --flows");
         }
@@ -73,6 +73,6 @@ async fn flows(server: &ServerBackend, mut left: Vec<Spec>, awaits_older_nodes: 
 }
 
 /// Returns whether the same request may succeed if it is retried.
-fn passes(refusal: &Refusal) -> bool {
-    matches!(refusal, Refusal::Unavailable(_) | Refusal::Unknown(_) | Refusal::Raced)
+fn is_transient(refusal: &BackendError) -> bool {
+    matches!(refusal, BackendError::Unavailable(_) | BackendError::Unknown(_) | BackendError::Raced)
 }

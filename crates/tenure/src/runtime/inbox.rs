@@ -10,10 +10,10 @@ use super::critical_task::{self, Process};
 use crate::records::{decode_watch::inbox_input, keys};
 
 /// Delay before retrying after the watch could not be opened.
-const REOPEN_AFTER: Duration = Duration::from_millis(200);
+const OPEN_RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// Delay before reopening a watch that has ended.
-const NEXT_AFTER: Duration = Duration::from_millis(20);
+const REOPEN_DELAY: Duration = Duration::from_millis(20);
 
 /// The node task's handle to the inbox watch. It also carries the session's lease and whether the session has been
 /// closed.
@@ -55,7 +55,7 @@ async fn run(
     loop {
         reopened.mark_unchanged();
         let Ok(mut changes) = store.watch(vec![keys::inbox(&node)], seen).await else {
-            world.sleep(REOPEN_AFTER).await;
+            world.sleep(OPEN_RETRY_DELAY).await;
             continue;
         };
         loop {
@@ -63,11 +63,11 @@ async fn run(
                 biased;
                 batch = changes.next() => batch,
                 // A closed channel means that the node has shut down, so this task exits too.
-                asked = reopened.changed() => if asked.is_err() { return } else { None },
+                requested = reopened.changed() => if requested.is_err() { return } else { None },
             };
             let Some(batch) = batch else { break };
             for change in batch {
-                seen = note(seen, &change);
+                seen = last_complete_revision(seen, &change);
                 if let Some(input) = inbox_input(change)
                     && to_node.send(input).is_err()
                 {
@@ -75,12 +75,12 @@ async fn run(
                 }
             }
         }
-        world.sleep(NEXT_AFTER).await;
+        world.sleep(REOPEN_DELAY).await;
     }
 }
 
 /// Returns the latest revision whose changes have all been received. An unfinished initial listing does not count.
-pub fn note(seen: Option<Revision>, change: &Change) -> Option<Revision> {
+pub fn last_complete_revision(seen: Option<Revision>, change: &Change) -> Option<Revision> {
     match change {
         Change::Begin => None,
         Change::Has(_) => seen,

@@ -24,7 +24,7 @@ use super::{
     watcher::Watcher,
 };
 use crate::{
-    api::backend::Refusal,
+    api::backend::BackendError,
     records::{decode, decode_watch, keys, sessions},
 };
 
@@ -78,7 +78,7 @@ impl FitnessChecks {
         critical_task::spawn(&world, "the watch on the nodes' self-checks", async move {
             loop {
                 let events = watcher.next().await.into_iter().filter_map(decode_watch::watch_event);
-                nodes.send_modify(|mirror| events.for_each(|event| mirror.hear(event)));
+                nodes.send_modify(|mirror| events.for_each(|event| mirror.apply(event)));
             }
         });
         let rounds = Rounds { inspector: Inspector::new(self.me.clone()), parts: self, documents: BTreeMap::new() };
@@ -112,7 +112,7 @@ impl Rounds {
     }
 
     /// Selects the flows to check at startup, and returns the node records.
-    async fn sample_the_cluster(&mut self) -> Result<ClusterState, Refusal> {
+    async fn sample_the_cluster(&mut self) -> Result<ClusterState, BackendError> {
         let FitnessChecks { record, world, store, .. } = &self.parts;
         let mut cluster = ClusterState::default();
         if !record.runs_flows {
@@ -126,7 +126,7 @@ impl Rounds {
     }
 
     /// Returns the flows that run on the oldest nodes and could also be assigned to this node.
-    async fn sample(&self, cluster: &ClusterState) -> Result<Vec<Arc<InboxOrder>>, Refusal> {
+    async fn sample(&self, cluster: &ClusterState) -> Result<Vec<Arc<InboxOrder>>, BackendError> {
         let FitnessChecks { me, record, world, store, .. } = &self.parts;
         let mut peers: Vec<_> =
             cluster.nodes.iter().filter(|(name, node)| *name != me && node.value.can_witness()).collect();
@@ -224,7 +224,7 @@ impl Rounds {
         };
         let world: &dyn World = &*self.parts.world;
         let timed_out = || Reason::new(Code::SinkUnreachable, format!("no response within {CHECK_TIMEOUT:?}"));
-        let checked = world.within(CHECK_TIMEOUT, self.parts.connectors.check(Arc::new(spec))).await;
+        let checked = world.timeout(CHECK_TIMEOUT, self.parts.connectors.check(Arc::new(spec))).await;
         Some((
             *needs,
             checked.unwrap_or_else(|| Err(timed_out())).map_or_else(CheckResult::Failed, |()| CheckResult::Passed),

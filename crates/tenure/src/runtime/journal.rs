@@ -29,9 +29,9 @@ use waiting::WaitReporter;
 pub use workers::remote;
 
 /// How often to refresh the list of servers.
-const LOOK: Duration = Duration::from_millis(200);
+const SERVER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Number of polls (30 s in total) after which the database no longer lists a server that is gone.
-const GONE: u32 = 150;
+const STALE_SERVER_POLLS: u32 = 150;
 
 /// A server whose store is in a database.
 pub struct JournalServer {
@@ -66,15 +66,15 @@ impl JournalServer {
             }
             _ => StartError(format!("cannot listen on the peer address {peer}: {error}")),
         })?;
-        let addr = options.told(listener.addr().map_err(|error| StartError(error.to_string()))?);
+        let addr = options.advertised_address(listener.addr().map_err(|error| StartError(error.to_string()))?);
         let mut waiting = WaitReporter::new(waiting);
         let (driver, place) = reach::table(options, database, &mut waiting).await?;
         admission::wait_until_accepted(&driver, &*transport, &addr, &options.timing, &mut waiting).await;
         let notifier = Arc::new(Notifier::new(Arc::clone(&transport)));
-        let tell = Arc::clone(&notifier);
+        let hook_notifier = Arc::clone(&notifier);
         let settings = Settings {
             hooks: Hooks {
-                appended: Arc::new(move || tell.tell()),
+                appended: Arc::new(move || hook_notifier.notify()),
                 unreadable: Arc::new(|why| critical_task::end(&why.to_string())),
             },
             ..Settings::new(options.name.as_str(), addr, recovery(&options.timing))
@@ -88,11 +88,11 @@ impl JournalServer {
             cluster: journal.cluster(),
             servers: Box::new(move || listed.servers().into_iter().map(|server| (server.addr, server.name)).collect()),
             app,
-            more: Box::new(move || nudged.nudge()),
+            on_new_data: Box::new(move || nudged.poll_now()),
         };
         let gate = Mutex::new(Some(gate.open(listener)));
         let server = Arc::new(JournalServer { journal, kind: database.kind(), place, transport, gate });
-        tokio::spawn(keep_up(Arc::downgrade(&server), notifier));
+        tokio::spawn(track_servers(Arc::downgrade(&server), notifier));
         Ok((server, inbox))
     }
 
@@ -103,7 +103,7 @@ impl JournalServer {
     }
 
     /// Returns the name of another server that advertises the same address as this one.
-    fn namesake(&self) -> Option<String> {
+    fn server_with_same_address(&self) -> Option<String> {
         let me = self.journal.server();
         self.journal
             .servers()
@@ -121,13 +121,13 @@ impl JournalServer {
     }
 }
 
-async fn keep_up(server: std::sync::Weak<JournalServer>, notifier: Arc<Notifier>) {
-    let mut looks = 0;
+async fn track_servers(server: std::sync::Weak<JournalServer>, notifier: Arc<Notifier>) {
+    let mut conflict_polls = 0;
     while let Some(server) = server.upgrade() {
-        notifier.keep(server.others());
-        let namesake = server.namesake();
-        looks = if namesake.is_some() { looks + 1 } else { 0 };
-        if let Some(other) = namesake.filter(|_| looks == GONE) {
+        notifier.set_servers(server.others());
+        let server_with_same_address = server.server_with_same_address();
+        conflict_polls = if server_with_same_address.is_some() { conflict_polls + 1 } else { 0 };
+        if let Some(other) = server_with_same_address.filter(|_| conflict_polls == STALE_SERVER_POLLS) {
             warn!(
                 "server {other} advertises the same address as this one, {}, so they cannot reach each \
                  other; give each server its own address with --peer or --advertise",
@@ -135,7 +135,7 @@ async fn keep_up(server: std::sync::Weak<JournalServer>, notifier: Arc<Notifier>
             );
         }
         drop(server);
-        sleep(LOOK).await;
+        sleep(SERVER_POLL_INTERVAL).await;
     }
 }
 
@@ -148,7 +148,7 @@ pub fn raft_timing(timing: &Timing) -> RaftTiming {
         election_max: timing.election_max,
         rpc: timing.rpc_timeout,
         connect: scale.apply(defaults.connect),
-        offer: scale.apply(defaults.offer),
+        retry_window: scale.apply(defaults.retry_window),
         commit: scale.apply(defaults.commit),
         ..defaults
     }
@@ -161,10 +161,11 @@ fn recovery(timing: &Timing) -> Recovery {
         silence: engine::longest_session(timing),
         clock: engine::clock,
         begin: |all, clock| {
-            let mut commits = restore::begin_again(all, clock).map_err(|unreadable| unreadable.to_string())?;
+            let mut commits =
+                restore::prepare_restored_store(all, clock).map_err(|unreadable| unreadable.to_string())?;
             // Servers create the cluster record at startup, but these servers are already running. The commit is
             // rejected if the record still exists.
-            commits.push(lineage::found(data_dir::draw_holder().to_string(), clock));
+            commits.push(lineage::bootstrap(data_dir::random_holder().to_string(), clock));
             Ok(commits)
         },
     }

@@ -10,9 +10,9 @@ use super::{coordinator::CoordinatorHandle, critical_task::Process, node::NodeHa
 use crate::records::{decode_watch, keys};
 
 /// How often a leaving node checks whether any other node can still take its flows.
-const LOOK_FOR_HEIRS: Duration = Duration::from_millis(300);
+const SUCCESSOR_POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Timeout for reading the possible successors from the store.
-const HEIRS_PATIENCE: Duration = Duration::from_secs(2);
+const SUCCESSOR_READ_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A process that is shutting down gracefully.
 pub struct Leaving {
@@ -32,34 +32,35 @@ impl Leaving {
     /// Hands over the store's leadership (by awaiting `transfer`), then coordinator leadership, and then the flows.
     /// Returns once the session has ended.
     pub async fn hand_over(self, transfer: impl Future<Output = ()>) {
-        let heirs = self.heirs().await;
-        if heirs.server {
+        let successors = self.successors().await;
+        if successors.server {
             transfer.await;
             if let Some(coordinator) = &self.coordinator {
                 coordinator.resign().await;
             }
         }
-        self.node.leave(!heirs.holder);
+        self.node.leave(!successors.holder);
         let mut status = self.node.status();
         // Other nodes may leave after this one, and the store may become unavailable. Once no node can take the flows,
         // or the store cannot confirm that one can, release them instead.
-        while self.world().within(LOOK_FOR_HEIRS, status.wait_for(|status| status.left)).await.is_none() {
-            if !self.heirs().await.holder {
+        while self.world().timeout(SUCCESSOR_POLL_INTERVAL, status.wait_for(|status| status.left)).await.is_none() {
+            if !self.successors().await.holder {
                 self.node.leave(true);
             }
         }
     }
 
     /// Reads from the store which nodes could take over. If the store does not respond, assumes that there are none.
-    async fn heirs(&self) -> Successors {
-        let asked = self.store.read(vec![keys::NODES.into(), keys::CORDONS.into()]);
-        let timeout = self.store.scale_timeout(HEIRS_PATIENCE);
-        let Some(Ok(snapshot)) = self.world().within(timeout, asked).await else { return Successors::default() };
+    async fn successors(&self) -> Successors {
+        let request = self.store.read(vec![keys::NODES.into(), keys::CORDONS.into()]);
+        let timeout = self.store.scale_timeout(SUCCESSOR_READ_TIMEOUT);
+        let Some(Ok(snapshot)) = self.world().timeout(timeout, request).await else { return Successors::default() };
         let mut cluster_state = ClusterState::default();
         snapshot.entries.iter().filter_map(decode_watch::fact).for_each(|fact| cluster_state.absorb(fact));
-        let is_there = |node: &Node| !node.leaving && !node.suspected;
+        let is_available = |node: &Node| !node.leaving && !node.suspected;
         let takes_flows = |node: &Node| node.runs_flows && node.is_fit();
-        let others = || cluster_state.nodes.iter().filter(|(name, node)| **name != self.me && is_there(&node.value));
+        let others =
+            || cluster_state.nodes.iter().filter(|(name, node)| **name != self.me && is_available(&node.value));
         Successors {
             server: others().any(|(_, node)| node.value.peer.is_some()),
             holder: others().any(|(name, node)| takes_flows(&node.value) && cluster_state.cordon(name).is_none()),

@@ -11,9 +11,9 @@ use tenure_core::{
 use crate::documents::Template;
 
 /// Timeout for reading all rows from a catalog's source.
-const READ_WITHIN: Duration = Duration::from_secs(60);
+const READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of rows to process before yielding the thread to the feeds. A hundred thousand rows take seconds.
-const ROWS_AT_ONCE: usize = 500;
+const ROWS_PER_YIELD: usize = 500;
 /// Maximum total size of one catalog's flow documents, as JSON. A large template can make even a short list exceed it.
 const MAX_FLOW_BYTES: usize = 160 * 1024 * 1024;
 
@@ -34,8 +34,8 @@ impl Lister {
             return Err("this cluster's keys cannot decrypt the catalog's secrets; apply the catalog again".to_owned());
         }
         let template = Template::new(&catalog).map_err(|problems| problems[0].to_string())?;
-        let read = self.world.within(READ_WITHIN, self.rows.read(&catalog.from)).await;
-        let rows = read.ok_or_else(|| format!("timed out after {READ_WITHIN:?} reading the list"))??;
+        let read = self.world.timeout(READ_TIMEOUT, self.rows.read(&catalog.from)).await;
+        let rows = read.ok_or_else(|| format!("timed out after {READ_TIMEOUT:?} reading the list"))??;
         if let Some(column) = template.unknown_column(rows.rows()) {
             let hint = if rows.format == Some(RowFormat::Csv) { "; the first line must name the columns" } else { "" };
             return Err(format!("no row has the column {column}, which `where` refers to{hint}"));
@@ -59,7 +59,7 @@ impl Lister {
                 listing.add_former(former, flow.as_ref(), format == Some(RowFormat::Yaml));
             }
             flow.into_iter().for_each(|flow| listing.add(flow));
-            if number % ROWS_AT_ONCE == 0 {
+            if number % ROWS_PER_YIELD == 0 {
                 self.world.sleep(Duration::from_millis(1)).await;
             }
         }

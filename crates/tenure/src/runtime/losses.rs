@@ -13,7 +13,7 @@ use super::{
     engine::Engine,
 };
 use crate::{
-    api::{backend::Refusal, views::ImportView},
+    api::{backend::BackendError, views::ImportView},
     records::{keys, losses},
 };
 
@@ -28,10 +28,10 @@ pub(super) async fn watch(server: Arc<ServerBackend>) {
     let backups = Backups::of(&server);
     loop {
         if let Some(before) = engine.journal.take_lost()
-            && let Err(refusal) = handle(&backups, Arc::new(before)).await
+            && let Err(error) = handle(&backups, Arc::new(before)).await
         {
             error!(
-                "cannot recover the records that the store has lost: {refusal}; import a backup, or apply the \
+                "cannot recover the records that the store has lost: {error}; import a backup, or apply the \
                  documents again"
             );
         }
@@ -41,7 +41,7 @@ pub(super) async fn watch(server: Arc<ServerBackend>) {
 
 /// Records one data loss, and writes the records back if the store was emptied. `before` is this server's copy of the
 /// store from before the loss.
-pub(super) async fn handle(backups: &Backups, before: Arc<Snapshot>) -> Result<(), Refusal> {
+pub(super) async fn handle(backups: &Backups, before: Arc<Snapshot>) -> Result<(), BackendError> {
     if !retry(backups, || record(backups, &before)).await? {
         return Ok(());
     }
@@ -60,7 +60,7 @@ pub(super) async fn handle(backups: &Backups, before: Arc<Snapshot>) -> Result<(
 }
 
 /// Records the loss, unless another server already has. Returns whether the records have to be written back.
-async fn record(backups: &Backups, before: &Arc<Snapshot>) -> Result<bool, Refusal> {
+async fn record(backups: &Backups, before: &Arc<Snapshot>) -> Result<bool, BackendError> {
     let (before, now) = (Arc::clone(before), backups.read(losses::prefixes()).await?);
     let losses::LossPlan { txn, flows, catalogs, needs_write_back } =
         blocking(move || losses::plan(&before, &now)).await??;
@@ -74,12 +74,12 @@ async fn record(backups: &Backups, before: &Arc<Snapshot>) -> Result<bool, Refus
     Ok(needs_write_back)
 }
 
-async fn write_back(backups: &Backups, before: &Arc<Snapshot>) -> Result<ImportView, Refusal> {
+async fn write_back(backups: &Backups, before: &Arc<Snapshot>) -> Result<ImportView, BackendError> {
     for txn in losses::put_back(before) {
         let put = || async {
             match backups.commit(txn.clone()).await {
-                Ok(_) | Err(Refusal::Raced) => Ok(()),
-                Err(refusal) => Err(refusal),
+                Ok(_) | Err(BackendError::Raced) => Ok(()),
+                Err(error) => Err(error),
             }
         };
         retry(backups, put).await?;
@@ -92,14 +92,14 @@ async fn write_back(backups: &Backups, before: &Arc<Snapshot>) -> Result<ImportV
 }
 
 /// Retries a step for as long as it fails with a transient error.
-async fn retry<T, F>(backups: &Backups, step: impl Fn() -> F) -> Result<T, Refusal>
+async fn retry<T, F>(backups: &Backups, step: impl Fn() -> F) -> Result<T, BackendError>
 where
-    F: Future<Output = Result<T, Refusal>>,
+    F: Future<Output = Result<T, BackendError>>,
 {
     loop {
         match step().await {
-            Err(refusal @ (Refusal::Unavailable(_) | Refusal::Unknown(_) | Refusal::Raced)) => {
-                debug!("cannot handle the store's data loss yet: {refusal}; retrying in {RETRY_INTERVAL:?}");
+            Err(error @ (BackendError::Unavailable(_) | BackendError::Unknown(_) | BackendError::Raced)) => {
+                debug!("cannot handle the store's data loss yet: {error}; retrying in {RETRY_INTERVAL:?}");
             }
             result => return result,
         }

@@ -14,7 +14,7 @@ use prometheus_client::{
 #[derive(Clone, Default)]
 pub struct Metrics {
     /// Records committed by past and current pipelines, as of the latest poll.
-    pub settled: Counter<u64, AtomicU64>,
+    pub committed: Counter<u64, AtomicU64>,
     /// Bytes received from sources.
     pub bytes: Counter<u64, AtomicU64>,
     /// Bad records that were rejected.
@@ -43,7 +43,7 @@ impl Metrics {
     /// Returns a registry that exposes these metrics.
     pub fn registry(&self) -> Registry {
         let mut registry = Registry::with_prefix("tenure");
-        registry.register("records_settled", "Records durably committed to their sink", self.settled.clone());
+        registry.register("records_settled", "Records durably committed to their sink", self.committed.clone());
         registry.register("bytes_received", "Bytes received from sources", self.bytes.clone());
         registry.register(
             "records_rejected",

@@ -11,9 +11,9 @@ use tenure_core::{
     flow::{Reason, Spec, reason::Code},
     grant::{Grant, Validity},
     id::{FlowId, NodeName, Revision, SessionId},
-    node::{CommitResult, Effect, Input, NodeMachine, STUCK_AFTER_STRICT, Setup},
+    node::{CommitResult, Effect, Input, NodeMachine, STRICT_STUCK_TIMEOUT, Setup},
     record::{FencedBefore, InboxOrder, Node},
-    session::{ABORT_MAX, Standing, Timing},
+    session::{ABORT_TIMEOUT, Standing, Timing},
     token::Token,
 };
 use tenure_store::{Committed, LeaseId, Renewal, Store, Unavailable};
@@ -27,23 +27,24 @@ use super::{
     pipelines::Pipelines,
     reporter::Reporter,
     stderr,
-    watchdog::{Beat, SILENCE_MAX, Watchdog},
+    watchdog::{Beat, HEARTBEAT_TIMEOUT, Watchdog},
 };
 use crate::records::{core_revision, handover, lineage, sessions};
 
 /// How often the node checks its timers. The shorter interval applies while flows are queued to start.
-const TICK: Duration = Duration::from_millis(50);
-const TICK_STARTING: Duration = Duration::from_millis(10);
+const TICK_INTERVAL: Duration = Duration::from_millis(50);
+const STARTING_TICK_INTERVAL: Duration = Duration::from_millis(10);
 /// Detecting a strict flow that fails to stop takes three ticks: one to see that the session is unconfirmed, one to see
 /// that the pipeline is still running, and one to declare it stuck. Those ticks and the final log flush must fit in the
 /// stop budget.
 const _: () = assert!(
-    STUCK_AFTER_STRICT.as_millis() + 3 * TICK.as_millis() + stderr::LAST_WORDS.as_millis() <= ABORT_MAX.as_millis()
+    STRICT_STUCK_TIMEOUT.as_millis() + 3 * TICK_INTERVAL.as_millis() + stderr::FLUSH_TIMEOUT.as_millis()
+        <= ABORT_TIMEOUT.as_millis()
 );
 /// Maximum number of inputs handled in one iteration of the node loop.
-const INPUTS_AT_ONCE: usize = 1024;
+const MAX_INPUTS_PER_TICK: usize = 1024;
 /// Timeout for one attempt to raise the cluster's lineage.
-const LINEAGE_PATIENCE: Duration = Duration::from_secs(3);
+const RAISE_LINEAGE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The current status of a node, as published to other tasks.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -119,23 +120,23 @@ impl NodeHandle {
 pub fn start(parts: NodeParts) -> NodeHandle {
     let world = Arc::clone(&parts.world);
     let (status_out, status) = watch::channel(NodeStatus { session: None, standing: Standing::Lost, left: false });
-    let (letters, letters_in) = mpsc::unbounded_channel();
-    let answers = parts.to_node.clone();
+    let (writes, writes_in) = mpsc::unbounded_channel();
+    let results = parts.to_node.clone();
     let outbox = outbox::run(
         Arc::clone(&world) as Arc<dyn World>,
         Arc::clone(&parts.store),
-        letters_in,
-        move |flow, revision, answer| {
-            drop(answers.send(Input::Committed(flow, revision, answer)));
+        writes_in,
+        move |flow, revision, result| {
+            drop(results.send(Input::Committed(flow, revision, result)));
         },
     );
     critical_task::spawn(&world, "the outbox task", outbox);
     let inbox = inbox::start(&world, Arc::clone(&parts.store), &parts.name, parts.to_node.clone());
     let (committed_out, committed) = watch::channel(Revision(0));
-    let (queries, asked) = mpsc::unbounded_channel();
+    let (queries, queries_in) = mpsc::unbounded_channel();
     let handle =
         NodeHandle { to_node: parts.to_node.clone(), status, lease: inbox.lease.subscribe(), committed, queries };
-    let pulse = Watchdog::start(parts.pipelines.data());
+    let watchdog = Watchdog::start(parts.pipelines.data());
     let shell = Shell {
         world: Arc::clone(&world),
         machine: NodeMachine::new(parts.setup),
@@ -145,18 +146,18 @@ pub fn start(parts: NodeParts) -> NodeHandle {
         store: parts.store,
         pipelines: parts.pipelines,
         to_node: parts.to_node,
-        letters,
+        writes,
         inbox,
         reporter: parts.reporter,
         self_check: parts.self_check,
         validity: Validity::default(),
-        pulse,
+        watchdog,
         lease: None,
-        told: BTreeSet::new(),
+        changed_flows: BTreeSet::new(),
         status: status_out,
         committed: committed_out,
     };
-    critical_task::spawn(&world, "the node task", shell.run(parts.inputs, asked));
+    critical_task::spawn(&world, "the node task", shell.run(parts.inputs, queries_in));
     handle
 }
 
@@ -169,14 +170,14 @@ struct Shell {
     store: Arc<dyn Store>,
     pipelines: Pipelines,
     to_node: mpsc::UnboundedSender<Input>,
-    letters: mpsc::UnboundedSender<FlowWrite>,
+    writes: mpsc::UnboundedSender<FlowWrite>,
     inbox: inbox::Handle,
     reporter: Reporter,
     self_check: Option<watch::Receiver<Option<SelfCheck>>>,
     validity: Validity,
-    pulse: Watchdog,
+    watchdog: Watchdog,
     lease: Option<LeaseId>,
-    told: BTreeSet<FlowId>,
+    changed_flows: BTreeSet<FlowId>,
     status: watch::Sender<NodeStatus>,
     committed: watch::Sender<Revision>,
 }
@@ -185,20 +186,25 @@ impl Shell {
     async fn run(
         mut self,
         mut inputs: mpsc::UnboundedReceiver<Input>,
-        mut asked: mpsc::UnboundedReceiver<queries::Query>,
+        mut queries_in: mpsc::UnboundedReceiver<queries::Query>,
     ) {
         let mut batch = Vec::new();
         loop {
-            let tick = if self.machine.is_starting() { TICK_STARTING } else { TICK };
+            let tick = if self.machine.is_starting() { STARTING_TICK_INTERVAL } else { TICK_INTERVAL };
             // The rest of the loop is the same whether inputs arrived or the timeout expired.
-            let _either = self.world().within(tick, inputs.recv_many(&mut batch, INPUTS_AT_ONCE)).await;
+            let _either = self.world().timeout(tick, inputs.recv_many(&mut batch, MAX_INPUTS_PER_TICK)).await;
             for input in batch.drain(..) {
                 self.step(input);
             }
             self.step(Input::Tick);
-            self.reporter.look(self.world.now(), &self.machine, &self.pipelines, std::mem::take(&mut self.told));
-            self.show();
-            while let Ok(query) = asked.try_recv() {
+            self.reporter.push_due(
+                self.world.now(),
+                &self.machine,
+                &self.pipelines,
+                std::mem::take(&mut self.changed_flows),
+            );
+            self.publish_status();
+            while let Ok(query) = queries_in.try_recv() {
                 query(&mut self);
             }
         }
@@ -218,7 +224,7 @@ impl Shell {
         }
     }
 
-    fn show(&self) {
+    fn publish_status(&self) {
         let now = NodeStatus {
             session: self.machine.session(),
             standing: self.machine.standing(),
@@ -255,33 +261,33 @@ impl Shell {
             Effect::HandOver(flow, order, revision, fenced_before) => {
                 let txn = handover::hand_over(&flow, &order, revision, fenced_before);
                 let txn = txn.unwrap_or_else(|| handover::release(&flow, &order, revision, fenced_before));
-                self.post(FlowWrite { flow, revision, txn, target: handover::target_key(&order) });
+                self.queue_write(FlowWrite { flow, revision, txn, target: handover::target_key(&order) });
             }
             Effect::Release(flow, order, revision, fenced_before) => {
                 let txn = handover::release(&flow, &order, revision, fenced_before);
-                self.post(FlowWrite { flow, revision, txn, target: None });
+                self.queue_write(FlowWrite { flow, revision, txn, target: None });
             }
-            Effect::Outgrow(flow, order, revision, fenced_before, stored) => {
+            Effect::ReleaseAbove(flow, order, revision, fenced_before, stored) => {
                 let txn = handover::release(&flow, &order, revision, fenced_before);
-                self.outgrow(FlowWrite { flow, revision, txn, target: None }, stored);
+                self.raise_lineage_and_release(FlowWrite { flow, revision, txn, target: None }, stored);
             }
-            Effect::Note(flow, order, revision, fenced_before) => {
-                let txn = handover::note(&flow, &order, revision, fenced_before);
-                self.post(FlowWrite { flow, revision, txn, target: None });
+            Effect::RecordFenced(flow, order, revision, fenced_before) => {
+                let txn = handover::put_fenced_before(&flow, &order, revision, fenced_before);
+                self.queue_write(FlowWrite { flow, revision, txn, target: None });
             }
             Effect::Complete(flow, order, revision) => {
                 let txn = handover::complete(&flow, &order, revision);
-                self.post(FlowWrite { flow, revision, txn, target: None });
+                self.queue_write(FlowWrite { flow, revision, txn, target: None });
             }
             Effect::Conclude { flow, outcome, token, forced, order, revision } => {
-                let txn = handover::conclude(&flow, &order, revision, outcome, token, forced);
-                self.post(FlowWrite { flow, revision, txn, target: None });
+                let txn = handover::record_stop(&flow, &order, revision, outcome, token, forced);
+                self.queue_write(FlowWrite { flow, revision, txn, target: None });
             }
-            Effect::Look(flows) => self.look(flows),
+            Effect::ReadFences(flows) => self.query_fences(flows),
             Effect::MarkLeaving(session) => self.mark_leaving(session),
             Effect::CloseSession(session) => self.close_session(session),
             Effect::Report(flow) => {
-                self.told.insert(flow);
+                self.changed_flows.insert(flow);
             }
         }
     }
@@ -290,48 +296,48 @@ impl Shell {
         &*self.world
     }
 
-    fn tell(&self, input: Input) {
+    fn send_input(&self, input: Input) {
         // The receiving loop runs until the process exits, so a failed send can be ignored.
         drop(self.to_node.send(input));
     }
 
-    fn post(&self, letter: FlowWrite) {
-        drop(self.letters.send(letter));
+    fn queue_write(&self, write: FlowWrite) {
+        drop(self.writes.send(write));
     }
 
     // --- the session ---------------------------------------------------------------------------
 
-    fn data_path_lives(&mut self) -> bool {
-        let beat = self.pulse.listen(self.world.now());
+    fn is_data_path_alive(&mut self) -> bool {
+        let beat = self.watchdog.check(self.world.now());
         if beat == Beat::Stopped {
             error!(
                 "pipelines have blocked all data threads for {} s; no longer renewing this node's session so \
                  that other nodes take over its flows",
-                SILENCE_MAX.as_secs()
+                HEARTBEAT_TIMEOUT.as_secs()
             );
         }
-        beat == Beat::Heard
+        beat == Beat::Alive
     }
 
     fn open_session(&mut self) {
-        if !self.data_path_lives() {
-            return self.tell(Input::SessionFailed);
+        if !self.is_data_path_alive() {
+            return self.send_input(Input::SessionFailed);
         }
         let (store, name, mut record, ttl) =
             (Arc::clone(&self.store), self.name.clone(), self.record.clone(), self.timing.ttl);
-        let (to_node, patience) = (self.to_node.clone(), self.timing.ttl);
+        let (to_node, timeout) = (self.to_node.clone(), self.timing.ttl);
         let (lease_slot, self_check) = (self.inbox.lease.clone(), self.self_check.clone());
         let world: Arc<dyn World> = self.world.clone();
         self.world.spawn(Box::pin(async move {
             if let Some(mut results) = self_check {
-                drop(world.within(patience, results.wait_for(Option::is_some)).await);
+                drop(world.timeout(timeout, results.wait_for(Option::is_some)).await);
                 record.self_check = results.borrow().clone();
                 if record.self_check.is_none() {
                     return drop(to_node.send(Input::SessionFailed));
                 }
             }
             let sent = world.now();
-            let opened = world.within(patience, sessions::open(&*store, &name, &record, ttl)).await;
+            let opened = world.timeout(timeout, sessions::open(&*store, &name, &record, ttl)).await;
             let input = match opened {
                 Some(sessions::Opened::Open { session, lease }) => {
                     lease_slot.send_replace(Some(lease));
@@ -357,15 +363,15 @@ impl Shell {
 
     fn renew(&mut self) {
         self.lease = *self.inbox.lease.borrow();
-        let Some(lease) = self.lease else { return self.tell(Input::RenewFailed) };
-        if !self.data_path_lives() {
-            return self.tell(Input::RenewFailed);
+        let Some(lease) = self.lease else { return self.send_input(Input::RenewFailed) };
+        if !self.is_data_path_alive() {
+            return self.send_input(Input::RenewFailed);
         }
-        let (store, to_node, patience) = (Arc::clone(&self.store), self.to_node.clone(), self.timing.rpc_timeout);
+        let (store, to_node, timeout) = (Arc::clone(&self.store), self.to_node.clone(), self.timing.rpc_timeout);
         let world: Arc<dyn World> = self.world.clone();
         self.world.spawn(Box::pin(async move {
             let sent = world.now();
-            let input = match world.within(patience, store.keep_alive(lease)).await {
+            let input = match world.timeout(timeout, store.keep_alive(lease)).await {
                 Some(Ok(Renewal::Alive { committed })) => Input::Renewed { sent, committed: core_revision(committed) },
                 Some(Ok(Renewal::Gone)) => {
                     warn!(
@@ -390,7 +396,7 @@ impl Shell {
         self.world.spawn(Box::pin(async move {
             while status.borrow().session == Some(session) {
                 let marking = sessions::mark_leaving(&*store, &name, session, &record, lease);
-                let marked = world.within(store.scale_timeout(Duration::from_secs(3)), marking).await;
+                let marked = world.timeout(store.scale_timeout(Duration::from_secs(3)), marking).await;
                 if let Some(Committed::Done(_) | Committed::Refused(_)) = marked {
                     return;
                 }
@@ -405,7 +411,7 @@ impl Shell {
         let world: Arc<dyn World> = self.world.clone();
         self.world.spawn(Box::pin(async move {
             if let Some(lease) = lease {
-                match world.within(store.scale_timeout(Duration::from_secs(2)), store.revoke(lease)).await {
+                match world.timeout(store.scale_timeout(Duration::from_secs(2)), store.revoke(lease)).await {
                     Some(Committed::Done(_) | Committed::Refused(_)) => (),
                     Some(Committed::Unavailable(_) | Committed::Unknown(_)) | None => {
                         warn!("cannot close this node's session in the store; it will expire automatically");
@@ -420,17 +426,17 @@ impl Shell {
 
     /// Raises the cluster's lineage above that of `stored`, then releases the flow. The order matters, because the next
     /// holder's fencing token takes its lineage from the cluster as soon as the flow is released.
-    fn outgrow(&self, letter: FlowWrite, stored: Token) {
-        let (store, letters, to_node) = (Arc::clone(&self.store), self.letters.clone(), self.to_node.clone());
+    fn raise_lineage_and_release(&self, write: FlowWrite, stored: Token) {
+        let (store, writes, to_node) = (Arc::clone(&self.store), self.writes.clone(), self.to_node.clone());
         let world: Arc<dyn World> = self.world.clone();
         self.world.spawn(Box::pin(async move {
-            let timeout = store.scale_timeout(LINEAGE_PATIENCE);
-            let raised = world.within(timeout, lineage::outgrow(&*store, stored.lineage)).await;
+            let timeout = store.scale_timeout(RAISE_LINEAGE_TIMEOUT);
+            let raised = world.timeout(timeout, lineage::raise_above(&*store, stored.lineage)).await;
             match raised.unwrap_or_else(|| Err(Unavailable { why: "timed out waiting for the store".to_owned() })) {
-                Ok(()) => drop(letters.send(letter)),
+                Ok(()) => drop(writes.send(write)),
                 Err(Unavailable { why }) => {
-                    warn!(flow = %letter.flow, %stored, why, "cannot raise the cluster's lineage so that the flow can take over its sink; retrying");
-                    drop(to_node.send(Input::Committed(letter.flow, letter.revision, CommitResult::NotNow)));
+                    warn!(flow = %write.flow, %stored, why, "cannot raise the cluster's lineage so that the flow can take over its sink; retrying");
+                    drop(to_node.send(Input::Committed(write.flow, write.revision, CommitResult::NotNow)));
                 }
             }
         }));
@@ -451,7 +457,7 @@ impl Shell {
                          corrected document"
                     ),
                 );
-                self.tell(Input::Exited(flow, token, tenure_core::flow::Exit::Failed(reason)));
+                self.send_input(Input::Exited(flow, token, tenure_core::flow::Exit::Failed(reason)));
             }
         }
     }

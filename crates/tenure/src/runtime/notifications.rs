@@ -7,7 +7,7 @@ use tenure_core::{
     id::FlowId,
     lifecycle::Records,
     transfer::{
-        ENDED_KEPT, FoundTransfer,
+        FoundTransfer, MAX_ENDED_TRANSFERS,
         notifications::{Delivery, Notification, NotificationSchedule},
     },
 };
@@ -17,36 +17,36 @@ use tracing::warn;
 use super::{backend::ServerBackend, calls};
 use crate::records::{requests, transfers};
 
-const TICK: Duration = Duration::from_millis(250);
-const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+const TICK_INTERVAL: Duration = Duration::from_millis(250);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Runs until the process exits. `send` makes one attempt to deliver a notification.
 pub async fn notify(server: Arc<ServerBackend>, send: impl Fn(Notification) -> BoxFuture<'static, Delivery> + Send) {
-    let (mut notifier, mut under_way, mut tick) =
-        (NotificationSchedule::default(), FuturesUnordered::new(), server.world.sleep(TICK));
+    let (mut notifier, mut in_flight, mut tick) =
+        (NotificationSchedule::default(), FuturesUnordered::new(), server.world.sleep(TICK_INTERVAL));
     loop {
         tokio::select! {
             biased;
-            Some((flow, delivery)) = under_way.next() => {
-                if notifier.tried(server.world.now(), &flow, delivery) {
-                    mark(&server, &flow, delivery);
+            Some((flow, delivery)) = in_flight.next() => {
+                if notifier.record_attempt(server.world.now(), &flow, delivery) {
+                    mark_notified(&server, &flow, delivery);
                 }
                 continue;
             }
-            () = &mut tick => tick = server.world.sleep(TICK),
+            () = &mut tick => tick = server.world.sleep(TICK_INTERVAL),
         }
         let known = server.read_model.snapshot();
-        if known.records().has_office(&server.me) {
+        if known.records().is_coordinator(&server.me) {
             for (flow, notification) in notifier.due(server.world.now(), known.records()) {
-                let tried = server.world.within(ANSWER_WITHIN, send(notification));
-                under_way.push(tried.map(|delivery| (flow, delivery.unwrap_or(Delivery::Failed))));
+                let attempt = server.world.timeout(RESPONSE_TIMEOUT, send(notification));
+                in_flight.push(attempt.map(|delivery| (flow, delivery.unwrap_or(Delivery::Failed))));
             }
-            commit(&server, transfers::retire(known.records(), ENDED_KEPT));
+            commit(&server, transfers::retire(known.records(), MAX_ENDED_TRANSFERS));
         }
     }
 }
 
-fn mark(server: &ServerBackend, flow: &FlowId, delivery: Delivery) {
+fn mark_notified(server: &ServerBackend, flow: &FlowId, delivery: Delivery) {
     if delivery != Delivery::Accepted {
         warn!(%flow, "the control plane has rejected a transfer's completion notification for a minute; giving up");
     }

@@ -12,7 +12,7 @@ use tenure_core::{
     id::{FlowId, Revision},
     node::CommitResult,
 };
-use tenure_store::{Committed, Guard, Key, Store, TXN_OPS_MAX, Txn};
+use tenure_store::{Committed, Guard, Key, MAX_TXN_OPS, Store, Txn};
 use tokio::sync::mpsc;
 
 use crate::records::join;
@@ -32,36 +32,36 @@ pub struct FlowWrite {
 }
 
 /// Maximum number of concurrent commits.
-const COMMITS_MAX: usize = 4;
+const MAX_CONCURRENT_COMMITS: usize = 4;
 /// Timeout for a commit, after which its outcome counts as unknown. Scaled with the RPC timeout.
-const COMMIT_PATIENCE: Duration = Duration::from_secs(3);
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Commits writes until all senders have been dropped. `on_result` is called with the result of each write.
 pub async fn run(
     world: Arc<dyn World>,
     store: Arc<dyn Store>,
-    mut letters: mpsc::UnboundedReceiver<FlowWrite>,
-    answer: impl Fn(FlowId, Revision, CommitResult) + Clone,
+    mut writes: mpsc::UnboundedReceiver<FlowWrite>,
+    on_result: impl Fn(FlowId, Revision, CommitResult) + Clone,
 ) {
-    let mut under_way = FuturesUnordered::new();
+    let mut in_flight = FuturesUnordered::new();
     let mut waiting: Vec<FlowWrite> = Vec::new();
     loop {
         tokio::select! {
             biased;
-            Some(()) = under_way.next(), if !under_way.is_empty() => {}
-            count = letters.recv_many(&mut waiting, TXN_OPS_MAX) => {
-                if count == 0 && under_way.is_empty() && waiting.is_empty() {
+            Some(()) = in_flight.next(), if !in_flight.is_empty() => {}
+            count = writes.recv_many(&mut waiting, MAX_TXN_OPS) => {
+                if count == 0 && in_flight.is_empty() && waiting.is_empty() {
                     return;
                 }
             }
         }
         drop_superseded(&mut waiting);
-        while !waiting.is_empty() && under_way.len() < COMMITS_MAX {
-            let envelope = take_envelope(&mut waiting);
-            under_way.push(send(Arc::clone(&world), Arc::clone(&store), envelope, answer.clone()));
+        while !waiting.is_empty() && in_flight.len() < MAX_CONCURRENT_COMMITS {
+            let batch = take_batch(&mut waiting);
+            in_flight.push(send(Arc::clone(&world), Arc::clone(&store), batch, on_result.clone()));
         }
-        if letters.is_closed() && waiting.is_empty() && letters.is_empty() {
-            while under_way.next().await.is_some() {}
+        if writes.is_closed() && waiting.is_empty() && writes.is_empty() {
+            while in_flight.next().await.is_some() {}
             return;
         }
     }
@@ -71,20 +71,20 @@ pub async fn run(
 fn drop_superseded(waiting: &mut Vec<FlowWrite>) {
     let mut seen = HashSet::new();
     let mut newest_first: Vec<FlowWrite> =
-        waiting.drain(..).rev().filter(|letter| seen.insert(letter.flow.clone())).collect();
+        waiting.drain(..).rev().filter(|write| seen.insert(write.flow.clone())).collect();
     newest_first.reverse();
     *waiting = newest_first;
 }
 
 /// Takes as many queued writes as fit in one commit.
-fn take_envelope(waiting: &mut Vec<FlowWrite>) -> Vec<FlowWrite> {
+fn take_batch(waiting: &mut Vec<FlowWrite>) -> Vec<FlowWrite> {
     let mut all = Txn::new();
     let mut count = 0;
-    for letter in waiting.iter() {
-        if count > 0 && !all.has_room_for(&letter.txn) {
+    for write in waiting.iter() {
+        if count > 0 && !all.has_room_for(&write.txn) {
             break;
         }
-        join(&mut all, &letter.txn);
+        join(&mut all, &write.txn);
         count += 1;
     }
     waiting.drain(..count).collect()
@@ -93,43 +93,43 @@ fn take_envelope(waiting: &mut Vec<FlowWrite>) -> Vec<FlowWrite> {
 async fn send(
     world: Arc<dyn World>,
     store: Arc<dyn Store>,
-    mut envelope: Vec<FlowWrite>,
-    answer: impl Fn(FlowId, Revision, CommitResult),
+    mut batch: Vec<FlowWrite>,
+    on_result: impl Fn(FlowId, Revision, CommitResult),
 ) {
-    while !envelope.is_empty() {
-        let committed = commit(&*world, &*store, joined(&envelope)).await;
+    while !batch.is_empty() {
+        let committed = commit(&*world, &*store, joined(&batch)).await;
         // Only the writes that depend on the failed guard are rejected. Nothing was committed, so the rest are sent
         // again.
         let rest = match &committed {
             Committed::Refused(guard) => {
-                let (struck, rest) = envelope.into_iter().partition(|letter| letter.txn.guards.contains(guard));
-                envelope = struck;
+                let (rejected, rest) = batch.into_iter().partition(|write| write.txn.guards.contains(guard));
+                batch = rejected;
                 rest
             }
             Committed::Done(_) | Committed::Unavailable(_) | Committed::Unknown(_) => Vec::new(),
         };
-        for letter in envelope {
-            answer(letter.flow.clone(), letter.revision, judge(&letter, &committed));
+        for write in batch {
+            on_result(write.flow.clone(), write.revision, result_of(&write, &committed));
         }
-        envelope = rest;
+        batch = rest;
     }
 }
 
-fn joined(envelope: &[FlowWrite]) -> Txn {
+fn joined(batch: &[FlowWrite]) -> Txn {
     let mut all = Txn::new();
-    envelope.iter().for_each(|letter| join(&mut all, &letter.txn));
+    batch.iter().for_each(|write| join(&mut all, &write.txn));
     all
 }
 
 async fn commit(world: &dyn World, store: &dyn Store, txn: Txn) -> Committed {
-    let answered = world.within(store.scale_timeout(COMMIT_PATIENCE), store.commit(txn)).await;
-    answered.unwrap_or_else(|| Committed::Unknown("the commit timed out".to_owned()))
+    let result = world.timeout(store.scale_timeout(COMMIT_TIMEOUT), store.commit(txn)).await;
+    result.unwrap_or_else(|| Committed::Unknown("the commit timed out".to_owned()))
 }
 
-fn judge(letter: &FlowWrite, committed: &Committed) -> CommitResult {
+fn result_of(write: &FlowWrite, committed: &Committed) -> CommitResult {
     match committed {
         Committed::Done(_) => CommitResult::Done,
-        Committed::Refused(Guard::CreatedAt(key, _)) if letter.target.as_ref() == Some(key) => CommitResult::TargetGone,
+        Committed::Refused(Guard::CreatedAt(key, _)) if write.target.as_ref() == Some(key) => CommitResult::TargetGone,
         Committed::Refused(_) => CommitResult::Refused,
         Committed::Unavailable(_) | Committed::Unknown(_) => CommitResult::NotNow,
     }

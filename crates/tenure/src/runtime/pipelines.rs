@@ -43,7 +43,7 @@ struct Running {
 #[derive(Clone, Copy, Default, Debug)]
 pub struct Totals {
     /// Records committed to a sink.
-    pub settled: u64,
+    pub committed: u64,
     /// Bytes received.
     pub bytes: u64,
     /// Bad records that were rejected.
@@ -56,11 +56,11 @@ pub struct Totals {
 
 impl Totals {
     fn add(&mut self, gauge: &Gauge) {
-        self.settled += gauge.settled.load(Ordering::Relaxed);
+        self.committed += gauge.committed.load(Ordering::Relaxed);
         self.bytes += gauge.bytes.load(Ordering::Relaxed);
         self.rejected += gauge.rejected.load(Ordering::Relaxed);
         self.repeated += gauge.repeated.load(Ordering::Relaxed);
-        self.filtered += gauge.unwanted.load(Ordering::Relaxed);
+        self.filtered += gauge.filtered.load(Ordering::Relaxed);
     }
 }
 
@@ -116,9 +116,9 @@ impl Pipelines {
             let exit = match ended {
                 Ok(Ok(exit)) => exit,
                 Ok(Err(panic)) => {
-                    let said = panic_text(panic);
-                    warn!(%flow, %token, panic = said, "a pipeline panicked; the flow will be started again");
-                    Exit::Failed(Reason::new(Code::Panicked, format!("the pipeline panicked: {said}")))
+                    let panic_message = panic_text(panic);
+                    warn!(%flow, %token, panic = panic_message, "a pipeline panicked; the flow will be started again");
+                    Exit::Failed(Reason::new(Code::Panicked, format!("the pipeline panicked: {panic_message}")))
                 }
                 Err(Aborted) => Exit::Stopped,
             };

@@ -32,11 +32,11 @@ fn of_threads(dir: &Path) -> ProcessorMeter {
 
 /// Returns the number of CPUs available, in thousandths. `cpu_count` already reflects a container's quota but is
 /// rounded, so the exact value comes from `quota`.
-fn thousandths(whole: u64, quota: &str) -> u64 {
+fn thousandths(cpu_count: u64, quota: &str) -> u64 {
     let parts =
         quota.trim().split_once(' ').and_then(|(time, period)| time.parse::<u64>().ok().zip(period.parse().ok()));
     let exact = parts.and_then(|(time, period)| (time * 1000).checked_div(period));
-    exact.filter(|exact| exact / 1000 <= whole).unwrap_or(whole * 1000)
+    exact.filter(|exact| exact / 1000 <= cpu_count).unwrap_or(cpu_count * 1000)
 }
 
 /// Returns the nanoseconds that a thread has spent running or waiting in the run queue.
@@ -52,8 +52,8 @@ mod tests {
     fn what_a_thread_used_and_waited_for_stays_counted_when_it_has_ended() {
         let dir = tempfile::tempdir().unwrap();
         let mut meter = of_threads(dir.path());
-        let told = [("1", "0 0 0"), ("1", "2000000 3000000 9"), ("1", "3000000 3000000 9"), ("2", "1000000 0 1")];
-        let read = told.map(|(thread, text)| {
+        let samples = [("1", "0 0 0"), ("1", "2000000 3000000 9"), ("1", "3000000 3000000 9"), ("2", "1000000 0 1")];
+        let read = samples.map(|(thread, text)| {
             let thread = dir.path().join(thread);
             fs::create_dir(&thread).and_then(|()| fs::write(thread.join("schedstat"), text)).unwrap();
             let time = meter(Moment(0));

@@ -11,7 +11,7 @@ use std::{
 
 use tenure_connect::{
     gauge::{Gauge, PipelinePhase},
-    sink::ASIDE_KEPT,
+    sink::MAX_REJECTED_PER_FLOW,
 };
 use tenure_core::{
     flow::{HolderStage, Reason, Vitals, reason::Code},
@@ -22,15 +22,15 @@ use tenure_core::{
 };
 
 use super::{metrics::Metrics, pipelines::Pipelines, processors::ProcessorMeter};
-use crate::status::{EVERY, FlowReport, NodeReport, Rates};
+use crate::status::{FULL_REPORT_INTERVAL, FlowReport, NodeReport, Rates};
 use tenure_core::session::Standing;
 
 /// How long changes are batched before they are pushed.
-const GATHER: Duration = Duration::from_millis(100);
+const BATCH_DELAY: Duration = Duration::from_millis(100);
 /// How often running flows are checked for problems that raise no event, such as a silent feed.
-const SWEEP: Duration = Duration::from_secs(1);
+const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of flows in one push. A larger report is split into several.
-const PUSH_MAX: usize = 1000;
+const MAX_FLOWS_PER_PUSH: usize = 1000;
 
 /// Sends a status report to every server, without waiting for a response.
 pub type Push = Arc<dyn Fn(NodeReport) + Send + Sync>;
@@ -47,23 +47,23 @@ pub struct Reporter {
     metrics: Metrics,
     meter: ProcessorMeter,
     /// How often a full report is sent.
-    every: Duration,
+    full_report_interval: Duration,
     /// The CPU time measurement to include in the next push.
     time: Option<ProcessorTime>,
     number: u64,
     /// The session in which the last full report was sent.
-    told_in: Option<SessionId>,
+    reported_session: Option<SessionId>,
     pushed_at: Moment,
-    all_at: Moment,
+    full_report_at: Moment,
     swept_at: Moment,
     dirty: BTreeSet<FlowId>,
-    troubled: HashMap<FlowId, Code>,
-    aside: HashMap<FlowId, RejectedTally>,
+    problems: HashMap<FlowId, Code>,
+    rejections: HashMap<FlowId, RejectedTally>,
     seen: HashMap<FlowId, LastCounters>,
 }
 
 /// How long after its latest rejected record a flow still shows rejected records as its reason.
-const ASIDE_SHOWN: Duration = Duration::from_secs(60);
+const REJECTED_REASON_TTL: Duration = Duration::from_secs(60);
 
 /// The number of records that a flow's current attempt has rejected, and when that number last changed.
 struct RejectedTally {
@@ -76,7 +76,7 @@ struct LastCounters {
     gauge: Arc<Gauge>,
     at: Moment,
     bytes: u64,
-    settled: u64,
+    committed: u64,
     rates: (f64, f64),
 }
 
@@ -89,16 +89,16 @@ impl Reporter {
             newcomers,
             metrics,
             meter: Box::new(|_| None),
-            every: EVERY,
+            full_report_interval: FULL_REPORT_INTERVAL,
             time: None,
             number: 0,
-            told_in: None,
+            reported_session: None,
             pushed_at: Moment(0),
-            all_at: Moment(0),
+            full_report_at: Moment(0),
             swept_at: Moment(0),
             dirty: BTreeSet::new(),
-            troubled: HashMap::new(),
-            aside: HashMap::new(),
+            problems: HashMap::new(),
+            rejections: HashMap::new(),
             seen: HashMap::new(),
         }
     }
@@ -106,26 +106,26 @@ impl Reporter {
     /// Makes the reporter include the node's CPU load, and send a full report at least twice per `round`.
     #[must_use]
     pub fn with_meter(self, meter: ProcessorMeter, round: Duration) -> Reporter {
-        Reporter { meter, every: EVERY.min(round / 2), ..self }
+        Reporter { meter, full_report_interval: FULL_REPORT_INTERVAL.min(round / 2), ..self }
     }
 
     /// Pushes any reports that are due. Changes are sent after a short batching delay. A full report is sent every
     /// [`FULL_REPORT_INTERVAL`], when a new server connects, and at the start of each session, so that servers know
     /// which session the connection belongs to.
-    pub fn look(&mut self, now: Moment, machine: &NodeMachine, pipelines: &Pipelines, changed: BTreeSet<FlowId>) {
+    pub fn push_due(&mut self, now: Moment, machine: &NodeMachine, pipelines: &Pipelines, changed: BTreeSet<FlowId>) {
         self.dirty.extend(changed);
-        if now >= self.swept_at.after(SWEEP) {
+        if now >= self.swept_at.after(SWEEP_INTERVAL) {
             self.swept_at = now;
             self.sweep(now, machine, pipelines);
         }
         let session = machine.session();
-        let can_tell = session.is_some() && now >= self.pushed_at.after(GATHER);
-        let is_new = can_tell && (self.newcomers.swap(false, Ordering::Relaxed) || session != self.told_in);
-        if is_new || now >= self.all_at.after(self.every) {
-            (self.all_at, self.pushed_at, self.told_in) = (now, now, session);
+        let can_push = session.is_some() && now >= self.pushed_at.after(BATCH_DELAY);
+        let is_new = can_push && (self.newcomers.swap(false, Ordering::Relaxed) || session != self.reported_session);
+        if is_new || now >= self.full_report_at.after(self.full_report_interval) {
+            (self.full_report_at, self.pushed_at, self.reported_session) = (now, now, session);
             self.dirty.clear();
             self.push_all(now, machine, pipelines);
-        } else if !self.dirty.is_empty() && now >= self.pushed_at.after(GATHER) {
+        } else if !self.dirty.is_empty() && now >= self.pushed_at.after(BATCH_DELAY) {
             self.pushed_at = now;
             let dirty = std::mem::take(&mut self.dirty);
             let reports =
@@ -146,9 +146,9 @@ impl Reporter {
         let Some(session) = machine.session() else { return };
         let mut flows: Vec<FlowReport> = reports.into_iter().flatten().collect();
         // A report can only be marked complete if it fits in a single push.
-        let complete = complete && flows.len() <= PUSH_MAX;
+        let complete = complete && flows.len() <= MAX_FLOWS_PER_PUSH;
         loop {
-            let rest = flows.split_off(flows.len().min(PUSH_MAX));
+            let rest = flows.split_off(flows.len().min(MAX_FLOWS_PER_PUSH));
             self.number += 1;
             (self.push)(NodeReport {
                 node: self.node.clone(),
@@ -169,25 +169,25 @@ impl Reporter {
     fn sweep(&mut self, now: Moment, machine: &NodeMachine, pipelines: &Pipelines) {
         for (flow, local) in machine.flows() {
             let gauge = pipelines.gauge(flow).map(|(_, gauge)| gauge);
-            let trouble = vitals(now, local, gauge.as_deref()).and_then(|vitals| vitals.trouble());
-            let trouble = trouble.or_else(|| hurdle(local, gauge.as_deref(), pipelines));
+            let problem = vitals(now, local, gauge.as_deref()).and_then(|vitals| vitals.problem());
+            let problem = problem.or_else(|| blocker(local, gauge.as_deref(), pipelines));
             let rejected = gauge.map_or(0, |g| g.rejected.load(Ordering::Relaxed));
-            let shown = self.aside.get(flow).map_or(0, |aside| aside.count);
+            let shown = self.rejections.get(flow).map_or(0, |rejections| rejections.count);
             if rejected != shown {
                 self.dirty.insert(flow.clone());
-                self.aside.insert(flow.clone(), RejectedTally { count: rejected, last: now });
+                self.rejections.insert(flow.clone(), RejectedTally { count: rejected, last: now });
             }
-            let code = trouble.map(|reason| reason.code);
-            if code != self.troubled.get(flow).copied() {
+            let code = problem.map(|reason| reason.code);
+            if code != self.problems.get(flow).copied() {
                 self.dirty.insert(flow.clone());
                 match code {
-                    Some(code) => self.troubled.insert(flow.clone(), code),
-                    None => self.troubled.remove(flow),
+                    Some(code) => self.problems.insert(flow.clone(), code),
+                    None => self.problems.remove(flow),
                 };
             }
         }
-        self.troubled.retain(|flow, _| machine.flows().contains_key(flow));
-        self.aside.retain(|flow, aside| aside.count > 0 && machine.flows().contains_key(flow));
+        self.problems.retain(|flow, _| machine.flows().contains_key(flow));
+        self.rejections.retain(|flow, rejections| rejections.count > 0 && machine.flows().contains_key(flow));
         self.measure(machine, pipelines);
     }
 
@@ -198,7 +198,7 @@ impl Reporter {
         self.metrics.live.set(i64::from(machine.standing() == Standing::Live));
         let totals = pipelines.totals();
         for (counter, total) in [
-            (&self.metrics.settled, totals.settled),
+            (&self.metrics.committed, totals.committed),
             (&self.metrics.bytes, totals.bytes),
             (&self.metrics.rejected, totals.rejected),
             (&self.metrics.repeated, totals.repeated),
@@ -220,18 +220,18 @@ impl Reporter {
         let token = local.token()?;
         let gauge = pipelines.gauge(&flow).map(|(_, gauge)| gauge);
         let vitals = vitals(now, local, gauge.as_deref());
-        let stage = word(local, gauge.as_deref());
+        let stage = holder_stage(local, gauge.as_deref());
         let reason = match stage {
             HolderStage::Running => {
-                let trouble = vitals.as_ref().and_then(Vitals::trouble);
+                let problem = vitals.as_ref().and_then(Vitals::problem);
                 let notice = vitals.as_ref().and_then(Vitals::notice);
                 // A few rejected records must not hide a symptom showing that the accepted records are useless.
                 let is_symptom = vitals.as_ref().is_some_and(Vitals::has_symptom);
                 let bad_records = || self.bad_records(now, &flow, local, gauge.as_deref()).filter(|_| !is_symptom);
-                trouble.or_else(bad_records).or(notice)
+                problem.or_else(bad_records).or(notice)
             }
-            HolderStage::Starting if matches!(local.stage, Stage::Queued) => Some(waits_because(machine, local)),
-            HolderStage::Starting => hurdle(local, gauge.as_deref(), pipelines).or_else(|| local.reason.clone()),
+            HolderStage::Starting if matches!(local.stage, Stage::Queued) => Some(queued_reason(machine, local)),
+            HolderStage::Starting => blocker(local, gauge.as_deref(), pipelines).or_else(|| local.reason.clone()),
             HolderStage::Waiting | HolderStage::Stopping | HolderStage::Ended => local.reason.clone(),
         };
         let last = gauge.as_ref().map_or(0, |g| g.last_record.load(Ordering::Relaxed));
@@ -249,18 +249,19 @@ impl Reporter {
     }
 
     fn bad_records(&self, now: Moment, flow: &FlowId, local: &Local, gauge: Option<&Gauge>) -> Option<Reason> {
-        let aside = self.aside.get(flow).filter(|aside| now.since(aside.last) < ASIDE_SHOWN)?;
+        let rejections =
+            self.rejections.get(flow).filter(|rejections| now.since(rejections.last) < REJECTED_REASON_TTL)?;
         let latest = gauge.and_then(Gauge::last_rejected).map_or(String::new(), |it| format!("; latest error: {it}"));
         if matches!(&local.stage, Stage::Running { order, .. } if order.flow.document.sink.table().is_none()) {
             let detail = format!(
                 "{} bad records were not delivered; they are in rejected/{flow}.ndjson in the node's data directory{latest}",
-                aside.count
+                rejections.count
             );
             return Some(Reason::new(Code::BadRecords, detail));
         }
-        let kept = match aside.count {
-            count if count > ASIDE_KEPT as u64 => {
-                format!("{count} bad records were rejected; the newest {ASIDE_KEPT} are kept")
+        let kept = match rejections.count {
+            count if count > MAX_REJECTED_PER_FLOW as u64 => {
+                format!("{count} bad records were rejected; the newest {MAX_REJECTED_PER_FLOW} are kept")
             }
             count => format!("{count} bad records were rejected and are kept"),
         };
@@ -269,44 +270,44 @@ impl Reporter {
     }
 
     fn rates(&mut self, now: Moment, flow: &FlowId, gauge: Arc<Gauge>, measure: bool) -> Rates {
-        let (bytes, settled) = (gauge.bytes.load(Ordering::Relaxed), gauge.settled.load(Ordering::Relaxed));
+        let (bytes, committed) = (gauge.bytes.load(Ordering::Relaxed), gauge.committed.load(Ordering::Relaxed));
         let (rejected, repeated) = (gauge.rejected.load(Ordering::Relaxed), gauge.repeated.load(Ordering::Relaxed));
-        let unwanted = gauge.unwanted.load(Ordering::Relaxed);
-        let fresh = || LastCounters { gauge: Arc::clone(&gauge), at: now, bytes, settled, rates: (0.0, 0.0) };
+        let unwanted = gauge.filtered.load(Ordering::Relaxed);
+        let fresh = || LastCounters { gauge: Arc::clone(&gauge), at: now, bytes, committed, rates: (0.0, 0.0) };
         let seen = self.seen.entry(flow.clone()).or_insert_with(fresh);
         if !Arc::ptr_eq(&seen.gauge, &gauge) {
             *seen = fresh();
         }
         let span = now.since(seen.at).as_secs_f64();
         if measure && span > 0.5 {
-            seen.rates = ((bytes - seen.bytes) as f64 / span, (settled - seen.settled) as f64 / span);
-            (seen.at, seen.bytes, seen.settled) = (now, bytes, settled);
+            seen.rates = ((bytes - seen.bytes) as f64 / span, (committed - seen.committed) as f64 / span);
+            (seen.at, seen.bytes, seen.committed) = (now, bytes, committed);
         }
         let (bytes_per_second, records_per_second) = seen.rates;
-        Rates { bytes_per_second, records_per_second, bytes, settled, rejected, repeated, unwanted }
+        Rates { bytes_per_second, records_per_second, bytes, committed, rejected, repeated, filtered: unwanted }
     }
 }
 
 /// Returns the reason why a queued flow has not started yet.
-fn waits_because(machine: &NodeMachine, local: &Local) -> Reason {
+fn queued_reason(machine: &NodeMachine, local: &Local) -> Reason {
     if machine.is_starting() {
         return Reason::new(Code::Paced, "waiting for its turn under this node's limit on starts per second");
     }
-    let doubtful = || Reason::new(Code::LeaseDoubtful, "the store has not confirmed this node's session recently");
-    local.reason.clone().unwrap_or_else(doubtful)
+    let unconfirmed = || Reason::new(Code::LeaseDoubtful, "the store has not confirmed this node's session recently");
+    local.reason.clone().unwrap_or_else(unconfirmed)
 }
 
 /// Returns whatever is blocking a flow that is claiming its fence or opening its source.
-fn hurdle(local: &Local, gauge: Option<&Gauge>, pipelines: &Pipelines) -> Option<Reason> {
+fn blocker(local: &Local, gauge: Option<&Gauge>, pipelines: &Pipelines) -> Option<Reason> {
     let Stage::Running { order, open_since: None, .. } = &local.stage else { return None };
     match gauge?.phase() {
-        PipelinePhase::Claiming => gauge?.remark().filter(|remark| remark.code == Code::SinkSlow),
-        PipelinePhase::Opening => pipelines.connectors().hurdle(&order.flow.document),
+        PipelinePhase::Claiming => gauge?.warning().filter(|remark| remark.code == Code::SinkSlow),
+        PipelinePhase::Opening => pipelines.connectors().blocker(&order.flow.document),
         PipelinePhase::Running | PipelinePhase::Stopping => None,
     }
 }
 
-fn word(local: &Local, gauge: Option<&Gauge>) -> HolderStage {
+fn holder_stage(local: &Local, gauge: Option<&Gauge>) -> HolderStage {
     match &local.stage {
         Stage::Running { open_since: Some(_), .. } => HolderStage::Running,
         Stage::Running { .. } if gauge.is_some_and(|g| g.phase() == PipelinePhase::Running) => HolderStage::Running,
@@ -327,18 +328,18 @@ fn vitals(now: Moment, local: &Local, gauge: Option<&Gauge>) -> Option<Vitals> {
         silent: now.since(last),
         freshness: document.supervision.freshness.map(|span| span.0),
         reconnects_after: document.reconnects_after(),
-        writing: gauge.writing.span(now),
-        slow: gauge.slow.span(now),
+        writing: gauge.writing.elapsed(now),
+        slow: gauge.slow.elapsed(now),
         // Measure up to the last record, so that one duplicate followed by silence does not count as a stream of
         // duplicates.
-        repeating: gauge.repeating.span(last),
+        repeating: gauge.repeating.elapsed(last),
         went_back: gauge.went_back.load(Ordering::Relaxed),
-        unended: gauge.unended.span(now),
+        unended: gauge.incomplete_record.elapsed(now),
         is_out_of_order: gauge.is_out_of_order.load(Ordering::Relaxed),
         symptom: gauge.symptom(now),
         is_polled: document.source.http.as_ref().is_some_and(|http| !http.events),
         blocked: gauge.blocked(),
-        remark: gauge.remark(),
+        remark: gauge.warning(),
         empty_column: empty.and_then(|at| columns?.keys().nth(at as usize).cloned()),
     })
 }

@@ -12,7 +12,7 @@ use super::error::StartError;
 
 /// A SIGTERM within this time after a SIGHUP counts as the same shutdown request. A program that closes a terminal may
 /// send both together.
-const SAME_WORD: Duration = Duration::from_millis(100);
+const SIGNAL_MERGE_WINDOW: Duration = Duration::from_millis(100);
 
 /// The signals that this process handles.
 pub struct Signals {
@@ -24,10 +24,10 @@ pub struct Signals {
 /// How SIGHUP is handled, which depends on how the process was started.
 enum HangUp {
     /// The process has a terminal, so SIGHUP means that it was closed. This is treated like SIGTERM.
-    Ends(Signal),
+    ShutsDown(Signal),
     /// The process never had a terminal, so SIGHUP is probably a request to reload the settings. It only logs a
     /// warning.
-    Asks(Signal),
+    Warns(Signal),
     /// The process is meant to outlive its terminal (`nohup`).
     Ignored,
 }
@@ -38,32 +38,33 @@ impl Signals {
     /// # Errors
     /// The operating system does not allow a handler to be installed.
     pub fn new() -> Result<Signals, StartError> {
-        let heed = |kind| signal(kind).map_err(|error| StartError(format!("cannot install a signal handler: {error}")));
+        let install =
+            |kind| signal(kind).map_err(|error| StartError(format!("cannot install a signal handler: {error}")));
         let hang_up = match (is_hang_up_ignored(), has_terminal()) {
             (true, _) => HangUp::Ignored,
-            (false, true) => HangUp::Ends(heed(SignalKind::hangup())?),
-            (false, false) => HangUp::Asks(heed(SignalKind::hangup())?),
+            (false, true) => HangUp::ShutsDown(install(SignalKind::hangup())?),
+            (false, false) => HangUp::Warns(install(SignalKind::hangup())?),
         };
-        Ok(Signals { term: heed(SignalKind::terminate())?, int: heed(SignalKind::interrupt())?, hang_up })
+        Ok(Signals { term: install(SignalKind::terminate())?, int: install(SignalKind::interrupt())?, hang_up })
     }
 
     /// Waits for a signal that requests a graceful shutdown.
-    pub async fn end(&mut self) {
+    pub async fn shutdown_requested(&mut self) {
         let Signals { term, int, hang_up } = self;
         tokio::select! {
             _ = term.recv() => (),
             _ = int.recv() => (),
-            () = hang_up.ends() => {
+            () = hang_up.terminal_closed() => {
                 info!("the terminal was closed (SIGHUP); shutting down");
                 // Consume a SIGTERM that was sent together with the SIGHUP. Usually there is none, and this times out.
-                drop(timeout(SAME_WORD, term.recv()).await);
+                drop(timeout(SIGNAL_MERGE_WINDOW, term.recv()).await);
             }
         }
     }
 
     /// Waits for a second SIGTERM or SIGINT, which requests an immediate exit. SIGHUP does not count, because the shell
     /// and the kernel each send one, and service managers send one after SIGTERM.
-    pub async fn end_at_once(&mut self) {
+    pub async fn immediate_exit_requested(&mut self) {
         tokio::select! {
             _ = self.term.recv() => (),
             _ = self.int.recv() => (),
@@ -73,13 +74,13 @@ impl Signals {
 
 impl HangUp {
     /// Waits until the terminal is closed.
-    async fn ends(&mut self) {
+    async fn terminal_closed(&mut self) {
         match self {
-            HangUp::Ends(signal) => {
+            HangUp::ShutsDown(signal) => {
                 signal.recv().await;
             }
             HangUp::Ignored => std::future::pending().await,
-            HangUp::Asks(signal) => loop {
+            HangUp::Warns(signal) => loop {
                 signal.recv().await;
                 warn!("ignoring SIGHUP: settings are only read at startup; restart the node to apply new settings");
             },

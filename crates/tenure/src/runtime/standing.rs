@@ -13,7 +13,7 @@ pub(super) fn check(node: &NodeHandle, engine: &Engine) -> Result<(), String> {
     let standing = node.status().borrow().standing;
     let why = match standing {
         Standing::Live => return engine.vote_pending().map_or(Ok(()), Err),
-        Standing::Doubtful => "the store has not confirmed this node's session recently",
+        Standing::Unconfirmed => "the store has not confirmed this node's session recently",
         Standing::Lost => "this node has no session",
     };
     Err(engine.last_error().map_or_else(|| why.to_owned(), |error| format!("{why}: {error}")))

@@ -26,26 +26,26 @@ use tracing::{debug, warn};
 
 use super::{
     engine::{Engine, StatusSender},
-    failure_detector::{Heard, Neighbours},
+    failure_detector::{Neighbours, PeerEvent},
     reporter::{Newcomers, Push},
 };
 use crate::{read_model::ReadModel, status::NodeReport};
 
 /// Capacity of the queue of outgoing pushes. A full report on ten thousand flows takes ten pushes.
-const PUSHES_MAX: usize = 64;
+const PUSH_QUEUE_CAPACITY: usize = 64;
 /// How often to refresh the list of servers. A server cannot detect that a node's process is gone until that node has
 /// connected to it.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+const SERVER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Timeout for a connection probe. A reachable host responds within this time.
-const ANSWER: Duration = Duration::from_millis(500);
+const DIAL_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long an accepted probe connection must stay open for the process to count as alive. An exiting process closes
 /// its sockets one by one, so it may still accept a connection and then drop it.
-const ENDING: Duration = Duration::from_millis(100);
+const EXIT_DETECTION_WINDOW: Duration = Duration::from_millis(100);
 /// Maximum number of probes while connections are accepted and then dropped. A process with thousands of connections
 /// takes a while to exit. `DIAL_RETRY_DELAY` separates the probes.
-const DROPPED: usize = 40;
-const NEXT_DIAL: Duration = Duration::from_millis(5);
+const MAX_DIAL_ATTEMPTS: usize = 40;
+const DIAL_RETRY_DELAY: Duration = Duration::from_millis(5);
 
 /// The one-way channels to the other servers, by address.
 type Senders = Arc<Mutex<HashMap<String, StatusSender>>>;
@@ -53,14 +53,18 @@ type Senders = Arc<Mutex<HashMap<String, StatusSender>>>;
 /// Starts sending this node's status reports. Returns the function that pushes a report, the flag that signals a newly
 /// connected server, and a handle for reaching other nodes. `read_model` is this node's own read model, if it is a
 /// server.
-pub fn out(engine: Engine, world: Arc<dyn World>, read_model: Option<ReadModel>) -> (Push, Newcomers, Neighbourhood) {
+pub fn start_sending(
+    engine: Engine,
+    world: Arc<dyn World>,
+    read_model: Option<ReadModel>,
+) -> (Push, Newcomers, Neighbourhood) {
     let (senders, newcomers): (Senders, Newcomers) = Default::default();
     let neighbourhood = Neighbourhood { engine: engine.clone(), senders: Arc::clone(&senders) };
     tokio::spawn(keep_senders(engine, Arc::clone(&senders), Arc::clone(&newcomers)));
-    let (line, mut pushes) = mpsc::channel::<NodeReport>(PUSHES_MAX);
+    let (line, mut pushes) = mpsc::channel::<NodeReport>(PUSH_QUEUE_CAPACITY);
     tokio::spawn(async move {
         while let Some(push) = pushes.recv().await {
-            tell_all(&senders, &push);
+            send_to_all(&senders, &push);
             if let Some(read_model) = &read_model {
                 read_model.reported(world.now(), push);
             }
@@ -75,7 +79,7 @@ pub fn out(engine: Engine, world: Arc<dyn World>, read_model: Option<ReadModel>)
     (push, newcomers, neighbourhood)
 }
 
-fn tell_all(senders: &Senders, push: &impl Serialize) {
+fn send_to_all(senders: &Senders, push: &impl Serialize) {
     let frame = match serde_json::to_vec(push) {
         Ok(frame) => frame,
         Err(error) => return warn!(%error, "cannot encode a status report; dropping it"),
@@ -99,36 +103,36 @@ async fn keep_senders(engine: Engine, senders: Senders, newcomers: Newcomers) {
                 });
             }
         }
-        sleep(LOOK_EVERY).await;
+        sleep(SERVER_POLL_INTERVAL).await;
     }
 }
 
 /// Forwards messages from other nodes to the listener until the process exits.
-pub async fn listen(mut inbox: AppInbox, listener: mpsc::Sender<Heard>) {
+pub async fn listen(mut inbox: AppInbox, listener: mpsc::Sender<PeerEvent>) {
     while let Some(incoming) = inbox.next().await {
-        let heard = match incoming {
-            Incoming::Closed { line } => Some(Heard::Closed { line }),
-            Incoming::Frame { line, frame } => read(line, &frame),
+        let event = match incoming {
+            Incoming::Closed { connection: line } => Some(PeerEvent::Closed { line }),
+            Incoming::Frame { connection: line, frame } => read(line, &frame),
         };
-        if let Some(heard) = heard
-            && listener.send(heard).await.is_err()
+        if let Some(event) = event
+            && listener.send(event).await.is_err()
         {
             return;
         }
     }
 }
 
-fn read(line: u64, frame: &[u8]) -> Option<Heard> {
+fn read(line: u64, frame: &[u8]) -> Option<PeerEvent> {
     if let Ok(report) = serde_json::from_slice(frame) {
-        return Some(Heard::Report { line, report });
+        return Some(PeerEvent::Report { line, report });
     }
     if let Ok(status) = serde_json::from_slice(frame) {
-        return Some(Heard::Catalog(status));
+        return Some(PeerEvent::Catalog(status));
     }
     // Reports are soft state, so it is safe to skip one from an incompatible version. The next one may be readable.
     let unreadable =
         |error| debug!(%error, "cannot decode a status report, possibly from another release; skipping it");
-    serde_json::from_slice(frame).map(Heard::Found).map_err(unreadable).ok()
+    serde_json::from_slice(frame).map(PeerEvent::FailureReported).map_err(unreadable).ok()
 }
 
 /// A server's connections to the other nodes.
@@ -140,8 +144,8 @@ pub struct Neighbourhood {
 
 impl Neighbourhood {
     /// Sends a catalog's status to every other server, without waiting for a response.
-    pub fn tell_catalog(&self, status: &CatalogStatus) {
-        tell_all(&self.senders, status);
+    pub fn broadcast_catalog(&self, status: &CatalogStatus) {
+        send_to_all(&self.senders, status);
     }
 }
 
@@ -156,15 +160,15 @@ impl Neighbours for Neighbourhood {
         Box::pin(async move { dial(&address).await })
     }
 
-    fn tell(&self, failure: &FailureReport) {
-        tell_all(&self.senders, failure);
+    fn broadcast(&self, failure: &FailureReport) {
+        send_to_all(&self.senders, failure);
     }
 
-    fn succeed(&self, node: &Node) -> BoxFuture<'static, ()> {
+    fn replace_leader(&self, node: &Node) -> BoxFuture<'static, ()> {
         let (engine, peer) = (self.engine.clone(), node.peer.clone());
         Box::pin(async move {
             if let Some(peer) = peer {
-                engine.succeed(&peer).await;
+                engine.replace_leader(&peer).await;
             }
         })
     }
@@ -176,11 +180,11 @@ fn is_loopback(address: &str) -> bool {
 
 /// Opens a TCP connection to find out whether a process is listening at the address.
 async fn dial(address: &str) -> Dialed {
-    for _ in 0..DROPPED {
-        match timeout(ANSWER, TcpStream::connect(address)).await {
+    for _ in 0..MAX_DIAL_ATTEMPTS {
+        match timeout(DIAL_TIMEOUT, TcpStream::connect(address)).await {
             Ok(Ok(mut stream)) => {
-                if timeout(ENDING, stream.read_u8()).await.is_err() {
-                    return Dialed::Taken;
+                if timeout(EXIT_DETECTION_WINDOW, stream.read_u8()).await.is_err() {
+                    return Dialed::Accepted;
                 }
             }
             Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => return Dialed::Refused,
@@ -188,7 +192,7 @@ async fn dial(address: &str) -> Dialed {
             Ok(Err(error)) if error.kind() == ErrorKind::ConnectionReset => (),
             Ok(Err(_)) | Err(_) => return Dialed::Silent,
         }
-        sleep(NEXT_DIAL).await;
+        sleep(DIAL_RETRY_DELAY).await;
     }
     Dialed::Silent
 }
@@ -204,7 +208,7 @@ mod tests {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap().to_string();
         let ends = tokio::spawn(async move {
-            for _ in 0..DROPPED / 2 {
+            for _ in 0..MAX_DIAL_ATTEMPTS / 2 {
                 drop(listener.accept().await.unwrap());
             }
         });
@@ -215,6 +219,6 @@ mod tests {
     #[tokio::test]
     async fn a_host_that_takes_connections_is_not_found_gone_however_silent_it_is() {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        assert_eq!(dial(&listener.local_addr().unwrap().to_string()).await, Dialed::Taken);
+        assert_eq!(dial(&listener.local_addr().unwrap().to_string()).await, Dialed::Accepted);
     }
 }

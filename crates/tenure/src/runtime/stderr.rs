@@ -31,28 +31,28 @@ use tracing_subscriber::{
 };
 
 /// Maximum number of queued lines. Further lines are dropped.
-const WAITING: usize = 64 * 1024;
+const MAX_QUEUED_LINES: usize = 64 * 1024;
 /// Maximum time to wait for queued lines to be written before the process exits.
-pub const LAST_WORDS: Duration = Duration::from_millis(100);
+pub const FLUSH_TIMEOUT: Duration = Duration::from_millis(100);
 
-enum Said {
+enum Queued {
     Line(Vec<u8>),
     /// A flush marker. The writer thread signals it once all earlier lines are written.
-    Mark(SyncSender<()>),
+    Flush(SyncSender<()>),
 }
 
-static PEN: LazyLock<SyncSender<Said>> = LazyLock::new(|| {
-    let (pen, said) = mpsc::sync_channel(WAITING);
+static QUEUE: LazyLock<SyncSender<Queued>> = LazyLock::new(|| {
+    let (sender, receiver) = mpsc::sync_channel(MAX_QUEUED_LINES);
     // If the thread cannot be spawned, the queue is never read and all output is lost.
-    drop(thread::Builder::new().name("tenure-stderr".to_owned()).spawn(move || write(&said)));
-    pen
+    drop(thread::Builder::new().name("tenure-stderr".to_owned()).spawn(move || write(&receiver)));
+    sender
 });
 
-fn write(said: &Receiver<Said>) {
-    for one in said {
+fn write(receiver: &Receiver<Queued>) {
+    for one in receiver {
         match one {
-            Said::Line(line) => drop(io::stderr().write_all(&line)),
-            Said::Mark(written) => {
+            Queued::Line(line) => drop(io::stderr().write_all(&line)),
+            Queued::Flush(written) => {
                 let _nobody_waits = written.send(());
             }
         }
@@ -63,18 +63,18 @@ fn write(said: &Receiver<Said>) {
 static JSON: AtomicBool = AtomicBool::new(false);
 
 /// Switches to writing every line as a JSON object, in the same format as the log.
-pub fn speak_json() {
+pub fn enable_json() {
     JSON.store(true, Ordering::Relaxed);
 }
 
 /// Queues a line for standard error, regardless of the log level filter.
-pub fn say(level: Level, line: impl Display) {
+pub fn write_line(level: Level, line: impl Display) {
     let line = if JSON.load(Ordering::Relaxed) {
         printable_json(&json(level, &line.to_string())).into_owned()
     } else {
         printable_lines(&line.to_string())
     };
-    drop(PEN.try_send(Said::Line(format!("{line}\n").into_bytes())));
+    drop(QUEUE.try_send(Queued::Line(format!("{line}\n").into_bytes())));
 }
 
 fn json(level: Level, message: &str) -> String {
@@ -86,23 +86,23 @@ fn json(level: Level, message: &str) -> String {
 }
 
 /// Waits until all queued lines have been written, or until the timeout expires.
-pub fn settle(within: Duration) {
+pub fn flush(timeout: Duration) {
     let (mark, written) = mpsc::sync_channel(1);
-    if PEN.try_send(Said::Mark(mark)).is_ok() {
-        let _late = written.recv_timeout(within);
+    if QUEUE.try_send(Queued::Flush(mark)).is_ok() {
+        let _late = written.recv_timeout(timeout);
     }
 }
 
 /// Routes panic messages through the queue too. The default hook writes directly, which can block the panicking thread.
-pub fn take_panics() {
+pub fn install_panic_hook() {
     panic::set_hook(Box::new(|panic| {
-        say(Level::ERROR, format_args!("thread '{}' {panic}", thread::current().name().unwrap_or("<unnamed>")));
+        write_line(Level::ERROR, format_args!("thread '{}' {panic}", thread::current().name().unwrap_or("<unnamed>")));
         let trace = Backtrace::capture();
         if trace.status() == BacktraceStatus::Captured {
-            say(Level::ERROR, trace);
+            write_line(Level::ERROR, trace);
         }
         // Flush now, because the panic may be about to terminate the process.
-        settle(LAST_WORDS);
+        flush(FLUSH_TIMEOUT);
     }));
     hide_driver_cancellations();
 }
@@ -122,14 +122,15 @@ pub fn hide_driver_cancellations() {
 
 fn is_driver_cancellation(panic: &PanicHookInfo<'_>) -> bool {
     /// Each known panic, as the driver's source file and the error that it unwraps there.
-    const KNOWN: [(&str, &str); 3] = [
+    const KNOWN_PANICS: [(&str, &str); 3] = [
         ("src/runtime/join_handle.rs", "JoinError::Cancelled"),
         ("src/cmap/connection_requester.rs", "SendError"),
         ("src/cmap/connection_requester.rs", "RecvError"),
     ];
     let file = panic.location().map_or("", |location| location.file());
     let message = panic.payload().downcast_ref::<String>().map_or("", String::as_str);
-    file.contains("mongodb") && KNOWN.iter().any(|(source, error)| file.ends_with(source) && message.contains(error))
+    file.contains("mongodb")
+        && KNOWN_PANICS.iter().any(|(source, error)| file.ends_with(source) && message.contains(error))
 }
 
 /// A log writer that queues its lines for standard error.
@@ -140,7 +141,7 @@ impl Write for Log {
     /// Queues one line. The logger always passes a complete line per call.
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(line);
-        drop(PEN.try_send(Said::Line(printable_json(&text).as_bytes().to_vec())));
+        drop(QUEUE.try_send(Queued::Line(printable_json(&text).as_bytes().to_vec())));
         Ok(line.len())
     }
 

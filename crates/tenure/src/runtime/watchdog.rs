@@ -15,19 +15,19 @@ use tenure_connect::world::World;
 use tenure_core::moment::Moment;
 
 /// How often the data threads record a heartbeat.
-const EVERY: Duration = Duration::from_millis(500);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
 /// Time without a heartbeat after which the data threads count as blocked. It is generous, because otherwise a merely
 /// slow machine would lose its flows to others that are just as slow.
-pub const SILENCE_MAX: Duration = Duration::from_secs(10);
+pub const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A gap of this length between two checks means that the whole process was paused, including the data threads.
-const ASLEEP: Duration = Duration::from_secs(3);
+const PAUSE_THRESHOLD: Duration = Duration::from_secs(3);
 
 /// Monitors the heartbeat of the data path's threads.
 #[derive(Debug)]
 pub struct Watchdog {
     last: Arc<AtomicU64>,
-    asked: Moment,
+    checked_at: Moment,
     missed: bool,
 }
 
@@ -35,7 +35,7 @@ pub struct Watchdog {
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Beat {
     /// The threads have run recently.
-    Heard,
+    Alive,
     /// This check is the first to find the threads blocked.
     Stopped,
     /// The threads are still blocked.
@@ -46,28 +46,28 @@ impl Watchdog {
     /// Starts the heartbeat task on `threads`, the threads to monitor.
     pub fn start(threads: &Arc<dyn World>) -> Watchdog {
         let now = threads.now();
-        let pulse = Watchdog { last: Arc::new(AtomicU64::new(now.0)), asked: now, missed: false };
-        let (last, world) = (Arc::clone(&pulse.last), Arc::clone(threads));
+        let watchdog = Watchdog { last: Arc::new(AtomicU64::new(now.0)), checked_at: now, missed: false };
+        let (last, world) = (Arc::clone(&watchdog.last), Arc::clone(threads));
         threads.spawn(Box::pin(async move {
             loop {
                 last.store(world.now().0, Ordering::Relaxed);
-                world.sleep(EVERY).await;
+                world.sleep(HEARTBEAT_INTERVAL).await;
             }
         }));
-        pulse
+        watchdog
     }
 
     /// Checks the heartbeat. Call this about once a second.
-    pub fn listen(&mut self, now: Moment) -> Beat {
-        if now.since(self.asked) >= ASLEEP {
+    pub fn check(&mut self, now: Moment) -> Beat {
+        if now.since(self.checked_at) >= PAUSE_THRESHOLD {
             // The process was frozen or the machine was suspended, so restart the timeout.
             self.last.fetch_max(now.0, Ordering::Relaxed);
         }
-        self.asked = now;
-        let silent = now.since(Moment(self.last.load(Ordering::Relaxed))) > SILENCE_MAX;
+        self.checked_at = now;
+        let silent = now.since(Moment(self.last.load(Ordering::Relaxed))) > HEARTBEAT_TIMEOUT;
         let missed = std::mem::replace(&mut self.missed, silent);
         match (silent, missed) {
-            (false, _) => Beat::Heard,
+            (false, _) => Beat::Alive,
             (true, false) => Beat::Stopped,
             (true, true) => Beat::Missing,
         }
@@ -84,33 +84,33 @@ mod tests {
     fn blocked() -> (tokio::runtime::Runtime, Watchdog) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().unwrap();
         let threads: Arc<dyn World> = Arc::new(TokioWorld::on(runtime.handle().clone()));
-        let pulse = Watchdog::start(&threads);
-        (runtime, pulse)
+        let watchdog = Watchdog::start(&threads);
+        (runtime, watchdog)
     }
 
     /// Checks the watchdog once a second for `span`, and returns the last result.
-    fn listen_until(pulse: &mut Watchdog, from: Moment, span: Duration) -> Beat {
+    fn check_for(watchdog: &mut Watchdog, from: Moment, span: Duration) -> Beat {
         let seconds = span.as_secs();
-        (1..=seconds).map(|second| pulse.listen(from.after(Duration::from_secs(second)))).last().unwrap()
+        (1..=seconds).map(|second| watchdog.check(from.after(Duration::from_secs(second)))).last().unwrap()
     }
 
     #[test]
     fn threads_that_take_no_turn_are_noticed_once_and_believed_again_when_they_do() {
-        let (runtime, mut pulse) = blocked();
-        let began = pulse.asked;
-        assert_eq!(listen_until(&mut pulse, began, SILENCE_MAX), Beat::Heard);
-        let later = began.after(SILENCE_MAX);
-        assert_eq!(pulse.listen(later.after(Duration::from_secs(1))), Beat::Stopped);
-        assert_eq!(pulse.listen(later.after(Duration::from_secs(2))), Beat::Missing);
+        let (runtime, mut watchdog) = blocked();
+        let began = watchdog.checked_at;
+        assert_eq!(check_for(&mut watchdog, began, HEARTBEAT_TIMEOUT), Beat::Alive);
+        let later = began.after(HEARTBEAT_TIMEOUT);
+        assert_eq!(watchdog.check(later.after(Duration::from_secs(1))), Beat::Stopped);
+        assert_eq!(watchdog.check(later.after(Duration::from_secs(2))), Beat::Missing);
         runtime.block_on(tokio::task::yield_now());
-        assert_eq!(pulse.listen(clock::now()), Beat::Heard);
+        assert_eq!(watchdog.check(clock::now()), Beat::Alive);
     }
 
     #[test]
     fn a_process_that_was_frozen_does_not_blame_its_threads() {
-        let (_runtime, mut pulse) = blocked();
-        let thawed = clock::now().after(SILENCE_MAX * 3);
-        assert_eq!(pulse.listen(thawed), Beat::Heard);
-        assert_eq!(listen_until(&mut pulse, thawed, SILENCE_MAX + Duration::from_secs(2)), Beat::Missing);
+        let (_runtime, mut watchdog) = blocked();
+        let thawed = clock::now().after(HEARTBEAT_TIMEOUT * 3);
+        assert_eq!(watchdog.check(thawed), Beat::Alive);
+        assert_eq!(check_for(&mut watchdog, thawed, HEARTBEAT_TIMEOUT + Duration::from_secs(2)), Beat::Missing);
     }
 }

@@ -7,22 +7,22 @@ use tenure_core::{
     cluster_state::Fact,
     id::Revision,
     mirror::WatchEvent,
-    session::{STALLED_AFTER, StallDetector},
+    session::{STALL_TIMEOUT, StallDetector},
 };
 use tenure_store::{Change, Key, Store, Watch};
 use tokio::sync::{mpsc, watch};
 use tracing::warn;
 
-use super::inbox::note;
+use super::inbox::last_complete_revision;
 use crate::{
     read_model::ReadModel,
     records::{core_revision, decode_watch::watch_event},
 };
 
 /// Delay before reopening a watch that has ended or could not be opened.
-const REOPEN_AFTER: Duration = Duration::from_millis(200);
+const REOPEN_DELAY: Duration = Duration::from_millis(200);
 /// How often to check whether an idle watch has stalled.
-const DOUBT_EVERY: Duration = Duration::from_millis(250);
+const STALL_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A store watch that is reopened when it ends or stalls. Dropping this value closes the watch.
 pub struct Watcher {
@@ -34,7 +34,7 @@ pub struct Watcher {
     committed: watch::Receiver<Revision>,
     watch: Option<Box<dyn Watch>>,
     seen: Option<tenure_store::Revision>,
-    hearing: StallDetector,
+    stall_detector: StallDetector,
 }
 
 impl Watcher {
@@ -48,7 +48,16 @@ impl Watcher {
         prefixes: Vec<Key>,
         committed: watch::Receiver<Revision>,
     ) -> Watcher {
-        Watcher { what, world, store, prefixes, committed, watch: None, seen: None, hearing: StallDetector::default() }
+        Watcher {
+            what,
+            world,
+            store,
+            prefixes,
+            committed,
+            watch: None,
+            seen: None,
+            stall_detector: StallDetector::default(),
+        }
     }
 
     /// Returns the next batch of changes. A reopened watch either resumes where the previous one stopped, or starts
@@ -56,10 +65,10 @@ impl Watcher {
     pub async fn next(&mut self) -> Vec<Change> {
         loop {
             if let Some(batch) = self.listen().await {
-                self.hearing.stirs(self.world.now());
-                self.seen = batch.iter().fold(self.seen, note);
+                self.stall_detector.on_activity(self.world.now());
+                self.seen = batch.iter().fold(self.seen, last_complete_revision);
                 if let Some(at) = self.seen {
-                    self.hearing.heard(core_revision(at));
+                    self.stall_detector.on_revision(core_revision(at));
                 }
                 return batch;
             }
@@ -85,27 +94,27 @@ impl Watcher {
         let Some(watch) = &mut self.watch else {
             match self.store.watch(self.prefixes.clone(), self.seen).await {
                 Ok(watch) => self.watch = Some(watch),
-                Err(_) => self.world.sleep(REOPEN_AFTER).await,
+                Err(_) => self.world.sleep(REOPEN_DELAY).await,
             }
             return None;
         };
-        match self.world.within(DOUBT_EVERY, watch.next()).await {
+        match self.world.timeout(STALL_CHECK_INTERVAL, watch.next()).await {
             Some(Some(batch)) => return Some(batch),
             Some(None) => {
                 self.watch = None;
-                self.world.sleep(REOPEN_AFTER).await;
+                self.world.sleep(REOPEN_DELAY).await;
             }
-            None => self.doubt(),
+            None => self.reopen_if_stalled(),
         }
         None
     }
 
-    fn doubt(&mut self) {
+    fn reopen_if_stalled(&mut self) {
         let now = self.world.now();
         // With a slow store, the server that serves the watch learns of commits later, so allow extra time.
-        let allowance = self.store.scale_timeout(STALLED_AFTER).saturating_sub(STALLED_AFTER);
-        self.hearing.expect(now.after(allowance), *self.committed.borrow());
-        if self.hearing.must_reopen(now) {
+        let allowance = self.store.scale_timeout(STALL_TIMEOUT).saturating_sub(STALL_TIMEOUT);
+        self.stall_detector.expect(now.after(allowance), *self.committed.borrow());
+        if self.stall_detector.must_reopen(now) {
             warn!("the watch on {} has fallen behind the store; reopening it", self.what);
             self.watch = None;
         }
@@ -139,9 +148,10 @@ mod tests {
         store.stall_watches();
         let committed = put(&store, "a/2").await;
         // The watcher does not know of the new commit yet, so it has no reason to reopen the watch.
-        assert!(timeout(STALLED_AFTER * 2, watcher.next()).await.is_err());
+        assert!(timeout(STALL_TIMEOUT * 2, watcher.next()).await.is_err());
         known.send_replace(committed);
-        let heard = timeout(STALLED_AFTER * 30, watcher.next()).await.expect("the reopened watch delivers the change");
-        assert!(matches!(heard.first(), Some(Change::Put(entry)) if entry.key == "a/2".into()), "{heard:?}");
+        let received =
+            timeout(STALL_TIMEOUT * 30, watcher.next()).await.expect("the reopened watch delivers the change");
+        assert!(matches!(received.first(), Some(Change::Put(entry)) if entry.key == "a/2".into()), "{received:?}");
     }
 }

@@ -125,8 +125,8 @@ pub(super) mod tests {
             origin: -1,
             ..fence("f", 1, 1)
         };
-        let said: Vec<String> = bad.check().into_iter().map(|f| f.what).collect();
-        assert_eq!(said.len(), 6, "{said:?}");
+        let messages: Vec<String> = bad.check().into_iter().map(|f| f.what).collect();
+        assert_eq!(messages.len(), 6, "{messages:?}");
         let early = Fence { seq: 0, ..fence("f", 1, 1) };
         assert_eq!(early.check()[0].what, "the row has a position although no batch was written");
         assert!(early.check()[0].is_violation());

@@ -23,7 +23,7 @@ pub struct SinkFacts {
     /// Seconds since each fence row was last changed, by the database's clock.
     pub idle: BTreeMap<String, i64>,
     /// The rejected records, by flow.
-    pub aside: BTreeMap<String, RejectedRecords>,
+    pub rejected: BTreeMap<String, RejectedRecords>,
     /// The row tallies for each of the target's tables, in the same order. An entry is `None` if that table does not
     /// exist.
     pub tables: Vec<Option<Tallies>>,
@@ -94,7 +94,7 @@ pub fn judge(target: &CheckedSink, facts: &SinkFacts, cluster: Option<&KnownClus
     if facts.fences.is_none() {
         findings.push(fence::no_table());
     } else if target.documented {
-        findings.extend(roster::beside_documents(&documented, &begun, fences));
+        findings.extend(roster::compare_with_documents(&documented, &begun, fences));
     } else if fences.values().any(|fence| fence.position.is_some()) {
         let what = "rows were not compared with the fences' positions";
         findings.push(Finding::note(
@@ -104,7 +104,7 @@ pub fn judge(target: &CheckedSink, facts: &SinkFacts, cluster: Option<&KnownClus
             "pass the flow documents with -f to identify the position column",
         ));
     }
-    findings.extend(cluster.iter().flat_map(|cluster| roster::beside_cluster(cluster, &documented, fences)));
+    findings.extend(cluster.iter().flat_map(|cluster| roster::compare_with_cluster(cluster, &documented, fences)));
     if let Some(moved) = &facts.moved {
         allow_for_writes(moved, &mut findings);
     }
@@ -137,13 +137,13 @@ fn allow_for_writes(moved: &BTreeSet<String>, findings: &mut Vec<Finding>) {
 }
 
 /// Returns the flows whose rejected records must be read for [`judge`], each with its table.
-pub fn wants_aside<'t>(target: &'t CheckedSink, facts: &SinkFacts) -> Vec<(&'t CheckedTable, String)> {
+pub fn rejected_to_read<'t>(target: &'t CheckedSink, facts: &SinkFacts) -> Vec<(&'t CheckedTable, String)> {
     let (none, no_rows) = (Fences::new(), Tallies::new());
     let fences = facts.fences.as_ref().unwrap_or(&none);
     let mut wanted = Vec::new();
     for (table, tallies) in target.tables.iter().zip(&facts.tables) {
         let rows = rows(target, facts, fences, table, tallies.as_ref().unwrap_or(&no_rows));
-        wanted.extend(rows.wants_aside().into_iter().map(|flow| (table, flow.to_owned())));
+        wanted.extend(rows.rejected_to_read().into_iter().map(|flow| (table, flow.to_owned())));
     }
     wanted
 }
@@ -160,8 +160,8 @@ fn rows<'a>(
     let was_here = |flow: &str| facts.about.get(flow).is_some_and(|about| about.split(' ').next() == Some(&table.name));
     let may_have_written =
         |fence: &Fence| fence.origin > 0 || was_here(&fence.flow) || !documented.contains(fence.flow.as_str());
-    let strangers = fences.values().any(|fence| may_have_written(fence) && table.known(&fence.flow).is_none());
-    CheckedRows { table, tallies, fences, aside: &facts.aside, about: &facts.about, strangers }
+    let has_other_writers = fences.values().any(|fence| may_have_written(fence) && table.known(&fence.flow).is_none());
+    CheckedRows { table, tallies, fences, rejected: &facts.rejected, about: &facts.about, has_other_writers }
 }
 
 struct Lines<'a> {
@@ -176,11 +176,11 @@ impl Lines<'_> {
     /// Adds the lines for one table: first the flows, then the rows that belong to no flow.
     fn of_table(&mut self, rows: &CheckedRows<'_>) {
         let table = &rows.table.name;
-        let mut nobodys = Vec::new();
+        let mut unattributed = Vec::new();
         for (group, tally) in rows.tallies {
             match rows.flow_of(group.as_deref()) {
                 Some(flow) => self.flow(flow, Some((table, tally))),
-                None => nobodys.push(self.line(group.as_deref(), None, Some((table, tally)))),
+                None => unattributed.push(self.line(group.as_deref(), None, Some((table, tally)))),
             }
         }
         for flow in &rows.table.flows {
@@ -188,7 +188,7 @@ impl Lines<'_> {
                 self.flow(&flow.id, None);
             }
         }
-        self.lines.extend(nobodys);
+        self.lines.extend(unattributed);
     }
 
     fn of_fences(&mut self) {
@@ -213,7 +213,7 @@ impl Lines<'_> {
             rows: rows.map(|(_, tally)| tally.rows),
             first: rows.and_then(|(_, tally)| tally.span).map(|(first, _)| first),
             last: rows.and_then(|(_, tally)| tally.span).map(|(_, last)| last),
-            kept_aside: flow.and_then(|flow| self.facts.aside.get(flow)).map_or(0, |aside| aside.count),
+            kept_aside: flow.and_then(|flow| self.facts.rejected.get(flow)).map_or(0, |rejected| rejected.count),
         }
     }
 }

@@ -10,7 +10,7 @@ use super::{
 
 /// A flow's state as reported by the cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct ClusterWord {
+pub struct ReportedFlowState {
     /// The lineage and epoch of the flow's holder, or `None` if it never had one.
     pub owner: Option<(i64, i64)>,
     /// Whether the flow is running, which means that its holder has claimed the fence.
@@ -21,19 +21,20 @@ pub struct ClusterWord {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct KnownCluster {
     /// The states before the read. Any flow that was running had already claimed its fence.
-    pub before: BTreeMap<String, ClusterWord>,
+    pub before: BTreeMap<String, ReportedFlowState>,
     /// The states after the read. Any holder that claimed a fence during the read had been assigned the flow by now.
-    pub after: BTreeMap<String, ClusterWord>,
+    pub after: BTreeMap<String, ReportedFlowState>,
 }
 
 /// Compares the fence rows with the flow documents. Reports fence rows without a document, and flows that have not
 /// started. A flow that has data rows counts as started, even if its fence row is missing.
-pub fn beside_documents(documented: &BTreeSet<&str>, begun: &BTreeSet<&str>, fences: &Fences) -> Vec<Finding> {
-    let strange: Vec<&String> = fences.keys().filter(|flow| !documented.contains(flow.as_str())).collect();
+pub fn compare_with_documents(documented: &BTreeSet<&str>, begun: &BTreeSet<&str>, fences: &Fences) -> Vec<Finding> {
+    let undocumented: Vec<&String> = fences.keys().filter(|flow| !documented.contains(flow.as_str())).collect();
     let idle: Vec<&&str> = documented.difference(begun).filter(|flow| !fences.contains_key(**flow)).collect();
     let mut found = Vec::new();
-    if !strange.is_empty() {
-        let what = format!("{}: no flow document was given for {}", some_of(&strange, "flow"), them(strange.len()));
+    if !undocumented.is_empty() {
+        let what =
+            format!("{}: no flow document was given for {}", some_of(&undocumented, "flow"), them(undocumented.len()));
         found.push(Finding::note(
             "unknown_flow",
             TABLE,
@@ -59,11 +60,11 @@ fn them(number: usize) -> &'static str {
 
 /// Compares the fence rows with the flow states reported by the cluster. The `documented` flows are known to write to
 /// this sink.
-pub fn beside_cluster(cluster: &KnownCluster, documented: &BTreeSet<&str>, fences: &Fences) -> Vec<Finding> {
+pub fn compare_with_cluster(cluster: &KnownCluster, documented: &BTreeSet<&str>, fences: &Fences) -> Vec<Finding> {
     let mut found = Vec::new();
     for (flow, fence) in fences {
         let stored = (fence.token.0, fence.token.1);
-        let after = cluster.after.get(flow).and_then(|told| told.owner);
+        let after = cluster.after.get(flow).and_then(|reported| reported.owner);
         if let Some(owner) = after.filter(|owner| stored > *owner) {
             let what = format!(
                 "the fence holds token {}, but the cluster's latest assignment is only {}.{}",
@@ -72,7 +73,7 @@ pub fn beside_cluster(cluster: &KnownCluster, documented: &BTreeSet<&str>, fence
             let remedy = "another cluster uses this sink, or the cluster was rolled back without a new lineage";
             found.push(Finding::violation("fence_above_cluster", TABLE, what, remedy).of(flow));
         }
-        let before = cluster.before.get(flow).filter(|told| told.running).and_then(|told| told.owner);
+        let before = cluster.before.get(flow).filter(|reported| reported.running).and_then(|reported| reported.owner);
         if let Some(owner) = before.filter(|owner| stored < *owner) {
             let what = format!(
                 "the fence holds token {}, but the cluster is running the flow with the newer token {}.{}",
@@ -82,7 +83,7 @@ pub fn beside_cluster(cluster: &KnownCluster, documented: &BTreeSet<&str>, fence
         }
     }
     for flow in documented.iter().filter(|flow| !fences.contains_key(**flow)) {
-        if cluster.before.get(*flow).is_some_and(|told| told.running) {
+        if cluster.before.get(*flow).is_some_and(|reported| reported.running) {
             found.push(
                 below("no_fence_row", true, "the flow is running in the cluster, but has no fence row".to_owned())
                     .of(flow),
@@ -117,8 +118,8 @@ mod tests {
         all.iter().map(|(flow, epoch)| ((*flow).to_owned(), fence(flow, *epoch, 1))).collect()
     }
 
-    fn told(flow: &str, epoch: i64, running: bool) -> BTreeMap<String, ClusterWord> {
-        [(flow.to_owned(), ClusterWord { owner: Some((7, epoch)), running })].into()
+    fn reported(flow: &str, epoch: i64, running: bool) -> BTreeMap<String, ReportedFlowState> {
+        [(flow.to_owned(), ReportedFlowState { owner: Some((7, epoch)), running })].into()
     }
 
     fn codes(found: &[Finding]) -> Vec<(&'static str, bool)> {
@@ -128,12 +129,12 @@ mod tests {
     #[test]
     fn rows_without_documents_and_documents_without_rows_are_named_as_notes() {
         let none = BTreeSet::new();
-        let found = beside_documents(&["a", "b"].into(), &none, &fences(&[("a", 1), ("z", 1)]));
+        let found = compare_with_documents(&["a", "b"].into(), &none, &fences(&[("a", 1), ("z", 1)]));
         assert_eq!(codes(&found), [("unknown_flow", false), ("not_claimed", false)]);
         assert!(found[0].what.starts_with("z: ") && found[1].what.starts_with("b: "), "{found:?}");
-        assert_eq!(beside_documents(&["a"].into(), &none, &fences(&[("a", 1)])), []);
+        assert_eq!(compare_with_documents(&["a"].into(), &none, &fences(&[("a", 1)])), []);
         assert_eq!(
-            beside_documents(&["a"].into(), &["a"].into(), &Fences::new()),
+            compare_with_documents(&["a"].into(), &["a"].into(), &Fences::new()),
             [],
             "the check of its rows reports this"
         );
@@ -143,33 +144,33 @@ mod tests {
     fn a_fence_may_lead_or_follow_while_a_flow_changes_hands() {
         let known = ["a"].into();
         for (before, fence, after) in [(1, 1, 1), (1, 1, 2), (1, 2, 2), (1, 2, 3)] {
-            let cluster = KnownCluster { before: told("a", before, true), after: told("a", after, false) };
-            assert_eq!(beside_cluster(&cluster, &known, &fences(&[("a", fence)])), []);
+            let cluster = KnownCluster { before: reported("a", before, true), after: reported("a", after, false) };
+            assert_eq!(compare_with_cluster(&cluster, &known, &fences(&[("a", fence)])), []);
         }
-        let starting = KnownCluster { before: told("a", 5, false), after: told("a", 5, false) };
-        assert_eq!(beside_cluster(&starting, &known, &fences(&[("a", 4)])), [], "not claimed yet");
+        let starting = KnownCluster { before: reported("a", 5, false), after: reported("a", 5, false) };
+        assert_eq!(compare_with_cluster(&starting, &known, &fences(&[("a", 4)])), [], "not claimed yet");
     }
 
     #[test]
     fn a_fence_above_what_was_ever_given_is_a_violation() {
-        let cluster = KnownCluster { before: told("a", 2, true), after: told("a", 2, true) };
-        let found = beside_cluster(&cluster, &BTreeSet::new(), &fences(&[("a", 3)]));
+        let cluster = KnownCluster { before: reported("a", 2, true), after: reported("a", 2, true) };
+        let found = compare_with_cluster(&cluster, &BTreeSet::new(), &fences(&[("a", 3)]));
         assert_eq!(codes(&found), [("fence_above_cluster", true)]);
     }
 
     #[test]
     fn a_running_flow_whose_fence_is_below_it_was_set_back() {
-        let cluster = KnownCluster { before: told("a", 2, true), after: told("a", 2, true) };
+        let cluster = KnownCluster { before: reported("a", 2, true), after: reported("a", 2, true) };
         let below = fences(&[("a", 1)]);
-        assert_eq!(codes(&beside_cluster(&cluster, &["a"].into(), &below)), [("fence_below_cluster", true)]);
-        let elsewhere = beside_cluster(&cluster, &BTreeSet::new(), &below);
+        assert_eq!(codes(&compare_with_cluster(&cluster, &["a"].into(), &below)), [("fence_below_cluster", true)]);
+        let elsewhere = compare_with_cluster(&cluster, &BTreeSet::new(), &below);
         assert_eq!(codes(&elsewhere), [("fence_below_cluster", false)], "it may have another sink now");
-        assert_eq!(codes(&beside_cluster(&cluster, &["a"].into(), &Fences::new())), [("no_fence_row", true)]);
+        assert_eq!(codes(&compare_with_cluster(&cluster, &["a"].into(), &Fences::new())), [("no_fence_row", true)]);
     }
 
     #[test]
     fn a_row_that_the_cluster_does_not_know_is_a_note() {
-        let found = beside_cluster(&KnownCluster::default(), &BTreeSet::new(), &fences(&[("a", 1)]));
+        let found = compare_with_cluster(&KnownCluster::default(), &BTreeSet::new(), &fences(&[("a", 1)]));
         assert_eq!(codes(&found), [("unknown_flow", false)]);
     }
 }

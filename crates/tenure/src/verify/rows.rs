@@ -12,7 +12,7 @@ use super::{
     target::{CheckedTable, DocumentedFlow},
 };
 
-pub use rejected::{RejectedRecords, number_aside};
+pub use rejected::{RejectedRecords, rejected_number};
 pub use tally::{Run, Tallies, Tally};
 
 /// A table's rows together with the fence rows to check them against.
@@ -24,12 +24,12 @@ pub struct CheckedRows<'a> {
     /// All fence rows of the sink, read at the same moment.
     pub fences: &'a Fences,
     /// The rejected records, by flow.
-    pub aside: &'a BTreeMap<String, RejectedRecords>,
+    pub rejected: &'a BTreeMap<String, RejectedRecords>,
     /// The subject of each flow's position: see [`super::moment::SinkFacts::about`].
     pub about: &'a BTreeMap<String, String>,
     /// Whether flows other than the table's documented ones have a fence row in this sink and may also have written to
     /// the table.
-    pub strangers: bool,
+    pub has_other_writers: bool,
 }
 
 impl<'a> CheckedRows<'a> {
@@ -40,7 +40,7 @@ impl<'a> CheckedRows<'a> {
         let CheckedRows { table, fences, .. } = self;
         match (&table.per, group) {
             (None, _) => match &table.flows[..] {
-                [only] if !self.strangers => Some(only.id.as_str()),
+                [only] if !self.has_other_writers => Some(only.id.as_str()),
                 _ => None,
             },
             (Some(_), None) => None,
@@ -57,14 +57,14 @@ impl<'a> CheckedRows<'a> {
     }
 
     /// Returns the flows whose rejected records may explain missing rows.
-    pub fn wants_aside(&self) -> Vec<&'a str> {
+    pub fn rejected_to_read(&self) -> Vec<&'a str> {
         if self.table.sequence.is_none() {
             return Vec::new();
         }
         let all = self.tallies.iter().filter_map(|(group, tally)| Some((self.flow_of(group.as_deref())?, tally)));
         let missing = all.filter(|(flow, tally)| tally.missing > 0 || self.is_short(flow, tally)).map(|(flow, _)| flow);
         let gone = self.gone().into_iter().map(|known| known.id.as_str());
-        missing.chain(gone).filter(|flow| self.aside.get(*flow).is_some_and(|aside| aside.count > 0)).collect()
+        missing.chain(gone).filter(|flow| self.rejected.get(*flow).is_some_and(|rejected| rejected.count > 0)).collect()
     }
 
     /// Runs all checks on the rows and returns the findings.
@@ -83,19 +83,19 @@ impl<'a> CheckedRows<'a> {
                 Some(group) => finding.of(group),
                 None => finding,
             };
-            return found.into_iter().map(named).chain(self.nobodys(group, tally)).collect();
+            return found.into_iter().map(named).chain(self.unattributed(group, tally)).collect();
         };
         let none = RejectedRecords::default();
-        let aside = self.aside.get(flow).unwrap_or(&none);
+        let rejected = self.rejected.get(flow).unwrap_or(&none);
         let fence = self.fences.get(flow);
-        let mut findings = self.numbers(self.table.known(flow), fence, tally, aside);
+        let mut findings = self.numbers(self.table.known(flow), fence, tally, rejected);
         findings.extend(self.unfenced(fence, tally));
-        findings.extend(self.beside_fence(flow, tally, aside));
+        findings.extend(self.compare_with_fence(flow, tally, rejected));
         findings.into_iter().map(|finding| finding.of(flow)).collect()
     }
 
     /// Reports rows that belong to no known flow.
-    fn nobodys(&self, group: Option<&str>, tally: &Tally) -> Option<Finding> {
+    fn unattributed(&self, group: Option<&str>, tally: &Tally) -> Option<Finding> {
         let per = self.table.per.as_deref()?;
         let place = format!("{}.{per}", self.table.name);
         Some(match group {
@@ -120,7 +120,7 @@ impl<'a> CheckedRows<'a> {
         let what = match flows.len() {
             _ if per.is_some() || self.tallies.is_empty() => return None,
             2.. => format!("{} flows share the table, so their rows were only counted together", flows.len()),
-            1 if self.strangers => {
+            1 if self.has_other_writers => {
                 "other flows may also have written to this table, so its rows were only counted".to_owned()
             }
             _ => return None,
@@ -147,12 +147,12 @@ impl<'a> CheckedRows<'a> {
         known: Option<&DocumentedFlow>,
         fence: Option<&Fence>,
         tally: &Tally,
-        aside: &RejectedRecords,
+        rejected: &RejectedRecords,
     ) -> Vec<Finding> {
         let CheckedTable { name, sequence: Some(sequence), per, flows } = self.table else { return Vec::new() };
         // The mixed sequence numbers of several flows cannot be checked.
-        let heap = flows.len() > 1 || self.strangers && !sequence.gapless;
-        if per.is_none() && heap {
+        let is_mixed = flows.len() > 1 || self.has_other_writers && !sequence.gapless;
+        if per.is_none() && is_mixed {
             return Vec::new();
         }
         let place = format!("{name}.{}", sequence.column);
@@ -177,7 +177,7 @@ impl<'a> CheckedRows<'a> {
             );
         }
         found.extend(repetitions(&place, fence, tally, unknown.or(repeated)));
-        found.extend(holes(&place, tally, aside, unknown.or(missed)));
+        found.extend(holes(&place, tally, rejected, unknown.or(missed)));
         found
     }
 }
@@ -194,11 +194,11 @@ fn repetitions(place: &str, fence: Option<&Fence>, tally: &Tally, excuse: Option
     Some(Finding::violation("duplicate", place, what, remedy).unless(again.or(excuse)))
 }
 
-fn holes(place: &str, tally: &Tally, aside: &RejectedRecords, excuse: Option<&str>) -> Vec<Finding> {
+fn holes(place: &str, tally: &Tally, rejected: &RejectedRecords, excuse: Option<&str>) -> Vec<Finding> {
     if tally.missing == 0 {
         return Vec::new();
     }
-    let left = tally.explained_by(&aside.numbers);
+    let left = tally.explained_by(&rejected.numbers);
     let mut found = Vec::new();
     if left.missing < tally.missing {
         let what = format!("{} missing here", is_are(tally.missing - left.missing, "number"));
@@ -210,7 +210,7 @@ fn holes(place: &str, tally: &Tally, aside: &RejectedRecords, excuse: Option<&st
         let what = format!("missing: {} ({})", first_of(first, more, "hole"), count(left.missing, "number"));
         let remedy =
             "check with the feed's provider: either the feed never sent them, or the rows were deleted or lost";
-        let unread = aside.may_explain(&[&left]).then_some(
+        let unread = rejected.may_explain(&[&left]).then_some(
             "the flow has enough rejected records with an unreadable number to account for these; see \
              tenure_rejected",
         );

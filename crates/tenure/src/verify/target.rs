@@ -3,10 +3,10 @@
 
 use std::collections::BTreeMap;
 
-use tenure_connect::sink::about;
+use tenure_connect::sink::position_scope;
 use tenure_core::flow::{
     Spec,
-    promise::{Replay, promise},
+    guarantees::{Replay, guarantees},
     spec::{Codec, Column, Database, PositionOrder, Sink, Text},
 };
 
@@ -143,9 +143,9 @@ impl DocumentedFlow {
             // Secret parameters never appear in a table's rows.
             params: spec.params.values().filter_map(Text::plain).map(str::to_owned).collect(),
             position: position_column(spec).map(str::to_owned),
-            about: about(spec).into(),
+            about: position_scope(spec).into(),
             rises: spec.codec.position().is_some_and(|position| position.order() == PositionOrder::Increasing),
-            resumes: promise(spec).replay == Replay::Resumes,
+            resumes: guarantees(spec).replay == Replay::Resumes,
             has_position: spec.codec.position().is_some(),
             skips: matches!(&spec.codec, Codec::Ndjson(codec) if !codec.only.is_empty()) || spec.resumes_by_event_id(),
         }
@@ -190,12 +190,12 @@ pub(super) mod tests {
     use tenure_core::flow::spec::Secret;
 
     use super::*;
-    use crate::documents::Gathered;
+    use crate::documents::LoadedDocuments;
 
     pub(in super::super) fn specs(text: &str) -> Vec<Spec> {
-        let all = Gathered::from_text("f", text);
-        assert_eq!(all.mistakes, []);
-        all.found.into_iter().map(|found| found.spec).collect()
+        let all = LoadedDocuments::from_text("f", text);
+        assert_eq!(all.errors, []);
+        all.flows.into_iter().map(|found| found.spec).collect()
     }
 
     fn document(id: &str, position: &str, sink: &str) -> String {

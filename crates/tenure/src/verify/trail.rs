@@ -12,7 +12,7 @@ use super::{
 };
 
 /// The name of the audit trail's table.
-pub const AUDIT: &str = "tenure_fence_audit";
+pub const AUDIT_TABLE: &str = "tenure_fence_audit";
 
 /// One entry of the audit trail.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -43,7 +43,7 @@ pub struct TrailSummary {
 /// Checks an audit trail one entry at a time, in order of ID.
 #[derive(Debug, Default)]
 pub struct Trail {
-    told: TrailSummary,
+    summary: TrailSummary,
     /// For each flow, the ID of its latest entry and its fence row after that entry. The row is `None` if it was
     /// deleted.
     last: BTreeMap<String, (i64, Option<Fence>)>,
@@ -57,28 +57,28 @@ impl Trail {
         let Some(flow) = old.as_ref().or(new.as_ref()).map(|fence| fence.flow.clone()) else { return };
         let mut found = Vec::new();
         if !baseline {
-            self.told.changes += 1;
+            self.summary.changes += 1;
             found.extend(self.broken(&flow, old.as_ref()));
             found.extend(self.change(old.as_ref(), new.as_ref()));
         }
-        let place = format!("{AUDIT} #{id}");
+        let place = format!("{AUDIT_TABLE} #{id}");
         self.findings.extend(found.into_iter().map(|finding| Finding { place: place.clone(), ..finding }.of(&flow)));
         self.last.insert(flow, (id, new));
     }
 
     /// Finishes the check. The current fence rows must match the last entries of the trail.
     pub fn end(mut self, now: &Fences) -> (TrailSummary, Vec<Finding>) {
-        self.told.flows = self.last.len();
+        self.summary.flows = self.last.len();
         for (flow, (id, last)) in &self.last {
             if last.as_ref() != now.get(flow) {
-                let place = format!("{AUDIT} #{id}");
+                let place = format!("{AUDIT_TABLE} #{id}");
                 self.findings.push(unseen(&place, last.as_ref(), now.get(flow)).of(flow));
             }
         }
         for flow in now.keys().filter(|flow| !self.last.contains_key(*flow)) {
             self.findings.push(unseen(TABLE, None, now.get(flow)).of(flow));
         }
-        (self.told, self.findings)
+        (self.summary, self.findings)
     }
 
     /// Reports a gap in the trail. Each change must start from the row that the previous change left.
@@ -91,7 +91,7 @@ impl Trail {
         match (old, new) {
             (Some(old), Some(new)) => self.update(old, new),
             (None, Some(new)) => {
-                self.told.claims += 1;
+                self.summary.claims += 1;
                 made(new).into_iter().collect()
             }
             (Some(_), None) | (None, None) => {
@@ -108,10 +108,10 @@ impl Trail {
         let mut found = went_back(old, new);
         found.extend(impossible(old, new));
         if new.seq > old.seq {
-            self.told.batches += 1;
+            self.summary.batches += 1;
             found.extend(batch(old, new));
         } else {
-            self.told.claims += 1;
+            self.summary.claims += 1;
         }
         found
     }
@@ -155,11 +155,11 @@ fn made(new: &Fence) -> Option<Finding> {
 
 /// Returns the finding for a change that is missing from the audit trail.
 fn unseen(place: &str, from: Option<&Fence>, to: Option<&Fence>) -> Finding {
-    let told = |fence: Option<&Fence>| match fence {
+    let describe = |fence: Option<&Fence>| match fence {
         Some(fence) => format!("token {} batch {}", fence.token, fence.seq),
         None => "no row".to_owned(),
     };
-    let what = match (told(from), told(to)) {
+    let what = match (describe(from), describe(to)) {
         (from, to) if from == to => format!("the fence row ({to}) was changed without an audit entry"),
         (from, to) => format!("the fence changed from {from} to {to} without an audit entry"),
     };

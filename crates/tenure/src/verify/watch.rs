@@ -86,8 +86,8 @@ pub(super) fn impossible(old: &Fence, new: &Fence) -> Vec<Finding> {
     let forgotten = new.position.is_none() && old.position.is_some();
     let moved = new.seq == old.seq && new.position != old.position;
     if (forgotten || moved) && !started_over {
-        let told = |fence: &Fence| fence.position.clone().unwrap_or_else(|| "none".to_owned());
-        let what = format!("the position went from {} to {} without a batch", told(old), told(new));
+        let position_of = |fence: &Fence| fence.position.clone().unwrap_or_else(|| "none".to_owned());
+        let what = format!("the position went from {} to {} without a batch", position_of(old), position_of(new));
         let remedy =
             "only a batch or a restart from the start changes the position, so the fence row was edited manually";
         found.push(Finding::violation("position_moved", TABLE, what, remedy));

@@ -6,29 +6,29 @@ use reqwest::Method;
 use serde_json::{Value, json};
 use tenure_fleet::{documents::TABLE, feeds::FeedPlan};
 
-use crate::support::cluster::{Bed, PATIENCE, figure, until};
+use crate::support::cluster::{Bed, TIMEOUT, figure, until};
 
 /// Number of rows to wait for. It is large enough that wrongly resuming from the old position would leave a visible gap
 /// at the start.
-const ROWS: i64 = 10;
+const MIN_ROWS: i64 = 10;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_feed_begins_anew_in_another_table_and_goes_on_after_a_detour() {
     let mut bed = Bed::new(1, 0, &FeedPlan::new(3)).await;
     bed.run_feeds(0..3).await;
     for feed in 0..3 {
-        is_whole(&bed, feed, TABLE).await;
+        assert_complete(&bed, feed, TABLE).await;
     }
 
     let elsewhere = into(&bed, 0, "updated");
     change(&mut bed, 0, &elsewhere).await;
-    is_whole(&bed, 0, "updated").await;
+    assert_complete(&bed, 0, "updated").await;
 
     // The sink still has the fence row, with the position, of the deleted flow with the same ID.
     let gone = format!("/v1/flows/{}", bed.server.name(1));
     bed.api().call(Method::DELETE, &gone, None).await.expect("the flow is deleted");
     bed.api().put(&into(&bed, 1, "applied_again")).await.expect("it is applied again");
-    is_whole(&bed, 1, "applied_again").await;
+    assert_complete(&bed, 1, "applied_again").await;
 
     let mut printed = bed.document(2);
     printed["sink"] = json!({ "stdout": {} });
@@ -44,12 +44,12 @@ async fn a_feed_begins_anew_in_another_table_and_goes_on_after_a_detour() {
 async fn a_feed_that_shall_begin_anew_does_so_after_its_flow_was_removed() {
     let mut bed = Bed::new(1, 0, &FeedPlan::new(1)).await;
     bed.run_feeds(0..1).await;
-    is_whole(&bed, 0, TABLE).await;
+    assert_complete(&bed, 0, TABLE).await;
 
     let (id, database) = (bed.server.name(0).to_owned(), bed.database().await);
     let alter = |change: &str| format!("ALTER TABLE {TABLE} RENAME COLUMN {change}");
     database.batch_execute(&alter("seq TO elsewhere")).await.expect("the table no longer fits");
-    until("the flow stops running because of the changed table", PATIENCE, || async {
+    until("the flow stops running because of the changed table", TIMEOUT, || async {
         let flows = bed.fleet.api(0).flows().await.unwrap_or_default();
         flows.get(&id).is_some_and(|flow| flow.state != "running")
     })
@@ -64,7 +64,7 @@ async fn a_feed_that_shall_begin_anew_does_so_after_its_flow_was_removed() {
     database.batch_execute(&alter("elsewhere TO seq")).await.expect("the table fits again");
     api.put(&bed.document(0)).await.expect("it is applied again");
     let firsts = format!("SELECT count(*) FROM {TABLE} WHERE seq = 1");
-    until("the feed's first record is there again", PATIENCE, || async {
+    until("the feed's first record is there again", TIMEOUT, || async {
         database.query_one(&firsts, &[]).await.is_ok_and(|row| row.get::<_, i64>(0) == 2)
     })
     .await;
@@ -83,7 +83,7 @@ async fn change(bed: &mut Bed, feed: usize, document: &Value) {
     let former = bed.flows().await.remove(&id).expect("the flow").token;
     let api = bed.api();
     api.put(document).await.expect("it is applied");
-    until("the flow runs with the new document", PATIENCE, || async {
+    until("the flow runs with the new document", TIMEOUT, || async {
         let flows = api.flows().await.unwrap_or_default();
         flows.get(&id).is_some_and(|flow| flow.state == "running" && flow.token != former)
     })
@@ -92,17 +92,17 @@ async fn change(bed: &mut Bed, feed: usize, document: &Value) {
 
 /// Waits until the table has at least `MIN_ROWS` rows of the feed, and asserts that they start at 1 without gaps or
 /// duplicates.
-async fn is_whole(bed: &Bed, feed: usize, table: &str) {
+async fn assert_complete(bed: &Bed, feed: usize, table: &str) {
     let (client, name) = (bed.database().await, bed.server.name(feed));
     let sql = format!("SELECT count(*), min(seq), max(seq), count(DISTINCT seq) FROM {table} WHERE feed = $1");
-    until("the feed has rows", PATIENCE, || async {
+    until("the feed has rows", TIMEOUT, || async {
         let Ok(row) = client.query_one(&sql, &[&name]).await else { return false };
         let rows: i64 = row.get(0);
         if rows > 0 {
             let span: [i64; 3] = [row.get(1), row.get(2), row.get(3)];
             assert_eq!(span, [1, rows, rows], "{name} in {table}: first, last and number of distinct records");
         }
-        rows >= ROWS
+        rows >= MIN_ROWS
     })
     .await;
 }

@@ -6,33 +6,33 @@ use std::collections::BTreeSet;
 use serde_json::{Value, json};
 use tenure_fleet::{
     documents::{self, Way},
-    feeds::{FeedPlan, Manner},
+    feeds::{FeedBehaviour, FeedPlan},
 };
 
-use crate::support::cluster::{Bed, PATIENCE, figure, until};
+use crate::support::cluster::{Bed, TIMEOUT, figure, until};
 
-const PROPER: usize = 0;
+const HEALTHY: usize = 0;
 const REFUSES: usize = 1;
 const FLOODS: usize = 2;
 const LONG_LINE: usize = 3;
 const HALF_UTF8: usize = 4;
 const SILENT: usize = 5;
-const NOBODY: usize = 6;
+const UNREACHABLE: usize = 6;
 const HALF_UTF8_MESSAGE: usize = 7;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn feeds_that_misbehave_are_stated_for_what_they_are_and_disturb_nobody() {
     let mut bed = Bed::new(1, 0, &FeedPlan::new(8)).await;
-    let manners = [
-        (REFUSES, Manner::Refuse),
-        (FLOODS, Manner::Flood),
-        (LONG_LINE, Manner::LongLine),
-        (HALF_UTF8, Manner::HalfUtf8),
-        (SILENT, Manner::Silent),
-        (HALF_UTF8_MESSAGE, Manner::HalfUtf8),
+    let behaviours = [
+        (REFUSES, FeedBehaviour::Refuse),
+        (FLOODS, FeedBehaviour::Flood),
+        (LONG_LINE, FeedBehaviour::LongLine),
+        (HALF_UTF8, FeedBehaviour::HalfUtf8),
+        (SILENT, FeedBehaviour::Silent),
+        (HALF_UTF8_MESSAGE, FeedBehaviour::HalfUtf8),
     ];
-    for (feed, manner) in manners {
-        bed.server.misbehave(feed, manner);
+    for (feed, behaviour) in behaviours {
+        bed.server.misbehave(feed, behaviour);
     }
     let flows: Vec<Value> = (0..8).map(|feed| document(&bed, feed)).collect();
     let applied = bed.api().apply(&flows).await.expect("the flows are applied");
@@ -41,20 +41,20 @@ async fn feeds_that_misbehave_are_stated_for_what_they_are_and_disturb_nobody() 
     for (feed, codes) in [
         (REFUSES, &["source_closed", "source_unreachable", "source_failed"][..]),
         (SILENT, &["quiet"]),
-        (NOBODY, &["source_unreachable"]),
+        (UNREACHABLE, &["source_unreachable"]),
     ] {
-        is_stated(&mut bed, feed, codes).await;
+        wait_for_reason(&mut bed, feed, codes).await;
     }
     for feed in [LONG_LINE, HALF_UTF8, HALF_UTF8_MESSAGE] {
-        is_kept_aside(&bed, feed).await;
+        wait_for_rejected(&bed, feed).await;
     }
-    until("the flooding feed's rows are stored too", PATIENCE, || async {
+    until("the flooding feed's rows are stored too", TIMEOUT, || async {
         bed.rows().await.get(bed.server.name(FLOODS)).is_some_and(|rows| *rows > 20_000)
     })
     .await;
     bed.fleet.check().expect("the node lives");
-    assert_eq!(bed.flows().await[bed.server.name(PROPER)].epoch(), Some(1), "the healthy flow was not moved");
-    let flowing = [PROPER, FLOODS, LONG_LINE, HALF_UTF8].map(|feed| bed.server.name(feed).to_owned());
+    assert_eq!(bed.flows().await[bed.server.name(HEALTHY)].epoch(), Some(1), "the healthy flow was not moved");
+    let flowing = [HEALTHY, FLOODS, LONG_LINE, HALF_UTF8].map(|feed| bed.server.name(feed).to_owned());
     bed.close(&BTreeSet::from(flowing)).await;
 }
 
@@ -64,7 +64,7 @@ fn document(bed: &Bed, feed: usize) -> Value {
     match feed {
         SILENT => document["supervision"] = json!({ "freshness": "1s" }),
         // Nothing listens on this port.
-        NOBODY => document["source"]["tcp"]["address"] = json!("127.0.0.1:1"),
+        UNREACHABLE => document["source"]["tcp"]["address"] = json!("127.0.0.1:1"),
         _ => {}
     }
     document
@@ -72,12 +72,12 @@ fn document(bed: &Bed, feed: usize) -> Value {
 
 /// Waits until the flow's reason has one of `codes`. The last error also counts, because the flow may be running again
 /// when it is polled.
-async fn is_stated(bed: &mut Bed, feed: usize, codes: &[&str]) {
+async fn wait_for_reason(bed: &mut Bed, feed: usize, codes: &[&str]) {
     let (api, name) = (bed.api(), bed.server.name(feed).to_owned());
-    until(&format!("{name} reports one of {codes:?}"), PATIENCE, || async {
+    until(&format!("{name} reports one of {codes:?}"), TIMEOUT, || async {
         let Ok(flow) = api.flow(&name).await else { return false };
-        let said = [&flow["reason"], &flow["last_error"]];
-        said.into_iter().any(|reason| reason["code"].as_str().is_some_and(|code| codes.contains(&code)))
+        let reasons = [&flow["reason"], &flow["last_error"]];
+        reasons.into_iter().any(|reason| reason["code"].as_str().is_some_and(|code| codes.contains(&code)))
     })
     .await;
     let flow = api.flow(&name).await.expect("the flow");
@@ -85,10 +85,10 @@ async fn is_stated(bed: &mut Bed, feed: usize, codes: &[&str]) {
 }
 
 /// Waits until the bad line is in the `tenure_rejected` table, and prints its error.
-async fn is_kept_aside(bed: &Bed, feed: usize) {
+async fn wait_for_rejected(bed: &Bed, feed: usize) {
     let (client, name) = (bed.database().await, bed.server.name(feed));
     let sql = "SELECT error, length FROM tenure_rejected WHERE flow = $1";
-    until(&format!("the bad line of {name} is stored as rejected"), PATIENCE, || async {
+    until(&format!("the bad line of {name} is stored as rejected"), TIMEOUT, || async {
         client.query(sql, &[&name]).await.is_ok_and(|rows| !rows.is_empty())
     })
     .await;

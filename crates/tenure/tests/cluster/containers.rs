@@ -12,10 +12,10 @@ use serde_json::{Value, json};
 use tenure_fleet::{client::Api, documents::TABLE, feeds::FeedPlan, ports::Ports};
 use tokio::net::TcpListener;
 
-use crate::support::cluster::{Bed, PATIENCE, figure, until};
+use crate::support::cluster::{Bed, TIMEOUT, figure, until};
 
 /// Maximum time for a node to shut down. A container is killed 30 seconds after SIGTERM.
-const ENDS_WITHIN: Duration = Duration::from_secs(25);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(25);
 const FEEDS: usize = 30;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -26,22 +26,22 @@ async fn a_server_whose_sink_hangs_is_gone_in_time_and_is_no_member_any_more() {
     let hold = database.transaction().await.expect("a transaction");
     hold.batch_execute(&format!("LOCK TABLE {TABLE} IN ACCESS EXCLUSIVE MODE")).await.expect("nobody can write now");
     let watcher = bed.database().await;
-    until("every node's commits wait for the table", PATIENCE, || async {
+    until("every node's commits wait for the table", TIMEOUT, || async {
         let waiting = watcher.query_one("SELECT count(*) FROM pg_locks WHERE NOT granted", &[]).await;
         waiting.expect("a count").get::<_, i64>(0) >= 3
     })
     .await;
 
-    let told = Instant::now();
+    let signalled_at = Instant::now();
     bed.fleet.signal(2, Signal::TERM).expect("the signal is sent");
-    let ended = bed.fleet.process(2).expect("a process").end_within(PATIENCE).await.expect("its status");
-    let took = told.elapsed();
+    let ended = bed.fleet.process(2).expect("a process").end_within(TIMEOUT).await.expect("its status");
+    let took = signalled_at.elapsed();
     figure(format!("a server whose sink hangs exited {took:.1?} after SIGTERM"));
-    let said = bed.fleet.plan_of(2).last_words(20);
-    assert!(ended.is_some_and(|status| status.success()) && took < ENDS_WITHIN, "{took:?}\n{said}");
+    let output = bed.fleet.plan_of(2).last_words(20);
+    assert!(ended.is_some_and(|status| status.success()) && took < SHUTDOWN_TIMEOUT, "{took:?}\n{output}");
     bed.fleet.kill(2).expect("nothing is left of it");
     let cluster = bed.fleet.cluster().await.expect("the others answer");
-    assert!(!cluster.voters().contains(&"n3".to_owned()), "the server is still a Raft voter\n{said}");
+    assert!(!cluster.voters().contains(&"n3".to_owned()), "the server is still a Raft voter\n{output}");
 
     hold.rollback().await.expect("the table is free");
     bed.even().await;
@@ -51,29 +51,29 @@ async fn a_server_whose_sink_hangs_is_gone_in_time_and_is_no_member_any_more() {
 
 /// The way that the mock metadata service responds.
 #[derive(Clone, Copy, PartialEq, Debug)]
-enum Manner {
-    Tells,
+enum MetadataBehaviour {
+    Responds,
     Hangs,
-    Babbles,
+    SendsGarbage,
 }
 
 /// Starts a mock metadata service that describes a Fargate task. Returns the URL to pass to the node.
-async fn metadata(manner: Manner) -> String {
+async fn metadata(behaviour: MetadataBehaviour) -> String {
     let task = json!({
         "Cluster": "default", "TaskARN": "arn:aws:ecs:us-west-2:111122223333:task/default/158d1c8083dd49d6b527399fd6414f5c",
         "AvailabilityZone": "us-west-2d", "LaunchType": "FARGATE",
         "Containers": [{ "Name": "tenure", "Networks": [{ "NetworkMode": "awsvpc", "IPv4Addresses": ["127.0.0.1"] }] }],
     });
-    let answer = move || async move {
-        match manner {
-            Manner::Tells => task.to_string(),
-            Manner::Hangs => std::future::pending().await,
-            Manner::Babbles => "<html>".to_owned(),
+    let respond = move || async move {
+        match behaviour {
+            MetadataBehaviour::Responds => task.to_string(),
+            MetadataBehaviour::Hangs => std::future::pending().await,
+            MetadataBehaviour::SendsGarbage => "<html>".to_owned(),
         }
     };
     let port = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let url = format!("http://{}/v4/1", port.local_addr().expect("its address"));
-    let service = Router::new().route("/v4/1/task", get(answer));
+    let service = Router::new().route("/v4/1/task", get(respond));
     tokio::spawn(async move { axum::serve(port, service).await });
     url
 }
@@ -93,39 +93,40 @@ async fn a_task_of_ecs_gives_a_node_its_name_and_zone_and_one_that_does_not_answ
     let dir = tempfile::tempdir().expect("a directory");
     let mut ports = Ports::new().expect("ports");
     let mut nodes = Vec::new();
-    for manner in [Manner::Tells, Manner::Hangs, Manner::Babbles] {
+    for behaviour in [MetadataBehaviour::Responds, MetadataBehaviour::Hangs, MetadataBehaviour::SendsGarbage] {
         let (api, peer) = (ports.free().expect("a port"), ports.free().expect("a port"));
-        let log = dir.path().join(format!("{manner:?}.log"));
+        let log = dir.path().join(format!("{behaviour:?}.log"));
         let node = Command::new(env!("CARGO_BIN_EXE_tenure"))
             .args(["demo", "--child-of", &std::process::id().to_string(), "--", "up", "--log-format", "json", "--data"])
-            .arg(dir.path().join(format!("{manner:?}")))
+            .arg(dir.path().join(format!("{behaviour:?}")))
             .args(["--api", &api.to_string(), "--peer", &peer.to_string()])
-            .env("ECS_CONTAINER_METADATA_URI_V4", metadata(manner).await)
+            .env("ECS_CONTAINER_METADATA_URI_V4", metadata(behaviour).await)
             .stdin(Stdio::null())
             .stdout(Stdio::null())
             .stderr(std::fs::File::create(&log).expect("a log"))
             .spawn()
             .expect("the node starts");
-        nodes.push((manner, Api::at(api), log, Nameless(node)));
+        nodes.push((behaviour, Api::at(api), log, Nameless(node)));
     }
-    for (manner, api, log, _node) in nodes {
-        let (api, said) = (api.patient(Duration::from_secs(2)), || std::fs::read_to_string(&log).expect("its log"));
-        until("the node serves", PATIENCE, || api.is_ready()).await;
+    for (behaviour, api, log, _node) in nodes {
+        let (api, output) =
+            (api.with_timeout(Duration::from_secs(2)), || std::fs::read_to_string(&log).expect("its log"));
+        until("the node serves", TIMEOUT, || api.is_ready()).await;
         let body = api.call(reqwest::Method::GET, "/v1/nodes", None).await.expect("the nodes");
         let nodes: Value = serde_json::from_str(&body).expect("JSON");
         let node = &nodes["nodes"][0];
         let knows = node["name"] == "158d1c8083dd" && node["labels"]["zone"] == "us-west-2d";
-        assert_eq!(knows, manner == Manner::Tells, "{node}");
+        assert_eq!(knows, behaviour == MetadataBehaviour::Responds, "{node}");
         assert_eq!(
-            said().contains("cannot fetch the ECS task metadata"),
-            manner != Manner::Tells,
-            "{manner:?}: {}",
-            said()
+            output().contains("cannot fetch the ECS task metadata"),
+            behaviour != MetadataBehaviour::Responds,
+            "{behaviour:?}: {}",
+            output()
         );
         // With `--log-format json` every line must be JSON, including output that does not come from the logger.
-        let lines: Vec<Value> = said().lines().map(|line| serde_json::from_str(line).expect(line)).collect();
+        let lines: Vec<Value> = output().lines().map(|line| serde_json::from_str(line).expect(line)).collect();
         let is_up =
-            |line: &Value| line["fields"]["message"].as_str().is_some_and(|said| said.contains("is up, API on"));
+            |line: &Value| line["fields"]["message"].as_str().is_some_and(|output| output.contains("is up, API on"));
         assert!(lines.iter().any(is_up), "{lines:?}");
     }
 }

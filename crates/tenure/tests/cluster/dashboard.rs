@@ -6,7 +6,7 @@ use serde_json::json;
 use tenure_fleet::feeds::FeedPlan;
 
 use crate::support::{
-    cluster::{Bed, PATIENCE, figure},
+    cluster::{Bed, TIMEOUT, figure},
     page::Page,
 };
 
@@ -15,7 +15,7 @@ async fn page_of(bed: &Bed, node: usize) -> Page {
 }
 
 /// Asserts that the browser reported no errors, such as a script blocked by the content security policy.
-fn assert_calm(page: &Page) {
+fn assert_no_browser_errors(page: &Page) {
     assert!(page.complaints.is_empty(), "{:?}", page.complaints);
 }
 
@@ -24,17 +24,17 @@ async fn killed_or_not_whether_everything_runs_is_one_sentence_and_a_dead_nodes_
     let mut bed = Bed::new(3, 0, &FeedPlan::new(300)).await;
     bed.run_feeds(0..300).await;
     let mut page = page_of(&bed, 0).await;
-    page.shows("headline", &["All 300 flows are running", "3 of 3 nodes live"], PATIENCE).await;
-    page.shows("groups", &["n1 100", "n2 100", "n3 100"], PATIENCE).await;
+    page.shows("headline", &["All 300 flows are running", "3 of 3 nodes live"], TIMEOUT).await;
+    page.shows("groups", &["n1 100", "n2 100", "n3 100"], TIMEOUT).await;
     figure(page.text("headline").await);
-    assert_calm(&page);
+    assert_no_browser_errors(&page);
 
     bed.kill(1);
-    let took = page.shows("activity", &["100 flows moved", "holder n2 gone"], PATIENCE).await;
+    let took = page.shows("activity", &["100 flows moved", "holder n2 gone"], TIMEOUT).await;
     figure(format!("{took:.1?} after SIGKILL: {}", page.text("activity").await));
-    page.shows("headline", &["All 300 flows are running", "2 of 3 nodes live", "voter n2 is gone"], PATIENCE).await;
-    page.shows("groups", &["n2 0 gone"], PATIENCE).await;
-    assert_calm(&page);
+    page.shows("headline", &["All 300 flows are running", "2 of 3 nodes live", "voter n2 is gone"], TIMEOUT).await;
+    page.shows("groups", &["n2 0 gone"], TIMEOUT).await;
+    assert_no_browser_errors(&page);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -45,16 +45,16 @@ async fn markup_in_a_label_is_shown_as_it_was_typed() {
     document["labels"] = json!({ "customer": TYPED, "<b>": "x" });
     bed.api().put(&document).await.expect("it is applied");
     let mut page = page_of(&bed, 0).await;
-    page.shows("headline", &["1 flow is running"], PATIENCE).await;
+    page.shows("headline", &["1 flow is running"], TIMEOUT).await;
     let id = bed.server.name(0).to_owned();
     page.eval(&format!("location.hash = 'by=customer&flow={id}'")).await;
     for place in ["panel", "groups"] {
-        page.shows(place, &[TYPED], PATIENCE).await;
+        page.shows(place, &[TYPED], TIMEOUT).await;
     }
     let elements = page.eval("document.querySelectorAll('img, b b, .label b').length").await;
     figure(format!("{elements} elements made of the label {TYPED}"));
     assert_eq!((elements, page.eval("document.title").await), (json!(0), json!("Tenure")));
-    assert_calm(&page);
+    assert_no_browser_errors(&page);
     // The content security policy also stops our own scripts from inserting markup or calling another origin.
     let markup = "try { document.body.innerHTML = '<b>x</b>'; 'taken' } catch (error) { error.name }";
     assert_eq!(page.eval(markup).await, "TypeError");
@@ -73,24 +73,24 @@ async fn a_flow_is_found_opened_and_suspended_by_keyboard_alone() {
     let mut bed = Bed::new(1, 0, &FeedPlan::new(12)).await;
     bed.run_feeds(0..12).await;
     let mut page = page_of(&bed, 0).await;
-    page.shows("headline", &["All 12 flows are running"], PATIENCE).await;
+    page.shows("headline", &["All 12 flows are running"], TIMEOUT).await;
     let id = bed.server.name(7).to_owned();
     page.press("/").await;
     for key in id.chars() {
         page.press(&key.to_string()).await;
     }
-    page.shows("list", &["1 flow found", &id], PATIENCE).await;
+    page.shows("list", &["1 flow found", &id], TIMEOUT).await;
     page.tab_to(&id).await;
     page.press("Enter").await;
-    page.shows("panel", &["running", "Suspend"], PATIENCE).await;
+    page.shows("panel", &["running", "Suspend"], TIMEOUT).await;
     page.tab_to("Suspend").await;
     page.press("Enter").await;
-    page.shows("dialog", &[&format!("Suspend {id}?"), "nothing more is written to the sink"], PATIENCE).await;
+    page.shows("dialog", &[&format!("Suspend {id}?"), "nothing more is written to the sink"], TIMEOUT).await;
     page.press("Enter").await;
-    page.shows("panel", &["suspended", "Resume"], PATIENCE).await;
+    page.shows("panel", &["suspended", "Resume"], TIMEOUT).await;
     assert_eq!(bed.flows().await[&id].state, "suspended");
     figure(format!("{id} was found, opened and suspended with keys alone"));
-    assert_calm(&page);
+    assert_no_browser_errors(&page);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -101,7 +101,7 @@ async fn the_search_takes_a_reason_in_both_spellings() {
     let mut page = page_of(&bed, 0).await;
     for (code, found) in [("no_node", "2 flows found"), ("FENCED", "0 flows found"), ("NO_NODE", "2 flows found")] {
         page.eval(&format!("location.hash = 'q=reason%3D{code}'")).await;
-        page.shows("list", &[found], PATIENCE).await;
+        page.shows("list", &[found], TIMEOUT).await;
     }
 }
 
@@ -110,13 +110,13 @@ async fn a_page_whose_server_is_frozen_turns_grey_and_leads_to_others() {
     let mut bed = Bed::new(3, 0, &FeedPlan::new(30)).await;
     bed.run_feeds(0..30).await;
     let mut page = page_of(&bed, 0).await;
-    page.shows("headline", &["All 30 flows are running"], PATIENCE).await;
+    page.shows("headline", &["All 30 flows are running"], TIMEOUT).await;
     bed.fleet.freeze(0).expect("it is frozen");
-    let took = page.shows("freshness", &["n1 has not responded since", "Try another node: n2 n3"], PATIENCE).await;
+    let took = page.shows("freshness", &["n1 has not responded since", "Try another node: n2 n3"], TIMEOUT).await;
     figure(format!("{took:.1?} after SIGSTOP: {}", page.text("freshness").await));
     assert_eq!(page.eval("getComputedStyle(document.querySelector('main')).filter").await, "grayscale(1)");
     bed.fleet.thaw(0).expect("the node resumes");
-    page.shows("freshness", &["Live from n1"], PATIENCE).await;
+    page.shows("freshness", &["Live from n1"], TIMEOUT).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -128,17 +128,17 @@ async fn many_flows_have_a_cell_each() {
         assert_eq!(bed.api().apply(some).await.expect("they are applied").failed, 0);
     }
     let mut page = page_of(&bed, 0).await;
-    page.shows("headline", &["9,900 flows need attention", "9,900 need attention, 100 running"], PATIENCE).await;
+    page.shows("headline", &["9,900 flows need attention", "9,900 need attention, 100 running"], TIMEOUT).await;
     assert_eq!(page.eval("document.querySelectorAll('.cells > i').length").await, json!(FLOWS));
     // Recreate every cell. Reading `offsetHeight` forces the browser to lay them out.
-    let anew = "(() => { document.querySelectorAll('.cells').forEach((cells) => cells.replaceChildren());
+    let redraw = "(() => { document.querySelectorAll('.cells').forEach((cells) => cells.replaceChildren());
         const from = performance.now(); dispatchEvent(new Event('resize')); document.body.offsetHeight;
         return performance.now() - from; })()";
-    let drawn = page.eval(anew).await.as_f64().expect("milliseconds");
+    let drawn = page.eval(redraw).await.as_f64().expect("milliseconds");
     assert_eq!(page.eval("document.querySelectorAll('.cells > i').length").await, json!(FLOWS));
     figure(format!("{FLOWS} cells, made and laid out in {drawn:.0} ms"));
-    page.shows("problems", &["9,900 No eligible node"], PATIENCE).await;
-    assert_calm(&page);
+    page.shows("problems", &["9,900 No eligible node"], TIMEOUT).await;
+    assert_no_browser_errors(&page);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -151,18 +151,18 @@ async fn on_a_phone_what_a_search_finds_is_suspended_together_and_top_says_the_s
     }
     let mut page = page_of(&bed, 1).await;
     page.screen(390, 844, "dark").await;
-    page.shows("headline", &["All 4 flows are running"], PATIENCE).await;
+    page.shows("headline", &["All 4 flows are running"], TIMEOUT).await;
     assert_eq!(page.eval("document.documentElement.scrollWidth").await, 390);
     page.eval("location.hash = 'q=customer%3Dother'").await;
-    page.shows("list", &["0 flows found"], PATIENCE).await;
+    page.shows("list", &["0 flows found"], TIMEOUT).await;
     page.eval("location.hash = 'q=customer%3Dacme'").await;
-    page.shows("list", &["2 flows found"], PATIENCE).await;
+    page.shows("list", &["2 flows found"], TIMEOUT).await;
     page.tab_to("Suspend 2").await;
     page.press("Enter").await;
-    page.shows("dialog", &["Suspend 2 flows?"], PATIENCE).await;
+    page.shows("dialog", &["Suspend 2 flows?"], TIMEOUT).await;
     page.press("Enter").await;
-    page.shows("tools", &["2 suspended", "2 running"], PATIENCE).await;
-    assert_calm(&page);
+    page.shows("tools", &["2 suspended", "2 running"], TIMEOUT).await;
+    assert_no_browser_errors(&page);
 
     let server = bed.api().address().to_string();
     let top = Command::new(env!("CARGO_BIN_EXE_tenure")).args(["top", "--server", &server]).output().expect("it runs");

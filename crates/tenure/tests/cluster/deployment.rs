@@ -7,10 +7,10 @@ use rustix::process::Signal;
 use tenure_fleet::feeds::FeedPlan;
 use tokio::time::{Instant, sleep};
 
-use crate::support::cluster::{Bed, PATIENCE, figure};
+use crate::support::cluster::{Bed, TIMEOUT, figure};
 
 /// The arguments that every server is started with.
-const ALIKE: &[&str] = &["--bootstrap-expect", "3", "--ephemeral"];
+const SHARED_ARGUMENTS: &[&str] = &["--bootstrap-expect", "3", "--ephemeral"];
 /// Number of flows that run from the start. `MORE` further flows are applied after each step, to check that writes
 /// work.
 const FEEDS: usize = 200;
@@ -39,30 +39,30 @@ async fn living_voters(bed: &mut Bed) {
             return;
         }
         bed.fleet.check().expect("the nodes live");
-        assert!(start.elapsed() < PATIENCE, "the voters are {voters:?}, but the running nodes are {alive:?}");
+        assert!(start.elapsed() < TIMEOUT, "the voters are {voters:?}, but the running nodes are {alive:?}");
         sleep(Duration::from_millis(100)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn servers_started_alike_found_one_cluster_and_each_is_replaced_under_load() {
-    let mut bed = Bed::with_arguments(&[], ALIKE, &FeedPlan::new(FEEDS + 6 * MORE)).await;
-    let founders = plan(&mut bed, 3);
-    for node in &founders[..2] {
+    let mut bed = Bed::with_arguments(&[], SHARED_ARGUMENTS, &FeedPlan::new(FEEDS + 6 * MORE)).await;
+    let initial = plan(&mut bed, 3);
+    for node in &initial[..2] {
         bed.fleet.start(*node).expect("the process starts");
     }
     // Two of the three expected servers must not bootstrap a cluster, however long they wait.
     sleep(Duration::from_secs(3)).await;
-    for node in &founders[..2] {
+    for node in &initial[..2] {
         assert!(
-            !bed.fleet.api(*node).patient(Duration::from_secs(1)).is_ready().await,
+            !bed.fleet.api(*node).with_timeout(Duration::from_secs(1)).is_ready().await,
             "a server is ready although only two of three have started"
         );
     }
     let all_here = Instant::now();
-    bed.fleet.start(founders[2]).expect("the process starts");
-    for node in &founders {
-        bed.fleet.ready(*node, PATIENCE).await.expect("the node serves");
+    bed.fleet.start(initial[2]).expect("the process starts");
+    for node in &initial {
+        bed.fleet.ready(*node, TIMEOUT).await.expect("the node serves");
     }
     living_voters(&mut bed).await;
     figure(format!(
@@ -124,7 +124,7 @@ async fn after_a_full_stop_any_two_of_three_are_enough_to_go_on() {
             bed.fleet.start(node).expect("the process starts");
         }
         for node in two {
-            bed.fleet.ready(node, PATIENCE).await.expect("the node serves");
+            bed.fleet.ready(node, TIMEOUT).await.expect("the node serves");
         }
         bed.run_feeds(written..written + MORE).await;
         written += MORE;
@@ -143,9 +143,9 @@ async fn replace(bed: &mut Bed, old: usize, signal: Signal) {
     } else {
         None
     };
-    let told = Instant::now();
+    let signalled_at = Instant::now();
     bed.end(old, signal).await;
-    let ended = told.elapsed();
+    let ended = signalled_at.elapsed();
     bed.discard(old);
     if new.is_none() {
         let new = plan(bed, 1)[0];
@@ -153,5 +153,8 @@ async fn replace(bed: &mut Bed, old: usize, signal: Signal) {
     }
     living_voters(bed).await;
     let name = bed.fleet.name(old);
-    figure(format!("{signal:?} to {name}: exited after {ended:.1?}, three live voters after {:.1?}", told.elapsed()));
+    figure(format!(
+        "{signal:?} to {name}: exited after {ended:.1?}, three live voters after {:.1?}",
+        signalled_at.elapsed()
+    ));
 }

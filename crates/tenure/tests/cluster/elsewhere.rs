@@ -4,7 +4,7 @@
 use std::{path::Path, process::Command};
 
 /// Runs a script in new namespaces and returns its standard output and standard error.
-fn said(script: &str) -> (String, String) {
+fn output(script: &str) -> (String, String) {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/hosts").join(script);
     let done = Command::new("timeout")
         .args(["120", "unshare", "--net", "--mount", "--map-root-user", "--kill-child", "bash"])
@@ -12,14 +12,14 @@ fn said(script: &str) -> (String, String) {
         .env("NODE", env!("CARGO_BIN_EXE_tenure"))
         .output()
         .expect("the script runs");
-    let [said, complaints] = [done.stdout, done.stderr].map(|said| String::from_utf8_lossy(&said).into_owned());
-    assert!(done.status.success(), "{said}\n{complaints}");
-    (said, complaints)
+    let [output, errors] = [done.stdout, done.stderr].map(|output| String::from_utf8_lossy(&output).into_owned());
+    assert!(done.status.success(), "{output}\n{errors}");
+    (output, errors)
 }
 
 #[test]
 fn the_api_of_a_cluster_with_a_secret_is_used_from_elsewhere_with_a_token_alone() {
-    let (said, complaints) = said("elsewhere.sh");
+    let (output, errors) = output("elsewhere.sh");
     for line in [
         "health: the node is alive",
         "here: n1",
@@ -32,9 +32,9 @@ fn the_api_of_a_cluster_with_a_secret_is_used_from_elsewhere_with_a_token_alone(
         "a page of others: host_not_allowed",
         "an API token expires soon",
     ] {
-        assert!(said.lines().any(|known| known == line), "{line:?} is missing in:\n{said}\n{complaints}");
+        assert!(output.lines().any(|known| known == line), "{line:?} is missing in:\n{output}\n{errors}");
     }
-    let told = |about: &str, why: &str| said.lines().any(|line| line.starts_with(about) && line.contains(why));
+    let has_line = |about: &str, why: &str| output.lines().any(|line| line.starts_with(about) && line.contains(why));
     for (about, why) in [
         ("no token:", "TENURE_TOKEN"),
         ("a change:", "is read-only and cannot make changes"),
@@ -42,23 +42,23 @@ fn the_api_of_a_cluster_with_a_secret_is_used_from_elsewhere_with_a_token_alone(
         ("not for others:", "use a loopback address"),
         ("not itself:", "is this proxy's own address"),
     ] {
-        assert!(told(about, why), "{about} {why}:\n{said}\n{complaints}");
+        assert!(has_line(about, why), "{about} {why}:\n{output}\n{errors}");
     }
 }
 
 #[test]
 fn three_hosts_with_the_same_variables_are_one_cluster_and_two_are_none() {
-    let (said, complaints) = said("alike.sh");
-    let lines: Vec<&str> = said.lines().collect();
-    let [two, of @ ..] = &lines[..] else { panic!("{complaints}") };
+    let (output, errors) = output("alike.sh");
+    let lines: Vec<&str> = output.lines().collect();
+    let [two, of @ ..] = &lines[..] else { panic!("{errors}") };
     assert_eq!(*two, "two: not in a cluster yet");
     let ids: Vec<&str> = of.iter().filter_map(|line| Some(line.split_once(": cluster ID")?.1)).collect();
-    assert!(ids.len() == 3 && ids.iter().all(|id| *id == ids[0] && !id.is_empty()), "{said}\n{complaints}");
+    assert!(ids.len() == 3 && ids.iter().all(|id| *id == ids[0] && !id.is_empty()), "{output}\n{errors}");
 }
 
 #[test]
 fn a_node_needs_one_directory_that_it_can_write_to_and_no_home() {
-    let (said, complaints) = said("read_only.sh");
-    let lines: Vec<&str> = said.lines().collect();
-    assert_eq!(lines, ["it runs: tick", "its data are for itself: drwx------", "ended: 0"], "{complaints}");
+    let (output, errors) = output("read_only.sh");
+    let lines: Vec<&str> = output.lines().collect();
+    assert_eq!(lines, ["it runs: tick", "its data are for itself: drwx------", "ended: 0"], "{errors}");
 }

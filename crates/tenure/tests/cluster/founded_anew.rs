@@ -16,12 +16,12 @@ use tenure_fleet::{
 use tokio::time::sleep;
 
 /// Timeout for every wait in this file. A passing test never comes close to it.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let start = Instant::now();
     while !condition().await {
-        assert!(start.elapsed() < PATIENCE, "timed out waiting until {what}");
+        assert!(start.elapsed() < TIMEOUT, "timed out waiting until {what}");
         sleep(Duration::from_millis(50)).await;
     }
 }
@@ -37,32 +37,32 @@ async fn a_feed_that_is_parked_for_a_greater_lineage_goes_on_when_a_person_resta
     let node = fleet.plan(&["--store", "memory"], &[]).expect("a plan");
     let api = fleet.api(node).clone();
     let name = server.name(0);
-    let told = async || api.flow(name).await.unwrap_or_default();
+    let status = async || api.flow(name).await.unwrap_or_default();
     let number = |sql: &str| -> i64 {
-        let answer = Connection::open(&file).and_then(|db| db.query_row(sql, [], |row| row.get(0)));
-        answer.unwrap_or_default()
+        let result = Connection::open(&file).and_then(|db| db.query_row(sql, [], |row| row.get(0)));
+        result.unwrap_or_default()
     };
     let rows = || number(&format!("SELECT count(*) FROM {TABLE}"));
 
     fleet.start(node).expect("the process starts");
-    fleet.ready(node, PATIENCE).await.expect("the node serves");
+    fleet.ready(node, TIMEOUT).await.expect("the node serves");
     api.put(&flow).await.expect("the flow is applied");
     until("rows land", async || rows() > 0).await;
     fleet.signal(node, Signal::TERM).expect("the signal is sent");
-    fleet.process(node).expect("a process").end_within(PATIENCE).await.expect("it ends");
+    fleet.process(node).expect("a process").end_within(TIMEOUT).await.expect("it ends");
 
     let ahead = "UPDATE tenure_flow_fence SET lineage = lineage + 600";
     assert_eq!(Connection::open(&file).expect("the sink").execute(ahead, []), Ok(1));
     let before = number("SELECT lineage FROM tenure_flow_fence");
     let stored = rows();
     fleet.start(node).expect("the process starts");
-    fleet.ready(node, PATIENCE).await.expect("the node serves");
+    fleet.ready(node, TIMEOUT).await.expect("the node serves");
     api.put(&flow).await.expect("the flow is applied");
-    until("it is parked", async || told().await["reason"]["code"] == "COORD_STORE_REGRESSED").await;
+    until("it is parked", async || status().await["reason"]["code"] == "COORD_STORE_REGRESSED").await;
     assert_eq!(rows(), stored);
 
     api.tell(name, "restart").await.expect("restarted");
-    until("it runs", async || told().await["state"] == "running" && rows() > stored).await;
+    until("it runs", async || status().await["state"] == "running" && rows() > stored).await;
     assert!(number("SELECT lineage FROM tenure_flow_fence") > before, "the previous writer is fenced off");
     let holes = format!("SELECT max(seq) - min(seq) + 1 - count(*) FROM {TABLE}");
     assert_eq!(number(&holes), 0, "the flow resumed from its position");

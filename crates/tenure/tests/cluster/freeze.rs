@@ -10,15 +10,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-use tenure_fleet::feeds::{FeedPlan, Figures};
+use tenure_fleet::feeds::{FeedPlan, GapStats};
 use tenure_testbed::size::size;
 use tokio::{task::JoinHandle, time::sleep};
 
 use crate::support::cluster::{Bed, figure};
 
-const FROZEN: Duration = Duration::from_secs(15);
+const FREEZE_PERIOD: Duration = Duration::from_secs(15);
 /// Maximum time that a claim may be blocked by a frozen node's transactions.
-const CLAIM_WAIT: Duration = Duration::from_secs(2);
+const MAX_CLAIM_DELAY: Duration = Duration::from_secs(2);
 
 /// Creates the sink table with an extra column, in which the database records the name of the connection that wrote
 /// each row.
@@ -37,7 +37,7 @@ async fn a_frozen_node_wakes_up_fenced_and_writes_no_stale_row() {
     let mut bed = Bed::new(3, 0, &FeedPlan::new(feeds)).await;
     bed.database().await.batch_execute(TABLE).await.expect("the table");
     bed.run_feeds(0..feeds).await;
-    let waits = Waits::watch(&bed).await;
+    let waits = LockWaits::watch(&bed).await;
 
     let (mut resumed, mut rejoined) = (Vec::new(), Vec::new());
     for freeze in 0..freezes {
@@ -50,7 +50,7 @@ async fn a_frozen_node_wakes_up_fenced_and_writes_no_stale_row() {
     let refused = bed.metric("tenure_writes_fenced_total").await;
     let longest = waits.longest();
     figure(format!(
-        "{freezes} freezes of {FROZEN:?}: all flows of the frozen node had a new reader after {}",
+        "{freezes} freezes of {FREEZE_PERIOD:?}: all flows of the frozen node had a new reader after {}",
         spans(&resumed)
     ));
     figure(format!("rejoined, running and rebalanced after {}", spans(&rejoined)));
@@ -58,7 +58,7 @@ async fn a_frozen_node_wakes_up_fenced_and_writes_no_stale_row() {
     let all = bed.all_feeds();
     bed.close(&all).await;
     no_writer_came_back(&mut bed).await;
-    assert!(longest <= CLAIM_WAIT, "{longest:?}");
+    assert!(longest <= MAX_CLAIM_DELAY, "{longest:?}");
 }
 
 /// Asserts that no holder wrote a row after its successor had started. Each holder writes one run of records and there
@@ -91,28 +91,28 @@ async fn freeze_once(bed: &mut Bed, node: usize) -> Duration {
         victims.difference(&came).count()
     };
     while waiting(bed) > 0 {
-        assert!(start.elapsed() < FROZEN, "{} of {} flows are not read elsewhere", waiting(bed), victims.len());
+        assert!(start.elapsed() < FREEZE_PERIOD, "{} of {} flows are not read elsewhere", waiting(bed), victims.len());
         sleep(Duration::from_millis(20)).await;
     }
     let resumed = start.elapsed();
-    sleep(FROZEN.saturating_sub(resumed)).await;
+    sleep(FREEZE_PERIOD.saturating_sub(resumed)).await;
     bed.fleet.thaw(node).expect("the process goes on");
     resumed
 }
 
 fn spans(spans: &[Duration]) -> String {
-    let Figures { p50, longest, .. } = Figures::of(spans.to_vec());
+    let GapStats { p50, longest, .. } = GapStats::of(spans.to_vec());
     format!("{} ms (median), {} ms (longest)", p50.as_millis(), longest.as_millis())
 }
 
 /// Polls `pg_stat_activity` to find the longest time that any query waits for a lock.
-struct Waits {
+struct LockWaits {
     longest_ms: Arc<AtomicU64>,
     watcher: JoinHandle<()>,
 }
 
-impl Waits {
-    async fn watch(bed: &Bed) -> Waits {
+impl LockWaits {
+    async fn watch(bed: &Bed) -> LockWaits {
         let client = bed.database().await;
         let longest_ms = Arc::new(AtomicU64::new(0));
         let seen = longest_ms.clone();
@@ -126,7 +126,7 @@ impl Waits {
                 sleep(Duration::from_millis(50)).await;
             }
         });
-        Waits { longest_ms, watcher }
+        LockWaits { longest_ms, watcher }
     }
 
     fn longest(&self) -> Duration {
@@ -134,7 +134,7 @@ impl Waits {
     }
 }
 
-impl Drop for Waits {
+impl Drop for LockWaits {
     fn drop(&mut self) {
         self.watcher.abort();
     }

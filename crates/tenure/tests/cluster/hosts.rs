@@ -19,7 +19,7 @@ use tenure_fleet::{
 use tokio::time::sleep;
 
 /// Timeout for every wait in this file. A passing test never comes close to it.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Shell commands that redirect standard error to a full pipe that is never read. The process that holds the pipe exits
 /// with the node.
 const FULL_PIPE: &str = "exec 2> >(exec tail --pid=$$ -f /dev/null); timeout 0.3 cat /dev/zero >&2";
@@ -43,12 +43,12 @@ impl Hosts {
         let env = env.map(|(name, value)| (name.to_owned(), value.to_owned()));
         let node = self.fleet.plan(extra, &env).expect("a plan");
         self.fleet.start(node).expect("the process starts");
-        self.fleet.ready(node, PATIENCE).await.expect("the node serves");
+        self.fleet.ready(node, TIMEOUT).await.expect("the node serves");
         node
     }
 
     fn api(&self, node: usize) -> Api {
-        self.fleet.api(node).patient(Duration::from_secs(5))
+        self.fleet.api(node).with_timeout(Duration::from_secs(5))
     }
 
     async fn run(&self, node: usize, flows: &[Value]) {
@@ -65,16 +65,16 @@ impl Hosts {
     }
 
     /// Sends a signal that should shut the node down gracefully, and waits for a successful exit.
-    async fn ends(&mut self, node: usize, signal: Signal) {
+    async fn shut_down(&mut self, node: usize, signal: Signal) {
         self.fleet.signal(node, signal).expect("the signal is sent");
         let process = self.fleet.process(node).expect("a process");
-        let ended = process.end_within(PATIENCE).await.expect("a status");
+        let ended = process.end_within(TIMEOUT).await.expect("a status");
         assert_eq!(ended.map(|status| status.code()), Some(Some(0)), "{}", self.fleet.plan_of(node).last_words(20));
         // Remove the process from the fleet, so that `check` does not report the exit as a crash.
         self.fleet.kill(node).expect("nothing is left of it");
     }
 
-    fn said(&self, node: usize) -> String {
+    fn output(&self, node: usize) -> String {
         self.fleet.plan_of(node).last_words(1000)
     }
 }
@@ -82,7 +82,7 @@ impl Hosts {
 async fn until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
     let start = Instant::now();
     while !condition().await {
-        assert!(start.elapsed() < PATIENCE, "timed out waiting until {what}");
+        assert!(start.elapsed() < TIMEOUT, "timed out waiting until {what}");
         sleep(Duration::from_millis(50)).await;
     }
 }
@@ -111,12 +111,12 @@ async fn a_node_may_open_more_files_than_its_shell_and_its_commands_may_not() {
     hosts.run(node, &[command]).await;
     until("all of them run", async || states(&hosts.api(node)).await.0 == 151).await;
     until("the command's limit is the shell's", async || {
-        let said = rusqlite::Connection::open(&file)
+        let output = rusqlite::Connection::open(&file)
             .and_then(|db| db.query_row("SELECT line FROM said", [], |row| row.get::<_, String>(0)));
-        said.is_ok_and(|said| said.trim() == "128")
+        output.is_ok_and(|output| output.trim() == "128")
     })
     .await;
-    hosts.ends(node, Signal::TERM).await;
+    hosts.shut_down(node, Signal::TERM).await;
 }
 
 #[tokio::test]
@@ -160,7 +160,7 @@ async fn a_node_with_more_flows_than_files_runs_what_fits_and_says_why_the_other
 
     let stopped = hosts.fleet.api(node).tell(server.name(0), "suspend").await;
     assert!(stopped.is_ok(), "{stopped:?}");
-    hosts.ends(node, Signal::TERM).await;
+    hosts.shut_down(node, Signal::TERM).await;
 }
 
 #[tokio::test]
@@ -182,7 +182,7 @@ async fn flows_with_a_file_each_leave_the_api_its_own() {
         let stopped = hosts.fleet.api(node).tell(server.name(flow), "suspend").await;
         assert!(stopped.is_ok(), "{flow}: {stopped:?}");
     }
-    hosts.ends(node, Signal::TERM).await;
+    hosts.shut_down(node, Signal::TERM).await;
 }
 
 #[tokio::test]
@@ -202,7 +202,7 @@ async fn a_node_whose_log_nobody_reads_hands_its_flows_over() {
             (on_it, flows.values().all(|flow| flow.state == "running"))
         };
         until("it has its share", async || on_it().await == (3, true)).await;
-        hosts.ends(node, Signal::TERM).await;
+        hosts.shut_down(node, Signal::TERM).await;
         assert_eq!(on_it().await.0, 0, "the node's flows are handed over before it exits: {prepare}");
     }
 }
@@ -211,17 +211,17 @@ async fn a_node_whose_log_nobody_reads_hands_its_flows_over() {
 async fn a_node_whose_terminal_is_closed_ends_in_order_unless_it_was_to_outlive_it() {
     let mut hosts = Hosts::new();
     let node = hosts.add("exec 0<>/dev/ptmx", &[]).await;
-    hosts.ends(node, Signal::HUP).await;
-    assert!(hosts.said(node).contains("finished handing over this node's flows"), "{}", hosts.said(node));
+    hosts.shut_down(node, Signal::HUP).await;
+    assert!(hosts.output(node).contains("finished handing over this node's flows"), "{}", hosts.output(node));
 
     let mut hosts = Hosts::new();
     let node = hosts.add("exec 0<>/dev/ptmx; trap '' HUP", &[]).await;
     hosts.fleet.signal(node, Signal::HUP).unwrap();
     // The signal is delivered before the next request arrives.
     assert!(hosts.api(node).is_ready().await);
-    hosts.ends(node, Signal::TERM).await;
+    hosts.shut_down(node, Signal::TERM).await;
     // The node has exited, so its log is complete.
-    assert!(!hosts.said(node).contains("SIGHUP"), "{}", hosts.said(node));
+    assert!(!hosts.output(node).contains("SIGHUP"), "{}", hosts.output(node));
 }
 
 #[tokio::test]
@@ -252,12 +252,12 @@ async fn a_node_that_never_had_a_terminal_says_that_a_reload_changes_nothing() {
         .spawn()
         .unwrap();
     let signal = |signal| kill_process(Pid::from_raw(node.id().cast_signed()).unwrap(), signal).unwrap();
-    let said = || std::fs::read_to_string(&log).unwrap();
-    let serving = Api::at(api).patient(Duration::from_secs(2));
+    let output = || std::fs::read_to_string(&log).unwrap();
+    let serving = Api::at(api).with_timeout(Duration::from_secs(2));
     until("it serves", async || serving.is_ready().await).await;
     signal(Signal::HUP);
-    until("the node logs the SIGHUP", async || said().contains("ignoring SIGHUP")).await;
+    until("the node logs the SIGHUP", async || output().contains("ignoring SIGHUP")).await;
     assert!(serving.is_ready().await);
     signal(Signal::TERM);
-    assert_eq!(node.wait().unwrap().code(), Some(0), "{}", said());
+    assert_eq!(node.wait().unwrap().code(), Some(0), "{}", output());
 }

@@ -13,7 +13,7 @@ use tokio::{
     time::sleep,
 };
 
-use crate::support::cluster::{Bed, CALM, PATIENCE, figure, until};
+use crate::support::cluster::{Bed, OBSERVATION_PERIOD, TIMEOUT, figure, until};
 
 const EVENTS: &str = "200 OK\r\nContent-Type: text/event-stream; charset=utf-8";
 /// Used instead of a status line to make the server hang without responding.
@@ -24,25 +24,25 @@ const END: &str = "0\r\n\r\n";
 /// A mock HTTP server that records the request line and headers of each request.
 struct Upstream {
     url: String,
-    asked: Arc<Mutex<Vec<String>>>,
+    requests: Arc<Mutex<Vec<String>>>,
 }
 
 impl Upstream {
     /// Starts the server. `respond` returns the status and headers for a request, and the pieces of its chunked body,
     /// which are sent one at a time.
-    async fn start(answer: impl Fn(&str) -> (String, Vec<String>) + Send + 'static) -> Upstream {
+    async fn start(respond: impl Fn(&str) -> (String, Vec<String>) + Send + 'static) -> Upstream {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let upstream = Upstream { url: format!("http://{}", listener.local_addr().unwrap()), asked: Arc::default() };
-        let asked = Arc::clone(&upstream.asked);
+        let upstream = Upstream { url: format!("http://{}", listener.local_addr().unwrap()), requests: Arc::default() };
+        let requests = Arc::clone(&upstream.requests);
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {
                 let (mut stream, mut request) = (BufReader::new(stream), String::new());
                 while stream.read_line(&mut request).await.is_ok_and(|length| length > 2) {}
-                let (head, pieces) = answer(&request);
-                asked.lock().unwrap().push(request);
+                let (head, pieces) = respond(&request);
+                requests.lock().unwrap().push(request);
                 tokio::spawn(async move {
                     if head == HANGS {
-                        sleep(PATIENCE).await;
+                        sleep(TIMEOUT).await;
                     }
                     stream
                         .write_all(format!("HTTP/1.1 {head}\r\nTransfer-Encoding: chunked\r\n\r\n").as_bytes())
@@ -58,8 +58,8 @@ impl Upstream {
         upstream
     }
 
-    fn asked(&self) -> Vec<String> {
-        self.asked.lock().unwrap().clone()
+    fn requests(&self) -> Vec<String> {
+        self.requests.lock().unwrap().clone()
     }
 }
 
@@ -81,7 +81,7 @@ fn flow(id: &str, http: Value, codec: Value, number: &str) -> Value {
 /// Waits for at least `least` rows, asserts that they are numbered 1, 2, 3 and so on, and returns their count.
 async fn counts_to(bed: &Bed, table: &str, least: usize) -> usize {
     let (database, sql) = (bed.database().await, format!("SELECT n FROM {table} ORDER BY n"));
-    until(table, PATIENCE, async || database.query(&sql, &[]).await.is_ok_and(|rows| rows.len() >= least)).await;
+    until(table, TIMEOUT, async || database.query(&sql, &[]).await.is_ok_and(|rows| rows.len() >= least)).await;
     let numbers: Vec<i64> = database.query(&sql, &[]).await.unwrap().iter().map(|row| row.get(0)).collect();
     assert_eq!(numbers, Vec::from_iter(1..=numbers.len() as i64), "{table}");
     assert!(database.query("SELECT FROM tenure_rejected", &[]).await.unwrap().is_empty());
@@ -128,7 +128,7 @@ async fn cut_streams_and_a_killed_holder_leave_every_id_once() {
     for id in names {
         rows += counts_to(&bed, id, counts_to(&bed, id, 0).await + 70).await;
     }
-    figure(format!("{} cut streams, 2 killed holders: {rows} rows, every id once", upstream.asked().len()));
+    figure(format!("{} cut streams, 2 killed holders: {rows} rows, every id once", upstream.requests().len()));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -150,10 +150,12 @@ async fn a_foreign_redirect_gets_no_header_and_ones_own_gets_all() {
     let applied = bed.api().put(&flow("moved", http, json!({ "position": "/id" }), "/data")).await.unwrap();
     assert!(!applied.to_string().contains("MARKER"));
     counts_to(&bed, "moved", 3).await;
-    assert!(own.asked()[1].starts_with("GET /v1/new "));
-    assert!(own.asked().iter().all(|it| it.contains("x-key: MARKER") && it.contains("authorization: Basic bWU6cEA=")));
-    assert!(foreign.asked().iter().all(|it| !it.contains("x-key") && !it.contains("authorization")));
-    figure(format!("the other server received {:?}", foreign.asked()[1]));
+    assert!(own.requests()[1].starts_with("GET /v1/new "));
+    assert!(
+        own.requests().iter().all(|it| it.contains("x-key: MARKER") && it.contains("authorization: Basic bWU6cEA="))
+    );
+    assert!(foreign.requests().iter().all(|it| !it.contains("x-key") && !it.contains("authorization")));
+    figure(format!("the other server received {:?}", foreign.requests()[1]));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -178,7 +180,7 @@ async fn a_polled_flow_runs_on_under_one_claim_and_stops_between_two_requests() 
     };
     bed.api().apply(&[polled("often", "1s"), polled("seldom", "1h")]).await.unwrap();
     let before = bed.even().await;
-    until("polling continues after an empty response", PATIENCE, async || upstream.asked().len() > 5).await;
+    until("polling continues after an empty response", TIMEOUT, async || upstream.requests().len() > 5).await;
     assert_eq!((counts_to(&bed, "often", 4).await, counts_to(&bed, "seldom", 2).await), (4, 2));
     assert!(bed.flows().await.values().all(|it| it.state == "running" && it.token == before[&it.id].token));
     bed.api().tell("seldom", "suspend").await.unwrap();
@@ -186,7 +188,7 @@ async fn a_polled_flow_runs_on_under_one_claim_and_stops_between_two_requests() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_answer_that_is_no_feed_is_named_and_204_is_not_asked_again() {
-    const ANSWERS: [(&str, bool, &str); 9] = [
+    const RESPONSES: [(&str, bool, &str); 9] = [
         ("204 No Content", true, "source_ended"),
         ("401 Unauthorized", true, "responded with 401 Unauthorized (no {x-key})"),
         ("200 OK\r\nContent-Type: text/html", true, "responded with text/html"),
@@ -198,21 +200,21 @@ async fn an_answer_that_is_no_feed_is_named_and_204_is_not_asked_again() {
         ("200 OK", false, "set `every` if this URL is meant to be polled"),
     ];
     let upstream = Upstream::start(|request| {
-        (ANSWERS[number_after("GET /", request) as usize].0.to_owned(), vec![chunk("no MARKER"), END.to_owned()])
+        (RESPONSES[number_after("GET /", request) as usize].0.to_owned(), vec![chunk("no MARKER"), END.to_owned()])
     })
     .await;
     let mut bed = Bed::new(1, 0, &FeedPlan::new(1)).await;
     let api = bed.api();
-    for (n, (_, events, words)) in ANSWERS.into_iter().enumerate() {
+    for (n, (_, events, expected)) in RESPONSES.into_iter().enumerate() {
         let mut http = json!({ "url": format!("{}/{n}", upstream.url), "events": events, "headers": { "x-key": { "value": "MARKER" } } });
-        http["every"] = json!(words.contains("max_line").then_some("1s"));
+        http["every"] = json!(expected.contains("max_line").then_some("1s"));
         let id = format!("f{n}");
         api.put(&flow(&id, http, json!({ "max_line": 5 }), "/n")).await.unwrap();
-        until(words, PATIENCE, async || api.flow(&id).await.unwrap()["reason"].to_string().contains(words)).await;
+        until(expected, TIMEOUT, async || api.flow(&id).await.unwrap()["reason"].to_string().contains(expected)).await;
     }
-    let times = || upstream.asked().iter().filter(|request| request.starts_with("GET /0")).count();
-    sleep(CALM).await;
+    let times = || upstream.requests().iter().filter(|request| request.starts_with("GET /0")).count();
+    sleep(OBSERVATION_PERIOD).await;
     assert_eq!(times(), 1);
     api.tell("f0", "restart").await.unwrap();
-    until("a restart sends one more request", PATIENCE, async || times() == 2).await;
+    until("a restart sends one more request", TIMEOUT, async || times() == 2).await;
 }

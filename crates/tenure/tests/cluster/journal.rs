@@ -10,16 +10,16 @@ use tenure_fleet::feeds::FeedPlan;
 use tenure_testbed::server::Postgres;
 use tokio::time::{Instant, sleep};
 
-use crate::support::cluster::{Bed, CALM, PATIENCE, Part, figure, until};
+use crate::support::cluster::{Bed, NodeKind, OBSERVATION_PERIOD, TIMEOUT, figure, until};
 
 /// Number of flows that run from the start. `MORE` further flows are applied after each step, to check that writes
 /// work.
 const FEEDS: usize = 60;
 const MORE: usize = 5;
 /// Length of an outage, either of all nodes or of the database.
-const AWAY: Duration = Duration::from_secs(10);
+const OUTAGE_PERIOD: Duration = Duration::from_secs(10);
 /// Time for which the journal of an idle cluster is watched for new entries.
-const REST: Duration = Duration::from_secs(20);
+const IDLE_PERIOD: Duration = Duration::from_secs(20);
 
 /// Starts one node per role at the same time, each with its own name, ports and directory, and waits until all are
 /// ready.
@@ -29,21 +29,23 @@ async fn start(bed: &mut Bed, roles: &[&str]) -> Vec<usize> {
         bed.fleet.start(*node).expect("the process starts");
     }
     for node in &new {
-        bed.fleet.ready(*node, PATIENCE).await.expect("the node serves");
+        bed.fleet.ready(*node, TIMEOUT).await.expect("the node serves");
     }
     new
 }
 
 /// Returns the cluster status that the given node reports.
-async fn told(bed: &Bed, node: usize) -> Value {
-    let told = bed.fleet.api(node).call(Method::GET, "/v1/cluster", None).await.expect("the cluster");
-    serde_json::from_str(&told).expect("JSON")
+async fn cluster_status(bed: &Bed, node: usize) -> Value {
+    let cluster_status = bed.fleet.api(node).call(Method::GET, "/v1/cluster", None).await.expect("the cluster");
+    serde_json::from_str(&cluster_status).expect("JSON")
 }
 
 /// Waits until the cluster has recovered from a data loss, with a lineage higher than `lineage`.
-async fn goes_on(bed: &Bed, node: usize, lineage: Option<u64>) {
-    until("the cluster has a new lineage", PATIENCE, || async { told(bed, node).await["lineage"].as_u64() > lineage })
-        .await;
+async fn wait_for_new_lineage(bed: &Bed, node: usize, lineage: Option<u64>) {
+    until("the cluster has a new lineage", TIMEOUT, || async {
+        cluster_status(bed, node).await["lineage"].as_u64() > lineage
+    })
+    .await;
 }
 
 /// Returns the index of the last entry in the journal.
@@ -60,7 +62,7 @@ async fn identical_processes_that_start_at_once_are_one_cluster() {
     let ready = begin.elapsed();
     let mut ids = BTreeSet::new();
     for node in nodes {
-        ids.insert(told(&bed, node).await["cluster_id"].as_str().expect("an id").to_owned());
+        ids.insert(cluster_status(&bed, node).await["cluster_id"].as_str().expect("an id").to_owned());
     }
     assert_eq!(ids.len(), 1, "{ids:?}");
     bed.run_feeds(0..FEEDS).await;
@@ -93,12 +95,12 @@ async fn each_server_is_replaced_and_then_all_at_once_and_no_row_is_lost() {
         bed.end(node, Signal::KILL).await;
         bed.discard(node);
     }
-    sleep(AWAY).await;
+    sleep(OUTAGE_PERIOD).await;
     let since = Instant::now();
     start(&mut bed, &["all"]).await;
     bed.even().await;
     figure(format!(
-        "no node for {AWAY:?}, then one node: it runs all {written} flows {:.1?} after starting",
+        "no node for {OUTAGE_PERIOD:?}, then one node: it runs all {written} flows {:.1?} after starting",
         since.elapsed()
     ));
     bed.run_feeds(written..written + MORE).await;
@@ -153,16 +155,20 @@ async fn at_rest_nothing_is_added_to_the_journal() {
     bed.run_feeds(0..feeds).await;
     // Wait until the writes caused by start-up have finished.
     let mut calm = (last_entry(&store, &url), Instant::now());
-    while calm.1.elapsed() < CALM {
+    while calm.1.elapsed() < OBSERVATION_PERIOD {
         sleep(Duration::from_millis(100)).await;
         let now = last_entry(&store, &url);
         if now != calm.0 {
             calm = (now, Instant::now());
         }
     }
-    sleep(REST).await;
+    sleep(IDLE_PERIOD).await;
     let after = last_entry(&store, &url);
-    figure(format!("{feeds} unchanged flows for {REST:?}: {} new entries after entry {}", after - calm.0, calm.0));
+    figure(format!(
+        "{feeds} unchanged flows for {IDLE_PERIOD:?}: {} new entries after entry {}",
+        after - calm.0,
+        calm.0
+    ));
     assert_eq!(after, calm.0);
     assert_eq!(bed.server.read_now(), feeds);
 }
@@ -187,12 +193,12 @@ async fn a_failover_that_forgets_moves_stops_and_new_flows_loses_no_row() {
         bed.api().tell(bed.server.name(feed), "suspend").await.expect("it is stopped");
     }
     bed.run_feeds(FEEDS..FEEDS + MORE).await;
-    let lineage = told(&bed, first).await["lineage"].as_u64();
+    let lineage = cluster_status(&bed, first).await["lineage"].as_u64();
 
     let since = Instant::now();
     primary.kill9();
     standby.promote();
-    goes_on(&bed, first, lineage).await;
+    wait_for_new_lineage(&bed, first, lineage).await;
     let restored = since.elapsed();
     let left = bed.even().await;
     figure(format!(
@@ -216,12 +222,12 @@ async fn feeds_of_a_killed_process_are_read_elsewhere_at_once() {
     bed.run_feeds(0..FEEDS).await;
     for what in ["the worker", "the coordinator"] {
         // A server can only detect a node's failure after it has exchanged messages with that node in both directions.
-        sleep(CALM).await;
-        let node = if what == "the worker" { worker } else { bed.pick(Part::Coordinator).await.0 };
+        sleep(OBSERVATION_PERIOD).await;
+        let node = if what == "the worker" { worker } else { bed.pick(NodeKind::Coordinator).await.0 };
         let flows = bed.flows().await;
         let victims = bed.of(&flows, node);
         let killed = bed.kill(node);
-        bed.seen_gone(&victims, killed).await;
+        bed.wait_for_disconnects(&victims, killed).await;
         bed.all_read(FEEDS).await;
         let gaps = bed.server.report().gaps_between(killed, bed.server.now());
         figure(format!("SIGKILL to {what} with {} flows: {gaps}", victims.len()));
@@ -240,19 +246,19 @@ async fn flows_go_on_while_the_database_is_away_and_the_status_says_that_it_is()
     bed.run_feeds(0..FEEDS).await;
     let (before, gone, since) = (bed.even().await, bed.server.now(), Instant::now());
     store.kill9();
-    sleep(AWAY / 2).await;
+    sleep(OUTAGE_PERIOD / 2).await;
     for node in &nodes {
         let status = tenure(&["cluster", "status", "--server", &format!("http://{}", bed.fleet.api(*node).address())]);
         assert!(status.contains("the store's database is unavailable"), "{status}");
     }
-    sleep(AWAY.saturating_sub(since.elapsed())).await;
+    sleep(OUTAGE_PERIOD.saturating_sub(since.elapsed())).await;
     store.start_again();
     let back = Instant::now();
     let more: Vec<Value> = (FEEDS..FEEDS + MORE).map(|feed| bed.document(feed)).collect();
     let api = bed.api();
-    until("a write succeeds", PATIENCE, || async { api.apply(&more).await.is_ok_and(|more| more.failed == 0) }).await;
+    until("a write succeeds", TIMEOUT, || async { api.apply(&more).await.is_ok_and(|more| more.failed == 0) }).await;
     let after = bed.even().await;
-    figure(format!("without the database for {AWAY:?}; {:.1?} later new flows run, too", back.elapsed()));
+    figure(format!("without the database for {OUTAGE_PERIOD:?}; {:.1?} later new flows run, too", back.elapsed()));
     assert_eq!(bed.left_since(gone), BTreeSet::new(), "no feed lost its reader");
     assert!(before.iter().all(|(id, flow)| after[id].token == flow.token), "no flow was touched");
     let all = bed.all_feeds();
@@ -274,15 +280,15 @@ async fn who_may_not_make_the_table_is_told_what_makes_it() {
     let mut bed = Bed::in_database(theirs, &[], &FeedPlan::new(1));
     let node = bed.plan("all");
     bed.fleet.start(node).expect("the process starts");
-    let status = bed.fleet.process(node).expect("a process").end_within(PATIENCE).await.expect("its status");
-    let told = bed.fleet.plan_of(node).last_words(5);
-    assert!(status.is_some_and(|status| !status.success()), "{told}");
-    assert!(told.contains("permission denied") && told.contains("`tenure schema store postgres`"), "{told}");
-    figure(told);
+    let status = bed.fleet.process(node).expect("a process").end_within(TIMEOUT).await.expect("its status");
+    let log = bed.fleet.plan_of(node).last_words(5);
+    assert!(status.is_some_and(|status| !status.success()), "{log}");
+    assert!(log.contains("permission denied") && log.contains("`tenure schema store postgres`"), "{log}");
+    figure(log);
 
     let schema = tenure(&["schema", "store", "postgres"]);
-    let rights = schema.lines().find_map(|line| line.strip_prefix("-- GRANT")).expect("the GRANT statement");
-    store.sql(&url, &format!("{schema}GRANT{}", rights.replace("role", "guest")));
+    let grant = schema.lines().find_map(|line| line.strip_prefix("-- GRANT")).expect("the GRANT statement");
+    store.sql(&url, &format!("{schema}GRANT{}", grant.replace("role", "guest")));
     bed.start(node).await;
 }
 
@@ -297,7 +303,7 @@ async fn a_database_that_was_emptied_is_a_cluster_again_and_its_sinks_know_the_r
     store.sql(&url, "TRUNCATE tenure_journal");
     for node in &nodes {
         let api = bed.fleet.api(*node).clone();
-        until("the flows are written back", PATIENCE, || is_written_back(&api)).await;
+        until("the flows are written back", TIMEOUT, || is_written_back(&api)).await;
     }
     figure(format!("{:.1?} after its database was emptied the cluster serves again", since.elapsed()));
     // A flow only shows as running once its node's status report reaches the servers, so this tests that path too.
@@ -318,20 +324,20 @@ async fn servers_whose_database_is_another_clusters_hear_each_other_there() {
     let store = Postgres::start();
     let (url, other) = (store.database(), store.database());
     let mut bed = Bed::in_database(url.clone(), &[], &FeedPlan::new(FEEDS));
-    let stranger = bed.plan("server");
-    bed.fleet.plan_mut(stranger).env = vec![("TENURE_STORE".to_owned(), other.clone())];
-    bed.start(stranger).await;
-    bed.end(stranger, Signal::KILL).await;
-    bed.discard(stranger);
-    let founded = store.sql(&other, "SELECT tag, body FROM tenure_journal WHERE space = 0 AND at = 0");
-    let (tag, body) = founded.split_once('|').expect("two columns");
+    let foreign_server = bed.plan("server");
+    bed.fleet.plan_mut(foreign_server).env = vec![("TENURE_STORE".to_owned(), other.clone())];
+    bed.start(foreign_server).await;
+    bed.end(foreign_server, Signal::KILL).await;
+    bed.discard(foreign_server);
+    let first_entry = store.sql(&other, "SELECT tag, body FROM tenure_journal WHERE space = 0 AND at = 0");
+    let (tag, body) = first_entry.split_once('|').expect("two columns");
 
     let nodes = start(&mut bed, &["all", "all"]).await;
     bed.run_feeds(0..FEEDS).await;
-    let before = told(&bed, nodes[0]).await["lineage"].as_u64();
+    let before = cluster_status(&bed, nodes[0]).await["lineage"].as_u64();
     store.sql(&url, &format!("TRUNCATE tenure_journal; INSERT INTO tenure_journal VALUES (0, 0, {tag}, '{body}')"));
-    goes_on(&bed, nodes[0], before).await;
-    until("the flows are written back", PATIENCE, || is_written_back(bed.fleet.api(nodes[0]))).await;
+    wait_for_new_lineage(&bed, nodes[0], before).await;
+    until("the flows are written back", TIMEOUT, || is_written_back(bed.fleet.api(nodes[0]))).await;
     // A flow only shows as running once its node's status report reaches the servers, so this tests that path too.
     bed.even().await;
     let all = bed.all_feeds();

@@ -19,7 +19,7 @@ use tempfile::TempDir;
 use tenure_fleet::ports::Ports;
 use tenure_testbed::server::Postgres;
 
-use crate::support::cluster::{PATIENCE, program};
+use crate::support::cluster::{TIMEOUT, program};
 
 /// The ports that the pages use. The first two are the defaults of `--api` and `--peer`.
 const PORTS: [u16; 7] = [7070, 7071, 7080, 7081, 7090, 7091, 9001];
@@ -113,7 +113,7 @@ impl Shell {
             if succeeded && missing.is_none() {
                 return;
             }
-            let may_retry = !step.expected.is_empty() && start.elapsed() < PATIENCE;
+            let may_retry = !step.expected.is_empty() && start.elapsed() < TIMEOUT;
             assert!(may_retry, "{}\nsucceeded: {succeeded}; missing: {missing:?}; output:\n{output}", step.commands);
             sleep(RETRY_INTERVAL);
         }

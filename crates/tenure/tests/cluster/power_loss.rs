@@ -40,7 +40,7 @@ async fn what_was_acknowledged_is_there_after_all_nodes_were_killed_at_once() {
         bed.fleet.start(node).expect("the process starts");
     }
     for node in bed.fleet.all() {
-        bed.fleet.ready(node, cluster::PATIENCE).await.expect("the node serves");
+        bed.fleet.ready(node, cluster::TIMEOUT).await.expect("the node serves");
     }
 
     let after = bed.even().await;
@@ -84,7 +84,7 @@ async fn fences(bed: &Bed) -> BTreeMap<String, i64> {
 }
 
 async fn stopped_stay_stopped(bed: &Bed, acknowledged: &Acknowledged, rows: &BTreeMap<String, i64>) {
-    sleep(cluster::CALM).await;
+    sleep(cluster::OBSERVATION_PERIOD).await;
     let now = bed.rows().await;
     for (id, _) in acknowledged.iter().filter(|(_, (desired, _))| desired != "run") {
         assert_eq!(now.get(id), rows.get(id), "{id} gained rows after it was stopped");
@@ -96,7 +96,7 @@ async fn resume_suspended(bed: &mut Bed, flows: &BTreeMap<String, FlowInfo>) {
     for flow in flows.values().filter(|flow| flow.desired == "suspended") {
         api.tell(&flow.id, "resume").await.expect("resumed");
     }
-    until("nothing is suspended", cluster::PATIENCE, || async {
+    until("nothing is suspended", cluster::TIMEOUT, || async {
         api.flows().await.is_ok_and(|flows| flows.values().all(|flow| flow.desired != "suspended"))
     })
     .await;
@@ -119,9 +119,9 @@ impl Writer {
                 for document in &documents {
                     let mut document = document.clone();
                     document["labels"] = json!({ "round": format!("r{round}") });
-                    let Ok(answer) = api.put(&document).await else { return };
+                    let Ok(response) = api.put(&document).await else { return };
                     let id = document["id"].as_str().expect("an id").to_owned();
-                    let revision = answer["revision"].as_u64().expect("the revision of the write");
+                    let revision = response["revision"].as_u64().expect("the revision of the write");
                     let mut noted = noted.lock().expect("the notes");
                     noted.0.insert(id, ("run".to_owned(), revision));
                     noted.1 += 1;

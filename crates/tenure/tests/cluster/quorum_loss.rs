@@ -11,7 +11,7 @@ use tenure_fleet::{client::CallError, feeds::FeedPlan};
 use tenure_testbed::size::size;
 use tokio::time::sleep;
 
-use crate::support::cluster::{self, Bed, Part, figure};
+use crate::support::cluster::{self, Bed, NodeKind, figure};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn feeds_of_workers_flow_on_without_a_quorum_and_keep_their_tokens() {
@@ -22,7 +22,7 @@ async fn feeds_of_workers_flow_on_without_a_quorum_and_keep_their_tokens() {
     let before = bed.even().await;
     let workers: BTreeSet<String> = [3, 4].into_iter().flat_map(|worker| bed.of(&before, worker)).collect();
 
-    let (leader, _) = bed.pick(Part::Leader).await;
+    let (leader, _) = bed.pick(NodeKind::Leader).await;
     let survivor = (0..3).find(|node| *node != leader).expect("a server that follows");
     let dead: Vec<usize> = (0..3).filter(|node| *node != survivor).collect();
     let (lost_at, start) = (bed.server.now(), Instant::now());
@@ -48,7 +48,7 @@ async fn feeds_of_workers_flow_on_without_a_quorum_and_keep_their_tokens() {
         bed.fleet.start(*node).expect("the process starts");
     }
     for node in dead {
-        bed.fleet.ready(node, cluster::PATIENCE).await.expect("the node serves");
+        bed.fleet.ready(node, cluster::TIMEOUT).await.expect("the node serves");
     }
     bed.all_read(feeds).await;
     let after = bed.even().await;

@@ -11,11 +11,11 @@ use std::{
 use rustix::process::Signal;
 use tenure_fleet::feeds::FeedPlan;
 
-use crate::support::cluster::{Bed, PATIENCE, figure, until};
+use crate::support::cluster::{Bed, TIMEOUT, figure, until};
 
 const FEEDS: usize = 100;
 /// Maximum time that a feed may be without a reader.
-const GAP: Duration = Duration::from_secs(2);
+const GAP_THRESHOLD: Duration = Duration::from_secs(2);
 const OLD: &str = "0123456789abcdef0123456789abcdef";
 const NEW: &str = "fedcba9876543210fedcba9876543210";
 
@@ -24,7 +24,7 @@ async fn restart_each(bed: &mut Bed, change: impl Fn(&mut Vec<String>)) {
     for node in bed.fleet.awake() {
         bed.fleet.signal(node, Signal::TERM).expect("the signal is sent");
         let process = bed.fleet.process(node).expect("a process");
-        process.end_within(PATIENCE).await.expect("its status").expect("it ends");
+        process.end_within(TIMEOUT).await.expect("its status").expect("it ends");
         change(&mut bed.fleet.plan_mut(node).extra);
         bed.start(node).await;
         bed.even().await;
@@ -37,15 +37,15 @@ fn file_of(bed: &Bed, node: usize) -> PathBuf {
 }
 
 /// Writes `secrets` to each node's secret file in turn, and waits for the node to reload it.
-async fn tell_each(bed: &mut Bed, secrets: &str) {
+async fn set_secrets(bed: &mut Bed, secrets: &str) {
     let takes = secrets.split_whitespace().count();
     for node in bed.fleet.awake() {
         std::fs::write(file_of(bed, node), secrets).expect("the secret is written");
-        let said =
+        let reloads =
             |bed: &Bed| bed.fleet.plan_of(node).last_words(10_000).matches("reloaded the cluster secret").count();
-        let before = said(bed);
-        until("the node has seen its new secret", PATIENCE, || {
-            let seen = said(bed) > before;
+        let before = reloads(bed);
+        until("the node has seen its new secret", TIMEOUT, || {
+            let seen = reloads(bed) > before;
             async move { seen }
         })
         .await;
@@ -55,25 +55,28 @@ async fn tell_each(bed: &mut Bed, secrets: &str) {
 
 /// Restarts a member with an outdated secret. It must log why it cannot reach the others, and must refuse to bootstrap
 /// a second cluster beside the running one. Finally it rejoins with the current secret.
-async fn forgotten(bed: &mut Bed, node: usize) {
+async fn rejoin_with_old_secret(bed: &mut Bed, node: usize) {
     bed.fleet.signal(node, Signal::TERM).expect("the signal is sent");
     let process = bed.fleet.process(node).expect("a process");
-    process.end_within(PATIENCE).await.expect("its status").expect("it ends");
+    process.end_within(TIMEOUT).await.expect("its status").expect("it ends");
     std::fs::write(file_of(bed, node), OLD).expect("the secret is written");
     bed.fleet.start(node).expect("the process starts");
-    until("the node logs that its secret differs", PATIENCE, || {
-        let said = bed.fleet.plan_of(node).last_words(20).lines().any(|line| {
+    until("the node logs that its secret differs", TIMEOUT, || {
+        let logged = bed.fleet.plan_of(node).last_words(20).lines().any(|line| {
             line.contains("cannot connect to ") && line.contains(": the peer has a different cluster secret")
         });
-        async move { said }
+        async move { logged }
     })
     .await;
     bed.fleet.kill(node).expect("the process is killed");
     bed.fleet.plan_mut(node).extra.push("--force-new-cluster".to_owned());
     bed.fleet.start(node).expect("the process starts");
-    let ended = bed.fleet.process(node).expect("a process").end_within(PATIENCE).await.expect("its status");
-    let said = bed.fleet.plan_of(node).last_words(5);
-    assert!(ended.is_some_and(|status| !status.success()) && said.contains("whether the cluster is alive"), "{said}");
+    let ended = bed.fleet.process(node).expect("a process").end_within(TIMEOUT).await.expect("its status");
+    let logged = bed.fleet.plan_of(node).last_words(5);
+    assert!(
+        ended.is_some_and(|status| !status.success()) && logged.contains("whether the cluster is alive"),
+        "{logged}"
+    );
     bed.fleet.plan_mut(node).extra.pop();
     std::fs::write(file_of(bed, node), NEW).expect("the secret is written");
     bed.start(node).await;
@@ -81,15 +84,15 @@ async fn forgotten(bed: &mut Bed, node: usize) {
 }
 
 /// Starts a node that tries to join with the given secret, or without one, and waits until its log contains `expected`.
-async fn stranger(bed: &mut Bed, secret: Option<&str>, word: &str) {
+async fn assert_join_rejected(bed: &mut Bed, secret: Option<&str>, expected: &str) {
     let node = bed.plan("all");
     if let Some(secret) = secret {
         bed.fleet.plan_mut(node).env.push(("TENURE_SECRET".to_owned(), secret.to_owned()));
     }
     bed.fleet.start(node).expect("the process starts");
-    until("the joining node logs why it is rejected", PATIENCE, || {
-        let told = bed.fleet.plan_of(node).last_words(1_000).contains(word);
-        async move { told }
+    until("the joining node logs why it is rejected", TIMEOUT, || {
+        let logged = bed.fleet.plan_of(node).last_words(1_000).contains(expected);
+        async move { logged }
     })
     .await;
     bed.fleet.kill(node).expect("the process is killed");
@@ -109,14 +112,14 @@ async fn a_plain_cluster_gets_a_secret_and_another_one_and_strangers_stay_outsid
     // First every node accepts both plain and TLS connections. Then every node requires TLS.
     restart_each(&mut bed, |extra| extra.push("--insecure".to_owned())).await;
     restart_each(&mut bed, |extra| extra.retain(|argument| argument != "--insecure")).await;
-    stranger(&mut bed, None, "the peer requires TLS: its cluster has a secret").await;
-    stranger(&mut bed, Some(NEW), "the peer has a different cluster secret").await;
-    speaks_http(bed.fleet.plan_of(0).peer);
+    assert_join_rejected(&mut bed, None, "the peer requires TLS: its cluster has a secret").await;
+    assert_join_rejected(&mut bed, Some(NEW), "the peer has a different cluster secret").await;
+    assert_http_rejected(bed.fleet.plan_of(0).peer);
 
-    tell_each(&mut bed, &format!("{NEW} {OLD}")).await;
-    tell_each(&mut bed, NEW).await;
-    stranger(&mut bed, Some(OLD), "the peer has a different cluster secret").await;
-    forgotten(&mut bed, 0).await;
+    set_secrets(&mut bed, &format!("{NEW} {OLD}")).await;
+    set_secrets(&mut bed, NEW).await;
+    assert_join_rejected(&mut bed, Some(OLD), "the peer has a different cluster secret").await;
+    rejoin_with_old_secret(&mut bed, 0).await;
     let node = bed.plan("all");
     bed.fleet.plan_mut(node).env.push(("TENURE_SECRET".to_owned(), NEW.to_owned()));
     bed.start(node).await;
@@ -124,34 +127,34 @@ async fn a_plain_cluster_gets_a_secret_and_another_one_and_strangers_stay_outsid
 
     let gaps = bed.server.report().gaps_between(begins, bed.server.now());
     figure(format!("adding and rotating the secret: {gaps}"));
-    assert!(gaps.longest <= GAP, "{gaps}");
+    assert!(gaps.longest <= GAP_THRESHOLD, "{gaps}");
     let logs = bed.fleet.all().map(|node| bed.fleet.plan_of(node).last_words(100_000)).collect::<String>();
     assert!(!logs.contains(OLD) && !logs.contains(NEW), "a log contains a secret");
-    assert!(!holds(bed.fleet.dir(), NEW), "a data directory contains the secret");
+    assert!(!contains_text(bed.fleet.dir(), NEW), "a data directory contains the secret");
     let all = bed.all_feeds();
     bed.close(&all).await;
 }
 
 /// Sends an HTTP request to a peer port and asserts that nothing but a short rejection comes back.
-fn speaks_http(peer: std::net::SocketAddr) {
+fn assert_http_rejected(peer: std::net::SocketAddr) {
     let mut stream = TcpStream::connect(peer).expect("the port is open");
-    stream.set_read_timeout(Some(PATIENCE)).expect("a deadline");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("a deadline");
     stream.write_all(b"GET /v1/flows HTTP/1.1\r\nHost: n1\r\n\r\n").expect("it is sent");
-    let mut answer = Vec::new();
-    let ended = stream.read_to_end(&mut answer);
-    assert!(answer.len() < 16, "{ended:?}: {}", String::from_utf8_lossy(&answer));
+    let mut response = Vec::new();
+    let ended = stream.read_to_end(&mut response);
+    assert!(response.len() < 16, "{ended:?}: {}", String::from_utf8_lossy(&response));
 }
 
 /// Whether any file under `dir`, other than the secret files, contains `text`.
-fn holds(dir: &Path, words: &str) -> bool {
+fn contains_text(dir: &Path, text: &str) -> bool {
     let entries = std::fs::read_dir(dir).expect("the directory is read");
     let mut paths = entries.map(|entry| entry.expect("an entry").path());
     paths.any(|path| {
         if path.is_dir() {
-            return holds(&path, words);
+            return contains_text(&path, text);
         }
         let bytes = std::fs::read(&path).unwrap_or_default();
         path.extension().is_none_or(|ext| ext != "secret")
-            && bytes.windows(words.len()).any(|part| part == words.as_bytes())
+            && bytes.windows(text.len()).any(|part| part == text.as_bytes())
     })
 }

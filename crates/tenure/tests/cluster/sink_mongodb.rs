@@ -18,7 +18,7 @@ use tokio::{
 };
 
 use crate::support::{
-    cluster::{Bed, PATIENCE, figure, until},
+    cluster::{Bed, TIMEOUT, figure, until},
     person::{says, write},
 };
 
@@ -42,7 +42,7 @@ async fn feeds_outlive_a_killed_node_and_verify_finds_what_somebody_does_to_them
     bed.even().await;
     let trades = Client::with_uri_str(server.url()).await.unwrap().database("feeds").collection::<Document>("trades");
     let count = async |filter| trades.count_documents(filter).await.unwrap();
-    until("every feed has stored ten records", PATIENCE, async || count(doc! { "seq": 10 }).await == 6).await;
+    until("every feed has stored ten records", TIMEOUT, async || count(doc! { "seq": 10 }).await == 6).await;
     bed.kill(1);
     bed.even().await;
     let verify = "verify -f flows.json --sequence seq --per feed";
@@ -50,7 +50,7 @@ async fn feeds_outlive_a_killed_node_and_verify_finds_what_somebody_does_to_them
     says(bed, "verify --url-file url --watch 2s", 0, "no violations");
     bed.server.stop_production();
     let sent: u64 = bed.server.produced().values().sum();
-    until("all is stored", PATIENCE, async || count(doc! {}).await == sent).await;
+    until("all is stored", TIMEOUT, async || count(doc! {}).await == sent).await;
     says(bed, verify, 0, &format!("{sent} rows: no violations\n"));
     figure(format!("sent {sent}, stored {sent}"));
 
@@ -68,7 +68,7 @@ async fn a_standalone_server_is_refused_with_the_remedy() {
     says(bed, "explain flows.json", 0, "this sink requires transactions");
     let (api, id) = (bed.api(), bed.server.name(0).to_owned());
     let is_refused = |flow: Value| flow["reason"]["code"] == "sink_refuses";
-    until("it is refused", PATIENCE, async || api.flow(&id).await.is_ok_and(is_refused)).await;
+    until("it is refused", TIMEOUT, async || api.flow(&id).await.is_ok_and(is_refused)).await;
     says(bed, &format!("flow why {id}"), 0, "--replSet");
     assert_eq!(bed.server.read_now(), 0);
 }
@@ -106,12 +106,12 @@ fn only_the_drivers_panics_at_shutdown_are_hidden() {
     if let Ok(hook) = std::env::var(HOOK) {
         match hook.as_str() {
             "command" => stderr::hide_driver_cancellations(),
-            "node" => stderr::take_panics(),
+            "node" => stderr::install_panic_hook(),
             _ => (),
         }
         cause_the_drivers_panics();
         thread::spawn(|| panic!("another JoinError::Cancelled, SendError or RecvError")).join().unwrap_err();
-        return stderr::settle(PATIENCE);
+        return stderr::flush(TIMEOUT);
     }
     for hook in ["default", "command", "node"] {
         let mut child = this_binary::test(module_path!(), "only_the_drivers_panics_at_shutdown_are_hidden");

@@ -5,15 +5,15 @@ use std::time::{Duration, Instant};
 
 use tenure_fleet::{
     documents::TABLE,
-    feeds::{FeedPlan, Manner},
+    feeds::{FeedBehaviour, FeedPlan},
 };
 use tenure_testbed::size::setting;
 use tokio::time::sleep;
 
-use crate::support::cluster::{Bed, PATIENCE, figure, until};
+use crate::support::cluster::{Bed, TIMEOUT, figure, until};
 
 /// Maximum time that may pass without a new row in the table.
-const STILL_MAX: Duration = Duration::from_secs(10);
+const STALL_THRESHOLD: Duration = Duration::from_secs(10);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_slow_database_is_filled_steadily_and_the_flow_says_that_it_is_slow() {
@@ -30,14 +30,14 @@ async fn a_slow_database_is_filled_steadily_and_the_flow_says_that_it_is_slow() 
         let row = database.query_one(&format!("SELECT count(*) FROM {TABLE}"), &[]).await.expect("a count");
         row.get::<_, i64>(0)
     };
-    bed.server.misbehave(0, Manner::Flood);
+    bed.server.misbehave(0, FeedBehaviour::Flood);
     let (start, first) = (Instant::now(), count().await);
     let (mut rows, mut since, mut still) = (first, Instant::now(), Duration::ZERO);
     while rows - first < backlog {
         sleep(Duration::from_millis(200)).await;
         let now = count().await;
         still = still.max(since.elapsed());
-        assert!(still < STILL_MAX, "nothing was stored for {still:?}, after {} rows", rows - first);
+        assert!(still < STALL_THRESHOLD, "nothing was stored for {still:?}, after {} rows", rows - first);
         if now > rows {
             (rows, since) = (now, Instant::now());
         }
@@ -48,7 +48,7 @@ async fn a_slow_database_is_filled_steadily_and_the_flow_says_that_it_is_slow() 
         rows - first
     ));
     let (api, name) = (bed.api(), bed.server.name(0).to_owned());
-    until("the flow reports that the database is slow", PATIENCE, || async {
+    until("the flow reports that the database is slow", TIMEOUT, || async {
         api.flow(&name).await.is_ok_and(|flow| flow["reason"]["code"] == "sink_slow")
     })
     .await;

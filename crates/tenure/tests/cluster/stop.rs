@@ -15,12 +15,12 @@ use tenure_fleet::{
 };
 use tokio::time::sleep;
 
-use crate::support::cluster::{Bed, CALM, PATIENCE, figure, until};
+use crate::support::cluster::{Bed, OBSERVATION_PERIOD, TIMEOUT, figure, until};
 
 /// The URL of an unreachable database.
-const NOWHERE: &str = "postgres://nobody@127.0.0.1:1/nothing";
+const UNREACHABLE_URL: &str = "postgres://nobody@127.0.0.1:1/nothing";
 /// Time for which the sink is watched after the response. It is far longer than any write could remain in flight.
-const WATCHED: Duration = Duration::from_secs(8);
+const SINK_WATCH_PERIOD: Duration = Duration::from_secs(8);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn after_a_200_no_byte_of_the_flow_enters_the_sink() {
@@ -71,7 +71,7 @@ async fn after_a_200_a_frozen_holder_writes_nothing_to_a_sink_that_its_flow_has_
     let name = bed.fleet.name(holder).to_owned();
     let held: Vec<FlowInfo> =
         running(&mut bed).await.into_iter().filter(|flow| flow.node.as_deref() == Some(&name)).collect();
-    until("the flows have rows", PATIENCE, || async {
+    until("the flows have rows", TIMEOUT, || async {
         let rows = bed.rows().await;
         held.iter().all(|flow| rows.contains_key(&flow.id))
     })
@@ -84,7 +84,7 @@ async fn after_a_200_a_frozen_holder_writes_nothing_to_a_sink_that_its_flow_has_
     // The frozen node may have been the Raft leader. Until a new one is elected, the outcome of a request is unknown,
     // so retry.
     let api = bed.api();
-    until("the sinks are changed", PATIENCE, || async {
+    until("the sinks are changed", TIMEOUT, || async {
         api.apply(&moved).await.is_ok_and(|applied| applied.failed == 0)
     })
     .await;
@@ -114,7 +114,7 @@ fn document_into(bed: &Bed, flow: &FlowInfo, secret: &Path) -> Value {
 async fn a_flow_whose_sink_was_wrong_at_first_is_stopped_like_any_other() {
     let mut bed = Bed::new(3, 0, &FeedPlan::new(2)).await;
     let nowhere = bed.fleet.dir().join("nowhere.url");
-    std::fs::write(&nowhere, NOWHERE).expect("the secret is written");
+    std::fs::write(&nowhere, UNREACHABLE_URL).expect("the secret is written");
     let api = bed.api();
     for feed in 0..2 {
         let mut document = bed.document(feed);
@@ -126,7 +126,7 @@ async fn a_flow_whose_sink_was_wrong_at_first_is_stopped_like_any_other() {
     bed.even().await;
     is_stopped(&mut bed, 0).await;
     // The holder records in the background that the old sink no longer needs fencing, so give it time.
-    sleep(CALM).await;
+    sleep(OBSERVATION_PERIOD).await;
     let flow = bed.flows().await.remove(bed.server.name(1)).expect("the flow");
     let holder = flow.node.as_deref().and_then(|name| bed.fleet.number(name)).expect("a holder");
     bed.kill(holder);
@@ -136,8 +136,8 @@ async fn a_flow_whose_sink_was_wrong_at_first_is_stopped_like_any_other() {
 
 async fn is_stopped(bed: &mut Bed, feed: usize) {
     let (api, start) = (bed.api(), Instant::now());
-    let answer = api.tell(bed.server.name(feed), "suspend").await.expect("a 200");
-    assert_eq!(answer["state"], "suspended", "{answer}");
+    let response = api.tell(bed.server.name(feed), "suspend").await.expect("a 200");
+    assert_eq!(response["state"], "suspended", "{response}");
     figure(format!("a flow that had a wrong sink at first was suspended after {:.1?}", start.elapsed()));
 }
 
@@ -146,7 +146,7 @@ async fn is_stopped(bed: &mut Bed, feed: usize) {
 async fn a_flow_whose_sink_does_not_answer_is_stopped_by_force_and_only_by_force() {
     let mut bed = Bed::new(1, 0, &FeedPlan::new(1)).await;
     let nowhere = bed.fleet.dir().join("nowhere.url");
-    std::fs::write(&nowhere, NOWHERE).expect("the secret is written");
+    std::fs::write(&nowhere, UNREACHABLE_URL).expect("the secret is written");
     let mut document = bed.document(0);
     document["sink"]["postgres"]["url"] = json!({ "file": nowhere });
     let api = bed.api();
@@ -157,23 +157,23 @@ async fn a_flow_whose_sink_does_not_answer_is_stopped_by_force_and_only_by_force
     let pending = api.tell(&id, "suspend").await.expect_err("the sink is unreachable");
     assert_eq!((pending.status(), pending.code().as_deref()), (Some(504), Some("stop_pending")), "{pending}");
     assert!(pending.to_string().contains("--force"), "{pending}");
-    let said = api.flow(&id).await.expect("the flow");
-    assert_eq!(said["reason"]["code"], "sink_unreachable", "{said}");
-    assert!(said["reason"]["detail"].as_str().is_some_and(|why| why.contains("nowhere.url")), "{said}");
+    let status = api.flow(&id).await.expect("the flow");
+    assert_eq!(status["reason"]["code"], "sink_unreachable", "{status}");
+    assert!(status["reason"]["detail"].as_str().is_some_and(|why| why.contains("nowhere.url")), "{status}");
     let start = Instant::now();
     let force = Some(("application/json", json!({ "force": true }).to_string()));
     api.call(Method::POST, &format!("/v1/flows/{id}/suspend"), force).await.expect("a 200");
     figure(format!("by force it was suspended after {:.1?}", start.elapsed()));
 
-    let said = api.flow(&id).await.expect("the flow");
-    assert_eq!(said["reason"]["code"], "forced", "{said}");
+    let status = api.flow(&id).await.expect("the flow");
+    assert_eq!(status["reason"]["code"], "forced", "{status}");
 
     api.call(Method::DELETE, &format!("/v1/flows/{id}?force=true"), None).await.expect("the flow is deleted");
     assert_eq!(api.flow(&id).await.expect_err("it is gone").status(), Some(404));
 }
 
 async fn waits_for_its_sink(api: &Api, id: &str) {
-    until("the flow reports that its sink is unreachable", PATIENCE, || async {
+    until("the flow reports that its sink is unreachable", TIMEOUT, || async {
         api.flow(id).await.is_ok_and(|flow| flow["reason"]["code"] == "sink_unreachable")
     })
     .await;
@@ -192,20 +192,20 @@ async fn stop(
     state: &str,
     stopped: &mut BTreeMap<String, i64>,
 ) -> Duration {
-    until("the flow has rows", PATIENCE, || async { bed.rows().await.contains_key(&flow.id) }).await;
+    until("the flow has rows", TIMEOUT, || async { bed.rows().await.contains_key(&flow.id) }).await;
     let holder = flow.node.as_deref().and_then(|name| bed.fleet.number(name));
-    let asked = bed.fleet.awake().into_iter().find(|node| Some(*node) != holder).expect("another node");
+    let other_node = bed.fleet.awake().into_iter().find(|node| Some(*node) != holder).expect("another node");
     let start = Instant::now();
-    let answer = bed.fleet.api(asked).tell(&flow.id, verb).await.expect("a 200");
+    let response = bed.fleet.api(other_node).tell(&flow.id, verb).await.expect("a 200");
     let took = start.elapsed();
     stopped.insert(flow.id.clone(), bed.rows().await.get(&flow.id).copied().unwrap_or(0));
-    assert_eq!(answer["state"], state, "{answer}");
+    assert_eq!(response["state"], state, "{response}");
     took
 }
 
 async fn never_grow(bed: &Bed, stopped: &BTreeMap<String, i64>) {
     let start = Instant::now();
-    while start.elapsed() < WATCHED {
+    while start.elapsed() < SINK_WATCH_PERIOD {
         let mut rows = bed.rows().await;
         rows.retain(|flow, _| stopped.contains_key(flow));
         assert_eq!(&rows, stopped, "a stopped flow wrote more rows");

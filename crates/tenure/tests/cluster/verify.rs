@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::verify_bed::{self, Bed, check, each, held, said};
+use crate::verify_bed::{self, Bed, check, check_text, each, held};
 
 /// Returns every violation in a report, as (flow, code) pairs.
 fn violations(report: &Value) -> Vec<(String, String)> {
@@ -43,9 +43,9 @@ async fn a_healthy_sink_passes_every_check() {
         let documents = bed.documents(&["a", "b", "c"]);
         let files = ["-f", documents.path().to_str().unwrap()];
         healthy(bed).await;
-        for (words, how) in [(&files[..], "documents"), (&bed.address(), "an address")] {
+        for (args, how) in [(&files[..], "documents"), (&bed.address(), "an address")] {
             let table: &[&str] = if how == "documents" { &[] } else { &["--table", "t"] };
-            let (code, report) = check(&[words, table, &ROWS].concat());
+            let (code, report) = check(&[args, table, &ROWS].concat());
             assert_eq!((code, violations(&report)), (0, vec![]), "{how}: {report:#}");
             assert_eq!(report["sinks"][0]["flows"].as_array().unwrap().len(), 3, "{how}: {report:#}");
         }
@@ -87,8 +87,8 @@ async fn each_kind_of_damage_is_found_and_named() {
             let documents = bed.documents(&["a", "b", "c"]);
             healthy(bed).await;
             bed.run(sql);
-            let words = [&["-f", documents.path().to_str().unwrap()][..], &ROWS].concat();
-            let (code, report) = check(&words);
+            let args = [&["-f", documents.path().to_str().unwrap()][..], &ROWS].concat();
+            let (code, report) = check(&args);
             let mut found = violations(&report);
             found.dedup();
             assert_eq!((code, found), (1, pairs(expected)), "{name}: {report:#}");
@@ -114,15 +114,15 @@ async fn people_get_a_table_and_a_line_per_finding() {
         let bed = &*bed;
         let documents = bed.documents(&["a", "b", "c"]);
         healthy(bed).await;
-        let words = [&["-f", documents.path().to_str().unwrap()][..], &ROWS].concat();
-        let (code, told) = said(&words);
-        assert!(code == 0 && told.contains("3 fence rows, 64 rows: no violations, 1 note"), "{told}");
+        let args = [&["-f", documents.path().to_str().unwrap()][..], &ROWS].concat();
+        let (code, output) = check_text(&args);
+        assert!(code == 0 && output.contains("3 fence rows, 64 rows: no violations, 1 note"), "{output}");
         bed.run("DELETE FROM t WHERE feed = 'a' AND n BETWEEN 7 AND 9");
-        let (code, told) = said(&words);
+        let (code, output) = check_text(&args);
         let line = "violation: a: t.n: missing: 7..9 (3 numbers); check with the feed's provider";
-        assert!(code == 1 && told.lines().any(|said| said.starts_with(line)), "{told}");
-        let row: Vec<&str> = told.lines().find(|l| l.starts_with("a ")).unwrap().split_whitespace().collect();
-        assert_eq!(row[..4], ["a", "7.2.0", "3", "60"], "the flow with the violation is listed first: {told}");
+        assert!(code == 1 && output.lines().any(|printed| printed.starts_with(line)), "{output}");
+        let row: Vec<&str> = output.lines().find(|l| l.starts_with("a ")).unwrap().split_whitespace().collect();
+        assert_eq!(row[..4], ["a", "7.2.0", "3", "60"], "the flow with the violation is listed first: {output}");
     }
 }
 
@@ -134,10 +134,10 @@ async fn the_fence_alone_tells_of_rows_past_it_when_positions_rise() {
         let a = held(bed, "a", 1).await;
         a.write(1, 1..=5).await;
         bed.run("DELETE FROM t WHERE n = 2");
-        let words = ["-f", documents.path().to_str().unwrap()];
-        assert_eq!(check(&words).0, 0, "gaps are allowed without --sequence");
+        let args = ["-f", documents.path().to_str().unwrap()];
+        assert_eq!(check(&args).0, 0, "gaps are allowed without --sequence");
         bed.run("INSERT INTO t (feed, n) VALUES ('a', 9)");
-        let (code, report) = check(&words);
+        let (code, report) = check(&args);
         assert_eq!((code, violations(&report)), (1, pairs(&[("a", "past_the_fence")])), "{report:#}");
     }
 }
@@ -150,8 +150,8 @@ async fn numbers_may_be_texts() {
         let documents = bed.documents(&["a"]);
         let a = held(bed, "a", 1).await;
         a.write(1, 8..=11).await;
-        let words = [&["-f", documents.path().to_str().unwrap()][..], &ROWS].concat();
-        let (code, report) = check(&words);
+        let args = [&["-f", documents.path().to_str().unwrap()][..], &ROWS].concat();
+        let (code, report) = check(&args);
         assert_eq!((code, violations(&report)), (0, vec![]), "{report:#}");
         let line = &report["sinks"][0]["flows"][0];
         assert_eq!(
@@ -160,7 +160,7 @@ async fn numbers_may_be_texts() {
             "ordered numerically, not as text"
         );
         bed.run("DELETE FROM t WHERE n = '9'; INSERT INTO t VALUES ('a', 'nine')");
-        let (_, report) = check(&words);
+        let (_, report) = check(&args);
         assert_eq!(violations(&report), pairs(&[("a", "unnumbered"), ("a", "hole")]), "{report:#}");
     }
 }
@@ -174,14 +174,14 @@ async fn a_check_that_takes_too_long_is_ended_and_says_so() {
             "DROP TABLE t; CREATE VIEW t AS WITH RECURSIVE c (n) AS (SELECT 1 UNION ALL SELECT (n + 1) % 1000 FROM c)
              SELECT 'a' AS feed, n FROM c",
         );
-        let (code, told) = said(&[&bed.address()[..], &["--table", "t", "--timeout", "300ms"]].concat());
-        assert!(code == 1 && told.contains("--timeout"), "{told}");
+        let (code, output) = check_text(&[&bed.address()[..], &["--table", "t", "--timeout", "300ms"]].concat());
+        assert!(code == 1 && output.contains("--timeout"), "{output}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_sink_that_cannot_be_asked_keeps_no_other_from_being_checked() {
-    let (here, away) = (verify_bed::File::new(), verify_bed::nobody());
+    let (here, away) = (verify_bed::File::new(), verify_bed::unreachable_url_file());
     held(&here, "a", 1).await.write(1, 1..=2).await;
     here.run("DELETE FROM t WHERE n = 2");
     let columns = serde_json::json!({ "n": "/n" });
@@ -211,7 +211,7 @@ async fn a_trail_tells_every_change_and_whatever_went_around_it() {
         let bed = &*bed;
         let documents = bed.documents(&["a"]);
         let files = ["-f", documents.path().to_str().unwrap()];
-        let with = |words: &[&str]| check(&[&files[..], words].concat());
+        let with = |args: &[&str]| check(&[&files[..], args].concat());
         let before = held(bed, "a", 1).await;
         before.write(1, 1..=5).await;
         assert_eq!(with(&["--audit"]).0, 3, "there is no trail yet");
@@ -222,8 +222,8 @@ async fn a_trail_tells_every_change_and_whatever_went_around_it() {
         a.write(3, 10..=12).await;
         let (code, report) = with(&["--audit"]);
         assert_eq!((code, violations(&report)), (0, vec![]), "{report:#}");
-        let told = |name: &str| report[0][name].as_u64().unwrap();
-        assert_eq!([told("changes"), told("claims"), told("batches"), told("flows")], [3, 1, 2, 1]);
+        let count = |name: &str| report[0][name].as_u64().unwrap();
+        assert_eq!([count("changes"), count("claims"), count("batches"), count("flows")], [3, 1, 2, 1]);
         for (name, sql, expected) in &damage {
             began();
             let undo = bed.fence_of("a");
@@ -251,7 +251,7 @@ async fn in_postgresql_a_trail_finds_rows_that_came_without_a_fence() {
     let a = held(&bed, "a", 1).await;
     a.write(1, 1..=5).await;
     bed.run("INSERT INTO t (feed, n) VALUES ('a', 1)");
-    let with = |words: &[&str]| check(&[&["-f", documents.path().to_str().unwrap()], words].concat());
+    let with = |args: &[&str]| check(&[&["-f", documents.path().to_str().unwrap()], args].concat());
     assert_eq!(with(&["--install-audit", "--apply"]).0, 0);
     a.write(2, 6..=9).await;
     let (code, report) = with(&["--audit"]);
@@ -273,13 +273,13 @@ async fn a_watch_sees_what_falls_while_it_looks() {
         let start = Instant::now();
         let mut batches = 0;
         while batches == 0 {
-            let look = watch.next();
-            assert_eq!(look["findings"].as_array().unwrap().len(), 0, "{look:#}");
-            batches += look["batches"].as_i64().unwrap();
+            let poll = watch.next();
+            assert_eq!(poll["findings"].as_array().unwrap().len(), 0, "{poll:#}");
+            batches += poll["batches"].as_i64().unwrap();
             assert!(start.elapsed() < Duration::from_secs(30), "the batch is not seen");
         }
         bed.run("UPDATE tenure_flow_fence SET epoch = 1");
-        let found = watch.until(|look| look["findings"][0].is_object())["findings"][0].clone();
+        let found = watch.until(|poll| poll["findings"][0].is_object())["findings"][0].clone();
         assert_eq!((found["flow"].as_str(), found["code"].as_str()), (Some("a"), Some("token_fell")));
     }
 }
@@ -294,7 +294,7 @@ async fn a_violation_counts_though_another_sink_was_never_seen() {
     let mut watch = verify_bed::Watch::start(&files);
     assert_eq!(watch.next()["unreachable"].as_array().unwrap().len(), 1);
     here.run("UPDATE tenure_flow_fence SET epoch = 1");
-    watch.until(|look| look["findings"][0].is_object());
+    watch.until(|poll| poll["findings"][0].is_object());
     assert_eq!(watch.end(), 1);
     let mut watch = verify_bed::Watch::start(&files);
     watch.next();
@@ -309,11 +309,11 @@ async fn a_sink_that_a_watch_has_lost_is_exit_code_5_unless_it_comes_back() {
             let mut watch = verify_bed::Watch::start(&bed.address());
             watch.next();
             bed.run("ALTER TABLE tenure_flow_fence RENAME COLUMN lineage TO away");
-            let silent = |look: &Value| look["unreachable"][0].is_string();
+            let silent = |poll: &Value| poll["unreachable"][0].is_string();
             watch.until(silent);
             if comes_back {
                 bed.run("ALTER TABLE tenure_flow_fence RENAME COLUMN away TO lineage");
-                watch.until(|look| !silent(look));
+                watch.until(|poll| !silent(poll));
             }
             assert_eq!(watch.end(), code);
         }
@@ -325,10 +325,10 @@ fn a_watch_says_what_it_does_not_look_at() {
     for bed in each() {
         let bed = &*bed;
         bed.run("CREATE TABLE t (n bigint)");
-        let watch = |words: &[&str]| said(&[&bed.address()[..], &["--watch", "10ms"], words].concat());
-        let (code, told) = watch(&["--table", "t"]);
-        assert!(code == 0 && told.contains("no flow has ever claimed this sink"), "{told}");
-        assert!(told.contains("no violations, 1 note"), "the note is printed once, not on every poll: {told}");
+        let watch = |args: &[&str]| check_text(&[&bed.address()[..], &["--watch", "10ms"], args].concat());
+        let (code, output) = watch(&["--table", "t"]);
+        assert!(code == 0 && output.contains("no flow has ever claimed this sink"), "{output}");
+        assert!(output.contains("no violations, 1 note"), "the note is printed once, not on every poll: {output}");
         assert_eq!(watch(&["--table", "nosuch"]).0, 3);
         assert_eq!(watch(&["--table", "t", "--sequence", "n"]).0, 2, "--watch does not read rows");
         assert_eq!(watch(&["--table", "t", "--per", "n"]).0, 2);
@@ -344,8 +344,8 @@ async fn behind_a_pooler_a_check_leaves_others_as_they_were() {
     let (code, report) = check(&["-f", documents.path().to_str().unwrap(), "--sequence", "n"]);
     assert_eq!((code, violations(&report)), (0, vec![]));
     let settings = "SHOW default_transaction_read_only; SHOW statement_timeout; SHOW lock_timeout";
-    assert_eq!(pooled.ask(settings), "off\n0\n0");
-    pooled.ask("INSERT INTO t VALUES ('b', 1)");
+    assert_eq!(pooled.query(settings), "off\n0\n0");
+    pooled.query("INSERT INTO t VALUES ('b', 1)");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -354,11 +354,14 @@ async fn a_check_writes_nothing_and_waits_for_nobody() {
     let documents = bed.documents(&["a"]);
     let a = held(&bed, "a", 1).await;
     a.write(1, 1..=5).await;
-    let stranger = bed.session().await;
-    stranger.batch_execute("BEGIN; SELECT FROM tenure_flow_fence FOR UPDATE").await.unwrap();
+    let other_session = bed.session().await;
+    other_session.batch_execute("BEGIN; SELECT FROM tenure_flow_fence FOR UPDATE").await.unwrap();
     let (code, report) = check(&["-f", documents.path().to_str().unwrap()]);
     assert_eq!((code, violations(&report)), (0, vec![]), "a locked fence row is read all the same");
-    stranger.batch_execute("ROLLBACK; BEGIN; LOCK TABLE tenure_flow_fence IN ACCESS EXCLUSIVE MODE").await.unwrap();
+    other_session
+        .batch_execute("ROLLBACK; BEGIN; LOCK TABLE tenure_flow_fence IN ACCESS EXCLUSIVE MODE")
+        .await
+        .unwrap();
     let start = Instant::now();
     let (code, _) = check(&["-f", documents.path().to_str().unwrap()]);
     assert_eq!(code, 1, "the check gives up on a locked table");
@@ -378,7 +381,7 @@ async fn what_is_not_there_is_exit_code_3_and_who_does_not_answer_5() {
     }
     assert_eq!(check(&["--sqlite", "/no/such/feeds.db"]).0, 3);
     assert_eq!(check(&["--url-env", "TENURE_TEST_NOT_SET"]).0, 3);
-    assert_eq!(check(&["--url-file", verify_bed::nobody().path().to_str().unwrap()]).0, 5);
+    assert_eq!(check(&["--url-file", verify_bed::unreachable_url_file().path().to_str().unwrap()]).0, 5);
     assert_eq!(check(&[]).0, 2);
     assert_eq!(check(&["--sqlite", "x", "--url-env", "Y"]).0, 2);
 }

@@ -99,7 +99,7 @@ impl Db {
     }
 
     /// Runs SQL as an unrelated client and returns the output.
-    pub(crate) fn ask(&self, sql: &str) -> String {
+    pub(crate) fn query(&self, sql: &str) -> String {
         server().sql(&self.url, sql)
     }
 
@@ -244,26 +244,26 @@ impl Held {
             ..Batch::default()
         };
         let written = self.sink.write(self.grant.permit(Moment(0)).unwrap(), seq, batch).await;
-        assert!(matches!(written, Written::Settled { .. }), "{written:?}");
+        assert!(matches!(written, Written::Committed { .. }), "{written:?}");
     }
 }
 
-fn verify(words: &[&str]) -> Command {
+fn verify(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_tenure"));
-    command.arg("verify").args(words).env_remove("TENURE_SERVER").env_remove("TENURE_OUTPUT");
+    command.arg("verify").args(args).env_remove("TENURE_SERVER").env_remove("TENURE_OUTPUT");
     command
 }
 
 /// Runs `tenure verify` and returns its exit code and JSON output.
-pub(crate) fn check(words: &[&str]) -> (i32, Value) {
-    let Output { status, stdout, stderr } = verify(words).args(["--output", "json"]).output().unwrap();
-    let told = serde_json::from_slice(&stdout).unwrap_or_else(|_| json!(String::from_utf8_lossy(&stderr)));
-    (status.code().unwrap(), told)
+pub(crate) fn check(args: &[&str]) -> (i32, Value) {
+    let Output { status, stdout, stderr } = verify(args).args(["--output", "json"]).output().unwrap();
+    let report = serde_json::from_slice(&stdout).unwrap_or_else(|_| json!(String::from_utf8_lossy(&stderr)));
+    (status.code().unwrap(), report)
 }
 
 /// Runs `tenure verify` and returns its exit code and human-readable output.
-pub(crate) fn said(words: &[&str]) -> (i32, String) {
-    let Output { status, stdout, stderr } = verify(words).output().unwrap();
+pub(crate) fn check_text(args: &[&str]) -> (i32, String) {
+    let Output { status, stdout, stderr } = verify(args).output().unwrap();
     (status.code().unwrap(), String::from_utf8([stdout, stderr].concat()).unwrap())
 }
 
@@ -274,9 +274,9 @@ pub(crate) struct Watch {
 }
 
 impl Watch {
-    pub(crate) fn start(words: &[&str]) -> Watch {
+    pub(crate) fn start(args: &[&str]) -> Watch {
         let watch = ["--watch", "60s", "--every", "20ms", "--output", "ndjson"];
-        let mut child = verify(words).args(watch).stdout(Stdio::piped()).spawn().unwrap();
+        let mut child = verify(args).args(watch).stdout(Stdio::piped()).spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap());
         Watch { child, lines }
     }
@@ -289,16 +289,16 @@ impl Watch {
     }
 
     /// Returns the result of the first poll from now on that satisfies `predicate`.
-    pub(crate) fn until(&mut self, is: impl Fn(&Value) -> bool) -> Value {
+    pub(crate) fn until(&mut self, predicate: impl Fn(&Value) -> bool) -> Value {
         let start = Instant::now();
         loop {
-            let look = self.next();
-            if is(&look) {
-                return look;
+            let poll = self.next();
+            if predicate(&poll) {
+                return poll;
             }
             assert!(
                 start.elapsed() < Duration::from_secs(30),
-                "timed out waiting for a matching poll; the last one was: {look:#}"
+                "timed out waiting for a matching poll; the last one was: {poll:#}"
             );
         }
     }
@@ -320,7 +320,7 @@ impl Drop for Watch {
 }
 
 /// Returns a file that holds the URL of an unreachable PostgreSQL server.
-pub(crate) fn nobody() -> NamedTempFile {
+pub(crate) fn unreachable_url_file() -> NamedTempFile {
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     let mut file = NamedTempFile::new().unwrap();
     write!(file, "postgres://u@127.0.0.1:{port}/d").unwrap();

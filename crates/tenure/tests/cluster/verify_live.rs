@@ -27,25 +27,25 @@ impl Verify {
         Verify { documents, url: bed.url.clone() }
     }
 
-    fn command(&self, words: &[&str]) -> Command {
+    fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(env!("CARGO_BIN_EXE_tenure"));
-        command.arg("verify").arg("-f").arg(self.documents.path()).args(words);
+        command.arg("verify").arg("-f").arg(self.documents.path()).args(args);
         command.env("PG_URL", &self.url).env_remove("TENURE_SERVER").env_remove("TENURE_OUTPUT");
         command
     }
 
     /// Runs `tenure verify` and returns its exit code and JSON output.
-    fn run(&self, words: &[&str]) -> (i32, Value) {
-        let out = self.command(words).args(["--output", "json"]).output().expect("it runs");
-        let told = serde_json::from_slice(&out.stdout);
-        let told = told.unwrap_or_else(|_| Value::from(String::from_utf8_lossy(&out.stderr).into_owned()));
-        (out.status.code().expect("it ends by itself"), told)
+    fn run(&self, args: &[&str]) -> (i32, Value) {
+        let out = self.command(args).args(["--output", "json"]).output().expect("it runs");
+        let report = serde_json::from_slice(&out.stdout);
+        let report = report.unwrap_or_else(|_| Value::from(String::from_utf8_lossy(&out.stderr).into_owned()));
+        (out.status.code().expect("it ends by itself"), report)
     }
 
-    fn good(&self, words: &[&str]) -> Value {
-        let (code, told) = self.run(words);
-        assert_eq!(code, 0, "{words:?}: {told:#}");
-        told
+    fn assert_passes(&self, args: &[&str]) -> Value {
+        let (code, report) = self.run(args);
+        assert_eq!(code, 0, "{args:?}: {report:#}");
+        report
     }
 }
 
@@ -55,7 +55,7 @@ async fn a_cluster_that_moves_flows_and_loses_a_node_is_accused_of_nothing() {
     let mut bed = Bed::new(3, 0, &FeedPlan::new(feeds)).await;
     let verify = Verify::new(&bed, feeds);
     bed.run_feeds(0..feeds).await;
-    verify.good(&["--install-audit", "--apply"]);
+    verify.assert_passes(&["--install-audit", "--apply"]);
     let watch = verify
         .command(&["--watch", "20s", "--every", "100ms", "--output", "json"])
         .stdout(Stdio::piped())
@@ -63,27 +63,27 @@ async fn a_cluster_that_moves_flows_and_loses_a_node_is_accused_of_nothing() {
         .spawn()
         .expect("a watch");
     let rows = ["--sequence", "seq", "--per", "feed"];
-    let leader = bed.pick(cluster::Part::Leader).await.0;
+    let leader = bed.pick(cluster::NodeKind::Leader).await.0;
     let victim = bed.fleet.all().find(|node| *node != leader).expect("another node");
     let server = format!("http://{}", bed.fleet.api(leader).address());
     bed.kill(victim);
     let start = Instant::now();
-    let mut looks = 0;
+    let mut checks = 0;
     while start.elapsed() < Duration::from_secs(8) {
-        verify.good(&rows);
-        verify.good(&["--cluster", "--server", &server]);
-        looks += 1;
+        verify.assert_passes(&rows);
+        verify.assert_passes(&["--cluster", "--server", &server]);
+        checks += 1;
     }
     bed.start(victim).await;
     bed.even().await;
     let watched = watch.wait_with_output().expect("it ends");
-    let told: Value = serde_json::from_slice(&watched.stdout).expect("JSON");
-    assert!(watched.status.success(), "{told:#}");
-    assert!(told["claims"].as_u64() > Some(0) && told["batches"].as_u64() > Some(0), "{told:#}");
-    let trail = verify.good(&["--audit"]);
+    let report: Value = serde_json::from_slice(&watched.stdout).expect("JSON");
+    assert!(watched.status.success(), "{report:#}");
+    assert!(report["claims"].as_u64() > Some(0) && report["batches"].as_u64() > Some(0), "{report:#}");
+    let trail = verify.assert_passes(&["--audit"]);
     let number = |name: &str| trail[0][name].as_u64().expect("a number");
     assert!(number("claims") >= (feeds / 3) as u64 && number("batches") > 0, "{trail:#}");
-    figure(format!("{looks} checks while a node was dead, {} polls by --watch: no violations", told["looks"]));
+    figure(format!("{checks} checks while a node was dead, {} polls by --watch: no violations", report["looks"]));
     figure(format!(
         "{} changes in the audit trail, {} of them claims: no violations",
         number("changes"),
@@ -91,21 +91,21 @@ async fn a_cluster_that_moves_flows_and_loses_a_node_is_accused_of_nothing() {
     ));
     let all = bed.all_feeds();
     bed.close(&all).await;
-    let whole = verify.good(&rows);
-    assert_eq!(whole["sinks"][0]["flows"].as_array().expect("flows").len(), feeds);
-    meddled(&bed, &verify, &server).await;
+    let final_report = verify.assert_passes(&rows);
+    assert_eq!(final_report["sinks"][0]["flows"].as_array().expect("flows").len(), feeds);
+    assert_tampering_detected(&bed, &verify, &server).await;
 }
 
 /// Damages the database of the running cluster, and asserts that the sequence check, the comparison with the cluster
 /// and the audit trail each detect it.
-async fn meddled(bed: &Bed, verify: &Verify, server: &str) {
+async fn assert_tampering_detected(bed: &Bed, verify: &Verify, server: &str) {
     let meddle =
         format!("DELETE FROM {TABLE} WHERE seq = 3; UPDATE tenure_flow_fence SET epoch = epoch + 7, seq = seq - 1");
     bed.database().await.batch_execute(&meddle).await.expect("the damage");
-    let found = |words: &[&str], code: &str| {
-        let (exit, told) = verify.run(words);
-        assert_eq!(exit, 1, "{told:#}");
-        assert!(told.to_string().contains(&format!("\"{code}\"")), "{code}: {told:#}");
+    let found = |args: &[&str], code: &str| {
+        let (exit, report) = verify.run(args);
+        assert_eq!(exit, 1, "{report:#}");
+        assert!(report.to_string().contains(&format!("\"{code}\"")), "{code}: {report:#}");
     };
     found(&["--sequence", "seq", "--per", "feed"], "hole");
     found(&["--cluster", "--server", server], "fence_above_cluster");

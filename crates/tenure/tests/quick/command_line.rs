@@ -12,9 +12,9 @@ use tenure_fleet::fleet::Fleet;
 
 const GOOD: &str = "id: a\nsource: { tcp: { address: \"h:1\" } }\ncodec: { lines: {} }\nsink: { stdout: {} }\n";
 
-fn tenure(words: &[&str], input: &str) -> Output {
+fn tenure(args: &[&str], input: &str) -> Output {
     let mut child = Command::new(env!("CARGO_BIN_EXE_tenure"))
-        .args(words)
+        .args(args)
         .env_remove("TENURE_SERVER")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
@@ -26,17 +26,17 @@ fn tenure(words: &[&str], input: &str) -> Output {
     child.wait_with_output().unwrap()
 }
 
-fn said(output: &Output) -> (i32, String) {
+fn code_and_text(output: &Output) -> (i32, String) {
     let text = [output.stdout.as_slice(), output.stderr.as_slice()].concat();
     (output.status.code().unwrap(), String::from_utf8(text).unwrap())
 }
 
-fn run(words: &[&str], input: &str) -> (i32, String) {
-    said(&tenure(words, input))
+fn run(args: &[&str], input: &str) -> (i32, String) {
+    code_and_text(&tenure(args, input))
 }
 
 /// Returns a URL at which nothing is listening.
-fn nobody() -> String {
+fn unreachable_url() -> String {
     let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
     format!("http://127.0.0.1:{port}")
 }
@@ -66,24 +66,24 @@ fn every_kind_of_bad_input_has_its_place_and_exit_code_1() {
     ];
     for (case, text, start) in table {
         // `apply` must validate everything before it sends a request, so the unreachable server makes no difference.
-        for words in [vec!["check", "-"], vec!["apply", "-f", "-", "--server", &nobody()]] {
-            let (code, told) = run(&words, &text);
-            assert_eq!(code, 1, "{case}: {told}");
-            assert!(told.starts_with(start), "{case}: {told}");
+        for args in [vec!["check", "-"], vec!["apply", "-f", "-", "--server", &unreachable_url()]] {
+            let (code, output) = run(&args, &text);
+            assert_eq!(code, 1, "{case}: {output}");
+            assert!(output.starts_with(start), "{case}: {output}");
         }
     }
 }
 
 #[test]
 fn a_cluster_that_is_not_there_is_exit_code_5() {
-    let (code, told) = run(&["flow", "ls", "--server", &nobody()], "");
-    assert_eq!(code, 5, "{told}");
-    assert!(told.contains("cannot be reached") && told.contains("tenure up"), "{told}");
+    let (code, output) = run(&["flow", "ls", "--server", &unreachable_url()], "");
+    assert_eq!(code, 5, "{output}");
+    assert!(output.contains("cannot be reached") && output.contains("tenure up"), "{output}");
 }
 
 #[test]
 fn wrong_usage_is_exit_code_2() {
-    for words in [
+    for args in [
         vec!["flow"],
         vec!["flow", "lss"],
         vec!["flow", "ls", "--server", "ftp://h"],
@@ -92,24 +92,24 @@ fn wrong_usage_is_exit_code_2() {
         vec!["up", "--session-ttl", "1s"],
         vec!["apply"],
     ] {
-        let (code, told) = run(&words, "");
-        assert_eq!(code, 2, "{words:?}: {told}");
+        let (code, output) = run(&args, "");
+        assert_eq!(code, 2, "{args:?}: {output}");
     }
 }
 
 #[test]
 fn an_unsafe_address_is_refused_with_all_other_complaints() {
-    let (_, told) = run(&["up", "--api", "0.0.0.0:7070", "--session-ttl", "1s", "--name", "N!"], "");
+    let (_, output) = run(&["up", "--api", "0.0.0.0:7070", "--session-ttl", "1s", "--name", "N!"], "");
     for part in ["--insecure", "T1:", "not a valid node name"] {
-        assert!(told.contains(part), "{part}: {told}");
+        assert!(output.contains(part), "{part}: {output}");
     }
 }
 
 #[test]
 fn explain_tells_what_is_promised() {
-    let (code, told) = run(&["explain", "-"], GOOD);
+    let (code, output) = run(&["explain", "-"], GOOD);
     assert_eq!(code, 0);
-    assert!(told.contains("at most once across a handover"), "{told}");
+    assert!(output.contains("at most once across a handover"), "{output}");
     let (_, json) = run(&["explain", "-", "--output", "json"], GOOD);
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();
     assert_eq!(json[0]["promise"]["replay"], "fire_and_forget");
@@ -117,8 +117,8 @@ fn explain_tells_what_is_promised() {
 
 #[test]
 fn explain_tells_of_every_reason() {
-    let (code, told) = run(&["explain", "--reasons"], "");
-    assert!(code == 0 && told.lines().any(|line| line.starts_with("no_node ")), "{told}");
+    let (code, output) = run(&["explain", "--reasons"], "");
+    assert!(code == 0 && output.lines().any(|line| line.starts_with("no_node ")), "{output}");
     let (_, json) = run(&["explain", "--reasons", "--output", "json"], "");
     let json: serde_json::Value = serde_json::from_str(&json).unwrap();
     assert!(json.as_array().unwrap().iter().any(|reason| reason["code"] == "COORD_STORE_REGRESSED"), "{json}");
@@ -155,10 +155,10 @@ fn a_reader_that_goes_away_is_no_error() {
 #[test]
 fn a_line_break_that_is_none_is_warned_of() {
     let text = GOOD.replace("\"h:1\"", "\"h:1\", hello: 'SUBSCRIBE x\\n'");
-    let (code, told) = run(&["check", "-"], &text);
+    let (code, output) = run(&["check", "-"], &text);
     assert!(
-        code == 0 && told.contains("stdin:1:5: a sends SUBSCRIBE x\\n, which ends with a literal backslash"),
-        "{told}"
+        code == 0 && output.contains("stdin:1:5: a sends SUBSCRIBE x\\n, which ends with a literal backslash"),
+        "{output}"
     );
 }
 
@@ -166,8 +166,8 @@ fn a_line_break_that_is_none_is_warned_of() {
 fn a_variable_with_nothing_in_it_says_nothing() {
     let mut up = Command::new(env!("CARGO_BIN_EXE_tenure"));
     let up = up.args(["up", "--api", "nowhere"]).env("TENURE_CAPACITY", "").env("TENURE_ROLE", "");
-    let (code, told) = said(&up.output().unwrap());
-    assert!(code == 2 && told.contains("api: ") && told.lines().count() == 1, "{told}");
+    let (code, output) = code_and_text(&up.output().unwrap());
+    assert!(code == 2 && output.contains("api: ") && output.lines().count() == 1, "{output}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -178,7 +178,7 @@ async fn after_a_pruning_apply_there_is_exactly_what_the_files_name() {
     fleet.start(node).unwrap();
     fleet.ready(node, Duration::from_secs(90)).await.unwrap();
     let server = format!("http://{}", fleet.api(node).address());
-    let run = |words: &[&str]| run(&[words, &["--server", &server]].concat(), "");
+    let run = |args: &[&str]| run(&[args, &["--server", &server]].concat(), "");
 
     let flows = dir.path().join("flows");
     std::fs::create_dir(&flows).unwrap();
@@ -189,14 +189,14 @@ async fn after_a_pruning_apply_there_is_exactly_what_the_files_name() {
     assert_eq!(run(&apply).0, 0);
     std::fs::remove_file(flows.join("b.yaml")).unwrap();
     std::fs::rename(flows.join("c.yaml"), flows.join("c.yaml.txt")).unwrap();
-    let (code, told) = run(&apply);
-    assert!(code == 4 && told.contains("c is defined in ") && told.contains("c.yaml.txt"), "{code}: {told}");
+    let (code, output) = run(&apply);
+    assert!(code == 4 && output.contains("c is defined in ") && output.contains("c.yaml.txt"), "{code}: {output}");
     std::fs::remove_file(flows.join("c.yaml.txt")).unwrap();
     std::fs::write(flows.join("README"), "What is here.").unwrap();
-    let (code, told) = run(&[&apply[..], &["--dry-run"]].concat());
-    assert!(code == 0 && told.contains("2 removed"), "{told}");
-    let (code, told) = run(&apply);
-    assert!(code == 0 && told.contains("1 unchanged, 2 removed"), "{told}");
+    let (code, output) = run(&[&apply[..], &["--dry-run"]].concat());
+    assert!(code == 0 && output.contains("2 removed"), "{output}");
+    let (code, output) = run(&apply);
+    assert!(code == 0 && output.contains("1 unchanged, 2 removed"), "{output}");
     let (_, left) = run(&["flow", "ls", "--output", "json"]);
     let left: serde_json::Value = serde_json::from_str(&left).unwrap();
     let left: Vec<_> = left["flows"].as_array().unwrap().iter().map(|flow| flow["id"].as_str().unwrap()).collect();

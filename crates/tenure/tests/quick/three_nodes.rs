@@ -15,7 +15,7 @@ use tenure_fleet::{
 };
 
 use crate::support::{
-    cluster::{PATIENCE, until},
+    cluster::{TIMEOUT, until},
     federation::{Federation, TENURE},
     partner::Partner,
 };
@@ -43,10 +43,10 @@ async fn start_nodes(dir: &Path, feeds: &FeedServer, director: &str) -> (Fleet, 
         fs::write(&config, text).unwrap();
         let node = fleet.plan(&["--config", config.to_str().unwrap(), "--directors", director], &[]).unwrap();
         fleet.start(node).unwrap();
-        fleet.ready(node, PATIENCE).await.unwrap();
+        fleet.ready(node, TIMEOUT).await.unwrap();
         signaling.push(format!("http://{listen}/dataflows"));
     }
-    fleet.voters(3, PATIENCE).await.unwrap();
+    fleet.voters(3, TIMEOUT).await.unwrap();
     (fleet, signaling)
 }
 
@@ -64,7 +64,7 @@ async fn apply_catalog(api: &Api, dir: &Path, feeds: &FeedServer) {
 async fn running_on(fleet: &Fleet, nodes: &[usize]) -> (usize, Vec<String>) {
     let names = BTreeSet::from_iter(nodes.iter().map(|node| fleet.name(*node).to_owned()));
     let found = std::cell::OnceCell::new();
-    until(&format!("all flows run on {names:?}"), PATIENCE, async || {
+    until(&format!("all flows run on {names:?}"), TIMEOUT, async || {
         let flows = fleet.api(nodes[0]).flows().await.unwrap_or_default();
         let holders = Vec::from_iter(flows.values().filter(|it| it.state == "running").flat_map(|it| it.node.clone()));
         holders.len() == LISTED + 1 && BTreeSet::from_iter(holders) == names && found.set(flows).is_ok()
@@ -100,7 +100,7 @@ async fn a_killed_node_costs_a_catalog_and_a_transfer_no_record_and_the_director
         |fleet: &Fleet, node, flow: &str| format!("307 http://{}/v1/flows/{flow}", fleet.api(node).address());
     director.all_say(&format!("/v1/locate/{TRANSFER}"), &redirect(&fleet, victim, TRANSFER)).await;
     receiver.gets("data", 1).await;
-    until("rows are stored", PATIENCE, async || rows_sqlite(&database, TABLE) > Some(LISTED as u64)).await;
+    until("rows are stored", TIMEOUT, async || rows_sqlite(&database, TABLE) > Some(LISTED as u64)).await;
 
     fleet.kill(victim).unwrap();
     let survivors = fleet.awake();
@@ -113,9 +113,9 @@ async fn a_killed_node_costs_a_catalog_and_a_transfer_no_record_and_the_director
     let mut produced = feeds.produced();
     let last = produced.remove(sent_feed).unwrap() as i64;
     let balance = || count_sqlite(&database, TABLE, &produced).unwrap().balance();
-    until("every record is stored", PATIENCE, async || balance().lost == 0).await;
+    until("every record is stored", TIMEOUT, async || balance().lost == 0).await;
     assert!(balance().is_even(), "each record is stored once: {}", balance());
-    until("the last record is posted", PATIENCE, async || receiver.numbers("data").contains(&last)).await;
+    until("the last record is posted", TIMEOUT, async || receiver.numbers("data").contains(&last)).await;
     // A transfer delivers at least once.
     assert_eq!(BTreeSet::from_iter(receiver.numbers("data")), BTreeSet::from_iter(1..=last));
     assert_eq!(signal(survivors[0], "transfer/terminate", json!({ "messageId": "2" })).await, "TERMINATED");

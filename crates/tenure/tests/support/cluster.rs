@@ -15,7 +15,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use tenure_core::moment::Moment;
 use tenure_fleet::{
-    balance::{Balance, Count},
+    balance::{Balance, RowCounter},
     client::{Api, FlowInfo},
     documents::{self, TABLE, Way},
     feeds::{FeedPlan, FeedServer},
@@ -27,13 +27,15 @@ use tokio::time::sleep;
 /// The default session TTL.
 pub(crate) const TTL: Duration = Duration::from_secs(5);
 /// Timeout for any wait that has no specific limit. It is generous so that tests do not fail on a busy machine.
-pub(crate) const PATIENCE: Duration = Duration::from_secs(90);
+pub(crate) const TIMEOUT: Duration = Duration::from_secs(90);
+/// The name under which the release guards use [`TIMEOUT`]. Those tests are frozen, so they keep it.
+pub(crate) const PATIENCE: Duration = TIMEOUT;
 /// The environment variable that gives the nodes the URL of the sink database.
 const PG_URL: &str = "PG_URL";
 /// The environment variable that gives the nodes the URL of the store.
 const STORE: &str = "TENURE_STORE";
 /// Time for which a test watches the cluster to check that something does not happen.
-pub(crate) const CALM: Duration = Duration::from_secs(3);
+pub(crate) const OBSERVATION_PERIOD: Duration = Duration::from_secs(3);
 
 /// Returns the path of the program under test. To run a test against another release, set `TENURE_TEST_PROGRAM` to its
 /// binary.
@@ -48,7 +50,7 @@ pub(crate) fn figure(what: impl Display) {
 
 /// Selects a node by its current function in the cluster.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) enum Part {
+pub(crate) enum NodeKind {
     /// A node that is neither the coordinator nor the Raft leader.
     Plain,
     /// The coordinator, which assigns flows to nodes.
@@ -95,7 +97,7 @@ impl Bed {
             bed.add(role).await;
         }
         let servers = roles.iter().filter(|role| **role != "worker").count();
-        bed.fleet.voters(servers, PATIENCE).await.expect("all servers vote");
+        bed.fleet.voters(servers, TIMEOUT).await.expect("all servers vote");
         bed
     }
 
@@ -139,14 +141,14 @@ impl Bed {
     /// Starts or restarts a node, and waits until it is ready.
     pub(crate) async fn start(&mut self, node: usize) {
         self.fleet.start(node).expect("the process starts");
-        self.fleet.ready(node, PATIENCE).await.expect("the node serves");
+        self.fleet.ready(node, TIMEOUT).await.expect("the node serves");
     }
 
     /// Sends a node the given signal and waits for it to exit.
     pub(crate) async fn end(&mut self, node: usize, signal: Signal) {
         self.fleet.signal(node, signal).expect("the signal is sent");
         let process = self.fleet.process(node).expect("a process");
-        let status = process.end_within(PATIENCE).await.expect("its status").expect("it ends");
+        let status = process.end_within(TIMEOUT).await.expect("its status").expect("it ends");
         assert_eq!(status.success(), signal == Signal::TERM, "{}", self.fleet.plan_of(node).last_words(20));
         // Remove the process from the fleet, so that `check` does not report the exit as a crash.
         self.fleet.kill(node).expect("nothing is left of it");
@@ -180,10 +182,10 @@ impl Bed {
     pub(crate) async fn flows(&mut self) -> BTreeMap<String, FlowInfo> {
         let start = Instant::now();
         loop {
-            let answer = self.api().flows().await;
-            match answer {
+            let response = self.api().flows().await;
+            match response {
                 Ok(flows) => return flows,
-                Err(error) => assert!(start.elapsed() < PATIENCE, "cannot list the flows: {error}"),
+                Err(error) => assert!(start.elapsed() < TIMEOUT, "cannot list the flows: {error}"),
             }
             sleep(Duration::from_millis(100)).await;
         }
@@ -217,7 +219,7 @@ impl Bed {
             if spread <= 1 && idle.is_empty() && placed == flows.len() && !flows.is_empty() {
                 return all;
             }
-            let late = start.elapsed() > PATIENCE;
+            let late = start.elapsed() > TIMEOUT;
             assert!(!late, "flows per node: {counts:?}; {} are not running, such as {:?}", idle.len(), idle.first());
             sleep(Duration::from_millis(200)).await;
         }
@@ -227,27 +229,27 @@ impl Bed {
     pub(crate) async fn all_read(&mut self, feeds: usize) {
         let start = Instant::now();
         while self.server.read_now() < feeds {
-            assert!(start.elapsed() < PATIENCE, "only {} of {feeds} feeds have a reader", self.server.read_now());
+            assert!(start.elapsed() < TIMEOUT, "only {} of {feeds} feeds have a reader", self.server.read_now());
             sleep(Duration::from_millis(5)).await;
         }
     }
 
     /// Returns a node of the given kind, and whether it is the Raft leader. If the coordinator is requested and is also
     /// the Raft leader, Raft leadership is moved first, because losing the leader is measured separately.
-    pub(crate) async fn pick(&mut self, part: Part) -> (usize, bool) {
+    pub(crate) async fn pick(&mut self, kind: NodeKind) -> (usize, bool) {
         let start = Instant::now();
         loop {
-            match self.pick_now(part).await {
-                Some((node, true)) if part == Part::Coordinator => self.lead_from_elsewhere(node).await,
+            match self.pick_now(kind).await {
+                Some((node, true)) if kind == NodeKind::Coordinator => self.move_raft_leadership(node).await,
                 Some(found) => return found,
                 None => (),
             }
-            assert!(start.elapsed() < PATIENCE, "no node is {part:?}");
+            assert!(start.elapsed() < TIMEOUT, "no node is {kind:?}");
             sleep(Duration::from_millis(100)).await;
         }
     }
 
-    async fn pick_now(&mut self, part: Part) -> Option<(usize, bool)> {
+    async fn pick_now(&mut self, kind: NodeKind) -> Option<(usize, bool)> {
         let cluster = self.fleet.cluster().await?;
         // A store in a database has no Raft leader.
         let leader = match &cluster.raft {
@@ -255,22 +257,22 @@ impl Bed {
             None => None,
         };
         let coordinator = self.fleet.number(cluster.coordinator.as_deref()?)?;
-        let node = match part {
-            Part::Leader => leader,
-            Part::Coordinator => Some(coordinator),
-            Part::Plain => self.fleet.all().find(|node| Some(*node) != leader && *node != coordinator),
+        let node = match kind {
+            NodeKind::Leader => leader,
+            NodeKind::Coordinator => Some(coordinator),
+            NodeKind::Plain => self.fleet.all().find(|node| Some(*node) != leader && *node != coordinator),
         }?;
         Some((node, Some(node) == leader))
     }
 
     /// Freezes the Raft leader until another node is elected. That happens before the frozen node's session expires, so
     /// the node keeps its flows and remains the coordinator.
-    async fn lead_from_elsewhere(&mut self, leader: usize) {
+    async fn move_raft_leadership(&mut self, leader: usize) {
         let name = self.fleet.name(leader).to_owned();
         self.fleet.freeze(leader).expect("the process is stopped");
         let start = Instant::now();
         while self.fleet.cluster().await.is_none_or(|cluster| cluster.leader().is_none_or(|now| now == name)) {
-            assert!(start.elapsed() < PATIENCE, "no other node became the Raft leader");
+            assert!(start.elapsed() < TIMEOUT, "no other node became the Raft leader");
             sleep(Duration::from_millis(20)).await;
         }
         self.fleet.thaw(leader).expect("the process goes on");
@@ -285,14 +287,14 @@ impl Bed {
     }
 
     /// Waits until the feed server has seen the readers of all the given flows disconnect.
-    pub(crate) async fn seen_gone(&self, flows: &BTreeSet<String>, since: Moment) {
+    pub(crate) async fn wait_for_disconnects(&self, flows: &BTreeSet<String>, since: Moment) {
         let start = Instant::now();
         loop {
             let gone = self.left_since(since);
             if flows.is_subset(&gone) {
                 return;
             }
-            let late = start.elapsed() > PATIENCE;
+            let late = start.elapsed() > TIMEOUT;
             assert!(!late, "{} readers are still there", flows.difference(&gone).count());
             sleep(Duration::from_millis(5)).await;
         }
@@ -348,10 +350,10 @@ impl Bed {
     }
 
     /// Compares the stored rows of the given feeds with the records that they produced.
-    pub(crate) async fn count(&self, feeds: &BTreeSet<String>) -> Count {
+    pub(crate) async fn count(&self, feeds: &BTreeSet<String>) -> RowCounter {
         let mut produced = self.server.produced();
         produced.retain(|feed, _| feeds.contains(feed));
-        let mut count = Count::of(&produced);
+        let mut count = RowCounter::of(&produced);
         let client = self.database().await;
         let sql = format!("SELECT feed, seq FROM {TABLE}");
         let rows = client.query_raw::<_, i64, _>(&sql, []).await.expect("the rows are read");
@@ -401,17 +403,17 @@ impl Drop for Bed {
         }
         figure(format!("data and logs are kept in {}", self.fleet.dir().display()));
         for node in self.fleet.all() {
-            let words = self.fleet.plan_of(node).last_words(40);
-            figure(format!("the end of the log of {}:\n{words}", self.fleet.name(node)));
+            let log_tail = self.fleet.plan_of(node).last_words(40);
+            figure(format!("the end of the log of {}:\n{log_tail}", self.fleet.name(node)));
         }
     }
 }
 
 /// Polls `condition` every 50 ms until it is true. Panics after `timeout`.
-pub(crate) async fn until<F: Future<Output = bool>>(what: &str, within: Duration, mut condition: impl FnMut() -> F) {
+pub(crate) async fn until<F: Future<Output = bool>>(what: &str, timeout: Duration, mut condition: impl FnMut() -> F) {
     let start = Instant::now();
     while !condition().await {
-        assert!(start.elapsed() < within, "timed out after {within:?} waiting until {what}");
+        assert!(start.elapsed() < timeout, "timed out after {timeout:?} waiting until {what}");
         sleep(Duration::from_millis(50)).await;
     }
 }

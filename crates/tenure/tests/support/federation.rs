@@ -16,7 +16,7 @@ use tokio::{
     time::{interval, sleep},
 };
 
-use super::cluster::{PATIENCE, until};
+use super::cluster::{TIMEOUT, until};
 
 pub(crate) const TENURE: &str = env!("CARGO_BIN_EXE_tenure");
 
@@ -36,7 +36,7 @@ impl Federation {
         let mut fleet = Fleet::new(Path::new(TENURE), dir.path()).unwrap();
         let ports = Vec::from_iter((0..count).map(|_| fleet.plan(&[], &[]).map(|n| fleet.plan_of(n).api).unwrap()));
         let urls = Vec::from_iter(ports.iter().map(|address| format!("http://{address}")));
-        let http = http::plain().redirect(Policy::none()).timeout(PATIENCE).build().unwrap();
+        let http = http::plain().redirect(Policy::none()).timeout(TIMEOUT).build().unwrap();
         let mut all = Federation { processes: (0..count).map(|_| None).collect(), fleet, urls, http, dir };
         for (n, port) in ports.iter().enumerate() {
             all.set(n, "TENURE_LISTEN", port);
@@ -54,7 +54,7 @@ impl Federation {
     pub(crate) async fn started(mut self) -> Federation {
         self.restart_all().await;
         for n in self.fleet.all() {
-            until("each director lists all directors", PATIENCE, async || {
+            until("each director lists all directors", TIMEOUT, async || {
                 self.metric(n, "directors").await == self.urls.len() as f64
             })
             .await;
@@ -75,7 +75,7 @@ impl Federation {
         let (plan, start) = (self.fleet.plan_of(n), Instant::now());
         self.processes[n] = Some(plan.start_with(vec!["director".into(), "up".into()]).unwrap());
         while TcpStream::connect(plan.api).await.is_err() {
-            assert!(start.elapsed() < PATIENCE, "{}", plan.last_words(20));
+            assert!(start.elapsed() < TIMEOUT, "{}", plan.last_words(20));
             sleep(Duration::from_millis(10)).await;
         }
         start.elapsed()
@@ -88,23 +88,23 @@ impl Federation {
     /// Waits until every director reports `value` for the metric `name`.
     pub(crate) async fn all_have(&self, name: &str, value: usize) {
         for n in self.fleet.all() {
-            until(name, PATIENCE, async || self.metric(n, name).await == value as f64).await;
+            until(name, TIMEOUT, async || self.metric(n, name).await == value as f64).await;
         }
     }
 
     pub(crate) async fn advertise(&self, n: usize, name: &str, ad: &Value) -> String {
-        said(self.http.put(format!("{}/v1/ads/{name}", self.urls[n])).json(ad).send().await.unwrap()).await
+        summarise(self.http.put(format!("{}/v1/ads/{name}", self.urls[n])).json(ad).send().await.unwrap()).await
     }
 
     pub(crate) async fn ask(&self, n: usize, path: &str) -> String {
-        said(self.http.get(format!("{}{path}", self.urls[n])).send().await.unwrap()).await
+        summarise(self.http.get(format!("{}{path}", self.urls[n])).send().await.unwrap()).await
     }
 
     /// Waits until every running director's response for `path` contains `expected`, and returns how long that took.
-    pub(crate) async fn all_say(&self, path: &str, words: &str) -> Duration {
+    pub(crate) async fn all_say(&self, path: &str, expected: &str) -> Duration {
         let start = Instant::now();
         for n in self.fleet.all().filter(|n| self.processes[*n].is_some()) {
-            until(words, PATIENCE, async || self.ask(n, path).await.contains(words)).await;
+            until(expected, TIMEOUT, async || self.ask(n, path).await.contains(expected)).await;
         }
         start.elapsed()
     }
@@ -116,7 +116,7 @@ impl Federation {
 
     /// Simulates `services` services, each serving `/data/N`. Each one advertises to a director every ten seconds, and
     /// tries the next director if that fails.
-    pub(crate) fn crowd(&self, services: usize) -> JoinSet<()> {
+    pub(crate) fn simulate_services(&self, services: usize) -> JoinSet<()> {
         const LANES: usize = 20;
         let lane = |first: usize, urls: Vec<String>, http: Client| async move {
             let mut turn = interval(Duration::from_secs(10) / (services / LANES) as u32);
@@ -124,8 +124,8 @@ impl Federation {
                 turn.tick().await;
                 for url in urls.iter().cycle().skip(n % urls.len()).take(urls.len()) {
                     let ad = ad(&format!("s{n}"), &format!("/data/{n}"));
-                    if let Ok(answer) = http.put(format!("{url}/v1/ads/service-{n}")).json(&ad).send().await
-                        && answer.bytes().await.is_ok()
+                    if let Ok(response) = http.put(format!("{url}/v1/ads/service-{n}")).json(&ad).send().await
+                        && response.bytes().await.is_ok()
                     {
                         break;
                     }
@@ -142,10 +142,11 @@ pub(crate) fn ad(host: &str, path: &str) -> Value {
 }
 
 /// Formats a response as its status, its `Location` and `Link` headers, and its body.
-pub(crate) async fn said(answer: reqwest::Response) -> String {
-    let places = ["location", "link"].into_iter().flat_map(|name| answer.headers().get_all(name));
-    let head = places.fold(answer.status().as_u16().to_string(), |head, it| format!("{head} {}", it.to_str().unwrap()));
-    format!("{head} {}", answer.text().await.unwrap_or_default())
+pub(crate) async fn summarise(response: reqwest::Response) -> String {
+    let places = ["location", "link"].into_iter().flat_map(|name| response.headers().get_all(name));
+    let head =
+        places.fold(response.status().as_u16().to_string(), |head, it| format!("{head} {}", it.to_str().unwrap()));
+    format!("{head} {}", response.text().await.unwrap_or_default())
 }
 
 pub(crate) fn output(command: &mut Command) -> String {

@@ -15,7 +15,7 @@ use tenure_fleet::{
     process::{NodePlan, NodeProcess},
 };
 
-use super::cluster::PATIENCE;
+use super::cluster::TIMEOUT;
 pub(crate) use super::cluster::program;
 
 /// The value of the node's `TOKEN` environment variable.
@@ -70,7 +70,7 @@ impl Node {
             extra: Vec::new(),
             env: env.collect(),
         };
-        let (process, api) = (plan.start().expect("the node starts"), Api::at(plan.api).patient(PATIENCE));
+        let (process, api) = (plan.start().expect("the node starts"), Api::at(plan.api).with_timeout(TIMEOUT));
         let node = Node { process, plan, api, _ports: ports, dir };
         node.until("the node is ready", async || node.api.is_ready().await).await;
         node
@@ -144,7 +144,7 @@ impl Node {
     pub(crate) async fn post_with(&self, token: &str, body: impl Into<Vec<u8>>) -> (u16, String) {
         self.until("the flow runs", async || self.view().await["state"] == "running").await;
         let _or_is_there = rustls::crypto::ring::default_provider().install_default();
-        let client = reqwest::Client::builder().no_proxy().timeout(PATIENCE).build().expect("a client");
+        let client = reqwest::Client::builder().no_proxy().timeout(TIMEOUT).build().expect("a client");
         let request = client.post(format!("http://{}/data/f", self.plan.api));
         let response = request.bearer_auth(token).body(body.into()).send().await.expect("the node responds");
         (response.status().as_u16(), response.text().await.expect("a body"))
@@ -155,12 +155,12 @@ impl Node {
     }
 
     /// Waits until the detail of the flow's reason or last error contains `expected`, and returns that reason.
-    pub(crate) async fn reports(&self, words: &str) -> Value {
+    pub(crate) async fn reports(&self, expected: &str) -> Value {
         let mut found = None;
-        self.until(&format!("the flow reports {words:?}"), async || {
+        self.until(&format!("the flow reports {expected:?}"), async || {
             let view = self.view().await;
-            let has_words = |reason: &&Value| reason["detail"].as_str().is_some_and(|detail| detail.contains(words));
-            found = [&view["reason"], &view["last_error"]].into_iter().find(has_words).cloned();
+            let is_match = |reason: &&Value| reason["detail"].as_str().is_some_and(|detail| detail.contains(expected));
+            found = [&view["reason"], &view["last_error"]].into_iter().find(is_match).cloned();
             found.is_some()
         })
         .await;
@@ -190,7 +190,7 @@ impl Node {
     pub(crate) async fn until(&self, what: &str, mut condition: impl AsyncFnMut() -> bool) {
         let start = Instant::now();
         while !condition().await {
-            if start.elapsed() > PATIENCE {
+            if start.elapsed() > TIMEOUT {
                 let (rows, view) = (self.select("1", "t").len(), self.view().await);
                 panic!("timed out waiting until {what}; {rows} rows; {view}\n{}", self.plan.last_words(10));
             }

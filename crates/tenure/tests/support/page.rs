@@ -9,7 +9,7 @@ use tokio::{net::TcpStream, time::sleep};
 use tokio_tungstenite::{WebSocketStream, client_async, tungstenite::Message};
 
 /// Maximum time to wait for the browser to respond to a command.
-const ANSWER: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// An open page.
 pub(crate) struct Page {
@@ -46,40 +46,40 @@ impl Page {
             call["sessionId"] = json!(session);
         }
         self.socket.send(Message::text(call.to_string())).await.expect("the browser listens");
-        let answer = async {
+        let response = async {
             loop {
                 let message =
                     self.socket.next().await.expect("the browser keeps the connection open").expect("a message");
-                let Ok(mut said) = serde_json::from_slice::<Value>(&message.into_data()) else { continue };
-                if said["id"] == self.calls {
-                    assert!(said["error"].is_null(), "{method}: {said}");
-                    return said["result"].take();
+                let Ok(mut reply) = serde_json::from_slice::<Value>(&message.into_data()) else { continue };
+                if reply["id"] == self.calls {
+                    assert!(reply["error"].is_null(), "{method}: {reply}");
+                    return reply["result"].take();
                 }
-                self.complaints.extend(complaint(&said));
+                self.complaints.extend(problem(&reply));
             }
         };
-        tokio::time::timeout(ANSWER, answer)
+        tokio::time::timeout(RESPONSE_TIMEOUT, response)
             .await
             .unwrap_or_else(|_| panic!("timed out waiting for the response to {method}"))
     }
 
     /// Evaluates a JavaScript expression in the page and returns its value.
     pub(crate) async fn eval(&mut self, expression: &str) -> Value {
-        let asked = json!({ "expression": expression, "returnByValue": true, "awaitPromise": true });
-        let mut answer = self.call("Runtime.evaluate", asked).await;
-        assert!(answer["exceptionDetails"].is_null(), "{expression}: {answer}");
-        answer["result"]["value"].take()
+        let params = json!({ "expression": expression, "returnByValue": true, "awaitPromise": true });
+        let mut response = self.call("Runtime.evaluate", params).await;
+        assert!(response["exceptionDetails"].is_null(), "{expression}: {response}");
+        response["result"]["value"].take()
     }
 
     /// Waits until the text of the element `id` contains all of `words`, and returns how long that took.
-    pub(crate) async fn shows(&mut self, id: &str, words: &[&str], within: Duration) -> Duration {
+    pub(crate) async fn shows(&mut self, id: &str, words: &[&str], timeout: Duration) -> Duration {
         let start = Instant::now();
         loop {
             let text = self.text(id).await;
             if words.iter().all(|word| text.contains(word)) {
                 return start.elapsed();
             }
-            assert!(start.elapsed() < within, "{id} did not show {words:?} within {within:?}; it shows: {text}");
+            assert!(start.elapsed() < timeout, "{id} did not show {words:?} within {timeout:?}; it shows: {text}");
             sleep(Duration::from_millis(50)).await;
         }
     }
@@ -123,12 +123,12 @@ impl Page {
     }
 }
 
-fn complaint(event: &Value) -> Option<String> {
-    let told = match event["method"].as_str()? {
+fn problem(event: &Value) -> Option<String> {
+    let details = match event["method"].as_str()? {
         "Runtime.exceptionThrown" => &event["params"]["exceptionDetails"],
         "Log.entryAdded" => &event["params"]["entry"],
         "Runtime.consoleAPICalled" => &event["params"]["args"],
         _ => return None,
     };
-    Some(told.to_string())
+    Some(details.to_string())
 }

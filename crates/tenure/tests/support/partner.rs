@@ -15,21 +15,21 @@ use axum::{
 use serde_json::Value;
 use tokio::net::TcpListener;
 
-use super::cluster::{PATIENCE, until};
+use super::cluster::{TIMEOUT, until};
 
 pub(crate) struct Partner {
     pub(crate) url: String,
-    book: Arc<Mutex<Book>>,
+    state: Arc<Mutex<PartnerState>>,
 }
 
 #[derive(Default)]
-pub(crate) struct Book {
+pub(crate) struct PartnerState {
     pub(crate) connections: usize,
     /// The headers and bodies of the requests received, by path without the leading slash.
     pub(crate) posts: BTreeMap<String, Vec<(HeaderMap, String)>>,
     /// The status codes for the next requests to each path, used from last to first. Once they are used up, the status
     /// is 200. Redirects point to `/elsewhere`.
-    pub(crate) answers: BTreeMap<String, Vec<u16>>,
+    pub(crate) statuses: BTreeMap<String, Vec<u16>>,
 }
 
 impl Partner {
@@ -38,13 +38,13 @@ impl Partner {
     }
 
     pub(crate) fn on(listener: TcpListener) -> Partner {
-        let partner = Partner { url: format!("http://{}", listener.local_addr().unwrap()), book: Arc::default() };
-        let (book, counted) = (Arc::clone(&partner.book), Arc::clone(&partner.book));
+        let partner = Partner { url: format!("http://{}", listener.local_addr().unwrap()), state: Arc::default() };
+        let (state, counted) = (Arc::clone(&partner.state), Arc::clone(&partner.state));
         let take = move |uri: Uri, headers: HeaderMap, body: String| async move {
-            let (mut book, path) = (book.lock().unwrap(), &uri.path()[1..]);
-            book.posts.entry(path.to_owned()).or_default().push((headers, body));
+            let (mut state, path) = (state.lock().unwrap(), &uri.path()[1..]);
+            state.posts.entry(path.to_owned()).or_default().push((headers, body));
             (
-                StatusCode::from_u16(book.answers.get_mut(path).and_then(Vec::pop).unwrap_or(200)).unwrap(),
+                StatusCode::from_u16(state.statuses.get_mut(path).and_then(Vec::pop).unwrap_or(200)).unwrap(),
                 [("location", "/elsewhere")],
             )
         };
@@ -55,22 +55,22 @@ impl Partner {
         partner
     }
 
-    pub(crate) fn book(&self) -> MutexGuard<'_, Book> {
-        self.book.lock().unwrap()
+    pub(crate) fn state(&self) -> MutexGuard<'_, PartnerState> {
+        self.state.lock().unwrap()
     }
 
     pub(crate) fn posts(&self, path: &str) -> Vec<(HeaderMap, String)> {
-        self.book().posts.get(path).cloned().unwrap_or_default()
+        self.state().posts.get(path).cloned().unwrap_or_default()
     }
 
     /// Waits until `path` has received at least `least` requests, and returns them.
     pub(crate) async fn gets(&self, path: &str, least: usize) -> Vec<(HeaderMap, String)> {
-        until(path, PATIENCE, async || self.book().posts.get(path).map_or(0, Vec::len) >= least).await;
+        until(path, TIMEOUT, async || self.state().posts.get(path).map_or(0, Vec::len) >= least).await;
         self.posts(path)
     }
 
     pub(crate) fn bytes(&self, path: &str) -> usize {
-        self.book().posts.get(path).into_iter().flatten().map(|(_, body)| body.len()).sum()
+        self.state().posts.get(path).into_iter().flatten().map(|(_, body)| body.len()).sum()
     }
 
     /// Returns the `seq` of each record posted to `path`, in order of arrival.

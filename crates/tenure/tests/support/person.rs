@@ -9,7 +9,7 @@ use std::{
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::cluster::{Bed, PATIENCE, figure};
+use super::cluster::{Bed, TIMEOUT, figure};
 
 /// A string that occurs in every test secret and nowhere else, so that leaks can be detected.
 pub(crate) const MARKER: &str = "MARKER";
@@ -19,19 +19,19 @@ pub(crate) fn tenure(bed: &mut Bed, line: &str) -> (i32, String) {
     let mut command = Command::new(env!("CARGO_BIN_EXE_tenure"));
     command.args(line.split_whitespace()).env("TENURE_SERVER", bed.api().address().to_string());
     let output = command.env("PG_URL", &bed.url).current_dir(bed.fleet.dir()).output().expect("it runs");
-    let said = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-    assert!(!said.contains(MARKER), "tenure {line}: {said}");
-    (output.status.code().expect("an exit code"), said)
+    let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+    assert!(!text.contains(MARKER), "tenure {line}: {text}");
+    (output.status.code().expect("an exit code"), text)
 }
 
 /// Runs `tenure` and asserts that it exits with `code` and that its output contains `expected`.
-pub(crate) fn says(bed: &mut Bed, line: &str, code: i32, words: &str) {
-    let (ended, said) = tenure(bed, line);
-    let lines: Vec<&str> = said.lines().collect();
+pub(crate) fn says(bed: &mut Bed, line: &str, code: i32, expected: &str) {
+    let (exit_code, text) = tenure(bed, line);
+    let lines: Vec<&str> = text.lines().collect();
     figure(format!("$ tenure {line}\n{}", lines[lines.len().saturating_sub(12)..].join("\n")));
     assert!(
-        ended == code && said.contains(words),
-        "expected exit code {code} and output containing {words:?}; the exit code was {ended}"
+        exit_code == code && text.contains(expected),
+        "expected exit code {code} and output containing {expected:?}; the exit code was {exit_code}"
     );
 }
 
@@ -70,15 +70,15 @@ pub(crate) fn rows(bed: &Bed, count: usize) -> Vec<Value> {
 pub(crate) async fn becomes(bed: &mut Bed, path: &str, fields: Value) -> Value {
     let start = Instant::now();
     loop {
-        let said = bed.api().call(Method::GET, path, None).await.unwrap_or_default();
-        assert!(!said.contains(MARKER), "{said}");
-        let view: Value = serde_json::from_str(&said).unwrap_or_default();
+        let text = bed.api().call(Method::GET, path, None).await.unwrap_or_default();
+        assert!(!text.contains(MARKER), "{text}");
+        let view: Value = serde_json::from_str(&text).unwrap_or_default();
         if fields.as_object().expect("fields").iter().all(|(name, value)| view[name] == *value) {
             figure(format!("{path} has {fields} after {:.1?}", start.elapsed()));
             return view;
         }
         // Allow extra time, because a failed wave is only reported after a minute.
-        assert!(start.elapsed() < PATIENCE * 2, "{path} never had {fields}: {said}");
+        assert!(start.elapsed() < TIMEOUT * 2, "{path} never had {fields}: {text}");
         tokio::time::sleep(Duration::from_millis(250)).await;
     }
 }

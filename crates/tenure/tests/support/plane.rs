@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tenure_fleet::{feeds::FeedPlan, ports::Ports};
 
 use super::{
-    cluster::{Bed, PATIENCE},
+    cluster::{Bed, TIMEOUT},
     partner::Partner,
 };
 
@@ -76,7 +76,7 @@ pub(crate) async fn data_plane_of(
             (*role != "worker").then(|| (format!("http://{listen}/{SECRET_PATH}/dataflows"), format!("http://{data}"))),
         );
     }
-    bed.fleet.voters(urls.len(), PATIENCE).await.unwrap();
+    bed.fleet.voters(urls.len(), TIMEOUT).await.unwrap();
     let _or_is_there = rustls::crypto::ring::default_provider().install_default();
     let http = reqwest::Client::builder().no_proxy().timeout(Duration::from_secs(30)).build().unwrap();
     (bed, ControlPlane { urls, partner, http, messages: AtomicUsize::new(0), _ports: ports })
@@ -103,14 +103,13 @@ impl ControlPlane {
     /// final, whatever its status.
     pub(crate) async fn call(&self, first: usize, path: &str, message: &Value) -> (u16, Value) {
         let start = Instant::now();
-        for (url, _) in
-            self.urls.iter().cycle().skip(first % self.urls.len()).take_while(|_| start.elapsed() < PATIENCE)
+        for (url, _) in self.urls.iter().cycle().skip(first % self.urls.len()).take_while(|_| start.elapsed() < TIMEOUT)
         {
             let url = format!("{url}/{path}");
             let request =
                 if path.ends_with("/status") { self.http.get(url) } else { self.http.post(url).json(message) };
-            if let Ok(answer) = request.send().await
-                && let (status, Ok(body)) = (answer.status().as_u16(), answer.json().await)
+            if let Ok(response) = request.send().await
+                && let (status, Ok(body)) = (response.status().as_u16(), response.json().await)
             {
                 return (status, body);
             }
@@ -120,9 +119,9 @@ impl ControlPlane {
     }
 
     pub(crate) async fn ok(&self, first: usize, path: &str, message: &Value) -> Value {
-        let (status, answer) = self.call(first, path, message).await;
-        assert_eq!(status, 200, "{path}: {answer}");
-        answer
+        let (status, response) = self.call(first, path, message).await;
+        assert_eq!(status, 200, "{path}: {response}");
+        response
     }
 
     /// Sends `verb` for a transfer, in a message that holds only a new message ID. Returns the state in the response.

@@ -15,7 +15,7 @@ use tenure_fleet::{client::Api, fleet::Fleet};
 use tokio::net::TcpListener;
 
 use super::{
-    cluster::{PATIENCE, until},
+    cluster::{TIMEOUT, until},
     partner::Partner,
 };
 
@@ -50,7 +50,7 @@ pub(crate) async fn start_in(dir: &Path, env: &[(String, String)]) -> Fleet {
     let node = fleet.plan(&[], env).expect("a plan");
     fleet.plan_mut(node).dir = Some(dir.to_owned());
     fleet.start(node).expect("the node starts");
-    fleet.ready(node, PATIENCE).await.expect("the node is ready");
+    fleet.ready(node, TIMEOUT).await.expect("the node is ready");
     fleet
 }
 
@@ -61,7 +61,7 @@ pub(crate) async fn assert_same_flows(api: &Api, dir: &Path) {
     assert_eq!(api.flows().await.expect("the flows").len(), recorded.len());
     for then in &recorded {
         let id = then["id"].as_str().expect("an id");
-        until(&format!("{id} is {}", then["state"]), PATIENCE, || async {
+        until(&format!("{id} is {}", then["state"]), TIMEOUT, || async {
             api.flow(id).await.is_ok_and(|now| now["state"] == then["state"])
         })
         .await;
@@ -84,7 +84,7 @@ pub(crate) fn rows(dir: &Path, table: &str) -> (i64, i64, i64) {
 
 /// Waits for record [`NOW`] in a table, and checks that every record is there once.
 pub(crate) async fn assert_complete(dir: &Path, table: &str) {
-    until(&format!("{table} has record {NOW}"), PATIENCE, async || rows(dir, table).2 == NOW).await;
+    until(&format!("{table} has record {NOW}"), TIMEOUT, async || rows(dir, table).2 == NOW).await;
     assert_eq!(rows(dir, table), (NOW, NOW, NOW), "{table} has each record once");
 }
 
@@ -113,12 +113,12 @@ impl Upgraded {
         let listener = loop {
             match TcpListener::bind(RECEIVER).await {
                 Ok(listener) => break listener,
-                Err(error) => assert!(start.elapsed() < PATIENCE, "cannot listen on {RECEIVER}: {error}"),
+                Err(error) => assert!(start.elapsed() < TIMEOUT, "cannot listen on {RECEIVER}: {error}"),
             }
             tokio::time::sleep(std::time::Duration::from_millis(50)).await;
         };
         let receiver = Partner::on(listener);
-        let http = http::plain().timeout(PATIENCE).build().expect("a client");
+        let http = http::plain().timeout(TIMEOUT).build().expect("a client");
         Upgraded { fleet: start_in(dir.path(), env).await, receiver, http, dir }
     }
 
@@ -181,8 +181,7 @@ impl Upgraded {
 
     /// Checks that an HTTP sink resumes from its checkpoint, with its sealed header.
     async fn assert_posted(&self, path: &str, authorization: &str) {
-        until(&format!("/{path} has record {NOW}"), PATIENCE, async || self.receiver.numbers(path).contains(&NOW))
-            .await;
+        until(&format!("/{path} has record {NOW}"), TIMEOUT, async || self.receiver.numbers(path).contains(&NOW)).await;
         assert_eq!(self.receiver.numbers(path), Vec::from_iter(THEN + 1..=NOW), "/{path}");
         assert_eq!(self.receiver.posts(path)[0].0["authorization"], authorization);
     }

@@ -14,7 +14,7 @@ use std::{
 use serde_json::{Value, json};
 use tokio_tungstenite::tungstenite::{WebSocket, handshake::derive_accept_key, protocol::Role};
 
-use super::cluster::PATIENCE;
+use super::cluster::TIMEOUT;
 
 /// The first line or HTTP head that each connection sent, with the time at which it arrived.
 type Requests = Arc<Mutex<Vec<(Instant, String)>>>;
@@ -46,7 +46,7 @@ impl Upstream {
         thread::spawn(move || {
             let streams = port.incoming().flatten().take_while(|_| !is_stopped.load(Ordering::Relaxed));
             for (number, stream) in streams.enumerate() {
-                stream.set_read_timeout(Some(PATIENCE * 2)).expect("a timeout");
+                stream.set_read_timeout(Some(TIMEOUT * 2)).expect("a timeout");
                 let client = Client { number, stream: BufReader::new(stream), requests: requests.clone() };
                 let script = script.clone();
                 thread::spawn(move || script(client));

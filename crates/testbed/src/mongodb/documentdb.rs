@@ -16,7 +16,7 @@ use std::{
 };
 
 use super::{
-    MongoDb, PATIENCE, exchange,
+    MongoDb, TIMEOUT, exchange,
     wire::{self, ARRAY, DOCUMENT, DOUBLE, Element, INT32, STRING},
 };
 use crate::port::free_port;
@@ -162,7 +162,7 @@ impl ProxyState {
         } else if command.get("aggregate").exists() && self.delays_queries.load(Ordering::SeqCst) {
             // A writer sends its next commit only after the previous one has completed.
             let (wanted, start) = (self.commits.load(Ordering::SeqCst) + 2, Instant::now());
-            while self.commits.load(Ordering::SeqCst) < wanted && start.elapsed() < PATIENCE {
+            while self.commits.load(Ordering::SeqCst) < wanted && start.elapsed() < TIMEOUT {
                 thread::sleep(Duration::from_millis(5));
             }
         }

@@ -22,7 +22,7 @@ impl Deployment {
 }
 
 pub(super) fn outlives_its_cluster(deployment: &mut Deployment) -> Checked {
-    let timeout = RaftTiming::default().relief;
+    let timeout = RaftTiming::default().voter_timeout;
     let (own, other) = (deployment.cluster_of(1)?[0], deployment.add());
     let (mut worker, addrs) = (Guest::new("worker".to_owned(), WORKER_PLACE), deployment.addrs(&[own, other]));
     worker.start(&deployment.recorder, &deployment.network, &mut deployment.dice, &addrs);

@@ -205,7 +205,7 @@ impl World {
         }
         for server in &self.servers {
             if let Some(journal) = server.journal().filter(|_| self.dice.chance(70)) {
-                journal.nudge();
+                journal.poll_now();
             }
         }
     }

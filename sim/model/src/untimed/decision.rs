@@ -106,7 +106,7 @@ fn take(machine: &mut Coordinator, now: Moment, mut effects: Vec<Effect>, writes
     while let Some(effect) = effects.pop() {
         if let Effect::Commit { batch, writes: sent, .. } = effect {
             writes.extend(sent);
-            effects.extend(machine.step(now, Input::Answer(batch, BatchResult::Unavailable)));
+            effects.extend(machine.step(now, Input::CommitResult(batch, BatchResult::Unavailable)));
         }
     }
 }
@@ -115,7 +115,8 @@ fn take(machine: &mut Coordinator, now: Moment, mut effects: Vec<Effect>, writes
 fn read(store: &Store) -> Vec<Fact> {
     let cluster_state = facts::cluster_state(store);
     let office = CoordinatorRecord { node: facts::name(0), session: SESSION };
-    let mut facts = vec![Fact::Cluster(cluster_state.cluster), Fact::Office(Some(Stored::fresh(office, Revision(1))))];
+    let mut facts =
+        vec![Fact::Cluster(cluster_state.cluster), Fact::Leadership(Some(Stored::fresh(office, Revision(1))))];
     facts.extend(cluster_state.flows.into_iter().map(|(id, flow)| Fact::Flow(id, Some(flow))));
     facts.extend(cluster_state.nodes.into_iter().map(|(name, node)| Fact::Node(name, Some(node))));
     facts.extend(cluster_state.assignments.into_iter().map(|(id, assignment)| Fact::Assignment(id, Some(assignment))));
@@ -136,7 +137,7 @@ fn grounds(of: &[Precondition]) -> Grounds {
             Precondition::AssignmentAt(at) => grounds.assignment = Some(*at),
             Precondition::NoAssignment => grounds.assignment = None,
             Precondition::Live(node, session) => put(&mut grounds.live, node, *session),
-            Precondition::Over(node, session) => put(&mut grounds.over, node, *session),
+            Precondition::Ended(node, session) => put(&mut grounds.over, node, *session),
         }
     }
     grounds
@@ -150,7 +151,7 @@ fn put(place: &mut Option<(Node, SessionId)>, node: &NodeName, session: SessionI
 fn change(of: &coordinator::RecordChange) -> Change {
     match of {
         coordinator::RecordChange::Assign { assignment, .. } => Change::Assign(facts::assigned(assignment)),
-        coordinator::RecordChange::Judge { verdict, released } => {
+        coordinator::RecordChange::RecordStop { stop_record: verdict, released } => {
             let released = released.as_ref().map(|a: &Assignment| facts::assigned(a));
             Change::Judge(facts::judged(verdict), released)
         }

@@ -7,26 +7,26 @@ fn url() -> Url {
 }
 
 /// Returns the outcome after a first page with two rows: the next URL, the end of the list, or an error.
-fn after(signs: &PageSigns) -> Result<Option<String>, String> {
+fn after(signs: &PagingInfo) -> Result<Option<String>, String> {
     match signs.next_url(&url())? {
         Some(next) => Ok(Some(next.into())),
         None => signs.check_is_last(2, 1).map(|()| None),
     }
 }
 
-fn signs_of(body: &str, items: &str) -> PageSigns {
-    let mut signs = PageSigns::default();
+fn signs_of(body: &str, items: &str) -> PagingInfo {
+    let mut signs = PagingInfo::default();
     signs.read_body(serde_json::from_str(body).unwrap(), items);
     signs
 }
 
-fn with_fields(fields: &str) -> PageSigns {
+fn with_fields(fields: &str) -> PagingInfo {
     signs_of(&format!(r#"{{"rows": [{{"next": 1}}, {{"total": 9}}], {fields}}}"#), "/rows")
 }
 
-fn with_header(name: &'static str, value: &'static str) -> PageSigns {
+fn with_header(name: &'static str, value: &'static str) -> PagingInfo {
     let headers = HeaderMap::from_iter([(HeaderName::from_static(name), HeaderValue::from_static(value))]);
-    PageSigns::of_headers(&headers, &url())
+    PagingInfo::of_headers(&headers, &url())
 }
 
 #[test]

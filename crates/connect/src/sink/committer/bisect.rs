@@ -6,19 +6,19 @@
 
 use std::ops::Range;
 
-use super::REFUSED_MAX;
+use super::MAX_CONSECUTIVE_REJECTED;
 
 /// Maximum number of probes before the whole batch fails. This is enough for a batch in which every third row is bad,
 /// as long as the flow's window has not grown. A window shrinks when its writes are slow.
-pub const PROBES_MAX: u32 = 2_500;
+pub const MAX_PROBES: u32 = 2_500;
 
 /// If more than this many bad rows were found, one of them is retried at the end, because the cause (a constraint, a
 /// missing partition) may have been fixed during the search.
-const DOUBTED: usize = 10;
+const RECHECK_THRESHOLD: usize = 10;
 
 /// A row that the table rejects, with the error.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct RefusedRow {
+pub struct RejectedRow {
     /// The row's index in the flow's batch.
     pub row: usize,
     /// The sink's error message.
@@ -31,7 +31,7 @@ pub(super) enum Next {
     /// Try these rows.
     Probe(Vec<Range<usize>>),
     /// All bad rows are known.
-    Found(Vec<RefusedRow>),
+    Found(Vec<RejectedRow>),
     /// There are too many bad rows. Contains the last error.
     GiveUp(Box<str>),
 }
@@ -43,13 +43,13 @@ pub(super) struct Bisection {
     trying: Option<Range<usize>>,
     /// The parts that remain to be tried. The last element is tried next.
     todo: Vec<Range<usize>>,
-    found: Vec<RefusedRow>,
+    found: Vec<RejectedRow>,
     probes: u32,
     last_error: Box<str>,
     /// Whether the recheck of a bad row has been started. There is at most one per search.
-    doubted: bool,
+    rechecked: bool,
     /// Whether that recheck of a bad row is in progress.
-    doubting: bool,
+    rechecking: bool,
 }
 
 impl Bisection {
@@ -62,13 +62,13 @@ impl Bisection {
             found: Vec::new(),
             probes: 0,
             last_error: error.into(),
-            doubted: false,
-            doubting: false,
+            rechecked: false,
+            rechecking: false,
         };
         // A single range has just been rejected as a whole, so split it without trying it again.
         if bisection.todo.len() == 1 {
             bisection.trying = bisection.todo.pop();
-            bisection.refused(error, suspect);
+            bisection.rejected(error, suspect);
         }
         bisection
     }
@@ -76,24 +76,24 @@ impl Bisection {
     /// Records that the sink accepted the current part.
     pub(super) fn passed(&mut self) {
         self.good.extend(self.trying.take());
-        if std::mem::take(&mut self.doubting) {
+        if std::mem::take(&mut self.rechecking) {
             // A bad row passed its recheck, so the other bad rows must be tried again too.
             let others = std::mem::take(&mut self.found).into_iter().map(|bad| bad.row..bad.row + 1);
-            self.todo.extend(joined(others.collect()));
+            self.todo.extend(merge_ranges(others.collect()));
         }
     }
 
     /// Records that the sink rejected the current part. `suspect` only decides where the part is split: a row counts as
     /// bad only after it has been rejected with nothing but good rows beside it.
-    pub(super) fn refused(&mut self, error: &str, suspect: Option<usize>) {
+    pub(super) fn rejected(&mut self, error: &str, suspect: Option<usize>) {
         self.last_error = error.into();
-        self.doubting = false;
+        self.rechecking = false;
         let Some(part) = self.trying.take() else { return };
         if part.len() == 1 {
-            self.found.push(RefusedRow { row: part.start, error: error.into() });
+            self.found.push(RejectedRow { row: part.start, error: error.into() });
             return;
         }
-        let pieces = cut(part, suspect);
+        let pieces = split(part, suspect);
         self.todo.extend(pieces.into_iter().rev());
     }
 
@@ -104,25 +104,25 @@ impl Bisection {
 
     /// Returns the next step of the search.
     pub(super) fn next(&mut self) -> Next {
-        if self.todo.is_empty() && !self.doubted && self.found.len() > DOUBTED && !self.good.is_empty() {
-            (self.doubted, self.doubting) = (true, true);
+        if self.todo.is_empty() && !self.rechecked && self.found.len() > RECHECK_THRESHOLD && !self.good.is_empty() {
+            (self.rechecked, self.rechecking) = (true, true);
             self.todo.extend(self.found.pop().map(|bad| bad.row..bad.row + 1));
         }
         let Some(part) = self.todo.pop() else { return Next::Found(std::mem::take(&mut self.found)) };
         // If the table has rejected this many rows and accepted none, the problem is the flow, not the rows.
-        let refuses_all = self.good.is_empty() && self.found.len() >= REFUSED_MAX;
-        if refuses_all || self.probes >= PROBES_MAX {
+        let rejects_all = self.good.is_empty() && self.found.len() >= MAX_CONSECUTIVE_REJECTED;
+        if rejects_all || self.probes >= MAX_PROBES {
             return Next::GiveUp(self.last_error.clone());
         }
         self.probes += 1;
         let mut rows = self.good.clone();
         rows.push(part.clone());
         self.trying = Some(part);
-        Next::Probe(joined(rows))
+        Next::Probe(merge_ranges(rows))
     }
 }
 
-fn cut(part: Range<usize>, suspect: Option<usize>) -> Vec<Range<usize>> {
+fn split(part: Range<usize>, suspect: Option<usize>) -> Vec<Range<usize>> {
     let pieces = match suspect.filter(|row| part.contains(row)) {
         Some(row) => vec![part.start..row, row..row + 1, row + 1..part.end],
         None => {
@@ -134,7 +134,7 @@ fn cut(part: Range<usize>, suspect: Option<usize>) -> Vec<Range<usize>> {
 }
 
 /// Sorts the ranges and merges adjacent ones.
-fn joined(mut rows: Vec<Range<usize>>) -> Vec<Range<usize>> {
+fn merge_ranges(mut rows: Vec<Range<usize>>) -> Vec<Range<usize>> {
     rows.sort_by_key(|range| range.start);
     let mut out: Vec<Range<usize>> = Vec::with_capacity(rows.len());
     for range in rows {
@@ -147,8 +147,8 @@ fn joined(mut rows: Vec<Range<usize>>) -> Vec<Range<usize>> {
 }
 
 /// Returns the ranges that cover all rows of a batch except the rejected ones.
-pub(super) fn all_but(rows: usize, refused: &[RefusedRow]) -> Vec<Range<usize>> {
-    let mut bad: Vec<usize> = refused.iter().map(|r| r.row).collect();
+pub(super) fn all_but(rows: usize, rejected: &[RejectedRow]) -> Vec<Range<usize>> {
+    let mut bad: Vec<usize> = rejected.iter().map(|r| r.row).collect();
     bad.sort_unstable();
     let starts = std::iter::once(0).chain(bad.iter().map(|row| row + 1));
     let ends = bad.iter().copied().chain(std::iter::once(rows));
@@ -170,7 +170,7 @@ mod tests {
             match bisection.next() {
                 Next::Probe(parts) => {
                     let parts: Vec<usize> = parts.into_iter().flatten().collect();
-                    if judge(&parts) { bisection.passed() } else { bisection.refused("bad", named(&parts)) }
+                    if judge(&parts) { bisection.passed() } else { bisection.rejected("bad", named(&parts)) }
                 }
                 end => return (end, bisection.probes),
             }
@@ -205,8 +205,8 @@ mod tests {
 
     #[test]
     fn rows_that_were_refused_by_what_is_gone_meanwhile_are_not_kept_aside() {
-        let mended = std::cell::Cell::new(0);
-        let judge = |_: &[usize]| mended.replace(mended.get() + 1) > 20;
+        let probe_count = std::cell::Cell::new(0);
+        let judge = |_: &[usize]| probe_count.replace(probe_count.get() + 1) > 20;
         let (next, _) = run(100, judge, |rows| rows.last().copied());
         assert_eq!(rows_of(next), [0; 0]);
     }
@@ -240,8 +240,8 @@ mod tests {
             let mut found = rows_of(next);
             found.sort_unstable();
             prop_assert_eq!(&found, &bad);
-            let refused: Vec<RefusedRow> = bad.iter().map(|row| RefusedRow { row: *row, error: "x".into() }).collect();
-            let left: Vec<usize> = all_but(rows, &refused).into_iter().flatten().collect();
+            let rejected: Vec<RejectedRow> = bad.iter().map(|row| RejectedRow { row: *row, error: "x".into() }).collect();
+            let left: Vec<usize> = all_but(rows, &rejected).into_iter().flatten().collect();
             prop_assert_eq!(left, (0..rows).filter(|row| !bad.contains(row)).collect::<Vec<_>>());
         }
     }

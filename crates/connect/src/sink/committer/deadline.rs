@@ -13,8 +13,8 @@ use super::{Committer, Effect, Group, Payload, Ticket, entry::Entry};
 use crate::sink::Written;
 
 impl<P: Payload> Committer<P> {
-    pub(super) fn end_permits(&mut self, now: Moment, out: &mut Vec<Effect<P>>) {
-        let over = self.ends.extract_if(.., |(validity, _)| validity.get() <= now);
+    pub(super) fn expire_permits(&mut self, now: Moment, out: &mut Vec<Effect<P>>) {
+        let over = self.deadlines.extract_if(.., |(validity, _)| validity.get() <= now);
         let ended: BTreeSet<Ticket> = over.flat_map(|(_, tickets)| tickets).collect();
         if ended.is_empty() {
             return;
@@ -24,18 +24,18 @@ impl<P: Payload> Committer<P> {
             "the node's session lease could not be confirmed in time; the write was abandoned before the sink \
              responded",
         );
-        let late = |entry: &Entry<P>| ended.contains(&entry.what.ticket);
+        let late = |entry: &Entry<P>| ended.contains(&entry.submission.ticket);
         for entry in self.take_waiting(late) {
             self.reply(entry, Written::Failed(reason.clone()), out);
         }
         for (batch, open) in &mut self.open {
             let gone: Group<P> = open.entries.extract_if(.., |entry| late(entry)).collect();
-            if !gone.is_empty() && !std::mem::replace(&mut open.cut, true) {
-                out.push(Effect::Cut { batch: *batch, writer: open.writer });
+            if !gone.is_empty() && !std::mem::replace(&mut open.cancelled, true) {
+                out.push(Effect::Cancel { batch: *batch, writer: open.writer });
             }
             for entry in gone {
-                out.push(Effect::Reply(entry.what.ticket, Written::Failed(reason.clone())));
-                open.told.push(entry.what.flow.clone());
+                out.push(Effect::Reply(entry.submission.ticket, Written::Failed(reason.clone())));
+                open.timed_out_flows.push(entry.submission.flow.clone());
             }
         }
         let mut waiting: Vec<Ticket> = Vec::new();
@@ -43,7 +43,7 @@ impl<P: Payload> Committer<P> {
             let (gone, left) = std::mem::take(&mut lane.next).into_iter().partition(|entry| late(entry));
             lane.next = left;
             let gone: VecDeque<Entry<P>> = gone;
-            waiting.extend(gone.iter().map(|entry| entry.what.ticket));
+            waiting.extend(gone.iter().map(|entry| entry.submission.ticket));
         }
         // The map's iteration order is random. Sort, so that the same inputs always produce the same effects.
         waiting.sort_unstable();
@@ -56,8 +56,8 @@ impl<P: Payload> Committer<P> {
         let (gone, left): (VecDeque<_>, VecDeque<_>) = std::mem::take(&mut self.ready).into_iter().partition(&which);
         self.ready = left;
         for entry in gone {
-            self.ready_rows -= entry.what.load.rows();
-            self.ready_bytes -= entry.what.load.weight();
+            self.ready_rows -= entry.submission.load.rows();
+            self.ready_bytes -= entry.submission.load.weight();
             taken.push(entry);
         }
         let groups = self.suspects.iter_mut().chain(self.later.iter_mut().map(|(_, group)| group));
@@ -68,20 +68,20 @@ impl<P: Payload> Committer<P> {
     }
 
     pub(super) fn reply(&mut self, entry: Entry<P>, written: Written, out: &mut Vec<Effect<P>>) {
-        out.push(Effect::Reply(entry.what.ticket, written));
-        self.let_go(&entry);
+        out.push(Effect::Reply(entry.submission.ticket, written));
+        self.release(&entry);
     }
 
-    pub(super) fn let_go(&mut self, entry: &Entry<P>) {
-        if let Some(until) = &entry.what.until {
-            self.ends.retain_mut(|(validity, tickets)| {
+    pub(super) fn release(&mut self, entry: &Entry<P>) {
+        if let Some(until) = &entry.submission.until {
+            self.deadlines.retain_mut(|(validity, tickets)| {
                 if validity.is_shared_with(until) {
-                    tickets.remove(&entry.what.ticket);
+                    tickets.remove(&entry.submission.ticket);
                 }
                 !tickets.is_empty()
             });
         }
-        self.free(&entry.what.flow);
+        self.free(&entry.submission.flow);
     }
 
     pub(super) fn free(&mut self, flow: &FlowId) {
@@ -89,7 +89,7 @@ impl<P: Payload> Committer<P> {
         self.withdrawn.remove(&lane.active);
         match lane.next.pop_front() {
             Some(next) => {
-                lane.active = next.what.ticket;
+                lane.active = next.submission.ticket;
                 self.push_ready(next);
             }
             None => {

@@ -5,8 +5,8 @@ use std::time::Duration;
 use tenure_core::moment::Moment;
 
 use super::{
-    Answer, BYTES_MAX, BatchId, Committer, Effect, FLOWS_MAX, Group, IN_GOOD_TIME, LINGER, Nonce, Open, Payload,
-    ROWS_MAX, ROWS_MIN, Work, WorkState,
+    BatchId, Committer, Effect, Group, LINGER_INTERVAL, MAX_BYTES, MAX_FLOWS, MAX_ROWS, MIN_ROWS, Nonce, Open, Payload,
+    TARGET_COMMIT_DURATION, Work, WorkResult, WorkState,
     deadline::Deadlines,
     entry::{Entry, Round},
 };
@@ -16,7 +16,7 @@ impl<P: Payload> Committer<P> {
         for (_, group) in self.later.extract_if(.., |(moment, _)| *moment <= now).collect::<Vec<_>>() {
             self.suspects.push_back(group);
         }
-        if self.down.is_some_and(|down| now < down.until) {
+        if self.outage.is_some_and(|down| now < down.until) {
             return;
         }
         while let Some(writer) = self.writers.iter().position(Option::is_none) {
@@ -24,10 +24,10 @@ impl<P: Payload> Committer<P> {
             let round = Round { now, writer, suspect };
             match entries.first() {
                 // An interrupted bisection resumes where it stopped.
-                Some(entry) if entry.bisection.is_some() && !entry.doubtful => {
-                    entries.into_iter().for_each(|entry| self.go_on_hunting(round, entry, out));
+                Some(entry) if entry.bisection.is_some() && !entry.unconfirmed => {
+                    entries.into_iter().for_each(|entry| self.continue_bisection(round, entry, out));
                 }
-                _ if entries.iter().any(|entry| entry.doubtful) => self.look(round, entries, None, out),
+                _ if entries.iter().any(|entry| entry.unconfirmed) => self.read_fences(round, entries, None, out),
                 _ => self.start(round, entries, out),
             }
         }
@@ -47,8 +47,8 @@ impl<P: Payload> Committer<P> {
             return Some((group, true));
         }
         self.last_was_suspect = false;
-        let full = self.ready_rows >= self.rows_max || self.ready_bytes >= BYTES_MAX;
-        let lingered = self.last_fresh.is_none_or(|last| now >= last.after(LINGER));
+        let full = self.ready_rows >= self.max_rows || self.ready_bytes >= MAX_BYTES;
+        let lingered = self.last_fresh.is_none_or(|last| now >= last.after(LINGER_INTERVAL));
         if self.ready.is_empty() || !(full || lingered) {
             return None;
         }
@@ -60,14 +60,14 @@ impl<P: Payload> Committer<P> {
         let (mut rows, mut bytes) = (0, 0);
         let mut entries = Vec::new();
         while let Some(entry) = self.ready.front() {
-            if self.withdrawn.contains(&entry.what.ticket) {
+            if self.withdrawn.contains(&entry.submission.ticket) {
                 let gone = self.pop_ready();
-                gone.into_iter().for_each(|entry| self.let_go(&entry));
+                gone.into_iter().for_each(|entry| self.release(&entry));
                 continue;
             }
-            rows += entry.what.load.rows();
-            bytes += entry.what.load.weight();
-            let fits = rows <= self.rows_max && bytes <= BYTES_MAX && entries.len() < FLOWS_MAX;
+            rows += entry.submission.load.rows();
+            bytes += entry.submission.load.weight();
+            let fits = rows <= self.max_rows && bytes <= MAX_BYTES && entries.len() < MAX_FLOWS;
             // A single flow's batch may exceed the limits. The flow's window bounds its size.
             if !fits && !entries.is_empty() {
                 break;
@@ -78,35 +78,41 @@ impl<P: Payload> Committer<P> {
     }
 
     pub(super) fn start(&mut self, round: Round, mut entries: Group<P>, out: &mut Vec<Effect<P>>) {
-        for entry in entries.extract_if(.., |entry| entry.is_refused_too_often()).collect::<Vec<_>>() {
-            let written = entry.stopped();
+        for entry in entries.extract_if(.., |entry| entry.has_too_many_rejected()).collect::<Vec<_>>() {
+            let written = entry.all_rejected_result();
             self.reply(entry, written, out);
         }
         if entries.is_empty() {
             return;
         }
-        entries.sort_by(|a, b| a.what.flow.cmp(&b.what.flow));
-        let nonce = Nonce(self.dice.roll());
+        entries.sort_by(|a, b| a.submission.flow.cmp(&b.submission.flow));
+        let nonce = Nonce(self.rng.next_u64());
         entries.iter_mut().for_each(|entry| entry.sent_under(nonce));
-        let members = entries.iter().map(Entry::whole).collect();
+        let members = entries.iter().map(Entry::full_member).collect();
         let mut until = Deadlines::default();
-        entries.iter().filter_map(|entry| entry.what.until.as_ref()).for_each(|validity| until.add(validity));
+        entries.iter().filter_map(|entry| entry.submission.until.as_ref()).for_each(|validity| until.add(validity));
         self.open(round, entries, WorkState::Committing(nonce), Work::Commit { nonce, members, until }, out);
     }
 
     /// Adjusts the row limit from the duration of a batch, so that a transaction takes about `TARGET_COMMIT_DURATION`.
     pub(super) fn adapt(&mut self, rows: usize, took: Duration) {
-        if took > 2 * IN_GOOD_TIME {
-            let fitting = rows as u128 * IN_GOOD_TIME.as_millis() / took.as_millis();
-            self.rows_max = self.rows_max.min(fitting as usize).max(ROWS_MIN);
-        } else if took < IN_GOOD_TIME && rows >= self.rows_max / 2 {
-            self.rows_max = (self.rows_max * 2).min(ROWS_MAX);
+        if took > 2 * TARGET_COMMIT_DURATION {
+            let fitting = rows as u128 * TARGET_COMMIT_DURATION.as_millis() / took.as_millis();
+            self.max_rows = self.max_rows.min(fitting as usize).max(MIN_ROWS);
+        } else if took < TARGET_COMMIT_DURATION && rows >= self.max_rows / 2 {
+            self.max_rows = (self.max_rows * 2).min(MAX_ROWS);
         }
     }
 
-    pub(super) fn look(&mut self, round: Round, entries: Group<P>, before: Option<Answer>, out: &mut Vec<Effect<P>>) {
-        let flows = entries.iter().map(|entry| entry.what.flow.clone()).collect();
-        self.open(round, entries, WorkState::Looking(before), Work::Look(flows), out);
+    pub(super) fn read_fences(
+        &mut self,
+        round: Round,
+        entries: Group<P>,
+        before: Option<WorkResult>,
+        out: &mut Vec<Effect<P>>,
+    ) {
+        let flows = entries.iter().map(|entry| entry.submission.flow.clone()).collect();
+        self.open(round, entries, WorkState::ReadingFences(before), Work::ReadFences(flows), out);
     }
 
     pub(super) fn open(
@@ -122,7 +128,10 @@ impl<P: Payload> Committer<P> {
         let Round { writer, suspect, .. } = round;
         self.writers[writer] = Some(batch);
         let since = round.now;
-        self.open.insert(batch, Open { writer, entries, suspect, stage, since, told: Vec::new(), cut: false });
+        self.open.insert(
+            batch,
+            Open { writer, entries, suspect, stage, since, timed_out_flows: Vec::new(), cancelled: false },
+        );
         out.push(Effect::Do { batch, writer, work });
     }
 }

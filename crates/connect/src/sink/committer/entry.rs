@@ -11,7 +11,7 @@ use tenure_core::{
 };
 
 use super::{
-    Nonce, RefusedRow, RowRefusal, StoredFence, Target, Ticket,
+    Nonce, RejectedRow, RowRejection, StoredFence, Target, Ticket,
     bisect::{Bisection, all_but},
 };
 use crate::sink::Written;
@@ -25,11 +25,11 @@ pub trait Payload: Send + Sync + 'static {
     /// Returns the approximate size in bytes.
     fn weight(&self) -> usize;
     /// Returns the rows that are known not to fit their columns. They are treated as if the sink had rejected them.
-    fn unfit(&self) -> &[RefusedRow] {
+    fn invalid_rows(&self) -> &[RejectedRow] {
         &[]
     }
     /// Returns how many consecutive rows of the flow were rejected before this batch, counted from the last stored row.
-    fn refused_before(&self) -> u32 {
+    fn rejected_before(&self) -> u32 {
         0
     }
 }
@@ -59,11 +59,11 @@ pub struct Submission<P> {
 #[derive(Debug)]
 pub struct Member<P> {
     /// The flow's submission.
-    pub what: Arc<Submission<P>>,
+    pub submission: Arc<Submission<P>>,
     /// The ranges of rows to write, in order.
     pub rows: Vec<Range<usize>>,
     /// The rows to store as rejected records instead, each with the sink's error message.
-    pub aside: Vec<RefusedRow>,
+    pub rejected_rows: Vec<RejectedRow>,
 }
 
 /// The context shared by all steps that handle one writer result.
@@ -76,67 +76,67 @@ pub(super) struct Round {
 
 #[derive(Debug)]
 pub(super) struct Entry<P> {
-    pub(super) what: Arc<Submission<P>>,
+    pub(super) submission: Arc<Submission<P>>,
     /// The time at which the batch was submitted.
     pub(super) since: Moment,
     /// The nonce of every attempt that may have committed, with the number of rows that the attempt rejected.
     sent: Vec<(Nonce, u64)>,
     /// Whether an attempt to commit got no response and its outcome is still unknown.
-    pub(super) doubtful: bool,
+    pub(super) unconfirmed: bool,
     /// The time of the first transient error, such as a lock on the entry's table.
-    pub(super) troubled: Option<Moment>,
+    pub(super) blocked_since: Option<Moment>,
     tries: u32,
     pub(super) bisection: Option<Bisection>,
-    aside: Vec<RefusedRow>,
+    rejected_rows: Vec<RejectedRow>,
 }
 
 /// Maximum number of consecutive rejected rows before the flow fails. If a table rejects every row, the problem is the
 /// flow and not the rows, and continuing would lose data that the feed does not send again.
-pub const REFUSED_MAX: usize = 100;
+pub const MAX_CONSECUTIVE_REJECTED: usize = 100;
 
 /// Returns whether a batch must not be committed because it stores no row and brings the number of consecutive rejected
 /// rows to the limit. `before` is that number before the batch.
-pub fn too_many(before: u32, accepted: usize, refused: usize) -> bool {
-    accepted == 0 && refused > 0 && before as usize + refused >= REFUSED_MAX
+pub fn too_many_rejected(before: u32, accepted: usize, rejected: usize) -> bool {
+    accepted == 0 && rejected > 0 && before as usize + rejected >= MAX_CONSECUTIVE_REJECTED
 }
 
 /// Builds the reason for a flow that failed because of [`too_many_rejected`].
-pub fn refuses_all(target: &str, refused: usize, error: &str) -> Reason {
+pub fn all_rejected_reason(target: &str, rejected: usize, error: &str) -> Reason {
     let remedy = "the flow will not skip these records; fix the table or the flow's columns";
-    let detail = format!("{target} has rejected {refused} consecutive records; last error: {error}; {remedy}");
+    let detail = format!("{target} has rejected {rejected} consecutive records; last error: {error}; {remedy}");
     Reason::new(Code::SinkRefuses, detail)
 }
 
 impl<P: Payload> Entry<P> {
     pub(super) fn new(now: Moment, submission: Submission<P>) -> Entry<P> {
-        let aside = submission.load.unfit().to_vec();
+        let rejected_rows = submission.load.invalid_rows().to_vec();
         Entry {
-            what: Arc::new(submission),
+            submission: Arc::new(submission),
             since: now,
             sent: Vec::new(),
-            doubtful: false,
-            troubled: None,
+            unconfirmed: false,
+            blocked_since: None,
             tries: 0,
             bisection: None,
-            aside,
+            rejected_rows,
         }
     }
 
     /// Returns whether the batch must not be committed, because it would only advance the position past rows that are
     /// not stored.
-    pub(super) fn is_refused_too_often(&self) -> bool {
-        let refused = self.aside.len();
-        too_many(self.what.load.refused_before(), self.what.load.rows() - refused, refused)
+    pub(super) fn has_too_many_rejected(&self) -> bool {
+        let rejected = self.rejected_rows.len();
+        too_many_rejected(self.submission.load.rejected_before(), self.submission.load.rows() - rejected, rejected)
     }
 
-    pub(super) fn stopped(&self) -> Written {
-        let refused = self.what.load.refused_before() as usize + self.aside.len();
-        let error = self.aside.last().map_or("", |refused| &refused.error);
-        Written::Failed(refuses_all(&self.what.target, refused, error))
+    pub(super) fn all_rejected_result(&self) -> Written {
+        let rejected = self.submission.load.rejected_before() as usize + self.rejected_rows.len();
+        let error = self.rejected_rows.last().map_or("", |rejected| &rejected.error);
+        Written::Failed(all_rejected_reason(&self.submission.target, rejected, error))
     }
 
-    pub(super) fn in_doubt(mut self) -> Entry<P> {
-        self.doubtful = true;
+    pub(super) fn mark_unconfirmed(mut self) -> Entry<P> {
+        self.unconfirmed = true;
         self
     }
 
@@ -147,61 +147,63 @@ impl<P: Payload> Entry<P> {
 
     /// Records a new attempt. Earlier attempts that definitely failed are forgotten, but unconfirmed ones must be kept.
     pub(super) fn sent_under(&mut self, nonce: Nonce) {
-        if !self.doubtful {
+        if !self.unconfirmed {
             self.sent.clear();
         }
-        self.sent.push((nonce, self.aside.len() as u64));
+        self.sent.push((nonce, self.rejected_rows.len() as u64));
     }
 
-    pub(super) fn whole(&self) -> Member<P> {
-        self.member(all_but(self.what.load.rows(), &self.aside))
+    pub(super) fn full_member(&self) -> Member<P> {
+        self.member(all_but(self.submission.load.rows(), &self.rejected_rows))
     }
 
     pub(super) fn member(&self, rows: Vec<Range<usize>>) -> Member<P> {
-        Member { what: Arc::clone(&self.what), rows, aside: self.aside.clone() }
+        Member { submission: Arc::clone(&self.submission), rows, rejected_rows: self.rejected_rows.clone() }
     }
 
-    pub(super) fn hunt_for(&mut self, refusal: &RowRefusal) {
-        let rows = all_but(self.what.load.rows(), &self.aside);
-        let suspect = refusal.row.map(|(_, row)| row);
-        self.bisection = Some(Bisection::start(rows, &refusal.error, suspect));
+    pub(super) fn start_bisection(&mut self, rejection: &RowRejection) {
+        let rows = all_but(self.submission.load.rows(), &self.rejected_rows);
+        let suspect = rejection.row.map(|(_, row)| row);
+        self.bisection = Some(Bisection::start(rows, &rejection.error, suspect));
     }
 
-    pub(super) fn set_aside(&mut self, rows: Vec<RefusedRow>) {
+    pub(super) fn reject_rows(&mut self, rows: Vec<RejectedRow>) {
         self.bisection = None;
-        self.aside.extend(rows);
-        self.aside.sort_by_key(|refused| refused.row);
+        self.rejected_rows.extend(rows);
+        self.rejected_rows.sort_by_key(|rejected| rejected.row);
     }
 
     /// Returns the result for a batch that the attempt with `nonce` committed. `by_writer` is the number of rows that
     /// the writer itself rejected.
-    pub(super) fn settled(&self, nonce: Nonce, by_writer: u64) -> Written {
-        let aside = self.sent.iter().find(|(sent, _)| *sent == nonce).map_or(0, |(_, aside)| *aside) + by_writer;
-        Written::Settled {
-            rows: (self.what.load.rows() as u64).saturating_sub(aside),
-            rejected: self.what.load.rejected() as u64 + aside,
+    pub(super) fn committed(&self, nonce: Nonce, by_writer: u64) -> Written {
+        let rejected_rows =
+            self.sent.iter().find(|(sent, _)| *sent == nonce).map_or(0, |(_, rejected_rows)| *rejected_rows)
+                + by_writer;
+        Written::Committed {
+            rows: (self.submission.load.rows() as u64).saturating_sub(rejected_rows),
+            rejected: self.submission.load.rejected() as u64 + rejected_rows,
         }
     }
 
     pub(super) fn proven_by(&self, seen: &BTreeSet<Nonce>) -> Option<Written> {
         let (nonce, _) = self.sent.iter().find(|(nonce, _)| seen.contains(nonce))?;
-        Some(self.settled(*nonce, 0))
+        Some(self.committed(*nonce, 0))
     }
 
     /// Returns whether the fence row has the token, holder and sequence number that must precede this batch.
     pub(super) fn expects(&self, stored: StoredFence) -> bool {
         (stored.token, stored.holder, stored.seq.saturating_add(1))
-            == (self.what.token, self.what.holder, self.what.seq)
+            == (self.submission.token, self.submission.holder, self.submission.seq)
     }
 
-    pub(super) fn refused_by_fence(&self, stored: Option<StoredFence>) -> Written {
+    pub(super) fn fenced_result(&self, stored: Option<StoredFence>) -> Written {
         match stored {
             Some(stored) => Written::Fenced { by: stored.token },
             None => Written::Failed(Reason::new(
                 Code::SinkRefuses,
                 format!(
                     "the fence row of flow {} is missing from tenure_flow_fence; the next claim recreates it",
-                    self.what.flow
+                    self.submission.flow
                 ),
             )),
         }

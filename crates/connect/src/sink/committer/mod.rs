@@ -20,7 +20,7 @@
 //! - After an attempt that got no response, the fence rows are read before an error is acted on, because a "duplicate
 //!   key" error may be caused by our own row.
 
-mod answers;
+mod results;
 mod deadline;
 mod entry;
 mod bisect;
@@ -37,38 +37,38 @@ use tenure_core::{
     flow::Reason,
     grant::Validity,
     id::FlowId,
-    moment::{Dice, Moment},
+    moment::{Moment, Rng},
     token::{Holder, Token},
 };
 
-pub use bisect::{PROBES_MAX, RefusedRow};
+pub use bisect::{MAX_PROBES, RejectedRow};
 pub use deadline::Deadlines;
 
-pub use entry::{Member, Payload, REFUSED_MAX, Submission, refuses_all, too_many};
+pub use entry::{MAX_CONSECUTIVE_REJECTED, Member, Payload, Submission, all_rejected_reason, too_many_rejected};
 
 use super::Written;
 
 /// Maximum number of rows in one transaction. Doubling it gains less than 10% in throughput, and at this size a
 /// transaction takes tens of milliseconds.
-pub const ROWS_MAX: usize = 20_000;
+pub const MAX_ROWS: usize = 20_000;
 /// Maximum number of bytes in one transaction, which is how much a writer holds in memory at once.
-pub const BYTES_MAX: usize = 8 * 1024 * 1024;
+pub const MAX_BYTES: usize = 8 * 1024 * 1024;
 /// Maximum number of flows in one transaction. Their fence rows are locked together, and a claim has to wait for those
 /// locks. A thousand updates take a few tens of milliseconds.
-pub const FLOWS_MAX: usize = 1_000;
+pub const MAX_FLOWS: usize = 1_000;
 /// Minimum time between the starts of two batches of new rows, unless a batch is full. Otherwise a free writer sends
 /// immediately. The delay is too short to notice, and it limits each hub to 200 commits per second however many
 /// low-traffic flows there are.
-pub const LINGER: Duration = Duration::from_millis(5);
+pub const LINGER_INTERVAL: Duration = Duration::from_millis(5);
 /// Target duration of a transaction. A slow sink gets fewer rows per transaction, so that it makes steady progress and
 /// a failed attempt costs little.
-const IN_GOOD_TIME: Duration = Duration::from_secs(1);
+const TARGET_COMMIT_DURATION: Duration = Duration::from_secs(1);
 /// Lower bound for the adaptive row limit. Below this size, the sink's disk latency costs more than the rows do.
-const ROWS_MIN: usize = 100;
+const MIN_ROWS: usize = 100;
 /// How long to keep retrying an unavailable sink before its flows fail. A database restart is shorter than this.
-pub const PATIENCE: Duration = Duration::from_secs(5);
+pub const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum delay between two attempts to reach an unavailable sink.
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
 /// Identifies one submission between the committer and the task that drives it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
@@ -115,42 +115,42 @@ pub enum Work<P> {
     /// Try to insert these rows of one flow, and always roll back. The writer may check the fence first.
     Probe(Member<P>),
     /// Read the fence rows of these flows.
-    Look(Vec<FlowId>),
+    ReadFences(Vec<FlowId>),
 }
 
 /// The result of a piece of work.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Answer {
+pub enum WorkResult {
     /// The transaction committed or, for a probe, the rows passed. A writer that can identify bad rows inside the
     /// transaction rejects them itself and reports their number per submission.
     Done {
         /// The number of rows that the writer rejected, per submission.
-        aside: Vec<(Ticket, u64)>,
+        rejected_rows: Vec<(Ticket, u64)>,
     },
     /// The requested fence rows. Flows that have no fence row are omitted.
-    Looked(BTreeMap<FlowId, StoredFence>),
+    FencesRead(BTreeMap<FlowId, StoredFence>),
     /// Nothing was committed, because these flows' fence rows do not have the expected values. `None` means that the
     /// row is missing.
     Fenced(Vec<(FlowId, Option<StoredFence>)>),
     /// Nothing was committed, because another transaction has locked these flows' fence rows.
-    Held {
+    FenceLocked {
         /// The flows whose fence rows are locked. May be empty if the locks were released before the writer checked.
         flows: Vec<FlowId>,
         /// The reason to report to those flows if the retries time out.
         reason: Reason,
     },
     /// Nothing was committed, because the sink rejected a row.
-    Refused(RowRefusal),
+    Rejected(RowRejection),
     /// Nothing was committed, because a table accepts no rows at all: it is missing, privileges are missing, or its
     /// columns are wrong.
-    Unfit {
+    TableUnusable {
         /// The affected table, or `None` for every table in the batch.
         target: Option<Target>,
         /// The reason to report to the flows.
         reason: Reason,
     },
     /// Nothing was committed, but a retry may succeed.
-    Again {
+    Retry {
         /// The affected table, or `None` if the whole sink is affected.
         target: Option<Target>,
         /// The reason to report to the flows if the retries time out.
@@ -162,7 +162,7 @@ pub enum Answer {
 
 /// An error that the sink returned for some row of a batch.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct RowRefusal {
+pub struct RowRejection {
     /// The sink's error message.
     pub error: Box<str>,
     /// The table, if the sink named it.
@@ -192,7 +192,7 @@ pub enum Input<P> {
     /// still be committed.
     Withdraw(FlowId, Ticket),
     /// A writer has finished its work.
-    Answer(BatchId, Answer),
+    WorkResult(BatchId, WorkResult),
     /// The time returned by [`Committer::wake`] has been reached.
     Tick,
 }
@@ -210,7 +210,7 @@ pub enum Effect<P> {
         work: Work<P>,
     },
     /// Cancel the work as soon as possible, even if the sink has not responded, because a permit has expired.
-    Cut {
+    Cancel {
         /// The work to cancel.
         batch: BatchId,
         /// The index of the writer that is doing the work.
@@ -226,7 +226,7 @@ type Group<P> = Vec<Entry<P>>;
 /// The group committer's state machine.
 #[derive(Debug)]
 pub struct Committer<P> {
-    dice: Dice,
+    rng: Rng,
     writers: Vec<Option<BatchId>>,
     batches: u64,
     open: BTreeMap<BatchId, Open<P>>,
@@ -242,12 +242,12 @@ pub struct Committer<P> {
     /// Active entries whose caller has stopped waiting.
     withdrawn: HashSet<Ticket>,
     /// The submissions of strict flows, grouped by session validity. A node has one session, so this list is short.
-    ends: Vec<(Validity, BTreeSet<Ticket>)>,
-    down: Option<Down>,
+    deadlines: Vec<(Validity, BTreeSet<Ticket>)>,
+    outage: Option<Outage>,
     last_fresh: Option<Moment>,
     last_was_suspect: bool,
     /// The current row limit per transaction, adapted to the sink's speed. At most [`MAX_ROWS`].
-    rows_max: usize,
+    max_rows: usize,
 }
 
 /// One flow's submissions: the active one and those queued behind it.
@@ -268,8 +268,8 @@ struct Open<P> {
     since: Moment,
     /// Flows that already got a failure because their permit expired. Their next entry starts when the writer's result
     /// arrives.
-    told: Vec<FlowId>,
-    cut: bool,
+    timed_out_flows: Vec<FlowId>,
+    cancelled: bool,
 }
 
 #[derive(Debug)]
@@ -277,12 +277,12 @@ enum WorkState {
     Committing(Nonce),
     Probing,
     /// Reading the fence rows. Holds the preceding error, if any, which is handled once the rows have been read.
-    Looking(Option<Answer>),
+    ReadingFences(Option<WorkResult>),
 }
 
 /// The retry state while the whole sink is unreachable.
 #[derive(Clone, Copy, Debug)]
-struct Down {
+struct Outage {
     since: Moment,
     until: Moment,
     tries: u32,
@@ -291,9 +291,9 @@ struct Down {
 impl<P: Payload> Committer<P> {
     /// Creates a committer for the given number of writers (at least one). `rng` generates the nonces, so its seed must
     /// be different in every process.
-    pub fn new(writers: usize, dice: Dice) -> Committer<P> {
+    pub fn new(writers: usize, rng: Rng) -> Committer<P> {
         Committer {
-            dice,
+            rng,
             writers: vec![None; writers.max(1)],
             batches: 0,
             open: BTreeMap::new(),
@@ -304,11 +304,11 @@ impl<P: Payload> Committer<P> {
             later: Vec::new(),
             flows: HashMap::new(),
             withdrawn: HashSet::new(),
-            ends: Vec::new(),
-            down: None,
+            deadlines: Vec::new(),
+            outage: None,
             last_fresh: None,
             last_was_suspect: false,
-            rows_max: ROWS_MAX,
+            max_rows: MAX_ROWS,
         }
     }
 
@@ -318,10 +318,10 @@ impl<P: Payload> Committer<P> {
         match input {
             Input::Submit(submission) => self.submit(now, submission),
             Input::Withdraw(flow, ticket) => self.withdraw(&flow, ticket),
-            Input::Answer(batch, answer) => self.answer(now, batch, answer, &mut out),
+            Input::WorkResult(batch, result) => self.result(now, batch, result, &mut out),
             Input::Tick => {}
         }
-        self.end_permits(now, &mut out);
+        self.expire_permits(now, &mut out);
         self.dispatch(now, &mut out);
         out
     }
@@ -334,12 +334,12 @@ impl<P: Payload> Committer<P> {
     pub fn wake(&self, now: Moment) -> Option<Moment> {
         // A permit that has expired since the last step is due immediately.
         let soon = now.after(Duration::from_millis(1));
-        let end = self.ends.iter().map(|(validity, _)| validity.get().max(soon)).min();
+        let end = self.deadlines.iter().map(|(validity, _)| validity.get().max(soon)).min();
         let later = self.later.iter().map(|(moment, _)| *moment).filter(|moment| *moment > now).min();
         let waiting = !self.ready.is_empty() || !self.suspects.is_empty();
         let free = self.writers.contains(&None);
-        let up = self.down.filter(|_| waiting).map(|down| down.until);
-        let linger = self.last_fresh.filter(|_| free && !self.ready.is_empty()).map(|last| last.after(LINGER));
+        let up = self.outage.filter(|_| waiting).map(|outage| outage.until);
+        let linger = self.last_fresh.filter(|_| free && !self.ready.is_empty()).map(|last| last.after(LINGER_INTERVAL));
         let start = match (up, linger) {
             (Some(up), Some(linger)) => Some(up.max(linger)),
             (up, linger) => up.or(linger),
@@ -349,17 +349,17 @@ impl<P: Payload> Committer<P> {
 
     fn submit(&mut self, now: Moment, submission: Submission<P>) {
         if let Some(until) = &submission.until {
-            match self.ends.iter_mut().find(|(known, _)| known.is_shared_with(until)) {
+            match self.deadlines.iter_mut().find(|(known, _)| known.is_shared_with(until)) {
                 Some((_, tickets)) => drop(tickets.insert(submission.ticket)),
-                None => self.ends.push((until.clone(), BTreeSet::from([submission.ticket]))),
+                None => self.deadlines.push((until.clone(), BTreeSet::from([submission.ticket]))),
             }
         }
         let entry = Entry::new(now, submission);
-        match self.flows.get_mut(&entry.what.flow) {
+        match self.flows.get_mut(&entry.submission.flow) {
             Some(lane) => lane.next.push_back(entry),
             None => {
-                let lane = Lane { active: entry.what.ticket, next: VecDeque::new() };
-                self.flows.insert(entry.what.flow.clone(), lane);
+                let lane = Lane { active: entry.submission.ticket, next: VecDeque::new() };
+                self.flows.insert(entry.submission.flow.clone(), lane);
                 self.push_ready(entry);
             }
         }
@@ -369,39 +369,39 @@ impl<P: Payload> Committer<P> {
     /// comes.
     fn withdraw(&mut self, flow: &FlowId, ticket: Ticket) {
         let Some(lane) = self.flows.get_mut(flow) else { return };
-        lane.next.retain(|entry| entry.what.ticket != ticket);
+        lane.next.retain(|entry| entry.submission.ticket != ticket);
         if lane.active == ticket {
             self.withdrawn.insert(ticket);
         }
     }
 
     fn push_ready(&mut self, entry: Entry<P>) {
-        self.ready_rows += entry.what.load.rows();
-        self.ready_bytes += entry.what.load.weight();
+        self.ready_rows += entry.submission.load.rows();
+        self.ready_bytes += entry.submission.load.weight();
         self.ready.push_back(entry);
     }
 
     fn push_first(&mut self, entries: impl DoubleEndedIterator<Item = Entry<P>>) {
         for entry in entries.rev() {
-            self.ready_rows += entry.what.load.rows();
-            self.ready_bytes += entry.what.load.weight();
+            self.ready_rows += entry.submission.load.rows();
+            self.ready_bytes += entry.submission.load.weight();
             self.ready.push_front(entry);
         }
     }
 
     fn pop_ready(&mut self) -> Option<Entry<P>> {
         let entry = self.ready.pop_front()?;
-        self.ready_rows -= entry.what.load.rows();
-        self.ready_bytes -= entry.what.load.weight();
+        self.ready_rows -= entry.submission.load.rows();
+        self.ready_bytes -= entry.submission.load.weight();
         Some(entry)
     }
 }
 
 /// Returns the retry delay: zero at first, then 100 ms, doubling up to `MAX_BACKOFF`.
-fn pause(tries: u32) -> Duration {
+fn backoff(tries: u32) -> Duration {
     match tries {
         0 => Duration::ZERO,
-        n => Duration::from_millis(50).saturating_mul(1 << n.min(8)).min(PAUSE_MAX),
+        n => Duration::from_millis(50).saturating_mul(1 << n.min(8)).min(MAX_BACKOFF),
     }
 }
 

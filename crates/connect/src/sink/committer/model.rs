@@ -17,8 +17,8 @@ const THEM: Holder = Holder(2);
 
 /// The fault, if any, that is injected into one piece of work.
 #[derive(Clone, Copy, Debug)]
-enum Mishap {
-    Honest {
+enum InjectedFault {
+    NoFault {
         names_the_row: bool,
     },
     LostBefore,
@@ -26,13 +26,13 @@ enum Mishap {
     /// There is no response, and the transaction stays open on the server.
     Zombie,
     Unreachable,
-    InTheWay,
+    TableLocked,
 }
 
 #[derive(Clone, Debug)]
 enum Act {
     Submit { flow: usize, rows: usize },
-    Answer { which: usize, luck: Mishap },
+    Respond { which: usize, fault: InjectedFault },
     ZombieEnds { which: usize, commits: bool },
     Takeover { flow: usize },
     Pass { ms: u64 },
@@ -44,7 +44,7 @@ type Key = (FlowId, u64);
 struct Sink {
     fences: BTreeMap<FlowId, StoredFence>,
     rows: BTreeMap<Key, BTreeSet<usize>>,
-    aside: BTreeMap<Key, BTreeSet<usize>>,
+    rejected_rows: BTreeMap<Key, BTreeSet<usize>>,
     zombies: Vec<(Nonce, Vec<Part>)>,
 }
 
@@ -56,18 +56,18 @@ struct Part {
     token: Token,
     holder: Holder,
     rows: BTreeSet<usize>,
-    aside: BTreeSet<usize>,
+    rejected_rows: BTreeSet<usize>,
 }
 
 impl Part {
     fn of(member: &Member<Rows>) -> Part {
         Part {
-            key: (member.what.flow.clone(), member.what.seq),
-            ticket: member.what.ticket,
-            token: member.what.token,
-            holder: member.what.holder,
+            key: (member.submission.flow.clone(), member.submission.seq),
+            ticket: member.submission.ticket,
+            token: member.submission.token,
+            holder: member.submission.holder,
             rows: member.rows.iter().cloned().flatten().collect(),
-            aside: member.aside.iter().map(|refused| refused.row).collect(),
+            rejected_rows: member.rejected_rows.iter().map(|refused| refused.row).collect(),
         }
     }
 }
@@ -85,14 +85,14 @@ impl Sink {
     }
 
     /// Returns the first row that the table rejects, ignoring fences. The key (flow, seq, row) is unique.
-    fn refuses(&self, parts: &[Part]) -> Option<(Ticket, usize)> {
+    fn first_rejected(&self, parts: &[Part]) -> Option<(Ticket, usize)> {
         let bad = |part: &Part, row: &usize| {
             is_bad(&part.key, *row) || self.rows.get(&part.key).is_some_and(|there| there.contains(row))
         };
         parts.iter().find_map(|part| part.rows.iter().find(|row| bad(part, row)).map(|row| (part.ticket, *row)))
     }
 
-    fn commit(&mut self, nonce: Nonce, parts: &[Part]) -> Result<(), Answer> {
+    fn commit(&mut self, nonce: Nonce, parts: &[Part]) -> Result<(), WorkResult> {
         let refused: Vec<(FlowId, Option<StoredFence>)> = parts
             .iter()
             .map(|part| (part, self.stored(&part.key.0)))
@@ -100,13 +100,13 @@ impl Sink {
             .map(|(part, at)| (part.key.0.clone(), Some(at)))
             .collect();
         if !refused.is_empty() {
-            return Err(Answer::Fenced(refused));
+            return Err(WorkResult::Fenced(refused));
         }
         for part in parts {
             let (token, holder) = (part.token, part.holder);
             self.fences.insert(part.key.0.clone(), StoredFence { token, holder, seq: part.key.1, nonce });
             self.rows.entry(part.key.clone()).or_default().extend(&part.rows);
-            self.aside.entry(part.key.clone()).or_default().extend(&part.aside);
+            self.rejected_rows.entry(part.key.clone()).or_default().extend(&part.rejected_rows);
         }
         Ok(())
     }
@@ -127,48 +127,53 @@ impl Sink {
         }
     }
 
-    fn work(&mut self, work: &Work<Rows>, luck: Mishap) -> Answer {
+    fn work(&mut self, work: &Work<Rows>, fault: InjectedFault) -> WorkResult {
         let gone = || Reason::new(Code::SinkUnreachable, "gone");
-        match (work, luck) {
-            (_, Mishap::Unreachable) => Answer::Again { target: None, reason: gone() },
-            (Work::Look(_) | Work::Probe(_), Mishap::LostBefore | Mishap::LostAfter | Mishap::Zombie) => {
-                Answer::Again { target: None, reason: gone() }
+        match (work, fault) {
+            (_, InjectedFault::Unreachable) => WorkResult::Retry { target: None, reason: gone() },
+            (
+                Work::ReadFences(_) | Work::Probe(_),
+                InjectedFault::LostBefore | InjectedFault::LostAfter | InjectedFault::Zombie,
+            ) => WorkResult::Retry { target: None, reason: gone() },
+            (Work::ReadFences(flows), _) => {
+                WorkResult::FencesRead(flows.iter().map(|flow| (flow.clone(), self.stored(flow))).collect())
             }
-            (Work::Look(flows), _) => {
-                Answer::Looked(flows.iter().map(|flow| (flow.clone(), self.stored(flow))).collect())
+            (Work::Probe(_) | Work::Commit { .. }, InjectedFault::TableLocked) => {
+                WorkResult::Retry { target: Some("t".into()), reason: gone() }
             }
-            (Work::Probe(_) | Work::Commit { .. }, Mishap::InTheWay) => {
-                Answer::Again { target: Some("t".into()), reason: gone() }
-            }
-            (Work::Probe(member), luck) => {
+            (Work::Probe(member), fault) => {
                 let part = [Part::of(member)];
                 self.end_zombies_of(&part, true);
-                self.refuses(&part).map_or(Answer::Done { aside: Vec::new() }, |row| refusal(row, luck))
+                self.first_rejected(&part)
+                    .map_or(WorkResult::Done { rejected_rows: Vec::new() }, |row| rejection(row, fault))
             }
-            (Work::Commit { .. }, Mishap::LostBefore) => Answer::Ambiguous(gone()),
-            (Work::Commit { nonce, members, .. }, luck) => {
+            (Work::Commit { .. }, InjectedFault::LostBefore) => WorkResult::Ambiguous(gone()),
+            (Work::Commit { nonce, members, .. }, fault) => {
                 let parts: Vec<Part> = members.iter().map(Part::of).collect();
-                self.end_zombies_of(&parts, matches!(luck, Mishap::Honest { names_the_row: true } | Mishap::LostAfter));
-                if let Some(row) = self.refuses(&parts) {
-                    return refusal(row, luck);
+                self.end_zombies_of(
+                    &parts,
+                    matches!(fault, InjectedFault::NoFault { names_the_row: true } | InjectedFault::LostAfter),
+                );
+                if let Some(row) = self.first_rejected(&parts) {
+                    return rejection(row, fault);
                 }
-                if matches!(luck, Mishap::Zombie) {
+                if matches!(fault, InjectedFault::Zombie) {
                     self.zombies.push((*nonce, parts));
-                    return Answer::Ambiguous(gone());
+                    return WorkResult::Ambiguous(gone());
                 }
-                match (self.commit(*nonce, &parts), luck) {
+                match (self.commit(*nonce, &parts), fault) {
                     (Err(fenced), _) => fenced,
-                    (Ok(()), Mishap::LostAfter) => Answer::Ambiguous(gone()),
-                    (Ok(()), _) => Answer::Done { aside: Vec::new() },
+                    (Ok(()), InjectedFault::LostAfter) => WorkResult::Ambiguous(gone()),
+                    (Ok(()), _) => WorkResult::Done { rejected_rows: Vec::new() },
                 }
             }
         }
     }
 }
 
-fn refusal(row: (Ticket, usize), luck: Mishap) -> Answer {
-    let named = matches!(luck, Mishap::Honest { names_the_row: true });
-    Answer::Refused(RowRefusal {
+fn rejection(row: (Ticket, usize), fault: InjectedFault) -> WorkResult {
+    let named = matches!(fault, InjectedFault::NoFault { names_the_row: true });
+    WorkResult::Rejected(RowRejection {
         error: "no".into(),
         target: Some("t".into()),
         row: named.then_some(row),
@@ -192,7 +197,7 @@ struct World {
 impl World {
     fn new(writers: usize) -> World {
         World {
-            machine: Committer::new(writers, Dice::from_seed(3)),
+            machine: Committer::new(writers, tenure_core::moment::Rng::from_seed(3)),
             sink: Sink::default(),
             now: Moment(1),
             tickets: 0,
@@ -206,7 +211,7 @@ impl World {
     fn act(&mut self, act: Act) {
         match act {
             Act::Submit { flow, rows } => self.submit(flow_id(flow), rows),
-            Act::Answer { which, luck } => self.answer(which, luck),
+            Act::Respond { which, fault } => self.result(which, fault),
             Act::ZombieEnds { which, commits } => {
                 if !self.sink.zombies.is_empty() {
                     let (nonce, parts) = self.sink.zombies.remove(which % self.sink.zombies.len());
@@ -240,11 +245,11 @@ impl World {
         self.step(Input::Submit(Submission { ticket, flow, token, holder: US, seq, target, until: None, load }));
     }
 
-    fn answer(&mut self, which: usize, luck: Mishap) {
+    fn result(&mut self, which: usize, fault: InjectedFault) {
         let Some(batch) = self.open.keys().nth(which % self.open.len().max(1)).copied() else { return };
         let work = self.open.remove(&batch).unwrap();
-        let answer = self.sink.work(&work, luck);
-        self.step(Input::Answer(batch, answer));
+        let result = self.sink.work(&work, fault);
+        self.step(Input::WorkResult(batch, result));
     }
 
     fn step(&mut self, input: Input<Rows>) {
@@ -253,8 +258,8 @@ impl World {
                 Effect::Do { batch, work, .. } => {
                     self.open.insert(batch, work);
                 }
-                Effect::Cut { .. } => panic!("permits never expire in this test"),
-                Effect::Reply(ticket, written) => self.told(ticket, written),
+                Effect::Cancel { .. } => panic!("permits never expire in this test"),
+                Effect::Reply(ticket, written) => self.on_reply(ticket, written),
             }
         }
         let mut flows = BTreeSet::new();
@@ -265,18 +270,21 @@ impl World {
         }
     }
 
-    fn told(&mut self, ticket: Ticket, written: Written) {
+    fn on_reply(&mut self, ticket: Ticket, written: Written) {
         let (key, rows) = self.waiting.remove(&ticket).expect("each write gets exactly one result");
         let there = self.sink.rows.get(&key).cloned().unwrap_or_default();
-        let aside = self.sink.aside.get(&key).cloned().unwrap_or_default();
+        let rejected_rows = self.sink.rejected_rows.get(&key).cloned().unwrap_or_default();
         let (bad, good): (BTreeSet<usize>, BTreeSet<usize>) = (0..rows).partition(|row| is_bad(&key, *row));
         match written {
-            Written::Settled { rows, rejected } => {
-                assert_eq!((&there, &aside), (&good, &bad), "{key:?}");
+            Written::Committed { rows, rejected } => {
+                assert_eq!((&there, &rejected_rows), (&good, &bad), "{key:?}");
                 assert_eq!((rows, rejected), (good.len() as u64, bad.len() as u64));
             }
             Written::Fenced { .. } => {
-                assert!(there.is_empty() && aside.is_empty(), "{key:?} was reported as fenced, but is in the sink");
+                assert!(
+                    there.is_empty() && rejected_rows.is_empty(),
+                    "{key:?} was reported as fenced, but is in the sink"
+                );
                 self.fenced.insert(key.0, key.1);
             }
             Written::Failed(_) => self.claim(key.0),
@@ -296,7 +304,7 @@ impl World {
     }
 
     /// Runs without faults until every write has a result, which must take a bounded number of steps.
-    fn peace(&mut self) {
+    fn run_to_completion(&mut self) {
         for turn in 0.. {
             if self.waiting.is_empty() {
                 break;
@@ -305,7 +313,7 @@ impl World {
             if self.open.is_empty() {
                 self.act(Act::Pass { ms: 50 });
             } else {
-                self.answer(0, Mishap::Honest { names_the_row: turn % 2 == 0 });
+                self.result(0, InjectedFault::NoFault { names_the_row: turn % 2 == 0 });
             }
         }
         assert!(self.open.is_empty());
@@ -326,27 +334,27 @@ fn flow_id(n: usize) -> FlowId {
 
 fn flows_of(work: &Work<Rows>) -> Vec<FlowId> {
     match work {
-        Work::Commit { members, .. } => members.iter().map(|member| member.what.flow.clone()).collect(),
-        Work::Probe(member) => vec![member.what.flow.clone()],
-        Work::Look(flows) => flows.clone(),
+        Work::Commit { members, .. } => members.iter().map(|member| member.submission.flow.clone()).collect(),
+        Work::Probe(member) => vec![member.submission.flow.clone()],
+        Work::ReadFences(flows) => flows.clone(),
     }
 }
 
-fn luck() -> impl Strategy<Value = Mishap> {
+fn fault() -> impl Strategy<Value = InjectedFault> {
     prop_oneof![
-        6 => any::<bool>().prop_map(|names_the_row| Mishap::Honest { names_the_row }),
-        1 => Just(Mishap::LostBefore),
-        2 => Just(Mishap::LostAfter),
-        2 => Just(Mishap::Zombie),
-        1 => Just(Mishap::Unreachable),
-        1 => Just(Mishap::InTheWay),
+        6 => any::<bool>().prop_map(|names_the_row| InjectedFault::NoFault { names_the_row }),
+        1 => Just(InjectedFault::LostBefore),
+        2 => Just(InjectedFault::LostAfter),
+        2 => Just(InjectedFault::Zombie),
+        1 => Just(InjectedFault::Unreachable),
+        1 => Just(InjectedFault::TableLocked),
     ]
 }
 
 fn act() -> impl Strategy<Value = Act> {
     prop_oneof![
         4 => (0..6usize, 0..12usize).prop_map(|(flow, rows)| Act::Submit { flow, rows }),
-        6 => (0..4usize, luck()).prop_map(|(which, luck)| Act::Answer { which, luck }),
+        6 => (0..4usize, fault()).prop_map(|(which, fault)| Act::Respond { which, fault }),
         1 => (0..4usize, any::<bool>()).prop_map(|(which, commits)| Act::ZombieEnds { which, commits }),
         1 => (0..24usize).prop_map(|flow| Act::Takeover { flow }),
         2 => (0..2000u64).prop_map(|ms| Act::Pass { ms }),
@@ -363,6 +371,6 @@ proptest! {
     ) {
         let mut world = World::new(writers);
         acts.into_iter().for_each(|act| world.act(act));
-        world.peace();
+        world.run_to_completion();
     }
 }

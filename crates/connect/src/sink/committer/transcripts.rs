@@ -39,7 +39,7 @@ struct Scenario {
 impl Scenario {
     fn new(writers: usize) -> Scenario {
         Scenario {
-            machine: Committer::new(writers, Dice::from_seed(1)),
+            machine: Committer::new(writers, Rng::from_seed(1)),
             now: Moment(1000),
             tickets: Vec::new(),
             nonces: Vec::new(),
@@ -88,54 +88,54 @@ impl Scenario {
     }
 
     fn done(&mut self, batch: u64) -> Vec<String> {
-        self.answer(batch, Answer::Done { aside: Vec::new() })
+        self.result(batch, WorkResult::Done { rejected_rows: Vec::new() })
     }
 
     fn refused(&mut self, batch: u64) -> Vec<String> {
-        self.answer(
+        self.result(
             batch,
-            Answer::Refused(RowRefusal { error: "no".into(), target: None, row: None, fault: Fault::Row }),
+            WorkResult::Rejected(RowRejection { error: "no".into(), target: None, row: None, fault: Fault::Row }),
         )
     }
 
-    fn answer(&mut self, batch: u64, answer: Answer) -> Vec<String> {
-        self.step(Input::Answer(BatchId(batch), answer))
+    fn result(&mut self, batch: u64, result: WorkResult) -> Vec<String> {
+        self.step(Input::WorkResult(BatchId(batch), result))
     }
 
     fn step(&mut self, input: Input<Rows>) -> Vec<String> {
         let effects = self.machine.step(self.now, input);
-        effects.into_iter().map(|effect| self.tell(effect)).collect()
+        effects.into_iter().map(|effect| self.describe(effect)).collect()
     }
 
     fn nonce(&self, number: usize) -> Nonce {
         self.nonces[number - 1]
     }
 
-    fn tell(&mut self, effect: Effect<Rows>) -> String {
+    fn describe(&mut self, effect: Effect<Rows>) -> String {
         match effect {
-            Effect::Do { batch, writer, work } => format!("writer {writer}: {} {}", batch.0, self.tell_work(work)),
-            Effect::Cut { batch, writer } => format!("writer {writer}: cancel {}", batch.0),
+            Effect::Do { batch, writer, work } => format!("writer {writer}: {} {}", batch.0, self.describe_work(work)),
+            Effect::Cancel { batch, writer } => format!("writer {writer}: cancel {}", batch.0),
             Effect::Reply(ticket, written) => {
-                let told = match written {
-                    Written::Settled { rows, rejected: 0 } => format!("{rows} committed"),
-                    Written::Settled { rows, rejected } => format!("{rows} committed, {rejected} rejected"),
+                let outcome = match written {
+                    Written::Committed { rows, rejected: 0 } => format!("{rows} committed"),
+                    Written::Committed { rows, rejected } => format!("{rows} committed, {rejected} rejected"),
                     Written::Fenced { by } => format!("fenced by {by}"),
                     Written::Failed(reason) => format!("failed: {reason}"),
                 };
-                format!("{}: {told}", self.tickets[ticket.0 as usize])
+                format!("{}: {outcome}", self.tickets[ticket.0 as usize])
             }
         }
     }
 
-    fn tell_work(&mut self, work: Work<Rows>) -> String {
+    fn describe_work(&mut self, work: Work<Rows>) -> String {
         match work {
             Work::Commit { nonce, members, until: _ } => {
                 self.nonces.push(nonce);
                 let members: Vec<String> = members.iter().map(member).collect();
                 format!("commits {} as n{}", members.join(" "), self.nonces.len())
             }
-            Work::Probe(tried) => format!("tries {}", member(&tried)),
-            Work::Look(flows) => {
+            Work::Probe(probed) => format!("tries {}", member(&probed)),
+            Work::ReadFences(flows) => {
                 let flows: Vec<&str> = flows.iter().map(FlowId::as_str).collect();
                 format!("reads fences of {}", flows.join(" "))
             }
@@ -145,7 +145,7 @@ impl Scenario {
 
 fn member(member: &Member<Rows>) -> String {
     let rows: Vec<String> = member.rows.iter().map(|range| format!("{}..{}", range.start, range.end)).collect();
-    format!("{}[{}]", member.what.flow, rows.join(","))
+    format!("{}[{}]", member.submission.flow, rows.join(","))
 }
 
 fn stored(token: Token, seq: u64, nonce: Nonce) -> StoredFence {
@@ -156,8 +156,8 @@ fn flow(name: &str) -> FlowId {
     FlowId::new(name).unwrap()
 }
 
-fn looked(rows: &[(&str, StoredFence)]) -> Answer {
-    Answer::Looked(rows.iter().map(|(name, row)| (flow(name), *row)).collect())
+fn fences_read(rows: &[(&str, StoredFence)]) -> WorkResult {
+    WorkResult::FencesRead(rows.iter().map(|(name, row)| (flow(name), *row)).collect())
 }
 
 fn lost() -> Reason {
@@ -184,7 +184,7 @@ fn two_small_batches_start_a_few_milliseconds_apart_and_a_full_one_does_not_wait
     assert_eq!(s.submit("b", 1), NOTHING);
     assert_eq!(s.machine.wake(s.now), Some(Moment(1005)));
     assert_eq!(s.after(5), ["writer 1: 2 commits b[0..1] as n2"]);
-    assert_eq!(s.submit("c", ROWS_MAX), ["writer 2: 3 commits c[0..20000] as n3"]);
+    assert_eq!(s.submit("c", MAX_ROWS), ["writer 2: 3 commits c[0..20000] as n3"]);
 }
 
 #[test]
@@ -205,8 +205,8 @@ fn a_fenced_flow_is_dropped_out_and_the_others_go_again() {
     s.after(5);
     assert_eq!(s.done(1), ["x: 1 committed", "writer 0: 2 commits a[0..1] b[0..1] as n2"]);
     let newer = Token::first(1, 9);
-    let fenced = Answer::Fenced(vec![(flow("a"), Some(stored(newer, 8, Nonce(1))))]);
-    assert_eq!(s.answer(2, fenced), ["a: fenced by 1.9.0", "writer 0: 3 commits b[0..1] as n3"]);
+    let fenced = WorkResult::Fenced(vec![(flow("a"), Some(stored(newer, 8, Nonce(1))))]);
+    assert_eq!(s.result(2, fenced), ["a: fenced by 1.9.0", "writer 0: 3 commits b[0..1] as n3"]);
 }
 
 #[test]
@@ -214,48 +214,48 @@ fn a_flow_that_is_fenced_while_its_bad_row_is_looked_for_tries_no_more() {
     let mut s = Scenario::new(1);
     s.submit("a", 4);
     assert_eq!(s.refused(1), ["writer 0: 2 tries a[0..2]"]);
-    let fenced = Answer::Fenced(vec![(flow("a"), Some(stored(Token::first(1, 9), 8, Nonce(1))))]);
-    assert_eq!(s.answer(2, fenced), ["a: fenced by 1.9.0"]);
+    let fenced = WorkResult::Fenced(vec![(flow("a"), Some(stored(Token::first(1, 9), 8, Nonce(1))))]);
+    assert_eq!(s.result(2, fenced), ["a: fenced by 1.9.0"]);
 }
 
 #[test]
 fn a_clone_with_the_same_token_and_a_stale_sequence_is_fenced() {
     let mut s = Scenario::new(1);
     s.submit("a", 1);
-    let fenced = Answer::Fenced(vec![(flow("a"), Some(stored(token(), 5, Nonce(1))))]);
-    assert_eq!(s.answer(1, fenced), ["a: fenced by 1.1.0"]);
+    let fenced = WorkResult::Fenced(vec![(flow("a"), Some(stored(token(), 5, Nonce(1))))]);
+    assert_eq!(s.result(1, fenced), ["a: fenced by 1.1.0"]);
 }
 
 #[test]
 fn a_commit_without_an_answer_is_looked_for_and_found() {
     let mut s = Scenario::gathered(&[("t", "a", 2), ("t", "b", 1)]);
-    assert_eq!(s.answer(2, Answer::Ambiguous(lost())), ["writer 0: 3 reads fences of a b"]);
+    assert_eq!(s.result(2, WorkResult::Ambiguous(lost())), ["writer 0: 3 reads fences of a b"]);
     // The fence row of `a` has the attempt's nonce. The row of `b` has changed since.
-    let seen = looked(&[("a", stored(token(), 5, s.nonce(2))), ("b", stored(Token::first(1, 4), 9, Nonce(3)))]);
-    assert_eq!(s.answer(3, seen), ["a: 2 committed", "b: 1 committed"]);
+    let seen = fences_read(&[("a", stored(token(), 5, s.nonce(2))), ("b", stored(Token::first(1, 4), 9, Nonce(3)))]);
+    assert_eq!(s.result(3, seen), ["a: 2 committed", "b: 1 committed"]);
 }
 
 #[test]
 fn a_commit_that_did_not_happen_is_repeated_and_its_zombie_is_recognised() {
     let mut s = Scenario::new(1);
     s.submit("a", 2);
-    assert_eq!(s.answer(1, Answer::Ambiguous(lost())), ["writer 0: 2 reads fences of a"]);
+    assert_eq!(s.result(1, WorkResult::Ambiguous(lost())), ["writer 0: 2 reads fences of a"]);
     let before = stored(token(), 4, Nonce(3));
-    assert_eq!(s.answer(2, looked(&[("a", before)])), ["writer 0: 3 commits a[0..2] as n2"]);
+    assert_eq!(s.result(2, fences_read(&[("a", before)])), ["writer 0: 3 commits a[0..2] as n2"]);
     // The first attempt's transaction committed after all, between the fence query and the retry.
-    let fenced = Answer::Fenced(vec![(flow("a"), Some(stored(token(), 5, s.nonce(1))))]);
-    assert_eq!(s.answer(3, fenced), ["a: 2 committed"]);
+    let fenced = WorkResult::Fenced(vec![(flow("a"), Some(stored(token(), 5, s.nonce(1))))]);
+    assert_eq!(s.result(3, fenced), ["a: 2 committed"]);
 }
 
 #[test]
 fn a_refusal_after_an_unanswered_commit_means_nothing_before_somebody_looked() {
     let mut s = Scenario::new(1);
     s.submit("a", 2);
-    s.answer(1, Answer::Ambiguous(lost()));
-    s.answer(2, looked(&[("a", stored(token(), 4, Nonce(3)))]));
+    s.result(1, WorkResult::Ambiguous(lost()));
+    s.result(2, fences_read(&[("a", stored(token(), 4, Nonce(3)))]));
     // The "duplicate key" error is caused by our own rows, which the first attempt has committed in the meantime.
     assert_eq!(s.refused(3), ["writer 0: 4 reads fences of a"]);
-    assert_eq!(s.answer(4, looked(&[("a", stored(token(), 5, s.nonce(1)))])), ["a: 2 committed"]);
+    assert_eq!(s.result(4, fences_read(&[("a", stored(token(), 5, s.nonce(1)))])), ["a: 2 committed"]);
 }
 
 #[test]
@@ -263,12 +263,15 @@ fn a_refusal_is_forgotten_when_the_look_took_somebody_out_of_the_batch() {
     let mut s = Scenario::new(1);
     s.submit("a", 1);
     s.submit("b", 1);
-    assert_eq!(s.answer(1, Answer::Ambiguous(lost())), ["writer 0: 2 reads fences of a b"]);
+    assert_eq!(s.result(1, WorkResult::Ambiguous(lost())), ["writer 0: 2 reads fences of a b"]);
     let before = stored(token(), 4, Nonce(3));
-    assert_eq!(s.answer(2, looked(&[("a", before), ("b", before)])), ["writer 0: 3 commits a[0..1] b[0..1] as n2"]);
+    assert_eq!(
+        s.result(2, fences_read(&[("a", before), ("b", before)])),
+        ["writer 0: 3 commits a[0..1] b[0..1] as n2"]
+    );
     assert_eq!(s.refused(3), ["writer 0: 4 reads fences of a b"]);
-    let seen = looked(&[("a", stored(token(), 5, s.nonce(1))), ("b", before)]);
-    assert_eq!(s.answer(4, seen), ["a: 1 committed", "writer 0: 5 commits b[0..1] as n3"], "b is not to blame");
+    let seen = fences_read(&[("a", stored(token(), 5, s.nonce(1))), ("b", before)]);
+    assert_eq!(s.result(4, seen), ["a: 1 committed", "writer 0: 5 commits b[0..1] as n3"], "b is not to blame");
 }
 
 #[test]
@@ -296,17 +299,17 @@ fn a_bad_row_is_found_by_flow_and_then_by_row_and_only_it_is_kept_aside() {
 fn where_the_sink_names_the_table_and_the_row_the_search_is_short() {
     let mut s = Scenario::gathered(&[("t", "a", 100), ("t", "b", 100), ("u", "c", 100)]);
     let named = |row| {
-        Answer::Refused(RowRefusal {
+        WorkResult::Rejected(RowRejection {
             error: "no".into(),
             target: Some("t".into()),
             row: Some((Ticket(2), row)),
             fault: Fault::Row,
         })
     };
-    assert_eq!(s.answer(2, named(50)), ["writer 0: 3 commits b[0..100] as n3"]);
-    assert_eq!(s.answer(3, named(50)), ["writer 0: 4 tries b[0..50]"]);
+    assert_eq!(s.result(2, named(50)), ["writer 0: 3 commits b[0..100] as n3"]);
+    assert_eq!(s.result(3, named(50)), ["writer 0: 4 tries b[0..50]"]);
     assert_eq!(s.done(4), ["writer 0: 5 tries b[0..51]"]);
-    assert_eq!(s.answer(5, named(50)), ["writer 0: 6 tries b[0..50,51..100]"]);
+    assert_eq!(s.result(5, named(50)), ["writer 0: 6 tries b[0..50,51..100]"]);
     assert_eq!(s.done(6), ["writer 0: 7 commits b[0..50,51..100] as n4"]);
     assert_eq!(s.done(7)[..1], ["b: 99 committed, 1 rejected"]);
 }
@@ -320,8 +323,8 @@ fn suspects_never_take_the_last_writer() {
     assert_eq!(s.submit("b", 4), ["writer 1: 3 commits b[0..4] as n2"]);
     assert_eq!(s.refused(3), ["writer 1: 4 tries b[0..2]"], "a bisection that has started continues");
     assert_eq!(s.done(4), ["writer 1: 5 tries b[0..4]"]);
-    let again = Answer::Again { target: Some("t".into()), reason: lost() };
-    assert_eq!(s.answer(5, again), NOTHING);
+    let again = WorkResult::Retry { target: Some("t".into()), reason: lost() };
+    assert_eq!(s.result(5, again), NOTHING);
     assert_eq!(s.after(100), NOTHING, "the other suspect is still at work");
     assert_eq!(s.submit("c", 1), ["writer 1: 6 commits c[0..1] as n3"]);
 }
@@ -329,21 +332,22 @@ fn suspects_never_take_the_last_writer() {
 #[test]
 fn a_table_that_is_missing_fails_its_flows_at_once_and_no_others() {
     let mut s = Scenario::gathered(&[("t", "a", 9), ("u", "b", 9)]);
-    let unfit = Answer::Unfit { target: Some("t".into()), reason: Reason::new(Code::SinkRefuses, "no table t") };
-    assert_eq!(s.answer(2, unfit), ["a: failed: sink_refuses: no table t"]);
+    let unfit =
+        WorkResult::TableUnusable { target: Some("t".into()), reason: Reason::new(Code::SinkRefuses, "no table t") };
+    assert_eq!(s.result(2, unfit), ["a: failed: sink_refuses: no table t"]);
     assert_eq!(s.after(5), ["writer 0: 3 commits b[0..9] as n3"]);
 }
 
 #[test]
 fn a_locked_table_delays_its_own_flows_only() {
     let mut s = Scenario::gathered(&[("t", "a", 9), ("u", "b", 9)]);
-    let locked = Answer::Again { target: Some("t".into()), reason: Reason::new(Code::SinkRefuses, "t is locked") };
-    assert_eq!(s.answer(2, locked.clone()), NOTHING);
+    let locked = WorkResult::Retry { target: Some("t".into()), reason: Reason::new(Code::SinkRefuses, "t is locked") };
+    assert_eq!(s.result(2, locked.clone()), NOTHING);
     assert_eq!(s.after(5), ["writer 0: 3 commits b[0..9] as n3"]);
     assert_eq!(s.done(3), ["b: 9 committed"]);
     assert_eq!(s.after(100), ["writer 0: 4 commits a[0..9] as n4"]);
-    s.now = s.now.after(PATIENCE);
-    assert_eq!(s.answer(4, locked), ["a: failed: sink_refuses: t is locked"]);
+    s.now = s.now.after(RETRY_TIMEOUT);
+    assert_eq!(s.result(4, locked), ["a: failed: sink_refuses: t is locked"]);
 }
 
 #[test]
@@ -353,26 +357,27 @@ fn a_flow_whose_fence_somebody_holds_waits_apart_and_the_others_go_again_at_once
     s.submit("a", 1);
     s.submit("b", 1);
     s.after(5);
-    let held = || Answer::Held { flows: vec![flow("a")], reason: Reason::new(Code::SinkRefuses, "a is held") };
-    assert_eq!(s.answer(2, held()), ["writer 1: 3 commits b[0..1] as n3"]);
+    let held =
+        || WorkResult::FenceLocked { flows: vec![flow("a")], reason: Reason::new(Code::SinkRefuses, "a is held") };
+    assert_eq!(s.result(2, held()), ["writer 1: 3 commits b[0..1] as n3"]);
     assert_eq!(s.done(3), ["b: 1 committed"]);
     assert_eq!(s.after(100), ["writer 1: 4 commits a[0..1] as n4"]);
-    s.now = s.now.after(PATIENCE);
-    assert_eq!(s.answer(4, held()), ["a: failed: sink_refuses: a is held"]);
+    s.now = s.now.after(RETRY_TIMEOUT);
+    assert_eq!(s.result(4, held()), ["a: failed: sink_refuses: a is held"]);
 }
 
 #[test]
 fn a_short_outage_is_ridden_through_and_a_long_one_is_told() {
     let mut s = Scenario::new(1);
     s.submit("a", 1);
-    let refused = || Answer::Again { target: None, reason: lost() };
-    assert_eq!(s.answer(1, refused()), ["writer 0: 2 commits a[0..1] as n2"], "the first retry is immediate");
-    assert_eq!(s.answer(2, refused()), NOTHING);
+    let refused = || WorkResult::Retry { target: None, reason: lost() };
+    assert_eq!(s.result(1, refused()), ["writer 0: 2 commits a[0..1] as n2"], "the first retry is immediate");
+    assert_eq!(s.result(2, refused()), NOTHING);
     assert_eq!(s.machine.wake(s.now), Some(s.now.after(Duration::from_millis(100))));
     assert_eq!(s.after(100), ["writer 0: 3 commits a[0..1] as n3"]);
     assert_eq!(s.submit("b", 1), NOTHING);
-    s.now = s.now.after(PATIENCE);
-    assert_eq!(s.answer(3, refused()), ["a: failed: sink_unreachable: gone", "b: failed: sink_unreachable: gone"]);
+    s.now = s.now.after(RETRY_TIMEOUT);
+    assert_eq!(s.result(3, refused()), ["a: failed: sink_unreachable: gone", "b: failed: sink_unreachable: gone"]);
     assert_eq!(s.submit("c", 1), NOTHING);
     assert_eq!(s.after(200), ["writer 0: 4 commits c[0..1] as n4"]);
     assert_eq!(s.done(4), ["c: 1 committed"]);
@@ -389,18 +394,18 @@ fn a_strict_write_is_cut_off_when_its_permit_ends() {
     assert_eq!(s.done(1).last().unwrap(), "writer 0: 2 commits fenced[0..1] strict[0..1] waiting[0..1] as n2");
     assert_eq!(s.submit_to("t", "late", 1, Some(1100)), NOTHING);
     assert_eq!(s.machine.wake(s.now), Some(Moment(1100)));
-    let doubtful = "failed: lease_doubtful: the node's session lease could not be confirmed in time; the write was \
+    let unconfirmed = "failed: lease_doubtful: the node's session lease could not be confirmed in time; the write was \
         abandoned before the sink responded";
     assert_eq!(
         s.after(95),
         [
-            format!("late: {doubtful}"),
+            format!("late: {unconfirmed}"),
             "writer 0: cancel 2".to_owned(),
-            format!("strict: {doubtful}"),
-            format!("waiting: {doubtful}"),
+            format!("strict: {unconfirmed}"),
+            format!("waiting: {unconfirmed}"),
         ]
     );
-    assert_eq!(s.answer(2, Answer::Ambiguous(lost())), ["writer 0: 3 reads fences of fenced"]);
+    assert_eq!(s.result(2, WorkResult::Ambiguous(lost())), ["writer 0: 3 reads fences of fenced"]);
 }
 
 #[test]
@@ -415,9 +420,9 @@ fn a_strict_write_lives_as_long_as_its_session_is_renewed() {
     assert_eq!(s.done(1)[0], "a: 1 committed");
     session.set(Moment(0));
     assert_eq!(s.machine.wake(s.now), Some(Moment(1101)), "it was lost");
-    let doubtful = "b: failed: lease_doubtful: the node's session lease could not be confirmed in time; the write was \
+    let unconfirmed = "b: failed: lease_doubtful: the node's session lease could not be confirmed in time; the write was \
         abandoned before the sink responded";
-    assert_eq!(s.after(1), ["writer 0: cancel 2", doubtful]);
+    assert_eq!(s.after(1), ["writer 0: cancel 2", unconfirmed]);
     assert_eq!(s.machine.wake(s.now), None);
 }
 
@@ -457,5 +462,5 @@ fn who_refuses_the_batch_but_none_of_its_rows_is_not_asked_for_ever() {
 fn rows_that_the_writer_kept_aside_itself_are_counted() {
     let mut s = Scenario::new(1);
     s.submit("a", 5);
-    assert_eq!(s.answer(1, Answer::Done { aside: vec![(Ticket(0), 2)] }), ["a: 3 committed, 2 rejected"]);
+    assert_eq!(s.result(1, WorkResult::Done { rejected_rows: vec![(Ticket(0), 2)] }), ["a: 3 committed, 2 rejected"]);
 }

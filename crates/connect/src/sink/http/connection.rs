@@ -61,15 +61,15 @@ impl Connection {
         sockopt::set_socket_linger(&stream, Some(Duration::ZERO)).map_err(|error| failed(&error))?;
         #[cfg(target_os = "linux")]
         {
-            let patience = until.get().since(world.now()).clamp(Duration::from_secs(2), Duration::from_secs(30));
-            sockopt::set_tcp_user_timeout(&stream, patience.as_millis() as u32).map_err(|error| failed(&error))?;
+            let timeout = until.get().since(world.now()).clamp(Duration::from_secs(2), Duration::from_secs(30));
+            sockopt::set_tcp_user_timeout(&stream, timeout.as_millis() as u32).map_err(|error| failed(&error))?;
         }
         let stream = WhileValid { stream, world, until };
-        let shaken = match to.is_encrypted {
+        let handshake = match to.is_encrypted {
             true => Connection::over(client.trust.encrypt(files, &to.address, stream, || ()).await?).await,
             false => Connection::over(stream).await,
         };
-        shaken.map_err(|error| failed(&error))
+        handshake.map_err(|error| failed(&error))
     }
 
     async fn over(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> hyper::Result<Connection> {

@@ -19,27 +19,27 @@ use tenure_core::{
     checkpoint::Checkpoint,
     flow::{
         Reason, Spec,
-        promise::{Replay, promise},
+        guarantees::{Replay, guarantees},
         reason::Code,
         supervisor::backoff,
     },
     grant::{Grant, Permit, Validity},
     id::FlowId,
-    moment::Dice,
+    moment::Rng,
 };
 use tokio::sync::watch;
 
 pub(super) use self::receiver::HttpReceiver;
-use super::{ClaimError, Claimed, FlowSink, Written, about, rejected::readable, stdout::ended};
+use super::{ClaimError, Claimed, FlowSink, Written, position_scope, rejected::readable, stdout::validity_ended};
 use crate::{
     record::{Batch, Position},
     world::World,
 };
 
 /// Maximum time to wait for the receiver's response before the batch is sent again.
-const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// A request body of up to this many bytes is assumed never to be too large for a receiver.
-const SMALL: usize = 4096;
+const MAX_SMALL_BODY_BYTES: usize = 4096;
 
 /// Storage for the flows' checkpoints. It is a trait because `connect` has no access to the store.
 pub trait Checkpoints: Send + Sync {
@@ -47,7 +47,7 @@ pub trait Checkpoints: Send + Sync {
     fn latest(&self, flow: FlowId) -> BoxFuture<'static, Result<Option<Checkpoint>, Reason>>;
 
     /// Queues a checkpoint to be written soon.
-    fn settled(&self, grant: &Grant, checkpoint: Checkpoint);
+    fn committed(&self, grant: &Grant, checkpoint: Checkpoint);
 
     /// Completes when the flow's queued checkpoint has been written, or cannot be written now.
     fn flush(&self, flow: FlowId) -> BoxFuture<'static, ()>;
@@ -84,7 +84,7 @@ struct Push {
     resumes: bool,
     /// Whether records that were not accepted will arrive again, because the flow resumes or their sender still has
     /// them.
-    comes_again: bool,
+    is_redelivered: bool,
     is_finite: bool,
     /// Set when a finite feed had a record that cannot be sent. The checkpoint stays before that record, so that no
     /// later attempt can complete the flow without reading it again.
@@ -93,7 +93,7 @@ struct Push {
     checkpoints: Arc<dyn Checkpoints>,
     world: Arc<dyn World>,
     stops: watch::Sender<bool>,
-    trouble: watch::Sender<Option<Reason>>,
+    last_error: watch::Sender<Option<Reason>>,
 }
 
 impl PushSink {
@@ -104,20 +104,20 @@ impl PushSink {
         checkpoints: Arc<dyn Checkpoints>,
         world: Arc<dyn World>,
     ) -> PushSink {
-        let (flow, resumes, (stops, trouble)) =
-            (spec.id.clone(), promise(spec).replay == Replay::Repeats, Default::default());
+        let (flow, resumes, (stops, last_error)) =
+            (spec.id.clone(), guarantees(spec).replay == Replay::Repeats, Default::default());
         PushSink(Arc::new(Push {
             flow,
-            about: about(spec),
+            about: position_scope(spec),
             resumes,
-            comes_again: resumes || spec.source.ingest.is_some(),
+            is_redelivered: resumes || spec.source.ingest.is_some(),
             is_finite: spec.source.finite,
             has_gap: AtomicBool::new(false),
             receiver,
             checkpoints,
             world,
             stops,
-            trouble,
+            last_error,
         }))
     }
 }
@@ -145,7 +145,7 @@ impl FlowSink for PushSink {
         Box::pin(async move {
             let delivered = tokio::select! {
                 biased;
-                () = ended(&*push.world, Some(&grant.validity)) => {
+                () = validity_ended(&*push.world, Some(&grant.validity)) => {
                     Err(Reason::new(Code::LeaseDoubtful, "the node's session lease could not be confirmed in time; \
                                                           the request was abandoned before the receiver responded"))
                 }
@@ -158,13 +158,13 @@ impl FlowSink for PushSink {
             if let Some(Position(position)) = batch.position.filter(|_| !push.has_gap.load(Ordering::Relaxed)) {
                 let (about, position) = (push.about.to_string(), position.into());
                 push.checkpoints
-                    .settled(&grant, Checkpoint { token: grant.token, seq, origin: grant.origin, about, position });
+                    .committed(&grant, Checkpoint { token: grant.token, seq, origin: grant.origin, about, position });
             }
-            Written::Settled { rows: batch.rows.len() as u64, rejected: batch.rejected.len() as u64 }
+            Written::Committed { rows: batch.rows.len() as u64, rejected: batch.rejected.len() as u64 }
         })
     }
 
-    fn stops(&self) -> bool {
+    fn begin_stop(&self) -> bool {
         self.0.stops.send_if_modified(|stops| !std::mem::replace(stops, true));
         self.0.resumes
     }
@@ -173,8 +173,8 @@ impl FlowSink for PushSink {
         Some(self.0.checkpoints.flush(self.0.flow.clone()))
     }
 
-    fn remark(&self) -> Option<Reason> {
-        self.0.trouble.borrow().clone()
+    fn warning(&self) -> Option<Reason> {
+        self.0.last_error.borrow().clone()
     }
 }
 
@@ -183,30 +183,30 @@ impl Push {
     /// receiver has rejected it.
     async fn deliver(&self, grant: &Grant, seq: u64, body: Bytes) -> Result<(), Reason> {
         let key = format!("{}:{}:{seq}", grant.flow, grant.token);
-        let (mut dice, mut stops) = (Dice::from_seed(0).fork(&key), self.stops.subscribe());
+        let (mut rng, mut stops) = (Rng::from_seed(0).fork(&key), self.stops.subscribe());
         for failures in (1..).take_while(|_| !body.is_empty()) {
-            let answer =
-                self.world.within(ANSWER_WITHIN, self.receiver.post(&key, body.clone(), &grant.validity)).await;
-            let silent = || {
+            let response =
+                self.world.timeout(RESPONSE_TIMEOUT, self.receiver.post(&key, body.clone(), &grant.validity)).await;
+            let timed_out = || {
                 Err(Reason::new(
                     Code::SinkUnreachable,
-                    format!("the receiver did not respond within {ANSWER_WITHIN:?}"),
+                    format!("the receiver did not respond within {RESPONSE_TIMEOUT:?}"),
                 )
                 .into())
             };
-            let may_be_too_large = body.len() > SMALL && (answer.is_none() || failures >= 3);
-            let Err(NotAccepted { reason, wait }) = answer.unwrap_or_else(silent) else { break };
+            let may_be_too_large = body.len() > MAX_SMALL_BODY_BYTES && (response.is_none() || failures >= 3);
+            let Err(NotAccepted { reason, wait }) = response.unwrap_or_else(timed_out) else { break };
             // Fail this attempt of the flow. The next attempt starts with batches of half the size.
-            if (reason.code == Code::SinkRefuses || may_be_too_large && wait.is_zero()) && self.comes_again {
+            if (reason.code == Code::SinkRefuses || may_be_too_large && wait.is_zero()) && self.is_redelivered {
                 return Err(reason);
             }
-            self.trouble.send_replace(Some(reason.clone()));
-            if self.world.within(wait.max(backoff(failures, &mut dice)), stops.wait_for(|stops| *stops)).await.is_some()
+            self.last_error.send_replace(Some(reason.clone()));
+            if self.world.timeout(wait.max(backoff(failures, &mut rng)), stops.wait_for(|stops| *stops)).await.is_some()
             {
                 return Err(reason);
             }
         }
-        self.trouble.send_replace(None);
+        self.last_error.send_replace(None);
         Ok(())
     }
 }

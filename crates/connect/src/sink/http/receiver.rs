@@ -16,11 +16,11 @@ use tenure_core::{
 
 use super::{NotAccepted, Receiver, connection::Connection};
 use crate::{
-    http::{HttpClient, basic, header_map},
+    http::{HttpClient, basic_auth, header_map},
     reach::Reach,
     secret,
     source::{
-        refusal::Refusal,
+        error_response::HttpErrorResponse,
         tls::{Files, Trust},
     },
     world::World,
@@ -53,7 +53,7 @@ impl Target {
             .parse()
             .map_err(|error| Reason::new(Code::SinkRefuses, format!("invalid sink URL: {error}")))?;
         let mut headers = vec![("content-type", content_type.to_owned())];
-        headers.extend(basic(&uri).map(|user| ("authorization", user)));
+        headers.extend(basic_auth(&uri).map(|user| ("authorization", user)));
         for (name, text) in &sink.headers {
             headers.push((name, value(text)?));
         }
@@ -109,7 +109,7 @@ impl HttpReceiver {
         (*request.method_mut(), *request.uri_mut(), *request.headers_mut()) =
             (Method::POST, target.uri.clone(), target.headers.clone());
         request.headers_mut().extend(header_map([("idempotency-key", key)].into_iter())?);
-        let (server, mut idle) = (crate::http::addressed(&mut request)?, self.idle.lock().await);
+        let (server, mut idle) = (crate::http::take_destination(&mut request)?, self.idle.lock().await);
         let mut connection = match idle.take().filter(|(uri, _)| *uri == target.uri).and_then(|(_, it)| it.if_open()) {
             Some(connection) => connection,
             None => {
@@ -143,7 +143,8 @@ impl Receiver for HttpReceiver {
                 _ => (Code::SinkRefuses, ""),
             };
             let retry_after = head.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok());
-            let wait = Refusal { status: head.status.as_u16(), phrase: "", retry_after, location: None }.wait();
+            let wait =
+                HttpErrorResponse { status: head.status.as_u16(), phrase: "", retry_after, location: None }.wait();
             let detail = format!(
                 "the receiver at {} responded with {}{remedy}",
                 target.uri.host().unwrap_or_default(),

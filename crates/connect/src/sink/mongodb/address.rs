@@ -13,10 +13,10 @@ use tenure_core::flow::{
     spec::{HIDDEN, Secret},
 };
 
-use super::error::{Consequence, consequence, spoken};
+use super::error::{ErrorClass, error_class, error_message};
 
 /// Time within which a healthy server is selected and responds to a small request.
-pub(super) const ANSWER_MAX: Duration = Duration::from_millis(2500);
+pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// The driver is built without compression, and would reject these options. The server never requires it.
 const IGNORED_OPTIONS: [&str; 3] = ["compressors", "zlibCompressionLevel", "zstdCompressionLevel"];
@@ -38,7 +38,7 @@ pub struct MongoDbClient {
     /// The database that commands are sent to.
     pub database: Database,
     /// The address to show in messages, as `host:port/database`.
-    place: String,
+    address: String,
 }
 
 impl MongoDbClient {
@@ -57,22 +57,22 @@ impl MongoDbClient {
         let hosts: Vec<String> = options.hosts.iter().map(ToString::to_string).collect();
         // The server limits the application name to 128 bytes.
         options.app_name = Some(application_name[..application_name.floor_char_boundary(128)].to_owned());
-        options.server_selection_timeout.get_or_insert(ANSWER_MAX);
+        options.server_selection_timeout.get_or_insert(RESPONSE_TIMEOUT);
         // These override the connection string: a write that only a minority has can be rolled back, and retries are
         // the committer's job.
         options.write_concern = Some(WriteConcern::majority());
         options.read_concern = Some(ReadConcern::majority());
         options.selection_criteria = Some(ReadPreference::Primary.into());
         options.retry_writes = Some(false);
-        let client = Client::with_options(options).map_err(|error| unusable(spoken(&error)))?;
-        Ok(MongoDbClient { database: client.database(&name), place: format!("{}/{name}", hosts.join(",")) })
+        let client = Client::with_options(options).map_err(|error| unusable(error_message(&error)))?;
+        Ok(MongoDbClient { database: client.database(&name), address: format!("{}/{name}", hosts.join(",")) })
     }
 
     /// Converts a driver error into a reason that names this database: `sink_unreachable` if the connection was lost,
     /// otherwise `sink_refuses`.
-    pub fn blame(&self, error: &Error) -> Reason {
-        let is_gone = consequence(error) == Consequence::Lost;
-        self.reason(if is_gone { Code::SinkUnreachable } else { Code::SinkRefuses }, spoken(error))
+    pub fn error_reason(&self, error: &Error) -> Reason {
+        let is_gone = error_class(error) == ErrorClass::Unavailable;
+        self.reason(if is_gone { Code::SinkUnreachable } else { Code::SinkRefuses }, error_message(error))
     }
 
     pub(super) fn reason(&self, code: Code, detail: impl fmt::Display) -> Reason {
@@ -82,7 +82,7 @@ impl MongoDbClient {
 
 impl fmt::Display for MongoDbClient {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "mongodb {}", self.place)
+        write!(f, "mongodb {}", self.address)
     }
 }
 
@@ -102,10 +102,11 @@ pub(crate) async fn parse_url(url: &str) -> Result<ClientOptions, Reason> {
             "the user name and password must be percent-encoded: %40 for @, %2F for /, %3A for :, %3F for ?",
         ));
     }
-    let words = if password.is_empty() { spoken(&error) } else { spoken(&error).replace(password, HIDDEN) };
+    let message =
+        if password.is_empty() { error_message(&error) } else { error_message(&error).replace(password, HIDDEN) };
     let code =
         if matches!(*error.kind, ErrorKind::DnsResolve { .. }) { Code::SinkUnreachable } else { Code::SinkRefuses };
-    Err(Reason { code, ..unusable(words) })
+    Err(Reason { code, ..unusable(message) })
 }
 
 /// Returns the connection string without the ignored options.

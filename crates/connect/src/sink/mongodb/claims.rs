@@ -23,26 +23,26 @@ use tracing::{info, warn};
 use super::{
     collections,
     encoded::Shape,
-    error::{Consequence, DUPLICATE_KEY, code, consequence, spoken, statement_errors},
+    error::{DUPLICATE_KEY, ErrorClass, code, error_class, error_message, statement_errors},
     fence::{self, FENCES, Fence, Step},
     rejected,
     shared::{Connected, Shared},
 };
-use crate::sink::{ClaimError, Claimed, committer::PATIENCE};
+use crate::sink::{ClaimError, Claimed, committer::RETRY_TIMEOUT};
 
 /// Maximum number of claims in one round.
-const CLAIMS_MAX: usize = 200;
+const MAX_CLAIMS: usize = 200;
 /// Time in milliseconds that a claim waits for a locked fence before the holder's transaction is aborted.
-const BLOCKED_AFTER_MS: i32 = 500;
+const LOCK_TIMEOUT_MS: i32 = 500;
 /// Delay after a round that made no progress.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A claim that is waiting for its result.
 pub(super) struct Claim {
     pub(super) grant: Grant,
     /// The flow's collection and fields, or `None` if only the fence is raised and nothing will be written.
     pub(super) shape: Option<Arc<Shape>>,
-    pub(super) tell: oneshot::Sender<Result<Claimed, ClaimError>>,
+    pub(super) reply: oneshot::Sender<Result<Claimed, ClaimError>>,
     pub(super) progress: Progress,
 }
 
@@ -53,56 +53,56 @@ pub(super) struct Progress {
     last_write: Option<Outcome>,
     /// The fence's sequence number when its holder's transaction was aborted. If the number has not changed since, an
     /// external client holds the lock, so the holder is not interrupted again, which would disturb its other flows.
-    ended_at: Option<u64>,
+    aborted_at_seq: Option<u64>,
     /// The time at which the claim first failed to make progress.
-    troubled: Option<Moment>,
+    failing_since: Option<Moment>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Outcome {
-    Answered,
+    Completed,
     Blocked,
 }
 
 impl Claim {
     /// Sends the result to the caller. It is discarded if the caller has dropped its future.
-    fn answer(self, answer: Result<Claimed, ClaimError>) {
-        drop(self.tell.send(answer));
+    fn reply(self, reply: Result<Claimed, ClaimError>) {
+        drop(self.reply.send(reply));
     }
 
-    fn is_out_of_patience(&mut self, now: Moment) -> bool {
-        now.since(*self.progress.troubled.get_or_insert(now)) >= PATIENCE
+    fn has_timed_out(&mut self, now: Moment) -> bool {
+        now.since(*self.progress.failing_since.get_or_insert(now)) >= RETRY_TIMEOUT
     }
 }
 
 /// Processes claims until the hub is dropped.
 pub(super) async fn run(shared: Arc<Shared>, mut incoming: mpsc::UnboundedReceiver<Claim>) {
     let mut waiting: Vec<Claim> = Vec::new();
-    while !waiting.is_empty() || incoming.recv_many(&mut waiting, CLAIMS_MAX).await > 0 {
+    while !waiting.is_empty() || incoming.recv_many(&mut waiting, MAX_CLAIMS).await > 0 {
         waiting.extend(std::iter::from_fn(|| incoming.try_recv().ok()));
         let mut flows = HashSet::new();
-        let is_next = |claim: &mut Claim| flows.len() < CLAIMS_MAX && flows.insert(claim.grant.flow.clone());
+        let is_next = |claim: &mut Claim| flows.len() < MAX_CLAIMS && flows.insert(claim.grant.flow.clone());
         let mut claims: Vec<Claim> = waiting.extract_if(.., is_next).collect();
         let done = watched_round(&shared, &mut claims).await;
         waiting.splice(..0, claims);
         if let Err(reason) = done {
             // Keep retrying until the timeout, so that a short outage does not fail the claims.
             let (now, is_final) = (shared.world.now(), reason.code == Code::SinkRefuses);
-            fail(&mut waiting, &reason, |claim| is_final || claim.is_out_of_patience(now));
-            shared.world.sleep(PAUSE).await;
+            fail(&mut waiting, &reason, |claim| is_final || claim.has_timed_out(now));
+            shared.world.sleep(RETRY_DELAY).await;
         }
     }
 }
 
 fn fail(claims: &mut Vec<Claim>, reason: &Reason, which: impl FnMut(&mut Claim) -> bool) {
-    claims.extract_if(.., which).for_each(|claim| claim.answer(Err(ClaimError::Failed(reason.clone()))));
+    claims.extract_if(.., which).for_each(|claim| claim.reply(Err(ClaimError::Failed(reason.clone()))));
 }
 
 async fn watched_round(shared: &Shared, claims: &mut Vec<Claim>) -> Result<(), Reason> {
     let connected = shared.connected().await?;
     tokio::select! {
-        done = round(shared, connected, claims) => done.map_err(|error| connected.client.blame(&error)),
-        silence = shared.watch(&connected.client) => Err(silence),
+        done = round(shared, connected, claims) => done.map_err(|error| connected.client.error_reason(&error)),
+        timeout_reason = shared.watch(&connected.client) => Err(timeout_reason),
     }
 }
 
@@ -114,25 +114,26 @@ async fn round(shared: &Shared, connected: &Connected, claims: &mut Vec<Claim>) 
     let found = fence::read(&client.database, &flows).await?;
     // The server stops at the first locked fence, so claims that are being retried go last, in rotating order.
     let (mut ahead, mut again) = (Vec::new(), Vec::new());
-    let mut in_the_way: Vec<&Bson> = Vec::new();
+    let mut blocking_sessions: Vec<&Bson> = Vec::new();
     for mut claim in std::mem::take(claims) {
         let (fence, about) = (found.get(&claim.grant.flow), claim.shape.as_ref().map(|shape| &*shape.about));
         match (fence::claim(fence, &claim.grant, about, &connected.session_id), claim.progress.last_write) {
-            (Step::Done(answer), _) => claim.answer(answer),
+            (Step::Done(reply), _) => claim.reply(reply),
             (Step::Write(statement), None) => ahead.push((claim, statement)),
-            (Step::Write(_), Some(outcome)) if claim.is_out_of_patience(shared.world.now()) => {
-                claim.answer(Err(ClaimError::Failed(stuck(connected, outcome))));
+            (Step::Write(_), Some(outcome)) if claim.has_timed_out(shared.world.now()) => {
+                claim.reply(Err(ClaimError::Failed(stuck(connected, outcome))));
             }
             (Step::Write(statement), Some(outcome)) => {
                 let holder = fence.filter(|_| outcome == Outcome::Blocked);
-                let is_untried = |it: &&Fence| claim.progress.ended_at.replace(it.stored.seq) != Some(it.stored.seq);
+                let is_untried =
+                    |it: &&Fence| claim.progress.aborted_at_seq.replace(it.stored.seq) != Some(it.stored.seq);
                 let holder = holder.filter(is_untried).map(|fence| &fence.session);
-                in_the_way.extend(holder.filter(|session| !in_the_way.contains(session)));
+                blocking_sessions.extend(holder.filter(|session| !blocking_sessions.contains(session)));
                 again.push((claim, statement));
             }
         }
     }
-    let is_idle = ahead.is_empty() && in_the_way.is_empty();
+    let is_idle = ahead.is_empty() && blocking_sessions.is_empty();
     let first = again.len().min(1);
     again.rotate_left(first);
     let statements: Vec<Document>;
@@ -141,9 +142,9 @@ async fn round(shared: &Shared, connected: &Connected, claims: &mut Vec<Claim>) 
         return Ok(());
     }
     if is_idle {
-        shared.world.sleep(PAUSE).await;
+        shared.world.sleep(RETRY_DELAY).await;
     }
-    end_transactions(connected, in_the_way).await;
+    abort_transactions(connected, blocking_sessions).await;
     let outcome = write(connected, statements).await?;
     claims.iter_mut().for_each(|claim| claim.progress.last_write = Some(outcome));
     Ok(())
@@ -152,7 +153,7 @@ async fn round(shared: &Shared, connected: &Connected, claims: &mut Vec<Claim>) 
 fn stuck(connected: &Connected, outcome: Outcome) -> Reason {
     let (code, why) = match outcome {
         Outcome::Blocked => (Code::SinkRefuses, "is locked by a long-running transaction"),
-        Outcome::Answered => {
+        Outcome::Completed => {
             (Code::SinkUnreachable, "was not confirmed by a majority of the replica set, or was edited manually")
         }
     };
@@ -169,8 +170,8 @@ async fn make_collections(connected: &Connected, claims: &mut Vec<Claim>) -> Res
     }
     for name in new.into_iter().flatten() {
         match prepare_collection(connected, &name, claims).await {
-            Err(error) if consequence(&error) == Consequence::Refused => {
-                fail(claims, &client.blame(&error), |claim| collection(claim).as_ref() == Some(&name));
+            Err(error) if error_class(&error) == ErrorClass::Permanent => {
+                fail(claims, &client.error_reason(&error), |claim| collection(claim).as_ref() == Some(&name));
             }
             made => made?,
         }
@@ -197,8 +198,8 @@ async fn prepare_collection(connected: &Connected, name: &str, claims: &mut Vec<
             let lacks_key = |claim: &mut Claim| needs_keys(claim).is_some_and(|shape| shape.lacks_key(&keys));
             fail(claims, &client.reason(Code::SinkRefuses, detail), lacks_key);
         }
-        Err(error) if consequence(&error) == Consequence::Refused => {
-            fail(claims, &client.blame(&error), |claim| needs_keys(claim).is_some());
+        Err(error) if error_class(&error) == ErrorClass::Permanent => {
+            fail(claims, &client.error_reason(&error), |claim| needs_keys(claim).is_some());
         }
         Err(error) => return Err(error),
     }
@@ -209,22 +210,22 @@ async fn prepare_collection(connected: &Connected, name: &str, claims: &mut Vec<
 async fn write(connected: &Connected, statements: Vec<Document>) -> Result<Outcome, Error> {
     let update = doc! {
         "update": FENCES, "updates": statements, "ordered": false,
-        "writeConcern": { "w": "majority" }, "maxTimeMS": BLOCKED_AFTER_MS,
+        "writeConcern": { "w": "majority" }, "maxTimeMS": LOCK_TIMEOUT_MS,
     };
     let error = match connected.client.database.run_command(update).await {
-        Ok(answer) => statement_errors(&answer).find(|error| code(error) != Some(DUPLICATE_KEY)),
+        Ok(reply) => statement_errors(&reply).find(|error| code(error) != Some(DUPLICATE_KEY)),
         Err(error) => Some(error),
     };
     match error {
-        None => Ok(Outcome::Answered),
-        Some(error) if consequence(&error) == Consequence::Conflict => Ok(Outcome::Blocked),
+        None => Ok(Outcome::Completed),
+        Some(error) if error_class(&error) == ErrorClass::Conflict => Ok(Outcome::Blocked),
         Some(error) => Err(error),
     }
 }
 
 /// Aborts the open transactions of these server sessions. A live holder retries its transaction. Our own session can
 /// block a claim too, if its commit never reached the server, but it is skipped while the writer is using it.
-async fn end_transactions(connected: &Connected, mut sessions: Vec<&Bson>) {
+async fn abort_transactions(connected: &Connected, mut sessions: Vec<&Bson>) {
     sessions.retain(|id| {
         matches!(id, Bson::Binary(_)) && (**id != connected.session_id || connected.session.try_lock().is_ok())
     });
@@ -237,7 +238,7 @@ async fn end_transactions(connected: &Connected, mut sessions: Vec<&Bson>) {
         Ok(_) => info!(%sink, sessions = sessions.len(), "aborted transactions that were blocking a claim"),
         Err(error) => {
             warn!(
-                %sink, error = spoken(&error),
+                %sink, error = error_message(&error),
                 "cannot abort a transaction that is blocking a claim; the server will abort it after a minute"
             );
         }

@@ -13,11 +13,11 @@ use super::{
 };
 use crate::{
     record::{Batch, Cell, Row},
-    sink::committer::{Payload, RefusedRow, Target},
+    sink::committer::{Payload, RejectedRow, Target},
 };
 
 /// Maximum size of a document in bytes: MongoDB's limit minus the size of the `_id` that it adds.
-const DOCUMENT_MAX: usize = 16 * 1024 * 1024 - 17;
+const MAX_DOCUMENT_BYTES: usize = 16 * 1024 * 1024 - 17;
 
 /// A flow's target collection, and the mapping from its rows to documents.
 pub(super) struct Shape {
@@ -53,33 +53,33 @@ impl Shape {
 
     fn write(&self, row: Row<'_>, keys: &[UniqueKey]) -> Result<DocumentWrite, String> {
         let is_whole_record = self.fields.is_empty();
-        let document = if is_whole_record { whole(row) } else { self.chosen(row) }?;
+        let document = if is_whole_record { record_document(row) } else { self.mapped_document(row) }?;
         let write = match self.on_conflict {
             Some(on_conflict) => ConflictRule { on_conflict, is_whole_record, keys }.write(document),
             None => DocumentWrite::Insert(document),
         };
         match write.size() {
-            size if size > DOCUMENT_MAX => {
+            size if size > MAX_DOCUMENT_BYTES => {
                 Err(format!("the document has {size} bytes, which exceeds MongoDB's limit of 16 MiB"))
             }
             _ => Ok(write),
         }
     }
 
-    fn chosen(&self, row: Row<'_>) -> Result<RawDocumentBuf, String> {
+    fn mapped_document(&self, row: Row<'_>) -> Result<RawDocumentBuf, String> {
         let mut document = RawDocumentBuf::new();
         for ((name, wanted), cell) in self.fields.iter().zip(&self.types).zip(row.iter()) {
             if &**name == "_id" && cell == Cell::Null {
                 return Err("field _id: the value is missing or null in the record".to_owned());
             }
-            document.append(key(name)?, value(cell, *wanted).map_err(|wrong| format!("field {name}: {wrong}"))?);
+            document.append(key(name)?, value(cell, *wanted).map_err(|error| format!("field {name}: {error}"))?);
         }
         Ok(document)
     }
 }
 
 /// Converts an entire record to a document. A value that is not a JSON object is wrapped in a field named `record`.
-fn whole(row: Row<'_>) -> Result<RawDocumentBuf, String> {
+fn record_document(row: Row<'_>) -> Result<RawDocumentBuf, String> {
     Ok(match value(row.iter().next().unwrap_or(Cell::Null), None)? {
         RawBson::Document(document) => document,
         other => rawdoc! { "record": other },
@@ -92,21 +92,22 @@ pub(super) struct Encoded {
     pub(super) shape: Arc<Shape>,
     /// One write per row. A row that cannot be encoded has an empty placeholder.
     pub(super) writes: Vec<DocumentWrite>,
-    unfit: Vec<RefusedRow>,
+    invalid_rows: Vec<RejectedRow>,
     weight: usize,
-    refused_before: u32,
+    rejected_before: u32,
 }
 
 impl Encoded {
-    pub(super) fn of(batch: Batch, shape: Arc<Shape>, refused_before: u32) -> Encoded {
+    pub(super) fn of(batch: Batch, shape: Arc<Shape>, rejected_before: u32) -> Encoded {
         let keys = Arc::clone(&shape.keys.lock().unwrap_or_else(PoisonError::into_inner));
-        let (mut writes, mut unfit) = (Vec::with_capacity(batch.rows.len()), Vec::new());
+        let (mut writes, mut invalid_rows) = (Vec::with_capacity(batch.rows.len()), Vec::new());
         for (row, cells) in batch.rows.iter().enumerate() {
-            let write = shape.write(cells, &keys).map_err(|error| unfit.push(RefusedRow { row, error: error.into() }));
+            let write =
+                shape.write(cells, &keys).map_err(|error| invalid_rows.push(RejectedRow { row, error: error.into() }));
             writes.push(write.unwrap_or_else(|()| DocumentWrite::Insert(RawDocumentBuf::new())));
         }
         let weight = batch.weight().max(writes.iter().map(DocumentWrite::size).sum());
-        Encoded { batch, shape, writes, unfit, weight, refused_before }
+        Encoded { batch, shape, writes, invalid_rows, weight, rejected_before }
     }
 }
 
@@ -120,10 +121,10 @@ impl Payload for Encoded {
     fn weight(&self) -> usize {
         self.weight
     }
-    fn unfit(&self) -> &[RefusedRow] {
-        &self.unfit
+    fn invalid_rows(&self) -> &[RejectedRow] {
+        &self.invalid_rows
     }
-    fn refused_before(&self) -> u32 {
-        self.refused_before
+    fn rejected_before(&self) -> u32 {
+        self.rejected_before
     }
 }

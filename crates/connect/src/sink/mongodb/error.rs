@@ -11,43 +11,43 @@ pub(super) const DUPLICATE_KEY: i32 = 11000;
 
 /// The class of an error, which decides how it is handled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Consequence {
+pub(super) enum ErrorClass {
     /// One document caused the error. Contains its index among the documents that were sent.
     Row(usize),
     /// Nothing can be written until an operator fixes the collection, the privileges or the server. Unknown errors are
     /// in this class too, so that they never cause a row to be rejected.
-    Refused,
+    Permanent,
     /// Another transaction is blocking ours, or a claim has aborted ours.
     Conflict,
     /// The server did not respond, or is temporarily unavailable.
-    Lost,
+    Unavailable,
 }
 
-pub(super) fn consequence(error: &Error) -> Consequence {
-    match (code(error), refused_document(error)) {
+pub(super) fn error_class(error: &Error) -> ErrorClass {
+    match (code(error), rejected_document(error)) {
         // A duplicate key, a failed validation, or an invalid value, depth, field name, `_id`, shard key or size.
         (Some(DUPLICATE_KEY | 121 | 2 | 15 | 52 | 53 | 57 | 61 | 10334), Some(first))
         // An update that would change an immutable field, or make the document too large.
         | (Some(66 | 17419 | 17420), Some(first))
         // Values that cannot be indexed: parallel arrays, invalid geometry, an array in a hashed index, an unsupported
         // language, or a key that is too long.
-        | (Some(171 | 13026 | 13027 | 16755 | 16804 | 16766 | 17261 | 17262 | 17280), Some(first)) => Consequence::Row(first.index),
+        | (Some(171 | 13026 | 13027 | 16755 | 16804 | 16766 | 17261 | 17262 | 17280), Some(first)) => ErrorClass::Row(first.index),
         // LockTimeout, MaxTimeMSExpired, WriteConflict, NoSuchTransaction, TransactionExceededLifetimeLimitSeconds and
         // Interrupted.
-        (Some(24 | 50 | 112 | 251 | 290 | 11601), _) => Consequence::Conflict,
+        (Some(24 | 50 | 112 | 251 | 290 | 11601), _) => ErrorClass::Conflict,
         // A shard or a majority is unreachable, or the server is shutting down or is no longer the primary.
-        (Some(6 | 7 | 64 | 89 | 133 | 134 | 262 | 9001 | 91 | 189 | 10107 | 11600 | 11602 | 13435 | 13436), _) => Consequence::Lost,
-        (Some(_), _) if error.contains_label(TRANSIENT_TRANSACTION_ERROR) => Consequence::Conflict,
-        (Some(_), _) => Consequence::Refused,
+        (Some(6 | 7 | 64 | 89 | 133 | 134 | 262 | 9001 | 91 | 189 | 10107 | 11600 | 11602 | 13435 | 13436), _) => ErrorClass::Unavailable,
+        (Some(_), _) if error.contains_label(TRANSIENT_TRANSACTION_ERROR) => ErrorClass::Conflict,
+        (Some(_), _) => ErrorClass::Permanent,
         (None, _) => match *error.kind {
             ErrorKind::Transaction { .. }
             | ErrorKind::IncompatibleServer { .. }
             | ErrorKind::InvalidArgument { .. }
             | ErrorKind::InvalidTlsConfig { .. }
             | ErrorKind::Authentication { .. }
-            | ErrorKind::Custom(_) => Consequence::Refused,
-            ErrorKind::ServerSelection { ref message, .. } if is_incompatible(message) => Consequence::Refused,
-            _ => Consequence::Lost,
+            | ErrorKind::Custom(_) => ErrorClass::Permanent,
+            ErrorKind::ServerSelection { ref message, .. } if is_incompatible(message) => ErrorClass::Permanent,
+            _ => ErrorClass::Unavailable,
         },
     }
 }
@@ -62,7 +62,7 @@ struct StatementError {
 
 /// The first document that a command failed on.
 #[derive(Clone, Copy)]
-struct RefusedDocument<'e> {
+struct RejectedDocument<'e> {
     index: usize,
     code: i32,
     message: &'e str,
@@ -71,8 +71,8 @@ struct RefusedDocument<'e> {
 }
 
 /// Returns the errors of individual statements, which the server reports inside a response that has `ok: 1`.
-pub(super) fn statement_errors(answer: &Document) -> impl Iterator<Item = Error> {
-    let errors = answer.get_array("writeErrors").into_iter().flatten().filter_map(|error| error.as_document());
+pub(super) fn statement_errors(response: &Document) -> impl Iterator<Item = Error> {
+    let errors = response.get_array("writeErrors").into_iter().flatten().filter_map(|error| error.as_document());
     errors.map(|error| {
         let message = error.get_str("errmsg").unwrap_or_default().to_owned();
         let [index, code] = ["index", "code"].map(|name| error.get_i32(name).unwrap_or_default());
@@ -90,28 +90,28 @@ fn of_server(error: &Error) -> Option<(i32, &str)> {
         ErrorKind::Command(it) => Some((it.code, &it.message)),
         ErrorKind::Write(WriteFailure::WriteError(it)) => Some((it.code, &it.message)),
         ErrorKind::Write(WriteFailure::WriteConcernError(it)) => Some((it.code, &it.message)),
-        _ => refused_document(error).map(|it| (it.code, it.message)),
+        _ => rejected_document(error).map(|it| (it.code, it.message)),
     }
 }
 
-fn refused_document(error: &Error) -> Option<RefusedDocument<'_>> {
+fn rejected_document(error: &Error) -> Option<RejectedDocument<'_>> {
     let (index, code, message, details) = if let ErrorKind::InsertMany(many) = &*error.kind {
         many.write_errors.as_ref()?.first().map(|it| (it.index, it.code, &it.message, &it.details))?
     } else {
         error.get_custom().map(|it: &StatementError| (it.index, it.code, &it.message, &it.details))?
     };
-    Some(RefusedDocument { index, code, message, rule: details.as_ref().and_then(|it| it.get("details")) })
+    Some(RejectedDocument { index, code, message, rule: details.as_ref().and_then(|it| it.get("details")) })
 }
 
 /// Returns the server's or the driver's error message, without the commands and topology dumps that they include.
-pub(crate) fn spoken(error: &Error) -> String {
-    let rule = refused_document(error).and_then(|first| first.rule);
+pub(crate) fn error_message(error: &Error) -> String {
+    let rule = rejected_document(error).and_then(|first| first.rule);
     match (of_server(error), &*error.kind) {
-        (Some((UNAUTHORIZED, words)), _) => {
-            let words = words.split(',').next().unwrap_or_default().replace("{ ", "");
-            format!("{words}; the user in the URL needs the readWrite role on the database")
+        (Some((UNAUTHORIZED, message)), _) => {
+            let message = message.split(',').next().unwrap_or_default().replace("{ ", "");
+            format!("{message}; the user in the URL needs the readWrite role on the database")
         }
-        (Some((_, words)), _) => rule.map_or_else(|| words.to_owned(), |rule| format!("{words}: {rule}")),
+        (Some((_, message)), _) => rule.map_or_else(|| message.to_owned(), |rule| format!("{message}: {rule}")),
         (None, ErrorKind::ServerSelection { message, .. }) if is_incompatible(message) => {
             format!("{message} Amazon DocumentDB must be 5.0 or later")
         }

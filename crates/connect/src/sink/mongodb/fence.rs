@@ -93,11 +93,11 @@ pub(super) fn claim(found: Option<&Fence>, grant: &Grant, about: Option<&str>, s
     if token >= grant.token && !is_ours {
         return Step::Done(Err(ClaimError::Higher(token)));
     }
-    let is_news = about.is_some() && about != found.about.as_deref();
-    let origin = grant.origin.max(found.origin + u64::from(is_news && found.about.is_some()));
+    let scope_changed = about.is_some() && about != found.about.as_deref();
+    let origin = grant.origin.max(found.origin + u64::from(scope_changed && found.about.is_some()));
     if origin > found.origin {
         set.insert("position", Bson::Null);
-    } else if is_ours && !is_news && found.session == *session {
+    } else if is_ours && !scope_changed && found.session == *session {
         return Step::Done(Ok(Claimed { seq, position: found.position.as_deref().map(|text| Position(text.into())) }));
     }
     set.insert("origin", origin as i64);
@@ -111,9 +111,9 @@ pub(super) fn claim(found: Option<&Fence>, grant: &Grant, about: Option<&str>, s
 pub(super) fn advance(batch: &Submission<Encoded>, nonce: Nonce) -> Document {
     let mut set = doc! { "seq": batch.seq as i64, "nonce": nonce.0 as i64 };
     set.extend(batch.load.batch.position.iter().map(|position| ("position".to_owned(), Bson::from(&*position.0))));
-    let mut believed = held_by(batch.token, batch.holder);
-    believed.insert("seq", batch.seq as i64 - 1);
-    statement(&batch.flow, believed, set)
+    let mut expected = held_by(batch.token, batch.holder);
+    expected.insert("seq", batch.seq as i64 - 1);
+    statement(&batch.flow, expected, set)
 }
 
 fn held_by(Token { lineage, epoch, attempt }: Token, holder: Holder) -> Document {

@@ -16,28 +16,28 @@ use super::{
 };
 use crate::{
     record::Batch,
-    sink::{ClaimError, Claimed, FlowSink, Written, refusals::Refusals},
+    sink::{ClaimError, Claimed, FlowSink, Written, rejections::RejectionStreaks},
 };
 
 #[derive(Clone)]
 pub(super) struct SinkHandle {
     pub(super) hub: Arc<MongoDbHub>,
     pub(super) shape: Arc<Shape>,
-    pub(super) refusals: Refusals,
+    pub(super) rejections: RejectionStreaks,
 }
 
 impl SinkHandle {
     /// Queues a claim immediately, and returns a future for its result.
     fn raise(&self, grant: &Grant, shape: Option<Arc<Shape>>) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
-        let (tell, told) = oneshot::channel();
-        drop(self.hub.claims.send(Claim { grant: grant.clone(), shape, tell, progress: Progress::default() }));
+        let (reply, receiver) = oneshot::channel();
+        drop(self.hub.claims.send(Claim { grant: grant.clone(), shape, reply, progress: Progress::default() }));
         let gone = |_| {
             Err(ClaimError::Failed(Reason::new(
                 Code::SinkUnreachable,
                 "mongodb: the sink's background task has exited",
             )))
         };
-        Box::pin(told.unwrap_or_else(gone))
+        Box::pin(receiver.unwrap_or_else(gone))
     }
 }
 
@@ -51,18 +51,18 @@ impl FlowSink for SinkHandle {
     }
 
     fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written> {
-        let (SinkHandle { hub, shape, refusals }, grant, until) =
+        let (SinkHandle { hub, shape, rejections }, grant, until) =
             (self.clone(), permit.grant.clone(), permit.until.cloned());
         Box::pin(async move {
             let (collection, unreadable) = (Arc::clone(&shape.collection), batch.rejected.len() as u64);
-            let load = Encoded::of(batch, shape, refusals.of(&grant.flow));
+            let load = Encoded::of(batch, shape, rejections.of(&grant.flow));
             let written = hub.group.write(Permit { grant: &grant, until: until.as_ref() }, seq, collection, load).await;
-            refusals.note(&grant.flow, &written, unreadable);
+            rejections.note(&grant.flow, &written, unreadable);
             written
         })
     }
 
-    fn remark(&self) -> Option<Reason> {
-        self.hub.shared.noted()
+    fn warning(&self) -> Option<Reason> {
+        self.hub.shared.slow_reason()
     }
 }

@@ -30,16 +30,16 @@ use tenure_core::{
 };
 use tokio::sync::mpsc;
 
+pub use self::{address::MongoDbClient, rejected::REJECTED};
 use self::{
-    address::ANSWER_MAX,
+    address::RESPONSE_TIMEOUT,
     claims::Claim,
     encoded::{Encoded, Shape},
     handle::SinkHandle,
     shared::Shared,
 };
-pub use self::{address::MongoDbClient, rejected::REJECTED};
-pub(crate) use self::{address::parse_url, error::spoken};
-use super::{FlowSink, Hub, committer_task::Group, refusals::Refusals};
+pub(crate) use self::{address::parse_url, error::error_message};
+use super::{FlowSink, Hub, committer_task::Group, rejections::RejectionStreaks};
 use crate::world::World;
 
 /// The hub for one database and user.
@@ -53,13 +53,13 @@ impl MongoDbHub {
     /// Starts the hub's tasks, which exit when the hub is dropped. No connection is opened before the first claim.
     pub(super) fn start(url: &str, application_name: &str, world: Arc<dyn World>) -> MongoDbHub {
         let shared = Arc::new(Shared::new(url, application_name, Arc::clone(&world)));
-        let (answers, answered) = mpsc::unbounded_channel();
-        let (to_writer, orders) = mpsc::unbounded_channel();
-        tokio::spawn(writer::run(Arc::clone(&shared), orders, answers));
+        let (result_sender, results) = mpsc::unbounded_channel();
+        let (to_writer, commands) = mpsc::unbounded_channel();
+        tokio::spawn(writer::run(Arc::clone(&shared), commands, result_sender));
         let (claims, waiting) = mpsc::unbounded_channel();
         tokio::spawn(claims::run(Arc::clone(&shared), waiting));
-        let writer = Box::new(move |order| drop(to_writer.send(order)));
-        MongoDbHub { shared, claims, group: Group::start(world, super::nonces(), vec![writer], answered) }
+        let writer = Box::new(move |command| drop(to_writer.send(command)));
+        MongoDbHub { shared, claims, group: Group::start(world, super::nonce_rng(), vec![writer], results) }
     }
 
     /// Creates the sink handle for one flow.
@@ -67,24 +67,24 @@ impl MongoDbHub {
         self: &Arc<Self>,
         sink: &MongoDbSink,
         about: Box<str>,
-        refusals: Refusals,
+        rejections: RejectionStreaks,
     ) -> Arc<dyn FlowSink> {
-        Arc::new(SinkHandle { hub: Arc::clone(self), shape: Arc::new(Shape::of(sink, about)), refusals })
+        Arc::new(SinkHandle { hub: Arc::clone(self), shape: Arc::new(Shape::of(sink, about)), rejections })
     }
 }
 
 impl Hub for MongoDbHub {
-    fn look(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, Token>, Reason>> {
+    fn read_fences(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, Token>, Reason>> {
         let shared = Arc::clone(&self.shared);
         Box::pin(async move {
             let look = async {
                 let client = &shared.connected().await?.client;
-                let found = fence::read(&client.database, &flows).await.map_err(|error| client.blame(&error))?;
+                let found = fence::read(&client.database, &flows).await.map_err(|error| client.error_reason(&error))?;
                 Ok(found.into_iter().map(|(flow, fence)| (flow, fence.stored.token)).collect())
             };
             tokio::select! {
                 tokens = look => tokens,
-                () = shared.world.sleep(ANSWER_MAX) => Err(Reason::new(
+                () = shared.world.sleep(RESPONSE_TIMEOUT) => Err(Reason::new(
                     Code::SinkUnreachable,
                     "mongodb: the fence query timed out",
                 )),

@@ -8,12 +8,12 @@ use mongodb::{
 use tenure_core::{id::FlowId, token::Token};
 use tracing::warn;
 
-use super::{collections, encoded::Encoded, error::spoken, shared::Shared};
+use super::{collections, encoded::Encoded, error::error_message, shared::Shared};
 use crate::{
     record::Rejected,
     sink::{
         committer::{Member, Submission},
-        rejected::{ASIDE_KEPT, refused_row},
+        rejected::{MAX_REJECTED_PER_FLOW, rejected_record},
     },
 };
 
@@ -21,22 +21,22 @@ use crate::{
 pub const REJECTED: &str = "tenure_rejected";
 /// Maximum length of a stored error message, in bytes. A validator's message quotes the document, which may itself have
 /// the maximum size.
-const ERROR_MAX: usize = 4096;
+const MAX_ERROR_BYTES: usize = 4096;
 
 pub(super) async fn make_collection(database: &Database) -> Result<(), Error> {
     collections::ensure(database, REJECTED, Some(doc! { "flow": 1, "_id": 1 })).await
 }
 
-pub(super) async fn keep(
+pub(super) async fn store(
     database: &Database,
     session: &mut ClientSession,
     members: &[Member<Encoded>],
 ) -> Result<(), Error> {
     let mut all = Vec::new();
-    for Member { what, aside, .. } in members {
-        let Encoded { batch, shape, .. } = &*what.load;
-        let refused = aside.iter().map(|it| refused_row(&shape.fields, batch.rows.row(it.row), it));
-        all.extend(batch.rejected.iter().cloned().chain(refused).map(|rejected| document(what, &rejected)));
+    for Member { submission, rejected_rows, .. } in members {
+        let Encoded { batch, shape, .. } = &*submission.load;
+        let refused = rejected_rows.iter().map(|it| rejected_record(&shape.fields, batch.rows.row(it.row), it));
+        all.extend(batch.rejected.iter().cloned().chain(refused).map(|rejected| document(submission, &rejected)));
     }
     if !all.is_empty() {
         database.collection::<Document>(REJECTED).insert_many(all).session(session).await?;
@@ -49,24 +49,25 @@ fn document(batch: &Submission<Encoded>, Rejected { error, raw, length }: &Rejec
     let Token { lineage, epoch, attempt } = batch.token;
     doc! {
         "flow": batch.flow.as_str(), "lineage": lineage as i64, "epoch": epoch as i64, "attempt": i64::from(attempt),
-        "seq": batch.seq as i64, "at": DateTime::now(), "error": &error[..error.floor_char_boundary(ERROR_MAX)],
+        "seq": batch.seq as i64, "at": DateTime::now(), "error": &error[..error.floor_char_boundary(MAX_ERROR_BYTES)],
         "raw": std::str::from_utf8(raw).map_or_else(binary, Bson::from), "length": *length as i64,
     }
 }
 
 /// Occasionally deletes the oldest rejected records of these flows, in a background task.
-pub(super) fn forget_old(shared: &Shared, database: &Database, members: &[Member<Encoded>]) {
-    let each = members
-        .iter()
-        .flat_map(|it| std::iter::repeat_n(&it.what.flow, it.aside.len() + it.what.load.batch.rejected.len()));
-    let mut flows: Vec<FlowId> = each.filter(|flow| shared.kept.one_more(flow.as_str())).cloned().collect();
+pub(super) fn prune(shared: &Shared, database: &Database, members: &[Member<Encoded>]) {
+    let each = members.iter().flat_map(|it| {
+        std::iter::repeat_n(&it.submission.flow, it.rejected_rows.len() + it.submission.load.batch.rejected.len())
+    });
+    let mut flows: Vec<FlowId> =
+        each.filter(|flow| shared.rejected_counts.count_and_check(flow.as_str())).cloned().collect();
     flows.dedup();
     if !flows.is_empty() {
-        let aside = database.collection(REJECTED);
+        let collection = database.collection(REJECTED);
         shared.world.spawn(Box::pin(async move {
-            if let Err(error) = trim(&aside, &flows).await {
+            if let Err(error) = trim(&collection, &flows).await {
                 warn!(
-                    error = spoken(&error),
+                    error = error_message(&error),
                     "cannot delete the oldest records from {REJECTED}; will retry at the next cleanup"
                 );
             }
@@ -74,11 +75,11 @@ pub(super) fn forget_old(shared: &Shared, database: &Database, members: &[Member
     }
 }
 
-async fn trim(aside: &Collection<Document>, flows: &[FlowId]) -> Result<(), Error> {
+async fn trim(collection: &Collection<Document>, flows: &[FlowId]) -> Result<(), Error> {
     for flow in flows.iter().map(FlowId::as_str) {
-        let newest = aside.find_one(doc! { "flow": flow }).projection(doc! { "_id": 1 }).sort(doc! { "_id": -1 });
-        if let Some(old) = newest.skip(ASIDE_KEPT as u64).await? {
-            aside.delete_many(doc! { "flow": flow, "_id": { "$lte": old.get("_id") } }).await?;
+        let newest = collection.find_one(doc! { "flow": flow }).projection(doc! { "_id": 1 }).sort(doc! { "_id": -1 });
+        if let Some(old) = newest.skip(MAX_REJECTED_PER_FLOW as u64).await? {
+            collection.delete_many(doc! { "flow": flow, "_id": { "$lte": old.get("_id") } }).await?;
         }
     }
     Ok(())

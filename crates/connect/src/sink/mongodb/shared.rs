@@ -12,16 +12,16 @@ use mongodb::{
 use tenure_core::flow::{Reason, reason::Code};
 use tokio::sync::OnceCell;
 
-use super::address::{ANSWER_MAX, MongoDbClient};
-use crate::{sink::rejected::AsideCounts, world::World};
+use super::address::{MongoDbClient, RESPONSE_TIMEOUT};
+use crate::{sink::rejected::CleanupCounters, world::World};
 
 /// Time after which the watchdog pings the server about a pending operation. A batch normally takes milliseconds.
-const WATCHED_AFTER: Duration = Duration::from_secs(3);
+const WATCHDOG_INTERVAL: Duration = Duration::from_secs(3);
 /// Maximum time to wait for an operation. The server aborts a transaction after a minute, so a response that takes
 /// longer has been lost.
-const WORK_MAX: Duration = Duration::from_secs(70);
+const OPERATION_TIMEOUT: Duration = Duration::from_secs(70);
 /// Timeout for resolving the host name, finding the primary and logging in.
-const OPEN_MAX: Duration = Duration::from_secs(20);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
 const STANDALONE: &str = "a standalone server does not support transactions. A replica set with one member is \
                           enough: start it with `mongod --replSet rs0`, then run rs.initiate()";
@@ -30,10 +30,10 @@ pub(super) struct Shared {
     url: Box<str>,
     application_name: Box<str>,
     pub(super) world: Arc<dyn World>,
-    pub(super) kept: AsideCounts,
+    pub(super) rejected_counts: CleanupCounters,
     connected: OnceCell<Connected>,
     /// The reason why the current operation is slow. It is set only while the watchdog runs.
-    note: Mutex<Weak<Reason>>,
+    slow_reason: Mutex<Weak<Reason>>,
 }
 
 /// The client and its session. They are created once, because the driver reconnects automatically.
@@ -52,9 +52,9 @@ impl Shared {
             url,
             application_name,
             world,
-            kept: AsideCounts::default(),
+            rejected_counts: CleanupCounters::default(),
             connected: OnceCell::new(),
-            note: Mutex::default(),
+            slow_reason: Mutex::default(),
         }
     }
 
@@ -62,7 +62,7 @@ impl Shared {
         tokio::select! {
             biased;
             connected = self.connected.get_or_try_init(|| Box::pin(self.connect())) => connected,
-            () = self.world.sleep(OPEN_MAX) => Err(Reason::new(
+            () = self.world.sleep(CONNECT_TIMEOUT) => Err(Reason::new(
                 Code::SinkUnreachable,
                 "mongodb: timed out while connecting and logging in",
             )),
@@ -72,14 +72,15 @@ impl Shared {
     async fn connect(&self) -> Result<Connected, Reason> {
         let client = MongoDbClient::new(&self.url, &self.application_name).await?;
         // `isMaster` is older than `hello`, so every MongoDB-compatible server supports it.
-        let server = client.database.run_command(doc! { "isMaster": 1 }).await.map_err(|error| client.blame(&error))?;
+        let server =
+            client.database.run_command(doc! { "isMaster": 1 }).await.map_err(|error| client.error_reason(&error))?;
         let is_router = server.get_str("msg").is_ok_and(|kind| kind == "isdbgrid");
         if !is_router && !server.contains_key("setName") && !server.contains_key("isreplicaset") {
             return Err(client.reason(Code::SinkRefuses, STANDALONE));
         }
         // Amazon DocumentDB rejects causally consistent sessions. The fences order the transactions without it.
         let session = client.database.client().start_session().causal_consistency(false);
-        let session = session.await.map_err(|error| client.blame(&error))?;
+        let session = session.await.map_err(|error| client.error_reason(&error))?;
         let session_id = session.id().get("id").cloned().unwrap_or_default();
         Ok(Connected { client, session: session.into(), session_id })
     }
@@ -92,25 +93,25 @@ impl Shared {
             client.reason(Code::SinkSlow, "the server is busy, or is waiting for a majority of the replica set"),
         );
         let (since, mut was_silent) = (self.world.now(), false);
-        while self.world.now().since(since) < WORK_MAX {
+        while self.world.now().since(since) < OPERATION_TIMEOUT {
             if !was_silent {
-                self.world.sleep(WATCHED_AFTER).await;
+                self.world.sleep(WATCHDOG_INTERVAL).await;
             }
             let is_silent = tokio::select! {
-                answer = client.database.run_command(doc! { "ping": 1 }).into_future() => answer.is_err(),
-                () = self.world.sleep(ANSWER_MAX) => true,
+                response = client.database.run_command(doc! { "ping": 1 }).into_future() => response.is_err(),
+                () = self.world.sleep(RESPONSE_TIMEOUT) => true,
             };
             if is_silent && was_silent {
                 break;
             }
             was_silent = is_silent;
-            *self.note.lock().unwrap_or_else(PoisonError::into_inner) = Arc::downgrade(&slow);
+            *self.slow_reason.lock().unwrap_or_else(PoisonError::into_inner) = Arc::downgrade(&slow);
         }
         client.reason(Code::SinkUnreachable, "the server is not responding")
     }
 
     /// Returns the reason why an operation is slow, if the watchdog is tracking one.
-    pub(super) fn noted(&self) -> Option<Reason> {
-        self.note.lock().unwrap_or_else(PoisonError::into_inner).upgrade().as_deref().cloned()
+    pub(super) fn slow_reason(&self) -> Option<Reason> {
+        self.slow_reason.lock().unwrap_or_else(PoisonError::into_inner).upgrade().as_deref().cloned()
     }
 }

@@ -81,14 +81,14 @@ fn number(text: &str) -> Option<RawBson> {
         return text.parse().ok().map(RawBson::Int64).or_else(|| decimal(text));
     }
     // A double preserves any number with up to 15 significant digits.
-    let comes_back = |double: &f64| double.is_normal() && text.len() <= 16 || is_same(text, &format!("{double:e}"));
-    text.parse().ok().filter(comes_back).map(RawBson::Double).or_else(|| decimal(text))
+    let round_trips = |double: &f64| double.is_normal() && text.len() <= 16 || is_same(text, &format!("{double:e}"));
+    text.parse().ok().filter(round_trips).map(RawBson::Double).or_else(|| decimal(text))
 }
 
 /// Parses an integer, including forms such as `7.0` and `1e3`.
 fn long(text: &str) -> Option<i64> {
     let nearest = || text.parse::<f64>().ok().map(|double| double as i64);
-    text.parse().ok().or_else(|| nearest().filter(|whole| is_same(text, &whole.to_string())))
+    text.parse().ok().or_else(|| nearest().filter(|integer| is_same(text, &integer.to_string())))
 }
 
 /// Parses a `Decimal128` without loss. Both the input and the result are checked, because the BSON library also accepts

@@ -47,5 +47,5 @@ pub(super) async fn check_on(session: &Session, shared: &Shared, table: &str) ->
     let rows = session.query(OBSTACLE, &[(&table, Type::TEXT)]).await;
     let rows = rows.map_err(|error| unreachable(&shared.address, &error))?;
     let obstacle: Option<String> = rows.first().and_then(|row| row.get(0));
-    obstacle.map_or(Ok(()), |obstacle| Err(shared.refusal(&obstacle)))
+    obstacle.map_or(Ok(()), |obstacle| Err(shared.sink_error(&obstacle)))
 }

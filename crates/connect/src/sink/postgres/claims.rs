@@ -15,27 +15,27 @@ use tokio::sync::{mpsc, oneshot};
 use tokio_postgres::types::Type;
 
 use super::{
-    CLAIMER, LOOK_MAX,
+    CLAIMER, QUERY_TIMEOUT,
     check::{CheckRequest, check_on},
     fence,
-    session::{Purpose, Session, spoken, unreachable},
+    session::{Purpose, Session, error_message, unreachable},
     shared::Shared,
-    sqlstate::{Consequence, verdict},
-    table::{Layout, Wanted},
+    sqlstate::{ErrorClass, error_class},
+    table::{Layout, TableSpec},
 };
 use crate::{
     record::Position,
-    sink::{ClaimError, Claimed, committer::PATIENCE},
+    sink::{ClaimError, Claimed, committer::RETRY_TIMEOUT},
     world::World,
 };
 
 /// Maximum number of claims in one statement. Their fence rows are locked together.
-const CLAIMS_MAX: usize = 500;
+const MAX_CLAIMS: usize = 500;
 
-const IMPATIENT: &str = "SET LOCAL lock_timeout = '300ms';";
+const SHORT_LOCK_TIMEOUT_SQL: &str = "SET LOCAL lock_timeout = '300ms';";
 
 /// The result of a claim: the point to resume from and, if the claim was for a table, the table's layout.
-pub(super) type Granted = Result<(Claimed, Option<Arc<Layout>>), ClaimError>;
+pub(super) type ClaimResult = Result<(Claimed, Option<Arc<Layout>>), ClaimError>;
 
 /// A claim that is ready to be made, with the layout of its table, if it has one.
 type Ready = (Claim, Option<Arc<Layout>>);
@@ -44,9 +44,9 @@ type Ready = (Claim, Option<Arc<Layout>>);
 pub(super) struct Claim {
     pub(super) grant: Grant,
     /// The flow's table, or `None` if only the fence is raised and nothing will be written.
-    pub(super) wanted: Option<Arc<Wanted>>,
+    pub(super) wanted: Option<Arc<TableSpec>>,
     pub(super) since: Moment,
-    pub(super) tell: oneshot::Sender<Granted>,
+    pub(super) reply: oneshot::Sender<ClaimResult>,
 }
 
 impl Claim {
@@ -55,9 +55,9 @@ impl Claim {
         self.wanted.as_ref().map(|wanted| &*wanted.about)
     }
 
-    fn tell(self, result: Granted) {
+    fn reply(self, result: ClaimResult) {
         // If the caller has dropped its future, the result is discarded. The claim still takes effect.
-        drop(self.tell.send(result));
+        drop(self.reply.send(result));
     }
 }
 
@@ -98,7 +98,7 @@ impl Claims {
     async fn check(&mut self, CheckRequest { table, reply }: CheckRequest) {
         let Some(session) = self.session.as_ref().filter(|it| !it.is_closed() && !reply.is_closed()) else { return };
         let world: &dyn World = &*self.shared.world;
-        match world.within(LOOK_MAX, check_on(session, &self.shared, &table)).await {
+        match world.timeout(QUERY_TIMEOUT, check_on(session, &self.shared, &table)).await {
             Some(result) => drop(reply.send(result)),
             None => self.session = None,
         }
@@ -107,14 +107,14 @@ impl Claims {
     /// Runs one round, and returns the claims that must wait for the next.
     async fn serve(&mut self, waiting: Vec<Claim>) -> Vec<Claim> {
         if let Err(reason) = self.connect().await {
-            let left = self.only_patient(waiting, &reason);
+            let left = self.fail_expired(waiting, &reason);
             // Keep retrying until the timeout, so that a short outage does not fail the claims.
             self.shared.world.sleep(Duration::from_millis(100)).await;
             return left;
         }
         let (ready, left) = self.with_tables(waiting).await;
         let mut left =
-            self.only_patient(left, &self.shared.reason("no response to the query for the table's definition"));
+            self.fail_expired(left, &self.shared.reason("no response to the query for the table's definition"));
         let (batch, later) = self.first_batch(ready);
         left.extend(later);
         if !batch.is_empty() {
@@ -131,16 +131,16 @@ impl Claims {
         let session = self.shared.connect(Purpose::Claim).await?;
         let ensured = tokio::select! {
             ensured = fence::ensure(&session.client) => ensured,
-            () = self.shared.world.sleep(PATIENCE) => return Err(self.shared.reason(
+            () = self.shared.world.sleep(RETRY_TIMEOUT) => return Err(self.shared.reason(
                 "timed out while checking or creating Tenure's tables",
             )),
         };
-        ensured.map_err(|error| match verdict(&error) {
-            Consequence::Lost | Consequence::Server => unreachable(&self.shared.address, &error),
+        ensured.map_err(|error| match error_class(&error) {
+            ErrorClass::Lost | ErrorClass::Server => unreachable(&self.shared.address, &error),
             _ => {
                 let what = "cannot create tenure_flow_fence, tenure_rejected and tenure_fence_advance_v1";
                 let remedy = "grant the sink's role CREATE on its schema, or create them once as another role";
-                self.shared.refusal(&format!("{what} ({}); {remedy}", spoken(&error)))
+                self.shared.sink_error(&format!("{what} ({}); {remedy}", error_message(&error)))
             }
         })?;
         self.session = Some(session);
@@ -152,30 +152,30 @@ impl Claims {
     async fn with_tables(&mut self, waiting: Vec<Claim>) -> (Vec<Ready>, Vec<Claim>) {
         let (mut ready, mut left) = (Vec::new(), Vec::new());
         // Remember each table's error for this round, so that the table is queried only once.
-        let mut wrong: BTreeMap<Arc<str>, Reason> = BTreeMap::new();
+        let mut table_errors: BTreeMap<Arc<str>, Reason> = BTreeMap::new();
         for claim in waiting {
             let Some(wanted) = &claim.wanted else {
                 ready.push((claim, None));
                 continue;
             };
-            if let Some(reason) = wrong.get(&wanted.key) {
+            if let Some(reason) = table_errors.get(&wanted.key) {
                 let reason = reason.clone();
-                claim.tell(Err(ClaimError::Failed(reason)));
+                claim.reply(Err(ClaimError::Failed(reason)));
                 continue;
             }
             let found = match (self.shared.layouts.known(wanted), &self.session) {
                 (Some(layout), _) => Ok(layout),
                 (None, Some(session)) => tokio::select! {
                     read = self.shared.layouts.read(session, wanted, &*self.shared.world) => read,
-                    () = self.shared.world.sleep(PATIENCE) => Err(None),
+                    () = self.shared.world.sleep(RETRY_TIMEOUT) => Err(None),
                 },
                 (None, None) => Err(None),
             };
             match found {
                 Ok(layout) => ready.push((claim, Some(layout))),
                 Err(Some(reason)) => {
-                    wrong.insert(Arc::clone(&wanted.key), reason.clone());
-                    claim.tell(Err(ClaimError::Failed(reason)));
+                    table_errors.insert(Arc::clone(&wanted.key), reason.clone());
+                    claim.reply(Err(ClaimError::Failed(reason)));
                 }
                 Err(None) => {
                     self.session = None;
@@ -194,7 +194,7 @@ impl Claims {
         let (slow, quick): (Vec<_>, Vec<_>) =
             ready.into_iter().partition(|(claim, _)| self.slow.contains(&claim.grant.flow));
         for (claim, layout) in quick {
-            if batch.len() < CLAIMS_MAX && taken.insert(claim.grant.flow.clone()) {
+            if batch.len() < MAX_CLAIMS && taken.insert(claim.grant.flow.clone()) {
                 batch.push((claim, layout));
             } else {
                 later.push(claim);
@@ -219,23 +219,23 @@ impl Claims {
         // locked by this claim.
         let outcome = tokio::select! {
             outcome = raise(session, &batch, slow) => Ok(outcome),
-            () = shared.clear_the_way(&backend) => Err(shared.reason(
+            () = shared.terminate_blockers(&backend) => Err(shared.reason(
                 "cannot terminate the transactions that block the claim",
             )),
             why = shared.watch(CLAIMER, &backend) => Err(why),
         };
-        shared.note(CLAIMER, None);
+        shared.set_slow_reason(CLAIMER, None);
         match outcome {
-            Ok(Ok(outcome)) => self.told(batch, outcome),
-            Ok(Err(error)) => self.broken(batch, &error),
+            Ok(Ok(outcome)) => self.finished(batch, outcome),
+            Ok(Err(error)) => self.on_error(batch, &error),
             Err(why) => {
                 self.session = None;
-                self.only_patient(claims(batch), &why)
+                self.fail_expired(claims(batch), &why)
             }
         }
     }
 
-    fn told(&mut self, batch: Vec<Ready>, mut outcome: Outcome) -> Vec<Claim> {
+    fn finished(&mut self, batch: Vec<Ready>, mut outcome: Outcome) -> Vec<Claim> {
         for (claim, layout) in batch {
             self.slow.remove(&claim.grant.flow);
             let flow = &claim.grant.flow;
@@ -243,50 +243,50 @@ impl Claims {
                 (Some(claimed), _) => Ok((claimed, layout)),
                 (None, Some(stored)) => Err(ClaimError::Higher(stored.token)),
                 (None, None) => {
-                    Err(ClaimError::Failed(self.shared.refusal("the fence row was deleted during the claim")))
+                    Err(ClaimError::Failed(self.shared.sink_error("the fence row was deleted during the claim")))
                 }
             };
-            claim.tell(result);
+            claim.reply(result);
         }
         Vec::new()
     }
 
-    fn broken(&mut self, batch: Vec<Ready>, error: &tokio_postgres::Error) -> Vec<Claim> {
+    fn on_error(&mut self, batch: Vec<Ready>, error: &tokio_postgres::Error) -> Vec<Claim> {
         let reason = unreachable(&self.shared.address, error);
-        match verdict(error) {
-            Consequence::InTheWay => {
-                let reason = self.shared.refusal(&format!(
+        match error_class(error) {
+            ErrorClass::Blocked => {
+                let reason = self.shared.sink_error(&format!(
                     "a row of tenure_flow_fence is locked by a long-running transaction ({})",
-                    spoken(error)
+                    error_message(error)
                 ));
                 let all: HashSet<FlowId> = batch.iter().map(|(claim, _)| claim.grant.flow.clone()).collect();
-                let left = self.only_patient(claims(batch), &reason);
+                let left = self.fail_expired(claims(batch), &reason);
                 // One of these rows is locked. Retrying the claims one at a time delays only that flow. A flow whose
                 // claim has just failed will claim again automatically.
                 self.slow.retain(|flow| !all.contains(flow));
                 self.slow.extend(left.iter().map(|claim| claim.grant.flow.clone()));
                 left
             }
-            Consequence::Lost | Consequence::Server => {
+            ErrorClass::Lost | ErrorClass::Server => {
                 self.session = None;
-                self.only_patient(claims(batch), &reason)
+                self.fail_expired(claims(batch), &reason)
             }
-            Consequence::Fenced | Consequence::Row | Consequence::Flow | Consequence::Table => {
+            ErrorClass::Fenced | ErrorClass::Row | ErrorClass::Flow | ErrorClass::Table => {
                 // Tenure's tables were dropped or altered. The next connection creates them again.
                 self.session = None;
-                let reason = self.shared.refusal(&spoken(error));
-                claims(batch).into_iter().for_each(|claim| claim.tell(Err(ClaimError::Failed(reason.clone()))));
+                let reason = self.shared.sink_error(&error_message(error));
+                claims(batch).into_iter().for_each(|claim| claim.reply(Err(ClaimError::Failed(reason.clone()))));
                 Vec::new()
             }
         }
     }
 
     /// Fails the claims that have timed out with `reason`, drops those whose caller has gone, and returns the rest.
-    fn only_patient(&self, waiting: Vec<Claim>, reason: &Reason) -> Vec<Claim> {
+    fn fail_expired(&self, waiting: Vec<Claim>, reason: &Reason) -> Vec<Claim> {
         let now = self.shared.world.now();
-        let (told, left): (Vec<Claim>, Vec<Claim>) =
-            waiting.into_iter().partition(|claim| claim.tell.is_closed() || now.since(claim.since) >= PATIENCE);
-        told.into_iter().for_each(|claim| claim.tell(Err(ClaimError::Failed(reason.clone()))));
+        let (finished, left): (Vec<Claim>, Vec<Claim>) =
+            waiting.into_iter().partition(|claim| claim.reply.is_closed() || now.since(claim.since) >= RETRY_TIMEOUT);
+        finished.into_iter().for_each(|claim| claim.reply(Err(ClaimError::Failed(reason.clone()))));
         left
     }
 }
@@ -304,7 +304,7 @@ struct Outcome {
 async fn raise(session: &Session, batch: &[Ready], slow: bool) -> Result<Outcome, tokio_postgres::Error> {
     // A slow flow has already waited longer than all of our timeouts once. From now on it waits only briefly, between
     // other claims.
-    let settings = if slow { IMPATIENT } else { "" };
+    let settings = if slow { SHORT_LOCK_TIMEOUT_SQL } else { "" };
     let arrays = fence::ClaimArrays::of(batch.iter().map(|(claim, _)| (&claim.grant, claim.about())));
     let fence::ClaimArrays { flows, lineages, epochs, attempts, holders, origins, abouts } = &arrays;
     let (texts, numbers) = (Type::TEXT_ARRAY, Type::INT8_ARRAY);
@@ -330,7 +330,7 @@ async fn raise(session: &Session, batch: &[Ready], slow: bool) -> Result<Outcome
         flows.iter().copied().filter(|flow| !claimed.keys().any(|c| c.as_str() == *flow)).collect();
     let higher = match refused.is_empty() {
         true => BTreeMap::new(),
-        false => fence::stored(&session.query(fence::LOOK, &[(&refused, texts)]).await?),
+        false => fence::stored(&session.query(fence::READ_FENCES, &[(&refused, texts)]).await?),
     };
     Ok(Outcome { claimed, higher })
 }

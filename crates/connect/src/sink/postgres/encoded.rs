@@ -7,12 +7,12 @@ use tenure_core::flow::{Reason, reason::Code};
 
 use super::{
     encode,
-    table::{Layout, Way},
+    table::{Layout, LoadMethod},
     text,
 };
 use crate::{
     record::{Batch, Cell, Rejected, Row, Rows},
-    sink::committer::{Payload, RefusedRow},
+    sink::committer::{Payload, RejectedRow},
 };
 
 #[derive(Debug)]
@@ -22,7 +22,7 @@ pub(super) struct Encoded {
     encoding: Encoding,
     pub(super) rejected: Vec<Rejected>,
     position: Option<Box<str>>,
-    refused_before: u32,
+    rejected_before: u32,
 }
 
 /// Rows encoded for one table layout.
@@ -33,7 +33,7 @@ struct Encoding {
     /// The offset in `bytes` at which each row ends. A row that does not fit has no bytes.
     ends: Vec<usize>,
     /// The rows whose values do not fit the table's columns.
-    unfit: Vec<RefusedRow>,
+    invalid_rows: Vec<RejectedRow>,
     /// The notice about the first date whose day and month are ambiguous.
     notice: Option<Reason>,
 }
@@ -43,12 +43,12 @@ pub(super) fn prepare(batch: &mut Batch, layout: &Arc<Layout>) {
     let Batch { rows, ahead, .. } = batch;
     let begun = ahead.0.get_or_insert_with(|| Box::new(Encoding::new(Arc::clone(layout))));
     if let Some(encoding) = begun.downcast_mut::<Encoding>() {
-        encoding.go_on(rows);
+        encoding.encode_new_rows(rows);
     }
 }
 
 impl Encoded {
-    pub(super) fn of(batch: Batch, layout: Arc<Layout>, refused_before: u32) -> Result<Encoded, &'static str> {
+    pub(super) fn of(batch: Batch, layout: Arc<Layout>, rejected_before: u32) -> Result<Encoded, &'static str> {
         let Batch { rows, rejected, position, ahead } = batch;
         let position = position.map(|position| position.0);
         if position.as_ref().is_some_and(|position| position.contains('\0')) {
@@ -57,23 +57,23 @@ impl Encoded {
         let begun = ahead.0.and_then(|begun| begun.downcast::<Encoding>().ok());
         let begun = begun.filter(|encoding| {
             Arc::ptr_eq(&encoding.layout, &layout)
-                || layout.in_words.as_ref().is_some_and(|other| Arc::ptr_eq(&encoding.layout, other))
+                || layout.text_fallback.as_ref().is_some_and(|other| Arc::ptr_eq(&encoding.layout, other))
         });
         let mut encoding = begun.map_or_else(|| Encoding::new(layout), |encoding| *encoding);
-        encoding.go_on(&rows);
-        Ok(Encoded { rows, encoding, rejected, position, refused_before })
+        encoding.encode_new_rows(&rows);
+        Ok(Encoded { rows, encoding, rejected, position, rejected_before })
     }
 
     /// Encodes the same batch again for a new table layout.
-    pub(super) fn again(&self, layout: Arc<Layout>) -> Encoded {
+    pub(super) fn reencode(&self, layout: Arc<Layout>) -> Encoded {
         let mut encoding = Encoding::new(layout);
-        encoding.go_on(&self.rows);
+        encoding.encode_new_rows(&self.rows);
         Encoded {
             rows: self.rows.clone(),
             encoding,
             rejected: self.rejected.clone(),
             position: self.position.clone(),
-            refused_before: self.refused_before,
+            rejected_before: self.rejected_before,
         }
     }
 
@@ -104,41 +104,41 @@ impl Encoded {
 
 impl Encoding {
     fn new(layout: Arc<Layout>) -> Encoding {
-        Encoding { layout, bytes: Vec::new(), ends: Vec::new(), unfit: Vec::new(), notice: None }
+        Encoding { layout, bytes: Vec::new(), ends: Vec::new(), invalid_rows: Vec::new(), notice: None }
     }
 
     /// Encodes the rows that were added since the last call.
-    fn go_on(&mut self, rows: &Rows) {
-        let Encoding { layout, bytes, ends, unfit, notice } = self;
+    fn encode_new_rows(&mut self, rows: &Rows) {
+        let Encoding { layout, bytes, ends, invalid_rows, notice } = self;
         if ends.is_empty() {
             bytes.reserve(rows.weight());
             ends.reserve(rows.len());
         }
         for row in ends.len()..rows.len() {
             let cells = || fitted(layout, rows.row(row));
-            let fits = match &layout.way {
-                Way::Binary(kinds) => encode::binary_row(cells(), kinds, bytes),
-                Way::Text | Way::Insert(_) => text::text_row(cells(), &layout.takes, bytes),
+            let fits = match &layout.method {
+                LoadMethod::Binary(kinds) => encode::binary_row(cells(), kinds, bytes),
+                LoadMethod::Text | LoadMethod::Insert(_) => text::text_row(cells(), &layout.takes, bytes),
             };
-            if let Err((column, wrong)) = fits {
-                if let (Way::Binary(kinds), Some(in_words)) = (&layout.way, &layout.in_words)
-                    && cells().nth(column).is_some_and(|it| text::is_for_the_server(it, kinds[column]))
+            if let Err((column, problem)) = fits {
+                if let (LoadMethod::Binary(kinds), Some(text_fallback)) = (&layout.method, &layout.text_fallback)
+                    && cells().nth(column).is_some_and(|it| text::needs_server_parsing(it, kinds[column]))
                 {
-                    *self = Encoding::new(Arc::clone(in_words));
-                    return self.go_on(rows);
+                    *self = Encoding::new(Arc::clone(text_fallback));
+                    return self.encode_new_rows(rows);
                 }
-                let error = format!("column {}: {wrong}", layout.columns[column]).into();
-                unfit.push(RefusedRow { row, error });
+                let error = format!("column {}: {problem}", layout.columns[column]).into();
+                invalid_rows.push(RejectedRow { row, error });
             }
-            if notice.is_none() && !matches!(layout.way, Way::Binary(_)) {
-                *notice = about_dates(layout, rows.row(row));
+            if notice.is_none() && !matches!(layout.method, LoadMethod::Binary(_)) {
+                *notice = ambiguous_date_notice(layout, rows.row(row));
             }
             ends.push(bytes.len());
         }
     }
 }
 
-fn about_dates(layout: &Layout, row: Row<'_>) -> Option<Reason> {
+fn ambiguous_date_notice(layout: &Layout, row: Row<'_>) -> Option<Reason> {
     let mut cells = row.iter().zip(&layout.takes).zip(&layout.columns);
     let (date, column) =
         cells.find_map(|((cell, takes), column)| Some((text::ambiguous_date(cell, *takes)?, column)))?;
@@ -169,10 +169,10 @@ impl Payload for Encoded {
     fn weight(&self) -> usize {
         self.encoding.bytes.len() + self.rejected.iter().map(|rejected| rejected.raw.len()).sum::<usize>()
     }
-    fn unfit(&self) -> &[RefusedRow] {
-        &self.encoding.unfit
+    fn invalid_rows(&self) -> &[RejectedRow] {
+        &self.encoding.invalid_rows
     }
-    fn refused_before(&self) -> u32 {
-        self.refused_before
+    fn rejected_before(&self) -> u32 {
+        self.rejected_before
     }
 }

@@ -15,11 +15,11 @@ use crate::sink::committer::{Member, Nonce, Payload, StoredFence};
 /// Key of the advisory lock that is held while tables are created, so that nodes do not race each other.
 pub(super) const SCHEMA_LOCK: i64 = 0x7465_6e75_7265;
 /// Limits how long schema changes wait for a lock, because another session may hold it indefinitely.
-pub(super) const PATIENCE: &str = "SET LOCAL lock_timeout = '2500ms';";
+pub(super) const SCHEMA_LOCK_TIMEOUT_SQL: &str = "SET LOCAL lock_timeout = '2500ms';";
 /// The SQLSTATE that [`ADVANCE`] raises when a fence row does not have the values that its writer expects.
 pub(super) const FENCED: &str = "TN001";
 
-const THERE: &str =
+const SCHEMA_EXISTS: &str =
     "SELECT (to_regclass('tenure_flow_fence') IS NOT NULL AND to_regclass('tenure_rejected') IS NOT NULL
     AND EXISTS (SELECT FROM pg_proc WHERE proname = 'tenure_fence_advance_v1' AND pg_function_is_visible(oid)))::text";
 
@@ -97,20 +97,22 @@ ON CONFLICT (flow) DO UPDATE
 RETURNING flow, seq, position";
 
 /// Query that returns those of the given flows whose fence rows are not locked.
-pub(super) const FREE: &str =
+pub(super) const SELECT_UNLOCKED: &str =
     "SELECT flow FROM tenure_flow_fence WHERE flow = ANY ($1::text[]) FOR NO KEY UPDATE SKIP LOCKED";
 
-pub(super) const LOOK: &str = "SELECT flow, lineage, epoch, attempt, holder, seq, nonce
+pub(super) const READ_FENCES: &str = "SELECT flow, lineage, epoch, attempt, holder, seq, nonce
     FROM tenure_flow_fence WHERE flow = ANY ($1::text[])";
 
 /// Creates Tenure's tables and function if any of them is missing.
 pub(super) async fn ensure(client: &Client) -> Result<(), tokio_postgres::Error> {
-    let there = client.simple_query(THERE).await?;
+    let there = client.simple_query(SCHEMA_EXISTS).await?;
     let there = there.iter().any(|m| matches!(m, SimpleQueryMessage::Row(row) if row.get(0) == Some("true")));
     if there {
         return Ok(());
     }
-    let sql = format!("BEGIN; {PATIENCE} SELECT pg_advisory_xact_lock({SCHEMA_LOCK}); {TABLES} {ADVANCE} COMMIT");
+    let sql = format!(
+        "BEGIN; {SCHEMA_LOCK_TIMEOUT_SQL} SELECT pg_advisory_xact_lock({SCHEMA_LOCK}); {TABLES} {ADVANCE} COMMIT"
+    );
     let done = client.batch_execute(&sql).await;
     if done.is_err() {
         // If the rollback fails too, the connection is gone, and the caller will notice.
@@ -172,23 +174,23 @@ pub(super) fn advance_and_commit<P: Payload>(
     members: &[Member<P>],
     nonce: Nonce,
     position: impl Fn(&P) -> Option<&str>,
-    within: Option<u64>,
+    timeout_ms: Option<u64>,
 ) -> String {
     // A blocking backend that we may terminate is gone after half a second. Any other lock is not worth waiting for
     // here.
     let mut sql = String::from("SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL lock_timeout = '1s'; ");
-    if let Some(ms) = within {
+    if let Some(ms) = timeout_ms {
         add(&mut sql, format_args!("SET LOCAL statement_timeout = {}; ", ms.max(1)));
     }
-    let all = members.iter().map(|member| &member.what);
+    let all = members.iter().map(|member| &member.submission);
     sql.push_str("SELECT tenure_fence_advance_v1(");
-    array(&mut sql, "text", all.clone().map(|what| literal(what.flow.as_str())));
-    array(&mut sql, "bigint", all.clone().map(|what| (what.token.lineage as i64).to_string()));
-    array(&mut sql, "bigint", all.clone().map(|what| (what.token.epoch as i64).to_string()));
-    array(&mut sql, "bigint", all.clone().map(|what| what.token.attempt.to_string()));
-    array(&mut sql, "text", all.clone().map(|what| literal(&what.holder.to_string())));
-    array(&mut sql, "bigint", all.clone().map(|what| (what.seq as i64).to_string()));
-    array(&mut sql, "text", all.map(|what| position(&what.load).map_or("NULL".to_owned(), literal)));
+    array(&mut sql, "text", all.clone().map(|submission| literal(submission.flow.as_str())));
+    array(&mut sql, "bigint", all.clone().map(|submission| (submission.token.lineage as i64).to_string()));
+    array(&mut sql, "bigint", all.clone().map(|submission| (submission.token.epoch as i64).to_string()));
+    array(&mut sql, "bigint", all.clone().map(|submission| submission.token.attempt.to_string()));
+    array(&mut sql, "text", all.clone().map(|submission| literal(&submission.holder.to_string())));
+    array(&mut sql, "bigint", all.clone().map(|submission| (submission.seq as i64).to_string()));
+    array(&mut sql, "text", all.map(|submission| position(&submission.load).map_or("NULL".to_owned(), literal)));
     add(&mut sql, format_args!("{}::bigint); COMMIT", literal(&(nonce.0 as i64).to_string())));
     sql
 }

@@ -11,42 +11,42 @@ use tokio::sync::oneshot;
 
 use super::{
     PostgresHub,
-    claims::{Claim, Granted},
+    claims::{Claim, ClaimResult},
     encoded::{self, Encoded},
-    table::{Layout, Wanted},
+    table::{Layout, TableSpec},
 };
 use crate::{
     record::Batch,
-    sink::{ClaimError, Claimed, FlowSink, Written, committer::Payload, refusals::Refusals},
+    sink::{ClaimError, Claimed, FlowSink, Written, committer::Payload, rejections::RejectionStreaks},
 };
 
 /// Maximum number of times that a batch is encoded and written again because its table has changed. A migration alters
 /// a table once or twice, not indefinitely.
-const CHANGES_MAX: usize = 4;
+const MAX_SCHEMA_CHANGES: usize = 4;
 
 /// One flow's handle to its PostgreSQL table. Clones share their state.
 #[derive(Clone)]
 pub(super) struct PostgresSink {
     pub(super) hub: Arc<PostgresHub>,
-    pub(super) wanted: Arc<Wanted>,
+    pub(super) wanted: Arc<TableSpec>,
     /// The table's layout as it was last read.
     pub(super) layout: Arc<Mutex<Option<Arc<Layout>>>>,
-    pub(super) refusals: Refusals,
+    pub(super) rejections: RejectionStreaks,
     /// The first notice about this flow's values.
     pub(super) notice: Arc<OnceLock<Reason>>,
 }
 
 impl PostgresSink {
     /// Queues a claim immediately, and returns a future for its result. Without `wanted`, only the fence is raised.
-    fn raise(&self, grant: &Grant, wanted: Option<Arc<Wanted>>) -> impl Future<Output = Granted> + use<> {
-        let (tell, told) = oneshot::channel::<Granted>();
+    fn raise(&self, grant: &Grant, wanted: Option<Arc<TableSpec>>) -> impl Future<Output = ClaimResult> + use<> {
+        let (reply, receiver) = oneshot::channel::<ClaimResult>();
         let since = self.hub.shared.world.now();
-        let sent = self.hub.claims.send(Claim { grant: grant.clone(), wanted, since, tell });
+        let sent = self.hub.claims.send(Claim { grant: grant.clone(), wanted, since, reply });
         let hub = Arc::clone(&self.hub);
         async move {
             let gone = || ClaimError::Failed(hub.shared.reason("the sink's background task has exited"));
             sent.map_err(|_| gone())?;
-            told.await.unwrap_or_else(|_| Err(gone()))
+            receiver.await.unwrap_or_else(|_| Err(gone()))
         }
     }
 
@@ -54,18 +54,18 @@ impl PostgresSink {
         self.layout.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    fn found(&self, layout: Option<Arc<Layout>>) {
+    fn set_layout(&self, layout: Option<Arc<Layout>>) {
         *self.layout.lock().unwrap_or_else(PoisonError::into_inner) = layout;
     }
 
-    async fn write_as_it_is(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> Written {
+    async fn write_batch(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> Written {
         let Some(layout) = self.layout() else {
-            return Written::Failed(self.hub.shared.refusal("internal error: write before the fence was claimed"));
+            return Written::Failed(self.hub.shared.sink_error("internal error: write before the fence was claimed"));
         };
-        let (flow, aside) = (&permit.grant.flow, batch.rejected.len() as u64);
-        let mut load = match Encoded::of(batch, layout, self.refusals.of(flow)) {
+        let (flow, already_rejected) = (&permit.grant.flow, batch.rejected.len() as u64);
+        let mut load = match Encoded::of(batch, layout, self.rejections.of(flow)) {
             Ok(load) => Arc::new(load),
-            Err(detail) => return Written::Failed(self.hub.shared.refusal(detail)),
+            Err(detail) => return Written::Failed(self.hub.shared.sink_error(detail)),
         };
         if let Some(notice) = load.notice() {
             self.notice.get_or_init(|| notice.clone());
@@ -75,12 +75,12 @@ impl PostgresSink {
             let target = Arc::clone(&load.layout().target);
             let again = Permit { grant: permit.grant, until: permit.until };
             let written = self.hub.group.write(again, seq, target, Arc::clone(&load)).await;
-            self.refusals.note(flow, &written, aside);
+            self.rejections.note(flow, &written, already_rejected);
             let failed = matches!(written, Written::Failed(_));
-            if failed && !load.unfit().is_empty() {
-                self.hub.shared.layouts.read_again(load.layout());
+            if failed && !load.invalid_rows().is_empty() {
+                self.hub.shared.layouts.evict(load.layout());
             }
-            if !(failed && load.layout().is_stale() && changes < CHANGES_MAX) {
+            if !(failed && load.layout().is_stale() && changes < MAX_SCHEMA_CHANGES) {
                 return written;
             }
             changes += 1;
@@ -90,8 +90,8 @@ impl PostgresSink {
                 // Any other sequence number means that the batch was committed and only the response was lost. The
                 // flow's next start will see that.
                 Ok((claimed, Some(layout))) if claimed.seq + 1 == seq => {
-                    self.found(Some(Arc::clone(&layout)));
-                    load = Arc::new(load.again(layout));
+                    self.set_layout(Some(Arc::clone(&layout)));
+                    load = Arc::new(load.reencode(layout));
                 }
                 Ok(_) => return written,
                 Err(ClaimError::Higher(by)) => return Written::Fenced { by },
@@ -111,7 +111,7 @@ impl FlowSink for PostgresSink {
         let (raised, sink) = (self.raise(grant, Some(Arc::clone(&self.wanted))), self.clone());
         Box::pin(async move {
             let (claimed, layout) = raised.await?;
-            sink.found(layout);
+            sink.set_layout(layout);
             Ok(claimed)
         })
     }
@@ -123,7 +123,7 @@ impl FlowSink for PostgresSink {
 
     fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written> {
         let (sink, grant, until) = (self.clone(), permit.grant.clone(), permit.until.cloned());
-        Box::pin(async move { sink.write_as_it_is(Permit { grant: &grant, until: until.as_ref() }, seq, batch).await })
+        Box::pin(async move { sink.write_batch(Permit { grant: &grant, until: until.as_ref() }, seq, batch).await })
     }
 
     fn prepare(&self, batch: &mut Batch) {
@@ -140,7 +140,7 @@ impl FlowSink for PostgresSink {
         })
     }
 
-    fn remark(&self) -> Option<Reason> {
-        self.hub.shared.noted().or_else(|| self.layout()?.remark.clone()).or_else(|| self.notice.get().cloned())
+    fn warning(&self) -> Option<Reason> {
+        self.hub.shared.slow_reason().or_else(|| self.layout()?.warning.clone()).or_else(|| self.notice.get().cloned())
     }
 }

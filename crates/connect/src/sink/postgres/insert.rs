@@ -9,7 +9,7 @@ use tokio_postgres::types::{ToSql, Type};
 
 use super::{
     session::Session,
-    table::{Column, Wanted, blame, quoted},
+    table::{Column, TableSpec, quoted, table_error},
 };
 
 /// The columns that uniquely identify a row of a table.
@@ -18,7 +18,7 @@ pub(super) struct Key(Vec<String>);
 impl Key {
     /// Finds the key for `on_conflict: update`: the primary key or else the only unique index. Only keys whose columns
     /// the flow writes are considered.
-    pub(super) async fn read(session: &Session, wanted: &Wanted) -> Result<Key, Option<Reason>> {
+    pub(super) async fn read(session: &Session, wanted: &TableSpec) -> Result<Key, Option<Reason>> {
         let sql = "SELECT i.indisprimary, array_agg(a.attname::text ORDER BY k.at)
               FROM pg_index i
              CROSS JOIN unnest(i.indkey) WITH ORDINALITY AS k(attribute, at)
@@ -26,7 +26,8 @@ impl Key {
              WHERE i.indrelid = to_regclass($1) AND i.indisunique AND i.indisvalid AND i.indimmediate
                AND i.indpred IS NULL AND i.indexprs IS NULL AND k.at <= i.indnkeyatts
              GROUP BY i.indexrelid, i.indisprimary ORDER BY i.indisprimary DESC";
-        let rows = session.query(sql, &[(&wanted.quoted, Type::TEXT)]).await.map_err(|error| blame(wanted, &error))?;
+        let rows =
+            session.query(sql, &[(&wanted.quoted, Type::TEXT)]).await.map_err(|error| table_error(wanted, &error))?;
         let is_written =
             |key: &Vec<String>| key.iter().all(|name| wanted.columns.iter().any(|column| **column == **name));
         let mut keys = rows.iter().map(|row| (row.get::<_, bool>(0), row.get::<_, Vec<String>>(1)));
@@ -49,7 +50,7 @@ impl Key {
 
 /// Builds the `INSERT` statement for these columns. With a key, new rows replace existing ones, and the last of several
 /// rows with the same key wins. Without a key, conflicting rows are skipped.
-pub(super) fn statement(wanted: &Wanted, columns: &[&Column], key: Option<&Key>) -> String {
+pub(super) fn statement(wanted: &TableSpec, columns: &[&Column], key: Option<&Key>) -> String {
     let names: Vec<String> = wanted.columns.iter().map(|name| quoted(name)).collect();
     let given: Vec<String> = (0..columns.len()).map(|at| format!("c{at}")).collect();
     let cast = |(at, column): (usize, &&Column)| format!("r.c{at}::{}", column.cast);
@@ -71,12 +72,12 @@ pub(super) fn statement(wanted: &Wanted, columns: &[&Column], key: Option<&Key>)
     let exact: Vec<String> = columns.iter().enumerate().map(exact).collect();
     let target = of_key(&names);
     // Rows with a NULL in the key never conflict, so each of them is distinct.
-    let tells = format!("{}, CASE WHEN num_nulls({}) > 0 THEN r.at END", of_key(&exact), of_key(&exact));
+    let distinct_on = format!("{}, CASE WHEN num_nulls({}) > 0 THEN r.at END", of_key(&exact), of_key(&exact));
     let others = wanted.columns.iter().filter(|name| !is_key(name)).map(|name| quoted(name));
     let set: Vec<String> = others.map(|name| format!("{name} = EXCLUDED.{name}")).collect();
     let action = if set.is_empty() { "NOTHING".to_owned() } else { format!("UPDATE SET {}", set.join(", ")) };
     format!(
-        "{insert} SELECT DISTINCT ON ({tells}) {} FROM {from} WITH ORDINALITY AS r({}, at) ORDER BY {tells}, r.at DESC
+        "{insert} SELECT DISTINCT ON ({distinct_on}) {} FROM {from} WITH ORDINALITY AS r({}, at) ORDER BY {distinct_on}, r.at DESC
          ON CONFLICT ({target}) DO {action}",
         casts.join(", "),
         given.join(", ")

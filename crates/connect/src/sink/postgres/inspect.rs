@@ -6,8 +6,8 @@ use tokio::task::AbortHandle;
 use tokio_postgres::Client;
 
 use super::{
-    address::{Address, Need},
-    session::{spoken, unreachable},
+    address::{Access, Address},
+    session::{error_message, unreachable},
 };
 use crate::secret;
 
@@ -27,7 +27,7 @@ impl Inspection {
     /// Fails if the secret is missing on this machine, or the server is unreachable.
     pub async fn open(url: &Secret, application_name: &str) -> Result<Inspection, Reason> {
         let address = Address::parse(&secret::resolve(url)?)?;
-        let (client, driver) = address.connect(application_name, Need::Read).await?;
+        let (client, driver) = address.connect(application_name, Access::Read).await?;
         Ok(Inspection { client, address, driver })
     }
 
@@ -38,9 +38,9 @@ impl Inspection {
 
     /// Converts a statement's error into a reason that names this database: `sink_refuses` if the server returned the
     /// error, otherwise `sink_unreachable`.
-    pub fn blame(&self, error: &tokio_postgres::Error) -> Reason {
+    pub fn error_reason(&self, error: &tokio_postgres::Error) -> Reason {
         match error.as_db_error() {
-            Some(_) => Reason::new(Code::SinkRefuses, format!("postgres {}: {}", self.address, spoken(error))),
+            Some(_) => Reason::new(Code::SinkRefuses, format!("postgres {}: {}", self.address, error_message(error))),
             None => unreachable(&self.address, error),
         }
     }

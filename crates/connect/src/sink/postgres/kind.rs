@@ -26,7 +26,7 @@ pub(super) enum Kind {
 
 /// The kind of value that a column accepts.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Takes {
+pub(super) enum ColumnKind {
     /// A single value.
     One(Kind),
     /// An array. `None` means that only the server can parse its elements.
@@ -37,10 +37,10 @@ pub(super) enum Takes {
     Any,
 }
 
-impl Takes {
+impl ColumnKind {
     /// Returns whether an empty string is a valid value of this type.
     pub(super) fn is_text(self) -> bool {
-        matches!(self, Takes::One(Kind::Text { .. } | Kind::Json | Kind::Jsonb))
+        matches!(self, ColumnKind::One(Kind::Text { .. } | Kind::Json | Kind::Jsonb))
     }
 }
 
@@ -55,16 +55,16 @@ pub(super) struct SqlType {
     /// For an array, the OID and the binary input function of its element type.
     pub(super) element: Option<(u32, String)>,
     /// Whether values may contain times, which the server parses in the session's time zone.
-    pub(super) tells_time: bool,
+    pub(super) may_contain_time: bool,
 }
 
 impl SqlType {
-    pub(super) fn takes(&self) -> Takes {
+    pub(super) fn takes(&self) -> ColumnKind {
         match &self.element {
-            Some((oid, reader)) => Takes::Array(Kind::of(*oid, self.modifier, reader)),
+            Some((oid, reader)) => ColumnKind::Array(Kind::of(*oid, self.modifier, reader)),
             // These are the OIDs of `tsrange`, `tstzrange`, `daterange` and their multiranges.
-            None if matches!(self.oid, 3908 | 3910 | 3912 | 4533..=4535) => Takes::TimeRange,
-            None => Kind::of(self.oid, self.modifier, &self.reader).map_or(Takes::Any, Takes::One),
+            None if matches!(self.oid, 3908 | 3910 | 3912 | 4533..=4535) => ColumnKind::TimeRange,
+            None => Kind::of(self.oid, self.modifier, &self.reader).map_or(ColumnKind::Any, ColumnKind::One),
         }
     }
 }
@@ -97,7 +97,7 @@ impl Kind {
     }
 
     /// Describes the values that this type accepts, for error messages.
-    pub(super) fn wants(self) -> &'static str {
+    pub(super) fn expected(self) -> &'static str {
         match self {
             Kind::Bool => "a boolean",
             Kind::Int2 => "an integer from -32768 to 32767",

@@ -6,11 +6,11 @@ use std::{
     time::Duration,
 };
 
-use tenure_core::{flow::supervisor::BACKOFF_MAX, moment::Moment};
+use tenure_core::{flow::supervisor::MAX_BACKOFF, moment::Moment};
 
 /// How long a table counts as locked after a write last found it locked. This is longer than the maximum backoff
 /// between two attempts.
-const REMEMBERED_FOR: Duration = BACKOFF_MAX.saturating_add(Duration::from_secs(5));
+const LOCKED_TTL: Duration = MAX_BACKOFF.saturating_add(Duration::from_secs(5));
 
 /// The time at which each table was last found locked, by quoted table name.
 #[derive(Default)]
@@ -28,7 +28,7 @@ impl LockedTables {
     }
 
     pub(super) fn contains(&self, table: &str, now: Moment) -> bool {
-        self.all().get(table).is_some_and(|found| now.since(*found) < REMEMBERED_FOR)
+        self.all().get(table).is_some_and(|found| now.since(*found) < LOCKED_TTL)
     }
 
     fn all(&self) -> MutexGuard<'_, HashMap<Box<str>, Moment>> {

@@ -77,7 +77,7 @@ pub(super) fn numeric(text: &str, out: &mut Vec<u8>) -> Option<()> {
     let first = i32::try_from(whole.len()).ok()?.checked_add(power)?.checked_sub(1)?;
     let scale = i32::try_from(fraction.len()).ok()?.checked_sub(power)?.max(0);
     let weight = i16::try_from(first.div_euclid(4)).ok()?;
-    if mantissa.len() > NUMERIC_DIGITS || scale > NUMERIC_SCALE || mantissa == "." {
+    if mantissa.len() > MAX_NUMERIC_DIGITS || scale > MAX_NUMERIC_SCALE || mantissa == "." {
         return None;
     }
     let at = out.len();
@@ -105,8 +105,8 @@ pub(super) fn numeric(text: &str, out: &mut Vec<u8>) -> Option<()> {
 
 /// Maximum total number of digits in a `numeric`. This is far fewer than the server allows, and more than any feed
 /// sends. The next constant is the server's limit on digits after the point.
-const NUMERIC_DIGITS: usize = 16_000;
-const NUMERIC_SCALE: i32 = 16_383;
+const MAX_NUMERIC_DIGITS: usize = 16_000;
+const MAX_NUMERIC_SCALE: i32 = 16_383;
 
 #[cfg(test)]
 mod tests {

@@ -11,19 +11,19 @@ use super::{
     encoded::Encoded,
     insert::Columns,
     session::Session,
-    table::{Layout, Way},
+    table::{Layout, LoadMethod},
     text::text_cell,
 };
 use crate::sink::committer::Member;
 
 /// Number of bytes that are passed to the connection at a time.
-const CHUNK: usize = 256 * 1024;
+const CHUNK_BYTES: usize = 256 * 1024;
 
 /// Prepares the table's COPY statement. Returns `None` if its rows are written with `INSERT`.
 pub(super) async fn prepare(session: &Session, layout: &Layout) -> Result<Option<Statement>, tokio_postgres::Error> {
-    match layout.way {
-        Way::Insert(_) => Ok(None),
-        Way::Binary(_) | Way::Text => session.client.prepare(&layout.copy).await.map(Some),
+    match layout.method {
+        LoadMethod::Insert(_) => Ok(None),
+        LoadMethod::Binary(_) | LoadMethod::Text => session.client.prepare(&layout.copy).await.map(Some),
     }
 }
 
@@ -52,8 +52,8 @@ async fn send_rows(
     copy: Option<Statement>,
     members: &[&Member<Encoded>],
 ) -> Result<(), tokio_postgres::Error> {
-    match (&layout.way, copy) {
-        (Way::Insert(statement), _) => insert(session, layout, statement, members).await,
+    match (&layout.method, copy) {
+        (LoadMethod::Insert(statement), _) => insert(session, layout, statement, members).await,
         (_, Some(copy)) => self::copy(session, layout, &copy, members).await,
         (_, None) => Ok(()),
     }
@@ -66,16 +66,16 @@ async fn copy(
     members: &[&Member<Encoded>],
 ) -> Result<(), tokio_postgres::Error> {
     let mut copy = Box::pin(session.client.copy_in::<_, Bytes>(statement).await?);
-    let binary = matches!(layout.way, Way::Binary(_));
-    let mut chunk = BytesMut::with_capacity(CHUNK);
+    let binary = matches!(layout.method, LoadMethod::Binary(_));
+    let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
     if binary {
         chunk.extend_from_slice(encode::HEADER);
     }
     for member in members {
         for range in &member.rows {
-            for piece in member.what.load.encoded(range.clone()).chunks(CHUNK) {
+            for piece in member.submission.load.encoded(range.clone()).chunks(CHUNK_BYTES) {
                 chunk.extend_from_slice(piece);
-                if chunk.len() >= CHUNK {
+                if chunk.len() >= CHUNK_BYTES {
                     copy.send(chunk.split().freeze()).await?;
                 }
             }
@@ -96,7 +96,7 @@ async fn insert(
 ) -> Result<(), tokio_postgres::Error> {
     let mut columns = Columns::new(layout.columns.len());
     for member in members {
-        let load = &member.what.load;
+        let load = &member.submission.load;
         for row in member.rows.iter().cloned().flat_map(Range::into_iter) {
             for (at, (cell, takes)) in load.cells(row).zip(&layout.takes).enumerate() {
                 // This cannot fail, because rows that do not fit have already been excluded.

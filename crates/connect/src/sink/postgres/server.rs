@@ -5,7 +5,7 @@ use std::{fmt, path::Path, time::Duration};
 use tokio::task::AbortHandle;
 use tokio_postgres::Client;
 
-use super::address::{Address, Need};
+use super::address::{Access, Address};
 
 /// The address of a PostgreSQL server. Connecting skips hosts that are down, unresponsive or read-only. The password is
 /// never displayed.
@@ -23,7 +23,7 @@ impl Server {
     pub fn parse(text: &str, password_file: Option<&Path>, host_timeout: Duration) -> Result<Server, String> {
         let address = Address::of_store(text, password_file, |name| std::env::var(name).ok())?;
         address.protect_password();
-        Ok(Server(address.within(host_timeout)))
+        Ok(Server(address.with_default_timeout(host_timeout)))
     }
 
     /// Logs in as `application_name` to the server that accepts writes. Returns the client and a handle to the task
@@ -32,7 +32,7 @@ impl Server {
     /// # Errors
     /// Fails if no host is usable. The message has each host's error.
     pub async fn log_in(&self, application_name: &str) -> Result<(Client, AbortHandle), String> {
-        self.0.connect(application_name, Need::Write).await.map_err(|reason| reason.detail)
+        self.0.connect(application_name, Access::Write).await.map_err(|reason| reason.detail)
     }
 }
 

@@ -23,7 +23,7 @@ use tokio_postgres::{
 use tracing::debug;
 
 use super::{
-    address::{Address, Need},
+    address::{Access, Address},
     sqlstate::remedy,
 };
 
@@ -35,17 +35,18 @@ pub(super) enum Purpose {
     /// Makes claims.
     Claim,
     /// Runs short queries and terminates blocking transactions.
-    Aside,
+    Auxiliary,
 }
 
 /// Timeouts for writers. The server terminates a client that freezes inside a transaction after two seconds, and
 /// detects one that is gone. A slow server may spend minutes on a batch.
-const WRITER: &str = "SET LOCAL idle_in_transaction_session_timeout = '2s'; SET LOCAL statement_timeout = '10min';
+const WRITER_TIMEOUTS_SQL: &str =
+    "SET LOCAL idle_in_transaction_session_timeout = '2s'; SET LOCAL statement_timeout = '10min';
     SET LOCAL lock_timeout = '4s';";
 /// Timeouts for the claimer. The lock timeout is longer than the two seconds after which the server terminates a frozen
 /// writer, in case we lack the privilege to terminate it.
-const CLAIMER: &str = "SET LOCAL lock_timeout = '2500ms'; SET LOCAL statement_timeout = '10s';";
-const ASIDE: &str = "SET LOCAL statement_timeout = '2s';";
+const CLAIMER_TIMEOUTS_SQL: &str = "SET LOCAL lock_timeout = '2500ms'; SET LOCAL statement_timeout = '10s';";
+const AUXILIARY_TIMEOUTS_SQL: &str = "SET LOCAL statement_timeout = '2s';";
 /// Begins a transaction at `READ COMMITTED`, where a changed fence row is visible. At stricter levels it would cause a
 /// serialisation failure.
 const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE;";
@@ -53,7 +54,7 @@ const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE;";
 const DURABLE: &str = "SELECT set_config('synchronous_commit', 'on', true)
     WHERE current_setting('synchronous_commit') IN ('off', 'local', 'remote_write');";
 /// Settings that some server versions and platforms do not support.
-const OPTIONAL: [&str; 2] =
+const OPTIONAL_SETTINGS: [&str; 2] =
     ["SET LOCAL tcp_user_timeout = '5s';", "SET LOCAL client_connection_check_interval = '1s';"];
 
 /// An open connection. Dropping it closes the socket immediately.
@@ -61,7 +62,7 @@ pub(super) struct Session {
     pub(super) client: Client,
     pub(super) backend: Backend,
     driver: AbortHandle,
-    spoiled: AtomicBool,
+    broken: AtomicBool,
     /// Whether the database's encoding is UTF-8, so that it can store any text.
     pub(super) holds_unicode: bool,
     /// The SQL that begins each transaction, without the final query for the backend's process ID.
@@ -91,7 +92,7 @@ impl Backend {
         Some(self.pid.load(Ordering::Acquire)).filter(|pid| *pid != 0)
     }
 
-    fn is(&self, pid: i32) {
+    fn set_pid(&self, pid: i32) {
         let mut own = self.own.0.lock().unwrap_or_else(PoisonError::into_inner);
         // Process IDs are reference-counted, because a pooler may give a backend to another of our sessions before this
         // one has recorded the end of its transaction.
@@ -105,8 +106,8 @@ impl Backend {
     }
 
     /// Records that the transaction has ended.
-    pub(super) fn rests(&self) {
-        self.is(0);
+    pub(super) fn clear(&self) {
+        self.set_pid(0);
     }
 }
 
@@ -117,22 +118,22 @@ impl Session {
         purpose: Purpose,
         own: &Arc<OwnPids>,
     ) -> Result<Session, Reason> {
-        let (client, driver) = address.connect(&name_for(application_name, purpose), Need::Write).await?;
+        let (client, driver) = address.connect(&name_for(application_name, purpose), Access::Write).await?;
         // Once the `Session` exists, an early return drops it and closes the socket.
         let backend = Backend { pid: Arc::default(), own: Arc::clone(own) };
-        let (spoiled, begin) = (AtomicBool::new(false), BEGIN.to_owned());
-        let mut session = Session { client, backend, driver, spoiled, holds_unicode: true, begin };
+        let (broken, begin) = (AtomicBool::new(false), BEGIN.to_owned());
+        let mut session = Session { client, backend, driver, broken, holds_unicode: true, begin };
         let encoding = session.client.simple_query("SHOW server_encoding").await;
         let encoding = encoding.map_err(|error| unreachable(address, &error))?;
         session.holds_unicode =
             encoding.iter().any(|m| matches!(m, SimpleQueryMessage::Row(row) if row.get(0) == Some("UTF8")));
         session.begin.push_str(match purpose {
-            Purpose::Write => WRITER,
-            Purpose::Claim => CLAIMER,
-            Purpose::Aside => ASIDE,
+            Purpose::Write => WRITER_TIMEOUTS_SQL,
+            Purpose::Claim => CLAIMER_TIMEOUTS_SQL,
+            Purpose::Auxiliary => AUXILIARY_TIMEOUTS_SQL,
         });
         session.begin.push_str(DURABLE);
-        for optional in OPTIONAL {
+        for optional in OPTIONAL_SETTINGS {
             match session.client.batch_execute(&format!("BEGIN; {optional} ROLLBACK")).await {
                 Ok(()) => session.begin.push_str(optional),
                 Err(error) => {
@@ -146,12 +147,12 @@ impl Session {
 
     /// Returns whether the connection is closed or broken, and must not be used again.
     pub(super) fn is_closed(&self) -> bool {
-        self.client.is_closed() || self.spoiled.load(Ordering::Acquire)
+        self.client.is_closed() || self.broken.load(Ordering::Acquire)
     }
 
     /// Marks the connection as broken. It may still be open, but the server's end is not in the expected state.
-    pub(super) fn spoil(&self) {
-        self.spoiled.store(true, Ordering::Release);
+    pub(super) fn mark_broken(&self) {
+        self.broken.store(true, Ordering::Release);
     }
 
     /// Begins a transaction and records the process ID of its backend.
@@ -161,19 +162,19 @@ impl Session {
 
     /// Like `begin`, but also applies `settings`.
     pub(super) async fn begin_with(&self, settings: &str) -> Result<(), tokio_postgres::Error> {
-        let said = self.client.simple_query(&format!("{} {settings} SELECT pg_backend_pid()", self.begin)).await?;
-        let pid = said.iter().rev().find_map(|message| match message {
+        let messages = self.client.simple_query(&format!("{} {settings} SELECT pg_backend_pid()", self.begin)).await?;
+        let pid = messages.iter().rev().find_map(|message| match message {
             SimpleQueryMessage::Row(row) => row.get(0)?.parse().ok(),
             _ => None,
         });
-        self.backend.is(pid.unwrap_or(0));
+        self.backend.set_pid(pid.unwrap_or(0));
         Ok(())
     }
 
     /// Rolls back the transaction. If that fails, the connection is gone, and the next attempt will notice.
     pub(super) async fn roll_back(&self) {
         let _closed = self.client.batch_execute("ROLLBACK").await;
-        self.backend.rests();
+        self.backend.clear();
     }
 
     /// Runs one statement in its own transaction, in one round trip.
@@ -190,7 +191,7 @@ impl Session {
     ) -> Result<Vec<Row>, tokio_postgres::Error> {
         let commit = self.client.batch_execute("COMMIT");
         let (begun, rows, ended) = join3(self.begin_with(settings), self.client.query_typed(sql, values), commit).await;
-        self.backend.rests();
+        self.backend.clear();
         begun?;
         let rows = rows?;
         ended.map(|()| rows)
@@ -202,7 +203,7 @@ pub(super) type Values<'v> = [(&'v (dyn ToSql + Sync), Type)];
 
 impl Drop for Session {
     fn drop(&mut self) {
-        self.backend.rests();
+        self.backend.clear();
         self.driver.abort();
     }
 }
@@ -213,27 +214,27 @@ fn name_for(application_name: &str, purpose: Purpose) -> String {
     let name = match purpose {
         Purpose::Write => application_name.to_owned(),
         Purpose::Claim => format!("tenure-claims{}", application_name.trim_start_matches("tenure")),
-        Purpose::Aside => format!("tenure-looks{}", application_name.trim_start_matches("tenure")),
+        Purpose::Auxiliary => format!("tenure-looks{}", application_name.trim_start_matches("tenure")),
     };
     name.chars().take(63).collect()
 }
 
 /// Builds the reason for a flow whose sink is unreachable.
 pub(super) fn unreachable(address: &Address, error: &tokio_postgres::Error) -> Reason {
-    Reason::new(Code::SinkUnreachable, format!("postgres {address}: {}", spoken(error)))
+    Reason::new(Code::SinkUnreachable, format!("postgres {address}: {}", error_message(error)))
 }
 
 /// Formats an error with its SQLSTATE and, if there is one, a hint or remedy. For client errors it includes the source,
 /// where `tokio_postgres` keeps the useful part.
-pub(super) fn spoken(error: &tokio_postgres::Error) -> String {
+pub(super) fn error_message(error: &tokio_postgres::Error) -> String {
     use std::error::Error as _;
     let Some(db) = error.as_db_error() else {
         return error.source().map_or_else(|| error.to_string(), |source| format!("{error}: {source}"));
     };
-    let mut said = format!("{} ({})", db.message(), db.code().code());
+    let mut message = format!("{} ({})", db.message(), db.code().code());
     if let Some(more) = db.hint().or_else(|| remedy(db)) {
         // Writing to a `String` cannot fail.
-        let _infallible = write!(said, "; {}", more.trim_end_matches('.'));
+        let _infallible = write!(message, "; {}", more.trim_end_matches('.'));
     }
-    said
+    message
 }

@@ -19,45 +19,46 @@ use tokio_postgres::types::Type;
 use tracing::{info, warn};
 
 use super::{
-    LOOK_MAX, WRITERS,
+    QUERY_TIMEOUT, WRITERS,
     address::Address,
     check::check_on,
     fence,
     locked::LockedTables,
-    session::{Backend, OwnPids, Purpose, Session, spoken, unreachable},
+    session::{Backend, OwnPids, Purpose, Session, error_message, unreachable},
     table::Layouts,
 };
-use crate::{sink::rejected::AsideCounts, world::World};
+use crate::{sink::rejected::CleanupCounters, world::World};
 
 /// How long a claim or batch waits for a lock before the blocking transactions are terminated.
-const BLOCKED_AFTER: Duration = Duration::from_millis(500);
+const BLOCKED_THRESHOLD: Duration = Duration::from_millis(500);
 /// Time after which the watchdog checks on a batch that has no response. A batch normally takes milliseconds.
-const WATCHED_AFTER: Duration = Duration::from_secs(5);
+const WATCHDOG_DELAY: Duration = Duration::from_secs(5);
 /// Interval between the watchdog's later checks.
-const WATCHED_EVERY: Duration = Duration::from_secs(2);
+const WATCHDOG_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout for opening a session. The login has its own timeout per host; this one also covers the queries that follow
 /// it.
-const OPEN_MAX: Duration = Duration::from_secs(20);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Statement that terminates the Tenure backends of other processes that block a given backend while waiting for a
 /// stalled client. Active backends are left alone because they will finish, and a backend that waits for a standby has
 /// already committed.
-const CLEAR: &str = "SELECT a.pid, a.application_name, pg_terminate_backend(a.pid) FROM pg_stat_activity a
+const TERMINATE_BLOCKERS: &str = "SELECT a.pid, a.application_name, pg_terminate_backend(a.pid) FROM pg_stat_activity a
     WHERE a.pid = ANY (pg_blocking_pids($1)) AND a.application_name LIKE 'tenure/%' AND a.pid <> ALL ($2)
       AND (a.state IS NULL OR a.wait_event = 'ClientRead')";
 /// Query for a backend's wait event and state. These are hidden for the backends of other roles, which are never
 /// queried.
-const DOES: &str = "SELECT coalesce(wait_event, ''), coalesce(state, '') FROM pg_stat_activity WHERE pid = $1";
+const SELECT_ACTIVITY: &str =
+    "SELECT coalesce(wait_event, ''), coalesce(state, '') FROM pg_stat_activity WHERE pid = $1";
 
 /// The state of a backend, as seen from another connection.
 enum Activity {
     /// The backend is running a statement. Contains its wait event, if any.
-    Works(String),
+    Active(String),
     /// The backend is waiting for this client.
     Idle,
     Gone,
     /// The server does not respond.
-    Silence,
+    NoResponse,
     /// The login or the query failed, or a pooler had no free server connection. This says nothing about other
     /// connections.
     Unknown,
@@ -71,11 +72,11 @@ pub(super) struct Shared {
     pub(super) locked: LockedTables,
     own: Arc<OwnPids>,
     /// The auxiliary connection, which is opened on demand.
-    aside: tokio::sync::Mutex<Option<Session>>,
-    told_about_rights: AtomicBool,
+    auxiliary: tokio::sync::Mutex<Option<Session>>,
+    warned_about_privileges: AtomicBool,
     /// For each writer and the claimer, the reason why its current operation is slow, if it is.
-    notes: Mutex<[Option<Reason>; WRITERS + 1]>,
-    pub(super) kept: AsideCounts,
+    slow_reasons: Mutex<[Option<Reason>; WRITERS + 1]>,
+    pub(super) rejected_counts: CleanupCounters,
 }
 
 impl Shared {
@@ -87,10 +88,10 @@ impl Shared {
             layouts: Layouts::default(),
             locked: LockedTables::default(),
             own: Arc::default(),
-            aside: tokio::sync::Mutex::new(None),
-            told_about_rights: AtomicBool::new(false),
-            notes: Mutex::default(),
-            kept: AsideCounts::default(),
+            auxiliary: tokio::sync::Mutex::new(None),
+            warned_about_privileges: AtomicBool::new(false),
+            slow_reasons: Mutex::default(),
+            rejected_counts: CleanupCounters::default(),
         })
     }
 
@@ -99,7 +100,7 @@ impl Shared {
     }
 
     /// Builds a `sink_refuses` reason for an error that concerns the whole server.
-    pub(super) fn refusal(&self, detail: &str) -> Reason {
+    pub(super) fn sink_error(&self, detail: &str) -> Reason {
         Reason::new(Code::SinkRefuses, format!("postgres {}: {detail}", self.address))
     }
 
@@ -107,32 +108,32 @@ impl Shared {
         let opening = Session::open(&self.address, &self.application_name, purpose, &self.own);
         tokio::select! {
             opened = opening => opened,
-            () = self.world.sleep(OPEN_MAX) => Err(self.reason(
+            () = self.world.sleep(OPEN_TIMEOUT) => Err(self.reason(
                 "the server accepted the login but does not respond to queries",
             )),
         }
     }
 
-    pub(super) fn note(&self, writer: usize, reason: Option<Reason>) {
-        self.notes.lock().unwrap_or_else(PoisonError::into_inner)[writer] = reason;
+    pub(super) fn set_slow_reason(&self, writer: usize, reason: Option<Reason>) {
+        self.slow_reasons.lock().unwrap_or_else(PoisonError::into_inner)[writer] = reason;
     }
 
     /// Returns the reason why a writer or the claimer is slow, if one is.
-    pub(super) fn noted(&self) -> Option<Reason> {
-        self.notes.lock().unwrap_or_else(PoisonError::into_inner).iter().flatten().next().cloned()
+    pub(super) fn slow_reason(&self) -> Option<Reason> {
+        self.slow_reasons.lock().unwrap_or_else(PoisonError::into_inner).iter().flatten().next().cloned()
     }
 
     /// A watchdog to run in a `select!` next to an operation. It records what the backend is waiting for, and completes
     /// with a reason when the server has lost the transaction or stops responding. A server that is still working gets
     /// more time, because cancelling would only make it redo the same work.
     pub(super) async fn watch(&self, writer: usize, backend: &Backend) -> Reason {
-        self.world.sleep(WATCHED_AFTER).await;
+        self.world.sleep(WATCHDOG_DELAY).await;
         let (mut waited_for_us, mut was_silent) = (false, false);
         loop {
             let Some(pid) = backend.pid() else { return self.reason("no response for 5 s") };
-            match self.ask_about(pid).await {
-                Activity::Silence if was_silent => return self.reason("the server is not responding"),
-                Activity::Silence => {
+            match self.backend_activity(pid).await {
+                Activity::NoResponse if was_silent => return self.reason("the server is not responding"),
+                Activity::NoResponse => {
                     was_silent = true;
                     continue;
                 }
@@ -144,7 +145,7 @@ impl Shared {
                 }
                 Activity::Idle => waited_for_us = true,
                 Activity::Unknown => waited_for_us = false,
-                Activity::Works(event) => {
+                Activity::Active(event) => {
                     waited_for_us = false;
                     let detail = match event.as_str() {
                         "SyncRep" => {
@@ -158,47 +159,47 @@ impl Shared {
                             format!("postgres {} is still processing the request (wait event {event})", self.address)
                         }
                     };
-                    self.note(writer, Some(Reason::new(Code::SinkSlow, detail)));
+                    self.set_slow_reason(writer, Some(Reason::new(Code::SinkSlow, detail)));
                 }
             }
             was_silent = false;
-            self.world.sleep(WATCHED_EVERY).await;
+            self.world.sleep(WATCHDOG_INTERVAL).await;
         }
     }
 
     /// Queries the state of a backend over the auxiliary connection.
-    async fn ask_about(&self, pid: i32) -> Activity {
-        let ask = async {
-            let mut aside = self.aside.lock().await;
-            let Ok(session) = self.opened(&mut aside).await else { return Activity::Unknown };
-            let Ok(rows) = session.query(DOES, &[(&pid, Type::INT4)]).await else {
-                *aside = None;
+    async fn backend_activity(&self, pid: i32) -> Activity {
+        let query = async {
+            let mut auxiliary = self.auxiliary.lock().await;
+            let Ok(session) = self.opened(&mut auxiliary).await else { return Activity::Unknown };
+            let Ok(rows) = session.query(SELECT_ACTIVITY, &[(&pid, Type::INT4)]).await else {
+                *auxiliary = None;
                 return Activity::Unknown;
             };
             let Some(row) = rows.first() else { return Activity::Gone };
             let (event, state): (String, String) = (row.get(0), row.get(1));
-            if state.starts_with("idle") { Activity::Idle } else { Activity::Works(event) }
+            if state.starts_with("idle") { Activity::Idle } else { Activity::Active(event) }
         };
         tokio::select! {
-            seen = ask => seen,
-            () = self.world.sleep(LOOK_MAX) => {
-                if self.address.is_anybody_there().await { Activity::Unknown } else { Activity::Silence }
+            seen = query => seen,
+            () = self.world.sleep(QUERY_TIMEOUT) => {
+                if self.address.accepts_logins().await { Activity::Unknown } else { Activity::NoResponse }
             }
         }
     }
 
     /// Periodically terminates any Tenure session that blocks `backend`. Never returns, so run it in a `select!` next
     /// to the operation.
-    pub(super) async fn clear_the_way(&self, backend: &Backend) {
+    pub(super) async fn terminate_blockers(&self, backend: &Backend) {
         loop {
-            self.world.sleep(BLOCKED_AFTER).await;
+            self.world.sleep(BLOCKED_THRESHOLD).await;
             let Some(pid) = backend.pid() else { continue };
             let cleared = tokio::select! {
-                cleared = self.clear_once(pid) => cleared,
-                () = self.world.sleep(LOOK_MAX) => continue,
+                cleared = self.terminate_blockers_once(pid) => cleared,
+                () = self.world.sleep(QUERY_TIMEOUT) => continue,
             };
             if let Err(error) = cleared
-                && !self.told_about_rights.swap(true, Ordering::Relaxed)
+                && !self.warned_about_privileges.swap(true, Ordering::Relaxed)
             {
                 warn!(sink = %self.address, %error, "cannot terminate blocking transactions; they will time out \
                                                      after 2 s instead; use the same role on all nodes, or roles \
@@ -207,11 +208,11 @@ impl Shared {
         }
     }
 
-    async fn clear_once(&self, pid: i32) -> Result<(), Reason> {
-        let mut aside = self.aside.lock().await;
-        let session = self.opened(&mut aside).await?;
-        let ended = session.query(CLEAR, &[(&pid, Type::INT4), (&self.own.all(), Type::INT4_ARRAY)]).await;
-        let ended = ended.map_err(|error| self.reason(&spoken(&error)))?;
+    async fn terminate_blockers_once(&self, pid: i32) -> Result<(), Reason> {
+        let mut auxiliary = self.auxiliary.lock().await;
+        let session = self.opened(&mut auxiliary).await?;
+        let ended = session.query(TERMINATE_BLOCKERS, &[(&pid, Type::INT4), (&self.own.all(), Type::INT4_ARRAY)]).await;
+        let ended = ended.map_err(|error| self.reason(&error_message(&error)))?;
         for row in &ended {
             let (whose, pid): (String, i32) = (row.get(1), row.get(0));
             info!(sink = %self.address, whose, pid, "terminated a transaction that was blocking a claim or a batch");
@@ -219,32 +220,32 @@ impl Shared {
         Ok(())
     }
 
-    async fn opened<'s>(&self, aside: &'s mut Option<Session>) -> Result<&'s Session, Reason> {
-        if aside.as_ref().is_none_or(Session::is_closed) {
-            *aside = Some(self.connect(Purpose::Aside).await?);
+    async fn opened<'s>(&self, auxiliary: &'s mut Option<Session>) -> Result<&'s Session, Reason> {
+        if auxiliary.as_ref().is_none_or(Session::is_closed) {
+            *auxiliary = Some(self.connect(Purpose::Auxiliary).await?);
         }
-        aside.as_ref().ok_or_else(|| self.reason("not connected"))
+        auxiliary.as_ref().ok_or_else(|| self.reason("not connected"))
     }
 
     /// Checks over the auxiliary connection that `table` is writable. The outer error is a failed login, and the inner
     /// result is that of the check.
     pub(super) async fn check(&self, table: &str) -> Result<Result<(), Reason>, Reason> {
-        let mut aside = self.aside.lock().await;
-        self.opened(&mut aside).await?;
+        let mut auxiliary = self.auxiliary.lock().await;
+        self.opened(&mut auxiliary).await?;
         // The connection is kept only if the check passes, so that a hung connection is not reused.
-        let session = aside.take().ok_or_else(|| self.reason("not connected"))?;
-        Ok(check_on(&session, self, table).await.inspect(|()| *aside = Some(session)))
+        let session = auxiliary.take().ok_or_else(|| self.reason("not connected"))?;
+        Ok(check_on(&session, self, table).await.inspect(|()| *auxiliary = Some(session)))
     }
 
-    pub(super) async fn look(&self, flows: &[FlowId]) -> Result<BTreeMap<FlowId, Token>, Reason> {
-        let mut aside = self.aside.lock().await;
-        let session = self.opened(&mut aside).await?;
+    pub(super) async fn read_fences(&self, flows: &[FlowId]) -> Result<BTreeMap<FlowId, Token>, Reason> {
+        let mut auxiliary = self.auxiliary.lock().await;
+        let session = self.opened(&mut auxiliary).await?;
         let ids: Vec<&str> = flows.iter().map(FlowId::as_str).collect();
-        match session.query(fence::LOOK, &[(&ids, Type::TEXT_ARRAY)]).await {
+        match session.query(fence::READ_FENCES, &[(&ids, Type::TEXT_ARRAY)]).await {
             Ok(rows) => Ok(fence::stored(&rows).into_iter().map(|(flow, stored)| (flow, stored.token)).collect()),
             Err(error) => {
                 // Drop the connection after any error, so that the next query opens a new one.
-                *aside = None;
+                *auxiliary = None;
                 Err(unreachable(&self.address, &error))
             }
         }

@@ -6,7 +6,7 @@ use super::fence::FENCED;
 
 /// The class of an error, which decides how it is handled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Consequence {
+pub(super) enum ErrorClass {
     /// A fence row does not have the values that the writer expects.
     Fenced,
     /// One row caused the error, and is rejected.
@@ -16,7 +16,7 @@ pub(super) enum Consequence {
     /// The table or our privileges on it caused the error, so every row would fail.
     Table,
     /// A transient problem with the table: a lock, a deadlock or a timeout.
-    InTheWay,
+    Blocked,
     /// The whole server is temporarily unavailable: it is full, read-only or shutting down.
     Server,
     /// The connection is lost or unusable, and the outcome is unknown.
@@ -25,68 +25,68 @@ pub(super) enum Consequence {
 
 /// Maps SQLSTATEs and their prefixes to error classes. The first match wins. An unlisted code fails the flow, because
 /// rejecting a record that was not at fault would lose it.
-const MEANINGS: &[(&str, Consequence)] = &[
-    (FENCED, Consequence::Fenced),
+const ERROR_CLASSES: &[(&str, ErrorClass)] = &[
+    (FENCED, ErrorClass::Fenced),
     // Proxies and PostgreSQL-compatible databases return these when the transaction may have committed.
-    ("08007", Consequence::Lost),
-    ("40003", Consequence::Lost),
+    ("08007", ErrorClass::Lost),
+    ("40003", ErrorClass::Lost),
     // A missing prepared statement or transaction means that a pooler has switched us to another backend.
-    ("26", Consequence::Lost),
-    ("42P05", Consequence::Lost),
-    ("25P", Consequence::Lost),
+    ("26", ErrorClass::Lost),
+    ("42P05", ErrorClass::Lost),
+    ("25P", ErrorClass::Lost),
     // The number of columns does not match. An invalid binary value (22P03) is a row error instead, because the table
     // is checked for changes first. For example, PostgreSQL 13 has no infinite `numeric`.
-    ("08P01", Consequence::Table),
-    ("22P04", Consequence::Table),
+    ("08P01", ErrorClass::Table),
+    ("22P04", ErrorClass::Table),
     // A value that the column's type cannot hold.
-    ("22", Consequence::Row),
+    ("22", ErrorClass::Row),
     // A constraint violation: a duplicate key, a NULL in a NOT NULL column, or a failed check.
-    ("23", Consequence::Row),
-    // A violation of a view's `WITH CHECK OPTION`.
-    ("44", Consequence::Row),
+    ("23", ErrorClass::Row),
+    // A violation of a view's `WITH SET_CONNECTION_CHECK OPTION`.
+    ("44", ErrorClass::Row),
     // Errors from a trigger: `RAISE`, or a query that found no rows or too many.
-    ("P0", Consequence::Row),
+    ("P0", ErrorClass::Row),
     // A value that is too large for an index.
-    ("54", Consequence::Row),
+    ("54", ErrorClass::Row),
     // A lock was not available, or the statement timed out or was cancelled.
-    ("55P03", Consequence::InTheWay),
-    ("55006", Consequence::InTheWay),
-    ("57014", Consequence::InTheWay),
+    ("55P03", ErrorClass::Blocked),
+    ("55006", ErrorClass::Blocked),
+    ("57014", ErrorClass::Blocked),
     // Deadlocks and serialisation failures.
-    ("40", Consequence::InTheWay),
+    ("40", ErrorClass::Blocked),
     // The server is a standby, or has been made read-only.
-    ("25006", Consequence::Server),
+    ("25006", ErrorClass::Server),
     // Connection errors, a full disk or memory, shutdown and startup, and I/O errors.
-    ("08", Consequence::Server),
-    ("53", Consequence::Server),
-    ("57", Consequence::Server),
-    ("58", Consequence::Server),
+    ("08", ErrorClass::Server),
+    ("53", ErrorClass::Server),
+    ("57", ErrorClass::Server),
+    ("58", ErrorClass::Server),
     // Operations that are unsupported or not permitted on this table: a missing table or column, missing privileges, or
     // a view.
-    ("0A", Consequence::Table),
-    ("28", Consequence::Table),
-    ("3D", Consequence::Table),
-    ("3F", Consequence::Table),
-    ("42", Consequence::Table),
-    ("55", Consequence::Table),
+    ("0A", ErrorClass::Table),
+    ("28", ErrorClass::Table),
+    ("3D", ErrorClass::Table),
+    ("3F", ErrorClass::Table),
+    ("42", ErrorClass::Table),
+    ("55", ErrorClass::Table),
     // Corrupt files and internal server errors.
-    ("F0", Consequence::Table),
-    ("XX", Consequence::Table),
+    ("F0", ErrorClass::Table),
+    ("XX", ErrorClass::Table),
 ];
 
 /// Returns the class of an error.
-pub(super) fn verdict(error: &tokio_postgres::Error) -> Consequence {
-    let Some(db) = error.as_db_error() else { return Consequence::Lost };
-    if is_final(db) {
-        return Consequence::Lost;
+pub(super) fn error_class(error: &tokio_postgres::Error) -> ErrorClass {
+    let Some(db) = error.as_db_error() else { return ErrorClass::Lost };
+    if is_fatal(db) {
+        return ErrorClass::Lost;
     }
     match db.code().code() {
-        "23514" if has_no_partition(db) || is_of_another_partition(db) => Consequence::Flow,
+        "23514" if has_no_partition(db) || is_of_another_partition(db) => ErrorClass::Flow,
         // A standby returns this error when a read-write transaction is started.
         "0A000" if db.routine().is_some_and(|at| at.contains("read_only") || at.contains("ReadOnly")) => {
-            Consequence::Server
+            ErrorClass::Server
         }
-        code => meaning(code),
+        code => class_of_code(code),
     }
 }
 
@@ -101,9 +101,9 @@ fn is_of_another_partition(db: &DbError) -> bool {
     db.routine() == Some("ExecPartitionCheckEmitError")
 }
 
-fn meaning(code: &str) -> Consequence {
-    let line = MEANINGS.iter().find(|(prefix, _)| code.starts_with(prefix));
-    line.map_or(Consequence::Flow, |(_, verdict)| *verdict)
+fn class_of_code(code: &str) -> ErrorClass {
+    let line = ERROR_CLASSES.iter().find(|(prefix, _)| code.starts_with(prefix));
+    line.map_or(ErrorClass::Flow, |(_, error_class)| *error_class)
 }
 
 /// Returns whether the error is a lock timeout.
@@ -113,7 +113,7 @@ pub(super) fn is_locked(error: &tokio_postgres::Error) -> bool {
 
 /// Returns whether the severity is FATAL or PANIC. The server then closes the connection without reporting the outcome
 /// of a commit in progress.
-fn is_final(db: &DbError) -> bool {
+fn is_fatal(db: &DbError) -> bool {
     match db.parsed_severity() {
         Some(severity) => matches!(severity, Severity::Fatal | Severity::Panic),
         None => matches!(db.severity(), "FATAL" | "PANIC"),
@@ -154,15 +154,19 @@ mod tests {
 
     #[test]
     fn a_server_that_does_not_know_whether_it_was_committed_has_not_refused_it() {
-        assert_eq!(["08007", "40003"].map(meaning), [Consequence::Lost; 2]);
-        assert_eq!(["08006", "40001"].map(meaning), [Consequence::Server, Consequence::InTheWay]);
+        assert_eq!(["08007", "40003"].map(class_of_code), [ErrorClass::Lost; 2]);
+        assert_eq!(["08006", "40001"].map(class_of_code), [ErrorClass::Server, ErrorClass::Blocked]);
     }
 
     #[test]
     fn only_a_rows_own_fault_is_a_rows() {
-        assert_eq!(["22003", "23502", "P0001", "54000"].map(meaning), [Consequence::Row; 4]);
-        assert_eq!(["26000", "42P05", "25P02"].map(meaning), [Consequence::Lost; 3]);
-        assert_eq!(["42501", "22P04", "XX000"].map(meaning), [Consequence::Table; 3]);
-        assert_eq!(["ZZ123", "21000", "2F005"].map(meaning), [Consequence::Flow; 3], "unknown codes fail the flow");
+        assert_eq!(["22003", "23502", "P0001", "54000"].map(class_of_code), [ErrorClass::Row; 4]);
+        assert_eq!(["26000", "42P05", "25P02"].map(class_of_code), [ErrorClass::Lost; 3]);
+        assert_eq!(["42501", "22P04", "XX000"].map(class_of_code), [ErrorClass::Table; 3]);
+        assert_eq!(
+            ["ZZ123", "21000", "2F005"].map(class_of_code),
+            [ErrorClass::Flow; 3],
+            "unknown codes fail the flow"
+        );
     }
 }

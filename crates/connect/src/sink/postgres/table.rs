@@ -17,17 +17,17 @@ use tenure_core::flow::{
 use tokio_postgres::types::Type;
 
 use super::{
-    fence::{PATIENCE, SCHEMA_LOCK},
+    fence::{SCHEMA_LOCK, SCHEMA_LOCK_TIMEOUT_SQL},
     insert::{self, Key},
-    kind::{Kind, SqlType, Takes},
-    session::{Session, spoken},
+    kind::{ColumnKind, Kind, SqlType},
+    session::{Session, error_message},
     shape,
 };
 use crate::{sink::committer::Target, world::World};
 
 /// The table and columns that a flow's document asks for.
 #[derive(Debug)]
-pub(super) struct Wanted {
+pub(super) struct TableSpec {
     /// The table, its columns and the write options. Used in messages and as a cache key.
     pub(super) key: Arc<str>,
     pub(super) name: Box<str>,
@@ -40,8 +40,8 @@ pub(super) struct Wanted {
     empty_as_null: bool,
 }
 
-impl Wanted {
-    pub(super) fn of(sink: &Postgres, about: Box<str>) -> Wanted {
+impl TableSpec {
+    pub(super) fn of(sink: &Postgres, about: Box<str>) -> TableSpec {
         let quoted = sink.table.split('.').map(quoted).collect::<Vec<_>>().join(".");
         let mut columns: Vec<Box<str>> = sink.columns.keys().map(|name| name.as_str().into()).collect();
         let mut definitions: Vec<String> = sink
@@ -57,7 +57,7 @@ impl Wanted {
             (None, false) => String::new(),
             (on_conflict, empty_as_null) => format!(" {on_conflict:?} {empty_as_null}"),
         };
-        Wanted {
+        TableSpec {
             key: format!("{}({}){options}", sink.table, columns.join(", ")).into(),
             name: sink.table.as_str().into(),
             about,
@@ -76,7 +76,7 @@ pub(super) fn quoted(name: &str) -> String {
 
 /// The method by which rows are written to a table.
 #[derive(Debug)]
-pub(super) enum Way {
+pub(super) enum LoadMethod {
     /// `COPY` in binary format.
     Binary(Vec<Kind>),
     /// `COPY` in text format, because the table has a column that only the server can parse.
@@ -98,19 +98,19 @@ pub(super) struct Layout {
     /// The names and types of the table's columns. See [`shape`].
     pub(super) shape: String,
     pub(super) columns: Vec<Box<str>>,
-    pub(super) takes: Vec<Takes>,
-    pub(super) way: Way,
+    pub(super) takes: Vec<ColumnKind>,
+    pub(super) method: LoadMethod,
     /// The COPY statement.
     pub(super) copy: String,
     /// A text-format layout of the same table, for batches with a time that only the server can parse. Set only with
     /// [`LoadMethod::Binary`].
-    pub(super) in_words: Option<Arc<Layout>>,
+    pub(super) text_fallback: Option<Arc<Layout>>,
     /// Whether the server parses times in these rows. If so, they are sent with the time zone set to UTC.
     pub(super) in_utc: bool,
     /// Whether an empty string becomes NULL in columns that do not hold text.
     pub(super) empty_as_null: bool,
     /// A warning about the table to show to the user.
-    pub(super) remark: Option<Reason>,
+    pub(super) warning: Option<Reason>,
     /// Set when the table is found to have changed.
     stale: Arc<AtomicBool>,
 }
@@ -133,20 +133,20 @@ pub(super) struct Layouts {
 
 /// How long to wait before recreating a table that has disappeared. The user may be replacing it with `ALTER TABLE t
 /// RENAME` followed by `CREATE TABLE`.
-const REPLACED_WITHIN: Duration = Duration::from_secs(1);
+const RECREATE_DELAY: Duration = Duration::from_secs(1);
 
 impl Layouts {
-    pub(super) fn known(&self, wanted: &Wanted) -> Option<Arc<Layout>> {
+    pub(super) fn known(&self, wanted: &TableSpec) -> Option<Arc<Layout>> {
         self.known.lock().unwrap_or_else(PoisonError::into_inner).get(&wanted.key).cloned()
     }
 
     pub(super) fn forget(&self, layout: &Layout) {
         layout.stale.store(true, Ordering::Release);
-        self.read_again(layout);
+        self.evict(layout);
     }
 
     /// Removes the layout from the cache, so that the next claim reads the table again in case it has been fixed.
-    pub(super) fn read_again(&self, layout: &Layout) {
+    pub(super) fn evict(&self, layout: &Layout) {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         if known.get(&layout.key).is_some_and(|newest| newest.target == layout.target) {
             known.remove(&layout.key);
@@ -158,18 +158,18 @@ impl Layouts {
     pub(super) async fn read(
         &self,
         session: &Session,
-        wanted: &Wanted,
+        wanted: &TableSpec,
         world: &dyn World,
     ) -> Result<Arc<Layout>, Option<Reason>> {
-        let mut found = Found::read(session, wanted).await?;
+        let mut found = TableInfo::read(session, wanted).await?;
         let was_there = !self.seen.lock().unwrap_or_else(PoisonError::into_inner).insert(wanted.quoted.clone());
         if found.columns.is_empty() && was_there {
-            world.sleep(REPLACED_WITHIN).await;
-            found = Found::read(session, wanted).await?;
+            world.sleep(RECREATE_DELAY).await;
+            found = TableInfo::read(session, wanted).await?;
         }
         if found.columns.is_empty() {
             create(session, wanted).await?;
-            found = Found::read(session, wanted).await?;
+            found = TableInfo::read(session, wanted).await?;
         }
         let key = match wanted.on_conflict {
             Some(OnConflict::Update) => Some(Key::read(session, wanted).await?),
@@ -192,7 +192,7 @@ pub(super) struct Column {
 }
 
 /// A snapshot of a table's definition in the system catalog.
-struct Found {
+struct TableInfo {
     /// The table's columns. Empty if the table does not exist; a table without columns could not store anything either.
     columns: Vec<Column>,
     shape: String,
@@ -201,8 +201,8 @@ struct Found {
     is_foreign: bool,
 }
 
-impl Found {
-    async fn read(session: &Session, wanted: &Wanted) -> Result<Found, Option<Reason>> {
+impl TableInfo {
+    async fn read(session: &Session, wanted: &TableSpec) -> Result<TableInfo, Option<Reason>> {
         // A domain is resolved to its base type, one level deep. Values of nested domains are left for the server to
         // parse.
         let sql = format!(
@@ -222,7 +222,8 @@ impl Found {
               WHERE a.attrelid = to_regclass($1) AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum",
             shape::of("$1")
         );
-        let rows = session.query(&sql, &[(&wanted.quoted, Type::TEXT)]).await.map_err(|error| blame(wanted, &error))?;
+        let rows =
+            session.query(&sql, &[(&wanted.quoted, Type::TEXT)]).await.map_err(|error| table_error(wanted, &error))?;
         let column = |row: &tokio_postgres::Row| Column {
             name: row.get(0),
             cast: row.get(1),
@@ -232,11 +233,11 @@ impl Found {
                 modifier: row.get(4),
                 reader: row.get(5),
                 element: row.get::<_, Option<u32>>(6).zip(row.get(7)),
-                tells_time: row.get(8),
+                may_contain_time: row.get(8),
             },
         };
         let first = rows.first();
-        Ok(Found {
+        Ok(TableInfo {
             columns: rows.iter().map(column).collect(),
             shape: first.and_then(|row| row.get(11)).unwrap_or_default(),
             unlogged: first.and_then(|row| row.get(10)),
@@ -245,7 +246,7 @@ impl Found {
     }
 
     /// Returns a warning if the table's rows and the flow's position cannot be kept atomic.
-    fn remark(&self, wanted: &Wanted) -> Option<Reason> {
+    fn warning(&self, wanted: &TableSpec) -> Option<Reason> {
         let detail = match &self.unlogged {
             Some(table) => format!(
                 "postgres table {table} is unlogged: a server crash empties it, and the flow does not read \
@@ -262,8 +263,8 @@ impl Found {
     }
 }
 
-async fn create(session: &Session, wanted: &Wanted) -> Result<(), Option<Reason>> {
-    // Look for a table whose name differs only in case. A user who writes `Trades` when `trades` exists means that
+async fn create(session: &Session, wanted: &TableSpec) -> Result<(), Option<Reason>> {
+    // Look for a table whose name differs only in case. A user who writes `Swaps` when `trades` exists means that
     // table, because PostgreSQL folds unquoted names to lower case.
     let other = "SELECT concat(n.nspname || '.', c.relname) FROM pg_class c LEFT JOIN pg_namespace n
            ON n.oid = c.relnamespace AND $1 <> ''
@@ -272,7 +273,7 @@ async fn create(session: &Session, wanted: &Wanted) -> Result<(), Option<Reason>
           AND (c.relname, coalesce(n.nspname, '')) <> ($2, $1) LIMIT 1";
     let (schema, name) = wanted.name.split_once('.').unwrap_or(("", &*wanted.name));
     let values: [_; 2] = [(&schema as _, Type::TEXT), (&name as _, Type::TEXT)];
-    let there = session.query(other, &values).await.map_err(|error| blame(wanted, &error))?;
+    let there = session.query(other, &values).await.map_err(|error| table_error(wanted, &error))?;
     if let Some(row) = there.first() {
         let detail = format!(
             "postgres table {} does not exist, but {} does; use that spelling, or create the table yourself",
@@ -282,20 +283,23 @@ async fn create(session: &Session, wanted: &Wanted) -> Result<(), Option<Reason>
         return Err(Some(Reason::new(Code::SinkRefuses, detail)));
     }
     // The advisory lock prevents a race between two nodes that create the same table.
-    let sql = format!("BEGIN; {PATIENCE} SELECT pg_advisory_xact_lock({SCHEMA_LOCK}); {}; COMMIT", wanted.create);
+    let sql = format!(
+        "BEGIN; {SCHEMA_LOCK_TIMEOUT_SQL} SELECT pg_advisory_xact_lock({SCHEMA_LOCK}); {}; COMMIT",
+        wanted.create
+    );
     let done = session.client.batch_execute(&sql).await;
     if done.is_err() {
         session.roll_back().await;
     }
-    done.map_err(|error| blame(wanted, &error))
+    done.map_err(|error| table_error(wanted, &error))
 }
 
-pub(super) fn blame(wanted: &Wanted, error: &tokio_postgres::Error) -> Option<Reason> {
+pub(super) fn table_error(wanted: &TableSpec, error: &tokio_postgres::Error) -> Option<Reason> {
     error.as_db_error()?;
-    Some(Reason::new(Code::SinkRefuses, format!("postgres table {}: {}", wanted.name, spoken(error))))
+    Some(Reason::new(Code::SinkRefuses, format!("postgres table {}: {}", wanted.name, error_message(error))))
 }
 
-fn layout(wanted: &Wanted, found: Found, key: Option<&Key>, reads: u64) -> Result<Layout, Reason> {
+fn layout(wanted: &TableSpec, found: TableInfo, key: Option<&Key>, reads: u64) -> Result<Layout, Reason> {
     let of_name = |name: &str| {
         found.columns.iter().find(|column| column.name == name).ok_or_else(|| {
             let there: Vec<&str> = found.columns.iter().map(|column| column.name.as_str()).collect();
@@ -309,18 +313,18 @@ fn layout(wanted: &Wanted, found: Found, key: Option<&Key>, reads: u64) -> Resul
         })
     };
     let columns = wanted.columns.iter().map(|name| of_name(name)).collect::<Result<Vec<&Column>, Reason>>()?;
-    let takes: Vec<Takes> = columns.iter().map(|column| column.of.takes()).collect();
-    let kind = |takes: &Takes| if let Takes::One(kind) = takes { Some(*kind) } else { None };
-    let way = match (wanted.on_conflict, takes.iter().map(kind).collect::<Option<Vec<Kind>>>()) {
-        (Some(_), _) => Way::Insert(insert::statement(wanted, &columns, key)),
-        (None, Some(kinds)) => Way::Binary(kinds),
-        (None, None) => Way::Text,
+    let takes: Vec<ColumnKind> = columns.iter().map(|column| column.of.takes()).collect();
+    let kind = |takes: &ColumnKind| if let ColumnKind::One(kind) = takes { Some(*kind) } else { None };
+    let method = match (wanted.on_conflict, takes.iter().map(kind).collect::<Option<Vec<Kind>>>()) {
+        (Some(_), _) => LoadMethod::Insert(insert::statement(wanted, &columns, key)),
+        (None, Some(kinds)) => LoadMethod::Binary(kinds),
+        (None, None) => LoadMethod::Text,
     };
     let names = wanted.columns.iter().map(|name| quoted(name)).collect::<Vec<_>>().join(", ");
-    let tells_time = columns.iter().any(|column| column.of.tells_time);
+    let may_contain_time = columns.iter().any(|column| column.of.may_contain_time);
     let (target, stale): (Target, _) = (format!("{} #{reads}", wanted.key).into(), Arc::new(AtomicBool::new(false)));
-    let written = |way: Way, in_words| {
-        let is_binary = matches!(way, Way::Binary(_));
+    let written = |method: LoadMethod, text_fallback| {
+        let is_binary = matches!(method, LoadMethod::Binary(_));
         let format = if is_binary { "binary" } else { "text" };
         Layout {
             target: Arc::clone(&target),
@@ -330,15 +334,16 @@ fn layout(wanted: &Wanted, found: Found, key: Option<&Key>, reads: u64) -> Resul
             shape: found.shape.clone(),
             columns: wanted.columns.clone(),
             takes: takes.clone(),
-            way,
+            method,
             copy: format!("COPY {} ({names}) FROM STDIN (FORMAT {format})", wanted.quoted),
-            in_words,
-            in_utc: tells_time && !is_binary,
+            text_fallback,
+            in_utc: may_contain_time && !is_binary,
             empty_as_null: wanted.empty_as_null,
-            remark: found.remark(wanted),
+            warning: found.warning(wanted),
             stale: Arc::clone(&stale),
         }
     };
-    let in_words = (tells_time && matches!(way, Way::Binary(_))).then(|| Arc::new(written(Way::Text, None)));
-    Ok(written(way, in_words))
+    let text_fallback = (may_contain_time && matches!(method, LoadMethod::Binary(_)))
+        .then(|| Arc::new(written(LoadMethod::Text, None)));
+    Ok(written(method, text_fallback))
 }

@@ -10,9 +10,9 @@ use std::borrow::Cow;
 use serde_json::value::RawValue;
 
 use super::{
-    encode::{binary_cell, boolean, digits, float, integer, shown, words},
-    kind::{Kind, Takes},
-    timestamp::{self, timestamp, written},
+    encode::{binary_cell, boolean, digits, float, integer, shown, trimmed_text},
+    kind::{ColumnKind, Kind},
+    timestamp::{self, format_timestamp, timestamp},
 };
 use crate::{
     dates::{self, Reading},
@@ -24,7 +24,7 @@ use crate::{
 /// and returns the column's index and the error.
 pub(super) fn text_row<'a>(
     row: impl Iterator<Item = Cell<'a>>,
-    columns: &[Takes],
+    columns: &[ColumnKind],
     out: &mut Vec<u8>,
 ) -> Result<(), (usize, String)> {
     let start = out.len();
@@ -35,9 +35,9 @@ pub(super) fn text_row<'a>(
         match text_cell(cell, *takes) {
             Ok(None) => out.extend_from_slice(b"\\N"),
             Ok(Some(text)) => escaped(&text, out),
-            Err(wrong) => {
+            Err(error) => {
                 out.truncate(start);
-                return Err((i, wrong));
+                return Err((i, error));
             }
         }
     }
@@ -58,15 +58,15 @@ fn escaped(text: &str, out: &mut Vec<u8>) {
 }
 
 /// Converts a cell to the text input format of its column's type. `None` is NULL.
-pub(super) fn text_cell(cell: Cell<'_>, takes: Takes) -> Result<Option<Cow<'_, str>>, String> {
+pub(super) fn text_cell(cell: Cell<'_>, takes: ColumnKind) -> Result<Option<Cow<'_, str>>, String> {
     if cell == Cell::Null {
         return Ok(None);
     }
     match takes {
-        Takes::One(kind) => one(cell, kind).map(Some),
-        Takes::Array(kind) => array(cell, kind).map(Some),
-        Takes::TimeRange => with_dates(cell).map(Some),
-        Takes::Any => any(cell).map(Some),
+        ColumnKind::One(kind) => one(cell, kind).map(Some),
+        ColumnKind::Array(kind) => array(cell, kind).map(Some),
+        ColumnKind::TimeRange => with_dates(cell).map(Some),
+        ColumnKind::Any => any(cell).map(Some),
     }
 }
 
@@ -79,7 +79,7 @@ fn any(cell: Cell<'_>) -> Result<Cow<'_, str>, String> {
 
 /// Like `any`, but first rewrites dates in the text to ISO format. Ambiguous dates are left as they are.
 fn with_dates(cell: Cell<'_>) -> Result<Cow<'_, str>, String> {
-    match words(cell).and_then(|text| dates::read(text, None)) {
+    match trimmed_text(cell).and_then(|text| dates::read(text, None)) {
         Some(Reading::Iso(iso)) => any(Cell::Text(&iso)).map(|text| text.into_owned().into()),
         Some(Reading::Impossible) => Err(format!("{} is not a date; a date with dots is read day first", shown(cell))),
         Some(Reading::Ambiguous) | None => any(cell),
@@ -91,16 +91,16 @@ fn is_time(kind: Kind) -> bool {
 }
 
 /// Returns whether the cell may be a time in a format that only the server can parse.
-pub(super) fn is_for_the_server(cell: Cell<'_>, kind: Kind) -> bool {
-    is_time(kind) && words(cell).is_some_and(timestamp::may_be_one)
+pub(super) fn needs_server_parsing(cell: Cell<'_>, kind: Kind) -> bool {
+    is_time(kind) && trimmed_text(cell).is_some_and(timestamp::may_be_timestamp)
 }
 
 /// Returns the cell's text if it contains a date whose day and month depend on the server's `DateStyle`.
-pub(super) fn ambiguous_date(cell: Cell<'_>, takes: Takes) -> Option<&str> {
+pub(super) fn ambiguous_date(cell: Cell<'_>, takes: ColumnKind) -> Option<&str> {
     let has_dates = match takes {
-        Takes::One(kind) | Takes::Array(Some(kind)) => is_time(kind),
-        Takes::TimeRange => true,
-        Takes::Array(None) | Takes::Any => false,
+        ColumnKind::One(kind) | ColumnKind::Array(Some(kind)) => is_time(kind),
+        ColumnKind::TimeRange => true,
+        ColumnKind::Array(None) | ColumnKind::Any => false,
     };
     let (Cell::Text(text) | Cell::Json(text)) = cell else { return None };
     (has_dates && dates::read(text, None) == Some(Reading::Ambiguous)).then_some(text)
@@ -112,8 +112,8 @@ fn plain(cell: Cell<'_>) -> Cow<'_, str> {
 }
 
 fn one(cell: Cell<'_>, kind: Kind) -> Result<Cow<'_, str>, String> {
-    if let Err(wrong) = binary_cell(cell, kind, &mut Vec::new()) {
-        return if is_for_the_server(cell, kind) { with_dates(cell) } else { Err(wrong) };
+    if let Err(error) = binary_cell(cell, kind, &mut Vec::new()) {
+        return if needs_server_parsing(cell, kind) { with_dates(cell) } else { Err(error) };
     }
     // The value has been validated, so none of these conversions fails.
     let text = match kind {
@@ -124,13 +124,15 @@ fn one(cell: Cell<'_>, kind: Kind) -> Result<Cow<'_, str>, String> {
         Kind::Numeric => digits(cell).map(Cow::from),
         Kind::Text { .. } => Some(plain(cell)),
         Kind::Json | Kind::Jsonb => Some(json(cell)),
-        Kind::Timestamp => words(cell).and_then(|text| timestamp(text, false)).map(|at| written(at).into()),
-        Kind::TimestampTz => {
-            words(cell).and_then(|text| timestamp(text, true)).map(|at| format!("{}+00", written(at)).into())
+        Kind::Timestamp => {
+            trimmed_text(cell).and_then(|text| timestamp(text, false)).map(|at| format_timestamp(at).into())
         }
-        Kind::Date | Kind::Uuid => words(cell).map(Cow::from),
+        Kind::TimestampTz => trimmed_text(cell)
+            .and_then(|text| timestamp(text, true))
+            .map(|at| format!("{}+00", format_timestamp(at)).into()),
+        Kind::Date | Kind::Uuid => trimmed_text(cell).map(Cow::from),
     };
-    text.ok_or_else(|| format!("{} is not {}", shown(cell), kind.wants()))
+    text.ok_or_else(|| format!("{} is not {}", shown(cell), kind.expected()))
 }
 
 /// Converts a JSON array to PostgreSQL's array syntax, such as `{1,NULL,"a b"}`. A string is assumed to be in that
@@ -152,7 +154,7 @@ fn items(json: &str, kind: Option<Kind>, out: &mut String) -> Result<(), String>
     let all: Vec<&RawValue> = serde_json::from_str(json).map_err(|error| format!("not an array: {error}"))?;
     // In an array of JSON values, a nested array is one value. For any other element type it is another dimension.
     let nests = !matches!(kind, Some(Kind::Json | Kind::Jsonb));
-    let takes = kind.map_or(Takes::Any, Takes::One);
+    let takes = kind.map_or(ColumnKind::Any, ColumnKind::One);
     out.push('{');
     for (i, item) in all.into_iter().map(RawValue::get).enumerate() {
         if i > 0 {
@@ -204,31 +206,31 @@ mod tests {
     fn text_rows_are_escaped() {
         let mut out = Vec::new();
         let row = [Cell::Text("a\tb\\c\nd\r"), Cell::Null, Cell::Json("{\"a\":\"\\n\"}"), Cell::Text("x")];
-        let json = Takes::One(Kind::Json);
-        text_row(row.into_iter(), &[Takes::Any, Takes::Any, json, json], &mut out).unwrap();
+        let json = ColumnKind::One(Kind::Json);
+        text_row(row.into_iter(), &[ColumnKind::Any, ColumnKind::Any, json, json], &mut out).unwrap();
         assert_eq!(String::from_utf8(out).unwrap(), "a\\tb\\\\c\\nd\\r\t\\N\t{\"a\":\"\\\\n\"}\t\"x\"\n");
     }
 
     #[test]
     fn a_json_array_is_written_as_the_server_writes_arrays() {
-        let array = |json, kind| text_cell(Cell::Json(json), Takes::Array(Some(kind))).map(Option::unwrap);
+        let array = |json, kind| text_cell(Cell::Json(json), ColumnKind::Array(Some(kind))).map(Option::unwrap);
         let text = Kind::Text { max: None };
         assert_eq!(array(r#"["a \"b\\", null, 1.50, true]"#, text).unwrap(), r#"{"a \"b\\",NULL,"1.50","true"}"#);
         assert_eq!(array("[[1,2],[3,4.0]]", Kind::Int4).unwrap(), r#"{{"1","2"},{"3","4"}}"#);
         assert_eq!(array(r#"[[1],{"a":2}]"#, Kind::Jsonb).unwrap(), r#"{"[1]","{\"a\":2}"}"#);
         assert_eq!(array("[]", text).unwrap(), "{}");
-        let noon = text_cell(Cell::Json(r#"["2026-07-01 12:00"]"#), Takes::Array(Some(Kind::TimestampTz)));
+        let noon = text_cell(Cell::Json(r#"["2026-07-01 12:00"]"#), ColumnKind::Array(Some(Kind::TimestampTz)));
         assert_eq!(noon.unwrap().unwrap(), r#"{"2026-07-01 12:00:00+00"}"#);
         assert!(array(r#"[1,"x"]"#, Kind::Int4).unwrap_err().contains("\"x\" is not a 32-bit integer"));
-        let whole = Takes::Array(Some(Kind::Int4));
-        assert_eq!(text_cell(Cell::Text("{1,2}"), whole).unwrap().unwrap(), "{1,2}");
-        assert!(text_cell(Cell::Number("1"), whole).is_err());
-        assert_eq!(text_cell(Cell::Json(r#"["::1"]"#), Takes::Array(None)).unwrap().unwrap(), r#"{"::1"}"#);
+        let integers = ColumnKind::Array(Some(Kind::Int4));
+        assert_eq!(text_cell(Cell::Text("{1,2}"), integers).unwrap().unwrap(), "{1,2}");
+        assert!(text_cell(Cell::Number("1"), integers).is_err());
+        assert_eq!(text_cell(Cell::Json(r#"["::1"]"#), ColumnKind::Array(None)).unwrap().unwrap(), r#"{"::1"}"#);
     }
 
     #[test]
     fn a_time_in_a_way_that_only_the_server_knows_is_left_to_it() {
-        let time = |text| text_cell(Cell::Text(text), Takes::One(Kind::TimestampTz)).map(Option::unwrap);
+        let time = |text| text_cell(Cell::Text(text), ColumnKind::One(Kind::TimestampTz)).map(Option::unwrap);
         for known in ["2026/07/01 12:00", "Wed, 01 Jul 2026 12:00:00 GMT", "20260701T120000Z", "2026-07-01 2:00 PM"] {
             assert_eq!(time(known).unwrap(), known);
         }
@@ -241,7 +243,7 @@ mod tests {
 
     #[test]
     fn only_a_date_with_two_readings_is_left_to_the_servers_date_style() {
-        let takes = Takes::One(Kind::Date);
+        let takes = ColumnKind::One(Kind::Date);
         let date = |text| text_cell(Cell::Text(text), takes).map(Option::unwrap);
         for (text, sent) in [("05.01.2026", "2026-01-05"), ("13/01/2026", "2026-01-13"), ("05/01/2026", "05/01/2026")] {
             assert_eq!(date(text).unwrap(), sent);
@@ -260,7 +262,7 @@ mod tests {
             let cell = |(kind, text): &(u8, String)| if *kind == 0 { Cell::Null } else { Cell::Text(text.clone().leak()) };
             let row: Vec<Cell<'_>> = row.iter().map(cell).collect();
             let mut out = Vec::new();
-            text_row(row.iter().copied(), &vec![Takes::Any; row.len()], &mut out).unwrap();
+            text_row(row.iter().copied(), &vec![ColumnKind::Any; row.len()], &mut out).unwrap();
             prop_assert_eq!(out.iter().position(|b| *b == b'\n'), Some(out.len() - 1));
             let cells: Vec<&[u8]> = out[..out.len() - 1].split(|b| *b == b'\t').collect();
             prop_assert_eq!(cells.len(), row.len());

@@ -13,16 +13,19 @@ use tenure_core::{
 
 use super::{
     Rows,
-    fault::Fault as Meaning,
+    fault::ErrorClass as Meaning,
     fence,
-    insert::{Halt, insert},
+    insert::{InsertError, insert},
     rejected::RejectedCounts,
     table::{Layout, Table, ensure_own, has_own},
     thread::Claim,
 };
 use crate::sink::{
     ClaimError, Claimed,
-    committer::{Answer, Fault, Member, Nonce, Payload, RefusedRow, RowRefusal, Target, refuses_all, too_many},
+    committer::{
+        Fault, Member, Nonce, Payload, RejectedRow, RowRejection, Target, WorkResult, all_rejected_reason,
+        too_many_rejected,
+    },
 };
 
 /// Cached information about the tables in the database file.
@@ -30,42 +33,49 @@ pub(super) struct Tables {
     /// The file's name, for use in reasons.
     file: String,
     /// Whether Tenure's own tables existed when they were last checked.
-    own: bool,
+    has_own_tables: bool,
     /// The last seen `schema_version`, which SQLite increments on every schema change.
     version: Option<i64>,
     layouts: HashMap<Target, Arc<Layout>>,
-    aside: RejectedCounts,
+    rejected_counts: RejectedCounts,
 }
 
 /// Returns an error if the batch stores no row and too many consecutive rows have been rejected. Committing it would
 /// only advance the position past rows that are not stored.
-fn refuses_too_often(member: &Member<Rows>, refused: &[RefusedRow]) -> Option<Halt> {
-    let load = &member.what.load;
-    let all = member.aside.len() + refused.len();
-    let last = refused.last().or(member.aside.last())?;
-    too_many(load.refused_before(), load.rows() - all, all).then(|| {
-        let told = refuses_all(&member.what.target, load.refused_before() as usize + all, &last.error);
-        Halt::Flow(RefusedRow { row: last.row, error: told.detail.into() })
+fn check_rejected_limit(member: &Member<Rows>, refused: &[RejectedRow]) -> Option<InsertError> {
+    let load = &member.submission.load;
+    let all = member.rejected_rows.len() + refused.len();
+    let last = refused.last().or(member.rejected_rows.last())?;
+    too_many_rejected(load.rejected_before(), load.rows() - all, all).then(|| {
+        let rejected =
+            all_rejected_reason(&member.submission.target, load.rejected_before() as usize + all, &last.error);
+        InsertError::Flow(RejectedRow { row: last.row, error: rejected.detail.into() })
     })
 }
 
 fn refused(
-    RefusedRow { row, error }: RefusedRow,
+    RejectedRow { row, error }: RejectedRow,
     fault: Fault,
     target: Option<Target>,
     member: &Member<Rows>,
-) -> Answer {
-    Answer::Refused(RowRefusal { error, target, row: Some((member.what.ticket, row)), fault })
+) -> WorkResult {
+    WorkResult::Rejected(RowRejection { error, target, row: Some((member.submission.ticket, row)), fault })
 }
 
 impl Tables {
     pub(super) fn of(file: String) -> Tables {
-        Tables { file, own: false, version: None, layouts: HashMap::new(), aside: RejectedCounts::default() }
+        Tables {
+            file,
+            has_own_tables: false,
+            version: None,
+            layouts: HashMap::new(),
+            rejected_counts: RejectedCounts::default(),
+        }
     }
 
     /// Clears the cache. Call this after a rollback, or when a different file is opened.
     pub(super) fn forget(&mut self) {
-        self.own = false;
+        self.has_own_tables = false;
         self.layouts.clear();
     }
 
@@ -83,9 +93,9 @@ impl Tables {
         db: &Connection,
         claims: &[Claim],
     ) -> rusqlite::Result<Vec<Result<Claimed, ClaimError>>> {
-        if !self.own {
+        if !self.has_own_tables {
             ensure_own(db)?;
-            self.own = true;
+            self.has_own_tables = true;
         }
         let one = |claim: &Claim| {
             if let Some(table) = &claim.table
@@ -110,79 +120,81 @@ impl Tables {
         db: &Connection,
         nonce: Nonce,
         members: &[Member<Rows>],
-    ) -> rusqlite::Result<Answer> {
+    ) -> rusqlite::Result<WorkResult> {
         if !self.has_own(db)? {
             // The file has been replaced or Tenure's tables have been dropped, so every flow must claim again.
-            return Ok(Answer::Fenced(members.iter().map(|member| (member.what.flow.clone(), None)).collect()));
+            return Ok(WorkResult::Fenced(
+                members.iter().map(|member| (member.submission.flow.clone(), None)).collect(),
+            ));
         }
         let mut fenced = Vec::new();
         for member in members {
-            let position = member.what.load.batch.position.as_ref();
-            if !fence::advance(db, &member.what, nonce, position)? {
-                fenced.push((member.what.flow.clone(), fence::read(db, &member.what.flow)?));
+            let position = member.submission.load.batch.position.as_ref();
+            if !fence::advance(db, &member.submission, nonce, position)? {
+                fenced.push((member.submission.flow.clone(), fence::read(db, &member.submission.flow)?));
             }
         }
         if !fenced.is_empty() {
-            return Ok(Answer::Fenced(fenced));
+            return Ok(WorkResult::Fenced(fenced));
         }
-        let mut aside = Vec::new();
+        let mut rejected_counts = Vec::new();
         for member in members {
             let refused = match self.insert(db, member) {
                 Ok(refused) => refused,
-                Err(halt) => return self.halted(halt, member, members.len() == 1),
+                Err(halt) => return self.error_result(halt, member, members.len() == 1),
             };
-            if let Some(halt) = refuses_too_often(member, &refused) {
-                return self.halted(halt, member, members.len() == 1);
+            if let Some(halt) = check_rejected_limit(member, &refused) {
+                return self.error_result(halt, member, members.len() == 1);
             }
-            self.aside.keep(db, member, &refused)?;
-            aside.push((member.what.ticket, refused.len() as u64));
+            self.rejected_counts.store(db, member, &refused)?;
+            rejected_counts.push((member.submission.ticket, refused.len() as u64));
         }
-        Ok(Answer::Done { aside })
+        Ok(WorkResult::Done { rejected_rows: rejected_counts })
     }
 
     /// Tests whether these rows of one flow would abort a transaction. The caller must always roll back.
-    pub(super) fn probe(&mut self, db: &Connection, member: &Member<Rows>) -> rusqlite::Result<Answer> {
+    pub(super) fn probe(&mut self, db: &Connection, member: &Member<Rows>) -> rusqlite::Result<WorkResult> {
         match self.insert(db, member) {
             // Rows that fail without aborting the transaction are found again at the commit, and rejected there.
-            Ok(_) => Ok(Answer::Done { aside: Vec::new() }),
-            Err(halt) => self.halted(halt, member, true),
+            Ok(_) => Ok(WorkResult::Done { rejected_rows: Vec::new() }),
+            Err(halt) => self.error_result(halt, member, true),
         }
     }
 
-    pub(super) fn look(&mut self, db: &Connection, flows: &[FlowId]) -> rusqlite::Result<Answer> {
+    pub(super) fn read_fences(&mut self, db: &Connection, flows: &[FlowId]) -> rusqlite::Result<WorkResult> {
         let mut rows = BTreeMap::new();
         if self.has_own(db)? {
             for flow in flows {
                 rows.extend(fence::read(db, flow)?.map(|stored| (flow.clone(), stored)));
             }
         }
-        Ok(Answer::Looked(rows))
+        Ok(WorkResult::FencesRead(rows))
     }
 
-    fn insert(&mut self, db: &Connection, member: &Member<Rows>) -> Result<Vec<RefusedRow>, Halt> {
-        let table = &member.what.load.table;
-        let layout = self.layout(table, || table.layout(db)).map_err(Halt::of_table)?;
+    fn insert(&mut self, db: &Connection, member: &Member<Rows>) -> Result<Vec<RejectedRow>, InsertError> {
+        let table = &member.submission.load.table;
+        let layout = self.layout(table, || table.layout(db)).map_err(InsertError::of_table)?;
         insert(db, &layout, member)
     }
 
-    fn halted(&self, halt: Halt, member: &Member<Rows>, alone: bool) -> rusqlite::Result<Answer> {
-        let target = Some(Arc::clone(&member.what.target));
+    fn error_result(&self, halt: InsertError, member: &Member<Rows>, alone: bool) -> rusqlite::Result<WorkResult> {
+        let target = Some(Arc::clone(&member.submission.target));
         Ok(match halt {
-            Halt::File(error) => return Err(error),
-            Halt::Table(error) => Answer::Unfit { target, reason: self.reason(&error) },
-            Halt::Flow(told) if alone => {
-                let detail = format!("{}: {}", self.file, told.error);
-                Answer::Unfit { target: None, reason: Reason::new(Code::SinkRefuses, detail) }
+            InsertError::File(error) => return Err(error),
+            InsertError::Table(error) => WorkResult::TableUnusable { target, reason: self.reason(&error) },
+            InsertError::Flow(rejected) if alone => {
+                let detail = format!("{}: {}", self.file, rejected.error);
+                WorkResult::TableUnusable { target: None, reason: Reason::new(Code::SinkRefuses, detail) }
             }
             // To avoid failing the other flows, name this flow so that it is retried without them.
-            Halt::Row(told) => refused(told, Fault::Row, target, member),
-            Halt::Flow(told) => refused(told, Fault::Flow, target, member),
+            InsertError::Row(rejected) => refused(rejected, Fault::Row, target, member),
+            InsertError::Flow(rejected) => refused(rejected, Fault::Flow, target, member),
         })
     }
 
     fn has_own(&mut self, db: &Connection) -> rusqlite::Result<bool> {
-        self.own = self.own || has_own(db)?;
-        Ok(self.own)
+        self.has_own_tables = self.has_own_tables || has_own(db)?;
+        Ok(self.has_own_tables)
     }
 
     fn layout(
@@ -201,7 +213,7 @@ impl Tables {
     /// Converts an error into a reason with the file's name and SQLite's message.
     pub(super) fn reason(&self, error: &rusqlite::Error) -> Reason {
         let code = match Meaning::of(error) {
-            Meaning::Later | Meaning::Doubt => Code::SinkUnreachable,
+            Meaning::Transient | Meaning::Ambiguous => Code::SinkUnreachable,
             Meaning::Row | Meaning::Table | Meaning::Other => Code::SinkRefuses,
         };
         Reason::new(code, format!("{}: {error}", self.file))

@@ -15,7 +15,7 @@ use crate::record::Cell;
 
 /// How a column converts the values that are inserted into it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Keeps {
+pub(super) enum Affinity {
     /// Every value is stored as text, exactly as it was written.
     Text,
     /// The column is meant to be numeric, so text that looks like a number is converted to one.
@@ -26,7 +26,7 @@ pub(super) enum Keeps {
     NumbersByAccident,
     /// The column is unintentionally numeric, but an earlier release of Tenure created and filled it, so it keeps its
     /// behaviour.
-    NumbersAsEver,
+    LegacyNumbers,
 }
 
 /// Type names that SQLite treats as numeric only because it does not recognise them, but that do mean numbers. Any
@@ -48,40 +48,40 @@ const NUMBERS: [&str; 14] = [
     "oid",
 ];
 /// Type names that SQLite treats as integers only because they contain "int".
-const NO_INTEGERS: [&str; 2] = ["interval", "point"];
+const NOT_INTEGERS: [&str; 2] = ["interval", "point"];
 /// Keywords that can follow the type in a column definition.
 const CONSTRAINTS: [&str; 11] =
     ["constraint", "primary", "not", "null", "unique", "check", "default", "collate", "references", "generated", "as"];
 
-impl Keeps {
+impl Affinity {
     /// Returns the behaviour of a column with this declared type, following SQLite's affinity rules.
-    pub(super) fn of(declared: &str) -> Keeps {
+    pub(super) fn of(declared: &str) -> Affinity {
         let name = declared.to_ascii_lowercase();
         let has = |letters: &[&str]| letters.iter().any(|letters| name.contains(letters));
-        let says = |known: &[&str]| words(&name).any(|word| known.contains(&word));
+        let has_word = |known: &[&str]| words(&name).any(|word| known.contains(&word));
         if has(&["int"]) {
-            if says(&NO_INTEGERS) { Keeps::NumbersByAccident } else { Keeps::Numbers }
+            if has_word(&NOT_INTEGERS) { Affinity::NumbersByAccident } else { Affinity::Numbers }
         } else if has(&["char", "clob", "text"]) {
-            Keeps::Text
+            Affinity::Text
         } else if name.is_empty() || has(&["blob"]) {
-            Keeps::Anything
-        } else if has(&["real", "floa", "doub"]) || says(&NUMBERS) {
-            Keeps::Numbers
+            Affinity::Anything
+        } else if has(&["real", "floa", "doub"]) || has_word(&NUMBERS) {
+            Affinity::Numbers
         } else {
-            Keeps::NumbersByAccident
+            Affinity::NumbersByAccident
         }
     }
 
     /// Returns the behaviour of a column in a `STRICT` table, which allows only a few types and enforces them.
-    pub(super) fn of_strict(declared: &str) -> Keeps {
-        if declared.eq_ignore_ascii_case("any") { Keeps::Anything } else { Keeps::of(declared) }
+    pub(super) fn of_strict(declared: &str) -> Affinity {
+        if declared.eq_ignore_ascii_case("any") { Affinity::Anything } else { Affinity::of(declared) }
     }
 
     /// Returns whether the column holds numbers, so that an empty string is not a meaningful value in it.
     pub(super) fn takes_numbers(self) -> bool {
         match self {
-            Keeps::Numbers | Keeps::NumbersAsEver => true,
-            Keeps::Text | Keeps::Anything | Keeps::NumbersByAccident => false,
+            Affinity::Numbers | Affinity::LegacyNumbers => true,
+            Affinity::Text | Affinity::Anything | Affinity::NumbersByAccident => false,
         }
     }
 
@@ -90,12 +90,12 @@ impl Keeps {
         Value(match (cell, self) {
             (Cell::Null, _) => ValueRef::Null,
             (Cell::Text(text) | Cell::Json(text), _) => ValueRef::Text(text.as_bytes()),
-            (Cell::Bool(b), Keeps::Text | Keeps::NumbersByAccident) => {
+            (Cell::Bool(b), Affinity::Text | Affinity::NumbersByAccident) => {
                 ValueRef::Text(if b { b"true" } else { b"false" })
             }
             (Cell::Bool(b), _) => ValueRef::Integer(b.into()),
-            (Cell::Number(number), Keeps::Text) => ValueRef::Text(number.as_bytes()),
-            (Cell::Number(number), Keeps::Anything) => exactly(number),
+            (Cell::Number(number), Affinity::Text) => ValueRef::Text(number.as_bytes()),
+            (Cell::Number(number), Affinity::Anything) => exactly(number),
             // Numbers other than integers are bound as text, so SQLite converts them exactly as it would for any other
             // client.
             (Cell::Number(number), _) => number.parse().map_or(ValueRef::Text(number.as_bytes()), ValueRef::Integer),
@@ -104,7 +104,7 @@ impl Keeps {
 
     /// Returns whether the column would unintentionally change this value.
     pub(super) fn changes(self, cell: Cell<'_>) -> bool {
-        self == Keeps::NumbersByAccident
+        self == Affinity::NumbersByAccident
             && match cell {
                 Cell::Null | Cell::Bool(_) => false,
                 Cell::Number(number) => matches!(exactly(number), ValueRef::Text(_)),
@@ -115,35 +115,36 @@ impl Keeps {
 
 /// Returns the type to declare for a new column. This is the requested type, except that the word `text` is added to a
 /// name that means text but that SQLite would treat as numeric. The original name stays visible to users.
-pub(super) fn declared(asked: &str) -> Cow<'_, str> {
-    let name = type_name(asked);
-    if Keeps::of(name) != Keeps::NumbersByAccident {
-        return asked.into();
+pub(super) fn declared(requested: &str) -> Cow<'_, str> {
+    let name = type_name(requested);
+    if Affinity::of(name) != Affinity::NumbersByAccident {
+        return requested.into();
     }
-    let (word, rest) = asked.split_at(asked.find(|c: char| !is_of_word(c)).unwrap_or(asked.len()));
+    let (word, rest) = requested.split_at(requested.find(|c: char| !is_word_char(c)).unwrap_or(requested.len()));
     match word.to_ascii_lowercase().as_str() {
         // Only a type that contains "blob" stores every value unchanged.
         "any" => format!("{word} blob{rest}"),
         // These names contain "int", which takes precedence over "text", so the name is replaced.
-        known if NO_INTEGERS.contains(&known) => format!("text{rest}"),
+        known if NOT_INTEGERS.contains(&known) => format!("text{rest}"),
         _ => format!("{word} text{rest}"),
     }
     .into()
 }
 
 /// Returns the type name without the constraints that follow it.
-fn type_name(asked: &str) -> &str {
+fn type_name(requested: &str) -> &str {
     let is_constraint =
         |part: &&str| words(part).next().is_some_and(|word| CONSTRAINTS.iter().any(|c| c.eq_ignore_ascii_case(word)));
-    let length = asked.split_inclusive(char::is_whitespace).take_while(|part| !is_constraint(part)).map(str::len).sum();
-    asked[..length].trim()
+    let length =
+        requested.split_inclusive(char::is_whitespace).take_while(|part| !is_constraint(part)).map(str::len).sum();
+    requested[..length].trim()
 }
 
 fn words(text: &str) -> impl Iterator<Item = &str> {
-    text.split(|c| !is_of_word(c)).filter(|word| !word.is_empty())
+    text.split(|c| !is_word_char(c)).filter(|word| !word.is_empty())
 }
 
-fn is_of_word(c: char) -> bool {
+fn is_word_char(c: char) -> bool {
     c.is_alphanumeric() || c == '_'
 }
 
@@ -156,12 +157,12 @@ fn exactly(number: &str) -> ValueRef<'_> {
     }
     match number.parse() {
         // Integers are never converted to floats, because a long ID must stay exact.
-        Ok(float) if number.contains(['.', 'e', 'E']) && says_the_same(float, number) => ValueRef::Real(float),
+        Ok(float) if number.contains(['.', 'e', 'E']) && round_trips(float, number) => ValueRef::Real(float),
         _ => text,
     }
 }
 
-fn says_the_same(float: f64, number: &str) -> bool {
+fn round_trips(float: f64, number: &str) -> bool {
     // A float preserves any 15 significant digits, which covers most numbers.
     let is_short = number.len() <= 16 && !number.contains(['e', 'E']);
     is_short || (float.is_finite() && digits(&format!("{float:e}")) == digits(number))
@@ -220,7 +221,7 @@ mod tests {
         types::Value::Text(text.to_owned())
     }
 
-    const NUMBERS_AS_THEY_COME: [&str; 19] = [
+    const SAMPLE_NUMBERS: [&str; 19] = [
         "0",
         "-0",
         "5",
@@ -245,8 +246,8 @@ mod tests {
     #[test]
     fn a_number_in_a_text_column_keeps_its_spelling() {
         for declared in ["text", "varchar(20)", "CHARACTER VARYING", "clob"] {
-            for number in NUMBERS_AS_THEY_COME {
-                assert_eq!(stored(declared, &Keeps::of(declared).value(Cell::Number(number))), text(number));
+            for number in SAMPLE_NUMBERS {
+                assert_eq!(stored(declared, &Affinity::of(declared).value(Cell::Number(number))), text(number));
             }
         }
     }
@@ -254,8 +255,8 @@ mod tests {
     #[test]
     fn a_number_in_a_number_column_is_what_sqlite_makes_of_the_same_text() {
         for declared in ["integer", "bigint", "numeric(12,2)", "real", "double precision", "boolean", "decimal"] {
-            for number in NUMBERS_AS_THEY_COME {
-                let ours = stored(declared, &Keeps::of(declared).value(Cell::Number(number)));
+            for number in SAMPLE_NUMBERS {
+                let ours = stored(declared, &Affinity::of(declared).value(Cell::Number(number)));
                 assert_eq!(ours, stored(declared, &number), "{number} into {declared}");
             }
         }
@@ -288,10 +289,10 @@ mod tests {
             ("0.00000000000000000000012300e-5", Real(1.23e-27)),
             ("1e99999999999999999999", text("1e99999999999999999999")),
         ];
-        assert!(NUMBERS_AS_THEY_COME.iter().all(|number| wanted.iter().any(|(known, _)| known == number)));
+        assert!(SAMPLE_NUMBERS.iter().all(|number| wanted.iter().any(|(known, _)| known == number)));
         for declared in ["", "blob"] {
             for (number, wanted) in &wanted {
-                assert_eq!(stored(declared, &Keeps::of(declared).value(Cell::Number(number))), *wanted, "{number}");
+                assert_eq!(stored(declared, &Affinity::of(declared).value(Cell::Number(number))), *wanted, "{number}");
             }
         }
     }
@@ -300,7 +301,7 @@ mod tests {
     fn other_values_arrive_as_they_came() {
         use types::Value::{Integer, Null};
         for declared in ["text", "integer", "numeric", "", "real"] {
-            let put = |cell| stored(declared, &Keeps::of(declared).value(cell));
+            let put = |cell| stored(declared, &Affinity::of(declared).value(cell));
             let yes = if declared == "text" { text("true") } else { Integer(1) };
             assert_eq!(put(Cell::Null), Null);
             assert_eq!(put(Cell::Text("a b")), text("a b"));
@@ -309,7 +310,7 @@ mod tests {
                 assert_eq!(put(Cell::Bool(true)), yes);
             }
         }
-        assert_eq!(stored("", &Keeps::of("").value(Cell::Text("0012"))), text("0012"));
+        assert_eq!(stored("", &Affinity::of("").value(Cell::Text("0012"))), text("0012"));
     }
 
     #[test]
@@ -331,10 +332,10 @@ mod tests {
             ("mood default 'printed'", "mood text default 'printed'"),
             ("interval", "text"),
         ];
-        for (asked, ours) in wanted {
-            assert_eq!(declared(asked), ours);
+        for (requested, ours) in wanted {
+            assert_eq!(declared(requested), ours);
             for value in ["0012", "1e5", "2026", " 7 "] {
-                assert_eq!(stored(ours, &Keeps::of(ours).value(Cell::Text(value))), text(value), "{ours}");
+                assert_eq!(stored(ours, &Affinity::of(ours).value(Cell::Text(value))), text(value), "{ours}");
             }
         }
         assert_eq!(declared("any"), "any blob");
@@ -398,10 +399,10 @@ mod tests {
                 types::Value::Integer(number) => number.to_string() == value,
                 _ => false,
             };
-            assert_eq!(Keeps::NumbersByAccident.changes(Cell::Text(value)), !kept, "{value:?}");
+            assert_eq!(Affinity::NumbersByAccident.changes(Cell::Text(value)), !kept, "{value:?}");
         }
-        assert!(!Keeps::Numbers.changes(Cell::Text("0012")), "the column is meant to be numeric");
-        assert!(!Keeps::NumbersByAccident.changes(Cell::Number("1.50")));
-        assert!(Keeps::NumbersByAccident.changes(Cell::Number("123456789012345678901234567890")));
+        assert!(!Affinity::Numbers.changes(Cell::Text("0012")), "the column is meant to be numeric");
+        assert!(!Affinity::NumbersByAccident.changes(Cell::Number("1.50")));
+        assert!(Affinity::NumbersByAccident.changes(Cell::Number("123456789012345678901234567890")));
     }
 }

@@ -4,23 +4,23 @@
 use rusqlite::{Connection, Error, ffi};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Fault {
+pub(super) enum ErrorClass {
     /// The row violates a constraint of its table. Other rows may still succeed.
     Row,
     /// No row can be written to the table: it is missing or has changed, its trigger is broken, or access is denied.
     Table,
     /// The file is locked by another connection, or cannot be opened or used at the moment. Nothing was committed.
-    Later,
+    Transient,
     /// The disk failed or is full. The commit may already have been written.
-    Doubt,
+    Ambiguous,
     /// Any other error, such as a corrupt or read-only file, or a bug in Tenure.
     Other,
 }
 
-impl Fault {
+impl ErrorClass {
     /// Classifies the error of a statement.
-    pub(super) fn of(error: &Error) -> Fault {
-        let Some(code) = error.sqlite_extended_error_code() else { return Fault::Other };
+    pub(super) fn of(error: &Error) -> ErrorClass {
+        let Some(code) = error.sqlite_extended_error_code() else { return ErrorClass::Other };
         match code {
             ffi::SQLITE_CONSTRAINT_CHECK
             | ffi::SQLITE_CONSTRAINT_DATATYPE
@@ -28,28 +28,28 @@ impl Fault {
             | ffi::SQLITE_CONSTRAINT_NOTNULL
             | ffi::SQLITE_CONSTRAINT_PRIMARYKEY
             | ffi::SQLITE_CONSTRAINT_ROWID
-            | ffi::SQLITE_CONSTRAINT_UNIQUE => Fault::Row,
+            | ffi::SQLITE_CONSTRAINT_UNIQUE => ErrorClass::Row,
             // These come from the table's own rules: a trigger's `RAISE`, a virtual table or a function.
             ffi::SQLITE_CONSTRAINT_TRIGGER | ffi::SQLITE_CONSTRAINT_VTAB | ffi::SQLITE_CONSTRAINT_FUNCTION => {
-                Fault::Row
+                ErrorClass::Row
             }
             // The value for an `INTEGER PRIMARY KEY` is not an integer.
-            ffi::SQLITE_MISMATCH => Fault::Row,
+            ffi::SQLITE_MISMATCH => ErrorClass::Row,
             // A value is larger than one billion bytes.
-            ffi::SQLITE_TOOBIG => Fault::Row,
+            ffi::SQLITE_TOOBIG => ErrorClass::Row,
             // This covers missing tables and columns, and values that an expression cannot handle (see `of_row`).
-            ffi::SQLITE_ERROR | ffi::SQLITE_ERROR_MISSING_COLLSEQ | ffi::SQLITE_AUTH => Fault::Table,
+            ffi::SQLITE_ERROR | ffi::SQLITE_ERROR_MISSING_COLLSEQ | ffi::SQLITE_AUTH => ErrorClass::Table,
             // With a rollback journal, SQLite itself detects that the file was replaced.
-            ffi::SQLITE_READONLY_DBMOVED => Fault::Later,
+            ffi::SQLITE_READONLY_DBMOVED => ErrorClass::Transient,
             _ => match code & 0xff {
                 ffi::SQLITE_BUSY
                 | ffi::SQLITE_CANTOPEN
                 | ffi::SQLITE_LOCKED
                 | ffi::SQLITE_NOMEM
                 | ffi::SQLITE_PROTOCOL
-                | ffi::SQLITE_SCHEMA => Fault::Later,
-                ffi::SQLITE_FULL | ffi::SQLITE_IOERR => Fault::Doubt,
-                _ => Fault::Other,
+                | ffi::SQLITE_SCHEMA => ErrorClass::Transient,
+                ffi::SQLITE_FULL | ffi::SQLITE_IOERR => ErrorClass::Ambiguous,
+                _ => ErrorClass::Other,
             },
         }
     }
@@ -57,18 +57,20 @@ impl Fault {
     /// Classifies an error from inserting one row with the statement `insert`. A generated column, index or check may
     /// fail for this row alone ("malformed JSON"), and SQLite has no specific code for that. Such an error counts as
     /// the row's if the statement can still be prepared.
-    pub(super) fn of_row(error: &Error, db: &Connection, insert: &str) -> Fault {
+    pub(super) fn of_row(error: &Error, db: &Connection, insert: &str) -> ErrorClass {
         let is_right = || db.prepare(insert).is_ok();
-        match Fault::of(error) {
-            Fault::Table if error.sqlite_extended_error_code() == Some(ffi::SQLITE_ERROR) && is_right() => Fault::Row,
+        match ErrorClass::of(error) {
+            ErrorClass::Table if error.sqlite_extended_error_code() == Some(ffi::SQLITE_ERROR) && is_right() => {
+                ErrorClass::Row
+            }
             fault => fault,
         }
     }
 }
 
 /// Builds an SQLite error with our own message.
-pub(super) fn said(code: std::ffi::c_int, words: String) -> Error {
-    Error::SqliteFailure(ffi::Error::new(code), Some(words))
+pub(super) fn sqlite_error(code: std::ffi::c_int, message: String) -> Error {
+    Error::SqliteFailure(ffi::Error::new(code), Some(message))
 }
 
 #[cfg(test)]
@@ -77,13 +79,13 @@ mod tests {
 
     #[test]
     fn only_what_is_known_to_be_a_rows_own_is_its_fault() {
-        let of = |code| Fault::of(&said(code, String::new()));
-        let rows = (0..=0xffff).filter(|code| of(*code) == Fault::Row).count();
+        let of = |code| ErrorClass::of(&sqlite_error(code, String::new()));
+        let rows = (0..=0xffff).filter(|code| of(*code) == ErrorClass::Row).count();
         assert_eq!(rows, 12);
-        assert_eq!([ffi::SQLITE_CONSTRAINT, ffi::SQLITE_CONSTRAINT_COMMITHOOK].map(of), [Fault::Other; 2]);
-        assert_eq!([ffi::SQLITE_CORRUPT, ffi::SQLITE_READONLY, ffi::SQLITE_MISUSE].map(of), [Fault::Other; 3]);
-        assert_eq!([ffi::SQLITE_IOERR_FSYNC, ffi::SQLITE_FULL].map(of), [Fault::Doubt; 2]);
-        assert_eq!([ffi::SQLITE_BUSY_SNAPSHOT, ffi::SQLITE_CANTOPEN_ISDIR].map(of), [Fault::Later; 2]);
-        assert_eq!(Fault::of(&Error::InvalidQuery), Fault::Other);
+        assert_eq!([ffi::SQLITE_CONSTRAINT, ffi::SQLITE_CONSTRAINT_COMMITHOOK].map(of), [ErrorClass::Other; 2]);
+        assert_eq!([ffi::SQLITE_CORRUPT, ffi::SQLITE_READONLY, ffi::SQLITE_MISUSE].map(of), [ErrorClass::Other; 3]);
+        assert_eq!([ffi::SQLITE_IOERR_FSYNC, ffi::SQLITE_FULL].map(of), [ErrorClass::Ambiguous; 2]);
+        assert_eq!([ffi::SQLITE_BUSY_SNAPSHOT, ffi::SQLITE_CANTOPEN_ISDIR].map(of), [ErrorClass::Transient; 2]);
+        assert_eq!(ErrorClass::of(&Error::InvalidQuery), ErrorClass::Other);
     }
 }

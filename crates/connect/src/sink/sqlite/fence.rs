@@ -75,7 +75,7 @@ pub(super) fn claim(
 /// values that the writer expects.
 pub(super) fn advance<P>(
     db: &Connection,
-    what: &Submission<P>,
+    submission: &Submission<P>,
     nonce: Nonce,
     position: Option<&Position>,
 ) -> rusqlite::Result<bool> {
@@ -83,14 +83,14 @@ pub(super) fn advance<P>(
         "UPDATE tenure_flow_fence SET seq = ?6, nonce = ?7, position = coalesce(?8, position), at = {NOW}
          WHERE flow = ?1 AND lineage = ?2 AND epoch = ?3 AND attempt = ?4 AND holder = ?5 AND seq = ?6 - 1"
     );
-    let Token { lineage, epoch, attempt } = what.token;
+    let Token { lineage, epoch, attempt } = submission.token;
     let changed = db.prepare_cached(&sql)?.execute(params![
-        what.flow.as_str(),
+        submission.flow.as_str(),
         lineage as i64,
         epoch as i64,
         attempt,
-        what.holder.to_string(),
-        what.seq as i64,
+        submission.holder.to_string(),
+        submission.seq as i64,
         nonce.0 as i64,
         position.map(|p| p.0.as_ref()),
     ])?;

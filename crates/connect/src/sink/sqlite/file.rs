@@ -25,18 +25,18 @@ use tenure_core::{
 };
 use tracing::warn;
 
-use super::{fault::said, fence};
+use super::{fault::sqlite_error, fence};
 use crate::disk::Disk;
 
 /// Number of times that the busy handler sleeps for a few milliseconds before it returns, so that the caller can check
 /// whether to keep waiting.
-const BUSY_SLICE_TRIES: i32 = 25;
+const MAX_BUSY_RETRIES: i32 = 25;
 /// Number of attempts, 10 ms apart, to change the journal mode. The change briefly needs exclusive access to the file,
 /// and another process may be trying the same.
-const JOURNAL_TRIES: u32 = 100;
+const MAX_JOURNAL_ATTEMPTS: u32 = 100;
 /// Number of attempts, of about 125 ms each, to checkpoint the log of a file that has moved. Its readers may block the
 /// checkpoint.
-const LEAVE_TRIES: u32 = 16;
+const MAX_CHECKPOINT_ATTEMPTS: u32 = 16;
 
 /// An open database file.
 pub(super) struct File {
@@ -52,7 +52,7 @@ pub(super) struct File {
 /// A file's device and inode numbers.
 type Identity = (u64, u64);
 /// The file name suffixes of the write-ahead log and of its index.
-const LOG: [&str; 2] = ["-wal", "-shm"];
+const WAL_SUFFIXES: [&str; 2] = ["-wal", "-shm"];
 
 impl File {
     pub(super) fn open(path: &Path) -> rusqlite::Result<File> {
@@ -66,13 +66,14 @@ impl File {
 
     fn open_on(path: &Path, disk: Disk) -> rusqlite::Result<File> {
         let mut db = Connection::open(path)?;
-        db.busy_handler(Some(wait_a_little))?;
+        db.busy_handler(Some(busy_handler))?;
         db.set_prepared_statement_cache_capacity(256);
         let pages: i64 = db.query_row("PRAGMA page_count", [], |row| row.get(0))?;
         if disk == Disk::Network {
-            journal(&db, "DELETE").map_err(|error| if is_busy(&error) { in_wal_elsewhere() } else { error })?;
+            set_journal_mode(&db, "DELETE")
+                .map_err(|error| if is_busy(&error) { wal_in_use_error() } else { error })?;
         } else if pages == 0 && disk != Disk::Fuse {
-            journal(&db, "WAL")?;
+            set_journal_mode(&db, "WAL")?;
         }
         // Sync every commit to disk. Without a WAL, that requires syncing the directory too.
         db.execute_batch("PRAGMA synchronous = EXTRA")?;
@@ -81,12 +82,15 @@ impl File {
         let real = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
         let device = identity(&real).map_or(0, |(device, _)| device);
         let file = File { db, device, log: [None; 2], path: path.to_owned(), real };
-        let log = file.log_there();
+        let log = file.current_log();
         if matches!(log, [Some(_), None]) {
             // The log's index holds the locks. Another connection of this process still has a deleted index open. This
             // connection would share it, and no other process would see its locks.
             thread::sleep(Duration::from_millis(10));
-            return Err(said(ffi::SQLITE_BUSY, "the file's previous write-ahead log is still in use".to_owned()));
+            return Err(sqlite_error(
+                ffi::SQLITE_BUSY,
+                "the file's previous write-ahead log is still in use".to_owned(),
+            ));
         }
         Ok(File { log, ..file })
     }
@@ -96,7 +100,7 @@ impl File {
         self.db.execute_batch("BEGIN IMMEDIATE")?;
         // Another client may have switched the file to WAL mode since it was opened.
         if self.log[0].is_none() {
-            self.log = self.log_there();
+            self.log = self.current_log();
         }
         Ok(())
     }
@@ -107,46 +111,46 @@ impl File {
         // A symbolic link may point to a different file by now.
         self.is_replaced()
             || identity(&self.path) != identity(&self.real)
-            || (self.log[0].is_some() && self.log != self.log_there())
+            || (self.log[0].is_some() && self.log != self.current_log())
     }
 
     fn is_replaced(&self) -> bool {
         let mut moved: c_int = 0;
         // SQLite compares the inode with that of the open file, but not the device.
-        let asked = self.db.file_control(DEFAULT_NAME, FileControl::HasMoved(&mut moved));
-        asked.is_err() || moved != 0 || identity(&self.real).is_none_or(|(device, _)| device != self.device)
+        let result = self.db.file_control(DEFAULT_NAME, FileControl::HasMoved(&mut moved));
+        result.is_err() || moved != 0 || identity(&self.real).is_none_or(|(device, _)| device != self.device)
     }
 
     /// Closes a file that has moved. Its log may still be at the old path, where SQLite would apply it to the new file
     /// and corrupt it. So the log is checkpointed into the old file and then removed.
-    pub(super) fn leave(self) {
-        let there = self.log_there();
+    pub(super) fn close_moved(self) {
+        let there = self.current_log();
         // If the log is still next to its own file, the next connection will read it.
         if self.log[0].is_none() || (self.log[0] == there[0] && !self.is_replaced()) {
             return;
         }
         let busy = || self.db.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get::<_, i64>(0));
-        let empty = (0..LEAVE_TRIES).any(|_| matches!(busy(), Ok(0)));
+        let empty = (0..MAX_CHECKPOINT_ATTEMPTS).any(|_| matches!(busy(), Ok(0)));
         // Other processes that are closing this file wait for the lock, and then find either no log or a new one.
-        let locked = (0..LEAVE_TRIES).any(|_| self.db.execute_batch("BEGIN IMMEDIATE").is_ok());
-        let there = self.log_there();
+        let locked = (0..MAX_CHECKPOINT_ATTEMPTS).any(|_| self.db.execute_batch("BEGIN IMMEDIATE").is_ok());
+        let there = self.current_log();
         if there[0].is_some() && there[0] == self.log[0] {
             if empty && locked {
-                self.tidied(fs::remove_file(self.beside(LOG[0])));
+                self.warn_on_cleanup_error(fs::remove_file(self.beside(WAL_SUFFIXES[0])));
             } else {
                 let kept = self.beside("-wal.former");
                 warn!(log = %kept.display(), "cannot checkpoint the previous SQLite file because other processes are \
                                               reading it, so it lacks its last rows; to recover them, move this log \
                                               next to that file and give it the file's name followed by -wal");
-                self.tidied(fs::rename(self.beside(LOG[0]), kept));
+                self.warn_on_cleanup_error(fs::rename(self.beside(WAL_SUFFIXES[0]), kept));
             }
         }
         if there[1].is_some() && there[1] == self.log[1] {
-            self.tidied(fs::remove_file(self.beside(LOG[1])));
+            self.warn_on_cleanup_error(fs::remove_file(self.beside(WAL_SUFFIXES[1])));
         }
     }
 
-    fn tidied(&self, done: io::Result<()>) {
+    fn warn_on_cleanup_error(&self, done: io::Result<()>) {
         if let Err(error) = done {
             warn!(
                 path = %self.path.display(), %error,
@@ -155,8 +159,8 @@ impl File {
         }
     }
 
-    fn log_there(&self) -> [Option<Identity>; 2] {
-        LOG.map(|ending| identity(&self.beside(ending)))
+    fn current_log(&self) -> [Option<Identity>; 2] {
+        WAL_SUFFIXES.map(|ending| identity(&self.beside(ending)))
     }
 
     fn beside(&self, ending: &str) -> PathBuf {
@@ -167,22 +171,22 @@ impl File {
 }
 
 /// Sets the journal mode, retrying while another connection has the file locked.
-fn journal(db: &Connection, mode: &str) -> rusqlite::Result<()> {
-    let ask = || db.query_row(&format!("PRAGMA journal_mode = {mode}"), [], |_| Ok(()));
-    for _ in 1..JOURNAL_TRIES {
-        match ask() {
+fn set_journal_mode(db: &Connection, mode: &str) -> rusqlite::Result<()> {
+    let attempt = || db.query_row(&format!("PRAGMA journal_mode = {mode}"), [], |_| Ok(()));
+    for _ in 1..MAX_JOURNAL_ATTEMPTS {
+        match attempt() {
             Err(error) if is_busy(&error) => thread::sleep(Duration::from_millis(10)),
             done => return done,
         }
     }
-    ask()
+    attempt()
 }
 
-fn in_wal_elsewhere() -> rusqlite::Error {
-    let words = "the file is on a network file system and uses a write-ahead log, which does not work there; the mode \
+fn wal_in_use_error() -> rusqlite::Error {
+    let message = "the file is on a network file system and uses a write-ahead log, which does not work there; the mode \
         cannot be changed while other processes have the file open; close them once, or move the file to a local \
         disk";
-    said(ffi::SQLITE_CANTOPEN, words.to_owned())
+    sqlite_error(ffi::SQLITE_CANTOPEN, message.to_owned())
 }
 
 fn identity(path: &Path) -> Option<Identity> {
@@ -191,10 +195,10 @@ fn identity(path: &Path) -> Option<Identity> {
 
 /// The busy handler. SQLite's own sleeps for up to 100 ms, but competing processes take turns faster with short sleeps.
 /// The process ID varies the delay so that they do not retry in step.
-fn wait_a_little(tries: i32) -> bool {
+fn busy_handler(tries: i32) -> bool {
     let step = 1 + (std::process::id() as u64 + tries as u64 * 7) % 9;
     thread::sleep(Duration::from_millis(step));
-    tries < BUSY_SLICE_TRIES
+    tries < MAX_BUSY_RETRIES
 }
 
 pub(super) fn is_busy(error: &rusqlite::Error) -> bool {
@@ -203,7 +207,7 @@ pub(super) fn is_busy(error: &rusqlite::Error) -> bool {
 }
 
 /// Reads the fencing tokens of these flows on a separate connection, without involving the writer thread.
-pub(super) fn look(path: &Path, flows: &[FlowId]) -> Result<BTreeMap<FlowId, Token>, Reason> {
+pub(super) fn read_fences(path: &Path, flows: &[FlowId]) -> Result<BTreeMap<FlowId, Token>, Reason> {
     let read = || -> rusqlite::Result<BTreeMap<FlowId, Token>> {
         let db = Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_ONLY)?;
         db.busy_timeout(Duration::from_secs(1))?;
@@ -228,8 +232,8 @@ mod tests {
 
     #[test]
     fn on_a_network_file_system_there_is_no_write_ahead_log() {
-        let home = tempfile::tempdir().unwrap();
-        let path = home.path().join("x.db");
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("x.db");
         assert_eq!(mode(&File::open_on(&path, Disk::Network).unwrap().db), "delete");
         // Another client, or an earlier release of Tenure, has enabled WAL mode.
         let other = Connection::open(&path).unwrap();

@@ -45,8 +45,8 @@ use self::{
 use super::{
     ClaimError, Claimed, FlowSink, Hub, Written,
     committer::Payload,
-    committer_task::{Group, Order},
-    refusals::Refusals,
+    committer_task::{Group, WriterCommand},
+    rejections::RejectionStreaks,
 };
 use crate::{record::Batch, world::World};
 
@@ -69,7 +69,7 @@ pub struct SqliteHub {
 struct Rows {
     batch: Batch,
     table: Arc<Table>,
-    refused_before: u32,
+    rejected_before: u32,
 }
 
 impl Payload for Rows {
@@ -82,8 +82,8 @@ impl Payload for Rows {
     fn weight(&self) -> usize {
         self.batch.weight()
     }
-    fn refused_before(&self) -> u32 {
-        self.refused_before
+    fn rejected_before(&self) -> u32 {
+        self.rejected_before
     }
 }
 
@@ -104,22 +104,22 @@ impl SqliteHub {
 
     /// Starts the writer thread. The file is not opened before the first claim. Must be called inside a Tokio runtime.
     pub(super) fn start(path: PathBuf, world: Arc<dyn World>) -> SqliteHub {
-        let (jobs, orders) = std_mpsc::channel();
-        let (answer, answers) = mpsc::unbounded_channel();
+        let (jobs, job_receiver) = std_mpsc::channel();
+        let (result_sender, results) = mpsc::unbounded_channel();
         let closing = Arc::new(AtomicBool::new(false));
-        thread::start(path.clone(), Arc::clone(&world), orders, answer, Arc::clone(&closing));
+        thread::start(path.clone(), Arc::clone(&world), job_receiver, result_sender, Arc::clone(&closing));
         let to_thread = jobs.clone();
-        let writer = Box::new(move |order: Order<Rows>| {
+        let writer = Box::new(move |command: WriterCommand<Rows>| {
             // The thread outlives the group, because the group holds this sender.
-            drop(to_thread.send(Job::Order(order)));
+            drop(to_thread.send(Job::Command(command)));
         });
-        let group = Group::start(world, super::nonces(), vec![writer], answers);
+        let group = Group::start(world, super::nonce_rng(), vec![writer], results);
         SqliteHub { path, jobs, group, closing }
     }
 
     /// Creates the sink handle for one flow.
-    pub(super) fn handle(self: &Arc<Self>, sink: &Sqlite, about: Box<str>, refusals: Refusals) -> SqliteSink {
-        SqliteSink { hub: Arc::clone(self), table: Arc::new(Table::of(sink, about)), refusals }
+    pub(super) fn handle(self: &Arc<Self>, sink: &Sqlite, about: Box<str>, rejections: RejectionStreaks) -> SqliteSink {
+        SqliteSink { hub: Arc::clone(self), table: Arc::new(Table::of(sink, about)), rejections }
     }
 }
 
@@ -133,11 +133,11 @@ impl Drop for SqliteHub {
 impl Hub for SqliteHub {
     /// Reads the fences on a separate connection, because the writer thread may be waiting for the write lock, which
     /// readers do not need.
-    fn look(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, Token>, Reason>> {
+    fn read_fences(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, Token>, Reason>> {
         let path = self.path.clone();
         Box::pin(async move {
-            let looked = tokio::task::spawn_blocking(move || file::look(&path, &flows)).await;
-            looked.unwrap_or_else(|error| Err(Reason::new(Code::SinkUnreachable, error.to_string())))
+            let result = tokio::task::spawn_blocking(move || file::read_fences(&path, &flows)).await;
+            result.unwrap_or_else(|error| Err(Reason::new(Code::SinkUnreachable, error.to_string())))
         })
     }
 }
@@ -146,7 +146,7 @@ impl Hub for SqliteHub {
 pub struct SqliteSink {
     hub: Arc<SqliteHub>,
     table: Arc<Table>,
-    refusals: Refusals,
+    rejections: RejectionStreaks,
 }
 
 impl SqliteSink {
@@ -156,8 +156,8 @@ impl SqliteSink {
         grant: &Grant,
         table: Option<Arc<Table>>,
     ) -> impl Future<Output = Result<Claimed, ClaimError>> + use<> {
-        let (tell, told) = oneshot::channel();
-        let sent = self.hub.jobs.send(Job::Claim(Claim { grant: grant.clone(), table, tell }));
+        let (reply, receiver) = oneshot::channel();
+        let sent = self.hub.jobs.send(Job::Claim(Claim { grant: grant.clone(), table, reply }));
         // Keep the hub alive until the claim has completed.
         let hub = Arc::clone(&self.hub);
         async move {
@@ -166,7 +166,7 @@ impl SqliteSink {
                 ClaimError::Failed(Reason::new(Code::SinkUnreachable, detail))
             };
             sent.map_err(|_| gone())?;
-            told.await.unwrap_or_else(|_| Err(gone()))
+            receiver.await.unwrap_or_else(|_| Err(gone()))
         }
     }
 }
@@ -183,13 +183,13 @@ impl FlowSink for SqliteSink {
 
     fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written> {
         let (hub, table) = (Arc::clone(&self.hub), Arc::clone(&self.table));
-        let (grant, until, refusals) = (permit.grant.clone(), permit.until.cloned(), self.refusals.clone());
+        let (grant, until, rejections) = (permit.grant.clone(), permit.until.cloned(), self.rejections.clone());
         Box::pin(async move {
-            let (aside, refused_before) = (batch.rejected.len() as u64, refusals.of(&grant.flow));
-            let load = Rows { batch, table: Arc::clone(&table), refused_before };
+            let (already_rejected, rejected_before) = (batch.rejected.len() as u64, rejections.of(&grant.flow));
+            let load = Rows { batch, table: Arc::clone(&table), rejected_before };
             let permit = Permit { grant: &grant, until: until.as_ref() };
             let written = hub.group.write(permit, seq, Arc::clone(&table.target), load).await;
-            refusals.note(&grant.flow, &written, aside);
+            rejections.note(&grant.flow, &written, already_rejected);
             written
         })
     }

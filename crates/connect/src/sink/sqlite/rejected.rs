@@ -12,14 +12,14 @@ use super::Rows;
 use crate::{
     record::Rejected,
     sink::{
-        committer::{Member, RefusedRow},
-        rejected::{ASIDE_KEPT, refused_row},
+        committer::{Member, RejectedRow},
+        rejected::{MAX_REJECTED_PER_FLOW, rejected_record},
     },
 };
 
 /// Number of records by which a flow may exceed [`MAX_REJECTED_PER_FLOW`] before its oldest are deleted. To find the
 /// cut-off, SQLite scans all the records that are kept, which is too slow to do for every batch.
-const BEYOND: usize = ASIDE_KEPT / 10;
+const MAX_EXCESS: usize = MAX_REJECTED_PER_FLOW / 10;
 
 /// The number of records rejected per flow since its oldest ones were last deleted.
 #[derive(Default)]
@@ -27,45 +27,49 @@ pub(super) struct RejectedCounts(HashMap<FlowId, usize>);
 
 impl RejectedCounts {
     /// Stores the batch's rejected records and the rows that the table rejected.
-    pub(super) fn keep(
+    pub(super) fn store(
         &mut self,
         db: &Connection,
         member: &Member<Rows>,
-        refused: &[RefusedRow],
+        rejected_rows: &[RejectedRow],
     ) -> rusqlite::Result<()> {
-        let Rows { batch, table, .. } = member.what.load.as_ref();
-        let of_rows = member.aside.iter().chain(refused).map(|r| refused_row(&table.columns, batch.rows.row(r.row), r));
+        let Rows { batch, table, .. } = member.submission.load.as_ref();
+        let of_rows = member
+            .rejected_rows
+            .iter()
+            .chain(rejected_rows)
+            .map(|r| rejected_record(&table.columns, batch.rows.row(r.row), r));
         let all: Vec<Rejected> = batch.rejected.iter().cloned().chain(of_rows).collect();
         if all.is_empty() {
             return Ok(());
         }
-        let Token { lineage, epoch, attempt } = member.what.token;
-        let flow = member.what.flow.as_str();
+        let Token { lineage, epoch, attempt } = member.submission.token;
+        let flow = member.submission.flow.as_str();
         let mut insert = db.prepare_cached(
             "INSERT INTO tenure_rejected (flow, lineage, epoch, attempt, seq, error, raw, length, at)
              VALUES (?, ?, ?, ?, ?, ?, ?, ?, strftime('%Y-%m-%dT%H:%M:%fZ', 'now'))",
         )?;
         // Skip the oldest records of an oversized batch, because they would be deleted immediately.
-        for rejected in &all[all.len().saturating_sub(ASIDE_KEPT)..] {
-            let (seq, length) = (member.what.seq as i64, rejected.length as i64);
+        for rejected in &all[all.len().saturating_sub(MAX_REJECTED_PER_FLOW)..] {
+            let (seq, length) = (member.submission.seq as i64, rejected.length as i64);
             let raw = Raw(&rejected.raw);
             insert.execute(params![flow, lineage as i64, epoch as i64, attempt, seq, rejected.error, raw, length])?;
         }
         // The number of records already stored is unknown at first, so start with a cleanup.
-        let since = self.0.entry(member.what.flow.clone()).or_insert(BEYOND);
+        let since = self.0.entry(member.submission.flow.clone()).or_insert(MAX_EXCESS);
         *since += all.len();
-        if *since >= BEYOND {
+        if *since >= MAX_EXCESS {
             *since = 0;
-            forget(db, flow)?;
+            delete_oldest(db, flow)?;
         }
         Ok(())
     }
 }
 
-fn forget(db: &Connection, flow: &str) -> rusqlite::Result<()> {
+fn delete_oldest(db: &Connection, flow: &str) -> rusqlite::Result<()> {
     let sql = "DELETE FROM tenure_rejected WHERE flow = ?1 AND id <=
         (SELECT id FROM tenure_rejected WHERE flow = ?1 ORDER BY id DESC LIMIT 1 OFFSET ?2)";
-    db.prepare_cached(sql)?.execute(params![flow, ASIDE_KEPT as i64]).map(drop)
+    db.prepare_cached(sql)?.execute(params![flow, MAX_REJECTED_PER_FLOW as i64]).map(drop)
 }
 
 /// A record's bytes, bound as text if they are valid UTF-8 so that users can read them, and as a blob otherwise.

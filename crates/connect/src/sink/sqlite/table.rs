@@ -7,8 +7,8 @@ use tenure_core::flow::spec::{OnConflict, Sqlite};
 use tracing::warn;
 
 use super::{
-    column::{Keeps, declared},
-    fault::said,
+    column::{Affinity, declared},
+    fault::sqlite_error,
 };
 
 /// A flow's table, as its document describes it.
@@ -31,14 +31,14 @@ pub(super) struct Table {
 pub(super) struct Layout {
     pub(super) insert: String,
     /// Each column's affinity, in the order of the flow's columns.
-    pub(super) keeps: Vec<Keeps>,
+    pub(super) affinity: Vec<Affinity>,
     /// Whether the table has foreign keys, which SQLite may not check until the commit.
-    pub(super) refers: bool,
+    pub(super) has_foreign_keys: bool,
 }
 
 /// SQL that creates Tenure's tables. `tenure_flow_fence` has one row per flow, with the greatest token claimed and the
 /// last durable batch. `tenure_rejected` has each flow's newest rejected records.
-const OWN: &str = "
+const CREATE_OWN_TABLES: &str = "
 CREATE TABLE IF NOT EXISTS tenure_flow_fence (
     flow TEXT NOT NULL PRIMARY KEY,
     lineage INTEGER NOT NULL, epoch INTEGER NOT NULL, attempt INTEGER NOT NULL,
@@ -86,7 +86,9 @@ impl Table {
     pub(super) fn ensure(&self, db: &Connection) -> rusqlite::Result<Layout> {
         db.execute(&self.create, [])?;
         let layout = self.layout(db)?;
-        for (column, _) in self.columns.iter().zip(&layout.keeps).filter(|(_, keeps)| **keeps == Keeps::NumbersAsEver) {
+        for (column, _) in
+            self.columns.iter().zip(&layout.affinity).filter(|(_, affinity)| **affinity == Affinity::LegacyNumbers)
+        {
             warn!(
                 table = %self.name, %column,
                 "SQLite treats this column's type as numeric, so text such as 0012 is stored as 12, as in \
@@ -98,9 +100,9 @@ impl Table {
 
     /// Reads the table's current definition.
     pub(super) fn layout(&self, db: &Connection) -> rusqlite::Result<Layout> {
-        let keeps = self.columns.iter().map(|column| self.keeps(db, column)).collect::<rusqlite::Result<_>>()?;
-        let refers = "SELECT EXISTS (SELECT 1 FROM pragma_foreign_key_list(?))";
-        let refers = db.prepare_cached(refers)?.query_row([&*self.name], |row| row.get(0))?;
+        let affinity = self.columns.iter().map(|column| self.affinity(db, column)).collect::<rusqlite::Result<_>>()?;
+        let has_foreign_keys = "SELECT EXISTS (SELECT 1 FROM pragma_foreign_key_list(?))";
+        let has_foreign_keys = db.prepare_cached(has_foreign_keys)?.query_row([&*self.name], |row| row.get(0))?;
         let names: Vec<String> = self.columns.iter().map(|name| quoted(name)).collect();
         let marks = vec!["?"; names.len()].join(", ");
         let conflict = match self.on_conflict {
@@ -109,30 +111,30 @@ impl Table {
         };
         let insert = format!("INSERT INTO {} ({}) VALUES ({marks}){conflict}", quoted(&self.name), names.join(", "));
         db.prepare_cached(&insert)?;
-        Ok(Layout { insert, keeps, refers })
+        Ok(Layout { insert, affinity, has_foreign_keys })
     }
 
     /// Returns a column's affinity. A column that is not listed in the schema, such as `rowid`, has no type.
-    fn keeps(&self, db: &Connection, column: &str) -> rusqlite::Result<Keeps> {
+    fn affinity(&self, db: &Connection, column: &str) -> rusqlite::Result<Affinity> {
         let sql = "SELECT c.type, t.strict, s.sql FROM pragma_table_info(?1) c
              JOIN pragma_table_list(?1) t LEFT JOIN sqlite_schema s ON s.type = 'table' AND s.name = t.name
              WHERE c.name = ?2 COLLATE NOCASE AND t.schema = 'main'";
         let found = db.prepare_cached(sql)?.query_row([&*self.name, column], |row| {
             let declared: String = row.get(0)?;
-            Ok(match (Keeps::of(&declared), row.get(1)?) {
-                (_, true) => Keeps::of_strict(&declared),
-                (Keeps::NumbersByAccident, false) if self.is_of_old(row.get(2)?, column, &declared) => {
-                    Keeps::NumbersAsEver
+            Ok(match (Affinity::of(&declared), row.get(1)?) {
+                (_, true) => Affinity::of_strict(&declared),
+                (Affinity::NumbersByAccident, false) if self.is_legacy_column(row.get(2)?, column, &declared) => {
+                    Affinity::LegacyNumbers
                 }
-                (keeps, false) => keeps,
+                (affinity, false) => affinity,
             })
         });
-        Ok(found.optional()?.unwrap_or(Keeps::Anything))
+        Ok(found.optional()?.unwrap_or(Affinity::Anything))
     }
 
     /// Returns whether an earlier release of Tenure created this column, with the type exactly as written in the flow
     /// document.
-    fn is_of_old(&self, made_by: Option<String>, column: &str, declared: &str) -> bool {
+    fn is_legacy_column(&self, made_by: Option<String>, column: &str, declared: &str) -> bool {
         let ours = format!("create table {} (", quoted(&self.name)).to_lowercase();
         let column = format!("{} {declared}", quoted(column)).to_lowercase();
         made_by.is_some_and(|sql| sql.to_lowercase().strip_prefix(&ours).is_some_and(|rest| rest.contains(&column)))
@@ -162,14 +164,14 @@ impl Table {
         match <[Vec<String>; 1]>::try_from(keys) {
             Ok([key]) => Ok(key),
             Err(keys) => {
-                let words = format!(
+                let message = format!(
                     "{} has no primary key among the flow's columns, and {} unique indexes on them; \
                      `on_conflict` needs a primary key or exactly one unique index; create one, or remove \
                      `on_conflict`",
                     self.name,
                     keys.len()
                 );
-                Err(said(ffi::SQLITE_ERROR, words))
+                Err(sqlite_error(ffi::SQLITE_ERROR, message))
             }
         }
     }
@@ -194,7 +196,7 @@ fn conflict_clause(on: Option<OnConflict>, key: &[String], columns: &[Box<str>])
 
 /// Creates Tenure's own tables if they are missing. Must be called inside a transaction.
 pub(super) fn ensure_own(db: &Connection) -> rusqlite::Result<()> {
-    db.execute_batch(OWN)
+    db.execute_batch(CREATE_OWN_TABLES)
 }
 
 /// Returns whether Tenure's own tables exist.
@@ -256,22 +258,22 @@ mod tests {
     #[test]
     fn a_table_without_a_key_or_with_two_is_told() {
         for create in ["CREATE TABLE t (k, v)", "CREATE TABLE t (k UNIQUE, v UNIQUE)"] {
-            let told = after(Some(OnConflict::Update), create).unwrap_err().to_string();
-            assert!(told.contains("t has no primary key among the flow's columns"), "{told}");
+            let error = after(Some(OnConflict::Update), create).unwrap_err().to_string();
+            assert!(error.contains("t has no primary key among the flow's columns"), "{error}");
         }
     }
 
     #[test]
     fn a_column_is_read_from_the_table_as_it_is() {
-        let keeps = |create: &str| {
+        let affinity = |create: &str| {
             let db = Connection::open_in_memory().unwrap();
             db.execute_batch(create).unwrap();
-            table(None).layout(&db).unwrap().keeps
+            table(None).layout(&db).unwrap().affinity
         };
-        assert_eq!(keeps("CREATE TABLE T (v string, K varchar(9))"), [Keeps::Text, Keeps::NumbersByAccident]);
-        assert_eq!(keeps("CREATE TABLE t (k ANY, v INT) STRICT"), [Keeps::Anything, Keeps::Numbers]);
+        assert_eq!(affinity("CREATE TABLE T (v string, K varchar(9))"), [Affinity::Text, Affinity::NumbersByAccident]);
+        assert_eq!(affinity("CREATE TABLE t (k ANY, v INT) STRICT"), [Affinity::Anything, Affinity::Numbers]);
         // This is the table that release 0.1 created for `type: string`, after a user has added a column.
-        let of_old = r#"CREATE TABLE "t" ("k" bigint, "V" string); ALTER TABLE t ADD COLUMN more"#;
-        assert_eq!(keeps(of_old), [Keeps::Numbers, Keeps::NumbersAsEver]);
+        let legacy = r#"CREATE TABLE "t" ("k" bigint, "V" string); ALTER TABLE t ADD COLUMN more"#;
+        assert_eq!(affinity(legacy), [Affinity::Numbers, Affinity::LegacyNumbers]);
     }
 }

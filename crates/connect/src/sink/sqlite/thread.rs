@@ -22,7 +22,7 @@ use tracing::warn;
 use super::{
     Rows,
     batch::Tables,
-    fault::Fault,
+    fault::ErrorClass,
     file::{File, is_busy},
     table::Table,
 };
@@ -30,15 +30,15 @@ use crate::{
     descriptors,
     sink::{
         ClaimError, Claimed,
-        committer::{Answer, Deadlines, Work},
-        committer_task::{Answers, Order},
+        committer::{Deadlines, Work, WorkResult},
+        committer_task::{ResultSender, WriterCommand},
     },
     world::World,
 };
 
 /// A request to the writer thread.
 pub(super) enum Job {
-    Order(Order<Rows>),
+    Command(WriterCommand<Rows>),
     Claim(Claim),
 }
 
@@ -46,36 +46,36 @@ pub(super) struct Claim {
     pub(super) grant: Grant,
     /// The flow's table, or `None` if only the fence is raised and nothing will be written.
     pub(super) table: Option<Arc<Table>>,
-    pub(super) tell: oneshot::Sender<Result<Claimed, ClaimError>>,
+    pub(super) reply: oneshot::Sender<Result<Claimed, ClaimError>>,
 }
 
 /// Number of file descriptors that a database needs: the file, its write-ahead log, the log's index, and temporary ones
 /// for a directory or a batch that spills to disk.
-const FILES: u64 = 5;
+const FILE_DESCRIPTORS: u64 = 5;
 /// How long the file must be locked before a warning is logged.
-const BUSY_TOLD: Duration = Duration::from_secs(5);
+const BUSY_WARNING_THRESHOLD: Duration = Duration::from_secs(5);
 /// How often the idle thread checks whether the file has moved.
-const WATCH_EVERY: Duration = Duration::from_millis(200);
+const MOVE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// How long to wait before opening the path again after the file has moved. This gives every process time to close the
 /// old file, and a process that deletes it time to delete its log too. Two logs for one file would overwrite each
 /// other.
-const AWAY_FOR: Duration = Duration::from_millis(500);
+const REOPEN_DELAY: Duration = Duration::from_millis(500);
 /// Maximum time that a commit waits for readers in rollback journal mode. New readers are blocked during that wait, so
 /// after this time the transaction is rolled back to let them in, and then retried.
-const READERS_MAX: Duration = Duration::from_secs(1);
+const READER_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long blocked readers are given before the transaction is retried.
-const GIVE_WAY: Duration = Duration::from_millis(100);
+const READER_YIELD_DELAY: Duration = Duration::from_millis(100);
 
 /// Starts the writer thread. It exits when all senders of `jobs` have been dropped.
 pub(super) fn start(
     path: PathBuf,
     world: Arc<dyn World>,
     jobs: Receiver<Job>,
-    answers: Answers,
+    results: ResultSender,
     closing: Arc<AtomicBool>,
 ) {
     let tables = Tables::of(path.display().to_string());
-    let writer = FileWriter { path, world, answers, closing, file: None, tables };
+    let writer = FileWriter { path, world, results, closing, file: None, tables };
     let spawned = thread::Builder::new().name("tenure-sqlite".to_owned()).spawn(move || writer.run(&jobs));
     if let Err(error) = spawned {
         warn!(%error, "cannot start the writer thread of an SQLite sink; its flows will fail and be restarted");
@@ -83,28 +83,28 @@ pub(super) fn start(
 }
 
 /// The error for a transaction that did not complete.
-enum Trouble {
+enum TransactionError {
     Sqlite(rusqlite::Error),
     /// The permit expired, or the hub was closed, while the file was busy.
     GaveUp,
 }
 
-impl From<rusqlite::Error> for Trouble {
-    fn from(error: rusqlite::Error) -> Trouble {
-        Trouble::Sqlite(error)
+impl From<rusqlite::Error> for TransactionError {
+    fn from(error: rusqlite::Error) -> TransactionError {
+        TransactionError::Sqlite(error)
     }
 }
 
 /// The result of a transaction's work, and whether to commit it or roll it back.
 enum Done<T> {
-    Keep(T),
-    Undo(T),
+    Commit(T),
+    RollBack(T),
 }
 
 struct FileWriter {
     path: PathBuf,
     world: Arc<dyn World>,
-    answers: Answers,
+    results: ResultSender,
     closing: Arc<AtomicBool>,
     file: Option<File>,
     tables: Tables,
@@ -113,56 +113,56 @@ struct FileWriter {
 impl FileWriter {
     fn run(mut self, jobs: &Receiver<Job>) {
         loop {
-            let job = match jobs.recv_timeout(WATCH_EVERY) {
+            let job = match jobs.recv_timeout(MOVE_CHECK_INTERVAL) {
                 Ok(job) => job,
                 Err(RecvTimeoutError::Timeout) => {
-                    self.leave_if_moved();
+                    self.close_if_moved();
                     continue;
                 }
                 Err(RecvTimeoutError::Disconnected) => return,
             };
             let mut claims = Vec::new();
-            let mut orders = Vec::new();
+            let mut commands = Vec::new();
             // Claims that arrive together share a transaction, because a starting node sends hundreds.
             for job in std::iter::once(job).chain(jobs.try_iter()) {
                 match job {
                     Job::Claim(claim) => claims.push(claim),
-                    Job::Order(order) => orders.push(order),
+                    Job::Command(command) => commands.push(command),
                 }
             }
             if !claims.is_empty() {
                 self.claim(claims);
             }
-            for order in orders {
-                match order {
-                    Order::Do(batch, work) => {
-                        let answer = self.work(work);
-                        drop(self.answers.send((batch, answer)));
+            for command in commands {
+                match command {
+                    WriterCommand::Do(batch, work) => {
+                        let result = self.work(work);
+                        drop(self.results.send((batch, result)));
                     }
                     // There is nothing to cancel, because the thread checks the permit's deadline itself.
-                    Order::Cut(_) => {}
+                    WriterCommand::Cancel(_) => {}
                 }
             }
         }
     }
 
     fn claim(&mut self, mut claims: Vec<Claim>) {
-        let room = if self.file.is_none() { descriptors::room_for(FILES).map(Some) } else { Ok(None) };
+        let room = if self.file.is_none() { descriptors::room_for(FILE_DESCRIPTORS).map(Some) } else { Ok(None) };
         if let Err(reason) = &room {
             // Fence-only claims are exempt from the file descriptor limit, because stopping a flow requires raising its
             // fence.
             for claim in claims.extract_if(.., |claim| claim.table.is_some()) {
-                drop(claim.tell.send(Err(ClaimError::Failed(reason.clone()))));
+                drop(claim.reply.send(Err(ClaimError::Failed(reason.clone()))));
             }
         }
         if claims.is_empty() {
             return;
         }
-        let done = self.transaction(&Deadlines::default(), |tables, db| tables.claim(db, &claims).map(Done::Keep));
+        let done = self.transaction(&Deadlines::default(), |tables, db| tables.claim(db, &claims).map(Done::Commit));
         let failed = match &done {
             Ok(_) => None,
-            Err(Trouble::GaveUp) => Some(self.closed()),
-            Err(Trouble::Sqlite(error)) => {
+            Err(TransactionError::GaveUp) => Some(self.closed()),
+            Err(TransactionError::Sqlite(error)) => {
                 // Tenure's tables may have been dropped. A new connection creates them again.
                 self.file = None;
                 Some(self.tables.reason(error))
@@ -174,25 +174,31 @@ impl FileWriter {
                 Some(reason) => Err(ClaimError::Failed(reason.clone())),
                 None => results.next().unwrap_or_else(|| Err(ClaimError::Failed(self.closed()))),
             };
-            drop(claim.tell.send(result));
+            drop(claim.reply.send(result));
         }
     }
 
-    fn work(&mut self, work: Work<Rows>) -> Answer {
+    fn work(&mut self, work: Work<Rows>) -> WorkResult {
         let done = match work {
             Work::Commit { nonce, members, until } => self.transaction(&until, |tables, db| {
-                let answer = tables.commit(db, nonce, &members)?;
-                Ok(if matches!(answer, Answer::Done { .. }) { Done::Keep(answer) } else { Done::Undo(answer) })
+                let result = tables.commit(db, nonce, &members)?;
+                Ok(if matches!(result, WorkResult::Done { .. }) {
+                    Done::Commit(result)
+                } else {
+                    Done::RollBack(result)
+                })
             }),
             Work::Probe(member) => {
-                self.transaction(&Deadlines::default(), |tables, db| tables.probe(db, &member).map(Done::Undo))
+                self.transaction(&Deadlines::default(), |tables, db| tables.probe(db, &member).map(Done::RollBack))
             }
-            Work::Look(flows) => {
-                self.leave_if_moved();
-                self.open().and_then(|(tables, file)| tables.look(&file.db, &flows)).map_err(Trouble::from)
+            Work::ReadFences(flows) => {
+                self.close_if_moved();
+                self.open()
+                    .and_then(|(tables, file)| tables.read_fences(&file.db, &flows))
+                    .map_err(TransactionError::from)
             }
         };
-        done.unwrap_or_else(|trouble| self.answer_to(trouble))
+        done.unwrap_or_else(|failure| self.error_result(failure))
     }
 
     // ---- transactions ----
@@ -204,7 +210,7 @@ impl FileWriter {
         &mut self,
         until: &Deadlines,
         work: impl Fn(&mut Tables, &Connection) -> rusqlite::Result<Done<T>>,
-    ) -> Result<T, Trouble> {
+    ) -> Result<T, TransactionError> {
         loop {
             self.begin(until)?;
             let done = self.open().and_then(|(tables, file)| {
@@ -212,8 +218,8 @@ impl FileWriter {
                 work(tables, &file.db)
             });
             let committed = match done {
-                Ok(Done::Keep(value)) => self.commit(until).map(|committed| committed.then_some(value)),
-                Ok(Done::Undo(value)) => {
+                Ok(Done::Commit(value)) => self.commit(until).map(|committed| committed.then_some(value)),
+                Ok(Done::RollBack(value)) => {
                     self.roll_back();
                     Ok(Some(value))
                 }
@@ -222,27 +228,27 @@ impl FileWriter {
             match committed {
                 Ok(Some(value)) => return Ok(value),
                 Ok(None) => {}
-                Err(trouble) => {
+                Err(failure) => {
                     self.roll_back();
-                    return Err(trouble);
+                    return Err(failure);
                 }
             }
         }
     }
 
     /// Acquires the file's write lock, waiting for as long as another connection holds it.
-    fn begin(&mut self, until: &Deadlines) -> Result<(), Trouble> {
+    fn begin(&mut self, until: &Deadlines) -> Result<(), TransactionError> {
         let since = self.world.now();
-        let mut told = false;
+        let mut warned = false;
         loop {
-            self.go_on(until)?;
-            self.leave_if_moved();
+            self.check_deadline(until)?;
+            self.close_if_moved();
             match self.open().and_then(|(_, file)| file.begin()) {
                 Err(error) if is_busy(&error) => {}
                 done => return Ok(done?),
             }
-            if !told && self.world.now().since(since) >= BUSY_TOLD {
-                told = true;
+            if !warned && self.world.now().since(since) >= BUSY_WARNING_THRESHOLD {
+                warned = true;
                 warn!(path = %self.path.display(), "another process has held the SQLite file's write lock for 5 s; \
                                                     still waiting (if that process is frozen inside a transaction, \
                                                     kill it on its own machine)");
@@ -252,11 +258,11 @@ impl FileWriter {
 
     /// Commits the transaction. Returns false if the work is not in the file that is currently at the path, and so must
     /// be repeated.
-    fn commit(&mut self, until: &Deadlines) -> Result<bool, Trouble> {
+    fn commit(&mut self, until: &Deadlines) -> Result<bool, TransactionError> {
         let since = self.world.now();
         loop {
-            if self.is_over(until) {
-                return Err(Trouble::GaveUp);
+            if self.is_expired(until) {
+                return Err(TransactionError::GaveUp);
             }
             let (_, file) = self.open()?;
             if file.has_moved() {
@@ -269,10 +275,10 @@ impl FileWriter {
                 Err(error) if is_busy(&error) => {}
                 Err(error) => return Err(error.into()),
             }
-            self.go_on(until)?;
-            if self.world.now().since(since) >= READERS_MAX {
+            self.check_deadline(until)?;
+            if self.world.now().since(since) >= READER_WAIT_TIMEOUT {
                 self.roll_back();
-                thread::sleep(GIVE_WAY);
+                thread::sleep(READER_YIELD_DELAY);
                 return Ok(false);
             }
         }
@@ -289,11 +295,15 @@ impl FileWriter {
 
     /// Returns an error if the thread must stop waiting for a busy file, because a permit has expired or the hub is
     /// closing.
-    fn go_on(&self, until: &Deadlines) -> Result<(), Trouble> {
-        if self.is_over(until) || self.closing.load(Ordering::Acquire) { Err(Trouble::GaveUp) } else { Ok(()) }
+    fn check_deadline(&self, until: &Deadlines) -> Result<(), TransactionError> {
+        if self.is_expired(until) || self.closing.load(Ordering::Acquire) {
+            Err(TransactionError::GaveUp)
+        } else {
+            Ok(())
+        }
     }
 
-    fn is_over(&self, until: &Deadlines) -> bool {
+    fn is_expired(&self, until: &Deadlines) -> bool {
         until.first().is_some_and(|until| self.world.now() >= until)
     }
 
@@ -310,29 +320,31 @@ impl FileWriter {
         Ok((&mut self.tables, self.file.insert(file)))
     }
 
-    fn leave_if_moved(&mut self) {
+    fn close_if_moved(&mut self) {
         if let Some(file) = self.file.take_if(|file| file.has_moved()) {
             warn!(path = %self.path.display(), "the SQLite file or its write-ahead log was moved, replaced or \
                                                 deleted; its flows continue with the file that is now at the path");
-            file.leave();
-            thread::sleep(AWAY_FOR);
+            file.close_moved();
+            thread::sleep(REOPEN_DELAY);
         }
     }
 
     // ---- error handling ----
 
-    fn answer_to(&mut self, trouble: Trouble) -> Answer {
-        let error = match trouble {
-            Trouble::GaveUp => return Answer::Again { target: None, reason: self.closed() },
-            Trouble::Sqlite(error) => error,
+    fn error_result(&mut self, failure: TransactionError) -> WorkResult {
+        let error = match failure {
+            TransactionError::GaveUp => return WorkResult::Retry { target: None, reason: self.closed() },
+            TransactionError::Sqlite(error) => error,
         };
         let reason = self.tables.reason(&error);
         // Reopen after any error, because a new connection and reading the tables again are cheap.
         self.file = None;
-        match Fault::of(&error) {
-            Fault::Doubt => Answer::Ambiguous(reason),
-            Fault::Later => Answer::Again { target: None, reason },
-            Fault::Row | Fault::Table | Fault::Other => Answer::Unfit { target: None, reason },
+        match ErrorClass::of(&error) {
+            ErrorClass::Ambiguous => WorkResult::Ambiguous(reason),
+            ErrorClass::Transient => WorkResult::Retry { target: None, reason },
+            ErrorClass::Row | ErrorClass::Table | ErrorClass::Other => {
+                WorkResult::TableUnusable { target: None, reason }
+            }
         }
     }
 

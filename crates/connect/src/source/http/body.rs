@@ -8,7 +8,7 @@ use tenure_core::flow::{Reason, reason::Code};
 
 use crate::{
     http::HttpBody,
-    source::{Chunk, End, Ending, Source, events::Events, upstreams::Call},
+    source::{Chunk, End, Ending, Source, events::Events, upstreams::ConnectionAttempt},
 };
 
 pub(super) struct ResponseBody {
@@ -18,7 +18,7 @@ pub(super) struct ResponseBody {
     pub(super) end: End,
     /// The URL as shown in messages, without credentials or query.
     pub(super) place: String,
-    pub(super) call: Call,
+    pub(super) call: ConnectionAttempt,
     pub(super) has_ended: bool,
     pub(super) is_unchanged: bool,
     pub(super) etag: Option<Box<str>>,
@@ -36,7 +36,7 @@ pub(super) enum Framing {
     /// must consist of JSON lines.
     Message {
         gathered: Vec<u8>,
-        most: usize,
+        max_bytes: usize,
     },
 }
 
@@ -44,7 +44,7 @@ impl Source for ResponseBody {
     fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>> {
         let detail = match ready!(self.body.poll_next(cx)) {
             Ok(Some(bytes)) => {
-                self.call.hears();
+                self.call.received_data();
                 let transcoded = self.transcoder.as_mut().map(|decoder| {
                     let mut text =
                         String::with_capacity(decoder.max_utf8_buffer_length(bytes.len()).unwrap_or_default());
@@ -92,13 +92,13 @@ impl Framing {
         match self {
             Framing::Lines => take(Chunk { bytes, end: End::Open }),
             Framing::Events(events) => events.read(bytes, take),
-            Framing::Message { gathered, most } => {
+            Framing::Message { gathered, max_bytes } => {
                 gathered.extend(bytes);
-                if gathered.len() > *most {
-                    let first = memchr::memchr(b'\n', &gathered[..*most]).map(|end| &gathered[..end]);
+                if gathered.len() > *max_bytes {
+                    let first = memchr::memchr(b'\n', &gathered[..*max_bytes]).map(|end| &gathered[..end]);
                     if first.is_none_or(|line| serde_json::from_slice::<IgnoredAny>(line).is_err()) {
                         return Err(format!(
-                            "responded with a message of more than {most} bytes; raise the codec's max_line"
+                            "responded with a message of more than {max_bytes} bytes; raise the codec's max_line"
                         ));
                     }
                     take(Chunk { bytes: gathered, end: End::Open });

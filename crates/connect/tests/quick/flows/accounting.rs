@@ -12,14 +12,14 @@ use std::{
 use tenure_connect::memory::MemoryBudget;
 use tenure_core::{
     flow::{OnLeaseLoss::RideThrough, Spec},
-    moment::Dice,
+    moment::Rng,
 };
 use tenure_testbed::size::size;
 
 use self::feed::{Feed, Kind, Record, Shape};
 use super::{
     model::{Log, ModelSink},
-    stage::{Does, Stage},
+    stage::{FeedAction, Stage},
 };
 use crate::support::grant;
 
@@ -38,7 +38,7 @@ enum Ending {
 
 /// The state of the run for one seed.
 struct Case {
-    dice: Dice,
+    rng: Rng,
     spec: Arc<Spec>,
     feed: Feed,
     sink: ModelSink,
@@ -48,7 +48,7 @@ struct Case {
     confirmed: usize,
     /// Index of a message that is counted as received but withheld from the pipeline, to prove that the checks detect a
     /// loss.
-    stolen: Option<usize>,
+    withheld: Option<usize>,
     totals: Totals,
 }
 
@@ -64,14 +64,19 @@ struct Totals {
 }
 
 impl Case {
-    fn run(seed: u64, specs: &mut HashMap<Shape, Arc<Spec>>, steals: bool, totals: Totals) -> Result<Totals, String> {
-        let mut dice = Dice::from_seed(seed);
-        let shape = Shape::draw(&mut dice);
+    fn run(
+        seed: u64,
+        specs: &mut HashMap<Shape, Arc<Spec>>,
+        withholds: bool,
+        totals: Totals,
+    ) -> Result<Totals, String> {
+        let mut rng = Rng::from_seed(seed);
+        let shape = Shape::draw(&mut rng);
         let spec = Arc::clone(specs.entry(shape).or_insert_with(|| shape.spec()));
-        let (feed, sink) = (Feed::draw(shape, &mut dice), ModelSink::new(Log::default()));
-        let stolen = steals.then(|| dice.below(feed.messages.len() as u64) as usize);
-        let mut case = Case { dice, spec, feed, sink, node: MemoryBudget::default(), confirmed: 0, stolen, totals };
-        let attempts = 1 + case.dice.below(5);
+        let (feed, sink) = (Feed::draw(shape, &mut rng), ModelSink::new(Log::default()));
+        let withheld = withholds.then(|| rng.below(feed.messages.len() as u64) as usize);
+        let mut case = Case { rng, spec, feed, sink, node: MemoryBudget::default(), confirmed: 0, withheld, totals };
+        let attempts = 1 + case.rng.below(5);
         for attempt in 1..=attempts {
             case.attempt(attempt, attempt == attempts)
                 .map_err(|error| format!("seed {seed}, {shape:?}, attempt {attempt}: {error}"))?;
@@ -85,12 +90,12 @@ impl Case {
         let mut stage = Stage::on_node(spec, grant, Log::default(), self.sink.clone(), self.node.clone());
         // Each stage has its own clock, so move it past the end of the previous attempt, which the node remembers.
         stage.clock.step(number * 100_000);
-        let start = self.feed.resumes_at(position.as_ref().map(|it| &*it.0), self.confirmed, &mut self.dice);
+        let start = self.feed.resumes_at(position.as_ref().map(|it| &*it.0), self.confirmed, &mut self.rng);
         let mut end = self.feed.messages.len();
         let mut ending = Ending::Break;
         if !is_last {
-            end = start + self.dice.below((end - start + 1) as u64) as usize;
-            ending = [Ending::Break, Ending::FailedWrite, Ending::Death][self.dice.below(3) as usize];
+            end = start + self.rng.below((end - start + 1) as u64) as usize;
+            ending = [Ending::Break, Ending::FailedWrite, Ending::Death][self.rng.below(3) as usize];
         }
         let (kept_before, rows_before) = (self.kept(), self.sink.rows().len());
         self.sink.hold(true);
@@ -103,7 +108,7 @@ impl Case {
         let received: Vec<&Record> = self.feed.messages[start..end].iter().flatten().collect();
         let gauge = &stage.gauge;
         let [stored, rejected, filtered, repeats] =
-            [&gauge.settled, &gauge.rejected, &gauge.unwanted, &gauge.repeated].map(|it| it.load(Ordering::Relaxed));
+            [&gauge.committed, &gauge.rejected, &gauge.filtered, &gauge.repeated].map(|it| it.load(Ordering::Relaxed));
         let in_flight = (received.len() as u64).checked_sub(stored + rejected + filtered + repeats);
         let Some(in_flight) = in_flight.filter(|in_flight| *in_flight == 0 || !has_written_all) else {
             return Err(format!(
@@ -126,22 +131,22 @@ impl Case {
 
     /// Sends messages, and at random points completes a pending write or advances the clock.
     fn send(&mut self, stage: &mut Stage, messages: Range<usize>) {
-        let texts = messages.filter(|at| Some(*at) != self.stolen).map(|at| self.feed.text(at).into_bytes());
+        let texts = messages.filter(|at| Some(*at) != self.withheld).map(|at| self.feed.text(at).into_bytes());
         let mut acts = Vec::new();
         if self.feed.shape.has_messages() {
-            acts.extend(texts.map(Does::SendsMessage));
+            acts.extend(texts.map(FeedAction::SendsMessage));
         } else {
             let mut bytes: Vec<u8> = texts.flatten().collect();
             while !bytes.is_empty() {
-                let size = (1 + self.dice.below(120) as usize).min(bytes.len());
-                acts.push(Does::Sends(bytes.drain(..size).collect()));
+                let size = (1 + self.rng.below(120) as usize).min(bytes.len());
+                acts.push(FeedAction::Sends(bytes.drain(..size).collect()));
             }
         }
         assert_eq!(stage.run(), None);
         for act in acts {
             stage.script.then(act);
-            match self.dice.below(4) {
-                0 if self.sink.waiting() > 0 => assert!(self.sink.answer()),
+            match self.rng.below(4) {
+                0 if self.sink.waiting() > 0 => assert!(self.sink.reply()),
                 1 => stage.clock.step(100),
                 _ => (),
             }
@@ -153,20 +158,20 @@ impl Case {
     fn end(&mut self, stage: &mut Stage, ending: Ending) -> bool {
         if ending == Ending::Death {
             self.node = MemoryBudget::default();
-            if self.sink.waiting() > 0 && self.dice.below(2) == 0 {
-                self.sink.answer();
+            if self.sink.waiting() > 0 && self.rng.below(2) == 0 {
+                self.sink.reply();
             }
             self.sink.drop_waiting();
             return false;
         }
         if ending == Ending::FailedWrite && self.sink.waiting() > 0 {
-            self.sink.fail(self.dice.below(2) == 0);
+            self.sink.fail(self.rng.below(2) == 0);
             assert!(stage.run().is_some());
             return false;
         }
-        stage.script.then(Does::Breaks);
+        stage.script.then(FeedAction::Breaks);
         while stage.run().is_none() {
-            assert!(self.sink.answer());
+            assert!(self.sink.reply());
         }
         true
     }

@@ -7,9 +7,9 @@ use std::{
 
 use futures_util::future::{BoxFuture, ready};
 use tenure_connect::{
-    connectors::{Connectors, Looked, Setup, SinkOpener},
+    connectors::{Connectors, FenceTokens, Setup, SinkOpener},
     gauge::{Gauge, PipelinePhase},
-    pipeline::{BATCH_RECORDS, WIDEST},
+    pipeline::{BATCH_RECORDS, MAX_WINDOW_FACTOR},
     sink::{ClaimError, FlowSink},
     source::{exec::ExecList, opener::Sources},
     stop::{Stop, StopSignal},
@@ -43,7 +43,7 @@ impl SinkOpener for OneModel {
         }))
     }
 
-    fn look(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, Looked> {
+    fn read_fences(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, FenceTokens> {
         let seen: BTreeMap<_, _> = flows.into_iter().map(|(flow, _)| (flow, Ok(None))).collect();
         Box::pin(ready(seen))
     }
@@ -72,8 +72,8 @@ fn start(spec: Arc<Spec>) -> Attempt {
 fn start_over(spec: Arc<Spec>, epoch: u64, sink: ModelSink) -> Attempt {
     let (stop, gauge, phases) =
         (StopSignal::new(), Arc::new(Gauge::default()), Arc::<Mutex<Vec<PipelinePhase>>>::default());
-    let heard = phases.clone();
-    let on_phase = Arc::new(move |phase| heard.lock().unwrap().push(phase));
+    let seen_phases = phases.clone();
+    let on_phase = Arc::new(move |phase| seen_phases.lock().unwrap().push(phase));
     let body = connectors(&sink).run(grant(RideThrough, epoch), spec, stop.clone(), gauge.clone(), on_phase);
     Attempt { sink, stop, gauge, phases, task: tokio::spawn(body) }
 }
@@ -87,7 +87,7 @@ fn flow(address: &str, codec: &str) -> Arc<Spec> {
 }
 
 /// Accepts a connection, and returns it with the position that its hello asks to resume from.
-async fn greeted(listener: &TcpListener) -> (TcpStream, String) {
+async fn accept_hello(listener: &TcpListener) -> (TcpStream, String) {
     let (mut stream, _) = listener.accept().await.unwrap();
     let hello = line(&mut stream).await;
     (stream, hello.trim_end().to_owned())
@@ -98,17 +98,17 @@ async fn an_attempt_claims_opens_reads_settles_and_stops() {
     let (listener, address) = listen().await;
     let flow = flow(&address, r#"{"position": "/seq"}"#);
     let first = start(flow.clone());
-    let (mut stream, hello) = greeted(&listener).await;
+    let (mut stream, hello) = accept_hello(&listener).await;
     assert_eq!(hello, "");
     stream.write_all(b"{\"seq\":1}\n{\"seq\":2}\n{\"seq").await.unwrap();
-    eventually("both records are committed", || first.gauge.settled.load(Ordering::Relaxed) == 2).await;
+    eventually("both records are committed", || first.gauge.committed.load(Ordering::Relaxed) == 2).await;
     first.stop.raise(Stop::Flush);
     assert_eq!(first.task.await.unwrap(), Exit::Stopped);
     let phases = [PipelinePhase::Claiming, PipelinePhase::Opening, PipelinePhase::Running, PipelinePhase::Stopping];
     assert_eq!(*first.phases.lock().unwrap(), phases);
 
     let second = start_over(flow, 2, first.sink.clone());
-    let (mut stream, hello) = greeted(&listener).await;
+    let (mut stream, hello) = accept_hello(&listener).await;
     assert_eq!(hello, "2", "the position that the sink holds");
     stream.write_all(b"{\"seq\":3}\n").await.unwrap();
     drop(stream);
@@ -121,11 +121,11 @@ async fn an_attempt_claims_opens_reads_settles_and_stops() {
 async fn a_line_of_ten_mebibytes_and_half_a_character_are_kept_aside() {
     let (listener, address) = listen().await;
     let attempt = start(flow(&address, r#"{"max_line": 1000}"#));
-    let (mut stream, _) = greeted(&listener).await;
+    let (mut stream, _) = accept_hello(&listener).await;
     let mut bytes = vec![b'x'; 10 << 20];
     bytes.extend_from_slice(b"\n{\"seq\":\"\xe2\x82\"}\nnot json\n\n{\"seq\":1}\n");
     stream.write_all(&bytes).await.unwrap();
-    eventually("the good record is committed", || attempt.gauge.settled.load(Ordering::Relaxed) == 1).await;
+    eventually("the good record is committed", || attempt.gauge.committed.load(Ordering::Relaxed) == 1).await;
     assert_eq!(attempt.gauge.rejected.load(Ordering::Relaxed), 3);
     assert_eq!(attempt.gauge.bytes.load(Ordering::Relaxed), bytes.len() as u64);
     assert_eq!(attempt.sink.rows(), ["1"]);
@@ -137,25 +137,25 @@ async fn a_line_of_ten_mebibytes_and_half_a_character_are_kept_aside() {
 async fn a_flood_is_held_back_while_the_sink_is_slow_and_lost_nothing_of() {
     const RECORDS: u64 = 300_000;
     // The limit is two windows of maximum size, with records of at most 17 bytes, plus one read from the socket.
-    let most = (2 * WIDEST * BATCH_RECORDS * 17 + 64 * 1024) as u64;
+    let most = (2 * MAX_WINDOW_FACTOR * BATCH_RECORDS * 17 + 64 * 1024) as u64;
     let (listener, address) = listen().await;
     let sink = ModelSink::new(Log::default());
     sink.hold(true);
     let attempt = start_over(flow(&address, r#"{"position": "/seq"}"#), 1, sink);
-    let (mut stream, _) = greeted(&listener).await;
+    let (mut stream, _) = accept_hello(&listener).await;
     let flood = tokio::spawn(async move {
         let text: String = (1..=RECORDS).map(|seq| format!("{{\"seq\":{seq}}}\n")).collect();
         stream.write_all(text.as_bytes()).await.unwrap();
         stream
     });
-    while attempt.gauge.settled.load(Ordering::Relaxed) < RECORDS {
+    while attempt.gauge.committed.load(Ordering::Relaxed) < RECORDS {
         eventually("the next write is pending", || attempt.sink.waiting() == 1).await;
-        let settled = attempt.gauge.settled.load(Ordering::Relaxed);
-        let done: u64 = (1..=settled).map(|seq| 10 + u64::from(seq.ilog10())).sum();
+        let committed = attempt.gauge.committed.load(Ordering::Relaxed);
+        let done: u64 = (1..=committed).map(|seq| 10 + u64::from(seq.ilog10())).sum();
         let ahead = attempt.gauge.bytes.load(Ordering::Relaxed) - done;
         assert!(ahead < most, "{ahead} bytes were read but not committed");
-        assert!(attempt.sink.answer());
-        eventually("the write is committed", || attempt.gauge.settled.load(Ordering::Relaxed) > settled).await;
+        assert!(attempt.sink.reply());
+        eventually("the write is committed", || attempt.gauge.committed.load(Ordering::Relaxed) > committed).await;
     }
     let rows = attempt.sink.rows();
     assert!(rows.iter().map(|row| row.parse::<u64>().unwrap()).eq(1..=RECORDS));
@@ -185,7 +185,7 @@ async fn closing_raises_the_fence_above_the_running_attempt() {
     let (listener, address) = listen().await;
     let flow = flow(&address, "{}");
     let attempt = start(flow.clone());
-    let (mut stream, _) = greeted(&listener).await;
+    let (mut stream, _) = accept_hello(&listener).await;
     let connectors = connectors(&attempt.sink);
     connectors.close(grant(RideThrough, 2), flow.clone()).await.unwrap();
     stream.write_all(b"{\"seq\":1}\n").await.unwrap();

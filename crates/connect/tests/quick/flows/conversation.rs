@@ -22,10 +22,10 @@ use super::{
     sources::{Accepted, accept, drain, next, open, sources},
     upstream::listen,
 };
-use crate::support::PATIENCE;
+use crate::support::TIMEOUT;
 
 async fn text(socket: &mut Accepted) -> String {
-    let message = timeout(PATIENCE, socket.next()).await.expect("the client sends a message in time");
+    let message = timeout(TIMEOUT, socket.next()).await.expect("the client sends a message in time");
     message.unwrap().unwrap().into_text().unwrap().to_string()
 }
 
@@ -53,8 +53,8 @@ async fn a_greeting_waits_for_answers_and_what_comes_between_them_is_data() {
     let mut source = open(&sources(), &ws.to_string(), None).await.unwrap();
     let (got, _) = drain(&mut *source).await;
     assert_eq!(String::from_utf8(got).unwrap(), r#"[{"ev":"T","n":1}]|[{"ev":"T","n":2}]|"#);
-    let said = [r#"{"action":"auth","params":"BTC-USD"}"#, r#"{"action":"subscribe","from":0}"#];
-    assert_eq!(server.await.unwrap(), said);
+    let sent = [r#"{"action":"auth","params":"BTC-USD"}"#, r#"{"action":"subscribe","from":0}"#];
+    assert_eq!(server.await.unwrap(), sent);
 }
 
 #[tokio::test]
@@ -88,7 +88,7 @@ async fn who_waits_in_vain_says_for_what_and_what_came_instead() {
     });
     let hello = json!([{ "expect": { "at": "/status", "is": "auth_success" } }]);
     let ws = json!({ "websocket": { "url": format!("ws://{address}/"), "hello": hello } });
-    let impatient = sources().within(Duration::from_millis(500));
+    let impatient = sources().timeout_after(Duration::from_millis(500));
     let reason = open(&impatient, &ws.to_string(), None).await.err().unwrap();
     assert_eq!(reason.code, Code::SourceFailed, "{reason}");
     assert!(reason.detail.contains(r#"/status = "auth_success""#) && reason.detail.contains("auth_failed"), "{reason}");
@@ -125,13 +125,13 @@ async fn the_client_speaks_every_so_often_and_answers_what_it_is_asked() {
         let mut socket = accept(&listener).await;
         let alive = [text(&mut socket).await, text(&mut socket).await];
         socket.send(Message::text(r#"{"ping":1712}"#)).await.unwrap();
-        let mut answer = text(&mut socket).await;
-        while answer == alive[0] {
-            answer = text(&mut socket).await;
+        let mut reply = text(&mut socket).await;
+        while reply == alive[0] {
+            reply = text(&mut socket).await;
         }
         socket.send(Message::text(r#"{"seq":1}"#)).await.unwrap();
         socket.close(None).await.unwrap();
-        (alive, answer)
+        (alive, reply)
     });
     let ws = json!({ "websocket": {
         "url": format!("ws://{address}/"),
@@ -141,12 +141,12 @@ async fn the_client_speaks_every_so_often_and_answers_what_it_is_asked() {
     let mut source = open(&sources(), &ws.to_string(), None).await.unwrap();
     let (got, _) = drain(&mut *source).await;
     assert_eq!(String::from_utf8(got).unwrap(), r#"{"seq":1}|"#, "a ping is not a record");
-    let (alive, answer) = server.await.unwrap();
-    assert_eq!((alive, answer.as_str()), ([r#"{"op":"ping"}"#; 2].map(str::to_owned), r#"{"pong":1712}"#));
+    let (alive, reply) = server.await.unwrap();
+    assert_eq!((alive, reply.as_str()), ([r#"{"op":"ping"}"#; 2].map(str::to_owned), r#"{"pong":1712}"#));
 }
 
 /// Reads a WebSocket upgrade request, accepts it with the extra headers `more`, and returns the request's headers.
-async fn answer(stream: &mut TcpStream, more: &str) -> String {
+async fn reply(stream: &mut TcpStream, more: &str) -> String {
     let mut head = Vec::new();
     while !head.ends_with(b"\r\n\r\n") {
         head.push(stream.read_u8().await.unwrap());
@@ -165,7 +165,7 @@ async fn a_websocket_is_asked_for_with_headers_and_a_subprotocol() {
     let (listener, address) = listen().await;
     let server = tokio::spawn(async move {
         let (mut stream, _) = listener.accept().await.unwrap();
-        answer(&mut stream, "connection: keep-alive, Upgrade\r\nsec-websocket-protocol: v2.json").await
+        reply(&mut stream, "connection: keep-alive, Upgrade\r\nsec-websocket-protocol: v2.json").await
     });
     let ws = json!({ "websocket": {
         "url": format!("ws://{address}?token={{channel}} x"),
@@ -189,8 +189,8 @@ async fn what_is_answered_with_nothing_is_left_out_of_the_data() {
     let (listener, address) = listen().await;
     tokio::spawn(async move {
         let mut socket = accept(&listener).await;
-        for said in ["pong", r#"{"seq":1}"#] {
-            socket.send(Message::text(said)).await.unwrap();
+        for sent in ["pong", r#"{"seq":1}"#] {
+            socket.send(Message::text(sent)).await.unwrap();
         }
         socket.close(None).await
     });
@@ -232,7 +232,10 @@ async fn a_secret_that_an_upstream_repeats_with_its_last_words_is_not_shown() {
 
 /// Creates a self-signed certificate and its key, and writes both to files. The server's certificate is also a CA
 /// certificate, as `openssl req -x509` would create it.
-fn own(directory: &std::path::Path, name: &str) -> (CertificateDer<'static>, PrivateKeyDer<'static>, [String; 2]) {
+fn self_signed(
+    directory: &std::path::Path,
+    name: &str,
+) -> (CertificateDer<'static>, PrivateKeyDer<'static>, [String; 2]) {
     let key = KeyPair::generate().unwrap();
     let mut params = CertificateParams::new(vec![name.to_owned()]).unwrap();
     if name != "client" {
@@ -250,8 +253,8 @@ fn own(directory: &std::path::Path, name: &str) -> (CertificateDer<'static>, Pri
 #[tokio::test]
 async fn both_ends_may_show_certificates_that_vouch_for_themselves() {
     let directory = tempfile::tempdir().unwrap();
-    let (certificate, key, [ca, _]) = own(directory.path(), "127.0.0.1");
-    let (client, _, [client_file, client_key]) = own(directory.path(), "client");
+    let (certificate, key, [ca, _]) = self_signed(directory.path(), "127.0.0.1");
+    let (client, _, [client_file, client_key]) = self_signed(directory.path(), "client");
     let mut clients = rustls::RootCertStore::empty();
     clients.add(client).unwrap();
     let provider = Arc::new(rustls::crypto::ring::default_provider());

@@ -23,7 +23,7 @@ use tokio::sync::oneshot;
 pub(crate) struct Log(Arc<Mutex<Vec<String>>>);
 
 impl Log {
-    pub(crate) fn say(&self, line: impl Into<String>) {
+    pub(crate) fn push(&self, line: impl Into<String>) {
         self.0.lock().unwrap().push(line.into());
     }
 
@@ -62,7 +62,7 @@ struct Waiting {
     token: Token,
     seq: u64,
     batch: Batch,
-    answer: oneshot::Sender<Written>,
+    reply: oneshot::Sender<Written>,
 }
 
 impl ModelSink {
@@ -101,11 +101,11 @@ impl ModelSink {
     }
 
     /// Applies the oldest pending write and sends its result. Returns false if the writer is no longer waiting for it.
-    pub(crate) fn answer(&self) -> bool {
+    pub(crate) fn reply(&self) -> bool {
         let mut model = self.0.lock().unwrap();
         let write = model.waiting.pop_front().expect("a write is pending");
         let written = model.write(&write.flow, write.token, write.seq, write.batch);
-        write.answer.send(written).is_ok()
+        write.reply.send(written).is_ok()
     }
 
     /// Reports the oldest pending write as failed. If `carried_out` is true, the write is applied first.
@@ -116,7 +116,7 @@ impl ModelSink {
             model.write(&write.flow, write.token, write.seq, write.batch);
         }
         let reason = Reason::new(Code::SinkUnreachable, "the sink went away");
-        assert!(write.answer.send(Written::Failed(reason)).is_ok());
+        assert!(write.reply.send(Written::Failed(reason)).is_ok());
     }
 
     /// Simulates a claim of the flow's fence by another holder.
@@ -160,7 +160,7 @@ impl Model {
         fence.position = batch.position.or(fence.position.take());
         self.rows.extend(batch.rows.iter().map(shown));
         self.rejected.extend(batch.rejected.iter().map(|record| String::from_utf8_lossy(&record.raw).into_owned()));
-        Written::Settled { rows: batch.rows.len() as u64, rejected: batch.rejected.len() as u64 }
+        Written::Committed { rows: batch.rows.len() as u64, rejected: batch.rejected.len() as u64 }
     }
 }
 
@@ -176,31 +176,32 @@ fn shown(row: Row<'_>) -> String {
 impl FlowSink for ModelSink {
     fn claim(&self, grant: &Grant) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
         let mut model = self.0.lock().unwrap();
-        model.log.say(format!("claim {}", grant.token));
+        model.log.push(format!("claim {}", grant.token));
         Box::pin(std::future::ready(model.claim(grant)))
     }
 
     fn fence(&self, grant: &Grant) -> BoxFuture<'static, Result<(), ClaimError>> {
         let mut model = self.0.lock().unwrap();
-        model.log.say(format!("fence {}", grant.token));
+        model.log.push(format!("fence {}", grant.token));
         Box::pin(std::future::ready(model.claim(grant).map(drop)))
     }
 
     fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written> {
         let mut model = self.0.lock().unwrap();
         let rows: Vec<String> = batch.rows.iter().map(shown).collect();
-        let aside = if batch.rejected.is_empty() { String::new() } else { format!(" +{} bad", batch.rejected.len()) };
+        let bad_records =
+            if batch.rejected.is_empty() { String::new() } else { format!(" +{} bad", batch.rejected.len()) };
         let position = batch.position.as_ref().map_or("-", |p| &p.0);
-        model.log.say(match rows.len() {
-            0..=8 => format!("write {seq}: {}{aside} -> {position}", rows.join(" ")),
-            n => format!("write {seq}: {n} rows{aside} -> {position}"),
+        model.log.push(match rows.len() {
+            0..=8 => format!("write {seq}: {}{bad_records} -> {position}", rows.join(" ")),
+            n => format!("write {seq}: {n} rows{bad_records} -> {position}"),
         });
         let (flow, token) = (permit.grant.flow.clone(), permit.grant.token);
         if !model.held {
             return Box::pin(std::future::ready(model.write(&flow, token, seq, batch)));
         }
-        let (answer, told) = oneshot::channel();
-        model.waiting.push_back(Waiting { flow, token, seq, batch, answer });
-        Box::pin(async move { told.await.expect("the model sends a result") })
+        let (reply, outcome) = oneshot::channel();
+        model.waiting.push_back(Waiting { flow, token, seq, batch, reply });
+        Box::pin(async move { outcome.await.expect("the model sends a result") })
     }
 }

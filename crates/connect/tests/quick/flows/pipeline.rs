@@ -17,13 +17,13 @@ use tenure_core::{
         OnLeaseLoss::{RideThrough, Stop as Strict},
         reason::Code,
     },
-    moment::{Dice, Moment},
+    moment::{Moment, Rng},
     token::Token,
 };
 
 use super::{
     model::{Log, ModelSink},
-    stage::{Does, Script, Stage, positioned},
+    stage::{FeedAction, Script, Stage, positioned},
 };
 use crate::support::{grant, spec};
 
@@ -61,7 +61,7 @@ fn the_claim_comes_first_and_tells_where_to_go_on() {
     assert_eq!(second.run(), None);
     assert_eq!(second.log.take(), ["Claiming", "claim 1.2.0", "Opening", "open from 2", "Running", "write 2: 3 -> 3"]);
     assert_eq!(second.sink.rows(), ["1", "2", "3"]);
-    assert_eq!(second.gauge.settled.load(Ordering::Relaxed), 1);
+    assert_eq!(second.gauge.committed.load(Ordering::Relaxed), 1);
 }
 
 #[test]
@@ -93,14 +93,14 @@ fn while_one_batch_is_written_the_next_one_grows() {
     }
     assert_eq!(stage.log.take().last().unwrap(), "write 1: 1 -> 1", "one write at a time");
     assert_eq!(
-        stage.gauge.settled.load(Ordering::Relaxed),
+        stage.gauge.committed.load(Ordering::Relaxed),
         0,
         "nothing counts as committed before the sink confirms it"
     );
-    assert!(stage.sink.answer());
+    assert!(stage.sink.reply());
     assert_eq!(stage.run(), None);
     assert_eq!(stage.log.take(), ["write 2: 2 3 4 -> 4"]);
-    assert_eq!(stage.gauge.settled.load(Ordering::Relaxed), 1);
+    assert_eq!(stage.gauge.committed.load(Ordering::Relaxed), 1);
 }
 
 #[test]
@@ -115,7 +115,7 @@ fn a_full_window_leaves_the_source_alone() {
     while stage.sink.waiting() > 0 {
         // A 200 ms write is neither fast nor slow, so the window keeps its size.
         stage.clock.step(200);
-        assert!(stage.sink.answer());
+        assert!(stage.sink.reply());
         assert_eq!(stage.run(), None);
     }
     let wanted: Vec<String> = (1..=all + 1).map(|seq| seq.to_string()).collect();
@@ -130,7 +130,7 @@ fn a_full_window_leaves_the_source_alone() {
 #[test]
 fn a_feed_that_asks_questions_is_read_ahead_of_its_sink() {
     let mut stage = fenced();
-    stage.script.asks();
+    stage.script.expects_replies();
     stage.sink.hold(true);
     let all = 6 * BATCH_RECORDS as u64;
     for seq in 1..=all {
@@ -142,7 +142,7 @@ fn a_feed_that_asks_questions_is_read_ahead_of_its_sink() {
         assert!(stage.script.unread() < unread, "{unread} chunks are waiting for the sink, and may contain pings");
     }
     while stage.sink.waiting() > 0 {
-        assert!(stage.sink.answer());
+        assert!(stage.sink.reply());
         assert_eq!(stage.run(), None);
     }
     let wanted: Vec<String> = (1..=all).map(|seq| seq.to_string()).collect();
@@ -165,7 +165,7 @@ fn a_feed_that_is_silent_for_too_long_is_left() {
     }
     stage.clock.step(60_000);
     assert_eq!(code(stage.run()), Code::Quiet);
-    assert!(stage.script.was_told(), "the source is closed gracefully");
+    assert!(stage.script.was_closed(), "the source is closed gracefully");
 }
 
 #[test]
@@ -177,7 +177,7 @@ fn a_window_grows_while_its_sink_is_quick_and_shrinks_when_it_is_slow() {
     assert!(stage.log.take().iter().any(|line| line.contains(&format!(" {BATCH_RECORDS} rows "))));
     for (ms, times) in [(10, 1), (10, 2), (10, 4), (10, 8), (10, 8), (500, 8), (500, 4)] {
         stage.clock.step(ms);
-        assert!(stage.sink.answer());
+        assert!(stage.sink.reply());
         assert_eq!(stage.run(), None);
         let wanted = format!(" {} rows ", times * BATCH_RECORDS);
         let log = stage.log.take();
@@ -211,9 +211,9 @@ fn a_flush_settles_what_was_read_and_reads_no_further() {
     assert_eq!(stage.run(), None);
     assert!(!stage.script.is_open(), "the source is closed at once");
     assert_eq!(stage.gauge.phase(), PipelinePhase::Stopping);
-    assert!(stage.sink.answer());
+    assert!(stage.sink.reply());
     assert_eq!(stage.run(), None);
-    assert!(stage.sink.answer());
+    assert!(stage.sink.reply());
     assert_eq!(stage.run(), Some(Exit::Stopped));
     assert_eq!(stage.sink.rows(), ["1", "2"]);
     assert_eq!(stage.gauge.unfinished.load(Ordering::Relaxed), 7, "a partial record is not stored");
@@ -231,7 +231,7 @@ fn a_flush_settles_what_did_not_fit_the_window_either() {
         if let Some(exit) = stage.run() {
             break exit;
         }
-        assert!(stage.sink.answer());
+        assert!(stage.sink.reply());
     };
     assert_eq!((exit, stage.sink.rows().len() as u64), (Exit::Stopped, all));
 }
@@ -244,7 +244,7 @@ fn a_strict_flow_that_is_dropped_waits_for_nobody() {
     assert_eq!(stage.run(), None);
     stage.stop.raise(Stop::Drop);
     assert_eq!(stage.run(), Some(Exit::Stopped));
-    assert!(!stage.sink.answer(), "the pipeline no longer waits for the result");
+    assert!(!stage.sink.reply(), "the pipeline no longer waits for the result");
 }
 
 #[test]
@@ -258,10 +258,10 @@ fn a_fenced_flow_that_is_dropped_learns_of_its_last_write_and_writes_no_more() {
     stage.stop.raise(Stop::Flush);
     stage.stop.raise(Stop::Drop);
     assert_eq!(stage.run(), None);
-    assert!(stage.sink.answer());
+    assert!(stage.sink.reply());
     assert_eq!(stage.run(), Some(Exit::Stopped));
     assert_eq!(stage.sink.rows(), ["1"]);
-    assert_eq!(stage.gauge.settled.load(Ordering::Relaxed), 1);
+    assert_eq!(stage.gauge.committed.load(Ordering::Relaxed), 1);
 }
 
 #[test]
@@ -296,7 +296,7 @@ fn a_fenced_write_ends_the_flow_and_settles_nothing() {
     stage.script.sends(&records([1]));
     assert_eq!(stage.run(), Some(Exit::Fenced { by }));
     assert!(stage.sink.rows().is_empty());
-    assert_eq!(stage.gauge.settled.load(Ordering::Relaxed), 0);
+    assert_eq!(stage.gauge.committed.load(Ordering::Relaxed), 0);
 }
 
 #[test]
@@ -308,7 +308,7 @@ fn a_failing_sink_ends_the_flow_and_settles_nothing() {
         assert_eq!(stage.run(), None);
         stage.sink.fail(carried_out);
         assert_eq!(code(stage.run()), Code::SinkUnreachable);
-        assert_eq!(stage.gauge.settled.load(Ordering::Relaxed), 0);
+        assert_eq!(stage.gauge.committed.load(Ordering::Relaxed), 0);
         assert!(!stage.script.is_open());
     }
 }
@@ -353,9 +353,9 @@ fn a_feed_that_ends_has_what_it_sent_settled_first() {
     let mut stage = fenced();
     stage.sink.hold(true);
     stage.script.sends(&records([1, 2]));
-    stage.script.then(Does::Breaks);
+    stage.script.then(FeedAction::Breaks);
     assert_eq!(stage.run(), None);
-    assert!(stage.sink.answer());
+    assert!(stage.sink.reply());
     assert_eq!(code(stage.run()), Code::SourceClosed);
     assert_eq!(stage.sink.rows(), ["1", "2"]);
 }
@@ -365,11 +365,11 @@ fn a_stop_counts_more_than_the_feeds_own_end() {
     let mut stage = fenced();
     stage.sink.hold(true);
     stage.script.sends(&records([1]));
-    stage.script.then(Does::Breaks);
+    stage.script.then(FeedAction::Breaks);
     assert_eq!(stage.run(), None);
     stage.stop.raise(Stop::Flush);
     assert_eq!(stage.run(), None);
-    assert!(stage.sink.answer());
+    assert!(stage.sink.reply());
     assert_eq!(stage.run(), Some(Exit::Stopped));
 }
 
@@ -385,8 +385,8 @@ fn bad_records_travel_with_their_batch_and_stop_nothing() {
 #[test]
 fn a_message_ends_a_record_and_newlines_split_it_too() {
     let mut stage = fenced();
-    stage.script.then(Does::SendsMessage(b"{\"seq\":1}\n{\"seq\":2}".to_vec()));
-    stage.script.then(Does::SendsMessage(b"{\"seq\":3}".to_vec()));
+    stage.script.then(FeedAction::SendsMessage(b"{\"seq\":1}\n{\"seq\":2}".to_vec()));
+    stage.script.then(FeedAction::SendsMessage(b"{\"seq\":3}".to_vec()));
     assert_eq!(stage.run(), None);
     assert_eq!(stage.sink.rows(), ["1", "2", "3"]);
 }
@@ -435,7 +435,7 @@ fn bytes_and_the_time_of_the_last_record_are_shown() {
 #[test]
 fn a_panic_comes_out_of_the_pipeline() {
     let mut stage = fenced();
-    stage.script.then(Does::Panics);
+    stage.script.then(FeedAction::Panics);
     assert!(catch_unwind(AssertUnwindSafe(|| stage.run())).is_err());
 }
 
@@ -452,22 +452,22 @@ fn without_positions_every_record_is_stored_and_no_position_is() {
 }
 
 /// Scripts a feed that sends the records `from..=upto` in chunks of random size and then disconnects.
-fn feed(script: &Script, from: u64, upto: u64, dice: &mut Dice) {
+fn feed(script: &Script, from: u64, upto: u64, rng: &mut Rng) {
     let text = records(from..=upto);
     let mut rest = text.as_bytes();
     while !rest.is_empty() {
-        let (chunk, behind) = rest.split_at(rest.len().min(1 + dice.below(40) as usize));
-        script.then(Does::Sends(chunk.to_vec()));
+        let (chunk, behind) = rest.split_at(rest.len().min(1 + rng.below(40) as usize));
+        script.then(FeedAction::Sends(chunk.to_vec()));
         rest = behind;
     }
-    script.then(Does::Breaks);
+    script.then(FeedAction::Breaks);
 }
 
 /// Runs attempts against one sink, with random stops, failures and takeovers, until the feed's last record is stored.
 /// Returns the stored rows.
-fn through_thick_and_thin(seed: u64, order: &str) -> Vec<String> {
+fn run_with_random_faults(seed: u64, order: &str) -> Vec<String> {
     const LAST: u64 = 60;
-    let (log, mut dice) = (Log::default(), Dice::from_seed(seed));
+    let (log, mut rng) = (Log::default(), Rng::from_seed(seed));
     let sink = ModelSink::new(log.clone());
     sink.hold(true);
     for epoch in 1..500 {
@@ -477,14 +477,14 @@ fn through_thick_and_thin(seed: u64, order: &str) -> Vec<String> {
         }
         let mut stage = Stage::with_sink(positioned(order), grant(RideThrough, epoch), log.clone(), sink.clone());
         let inclusive = u64::from(order == "increasing" && stored > 0);
-        feed(&stage.script, stored + 1 - inclusive, LAST, &mut dice);
+        feed(&stage.script, stored + 1 - inclusive, LAST, &mut rng);
         while stage.run().is_none() {
-            match dice.below(12) {
+            match rng.below(12) {
                 0 => stage.stop.raise(Stop::Flush),
                 1 if sink.waiting() > 0 => sink.fail(true),
                 2 if sink.waiting() > 0 => sink.fail(false),
                 3 => sink.claimed_by_another(&stage.grant.flow, stage.grant.token.next_attempt()),
-                _ if sink.waiting() > 0 => assert!(sink.answer()),
+                _ if sink.waiting() > 0 => assert!(sink.reply()),
                 _ => {}
             }
         }
@@ -497,7 +497,7 @@ fn whatever_fails_each_record_is_stored_exactly_once_and_in_order() {
     let wanted: Vec<String> = (1..=60).map(|seq| seq.to_string()).collect();
     for seed in 0..300 {
         for order in ["opaque", "increasing"] {
-            assert_eq!(through_thick_and_thin(seed, order), wanted, "seed {seed}, {order}");
+            assert_eq!(run_with_random_faults(seed, order), wanted, "seed {seed}, {order}");
         }
     }
 }
@@ -514,7 +514,7 @@ fn a_pipeline_is_small() {
         memory: MemoryBudget::default(),
         stop,
         gauge,
-        on_phase: Arc::new(move |_| log.say("")),
+        on_phase: Arc::new(move |_| log.push("")),
     };
     let size = size_of_val(&pipeline::run(parts));
     assert!(size <= 1024, "{size} bytes");

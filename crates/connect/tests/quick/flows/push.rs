@@ -36,7 +36,7 @@ impl Checkpoints for Silent {
         pending().boxed()
     }
 
-    fn settled(&self, _: &Grant, _: Checkpoint) {
+    fn committed(&self, _: &Grant, _: Checkpoint) {
         panic!("nothing was accepted");
     }
 

@@ -29,7 +29,7 @@ use tokio_tungstenite::tungstenite::{
 };
 
 use super::upstream::{line, listen};
-use crate::support::{PATIENCE, eventually, spec};
+use crate::support::{TIMEOUT, eventually, spec};
 
 fn flow(source: &str) -> Arc<Spec> {
     spec(&format!(
@@ -65,7 +65,7 @@ pub(crate) async fn next(source: &mut dyn Source, got: &mut Vec<u8>) -> Result<(
             got.extend((chunk.end == End::Record).then_some(b'|'));
         })
     });
-    timeout(PATIENCE, read).await.expect("the feed sends something in time")
+    timeout(TIMEOUT, read).await.expect("the feed sends something in time")
 }
 
 // TCP
@@ -187,7 +187,7 @@ async fn tls_trusts_the_authorities_that_the_flow_names() {
 async fn a_feed_over_https_is_read_and_is_not_followed_to_http() {
     let (authority, (listener, address)) = (Authority::for_server("127.0.0.1"), listen().await);
     let http = format!(r#"{{"http": {{"url": "https://{address}/", "tls_ca": {:?}}}}}"#, authority.file());
-    let ask = async |head: &str| {
+    let request = async |head: &str| {
         let server = async {
             let mut stream = authority.acceptor.accept(listener.accept().await.unwrap().0).await.unwrap();
             assert_eq!(line(&mut stream).await, "GET / HTTP/1.1\r\n");
@@ -197,8 +197,8 @@ async fn a_feed_over_https_is_read_and_is_not_followed_to_http() {
         let sources = sources();
         tokio::join!(open(&sources, &http, None), server).0
     };
-    assert_eq!(drain(&mut *ask("200 OK").await.unwrap()).await.0, b"secret\n|");
-    let reason = ask(&format!("302 Found\r\nLocation: http://{address}/")).await.err().unwrap();
+    assert_eq!(drain(&mut *request("200 OK").await.unwrap()).await.0, b"secret\n|");
+    let reason = request(&format!("302 Found\r\nLocation: http://{address}/")).await.err().unwrap();
     assert!(reason.detail.contains("from https to http"), "{reason}");
 }
 
@@ -223,7 +223,7 @@ async fn tls_refuses_a_server_that_it_cannot_trust() {
 #[tokio::test]
 async fn a_server_that_never_shakes_hands_is_given_up() {
     let (listener, address) = listen().await;
-    let impatient = sources().within(Duration::from_millis(50));
+    let impatient = sources().timeout_after(Duration::from_millis(50));
     for source in [
         format!(r#"{{"tcp": {{"address": "{address}", "tls": true}}}}"#),
         format!(r#"{{"websocket": {{"url": "ws://{address}/"}}}}"#),
@@ -275,15 +275,15 @@ async fn a_position_within_a_url_is_only_text() {
     let (listener, address) = listen().await;
     let server = tokio::spawn(async move {
         let (stream, _) = listener.accept().await.unwrap();
-        let mut asked = String::new();
+        let mut uri = String::new();
         #[allow(clippy::result_large_err, reason = "the library's own signature")]
         let seen = |request: &Request, response: Response| {
-            asked = request.uri().to_string();
+            uri = request.uri().to_string();
             Ok(response)
         };
         let socket = tokio_tungstenite::accept_hdr_async(stream, seen).await.unwrap();
         drop(socket);
-        asked
+        uri
     });
     let ws = format!(r#"{{"websocket": {{"url": "ws://{address}/{{channel}}?from={{position}}"}}}}"#);
     open(&sources(), &ws, Some("a&b=#c d")).await.unwrap();
@@ -315,7 +315,7 @@ async fn a_message_of_ten_mebibytes_is_read_and_one_beyond_all_limits_is_cut_sho
     let ws = format!(r#"{{"websocket": {{"url": "ws://{address}/"}}}}"#);
     let mut source = open(&sources(), &ws, None).await.unwrap();
     let (got, reason) = drain(&mut *source).await;
-    assert_eq!(got.len(), (10 << 20) + 1 + tenure_connect::record::REJECTED_KEEP);
+    assert_eq!(got.len(), (10 << 20) + 1 + tenure_connect::record::MAX_REJECTED_BYTES);
     assert_eq!(reason.code, Code::SourceClosed);
 }
 
@@ -416,12 +416,12 @@ async fn a_command_is_asked_to_end_before_it_is_killed() {
         let mut source = start(&listed(&script)).await;
         next(&mut *source, &mut Vec::new()).await.unwrap();
         assert!(lock.exists());
-        timeout(PATIENCE, poll_fn(|cx| source.poll_close(cx))).await.expect("the command exits");
+        timeout(TIMEOUT, poll_fn(|cx| source.poll_close(cx))).await.expect("the command exits");
         assert!(!lock.exists(), "{script}");
     }
     let mut deaf = start(&listed("trap '' TERM; echo on; while :; do sleep 0.01; done")).await;
     next(&mut *deaf, &mut Vec::new()).await.unwrap();
-    timeout(PATIENCE, poll_fn(|cx| deaf.poll_close(cx)))
+    timeout(TIMEOUT, poll_fn(|cx| deaf.poll_close(cx)))
         .await
         .expect("closing does not wait forever for a command that ignores SIGTERM");
 }
@@ -457,8 +457,8 @@ async fn a_command_dies_with_a_node_that_is_killed() {
         .stdout(Stdio::piped())
         .spawn()
         .unwrap();
-    let mut said = BufReader::new(node.stdout.take().unwrap()).lines().map_while(Result::ok);
-    let command = said.find_map(|line| line.split_once("command=").map(|(_, id)| id.to_owned())).unwrap();
+    let mut output = BufReader::new(node.stdout.take().unwrap()).lines().map_while(Result::ok);
+    let command = output.find_map(|line| line.split_once("command=").map(|(_, id)| id.to_owned())).unwrap();
     assert!(alive(&command));
     node.kill().unwrap();
     node.wait().unwrap();

@@ -60,7 +60,7 @@ impl World for Clock {
 }
 
 /// One action of a scripted feed.
-pub(crate) enum Does {
+pub(crate) enum FeedAction {
     Sends(Vec<u8>),
     SendsMessage(Vec<u8>),
     Breaks,
@@ -69,38 +69,38 @@ pub(crate) enum Does {
 
 /// A feed that performs the actions that the test queues, as they are queued.
 #[derive(Clone, Default)]
-pub(crate) struct Script(Arc<Mutex<Acts>>);
+pub(crate) struct Script(Arc<Mutex<ScriptState>>);
 
 #[derive(Default)]
-struct Acts {
-    coming: VecDeque<Does>,
+struct ScriptState {
+    coming: VecDeque<FeedAction>,
     reader: Option<Waker>,
     open: bool,
     /// Whether the upstream sends pings among its data and waits for replies.
-    asks: bool,
+    expects_replies: bool,
     /// Whether the pipeline closed the source gracefully, through `poll_close`.
-    told: bool,
+    closed: bool,
 }
 
 impl Script {
-    pub(crate) fn then(&self, does: Does) {
+    pub(crate) fn then(&self, action: FeedAction) {
         let mut acts = self.0.lock().unwrap();
-        acts.coming.push_back(does);
+        acts.coming.push_back(action);
         if let Some(reader) = acts.reader.take() {
             reader.wake();
         }
     }
 
     pub(crate) fn sends(&self, text: &str) {
-        self.then(Does::Sends(text.into()));
+        self.then(FeedAction::Sends(text.into()));
     }
 
-    pub(crate) fn asks(&self) {
-        self.0.lock().unwrap().asks = true;
+    pub(crate) fn expects_replies(&self) {
+        self.0.lock().unwrap().expects_replies = true;
     }
 
-    pub(crate) fn was_told(&self) -> bool {
-        self.0.lock().unwrap().told
+    pub(crate) fn was_closed(&self) -> bool {
+        self.0.lock().unwrap().closed
     }
 
     /// Returns the number of queued chunks that have not been read yet.
@@ -113,58 +113,58 @@ impl Script {
     }
 }
 
-struct Playing(Script);
+struct ScriptedSource(Script);
 
-impl Source for Playing {
+impl Source for ScriptedSource {
     fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>> {
-        let does = {
+        let action = {
             let mut acts = self.0.0.lock().unwrap();
-            let Some(does) = acts.coming.pop_front() else {
+            let Some(action) = acts.coming.pop_front() else {
                 acts.reader = Some(cx.waker().clone());
                 return Poll::Pending;
             };
-            does
+            action
         };
-        match does {
-            Does::Sends(bytes) => take(Chunk { bytes: &bytes, end: End::Open }),
-            Does::SendsMessage(bytes) => take(Chunk { bytes: &bytes, end: End::Record }),
-            Does::Breaks => return Poll::Ready(Err(Reason::new(Code::SourceClosed, "it broke"))),
-            Does::Panics => panic!("scripted panic in a connector"),
+        match action {
+            FeedAction::Sends(bytes) => take(Chunk { bytes: &bytes, end: End::Open }),
+            FeedAction::SendsMessage(bytes) => take(Chunk { bytes: &bytes, end: End::Record }),
+            FeedAction::Breaks => return Poll::Ready(Err(Reason::new(Code::SourceClosed, "it broke"))),
+            FeedAction::Panics => panic!("scripted panic in a connector"),
         }
         Poll::Ready(Ok(()))
     }
 
     fn poll_close(&mut self, _: &mut Context<'_>) -> Poll<()> {
-        self.0.0.lock().unwrap().told = true;
+        self.0.0.lock().unwrap().closed = true;
         Poll::Ready(())
     }
 
-    fn is_waited_for(&self) -> bool {
-        self.0.0.lock().unwrap().asks
+    fn needs_polling(&self) -> bool {
+        self.0.0.lock().unwrap().expects_replies
     }
 }
 
-impl Drop for Playing {
+impl Drop for ScriptedSource {
     fn drop(&mut self) {
         self.0.0.lock().unwrap().open = false;
     }
 }
 
 /// Opens the scripted feed, or hangs forever if `never` is set.
-pub(crate) struct Opens {
+pub(crate) struct ScriptedOpener {
     pub(crate) log: Log,
     pub(crate) script: Script,
     pub(crate) never: AtomicBool,
 }
 
-impl Opener for Opens {
+impl Opener for ScriptedOpener {
     fn open(&self, _: &Arc<Spec>, position: Option<&Position>) -> BoxFuture<'static, Result<Box<dyn Source>, Reason>> {
-        self.log.say(format!("open from {}", position.map_or("the start", |p| &p.0)));
+        self.log.push(format!("open from {}", position.map_or("the start", |p| &p.0)));
         if self.never.load(Ordering::SeqCst) {
             return Box::pin(std::future::pending());
         }
         self.script.0.lock().unwrap().open = true;
-        let source: Box<dyn Source> = Box::new(Playing(self.script.clone()));
+        let source: Box<dyn Source> = Box::new(ScriptedSource(self.script.clone()));
         Box::pin(std::future::ready(Ok(source)))
     }
 }
@@ -178,9 +178,9 @@ pub(crate) fn positioned(order: &str) -> Arc<Spec> {
     ))
 }
 
-struct Bell(AtomicBool);
+struct WakeFlag(AtomicBool);
 
-impl Wake for Bell {
+impl Wake for WakeFlag {
     fn wake(self: Arc<Self>) {
         self.0.store(true, Ordering::SeqCst);
     }
@@ -192,11 +192,11 @@ pub(crate) struct Stage {
     pub(crate) clock: Arc<Clock>,
     pub(crate) sink: ModelSink,
     pub(crate) script: Script,
-    pub(crate) opens: Arc<Opens>,
+    pub(crate) opens: Arc<ScriptedOpener>,
     pub(crate) stop: StopSignal,
     pub(crate) gauge: Arc<Gauge>,
     pub(crate) grant: Grant,
-    bell: Arc<Bell>,
+    wake_flag: Arc<WakeFlag>,
     body: Option<BoxFuture<'static, Exit>>,
 }
 
@@ -215,9 +215,10 @@ impl Stage {
     /// node.
     pub(crate) fn on_node(spec: Arc<Spec>, grant: Grant, log: Log, sink: ModelSink, memory: MemoryBudget) -> Stage {
         let script = Script::default();
-        let opens = Arc::new(Opens { log: log.clone(), script: script.clone(), never: AtomicBool::new(false) });
+        let opens =
+            Arc::new(ScriptedOpener { log: log.clone(), script: script.clone(), never: AtomicBool::new(false) });
         let (clock, stop, gauge) = (Arc::new(Clock::default()), StopSignal::new(), Arc::new(Gauge::default()));
-        let heard = log.clone();
+        let phase_log = log.clone();
         let parts = Parts {
             grant: grant.clone(),
             spec,
@@ -227,17 +228,17 @@ impl Stage {
             memory,
             stop: stop.clone(),
             gauge: gauge.clone(),
-            on_phase: Arc::new(move |phase| heard.say(format!("{phase:?}"))),
+            on_phase: Arc::new(move |phase| phase_log.push(format!("{phase:?}"))),
         };
         let body: BoxFuture<'static, Exit> = Box::pin(pipeline::run(parts));
-        let bell = Arc::new(Bell(AtomicBool::new(true)));
-        Stage { log, clock, sink, script, opens, stop, gauge, grant, bell, body: Some(body) }
+        let wake_flag = Arc::new(WakeFlag(AtomicBool::new(true)));
+        Stage { log, clock, sink, script, opens, stop, gauge, grant, wake_flag, body: Some(body) }
     }
 
     /// Polls the pipeline until it is idle. Returns its exit if it has finished.
     pub(crate) fn run(&mut self) -> Option<Exit> {
-        let waker = Waker::from(self.bell.clone());
-        while self.bell.0.swap(false, Ordering::SeqCst) {
+        let waker = Waker::from(self.wake_flag.clone());
+        while self.wake_flag.0.swap(false, Ordering::SeqCst) {
             let body = self.body.as_mut().expect("the pipeline has not exited yet");
             if let Poll::Ready(exit) = body.as_mut().poll(&mut Context::from_waker(&waker)) {
                 self.body = None;

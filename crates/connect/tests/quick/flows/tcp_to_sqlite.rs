@@ -26,13 +26,13 @@ use tenure_core::{
         reason::Code,
     },
     grant::Grant,
-    moment::Dice,
+    moment::Rng,
     token::Token,
 };
 use tokio::{io::AsyncWriteExt, net::TcpStream, task::JoinHandle};
 
 use super::upstream::{line, listen};
-use crate::support::{self, PATIENCE, eventually, spec, world};
+use crate::support::{self, TIMEOUT, eventually, spec, world};
 
 /// A feed of records numbered 1 to `last`, which starts at the position that each reader requests.
 struct Feed {
@@ -109,8 +109,8 @@ impl Node {
 }
 
 impl Attempt {
-    fn settled(&self) -> u64 {
-        self.gauge.settled.load(Ordering::Relaxed)
+    fn committed(&self) -> u64 {
+        self.gauge.committed.load(Ordering::Relaxed)
     }
 
     /// Aborts the attempt at an arbitrary point and without cleanup, as if its process had been killed.
@@ -123,13 +123,13 @@ impl Attempt {
 /// Returns a grant whose session stays valid for the whole test.
 fn grant(on_lease_loss: OnLeaseLoss, epoch: u64) -> Grant {
     let grant = support::grant(on_lease_loss, epoch);
-    grant.validity.set(world().now().after(PATIENCE));
+    grant.validity.set(world().now().after(TIMEOUT));
     grant
 }
 
 fn stored(file: &Path) -> Vec<u64> {
     let Ok(db) = Connection::open_with_flags(file, OpenFlags::SQLITE_OPEN_READ_ONLY) else { return Vec::new() };
-    db.busy_timeout(PATIENCE).unwrap();
+    db.busy_timeout(TIMEOUT).unwrap();
     let Ok(mut query) = db.prepare("SELECT seq FROM trades ORDER BY rowid") else { return Vec::new() };
     query.query_map([], |row| row.get(0).map(i64::cast_unsigned)).unwrap().map(Result::unwrap).collect()
 }
@@ -146,13 +146,13 @@ async fn holders_that_are_killed_at_any_point_lose_and_double_nothing() {
     let file = directory.path().join("feeds.db");
     let feed = Feed::of(LAST, Duration::from_millis(1)).await;
     let flow = feed.flow(&file, "increasing");
-    let mut dice = Dice::from_seed(11);
+    let mut rng = Rng::from_seed(11);
     for epoch in 1..=12 {
         let node = Node::new(&format!("n{epoch}"));
         let attempt = node.start(&flow, grant(RideThrough, epoch));
-        let enough = 1 + dice.below(1500);
+        let enough = 1 + rng.below(1500);
         eventually("the attempt commits some rows", || {
-            attempt.settled() >= enough || stored(&file).len() as u64 == LAST
+            attempt.committed() >= enough || stored(&file).len() as u64 == LAST
         })
         .await;
         attempt.kill().await;
@@ -178,10 +178,10 @@ async fn a_holder_that_was_replaced_enters_nothing_more() {
     let flow = feed.flow(&file, "increasing");
     let (old, new) = (Node::new("old"), Node::new("new"));
     let stale = old.start(&flow, grant(RideThrough, 1));
-    eventually("the old holder commits rows", || stale.settled() > 100).await;
+    eventually("the old holder commits rows", || stale.committed() > 100).await;
     let fresh = new.start(&flow, grant(RideThrough, 2));
     assert_eq!(stale.task.await.unwrap(), Exit::Fenced { by: Token::first(1, 2) });
-    eventually("the new holder commits rows", || fresh.settled() > 1000).await;
+    eventually("the new holder commits rows", || fresh.committed() > 1000).await;
     let again = old.start(&flow, grant(RideThrough, 1));
     assert_eq!(again.task.await.unwrap(), Exit::Regressed { stored: Token::first(1, 2) });
     fresh.stop.raise(Stop::Flush);
@@ -200,14 +200,14 @@ async fn closing_a_flow_stops_its_rows_whoever_still_runs_it() {
     let flow = feed.flow(&file, "opaque");
     let (holder, closer) = (Node::new("holder"), Node::new("closer"));
     let attempt = holder.start(&flow, grant(RideThrough, 1));
-    eventually("the attempt commits rows", || attempt.settled() > 100).await;
+    eventually("the attempt commits rows", || attempt.committed() > 100).await;
     closer.connectors.close(grant(RideThrough, 2), flow.clone()).await.unwrap();
     let rows = stored(&file).len();
     assert_eq!(attempt.task.await.unwrap(), Exit::Fenced { by: Token::first(1, 2) });
     assert_eq!(stored(&file).len(), rows, "no row is written after `close` returns");
     let id = flow.id.clone();
-    let looked = closer.connectors.look(vec![(id.clone(), flow)]).await;
-    assert_eq!(looked[&id], Ok(Some(Token::first(1, 2))));
+    let fences = closer.connectors.read_fences(vec![(id.clone(), flow)]).await;
+    assert_eq!(fences[&id], Ok(Some(Token::first(1, 2))));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -218,7 +218,7 @@ async fn a_strict_flow_writes_nothing_once_its_session_may_have_expired() {
     let node = Node::new("n1");
     let grant = grant(Strict, 1);
     let attempt = node.start(&feed.flow(&file, "opaque"), grant.clone());
-    eventually("the attempt commits rows", || attempt.settled() > 100).await;
+    eventually("the attempt commits rows", || attempt.committed() > 100).await;
     grant.validity.set(world().now());
     let exit = attempt.task.await.unwrap();
     assert!(matches!(&exit, Exit::Failed(Reason { code: Code::LeaseDoubtful, .. })), "{exit:?}");

@@ -8,7 +8,7 @@ use tenure_connect::{
 use tenure_core::flow::reason::Code;
 
 use super::File;
-use crate::support::sinks::{Database, claimed, first_claim, first_claims, open, rows, settled, sinks, spec, write};
+use crate::support::sinks::{Database, claimed, committed, first_claim, first_claims, open, rows, sinks, spec, write};
 
 #[tokio::test]
 async fn a_row_that_breaks_a_rule_is_kept_aside_whatever_the_rule_is() {
@@ -44,7 +44,7 @@ async fn a_row_that_breaks_a_rule_is_kept_aside_whatever_the_rule_is() {
         ),
         ("CREATE TABLE t (n UNIQUE ON CONFLICT ROLLBACK); INSERT INTO t VALUES (13)", "UNIQUE constraint failed"),
     ];
-    for (create, told) in rules {
+    for (create, expected_error) in rules {
         let file = File::new();
         file.run(create);
         let sinks = sinks("a");
@@ -56,10 +56,10 @@ async fn a_row_that_breaks_a_rule_is_kept_aside_whatever_the_rule_is() {
             write(sink, g, 1, if unique && batch.rows.len() == 1 { rows([]) } else { batch })
         });
         let written = futures_util::future::join_all(all).await;
-        let others = if unique { settled(0, 0) } else { settled(1, 0) };
-        assert_eq!(written, [settled(2, 1), others.clone(), others], "{create}");
-        let aside = file.one("SELECT flow || ' ' || raw || ' ' || error FROM tenure_rejected");
-        assert!(aside.contains(r#"f0 {\"n\":13} "#) && aside.contains(told), "{aside}");
+        let others = if unique { committed(0, 0) } else { committed(1, 0) };
+        assert_eq!(written, [committed(2, 1), others.clone(), others], "{create}");
+        let rejected = file.one("SELECT flow || ' ' || raw || ' ' || error FROM tenure_rejected");
+        assert!(rejected.contains(r#"f0 {\"n\":13} "#) && rejected.contains(expected_error), "{rejected}");
         assert_eq!(file.one("SELECT group_concat(seq, '') FROM tenure_flow_fence"), r#"Text("111")"#);
     }
 }
@@ -79,10 +79,10 @@ async fn a_table_that_is_broken_stops_its_flows_and_loses_nothing() {
     let Written::Failed(reason) = stopped else { panic!("{stopped:?}") };
     assert_eq!(reason.code, Code::SinkRefuses);
     assert!(reason.detail.contains("no such table: main.log"), "{reason}");
-    assert_eq!(written, settled(3, 0));
+    assert_eq!(written, committed(3, 0));
     assert_eq!(sink.claim(&g).await, claimed(0, None), "the flow continues where it stopped");
     file.run("CREATE TABLE log (n)");
-    assert_eq!(write(&sink, &g, 1, rows(0..3)).await, settled(3, 0));
+    assert_eq!(write(&sink, &g, 1, rows(0..3)).await, committed(3, 0));
     assert_eq!(file.numbers(), [0, 1, 2]);
 }
 
@@ -93,7 +93,7 @@ async fn a_value_that_is_no_whole_number_has_no_place_in_an_integer_key() {
     let (sink, g) = first_claim(file.handle(&sinks("a"), "f")).await;
     let cells = [Cell::Number("1"), Cell::Text("x"), Cell::Number("2.5"), Cell::Text("7")];
     let batch = Batch { rows: cells.into_iter().map(|cell| [cell]).collect(), ..Batch::default() };
-    assert_eq!(write(&sink, &g, 1, batch).await, settled(2, 2));
+    assert_eq!(write(&sink, &g, 1, batch).await, committed(2, 2));
     assert_eq!(file.numbers(), [1, 7]);
 }
 
@@ -104,7 +104,7 @@ async fn a_table_that_refuses_record_after_record_stops_its_flow() {
     let sinks = sinks("a/1");
     let (sink, g) = first_claim(file.handle(&sinks, "f")).await;
     for seq in 1..100 {
-        assert_eq!(write(&sink, &g, seq, rows([seq as i64])).await, settled(0, 1));
+        assert_eq!(write(&sink, &g, seq, rows([seq as i64])).await, committed(0, 1));
     }
     for _ in 0..2 {
         // The count of rejections carries over to a new attempt.
@@ -113,7 +113,7 @@ async fn a_table_that_refuses_record_after_record_stops_its_flow() {
         assert!(reason.detail.contains("has rejected 100 consecutive records"), "{reason}");
     }
     file.run("DROP TABLE t; CREATE TABLE t (n INTEGER)");
-    assert_eq!(write(&sink, &g, 100, rows([100])).await, settled(1, 0));
+    assert_eq!(write(&sink, &g, 100, rows([100])).await, committed(1, 0));
 }
 
 #[tokio::test]
@@ -125,9 +125,9 @@ async fn a_row_may_refer_to_one_that_comes_later_in_its_batch() {
     let rows = [["1", "2"], ["2", "1"], ["3", "9"]].map(|row| row.map(Cell::Number));
     let batch = Batch { rows: rows.into_iter().collect(), ..Batch::default() };
     let written = write(&sink, &g, 1, batch).await;
-    assert!(matches!(written, Written::Settled { .. }), "{written:?}");
+    assert!(matches!(written, Written::Committed { .. }), "{written:?}");
     file.run("DELETE FROM t");
     let pair = [["1", "2"], ["2", "1"]].map(|row| row.map(Cell::Number));
     let batch = Batch { rows: pair.into_iter().collect(), ..Batch::default() };
-    assert_eq!(write(&sink, &g, 2, batch).await, settled(2, 0));
+    assert_eq!(write(&sink, &g, 2, batch).await, committed(2, 0));
 }

@@ -11,7 +11,7 @@ use rusqlite::Connection;
 use serde_json::{Value, json};
 use tenure_connect::{
     record::{Batch, Cell},
-    sink::{ASIDE_KEPT, ClaimError, FlowSink, Written, registry::Sinks},
+    sink::{ClaimError, FlowSink, MAX_REJECTED_PER_FLOW, Written, registry::Sinks},
     world::World,
 };
 use tenure_core::{
@@ -21,7 +21,8 @@ use tenure_core::{
 
 use crate::support::{
     sinks::{
-        Database, first_claim, first_claims, grant, open, rows, settled, sinks, spec, unreadable, with_rejected, write,
+        Database, committed, first_claim, first_claims, grant, open, rows, sinks, spec, unreadable, with_rejected,
+        write,
     },
     world,
 };
@@ -90,7 +91,7 @@ async fn without_columns_there_is_one_column_record() {
     let file = File::new();
     let (sink, g) = first_claim(open(&sinks("a"), &spec("f", file.sink(json!({}))))).await;
     let batch = Batch { rows: [[Cell::Json(r#"{"a":1}"#)]].into_iter().collect(), ..Batch::default() };
-    assert_eq!(write(&sink, &g, 1, batch).await, settled(1, 0));
+    assert_eq!(write(&sink, &g, 1, batch).await, committed(1, 0));
     assert_eq!(file.one("SELECT record FROM t"), r#"Text("{\"a\":1}")"#);
 }
 
@@ -99,7 +100,7 @@ async fn a_row_that_breaks_a_constraint_is_kept_aside_and_the_others_land() {
     let file = File::new();
     let columns = json!({"n": {"at": "/n", "type": "integer primary key"}});
     let (sink, g) = first_claim(open(&sinks("a"), &spec("f", file.sink(columns)))).await;
-    assert_eq!(write(&sink, &g, 1, with_rejected(rows([1, 2, 2, 3]), "torn")).await, settled(3, 2));
+    assert_eq!(write(&sink, &g, 1, with_rejected(rows([1, 2, 2, 3]), "torn")).await, committed(3, 2));
     assert_eq!(file.count(), 3);
     assert_eq!(file.one("SELECT group_concat(raw, ' ') FROM tenure_rejected"), r#"Text("torn {\"n\":2}")"#);
 }
@@ -116,19 +117,19 @@ async fn of_a_flows_bad_records_only_the_newest_stay() {
              SELECT '{flow}', 1, 1, 0, 0, 'old', '', 0, '' FROM n"
         ));
     };
-    before("f", ASIDE_KEPT + 5);
+    before("f", MAX_REJECTED_PER_FLOW + 5);
     before("g", 3);
     let kept = |rest: &str| file.one(&format!("SELECT count(*) FROM tenure_rejected WHERE {rest}"));
-    assert_eq!(write(&sink, &g, 1, unreadable(1)).await, settled(0, 1));
-    assert_eq!(kept("flow = 'f'"), format!("Integer({ASIDE_KEPT})"));
+    assert_eq!(write(&sink, &g, 1, unreadable(1)).await, committed(0, 1));
+    assert_eq!(kept("flow = 'f'"), format!("Integer({MAX_REJECTED_PER_FLOW})"));
     // Finding the oldest records is slow, so pruning is not done on every write and the limit may be exceeded slightly.
-    assert_eq!(write(&sink, &g, 2, unreadable(1)).await, settled(0, 1));
-    assert_eq!(kept("flow = 'f'"), format!("Integer({})", ASIDE_KEPT + 1));
-    let many = ASIDE_KEPT + 7;
-    assert_eq!(write(&sink, &g, 3, unreadable(many)).await, settled(0, many as u64));
+    assert_eq!(write(&sink, &g, 2, unreadable(1)).await, committed(0, 1));
+    assert_eq!(kept("flow = 'f'"), format!("Integer({})", MAX_REJECTED_PER_FLOW + 1));
+    let many = MAX_REJECTED_PER_FLOW + 7;
+    assert_eq!(write(&sink, &g, 3, unreadable(many)).await, committed(0, many as u64));
     assert_eq!(
         [kept("flow = 'f'"), kept("seq = 3")],
-        [format!("Integer({ASIDE_KEPT})"), format!("Integer({ASIDE_KEPT})")]
+        [format!("Integer({MAX_REJECTED_PER_FLOW})"), format!("Integer({MAX_REJECTED_PER_FLOW})")]
     );
     assert_eq!(kept("flow = 'g'"), "Integer(3)");
 }
@@ -165,7 +166,7 @@ async fn a_busy_file_is_waited_for_and_is_nobodys_failure() {
     let waited = tokio::time::timeout(std::time::Duration::from_secs(6), &mut writing).await;
     assert!(waited.is_err(), "{waited:?}");
     other.execute_batch("COMMIT").unwrap();
-    assert_eq!(writing.await.unwrap(), settled(1, 0));
+    assert_eq!(writing.await.unwrap(), committed(1, 0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -182,7 +183,7 @@ async fn a_strict_write_on_a_busy_file_is_cut_off_when_its_permit_ends() {
     // The writer thread has dropped the failed batch permanently, so a later write with the same sequence number
     // succeeds.
     g.on_lease_loss = OnLeaseLoss::RideThrough;
-    assert_eq!(write(&sink, &g, 1, rows(5..6)).await, settled(1, 0));
+    assert_eq!(write(&sink, &g, 1, rows(5..6)).await, committed(1, 0));
     assert_eq!(file.one("SELECT group_concat(n) FROM t"), r#"Text("5")"#);
 }
 
@@ -203,7 +204,7 @@ async fn two_processes_share_one_file() {
                 let _alive = sinks;
                 sink.claim(&g).await.unwrap();
                 for seq in 1..=BATCHES {
-                    assert_eq!(write(&sink, &g, seq, rows(0..5)).await, settled(5, 0));
+                    assert_eq!(write(&sink, &g, seq, rows(0..5)).await, committed(5, 0));
                 }
             }));
         }
@@ -221,7 +222,7 @@ async fn a_thousand_flows_share_transactions() {
     let sinks = sinks("a");
     let handles = first_claims(&file, &sinks, 1000).await;
     let all = handles.iter().map(|(sink, g)| write(sink, g, 1, rows(0..2)));
-    assert!(futures_util::future::join_all(all).await.iter().all(|w| *w == settled(2, 0)));
+    assert!(futures_util::future::join_all(all).await.iter().all(|w| *w == committed(2, 0)));
     assert_eq!(file.count(), 2000);
     let attempts: i64 = Connection::open(file.path())
         .unwrap()

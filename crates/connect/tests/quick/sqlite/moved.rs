@@ -11,7 +11,7 @@ use tenure_core::flow::reason::Code;
 use super::File;
 use crate::support::{
     eventually,
-    sinks::{Database, at, claimed, fenced, first_claim, grant, open, rows, settled, sinks, spec, write},
+    sinks::{Database, at, claimed, committed, fenced, first_claim, grant, open, rows, sinks, spec, write},
 };
 
 impl File {
@@ -41,7 +41,7 @@ fn numbers(path: &str) -> Vec<i64> {
 async fn after_a_file_was_deleted_its_flows_go_on_in_a_new_one() {
     let file = File::new();
     let (sink, g) = first_claim(file.handle(&sinks("a"), "f")).await;
-    assert_eq!(write(&sink, &g, 1, at("3", rows(0..3))).await, settled(3, 0));
+    assert_eq!(write(&sink, &g, 1, at("3", rows(0..3))).await, committed(3, 0));
     for ending in ["", "-wal", "-shm"] {
         fs::remove_file(file.path() + ending).unwrap();
     }
@@ -49,7 +49,7 @@ async fn after_a_file_was_deleted_its_flows_go_on_in_a_new_one() {
     assert_eq!(reason.code, Code::SinkRefuses);
     assert!(reason.detail.contains("the next claim recreates it"), "{reason}");
     assert_eq!(sink.claim(&g).await, claimed(0, None), "the new file is empty");
-    assert_eq!(write(&sink, &g, 1, at("4", rows(0..4))).await, settled(4, 0));
+    assert_eq!(write(&sink, &g, 1, at("4", rows(0..4))).await, committed(4, 0));
     assert_eq!(file.numbers(), [0, 1, 2, 3]);
 }
 
@@ -61,9 +61,9 @@ async fn after_a_backup_was_moved_into_place_its_flows_go_on_from_there() {
     let (beside, h) = (file.handle(&two, "g"), grant("g", 1, 1));
     beside.claim(&h).await.unwrap();
     let (sink, g) = first_claim(file.handle(&sinks("a"), "f")).await;
-    assert_eq!(write(&sink, &g, 1, at("100", rows(0..100))).await, settled(100, 0));
+    assert_eq!(write(&sink, &g, 1, at("100", rows(0..100))).await, committed(100, 0));
     let backup = file.backup();
-    assert_eq!(write(&sink, &g, 2, at("9000", rows(100..9000))).await, settled(8900, 0));
+    assert_eq!(write(&sink, &g, 2, at("9000", rows(100..9000))).await, committed(8900, 0));
     // Replace only the main file. The old write-ahead log stays behind, and does not belong to the new file.
     let former = file.path() + ".former";
     fs::rename(file.path(), &former).unwrap();
@@ -75,8 +75,8 @@ async fn after_a_backup_was_moved_into_place_its_flows_go_on_from_there() {
         "the backup's fence has an older sequence number"
     );
     assert_eq!(sink.claim(&g).await, claimed(1, Some("100")));
-    assert_eq!(write(&sink, &g, 2, at("200", rows(100..200))).await, settled(100, 0));
-    assert_eq!(write(&beside, &h, 1, rows(200..300)).await, settled(100, 0));
+    assert_eq!(write(&sink, &g, 2, at("200", rows(100..200))).await, committed(100, 0));
+    assert_eq!(write(&beside, &h, 1, rows(200..300)).await, committed(100, 0));
     assert!(file.is_sound());
     assert!(file.numbers().into_iter().eq(0..300));
     assert!(numbers(&former).into_iter().eq(0..9000), "earlier writes remain in the old file");
@@ -84,18 +84,18 @@ async fn after_a_backup_was_moved_into_place_its_flows_go_on_from_there() {
 
 #[tokio::test]
 async fn a_link_to_a_file_is_followed_when_the_file_or_the_link_is_replaced() {
-    let (home, file) = (tempfile::tempdir().unwrap(), File::new());
-    let link = home.path().join("link.db");
+    let (link_dir, file) = (tempfile::tempdir().unwrap(), File::new());
+    let link = link_dir.path().join("link.db");
     std::os::unix::fs::symlink(file.path(), &link).unwrap();
     let linked = json!({"sqlite": {"path": link, "table": "t", "columns": {"n": "/n"}}});
     let (sink, g) = first_claim(open(&sinks("a"), &spec("f", linked))).await;
-    assert_eq!(write(&sink, &g, 1, rows(0..100)).await, settled(100, 0));
+    assert_eq!(write(&sink, &g, 1, rows(0..100)).await, committed(100, 0));
     let (backup, other) = (file.backup(), file.backup_as("other"));
-    assert_eq!(write(&sink, &g, 2, rows(100..9000)).await, settled(8900, 0));
+    assert_eq!(write(&sink, &g, 2, rows(100..9000)).await, committed(8900, 0));
     fs::rename(backup, file.path()).unwrap();
     assert_eq!(write(&sink, &g, 3, rows(9000..9001)).await, fenced(1));
     assert_eq!(sink.claim(&g).await, claimed(1, None));
-    assert_eq!(write(&sink, &g, 2, rows(100..200)).await, settled(100, 0));
+    assert_eq!(write(&sink, &g, 2, rows(100..200)).await, committed(100, 0));
     assert!(file.is_sound());
     assert!(file.numbers().into_iter().eq(0..200));
 
@@ -103,7 +103,7 @@ async fn a_link_to_a_file_is_followed_when_the_file_or_the_link_is_replaced() {
     std::os::unix::fs::symlink(&other, &link).unwrap();
     assert_eq!(write(&sink, &g, 3, rows(200..201)).await, fenced(1));
     assert_eq!(sink.claim(&g).await, claimed(1, None));
-    assert_eq!(write(&sink, &g, 2, rows(100..101)).await, settled(1, 0));
+    assert_eq!(write(&sink, &g, 2, rows(100..101)).await, committed(1, 0));
     assert!(numbers(&other).into_iter().eq(0..101));
     assert!(file.numbers().into_iter().eq(0..200), "the old target is unchanged");
 }
@@ -112,9 +112,9 @@ async fn a_link_to_a_file_is_followed_when_the_file_or_the_link_is_replaced() {
 async fn a_batch_goes_on_in_a_copy_that_knows_the_one_before() {
     let file = File::new();
     let (sink, g) = first_claim(file.handle(&sinks("a"), "f")).await;
-    assert_eq!(write(&sink, &g, 1, rows(0..3)).await, settled(3, 0));
+    assert_eq!(write(&sink, &g, 1, rows(0..3)).await, committed(3, 0));
     fs::rename(file.backup(), file.path()).unwrap();
-    assert_eq!(write(&sink, &g, 2, rows(3..6)).await, settled(3, 0));
+    assert_eq!(write(&sink, &g, 2, rows(3..6)).await, committed(3, 0));
     assert_eq!(file.numbers(), [0, 1, 2, 3, 4, 5]);
 }
 
@@ -123,7 +123,7 @@ async fn a_log_that_somebody_tidied_away_takes_no_rows_with_it() {
     let file = File::new();
     let (sink, g) = first_claim(file.handle(&sinks("a"), "f")).await;
     for (seq, endings) in [(1, vec!["-wal", "-shm"]), (2, vec!["-wal"]), (3, vec!["-shm"]), (4, vec![])] {
-        assert_eq!(write(&sink, &g, seq, rows([seq as i64])).await, settled(1, 0));
+        assert_eq!(write(&sink, &g, seq, rows([seq as i64])).await, committed(1, 0));
         for ending in endings {
             fs::remove_file(file.path() + ending).unwrap();
         }
@@ -136,7 +136,7 @@ async fn a_log_that_somebody_tidied_away_takes_no_rows_with_it() {
 async fn while_nothing_is_written_the_log_of_a_replaced_file_goes_by_itself() {
     let file = File::new();
     let (sink, g) = first_claim(file.handle(&sinks("a"), "f")).await;
-    assert_eq!(write(&sink, &g, 1, rows(0..3)).await, settled(3, 0));
+    assert_eq!(write(&sink, &g, 1, rows(0..3)).await, committed(3, 0));
     fs::rename(file.backup(), file.path()).unwrap();
     eventually("the log is gone", || !fs::exists(file.path() + "-wal").unwrap()).await;
     assert_eq!(file.numbers(), [0, 1, 2]);
@@ -148,7 +148,7 @@ async fn a_new_file_has_a_write_ahead_log_and_a_users_file_keeps_its_journal() {
     old.run("CREATE TABLE mine (n)");
     for (file, mode) in [(new, "wal"), (old, "delete")] {
         let (sink, g) = first_claim(file.handle(&sinks("a"), "f")).await;
-        assert_eq!(write(&sink, &g, 1, rows(0..3)).await, settled(3, 0));
+        assert_eq!(write(&sink, &g, 1, rows(0..3)).await, committed(3, 0));
         assert_eq!(file.one("PRAGMA journal_mode"), format!("Text({mode:?})"));
     }
 }
@@ -173,6 +173,6 @@ async fn readers_of_a_rollback_journal_are_waited_for_and_others_are_let_in() {
     assert!(!late.prepare("SELECT * FROM t").unwrap().exists([]).unwrap());
     assert!(!writing.is_finished());
     reader.execute_batch("COMMIT").unwrap();
-    assert_eq!(writing.await.unwrap(), settled(3, 0));
+    assert_eq!(writing.await.unwrap(), committed(3, 0));
     assert_eq!(file.numbers(), [0, 1, 2]);
 }

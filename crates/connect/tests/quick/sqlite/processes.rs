@@ -14,8 +14,8 @@ use crate::support::{
     sinks::{grant, open, sinks, spec, write},
 };
 
-const FILE: &str = "TENURE_TEST_FILE";
-const FLOW: &str = "TENURE_TEST_FLOW";
+const FILE_VARIABLE: &str = "TENURE_TEST_FILE";
+const FLOW_VARIABLE: &str = "TENURE_TEST_FLOW";
 
 /// Returns the path of the file in which a child process reports its number of committed batches, so that the test can
 /// follow progress without opening the database.
@@ -26,10 +26,10 @@ fn progress(path: &str, flow: &str) -> String {
 #[tokio::test]
 #[ignore = "runs until it is killed; started by processes_that_share_a_file_agree_on_it_whatever_becomes_of_it"]
 async fn a_process_that_counts() {
-    let (path, flow) = (env::var(FILE).unwrap(), env::var(FLOW).unwrap());
+    let (path, flow) = (env::var(FILE_VARIABLE).unwrap(), env::var(FLOW_VARIABLE).unwrap());
     let sink = json!({"sqlite": {"path": path, "table": "t", "columns": {"flow": "/flow", "n": "/n"}}});
     let (handle, g) = (open(&sinks(&flow), &spec(&flow, sink)), grant(&flow, 1, 1));
-    let mut settled = 0;
+    let mut committed = 0;
     loop {
         // After any failure, claim again to learn where to resume, as a node does.
         let Ok(claimed) = handle.claim(&g).await else {
@@ -41,13 +41,13 @@ async fn a_process_that_counts() {
             let numbers = [last + 1, last + 2, last + 3].map(|n| n.to_string());
             let rows = numbers.iter().map(|n| [Cell::Text(&flow), Cell::Number(n)]).collect();
             let position = Some(Position(numbers[2].as_str().into()));
-            let Written::Settled { .. } = write(&handle, &g, seq, Batch { rows, position, ..Batch::default() }).await
+            let Written::Committed { .. } = write(&handle, &g, seq, Batch { rows, position, ..Batch::default() }).await
             else {
                 break;
             };
             last += 3;
-            settled += 1;
-            fs::write(progress(&path, &flow), settled.to_string()).unwrap();
+            committed += 1;
+            fs::write(progress(&path, &flow), committed.to_string()).unwrap();
         }
     }
 }
@@ -67,17 +67,17 @@ async fn processes_that_share_a_file_agree_on_it_whatever_becomes_of_it() {
     let file = File::new();
     let start = |flow| {
         let mut command = tenure_testbed::this_binary::test(module_path!(), "a_process_that_counts");
-        command.env(FILE, file.path()).env(FLOW, flow);
+        command.env(FILE_VARIABLE, file.path()).env(FLOW_VARIABLE, flow);
         Process(command.spawn().unwrap())
     };
     let processes = FLOWS.map(start);
-    let settled = || FLOWS.map(|flow| fs::read_to_string(progress(&file.path(), flow)).ok()?.parse::<u64>().ok());
-    let both_go_on = async || {
-        let before = settled().map(Option::unwrap_or_default);
-        let further = || settled().iter().zip(before).all(|(now, before)| now.is_some_and(|now| now > before + 2));
+    let committed = || FLOWS.map(|flow| fs::read_to_string(progress(&file.path(), flow)).ok()?.parse::<u64>().ok());
+    let both_make_progress = async || {
+        let before = committed().map(Option::unwrap_or_default);
+        let further = || committed().iter().zip(before).all(|(now, before)| now.is_some_and(|now| now > before + 2));
         eventually("both processes commit batches", further).await;
     };
-    let is_whole = |after: &str| {
+    let assert_intact = |after: &str| {
         assert!(file.is_sound(), "after {after}");
         // For each flow, select its position and the count, distinct count, minimum and maximum of its numbers.
         let all = "SELECT group_concat(told, ', ') FROM
@@ -89,17 +89,17 @@ async fn processes_that_share_a_file_agree_on_it_whatever_becomes_of_it() {
         assert_eq!(file.one(wrong), "Integer(0)", "after {after}: {}", file.one(all));
     };
     let remove = |endings: &[&str]| endings.iter().for_each(|ending| drop(fs::remove_file(file.path() + ending)));
-    both_go_on().await;
+    both_make_progress().await;
     let backup = file.backup();
-    both_go_on().await;
+    both_make_progress().await;
     fs::rename(backup, file.path()).unwrap();
-    both_go_on().await;
-    is_whole("a backup was restored");
+    both_make_progress().await;
+    assert_intact("a backup was restored");
     for gone in [&["", "-wal", "-shm"][..], &[""], &["-wal"], &["-wal", "-shm"]] {
         remove(gone);
-        both_go_on().await;
-        is_whole(&format!("{gone:?} were deleted"));
+        both_make_progress().await;
+        assert_intact(&format!("{gone:?} were deleted"));
     }
     drop(processes);
-    is_whole("both were killed");
+    assert_intact("both were killed");
 }

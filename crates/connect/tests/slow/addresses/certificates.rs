@@ -5,7 +5,7 @@ use std::{fs, process::Command};
 use tempfile::TempDir;
 
 /// A server's certificate and key, and the root certificate that a client would trust for it, all in PEM format.
-pub(crate) struct Made {
+pub(crate) struct ServerCertificate {
     pub(crate) certificate: String,
     pub(crate) key: String,
     pub(crate) root: String,
@@ -29,13 +29,13 @@ impl Files {
         fs::read_to_string(self.0.path().join(file)).unwrap()
     }
 
-    fn made(&self, root: &str) -> Made {
-        Made { certificate: self.read("server.crt"), key: self.read("server.key"), root: self.read(root) }
+    fn made(&self, root: &str) -> ServerCertificate {
+        ServerCertificate { certificate: self.read("server.crt"), key: self.read("server.key"), root: self.read(root) }
     }
 }
 
 /// Follows the manual's first recipe, "a simple self-signed certificate", with the extra options in `further`.
-pub(crate) fn self_signed(name: &str, further: &str) -> Made {
+pub(crate) fn self_signed(name: &str, further: &str) -> ServerCertificate {
     let files = Files::new();
     let recipe = "req -new -x509 -days 365 -nodes -text -out server.crt -keyout server.key";
     files.openssl(format!("{recipe} -subj /CN={name} {further}").trim_end());
@@ -44,7 +44,7 @@ pub(crate) fn self_signed(name: &str, further: &str) -> Made {
 
 /// Follows the manual's second recipe, "a server certificate whose identity can be validated by clients". `further`
 /// holds extra options for the server's certificate. Without any, OpenSSL 3.0 creates a version 1 certificate.
-pub(crate) fn issued(name: &str, further: &str) -> Made {
+pub(crate) fn issued(name: &str, further: &str) -> ServerCertificate {
     let files = Files::new();
     fs::write(files.0.path().join("openssl.cnf"), "[v3_ca]\nbasicConstraints = critical,CA:true\n").unwrap();
     files.openssl("req -new -nodes -text -out root.csr -keyout root.key -subj /CN=root.yourdomain.com");
@@ -58,10 +58,10 @@ pub(crate) fn issued(name: &str, further: &str) -> Made {
 
 /// Creates an expired self-signed certificate. It uses `rcgen`, because the manual's `openssl` commands cannot create
 /// one.
-pub(crate) fn expired(name: &str) -> Made {
+pub(crate) fn expired(name: &str) -> ServerCertificate {
     let mut wanted = rcgen::CertificateParams::new([name.to_owned()]).unwrap();
     wanted.not_after = rcgen::date_time_ymd(2020, 1, 1);
     let key = rcgen::KeyPair::generate().unwrap();
     let certificate = wanted.self_signed(&key).unwrap().pem();
-    Made { root: certificate.clone(), certificate, key: key.serialize_pem() }
+    ServerCertificate { root: certificate.clone(), certificate, key: key.serialize_pem() }
 }

@@ -13,7 +13,7 @@ use tenure_connect::{
 use tenure_core::{flow::OnLeaseLoss, grant::Grant, moment::Moment};
 use tenure_testbed::server::Postgres;
 
-use super::reached::{ask, secret};
+use super::client::{query_one, secret};
 use crate::support::{eventually, grant, spec, world};
 
 /// Opens and claims a sink for the table `t`, with its own connections, as a new process would.
@@ -47,22 +47,22 @@ async fn a_sink_finds_the_server_that_takes_writes_before_and_after_a_failover()
     .unwrap();
     let place = |server: &Postgres| format!("127.0.0.1:{}", server.port());
     let url = format!("postgres://postgres@{},{}/postgres", place(&second), place(&first));
-    let settled = Written::Settled { rows: 1, rejected: 0 };
+    let committed = Written::Committed { rows: 1, rejected: 0 };
 
     let (sink, holder) = claimed(&url, 1).await;
-    assert_eq!(write(&sink, &holder, 1).await, settled);
+    assert_eq!(write(&sink, &holder, 1).await, committed);
     second.catch_up_with(&first);
     let whose = "SELECT current_setting('port')";
-    for (asked, server) in [("", &first), ("primary", &first), ("any", &second)] {
-        let url = format!("{url}?target_session_attrs={asked}");
-        assert_eq!(ask(&url, whose).await.unwrap(), server.port().to_string(), "{asked}");
+    for (attrs, server) in [("", &first), ("primary", &first), ("any", &second)] {
+        let url = format!("{url}?target_session_attrs={attrs}");
+        assert_eq!(query_one(&url, whose).await.unwrap(), server.port().to_string(), "{attrs}");
     }
 
     first.kill9();
     // A read-only client falls back to the standby.
-    assert_eq!(ask(&url, whose).await.unwrap(), second.port().to_string());
+    assert_eq!(query_one(&url, whose).await.unwrap(), second.port().to_string());
     second.promote();
-    assert_eq!(write(&sink, &holder, 2).await, settled);
+    assert_eq!(write(&sink, &holder, 2).await, committed);
     assert_eq!(second.sql(&second.url(), "SELECT n FROM t"), "1\n2");
 
     // The old primary comes back, but hangs.
@@ -71,7 +71,7 @@ async fn a_sink_finds_the_server_that_takes_writes_before_and_after_a_failover()
     let start = Instant::now();
     let old_first = format!("postgres://postgres@{},{}/postgres", place(&first), place(&second));
     let (sink, holder) = claimed(&old_first, 2).await;
-    assert_eq!(write(&sink, &holder, 3).await, settled);
+    assert_eq!(write(&sink, &holder, 3).await, committed);
     assert!(start.elapsed() < Duration::from_secs(3), "{:?}", start.elapsed());
     eventually("all written rows are stored", || second.sql(&second.url(), "SELECT n FROM t") == "1\n2\n3").await;
 }

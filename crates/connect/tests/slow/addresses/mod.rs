@@ -2,6 +2,6 @@
 
 mod certificates;
 mod hosts;
-mod reached;
+mod client;
 mod silence;
 mod tls;

@@ -11,31 +11,31 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-use super::reached::visit;
+use super::client::connect;
 
 /// The start of a server's side of a login: the refusal of TLS, `AuthenticationOk`, and the first bytes of the next
 /// message.
 const LOGIN: &[u8] = b"NR\0\0\0\x08\0\0\0\0K\0\0";
 
 /// Starts a server that sends the given first bytes of a login and then nothing more. Returns its address.
-async fn falls_silent_after(said: &'static [u8]) -> String {
+async fn falls_silent_after(login_prefix: &'static [u8]) -> String {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move {
         while let Ok((client, _)) = listener.accept().await {
-            tokio::spawn(speak(client, said));
+            tokio::spawn(serve(client, login_prefix));
         }
     });
     address
 }
 
-async fn speak(mut client: TcpStream, said: &[u8]) -> io::Result<()> {
+async fn serve(mut client: TcpStream, login_prefix: &[u8]) -> io::Result<()> {
     client.read_exact(&mut [0; 8]).await?;
-    client.write_all(&said[..said.len().min(1)]).await?;
+    client.write_all(&login_prefix[..login_prefix.len().min(1)]).await?;
     // Read the startup message, which the client only sends after the response to its TLS request.
     let length = client.read_u32().await?;
     client.read_exact(&mut vec![0; length as usize - 4]).await?;
-    client.write_all(&said[1..]).await?;
+    client.write_all(&login_prefix[1..]).await?;
     // Keep the connection open until the client gives up.
     client.read_u8().await.map(drop)
 }
@@ -45,9 +45,9 @@ async fn a_server_that_stops_in_the_middle_of_the_login_holds_nobody() {
     let start = Instant::now();
     let tries = [0, 1, 10, LOGIN.len()].map(|bytes| async move {
         let server = falls_silent_after(&LOGIN[..bytes]).await;
-        let told = visit(&format!("postgres://u@{server}/d?connect_timeout=1")).await.err().unwrap().detail;
+        let error = connect(&format!("postgres://u@{server}/d?connect_timeout=1")).await.err().unwrap().detail;
         let expected = format!("postgres {server}/d: the server accepted the connection but did not respond within 1s");
-        assert_eq!(told, expected, "after {bytes} bytes");
+        assert_eq!(error, expected, "after {bytes} bytes");
     });
     join_all(tries).await;
     assert!(start.elapsed() < Duration::from_secs(2), "{:?}", start.elapsed());
@@ -57,7 +57,7 @@ async fn a_server_that_stops_in_the_middle_of_the_login_holds_nobody() {
 async fn several_silent_servers_take_less_than_twice_the_time_of_one() {
     let servers = join_all([&b""[..]; 5].map(falls_silent_after)).await;
     let start = Instant::now();
-    let told = visit(&format!("postgres://u@{}/d?connect_timeout=1", servers.join(","))).await.err().unwrap().detail;
-    assert!(servers.iter().all(|server| told.contains(&format!("{server}: the server accepted"))), "{told}");
+    let error = connect(&format!("postgres://u@{}/d?connect_timeout=1", servers.join(","))).await.err().unwrap().detail;
+    assert!(servers.iter().all(|server| error.contains(&format!("{server}: the server accepted"))), "{error}");
     assert!(start.elapsed() < Duration::from_millis(2500), "{:?}", start.elapsed());
 }

@@ -17,15 +17,15 @@ use tokio::{
 };
 
 use super::{
-    certificates::{Made, expired, issued, self_signed},
-    reached::{ask, secret, visit},
+    certificates::{ServerCertificate, expired, issued, self_signed},
+    client::{connect, query_one, secret},
 };
 
 const ENCRYPTED: &str = "SELECT ssl FROM pg_stat_ssl WHERE pid = pg_backend_pid()";
 
 /// Makes the server present a different certificate. Returns the URL-encoded path of the root certificate that a client
 /// would trust for it.
-fn shows(server: &Postgres, made: &Made) -> String {
+fn install_certificate(server: &Postgres, made: &ServerCertificate) -> String {
     server.put("server.crt", &made.certificate);
     server.put("server.key", &made.key);
     server.put("trusted.crt", &made.root);
@@ -35,63 +35,65 @@ fn shows(server: &Postgres, made: &Made) -> String {
 
 /// Connects with each connection string through both `psql` and Tenure, and asserts that both have the expected
 /// outcome. Returns Tenure's error messages.
-async fn alike(server: &Postgres, tries: &[(&str, &str, bool)]) -> Vec<String> {
-    let mut told = Vec::new();
+async fn compare_with_psql(server: &Postgres, tries: &[(&str, &str, bool)]) -> Vec<String> {
+    let mut errors = Vec::new();
     for (host, parameters, good) in tries {
         let url = format!("postgres://postgres@{host}:{}/postgres?{parameters}", server.port());
-        let (theirs, ours) = (server.psql(&url, ENCRYPTED), ask(&url, ENCRYPTED).await);
+        let (theirs, ours) = (server.psql(&url, ENCRYPTED), query_one(&url, ENCRYPTED).await);
         assert_eq!(theirs.as_deref().ok(), good.then_some("t"), "psql {url}: {theirs:?}");
         assert_eq!(ours.as_deref().ok(), good.then_some("t"), "{url}: {ours:?}");
-        told.extend(ours.err());
+        errors.extend(ours.err());
     }
-    told
+    errors
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_certificate_made_by_the_manual_is_judged_as_psql_judges_it() {
     let itself = self_signed("localhost", "");
     let server = Postgres::start_with_tls(&itself.certificate, &itself.key);
-    let root = shows(&server, &itself);
+    let root = install_certificate(&server, &itself);
     let with = |mode: &str| format!("sslmode={mode}&sslrootcert={root}");
     let (require, ca, full) = (with("require"), with("verify-ca"), with("verify-full"));
 
     let unchecked = ["", "sslmode=allow", "sslmode=prefer", "sslmode=require", &require];
-    alike(&server, &unchecked.map(|parameters| ("localhost", parameters, true))).await;
+    compare_with_psql(&server, &unchecked.map(|parameters| ("localhost", parameters, true))).await;
     let by_common_name = [("localhost", &*full, true), ("127.0.0.1", &ca, true), ("127.0.0.1", &full, false)];
-    let told = alike(&server, &by_common_name).await;
+    let errors = compare_with_psql(&server, &by_common_name).await;
     assert!(
-        told[0].contains("is not valid for 127.0.0.1") && told[0].contains("subjectAltName=IP:127.0.0.1"),
-        "{told:?}"
+        errors[0].contains("is not valid for 127.0.0.1") && errors[0].contains("subjectAltName=IP:127.0.0.1"),
+        "{errors:?}"
     );
 
     let by_root = issued("localhost", "");
-    shows(&server, &by_root);
-    alike(&server, &by_common_name).await;
+    install_certificate(&server, &by_root);
+    compare_with_psql(&server, &by_common_name).await;
     server.put("postgresql.auto.conf", "ssl = on\nssl_max_protocol_version = 'TLSv1.2'\n");
     server.reload();
-    alike(&server, &by_common_name).await;
+    compare_with_psql(&server, &by_common_name).await;
 
     // If the certificate has an alternative name, its common name is ignored.
-    shows(&server, &self_signed("localhost", "-addext subjectAltName=DNS:db.example,IP:127.0.0.1"));
-    alike(&server, &[("localhost", &full, false), ("127.0.0.1", &full, true), ("localhost", &ca, true)]).await;
+    install_certificate(&server, &self_signed("localhost", "-addext subjectAltName=DNS:db.example,IP:127.0.0.1"));
+    compare_with_psql(&server, &[("localhost", &full, false), ("127.0.0.1", &full, true), ("localhost", &ca, true)])
+        .await;
 
-    shows(&server, &self_signed("localhost", "-addext subjectAltName=DNS:*.example"));
+    install_certificate(&server, &self_signed("localhost", "-addext subjectAltName=DNS:*.example"));
     let there = format!("{full}&hostaddr=127.0.0.1");
     let of_star = [("db.example", true), ("DB.Example", true), ("a.b.example", false), ("example", false)];
-    alike(&server, &of_star.map(|(host, good)| (host, &*there, good))).await;
+    compare_with_psql(&server, &of_star.map(|(host, good)| (host, &*there, good))).await;
 
-    shows(&server, &expired("localhost"));
-    let told = alike(&server, &[("localhost", &ca, false), ("localhost", "sslmode=require", true)]).await;
-    assert!(told[0].contains("has expired"), "{told:?}");
+    install_certificate(&server, &expired("localhost"));
+    let errors = compare_with_psql(&server, &[("localhost", &ca, false), ("localhost", "sslmode=require", true)]).await;
+    assert!(errors[0].contains("has expired"), "{errors:?}");
 
-    shows(&server, &self_signed("localhost", "-newkey ec -pkeyopt ec_paramgen_curve:P-521"));
+    install_certificate(&server, &self_signed("localhost", "-newkey ec -pkeyopt ec_paramgen_curve:P-521"));
     let url = format!("postgres://postgres@localhost:{}/postgres?sslmode=require", server.port());
-    let told = ask(&url, ENCRYPTED).await.unwrap_err();
-    assert!(told.contains("replace it with a P-256 key"), "{told}");
+    let errors = query_one(&url, ENCRYPTED).await.unwrap_err();
+    assert!(errors.contains("replace it with a P-256 key"), "{errors}");
 
-    shows(&server, &Made { root: itself.root, ..by_root });
-    let told = alike(&server, &[&full, &ca, &require].map(|parameters| ("localhost", &**parameters, false))).await;
-    assert!(told.iter().all(|told| told.contains("was not issued by a trusted CA")), "{told:?}");
+    install_certificate(&server, &ServerCertificate { root: itself.root, ..by_root });
+    let errors =
+        compare_with_psql(&server, &[&full, &ca, &require].map(|parameters| ("localhost", &**parameters, false))).await;
+    assert!(errors.iter().all(|errors| errors.contains("was not issued by a trusted CA")), "{errors:?}");
 }
 
 /// A shared server with a different login method for each role: `visitor` needs a client certificate, `keeper` needs a
@@ -128,8 +130,8 @@ async fn whoever_is_asked_for_a_certificate_shows_it() {
     let file = |name: &str| strict().data_dir().join(name).display().to_string();
     let place = format!("host=localhost port={} dbname=postgres user=visitor sslmode=require", strict().port());
     let shown = format!("{place} sslcert='{}' sslkey='{}'", file("visitor.crt"), file("visitor.key"));
-    assert_eq!(ask(&shown, "SELECT current_user").await.unwrap(), "visitor");
-    let refused = ask(&place, "SELECT 1").await.unwrap_err();
+    assert_eq!(query_one(&shown, "SELECT current_user").await.unwrap(), "visitor");
+    let refused = query_one(&place, "SELECT 1").await.unwrap_err();
     assert!(refused.contains("requires a valid client certificate"), "{refused}");
 }
 
@@ -137,9 +139,9 @@ async fn whoever_is_asked_for_a_certificate_shows_it() {
 async fn a_server_that_wants_no_encryption_gets_none() {
     let place = format!("postgres://neighbour@127.0.0.1:{}/postgres?sslmode=", strict().port());
     for mode in ["disable", "allow", "prefer"] {
-        assert_eq!(ask(&format!("{place}{mode}"), ENCRYPTED).await.unwrap(), "f", "{mode}");
+        assert_eq!(query_one(&format!("{place}{mode}"), ENCRYPTED).await.unwrap(), "f", "{mode}");
     }
-    assert!(ask(&format!("{place}require"), ENCRYPTED).await.unwrap_err().contains("pg_hba.conf"));
+    assert!(query_one(&format!("{place}require"), ENCRYPTED).await.unwrap_err().contains("pg_hba.conf"));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -154,7 +156,7 @@ async fn a_socket_of_this_machine_is_used_without_encryption() {
     });
     let place = directory.path().to_str().unwrap().replace('/', "%2F");
     let url = format!("postgres://neighbour@{place}:7/postgres?sslmode=require");
-    assert_eq!(ask(&url, ENCRYPTED).await.unwrap(), "f");
+    assert_eq!(query_one(&url, ENCRYPTED).await.unwrap(), "f");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -162,8 +164,8 @@ async fn a_password_under_tls_is_bound_to_the_servers_certificate() {
     let with = |password: &str| {
         format!("postgres://keeper:{password}@127.0.0.1:{}/postgres?channel_binding=require", strict().port())
     };
-    assert_eq!(ask(&with("it's%20%40%20secret"), "SELECT current_user").await.unwrap(), "keeper");
-    let refused = ask(&with("another"), "SELECT 1").await.unwrap_err();
+    assert_eq!(query_one(&with("it's%20%40%20secret"), "SELECT current_user").await.unwrap(), "keeper");
+    let refused = query_one(&with("another"), "SELECT 1").await.unwrap_err();
     assert!(refused.contains("password authentication failed") && !refused.contains("another"), "{refused}");
 }
 
@@ -194,8 +196,8 @@ async fn a_certificate_without_its_key_opens_nothing() {
         for mode in ["require", "verify-ca", "verify-full"] {
             let root = file.path().display();
             let url = format!("postgres://u@localhost:{port}/d?sslmode={mode}&sslrootcert={root}");
-            let told = visit(&url).await.err().unwrap().detail;
-            assert!(told.contains("BadSignature"), "{version:?} {mode}: {told}");
+            let errors = connect(&url).await.err().unwrap().detail;
+            assert!(errors.contains("BadSignature"), "{version:?} {mode}: {errors}");
         }
     }
 }

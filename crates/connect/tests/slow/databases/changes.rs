@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use super::house::{Feed, Node, server, until};
+use super::harness::{Feed, Node, server, until};
 use crate::support::eventually;
 
-const SOON: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_column_whose_type_changes_under_way_has_every_value_right() {
@@ -16,13 +16,13 @@ async fn a_column_whose_type_changes_under_way_has_every_value_right() {
     let running = Node::new("types").run(&feed.flow("f", &url, "t", json!({"qty": "/qty"})));
     for change in ["numeric(12,2)", "text", "double precision USING qty::double precision", "bigint"] {
         for _ in 0..200 {
-            feed.say(json!({"qty": 5}));
+            feed.send(json!({"qty": 5}));
             tokio::time::sleep(Duration::from_micros(500)).await;
         }
         server().sql(&url, &format!("ALTER TABLE t ALTER qty TYPE {change}"));
     }
-    feed.say(json!({"qty": 5}));
-    until(&url, "SELECT max(seq) FROM t", &feed.said().to_string(), SOON).await;
+    feed.send(json!({"qty": 5}));
+    until(&url, "SELECT max(seq) FROM t", &feed.sent().to_string(), TIMEOUT).await;
     running.stop().await;
     let all = "SELECT count(*), count(DISTINCT seq), count(*) FILTER (WHERE qty = 5) FROM t";
     assert_eq!(server().sql(&url, all), "801|801|801");
@@ -35,14 +35,15 @@ async fn a_column_that_is_renamed_is_named_and_nothing_is_lost_until_it_is_back(
     let (url, feed) = (server().database(), Feed::new().await);
     server().sql(&url, "CREATE TABLE t (seq bigint, qty bigint)");
     let running = Node::new("rename").run(&feed.flow("f", &url, "t", json!({"qty": "/qty"})));
-    feed.say(json!({"qty": 1}));
-    until(&url, "SELECT count(*) FROM t", "1", SOON).await;
+    feed.send(json!({"qty": 1}));
+    until(&url, "SELECT count(*) FROM t", "1", TIMEOUT).await;
     server().sql(&url, "ALTER TABLE t RENAME qty TO quantity");
-    feed.say(json!({"qty": 2}));
-    let says = |reason: &str| reason.contains("has no column \"qty\"");
-    eventually("the reason names the missing column", || running.failures().iter().any(|reason| says(reason))).await;
+    feed.send(json!({"qty": 2}));
+    let is_expected = |reason: &str| reason.contains("has no column \"qty\"");
+    eventually("the reason names the missing column", || running.failures().iter().any(|reason| is_expected(reason)))
+        .await;
     server().sql(&url, "ALTER TABLE t RENAME quantity TO qty");
-    until(&url, "SELECT string_agg(qty::text, ',' ORDER BY seq) FROM t", "1,2", SOON).await;
+    until(&url, "SELECT string_agg(qty::text, ',' ORDER BY seq) FROM t", "1,2", TIMEOUT).await;
     running.stop().await;
     assert_eq!(server().sql(&url, "SELECT count(*) FROM tenure_rejected"), "0");
 }
@@ -56,11 +57,14 @@ async fn a_partition_that_is_missing_stops_its_flow_and_loses_nothing() {
     );
     let running = Node::new("partition").run(&feed.flow("f", &url, "t", json!({})));
     for _ in 0..30 {
-        feed.say(json!({}));
+        feed.send(json!({}));
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    let says = |reason: &str| reason.contains("no partition of relation");
-    eventually("the reason names the missing partition", || running.failures().iter().any(|reason| says(reason))).await;
+    let is_expected = |reason: &str| reason.contains("no partition of relation");
+    eventually("the reason names the missing partition", || {
+        running.failures().iter().any(|reason| is_expected(reason))
+    })
+    .await;
     // A flow that writes directly to one partition cannot be fixed by adding the next partition, so it gets a different
     // remedy.
     server().sql(
@@ -68,12 +72,14 @@ async fn a_partition_that_is_missing_stops_its_flow_and_loses_nothing() {
         "CREATE TABLE u (LIKE t) PARTITION BY RANGE (seq); CREATE TABLE u1 PARTITION OF u FOR VALUES FROM (1) TO (11)",
     );
     let direct = Node::new("direct").run(&feed.flow("g", &url, "u1", json!({})));
-    let says = |reason: &str| reason.contains("set the sink's table to the partitioned table");
-    eventually("the reason suggests the partitioned table", || direct.failures().iter().any(|reason| says(reason)))
-        .await;
+    let is_expected = |reason: &str| reason.contains("set the sink's table to the partitioned table");
+    eventually("the reason suggests the partitioned table", || {
+        direct.failures().iter().any(|reason| is_expected(reason))
+    })
+    .await;
     direct.stop().await;
     server().sql(&url, "CREATE TABLE t2 PARTITION OF t DEFAULT");
-    until(&url, "SELECT count(*), count(DISTINCT seq) FROM t", "30|30", SOON).await;
+    until(&url, "SELECT count(*), count(DISTINCT seq) FROM t", "30|30", TIMEOUT).await;
     running.stop().await;
     assert_eq!(server().sql(&url, "SELECT count(*) FROM tenure_rejected"), "0");
 }
@@ -83,13 +89,13 @@ async fn a_table_that_makes_room_for_another_is_not_made_by_the_flow() {
     let (url, feed) = (server().database(), Feed::new().await);
     server().sql(&url, "CREATE TABLE t (seq bigint PRIMARY KEY, qty numeric)");
     let running = Node::new("rotation").run(&feed.flow("f", &url, "t", json!({"qty": "/qty"})));
-    feed.say(json!({"qty": 1}));
-    until(&url, "SELECT count(*) FROM t", "1", SOON).await;
+    feed.send(json!({"qty": 1}));
+    until(&url, "SELECT count(*) FROM t", "1", TIMEOUT).await;
     server().sql(&url, "ALTER TABLE t RENAME TO t_old");
-    feed.say(json!({"qty": 2}));
+    feed.send(json!({"qty": 2}));
     // Give the flow time to notice that the table is missing.
     tokio::time::sleep(Duration::from_millis(300)).await;
     server().sql(&url, "CREATE TABLE t (LIKE t_old INCLUDING ALL)");
-    until(&url, "SELECT seq, pg_typeof(qty) FROM t", "2|numeric", SOON).await;
+    until(&url, "SELECT seq, pg_typeof(qty) FROM t", "2|numeric", TIMEOUT).await;
     running.stop().await;
 }

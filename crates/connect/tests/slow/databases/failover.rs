@@ -12,7 +12,7 @@ use std::{
 use serde_json::json;
 use tenure_testbed::server::Postgres;
 
-use super::house::{Feed, Node, until};
+use super::harness::{Feed, Node, until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn flows_that_start_while_the_standby_is_away_wait_for_it_and_leave_nothing_behind() {
@@ -25,14 +25,14 @@ async fn flows_that_start_while_the_standby_is_away_wait_for_it_and_leave_nothin
     sql("CREATE TABLE t (flow text, seq bigint)").await;
     // The first flow creates Tenure's own tables in the database.
     let first = Feed::new().await;
-    first.say(json!({"flow": "f"}));
+    first.send(json!({"flow": "f"}));
     let mut running = vec![node.run(&first.flow("f", &url, "t", json!({"flow": "/flow"})))];
     until(&url, "SELECT count(*) FROM t", "1", Duration::from_secs(20)).await;
     let primary = server.clone();
     tokio::task::spawn_blocking(move || primary.require_standbys("nobody")).await.unwrap();
     for flow in 0..20 {
         let (feed, id) = (Feed::new().await, format!("g{flow}"));
-        feed.say(json!({"flow": id}));
+        feed.send(json!({"flow": id}));
         running.push(node.run(&feed.flow(&id, &url, "t", json!({"flow": "/flow"}))));
     }
     let waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
@@ -67,10 +67,10 @@ async fn a_standby_that_takes_over_has_every_row_once() {
     let url = format!("postgres://postgres@127.0.0.1:{},127.0.0.1:{}/{name}", primary.port(), standby.port());
     let after = format!("postgres://postgres@127.0.0.1:{}/{name}", standby.port());
     let (feed, over) = (Feed::new().await, Arc::new(AtomicBool::new(false)));
-    let (speaker, ended) = (feed.clone(), over.clone());
-    let speaking = tokio::spawn(async move {
+    let (producer, ended) = (feed.clone(), over.clone());
+    let producing = tokio::spawn(async move {
         while !ended.load(Ordering::SeqCst) {
-            speaker.say(json!({}));
+            producer.send(json!({}));
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     });
@@ -86,10 +86,10 @@ async fn a_standby_that_takes_over_has_every_row_once() {
     .unwrap();
     tokio::time::sleep(Duration::from_secs(1)).await;
     over.store(true, Ordering::SeqCst);
-    speaking.await.unwrap();
-    let said = feed.said();
-    until(&after, "SELECT count(*), count(DISTINCT seq) FROM t", &format!("{said}|{said}"), Duration::from_secs(20))
+    producing.await.unwrap();
+    let sent = feed.sent();
+    until(&after, "SELECT count(*), count(DISTINCT seq) FROM t", &format!("{sent}|{sent}"), Duration::from_secs(20))
         .await;
-    println!("figure: {said} records sent, {said} stored by the standby, 0 lost, 0 duplicated");
+    println!("figure: {sent} records sent, {sent} stored by the standby, 0 lost, 0 duplicated");
     running.stop().await;
 }

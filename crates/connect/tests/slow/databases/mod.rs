@@ -4,8 +4,8 @@
 
 mod changes;
 mod failover;
-mod house;
+mod harness;
 mod pooler;
-mod refusals;
+mod rejections;
 mod slow;
 mod values;

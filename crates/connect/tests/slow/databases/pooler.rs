@@ -7,7 +7,7 @@ use serde_json::json;
 use tenure_testbed::pooler::PgBouncer;
 use tenure_testbed::size::size;
 
-use super::house::{Feed, Node, server, until};
+use super::harness::{Feed, Node, server, until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_pooler_that_has_no_server_left_for_a_look_costs_no_slow_batch() {
@@ -23,7 +23,7 @@ async fn a_pooler_that_has_no_server_left_for_a_look_costs_no_slow_batch() {
     for flow in ["f", "g"] {
         let feed = Feed::new().await;
         // Inserting these rows takes 13 s, which is longer than the timeout for an unresponsive server.
-        (0..2_100).for_each(|_| feed.say(json!({})));
+        (0..2_100).for_each(|_| feed.send(json!({})));
         running.push(node.run(&feed.flow(flow, &pooler.url(&url), "t", json!({}))));
     }
     until(&url, "SELECT count(*), count(DISTINCT seq) FROM t", "4200|2100", Duration::from_secs(60)).await;
@@ -48,14 +48,14 @@ async fn behind_a_pooler_each_row_is_in_its_own_table_and_others_are_undisturbed
         running.push(nodes[flow % 2].run(&feed.flow(&id, &pooled, &id, json!({"who": "/who"}))));
         feeds.push(feed);
     }
-    let mut strangers = 0;
-    let stranger =
+    let mut other_client_checks = 0;
+    let show_settings =
         "SHOW default_transaction_read_only; SHOW statement_timeout; SHOW idle_in_transaction_session_timeout";
     for record in 0..records {
-        feeds.iter().enumerate().for_each(|(flow, feed)| feed.say(json!({"who": format!("f{flow}")})));
+        feeds.iter().enumerate().for_each(|(flow, feed)| feed.send(json!({"who": format!("f{flow}")})));
         if record % 100 == 0 {
-            strangers += 1;
-            assert_eq!(server().sql(&pooled, stranger), "off\n0\n0");
+            other_client_checks += 1;
+            assert_eq!(server().sql(&pooled, show_settings), "off\n0\n0");
             server().sql(&pooled, "INSERT INTO other VALUES (1)");
         }
         tokio::time::sleep(Duration::from_millis(2)).await;
@@ -69,7 +69,7 @@ async fn behind_a_pooler_each_row_is_in_its_own_table_and_others_are_undisturbed
     let left = "SELECT count(*) FROM pg_prepared_statements";
     assert_eq!(server().sql(&pooled, left), "0", "no statement outlives its transaction");
     println!("figure: {FLOWS} flows, {} rows: each once and in its own table", FLOWS * records);
-    println!("figure: another client found its settings unchanged and could write, {strangers} times");
+    println!("figure: another client found its settings unchanged and could write, {other_client_checks} times");
     for flow in running {
         flow.stop().await;
     }

@@ -15,7 +15,7 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-use super::house::{Feed, Node, server, until};
+use super::harness::{Feed, Node, server, until};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_batch_that_takes_long_is_waited_for_and_the_next_ones_are_smaller() {
@@ -27,10 +27,10 @@ async fn a_batch_that_takes_long_is_waited_for_and_the_next_ones_are_smaller() {
          CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_sleep(0.0052); RETURN NEW; END $$;
          CREATE TRIGGER slow BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION slow()",
     );
-    (0..2_100).for_each(|_| feed.say(json!({})));
+    (0..2_100).for_each(|_| feed.send(json!({})));
     let running = Node::new("slow").run(&feed.flow("f", &url, "t", json!({})));
     until(&url, "SELECT count(*), count(DISTINCT seq) FROM t", "2100|2100", Duration::from_secs(40)).await;
-    (0..600).for_each(|_| feed.say(json!({})));
+    (0..600).for_each(|_| feed.send(json!({})));
     until(&url, "SELECT count(*), count(DISTINCT seq) FROM t", "2700|2700", Duration::from_secs(20)).await;
     assert_eq!(running.failures(), [] as [String; 0]);
     let most =
@@ -53,7 +53,7 @@ async fn a_batch_that_is_too_much_for_one_transaction_is_made_smaller() {
              RETURN NEW; END $$;
          CREATE TRIGGER f BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION f()",
     );
-    (0..2_048).for_each(|_| feed.say(json!({})));
+    (0..2_048).for_each(|_| feed.send(json!({})));
     let _running = Node::new("wall").run(&feed.flow("f", &url, "t", json!({})));
     until(&url, "SELECT count(*), count(DISTINCT seq) FROM t", "2048|2048", Duration::from_secs(60)).await;
 }
@@ -87,7 +87,7 @@ async fn a_server_that_accepts_and_never_answers_is_left_and_found_again() {
     let (node, mut running) = (Node::new("silent"), Vec::new());
     for flow in 0..5 {
         let feed = Feed::new().await;
-        feed.say(json!({}));
+        feed.send(json!({}));
         running.push(node.run(&feed.flow(&format!("f{flow}"), &through, "t", json!({}))));
     }
     let silence = Duration::from_secs(size(7, 20) as u64);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use super::house::{Feed, Node, server, until};
+use super::harness::{Feed, Node, server, until};
 
 /// The test cases: a column type, a value as JSON, and the same value as an SQL literal.
 const VALUES: &[(&str, &str, &str)] = &[
@@ -80,22 +80,22 @@ async fn a_value_is_what_the_database_makes_of_the_same_text() {
             let table = format!("t{number}{}", if beside.is_empty() { "a" } else { "b" });
             server().sql(&url, &format!("CREATE TABLE {table} (seq bigint, v {sql_type}{beside})"));
             let feed = Feed::new().await;
-            feed.say_text(&format!("{{\"seq\":SEQ,\"v\":{value},\"ip\":\"::1\"}}"));
+            feed.send_text(&format!("{{\"seq\":SEQ,\"v\":{value},\"ip\":\"::1\"}}"));
             let columns = if beside.is_empty() { json!({"v": "/v"}) } else { json!({"v": "/v", "ip": "/ip"}) };
             running.push(node.run(&feed.flow(&table, &url, &table, columns)));
         }
     }
-    let settled = "SELECT count(*) FROM tenure_flow_fence WHERE seq > 0";
-    until(&url, settled, &(2 * VALUES.len()).to_string(), Duration::from_secs(30)).await;
+    let committed = "SELECT count(*) FROM tenure_flow_fence WHERE seq > 0";
+    until(&url, committed, &(2 * VALUES.len()).to_string(), Duration::from_secs(30)).await;
     for (number, (sql_type, value, text)) in VALUES.iter().enumerate() {
         for table in [format!("t{number}a"), format!("t{number}b")] {
-            let ask = format!(
+            let query = format!(
                 "SET timezone = 'UTC'; SELECT coalesce(v::text, 'NULL'), '{text}'::{sql_type}::text FROM {table}"
             );
-            let said = server().sql(&url, &ask);
-            match said.split_once('|') {
+            let output = server().sql(&url, &query);
+            match output.split_once('|') {
                 Some((stored, own)) if stored == own => {}
-                _ => wrong.push(format!("{sql_type} {value} in {table}: {said:?}")),
+                _ => wrong.push(format!("{sql_type} {value} in {table}: {output:?}")),
             }
         }
     }
@@ -108,7 +108,7 @@ async fn an_empty_text_is_null_where_the_flow_says_so() {
     server().sql(&url, "CREATE TABLE t (seq bigint, n numeric, note text)");
     let columns = json!({"n": "/n", "note": "/note"});
     let flow = feed.flow_with("f", &url, json!({"table": "t", "columns": columns, "empty_as_null": true}));
-    feed.say(json!({"n": "", "note": ""}));
+    feed.send(json!({"n": "", "note": ""}));
     let _running = Node::new("empty").run(&flow);
     until(&url, "SELECT n IS NULL, note IS NULL FROM t", "t|f", Duration::from_secs(10)).await;
 }

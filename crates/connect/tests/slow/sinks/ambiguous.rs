@@ -6,7 +6,7 @@ use super::{
 };
 use crate::support::{
     eventually,
-    sinks::{Database, at, fenced, first_claim, rows, settled, sinks, write},
+    sinks::{Database, at, committed, fenced, first_claim, rows, sinks, write},
 };
 
 async fn through_a_proxy() -> (Db, Db, Proxy) {
@@ -24,12 +24,12 @@ async fn a_commit_whose_answer_is_lost_is_found_and_not_repeated() {
     let (direct, db, proxy) = through_a_proxy().await;
     let sinks = sinks("a/1");
     let (sink, g) = first_claim(db.handle(&sinks, "f")).await;
-    proxy.cut_once(Cut::BeforeItsAnswer);
-    assert_eq!(write(&sink, &g, 1, at("p", rows(0..3))).await, settled(3, 0));
+    proxy.cut_once(Cut::BeforeTheResponse);
+    assert_eq!(write(&sink, &g, 1, at("p", rows(0..3))).await, committed(3, 0));
     assert!(proxy.has_cut());
     assert_eq!(direct.sql("SELECT count(*) FROM t"), "3");
     assert_eq!(direct.sql("SELECT count(*) FROM tenure_rejected"), "0");
-    assert_eq!(write(&sink, &g, 2, rows(3..4)).await, settled(1, 0));
+    assert_eq!(write(&sink, &g, 2, rows(3..4)).await, committed(1, 0));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -38,7 +38,7 @@ async fn a_commit_that_never_arrived_is_repeated() {
     let sinks = sinks("a/1");
     let (sink, g) = first_claim(db.handle(&sinks, "f")).await;
     proxy.cut_once(Cut::BeforeTheLastMessage);
-    assert_eq!(write(&sink, &g, 1, rows(0..3)).await, settled(3, 0));
+    assert_eq!(write(&sink, &g, 1, rows(0..3)).await, committed(3, 0));
     assert!(proxy.has_cut());
     assert_eq!(direct.sql("SELECT count(*) FROM t"), "3");
     assert_eq!(direct.sql("SELECT seq FROM tenure_flow_fence"), "1");
@@ -57,8 +57,8 @@ async fn a_commit_whose_answer_is_lost_is_found_even_after_a_takeover() {
          CREATE TRIGGER takeover BEFORE UPDATE ON tenure_flow_fence FOR EACH ROW WHEN (NEW.seq = 1 AND OLD.seq = 0)
          EXECUTE FUNCTION takeover()",
     );
-    proxy.cut_once(Cut::BeforeItsAnswer);
-    assert_eq!(write(&sink, &g, 1, rows(0..3)).await, settled(3, 0));
+    proxy.cut_once(Cut::BeforeTheResponse);
+    assert_eq!(write(&sink, &g, 1, rows(0..3)).await, committed(3, 0));
     assert_eq!(write(&sink, &g, 2, rows(3..4)).await, fenced(2));
     assert_eq!(direct.sql("SELECT count(*) FROM t"), "3");
 }
@@ -68,7 +68,7 @@ async fn a_backend_that_is_terminated_while_it_waits_to_commit_costs_nothing() {
     let db = Db::new();
     let sinks = sinks("a/1");
     let (sink, g) = first_claim(db.handle(&sinks, "f")).await;
-    let stranger = db.fence_locked("f").await;
+    let other_client = db.fence_locked("f").await;
     let (also, g2) = (std::sync::Arc::clone(&sink), g.clone());
     let writing = tokio::spawn(async move { write(&also, &g2, 1, rows(0..3)).await });
     let waiting = "FROM pg_stat_activity WHERE application_name = 'tenure/a/1' AND wait_event_type = 'Lock'
@@ -76,8 +76,8 @@ async fn a_backend_that_is_terminated_while_it_waits_to_commit_costs_nothing() {
     eventually("the batch to wait", || db.sql(&format!("SELECT count(*) {waiting}")) == "1").await;
     db.sql(&format!("SELECT pg_terminate_backend(pid) {waiting}"));
     eventually("the retry to wait", || db.sql(&format!("SELECT count(*) {waiting}")) == "1").await;
-    stranger.batch_execute("ROLLBACK").await.unwrap();
-    assert_eq!(writing.await.unwrap(), settled(3, 0));
+    other_client.batch_execute("ROLLBACK").await.unwrap();
+    assert_eq!(writing.await.unwrap(), committed(3, 0));
     assert_eq!(db.sql("SELECT count(*) FROM t"), "3");
 }
 
@@ -90,16 +90,16 @@ async fn a_zombie_of_our_own_attempt_that_commits_late_is_recognised() {
         direct.sql(&format!("DROP TABLE t; CREATE TABLE t (n bigint {key})"));
         let sinks = sinks("a/1");
         let (sink, g) = first_claim(db.handle(&sinks, "f")).await;
-        let stranger = direct.fence_locked("f").await;
+        let other_client = direct.fence_locked("f").await;
         proxy.cut_once(Cut::LeavingAZombie);
         let (also, g2) = (std::sync::Arc::clone(&sink), g.clone());
         let writing = tokio::spawn(async move { write(&also, &g2, 1, rows(0..3)).await });
         let waiting = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'tenure/a/1'
             AND wait_event_type = 'Lock' AND datname = current_database()";
         eventually("the zombie and the retry to wait", || direct.sql(waiting) == "2").await;
-        stranger.batch_execute("ROLLBACK").await.unwrap();
-        assert_eq!(writing.await.unwrap(), settled(3, 0), "{key}");
+        other_client.batch_execute("ROLLBACK").await.unwrap();
+        assert_eq!(writing.await.unwrap(), committed(3, 0), "{key}");
         assert_eq!(direct.sql("SELECT count(*) FROM t"), "3");
-        assert_eq!(write(&sink, &g, 2, rows(3..4)).await, settled(1, 0));
+        assert_eq!(write(&sink, &g, 2, rows(3..4)).await, committed(1, 0));
     }
 }

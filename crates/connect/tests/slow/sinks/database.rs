@@ -51,10 +51,10 @@ impl Db {
     /// Locks the flow's fence row in another client's transaction. The lock is held until that transaction is rolled
     /// back.
     pub(crate) async fn fence_locked(&self, flow: &str) -> tokio_postgres::Client {
-        let stranger = self.session("psql").await;
+        let other_client = self.session("psql").await;
         let lock = format!("BEGIN; SELECT FROM tenure_flow_fence WHERE flow = '{flow}' FOR UPDATE");
-        stranger.batch_execute(&lock).await.unwrap();
-        stranger
+        other_client.batch_execute(&lock).await.unwrap();
+        other_client
     }
 }
 

@@ -48,16 +48,16 @@ impl Mongo {
 
     /// Runs a database command, as an operator would, and returns the response.
     fn command(&self, command: Document) -> Document {
-        let ask = async {
+        let request = async {
             let client = Client::with_uri_str(&self.url).await.unwrap();
             client.default_database().unwrap().run_command(command).await.unwrap()
         };
-        std::thread::scope(|scope| scope.spawn(|| Runtime::new().unwrap().block_on(ask)).join().unwrap())
+        std::thread::scope(|scope| scope.spawn(|| Runtime::new().unwrap().block_on(request)).join().unwrap())
     }
 
     fn list(&self, command: Document) -> Vec<Document> {
-        let answer = self.command(command);
-        let all = answer.get_document("cursor").unwrap().get_array("firstBatch").unwrap();
+        let response = self.command(command);
+        let all = response.get_document("cursor").unwrap().get_array("firstBatch").unwrap();
         all.iter().map(|one| one.as_document().unwrap().clone()).collect()
     }
 

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use serde_json::json;
 use tenure_connect::{
     record::{Batch, Cell},
-    sink::{ASIDE_KEPT, ClaimError, Written},
+    sink::{ClaimError, MAX_REJECTED_PER_FLOW, Written},
 };
 use tenure_core::flow::reason::Code;
 use tenure_testbed::server::Postgres;
@@ -15,8 +15,8 @@ use super::database::{Db, server};
 use crate::support::{
     eventually,
     sinks::{
-        Database, at, claimed, fenced, first_claim, first_claims, grant, open, rows, settled, sinks, spec, unreadable,
-        with_rejected, write,
+        Database, at, claimed, committed, fenced, first_claim, first_claims, grant, open, rows, sinks, spec,
+        unreadable, with_rejected, write,
     },
 };
 
@@ -38,7 +38,7 @@ async fn a_fenced_flow_does_not_stop_the_others_of_its_batch() {
     db.handle(&two, "f7").claim(&grant("f7", 2, 2)).await.unwrap();
     let written = join_all(handles.iter().map(|(sink, g)| write(sink, g, 1, rows(0..1)))).await;
     for (n, written) in written.into_iter().enumerate() {
-        assert_eq!(written, if n == 7 { fenced(2) } else { settled(1, 0) }, "f{n}");
+        assert_eq!(written, if n == 7 { fenced(2) } else { committed(1, 0) }, "f{n}");
     }
     assert_eq!(db.sql("SELECT count(*) FROM t"), "19");
 }
@@ -48,7 +48,7 @@ async fn without_columns_there_is_one_json_column_record() {
     let db = Db::new();
     let (sink, g) = first_claim(open(&sinks("a/1"), &spec("f", db.sink(json!({}))))).await;
     let both = batch([[Cell::Json(r#"{"a": 1}"#)], [text("a \"line\"")]]);
-    assert_eq!(write(&sink, &g, 1, both).await, settled(2, 0));
+    assert_eq!(write(&sink, &g, 1, both).await, committed(2, 0));
     assert_eq!(db.sql("SELECT record, pg_typeof(record) FROM t"), "{\"a\": 1}|json\n\"a \\\"line\\\"\"|json");
 }
 
@@ -87,7 +87,7 @@ async fn typed_columns_take_their_values_in_binary() {
         text("1999-12-31 23:59:59"),
     ];
     let nulls = [Cell::Null; 12];
-    assert_eq!(write(&sink, &g, 1, batch([row, nulls])).await, settled(2, 0));
+    assert_eq!(write(&sink, &g, 1, batch([row, nulls])).await, committed(2, 0));
     assert_eq!(
         db.sql("SET timezone = 'UTC'; SELECT * FROM t WHERE c00"),
         "t|-3|70000|0.5|2|1.25|äöü|{\"k\": [1]}|2024-02-29|12345678-1234-1234-1234-123456789abc|2026-11-21 08:20:30.5+00|1999-12-31 23:59:59"
@@ -104,11 +104,11 @@ async fn a_decimal_number_keeps_every_digit() {
         123456789012345678901234567890 9999.9999 10000.0001 1e100 0.0000e5";
     let numbers: Vec<&str> = numbers.split_whitespace().collect();
     let written = write(&sink, &g, 1, batch(numbers.iter().map(|n| [Cell::Number(n)]))).await;
-    assert_eq!(written, settled(numbers.len() as u64, 0));
+    assert_eq!(written, committed(numbers.len() as u64, 0));
     let wanted = numbers.iter().map(|n| format!("({n})::text")).collect::<Vec<_>>().join(" || ' ' || ");
     assert_eq!(db.sql("SELECT string_agg(n::text, ' ' ORDER BY ctid) FROM t"), db.sql(&format!("SELECT {wanted}")));
     let words = batch([[text(" NaN ")], [text("-infinity")], [text("1.2.3")], [text("")], [text("e5")]]);
-    assert_eq!(write(&sink, &g, 2, words).await, settled(2, 3));
+    assert_eq!(write(&sink, &g, 2, words).await, committed(2, 3));
 }
 
 #[tokio::test]
@@ -120,7 +120,7 @@ async fn a_table_with_other_types_is_written_as_text() {
     let too_big = [Cell::Json("{}"), text("10.0.0.1"), Cell::Number("18446744073709551616")];
     let fits = [text("a\tb"), text("::1"), text("1.239")];
     let bad = [Cell::Null, text("not an address"), Cell::Number("1")];
-    assert_eq!(write(&sink, &g, 1, batch([fits, bad, too_big])).await, settled(1, 2));
+    assert_eq!(write(&sink, &g, 1, batch([fits, bad, too_big])).await, committed(1, 2));
     assert_eq!(db.sql("SELECT price, ip, doc, note FROM t"), "1.24|::1|\"a\\tb\"|mine");
     let errors = db.sql("SELECT error FROM tenure_rejected ORDER BY id");
     assert!(errors.contains("not an address") && errors.contains("overflow"), "{errors}");
@@ -131,7 +131,7 @@ async fn a_cell_that_its_column_cannot_hold_is_kept_aside_without_asking_the_ser
     let db = Db::new();
     let (sink, g) = first_claim(db.handle(&sinks("a/1"), "f")).await;
     let mixed = batch([[Cell::Number("1")], [text("one")], [Cell::Number("2")]]);
-    assert_eq!(write(&sink, &g, 1, with_rejected(mixed, "torn")).await, settled(2, 2));
+    assert_eq!(write(&sink, &g, 1, with_rejected(mixed, "torn")).await, committed(2, 2));
     assert_eq!(
         db.sql("SELECT flow, seq, error, convert_from(raw, 'UTF8'), length FROM tenure_rejected ORDER BY id"),
         "f|1|bad|torn|4\nf|1|column n: \"one\" is not a 64-bit integer|{\"n\":\"one\"}|11"
@@ -146,13 +146,13 @@ async fn a_row_that_the_table_refuses_is_found_and_kept_aside_while_the_others_l
     let handles = first_claims(&db, &sinks, 4).await;
     let of = |i: i64| if i == 2 { rows([600, 601, 601, 613, 614]) } else { rows(i * 100..i * 100 + 5) };
     let all = join_all(handles.iter().enumerate().map(|(i, (sink, g))| write(sink, g, 1, of(i as i64)))).await;
-    assert_eq!(all, [settled(5, 0), settled(5, 0), settled(3, 2), settled(5, 0)]);
+    assert_eq!(all, [committed(5, 0), committed(5, 0), committed(3, 2), committed(5, 0)]);
     assert_eq!(db.sql("SELECT array_agg(n ORDER BY n) FROM t WHERE n >= 600"), "{600,601,614}");
-    let aside = db.sql("SELECT convert_from(raw, 'UTF8'), error FROM tenure_rejected ORDER BY raw");
-    assert!(aside.starts_with("{\"n\":601}|duplicate key value violates unique constraint"), "{aside}");
-    assert!(aside.contains("{\"n\":613}|new row for relation \"t\" violates check constraint"), "{aside}");
+    let rejected = db.sql("SELECT convert_from(raw, 'UTF8'), error FROM tenure_rejected ORDER BY raw");
+    assert!(rejected.starts_with("{\"n\":601}|duplicate key value violates unique constraint"), "{rejected}");
+    assert!(rejected.contains("{\"n\":613}|new row for relation \"t\" violates check constraint"), "{rejected}");
     // The next batch is not affected.
-    assert_eq!(write(&handles[2].0, &handles[2].1, 2, rows(700..702)).await, settled(2, 0));
+    assert_eq!(write(&handles[2].0, &handles[2].1, 2, rows(700..702)).await, committed(2, 0));
 }
 
 #[tokio::test]
@@ -160,7 +160,7 @@ async fn a_constraint_that_is_checked_at_commit_is_bisected_too() {
     let db = Db::new();
     db.sql("CREATE TABLE t (n bigint UNIQUE DEFERRABLE INITIALLY DEFERRED); INSERT INTO t VALUES (3)");
     let (sink, g) = first_claim(db.handle(&sinks("a/1"), "f")).await;
-    assert_eq!(write(&sink, &g, 1, rows(0..8)).await, settled(7, 1));
+    assert_eq!(write(&sink, &g, 1, rows(0..8)).await, committed(7, 1));
     assert_eq!(db.sql("SELECT count(*), count(DISTINCT n) FROM t"), "8|8");
 }
 
@@ -174,7 +174,7 @@ async fn who_is_refused_everything_fails_with_the_reason_and_loses_nothing() {
     bad.claim(&g1).await.unwrap();
     good.claim(&g2).await.unwrap();
     let (failed, fine) = tokio::join!(write(&bad, &g1, 1, rows(0..2000)), write(&good, &g2, 1, rows(-5..0)));
-    assert_eq!(fine, settled(5, 0));
+    assert_eq!(fine, committed(5, 0));
     let Written::Failed(reason) = failed else { panic!("{failed:?}") };
     assert_eq!(reason.code, Code::SinkRefuses);
     assert!(reason.detail.contains("violates check constraint"), "{reason}");
@@ -185,13 +185,13 @@ async fn who_is_refused_everything_fails_with_the_reason_and_loses_nothing() {
 async fn of_bad_records_only_the_newest_stay() {
     let db = Db::new();
     let (sink, g) = first_claim(db.handle(&sinks("a/1"), "f")).await;
-    let some = ASIDE_KEPT / 2;
+    let some = MAX_REJECTED_PER_FLOW / 2;
     for seq in 1..=3 {
-        assert_eq!(write(&sink, &g, seq, unreadable(some)).await, settled(0, some as u64));
+        assert_eq!(write(&sink, &g, seq, unreadable(some)).await, committed(0, some as u64));
     }
-    assert_eq!(write(&sink, &g, 4, unreadable(1_000)).await, settled(0, 1_000));
+    assert_eq!(write(&sink, &g, 4, unreadable(1_000)).await, committed(0, 1_000));
     let kept = "SELECT count(*), count(*) FILTER (WHERE seq = 1), count(*) FILTER (WHERE seq = 4) FROM tenure_rejected";
-    assert_eq!(db.sql(kept), format!("{ASIDE_KEPT}|0|1000"));
+    assert_eq!(db.sql(kept), format!("{MAX_REJECTED_PER_FLOW}|0|1000"));
 }
 
 #[tokio::test]
@@ -204,7 +204,7 @@ async fn a_column_that_is_missing_and_a_right_that_is_missing_are_told_at_once()
     assert!(reason.detail.contains("table t has no column \"n\" (it has other)"), "{reason}");
     db.sql("ALTER TABLE t ADD COLUMN n bigint");
     let (sink, g) = first_claim(db.handle(&a, "f")).await;
-    assert_eq!(write(&sink, &g, 1, rows(0..1)).await, settled(1, 0));
+    assert_eq!(write(&sink, &g, 1, rows(0..1)).await, committed(1, 0));
     db.sql("CREATE ROLE guest LOGIN; GRANT SELECT, INSERT, UPDATE ON tenure_flow_fence, tenure_rejected TO guest");
     let guest = Db::at(&db.url.replace("postgres@", "guest@"));
     let (b, g2) = (sinks("b/2"), grant("f", 2, 2));
@@ -220,11 +220,11 @@ async fn a_table_that_changes_under_way_is_read_again() {
     let db = Db::new();
     let sinks = sinks("a/1");
     let (sink, g) = first_claim(db.handle(&sinks, "f")).await;
-    assert_eq!(write(&sink, &g, 1, rows(0..1)).await, settled(1, 0));
+    assert_eq!(write(&sink, &g, 1, rows(0..1)).await, committed(1, 0));
     db.sql("ALTER TABLE t ALTER COLUMN n TYPE integer");
-    assert_eq!(write(&sink, &g, 2, rows(1..2)).await, settled(1, 0));
+    assert_eq!(write(&sink, &g, 2, rows(1..2)).await, committed(1, 0));
     db.sql("DROP TABLE t");
-    assert_eq!(write(&sink, &g, 3, rows(2..3)).await, settled(1, 0), "the table is created again");
+    assert_eq!(write(&sink, &g, 3, rows(2..3)).await, committed(1, 0), "the table is created again");
     db.sql("ALTER TABLE t DROP COLUMN n, ADD COLUMN m int");
     let Written::Failed(reason) = write(&sink, &g, 4, rows(3..4)).await else { panic!() };
     assert!(reason.detail.contains("has no column \"n\" (it has m)"), "{reason}");
@@ -244,11 +244,11 @@ async fn what_was_done_ahead_for_a_batch_is_gone_on_with_or_done_anew_for_anothe
         waiting
     };
     let two = begun();
-    assert_eq!(write(&sink, &g, 1, begun()).await, settled(2, 2));
+    assert_eq!(write(&sink, &g, 1, begun()).await, committed(2, 2));
     assert_eq!(db.sql("SELECT string_agg(n::text, ' ') FROM t"), "1 2");
     db.sql("TRUNCATE t; ALTER TABLE t ALTER n TYPE text");
-    assert_eq!(write(&sink, &g, 2, rows(0..1)).await, settled(1, 0));
-    assert_eq!(write(&sink, &g, 3, two).await, settled(4, 0));
+    assert_eq!(write(&sink, &g, 2, rows(0..1)).await, committed(1, 0));
+    assert_eq!(write(&sink, &g, 3, two).await, committed(4, 0));
     assert_eq!(db.sql("SELECT string_agg(n, ' ') FROM t"), "0 1 one 2 two");
 }
 
@@ -265,7 +265,7 @@ async fn what_a_table_cannot_promise_is_told() {
         let db = Db::new();
         db.sql(table);
         let (sink, _) = first_claim(db.handle(&sinks("a/1"), "f")).await;
-        let remark = sink.remark().unwrap();
+        let remark = sink.warning().unwrap();
         assert!(remark.code == Code::Notice && remark.detail.contains(wanted), "{remark}");
     }
 }
@@ -290,7 +290,7 @@ async fn a_thousand_flows_share_transactions_and_connections() {
     let handles = first_claims(&db, &sinks, 1000).await;
     for seq in 1..=5 {
         let all = handles.iter().map(|(sink, g)| write(sink, g, seq, at(&seq.to_string(), rows(0..2))));
-        assert!(join_all(all).await.iter().all(|w| *w == settled(2, 0)), "batch {seq}");
+        assert!(join_all(all).await.iter().all(|w| *w == committed(2, 0)), "batch {seq}");
     }
     assert_eq!(db.sql("SELECT count(*) FROM t"), "10000");
     assert_eq!(db.sql("SELECT count(*), min(seq), max(position) FROM tenure_flow_fence"), "1000|5|5");
@@ -331,7 +331,7 @@ async fn nodes_that_start_together_do_not_trip_over_each_others_tables() {
             write(&sink, &g, 1, rows(0..1)).await
         }
     });
-    assert_eq!(join_all(starts).await, vec![settled(1, 0); 8]);
+    assert_eq!(join_all(starts).await, vec![committed(1, 0); 8]);
 }
 
 #[tokio::test]
@@ -366,28 +366,28 @@ async fn a_restart_and_a_crash_of_the_server_are_ridden_through() {
     let writing = tokio::spawn(async move {
         while stop.try_recv().is_err() {
             let seq = *count.borrow() + 1;
-            assert_eq!(write(&sink, &g, seq, rows([seq as i64])).await, settled(1, 0), "batch {seq}");
+            assert_eq!(write(&sink, &g, seq, rows([seq as i64])).await, committed(1, 0), "batch {seq}");
             count.send_replace(seq);
         }
         *count.borrow()
     });
-    let goes_on = async || {
+    let makes_progress = async || {
         let before = *counted.borrow();
         eventually("ten more batches are committed", || *counted.borrow() >= before + 10).await;
     };
-    let trouble = async |make: fn(&Postgres)| {
+    let disrupt = async |make: fn(&Postgres)| {
         let own = Arc::clone(&own);
         tokio::task::spawn_blocking(move || make(&own)).await.unwrap();
     };
-    goes_on().await;
-    trouble(Postgres::restart).await;
-    goes_on().await;
-    trouble(|own| {
+    makes_progress().await;
+    disrupt(Postgres::restart).await;
+    makes_progress().await;
+    disrupt(|own| {
         own.kill9();
         own.start_again();
     })
     .await;
-    goes_on().await;
+    makes_progress().await;
     done.send(()).unwrap();
     let batches = writing.await.unwrap();
     let all = own.sql(&url, "SELECT count(*), count(DISTINCT n), max(n) FROM t");
@@ -405,7 +405,7 @@ async fn a_server_that_demands_encryption_is_used_under_a_checked_certificate() 
     let sinks = sinks("a/1");
     let trusted = Db::at(&format!("{}?sslmode=verify-full&sslrootcert={}", own.url(), root.path().display()));
     let (sink, g) = first_claim(trusted.handle(&sinks, "f")).await;
-    assert_eq!(write(&sink, &g, 1, rows(0..3)).await, settled(3, 0));
+    assert_eq!(write(&sink, &g, 1, rows(0..3)).await, committed(3, 0));
     let encrypted =
         "SELECT bool_and(ssl) FROM pg_stat_ssl JOIN pg_stat_activity USING (pid) WHERE application_name LIKE 'tenure%'";
     assert_eq!(own.sql(&own.url(), encrypted), "t");

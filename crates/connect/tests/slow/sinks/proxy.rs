@@ -16,7 +16,7 @@ pub(crate) enum Cut {
     /// The last message of a batch does not reach the server.
     BeforeTheLastMessage,
     /// The last message reaches the server, but the response does not reach the client.
-    BeforeItsAnswer,
+    BeforeTheResponse,
     /// The last message reaches the server, and the server never notices that the client has disconnected.
     LeavingAZombie,
 }
@@ -76,9 +76,9 @@ async fn forward(mut client: TcpStream, mut server: TcpStream, cut: Arc<Mutex<Ve
                     while matches!(server.read(&mut down).await, Ok(1..)) {}
                     return;
                 }
-                if where_to == Some(Cut::BeforeItsAnswer) {
+                if where_to == Some(Cut::BeforeTheResponse) {
                     // Wait for the server's response, which means that it has committed, and discard it.
-                    let _answer = server.read(&mut down).await;
+                    let _response = server.read(&mut down).await;
                     return;
                 }
             }

@@ -12,12 +12,12 @@ use tenure_core::{
 use super::database::Db;
 use crate::support::{
     eventually,
-    sinks::{Database, first_claim, first_claims, grant, rows, settled, sinks, write},
+    sinks::{Database, committed, first_claim, first_claims, grant, rows, sinks, write},
     world,
 };
 
 /// The maximum time that Tenure guarantees for a claim against a frozen node.
-const CLAIM_MAX: Duration = Duration::from_secs(2);
+const CLAIM_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_writer_frozen_within_a_transaction_holds_no_claim_for_two_seconds() {
@@ -36,10 +36,10 @@ async fn a_writer_frozen_within_a_transaction_holds_no_claim_for_two_seconds() {
     let claims = join_all(handles.iter().map(|(sink, g)| async move { (sink.claim(g).await, start.elapsed()) })).await;
     for (claim, took) in claims {
         assert_eq!(claim.unwrap().seq, 0);
-        assert!(took < CLAIM_MAX, "{took:?}");
+        assert!(took < CLAIM_TIMEOUT, "{took:?}");
     }
     assert!(frozen.batch_execute("COMMIT").await.is_err(), "the frozen process can no longer commit when it resumes");
-    assert_eq!(write(&handles[7].0, &handles[7].1, 1, rows(5..6)).await, settled(1, 0));
+    assert_eq!(write(&handles[7].0, &handles[7].1, 1, rows(5..6)).await, committed(1, 0));
     assert_eq!(db.sql("SELECT array_agg(n) FROM t"), "{5}");
 }
 
@@ -53,8 +53,8 @@ async fn a_frozen_writers_rows_do_not_hold_up_the_same_rows_of_its_successor() {
     frozen.batch_execute("BEGIN; INSERT INTO t VALUES (1)").await.unwrap();
     sink.claim(&g).await.unwrap();
     let start = Instant::now();
-    assert_eq!(write(&sink, &g, 1, rows(0..3)).await, settled(3, 0));
-    assert!(start.elapsed() < CLAIM_MAX, "{:?}", start.elapsed());
+    assert_eq!(write(&sink, &g, 1, rows(0..3)).await, committed(3, 0));
+    assert!(start.elapsed() < CLAIM_TIMEOUT, "{:?}", start.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -81,7 +81,7 @@ async fn a_row_locked_by_a_stranger_holds_up_its_own_flow_only() {
     for name in ["a", "b", "c"] {
         db.handle(&sinks, name).claim(&grant(name, 1, 1)).await.unwrap();
     }
-    let stranger = db.fence_locked("b").await;
+    let other_client = db.fence_locked("b").await;
     let claim = |name: &'static str| {
         let sink = db.handle(&sinks, name);
         async move { sink.claim(&grant(name, 2, 2)).await }
@@ -91,7 +91,7 @@ async fn a_row_locked_by_a_stranger_holds_up_its_own_flow_only() {
     c.unwrap();
     let error = b.unwrap_err().to_string();
     assert!(error.contains("tenure_flow_fence is locked"), "{error}");
-    stranger.batch_execute("ROLLBACK").await.unwrap();
+    other_client.batch_execute("ROLLBACK").await.unwrap();
     claim("b").await.unwrap();
 }
 
@@ -100,14 +100,14 @@ async fn a_fence_row_locked_by_a_stranger_holds_up_its_own_flows_writes_only() {
     let db = Db::new();
     let sinks = sinks("a/1");
     let handles = first_claims(&db, &sinks, 50).await;
-    let _stranger = db.fence_locked("f7").await;
+    let _other_client = db.fence_locked("f7").await;
     let held = write(&handles[7].0, &handles[7].1, 1, rows(0..1));
     let others = async {
         let start = Instant::now();
         for seq in 1..=20 {
             let others = handles.iter().enumerate().filter(|(n, _)| *n != 7);
             let all = join_all(others.map(|(_, (sink, g))| write(sink, g, seq, rows(0..1)))).await;
-            assert!(all.iter().all(|written| *written == settled(1, 0)), "{all:?}");
+            assert!(all.iter().all(|written| *written == committed(1, 0)), "{all:?}");
         }
         start.elapsed()
     };
@@ -122,7 +122,7 @@ async fn a_strict_write_is_cut_off_when_its_permit_ends_and_never_lands() {
     let db = Db::new();
     let sinks = sinks("a/1");
     let (sink, mut g) = first_claim(db.handle(&sinks, "f")).await;
-    let stranger = db.fence_locked("f").await;
+    let other_client = db.fence_locked("f").await;
     g.on_lease_loss = OnLeaseLoss::Stop;
     let start = Instant::now();
     g.validity.set(Moment(world().now().0 + 400));
@@ -136,8 +136,8 @@ async fn a_strict_write_is_cut_off_when_its_permit_ends_and_never_lands() {
         ) == "0"
     })
     .await;
-    stranger.batch_execute("ROLLBACK").await.unwrap();
+    other_client.batch_execute("ROLLBACK").await.unwrap();
     g.on_lease_loss = OnLeaseLoss::RideThrough;
-    assert_eq!(write(&sink, &g, 1, rows(5..6)).await, settled(1, 0));
+    assert_eq!(write(&sink, &g, 1, rows(5..6)).await, committed(1, 0));
     assert_eq!(db.sql("SELECT array_agg(n) FROM t"), "{5}");
 }

@@ -7,8 +7,8 @@ use super::{CatalogCase, CatalogCommit, hand_over::are_claims_unknown, reader::R
 use crate::{
     catalog::{
         Activity, CatalogSync, Wave,
-        removals::{self, HOUR},
-        survey::{foreign, is_kept_by},
+        removals::{self, BUCKET_PERIOD},
+        survey::{is_kept_by, ownership_conflict},
         waves::interrupts,
     },
     cluster_state::ClusterState,
@@ -18,14 +18,14 @@ use crate::{
 
 /// Maximum number of flows in one commit. A commit also takes no more flows once it has reached `BYTES_MAX` bytes, so
 /// that it still fits into a transaction even if its last record has the maximum size.
-const FLOWS_MAX: usize = 64;
-const BYTES_MAX: usize = 256 * 1024;
+const MAX_COMMIT_FLOWS: usize = 64;
+const MAX_COMMIT_BYTES: usize = 256 * 1024;
 
 impl Reader {
     /// Returns the next commit, or `None` if there is nothing to write now.
     pub(super) fn decide(&mut self, case: CatalogCase<'_>) -> Option<CatalogCommit> {
         if case.catalog.value.forget {
-            return Some(self.wind_up(case));
+            return Some(self.tear_down(case));
         }
         // The latest read failed, so the changes from an earlier read may be out of date.
         if !self.is_current() {
@@ -50,11 +50,11 @@ impl Reader {
     }
 
     fn commit(&self, put: Vec<Document>, remove: Vec<FlowId>, sync: Option<CatalogSync>) -> CatalogCommit {
-        CatalogCommit { office: self.office, owner: self.owner.clone(), put, remove, sync }
+        CatalogCommit { leadership: self.leadership, owner: self.owner.clone(), put, remove, sync }
     }
 
     /// Handles a catalog that the user removed together with its flows: removes the flows, and then the catalog.
-    fn wind_up(&self, CatalogCase { known, sync, .. }: CatalogCase<'_>) -> CatalogCommit {
+    fn tear_down(&self, CatalogCase { known, sync, .. }: CatalogCase<'_>) -> CatalogCommit {
         let left = known.state.flows.iter().filter(|(_, flow)| is_kept_by(&flow.value, &self.owner));
         let remove = removable(known.state, left.map(|(id, _)| id));
         let sync = (!remove.is_empty()).then(|| sync.clone());
@@ -81,7 +81,7 @@ impl Reader {
         self.survey.changed.retain(|id, document| {
             state.flows.get(id).map(|flow| &*flow.value).is_some_and(|flow| {
                 let is_done = is_kept_by(flow, &self.owner) && flow.document == **document;
-                !is_done && !flow.forget && foreign(flow, &self.owner, adopt, state).is_none()
+                !is_done && !flow.forget && ownership_conflict(flow, &self.owner, adopt, state).is_none()
             })
         });
         self.next_wave(case, sync);
@@ -103,7 +103,7 @@ impl Reader {
     }
 
     fn shift_hours(&mut self, CatalogCase { now, catalog, .. }: CatalogCase<'_>, sync: &mut CatalogSync) {
-        if sync.removed.is_empty() || now.since(self.hour_at) >= HOUR {
+        if sync.removed.is_empty() || now.since(self.hour_at) >= BUCKET_PERIOD {
             // Do not age out earlier removals while removals are held. Held removals must wait for approval, not for
             // the 24-hour window to pass.
             if self.removals.held(sync, catalog.value.document.removals).is_none() {
@@ -130,9 +130,9 @@ fn fitting<'a, T: Clone + 'a>(all: impl Iterator<Item = &'a T>, size: impl Fn(&T
     let has_room = |item: &&T| {
         let before = taken;
         taken += size(item);
-        before < BYTES_MAX
+        before < MAX_COMMIT_BYTES
     };
-    all.take(FLOWS_MAX).take_while(has_room).cloned().collect()
+    all.take(MAX_COMMIT_FLOWS).take_while(has_room).cloned().collect()
 }
 
 fn record_bytes(state: &ClusterState, id: &FlowId) -> usize {

@@ -15,7 +15,7 @@ use self::reader::Reader;
 use super::{Activity, BadRow, Catalog, CatalogStatus, CatalogSync, Listing, Owner};
 use crate::{
     cluster_state::{ClusterState, Stored},
-    coordinator::{BatchResult, Office},
+    coordinator::{BatchResult, Leadership},
     flow::Document,
     id::{CatalogName, FlowId, NodeName, Revision, SessionId},
     moment::Moment,
@@ -47,7 +47,7 @@ pub enum Input {
     /// A read has finished, with all rows or with an error.
     Read(ReaderId, Result<Listing, String>),
     /// A commit has finished.
-    Answer(ReaderId, BatchResult),
+    CommitFinished(ReaderId, BatchResult),
     /// A commit was not attempted, because one of its flows cannot be changed now.
     Unwritable(ReaderId, BadRow),
 }
@@ -60,7 +60,7 @@ pub enum Effect {
     /// Make the commit, and respond with [`Input::Answer`] or [`Input::Unwritable`].
     Commit(ReaderId, CatalogCommit),
     /// Send the catalog's status to all servers.
-    Tell(CatalogStatus),
+    Report(CatalogStatus),
 }
 
 /// Changes that are committed atomically. The commit succeeds only if this server is still the coordinator, and if the
@@ -68,7 +68,7 @@ pub enum Effect {
 #[derive(Clone, PartialEq, Debug)]
 pub struct CatalogCommit {
     /// The coordinator leadership that guards the commit.
-    pub office: Office,
+    pub leadership: Leadership,
     /// The catalog that makes the commit.
     pub owner: Owner,
     /// Flows to create or replace.
@@ -108,9 +108,9 @@ impl Reconciler {
 
     /// Processes one input and returns the effects to perform. Expects a tick about twice a second.
     pub fn step(&mut self, now: Moment, known: Knowledge<'_>, input: Input) -> Vec<Effect> {
-        self.hear(now, input);
-        let elected = known.state.office.as_ref().zip(known.session);
-        let Some(office) = elected.and_then(|(record, session)| Office::won(record, &self.me, session)) else {
+        self.handle(now, input);
+        let elected = known.state.leadership.as_ref().zip(known.session);
+        let Some(leadership) = elected.and_then(|(record, session)| Leadership::won(record, &self.me, session)) else {
             self.readers.clear();
             return Vec::new();
         };
@@ -121,13 +121,14 @@ impl Reconciler {
         }
         let catalogs = &known.state.catalogs;
         self.readers.retain(|name, reader| {
-            reader.office == office && catalogs.get(name).is_some_and(|catalog| catalog.modified == reader.generation)
+            reader.leadership == leadership
+                && catalogs.get(name).is_some_and(|catalog| catalog.modified == reader.generation)
         });
         let synced = || catalogs.iter().filter_map(|(name, it)| Some((name, it, known.state.syncs.get(name)?)));
         for (name, catalog, _) in synced() {
             self.readers.entry(name.clone()).or_insert_with(|| {
                 self.begun += 1;
-                Reader::new(ReaderId(self.begun), now, office, catalog)
+                Reader::new(ReaderId(self.begun), now, leadership, catalog)
             });
         }
         let mut effects = Vec::new();
@@ -145,10 +146,10 @@ impl Reconciler {
         self.readers.values().filter_map(Reader::awaits).min()
     }
 
-    fn hear(&mut self, now: Moment, input: Input) {
-        let (Input::Read(id, _) | Input::Answer(id, _) | Input::Unwritable(id, _)) = &input else { return };
+    fn handle(&mut self, now: Moment, input: Input) {
+        let (Input::Read(id, _) | Input::CommitFinished(id, _) | Input::Unwritable(id, _)) = &input else { return };
         if let Some(reader) = self.readers.values_mut().find(|reader| reader.id == *id) {
-            reader.hear(now, input);
+            reader.handle(now, input);
         }
     }
 }

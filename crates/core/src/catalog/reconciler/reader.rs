@@ -6,27 +6,27 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use super::{CatalogCase, Effect, Input, ReaderId};
 use crate::{
     catalog::{
-        BadRow, Catalog, CatalogStatus, Listing, Owner, Survey, document::EVERY_MIN, removals::Removals,
-        status::NAMED_MAX,
+        BadRow, Catalog, CatalogStatus, Listing, Owner, Survey, document::MIN_READ_INTERVAL, removals::Removals,
+        status::MAX_LISTED,
     },
     cluster_state::Stored,
-    coordinator::{BatchResult, Office},
+    coordinator::{BatchResult, Leadership},
     id::Revision,
     moment::Moment,
     release::unread_catalog,
 };
 
 /// Delay before retrying after a commit that failed or whose outcome is unknown.
-const RETRY: Duration = Duration::from_millis(500);
+const COMMIT_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Interval between status reports. The status is also reported after each read.
-const TELL_EVERY: Duration = Duration::from_secs(1);
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum delay before a failed read is retried, however long the catalog's `every` is.
-const READ_AGAIN: Duration = Duration::from_secs(30);
+const MAX_READ_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 #[derive(Debug)]
 pub(super) struct Reader {
     pub(super) id: ReaderId,
-    pub(super) office: Office,
+    pub(super) leadership: Leadership,
     pub(super) generation: Revision,
     pub(super) owner: Owner,
     /// The work that remains from the last accepted read.
@@ -41,17 +41,17 @@ pub(super) struct Reader {
     /// When the current hourly bucket of the removal count began.
     pub(super) hour_at: Moment,
     /// Whether the catalog is being removed together with its flows. It is then no longer read.
-    is_winding_up: bool,
+    is_tearing_down: bool,
     reading: Reading,
     writing: Writing,
     /// The value of the read request counter when the latest read began. `answered` is its value for the latest
     /// finished read.
-    asked: u64,
-    answered: Option<u64>,
+    reads_requested: u64,
+    reads_completed: Option<u64>,
     /// When the last read finished. `error` says why it was not accepted, if it was not.
     ended_at: Moment,
     pub(super) error: Option<String>,
-    tell_at: Moment,
+    report_at: Moment,
 }
 
 #[derive(Debug)]
@@ -71,10 +71,10 @@ enum Writing {
 }
 
 impl Reader {
-    pub(super) fn new(id: ReaderId, now: Moment, office: Office, catalog: &Stored<Arc<Catalog>>) -> Reader {
+    pub(super) fn new(id: ReaderId, now: Moment, leadership: Leadership, catalog: &Stored<Arc<Catalog>>) -> Reader {
         Reader {
             id,
-            office,
+            leadership,
             generation: catalog.modified,
             owner: catalog.owner(),
             survey: Survey::default(),
@@ -83,14 +83,14 @@ impl Reader {
             wave_at: None,
             parked_at: BTreeMap::new(),
             hour_at: now,
-            is_winding_up: catalog.value.forget,
+            is_tearing_down: catalog.value.forget,
             reading: Reading::Next(now),
             writing: Writing::Next(now),
-            asked: 0,
-            answered: None,
+            reads_requested: 0,
+            reads_completed: None,
             ended_at: now,
             error: None,
-            tell_at: now,
+            report_at: now,
         }
     }
 
@@ -104,18 +104,18 @@ impl Reader {
     }
 
     pub(super) fn is_in_first_read(&self) -> bool {
-        self.answered.is_none() && !self.is_winding_up
+        self.reads_completed.is_none() && !self.is_tearing_down
     }
 
-    pub(super) fn hear(&mut self, now: Moment, input: Input) {
+    pub(super) fn handle(&mut self, now: Moment, input: Input) {
         match input {
             Input::Tick => (),
             Input::Read(_, read) => self.reading = Reading::Ended(read),
-            Input::Answer(_, BatchResult::Done(at)) => self.writing = Writing::Done(at),
+            Input::CommitFinished(_, BatchResult::Done(at)) => self.writing = Writing::Done(at),
             // The commit's guards make it safe to retry the same changes.
-            Input::Answer(..) => self.writing = Writing::Next(now.after(RETRY)),
+            Input::CommitFinished(..) => self.writing = Writing::Next(now.after(COMMIT_RETRY_DELAY)),
             Input::Unwritable(_, row) => {
-                self.set_aside(row);
+                self.reject_row(row);
                 self.writing = Writing::Next(now);
             }
         }
@@ -137,21 +137,25 @@ impl Reader {
                 effects.push(Effect::Commit(self.id, commit));
             }
         }
-        let is_asked = sync.asked != self.asked && now.since(self.ended_at) >= EVERY_MIN.0;
+        let is_requested =
+            sync.reads_requested != self.reads_requested && now.since(self.ended_at) >= MIN_READ_INTERVAL.0;
         // Do not read while flows are being created. Reading a long list again would delay them and hold two copies in
         // memory.
         let is_creating = !self.survey.new.is_empty() && !matches!(self.writing, Writing::Next(_));
-        if !catalog.value.forget && !is_creating && matches!(self.reading, Reading::Next(at) if at <= now || is_asked) {
-            (self.reading, self.asked) = (Reading::UnderWay, sync.asked);
+        if !catalog.value.forget
+            && !is_creating
+            && matches!(self.reading, Reading::Next(at) if at <= now || is_requested)
+        {
+            (self.reading, self.reads_requested) = (Reading::UnderWay, sync.reads_requested);
             effects.push(Effect::Read(self.id, Arc::clone(&catalog.value)));
         }
-        if self.tell_at <= now {
-            self.tell_at = now.after(TELL_EVERY);
-            effects.push(Effect::Tell(self.status(case)));
+        if self.report_at <= now {
+            self.report_at = now.after(REPORT_INTERVAL);
+            effects.push(Effect::Report(self.status(case)));
         }
     }
 
-    fn set_aside(&mut self, row: BadRow) {
+    fn reject_row(&mut self, row: BadRow) {
         if let Some(id) = &row.flow {
             self.survey.new.remove(id);
             self.survey.changed.remove(id);
@@ -169,15 +173,15 @@ impl Reader {
             Reading::Ended(read) => read,
             other @ (Reading::Next(_) | Reading::UnderWay) => return self.reading = other,
         };
-        (self.answered, self.ended_at, self.tell_at) = (Some(self.asked), now, now);
+        (self.reads_completed, self.ended_at, self.report_at) = (Some(self.reads_requested), now, now);
         let survey = match read {
             Ok(listing) => Survey::of(listing, &self.owner, document.adopt, known.state),
             Err(why) => {
-                self.reading = Reading::Next(now.after(document.every.0.min(READ_AGAIN)));
+                self.reading = Reading::Next(now.after(document.every.0.min(MAX_READ_RETRY_DELAY)));
                 return self.error = Some(why);
             }
         };
-        self.error = survey.refusal();
+        self.error = survey.rejection();
         if self.error.is_some() {
             return (self.survey.bad, self.survey.notices) = (survey.bad, survey.notices);
         }
@@ -192,14 +196,14 @@ impl Reader {
         let older = unread_catalog(&catalog.value.document, known.state.versions()).map(|unread| unread.to_string());
         CatalogStatus {
             catalog: self.owner.catalog.clone(),
-            office: self.office.created(),
+            leadership: self.leadership.created(),
             generation: self.generation,
-            answered: self.answered,
+            reads_completed: self.reads_completed,
             read_age_ms: self.read_at.map(|at| now.since(at).as_millis() as u64),
             error: older.or_else(|| self.error.clone()),
             rows: self.survey.rows,
             bad_rows: self.survey.bad.len(),
-            bad: self.survey.bad.iter().take(NAMED_MAX).cloned().collect(),
+            bad: self.survey.bad.iter().take(MAX_LISTED).cloned().collect(),
             notices: self.survey.notices.clone(),
             to_create: self.survey.new.len(),
             to_change: self.survey.changed.len(),

@@ -8,7 +8,7 @@ use crate::{
     catalog::{
         Activity, CatalogSync, ChangedFields, HeldFlows, Wave,
         survey::is_kept_by,
-        waves::{self, FIRST, JUDGED_AFTER, MAX_PARKED, TOLD_AFTER, WaveOutcome},
+        waves::{self, EVALUATION_DELAY, FAILURE_REPORT_DELAY, FIRST_WAVE_SIZE, MAX_PARKED, WaveOutcome},
     },
     id::FlowId,
     moment::Moment,
@@ -34,7 +34,7 @@ impl Reader {
         };
         let is_written = !wave.flows.iter().any(|id| self.survey.changed.contains_key(id) && has_turn(case, wave, id));
         self.wave_at = is_written.then(|| self.wave_at.unwrap_or(now));
-        let Some(written_at) = self.wave_at.filter(|at| now.since(*at) >= JUDGED_AFTER) else { return };
+        let Some(written_at) = self.wave_at.filter(|at| now.since(*at) >= EVALUATION_DELAY) else { return };
         let next = match self.outcome(case, wave) {
             WaveOutcome::Succeeded => self.plan_wave(case, &sync.parked, Some(wave)),
             WaveOutcome::Ended => self.plan_wave(case, &sync.parked, None),
@@ -63,7 +63,9 @@ impl Reader {
             let size = waves::size_after(last, case.catalog.modified);
             waiting().filter(|(_, fields)| last.fields.overlaps(fields)).take(size).collect::<Vec<_>>()
         });
-        let changes = continued.filter(|it| it.len() > FIRST).unwrap_or_else(|| waiting().take(FIRST).collect());
+        let changes = continued
+            .filter(|it| it.len() > FIRST_WAVE_SIZE)
+            .unwrap_or_else(|| waiting().take(FIRST_WAVE_SIZE).collect());
         (!changes.is_empty()).then(|| Wave {
             flows: changes.iter().map(|(id, _)| FlowId::clone(id)).collect(),
             since: case.known.at,
@@ -75,7 +77,7 @@ impl Reader {
     /// changes held.
     pub(super) fn failed_waves(&self, case: CatalogCase<'_>) -> (Vec<HeldFlows>, usize) {
         let report = |wave: &Wave, written_at: Option<Moment>, fields: ChangedFields| {
-            written_at.filter(|at| case.now.since(*at) >= TOLD_AFTER)?;
+            written_at.filter(|at| case.now.since(*at) >= FAILURE_REPORT_DELAY)?;
             let WaveOutcome::Failed(down) = self.outcome(case, wave) else { return None };
             let holds_changes = self.survey.interruptions().any(|(_, changed)| fields.overlaps(changed));
             holds_changes.then(|| HeldFlows { fields, ..HeldFlows::new(&down, wave.digest()) })

@@ -5,24 +5,24 @@ mod source;
 mod sql_type;
 
 use super::{
-    Codec, Document, FRESHNESS_MIN, MAX_POINTER_PARTS, Ndjson, Placement, Span, Spec, SpecProblem, WEIGHT_MAX,
-    WHERE_MAX, around,
+    Codec, Document, MAX_POINTER_PARTS, MAX_WEIGHT, MAX_WHERE_CONDITIONS, MIN_FRESHNESS_THRESHOLD, Ndjson, Placement,
+    Span, Spec, SpecProblem, envelope_pointer,
 };
-use crate::flow::promise::{Fencing, OnLeaseLoss, promise, stops_on_lease_loss};
+use crate::flow::guarantees::{Fencing, OnLeaseLoss, guarantees, stops_on_lease_loss};
 
 impl Document {
     /// Validates the document and turns it into a spec, or returns all of its problems.
     pub fn check(self) -> Result<Spec, Vec<SpecProblem>> {
-        let mut wrong = Complaints::default();
-        self.check_source(&mut wrong);
-        self.check_codec(&mut wrong);
-        self.check_sink(&mut wrong);
-        self.check_placement(&mut wrong);
-        self.check_freshness(&mut wrong);
-        let promise = promise(&self);
-        let on_lease_loss = match (self.supervision.on_lease_loss, promise.fencing) {
+        let mut problems = ProblemList::default();
+        self.check_source(&mut problems);
+        self.check_codec(&mut problems);
+        self.check_sink(&mut problems);
+        self.check_placement(&mut problems);
+        self.check_freshness(&mut problems);
+        let flow_guarantees = guarantees(&self);
+        let on_lease_loss = match (self.supervision.on_lease_loss, flow_guarantees.fencing) {
             (Some(OnLeaseLoss::RideThrough), Fencing::LeaseOnly) => {
-                wrong.add(
+                problems.add(
                     "supervision.on_lease_loss",
                     "ride_through requires a sink that enforces the fence (a database); this sink is protected \
                      only by the lease, so use stop",
@@ -30,9 +30,9 @@ impl Document {
                 OnLeaseLoss::Stop
             }
             (Some(chosen), _) => chosen,
-            (None, _) => promise.on_lease_loss,
+            (None, _) => flow_guarantees.on_lease_loss,
         };
-        if wrong.0.is_empty() { Ok(Spec { document: self, on_lease_loss }) } else { Err(wrong.0) }
+        if problems.0.is_empty() { Ok(Spec { document: self, on_lease_loss }) } else { Err(problems.0) }
     }
 
     /// Creates a spec that may be used only to read or raise the flow's fence. It is not validated, so that a stored
@@ -42,36 +42,36 @@ impl Document {
         Spec { document: self, on_lease_loss }
     }
 
-    fn check_codec(&self, wrong: &mut Complaints) {
+    fn check_codec(&self, problems: &mut ProblemList) {
         let (name, max_line) = match &self.codec {
             Codec::Ndjson(c) => {
                 if let Some(position) = &c.position {
-                    check_pointer("codec.ndjson.position", position.pointer(), wrong);
+                    check_pointer("codec.ndjson.position", position.pointer(), problems);
                     if let Some(session) = position.session() {
-                        check_pointer("codec.ndjson.position.session", session, wrong);
+                        check_pointer("codec.ndjson.position.session", session, problems);
                     }
                 }
                 if let Some(each) = &c.each {
-                    check_pointer("codec.ndjson.each", each, wrong);
+                    check_pointer("codec.ndjson.each", each, problems);
                 }
-                c.only.keys().for_each(|place| self.check_place("codec.ndjson.where", place, wrong));
-                if c.only.len() > WHERE_MAX {
-                    wrong.add("codec.ndjson.where", format!("has more than {WHERE_MAX} conditions"));
+                c.only.keys().for_each(|place| self.check_place("codec.ndjson.where", place, problems));
+                if c.only.len() > MAX_WHERE_CONDITIONS {
+                    problems.add("codec.ndjson.where", format!("has more than {MAX_WHERE_CONDITIONS} conditions"));
                 }
                 ("ndjson", c.max_line)
             }
             Codec::Lines(c) => ("lines", c.max_line),
         };
         if max_line.is_some_and(|n| !(1..=64 * 1024 * 1024).contains(&n)) {
-            wrong.add(format!("codec.{name}.max_line"), "must be between 1 and 67108864 bytes");
+            problems.add(format!("codec.{name}.max_line"), "must be between 1 and 67108864 bytes");
         }
     }
 
     /// Checks a pointer into a record or, with `^`, into the enclosing message.
-    fn check_place(&self, path: &str, place: &str, wrong: &mut Complaints) {
+    fn check_place(&self, path: &str, place: &str, problems: &mut ProblemList) {
         let has_messages = matches!(&self.codec, Codec::Ndjson(Ndjson { each: Some(_), .. }));
-        if around(place).is_some() && !has_messages {
-            wrong.add(
+        if envelope_pointer(place).is_some() && !has_messages {
+            problems.add(
                 path,
                 format!(
                     "{place:?} points into the message that contains the record, which requires `each` in codec.ndjson"
@@ -79,39 +79,40 @@ impl Document {
             );
         } else if matches!(self.codec, Codec::Lines(_)) && place.starts_with('/') {
             let fix = "use the codec ndjson, or \"\" for the whole line";
-            wrong.add(path, format!("{place:?} would always be NULL, because the codec lines reads plain text; {fix}"));
+            problems
+                .add(path, format!("{place:?} would always be NULL, because the codec lines reads plain text; {fix}"));
         } else {
-            check_pointer(path, around(place).unwrap_or(place), wrong);
+            check_pointer(path, envelope_pointer(place).unwrap_or(place), problems);
         }
     }
 
-    fn check_freshness(&self, wrong: &mut Complaints) {
+    fn check_freshness(&self, problems: &mut ProblemList) {
         if let Some(freshness) = self.supervision.freshness
-            && freshness.0 < FRESHNESS_MIN
+            && freshness.0 < MIN_FRESHNESS_THRESHOLD
         {
-            let message = format!("{freshness} is too short; it must be at least {}", Span(FRESHNESS_MIN));
-            wrong.add("supervision.freshness", message);
+            let message = format!("{freshness} is too short; it must be at least {}", Span(MIN_FRESHNESS_THRESHOLD));
+            problems.add("supervision.freshness", message);
         }
         if let Some(reconnect) = self.supervision.reconnect
             && !reconnect.0.is_zero()
-            && reconnect.0 < self.supervision.freshness.map_or(FRESHNESS_MIN, |freshness| freshness.0)
+            && reconnect.0 < self.supervision.freshness.map_or(MIN_FRESHNESS_THRESHOLD, |freshness| freshness.0)
         {
             let message = format!(
                 "{reconnect} is too short; it must be at least as long as freshness (and 1s), or 0s to never reconnect"
             );
-            wrong.add("supervision.reconnect", message);
+            problems.add("supervision.reconnect", message);
         }
     }
 
-    fn check_placement(&self, wrong: &mut Complaints) {
+    fn check_placement(&self, problems: &mut ProblemList) {
         let Placement { weight, require: _, spread } = &self.placement;
-        if !(1..=WEIGHT_MAX).contains(weight) {
-            wrong.add("placement.weight", format!("{weight} is out of range; it must be 1 to {WEIGHT_MAX}"));
+        if !(1..=MAX_WEIGHT).contains(weight) {
+            problems.add("placement.weight", format!("{weight} is out of range; it must be 1 to {MAX_WEIGHT}"));
         }
         if let Some(label) = spread
             && !self.labels.contains_key(label)
         {
-            wrong.add(
+            problems.add(
                 "placement.spread",
                 format!("the flow has no label {label:?}; add it under labels, or remove spread"),
             );
@@ -124,9 +125,9 @@ const MAX_PROBLEMS: usize = 100;
 
 /// The problems found so far, and the number of placeholders seen.
 #[derive(Default)]
-struct Complaints(Vec<SpecProblem>, usize);
+struct ProblemList(Vec<SpecProblem>, usize);
 
-impl Complaints {
+impl ProblemList {
     fn add(&mut self, path: impl Into<String>, message: impl Into<String>) {
         if self.0.len() < MAX_PROBLEMS {
             self.0.push(SpecProblem { path: path.into(), message: message.into() });
@@ -134,17 +135,18 @@ impl Complaints {
     }
 }
 
-fn check_pointer(path: &str, pointer: &str, wrong: &mut Complaints) {
+fn check_pointer(path: &str, pointer: &str, problems: &mut ProblemList) {
     if !(pointer.is_empty() || pointer.starts_with('/')) {
-        wrong.add(
+        problems.add(
             path,
             format!("{pointer:?} is not a JSON pointer; write one such as /seq, or \"\" for the whole record"),
         );
     } else if pointer.contains('\0') {
-        wrong.add(path, "contains a NUL character, which a database cannot store");
+        problems.add(path, "contains a NUL character, which a database cannot store");
     } else if let parts = pointer.matches('/').count()
         && parts > MAX_POINTER_PARTS
     {
-        wrong.add(path, format!("the pointer has {parts} parts; a record is nested at most {MAX_POINTER_PARTS} deep"));
+        problems
+            .add(path, format!("the pointer has {parts} parts; a record is nested at most {MAX_POINTER_PARTS} deep"));
     }
 }

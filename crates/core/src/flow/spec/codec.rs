@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{LINE_MAX_DEFAULT, MESSAGE_MAX_DEFAULT, Values};
+use super::{DEFAULT_MAX_LINE_BYTES, DEFAULT_MAX_MESSAGE_BYTES, Values};
 
 /// The codec, which splits the feed's bytes into records. Set exactly one of `ndjson` and `lines`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
@@ -29,13 +29,13 @@ impl Codec {
     /// Returns the maximum size of a record, in bytes.
     pub fn max_record(&self) -> u32 {
         let (Codec::Ndjson(Ndjson { max_line, .. }) | Codec::Lines(Lines { max_line })) = self;
-        max_line.unwrap_or(LINE_MAX_DEFAULT)
+        max_line.unwrap_or(DEFAULT_MAX_LINE_BYTES)
     }
 
     /// Returns the maximum size of a line or message, in bytes. With `each`, a message contains many records.
     pub fn max_message(&self) -> u32 {
         match self {
-            Codec::Ndjson(Ndjson { each: Some(_), .. }) => self.max_record().max(MESSAGE_MAX_DEFAULT),
+            Codec::Ndjson(Ndjson { each: Some(_), .. }) => self.max_record().max(DEFAULT_MAX_MESSAGE_BYTES),
             Codec::Ndjson(_) | Codec::Lines(_) => self.max_record(),
         }
     }
@@ -159,6 +159,6 @@ impl Position {
 }
 
 /// If `place` starts with `^` and so refers to the enclosing message, returns the pointer without that prefix.
-pub fn around(place: &str) -> Option<&str> {
+pub fn envelope_pointer(place: &str) -> Option<&str> {
     place.strip_prefix('^')
 }

@@ -6,7 +6,7 @@ mod secret;
 mod sink;
 mod source;
 mod span;
-mod talk;
+mod messages;
 mod template;
 mod values;
 
@@ -15,10 +15,11 @@ use std::{collections::BTreeMap, fmt, ops::Deref, time::Duration};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::promise::OnLeaseLoss;
+use super::guarantees::OnLeaseLoss;
 use crate::id::FlowId;
 
-pub use codec::{Codec, Lines, Ndjson, OrderedPosition, Position, PositionOrder, around};
+pub use codec::{Codec, Lines, Ndjson, OrderedPosition, Position, PositionOrder, envelope_pointer};
+pub use messages::{AnswerRule, Condition, ControlMessages, Hello, Keepalive, Step, Text};
 pub use secret::{HIDDEN, HasSecrets, Sealed, Secret};
 pub use sink::{
     Column, Database, DateOrder, FieldType, HttpSink, MongoDbSink, OnConflict, ParamColumn, Postgres, Sink, Sqlite,
@@ -26,28 +27,27 @@ pub use sink::{
 };
 pub use source::{Exec, HttpSource, Ingest, Readers, Source, SourceKind, Subprotocols, Tcp, WebSocket};
 pub use span::Span;
-pub use talk::{AnswerRule, Condition, Hello, Keepalive, Step, Talk, Text};
 pub use template::{MessageKind, fill, fill_message, leading, placeholders};
 pub use values::{Value, Values};
 
 /// Maximum size of a flow document, in bytes of JSON.
-pub const DOCUMENT_MAX: usize = 256 * 1024;
+pub const MAX_DOCUMENT_BYTES: usize = 256 * 1024;
 /// Default for a codec's `max_line`, in bytes.
-pub const LINE_MAX_DEFAULT: u32 = 1024 * 1024;
+pub const DEFAULT_MAX_LINE_BYTES: u32 = 1024 * 1024;
 /// Maximum size of a message that contains several records, in bytes, unless the flow's `max_line` is higher.
-pub const MESSAGE_MAX_DEFAULT: u32 = 16 * 1024 * 1024;
+pub const DEFAULT_MAX_MESSAGE_BYTES: u32 = 16 * 1024 * 1024;
 /// Minimum for `supervision.freshness`. Holders check it about once a second.
-pub const FRESHNESS_MIN: Duration = Duration::from_secs(1);
+pub const MIN_FRESHNESS_THRESHOLD: Duration = Duration::from_secs(1);
 /// Minimum for the `every` of a keepalive or of an HTTP poll.
-pub const EVERY_MIN: Duration = Duration::from_secs(1);
+pub const MIN_REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of conditions in a codec's `where`.
-pub const WHERE_MAX: usize = 64;
+pub const MAX_WHERE_CONDITIONS: usize = 64;
 /// Maximum number of parts in a JSON pointer, which is also the maximum nesting depth of a record.
 pub const MAX_POINTER_PARTS: usize = 127;
 /// Maximum number of columns or fields in a sink. SQLite allows this many, and PostgreSQL 1,600.
 pub const MAX_COLUMNS: usize = 2_000;
 /// Maximum for `placement.weight`.
-pub const WEIGHT_MAX: i64 = 1_000_000;
+pub const MAX_WEIGHT: i64 = 1_000_000;
 
 /// A flow document, in YAML or JSON. It defines where a feed comes from, how it is split into records, and where the
 /// records go. Unknown keys are errors. A document may be at most 256 KiB as JSON.

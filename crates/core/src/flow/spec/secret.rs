@@ -69,9 +69,9 @@ pub trait HasSecrets: Clone {
     fn change_secrets(&mut self, change: &mut dyn FnMut(&mut Secret));
 
     /// True if any secret in the document satisfies the predicate.
-    fn has_secret(&self, is_such: impl Fn(&Secret) -> bool) -> bool {
+    fn has_secret(&self, predicate: impl Fn(&Secret) -> bool) -> bool {
         let mut found = false;
-        self.clone().change_secrets(&mut |secret| found |= is_such(secret));
+        self.clone().change_secrets(&mut |secret| found |= predicate(secret));
         found
     }
 

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{AnswerRule, Hello, Keepalive, Secret, Span, Talk, Text, is_default, placeholders};
+use super::{AnswerRule, ControlMessages, Hello, Keepalive, Secret, Span, Text, is_default, placeholders};
 
 /// The source that a feed is read from. Set exactly one of `tcp`, `websocket`, `http`, `ingest` and `exec`.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
@@ -55,7 +55,7 @@ pub enum SourceKind<'s> {
 }
 
 impl<'s> SourceKind<'s> {
-    fn word(self) -> &'static str {
+    fn key(self) -> &'static str {
         match self {
             SourceKind::Tcp(_) => "tcp",
             SourceKind::WebSocket(_) => "websocket",
@@ -74,13 +74,15 @@ impl<'s> SourceKind<'s> {
         }
     }
 
-    fn talk(self) -> Option<Talk<'s>> {
+    fn control_messages(self) -> Option<ControlMessages<'s>> {
         match self {
             SourceKind::Tcp(Tcp { hello, keepalive, answers, .. })
             | SourceKind::WebSocket(WebSocket { hello, keepalive, answers, .. }) => {
-                Some(Talk { hello: hello.as_ref(), keepalive: keepalive.as_ref(), answers })
+                Some(ControlMessages { hello: hello.as_ref(), keepalive: keepalive.as_ref(), answers })
             }
-            SourceKind::Exec(exec) => Some(Talk { hello: exec.hello.as_ref(), ..Talk::default() }),
+            SourceKind::Exec(exec) => {
+                Some(ControlMessages { hello: exec.hello.as_ref(), ..ControlMessages::default() })
+            }
             SourceKind::Http(_) | SourceKind::Ingest(_) => None,
         }
     }
@@ -110,12 +112,12 @@ impl Source {
 
     /// Returns the key that selects this source in a flow document.
     pub fn kind(&self) -> &'static str {
-        self.given().next().map_or("", SourceKind::word)
+        self.given().next().map_or("", SourceKind::key)
     }
 
     /// Returns the source's `hello`, `keepalive` and `answers` settings.
-    pub fn talk(&self) -> Talk<'_> {
-        self.given().find_map(SourceKind::talk).unwrap_or_default()
+    pub fn control_messages(&self) -> ControlMessages<'_> {
+        self.given().find_map(SourceKind::control_messages).unwrap_or_default()
     }
 
     /// Returns the source's URL, if it makes an HTTP request.

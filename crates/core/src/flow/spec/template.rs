@@ -15,8 +15,8 @@ pub fn placeholders(template: &str) -> impl Iterator<Item = &str> {
 
 /// If the template starts with a placeholder, returns its name and the rest of the template.
 pub fn leading(template: &str) -> Option<(&str, &str)> {
-    let Piece::Name { name, whole, .. } = name(template, false)? else { return None };
-    Some((name, &template[whole.len()..]))
+    let Piece::Name { name, raw, .. } = name(template, false)? else { return None };
+    Some((name, &template[raw.len()..]))
 }
 
 /// Fills in a template, calling `value` for each placeholder. `{position|0}` becomes 0 while there is no position. A
@@ -24,7 +24,7 @@ pub fn leading(template: &str) -> Option<(&str, &str)> {
 pub fn fill(template: &str, value: impl Fn(&str) -> Option<String>) -> String {
     let put = |piece| match piece {
         Piece::Text(text) => text.to_owned(),
-        Piece::Name { whole, .. } => piece.filled(&value).unwrap_or_else(|| whole.to_owned()),
+        Piece::Name { raw, .. } => piece.filled(&value).unwrap_or_else(|| raw.to_owned()),
     };
     pieces(template, false).map(put).collect()
 }
@@ -37,7 +37,7 @@ pub enum MessageKind {
     /// A `hello` step or a keepalive. If the template is JSON, values are escaped so that the result is JSON too.
     Step,
     /// An automatic reply. It is escaped like a step, and its placeholders may also be JSON pointers.
-    Answer,
+    Reply,
 }
 
 /// Like [`fill`], for an outgoing message. A value for which `is_opaque` returns true may come from an external party.
@@ -49,26 +49,26 @@ pub fn fill_message(
     value: impl Fn(&str) -> Option<String>,
     is_opaque: impl Fn(&str) -> bool,
 ) -> String {
-    let pointers = kind == MessageKind::Answer;
+    let pointers = kind == MessageKind::Reply;
     let any = |piece| if let Piece::Text(text) = piece { text } else { "0" };
     let shape: String = pieces(template, pointers).map(any).collect();
-    let (makes_json, json) = (kind != MessageKind::Hello && is_json(&shape), json_within(&shape));
+    let (makes_json, json) = (kind != MessageKind::Hello && is_json(&shape), json_ranges(&shape));
     let mut at = 0;
     let (mut filled, mut quoted) = (String::with_capacity(template.len()), false);
     for piece in pieces(template, pointers) {
         let is_in_json = json.iter().any(|range| range.contains(&at));
         at += any(piece).len();
-        let (name, whole) = match piece {
+        let (name, raw) = match piece {
             Piece::Text(text) => {
                 quoted = is_quoted_after(text, quoted);
                 filled.push_str(text);
                 continue;
             }
-            Piece::Name { name, whole, .. } => (name, whole),
+            Piece::Name { name, raw, .. } => (name, raw),
         };
         let is_escaped = if is_opaque(name) { quoted || is_in_json } else { makes_json };
         match piece.filled(&value) {
-            None => filled.push_str(whole),
+            None => filled.push_str(raw),
             Some(text) if !is_escaped => filled.push_str(&text),
             // Keep a number unquoted.
             Some(text) if !quoted && is_number(&text) => filled.push_str(&text),
@@ -82,7 +82,7 @@ pub fn fill_message(
 }
 
 /// Returns the ranges of the JSON objects and arrays in a text such as `SUB {"feed": 0}`.
-fn json_within(text: &str) -> Vec<Range<usize>> {
+fn json_ranges(text: &str) -> Vec<Range<usize>> {
     let (mut found, mut from) = (Vec::new(), 0);
     while let Some(start) = text[from..].find(['{', '[']).map(|at| from + at) {
         let mut values = serde_json::Deserializer::from_str(&text[start..]).into_iter::<IgnoredAny>();
@@ -122,7 +122,7 @@ enum Piece<'t> {
         /// The default value, which follows a `|`.
         default: Option<&'t str>,
         /// The complete placeholder, including its braces.
-        whole: &'t str,
+        raw: &'t str,
     },
 }
 
@@ -139,8 +139,8 @@ fn pieces(template: &str, pointers: bool) -> impl Iterator<Item = Piece<'_>> {
         if rest.is_empty() {
             return None;
         }
-        if let Some(piece @ Piece::Name { whole, .. }) = name(rest, pointers) {
-            rest = &rest[whole.len()..];
+        if let Some(piece @ Piece::Name { raw, .. }) = name(rest, pointers) {
+            rest = &rest[raw.len()..];
             return Some(piece);
         }
         let from = usize::from(rest.starts_with('{'));
@@ -154,7 +154,7 @@ fn pieces(template: &str, pointers: bool) -> impl Iterator<Item = Piece<'_>> {
 /// Parses the placeholder at the start of `text`, if there is one.
 fn name(text: &str, pointers: bool) -> Option<Piece<'_>> {
     let inner = &text.strip_prefix('{')?[..text.find('}')? - 1];
-    let whole = &text[..inner.len() + 2];
+    let raw = &text[..inner.len() + 2];
     // Only `position` can have a default. No other value can be empty on the first connection, and users send literal
     // text such as `{A|B}`.
     let (name, default) = match inner.strip_prefix("position|") {
@@ -163,7 +163,7 @@ fn name(text: &str, pointers: bool) -> Option<Piece<'_>> {
     };
     let plain = !name.is_empty() && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
     let pointer = pointers && name.starts_with('/') && !name.contains(['{', '"']);
-    (plain || pointer).then_some(Piece::Name { name, default, whole })
+    (plain || pointer).then_some(Piece::Name { name, default, raw })
 }
 
 #[cfg(test)]
@@ -181,7 +181,7 @@ mod tests {
 
     #[test]
     fn an_opaque_value_cannot_end_its_place_in_any_message() {
-        for kind in [MessageKind::Hello, MessageKind::Step, MessageKind::Answer] {
+        for kind in [MessageKind::Hello, MessageKind::Step, MessageKind::Reply] {
             let filled = sent(r#"SUB "{seven}" {"a": "{seven}", "b": [{seven}]} {seven}"#, kind);
             assert_eq!(filled, r#"SUB "\"7\"" {"a": "\"7\"", "b": ["\"7\""]} "7""#);
         }
@@ -214,7 +214,7 @@ mod tests {
 
     #[test]
     fn an_answer_may_name_a_place_in_the_question() {
-        assert_eq!(sent(r#"{"pong": {/id}}"#, MessageKind::Answer), r#"{"pong": "x"}"#);
+        assert_eq!(sent(r#"{"pong": {/id}}"#, MessageKind::Reply), r#"{"pong": "x"}"#);
         assert_eq!(sent("{/id}", MessageKind::Step), "{/id}");
     }
 }

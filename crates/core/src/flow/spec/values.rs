@@ -31,7 +31,7 @@ pub enum Value {
 
 impl Values {
     /// True if the values include `true` or `false`, and nothing else except `null`.
-    pub fn are_truths(&self) -> bool {
+    pub fn are_booleans(&self) -> bool {
         let all = match self {
             Values::One(value) => std::slice::from_ref(value),
             Values::Any(values) => values,
@@ -75,7 +75,7 @@ mod tests {
 
     #[test]
     fn a_value_counts_by_its_text() {
-        for (asked, found) in [
+        for (expected, found) in [
             ("\"trade\"", "trade"),
             ("7", "7"),
             ("\"7\"", "7"),
@@ -84,9 +84,9 @@ mod tests {
             ("true", "true"),
             ("[\"quote\", \"trade\"]", "trade"),
         ] {
-            assert!(values(asked).include(Some(found)), "{asked} {found}");
-            assert!(!values(asked).include(Some("other")), "{asked}");
-            assert!(!values(asked).include(None), "{asked}");
+            assert!(values(expected).include(Some(found)), "{expected} {found}");
+            assert!(!values(expected).include(Some("other")), "{expected}");
+            assert!(!values(expected).include(None), "{expected}");
         }
         assert!(!values("9007199254740993").include(Some("9007199254740992")));
         assert!(values("[null, 1]").include(None) && !values("null").include(Some("null")));

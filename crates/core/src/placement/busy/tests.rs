@@ -35,22 +35,22 @@ fn world(nodes: &[&[u64]]) -> (PlacementInput, Measured) {
         for work in *flows {
             let id = FlowId::new(&format!("f{:03}", input.flows.len())).unwrap();
             measured.flows.insert(id.clone(), *work);
-            let location = Location::On { node: number as u32, asked: false };
+            let location = Location::On { node: number as u32, pinned: false };
             input.flows.push(FlowSlot { id, weight: 1, require: 0, spread: None, requested: None, epoch: 0, location });
         }
     }
     (input, measured)
 }
 
-fn said(input: &PlacementInput, measured: &Measured) -> Vec<String> {
-    relieve(input, measured, &Policy::default()).iter().map(ToString::to_string).collect()
+fn swap_lines(input: &PlacementInput, measured: &Measured) -> Vec<String> {
+    plan_swaps(input, measured, &Policy::default()).iter().map(ToString::to_string).collect()
 }
 
 /// Applies the moves and updates the measurements, moving each flow's CPU demand with it.
 fn carried_out(input: &mut PlacementInput, measured: &mut Measured, moves: &[Move]) {
     for m in moves {
         let flow = input.flows.binary_search_by(|flow| flow.id.cmp(&m.flow)).unwrap();
-        input.flows[flow].location = Location::On { node: input.node(&m.to).unwrap(), asked: false };
+        input.flows[flow].location = Location::On { node: input.node(&m.to).unwrap(), pinned: false };
         let work = measured.flows[&m.flow];
         measured.nodes.get_mut(m.from.as_ref().unwrap()).unwrap().wanted -= work;
         measured.nodes.get_mut(&m.to).unwrap().wanted += work;
@@ -60,61 +60,64 @@ fn carried_out(input: &mut PlacementInput, measured: &mut Measured, moves: &[Mov
 #[test]
 fn a_busy_node_trades_a_busy_flow_for_a_quiet_one() {
     let (input, measured) = world(&[&[400, 300, 200], &[10, 20, 30]]);
-    assert_eq!(said(&input, &measured), ["f000: n0 -> n1 (swap, n0 was busy)", "f003: n1 -> n0 (swap, n0 was busy)"]);
+    assert_eq!(
+        swap_lines(&input, &measured),
+        ["f000: n0 -> n1 (swap, n0 was busy)", "f003: n1 -> n0 (swap, n0 was busy)"]
+    );
 }
 
 #[test]
 fn who_is_not_busy_or_finds_nobody_less_busy_trades_nothing() {
     let (input, measured) = world(&[&[300, 200, 190], &[10, 20, 30]]);
-    assert_eq!(said(&input, &measured), [""; 0], "69 %");
+    assert_eq!(swap_lines(&input, &measured), [""; 0], "69 %");
     let (input, measured) = world(&[&[400, 300, 200], &[300, 300, 110]]);
-    assert_eq!(said(&input, &measured), [""; 0], "90 and 71 %");
+    assert_eq!(swap_lines(&input, &measured), [""; 0], "90 and 71 %");
 }
 
 #[test]
 fn one_flow_that_is_too_much_for_a_node_stays_and_its_neighbours_go() {
     let (input, measured) = world(&[&[900, 20, 15], &[0, 1, 2]]);
-    assert_eq!(said(&input, &measured), [""; 0], "a gain of 2 % is not worth a swap");
+    assert_eq!(swap_lines(&input, &measured), [""; 0], "a gain of 2 % is not worth a swap");
     let (input, measured) = world(&[&[900, 250, 80], &[0, 1, 2]]);
-    assert_eq!(said(&input, &measured)[0], "f001: n0 -> n1 (swap, n0 was busy)");
+    assert_eq!(swap_lines(&input, &measured)[0], "f001: n0 -> n1 (swap, n0 was busy)");
 }
 
 #[test]
 fn as_long_as_one_node_does_not_say_how_busy_it_is_nothing_is_traded() {
     let (mut input, measured) = world(&[&[400, 300, 200], &[10, 20, 30]]);
     input.nodes.push(node(2, SlotState::Cordoned));
-    assert_eq!(said(&input, &measured), [""; 0]);
+    assert_eq!(swap_lines(&input, &measured), [""; 0]);
 }
 
 #[test]
 fn what_people_said_stands() {
     let (mut input, measured) = world(&[&[400, 300, 200], &[10, 20, 30]]);
-    input.flows[0].location = Location::On { node: 0, asked: true };
-    assert_eq!(said(&input, &measured)[0], "f001: n0 -> n1 (swap, n0 was busy)", "f000 is pinned to n0");
+    input.flows[0].location = Location::On { node: 0, pinned: true };
+    assert_eq!(swap_lines(&input, &measured)[0], "f001: n0 -> n1 (swap, n0 was busy)", "f000 is pinned to n0");
     input.flows[1].weight = 2;
     assert_eq!(
-        said(&input, &measured)[0],
+        swap_lines(&input, &measured)[0],
         "f002: n0 -> n1 (swap, n0 was busy)",
         "no flow on n1 has the same weight as f001"
     );
     input.nodes[1].state = SlotState::Cordoned;
-    assert_eq!(said(&input, &measured), [""; 0]);
+    assert_eq!(swap_lines(&input, &measured), [""; 0]);
 }
 
 #[test]
 fn a_node_without_room_for_one_more_trades_nothing() {
     let (mut input, measured) = world(&[&[400, 300, 200], &[10, 20, 30]]);
     input.nodes[1].capacity = Some(3);
-    assert_eq!(said(&input, &measured), [""; 0], "n1 would briefly hold four flows");
+    assert_eq!(swap_lines(&input, &measured), [""; 0], "n1 would briefly hold four flows");
     input.nodes[1].capacity = Some(4);
-    assert_eq!(said(&input, &measured).len(), 2);
+    assert_eq!(swap_lines(&input, &measured).len(), 2);
 }
 
 #[test]
 fn equal_flows_are_not_traded_however_crowded_a_host_is() {
     let (input, mut measured) = world(&[&[11, 10, 10], &[10, 10, 9]]);
     measured.nodes.get_mut(&input.nodes[0].name).unwrap().wanted = 900;
-    assert_eq!(said(&input, &measured), [""; 0]);
+    assert_eq!(swap_lines(&input, &measured), [""; 0]);
 }
 
 #[test]
@@ -124,27 +127,30 @@ fn a_node_that_has_helped_is_not_helped_in_the_same_round() {
     [0, 1, 2, 3, 4].into_iter().for_each(|flow| input.flows[flow].weight = 2);
     input.flows[5].weight = 4;
     input.flows[8].weight = 5;
-    assert_eq!(said(&input, &measured), ["f003: n0 -> n1 (swap, n0 was busy)", "f004: n1 -> n0 (swap, n0 was busy)"]);
+    assert_eq!(
+        swap_lines(&input, &measured),
+        ["f003: n0 -> n1 (swap, n0 was busy)", "f004: n1 -> n0 (swap, n0 was busy)"]
+    );
 }
 
 #[test]
 fn spread_stays_even_and_a_move_under_way_puts_trades_off() {
     let (mut input, measured) = world(&[&[400, 300, 200], &[10, 20, 30]]);
     (input.spreads, input.flows[0].spread, input.flows[5].spread) = (1, Some(0), Some(0));
-    assert_eq!(said(&input, &measured)[1], "f005: n1 -> n0 (swap, n0 was busy)");
-    input.flows[5].location = Location::On { node: 1, asked: true };
-    assert_eq!(said(&input, &measured)[0], "f001: n0 -> n1 (swap, n0 was busy)");
+    assert_eq!(swap_lines(&input, &measured)[1], "f005: n1 -> n0 (swap, n0 was busy)");
+    input.flows[5].location = Location::On { node: 1, pinned: true };
+    assert_eq!(swap_lines(&input, &measured)[0], "f001: n0 -> n1 (swap, n0 was busy)");
     input.flows[5].location = Location::MovingTo(1);
-    assert_eq!(said(&input, &measured), [""; 0]);
+    assert_eq!(swap_lines(&input, &measured), [""; 0]);
 }
 
 #[test]
 fn many_loud_flows_go_one_by_one_and_a_newcomer_is_neither_traded_nor_blamed_on_others() {
     let (input, measured) = world(&[&[45; 20], &[1; 20]]);
-    assert_eq!(said(&input, &measured).len(), 2);
+    assert_eq!(swap_lines(&input, &measured).len(), 2);
     let (input, mut measured) = world(&[&[600, 300, 20], &[1; 3]]);
     measured.started.extend(input.flows[..2].iter().map(|flow| flow.id.clone()));
-    assert_eq!(said(&input, &measured), [""; 0]);
+    assert_eq!(swap_lines(&input, &measured), [""; 0]);
 }
 
 #[test]
@@ -154,9 +160,12 @@ fn a_helper_whose_trades_are_all_refused_does_not_hide_the_next() {
     // Each high-traffic flow shares its spread value with a flow that is pinned to n1.
     for n in 1..20 {
         (input.flows[n].spread, input.flows[20 + n].spread) = (Some(n as u32), Some(n as u32));
-        input.flows[20 + n].location = Location::On { node: 1, asked: true };
+        input.flows[20 + n].location = Location::On { node: 1, pinned: true };
     }
-    assert_eq!(said(&input, &measured), ["f019: n0 -> n2 (swap, n0 was busy)", "f040: n2 -> n0 (swap, n0 was busy)"]);
+    assert_eq!(
+        swap_lines(&input, &measured),
+        ["f019: n0 -> n2 (swap, n0 was busy)", "f040: n2 -> n0 (swap, n0 was busy)"]
+    );
 }
 
 #[test]
@@ -166,11 +175,12 @@ fn a_node_whose_trades_are_all_refused_leaves_the_next_busy_one_its_share_of_the
     // The high-traffic flows of n0 share their spread values with flows that are pinned to n1 and n2.
     for flow in (0..60).filter(|flow| flow % 20 > 0) {
         input.flows[flow].spread = Some(flow as u32 % 20);
-        input.flows[flow].location = Location::On { node: flow as u32 / 20, asked: flow >= 20 };
+        input.flows[flow].location = Location::On { node: flow as u32 / 20, pinned: flow >= 20 };
     }
-    let first = |plans| relieve_within(plans, &input, &measured, &Policy::default()).first().map(ToString::to_string);
-    assert_eq!(first(2 * TRIES).as_deref(), Some("f079: n3 -> n1 (swap, n3 was busy)"));
-    assert_eq!(first(TRIES), None, "the planner budget is used up");
+    let first =
+        |plans| plan_swaps_with_budget(plans, &input, &measured, &Policy::default()).first().map(ToString::to_string);
+    assert_eq!(first(2 * MAX_TRIES_PER_PARTNER).as_deref(), Some("f079: n3 -> n1 (swap, n3 was busy)"));
+    assert_eq!(first(MAX_TRIES_PER_PARTNER), None, "the planner budget is used up");
 }
 
 proptest! {
@@ -182,7 +192,7 @@ proptest! {
         let (mut input, mut measured) = world(&nodes.iter().map(Vec::as_slice).collect::<Vec<_>>());
         let busiest = |m: &Measured| m.nodes.values().map(|p| p.busy()).max().unwrap();
         for round in 0.. {
-            let moves = relieve(&input, &measured, &Policy::default());
+            let moves = plan_swaps(&input, &measured, &Policy::default());
             if moves.is_empty() {
                 break;
             }

@@ -25,11 +25,11 @@ fn name(number: usize) -> NodeName {
 
 fn node(runs_flows: bool, leaving: bool) -> Node {
     let (labels, text) = (Labels::new(), String::new);
-    let (boot, home, api, version) = (text(), text(), text(), text());
+    let (boot, data_dir_id, api, version) = (text(), text(), text(), text());
     Node {
         holder: Holder(1),
         boot,
-        home,
+        data_dir_id,
         api,
         peer: None,
         runs_flows,
@@ -87,7 +87,7 @@ prop_compose! {
             assignment.phase = match phase {
                 0 => Phase::Released,
                 1 => Phase::Stopping,
-                2 => Phase::Leaving { to: name((on + 1) % 6), to_session: SessionId(NOW), why: Why::Asked },
+                2 => Phase::Leaving { to: name((on + 1) % 6), to_session: SessionId(NOW), why: Why::Requested },
                 _ => Phase::Held,
             };
             cluster_state.assignments.insert(id, Stored::fresh(Arc::new(assignment), Revision(30)));
@@ -114,7 +114,7 @@ proptest! {
     fn a_move_leaves_only_the_node_that_has_the_flow(cluster_state in any_cluster_state()) {
         for m in preview(&cluster_state, &Policy::default()).moves {
             let held = cluster_state.assignments.get(&m.flow).map(|a| &a.value);
-            let holder = held.filter(|a| a.is_out() && cluster_state.is_live(&a.node, a.session)).map(|a| &a.node);
+            let holder = held.filter(|a| a.is_active() && cluster_state.is_live(&a.node, a.session)).map(|a| &a.node);
             prop_assert_eq!(m.from.as_ref(), holder, "{}", m);
             // A flow that is moving or stopping is never moved.
             prop_assert!(m.from.is_none() || held.is_some_and(|a| a.phase == Phase::Held), "{}", m);
@@ -126,9 +126,9 @@ proptest! {
         let plan = preview(&cluster_state, &Policy::default());
         for (id, flow) in &cluster_state.flows {
             let held = cluster_state.assignments.get(id).map(|a| &a.value);
-            let lives = held.is_some_and(|a| a.is_out() && cluster_state.is_live(&a.node, a.session));
-            let told = plan.moves.iter().any(|m| m.flow == *id) || plan.unplaced.iter().any(|u| u.flow == *id);
-            prop_assert!(told || lives || flow.value.desired != Desired::Run, "{} is missing from the plan", id);
+            let lives = held.is_some_and(|a| a.is_active() && cluster_state.is_live(&a.node, a.session));
+            let is_in_plan = plan.moves.iter().any(|m| m.flow == *id) || plan.unplaced.iter().any(|u| u.flow == *id);
+            prop_assert!(is_in_plan || lives || flow.value.desired != Desired::Run, "{} is missing from the plan", id);
         }
     }
 }

@@ -29,7 +29,7 @@ fn flow(number: usize, place: Location) -> FlowSlot {
 }
 
 fn on(node: u32) -> Location {
-    Location::On { node, asked: false }
+    Location::On { node, pinned: false }
 }
 
 fn world(nodes: usize, flows: impl IntoIterator<Item = Location>) -> PlacementInput {
@@ -47,7 +47,7 @@ fn carried_out(view: &PlacementInput, plan: &Plan) -> PlacementInput {
     let mut after = view.clone();
     for m in &plan.moves {
         let flow = after.flows.iter_mut().find(|flow| flow.id == m.flow).unwrap();
-        flow.location = Location::On { node: view.node(&m.to).unwrap(), asked: m.why == Why::Asked };
+        flow.location = Location::On { node: view.node(&m.to).unwrap(), pinned: m.why == Why::Requested };
     }
     // A move request is consumed whether or not it was honoured.
     after.flows.iter_mut().for_each(|flow| flow.requested = None);
@@ -192,7 +192,7 @@ fn a_request_is_granted_and_not_undone() {
     let after = carried_out(&view, &plan);
     assert_eq!(planned(&after).moves, []);
     // An operator's request takes priority over balance, even if only pinned flows could be moved.
-    let group_size = world(2, [Location::On { node: 1, asked: true }, Location::On { node: 1, asked: true }]);
+    let group_size = world(2, [Location::On { node: 1, pinned: true }, Location::On { node: 1, pinned: true }]);
     assert_eq!(planned(&group_size).moves, []);
 }
 
@@ -278,9 +278,9 @@ fn any_node() -> impl Strategy<Value = (Option<usize>, Option<u64>, SlotState)> 
     (proptest::option::of(0..ZONES.len()), proptest::option::weighted(0.3, 1u64..30), state)
 }
 
-type AnySeat = (u64, Option<usize>, Option<u32>, u8, u32, Option<u32>);
+type AnyFlow = (u64, Option<usize>, Option<u32>, u8, u32, Option<u32>);
 
-fn any_flow() -> impl Strategy<Value = AnySeat> {
+fn any_flow() -> impl Strategy<Value = AnyFlow> {
     let zone = proptest::option::weighted(0.3, 0..ZONES.len());
     let spread = proptest::option::weighted(0.4, 0u32..4);
     (1u64..6, zone, spread, 0u8..5, any::<u32>(), proptest::option::weighted(0.1, any::<u32>()))
@@ -299,7 +299,7 @@ prop_compose! {
         let mut view = world(count, flows.iter().map(|(_, _, _, kind, at, _)| match (kind, count) {
             (_, 0) | (0, _) => Location::Nowhere(Why::New),
             (1, _) => Location::MovingTo(at % count as u32),
-            (2, _) => Location::On { node: at % count as u32, asked: true },
+            (2, _) => Location::On { node: at % count as u32, pinned: true },
             (_, _) => on(at % count as u32),
         }));
         for (node, (labels, capacity, state)) in view.nodes.iter_mut().zip(nodes) {
@@ -368,10 +368,10 @@ proptest! {
         let after = loads(&carried_out(&view, &plan));
         for unplaced in &plan.unplaced {
             let flow = view.flows.iter().find(|flow| flow.id == unplaced.flow).unwrap();
-            let would_do = |node: &&NodeSlot| node.has(&view.requires[flow.require as usize]);
+            let is_eligible = |node: &&NodeSlot| node.has(&view.requires[flow.require as usize]);
             let (fitting, open) = (
-                view.nodes.iter().filter(would_do).count(),
-                view.nodes.iter().filter(would_do).filter(|node| node.state.takes()).count(),
+                view.nodes.iter().filter(is_eligible).count(),
+                view.nodes.iter().filter(is_eligible).filter(|node| node.state.takes()).count(),
             );
             let is_so = match &unplaced.why {
                 NoPlace::NoNodes => view.nodes.is_empty(),
@@ -433,9 +433,9 @@ proptest! {
         lost in 0u32..7,
     ) {
         let lost = lost % nodes;
-        let mut settled = world(nodes as usize, vec![Location::Nowhere(Why::New); weights.len()]);
-        settled.flows.iter_mut().zip(&weights).for_each(|(flow, weight)| flow.weight = *weight);
-        let mut view = carried_out(&settled, &planned(&settled));
+        let mut balanced = world(nodes as usize, vec![Location::Nowhere(Why::New); weights.len()]);
+        balanced.flows.iter_mut().zip(&weights).for_each(|(flow, weight)| flow.weight = *weight);
+        let mut view = carried_out(&balanced, &planned(&balanced));
         let gone = view.nodes[lost as usize].name.clone();
         view.nodes.remove(lost as usize);
         for flow in &mut view.flows {
@@ -479,7 +479,7 @@ proptest! {
             let flow = view.flows.iter().find(|flow| flow.id == m.flow).unwrap();
             let from = m.from.as_ref().map(|from| &view.nodes[view.node(from).unwrap() as usize]);
             match (&m.why, from) {
-                (Why::Asked, _) => prop_assert_eq!(flow.requested, view.node(&m.to)),
+                (Why::Requested, _) => prop_assert_eq!(flow.requested, view.node(&m.to)),
                 (Why::Draining { node }, Some(from)) => prop_assert!(*node == from.name && !from.state.keeps()),
                 (Why::Requirement { node }, Some(from)) => prop_assert_eq!(node, &from.name),
                 (Why::Balance { node, busy: None }, Some(from)) => {
@@ -501,15 +501,15 @@ proptest! {
         let plan = planned(&view);
         prop_assert!(differ(&loads(&carried_out(&view, &plan))) <= 1);
         // The number of moves equals the total surplus on all nodes.
-        let homed = plan.moves.iter().filter(|m| m.from.is_some()).count() as u64;
-        prop_assert_eq!(homed, fewest_moves(&view));
+        let moved = plan.moves.iter().filter(|m| m.from.is_some()).count() as u64;
+        prop_assert_eq!(moved, fewest_moves(&view));
     }
 
     #[test]
     fn a_joining_node_gets_exactly_the_minimum(nodes in 1usize..9, flows in 0usize..200) {
-        let settled = world(nodes, vec![Location::Nowhere(Why::New); flows]);
-        let settled = carried_out(&settled, &planned(&settled));
-        let joined = PlacementInput { nodes: (0..=nodes).map(node).collect(), ..settled };
+        let balanced = world(nodes, vec![Location::Nowhere(Why::New); flows]);
+        let balanced = carried_out(&balanced, &planned(&balanced));
+        let joined = PlacementInput { nodes: (0..=nodes).map(node).collect(), ..balanced };
         let plan = planned(&joined);
         prop_assert_eq!(plan.moves.len(), flows / (nodes + 1));
         prop_assert!(plan.moves.iter().all(|m| m.to == joined.nodes[nodes].name));
@@ -519,8 +519,8 @@ proptest! {
     #[test]
     fn a_lost_node_moves_exactly_its_orphans(nodes in 2u32..9, flows in 0usize..200, lost in 0u32..9) {
         let lost = lost % nodes;
-        let settled = world(nodes as usize, vec![Location::Nowhere(Why::New); flows]);
-        let mut view = carried_out(&settled, &planned(&settled));
+        let balanced = world(nodes as usize, vec![Location::Nowhere(Why::New); flows]);
+        let mut view = carried_out(&balanced, &planned(&balanced));
         let name = view.nodes.remove(lost as usize).name;
         let mut orphans = 0;
         for flow in &mut view.flows {

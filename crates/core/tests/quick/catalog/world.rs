@@ -27,18 +27,18 @@ pub(crate) struct World {
     name: CatalogName,
     sources: BTreeMap<CatalogName, RowSource>,
     /// Whether the reconciler crashes right after its next commit.
-    is_doomed: bool,
+    crashes_after_commit: bool,
     statuses: BTreeMap<CatalogName, CatalogStatus>,
-    said: Vec<String>,
+    output: Vec<String>,
 }
 
 #[derive(Default)]
 struct RowSource {
-    /// The rows by number. A row is `PORT`, `PORT+LABEL`, `PORT/KEY`, `PORT/PARAM=VALUE`, `bad`, `nameless`, or
+    /// The rows by number. A row is `DEFAULT_PORT`, `PORT+LABEL`, `PORT/KEY`, `PORT/PARAM=VALUE`, `bad`, `nameless`, or
     /// `invalid` for a malformed ID.
     rows: BTreeMap<u32, String>,
     /// How the source responds to a read: `answers`, `fails` or `stalls`.
-    manner: String,
+    behaviour: String,
 }
 
 fn me() -> NodeName {
@@ -64,7 +64,7 @@ fn numbers(text: &str) -> impl Iterator<Item = u32> {
     first.parse().unwrap()..=last.parse().unwrap()
 }
 
-fn told(flows: &[FlowId]) -> String {
+fn describe(flows: &[FlowId]) -> String {
     match flows {
         [first, .., last] => format!("{} flows, {first} to {last}", flows.len()),
         _ => format!("{flows:?}"),
@@ -77,17 +77,17 @@ fn failed_waves(status: &CatalogStatus) -> Vec<HeldFlows> {
 
 impl World {
     pub(crate) fn new() -> World {
-        let office = Stored::fresh(CoordinatorRecord { node: me(), session: SessionId(1) }, Revision(1));
+        let leadership = Stored::fresh(CoordinatorRecord { node: me(), session: SessionId(1) }, Revision(1));
         World {
             machine: Reconciler::new(me()),
-            state: ClusterState { office: Some(office), ..ClusterState::default() },
+            state: ClusterState { leadership: Some(leadership), ..ClusterState::default() },
             at: Revision(1),
             now: Moment(0),
             name: CatalogName::new("c").unwrap(),
             sources: BTreeMap::new(),
-            is_doomed: false,
+            crashes_after_commit: false,
             statuses: BTreeMap::new(),
-            said: Vec::new(),
+            output: Vec::new(),
         }
     }
 
@@ -108,7 +108,7 @@ impl World {
             }
             ["rows", which, "gone"] => numbers(which).for_each(|number| drop(self.source().rows.remove(&number))),
             ["rows", which, row] => self.source().rows.extend(numbers(which).map(|number| (number, row.to_owned()))),
-            ["source", how] => self.source().manner = how.to_owned(),
+            ["source", how] => self.source().behaviour = how.to_owned(),
             ["by-hand", which] => numbers(which).for_each(|number| self.put_flow(Flow::new(document(number, "9")))),
             ["suspend", which] => numbers(which).for_each(|number| {
                 self.put_flow(Flow {
@@ -127,9 +127,9 @@ impl World {
                 });
                 self.state.nodes.insert(me(), Stored::fresh(Arc::new(serde_json::from_value(node).unwrap()), self.at));
             }
-            ["read"] => self.sync().asked += 1,
+            ["read"] => self.sync().reads_requested += 1,
             ["crash"] => self.machine = Reconciler::new(me()),
-            ["crash", "after", "a", "commit"] => self.is_doomed = true,
+            ["crash", "after", "a", "commit"] => self.crashes_after_commit = true,
             ["wait", span] => (0..span.parse::<Span>().unwrap().0.as_secs()).for_each(|_| {
                 self.now.0 += 1000;
                 self.step(Input::Tick);
@@ -137,7 +137,7 @@ impl World {
             ["show"] => self.show(),
             _ => panic!("no such command: {command}"),
         }
-        std::mem::take(&mut self.said)
+        std::mem::take(&mut self.output)
     }
 
     fn source(&mut self) -> &mut RowSource {
@@ -175,23 +175,23 @@ impl World {
             _ => Activity::Idle,
         };
         let known = Knowledge { state: &self.state, at: self.at, session: Some(SessionId(1)), activity: &activity };
-        let mut answers = Vec::new();
+        let mut results = Vec::new();
         for effect in self.machine.step(self.now, known, input) {
             match effect {
                 Effect::Read(reader, catalog) => {
-                    answers.extend(self.listing(&catalog.document.catalog).map(|read| Input::Read(reader, read)));
+                    results.extend(self.listing(&catalog.document.catalog).map(|read| Input::Read(reader, read)));
                 }
-                Effect::Tell(status) => drop(self.statuses.insert(status.catalog.clone(), status)),
+                Effect::Report(status) => drop(self.statuses.insert(status.catalog.clone(), status)),
                 Effect::Commit(reader, commit) => {
                     self.commit(commit);
-                    if std::mem::take(&mut self.is_doomed) {
+                    if std::mem::take(&mut self.crashes_after_commit) {
                         return self.machine = Reconciler::new(me());
                     }
-                    answers.push(Input::Answer(reader, BatchResult::Done(self.at)));
+                    results.push(Input::CommitFinished(reader, BatchResult::Done(self.at)));
                 }
             }
         }
-        answers.into_iter().for_each(|answer| self.step(answer));
+        results.into_iter().for_each(|result| self.step(result));
     }
 
     /// Returns the result of reading the catalog's source, or `None` if the read never completes.
@@ -206,7 +206,7 @@ impl World {
                 row => Ok(document(*number, row)),
             });
         }
-        match source.manner.as_str() {
+        match source.behaviour.as_str() {
             "stalls" => None,
             "fails" => Some(Err("the source fails".to_owned())),
             _ => Some(Ok(listing)),
@@ -217,7 +217,7 @@ impl World {
         self.at.0 += 1;
         let ids: Vec<FlowId> = put.iter().map(|document| document.id.clone()).collect();
         let flows = [("put", &ids), ("remove", &remove)].into_iter().filter(|(_, flows)| !flows.is_empty());
-        let mut parts: Vec<String> = flows.map(|(verb, flows)| format!("{verb} {}", told(flows))).collect();
+        let mut parts: Vec<String> = flows.map(|(verb, flows)| format!("{verb} {}", describe(flows))).collect();
         for document in put {
             let desired = self.state.flows.get(&document.id).map_or(Desired::Run, |flow| flow.value.desired);
             self.put_flow(Flow { owner: Some(owner.clone()), desired, ..Flow::new(document) });
@@ -240,19 +240,19 @@ impl World {
             None => parts.push(format!("the catalog goes: {}", self.state.catalogs.remove(&owner.catalog).is_some())),
         }
         let by = if self.state.catalogs.len() > 1 { format!(" {}", owner.catalog) } else { String::new() };
-        self.said.extend((!parts.is_empty()).then(|| format!("{}s{by}: {}", self.now.0 / 1000, parts.join("; "))));
+        self.output.extend((!parts.is_empty()).then(|| format!("{}s{by}: {}", self.now.0 / 1000, parts.join("; "))));
     }
 
     fn show(&mut self) {
         let waves = failed_waves(&self.status());
         let CatalogStatus { rows, bad, to_change, missing, error, held_removals, held_changes, .. } = self.status();
-        self.said.push(format!("{rows} rows, {} bad, {to_change} to change, {missing} missing", bad.len()));
-        self.said.extend(error.into_iter().chain(bad.first().map(|row| format!("{:?}: {}", row.flow, row.why))));
-        self.said.extend(held_removals.map(|held| format!("held as {}: {}", held.digest, told(&held.flows))));
+        self.output.push(format!("{rows} rows, {} bad, {to_change} to change, {missing} missing", bad.len()));
+        self.output.extend(error.into_iter().chain(bad.first().map(|row| format!("{:?}: {}", row.flow, row.why))));
+        self.output.extend(held_removals.map(|held| format!("held as {}: {}", held.digest, describe(&held.flows))));
         for held in &waves {
             let fields: Vec<&str> = held.fields.paths().collect();
-            self.said.push(format!("a wave has failed, and holds {fields:?}: {}", told(&held.flows)));
+            self.output.push(format!("a wave has failed, and holds {fields:?}: {}", describe(&held.flows)));
         }
-        self.said.extend(held_changes.filter(|held| *held > 0).map(|held| format!("{held} changes are held")));
+        self.output.extend(held_changes.filter(|held| *held > 0).map(|held| format!("{held} changes are held")));
     }
 }

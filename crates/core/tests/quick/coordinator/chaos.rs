@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use tenure_core::{
     id::{FlowId, NodeName, SessionId},
     lifecycle::{Lifecycle, Records},
-    moment::Dice,
+    moment::Rng,
     record::{Phase, Purpose, Why},
 };
 
@@ -16,13 +16,13 @@ use super::world::World;
 const NODES: u64 = 4;
 const FLOWS: u64 = 12;
 const SEEDS: u64 = 400;
-const DEEDS: usize = 120;
+const STEPS: usize = 120;
 /// The capacity of the last node.
-const SMALL: u64 = 2;
+const SMALL_NODE_CAPACITY: u64 = 2;
 
 struct Episode {
     world: World,
-    dice: Dice,
+    rng: Rng,
     frozen: BTreeSet<String>,
     log: Vec<String>,
 }
@@ -30,9 +30,9 @@ struct Episode {
 impl Episode {
     fn begin(seed: u64) -> Episode {
         let mut episode =
-            Episode { world: World::new(), dice: Dice::from_seed(seed), frozen: BTreeSet::new(), log: Vec::new() };
+            Episode { world: World::new(), rng: Rng::from_seed(seed), frozen: BTreeSet::new(), log: Vec::new() };
         for n in 1..=NODES {
-            episode.command(&comes(&format!("n{n}")));
+            episode.command(&join_command(&format!("n{n}")));
             episode.command(&format!("coordinator n{n}"));
         }
         episode
@@ -40,27 +40,27 @@ impl Episode {
 
     fn command(&mut self, command: &str) -> usize {
         self.log.push(format!("> {command}"));
-        let said = self.world.command(command);
-        self.log.extend(said.iter().map(|line| format!("  {line}")));
-        said.len()
+        let output = self.world.command(command);
+        self.log.extend(output.iter().map(|line| format!("  {line}")));
+        output.len()
     }
 
     fn some_node(&mut self) -> String {
-        format!("n{}", 1 + self.dice.below(NODES))
+        format!("n{}", 1 + self.rng.below(NODES))
     }
 
     fn is_live(&self, node: &str) -> bool {
         self.world.store().session(&NodeName::new(node).unwrap()).is_some()
     }
 
-    fn deed(&mut self) {
+    fn random_step(&mut self) {
         let node = self.some_node();
-        let flow = format!("f{}", 1 + self.dice.below(FLOWS));
+        let flow = format!("f{}", 1 + self.rng.below(FLOWS));
         let there = self.world.store().flows.get(&FlowId::new(&flow).unwrap()).map(|f| f.value.forget);
         let (live, behind) = (self.is_live(&node), self.world.is_behind(&node));
-        let command = match (self.dice.below(24), there) {
+        let command = match (self.rng.below(24), there) {
             (0, _) if live => format!("expire {node}"),
-            (0 | 1, _) if !live => comes(&node),
+            (0 | 1, _) if !live => join_command(&node),
             (2, _) => {
                 self.frozen.insert(node.clone());
                 format!("freeze {node}")
@@ -90,19 +90,19 @@ impl Episode {
             (22, _) if live => format!("suspect {node}"),
             (23, _) if live => format!("hear {node}"),
             (20, _) if !self.frozen.contains(&node) => format!("reread {node}"),
-            (19, _) => format!("wait {}", self.dice.below(4000)),
+            (19, _) => format!("wait {}", self.rng.below(4000)),
             (_, _) => "holders".to_owned(),
         };
         self.command(&command);
     }
 
     /// Heals all faults and waits until all pending events have been delivered.
-    fn peace(&mut self) {
+    fn heal(&mut self) {
         for n in 1..=NODES {
             let node = format!("n{n}");
             self.command(&format!("thaw {node}"));
             if !self.is_live(&node) {
-                self.command(&comes(&node));
+                self.command(&join_command(&node));
             }
             if self.world.is_behind(&node) {
                 self.command(&format!("catch-up {node}"));
@@ -118,15 +118,15 @@ impl Episode {
         }
     }
 
-    fn check_peace(&mut self) {
+    fn check_steady_state(&mut self) {
         let quiet = self.command("wait 12000") + self.command("holders");
         assert_eq!(quiet, 0, "the coordinator still writes in a steady state");
         let store = self.world.store();
         let mut loads = vec![0; NODES as usize];
         for records in Records::all(store) {
             let lifecycle = records.lifecycle(store);
-            let settled = matches!(lifecycle, Lifecycle::Running { stale: false, .. } | Lifecycle::Stopped);
-            assert!(settled, "{} is {lifecycle:?}", records.id);
+            let is_steady = matches!(lifecycle, Lifecycle::Running { stale: false, .. } | Lifecycle::Stopped);
+            assert!(is_steady, "{} is {lifecycle:?}", records.id);
             if let (Lifecycle::Running { node, .. }, Some(a)) = (lifecycle, records.assignment) {
                 assert_eq!((&a.value.phase, a.value.purpose), (&Phase::Held, Purpose::Run));
                 assert_eq!(store.session(&node), Some::<SessionId>(a.value.session));
@@ -135,29 +135,33 @@ impl Episode {
                 loads[number - 1] += 1;
             }
         }
-        let asked = store.assignments.values().any(|a| a.value.why == Why::Asked);
+        let has_pinned_flows = store.assignments.values().any(|a| a.value.why == Why::Requested);
         // Ignore the last node if it is full, because the other nodes then have to hold more.
-        let small = loads.pop().filter(|small| *small < SMALL);
+        let small = loads.pop().filter(|small| *small < SMALL_NODE_CAPACITY);
         loads.extend(small);
         let differ = loads.iter().max().unwrap() - loads.iter().min().unwrap();
-        assert!(asked || differ <= 1, "unbalanced in a steady state: {loads:?}");
+        assert!(has_pinned_flows || differ <= 1, "unbalanced in a steady state: {loads:?}");
     }
 }
 
-fn comes(node: &str) -> String {
-    if node == format!("n{NODES}") { format!("node {node} capacity={SMALL}") } else { format!("node {node}") }
+fn join_command(node: &str) -> String {
+    if node == format!("n{NODES}") {
+        format!("node {node} capacity={SMALL_NODE_CAPACITY}")
+    } else {
+        format!("node {node}")
+    }
 }
 
 #[test]
 fn after_chaos_every_flow_is_where_it_should_be() {
     for seed in 0..SEEDS {
         let mut episode = Episode::begin(seed);
-        let told = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            (0..DEEDS).for_each(|_| episode.deed());
-            episode.peace();
-            episode.check_peace();
+        let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
+            (0..STEPS).for_each(|_| episode.random_step());
+            episode.heal();
+            episode.check_steady_state();
         }));
-        if let Err(why) = told {
+        if let Err(why) = outcome {
             let tail = episode.log.len().saturating_sub(80);
             eprintln!("seed {seed} ends with\n{}", episode.log[tail..].join("\n"));
             std::panic::resume_unwind(why);

@@ -2,8 +2,8 @@
 
 use super::world::World;
 
-fn commits(said: &[String]) -> usize {
-    said.iter().filter(|line| line.contains(": commit #")).count()
+fn commits(output: &[String]) -> usize {
+    output.iter().filter(|line| line.contains(": commit #")).count()
 }
 
 #[test]

@@ -9,10 +9,10 @@ use std::{
 
 use tenure_core::{
     cluster_state::{ClusterState, CoordinatorRecord, Fact, Stored},
-    coordinator::{BatchResult, Coordinator, Effect, Input, Office, Precondition, RecordChange, Settings, Write},
+    coordinator::{BatchResult, Coordinator, Effect, Input, Leadership, Precondition, RecordChange, Settings, Write},
     flow::{
         OnLeaseLoss,
-        promise::{Fencing, promise},
+        guarantees::{Fencing, guarantees},
     },
     id::{FlowId, NodeName, Revision, SessionId},
     mirror::{Absorb, WatchEvent},
@@ -26,11 +26,11 @@ use tenure_core::{
 };
 
 /// The simulated clock advances in steps of this length.
-const STEP: Duration = Duration::from_millis(50);
+const STEP_INTERVAL: Duration = Duration::from_millis(50);
 /// After each command, the simulation runs until nothing has happened for this many steps.
-const QUIET_STEPS: usize = 3;
+const IDLE_STEPS: usize = 3;
 /// Maximum number of steps after a command. With a lagging watch, the simulation may never become idle.
-const SETTLE_STEPS_MAX: usize = 400;
+const MAX_STEPS_PER_COMMAND: usize = 400;
 
 /// The simulated cluster. See the module documentation.
 pub(crate) struct World {
@@ -42,10 +42,10 @@ pub(crate) struct World {
     /// The inputs that are waiting to be delivered to the coordinators.
     inputs: VecDeque<(NodeName, Input)>,
     /// The faults to inject into the next commits.
-    mishaps: VecDeque<Mishap>,
+    faults: VecDeque<CommitFault>,
     /// Whether flows swap places in this test, which allows a node to exceed its capacity.
-    trades: bool,
-    said: Vec<String>,
+    allows_swaps: bool,
+    output: Vec<String>,
 }
 
 struct Watcher {
@@ -55,9 +55,9 @@ struct Watcher {
 }
 
 #[derive(Clone, Copy)]
-enum Mishap {
+enum CommitFault {
     /// The commit is applied, but its response is lost.
-    AnswerLost,
+    ResponseLost,
     /// The commit is not applied, and the coordinator cannot tell.
     CommitLost,
     /// The store responds that it is not accepting writes.
@@ -77,44 +77,44 @@ impl World {
             coordinators: BTreeMap::new(),
             frozen: BTreeSet::new(),
             inputs: VecDeque::new(),
-            mishaps: VecDeque::new(),
-            trades: false,
-            said: Vec::new(),
+            faults: VecDeque::new(),
+            allows_swaps: false,
+            output: Vec::new(),
         }
     }
 
     /// Executes one command and returns the lines of output that it produced.
     pub(crate) fn command(&mut self, command: &str) -> Vec<String> {
         if let Some(command) = command.strip_prefix("quietly ") {
-            let mut said = self.command(command);
-            said.retain(|line| !line.starts_with("  ") && !line.contains(": hands "));
-            return said;
+            let mut output = self.command(command);
+            output.retain(|line| !line.starts_with("  ") && !line.contains(": hands "));
+            return output;
         }
         let words: Vec<&str> = command.split_whitespace().collect();
-        let settles = match words.as_slice() {
+        let needs_time = match words.as_slice() {
             ["node", name, options @ ..] => self.node(&node(name), options),
             ["coordinator", name] => self.coordinator(node(name)),
             ["flow", names, options @ ..] => self.flows(names, options),
-            ["suspend", names] => self.want(names, |flow| flow.desired = Desired::Suspended),
-            ["resume", names] => self.want(names, |flow| flow.desired = Desired::Run),
-            ["terminate", names] => self.want(names, |flow| flow.desired = Desired::Terminated),
-            ["restart", names] => self.want(names, |flow| flow.restarts += 1),
-            ["force", names] => self.want(names, |flow| flow.force = true),
+            ["suspend", names] => self.update_flows(names, |flow| flow.desired = Desired::Suspended),
+            ["resume", names] => self.update_flows(names, |flow| flow.desired = Desired::Run),
+            ["terminate", names] => self.update_flows(names, |flow| flow.desired = Desired::Terminated),
+            ["restart", names] => self.update_flows(names, |flow| flow.restarts += 1),
+            ["force", names] => self.update_flows(names, |flow| flow.force = true),
             ["changes-sink", name, options @ ..] => {
                 let id = FlowId::new(name).unwrap();
                 let (next, until) = (document(&id, options).document, self.store.flows[&id].modified);
-                self.want(name, |flow| {
+                self.update_flows(name, |flow| {
                     let document = std::mem::replace(&mut flow.document, next.clone());
                     flow.former_documents.push(FormerDocument { document, until });
                 })
             }
-            ["forget", names] => self.want(names, |flow| {
+            ["forget", names] => self.update_flows(names, |flow| {
                 flow.desired = Desired::Terminated;
                 flow.forget = true;
             }),
             ["move", names, to] => {
                 let to = node(to);
-                self.want(names, move |flow| flow.requested_node = Some(to.clone()))
+                self.update_flows(names, move |flow| flow.requested_node = Some(to.clone()))
             }
             ["drain", name] => self.cordon(name, Some(Cordon::Draining)),
             ["cordon", name] => self.cordon(name, Some(Cordon::Cordoned)),
@@ -129,38 +129,38 @@ impl World {
             ["expire", name] => self.expire(&node(name)),
             ["believe", name, session] => {
                 let session = SessionId(session.trim_start_matches('s').parse().unwrap());
-                self.tell(&node(name), Input::Session(Some(session)))
+                self.send(&node(name), Input::Session(Some(session)))
             }
             ["freeze", name] => self.freeze(node(name)),
             ["thaw", name] => self.thaw(&node(name)),
-            ["doubt", name] => self.tell(&node(name), Input::Session(None)),
+            ["doubt", name] => self.send(&node(name), Input::Session(None)),
             ["trust", name] => self.trust(&node(name)),
-            ["resign", name] => self.tell(&node(name), Input::Resign),
+            ["resign", name] => self.send(&node(name), Input::Resign),
             ["lag", name] => self.lag(&node(name)),
             ["catch-up", name] => self.catch_up(&node(name)),
             ["reread", name] => self.reread(&node(name)),
-            ["next-commit", "answer-lost"] => self.mishap(Mishap::AnswerLost),
-            ["next-commit", "lost"] => self.mishap(Mishap::CommitLost),
-            ["next-commit", "unavailable"] => self.mishap(Mishap::Unavailable),
-            ["flows-trade-places"] => self.trade(),
+            ["next-commit", "answer-lost"] => self.inject_fault(CommitFault::ResponseLost),
+            ["next-commit", "lost"] => self.inject_fault(CommitFault::CommitLost),
+            ["next-commit", "unavailable"] => self.inject_fault(CommitFault::Unavailable),
+            ["flows-trade-places"] => self.allow_swaps(),
             ["holders"] => self.holders(),
             ["let-go", names] => self.let_all_go(names),
             ["wait", ms] => self.wait(ms.parse().unwrap()),
             ["show"] => self.show(),
             ["loads"] => self.loads(),
             ["plan"] => self.plan(),
-            ["posts"] => self.posts(),
+            ["posts"] => self.roles(),
             _ => panic!("unknown command: {command}"),
         };
         self.deliver();
-        if settles {
-            self.settle();
+        if needs_time {
+            self.run_until_idle();
         }
-        std::mem::take(&mut self.said)
+        std::mem::take(&mut self.output)
     }
 
-    fn say(&mut self, line: impl Into<String>) {
-        self.said.push(line.into());
+    fn print(&mut self, line: impl Into<String>) {
+        self.output.push(line.into());
     }
 
     /// Returns the contents of the store.
@@ -210,13 +210,13 @@ impl World {
         let Some(capacity) = self.store.nodes.get(node).and_then(|node| node.value.capacity) else { return };
         let gets = now.value.phase == Phase::Held && now.value.purpose == Purpose::Run;
         let has = |(id, a): (&FlowId, &Stored<Arc<Assignment>>)| {
-            let there = a.value.is_out() && a.value.purpose == Purpose::Run;
+            let there = a.value.is_active() && a.value.purpose == Purpose::Run;
             let there = there && (&a.value.node, a.value.session) == (node, session);
             self.store.flows.get(id).filter(|_| there).map(|flow| flow.value.weight())
         };
         let weight: u64 = self.store.assignments.iter().filter_map(has).sum();
         assert!(
-            !gets || weight <= capacity || self.trades,
+            !gets || weight <= capacity || self.allows_swaps,
             "{node} has capacity {capacity} but holds {weight}: {}",
             now.value
         );
@@ -236,41 +236,41 @@ impl World {
     /// is never recorded as stopped while a node may be running it, or before its fence has been raised.
     fn check_write(&self, write: &Write) {
         let Some(before) = self.store.assignments.get(&write.flow).map(|before| &before.value) else { return };
-        let held = before.is_out() && self.store.is_live(&before.node, before.session);
-        let Some(promise) = self.store.flows.get(&write.flow).map(|f| promise(&f.value.document)) else { return };
+        let held = before.is_active() && self.store.is_live(&before.node, before.session);
+        let Some(promise) = self.store.flows.get(&write.flow).map(|f| guarantees(&f.value.document)) else { return };
         let strict = promise.on_lease_loss == OnLeaseLoss::Stop;
-        let verdict = self.store.stop_records.get(&write.flow);
-        let raised = !before.is_out() && verdict.is_some_and(|v| v.value.token.same_owner(before.token));
+        let stop_record = self.store.stop_records.get(&write.flow);
+        let raised = !before.is_active() && stop_record.is_some_and(|v| v.value.token.same_owner(before.token));
         match &write.change {
             RecordChange::Assign { assignment, .. } => {
                 let taken = (&assignment.node, assignment.session) != (&before.node, before.session);
                 let reads = before.purpose == Purpose::Run;
                 assert!(!(held && strict && reads && taken), "{write}, but {before}");
             }
-            RecordChange::Judge { .. } if promise.fencing == Fencing::Enforced => {
+            RecordChange::RecordStop { .. } if promise.fencing == Fencing::Enforced => {
                 assert!(raised, "{write}, but {before}, and the fence is not raised");
             }
-            RecordChange::Judge { .. } => assert!(!held, "{write}, but {before}"),
-            RecordChange::Forget => assert!(!before.is_out(), "{write}, but {before}"),
+            RecordChange::RecordStop { .. } => assert!(!held, "{write}, but {before}"),
+            RecordChange::Forget => assert!(!before.is_active(), "{write}, but {before}"),
         }
     }
 
-    fn holds(&self, flow: &FlowId, ground: &Precondition) -> bool {
-        match ground {
+    fn holds(&self, flow: &FlowId, precondition: &Precondition) -> bool {
+        match precondition {
             Precondition::FlowAt(at) => self.store.flows.get(flow).is_some_and(|f| f.modified == *at),
             Precondition::AssignmentAt(at) => self.store.assignments.get(flow).is_some_and(|a| a.modified == *at),
             Precondition::NoAssignment => !self.store.assignments.contains_key(flow),
             Precondition::Live(node, session) => self.store.is_live(node, *session),
-            Precondition::Over(node, session) => !self.store.is_live(node, *session),
+            Precondition::Ended(node, session) => !self.store.is_live(node, *session),
         }
     }
 
-    fn commit(&mut self, office: Office, writes: &[Write]) -> BatchResult {
-        if self.store.office.as_ref().is_none_or(|record| record.created != office.created()) {
+    fn commit(&mut self, leadership: Leadership, writes: &[Write]) -> BatchResult {
+        if self.store.leadership.as_ref().is_none_or(|record| record.created != leadership.created()) {
             return BatchResult::Deposed;
         }
         for write in writes {
-            if write.preconditions.iter().any(|ground| !self.holds(&write.flow, ground)) {
+            if write.preconditions.iter().any(|precondition| !self.holds(&write.flow, precondition)) {
                 return BatchResult::Refused { by: Some(write.flow.clone()) };
             }
         }
@@ -279,9 +279,9 @@ impl World {
             RecordChange::Assign { assignment, .. } => {
                 vec![Unstamped::Assignment(write.flow.clone(), assignment.clone())]
             }
-            RecordChange::Judge { verdict, released } => {
+            RecordChange::RecordStop { stop_record, released } => {
                 let released = released.iter().map(|a| Unstamped::Assignment(write.flow.clone(), a.clone()));
-                released.chain([Unstamped::Verdict(write.flow.clone(), verdict.clone())]).collect()
+                released.chain([Unstamped::StopRecord(write.flow.clone(), stop_record.clone())]).collect()
             }
             RecordChange::Forget => vec![Unstamped::FlowGone(write.flow.clone())],
         });
@@ -291,7 +291,7 @@ impl World {
 
     // --- the machines ------------------------------------------------------------------------
 
-    fn tell(&mut self, name: &NodeName, input: Input) -> bool {
+    fn send(&mut self, name: &NodeName, input: Input) -> bool {
         self.inputs.push_back((name.clone(), input));
         true
     }
@@ -311,32 +311,32 @@ impl World {
     }
 
     fn perform(&mut self, name: &NodeName, effect: Effect) {
-        self.say(format!("{name}: {effect}"));
+        self.print(format!("{name}: {effect}"));
         match effect {
             Effect::Campaign(session) => {
-                if self.store.office.is_none() && self.store.is_live(name, session) {
-                    self.put(vec![Unstamped::Office(Some(CoordinatorRecord { node: name.clone(), session }))]);
+                if self.store.leadership.is_none() && self.store.is_live(name, session) {
+                    self.put(vec![Unstamped::Leadership(Some(CoordinatorRecord { node: name.clone(), session }))]);
                 }
             }
-            Effect::Resign(office) => {
-                if self.store.office.as_ref().is_some_and(|record| record.created == office.created()) {
-                    self.put(vec![Unstamped::Office(None)]);
+            Effect::Resign(leadership) => {
+                if self.store.leadership.as_ref().is_some_and(|record| record.created == leadership.created()) {
+                    self.put(vec![Unstamped::Leadership(None)]);
                 }
             }
-            Effect::Commit { batch, office, writes } => {
+            Effect::Commit { batch, leadership, writes } => {
                 if writes.len() > 1 {
-                    writes.iter().for_each(|write| self.say(format!("    {write}")));
+                    writes.iter().for_each(|write| self.print(format!("    {write}")));
                 }
-                let answer = match self.mishaps.pop_front() {
-                    None => self.commit(office, &writes),
-                    Some(Mishap::Unavailable) => BatchResult::Unavailable,
-                    Some(Mishap::CommitLost) => BatchResult::Unknown,
-                    Some(Mishap::AnswerLost) => {
-                        let _happened = self.commit(office, &writes);
+                let result = match self.faults.pop_front() {
+                    None => self.commit(leadership, &writes),
+                    Some(CommitFault::Unavailable) => BatchResult::Unavailable,
+                    Some(CommitFault::CommitLost) => BatchResult::Unknown,
+                    Some(CommitFault::ResponseLost) => {
+                        let _happened = self.commit(leadership, &writes);
                         BatchResult::Unknown
                     }
                 };
-                self.say(match &answer {
+                self.print(match &result {
                     BatchResult::Done(at) => format!("    done at {at}"),
                     BatchResult::Deposed => "    refused: not in office".to_owned(),
                     BatchResult::Refused { by } => {
@@ -345,7 +345,7 @@ impl World {
                     BatchResult::Unknown => "    nobody knows whether it happened".to_owned(),
                     BatchResult::Unavailable => "    the store takes no writes".to_owned(),
                 });
-                self.inputs.push_back((name.clone(), Input::Answer(batch, answer)));
+                self.inputs.push_back((name.clone(), Input::CommitResult(batch, result)));
             }
         }
     }
@@ -359,26 +359,26 @@ impl World {
         self.deliver();
     }
 
-    fn settle(&mut self) {
+    fn run_until_idle(&mut self) {
         let mut quiet = 0;
-        for _ in 0..SETTLE_STEPS_MAX {
-            if quiet == QUIET_STEPS {
+        for _ in 0..MAX_STEPS_PER_COMMAND {
+            if quiet == IDLE_STEPS {
                 return;
             }
-            let before = (self.said.len(), self.revision);
-            self.pass(STEP);
-            quiet = if before == (self.said.len(), self.revision) { quiet + 1 } else { 0 };
+            let before = (self.output.len(), self.revision);
+            self.pass(STEP_INTERVAL);
+            quiet = if before == (self.output.len(), self.revision) { quiet + 1 } else { 0 };
         }
     }
 
     fn wait(&mut self, ms: u64) -> bool {
         let until = self.now.after(Duration::from_millis(ms));
         while self.now < until {
-            let before = self.said.len();
-            let at = self.now.after(STEP);
-            self.pass(STEP);
-            if self.said.len() > before {
-                self.said.insert(before, format!("at {at}"));
+            let before = self.output.len();
+            let at = self.now.after(STEP_INTERVAL);
+            self.pass(STEP_INTERVAL);
+            if self.output.len() > before {
+                self.output.insert(before, format!("at {at}"));
             }
         }
         false
@@ -390,7 +390,7 @@ impl World {
         let mut record = Node {
             holder: Holder(0),
             boot: String::new(),
-            home: String::new(),
+            data_dir_id: String::new(),
             api: String::new(),
             peer: None,
             runs_flows: true,
@@ -408,13 +408,13 @@ impl World {
                 _ => drop(record.labels.insert(key.to_owned(), value.to_owned())),
             }
         }
-        self.say(format!("{name} is there as {}", SessionId(self.revision + 1)));
+        self.print(format!("{name} is there as {}", SessionId(self.revision + 1)));
         self.put(vec![Unstamped::Node(name.clone(), Some(record))]);
         self.trust(name)
     }
 
-    fn trade(&mut self) -> bool {
-        self.trades = true;
+    fn allow_swaps(&mut self) -> bool {
+        self.allows_swaps = true;
         false
     }
 
@@ -430,15 +430,15 @@ impl World {
     /// Restarts the node's watch with a full listing, discarding any undelivered events.
     fn reread(&mut self, name: &NodeName) -> bool {
         let list = all(&self.store).into_iter().map(WatchEvent::Has);
-        let told = [WatchEvent::Begin].into_iter().chain(list).chain([WatchEvent::Ready(Revision(self.revision))]);
-        self.inputs.extend(told.map(|event| (name.clone(), Input::Watched(event))));
+        let events = [WatchEvent::Begin].into_iter().chain(list).chain([WatchEvent::Ready(Revision(self.revision))]);
+        self.inputs.extend(events.map(|event| (name.clone(), Input::Watched(event))));
         self.coordinators.get_mut(name).unwrap().behind = None;
         true
     }
 
     fn trust(&mut self, name: &NodeName) -> bool {
         let session = self.store.session(name);
-        self.tell(name, Input::Session(session))
+        self.send(name, Input::Session(session))
     }
 
     /// Creates or updates flows. `names` is a range such as `f1..f9`, or a comma-separated list.
@@ -454,7 +454,7 @@ impl World {
         true
     }
 
-    fn want(&mut self, names: &str, change: impl Fn(&mut Flow)) -> bool {
+    fn update_flows(&mut self, names: &str, change: impl Fn(&mut Flow)) -> bool {
         let facts = each(names).into_iter().map(|id| {
             // As in the API, any later change to the flow clears an earlier move request.
             let mut flow = Flow { requested_node: None, ..Flow::clone(&self.store.flows[&id].value) };
@@ -481,8 +481,8 @@ impl World {
     fn suspect(&mut self, name: &NodeName, suspected: bool) -> bool {
         let record = Node { suspected, ..Node::clone(&self.store.nodes[name].value) };
         let mut facts = vec![Unstamped::Node(name.clone(), Some(record))];
-        if suspected && self.store.office.as_ref().is_some_and(|office| office.value.node == *name) {
-            facts.push(Unstamped::Office(None));
+        if suspected && self.store.leadership.as_ref().is_some_and(|leadership| leadership.value.node == *name) {
+            facts.push(Unstamped::Leadership(None));
         }
         self.put(facts);
         true
@@ -491,8 +491,8 @@ impl World {
     /// Ends the node's session, and deletes the records that are attached to its lease.
     fn expire(&mut self, name: &NodeName) -> bool {
         let mut facts = vec![Unstamped::Node(name.clone(), None)];
-        if self.store.office.as_ref().is_some_and(|office| office.value.node == *name) {
-            facts.push(Unstamped::Office(None));
+        if self.store.leadership.as_ref().is_some_and(|leadership| leadership.value.node == *name) {
+            facts.push(Unstamped::Leadership(None));
         }
         self.put(facts);
         true
@@ -522,8 +522,8 @@ impl World {
         self.coordinators.get(name).is_none_or(|watcher| watcher.behind.is_none()) || self.catch_up(name)
     }
 
-    fn mishap(&mut self, mishap: Mishap) -> bool {
-        self.mishaps.push_back(mishap);
+    fn inject_fault(&mut self, inject_fault: CommitFault) -> bool {
+        self.faults.push_back(inject_fault);
         false
     }
 
@@ -534,7 +534,7 @@ impl World {
             let assignment = Assignment::clone(&self.store.assignments[&id].value);
             let acts = self.store.is_live(&assignment.node, assignment.session)
                 && !self.frozen.contains(&assignment.node)
-                && assignment.is_out();
+                && assignment.is_active();
             if acts {
                 self.act(&id, &assignment);
             }
@@ -548,30 +548,33 @@ impl World {
             (Phase::Leaving { to, to_session, why }, _) if self.store.is_live(to, *to_session) => {
                 let next =
                     assignment.next(to.clone(), *to_session, 1, Purpose::Run, assignment.generation, why.clone());
-                self.say(format!("{node}: hands {id} over to {to}"));
+                self.print(format!("{node}: hands {id} over to {to}"));
                 self.put(vec![Unstamped::Assignment(id.clone(), next)]);
             }
             (Phase::Leaving { .. }, _) => self.let_go(id, assignment),
             (Phase::Stopping, _) | (Phase::Held, Purpose::Close) => {
                 let desired = self.store.flows[id].value.desired;
-                let verdict = StopRecord {
+                let stop_record = StopRecord {
                     outcome: desired.outcome().unwrap_or(Outcome::Suspended),
                     generation: assignment.generation,
                     token: assignment.token,
                     forced: false,
                 };
-                let sinks = self.store.flows[id].value.forms(assignment.fenced_before).count();
+                let sinks = self.store.flows[id].value.active_documents(assignment.fenced_before).count();
                 let places = if sinks > 1 { format!(" in {sinks} sinks") } else { String::new() };
-                self.say(format!("{node}: raised the fence of {id}{places}, {:?}", verdict.outcome));
+                self.print(format!("{node}: raised the fence of {id}{places}, {:?}", stop_record.outcome));
                 let released = assignment.lost();
-                self.put(vec![Unstamped::Assignment(id.clone(), released), Unstamped::Verdict(id.clone(), verdict)]);
+                self.put(vec![
+                    Unstamped::Assignment(id.clone(), released),
+                    Unstamped::StopRecord(id.clone(), stop_record),
+                ]);
             }
             (Phase::Held, Purpose::Run) | (Phase::Released, _) => (),
         }
     }
 
     fn let_go(&mut self, id: &FlowId, assignment: &Assignment) {
-        self.say(format!("{}: lets {id} go", assignment.node));
+        self.print(format!("{}: lets {id} go", assignment.node));
         let released = assignment.lost();
         self.put(vec![Unstamped::Assignment(id.clone(), released)]);
     }
@@ -588,15 +591,15 @@ impl World {
     fn show(&mut self) -> bool {
         for (id, assignment) in self.store.assignments.clone() {
             let a = &assignment.value;
-            let verdict =
+            let stop_record =
                 self.store.stop_records.get(&id).map(|v| format!(", {:?} for {}", v.value.outcome, v.value.generation));
             let session = if self.store.is_live(&a.node, a.session) { "" } else { ", session gone" };
             let flow = if self.store.flows.contains_key(&id) { "" } else { ", flow forgotten" };
-            self.say(format!(
+            self.print(format!(
                 "{id}: {a} for {} ({}){session}{}{flow}",
                 a.generation,
                 a.why,
-                verdict.unwrap_or_default()
+                stop_record.unwrap_or_default()
             ));
         }
         false
@@ -604,22 +607,22 @@ impl World {
 
     fn loads(&mut self) -> bool {
         let loads = preview(&self.store, &Policy::default()).loads;
-        self.say(loads.iter().map(|load| format!("{} {}", load.node, load.before)).collect::<Vec<_>>().join(", "));
+        self.print(loads.iter().map(|load| format!("{} {}", load.node, load.before)).collect::<Vec<_>>().join(", "));
         false
     }
 
     fn plan(&mut self) -> bool {
         let plan = preview(&self.store, &Policy::default());
-        plan.moves.iter().for_each(|m| self.say(m.to_string()));
-        plan.unplaced.iter().for_each(|u| self.say(u.to_string()));
-        self.say(plan.to_string());
+        plan.moves.iter().for_each(|m| self.print(m.to_string()));
+        plan.unplaced.iter().for_each(|u| self.print(u.to_string()));
+        self.print(plan.to_string());
         false
     }
 
-    fn posts(&mut self) -> bool {
-        let posts: Vec<String> =
-            self.coordinators.iter().map(|(name, w)| format!("{name} {}", w.machine.post())).collect();
-        self.say(posts.join(", "));
+    fn roles(&mut self) -> bool {
+        let roles: Vec<String> =
+            self.coordinators.iter().map(|(name, w)| format!("{name} {}", w.machine.role())).collect();
+        self.print(roles.join(", "));
         false
     }
 }
@@ -631,8 +634,8 @@ enum Unstamped {
     Node(NodeName, Option<Node>),
     Cordon(NodeName, Option<Cordon>),
     Assignment(FlowId, Assignment),
-    Verdict(FlowId, StopRecord),
-    Office(Option<CoordinatorRecord>),
+    StopRecord(FlowId, StopRecord),
+    Leadership(Option<CoordinatorRecord>),
 }
 
 impl Unstamped {
@@ -655,11 +658,11 @@ impl Unstamped {
                 let stored = stamp(Arc::new(assignment), store.assignments.get(&id), at);
                 Fact::Assignment(id, Some(stored))
             }
-            Unstamped::Verdict(id, verdict) => {
-                let stored = stamp(verdict, store.stop_records.get(&id), at);
+            Unstamped::StopRecord(id, stop_record) => {
+                let stored = stamp(stop_record, store.stop_records.get(&id), at);
                 Fact::StopRecord(id, Some(stored))
             }
-            Unstamped::Office(incumbent) => Fact::Office(incumbent.map(|i| Stored::fresh(i, at))),
+            Unstamped::Leadership(incumbent) => Fact::Leadership(incumbent.map(|i| Stored::fresh(i, at))),
         }
     }
 }
@@ -674,7 +677,7 @@ fn all(store: &ClusterState) -> Vec<Fact> {
     let cordons = store.cordons.iter().map(|(name, v)| Fact::Cordon(name.clone(), Some(v.clone())));
     let assignments = store.assignments.iter().map(|(id, v)| Fact::Assignment(id.clone(), Some(v.clone())));
     let stop_records = store.stop_records.iter().map(|(id, v)| Fact::StopRecord(id.clone(), Some(v.clone())));
-    let own = [Fact::Office(store.office.clone()), Fact::Cluster(store.cluster.clone())];
+    let own = [Fact::Leadership(store.leadership.clone()), Fact::Cluster(store.cluster.clone())];
     flows.chain(nodes).chain(cordons).chain(assignments).chain(stop_records).chain(own).collect()
 }
 

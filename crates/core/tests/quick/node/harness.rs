@@ -5,15 +5,15 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tenure_core::{
     flow::{Document, Exit, Reason, reason::Code, spec::Sink},
     id::{FlowId, NodeName, Revision, SessionId},
-    moment::{Dice, Moment},
-    node::{Closed, CommitResult, Effect, FenceLook, Input, Local, NodeMachine, Setup, Stage},
+    moment::{Moment, Rng},
+    node::{Closed, CommitResult, Effect, FenceReading, Input, Local, NodeMachine, Setup, Stage},
     record::{Assignment, Desired, Flow, FormerDocument, InboxOrder, Phase, Purpose, Why},
     session::Timing,
     token::Token,
 };
 
 /// Interval between ticks, which the harness sends just as the real runtime does.
-const TICK: Duration = Duration::from_millis(50);
+const TICK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Determines how the harness responds to the node's session renewals.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -21,9 +21,9 @@ enum Renewals {
     /// The transcript supplies each response.
     ByHand,
     /// Each renewal is acknowledged immediately. Neither the request nor the response is printed.
-    Answered,
+    Acknowledged,
     /// Each renewal times out. Nothing is printed.
-    Unanswered,
+    TimedOut,
 }
 
 /// The test harness. See the module documentation.
@@ -36,17 +36,17 @@ pub(crate) struct Harness {
     /// Whether the inbox watch is stalled and delivers no events.
     stalled: bool,
     renewals: Renewals,
-    asked_at: Moment,
+    requested_at: Moment,
     renewal_fails_at: Option<Moment>,
     /// Whether pipelines, fence updates and commits succeed immediately, without a command.
-    obedient: bool,
+    auto_respond: bool,
     /// The node's latest requests for each flow.
-    asked: BTreeMap<FlowId, Asked>,
-    said: Vec<String>,
+    requests: BTreeMap<FlowId, Requests>,
+    output: Vec<String>,
 }
 
 #[derive(Clone, Copy, Default)]
-struct Asked {
+struct Requests {
     runs: Option<Token>,
     closes: Option<Token>,
     commits: Option<Revision>,
@@ -55,7 +55,7 @@ struct Asked {
 impl Default for Harness {
     fn default() -> Harness {
         let setup =
-            Setup { name: node("n1"), timing: Timing::default(), starts_per_second: 500, dice: Dice::from_seed(1) };
+            Setup { name: node("n1"), timing: Timing::default(), starts_per_second: 500, rng: Rng::from_seed(1) };
         Harness {
             now: Moment(0),
             machine: NodeMachine::new(setup),
@@ -63,22 +63,22 @@ impl Default for Harness {
             inbox: BTreeMap::new(),
             stalled: false,
             renewals: Renewals::ByHand,
-            asked_at: Moment(0),
+            requested_at: Moment(0),
             renewal_fails_at: None,
-            obedient: false,
-            asked: BTreeMap::new(),
-            said: Vec::new(),
+            auto_respond: false,
+            requests: BTreeMap::new(),
+            output: Vec::new(),
         }
     }
 }
 
 impl Harness {
-    pub(crate) fn take_said(&mut self) -> Vec<String> {
-        shortened(std::mem::take(&mut self.said))
+    pub(crate) fn take_output(&mut self) -> Vec<String> {
+        shortened(std::mem::take(&mut self.output))
     }
 
     /// Executes one transcript command. This function lists all available commands.
-    pub(crate) fn obey(&mut self, command: &str) {
+    pub(crate) fn execute(&mut self, command: &str) {
         match command.split_whitespace().collect::<Vec<_>>().as_slice() {
             // Commands that advance the clock.
             ["wait", span] => self.wait(self.now.after(parsed_span(span))),
@@ -86,14 +86,14 @@ impl Harness {
             // Commands for the session.
             ["up"] => self.up(),
             ["opened"] => self.opened(),
-            ["not", "opened"] => self.tell(Input::SessionFailed),
-            ["acked"] => self.acked(self.asked_at),
+            ["not", "opened"] => self.send(Input::SessionFailed),
+            ["acked"] => self.acked(self.requested_at),
             ["acked", "as", "if", "sent", "at", moment] => self.acked(Moment(0).after(parsed_span(moment))),
-            ["renewal", "fails"] => self.tell(Input::RenewFailed),
-            ["gone"] => self.tell(Input::SessionGone),
+            ["renewal", "fails"] => self.send(Input::RenewFailed),
+            ["gone"] => self.send(Input::SessionGone),
             ["renewals", "by", "hand"] => self.renewals = Renewals::ByHand,
-            ["renewals", "answered"] => self.renewals = Renewals::Answered,
-            ["renewals", "unanswered"] => self.renewals = Renewals::Unanswered,
+            ["renewals", "answered"] => self.renewals = Renewals::Acknowledged,
+            ["renewals", "unanswered"] => self.renewals = Renewals::TimedOut,
             // Commands that change orders.
             ["give", flows, how @ ..] => each(flows).for_each(|flow| self.give(&flow, how)),
             // Orders this node to raise the fence of a flow that another node ran.
@@ -114,35 +114,37 @@ impl Harness {
             ["take", flows] => each(flows).for_each(|flow| self.take(&flow)),
             // Commands for the inbox watch.
             ["stalled"] => self.stalled = true,
-            ["hear"] => self.hear(),
-            ["begin"] => self.tell(Input::InboxBegin),
+            ["hear"] => self.reopen_watch(),
+            ["begin"] => self.send(Input::InboxBegin),
             ["has", flow] => self.has(&id(flow)),
-            ["ready"] => self.tell(Input::InboxReady(Revision(self.revision))),
-            ["ready", "at", revision] => self.tell(Input::InboxReady(Revision(revision.parse().unwrap()))),
+            ["ready"] => self.send(Input::InboxReady(Revision(self.revision))),
+            ["ready", "at", revision] => self.send(Input::InboxReady(Revision(revision.parse().unwrap()))),
             ["elsewhere", "commits"] => self.revision += 1,
             // Commands for pipelines.
-            ["obedient"] => self.obedient = true,
-            ["by", "hand"] => self.obedient = false,
+            ["obedient"] => self.auto_respond = true,
+            ["by", "hand"] => self.auto_respond = false,
             ["running", flows] => each(flows).for_each(|flow| self.running(&id(&flow))),
             ["exit", flows, how @ ..] => each(flows).for_each(|flow| self.exit(&id(&flow), exit(how))),
-            ["late", "exit", flow, token] => self.tell(Input::Exited(id(flow), parsed_token(token), Exit::Stopped)),
+            ["late", "exit", flow, token] => self.send(Input::Exited(id(flow), parsed_token(token), Exit::Stopped)),
             // Commands for sinks.
             ["left", "fenced", flow] => self.left_fenced(&id(flow)),
             ["closed", flow, how @ ..] => self.closed(&id(flow), how),
-            ["looked", flow, "silence"] => self.tell(Input::Looked(id(flow), FenceLook::Silence)),
-            ["looked", flow, "none"] => self.tell(Input::Looked(id(flow), FenceLook::Fence(None))),
-            ["looked", flow, token] => self.tell(Input::Looked(id(flow), FenceLook::Fence(Some(parsed_token(token))))),
+            ["looked", flow, "silence"] => self.send(Input::FenceRead(id(flow), FenceReading::NoResponse)),
+            ["looked", flow, "none"] => self.send(Input::FenceRead(id(flow), FenceReading::Fence(None))),
+            ["looked", flow, token] => {
+                self.send(Input::FenceRead(id(flow), FenceReading::Fence(Some(parsed_token(token)))))
+            }
             // Commands that deliver commit results.
             ["committed", flow, "done"] => self.done(&id(flow)),
-            ["committed", flow, "and", "forgotten"] => self.done_unheard(&id(flow)),
-            ["committed", flow, answer] => self.committed(&id(flow), parsed_answer(answer)),
-            ["late", "commit", flow, revision, answer] => {
+            ["committed", flow, "and", "forgotten"] => self.done_without_response(&id(flow)),
+            ["committed", flow, result] => self.committed(&id(flow), parsed_result(result)),
+            ["late", "commit", flow, revision, result] => {
                 let at = Revision(revision.trim_start_matches('r').parse().unwrap());
-                self.tell(Input::Committed(id(flow), at, parsed_answer(answer)));
+                self.send(Input::Committed(id(flow), at, parsed_result(result)));
             }
             // Commands for shutdown.
-            ["leave"] => self.tell(Input::Leave { alone: false }),
-            ["leave", "alone"] => self.tell(Input::Leave { alone: true }),
+            ["leave"] => self.send(Input::Leave { alone: false }),
+            ["leave", "alone"] => self.send(Input::Leave { alone: true }),
             // Prints the node's state.
             ["show"] => self.show(),
             _ => panic!("unknown command {command:?}"),
@@ -151,7 +153,7 @@ impl Harness {
 
     // --- the machine ---------------------------------------------------------------------------
 
-    fn tell(&mut self, input: Input) {
+    fn send(&mut self, input: Input) {
         for effect in self.machine.step(self.now, input) {
             self.perform(effect);
         }
@@ -172,77 +174,77 @@ impl Harness {
             | Effect::CloseFence(..)
             | Effect::HandOver(..)
             | Effect::Release(..)
-            | Effect::Outgrow(..)
-            | Effect::Note(..)
+            | Effect::ReleaseAbove(..)
+            | Effect::RecordFenced(..)
             | Effect::Complete(..)
             | Effect::Conclude { .. }
-            | Effect::Look(_)
+            | Effect::ReadFences(_)
             | Effect::MarkLeaving(_)
-            | Effect::CloseSession(_) => self.said.push(format!("{} {effect}", self.now)),
+            | Effect::CloseSession(_) => self.output.push(format!("{} {effect}", self.now)),
         }
         if let Effect::Renew(_) = effect {
-            self.answer_renewal();
+            self.respond_to_renewal();
         }
-        if self.obedient {
-            self.do_as_asked(effect);
+        if self.auto_respond {
+            self.respond(effect);
         }
     }
 
     fn note(&mut self, effect: &Effect) {
         match effect {
-            Effect::OpenSession | Effect::Renew(_) => self.asked_at = self.now,
-            Effect::Start(flow, token, ..) => self.asked_mut(flow).runs = Some(*token),
-            Effect::CloseFence(flow, token, ..) => self.asked_mut(flow).closes = Some(*token),
-            Effect::HandOver(flow, _, at, _) | Effect::Release(flow, _, at, _) | Effect::Outgrow(flow, _, at, ..) => {
-                self.asked_mut(flow).commits = Some(*at)
-            }
-            Effect::Conclude { flow, revision, .. } => self.asked_mut(flow).commits = Some(*revision),
+            Effect::OpenSession | Effect::Renew(_) => self.requested_at = self.now,
+            Effect::Start(flow, token, ..) => self.requests_mut(flow).runs = Some(*token),
+            Effect::CloseFence(flow, token, ..) => self.requests_mut(flow).closes = Some(*token),
+            Effect::HandOver(flow, _, at, _)
+            | Effect::Release(flow, _, at, _)
+            | Effect::ReleaseAbove(flow, _, at, ..) => self.requests_mut(flow).commits = Some(*at),
+            Effect::Conclude { flow, revision, .. } => self.requests_mut(flow).commits = Some(*revision),
             Effect::ReopenInbox
             | Effect::Validity(_)
             | Effect::Halt { .. }
             | Effect::Abort(_)
-            | Effect::Note(..)
+            | Effect::RecordFenced(..)
             | Effect::Complete(..)
-            | Effect::Look(_)
+            | Effect::ReadFences(_)
             | Effect::MarkLeaving(_)
             | Effect::CloseSession(_)
             | Effect::Report(_) => (),
         }
     }
 
-    fn asked_mut(&mut self, flow: &FlowId) -> &mut Asked {
-        self.asked.entry(flow.clone()).or_default()
+    fn requests_mut(&mut self, flow: &FlowId) -> &mut Requests {
+        self.requests.entry(flow.clone()).or_default()
     }
 
-    fn asked_of(&self, flow: &FlowId) -> Asked {
-        self.asked.get(flow).copied().unwrap_or_default()
+    fn requests_of(&self, flow: &FlowId) -> Requests {
+        self.requests.get(flow).copied().unwrap_or_default()
     }
 
-    fn answer_renewal(&mut self) {
+    fn respond_to_renewal(&mut self) {
         match self.renewals {
             Renewals::ByHand => (),
-            Renewals::Answered => self.acked(self.now),
-            Renewals::Unanswered => self.renewal_fails_at = Some(self.now.after(Timing::default().rpc_timeout)),
+            Renewals::Acknowledged => self.acked(self.now),
+            Renewals::TimedOut => self.renewal_fails_at = Some(self.now.after(Timing::default().rpc_timeout)),
         }
     }
 
-    fn do_as_asked(&mut self, effect: Effect) {
+    fn respond(&mut self, effect: Effect) {
         match effect {
-            Effect::Start(flow, token, ..) => self.tell(Input::Running(flow, token)),
-            Effect::Halt { flow, token, .. } => self.tell(Input::Exited(flow, token, Exit::Stopped)),
-            Effect::CloseFence(flow, token, ..) => self.tell(Input::FenceClosed(flow, token, Closed::Done)),
+            Effect::Start(flow, token, ..) => self.send(Input::Running(flow, token)),
+            Effect::Halt { flow, token, .. } => self.send(Input::Exited(flow, token, Exit::Stopped)),
+            Effect::CloseFence(flow, token, ..) => self.send(Input::FenceClosed(flow, token, Closed::Done)),
             Effect::HandOver(flow, ..)
             | Effect::Release(flow, ..)
-            | Effect::Outgrow(flow, ..)
+            | Effect::ReleaseAbove(flow, ..)
             | Effect::Conclude { flow, .. } => self.done(&flow),
             Effect::OpenSession
             | Effect::Renew(_)
             | Effect::ReopenInbox
             | Effect::Validity(_)
             | Effect::Abort(_)
-            | Effect::Note(..)
+            | Effect::RecordFenced(..)
             | Effect::Complete(..)
-            | Effect::Look(_)
+            | Effect::ReadFences(_)
             | Effect::MarkLeaving(_)
             | Effect::CloseSession(_)
             | Effect::Report(_) => (),
@@ -253,45 +255,45 @@ impl Harness {
 
     fn wait(&mut self, until: Moment) {
         while self.now < until {
-            self.now = self.now.after(TICK).min(until);
+            self.now = self.now.after(TICK_INTERVAL).min(until);
             if self.renewal_fails_at.is_some_and(|at| at <= self.now) {
                 self.renewal_fails_at = None;
-                self.tell(Input::RenewFailed);
+                self.send(Input::RenewFailed);
             }
-            self.tell(Input::Tick);
+            self.send(Input::Tick);
         }
     }
 
     /// Simulates a process that is frozen for `span` and then receives a tick.
     fn freeze(&mut self, span: Duration) {
         self.now = self.now.after(span);
-        self.tell(Input::Tick);
+        self.send(Input::Tick);
     }
 
     /// Opens a session and acknowledges its renewals from now on, without printing anything.
     fn up(&mut self) {
-        self.renewals = Renewals::Answered;
-        self.tell(Input::Tick);
+        self.renewals = Renewals::Acknowledged;
+        self.send(Input::Tick);
         self.opened();
-        self.said.clear();
+        self.output.clear();
     }
 
     fn opened(&mut self) {
         self.revision += 1;
-        let sent = self.asked_at;
-        self.tell(Input::SessionOpened { session: SessionId(self.revision), sent });
+        let sent = self.requested_at;
+        self.send(Input::SessionOpened { session: SessionId(self.revision), sent });
         self.deliver(Input::InboxAt(Revision(self.revision)));
     }
 
     fn acked(&mut self, sent: Moment) {
-        self.tell(Input::Renewed { sent, committed: Revision(self.revision) });
+        self.send(Input::Renewed { sent, committed: Revision(self.revision) });
     }
 
     // --- orders --------------------------------------------------------------------------------
 
     fn deliver(&mut self, input: Input) {
         if !self.stalled {
-            self.tell(input);
+            self.send(input);
         }
     }
 
@@ -356,49 +358,49 @@ impl Harness {
 
     fn has(&mut self, flow: &FlowId) {
         let (order, at) = self.inbox.get(flow).expect("the flow has an order").clone();
-        self.tell(Input::InboxHas(flow.clone(), Arc::new(order), at));
+        self.send(Input::InboxHas(flow.clone(), Arc::new(order), at));
     }
 
     /// Reopens the watch, which lists all current orders.
-    fn hear(&mut self) {
+    fn reopen_watch(&mut self) {
         self.stalled = false;
-        self.tell(Input::InboxBegin);
+        self.send(Input::InboxBegin);
         let flows: Vec<FlowId> = self.inbox.keys().cloned().collect();
         flows.iter().for_each(|flow| self.has(flow));
-        self.tell(Input::InboxReady(Revision(self.revision)));
+        self.send(Input::InboxReady(Revision(self.revision)));
     }
 
     // --- responses -----------------------------------------------------------------------------
 
     fn running(&mut self, flow: &FlowId) {
-        let Some(token) = self.asked_of(flow).runs else { return self.was_not_asked() };
-        self.tell(Input::Running(flow.clone(), token));
+        let Some(token) = self.requests_of(flow).runs else { return self.print_no_request() };
+        self.send(Input::Running(flow.clone(), token));
     }
 
     fn exit(&mut self, flow: &FlowId, exit: Exit) {
-        let Some(token) = self.asked_of(flow).runs else { return self.was_not_asked() };
-        self.tell(Input::Exited(flow.clone(), token, exit));
+        let Some(token) = self.requests_of(flow).runs else { return self.print_no_request() };
+        self.send(Input::Exited(flow.clone(), token, exit));
     }
 
     fn left_fenced(&mut self, flow: &FlowId) {
-        let Some(token) = self.asked_of(flow).runs else { return self.was_not_asked() };
-        self.tell(Input::LeftFenced(flow.clone(), token));
+        let Some(token) = self.requests_of(flow).runs else { return self.print_no_request() };
+        self.send(Input::FormerSinksFenced(flow.clone(), token));
     }
 
     fn closed(&mut self, flow: &FlowId, how: &[&str]) {
-        let Some(token) = self.asked_of(flow).closes else { return self.was_not_asked() };
+        let Some(token) = self.requests_of(flow).closes else { return self.print_no_request() };
         let closed = match how {
             [] => Closed::Done,
             ["higher", token] => Closed::Higher(parsed_token(token)),
             ["failed"] => Closed::Failed(reason("sink_unreachable")),
             other => panic!("closed: {other:?}"),
         };
-        self.tell(Input::FenceClosed(flow.clone(), token, closed));
+        self.send(Input::FenceClosed(flow.clone(), token, closed));
     }
 
-    fn committed(&mut self, flow: &FlowId, answer: CommitResult) {
-        let Some(at) = self.asked_of(flow).commits else { return self.was_not_asked() };
-        self.tell(Input::Committed(flow.clone(), at, answer));
+    fn committed(&mut self, flow: &FlowId, result: CommitResult) {
+        let Some(at) = self.requests_of(flow).commits else { return self.print_no_request() };
+        self.send(Input::Committed(flow.clone(), at, result));
     }
 
     /// Completes the flow's commit, which removes its order from the inbox.
@@ -408,13 +410,13 @@ impl Harness {
     }
 
     /// Applies the flow's commit but loses the response, so the node only learns of it from its watch.
-    fn done_unheard(&mut self, flow: &FlowId) {
+    fn done_without_response(&mut self, flow: &FlowId) {
         self.committed(flow, CommitResult::NotNow);
         self.take(flow.as_str());
     }
 
-    fn was_not_asked(&mut self) {
-        self.said.push("(nobody asked)".to_owned());
+    fn print_no_request(&mut self) {
+        self.output.push("(nobody asked)".to_owned());
     }
 
     // --- output --------------------------------------------------------------------------------
@@ -423,18 +425,18 @@ impl Harness {
         let session = self.machine.session().map_or("no session".to_owned(), |session| session.to_string());
         let stalled = if self.machine.is_stalled() { ", stalled" } else { "" };
         let left = if self.machine.has_left() { ", has left" } else { "" };
-        self.said.push(format!("{}, {session}{stalled}{left}", self.machine.standing()));
+        self.output.push(format!("{}, {session}{stalled}{left}", self.machine.standing()));
         let mut flows: Vec<_> = self.machine.flows().iter().collect();
         flows.sort_by_key(|(flow, _)| (flow.as_str().len(), *flow));
-        self.said.extend(flows.into_iter().map(|(flow, local)| shown(flow, local)));
+        self.output.extend(flows.into_iter().map(|(flow, local)| shown(flow, local)));
     }
 }
 
 /// Collapses a long run of similar lines into the first, the last, and a count of those in between.
-fn shortened(said: Vec<String>) -> Vec<String> {
+fn shortened(output: Vec<String>) -> Vec<String> {
     let kind = |line: &String| line.replace(|c: char| c.is_ascii_digit(), "");
     let mut short = Vec::new();
-    for alike in said.chunk_by(|a, b| kind(a) == kind(b)) {
+    for alike in output.chunk_by(|a, b| kind(a) == kind(b)) {
         match alike {
             [first, .., last] if alike.len() > 4 => {
                 short.extend([first.clone(), format!("... {} more ...", alike.len() - 2), last.clone()]);
@@ -550,8 +552,8 @@ fn reason(code: &str) -> Reason {
     Reason::new(serde_json::from_value::<Code>(code.into()).unwrap(), "as told")
 }
 
-fn parsed_answer(answer: &str) -> CommitResult {
-    match answer {
+fn parsed_result(result: &str) -> CommitResult {
+    match result {
         "refused" => CommitResult::Refused,
         "target-gone" => CommitResult::TargetGone,
         "not-now" => CommitResult::NotNow,

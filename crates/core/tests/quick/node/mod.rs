@@ -11,7 +11,7 @@ use crate::golden;
 #[test]
 fn a_node_does_what_its_stories_say() {
     golden::compare("node", Harness::default, |harness, command| {
-        harness.obey(command);
-        harness.take_said()
+        harness.execute(command);
+        harness.take_output()
     });
 }

@@ -17,13 +17,13 @@ use rustls::{ClientConfig, RootCertStore, crypto::ring};
 use serde_json::json;
 use tenure_aws::{DynamoDb, Environment, Hosts, Provider};
 use tenure_store_journal::{
-    driver::{BODY_MAX, Driver, Failed, If, JournalRow, Page, Space},
+    driver::{Driver, DriverError, If, JournalRow, MAX_BODY_BYTES, Page, Space},
     dynamodb::DynamoDbTable,
 };
 use tenure_testbed::dynamodb::DynamoDbLocal;
 
 /// Request timeout. It is longer than in production because the test machine may be busy.
-const PATIENCE: Duration = Duration::from_secs(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Returns the URL of the DynamoDB Local server that all tests in this process share.
 fn server() -> String {
@@ -52,7 +52,7 @@ fn name() -> String {
 }
 
 async fn table() -> DynamoDbTable {
-    DynamoDbTable::open(dynamodb(&server()), &name(), PATIENCE).await.unwrap()
+    DynamoDbTable::open(dynamodb(&server()), &name(), TIMEOUT).await.unwrap()
 }
 
 fn row(at: u64, tag: u64) -> JournalRow {
@@ -74,7 +74,7 @@ async fn all(table: &DynamoDbTable, space: Space) -> Vec<JournalRow> {
 #[tokio::test]
 async fn a_row_is_read_as_it_was_written_whatever_its_numbers_and_its_body() {
     let table = table().await;
-    let large = (0..BODY_MAX).map(|n| ((n * 31) >> 3) as u8).collect();
+    let large = (0..MAX_BODY_BYTES).map(|n| ((n * 31) >> 3) as u8).collect();
     let rows = [
         JournalRow { at: 0, tag: 0, body: Vec::new() },
         JournalRow { at: 9, tag: 10_000_000_000_000_000_000, body: vec![0, 255, 10] },
@@ -92,7 +92,7 @@ async fn a_row_is_read_as_it_was_written_whatever_its_numbers_and_its_body() {
 async fn many_large_rows_come_in_pages_in_the_order_of_their_numbers() {
     let table = table().await;
     for at in [3, 1, 0, 4, 2] {
-        let row = JournalRow { at, tag: at, body: vec![at as u8; BODY_MAX] };
+        let row = JournalRow { at, tag: at, body: vec![at as u8; MAX_BODY_BYTES] };
         assert_eq!(table.put(Space::Log, row, If::Absent).await, Ok(true));
     }
     let first = table.read(Space::Log, 0).await.unwrap();
@@ -122,7 +122,7 @@ async fn after_puts_a_row_only_behind_the_one_that_its_writer_knows() {
     );
     assert_eq!(table.put(Space::Log, row(1, 2), If::After(1)).await, Ok(true));
     assert_eq!(table.put(Space::Log, row(1, 3), If::After(1)).await, Ok(false), "the position is already taken");
-    let largest = JournalRow { at: 2, tag: 4, body: vec![7; BODY_MAX] };
+    let largest = JournalRow { at: 2, tag: 4, body: vec![7; MAX_BODY_BYTES] };
     assert_eq!(table.put(Space::Log, largest.clone(), If::After(2)).await, Ok(true));
     assert_eq!(all(&table, Space::Log).await, [row(0, 1), row(1, 2), largest]);
 }
@@ -190,7 +190,7 @@ async fn a_lease_is_either_renewed_or_removed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn servers_that_are_started_at_once_open_one_table() {
     let (name, url) = (name(), server());
-    let tables = join_all((0..4).map(|_| DynamoDbTable::open(dynamodb(&url), &name, PATIENCE))).await;
+    let tables = join_all((0..4).map(|_| DynamoDbTable::open(dynamodb(&url), &name, TIMEOUT))).await;
     let tables: Vec<DynamoDbTable> = tables.into_iter().map(Result::unwrap).collect();
     assert_eq!(tables[0].put(Space::Log, row(0, 1), If::Absent).await, Ok(true));
     assert_eq!(all(&tables[3], Space::Log).await, [row(0, 1)]);
@@ -204,8 +204,8 @@ async fn a_table_of_somebody_else_is_refused() {
         "AttributeDefinitions": [{ "AttributeName": "id", "AttributeType": "S" }],
         "KeySchema": [{ "AttributeName": "id", "KeyType": "HASH" }],
     });
-    dynamodb.call("CreateTable", &theirs, PATIENCE).await.unwrap();
-    let error = DynamoDbTable::open(dynamodb, &name, PATIENCE).await.unwrap_err();
+    dynamodb.call("CreateTable", &theirs, TIMEOUT).await.unwrap();
+    let error = DynamoDbTable::open(dynamodb, &name, TIMEOUT).await.unwrap_err();
     assert!(
         error.to_string().contains(&format!("the DynamoDB table {name} in eu-west-1 is not a Tenure store")),
         "{error}"
@@ -216,8 +216,8 @@ async fn a_table_of_somebody_else_is_refused() {
 async fn who_may_not_make_the_table_is_told_what_somebody_else_has_to_run() {
     let relay = Relay::start(&server()).await;
     let denied = json!({ "__type": "x#AccessDeniedException", "message": "User u is not authorized" });
-    relay.next("CreateTable", Fault::Refuse(denied));
-    let error = DynamoDbTable::open(dynamodb(&relay.url), &name(), PATIENCE).await.unwrap_err();
+    relay.next("CreateTable", Fault::Reject(denied));
+    let error = DynamoDbTable::open(dynamodb(&relay.url), &name(), TIMEOUT).await.unwrap_err();
     assert!(
         error.to_string().contains("could not be created (AccessDeniedException: User u is not authorized)"),
         "{error}"
@@ -231,20 +231,20 @@ async fn who_may_not_make_the_table_is_told_what_somebody_else_has_to_run() {
 #[tokio::test]
 async fn a_conflict_with_another_transaction_is_no_answer_and_is_tried_again() {
     let relay = Relay::start(&server()).await;
-    let table = DynamoDbTable::open(dynamodb(&relay.url), &name(), PATIENCE).await.unwrap();
+    let table = DynamoDbTable::open(dynamodb(&relay.url), &name(), TIMEOUT).await.unwrap();
     assert_eq!(table.put(Space::Log, row(0, 1), If::Absent).await, Ok(true));
     let cancelled = json!({
         "__type": "x#TransactionCanceledException", "message": "Transaction cancelled",
         "CancellationReasons": [{ "Code": "None" }, { "Code": "TransactionConflict" }],
     });
     let under_way = json!({ "__type": "x#TransactionInProgressException", "message": "in progress" });
-    relay.next("TransactWriteItems", Fault::Refuse(cancelled));
-    relay.next("TransactWriteItems", Fault::Refuse(under_way));
+    relay.next("TransactWriteItems", Fault::Reject(cancelled));
+    relay.next("TransactWriteItems", Fault::Reject(under_way));
     assert_eq!(table.put(Space::Log, row(1, 2), If::After(1)).await, Ok(true));
     assert_eq!(relay.waiting(), 0);
 
     let throttled = json!({ "__type": "x#ThrottlingException", "message": "slower" });
-    relay.next("PutItem", Fault::Refuse(throttled));
+    relay.next("PutItem", Fault::Reject(throttled));
     assert_eq!(table.put(Space::Log, row(1, 2), If::Absent).await, Ok(false));
     assert_eq!(relay.waiting(), 0);
 }
@@ -252,26 +252,26 @@ async fn a_conflict_with_another_transaction_is_no_answer_and_is_tried_again() {
 #[tokio::test]
 async fn a_write_that_is_refused_surely_did_nothing() {
     let relay = Relay::start(&server()).await;
-    let table = DynamoDbTable::open(dynamodb(&relay.url), &name(), PATIENCE).await.unwrap();
-    relay.next("PutItem", Fault::Refuse(json!({ "__type": "x#AccessDeniedException", "message": "not you" })));
+    let table = DynamoDbTable::open(dynamodb(&relay.url), &name(), TIMEOUT).await.unwrap();
+    relay.next("PutItem", Fault::Reject(json!({ "__type": "x#AccessDeniedException", "message": "not you" })));
     let refused = table.put(Space::Log, row(0, 1), If::Absent).await;
-    assert!(matches!(&refused, Err(Failed::NotSent(why)) if why.contains("not you")), "{refused:?}");
+    assert!(matches!(&refused, Err(DriverError::NotSent(why)) if why.contains("not you")), "{refused:?}");
 }
 
 #[tokio::test]
 async fn a_write_whose_answer_is_lost_is_in_doubt_and_is_not_repeated() {
     let relay = Relay::start(&server()).await;
-    let table = DynamoDbTable::open(dynamodb(&relay.url), &name(), PATIENCE).await.unwrap();
-    relay.next("PutItem", Fault::LoseAnswer);
+    let table = DynamoDbTable::open(dynamodb(&relay.url), &name(), TIMEOUT).await.unwrap();
+    relay.next("PutItem", Fault::LoseResponse);
     let lost = table.put(Space::Log, row(0, 1), If::Absent).await;
-    assert!(matches!(lost, Err(Failed::NoAnswer(_))), "{lost:?}");
+    assert!(matches!(lost, Err(DriverError::NoResponse(_))), "{lost:?}");
     assert_eq!(all(&table, Space::Log).await, [row(0, 1)]);
 }
 
 #[tokio::test]
 async fn trim_goes_on_with_what_dynamodb_has_left_over() {
     let relay = Relay::start(&server()).await;
-    let table = DynamoDbTable::open(dynamodb(&relay.url), &name(), PATIENCE).await.unwrap();
+    let table = DynamoDbTable::open(dynamodb(&relay.url), &name(), TIMEOUT).await.unwrap();
     for at in 0..30 {
         assert_eq!(table.put(Space::Snapshot, row(at, 1), If::Absent).await, Ok(true));
     }
@@ -285,11 +285,11 @@ async fn trim_goes_on_with_what_dynamodb_has_left_over() {
 #[tokio::test]
 async fn a_trim_of_the_log_that_breaks_off_leaves_no_gap() {
     let relay = Relay::start(&server()).await;
-    let table = DynamoDbTable::open(dynamodb(&relay.url), &name(), PATIENCE).await.unwrap();
+    let table = DynamoDbTable::open(dynamodb(&relay.url), &name(), TIMEOUT).await.unwrap();
     for at in 0..30 {
         assert_eq!(table.put(Space::Log, row(at, 1), If::Absent).await, Ok(true));
     }
-    relay.next("DeleteItem", Fault::LoseAnswer);
+    relay.next("DeleteItem", Fault::LoseResponse);
     assert!(table.trim(Space::Log, 20).await.is_err());
     assert_eq!(all(&table, Space::Log).await, (1..30).map(|at| row(at, 1)).collect::<Vec<_>>());
     assert_eq!(table.trim(Space::Log, 20).await, Ok(()));
@@ -300,12 +300,12 @@ async fn a_trim_of_the_log_that_breaks_off_leaves_no_gap() {
 mod contract {
     use std::sync::Arc;
 
-    use super::{DynamoDbTable, PATIENCE, dynamodb, name, server};
+    use super::{DynamoDbTable, TIMEOUT, dynamodb, name, server};
     use crate::support::Pair;
 
     async fn pair() -> Pair {
         let (url, name) = (server(), name());
-        let table = async || Arc::new(DynamoDbTable::open(dynamodb(&url), &name, PATIENCE).await.unwrap());
+        let table = async || Arc::new(DynamoDbTable::open(dynamodb(&url), &name, TIMEOUT).await.unwrap());
         Pair::over(table().await, table().await).await
     }
 

@@ -15,9 +15,9 @@ use serde_json::{Value, json};
 /// A fault to inject into a request.
 pub(crate) enum Fault {
     /// Reject the request with this response body, without forwarding it.
-    Refuse(Value),
+    Reject(Value),
     /// Forward the request, then break the connection before the response arrives.
-    LoseAnswer,
+    LoseResponse,
     /// Process only this many of the requests in a batch.
     Process(usize),
 }
@@ -74,18 +74,18 @@ async fn relay(request: Request, fault: Option<Fault>, server: &str, http: &reqw
             return axum::Json(json!({ "UnprocessedItems": left })).into_response();
         }
     }
-    if let Some(Fault::Refuse(why)) = fault {
+    if let Some(Fault::Reject(why)) = fault {
         return (StatusCode::BAD_REQUEST, axum::Json(why)).into_response();
     }
     let call = http.post(server).headers(parts.headers).json(&body).send().await.unwrap();
-    let (status, mut answer) = (call.status(), call.json::<Value>().await.unwrap());
+    let (status, mut response) = (call.status(), call.json::<Value>().await.unwrap());
     match fault {
-        Some(Fault::LoseAnswer) => {
+        Some(Fault::LoseResponse) => {
             let broken = std::io::Error::other("the response was lost");
             return Body::from_stream(futures_util::stream::iter([Err::<String, _>(broken)])).into_response();
         }
-        Some(Fault::Process(_)) => answer["UnprocessedItems"] = left,
-        Some(Fault::Refuse(_)) | None => {}
+        Some(Fault::Process(_)) => response["UnprocessedItems"] = left,
+        Some(Fault::Reject(_)) | None => {}
     }
-    (status, axum::Json(answer)).into_response()
+    (status, axum::Json(response)).into_response()
 }

@@ -24,11 +24,11 @@ fn secrets(text: &str) -> Secrets {
 }
 
 /// Starts an API that accepts callers from other machines, and returns its address.
-async fn served(open: bool) -> String {
-    served_at(open, false).await
+async fn start_api(open: bool) -> String {
+    start_api_with(open, false).await
 }
 
-async fn served_at(open: bool, loopback_only: bool) -> String {
+async fn start_api_with(open: bool, loopback_only: bool) -> String {
     let backend = Arc::new(FakeBackend::new());
     backend.add_node("n1");
     let port = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -48,9 +48,9 @@ fn token(secret: &str, role: AccessRole, until: &str) -> String {
     Access { role, name: "ci".to_owned(), until: until.to_owned() }.token(&secrets(secret)).unwrap()
 }
 
-async fn code(answer: Response) -> (u16, String) {
-    let status = answer.status().as_u16();
-    let body: Value = answer.json().await.unwrap_or_default();
+async fn code(response: Response) -> (u16, String) {
+    let status = response.status().as_u16();
+    let body: Value = response.json().await.unwrap_or_default();
     (status, body["code"].as_str().unwrap_or_default().to_owned())
 }
 
@@ -71,7 +71,7 @@ fn routes() -> Vec<(Method, String)> {
 
 #[tokio::test]
 async fn nothing_but_health_is_told_to_callers_without_a_token() {
-    let (addr, client) = (served(false).await, client());
+    let (addr, client) = (start_api(false).await, client());
     let routes = routes();
     assert!(routes.len() > 20, "{routes:?}");
     for (method, path) in routes {
@@ -83,12 +83,12 @@ async fn nothing_but_health_is_told_to_callers_without_a_token() {
             .send()
             .await
             .unwrap();
-        if FOR_ALL.contains(&&*path) {
+        if PUBLIC_PATHS.contains(&&*path) {
             assert_eq!((protected.status(), plain.status()), (StatusCode::OK, StatusCode::OK), "{path}");
             continue;
         }
-        let asks = protected.headers().get(header::WWW_AUTHENTICATE).cloned();
-        assert_eq!(asks, Some(CHALLENGE), "{method} {path}");
+        let challenge = protected.headers().get(header::WWW_AUTHENTICATE).cloned();
+        assert_eq!(challenge, Some(CHALLENGE), "{method} {path}");
         assert_eq!((protected.status().as_u16(), plain.status().as_u16()), (401, 400), "{method} {path}");
         if method != Method::HEAD {
             assert_eq!(code(plain).await.1, "https_required", "{method} {path}");
@@ -98,7 +98,7 @@ async fn nothing_but_health_is_told_to_callers_without_a_token() {
 
 #[tokio::test]
 async fn a_token_counts_for_what_it_says_and_nobody_makes_one() {
-    let (addr, client) = (served(false).await, client());
+    let (addr, client) = (start_api(false).await, client());
     let call = async |method: Method, token: String| {
         code(client.request(method, format!("https://{addr}/v1/flows")).bearer_auth(token).send().await.unwrap()).await
     };
@@ -124,7 +124,7 @@ async fn a_token_counts_for_what_it_says_and_nobody_makes_one() {
 
 #[tokio::test]
 async fn while_a_cluster_gets_its_secret_callers_without_one_are_served_as_before() {
-    let addr = served(true).await;
+    let addr = start_api(true).await;
     let plain = http::plain().build().unwrap().get(format!("http://{addr}/v1/flows")).send().await.unwrap();
     assert_eq!(plain.status(), StatusCode::OK);
     let protected = client().get(format!("https://{addr}/v1/flows")).send().await.unwrap();
@@ -133,14 +133,14 @@ async fn while_a_cluster_gets_its_secret_callers_without_one_are_served_as_befor
 
 #[tokio::test]
 async fn a_caller_shows_no_token_to_another_cluster() {
-    let addr = served(false).await;
-    let stranger = http::client(client_of(&public_key(&secrets(OTHER)).unwrap()).unwrap()).build().unwrap();
-    assert!(stranger.get(format!("https://{addr}/healthz")).send().await.is_err());
+    let addr = start_api(false).await;
+    let other_cluster_client = http::client(client_of(&public_key(&secrets(OTHER)).unwrap()).unwrap()).build().unwrap();
+    assert!(other_cluster_client.get(format!("https://{addr}/healthz")).send().await.is_err());
 }
 
 #[tokio::test]
 async fn on_its_own_machine_an_api_speaks_http_without_a_token_whatever_else_is_set() {
-    let addr = served_at(false, true).await;
+    let addr = start_api_with(false, true).await;
     let plain = http::plain().build().unwrap().get(format!("http://{addr}/v1/flows")).send().await.unwrap();
     assert_eq!(plain.status(), StatusCode::OK);
     assert!(client().get(format!("https://{addr}/healthz")).send().await.is_err());

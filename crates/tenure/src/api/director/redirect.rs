@@ -22,27 +22,27 @@ use crate::{
 };
 
 /// Maximum number of alternative services listed in `Link` headers. Clients reject very long response headers.
-const DUPLICATES_MAX: usize = 5;
+const MAX_ALTERNATIVES: usize = 5;
 
 /// Redirects a request with any method to the service that advertises its path. The body is not read, and the path and
 /// query are passed on unchanged.
 pub(super) async fn to_service(State(live): Live, uri: Uri) -> Response {
-    let (path, asked) = (uri.path(), uri.path_and_query().map_or("/", |it| it.as_str()));
-    let answer = match live.table().choose(now(), path) {
+    let (path, target) = (uri.path(), uri.path_and_query().map_or("/", |it| it.as_str()));
+    let response = match live.table().choose(now(), path) {
         Choice::Found(all) => {
             let others = all[1..]
                 .iter()
-                .take(DUPLICATES_MAX)
-                .map(|(_, ad)| (header::LINK, format!("<{}{asked}>; rel=duplicate", ad.url)));
+                .take(MAX_ALTERNATIVES)
+                .map(|(_, ad)| (header::LINK, format!("<{}{target}>; rel=duplicate", ad.url)));
             (
                 StatusCode::TEMPORARY_REDIRECT,
-                [(header::LOCATION, format!("{}{asked}", all[0].1.url))],
+                [(header::LOCATION, format!("{}{target}", all[0].1.url))],
                 AppendHeaders(others),
             )
                 .into_response()
         }
         Choice::Withheld(name, withheld) => not_offered(name, withheld).into_response(),
-        Choice::Unknown => Problem::not_now(
+        Choice::Unknown => Problem::retry_later(
             "not_settled",
             format!("this director has just started and has not received an advertisement for {path} yet"),
         )
@@ -53,13 +53,13 @@ pub(super) async fn to_service(State(live): Live, uri: Uri) -> Response {
                 .into_response()
         }
     };
-    live.counters.answered(answer.status().as_u16());
-    answer
+    live.counters.count_response(response.status().as_u16());
+    response
 }
 
 pub(super) async fn to_flow(State(live): Live, Path(id): Path<String>) -> Result<Response, Problem> {
     let id = flow_id(&id)?;
-    let answer = match live.table().holder(now(), &id) {
+    let response = match live.table().holder(now(), &id) {
         Choice::Found(all) => {
             let (node, ad) = all[0];
             let api = ad.url.as_str().split_once("://").unwrap_or_default().1.to_owned();
@@ -68,14 +68,14 @@ pub(super) async fn to_flow(State(live): Live, Path(id): Path<String>) -> Result
                 .into_response()
         }
         Choice::Withheld(node, withheld) => {
-            Problem::not_now("no_home", format!("flow {id} was on {node}: {}", why(withheld).1)).into_response()
+            Problem::retry_later("no_home", format!("flow {id} was on {node}: {}", why(withheld).1)).into_response()
         }
         Choice::Unknown | Choice::Nowhere => {
-            Problem::not_now("no_home", format!("no node advertises a flow named {id}")).into_response()
+            Problem::retry_later("no_home", format!("no node advertises a flow named {id}")).into_response()
         }
     };
-    live.counters.answered(answer.status().as_u16());
-    Ok(answer)
+    live.counters.count_response(response.status().as_u16());
+    Ok(response)
 }
 
 /// Returns the error code and a human-readable explanation of why a service is not offered.
@@ -90,7 +90,8 @@ pub(super) fn why(withheld: Withheld<'_>) -> (&'static str, String) {
 }
 
 fn not_offered(name: &ServiceName, withheld: Withheld<'_>) -> Problem {
-    let (code, words) = why(withheld);
-    let again = if let Withheld::Downtime(left, _) = withheld { left.as_secs().clamp(1, 60) } else { 5 };
-    Problem::not_now(code, format!("{name} serves this path but is unavailable: {words}")).retry_after(again as u32)
+    let (code, explanation) = why(withheld);
+    let retry_after = if let Withheld::Downtime(left, _) = withheld { left.as_secs().clamp(1, 60) } else { 5 };
+    Problem::retry_later(code, format!("{name} serves this path but is unavailable: {explanation}"))
+        .retry_after(retry_after as u32)
 }

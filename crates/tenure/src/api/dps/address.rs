@@ -11,12 +11,12 @@ use tokio::{net::lookup_host, time::timeout};
 use super::calls::DataPlane;
 
 /// Maximum time to resolve a host name. A name that takes longer is checked only on connecting.
-const RESOLVE_WITHIN: Duration = Duration::from_secs(1);
+const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl DataPlane {
     /// Checks that the data plane may connect to `url`. The error names `field`, and reveals only the URL's host or
     /// port.
-    pub(super) async fn judge(&self, field: &str, url: &str) -> Result<(), String> {
+    pub(super) async fn check_address(&self, field: &str, url: &str) -> Result<(), String> {
         let uri: Uri = url.parse().unwrap_or_default();
         let (Some(host), Some(scheme @ ("http" | "https"))) = (uri.host(), uri.scheme_str()) else {
             return Err(format!("{field} must be a URL that starts with https:// or http://"));
@@ -24,13 +24,13 @@ impl DataPlane {
         let (is_encrypted, reach) = (scheme == "https", Reach::public_and(&self.config.reach));
         let port = uri.port_u16().unwrap_or(if is_encrypted { 443 } else { 80 });
         // HTTPS on port 443 is always allowed: nearly every receiver uses it, and a cluster API there requires a token.
-        if !(is_encrypted && port == 443) && self.is_own(port) {
+        if !(is_encrypted && port == 443) && self.is_cluster_port(port) {
             return Err(format!(
                 "{field}: port {port} is not allowed, because this cluster uses it for its own API, peer or \
                  signaling traffic"
             ));
         }
-        let Ok(Ok(mut found)) = timeout(RESOLVE_WITHIN, lookup_host(format!("{host}:{port}"))).await else {
+        let Ok(Ok(mut found)) = timeout(RESOLVE_TIMEOUT, lookup_host(format!("{host}:{port}"))).await else {
             return Ok(());
         };
         if found.any(|address| reach.allows(address.ip(), is_encrypted)) {
@@ -42,7 +42,7 @@ impl DataPlane {
         ))
     }
 
-    fn is_own(&self, port: u16) -> bool {
+    fn is_cluster_port(&self, port: u16) -> bool {
         let (known, end) = (self.backend.read_model().snapshot(), format!(":{port}"));
         let mut addresses =
             known.records().nodes.values().flat_map(|node| node.value.peer.iter().chain([&node.value.api]));

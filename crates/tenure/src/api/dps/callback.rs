@@ -27,7 +27,7 @@ pub fn sender(config: &DpsConfig) -> impl Fn(Notification) -> BoxFuture<'static,
                 let body = status(&message, &transfer, TransferState::Completed).to_string().into();
                 let request =
                     request.header(CONTENT_TYPE, "application/json").body(body).map_err(|error| error.to_string())?;
-                client.send(request, tls_ca.as_deref()).await.map(|answer| answer.status())
+                client.send(request, tls_ca.as_deref()).await.map(|response| response.status())
             };
             let (delivery, why) = match post.await {
                 Ok(status) if status.is_success() => return Delivery::Accepted,

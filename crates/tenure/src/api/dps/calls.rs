@@ -23,28 +23,28 @@ use tracing::info;
 use super::message::{DataAddress, Message, flow_id, hashed, own_address, status};
 use crate::{
     api::{
-        backend::{NotSignaled, TransferBackend},
+        backend::{SignalError, TransferBackend},
         problem::Problem,
         request,
     },
     config::DpsConfig,
 };
 
-const READY_WITHIN: Duration = Duration::from_secs(5);
+const READY_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct DataPlane {
     pub(super) backend: Arc<dyn TransferBackend>,
     pub(super) config: DpsConfig,
-    pub(super) stop_within: Duration,
+    pub(super) stop_timeout: Duration,
 }
 
-pub(super) async fn answer(
+pub(super) async fn reply(
     State(plane): State<Arc<DataPlane>>,
     method: Method,
     uri: Uri,
     body: Body,
 ) -> Result<Json<Value>, Problem> {
-    let (id, verb) = plane.route(uri.path()).ok_or_else(no_such_call)?;
+    let (id, verb) = plane.route(uri.path()).ok_or_else(no_such_route)?;
     if method != if verb == "status" { Method::GET } else { Method::POST } {
         return Err(Problem::new(
             StatusCode::METHOD_NOT_ALLOWED,
@@ -52,21 +52,22 @@ pub(super) async fn answer(
             "use GET for status, and POST for all other requests",
         ));
     }
-    let message = Message::parse(&request::body(body).await?).map_err(bad)?;
-    plane.knows_its_cluster().await?;
+    let message = Message::parse(&request::body(body).await?).map_err(bad_message)?;
+    plane.wait_for_cluster_state().await?;
     let (id, wanted) = plane.read(id, verb, &message).await?;
-    let said = message.text(&["messageId"]).map_err(bad)?.map(|message| format!("{verb} {id} {message}"));
-    let (flow, signal) = (flow_id(&id), Signal { message: said.as_deref().map(hashed), verb: wanted });
+    let message_key =
+        message.text(&["messageId"]).map_err(bad_message)?.map(|message| format!("{verb} {id} {message}"));
+    let (flow, signal) = (flow_id(&id), Signal { message: message_key.as_deref().map(hashed), verb: wanted });
     let done =
-        plane.backend.signal(flow.clone(), signal, plane.stop_within).await.map_err(|not| refusal(not, &id, verb));
+        plane.backend.signal(flow.clone(), signal, plane.stop_timeout).await.map_err(|not| failure(not, &id, verb));
     // Log the failure here, because control planes show little about why they ended a transfer.
     let done = done
         .inspect_err(|problem| info!(%flow, verb, why = problem.detail, "a request from the control plane failed"))?;
-    let mut answer = status(&said.unwrap_or_else(|| format!("{verb} {id}")), &id, done.state);
+    let mut reply = status(&message_key.unwrap_or_else(|| format!("{verb} {id}")), &id, done.state);
     if let Some((token, url)) = done.token.zip(plane.config.url.as_ref()) {
-        answer["dataAddress"] = own_address(&done.profile, &format!("{url}/data/{flow}"), &token);
+        reply["dataAddress"] = own_address(&done.profile, &format!("{url}/data/{flow}"), &token);
     }
-    Ok(Json(answer))
+    Ok(Json(reply))
 }
 
 impl DataPlane {
@@ -88,16 +89,16 @@ impl DataPlane {
 
     /// Waits until the cluster state is loaded. A server that has just started does not yet know the other nodes' ports
     /// or releases.
-    async fn knows_its_cluster(&self) -> Result<(), Problem> {
+    async fn wait_for_cluster_state(&self) -> Result<(), Problem> {
         let mut revisions = self.backend.read_model().revisions();
-        let known = tokio::time::timeout(READY_WITHIN, revisions.wait_for(|at| at.0 > 0)).await;
+        let known = tokio::time::timeout(READY_TIMEOUT, revisions.wait_for(|at| at.0 > 0)).await;
         known.map(drop).map_err(|_| Problem::unavailable("this server has not joined its cluster yet"))
     }
 
     async fn read(&self, id: Option<String>, verb: &str, message: &Message) -> Result<(String, Verb), Problem> {
         let Some(id) = id else {
-            message.required(&["messageId"]).map_err(bad)?;
-            let id = message.required(&["dataFlowId", "processId"]).map_err(bad)?;
+            message.required(&["messageId"]).map_err(bad_message)?;
+            let id = message.required(&["dataFlowId", "processId"]).map_err(bad_message)?;
             let new = self.new_transfer(id, verb == "start", message).await;
             return Ok((id.to_owned(), Verb::Create(message.digest(verb), new.map(Box::new))));
         };
@@ -107,11 +108,11 @@ impl DataPlane {
             "terminate" => Verb::Terminate,
             "completed" => Verb::Completed,
             "status" => Verb::Status,
-            "resume" => match message.data_address().map_err(bad)? {
+            "resume" => match message.data_address().map_err(bad_message)? {
                 Some(address) => Verb::Resume(Some(self.push_address(address).await)),
                 None => Verb::Resume(None),
             },
-            _ => return Err(no_such_call()),
+            _ => return Err(no_such_route()),
         };
         Ok((id, verb))
     }
@@ -152,7 +153,7 @@ impl DataPlane {
     }
 
     async fn push_address(&self, DataAddress { endpoint, authorization }: DataAddress) -> Result<PushAddress, String> {
-        self.judge("dataAddress.endpoint", &endpoint).await?;
+        self.check_address("dataAddress.endpoint", &endpoint).await?;
         Ok(PushAddress { is_https: endpoint.starts_with("https://"), sink: self.config.sink(endpoint, authorization) })
     }
 
@@ -161,40 +162,40 @@ impl DataPlane {
             .text(&["callbackAddress"])?
             .ok_or("there is no address to notify when this transfer completes: set dps.control-plane")?;
         let url = BaseUrl::new(url).map_err(|why| format!("callbackAddress: {why}"))?;
-        self.judge("callbackAddress", url.as_str()).await.map(|()| url)
+        self.check_address("callbackAddress", url.as_str()).await.map(|()| url)
     }
 }
 
 /// Converts a failed signal into an error response. A 5xx response is never sent; the connection is closed instead.
-fn refusal(not: NotSignaled, id: &str, verb: &str) -> Problem {
+fn failure(not: SignalError, id: &str, verb: &str) -> Problem {
     let conflict = |code, detail: String| Problem::new(StatusCode::CONFLICT, code, detail);
     match not {
-        NotSignaled::Denied(Denial::Unknown) => {
+        SignalError::Denied(Denial::Unknown) => {
             Problem::new(StatusCode::NOT_FOUND, "transfer_not_found", format!("there is no transfer {id:?}"))
         }
-        NotSignaled::Denied(Denial::Taken) => {
+        SignalError::Denied(Denial::Taken) => {
             conflict("transfer_exists", format!("transfer {id:?} already exists with different content"))
         }
-        NotSignaled::Denied(Denial::NotIn(state)) => {
+        SignalError::Denied(Denial::NotIn(state)) => {
             conflict("wrong_state", format!("transfer {id:?} is {state}, which does not allow {verb}"))
         }
-        NotSignaled::Denied(Denial::Invalid(why)) => bad(why),
-        NotSignaled::Refused(refusal) => refusal.into(),
+        SignalError::Denied(Denial::Invalid(why)) => bad_message(why),
+        SignalError::Refused(failure) => failure.into(),
         // The control plane terminates the transfer whatever the response, so respond now to free its thread.
-        NotSignaled::StopPending if verb == "terminate" => {
+        SignalError::StopPending if verb == "terminate" => {
             conflict("stop_pending", format!("the sink of {id:?} has not confirmed the stop"))
                 .changed("the stop is still in progress")
         }
-        NotSignaled::StopPending => Problem::unavailable("the stop is not confirmed yet"),
-        NotSignaled::Unavailable => Problem::unavailable("the store cannot accept writes"),
+        SignalError::StopPending => Problem::unavailable("the stop is not confirmed yet"),
+        SignalError::Unavailable => Problem::unavailable("the store cannot accept writes"),
     }
 }
 
-fn bad(detail: String) -> Problem {
+fn bad_message(detail: String) -> Problem {
     Problem::new(StatusCode::BAD_REQUEST, "bad_message", detail)
 }
 
-fn no_such_call() -> Problem {
+fn no_such_route() -> Problem {
     Problem::new(StatusCode::NOT_FOUND, "path_not_found", "this signaling endpoint has no such route")
         .hint("register the endpoint http://HOST:PORT/SECRET/dataflows, where SECRET is dps.path if that is set")
 }

@@ -8,7 +8,7 @@ use tenure_core::{
     transfer::{ID_PREFIX, TransferState},
 };
 
-const TEXT_MAX: usize = 16 * 1024;
+const MAX_TEXT_BYTES: usize = 16 * 1024;
 
 /// A JSON object, with its path within the message for use in errors.
 pub(super) struct Message {
@@ -37,9 +37,12 @@ impl Message {
         let Some((name, value)) = names.iter().find_map(|name| Some((name, self.member(name)?))) else {
             return Ok(None);
         };
-        let text = value.as_str().filter(|text| text.len() <= TEXT_MAX && !text.contains(char::is_control));
+        let text = value.as_str().filter(|text| text.len() <= MAX_TEXT_BYTES && !text.contains(char::is_control));
         text.map(Some).ok_or_else(|| {
-            format!("{}{name} must be a string of at most {TEXT_MAX} bytes without control characters", self.place)
+            format!(
+                "{}{name} must be a string of at most {MAX_TEXT_BYTES} bytes without control characters",
+                self.place
+            )
         })
     }
 
@@ -84,20 +87,20 @@ impl Message {
             (Some(token), Some(kind)) if !token.contains(' ') => {
                 Some(format!("{} {token}", if kind.eq_ignore_ascii_case("bearer") { "Bearer" } else { kind }))
             }
-            (whole, _) => whole.map(str::to_owned),
+            (value, _) => value.map(str::to_owned),
         };
         Ok(Some(DataAddress { endpoint, authorization }))
     }
 
     /// Hashes the whole message except its ID. The order of members and of address properties does not affect the hash.
     pub(super) fn digest(&self, verb: &str) -> String {
-        let mut said = Value::Object(self.members.clone());
-        said["messageId"] = verb.into();
-        said.sort_all_objects();
-        if let Some(Value::Array(properties)) = said.pointer_mut("/dataAddress/endpointProperties") {
+        let mut content = Value::Object(self.members.clone());
+        content["messageId"] = verb.into();
+        content.sort_all_objects();
+        if let Some(Value::Array(properties)) = content.pointer_mut("/dataAddress/endpointProperties") {
             properties.sort_by_cached_key(Value::to_string);
         }
-        hashed(&said.to_string())
+        hashed(&content.to_string())
     }
 }
 
@@ -123,8 +126,8 @@ pub(super) fn flow_id(transfer: &str) -> FlowId {
 }
 
 /// Builds a status message. Its ID is derived from the request that it responds to, so every server sends the same ID.
-pub(super) fn status(answers: &str, transfer: &str, state: TransferState) -> Value {
-    json!({ "messageId": hashed(answers), "dataFlowId": transfer, "state": state })
+pub(super) fn status(request_key: &str, transfer: &str, state: TransferState) -> Value {
+    json!({ "messageId": hashed(request_key), "dataFlowId": transfer, "state": state })
 }
 
 /// Builds the data address at which this data plane receives data as a consumer.

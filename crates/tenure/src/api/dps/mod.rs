@@ -52,9 +52,9 @@ impl DataPlanePorts {
         let data = ingest::public(backend.clone(), &settings);
         settings.identity = settings.identity.filter(|_| config.is_encrypted);
         // Without a secret in the path, any web page could make a browser call this endpoint.
-        let pages = middleware::from_fn_with_state(config.path.is_none(), guard::who_asks);
-        let plane = Arc::new(DataPlane { backend, config, stop_within: settings.stop_within });
-        let signals = Router::new().fallback(calls::answer).layer(pages).with_state(plane);
+        let pages = middleware::from_fn_with_state(config.path.is_none(), guard::check_origin);
+        let plane = Arc::new(DataPlane { backend, config, stop_timeout: settings.stop_timeout });
+        let signals = Router::new().fallback(calls::reply).layer(pages).with_state(plane);
         tokio::select! {
             () = listen(self.signals, signals, &settings, |status| !status.is_server_error()) => (),
             () = listen(self.data, data, &settings, |_| true) => (),
@@ -64,9 +64,14 @@ impl DataPlanePorts {
 
 /// Serves `router` on `port`. This does not use `axum::serve`, which cannot close a connection without sending a
 /// response.
-async fn listen(port: Option<TcpListener>, router: Router, settings: &ApiSettings, is_said: fn(StatusCode) -> bool) {
+async fn listen(
+    port: Option<TcpListener>,
+    router: Router,
+    settings: &ApiSettings,
+    should_respond: fn(StatusCode) -> bool,
+) {
     let Some(port) = port else { return pending().await };
-    let Ok(mut listener) = Listener::on(port, settings.stop_within, settings.identity.clone()) else { return };
+    let Ok(mut listener) = Listener::on(port, settings.stop_timeout, settings.identity.clone()) else { return };
     let router = router.route("/healthz", axum::routing::get(health::alive));
     let plain = Router::new().fallback(async || {
         Problem::new(StatusCode::BAD_REQUEST, "https_required", "this endpoint requires HTTPS; use an https:// URL")
@@ -76,12 +81,12 @@ async fn listen(port: Option<TcpListener>, router: Router, settings: &ApiSetting
         let (stream, way) = listener.accept().await;
         let router = if way.protected || settings.identity.is_none() { &router } else { &plain }.clone();
         let service = service_fn(move |request: Request<Incoming>| {
-            let answer = router.clone().oneshot(request.map(Body::new));
+            let response = router.clone().oneshot(request.map(Body::new));
             async move {
-                answer
+                response
                     .await
                     .ok()
-                    .filter(|it| is_said(it.status()))
+                    .filter(|it| should_respond(it.status()))
                     .ok_or_else(|| io::Error::other("closing the connection without a response"))
             }
         });

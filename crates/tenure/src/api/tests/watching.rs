@@ -8,18 +8,18 @@ fn ids(page: &Value) -> Vec<&str> {
 
 #[tokio::test]
 async fn a_client_that_gives_the_mark_of_an_answer_gets_what_has_changed_since() {
-    let (backend, router) = bench();
+    let (backend, router) = fixture();
     applied(&router, &["a", "b", "c"]).await;
-    let (_, whole) = call(&router, "GET", "/v1/flows", "").await;
-    assert_eq!((ids(&whole), &whole["gone"]), (vec!["a", "b", "c"], &Value::Null));
+    let (_, full_list) = call(&router, "GET", "/v1/flows", "").await;
+    assert_eq!((ids(&full_list), &full_list["gone"]), (vec!["a", "b", "c"], &Value::Null));
     let since = async |mark: &Value, more: &str| {
         call(&router, "GET", &format!("/v1/flows?since={}{more}", mark.as_str().unwrap()), "").await.1
     };
-    let rest = since(&whole["mark"], "").await;
+    let rest = since(&full_list["mark"], "").await;
     assert_eq!((ids(&rest), &rest["gone"]), (vec![], &serde_json::json!([])), "nothing has changed");
 
     backend.assign("b", "n1", Phase::Held);
-    says(&backend, "b", HolderStage::Running, None);
+    report_status(&backend, "b", HolderStage::Running, None);
     call(&router, "DELETE", "/v1/flows/c", "").await;
     let changed = since(&rest["mark"], "").await;
     assert_eq!((ids(&changed), &changed["gone"]), (vec!["b"], &serde_json::json!(["c"])));
@@ -30,21 +30,21 @@ async fn a_client_that_gives_the_mark_of_an_answer_gets_what_has_changed_since()
         "b does not match the filter"
     );
 
-    for strange in ["n2:0:1", "old", ""] {
-        let everything = since(&strange.into(), "").await;
-        assert_eq!((ids(&everything), &everything["gone"]), (vec!["a", "b"], &Value::Null), "{strange:?}");
+    for unknown_mark in ["n2:0:1", "old", ""] {
+        let everything = since(&unknown_mark.into(), "").await;
+        assert_eq!((ids(&everything), &everything["gone"]), (vec!["a", "b"], &Value::Null), "{unknown_mark:?}");
     }
     backend.assign("a", "n1", Phase::Held);
-    let much = since(&whole["mark"], "&limit=1").await;
+    let much = since(&full_list["mark"], "&limit=1").await;
     assert_eq!((ids(&much).len(), &much["gone"]), (1, &Value::Null), "more flows have changed than fit on a page");
 }
 
 #[tokio::test]
 async fn a_list_says_how_flows_are_doing_and_what_helps() {
-    let (backend, router) = bench();
+    let (backend, router) = fixture();
     applied(&router, &["a"]).await;
     backend.assign("a", "n1", Phase::Held);
-    says(&backend, "a", HolderStage::Waiting, Some(Reason::new(Code::SecretMissing, "PG_URL is not set")));
+    report_status(&backend, "a", HolderStage::Waiting, Some(Reason::new(Code::SecretMissing, "PG_URL is not set")));
     let (_, page) = call(&router, "GET", "/v1/flows", "").await;
     let flow = &page["flows"][0];
     assert_eq!((&flow["condition"], &flow["records_per_second"]), (&"needs_you".into(), &5.0.into()));
@@ -56,7 +56,7 @@ async fn a_list_says_how_flows_are_doing_and_what_helps() {
 
 #[tokio::test]
 async fn a_node_that_dies_is_told_of_and_one_that_leaves_is_not() {
-    let (backend, router) = bench();
+    let (backend, router) = fixture();
     for (name, leaving) in [("n2", false), ("n3", true)] {
         backend.add_node(name);
         let node = backend.read_model().snapshot().records().nodes[&NodeName::new(name).unwrap()].clone();
@@ -73,7 +73,7 @@ async fn a_node_that_dies_is_told_of_and_one_that_leaves_is_not() {
 
 #[tokio::test]
 async fn browsers_get_the_page_and_programs_get_json() {
-    let (_, router) = bench();
+    let (_, router) = fixture();
     let browser = [("accept", "text/html,application/xhtml+xml;q=0.9,*/*;q=0.8")];
     let page = send_with(&router, "GET", "/", &browser, "").await;
     assert_eq!(page.headers()[header::CONTENT_TYPE], "text/html; charset=utf-8");

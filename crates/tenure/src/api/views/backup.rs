@@ -15,7 +15,7 @@ pub const IMPORT_UNFINISHED: &str =
 const MAX_PART_RECORDS: usize = 1_000;
 /// Maximum total size of the records in one part, in bytes. The other half of the request body is left for the export's
 /// other fields.
-const MAX_PART_BYTES: usize = crate::api::BODY_MAX / 2;
+const MAX_PART_BYTES: usize = crate::api::MAX_BODY_BYTES / 2;
 
 /// An export: a cluster's flows and catalogs at one revision. An export that contains only some of the records is also
 /// valid.

@@ -11,7 +11,7 @@ use tenure_core::{
 };
 use utoipa::ToSchema;
 
-use crate::{api::backend::CatalogPreview, read_model::ClusterSnapshot, status::STALE};
+use crate::{api::backend::CatalogPreview, read_model::ClusterSnapshot, status::MAX_REPORT_AGE};
 
 /// All catalogs, at a single revision of the store.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
@@ -151,17 +151,20 @@ impl CatalogLine {
         let records = snapshot.records();
         let mut lines: BTreeMap<&CatalogName, CatalogLine> = BTreeMap::new();
         for (name, catalog) in &records.catalogs {
-            let told = snapshot.catalog_status(name);
-            let asked = records.syncs.get(name).map(|sync| sync.value.asked);
+            let reported = snapshot.catalog_status(name);
+            let requested = records.syncs.get(name).map(|sync| sync.value.reads_requested);
             let mut line = CatalogLine {
                 name: name.to_string(),
                 source: catalog.value.document.from.kind().to_owned(),
                 generation: catalog.modified.0,
                 removing: catalog.value.forget,
-                awaits_read: told.is_none_or(|(it, _)| it.generation < catalog.modified || it.answered < asked),
-                ..told.map(|(status, heard)| CatalogLine::told(status, now, heard)).unwrap_or_default()
+                awaits_read: reported
+                    .is_none_or(|(it, _)| it.generation < catalog.modified || it.reads_completed < requested),
+                ..reported
+                    .map(|(status, received_at)| CatalogLine::reported(status, now, received_at))
+                    .unwrap_or_default()
             };
-            if asked.is_none() {
+            if requested.is_none() {
                 (line.awaits_read, line.error) = (false, Some(super::IMPORT_UNFINISHED.to_owned()));
             }
             lines.insert(name, line);
@@ -174,11 +177,11 @@ impl CatalogLine {
         lines.into_values().collect()
     }
 
-    fn told(status: &CatalogStatus, now: Moment, heard: Moment) -> CatalogLine {
-        let silence =
-            (now.since(heard) > STALE).then(|| "no coordinator has reported this catalog's status recently".to_owned());
+    fn reported(status: &CatalogStatus, now: Moment, received_at: Moment) -> CatalogLine {
+        let silence = (now.since(received_at) > MAX_REPORT_AGE)
+            .then(|| "no coordinator has reported this catalog's status recently".to_owned());
         CatalogLine {
-            read_age_ms: status.read_age_ms.map(|age| age + now.since(heard).as_millis() as u64),
+            read_age_ms: status.read_age_ms.map(|age| age + now.since(received_at).as_millis() as u64),
             error: silence.or_else(|| status.error.clone()),
             rows: status.rows,
             bad_rows: status.bad_rows,
@@ -226,7 +229,7 @@ impl From<CatalogPreview> for PreviewView {
     fn from(CatalogPreview { survey, samples, .. }: CatalogPreview) -> PreviewView {
         PreviewView {
             rows: survey.rows,
-            error: survey.refusal(),
+            error: survey.rejection(),
             create: names(survey.new.keys()),
             change: names(survey.changed.keys()),
             remove: names(&survey.missing),

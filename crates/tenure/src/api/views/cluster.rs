@@ -8,7 +8,7 @@ use super::{ComparisonView, DeadNodeView, ReasonView};
 use crate::{
     api::{
         backend::{ClusterStatus, PlanPreview},
-        complaints,
+        cluster_problems,
     },
     calendar::Calendar,
     read_model::ClusterSnapshot,
@@ -139,11 +139,11 @@ impl ClusterView {
         let records = snapshot.records();
         let dead_nodes = DeadNodeView::all(&cluster, snapshot, me, now);
         let is_alive = |node: &&NodeName| dead_nodes.iter().all(|dead| dead.name != node.as_str());
-        let coordinator = records.office.as_ref().map(|office| &office.value.node).filter(is_alive);
-        let mut complaints = complaints::failures(&cluster, records, me, coordinator.is_some());
-        let stable = complaints.is_empty();
-        complaints.extend(complaints::warnings(&cluster, records, Calendar::new(now).unix_ms(now) / 1000));
-        let health = match (cluster.quorum, complaints.is_empty()) {
+        let coordinator = records.leadership.as_ref().map(|leadership| &leadership.value.node).filter(is_alive);
+        let mut problems = cluster_problems::failures(&cluster, records, me, coordinator.is_some());
+        let stable = problems.is_empty();
+        problems.extend(cluster_problems::warnings(&cluster, records, Calendar::new(now).unix_ms(now) / 1000));
+        let health = match (cluster.quorum, problems.is_empty()) {
             (false, _) => "no_quorum",
             (true, false) => "degraded",
             (true, true) => "ok",
@@ -162,15 +162,15 @@ impl ClusterView {
             coordinator: coordinator.map(NodeName::to_string),
             raft: cluster.raft.map(raft),
             database: cluster.database.map(|database| DatabaseView {
-                place: database.place,
-                answers_in_us: u64::try_from(database.answers_in.as_micros()).unwrap_or(u64::MAX),
+                place: database.location,
+                answers_in_us: u64::try_from(database.latency.as_micros()).unwrap_or(u64::MAX),
                 error: database.error,
                 servers: database.servers,
             }),
             revision: cluster.revision.0,
             quorum: cluster.quorum,
             health: health.to_owned(),
-            complaints,
+            complaints: problems,
             stable,
             dead_nodes,
             answered_by: me.to_string(),

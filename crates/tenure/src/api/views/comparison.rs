@@ -76,7 +76,9 @@ impl ComparisonView {
 }
 
 impl From<Compared> for MethodView {
-    fn from(Compared { method, weights, loads, goes, comes, misplaced, overfull, unplaced }: Compared) -> MethodView {
+    fn from(
+        Compared { method, weights, loads, on_leave: goes, on_join: comes, misplaced, overfull, unplaced }: Compared,
+    ) -> MethodView {
         let name = match method {
             PlacementMethod::Planner => "Tenure",
             PlacementMethod::Consistent => "consistent hashing",

@@ -4,7 +4,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use tenure_core::{
-    flow::{Reason, State, reason::About, spec::HasSecrets},
+    flow::{Reason, State, reason::CodeDescription, spec::HasSecrets},
     id::{FlowId, NodeName},
     moment::Moment,
     record::{self, Assignment, Desired, Node, Phase, Purpose, Why},
@@ -242,10 +242,10 @@ pub struct LocateView {
 impl FlowLine {
     pub(in crate::api) fn of(flow: &ObservedFlow<'_>, now: Moment) -> FlowLine {
         let (held, status) = (flow.held(), flow.holder_status());
-        let rates = status.filter(|status| status.word(now).fresh).map(|status| status.report.rates);
+        let rates = status.filter(|status| status.to_reported_status(now).fresh).map(|status| status.report.rates);
         FlowLine {
             id: flow.id.to_string(),
-            desired: desired_word(flow.record.value.desired).to_owned(),
+            desired: desired_name(flow.record.value.desired).to_owned(),
             state: flow.state.into(),
             reason: flow.reason.as_ref().map(ReasonView::from),
             node: held.map(|assignment| assignment.node.to_string()),
@@ -320,21 +320,21 @@ fn milliseconds(span: Duration) -> u64 {
     span.as_millis() as u64
 }
 
-fn rates(told: &FlowStatus, now: Moment) -> RatesView {
-    let rates = told.report.rates;
+fn rates(status: &FlowStatus, now: Moment) -> RatesView {
+    let rates = status.report.rates;
     RatesView {
         bytes_per_second: rates.bytes_per_second,
         records_per_second: rates.records_per_second,
         bytes: rates.bytes,
-        settled: rates.settled,
+        settled: rates.committed,
         rejected: rates.rejected,
         repeated: rates.repeated,
-        unwanted: rates.unwanted,
-        last_record_age_ms: told.last_record_age(now).map(milliseconds),
+        unwanted: rates.filtered,
+        last_record_age_ms: status.last_record_age(now).map(milliseconds),
     }
 }
 
-pub(in crate::api) fn desired_word(desired: Desired) -> &'static str {
+pub(in crate::api) fn desired_name(desired: Desired) -> &'static str {
     match desired {
         Desired::Run => "run",
         Desired::Suspended => "suspended",
@@ -352,7 +352,7 @@ impl ReasonView {
 
 impl From<&Reason> for ReasonView {
     fn from(reason: &Reason) -> ReasonView {
-        let About { code, title, remedy, .. } = reason.code.about();
+        let CodeDescription { code, title, remedy, .. } = reason.code.about();
         ReasonView {
             code: code.to_owned(),
             detail: reason.detail.clone(),
@@ -388,7 +388,7 @@ impl From<State> for StateView {
 
 impl std::fmt::Display for StateView {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let word = serde_json::to_value(self).ok().and_then(|v| v.as_str().map(str::to_owned)).unwrap_or_default();
-        f.pad(&word)
+        let name = serde_json::to_value(self).ok().and_then(|v| v.as_str().map(str::to_owned)).unwrap_or_default();
+        f.pad(&name)
     }
 }

@@ -12,7 +12,7 @@ use tenure_core::{
 use utoipa::ToSchema;
 
 use crate::{
-    api::{backend::ClusterStatus, complaints::dead_voters, readiness::own_fault},
+    api::{backend::ClusterStatus, cluster_problems::dead_voters, readiness::own_fault},
     read_model::ClusterSnapshot,
 };
 
@@ -95,7 +95,7 @@ pub struct CordonView {
     pub revision: u64,
 }
 
-pub(in crate::api) fn cordon_word(cordon: Cordon) -> &'static str {
+pub(in crate::api) fn cordon_name(cordon: Cordon) -> &'static str {
     match cordon {
         Cordon::Cordoned => "cordoned",
         Cordon::Draining => "draining",

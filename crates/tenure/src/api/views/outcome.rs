@@ -74,8 +74,8 @@ impl From<ApplyOutcome> for OutcomeView {
         let id = outcome.flow.to_string();
         match outcome.result {
             Ok((effect, revision)) => OutcomeView::done(id, effect, revision),
-            Err(refusal) => {
-                let problem = crate::api::problem::Problem::from(refusal);
+            Err(error) => {
+                let problem = crate::api::problem::Problem::from(error);
                 OutcomeView::failed(id, &problem.code, problem.detail.as_str())
             }
         }

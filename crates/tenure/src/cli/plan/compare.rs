@@ -20,12 +20,12 @@ use super::plot::Plot;
 use crate::{
     api::views::{CompareWith, ComparisonView, MethodView, PlanView},
     cli::{
-        Ask, asking,
+        ClientOptions,
         failure::{self, Failure},
         format::Format,
-        show,
+        show, with_client,
     },
-    documents::Gathered,
+    documents::LoadedDocuments,
 };
 
 #[derive(Args)]
@@ -45,15 +45,15 @@ pub(in crate::cli) struct Compare {
 }
 
 impl Compare {
-    pub(in crate::cli) fn is_asked(&self) -> bool {
+    pub(in crate::cli) fn is_requested(&self) -> bool {
         self.compare.is_some()
     }
 
-    pub(in crate::cli) fn run(&self, ask: &Ask) -> Result<(), Failure> {
+    pub(in crate::cli) fn run(&self, options: &ClientOptions) -> Result<(), Failure> {
         if let Some(nodes) = self.nodes {
-            return self.show(ask.output, &ComparisonView::of(&self.of_files(nodes)?, &[]));
+            return self.show(options.output, &ComparisonView::of(&self.of_files(nodes)?, &[]));
         }
-        asking(ask, async |client| {
+        with_client(options, async |client| {
             let plan: PlanView = client.get(&["v1", "plan"], &[("compare", "hashing".into())]).await?;
             let instead = |why| Failure::failed(format!("{why}; use `-f FILE --nodes N` to compare without a cluster"));
             match plan.comparison {
@@ -61,23 +61,23 @@ impl Compare {
                 Some(it) if it.flows == 0 || it.nodes.is_empty() => {
                     Err(instead("the cluster has no flows, or no nodes that run flows"))
                 }
-                Some(comparison) => self.show(ask.output, &comparison),
+                Some(comparison) => self.show(options.output, &comparison),
             }
         })
     }
 
     fn of_files(&self, nodes: u64) -> Result<PlacementInput, Failure> {
-        let all = Gathered::from_paths(&self.files)?;
-        if !all.mistakes.is_empty() {
-            return Err(Failure::Documents(all.mistakes));
+        let all = LoadedDocuments::from_paths(&self.files)?;
+        if !all.errors.is_empty() {
+            return Err(Failure::Documents(all.errors));
         }
         if !all.catalogs.is_empty() {
             failure::note("catalogs are ignored, because only a cluster can read their rows");
         }
-        if all.found.is_empty() {
+        if all.flows.is_empty() {
             return Err(Failure::no_document(&self.files));
         }
-        let flows = all.found.into_iter().map(|found| found.spec.into_document());
+        let flows = all.flows.into_iter().map(|found| found.spec.into_document());
         let flows = flows.map(|it| (it.id.clone(), Stored::fresh(Arc::new(Flow::new(it)), Revision(1)))).collect();
         let mut input = PlacementInput::build(&ClusterState { flows, ..ClusterState::default() });
         if input.requires.iter().any(|require| !require.labels.is_empty()) {

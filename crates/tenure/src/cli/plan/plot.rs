@@ -16,7 +16,7 @@ const HEIGHT: f64 = 84.0;
 const COLUMN: f64 = WIDTH + 70.0;
 const ROW: f64 = HEIGHT + 28.0;
 /// A bar is highlighted if it exceeds the mean by more than this factor.
-const HIGH: f64 = 1.25;
+const HIGHLIGHT_FACTOR: f64 = 1.25;
 
 const STYLE: &str = "svg { background: #fff; color: #24292f; fill: currentColor; font: 12px system-ui, sans-serif } \
     .head { font-size: 14px; font-weight: 600 } rect { fill: #4c78a8 } .high { fill: #d1742b } \
@@ -38,7 +38,9 @@ impl Display for Plot<'_> {
             f,
             (16.0, 44.0),
             "",
-            &format!("Each bar is a node; orange is above {HIGH} × the mean (dashed). The number is maximum ÷ mean."),
+            &format!(
+                "Each bar is a node; orange is above {HIGHLIGHT_FACTOR} × the mean (dashed). The number is maximum ÷ mean."
+            ),
         )?;
         for (row, method) in self.0.methods.iter().enumerate() {
             let top = TOP + ROW * row as f64 + 14.0;
@@ -71,7 +73,7 @@ impl Plot<'_> {
             bars.sort_by_key(|(load, _)| std::cmp::Reverse(*load));
             for (at, (load, node)) in bars.into_iter().enumerate() {
                 let (x, width, height) = (left + WIDTH * at as f64 / nodes, 0.85 * WIDTH / nodes, *load as f64 * scale);
-                let (y, class) = (bottom - height, if *load as f64 > HIGH * mean { "high" } else { "" });
+                let (y, class) = (bottom - height, if *load as f64 > HIGHLIGHT_FACTOR * mean { "high" } else { "" });
                 write!(f, r#"<rect class="{class}" x="{x:.2}" y="{y:.1}" width="{width:.2}" height="{height:.1}">"#)?;
                 writeln!(f, "<title>{}: {load}</title></rect>", escaped(node))?;
             }

@@ -6,8 +6,8 @@ use std::collections::{BTreeSet, VecDeque};
 use crate::{api::views::EventView, cli::show};
 
 /// Events of the same kind and cause are merged into one line if they are less than this many milliseconds apart.
-const TOGETHER: u64 = 60_000;
-const KEPT: usize = 60;
+const MERGE_WINDOW_MS: u64 = 60_000;
+const MAX_LINES: usize = 60;
 
 /// The most recent lines of activity, newest first.
 #[derive(Default)]
@@ -23,16 +23,19 @@ struct Line {
 
 impl Activity {
     /// Adds an event, merging it into a recent line of the same kind and cause if there is one.
-    pub(super) fn hear(&mut self, event: &EventView) {
-        let Some((verb, cause)) = told(event) else { return };
+    pub(super) fn record(&mut self, event: &EventView) {
+        let Some((verb, cause)) = describe(event) else { return };
         let is_same = |line: &Line| {
-            event.flow.is_some() && line.verb == verb && line.cause == cause && event.at.abs_diff(line.at) < TOGETHER
+            event.flow.is_some()
+                && line.verb == verb
+                && line.cause == cause
+                && event.at.abs_diff(line.at) < MERGE_WINDOW_MS
         };
         let former = self.0.iter().position(is_same).and_then(|place| self.0.remove(place));
         let mut about = former.map(|line| line.about).unwrap_or_default();
         about.insert(event.flow.as_ref().or(event.node.as_ref()).cloned().unwrap_or_default());
         self.0.push_front(Line { verb, cause, about, at: event.at });
-        self.0.truncate(KEPT);
+        self.0.truncate(MAX_LINES);
     }
 
     /// Formats the lines, with their ages relative to `now` (in Unix milliseconds).
@@ -50,7 +53,7 @@ impl Activity {
 }
 
 /// Returns what happened to a flow or node and why, or `None` if the event is not worth showing.
-fn told(event: &EventView) -> Option<(String, String)> {
+fn describe(event: &EventView) -> Option<(String, String)> {
     let verb = event.kind.split_once('.')?.1;
     match event.kind.as_str() {
         "flow.assigned" => {
@@ -94,9 +97,9 @@ mod tests {
         let mut activity = Activity::default();
         let why = json!({ "why": { "code": "holder_gone", "node": "n2", "detail": "holder n2 gone" } });
         for (number, flow) in ["a", "b", "a"].into_iter().enumerate() {
-            activity.hear(&event("flow.assigned", Some(flow), 1000 * number as u64, why.clone()));
+            activity.record(&event("flow.assigned", Some(flow), 1000 * number as u64, why.clone()));
         }
-        activity.hear(&event("node.gone", None, 3000, json!({})));
+        activity.record(&event("node.gone", None, 3000, json!({})));
         let lines: Vec<String> = activity.lines(5000).collect();
         assert_eq!(lines, ["     2s ago  n2 gone: x", "     3s ago  2 flows moved: holder n2 gone"]);
     }
@@ -104,7 +107,7 @@ mod tests {
     #[test]
     fn a_flow_on_its_way_is_nothing_to_tell() {
         let mut activity = Activity::default();
-        activity.hear(&event("flow.state", Some("a"), 0, json!({ "condition": "starting" })));
+        activity.record(&event("flow.state", Some("a"), 0, json!({ "condition": "starting" })));
         assert_eq!(activity.lines(0).count(), 0);
 
         for (flow, condition, detail) in [
@@ -113,7 +116,7 @@ mod tests {
             ("c", "notable", "running: quiet: x"),
             ("d", "running", "running"),
         ] {
-            activity.hear(&event("flow.state", Some(flow), 0, json!({ "condition": condition, "detail": detail })));
+            activity.record(&event("flow.state", Some(flow), 0, json!({ "condition": condition, "detail": detail })));
         }
         let lines: Vec<String> = activity.lines(0).map(|line| line.replace("    0ms ago  ", "")).collect();
         assert_eq!(lines, ["d running", "c running [warning]", "b waiting [needs attention]", "a waiting"]);

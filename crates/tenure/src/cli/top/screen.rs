@@ -30,7 +30,7 @@ enum Tone {
     Plain,
     Dim,
     Good,
-    Odd,
+    Warning,
     Bad,
 }
 
@@ -44,8 +44,8 @@ impl Screen<'_> {
         // Reserve up to a third of the space for nodes. Problems take as much of the rest as they need, and recent
         // activity gets whatever is left.
         let nodes = self.nodes();
-        lines.extend(within(wrapped(self.problems(), width), room - nodes.len().min(room / 3)));
-        lines.extend(within(nodes, (height.saturating_sub(lines.len()) / 3 * 2).max(room / 3)));
+        lines.extend(truncated(wrapped(self.problems(), width), room - nodes.len().min(room / 3)));
+        lines.extend(truncated(nodes, (height.saturating_sub(lines.len()) / 3 * 2).max(room / 3)));
         let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |now| now.as_millis() as u64);
         let happened: Vec<Line> = self.activity.lines(now).map(|line| (Tone::Plain, line)).collect();
         lines.extend([(Tone::Plain, String::new())].into_iter().filter(|_| !happened.is_empty()));
@@ -58,7 +58,7 @@ impl Screen<'_> {
         let flows = self.flows.values();
         let down = flows.clone().filter(|flow| matches!(flow.condition.as_str(), "needs_you" | "retrying")).count();
         let tone = if down == 0 { Tone::Good } else { Tone::Bad };
-        let said = if self.flows.is_empty() {
+        let summary = if self.flows.is_empty() {
             "no flows; create some with `tenure apply -f FILE`".to_owned()
         } else {
             format!("{}: {}", show::count(self.flows.len(), "flow"), tally(flows.clone()))
@@ -68,15 +68,15 @@ impl Screen<'_> {
         let facts =
             format!("{records:.0} records/s, {}/s; reported by {}", show::bytes(bytes), self.cluster.answered_by);
         let complaints = self.cluster.complaints.iter().map(|complaint| (Tone::Bad, complaint.clone()));
-        [(tone, said), (Tone::Dim, facts)].into_iter().chain(complaints).collect()
+        [(tone, summary), (Tone::Dim, facts)].into_iter().chain(complaints).collect()
     }
 
     fn problems(&self) -> Vec<Line> {
-        let told = |problem: &Problem<'_>| {
-            let tone = if problem.condition == "notable" { Tone::Odd } else { Tone::Bad };
+        let problem_lines = |problem: &Problem<'_>| {
+            let tone = if problem.condition == "notable" { Tone::Warning } else { Tone::Bad };
             [(tone, problem.headline()), (Tone::Dim, problem.remedy())]
         };
-        let all: Vec<Line> = problems(self.flows.values()).iter().flat_map(told).collect();
+        let all: Vec<Line> = problems(self.flows.values()).iter().flat_map(problem_lines).collect();
         let gap = (!all.is_empty()).then(|| (Tone::Plain, String::new()));
         gap.into_iter().chain(all).collect()
     }
@@ -102,7 +102,7 @@ impl Screen<'_> {
                 "{:<wide$}  {state:<9} {:>6} {:>8} {rate:>10.0} {full:>5}",
                 node.name, node.flows, node.running
             );
-            (if state == "live" { Tone::Plain } else { Tone::Odd }, text)
+            (if state == "live" { Tone::Plain } else { Tone::Warning }, text)
         };
         let there = |name: &str| self.nodes.nodes.iter().any(|node| node.name == name);
         let dead = self.nodes.dead.iter().filter(|dead| !there(&dead.name));
@@ -132,10 +132,10 @@ fn wrapped(lines: Vec<Line>, width: usize) -> Vec<Line> {
 }
 
 /// Truncates `lines` to `limit` lines, of which the last says how many were left out.
-fn within(mut lines: Vec<Line>, most: usize) -> Vec<Line> {
-    if lines.len() > most.max(2) {
-        let left = lines.len() - most.max(2) + 1;
-        lines.truncate(most.max(2) - 1);
+fn truncated(mut lines: Vec<Line>, limit: usize) -> Vec<Line> {
+    if lines.len() > limit.max(2) {
+        let left = lines.len() - limit.max(2) + 1;
+        lines.truncate(limit.max(2) - 1);
         lines.push((Tone::Dim, format!("        .. {left} more lines")));
     }
     lines
@@ -147,7 +147,7 @@ fn painted((tone, text): Line, width: usize) -> String {
         Tone::Plain => shown,
         Tone::Dim => shown.dimmed().to_string(),
         Tone::Good => shown.green().bold().to_string(),
-        Tone::Odd => shown.yellow().to_string(),
+        Tone::Warning => shown.yellow().to_string(),
         Tone::Bad => shown.red().bold().to_string(),
     }
 }

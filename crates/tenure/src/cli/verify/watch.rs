@@ -15,7 +15,7 @@ use super::{
         format::Format,
         show,
     },
-    Verify, about, batches_of, in_short, told, verdict,
+    Verify, about, batches_of, fail_on_violation, output, summarise,
 };
 use crate::verify::{
     databases::OpenSink,
@@ -31,7 +31,7 @@ struct Watched<'t> {
     sink: Option<OpenSink>,
     last: Option<Fences>,
     /// The error from the last failed poll. It is cleared once two samples have been compared again.
-    missed: Option<String>,
+    last_error: Option<String>,
 }
 
 /// The result of polling all sinks once.
@@ -47,8 +47,8 @@ struct Sample {
 
 /// The totals over all polls.
 #[derive(Default)]
-struct Sum {
-    looks: usize,
+struct Totals {
+    polls: usize,
     failed: usize,
     flows: usize,
     progress: Progress,
@@ -56,18 +56,18 @@ struct Sum {
 }
 
 pub(super) async fn watch(
-    how: &Verify,
+    args: &Verify,
     format: Format,
     targets: &[CheckedSink],
-    long: Duration,
+    duration: Duration,
 ) -> Result<(), Failure> {
     let mut all = Vec::new();
     for target in targets {
         // A sink that cannot be opened at the start is a configuration error rather than an outage, so fail.
-        all.push(Watched { target, sink: Some(how.open(target).await?), last: None, missed: None });
+        all.push(Watched { target, sink: Some(args.open(target).await?), last: None, last_error: None });
     }
     let (start, mut ticks, mut sum) =
-        (Instant::now(), interval(how.every.0.max(Duration::from_millis(10))), Sum::default());
+        (Instant::now(), interval(args.every.0.max(Duration::from_millis(10))), Totals::default());
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut stop = std::pin::pin!(tokio::signal::ctrl_c());
     let mut before = Duration::ZERO;
@@ -76,78 +76,76 @@ pub(super) async fn watch(
             _tick = ticks.tick() => {}
             _stopped = &mut stop => break,
         }
-        let look = look(how, &mut all, start).await;
+        let poll = poll(args, &mut all, start).await;
         let after = start.elapsed();
-        tell(format, &look, sum.looks, after - before)?;
+        print(format, &poll, sum.polls, after - before)?;
         before = after;
-        sum.add(look);
+        sum.add(poll);
         // At least two samples are needed for a comparison.
-        if after >= long && sum.looks > 1 {
+        if after >= duration && sum.polls > 1 {
             break;
         }
     }
-    sum.tell(format, start.elapsed())?;
+    sum.print(format, start.elapsed())?;
     let mut failures = Failures::new(format);
-    for Watched { target, missed, .. } in all {
-        if let Some(why) = missed {
+    for Watched { target, last_error, .. } in all {
+        if let Some(why) = last_error {
             failures.note(
                 &about(&target.database),
                 Failure::Unavailable(format!("{why}; the sink could not be watched until the end")),
             )?;
         }
     }
-    verdict(&sum.findings)?;
+    fail_on_violation(&sum.findings)?;
     failures.end()
 }
 
-async fn look(how: &Verify, all: &mut [Watched<'_>], start: Instant) -> Sample {
-    let mut look =
+async fn poll(args: &Verify, all: &mut [Watched<'_>], start: Instant) -> Sample {
+    let mut poll =
         Sample { after_seconds: 0.0, flows: 0, progress: Progress::default(), unreachable: vec![], findings: vec![] };
     for watched in all {
-        match watched.look(how).await {
+        match watched.poll(args).await {
             Ok((progress, findings)) => {
-                look.progress += progress;
-                look.findings.extend(findings);
+                poll.progress += progress;
+                poll.findings.extend(findings);
             }
             Err(why) => {
-                watched.missed = Some(why.clone());
-                look.unreachable.push(why);
+                watched.last_error = Some(why.clone());
+                poll.unreachable.push(why);
             }
         }
-        look.flows += watched.last.as_ref().map_or(0, Fences::len);
+        poll.flows += watched.last.as_ref().map_or(0, Fences::len);
     }
-    look.after_seconds = (start.elapsed().as_secs_f64() * 10.0).round() / 10.0;
-    look
+    poll.after_seconds = (start.elapsed().as_secs_f64() * 10.0).round() / 10.0;
+    poll
 }
 
 impl Watched<'_> {
     /// Polls the sink and compares it with the previous sample. An outage is not a finding: the previous sample is
     /// kept, and the next poll is compared with it.
-    async fn look(&mut self, how: &Verify) -> Result<(Progress, Vec<Finding>), String> {
+    async fn poll(&mut self, args: &Verify) -> Result<(Progress, Vec<Finding>), String> {
         let sink = match self.sink.take() {
             Some(sink) => sink,
-            None => {
-                OpenSink::open(&self.target.database, how.timeout.0).await.map_err(|trouble| trouble.to_string())?
-            }
+            None => OpenSink::open(&self.target.database, args.timeout.0).await.map_err(|error| error.to_string())?,
         };
-        let now = sink.fences().await.map_err(|trouble| trouble.to_string())?;
+        let now = sink.fences().await.map_err(|error| error.to_string())?;
         self.sink = Some(sink);
-        let told = match &self.last {
+        let result = match &self.last {
             Some(before) => {
-                self.missed = None;
+                self.last_error = None;
                 compare(before, now.as_ref().unwrap_or(&Fences::new()))
             }
             None => (Progress::default(), now.is_none().then(fence::no_table).into_iter().collect()),
         };
         self.last = Some(now.unwrap_or_default());
-        Ok(told)
+        Ok(result)
     }
 }
 
-fn tell(format: Format, look: &Sample, number: usize, span: Duration) -> Result<(), Failure> {
+fn print(format: Format, poll: &Sample, number: usize, span: Duration) -> Result<(), Failure> {
     match format {
         Format::Json => return Ok(()),
-        Format::Ndjson => return show::json(format, look),
+        Format::Ndjson => return show::json(format, poll),
         Format::Table => (),
     }
     let row = |cells: [String; 5]| {
@@ -157,44 +155,44 @@ fn tell(format: Format, look: &Sample, number: usize, span: Duration) -> Result<
     if number == 0 {
         row(["TIME", "FLOWS", "BATCHES/S", "CLAIMS", "NEW"].map(str::to_owned))?;
     }
-    let Progress { batches, claims, new, .. } = look.progress;
+    let Progress { batches, claims, new, .. } = poll.progress;
     let rate =
         if number == 0 { "-".to_owned() } else { format!("{:.0}", batches as f64 / span.as_secs_f64().max(0.001)) };
-    row([format!("{:.0}s", look.after_seconds), look.flows.to_string(), rate, claims.to_string(), new.to_string()])?;
-    look.unreachable.iter().for_each(|why| error(&format!("{why}; retrying")));
-    told::findings(&look.findings)?;
+    row([format!("{:.0}s", poll.after_seconds), poll.flows.to_string(), rate, claims.to_string(), new.to_string()])?;
+    poll.unreachable.iter().for_each(|why| error(&format!("{why}; retrying")));
+    output::findings(&poll.findings)?;
     Ok(io::stdout().flush()?)
 }
 
-impl Sum {
-    fn add(&mut self, look: Sample) {
-        self.looks += 1;
-        self.failed += usize::from(!look.unreachable.is_empty());
-        self.flows = self.flows.max(look.flows);
-        self.progress += look.progress;
-        self.findings.extend(look.findings);
+impl Totals {
+    fn add(&mut self, poll: Sample) {
+        self.polls += 1;
+        self.failed += usize::from(!poll.unreachable.is_empty());
+        self.flows = self.flows.max(poll.flows);
+        self.progress += poll.progress;
+        self.findings.extend(poll.findings);
     }
 
-    fn tell(&self, format: Format, span: Duration) -> Result<(), Failure> {
+    fn print(&self, format: Format, span: Duration) -> Result<(), Failure> {
         let Progress { batches, claims, .. } = self.progress;
         let seconds = span.as_secs();
         match format {
             Format::Ndjson => (),
             Format::Json => show::json(
                 format,
-                &json!({ "seconds": seconds, "looks": self.looks, "failed_looks": self.failed, "flows": self.flows,
+                &json!({ "seconds": seconds, "looks": self.polls, "failed_looks": self.failed, "flows": self.flows,
                     "batches": batches, "claims": claims, "findings": self.findings }),
             )?,
             Format::Table => {
                 let failed = if self.failed > 0 { format!(" ({} failed)", self.failed) } else { String::new() };
                 show::line(format!(
                     "{} in {}{failed}, {}, {}, {}: {}",
-                    show::count(self.looks, "poll"),
+                    show::count(self.polls, "poll"),
                     show::span(span),
                     show::count(self.flows, "flow"),
                     batches_of(batches as usize),
                     show::count(claims, "claim"),
-                    in_short(&self.findings)
+                    summarise(&self.findings)
                 ))?;
             }
         }

@@ -3,7 +3,7 @@
 
 /// The kind of field that a row's value is substituted into.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum Place {
+pub(super) enum FieldKind {
     /// The flow's ID.
     Id,
     /// A parameter. It becomes `{ text: }`, which is fully percent-encoded in a URL, or `{ value: }` if it uses a
@@ -17,14 +17,14 @@ pub(super) enum Place {
     Plain,
 }
 
-impl Place {
+impl FieldKind {
     /// Returns the kind of the field at `path`, or the reason why that field accepts no column.
-    pub(super) fn of(path: &[&str]) -> Result<Place, &'static str> {
+    pub(super) fn of(path: &[&str]) -> Result<FieldKind, &'static str> {
         match path {
-            ["id"] => Ok(Place::Id),
-            ["params", _] => Ok(Place::Param),
-            ["params", _, "value"] | ["source", "ingest", "token", "value"] => Ok(Place::Secret),
-            ["sink", _, "url", "value"] => Ok(Place::Connection),
+            ["id"] => Ok(FieldKind::Id),
+            ["params", _] => Ok(FieldKind::Param),
+            ["params", _, "value"] | ["source", "ingest", "token", "value"] => Ok(FieldKind::Secret),
+            ["sink", _, "url", "value"] => Ok(FieldKind::Connection),
             ["labels" | "codec" | "placement" | "supervision", ..]
             | ["params", _, "text"]
             | ["source", "readers"]
@@ -34,7 +34,7 @@ impl Place {
             | ["source", _, "answers", _, "to", ..]
             | ["sink", _, "table" | "collection" | "on_conflict" | "empty_as_null"]
             | ["sink", _, "columns" | "fields", _]
-            | ["sink", _, "columns" | "fields", _, "at" | "date_order"] => Ok(Place::Plain),
+            | ["sink", _, "columns" | "fields", _, "at" | "date_order"] => Ok(FieldKind::Plain),
             ["source", _, "hello" | "keepalive" | "answers" | "url" | "headers", ..] => {
                 Err("a column cannot be used directly in text that is sent upstream; write `params: { name: \
                     \"${column}\" }` and use {name} here, so that the value is escaped")
@@ -62,7 +62,7 @@ pub(super) fn sample(path: &[&str]) -> &'static str {
 /// the node, so this one must name a host. If the row supplies the entire string (`is_whole`), only harmless options
 /// are allowed; otherwise the options come from the template.
 pub(super) fn check_connection(url: &str, is_whole: bool) -> Result<(), &'static str> {
-    let (allowed, refusal, rest): (&[&str], _, _) = match url.split_once("://") {
+    let (allowed, error, rest): (&[&str], _, _) = match url.split_once("://") {
         Some(("postgres" | "postgresql", rest)) => {
             (&["sslmode"], "a connection string from a row may have no option other than sslmode", rest)
         }
@@ -99,7 +99,7 @@ pub(super) fn check_connection(url: &str, is_whole: bool) -> Result<(), &'static
     let is_allowed =
         |option: &str| option.split_once('=').is_some_and(|(name, value)| allowed.contains(&name) && is_word(value));
     if is_whole && !options.is_empty() && !options.split('&').all(is_allowed) {
-        return Err(refusal);
+        return Err(error);
     }
     Ok(())
 }

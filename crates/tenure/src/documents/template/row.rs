@@ -3,8 +3,8 @@
 use std::{cell, collections::BTreeMap};
 
 use serde_json::value::RawValue;
-use tenure_connect::rows::{folded, members, within};
-use tenure_core::flow::spec::DOCUMENT_MAX;
+use tenure_connect::rows::{at_pointer, folded, members};
+use tenure_core::flow::spec::MAX_DOCUMENT_BYTES;
 
 /// The columns of a row, as unparsed JSON.
 pub(super) struct Row<'r> {
@@ -42,11 +42,11 @@ impl<'r> Row<'r> {
     /// Like [`Row::get`], but the value may contain control characters, so it must not be put into a document.
     pub(super) fn get_unchecked(&self, column: &str) -> Result<Option<Cell>, String> {
         let (name, pointer) = split(column);
-        let Some(json) = self.column(&name)?.and_then(|value| within(value, pointer)) else { return Ok(None) };
+        let Some(json) = self.column(&name)?.and_then(|value| at_pointer(value, pointer)) else { return Ok(None) };
         let json = json.get();
         self.used.set(self.used.get() + json.len());
-        if self.used.get() > 8 * DOCUMENT_MAX {
-            return Err(format!("{column} makes the document longer than {} KiB", DOCUMENT_MAX >> 10));
+        if self.used.get() > 8 * MAX_DOCUMENT_BYTES {
+            return Err(format!("{column} makes the document longer than {} KiB", MAX_DOCUMENT_BYTES >> 10));
         }
         let plain = |text| Cell { text, had_point_zero: false, has_exponent: false };
         let cell = match json.as_bytes().first() {
@@ -103,7 +103,7 @@ fn split(column: &str) -> (String, &str) {
 }
 
 /// Returns whether `column` refers to `parent` or to a value inside it.
-pub(super) fn is_within(column: &str, whole: &str) -> bool {
-    let ((name, pointer), (whole_name, whole_pointer)) = (split(column), split(whole));
-    is_same_name(&name, &whole_name) && format!("{pointer}/").starts_with(&format!("{whole_pointer}/"))
+pub(super) fn is_within(column: &str, parent: &str) -> bool {
+    let ((name, pointer), (parent_name, parent_pointer)) = (split(column), split(parent));
+    is_same_name(&name, &parent_name) && format!("{pointer}/").starts_with(&format!("{parent_pointer}/"))
 }

@@ -4,7 +4,7 @@ use tenure_connect::percent;
 use tenure_core::catalog::TemplatePiece as Piece;
 
 use super::{
-    place::{Place, check_connection},
+    place::{FieldKind, check_connection},
     row::{Cell, Row},
 };
 
@@ -12,7 +12,7 @@ use super::{
 #[derive(Debug)]
 pub(super) struct Slot {
     pub(super) pieces: Vec<Piece>,
-    pub(super) place: Place,
+    pub(super) place: FieldKind,
     /// Whether one of the slot's columns is listed in the catalog's `secrets`.
     pub(super) is_secret: bool,
     /// A valid sample value for the slot's field.
@@ -54,13 +54,13 @@ impl Slot {
                 }
             };
             match (row.map(|row| cell_of(row, name, is_lowered)).transpose()?.flatten(), default) {
-                (Some(cell), _) if cell.has_exponent && self.place == Place::Id => {
+                (Some(cell), _) if cell.has_exponent && self.place == FieldKind::Id => {
                     return Err(format!(
                         "{name} is {}, but a number with an exponent cannot be used in an ID",
                         cell.text
                     ));
                 }
-                (Some(cell), _) if self.place == Place::Connection && !is_whole => {
+                (Some(cell), _) if self.place == FieldKind::Connection && !is_whole => {
                     filled.push_str(&percent::component(&text_of(cell)));
                 }
                 (Some(cell), _) => filled.push_str(&text_of(cell)),
@@ -70,7 +70,7 @@ impl Slot {
                 (None, None) => return Err(format!("the row has no {name}")),
             }
         }
-        if self.place == Place::Connection && (row.is_some() || !is_whole) {
+        if self.place == FieldKind::Connection && (row.is_some() || !is_whole) {
             check_connection(&filled, is_whole)?;
         }
         Ok(Some(filled))

@@ -1,7 +1,7 @@
 use serde_json::{Value, json};
 
 use super::*;
-use crate::documents::Gathered;
+use crate::documents::LoadedDocuments;
 
 /// Returns a catalog whose template has these keys in addition to, or instead of, the default ones.
 fn catalog(keys: Value) -> Value {
@@ -14,8 +14,8 @@ fn catalog(keys: Value) -> Value {
 }
 
 fn filled(catalog: &Value, row: &str) -> Option<Result<Value, BadRow>> {
-    let read = Gathered::from_text("c.json", &catalog.to_string());
-    assert_eq!(read.mistakes, []);
+    let read = LoadedDocuments::from_text("c.json", &catalog.to_string());
+    assert_eq!(read.errors, []);
     let template = Template::new(&read.catalogs[0].document).unwrap();
     template.fill(3, serde_json::from_str(row).unwrap()).map(|flow| flow.map(|flow| json!(flow)))
 }
@@ -117,7 +117,7 @@ fn where_knows_the_ways_in_which_truth_is_written() {
 }
 
 fn template(keys: Value) -> Template {
-    Template::new(&Gathered::from_text("c.json", &catalog(keys).to_string()).catalogs[0].document).unwrap()
+    Template::new(&LoadedDocuments::from_text("c.json", &catalog(keys).to_string()).catalogs[0].document).unwrap()
 }
 
 #[test]

@@ -12,7 +12,7 @@ use tokio_rustls::{TlsConnector, client::TlsStream};
 use super::*;
 use crate::identity::{
     Identity,
-    authority::{client_of_members, client_of_nobody},
+    authority::{client_of_members, client_without_roots},
     secret::{SecretSource, Secrets},
     transport::{TlsTransport, accept},
 };
@@ -39,11 +39,11 @@ impl Company {
     }
 
     /// Issues a certificate for `names`. If `nodes` is true, nodes also use this authority to verify each other.
-    fn signed(&self, names: &[&str], nodes: bool) -> Files {
+    fn signed(&self, names: &[&str], nodes: bool) -> CertificateFiles {
         let key = KeyPair::generate().unwrap();
         let names: Vec<String> = names.iter().map(|name| (*name).to_owned()).collect();
         let cert = CertificateParams::new(names.clone()).unwrap().signed_by(&key, &self.issuer).unwrap();
-        let files = Files {
+        let files = CertificateFiles {
             cert: self.file(&format!("{}.pem", names[0])),
             key: self.file(&format!("{}.key", names[0])),
             ca: nodes.then(|| self.file("ca.pem")),
@@ -54,13 +54,13 @@ impl Company {
     }
 }
 
-fn identity(files: Option<Files>) -> Arc<Identity> {
+fn identity(files: Option<CertificateFiles>) -> Arc<Identity> {
     let secret = SecretSource::Variable(Secrets::parse(SECRET).unwrap());
     Identity::new("n", Vec::new(), &secret, files, false).unwrap()
 }
 
 /// Connects one node to another, and returns the client's error if the handshake fails.
-async fn meet(caller: Option<Files>, server: Option<Files>) -> Option<String> {
+async fn handshake_error(caller: Option<CertificateFiles>, server: Option<CertificateFiles>) -> Option<String> {
     let mut gate = TlsTransport(identity(server)).listen("127.0.0.1:0").await.unwrap();
     let addr = gate.addr().unwrap().to_string();
     let serving = tokio::spawn(async move { gate.accept().await.map(drop) });
@@ -72,21 +72,21 @@ async fn meet(caller: Option<Files>, server: Option<Files>) -> Option<String> {
 #[tokio::test]
 async fn nodes_of_a_company_know_each_other_and_not_what_else_it_signed() {
     let company = Company::new();
-    let node = |name| Some(company.signed(&[name, PEER], true));
-    assert_eq!(meet(node("a"), node("b")).await, None);
+    let node = |name| Some(company.signed(&[name, PEER_NAME], true));
+    assert_eq!(handshake_error(node("a"), node("b")).await, None);
     for (caller, server) in [(None, node("b")), (node("a"), None)] {
-        let refused = meet(caller, server).await.expect("the handshake fails");
+        let refused = handshake_error(caller, server).await.expect("the handshake fails");
         assert!(refused.contains("certificate"), "{refused}");
     }
 
     // A client that presents a web server's certificate from the same authority is rejected.
     let gate = TlsTransport(identity(node("b"))).listen("127.0.0.1:0").await.unwrap();
     let web = company.signed(&["www.example.com"], true);
-    let mut stranger = ClientConfig::clone(&identity(node("a")).now().ends.client);
+    let mut web_client = ClientConfig::clone(&identity(node("a")).now().tls.client);
     let [cert, key] = [web.cert.to_str().unwrap(), web.key.to_str().unwrap()];
-    stranger.client_auth_cert_resolver =
-        Arc::new(pem::own(("tls-cert", cert), ("tls-key", key), stranger.crypto_provider()).unwrap());
-    let mut called = called(&gate.addr().unwrap().to_string(), PEER, stranger).await.unwrap();
+    web_client.client_auth_cert_resolver =
+        Arc::new(pem::own(("tls-cert", cert), ("tls-key", key), web_client.crypto_provider()).unwrap());
+    let mut called = called(&gate.addr().unwrap().to_string(), PEER_NAME, web_client).await.unwrap();
     let refused = called.read_u8().await.unwrap_err();
     assert!(refused.to_string().contains("alert"), "{refused}");
 }
@@ -103,7 +103,7 @@ async fn browsers_see_the_own_certificate_and_nodes_the_one_of_the_secret() {
     let identity = identity(Some(files));
     let port = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = port.local_addr().unwrap().to_string();
-    let api = Arc::clone(&identity.now().ends.api);
+    let api = Arc::clone(&identity.now().tls.api);
     let serving = tokio::spawn(async move {
         loop {
             let caller = port.accept().await.unwrap().0;
@@ -112,7 +112,7 @@ async fn browsers_see_the_own_certificate_and_nodes_the_one_of_the_secret() {
             }
         }
     });
-    let mut browser = client_of_nobody();
+    let mut browser = client_without_roots();
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(company.file("ca.pem")).unwrap()).unwrap();
     browser = ClientConfig::builder_with_provider(Arc::clone(browser.crypto_provider()))
@@ -133,11 +133,11 @@ fn a_file_that_cannot_be_used_is_named() {
     let company = Company::new();
     let (one, other) = (company.signed(&["a"], false), company.signed(&["b"], false));
     let secret = SecretSource::Variable(Secrets::parse(SECRET).unwrap());
-    let told = |files: Files| Identity::new("n", Vec::new(), &secret, Some(files), false).unwrap_err();
-    let mixed = told(Files { key: other.key, ..one.clone() });
+    let error_for = |files: CertificateFiles| Identity::new("n", Vec::new(), &secret, Some(files), false).unwrap_err();
+    let mixed = error_for(CertificateFiles { key: other.key, ..one.clone() });
     assert!(mixed.contains("is not the key of"), "{mixed}");
-    let unnamed = told(company.signed(&["www.example.com"], true));
+    let unnamed = error_for(company.signed(&["www.example.com"], true));
     assert!(unnamed.contains("would not accept this certificate for peer.tenure"), "{unnamed}");
-    let missing = told(Files { cert: Path::new("/nowhere.pem").to_owned(), ..one });
+    let missing = error_for(CertificateFiles { cert: Path::new("/nowhere.pem").to_owned(), ..one });
     assert!(missing.contains("tls-cert /nowhere.pem"), "{missing}");
 }

@@ -7,7 +7,7 @@ use futures_util::future::BoxFuture;
 use super::ServerBackend;
 use crate::{
     api::{
-        backend::Refusal,
+        backend::BackendError,
         backup::BackupBackend,
         views::{ExportView, ImportRequest, ImportView},
     },
@@ -16,11 +16,11 @@ use crate::{
 };
 
 impl BackupBackend for ServerBackend {
-    fn export(&self) -> BoxFuture<'_, Result<ExportView, Refusal>> {
+    fn export(&self) -> BoxFuture<'_, Result<ExportView, BackendError>> {
         Box::pin(async move { Backups::of(self).export().await })
     }
 
-    fn import(&self, request: ImportRequest) -> BoxFuture<'_, Result<ImportView, Refusal>> {
+    fn import(&self, request: ImportRequest) -> BoxFuture<'_, Result<ImportView, BackendError>> {
         Box::pin(async move {
             let nodes: Vec<_> = {
                 let snapshot = self.read_model.snapshot();
@@ -29,18 +29,18 @@ impl BackupBackend for ServerBackend {
             let backups = Backups::of(self);
             let imported = backups.import(request, &nodes).await?;
             if let Ok(now) = backups.read(Vec::new()).await {
-                self.reach(core_revision(now.at)).await;
+                self.wait_for_revision(core_revision(now.at)).await;
             }
             Ok(imported)
         })
     }
 
-    fn acknowledge_loss(&self) -> BoxFuture<'_, Result<bool, Refusal>> {
+    fn acknowledge_loss(&self) -> BoxFuture<'_, Result<bool, BackendError>> {
         Box::pin(async move {
             let Some(at) = Backups::of(self).update(&[keys::CLUSTER], losses::acknowledge).await? else {
                 return Ok(false);
             };
-            self.reach(at).await;
+            self.wait_for_revision(at).await;
             Ok(true)
         })
     }

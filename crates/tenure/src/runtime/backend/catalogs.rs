@@ -17,43 +17,46 @@ use tenure_core::{
 };
 use tenure_store::Txn;
 
-use super::{APPLY_CHUNK, ServerBackend, has_clear_secret};
+use super::{MAX_FLOWS_PER_COMMIT, ServerBackend, has_clear_secret};
 use crate::{
     api::{
-        backend::{ApplyEffect, CatalogBackend, CatalogChange, CatalogPreview, Refusal},
+        backend::{ApplyEffect, BackendError, CatalogBackend, CatalogChange, CatalogPreview},
         views::IMPORT_UNFINISHED,
     },
     read_model::ClusterSnapshot,
     records::{catalogs, core_revision, join, requests},
-    runtime::calls::{PATIENCE, TRIES},
+    runtime::calls::{MAX_ATTEMPTS, STORE_TIMEOUT},
 };
 
 /// Number of flows that a catalog preview shows in full.
-const SAMPLES: usize = 3;
+const MAX_PREVIEW_SAMPLES: usize = 3;
 
 impl CatalogBackend for ServerBackend {
-    fn apply_catalog(&self, mut document: CatalogDocument) -> BoxFuture<'_, Result<(ApplyEffect, Revision), Refusal>> {
+    fn apply_catalog(
+        &self,
+        mut document: CatalogDocument,
+    ) -> BoxFuture<'_, Result<(ApplyEffect, Revision), BackendError>> {
         Box::pin(async move {
             self.check_nodes_can_read(&document)?;
             self.seal(std::slice::from_mut(&mut document)).await?;
             let plan = |snapshot: &ClusterSnapshot| {
                 let (effect, txn) = catalogs::applied(snapshot.records(), &document)?;
                 let same = snapshot.records().catalogs.get(&document.catalog).filter(|_| txn.ops.is_empty());
-                Ok(((effect, same.map(|there| there.modified)), txn))
+                Ok(((effect, same.map(|existing| existing.modified)), txn))
             };
             let ((effect, unchanged), at) = self.write(plan).await?;
             Ok((effect, unchanged.unwrap_or(at)))
         })
     }
 
-    fn check_catalog(&self, mut document: CatalogDocument) -> BoxFuture<'_, Result<CatalogPreview, Refusal>> {
+    fn check_catalog(&self, mut document: CatalogDocument) -> BoxFuture<'_, Result<CatalogPreview, BackendError>> {
         Box::pin(async move {
             self.check_nodes_can_read(&document)?;
             let keyring = self.keys.for_comparing().await?;
             keyring.seal(&mut document);
             let (effect, _) = catalogs::applied(self.read_model.snapshot().records(), &document)?;
-            let listing = self.lister.list(document.clone(), &keyring).await.map_err(Refusal::Unreadable)?;
-            let samples = listing.documents().take(SAMPLES).map(HasSecrets::hidden).collect();
+            let listing = self.lister.list(document.clone(), &keyring).await.map_err(BackendError::Unreadable)?;
+            let samples = listing.documents().take(MAX_PREVIEW_SAMPLES).map(HasSecrets::hidden).collect();
             let snapshot = self.read_model.snapshot();
             let created = snapshot.records().catalogs.get(&document.catalog).map_or(Revision(0), |it| it.created);
             let owner = Owner { catalog: document.catalog, created };
@@ -65,7 +68,11 @@ impl CatalogBackend for ServerBackend {
         })
     }
 
-    fn change_catalog(&self, name: CatalogName, change: CatalogChange) -> BoxFuture<'_, Result<Revision, Refusal>> {
+    fn change_catalog(
+        &self,
+        name: CatalogName,
+        change: CatalogChange,
+    ) -> BoxFuture<'_, Result<Revision, BackendError>> {
         Box::pin(async move { Ok(self.write(|snapshot| Ok(((), changed(snapshot, &name, change)?))).await?.1) })
     }
 
@@ -79,7 +86,7 @@ impl CatalogBackend for ServerBackend {
         })
     }
 
-    fn rekey(&self, force: bool) -> BoxFuture<'_, Result<usize, Refusal>> {
+    fn rekey(&self, force: bool) -> BoxFuture<'_, Result<usize, BackendError>> {
         Box::pin(async move {
             let keyring = self.keys.renew(force).await?;
             let (mut records, mut after) = (0, None);
@@ -100,39 +107,39 @@ impl CatalogBackend for ServerBackend {
 impl ServerBackend {
     /// Rejects a catalog that a live node is too old to read. The catalog's secrets must not be sealed yet, because
     /// they may contain placeholders.
-    pub(in crate::runtime) fn check_nodes_can_read(&self, document: &CatalogDocument) -> Result<(), Refusal> {
+    pub(in crate::runtime) fn check_nodes_can_read(&self, document: &CatalogDocument) -> Result<(), BackendError> {
         let unread = unread_catalog(document, self.read_model.snapshot().records().versions());
-        unread.map_or(Ok(()), |unread| Err(Refusal::OlderNode(unread)))
+        unread.map_or(Ok(()), |unread| Err(BackendError::OlderNode(unread)))
     }
 
     /// Commits the transaction that `plan` builds from the current cluster state. Plans again if a concurrent write
     /// conflicts with it.
     async fn write<T>(
         &self,
-        plan: impl Fn(&ClusterSnapshot) -> Result<(T, Txn), Refusal>,
-    ) -> Result<(T, Revision), Refusal> {
-        for _ in 0..TRIES {
-            if let Some(Ok(now)) = self.world.within(PATIENCE, self.store.read(Vec::new())).await {
-                self.reach(core_revision(now.at)).await;
+        plan: impl Fn(&ClusterSnapshot) -> Result<(T, Txn), BackendError>,
+    ) -> Result<(T, Revision), BackendError> {
+        for _ in 0..MAX_ATTEMPTS {
+            if let Some(Ok(now)) = self.world.timeout(STORE_TIMEOUT, self.store.read(Vec::new())).await {
+                self.wait_for_revision(core_revision(now.at)).await;
             }
             let (planned, txn) = plan(&self.read_model.snapshot())?;
             match self.commit(txn).await {
                 Ok(at) => {
-                    self.reach(at).await;
+                    self.wait_for_revision(at).await;
                     return Ok((planned, at));
                 }
-                Err(Refusal::Raced) => (),
-                Err(refusal) => return Err(refusal),
+                Err(BackendError::Raced) => (),
+                Err(error) => return Err(error),
             }
         }
-        Err(Refusal::Raced)
+        Err(BackendError::Raced)
     }
 }
 
-fn changed(snapshot: &ClusterSnapshot, name: &CatalogName, change: CatalogChange) -> Result<Txn, Refusal> {
+fn changed(snapshot: &ClusterSnapshot, name: &CatalogName, change: CatalogChange) -> Result<Txn, BackendError> {
     let state = snapshot.records();
     let Some(catalog) = state.catalogs.get(name) else {
-        return Err(Refusal::NotFound { what: "catalog", name: name.to_string() });
+        return Err(BackendError::NotFound { kind: "catalog", name: name.to_string() });
     };
     let held = snapshot.catalog_status(name).and_then(|(status, _)| status.held_removals.as_ref());
     let stored = state.syncs.get(name);
@@ -147,8 +154,10 @@ fn changed(snapshot: &ClusterSnapshot, name: &CatalogName, change: CatalogChange
             }
             return Ok(txn);
         }
-        _ if stored.is_none() => return Err(Refusal::NotNow(format!("{name} is paused: {IMPORT_UNFINISHED}"))),
-        CatalogChange::Read => sync.asked += 1,
+        _ if stored.is_none() => {
+            return Err(BackendError::WrongState(format!("{name} is paused: {IMPORT_UNFINISHED}")));
+        }
+        CatalogChange::Read => sync.reads_requested += 1,
         CatalogChange::Approve(digest) if held.is_some_and(|held| held.digest == digest) => {
             sync.approved = Some(digest)
         }
@@ -158,7 +167,7 @@ fn changed(snapshot: &ClusterSnapshot, name: &CatalogName, change: CatalogChange
                     "{digest} does not match the changes that {name} is waiting to have approved; see `tenure \
                      catalog show {name}`"
                 );
-                return Err(Refusal::NotNow(why));
+                return Err(BackendError::WrongState(why));
             }
         }
     }
@@ -168,18 +177,18 @@ fn changed(snapshot: &ClusterSnapshot, name: &CatalogName, change: CatalogChange
 /// Builds a transaction that re-seals the next records that still use an old key: either one catalog, or a batch of
 /// flows whose IDs follow `after`. Also returns the ID of the last flow in the batch.
 fn resealed_records(state: &ClusterState, after: Option<&FlowId>, keyring: &Keyring) -> (Option<FlowId>, Txn) {
-    for there in state.catalogs.values() {
-        if let Some(document) = resealed(&there.value.document, keyring) {
-            return (None, catalogs::put_catalog(state, &Catalog { document, forget: there.value.forget }));
+    for existing in state.catalogs.values() {
+        if let Some(document) = resealed(&existing.value.document, keyring) {
+            return (None, catalogs::put_catalog(state, &Catalog { document, forget: existing.value.forget }));
         }
     }
     let (mut last, mut txn) = (None, Txn::new());
-    for (id, there) in
+    for (id, existing) in
         state.flows.range::<FlowId, _>((after.map_or(Bound::Unbounded, Bound::Excluded), Bound::Unbounded))
     {
-        let Some(flow) = resealed(&*there.value, keyring) else { continue };
-        let one = requests::put_flow(id, Some(there.modified), &Flow { requested_node: None, ..flow });
-        if txn.ops.len() == APPLY_CHUNK || !txn.has_room_for(&one) {
+        let Some(flow) = resealed(&*existing.value, keyring) else { continue };
+        let one = requests::put_flow(id, Some(existing.modified), &Flow { requested_node: None, ..flow });
+        if txn.ops.len() == MAX_FLOWS_PER_COMMIT || !txn.has_room_for(&one) {
             break;
         }
         join(&mut txn, &one);

@@ -18,20 +18,20 @@ use tenure_core::{
 
 use super::{ServerBackend, calls};
 use crate::{
-    api::backend::{NotSignaled, Refusal, Signaled, TransferBackend},
+    api::backend::{BackendError, SignalError, SignalOutcome, TransferBackend},
     records::{keys, requests},
 };
 
 /// Maximum time to work on a request. The control plane handles all transfers on a single thread, so it is better to
 /// fail quickly and let it retry.
-const CALL_WITHIN: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for one attempt. It limits the wait for a request that was sent to a store leader that has since failed.
-const TRY_WITHIN: Duration = Duration::from_secs(1);
-const PAUSE: Duration = Duration::from_millis(50);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+const RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// The outcome of one attempt.
-enum Tried {
-    Decided(Result<Signaled, Denial>),
+enum AttemptOutcome {
+    Decided(Result<SignalOutcome, Denial>),
     Committed,
     /// A stop is in progress according to the flow record at this revision.
     Stopping(Revision),
@@ -42,71 +42,80 @@ impl TransferBackend for ServerBackend {
         &self,
         flow: FlowId,
         mut signal: Signal,
-        stop_within: Duration,
-    ) -> BoxFuture<'_, Result<Signaled, NotSignaled>> {
+        stop_timeout: Duration,
+    ) -> BoxFuture<'_, Result<SignalOutcome, SignalError>> {
         Box::pin(async move {
-            let stopped_by = self.world.now().after(stop_within);
-            let mut until = self.world.now().after(CALL_WITHIN);
+            let stopped_by = self.world.now().after(stop_timeout);
+            let mut until = self.world.now().after(REQUEST_TIMEOUT);
             while self.world.now() < until {
-                let patience = TRY_WITHIN.min(until.since(self.world.now()));
-                match self.world.within(patience, self.try_signal(&flow, &mut signal)).await {
-                    Some(Ok(Tried::Decided(answer))) => return answer.map_err(NotSignaled::Denied),
-                    Some(Ok(Tried::Stopping(at))) => {
-                        let stopped =
-                            self.world.within(stopped_by.since(self.world.now()), self.stop_of(&flow, &signal, at));
-                        stopped.await.ok_or(NotSignaled::StopPending)?;
-                        until = self.world.now().after(CALL_WITHIN);
+                let timeout = ATTEMPT_TIMEOUT.min(until.since(self.world.now()));
+                match self.world.timeout(timeout, self.try_signal(&flow, &mut signal)).await {
+                    Some(Ok(AttemptOutcome::Decided(response))) => return response.map_err(SignalError::Denied),
+                    Some(Ok(AttemptOutcome::Stopping(at))) => {
+                        let stopped = self
+                            .world
+                            .timeout(stopped_by.since(self.world.now()), self.wait_for_stop(&flow, &signal, at));
+                        stopped.await.ok_or(SignalError::StopPending)?;
+                        until = self.world.now().after(REQUEST_TIMEOUT);
                     }
-                    Some(Ok(Tried::Committed) | Err(Refusal::Raced)) | None => (),
-                    Some(Err(Refusal::Unavailable(_) | Refusal::Unknown(_))) => self.world.sleep(PAUSE).await,
-                    Some(Err(refusal)) => return Err(NotSignaled::Refused(refusal)),
+                    Some(Ok(AttemptOutcome::Committed) | Err(BackendError::Raced)) | None => (),
+                    Some(Err(BackendError::Unavailable(_) | BackendError::Unknown(_))) => {
+                        self.world.sleep(RETRY_DELAY).await
+                    }
+                    Some(Err(error)) => return Err(SignalError::Refused(error)),
                 }
             }
-            Err(NotSignaled::Unavailable)
+            Err(SignalError::Unavailable)
         })
     }
 }
 
 impl ServerBackend {
-    async fn try_signal(&self, id: &FlowId, signal: &mut Signal) -> Result<Tried, Refusal> {
+    async fn try_signal(&self, id: &FlowId, signal: &mut Signal) -> Result<AttemptOutcome, BackendError> {
         self.seal(std::slice::from_mut(signal)).await?;
-        let read = calls::read_all(&*self.world, &*self.store, vec![keys::flow(id), keys::verdict(id)]).await?;
-        let (there, verdict) =
-            (calls::record::<Arc<Flow>>(&read, keys::flow(id))?, calls::record(&read, keys::verdict(id))?);
-        let records = there.as_ref().map(|flow| Records { id, flow, assignment: None, verdict: verdict.as_ref() });
-        match (decide(records, signal), &there) {
-            (Err(denial), _) => Ok(Tried::Decided(Err(denial))),
-            (Ok(SignalDecision::Answer(state)), Some(there)) => {
-                Ok(Tried::Decided(Ok(self.signaled(&there.value, signal, state).await?)))
+        let read = calls::read_all(&*self.world, &*self.store, vec![keys::flow(id), keys::stop_record(id)]).await?;
+        let (existing, stop_record) =
+            (calls::record::<Arc<Flow>>(&read, keys::flow(id))?, calls::record(&read, keys::stop_record(id))?);
+        let records =
+            existing.as_ref().map(|flow| Records { id, flow, assignment: None, stop_record: stop_record.as_ref() });
+        match (decide(records, signal), &existing) {
+            (Err(denial), _) => Ok(AttemptOutcome::Decided(Err(denial))),
+            (Ok(SignalDecision::Respond(state)), Some(existing)) => {
+                Ok(AttemptOutcome::Decided(Ok(self.signaled(&existing.value, signal, state).await?)))
             }
-            (Ok(SignalDecision::Wait | SignalDecision::Answer(_)), _) => {
-                Ok(Tried::Stopping(there.as_ref().map(|it| it.modified).unwrap_or_default()))
+            (Ok(SignalDecision::Wait | SignalDecision::Respond(_)), _) => {
+                Ok(AttemptOutcome::Stopping(existing.as_ref().map(|it| it.modified).unwrap_or_default()))
             }
             (Ok(SignalDecision::Commit(flow)), _) => {
                 let older = unread(&flow.document, self.read_model.snapshot().records().versions());
-                older.filter(|_| there.is_none()).map_or(Ok(()), |older| Err(Refusal::OlderNode(older)))?;
-                self.commit(requests::put_flow(id, there.as_ref().map(|it| it.modified), &flow))
+                older.filter(|_| existing.is_none()).map_or(Ok(()), |older| Err(BackendError::OlderNode(older)))?;
+                self.commit(requests::put_flow(id, existing.as_ref().map(|it| it.modified), &flow))
                     .await
-                    .map(|_| Tried::Committed)
+                    .map(|_| AttemptOutcome::Committed)
             }
         }
     }
 
-    async fn signaled(&self, flow: &Flow, signal: &Signal, state: TransferState) -> Result<Signaled, Refusal> {
+    async fn signaled(
+        &self,
+        flow: &Flow,
+        signal: &Signal,
+        state: TransferState,
+    ) -> Result<SignalOutcome, BackendError> {
         let profile = flow.transfer.iter().map(|transfer| transfer.profile.as_str()).collect();
         let Some(ingest) =
             flow.document.source.ingest.as_ref().filter(|_| matches!(signal.verb, Verb::Create(..) | Verb::Resume(_)))
         else {
-            return Ok(Signaled { state, profile, token: None });
+            return Ok(SignalOutcome { state, profile, token: None });
         };
         match keyring::opened(Text::Secret(ingest.token.clone()), &*self.keys).await {
-            Ok(Text::Secret(Secret::Value(token))) => Ok(Signaled { state, profile, token: Some(token) }),
-            _ => Err(Refusal::Unavailable("cannot decrypt the transfer's access token".to_owned())),
+            Ok(Text::Secret(Secret::Value(token))) => Ok(SignalOutcome { state, profile, token: Some(token) }),
+            _ => Err(BackendError::Unavailable("cannot decrypt the transfer's access token".to_owned())),
         }
     }
 
     /// Waits until this server's read model shows that the request no longer needs to wait for the stop.
-    async fn stop_of(&self, id: &FlowId, signal: &Signal, since: Revision) {
+    async fn wait_for_stop(&self, id: &FlowId, signal: &Signal, since: Revision) {
         let mut revisions = self.read_model.revisions();
         let waits = || {
             let known = self.read_model.snapshot();

@@ -11,7 +11,7 @@ use tokio::runtime::Handle;
 
 use super::*;
 use crate::{
-    api::BODY_MAX,
+    api::MAX_BODY_BYTES,
     records::{self, encode, requests},
     runtime::{losses, tokio_world::TokioWorld},
 };
@@ -22,7 +22,7 @@ async fn cluster(id: &str, lineage: u64, secret: u8) -> Backups {
         (Arc::new(TokioWorld::on(Handle::current())), Arc::new(Memory::new()));
     let wrapping = move || WrappingKeys { keys: vec![[secret; 32]], in_clear: false };
     let cluster = Backups { keys: ClusterKeys::new(world.clone(), store.clone(), wrapping), world, store };
-    cluster.commit(lineage::found(id.to_owned(), lineage)).await.unwrap();
+    cluster.commit(lineage::bootstrap(id.to_owned(), lineage)).await.unwrap();
     cluster
 }
 
@@ -74,7 +74,7 @@ impl Backups {
         self.get::<ClusterRecord>(keys::CLUSTER).await.unwrap().loss
     }
 
-    async fn take(&self, export: &ExportView, old_secret: Option<u8>) -> Result<ImportView, Refusal> {
+    async fn take(&self, export: &ExportView, old_secret: Option<u8>) -> Result<ImportView, BackendError> {
         let old_keys = old_secret.iter().map(|byte| hex::encode([*byte; 32])).collect();
         self.import(ImportRequest { export: export.clone(), old_keys, check_only: false }, &[]).await
     }
@@ -84,7 +84,7 @@ impl Backups {
     async fn empty(&self) -> Arc<Snapshot> {
         let before = self.all().await;
         self.commit(before.entries.iter().fold(Txn::new(), |txn, it| txn.delete(it.key.clone()))).await.unwrap();
-        self.commit(lineage::found("emptied".to_owned(), 1_000)).await.unwrap();
+        self.commit(lineage::bootstrap("emptied".to_owned(), 1_000)).await.unwrap();
         Arc::new(before)
     }
 }
@@ -154,13 +154,13 @@ async fn a_rejected_import_writes_nothing() {
         (edited(&export, "\"c.2\"", "\"c.1\""), Some(1), "c.1 occurs twice"),
         (ExportView { lineage: u64::MAX, ..export.clone() }, Some(1), "damaged"),
     ] {
-        let refusal = target.take(&export, secret).await.unwrap_err().to_string();
-        assert!(refusal.contains(words), "{words}: {refusal}");
+        let error = target.take(&export, secret).await.unwrap_err().to_string();
+        assert!(error.contains(words), "{words}: {error}");
     }
     let request =
         |check_only| ImportRequest { export: export.clone(), old_keys: vec![hex::encode([1; 32])], check_only };
     let older = [(NodeName::new("n1").unwrap(), "0.1.0".to_owned())];
-    assert!(matches!(target.import(request(false), &older).await, Err(Refusal::OlderNode(_))));
+    assert!(matches!(target.import(request(false), &older).await, Err(BackendError::OlderNode(_))));
     assert_eq!(target.import(request(true), &[]).await, Ok(ImportView::default()));
     assert_eq!(target.all().await, before);
 }
@@ -173,8 +173,8 @@ async fn only_a_caller_with_the_secret_can_edit_a_record_with_sealed_secrets() {
     assert_eq!(source.take(&reformatted, None).await.unwrap().flows.unchanged, 3);
 
     let copy = edited(&export, "\"c.2\"", "\"copy\"");
-    let refusal = source.take(&copy, None).await.unwrap_err().to_string();
-    assert!(refusal.contains("copy has sealed secrets and does not match its signature"), "{refusal}");
+    let error = source.take(&copy, None).await.unwrap_err().to_string();
+    assert!(error.contains("copy has sealed secrets and does not match its signature"), "{error}");
     source.take(&ExportView { sealing: None, catalogs: Vec::new(), ..copy }, None).await.unwrap();
     assert!(source.flow("copy").await.has_secret(Secret::is_sealed), "the cluster's own keys cannot decrypt it");
 
@@ -193,7 +193,7 @@ async fn a_large_export_is_imported_in_parts_by_two_callers_at_once() {
         source.commit(requests::put_flow(&flow.document.id, None, &flow)).await.unwrap();
     }
     let parts = source.export().await.unwrap().into_parts();
-    assert!(parts.len() > 1 && parts.iter().all(|part| json!(part).to_string().len() < BODY_MAX));
+    assert!(parts.len() > 1 && parts.iter().all(|part| json!(part).to_string().len() < MAX_BODY_BYTES));
     assert_eq!((parts[0].catalogs.len(), parts[0].syncs.len(), parts.last().unwrap().syncs.len()), (1, 0, 1));
     let import = || async {
         let mut total = ImportView::default();

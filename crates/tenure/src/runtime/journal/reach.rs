@@ -6,7 +6,7 @@ use futures_util::FutureExt as _;
 use tenure_aws::DynamoDb;
 use tenure_store::TimeoutScale;
 use tenure_store_journal::{
-    driver::{Driver, Unopened},
+    driver::{Driver, TableOpenError},
     dynamodb,
     postgres::{Login, Postgres},
 };
@@ -17,7 +17,7 @@ use super::waiting::WaitReporter;
 use crate::{config, runtime::error::StartError};
 
 /// Delay before retrying an unreachable database.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for connecting to DynamoDB. Scaled with the RPC timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
@@ -28,7 +28,7 @@ enum Table<'a> {
 }
 
 impl Table<'_> {
-    async fn open(&self, scale: TimeoutScale) -> Result<Arc<dyn Driver>, Unopened> {
+    async fn open(&self, scale: TimeoutScale) -> Result<Arc<dyn Driver>, TableOpenError> {
         Ok(match self {
             Table::Postgres(login, name) => Arc::new(Postgres::open(Arc::clone(login), name, scale).await?),
             Table::DynamoDb(client, name) => {
@@ -54,12 +54,12 @@ pub(super) async fn table(
     loop {
         match table.open(scale).await {
             Ok(driver) => return Ok((driver, place)),
-            Err(Unopened::Unusable(why)) => return Err(fault(why)),
-            Err(Unopened::Away(why)) => {
+            Err(TableOpenError::Unusable(why)) => return Err(fault(why)),
+            Err(TableOpenError::Unreachable(why)) => {
                 waiting.report(Level::WARN, &format!("cannot reach the store: {why}; retrying"));
             }
         }
-        sleep(AGAIN).await;
+        sleep(RETRY_INTERVAL).await;
     }
 }
 

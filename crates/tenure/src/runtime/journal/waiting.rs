@@ -26,7 +26,7 @@ impl WaitReporter {
 
     pub(super) fn report(&mut self, level: Level, reason: &str) {
         if self.last != reason || self.logged_at.is_none_or(|at| clock::now().since(at) >= LOG_INTERVAL) {
-            stderr::say(level, format_args!("{reason}"));
+            stderr::write_line(level, format_args!("{reason}"));
             self.logged_at = Some(clock::now());
         }
         self.hook.report(reason, &mut self.last);

@@ -12,12 +12,12 @@ use super::{raft_timing, reach, waiting::WaitReporter};
 use crate::{config, runtime::error::StartError};
 
 /// Delay between two queries for the list of servers.
-const AGAIN: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// If no server has responded for this long, they may all have been replaced, so the worker queries the database again.
-const SILENT: Duration = Duration::from_secs(3);
+const UNRESPONSIVE_THRESHOLD: Duration = Duration::from_secs(3);
 /// Maximum delay between queries while none of the listed servers responds. It limits the load from a hundred workers
 /// polling at once.
-const SELDOM: Duration = Duration::from_secs(30);
+const MAX_RETRY_BACKOFF: Duration = Duration::from_secs(30);
 
 /// Connects a worker to the store through the servers listed in the database. If the start is delayed, `waiting` is
 /// called with the reason.
@@ -55,36 +55,36 @@ async fn find(
                     .report(Level::WARN, &format!("cannot read the list of servers from {place}: {failed}; retrying"));
             }
         }
-        sleep(AGAIN).await;
+        sleep(RETRY_INTERVAL).await;
     }
 }
 
 /// Looks up the servers again whenever none responds, because they may all be replaced while a worker keeps running.
 async fn find_again(remote: Remote, options: config::Config, database: config::JournalDatabase) {
-    let mut pause = AGAIN;
+    let mut pause = RETRY_INTERVAL;
     loop {
         // Query as soon as the threshold is reached. The worker keeps its session if it finds new servers before the
         // session expires.
-        let left = SILENT.saturating_sub(remote.silent_for());
+        let left = UNRESPONSIVE_THRESHOLD.saturating_sub(remote.silent_for());
         if !left.is_zero() {
-            pause = AGAIN;
+            pause = RETRY_INTERVAL;
             sleep(left).await;
             continue;
         }
         match find(&options, &database, &mut WaitReporter::default()).await {
-            Ok(addrs) => remote.seek(addrs),
+            Ok(addrs) => remote.set_seeds(addrs),
             Err(StartError(why)) => warn!(
                 "no server is responding, and the list of servers cannot be read from the database: {why}; retrying"
             ),
         }
-        sleep(varied(pause)).await;
-        pause = (pause * 2).min(SELDOM);
+        sleep(with_jitter(pause)).await;
+        pause = (pause * 2).min(MAX_RETRY_BACKOFF);
     }
 }
 
 /// Returns a random duration between half of `pause` and all of it. The jitter is needed because all workers lose their
 /// servers at the same moment.
-fn varied(pause: Duration) -> Duration {
+fn with_jitter(pause: Duration) -> Duration {
     let share = getrandom::u32().unwrap_or_default() % 500;
     pause * (500 + share) / 1_000
 }

@@ -9,7 +9,7 @@ use tenure_core::{
     flow::{Document, Reason, Spec, reason::Code},
     grant::{Grant, Validity},
     id::FlowId,
-    node::{Closed, FenceLook, Input},
+    node::{Closed, FenceReading, Input},
     record::{FencedBefore, InboxOrder},
     token::{Holder, Token},
 };
@@ -18,14 +18,14 @@ use tracing::info;
 use super::{super::pipelines::Pipelines, Shell};
 
 /// Timeout for querying fences. A timeout is reported to the state machine as a result of its own.
-const LOOK_PATIENCE: Duration = Duration::from_millis(900);
+const FENCE_QUERY_TIMEOUT: Duration = Duration::from_millis(900);
 /// Timeout for one attempt to raise a fence. A failed attempt is retried.
-const FENCE_PATIENCE: Duration = Duration::from_secs(10);
+const RAISE_FENCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for raising a fence during a stop with `--force`.
-const FENCE_PATIENCE_FORCED: Duration = Duration::from_secs(2);
+const FORCED_RAISE_FENCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Initial delay before retrying to raise the fence in a flow's former sink. It doubles after each failure.
-const FORMER_RETRY: Duration = Duration::from_secs(1);
-const FORMER_RETRY_MAX: Duration = Duration::from_secs(60);
+const FORMER_SINK_MIN_BACKOFF: Duration = Duration::from_secs(1);
+const FORMER_SINK_MAX_BACKOFF: Duration = Duration::from_secs(60);
 
 impl Shell {
     /// Raises the fences in the flow's former sinks in the background, so that they reject any earlier holder that is
@@ -38,7 +38,7 @@ impl Shell {
         order: &InboxOrder,
         fenced_before: FencedBefore,
     ) {
-        let left: Vec<Document> = order.flow.forms(fenced_before).skip(1).cloned().collect();
+        let left: Vec<Document> = order.flow.active_documents(fenced_before).skip(1).cloned().collect();
         if left.is_empty() {
             return;
         }
@@ -46,7 +46,7 @@ impl Shell {
         self.pipelines.spawn(Box::pin(async move {
             let each = left.iter().map(|document| this.close_while_running(&flow, token, document));
             if join_all(each).await.into_iter().all(|closed| closed) {
-                drop(to_node.send(Input::LeftFenced(flow, token)));
+                drop(to_node.send(Input::FormerSinksFenced(flow, token)));
             }
         }));
     }
@@ -54,11 +54,11 @@ impl Shell {
     /// Raises the fence in the current sink and all former sinks concurrently. The flow's sink may have been changed,
     /// and a holder that has not seen the change still writes to the former one.
     pub(super) fn close_fence(&self, flow: FlowId, token: Token, order: &InboxOrder, fenced_before: FencedBefore) {
-        let patience = if order.flow.force { FENCE_PATIENCE_FORCED } else { FENCE_PATIENCE };
-        let forms: Vec<Document> = order.flow.forms(fenced_before).cloned().collect();
+        let timeout = if order.flow.force { FORCED_RAISE_FENCE_TIMEOUT } else { RAISE_FENCE_TIMEOUT };
+        let documents: Vec<Document> = order.flow.active_documents(fenced_before).cloned().collect();
         let (this, to_node) = (self.closer(order.flow.origin), self.to_node.clone());
         self.pipelines.spawn(Box::pin(async move {
-            let closings = forms.iter().map(|document| this.close(&flow, token, document, patience));
+            let closings = documents.iter().map(|document| this.close(&flow, token, document, timeout));
             let mut closed = join_all(closings).await.into_iter();
             let present = closed.next().unwrap_or(Closed::Done);
             // A greater token in a former sink already fences ours off, so it counts as success.
@@ -72,20 +72,20 @@ impl Shell {
         Closer { pipelines: self.pipelines.clone(), holder, origin, validity }
     }
 
-    pub(super) fn look(&self, flows: Vec<(FlowId, Arc<InboxOrder>)>) {
+    pub(super) fn query_fences(&self, flows: Vec<(FlowId, Arc<InboxOrder>)>) {
         let spec = |order: &InboxOrder| Arc::new(order.flow.document.clone().into_fence_spec());
-        let asked: Vec<(FlowId, Arc<Spec>)> = flows.into_iter().map(|(flow, order)| (flow, spec(&order))).collect();
-        let names: Vec<FlowId> = asked.iter().map(|(flow, _)| flow.clone()).collect();
-        let (to_node, looking) = (self.to_node.clone(), self.pipelines.connectors().look(asked));
+        let specs: Vec<(FlowId, Arc<Spec>)> = flows.into_iter().map(|(flow, order)| (flow, spec(&order))).collect();
+        let names: Vec<FlowId> = specs.iter().map(|(flow, _)| flow.clone()).collect();
+        let (to_node, query) = (self.to_node.clone(), self.pipelines.connectors().read_fences(specs));
         let world = Arc::clone(self.pipelines.data());
         self.pipelines.spawn(Box::pin(async move {
-            let mut seen = world.within(LOOK_PATIENCE, looking).await.unwrap_or_default();
+            let mut seen = world.timeout(FENCE_QUERY_TIMEOUT, query).await.unwrap_or_default();
             for flow in names {
                 let result = match seen.remove(&flow) {
-                    Some(Ok(token)) => FenceLook::Fence(token),
-                    Some(Err(_)) | None => FenceLook::Silence,
+                    Some(Ok(token)) => FenceReading::Fence(token),
+                    Some(Err(_)) | None => FenceReading::NoResponse,
                 };
-                drop(to_node.send(Input::Looked(flow, result)));
+                drop(to_node.send(Input::FenceRead(flow, result)));
             }
         }));
     }
@@ -104,26 +104,26 @@ struct Closer {
 impl Closer {
     /// Raises the fence, retrying for as long as the pipeline attempt runs. Returns false if the attempt ended first.
     async fn close_while_running(&self, flow: &FlowId, token: Token, document: &Document) -> bool {
-        let mut wait = FORMER_RETRY;
-        while let Closed::Failed(reason) = self.close(flow, token, document, FENCE_PATIENCE).await {
+        let mut wait = FORMER_SINK_MIN_BACKOFF;
+        while let Closed::Failed(reason) = self.close(flow, token, document, RAISE_FENCE_TIMEOUT).await {
             info!(%flow, %token, %reason, "cannot raise the fence in a sink that the flow used earlier; retrying");
             self.pipelines.data().sleep(wait).await;
             if self.pipelines.gauge(flow).is_none_or(|(runs, _)| runs != token) {
                 return false;
             }
-            wait = (wait * 2).min(FORMER_RETRY_MAX);
+            wait = (wait * 2).min(FORMER_SINK_MAX_BACKOFF);
         }
         true
     }
 
-    async fn close(&self, flow: &FlowId, token: Token, document: &Document, patience: Duration) -> Closed {
+    async fn close(&self, flow: &FlowId, token: Token, document: &Document, timeout: Duration) -> Closed {
         let spec = document.clone().into_fence_spec();
         let sink = SinkLabel(&spec.sink).to_string();
         let (on_lease_loss, validity) = (spec.on_lease_loss(), self.validity.clone());
         let (holder, origin) = (self.holder, self.origin);
         let grant = Grant { flow: flow.clone(), token, holder, origin, on_lease_loss, validity };
         let closing = self.pipelines.connectors().close(grant, Arc::new(spec));
-        match self.pipelines.data().within(patience, closing).await {
+        match self.pipelines.data().timeout(timeout, closing).await {
             Some(Ok(())) => Closed::Done,
             Some(Err(ClaimError::Higher(stored))) => Closed::Higher(stored),
             Some(Err(ClaimError::Failed(Reason { code, detail }))) => {
@@ -131,7 +131,7 @@ impl Closer {
             }
             None => Closed::Failed(Reason::new(
                 Code::SinkUnreachable,
-                format!("cannot raise the fence in {sink}: timed out after {} s", patience.as_secs()),
+                format!("cannot raise the fence in {sink}: timed out after {} s", timeout.as_secs()),
             )),
         }
     }

@@ -48,10 +48,10 @@ impl NodeHandle {
         async { known.await.ok()? }
     }
 
-    fn query<T: Send + 'static>(&self, ask: impl FnOnce(&mut Shell) -> T + Send + 'static) -> oneshot::Receiver<T> {
-        let (tell, told) = oneshot::channel();
-        drop(self.queries.send(Box::new(move |shell| drop(tell.send(ask(shell))))));
-        told
+    fn query<T: Send + 'static>(&self, run: impl FnOnce(&mut Shell) -> T + Send + 'static) -> oneshot::Receiver<T> {
+        let (sender, receiver) = oneshot::channel();
+        drop(self.queries.send(Box::new(move |shell| drop(sender.send(run(shell))))));
+        receiver
     }
 }
 

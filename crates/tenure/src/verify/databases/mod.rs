@@ -3,7 +3,7 @@
 #[cfg(feature = "mongodb")]
 mod mongodb;
 mod postgres;
-mod questions;
+mod queries;
 mod sqlite;
 mod trail;
 
@@ -23,7 +23,7 @@ pub use trail::{install, remove};
 
 /// The reason why a sink could not be queried. Nothing was checked, and nothing was changed.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum Trouble {
+pub enum VerifyError {
     /// A file, table, column or secret does not exist.
     Missing(String),
     /// The sink cannot be reached.
@@ -32,20 +32,20 @@ pub enum Trouble {
     Refused(String),
 }
 
-impl fmt::Display for Trouble {
+impl fmt::Display for VerifyError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (Trouble::Missing(what) | Trouble::Unreachable(what) | Trouble::Refused(what)) = self;
+        let (VerifyError::Missing(what) | VerifyError::Unreachable(what) | VerifyError::Refused(what)) = self;
         f.write_str(what)
     }
 }
 
-impl From<Reason> for Trouble {
-    fn from(reason: Reason) -> Trouble {
+impl From<Reason> for VerifyError {
+    fn from(reason: Reason) -> VerifyError {
         let detail = reason.detail.to_string();
         match reason.code {
-            Code::SecretMissing => Trouble::Missing(detail),
-            Code::SinkUnreachable => Trouble::Unreachable(detail),
-            _ => Trouble::Refused(detail),
+            Code::SecretMissing => VerifyError::Missing(detail),
+            Code::SinkUnreachable => VerifyError::Unreachable(detail),
+            _ => VerifyError::Refused(detail),
         }
     }
 }
@@ -66,7 +66,7 @@ impl OpenSink {
     ///
     /// # Errors
     /// The sink does not exist or cannot be reached.
-    pub async fn open(database: &Database, limit: Duration) -> Result<OpenSink, Trouble> {
+    pub async fn open(database: &Database, limit: Duration) -> Result<OpenSink, VerifyError> {
         Ok(match database {
             Database::Sqlite(path) => OpenSink::Sqlite(sqlite::File::open(path, limit)?),
             Database::Postgres(url) => OpenSink::Postgres(Box::new(postgres::OpenServer::open(url, limit).await?)),
@@ -91,12 +91,12 @@ impl OpenSink {
     ///
     /// # Errors
     /// The sink does not respond, or lacks a column that was specified.
-    pub async fn moment(&self, target: &CheckedSink) -> Result<SinkFacts, Trouble> {
+    pub async fn read_facts(&self, target: &CheckedSink) -> Result<SinkFacts, VerifyError> {
         match self {
-            OpenSink::Sqlite(file) => file.moment(target),
-            OpenSink::Postgres(server) => server.moment(target).await,
+            OpenSink::Sqlite(file) => file.read_facts(target),
+            OpenSink::Postgres(server) => server.read_facts(target).await,
             #[cfg(feature = "mongodb")]
-            OpenSink::MongoDb(database) => Box::pin(database.moment(target)).await,
+            OpenSink::MongoDb(database) => Box::pin(database.read_facts(target)).await,
         }
     }
 
@@ -105,16 +105,16 @@ impl OpenSink {
     ///
     /// # Errors
     /// A table does not exist, or the sink does not respond.
-    pub async fn check_tables(&self, target: &CheckedSink) -> Result<(), Trouble> {
+    pub async fn check_tables(&self, target: &CheckedSink) -> Result<(), VerifyError> {
         for CheckedTable { name, .. } in target.tables.iter().filter(|_| !target.documented) {
-            let there = match self {
+            let exists = match self {
                 OpenSink::Sqlite(file) => file.has(name),
                 OpenSink::Postgres(server) => server.has(name).await,
                 #[cfg(feature = "mongodb")]
                 OpenSink::MongoDb(database) => database.has(name).await,
             }?;
-            if !there {
-                return Err(Trouble::Missing(format!("{} has no table {name}; check `--table`", self.name())));
+            if !exists {
+                return Err(VerifyError::Missing(format!("{} has no table {name}; check `--table`", self.name())));
             }
         }
         Ok(())
@@ -124,7 +124,7 @@ impl OpenSink {
     ///
     /// # Errors
     /// The sink does not respond.
-    pub async fn fences(&self) -> Result<Option<Fences>, Trouble> {
+    pub async fn fences(&self) -> Result<Option<Fences>, VerifyError> {
         match self {
             OpenSink::Sqlite(file) => file.fences(),
             OpenSink::Postgres(server) => server.fences().await,
@@ -138,7 +138,7 @@ impl OpenSink {
     ///
     /// # Errors
     /// The sink has no audit trail, or does not respond.
-    pub async fn audit(&self, target: &CheckedSink) -> Result<(TrailSummary, Vec<Finding>), Trouble> {
+    pub async fn audit(&self, target: &CheckedSink) -> Result<(TrailSummary, Vec<Finding>), VerifyError> {
         match self {
             OpenSink::Sqlite(file) => file.audit(),
             OpenSink::Postgres(server) => server.audit(target).await,
@@ -152,7 +152,7 @@ impl OpenSink {
 ///
 /// # Errors
 /// The sink does not respond or rejects the script. Nothing was changed in that case.
-pub async fn run(database: &Database, script: &str) -> Result<(), Trouble> {
+pub async fn run(database: &Database, script: &str) -> Result<(), VerifyError> {
     match database {
         Database::Sqlite(path) => sqlite::run(path, script),
         Database::Postgres(url) => postgres::run(url, script).await,
@@ -160,16 +160,16 @@ pub async fn run(database: &Database, script: &str) -> Result<(), Trouble> {
     }
 }
 
-fn no_triggers() -> Trouble {
-    Trouble::Refused(
+fn no_triggers() -> VerifyError {
+    VerifyError::Refused(
         "an audit trail requires triggers, which MongoDB does not have; use `--watch` to monitor its fences instead"
             .to_owned(),
     )
 }
 
-fn no_trail(name: &str) -> Trouble {
-    Trouble::Missing(format!(
+fn no_trail(name: &str) -> VerifyError {
+    VerifyError::Missing(format!(
         "{name} has no {} table; start an audit trail with `tenure verify --install-audit --apply`",
-        super::trail::AUDIT
+        super::trail::AUDIT_TABLE
     ))
 }

@@ -18,16 +18,16 @@ use tenure_core::flow::{reason::Code, spec::Secret};
 use super::{
     super::{
         fence::{Fence, Fences, Rank, TABLE},
-        moment::{SinkFacts, wants_aside},
-        rows::{RejectedRecords, Run, Tallies, number_aside},
+        moment::{SinkFacts, rejected_to_read},
+        rows::{RejectedRecords, Run, Tallies, rejected_number},
         target::{CheckedSink, CheckedTable},
     },
-    Trouble, questions,
+    VerifyError, queries,
 };
 
 /// Error codes from a server that supports snapshot reads but could not serve this one: `SnapshotTooOld` and
 /// `SnapshotUnavailable`.
-const SNAPSHOT_FAILED: [i32; 2] = [239, 246];
+const SNAPSHOT_ERROR_CODES: [i32; 2] = [239, 246];
 
 /// A MongoDB client together with the timeout for its queries.
 pub struct OpenMongoDb {
@@ -44,7 +44,7 @@ struct SessionReader<'d> {
 }
 
 impl OpenMongoDb {
-    pub(super) async fn open(url: &Secret, limit: Duration) -> Result<OpenMongoDb, Trouble> {
+    pub(super) async fn open(url: &Secret, limit: Duration) -> Result<OpenMongoDb, VerifyError> {
         Ok(OpenMongoDb { client: Box::pin(MongoDbClient::inspecting(url, "tenure-verify")).await?, limit })
     }
 
@@ -52,25 +52,26 @@ impl OpenMongoDb {
         self.client.to_string()
     }
 
-    pub(super) async fn has(&self, collection: &str) -> Result<bool, Trouble> {
-        let names = self.answer(self.client.database.list_collection_names().authorized_collections(true)).await?;
+    pub(super) async fn has(&self, collection: &str) -> Result<bool, VerifyError> {
+        let names =
+            self.with_timeout(self.client.database.list_collection_names().authorized_collections(true)).await?;
         Ok(names.iter().any(|name| name == collection))
     }
 
-    pub(super) async fn fences(&self) -> Result<Option<Fences>, Trouble> {
-        Ok(self.reader().await?.beside_fences().await?.fences)
+    pub(super) async fn fences(&self) -> Result<Option<Fences>, VerifyError> {
+        Ok(self.reader().await?.read_fences().await?.fences)
     }
 
-    pub(super) async fn moment(&self, target: &CheckedSink) -> Result<SinkFacts, Trouble> {
+    pub(super) async fn read_facts(&self, target: &CheckedSink) -> Result<SinkFacts, VerifyError> {
         let mut reader = self.reader().await?;
-        let mut facts = reader.beside_fences().await?;
+        let mut facts = reader.read_fences().await?;
         let mut tables = Vec::new();
         for table in &target.tables {
             tables.push(reader.tallies(table).await?);
         }
         if !reader.is_snapshot {
             let before = facts.fences.take().unwrap_or_default();
-            facts = reader.beside_fences().await?;
+            facts = reader.read_fences().await?;
             let moved = facts.fences.iter().flatten().filter(|(flow, fence)| before.get(*flow) != Some(*fence));
             facts.moved = Some(moved.map(|(flow, _)| flow.clone()).collect());
         }
@@ -80,12 +81,12 @@ impl OpenMongoDb {
         Ok(facts)
     }
 
-    async fn reader(&self) -> Result<SessionReader<'_>, Trouble> {
+    async fn reader(&self) -> Result<SessionReader<'_>, VerifyError> {
         let client = self.client.database.client();
-        let mut session = self.answer(client.start_session().snapshot(true)).await?;
-        let is_snapshot = self.answer(self.takes_snapshot(&mut session)).await?;
+        let mut session = self.with_timeout(client.start_session().snapshot(true)).await?;
+        let is_snapshot = self.with_timeout(self.takes_snapshot(&mut session)).await?;
         if !is_snapshot {
-            session = self.answer(client.start_session().causal_consistency(false)).await?;
+            session = self.with_timeout(client.start_session().causal_consistency(false)).await?;
         }
         Ok(SessionReader { of: self, session, is_snapshot })
     }
@@ -99,8 +100,8 @@ impl OpenMongoDb {
             Ok(_) => Ok(session.snapshot_time().is_some()),
             Err(error) => match &*error.kind {
                 ErrorKind::Command(refused)
-                    if !SNAPSHOT_FAILED.contains(&refused.code)
-                        && self.client.blame(&error).code == Code::SinkRefuses =>
+                    if !SNAPSHOT_ERROR_CODES.contains(&refused.code)
+                        && self.client.error_reason(&error).code == Code::SinkRefuses =>
                 {
                     Ok(false)
                 }
@@ -110,11 +111,11 @@ impl OpenMongoDb {
     }
 
     /// Runs a request with a client-side timeout, because a hung server does not enforce its own.
-    async fn answer<T>(&self, asked: impl IntoFuture<Output = Result<T, Error>>) -> Result<T, Trouble> {
-        let late = || Trouble::Refused(format!("{}: the query timed out; increase --timeout", self.client));
-        tokio::time::timeout(self.limit, asked).await.map_err(|_| late())?.map_err(|error| match &*error.kind {
+    async fn with_timeout<T>(&self, request: impl IntoFuture<Output = Result<T, Error>>) -> Result<T, VerifyError> {
+        let late = || VerifyError::Refused(format!("{}: the query timed out; increase --timeout", self.client));
+        tokio::time::timeout(self.limit, request).await.map_err(|_| late())?.map_err(|error| match &*error.kind {
             ErrorKind::Command(refused) if refused.code_name == "MaxTimeMSExpired" => late(),
-            _ => self.client.blame(&error).into(),
+            _ => self.client.error_reason(&error).into(),
         })
     }
 }
@@ -125,21 +126,23 @@ impl SessionReader<'_> {
         collection: &str,
         stages: Vec<Document>,
         mut take: impl FnMut(Document),
-    ) -> Result<(), Trouble> {
+    ) -> Result<(), VerifyError> {
         let collection = self.of.client.database.collection::<Document>(collection);
         let level = if self.is_snapshot { ReadConcern::snapshot() } else { ReadConcern::majority() };
-        let asked = collection.aggregate(stages).read_concern(level).allow_disk_use(true);
-        let mut found = self.of.answer(asked.max_time(self.of.limit).session(&mut self.session)).await?;
-        while let Some(document) = self.of.answer(async { found.next(&mut self.session).await.transpose() }).await? {
+        let request = collection.aggregate(stages).read_concern(level).allow_disk_use(true);
+        let mut found = self.of.with_timeout(request.max_time(self.of.limit).session(&mut self.session)).await?;
+        while let Some(document) =
+            self.of.with_timeout(async { found.next(&mut self.session).await.transpose() }).await?
+        {
             take(document);
         }
         Ok(())
     }
 
     /// Reads the fence rows, with each one's idle time and the subject of its position.
-    async fn beside_fences(&mut self) -> Result<SinkFacts, Trouble> {
+    async fn read_fences(&mut self) -> Result<SinkFacts, VerifyError> {
         let (mut facts, mut fences) = (SinkFacts::default(), Fences::new());
-        let server = self.of.answer(self.of.client.database.run_command(doc! { "isMaster": 1 })).await?;
+        let server = self.of.with_timeout(self.of.client.database.run_command(doc! { "isMaster": 1 })).await?;
         let read = |it: Document| {
             let flow = text(&it, "_id").unwrap_or_default();
             if let (Ok(now), Ok(at)) = (server.get_datetime("localTime"), it.get_datetime("at")) {
@@ -147,7 +150,7 @@ impl SessionReader<'_> {
             }
             facts.about.extend(text(&it, "about").map(|about| (flow.clone(), about)));
             let [lineage, epoch, attempt, seq, nonce, origin] =
-                ["lineage", "epoch", "attempt", "seq", "nonce", "origin"].map(|name| whole(&it, name));
+                ["lineage", "epoch", "attempt", "seq", "nonce", "origin"].map(|name| integer(&it, name));
             let (holder, position) = (text(&it, "holder").unwrap_or_default(), text(&it, "position"));
             fences.insert(
                 flow.clone(),
@@ -159,16 +162,16 @@ impl SessionReader<'_> {
     }
 
     /// Counts the rejected records of each flow, and reads those that may explain missing rows.
-    async fn rejected(&mut self, target: &CheckedSink, facts: &mut SinkFacts) -> Result<(), Trouble> {
+    async fn rejected(&mut self, target: &CheckedSink, facts: &mut SinkFacts) -> Result<(), VerifyError> {
         let counted = |it: Document| {
-            let records = RejectedRecords { count: whole(&it, "count"), ..RejectedRecords::default() };
-            facts.aside.insert(text(&it, "_id").unwrap_or_default(), records);
+            let records = RejectedRecords { count: integer(&it, "count"), ..RejectedRecords::default() };
+            facts.rejected.insert(text(&it, "_id").unwrap_or_default(), records);
         };
         self.each(REJECTED, vec![doc! { "$group": { "_id": "$flow", "count": { "$sum": 1 } } }], counted).await?;
-        for (table, flow) in wants_aside(target, facts) {
+        for (table, flow) in rejected_to_read(target, facts) {
             let Some(sequence) = &table.sequence else { continue };
             let of_flow = doc! { "$match": { "flow": &flow } };
-            let records = facts.aside.entry(flow).or_default();
+            let records = facts.rejected.entry(flow).or_default();
             // Count again, because without a snapshot there may be more records by now.
             (records.count, records.cut) = (0, 0);
             let read = |it: Document| {
@@ -176,8 +179,8 @@ impl SessionReader<'_> {
                     it.get_str("raw").map(str::as_bytes).or_else(|_| it.get_binary_generic("raw").map(Vec::as_slice));
                 let raw = raw.unwrap_or_default();
                 records.count += 1;
-                records.cut += i64::from(whole(&it, "length") > raw.len() as i64);
-                records.numbers.extend(number_aside(raw, sequence));
+                records.cut += i64::from(integer(&it, "length") > raw.len() as i64);
+                records.numbers.extend(rejected_number(raw, sequence));
             };
             self.each(REJECTED, vec![of_flow], read).await?;
         }
@@ -186,7 +189,7 @@ impl SessionReader<'_> {
 
     /// Tallies a collection's documents. The server counts and sorts the sequence numbers, and consecutive ones are
     /// merged here.
-    async fn tallies(&mut self, table: &CheckedTable) -> Result<Option<Tallies>, Trouble> {
+    async fn tallies(&mut self, table: &CheckedTable) -> Result<Option<Tallies>, VerifyError> {
         if !self.of.has(&table.name).await? {
             return Ok(None);
         }
@@ -205,8 +208,8 @@ impl SessionReader<'_> {
         let gapless = sequence.is_some_and(|sequence| sequence.gapless);
         let mut tallies = Tallies::new();
         let count = |it: Document| {
-            let (at, rows) = (number(&it, "number"), whole(&it, "rows"));
-            let run: Run = questions::run(text(&it, "group"), (at, at), rows, rows - 1, at.filter(|_| rows > 1));
+            let (at, rows) = (number(&it, "number"), integer(&it, "rows"));
+            let run: Run = queries::run(text(&it, "group"), (at, at), rows, rows - 1, at.filter(|_| rows > 1));
             let tally = tallies.entry(run.group.clone()).or_default();
             let follows = tally.span.is_some_and(|(_, last)| last.checked_add(1) == at);
             tally.add(&run, gapless && !follows);
@@ -216,7 +219,7 @@ impl SessionReader<'_> {
         let no_group = table.per.as_ref().filter(|_| tallies.keys().all(Option::is_none));
         let no_number = sequence.filter(|_| gapless && tallies.values().all(|tally| tally.span.is_none()));
         match no_group.or(no_number.map(|it| &it.column)).filter(|_| !tallies.is_empty()) {
-            Some(name) => Err(Trouble::Missing(format!(
+            Some(name) => Err(VerifyError::Missing(format!(
                 "{}: no document of {} has a field {name} that can be counted",
                 self.of.client, table.name
             ))),
@@ -234,6 +237,6 @@ fn number(document: &Document, name: &str) -> Option<i64> {
 }
 
 /// Reads an integer field. A missing or non-integer value becomes -1, which is later reported as a malformed fence.
-fn whole(document: &Document, name: &str) -> i64 {
+fn integer(document: &Document, name: &str) -> i64 {
     number(document, name).unwrap_or(-1)
 }

@@ -16,79 +16,79 @@ use super::{
     super::{
         fence::{Fence, Fences, Rank, TABLE},
         finding::Finding,
-        moment::{SinkFacts, wants_aside},
-        rows::{RejectedRecords, Tallies, number_aside},
+        moment::{SinkFacts, rejected_to_read},
+        rows::{RejectedRecords, Tallies, rejected_number},
         target::{CheckedSink, CheckedTable},
-        trail::{AUDIT, Trail, TrailEntry, TrailSummary},
+        trail::{AUDIT_TABLE, Trail, TrailEntry, TrailSummary},
     },
-    Trouble, no_trail,
-    questions::{self, quoted},
+    VerifyError, no_trail,
+    queries::{self, quoted},
 };
 
-const NAME: &str = "tenure-verify";
-const AGE: &str = "extract(epoch FROM clock_timestamp() - at)::bigint";
+const APPLICATION_NAME: &str = "tenure-verify";
+const AGE_SQL: &str = "extract(epoch FROM clock_timestamp() - at)::bigint";
 
 /// A connection to a PostgreSQL server.
 pub struct OpenServer {
-    visit: Inspection,
+    connection: Inspection,
     /// The SQL that begins a read-only snapshot transaction.
     snapshot: String,
 }
 
 impl OpenServer {
-    pub(super) async fn open(url: &Secret, limit: Duration) -> Result<OpenServer, Trouble> {
+    pub(super) async fn open(url: &Secret, limit: Duration) -> Result<OpenServer, VerifyError> {
         let snapshot = format!(
             "BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; SET LOCAL statement_timeout = {};
              SET LOCAL lock_timeout = '2s'; SET LOCAL idle_in_transaction_session_timeout = '60s'",
             limit.as_millis().max(1)
         );
-        Ok(OpenServer { visit: Inspection::open(url, NAME).await?, snapshot })
+        Ok(OpenServer { connection: Inspection::open(url, APPLICATION_NAME).await?, snapshot })
     }
 
     pub(super) fn name(&self) -> String {
-        format!("postgres {}", self.visit.place())
+        format!("postgres {}", self.connection.place())
     }
 
     /// Runs the queries in a snapshot transaction of their own.
-    async fn within<T>(&self, asked: impl Future<Output = Result<T, Trouble>>) -> Result<T, Trouble> {
+    async fn in_snapshot<T>(&self, queries: impl Future<Output = Result<T, VerifyError>>) -> Result<T, VerifyError> {
         self.batch(&self.snapshot).await?;
-        let told = asked.await;
+        let result = queries.await;
         self.batch("ROLLBACK").await?;
-        told
+        result
     }
 
-    pub(super) async fn fences(&self) -> Result<Option<Fences>, Trouble> {
-        Ok(self.within(self.beside_fences()).await?.fences)
+    pub(super) async fn fences(&self) -> Result<Option<Fences>, VerifyError> {
+        Ok(self.in_snapshot(self.read_fences()).await?.fences)
     }
 
-    pub(super) async fn has(&self, table: &str) -> Result<bool, Trouble> {
+    pub(super) async fn has(&self, table: &str) -> Result<bool, VerifyError> {
         let table = quoted_table(table);
-        Ok(!self.within(self.columns(&table)).await?.is_empty())
+        Ok(!self.in_snapshot(self.columns(&table)).await?.is_empty())
     }
 
-    pub(super) async fn moment(&self, target: &CheckedSink) -> Result<SinkFacts, Trouble> {
-        self.within(self.facts(target)).await
+    pub(super) async fn read_facts(&self, target: &CheckedSink) -> Result<SinkFacts, VerifyError> {
+        self.in_snapshot(self.facts(target)).await
     }
 
-    async fn facts(&self, target: &CheckedSink) -> Result<SinkFacts, Trouble> {
-        let mut facts = SinkFacts { aside: self.aside().await?, ..self.beside_fences().await? };
+    async fn facts(&self, target: &CheckedSink) -> Result<SinkFacts, VerifyError> {
+        let mut facts = SinkFacts { rejected: self.count_rejected().await?, ..self.read_fences().await? };
         for table in &target.tables {
             facts.tables.push(self.tallies(table).await?);
         }
-        for (table, flow) in wants_aside(target, &facts) {
-            let numbers = self.numbers_aside(table, &flow).await?;
-            facts.aside.entry(flow).or_default().numbers = numbers;
+        for (table, flow) in rejected_to_read(target, &facts) {
+            let numbers = self.rejected_numbers(table, &flow).await?;
+            facts.rejected.entry(flow).or_default().numbers = numbers;
         }
         Ok(facts)
     }
 
     /// Reads the fence rows, with each one's idle time and the subject of its position.
-    async fn beside_fences(&self) -> Result<SinkFacts, Trouble> {
+    async fn read_fences(&self) -> Result<SinkFacts, VerifyError> {
         if self.columns(TABLE).await?.is_empty() {
             return Ok(SinkFacts::default());
         }
         let (mut facts, mut fences) = (SinkFacts::default(), Fences::new());
-        for row in self.query(&questions::fences(AGE), &[]).await? {
+        for row in self.query(&queries::fences(AGE_SQL), &[]).await? {
             let flow: String = self.cell(&row, 0)?;
             facts.idle.extend(self.cell::<Option<i64>>(&row, 9)?.map(|seconds| (flow.clone(), seconds)));
             facts.about.extend(self.cell::<Option<String>>(&row, 10)?.map(|about| (flow.clone(), about)));
@@ -97,26 +97,26 @@ impl OpenServer {
         Ok(SinkFacts { fences: Some(fences), ..facts })
     }
 
-    async fn aside(&self) -> Result<BTreeMap<String, RejectedRecords>, Trouble> {
+    async fn count_rejected(&self) -> Result<BTreeMap<String, RejectedRecords>, VerifyError> {
         if self.columns("tenure_rejected").await?.is_empty() {
             return Ok(BTreeMap::new());
         }
         let mut counts = BTreeMap::new();
-        for row in self.query(questions::ASIDE, &[]).await? {
+        for row in self.query(queries::COUNT_REJECTED, &[]).await? {
             let counted = RejectedRecords { count: self.cell(&row, 1)?, cut: self.cell(&row, 2)?, numbers: Vec::new() };
             counts.insert(self.cell(&row, 0)?, counted);
         }
         Ok(counts)
     }
 
-    async fn numbers_aside(&self, table: &CheckedTable, flow: &str) -> Result<Vec<i64>, Trouble> {
+    async fn rejected_numbers(&self, table: &CheckedTable, flow: &str) -> Result<Vec<i64>, VerifyError> {
         let Some(sequence) = &table.sequence else { return Ok(Vec::new()) };
         let rows = self.query("SELECT raw FROM tenure_rejected WHERE flow = $1", &[flow]).await?;
         let raws = rows.iter().map(|row| self.cell::<&[u8]>(row, 0)).collect::<Result<Vec<_>, _>>()?;
-        Ok(raws.into_iter().filter_map(|raw| number_aside(raw, sequence)).collect())
+        Ok(raws.into_iter().filter_map(|raw| rejected_number(raw, sequence)).collect())
     }
 
-    async fn tallies(&self, table: &CheckedTable) -> Result<Option<Tallies>, Trouble> {
+    async fn tallies(&self, table: &CheckedTable) -> Result<Option<Tallies>, VerifyError> {
         let from = quoted_table(&table.name);
         let found = self.columns(&from).await?;
         if found.is_empty() {
@@ -127,7 +127,7 @@ impl OpenServer {
             None => {
                 let there = found.keys().map(String::as_str).collect::<Vec<_>>().join(", ");
                 let missing = format!("{}: {} has no column {wanted} (it has {there})", self.name(), table.name);
-                Err(Trouble::Missing(missing))
+                Err(VerifyError::Missing(missing))
             }
         };
         table.per.as_ref().map(known).transpose()?;
@@ -136,10 +136,10 @@ impl OpenServer {
             Some(sequence) => number(&quoted(&sequence.column), known(&sequence.column)?),
             None => "NULL::bigint".to_owned(),
         };
-        self.runs(table, &questions::runs(table, &from, &group, &number)).await.map(Some)
+        self.runs(table, &queries::runs(table, &from, &group, &number)).await.map(Some)
     }
 
-    async fn runs(&self, table: &CheckedTable, sql: &str) -> Result<Tallies, Trouble> {
+    async fn runs(&self, table: &CheckedTable, sql: &str) -> Result<Tallies, VerifyError> {
         let gapless = table.sequence.as_ref().is_some_and(|sequence| sequence.gapless);
         let mut tallies = Tallies::new();
         let rows = self.rows(sql, &[]).await?;
@@ -147,40 +147,40 @@ impl OpenServer {
         while let Some(row) = rows.try_next().await.map_err(|error| self.blame(&error))? {
             let span = (self.cell(&row, 1)?, self.cell(&row, 2)?);
             let (group, rows, repeated) = (self.cell(&row, 0)?, self.cell(&row, 3)?, self.cell(&row, 4)?);
-            let run = questions::run(group, span, rows, repeated, self.cell(&row, 5)?);
+            let run = queries::run(group, span, rows, repeated, self.cell(&row, 5)?);
             tallies.entry(run.group.clone()).or_default().add(&run, gapless);
         }
         Ok(tallies)
     }
 
-    pub(super) async fn audit(&self, target: &CheckedSink) -> Result<(TrailSummary, Vec<Finding>), Trouble> {
-        self.within(self.judge_trail(target)).await
+    pub(super) async fn audit(&self, target: &CheckedSink) -> Result<(TrailSummary, Vec<Finding>), VerifyError> {
+        self.in_snapshot(self.judge_trail(target)).await
     }
 
-    async fn judge_trail(&self, target: &CheckedSink) -> Result<(TrailSummary, Vec<Finding>), Trouble> {
-        if self.columns(AUDIT).await?.is_empty() {
+    async fn judge_trail(&self, target: &CheckedSink) -> Result<(TrailSummary, Vec<Finding>), VerifyError> {
+        if self.columns(AUDIT_TABLE).await?.is_empty() {
             return Err(no_trail(&self.name()));
         }
         let mut trail = Trail::default();
-        let sql = questions::trail();
+        let sql = queries::trail();
         let rows = self.rows(&sql, &[]).await?;
         pin_mut!(rows);
         while let Some(row) = rows.try_next().await.map_err(|error| self.blame(&error))? {
             self.entry(&row)?.into_iter().for_each(|entry| trail.add(entry));
         }
-        let (told, mut findings) = trail.end(&self.beside_fences().await?.fences.unwrap_or_default());
+        let (summary, mut findings) = trail.end(&self.read_fences().await?.fences.unwrap_or_default());
         let broken = findings.iter().any(|finding| finding.code == "trail_broken");
         let excuse = broken
             .then_some("the audit trail is incomplete, so these rows may belong to a fence update that it missed");
         for table in &target.tables {
             findings.extend(self.strays(table).await?.map(|finding| finding.unless(excuse)));
         }
-        Ok((told, findings))
+        Ok((summary, findings))
     }
 
     /// Finds rows written by a transaction that updated no fence. Audit entries and data rows from the same transaction
     /// have the same `xmin`. Only transactions newer than the trail's `began` entry are checked.
-    async fn strays(&self, table: &CheckedTable) -> Result<Option<Finding>, Trouble> {
+    async fn strays(&self, table: &CheckedTable) -> Result<Option<Finding>, VerifyError> {
         let from = quoted_table(&table.name);
         // Only ordinary and partitioned tables have an `xmin`, so skip views and the like.
         let kind = "SELECT FROM pg_class WHERE oid = to_regclass($1::text) AND relkind IN ('r', 'p')";
@@ -189,8 +189,8 @@ impl OpenServer {
         }
         let sql = format!(
             "SELECT count(*), (array_agg(t.ctid::text))[1:3] FROM {from} t
-             WHERE age(t.xmin) < (SELECT age(xmin) FROM {AUDIT} WHERE op = 'began')
-               AND NOT EXISTS (SELECT FROM {AUDIT} a WHERE a.xmin = t.xmin)"
+             WHERE age(t.xmin) < (SELECT age(xmin) FROM {AUDIT_TABLE} WHERE op = 'began')
+               AND NOT EXISTS (SELECT FROM {AUDIT_TABLE} a WHERE a.xmin = t.xmin)"
         );
         let rows = self.query(&sql, &[]).await?;
         let Some(row) = rows.first() else { return Ok(None) };
@@ -205,14 +205,14 @@ impl OpenServer {
     }
 
     /// Returns a table's column names and type OIDs. The result is empty if the table does not exist.
-    async fn columns(&self, table: &str) -> Result<BTreeMap<String, u32>, Trouble> {
+    async fn columns(&self, table: &str) -> Result<BTreeMap<String, u32>, VerifyError> {
         let sql = "SELECT attname::text, atttypid FROM pg_attribute
             WHERE attrelid = to_regclass($1::text) AND attnum > 0 AND NOT attisdropped";
         let rows = self.query(sql, &[table]).await?;
         rows.iter().map(|row| Ok((self.cell(row, 0)?, self.cell(row, 1)?))).collect()
     }
 
-    fn state(&self, flow: String, row: &Row, at: usize) -> Result<Fence, Trouble> {
+    fn state(&self, flow: String, row: &Row, at: usize) -> Result<Fence, VerifyError> {
         Ok(Fence {
             flow,
             token: Rank(self.cell(row, at)?, self.cell(row, at + 1)?, self.cell(row, at + 2)?),
@@ -224,50 +224,50 @@ impl OpenServer {
         })
     }
 
-    fn entry(&self, row: &Row) -> Result<Option<TrailEntry>, Trouble> {
+    fn entry(&self, row: &Row) -> Result<Option<TrailEntry>, VerifyError> {
         let (op, flow): (String, String) = (self.cell(row, 1)?, self.cell(row, 2)?);
         let part = |at: usize| match self.cell::<Option<i64>>(row, at)? {
             Some(_) => self.state(flow.clone(), row, at).map(Some),
             None => Ok(None),
         };
-        let (id, old, new) = (self.cell(row, 0)?, part(3)?, part(3 + questions::STATE.len())?);
+        let (id, old, new) = (self.cell(row, 0)?, part(3)?, part(3 + queries::FENCE_COLUMNS.len())?);
         Ok((op != "began").then_some(TrailEntry { id, old, new, baseline: op == "seen" }))
     }
 
-    fn cell<'r, T: FromSql<'r>>(&self, row: &'r Row, at: usize) -> Result<T, Trouble> {
-        row.try_get(at).map_err(|error| Trouble::Refused(format!("{}: {error}", self.name())))
+    fn cell<'r, T: FromSql<'r>>(&self, row: &'r Row, at: usize) -> Result<T, VerifyError> {
+        row.try_get(at).map_err(|error| VerifyError::Refused(format!("{}: {error}", self.name())))
     }
 
-    async fn query(&self, sql: &str, values: &[&str]) -> Result<Vec<Row>, Trouble> {
+    async fn query(&self, sql: &str, values: &[&str]) -> Result<Vec<Row>, VerifyError> {
         self.rows(sql, values).await?.try_collect().await.map_err(|error| self.blame(&error))
     }
 
-    async fn rows(&self, sql: &str, values: &[&str]) -> Result<RowStream, Trouble> {
+    async fn rows(&self, sql: &str, values: &[&str]) -> Result<RowStream, VerifyError> {
         let values = values.iter().map(|value| (*value, Type::TEXT));
-        self.visit.client.query_typed_raw(sql, values).await.map_err(|error| self.blame(&error))
+        self.connection.client.query_typed_raw(sql, values).await.map_err(|error| self.blame(&error))
     }
 
-    async fn batch(&self, sql: &str) -> Result<(), Trouble> {
-        self.visit.client.batch_execute(sql).await.map_err(|error| self.blame(&error))
+    async fn batch(&self, sql: &str) -> Result<(), VerifyError> {
+        self.connection.client.batch_execute(sql).await.map_err(|error| self.blame(&error))
     }
 
-    fn blame(&self, error: &tokio_postgres::Error) -> Trouble {
-        blame(&self.visit, error)
+    fn blame(&self, error: &tokio_postgres::Error) -> VerifyError {
+        blame(&self.connection, error)
     }
 }
 
-fn blame(visit: &Inspection, error: &tokio_postgres::Error) -> Trouble {
-    let reason = visit.blame(error);
+fn blame(connection: &Inspection, error: &tokio_postgres::Error) -> VerifyError {
+    let reason = connection.error_reason(error);
     match error.code().map(|code| code.code()) {
-        Some("57014") => Trouble::Refused(format!("{}; increase --timeout", reason.detail)),
+        Some("57014") => VerifyError::Refused(format!("{}; increase --timeout", reason.detail)),
         _ => reason.into(),
     }
 }
 
 /// Runs a script that modifies the database.
-pub(super) async fn run(url: &Secret, script: &str) -> Result<(), Trouble> {
-    let visit = Inspection::open(url, NAME).await?;
-    visit.client.batch_execute(script).await.map_err(|error| blame(&visit, &error))
+pub(super) async fn run(url: &Secret, script: &str) -> Result<(), VerifyError> {
+    let connection = Inspection::open(url, APPLICATION_NAME).await?;
+    connection.client.batch_execute(script).await.map_err(|error| blame(&connection, &error))
 }
 
 fn quoted_table(name: &str) -> String {

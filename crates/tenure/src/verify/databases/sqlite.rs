@@ -9,18 +9,18 @@ use super::{
     super::{
         fence::{Fence, Fences, Rank},
         finding::Finding,
-        moment::{SinkFacts, wants_aside},
-        rows::{RejectedRecords, Tallies, number_aside},
+        moment::{SinkFacts, rejected_to_read},
+        rows::{RejectedRecords, Tallies, rejected_number},
         target::{CheckedSink, CheckedTable},
-        trail::{AUDIT, Trail, TrailEntry, TrailSummary},
+        trail::{AUDIT_TABLE, Trail, TrailEntry, TrailSummary},
     },
-    Trouble, no_trail,
-    questions::{self, quoted},
+    VerifyError, no_trail,
+    queries::{self, quoted},
 };
 
 /// How long to wait for a locked database. A writer only holds the lock while it flushes a batch.
-const BUSY: Duration = Duration::from_secs(10);
-const AGE: &str = "CAST((julianday('now') - julianday(at)) * 86400 AS INTEGER)";
+const BUSY_TIMEOUT: Duration = Duration::from_secs(10);
+const AGE_SQL: &str = "CAST((julianday('now') - julianday(at)) * 86400 AS INTEGER)";
 
 /// An open SQLite database file.
 pub struct File {
@@ -30,7 +30,7 @@ pub struct File {
 }
 
 impl File {
-    pub(super) fn open(path: &str, limit: Duration) -> Result<File, Trouble> {
+    pub(super) fn open(path: &str, limit: Duration) -> Result<File, VerifyError> {
         let db = connect(path, OpenFlags::SQLITE_OPEN_READ_ONLY)?;
         let file = File { path: path.to_owned(), db, limit };
         file.db.execute_batch("PRAGMA query_only = on").map_err(|error| file.blame(&error))?;
@@ -41,32 +41,32 @@ impl File {
         format!("sqlite {}", self.path)
     }
 
-    pub(super) fn fences(&self) -> Result<Option<Fences>, Trouble> {
-        Ok(self.in_one_moment(fences)?.fences)
+    pub(super) fn fences(&self) -> Result<Option<Fences>, VerifyError> {
+        Ok(self.in_snapshot(fences)?.fences)
     }
 
-    pub(super) fn has(&self, table: &str) -> Result<bool, Trouble> {
+    pub(super) fn has(&self, table: &str) -> Result<bool, VerifyError> {
         columns(&self.db, table).map(|found| !found.is_empty()).map_err(|error| self.blame(&error))
     }
 
-    pub(super) fn moment(&self, target: &CheckedSink) -> Result<SinkFacts, Trouble> {
-        self.in_one_moment(|db| Ok(self.facts(db, target))).and_then(|facts| facts)
+    pub(super) fn read_facts(&self, target: &CheckedSink) -> Result<SinkFacts, VerifyError> {
+        self.in_snapshot(|db| Ok(self.facts(db, target))).and_then(|facts| facts)
     }
 
-    fn facts(&self, db: &Connection, target: &CheckedSink) -> Result<SinkFacts, Trouble> {
-        let read = || -> rusqlite::Result<SinkFacts> { Ok(SinkFacts { aside: aside(db)?, ..fences(db)? }) };
+    fn facts(&self, db: &Connection, target: &CheckedSink) -> Result<SinkFacts, VerifyError> {
+        let read = || -> rusqlite::Result<SinkFacts> { Ok(SinkFacts { rejected: count_rejected(db)?, ..fences(db)? }) };
         let mut facts = read().map_err(|error| self.blame(&error))?;
         for table in &target.tables {
             facts.tables.push(self.tallies(db, table)?);
         }
-        for (table, flow) in wants_aside(target, &facts) {
-            let numbers = numbers_aside(db, table, &flow).map_err(|error| self.blame(&error))?;
-            facts.aside.entry(flow).or_default().numbers = numbers;
+        for (table, flow) in rejected_to_read(target, &facts) {
+            let numbers = rejected_numbers(db, table, &flow).map_err(|error| self.blame(&error))?;
+            facts.rejected.entry(flow).or_default().numbers = numbers;
         }
         Ok(facts)
     }
 
-    fn tallies(&self, db: &Connection, table: &CheckedTable) -> Result<Option<Tallies>, Trouble> {
+    fn tallies(&self, db: &Connection, table: &CheckedTable) -> Result<Option<Tallies>, VerifyError> {
         let found = columns(db, &table.name).map_err(|error| self.blame(&error))?;
         if found.is_empty() {
             return Ok(None);
@@ -76,7 +76,7 @@ impl File {
         for wanted in table.per.iter().chain(table.sequence.as_ref().map(|s| &s.column)) {
             if !found.iter().any(|column| column.eq_ignore_ascii_case(wanted)) {
                 let there = found.join(", ");
-                return Err(Trouble::Missing(format!(
+                return Err(VerifyError::Missing(format!(
                     "{}: {} has no column {wanted} (it has {there})",
                     self.name(),
                     table.name
@@ -86,13 +86,13 @@ impl File {
         tallies(db, table).map(Some).map_err(|error| self.blame(&error))
     }
 
-    pub(super) fn audit(&self) -> Result<(TrailSummary, Vec<Finding>), Trouble> {
-        let judged = self.in_one_moment(|db| {
-            if columns(db, AUDIT)?.is_empty() {
+    pub(super) fn audit(&self) -> Result<(TrailSummary, Vec<Finding>), VerifyError> {
+        let judged = self.in_snapshot(|db| {
+            if columns(db, AUDIT_TABLE)?.is_empty() {
                 return Ok(None);
             }
             let mut trail = Trail::default();
-            let mut query = db.prepare(&questions::trail())?;
+            let mut query = db.prepare(&queries::trail())?;
             let mut rows = query.query([])?;
             while let Some(row) = rows.next()? {
                 entry(row)?.into_iter().for_each(|entry| trail.add(entry));
@@ -103,7 +103,7 @@ impl File {
     }
 
     /// Runs `read` in a single transaction, and interrupts it if it exceeds the timeout.
-    fn in_one_moment<T>(&self, read: impl FnOnce(&Connection) -> rusqlite::Result<T>) -> Result<T, Trouble> {
+    fn in_snapshot<T>(&self, read: impl FnOnce(&Connection) -> rusqlite::Result<T>) -> Result<T, VerifyError> {
         let (done, waiting) = mpsc::channel::<()>();
         let (handle, limit) = (self.db.get_interrupt_handle(), self.limit);
         let clock = thread::spawn(move || {
@@ -111,20 +111,20 @@ impl File {
                 handle.interrupt();
             }
         });
-        let within = || {
+        let transact = || {
             let transaction = self.db.unchecked_transaction()?;
             let facts = read(&transaction)?;
             transaction.rollback().map(|()| facts)
         };
-        let result = within();
+        let result = transact();
         drop(done);
         let _ended = clock.join();
         result.map_err(|error| self.blame(&error))
     }
 
-    fn blame(&self, error: &rusqlite::Error) -> Trouble {
+    fn blame(&self, error: &rusqlite::Error) -> VerifyError {
         if error.sqlite_error_code() == Some(ErrorCode::OperationInterrupted) {
-            return Trouble::Refused(format!(
+            return VerifyError::Refused(format!(
                 "{}: the query timed out after {:?}; increase --timeout",
                 self.name(),
                 self.limit
@@ -135,32 +135,32 @@ impl File {
 }
 
 /// Runs a script that modifies the database.
-pub(super) fn run(path: &str, script: &str) -> Result<(), Trouble> {
+pub(super) fn run(path: &str, script: &str) -> Result<(), VerifyError> {
     let db = connect(path, OpenFlags::SQLITE_OPEN_READ_WRITE)?;
     db.execute_batch(script).map_err(|error| blame(path, &error))
 }
 
-fn connect(path: &str, flags: OpenFlags) -> Result<Connection, Trouble> {
+fn connect(path: &str, flags: OpenFlags) -> Result<Connection, VerifyError> {
     if !Path::new(path).exists() {
-        return Err(Trouble::Missing(format!(
+        return Err(VerifyError::Missing(format!(
             "sqlite {path}: no such file (relative paths start at the current directory)"
         )));
     }
     let open = || {
         let db = Connection::open_with_flags(path, flags)?;
-        db.busy_timeout(BUSY)?;
+        db.busy_timeout(BUSY_TIMEOUT)?;
         Ok(db)
     };
     open().map_err(|error| blame(path, &error))
 }
 
-fn blame(path: &str, error: &rusqlite::Error) -> Trouble {
-    let said = format!("sqlite {path}: {error}");
+fn blame(path: &str, error: &rusqlite::Error) -> VerifyError {
+    let message = format!("sqlite {path}: {error}");
     match error.sqlite_error_code() {
         Some(ErrorCode::CannotOpen | ErrorCode::DatabaseBusy | ErrorCode::SystemIoFailure) => {
-            Trouble::Unreachable(said)
+            VerifyError::Unreachable(message)
         }
-        _ => Trouble::Refused(said),
+        _ => VerifyError::Refused(message),
     }
 }
 
@@ -169,7 +169,7 @@ fn fences(db: &Connection) -> rusqlite::Result<SinkFacts> {
     if columns(db, super::super::fence::TABLE)?.is_empty() {
         return Ok(SinkFacts::default());
     }
-    let mut query = db.prepare(&questions::fences(AGE))?;
+    let mut query = db.prepare(&queries::fences(AGE_SQL))?;
     let mut rows = query.query([])?;
     let (mut facts, mut fences) = (SinkFacts::default(), Fences::new());
     while let Some(row) = rows.next()? {
@@ -197,7 +197,7 @@ fn entry(row: &Row<'_>) -> rusqlite::Result<Option<TrailEntry>> {
     let (op, flow): (String, String) = (row.get(1)?, row.get(2)?);
     let there = |at: usize| row.get_ref(at).map(|value| value != ValueRef::Null);
     let part = |at: usize| if there(at)? { state(flow.clone(), row, at).map(Some) } else { Ok(None) };
-    let (id, old, new) = (row.get(0)?, part(3)?, part(3 + questions::STATE.len())?);
+    let (id, old, new) = (row.get(0)?, part(3)?, part(3 + queries::FENCE_COLUMNS.len())?);
     Ok((op != "began").then_some(TrailEntry { id, old, new, baseline: op == "seen" }))
 }
 
@@ -207,25 +207,25 @@ fn columns(db: &Connection, table: &str) -> rusqlite::Result<Vec<String>> {
     query.query_map([table], |row| row.get(0))?.collect()
 }
 
-fn aside(db: &Connection) -> rusqlite::Result<BTreeMap<String, RejectedRecords>> {
+fn count_rejected(db: &Connection) -> rusqlite::Result<BTreeMap<String, RejectedRecords>> {
     if columns(db, "tenure_rejected")?.is_empty() {
         return Ok(BTreeMap::new());
     }
-    let mut query = db.prepare(questions::ASIDE)?;
+    let mut query = db.prepare(queries::COUNT_REJECTED)?;
     let one = |row: &Row<'_>| {
         Ok((row.get(0)?, RejectedRecords { count: row.get(1)?, cut: row.get(2)?, numbers: Vec::new() }))
     };
     query.query_map([], one)?.collect()
 }
 
-fn numbers_aside(db: &Connection, table: &CheckedTable, flow: &str) -> rusqlite::Result<Vec<i64>> {
+fn rejected_numbers(db: &Connection, table: &CheckedTable, flow: &str) -> rusqlite::Result<Vec<i64>> {
     let Some(sequence) = &table.sequence else { return Ok(Vec::new()) };
     let mut query = db.prepare("SELECT raw FROM tenure_rejected WHERE flow = ?")?;
     let mut rows = query.query([flow])?;
     let mut numbers = Vec::new();
     while let Some(row) = rows.next()? {
         if let ValueRef::Text(raw) | ValueRef::Blob(raw) = row.get_ref(0)? {
-            numbers.extend(number_aside(raw, sequence));
+            numbers.extend(rejected_number(raw, sequence));
         }
     }
     Ok(numbers)
@@ -234,14 +234,14 @@ fn numbers_aside(db: &Connection, table: &CheckedTable, flow: &str) -> rusqlite:
 fn tallies(db: &Connection, table: &CheckedTable) -> rusqlite::Result<Tallies> {
     let group = table.per.as_ref().map_or_else(|| "NULL".to_owned(), |per| format!("CAST({} AS TEXT)", quoted(per)));
     let number = table.sequence.as_ref().map_or_else(|| "NULL".to_owned(), |s| number(&quoted(&s.column)));
-    let sql = questions::runs(table, &quoted(&table.name), &group, &number);
+    let sql = queries::runs(table, &quoted(&table.name), &group, &number);
     let gapless = table.sequence.as_ref().is_some_and(|sequence| sequence.gapless);
     let mut query = db.prepare(&sql)?;
     let mut rows = query.query([])?;
     let mut tallies = Tallies::new();
     while let Some(row) = rows.next()? {
         let span = (row.get(1)?, row.get(2)?);
-        let run = questions::run(row.get(0)?, span, row.get(3)?, row.get(4)?, row.get(5)?);
+        let run = queries::run(row.get(0)?, span, row.get(3)?, row.get(4)?, row.get(5)?);
         tallies.entry(run.group.clone()).or_default().add(&run, gapless);
     }
     Ok(tallies)

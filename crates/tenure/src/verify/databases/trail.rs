@@ -2,14 +2,14 @@
 
 use tenure_core::flow::spec::Database;
 
-use super::{Trouble, no_triggers, questions::STATE};
+use super::{VerifyError, no_triggers, queries::FENCE_COLUMNS};
 
 /// Returns the script that starts an audit trail, replacing any existing one. It briefly locks the fence table, so that
 /// no change is missed between recording the existing rows and enabling the trigger.
 ///
 /// # Errors
 /// The database does not support triggers.
-pub fn install(database: &Database) -> Result<String, Trouble> {
+pub fn install(database: &Database) -> Result<String, VerifyError> {
     Ok(match database {
         Database::Sqlite(_) => sqlite_install(),
         Database::Postgres(_) => postgres_install(),
@@ -21,7 +21,7 @@ pub fn install(database: &Database) -> Result<String, Trouble> {
 ///
 /// # Errors
 /// The database does not support triggers.
-pub fn remove(database: &Database) -> Result<String, Trouble> {
+pub fn remove(database: &Database) -> Result<String, VerifyError> {
     Ok(match database {
         Database::Sqlite(_) => format!("BEGIN IMMEDIATE;\n{SQLITE_DROP}COMMIT;\n"),
         Database::Postgres(_) => format!(
@@ -45,12 +45,12 @@ DROP TABLE IF EXISTS tenure_fence_audit;
 ";
 
 fn columns(prefix: &str) -> String {
-    STATE.map(|column| format!("{prefix}{column}")).join(", ")
+    FENCE_COLUMNS.map(|column| format!("{prefix}{column}")).join(", ")
 }
 
 fn definitions(prefix: &str, number: &str, text: &str) -> String {
     let kind = |column: &str| if matches!(column, "holder" | "position") { text } else { number };
-    STATE.map(|column| format!("{prefix}{column} {}", kind(column))).join(", ")
+    FENCE_COLUMNS.map(|column| format!("{prefix}{column} {}", kind(column))).join(", ")
 }
 
 /// Returns the SQL that records the fence rows that exist when the trail starts. In PostgreSQL, the savepoint gives the
@@ -112,7 +112,8 @@ CREATE TRIGGER tenure_fence_audit AFTER INSERT OR UPDATE OR DELETE ON tenure_flo
 
 fn sqlite_install() -> String {
     let trigger = |event: &str, old: bool, new: bool| {
-        let of = |there: bool, prefix: &str| if there { columns(prefix) } else { STATE.map(|_| "NULL").join(", ") };
+        let of =
+            |there: bool, prefix: &str| if there { columns(prefix) } else { FENCE_COLUMNS.map(|_| "NULL").join(", ") };
         format!(
             "CREATE TRIGGER tenure_fence_audit_{event} AFTER {} ON tenure_flow_fence BEGIN
   INSERT INTO tenure_fence_audit (op, flow, {},

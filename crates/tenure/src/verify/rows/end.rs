@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tenure_core::flow::symptom::GREETING_RECORDS;
+use tenure_core::flow::symptom::MAX_GREETING_RECORDS;
 
 use super::{
     super::{
@@ -13,8 +13,8 @@ use super::{
     CheckedRows, RejectedRecords, Tally,
 };
 
-const LOST: &str = "rows were deleted, or the table was restored without its fence row";
-const ASIDE: &str = "records of the flow were rejected; see tenure_rejected";
+const LOST_ROWS_REMEDY: &str = "rows were deleted, or the table was restored without its fence row";
+const REJECTED_EXPLANATION: &str = "records of the flow were rejected; see tenure_rejected";
 
 impl<'a> CheckedRows<'a> {
     /// Returns the position in a flow's fence, unless it still refers to a different table or field.
@@ -29,13 +29,13 @@ impl<'a> CheckedRows<'a> {
             let fence = self.fences.get(&known.id)?;
             let means_this = self.about.get(&known.id).is_none_or(|about| *about == known.about);
             let has_rows =
-                !self.tallies.is_empty() && !self.aside.get(&known.id).is_some_and(|it| it.may_be_all(fence.seq));
+                !self.tallies.is_empty() && !self.rejected.get(&known.id).is_some_and(|it| it.may_be_all(fence.seq));
             // A node writes an empty position for such rows. Release 0.2.0 writes no position at all, which looks like
             // a fresh start.
             let is_missing = fence
                 .position
                 .as_deref()
-                .map_or(fence.seq > GREETING_RECORDS as i64 && fence.origin == 0 && has_rows, str::is_empty);
+                .map_or(fence.seq > MAX_GREETING_RECORDS as i64 && fence.origin == 0 && has_rows, str::is_empty);
             let what = "rows were stored without a position, so each reconnect can store them again";
             let remedy = "check the codec's `position`, and see `tenure flow why`";
             let finding = Finding::violation("no_position", &self.table.name, what, remedy).of(&known.id);
@@ -68,7 +68,7 @@ impl<'a> CheckedRows<'a> {
 
     /// Checks that the flow's last row has the position in its fence. Flows without a document for this table are
     /// skipped, because their position may refer to another table.
-    pub(super) fn beside_fence(&self, flow: &str, tally: &Tally, aside: &RejectedRecords) -> Option<Finding> {
+    pub(super) fn compare_with_fence(&self, flow: &str, tally: &Tally, rejected: &RejectedRecords) -> Option<Finding> {
         let known = self.table.known(flow)?;
         let ((sequence, end), (_, last)) = self.end(known)?.ok().zip(tally.span)?;
         let place = format!("{}.{}", self.table.name, sequence.column);
@@ -92,11 +92,13 @@ impl<'a> CheckedRows<'a> {
         let mut tail = Tally::default();
         // If the numbers need not be consecutive, only the record at the position itself is known to have existed.
         tail.hole(if sequence.gapless && known.resumes { last + 1 } else { end }..=end);
-        let tail = tail.explained_by(&aside.numbers);
+        let tail = tail.explained_by(&rejected.numbers);
         let what = format!("the rows end at {last}, but the fence's position is {end}");
-        let excused = aside.may_hold(end) && aside.may_explain(&[&tail, &tally.explained_by(&aside.numbers)]);
-        (tail.missing > 0)
-            .then(|| Finding::violation("short_of_the_fence", &place, what, LOST).unless(excused.then_some(ASIDE)))
+        let excused = rejected.may_hold(end) && rejected.may_explain(&[&tail, &tally.explained_by(&rejected.numbers)]);
+        (tail.missing > 0).then(|| {
+            Finding::violation("short_of_the_fence", &place, what, LOST_ROWS_REMEDY)
+                .unless(excused.then_some(REJECTED_EXPLANATION))
+        })
     }
 
     /// Returns the flows that have a position for this table but no rows in it. If no column distinguishes the flows,
@@ -116,8 +118,8 @@ impl<'a> CheckedRows<'a> {
     /// been lost.
     pub(super) fn lost(&self) -> Vec<Finding> {
         let gone = self.gone();
-        let of_nobody = self.tallies.keys().any(|group| self.flow_of(group.as_deref()).is_none());
-        if of_nobody && !gone.is_empty() {
+        let has_unattributed_rows = self.tallies.keys().any(|group| self.flow_of(group.as_deref()).is_none());
+        if has_unattributed_rows && !gone.is_empty() {
             let what = format!("no rows were found for {}", some_of(gone.iter().map(|known| &known.id), "flow"));
             let remedy = "the rows that match no flow may be theirs; check that --per names the right column";
             return vec![Finding::note("short_of_the_fence", &self.table.name, what, remedy)];
@@ -125,14 +127,14 @@ impl<'a> CheckedRows<'a> {
         let lost = |known: &DocumentedFlow| {
             let what = format!("the flow has no rows, but the fence's position is {}", self.position(known)?);
             let fence = self.fences.get(&known.id)?;
-            let excused = self.aside.get(&known.id).is_some_and(|aside| {
+            let excused = self.rejected.get(&known.id).is_some_and(|rejected| {
                 // Every batch contained at least one record, even if it produced no row. Some batches may date from
                 // before the flow switched tables.
-                let ever_refused = fence.origin > 0 || aside.may_be_all(fence.seq);
-                ever_refused && self.end(known).is_none_or(|end| end.map_or(true, |(_, end)| aside.may_hold(end)))
+                let ever_refused = fence.origin > 0 || rejected.may_be_all(fence.seq);
+                ever_refused && self.end(known).is_none_or(|end| end.map_or(true, |(_, end)| rejected.may_hold(end)))
             });
-            let finding = Finding::violation("short_of_the_fence", &self.table.name, what, LOST);
-            Some(finding.unless(excused.then_some(ASIDE)).of(&known.id))
+            let finding = Finding::violation("short_of_the_fence", &self.table.name, what, LOST_ROWS_REMEDY);
+            Some(finding.unless(excused.then_some(REJECTED_EXPLANATION)).of(&known.id))
         };
         gone.into_iter().filter_map(lost).collect()
     }

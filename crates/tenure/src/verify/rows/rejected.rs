@@ -10,7 +10,7 @@ use serde_json::Value;
 
 /// Once a flow has this many records in `tenure_rejected`, older ones may have been deleted. Release 0.1.0 kept no more
 /// than this, and its nodes may still be writing to the sink.
-const MAY_MAKE_WAY: i64 = 1_000;
+const PRUNING_THRESHOLD: i64 = 1_000;
 
 /// A flow's records in `tenure_rejected`.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -34,7 +34,7 @@ impl RejectedRecords {
     /// Returns whether these records may be the entire contents of that many batches, each of which holds at least one
     /// record.
     pub(super) fn may_be_all(&self, batches: i64) -> bool {
-        self.count > 0 && self.count >= batches.min(MAY_MAKE_WAY)
+        self.count > 0 && self.count >= batches.min(PRUNING_THRESHOLD)
     }
 
     /// Returns whether the rejected records can account for the missing numbers. Each missing number needs one record
@@ -47,7 +47,7 @@ impl RejectedRecords {
     /// Returns how many missing numbers need a rejected record to explain them. Deleted records are older than the
     /// remaining ones, so every number above the lowest remaining one must be accounted for.
     fn needed(&self, left: &Tally) -> i64 {
-        if self.count < MAY_MAKE_WAY {
+        if self.count < PRUNING_THRESHOLD {
             return left.missing;
         }
         let Some(oldest) = self.numbers.iter().min().filter(|_| left.more_holes == 0) else { return 0 };
@@ -58,7 +58,7 @@ impl RejectedRecords {
 
 /// Extracts the sequence number from a rejected record, which is either a row as a JSON object keyed by column, or the
 /// original record.
-pub fn number_aside(raw: &[u8], sequence: &Sequence) -> Option<i64> {
+pub fn rejected_number(raw: &[u8], sequence: &Sequence) -> Option<i64> {
     let json: Value = serde_json::from_slice(raw).ok()?;
     let found = json.get(&sequence.column).or_else(|| json.pointer(sequence.pointer.as_deref()?))?;
     found.as_i64().or_else(|| found.as_str()?.parse().ok())

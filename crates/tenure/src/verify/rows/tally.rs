@@ -2,11 +2,11 @@
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
-use tenure_connect::sink::ASIDE_KEPT;
+use tenure_connect::sink::MAX_REJECTED_PER_FLOW;
 
 /// Maximum number of holes tracked individually; further ones are only counted. This many holes already exceed what the
 /// retained rejected records could explain.
-const HOLES_KEPT: usize = ASIDE_KEPT + 1;
+const MAX_TRACKED_HOLES: usize = MAX_REJECTED_PER_FLOW + 1;
 
 /// A run of consecutive sequence numbers in one flow's rows, or that flow's rows without a number.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -61,7 +61,7 @@ impl Tally {
 
     pub(super) fn hole(&mut self, hole: RangeInclusive<i64>) {
         self.missing = self.missing.saturating_add(size(&hole));
-        if self.holes.len() < HOLES_KEPT {
+        if self.holes.len() < MAX_TRACKED_HOLES {
             self.holes.push(hole);
         } else {
             self.more_holes += 1;

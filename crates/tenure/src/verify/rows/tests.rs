@@ -7,7 +7,7 @@ use super::{
 };
 
 /// An empty `about` map, for fence rows that do not record which table their position refers to.
-static UNTOLD: BTreeMap<String, String> = BTreeMap::new();
+static NO_SUBJECTS: BTreeMap<String, String> = BTreeMap::new();
 
 fn table(per: Option<&str>, flows: &[&str]) -> CheckedTable {
     let known = |id: &&str| DocumentedFlow {
@@ -55,14 +55,15 @@ fn at(position: i64) -> Fences {
     [("f".to_owned(), Fence { position: Some(position.to_string()), ..fence("f", 1, 3) })].into()
 }
 
-fn judged(table: &CheckedTable, numbers: &[i64], fences: &Fences, aside: RejectedRecords) -> Vec<Finding> {
+fn judged(table: &CheckedTable, numbers: &[i64], fences: &Fences, rejected: RejectedRecords) -> Vec<Finding> {
     let tallies = [(None, tally(numbers))].into();
-    let aside = [("f".to_owned(), aside)].into();
-    CheckedRows { table, tallies: &tallies, fences, aside: &aside, strangers: false, about: &UNTOLD }.judge()
+    let rejected = [("f".to_owned(), rejected)].into();
+    CheckedRows { table, tallies: &tallies, fences, rejected: &rejected, has_other_writers: false, about: &NO_SUBJECTS }
+        .judge()
 }
 
-fn found(numbers: &[i64], fences: &Fences, aside: RejectedRecords) -> Vec<(&'static str, bool, String)> {
-    let all = judged(&table(None, &["f"]), numbers, fences, aside);
+fn found(numbers: &[i64], fences: &Fences, rejected: RejectedRecords) -> Vec<(&'static str, bool, String)> {
+    let all = judged(&table(None, &["f"]), numbers, fences, rejected);
     all.into_iter().map(|f| (f.code, f.is_violation(), f.what)).collect()
 }
 
@@ -84,15 +85,15 @@ fn holes_are_named_with_their_place_and_size() {
 
 #[test]
 fn the_greatest_hole_there_can_be_is_told() {
-    let said = found(&[i64::MIN, i64::MAX], &at(i64::MAX), kept(1, &[0]));
-    assert_eq!(said.iter().filter(|(code, violation, _)| *code == "hole" && *violation).count(), 1, "{said:?}");
+    let findings = found(&[i64::MIN, i64::MAX], &at(i64::MAX), kept(1, &[0]));
+    assert_eq!(findings.iter().filter(|(code, violation, _)| *code == "hole" && *violation).count(), 1, "{findings:?}");
 }
 
 #[test]
 fn a_record_that_was_kept_aside_is_no_hole() {
-    let said = found(&[1, 3, 4, 8], &at(8), kept(2, &[6, 2]));
-    assert_eq!(said[0], ("kept_aside", false, "2 numbers are missing here".to_owned()));
-    assert_eq!(said[1], ("hole", true, "missing: 5, 7 (2 numbers)".to_owned()));
+    let findings = found(&[1, 3, 4, 8], &at(8), kept(2, &[6, 2]));
+    assert_eq!(findings[0], ("kept_aside", false, "2 numbers are missing here".to_owned()));
+    assert_eq!(findings[1], ("hole", true, "missing: 5, 7 (2 numbers)".to_owned()));
     assert_eq!(found(&[1, 3], &at(3), kept(1, &[2])).len(), 1, "the hole is explained");
     let unread = found(&[1, 3], &at(3), kept(1, &[]));
     assert_eq!((unread[0].0, unread[0].1), ("hole", false), "it may be the unreadable record");
@@ -104,8 +105,8 @@ fn a_record_that_was_kept_aside_is_no_hole() {
 fn records_that_made_way_for_newer_ones_explain_only_what_is_older() {
     let thousand: Vec<i64> = (6..1_006).collect();
     let is_violation = |numbers: &[i64]| {
-        let said = found(numbers, &at(*numbers.last().unwrap()), kept(1_000, &thousand));
-        said.iter().any(|(code, violation, _)| *code == "hole" && *violation)
+        let findings = found(numbers, &at(*numbers.last().unwrap()), kept(1_000, &thousand));
+        findings.iter().any(|(code, violation, _)| *code == "hole" && *violation)
     };
     assert!(!is_violation(&[1, 4, 1_006]), "2, 3 and 5 may have been rejected earlier");
     assert!(is_violation(&[1, 4, 1_006, 1_009]), "1007 and 1008 are newer than what is kept");
@@ -137,9 +138,9 @@ fn rows_that_end_before_the_fence_are_a_violation_unless_the_last_was_kept_aside
 
 #[test]
 fn a_lost_tail_takes_as_many_records_aside_as_it_has_numbers() {
-    let is_violation = |end: i64, aside: RejectedRecords| {
-        let said = found(&[1, 2], &at(end), aside);
-        said.iter().any(|(code, violation, _)| *code == "short_of_the_fence" && *violation)
+    let is_violation = |end: i64, rejected: RejectedRecords| {
+        let findings = found(&[1, 2], &at(end), rejected);
+        findings.iter().any(|(code, violation, _)| *code == "short_of_the_fence" && *violation)
     };
     assert!(is_violation(9, kept(1, &[9])), "3 to 8 are unaccounted for");
     assert!(is_violation(9, kept(6, &[9])), "five unreadable records cannot explain six numbers");
@@ -168,25 +169,33 @@ fn left(
     table: &CheckedTable,
     groups: &[&str],
     position: &str,
-    aside: RejectedRecords,
+    rejected: RejectedRecords,
     about: Option<&str>,
 ) -> Vec<Finding> {
     let tallies = groups.iter().map(|group| (Some((*group).to_owned()), tally(&[1]))).collect();
     let mut fences = at(0);
     fences.get_mut("f").unwrap().position = Some(position.to_owned());
     fences.insert("g".to_owned(), Fence { position: Some("1".to_owned()), ..fence("g", 1, 1) });
-    let aside = [("f".to_owned(), aside)].into();
+    let rejected = [("f".to_owned(), rejected)].into();
     let about = about.map(|about| ("f".to_owned(), about.to_owned())).into_iter().collect();
-    CheckedRows { table, tallies: &tallies, fences: &fences, aside: &aside, about: &about, strangers: false }.judge()
+    CheckedRows {
+        table,
+        tallies: &tallies,
+        fences: &fences,
+        rejected: &rejected,
+        about: &about,
+        has_other_writers: false,
+    }
+    .judge()
 }
 
 #[test]
 fn a_position_without_a_row_is_a_violation() {
     let table = table(Some("feed"), &["f", "g"]);
-    let said = left(&table, &["g"], "60", kept(0, &[]), None);
-    assert_eq!(weights(&said), [("short_of_the_fence", true)]);
+    let findings = left(&table, &["g"], "60", kept(0, &[]), None);
+    assert_eq!(weights(&findings), [("short_of_the_fence", true)]);
     assert_eq!(
-        (said[0].flow.as_deref(), &*said[0].what),
+        (findings[0].flow.as_deref(), &*findings[0].what),
         (Some("f"), "the flow has no rows, but the fence's position is 60")
     );
     let alone = CheckedTable { per: None, ..table.clone() };
@@ -197,53 +206,60 @@ fn a_position_without_a_row_is_a_violation() {
 #[test]
 fn a_position_without_a_row_is_excused_where_there_was_none_or_nobody_knows_whose_rows_are_whose() {
     let table = table(Some("feed"), &["f", "g"]);
-    let said = |groups: &[&str], aside, about| weights(&left(&table, groups, "60", aside, about));
-    assert_eq!(said(&["g"], kept(3, &[58, 59, 60]), None), [("short_of_the_fence", false)], "every row was refused");
+    let findings = |groups: &[&str], rejected, about| weights(&left(&table, groups, "60", rejected, about));
     assert_eq!(
-        said(&["g"], kept(2, &[59, 60]), None),
+        findings(&["g"], kept(3, &[58, 59, 60]), None),
+        [("short_of_the_fence", false)],
+        "every row was refused"
+    );
+    assert_eq!(
+        findings(&["g"], kept(2, &[59, 60]), None),
         [("short_of_the_fence", true)],
         "three batches had at least three records"
     );
-    assert_eq!(said(&["g"], kept(3, &[58]), None), [("short_of_the_fence", true)], "but not the last");
-    assert_eq!(said(&["g"], kept(0, &[]), Some("t2 /n")), [], "it is a position in another table");
-    assert_eq!(said(&["g"], kept(0, &[]), Some("t /time")), [], "it is a time, not a number");
-    assert_eq!(said(&["g"], kept(0, &[]), Some("t /n")), [("short_of_the_fence", true)]);
-    let told = left(&table, &["x", "y"], "60", kept(0, &[]), None);
-    let lost: Vec<&Finding> = told.iter().filter(|finding| finding.code == "short_of_the_fence").collect();
-    assert!(lost.len() == 1 && !lost[0].is_violation(), "--per may be the wrong column: {told:?}");
+    assert_eq!(findings(&["g"], kept(3, &[58]), None), [("short_of_the_fence", true)], "but not the last");
+    assert_eq!(findings(&["g"], kept(0, &[]), Some("t2 /n")), [], "it is a position in another table");
+    assert_eq!(findings(&["g"], kept(0, &[]), Some("t /time")), [], "it is a time, not a number");
+    assert_eq!(findings(&["g"], kept(0, &[]), Some("t /n")), [("short_of_the_fence", true)]);
+    let findings = left(&table, &["x", "y"], "60", kept(0, &[]), None);
+    let lost: Vec<&Finding> = findings.iter().filter(|finding| finding.code == "short_of_the_fence").collect();
+    assert!(lost.len() == 1 && !lost[0].is_violation(), "--per may be the wrong column: {findings:?}");
 }
 
 #[test]
 fn rows_that_are_not_compared_with_the_fence_are_told_once_for_each_reason() {
-    let whole = table(Some("feed"), &["f", "g"]);
-    let said = |table: &CheckedTable, position: &str| {
+    let complete = table(Some("feed"), &["f", "g"]);
+    let findings = |table: &CheckedTable, position: &str| {
         let found = left(table, &["f", "g"], position, kept(0, &[]), None);
         found.into_iter().map(|finding| (finding.code, finding.what, finding.remedy)).collect::<Vec<_>>()
     };
     let note = |flows: &str, why: &str| {
         ("not_compared", format!("rows were not compared with the fence's position: {flows}"), why.to_owned())
     };
-    assert_eq!(said(&whole, "1"), []);
-    assert_eq!(said(&whole, "x"), [note("f", "only integer positions can be compared")]);
-    let mut other = whole.clone();
+    assert_eq!(findings(&complete, "1"), []);
+    assert_eq!(findings(&complete, "x"), [note("f", "only integer positions can be compared")]);
+    let mut other = complete.clone();
     other.sequence.as_mut().unwrap().column = "m".into();
     assert_eq!(
-        said(&other, "1"),
+        findings(&other, "1"),
         [note("f, g", "--sequence names a different column than the position; also run the check without it")]
     );
-    let different = CheckedTable { sequence: None, ..whole.clone() };
-    assert_eq!(said(&different, "1"), [note("f, g", "the table's flows keep their positions in different columns")]);
-    let mut nowhere = whole;
+    let different = CheckedTable { sequence: None, ..complete.clone() };
+    assert_eq!(
+        findings(&different, "1"),
+        [note("f, g", "the table's flows keep their positions in different columns")]
+    );
+    let mut nowhere = complete;
     nowhere.flows.iter_mut().for_each(|known| known.position = None);
-    assert_eq!(said(&nowhere, "1"), [note("f, g", "no column holds the position")]);
+    assert_eq!(findings(&nowhere, "1"), [note("f, g", "no column holds the position")]);
 }
 
 #[test]
 fn a_flow_that_was_started_over_is_excused() {
     let mut fences = at(2);
     fences.get_mut("f").unwrap().origin = 8;
-    let said = found(&[1, 1, 2, 2, 3], &fences, kept(0, &[]));
-    let weights: Vec<_> = said.iter().map(|(code, violation, _)| (*code, *violation)).collect();
+    let findings = found(&[1, 1, 2, 2, 3], &fences, kept(0, &[]));
+    let weights: Vec<_> = findings.iter().map(|(code, violation, _)| (*code, *violation)).collect();
     assert_eq!(weights, [("duplicate", false), ("past_the_fence", false)]);
 }
 
@@ -256,9 +272,9 @@ fn weights(found: &[Finding]) -> Vec<(&'static str, bool)> {
 fn a_feed_that_goes_back_is_a_note_where_positions_do_not_compare() {
     let mut table = table(None, &["f"]);
     table.flows[0].rises = false;
-    let said = judged(&table, &[1, 2, 2, 3, 5], &at(3), kept(0, &[]));
-    assert_eq!(weights(&said), [("duplicate", false), ("hole", true), ("past_the_fence", false)]);
-    assert!(said[0].remedy.contains("order: increasing"), "{}", said[0]);
+    let findings = judged(&table, &[1, 2, 2, 3, 5], &at(3), kept(0, &[]));
+    assert_eq!(weights(&findings), [("duplicate", false), ("hole", true), ("past_the_fence", false)]);
+    assert!(findings[0].remedy.contains("order: increasing"), "{}", findings[0]);
     let lost = judged(&table, &[1, 2], &at(3), kept(0, &[]));
     assert_eq!(weights(&lost), [("short_of_the_fence", true)], "the row of the position was there once");
 }
@@ -282,29 +298,29 @@ fn rows_without_the_position_that_their_flow_names_are_a_violation() {
 
 #[test]
 fn without_documents_the_word_of_the_person_counts() {
-    let said = judged(&table(None, &[]), &[1, 1, 3], &at(3), kept(0, &[]));
-    assert_eq!(weights(&said), [("duplicate", true), ("hole", true)]);
+    let findings = judged(&table(None, &[]), &[1, 1, 3], &at(3), kept(0, &[]));
+    assert_eq!(weights(&findings), [("duplicate", true), ("hole", true)]);
 }
 
 #[test]
 fn rows_of_a_flow_that_writes_into_another_table_now_are_not_held_against_its_fence() {
-    let (table, aside) = (table(Some("feed"), &["g"]), BTreeMap::new());
+    let (table, rejected) = (table(Some("feed"), &["g"]), BTreeMap::new());
     let tallies = [(Some("f".to_owned()), tally(&[1, 2, 5]))].into();
     let rows = CheckedRows {
         table: &table,
         tallies: &tallies,
         fences: &at(1000),
-        aside: &aside,
-        strangers: true,
-        about: &UNTOLD,
+        rejected: &rejected,
+        has_other_writers: true,
+        about: &NO_SUBJECTS,
     };
     assert_eq!(weights(&rows.judge()), [("hole", false)], "no document covers these rows");
 }
 
 #[test]
 fn rows_of_a_flow_without_a_fence_row_are_a_violation() {
-    let said = found(&[1], &Fences::new(), kept(0, &[]));
-    assert_eq!((said[0].0, said[0].1), ("no_fence_row", true));
+    let findings = found(&[1], &Fences::new(), kept(0, &[]));
+    assert_eq!((findings[0].0, findings[0].1), ("no_fence_row", true));
 }
 
 #[test]
@@ -312,25 +328,25 @@ fn rows_without_a_number_are_named() {
     let mut tallies = Tallies::new();
     let run = Run { rows: 2, ..Run::default() };
     tallies.entry(None).or_default().add(&run, true);
-    let (table, aside) = (table(None, &["f"]), BTreeMap::new());
+    let (table, rejected) = (table(None, &["f"]), BTreeMap::new());
     let rows = CheckedRows {
         table: &table,
         tallies: &tallies,
         fences: &at(3),
-        aside: &aside,
-        strangers: false,
-        about: &UNTOLD,
+        rejected: &rejected,
+        has_other_writers: false,
+        about: &NO_SUBJECTS,
     };
     assert_eq!(rows.judge()[0].what, "2 rows without an integer value");
     let mut derived = table.clone();
     derived.sequence.as_mut().unwrap().gapless = false;
-    let said = CheckedRows { table: &derived, ..rows }.judge();
-    assert_eq!(weights(&said), [("not_compared", false)], "positions need not be numbers");
+    let findings = CheckedRows { table: &derived, ..rows }.judge();
+    assert_eq!(weights(&findings), [("not_compared", false)], "positions need not be numbers");
 }
 
 #[test]
 fn rows_find_their_flow_by_id_by_a_parameter_of_its_own_or_by_a_fence_row() {
-    let (table, aside) = (table(Some("feed"), &["f", "g"]), BTreeMap::new());
+    let (table, rejected) = (table(Some("feed"), &["f", "g"]), BTreeMap::new());
     let names = ["f", "feed-g", "h", "all", "x"].map(|name| Some(name.to_owned()));
     let tallies: Tallies = names.into_iter().chain([None]).map(|name| (name, tally(&[1, 2, 3]))).collect();
     let mut fences = at(3);
@@ -339,9 +355,9 @@ fn rows_find_their_flow_by_id_by_a_parameter_of_its_own_or_by_a_fence_row() {
         table: &table,
         tallies: &tallies,
         fences: &fences,
-        aside: &aside,
-        strangers: true,
-        about: &UNTOLD,
+        rejected: &rejected,
+        has_other_writers: true,
+        about: &NO_SUBJECTS,
     };
     let of = |name| rows.flow_of(Some(name));
     assert_eq!([of("f"), of("feed-g"), of("h"), of("all"), of("x")], [Some("f"), Some("g"), Some("h"), None, None]);
@@ -351,25 +367,43 @@ fn rows_find_their_flow_by_id_by_a_parameter_of_its_own_or_by_a_fence_row() {
 
 #[test]
 fn rows_that_cannot_be_told_apart_accuse_nobody() {
-    let aside = BTreeMap::new();
+    let rejected = BTreeMap::new();
     let tallies = [(None, tally(&[1, 1, 9]))].into();
     let two = table(None, &["f", "g"]);
-    let rows =
-        CheckedRows { table: &two, tallies: &tallies, fences: &at(3), aside: &aside, strangers: false, about: &UNTOLD };
+    let rows = CheckedRows {
+        table: &two,
+        tallies: &tallies,
+        fences: &at(3),
+        rejected: &rejected,
+        has_other_writers: false,
+        about: &NO_SUBJECTS,
+    };
     assert_eq!(rows.judge().iter().map(|f| f.code).collect::<Vec<_>>(), ["shared_table"]);
     let mut one = table(None, &["f"]);
-    let rows =
-        CheckedRows { table: &one, tallies: &tallies, fences: &at(3), aside: &aside, strangers: true, about: &UNTOLD };
+    let rows = CheckedRows {
+        table: &one,
+        tallies: &tallies,
+        fences: &at(3),
+        rejected: &rejected,
+        has_other_writers: true,
+        about: &NO_SUBJECTS,
+    };
     assert_eq!(weights(&rows.judge()), [("duplicate", false), ("hole", false), ("shared_table", false)]);
     one.sequence.as_mut().unwrap().gapless = false;
-    let rows =
-        CheckedRows { table: &one, tallies: &tallies, fences: &at(3), aside: &aside, strangers: true, about: &UNTOLD };
+    let rows = CheckedRows {
+        table: &one,
+        tallies: &tallies,
+        fences: &at(3),
+        rejected: &rejected,
+        has_other_writers: true,
+        about: &NO_SUBJECTS,
+    };
     assert_eq!(rows.judge().iter().map(|f| f.code).collect::<Vec<_>>(), ["shared_table"]);
 }
 
 #[test]
 fn the_number_of_a_record_kept_aside_is_found_by_column_or_by_pointer() {
     let sequence = table(None, &[]).sequence.unwrap();
-    let of = |raw: &str| number_aside(raw.as_bytes(), &sequence);
+    let of = |raw: &str| rejected_number(raw.as_bytes(), &sequence);
     assert_eq!([of(r#"{"n":7}"#), of(r#"{"seq":"8"}"#), of("{\"seq\":"), of("9")], [Some(7), Some(8), None, None]);
 }

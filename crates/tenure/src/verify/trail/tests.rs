@@ -13,7 +13,7 @@ fn written(old: &Fence) -> Fence {
 }
 
 /// Checks the audit trail of a fence row that went through these states.
-fn told(states: &[Option<Fence>]) -> (TrailSummary, Vec<Finding>) {
+fn audited(states: &[Option<Fence>]) -> (TrailSummary, Vec<Finding>) {
     let mut trail = Trail::default();
     for (n, pair) in states.windows(2).enumerate() {
         trail.add(TrailEntry { id: n as i64 + 1, old: pair[0].clone(), new: pair[1].clone(), baseline: false });
@@ -23,7 +23,7 @@ fn told(states: &[Option<Fence>]) -> (TrailSummary, Vec<Finding>) {
 }
 
 fn codes(states: &[Option<Fence>]) -> Vec<&'static str> {
-    let (_, found) = told(states);
+    let (_, found) = audited(states);
     assert!(found.iter().all(|f| f.is_violation() && f.flow.as_deref() == Some("f")), "{found:?}");
     found.iter().map(|finding| finding.code).collect()
 }
@@ -49,9 +49,9 @@ fn claims_and_batches_are_what_a_trail_is_made_of() {
     states.push(Some(last.clone()));
     states.push(Some(Fence { position: None, origin: 5, ..claimed(&last, 4) }));
     states.push(Some(written(states.last().unwrap().as_ref().unwrap())));
-    let (told, found) = told(&states);
+    let (audited, found) = audited(&states);
     assert_eq!(found, []);
-    assert_eq!(told, TrailSummary { changes: 7, claims: 4, batches: 3, flows: 1 });
+    assert_eq!(audited, TrailSummary { changes: 7, claims: 4, batches: 3, flows: 1 });
 }
 
 #[test]
@@ -61,8 +61,8 @@ fn a_trail_begins_with_the_rows_that_were_there() {
     trail.add(TrailEntry { id: 1, old: None, new: Some(there.clone()), baseline: true });
     let next = written(&there);
     trail.add(TrailEntry { id: 2, old: Some(there), new: Some(next.clone()), baseline: false });
-    let (told, found) = trail.end(&[("f".to_owned(), next)].into());
-    assert_eq!((told.changes, found), (1, vec![]));
+    let (audited, found) = trail.end(&[("f".to_owned(), next)].into());
+    assert_eq!((audited.changes, found), (1, vec![]));
 }
 
 #[test]

@@ -8,7 +8,7 @@ use tenure_fleet::feeds::FeedPlan;
 use tenure_testbed::dynamodb::DynamoDbLocal;
 
 use crate::support::{
-    cluster::{Bed, PATIENCE},
+    cluster::{Bed, TIMEOUT},
     person::{assert_same_rows, assert_unreadable, customers, rows, run_from_a_file, says, shows, write},
 };
 
@@ -35,7 +35,7 @@ async fn a_table_of_several_pages_gives_the_same_rows() {
         "TableName": "feeds", "BillingMode": "PAY_PER_REQUEST", "KeySchema": [{ "AttributeName": "feed_id", "KeyType": "HASH" }],
         "AttributeDefinitions": [{ "AttributeName": "feed_id", "AttributeType": "N" }],
     });
-    client.call("CreateTable", &table, PATIENCE).await.unwrap();
+    client.call("CreateTable", &table, TIMEOUT).await.unwrap();
     let all = rows(bed, ROWS + 1);
     let put = async |at: usize| {
         let row = &all[at];
@@ -44,7 +44,7 @@ async fn a_table_of_several_pages_gives_the_same_rows() {
             "api_key": { "S": row["api_key"] }, "port": { "NULL": true }, "notes": { "S": "x".repeat(200_000) },
             "plan": { "M": { "paid": { "L": [{ "BOOL": true }] } } },
         });
-        client.call("PutItem", &json!({ "TableName": "feeds", "Item": item }), PATIENCE).await.unwrap();
+        client.call("PutItem", &json!({ "TableName": "feeds", "Item": item }), TIMEOUT).await.unwrap();
     };
     for at in 0..ROWS {
         put(at).await;

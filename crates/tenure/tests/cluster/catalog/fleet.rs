@@ -13,24 +13,24 @@ use tenure_testbed::size::setting;
 use tokio::time::sleep;
 
 use crate::support::{
-    cluster::{Bed, PATIENCE, figure, until},
+    cluster::{Bed, TIMEOUT, figure, until},
     person::{assert_sealed, becomes, customers, rows, says, shows, write},
 };
 
 /// How long the test watches an idle cluster to check that it commits nothing to the store.
-const REST: Duration = Duration::from_secs(20);
+const IDLE_PERIOD: Duration = Duration::from_secs(20);
 
 fn kills() -> bool {
     setting("TENURE_TEST_KILLS", 1) != 0
 }
 
 /// Kills the coordinator with SIGKILL and restarts it. Does nothing if `TENURE_TEST_KILLS` is 0.
-async fn disturb(bed: &mut Bed) {
+async fn kill_coordinator(bed: &mut Bed) {
     if !kills() {
         return;
     }
     let (api, found) = (bed.api(), std::cell::Cell::new(None));
-    until("there is a coordinator", PATIENCE, || async {
+    until("there is a coordinator", TIMEOUT, || async {
         found.set(api.cluster().await.ok().and_then(|cluster| bed.fleet.number(&cluster.coordinator?)));
         found.get().is_some()
     })
@@ -44,13 +44,13 @@ async fn disturb(bed: &mut Bed) {
 async fn sql(bed: &mut Bed, statement: &str) {
     figure(format!("sql> {statement}"));
     bed.database().await.batch_execute(statement).await.expect("the statement runs");
-    disturb(bed).await;
+    kill_coordinator(bed).await;
 }
 
 async fn apply(bed: &mut Bed, catalog: &Value, words: &str) {
     write(bed, "customers.json", catalog);
     says(bed, "apply -f customers.json", 0, words);
-    disturb(bed).await;
+    kill_coordinator(bed).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -70,8 +70,8 @@ async fn flows_follow_a_table_and_no_wrong_answer_stops_them() {
         // Use the API, because `tenure apply` would wait until all flows exist and the kill must come before that.
         let (api, body) = (bed.api(), Some(("application/json", catalog.to_string())));
         api.call(Method::PUT, "/v1/catalogs/customers", body).await.expect("it is applied");
-        until("the first flow is there", PATIENCE, || async { api.flow("c.1").await.is_ok() }).await;
-        disturb(bed).await;
+        until("the first flow is there", TIMEOUT, || async { api.flow("c.1").await.is_ok() }).await;
+        kill_coordinator(bed).await;
     } else {
         apply(bed, &catalog, &format!("customers created: {first} rows, {first} flows")).await;
     }
@@ -81,27 +81,27 @@ async fn flows_follow_a_table_and_no_wrong_answer_stops_them() {
     becomes(bed, &format!("/v1/flows/c.{all}"), json!({ "state": "running", "catalog": "customers" })).await;
     says(bed, &format!("flow why c.{all}"), 0, &format!("c.{all} "));
 
-    at_rest(bed, all).await;
+    assert_idle_without_commits(bed, all).await;
     rows_break_go_and_come_back(bed, all).await;
     assert_sealed(bed);
     a_wrong_port(bed, &catalog, all).await;
-    people_are_heeded(bed, all).await;
+    manual_changes_are_respected(bed, all).await;
     let feeds = bed.all_feeds();
     bed.close(&feeds).await;
     says(bed, "verify --url-env PG_URL --table trades --sequence seq --per feed", 0, "no violations");
     an_empty_table(bed, all).await;
 }
 
-async fn at_rest(bed: &mut Bed, all: usize) {
+async fn assert_idle_without_commits(bed: &mut Bed, all: usize) {
     bed.even().await;
     let before = bed.metric("tenure_store_commits_total").await;
-    sleep(REST).await;
+    sleep(IDLE_PERIOD).await;
     let after = bed.metric("tenure_store_commits_total").await;
-    figure(format!("store_commits of all nodes: {before}, and {REST:?} later {after}"));
+    figure(format!("store_commits of all nodes: {before}, and {IDLE_PERIOD:?} later {after}"));
     assert_eq!(before, after);
     assert_eq!(bed.metric("tenure_catalog_rows").await, 3.0 * all as f64, "every server reports the row count");
     assert!(
-        bed.metric("tenure_catalog_read_age_seconds").await < 3.0 * REST.as_secs_f64(),
+        bed.metric("tenure_catalog_read_age_seconds").await < 3.0 * IDLE_PERIOD.as_secs_f64(),
         "the catalog was read in the meantime"
     );
 }
@@ -134,13 +134,13 @@ async fn a_wrong_port(bed: &mut Bed, catalog: &Value, all: usize) {
     shows(bed, json!({ "running": all, "to_change": 0 })).await;
 }
 
-async fn people_are_heeded(bed: &mut Bed, all: usize) {
+async fn manual_changes_are_respected(bed: &mut Bed, all: usize) {
     bed.even().await;
     says(bed, "flow suspend c.20", 0, "suspended");
     let before = bed.api().flow("c.20").await.expect("the flow")["generation"].as_u64();
     sql(bed, "UPDATE feeds SET api_key = api_key || 'x' WHERE feed_id = 20").await;
     let api = bed.api();
-    until("the changed row has been applied to the flow", PATIENCE, || async {
+    until("the changed row has been applied to the flow", TIMEOUT, || async {
         api.flow("c.20").await.is_ok_and(|it| it["generation"].as_u64() > before)
     })
     .await;
@@ -169,6 +169,6 @@ async fn an_empty_table(bed: &mut Bed, all: usize) {
         "does not match the changes that customers is waiting to have approved",
     );
     says(bed, &approve, 0, "approved");
-    disturb(bed).await;
+    kill_coordinator(bed).await;
     shows(bed, json!({ "flows": 0 })).await;
 }

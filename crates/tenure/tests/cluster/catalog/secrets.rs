@@ -10,7 +10,7 @@ use tokio::{
 };
 
 use crate::support::{
-    cluster::{Bed, PATIENCE, until},
+    cluster::{Bed, TIMEOUT, until},
     person::{MARKER, assert_sealed, becomes, customers, run_from_a_file, says, shows, tenure, write},
 };
 
@@ -28,14 +28,17 @@ async fn a_rows_values_arrive_encoded_whole_and_an_upstream_that_repeats_them_sh
     write(bed, "customers.json", catalog);
     says(bed, "apply -f customers.json", 0, "1 flow");
 
-    let mut stream = BufReader::new(timeout(PATIENCE, upstream.accept()).await.unwrap().unwrap().0);
-    let mut asked = String::new();
-    stream.read_line(&mut asked).await.unwrap();
-    assert_eq!(asked, format!("GET /v1?v=2&x=%41&y=%20&feed=a%26b%3D%2541%20%C3%BC&key={MARKER}%2F%2B HTTP/1.1\r\n"));
-    let refusal = format!("HTTP/1.1 403 {MARKER}/+\r\ncontent-length: {}\r\n\r\n{asked}", asked.len());
-    stream.write_all(refusal.as_bytes()).await.unwrap();
+    let mut stream = BufReader::new(timeout(TIMEOUT, upstream.accept()).await.unwrap().unwrap().0);
+    let mut request_line = String::new();
+    stream.read_line(&mut request_line).await.unwrap();
+    assert_eq!(
+        request_line,
+        format!("GET /v1?v=2&x=%41&y=%20&feed=a%26b%3D%2541%20%C3%BC&key={MARKER}%2F%2B HTTP/1.1\r\n")
+    );
+    let rejection = format!("HTTP/1.1 403 {MARKER}/+\r\ncontent-length: {}\r\n\r\n{request_line}", request_line.len());
+    stream.write_all(rejection.as_bytes()).await.unwrap();
     let api = bed.api();
-    until("the upstream's rejection is reported", PATIENCE, || async {
+    until("the upstream's rejection is reported", TIMEOUT, || async {
         api.flow("c.1").await.unwrap()["last_error"].is_object()
     })
     .await;
@@ -78,11 +81,11 @@ async fn a_new_cluster_secret_and_a_new_key_restart_nothing_and_shut_the_old_sec
     bed.even().await;
 
     let since = bed.server.now();
-    for (secrets, told) in
+    for (secrets, log_text) in
         [(format!("{new} {old}"), "wrapped the sealing keys"), (new.clone(), "number of accepted secrets: 1")]
     {
         write(bed, "secret", secrets);
-        until(told, PATIENCE, || async { bed.fleet.plan_of(node).last_words(1000).contains(told) }).await;
+        until(log_text, TIMEOUT, || async { bed.fleet.plan_of(node).last_words(1000).contains(log_text) }).await;
     }
     says(bed, "cluster rekey", 0, "71 records");
     says(bed, "apply --dry-run -f own.json", 0, "1 unchanged");

@@ -24,14 +24,14 @@ const ROWS: usize = 5;
 
 /// Starts a web service that handles one request, and returns its port. The service sends `response` if the request has
 /// the expected path and bearer token, and a 401 otherwise.
-async fn serve(answer: String, tls: Option<TlsAcceptor>) -> u16 {
-    async fn talk(mut stream: impl AsyncRead + AsyncWrite + Unpin, answer: &str) -> std::io::Result<()> {
+async fn serve(response: String, tls: Option<TlsAcceptor>) -> u16 {
+    async fn respond(mut stream: impl AsyncRead + AsyncWrite + Unpin, response: &str) -> std::io::Result<()> {
         let mut head = String::new();
         while !head.ends_with("\r\n\r\n") {
             head.push(stream.read_u8().await?.into());
         }
         let is_right = head.starts_with("GET /feeds?all HTTP/1.1") && head.contains(&format!("Bearer {MARKER}"));
-        stream.write_all(if is_right { answer } else { "HTTP/1.1 401 No\r\n\r\n" }.as_bytes()).await?;
+        stream.write_all(if is_right { response } else { "HTTP/1.1 401 No\r\n\r\n" }.as_bytes()).await?;
         stream.shutdown().await
     }
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -39,8 +39,8 @@ async fn serve(answer: String, tls: Option<TlsAcceptor>) -> u16 {
     tokio::spawn(async move {
         let (stream, _) = listener.accept().await?;
         match tls {
-            Some(tls) => talk(tls.accept(stream).await?, &answer).await,
-            None => talk(stream, &answer).await,
+            Some(tls) => respond(tls.accept(stream).await?, &response).await,
+            None => respond(stream, &response).await,
         }
     });
     port
@@ -51,9 +51,9 @@ fn ok(headers: &str, body: impl ToString) -> String {
     format!("HTTP/1.1 200 OK\r\n{headers}content-length: {}\r\n\r\n{body}", body.len())
 }
 
-async fn http(answer: String, tls: Option<TlsAcceptor>) -> Value {
+async fn http(response: String, tls: Option<TlsAcceptor>) -> Value {
     let scheme = if tls.is_some() { "https" } else { "http" };
-    let url = format!("{scheme}://127.0.0.1:{}/feeds?all", serve(answer, tls).await);
+    let url = format!("{scheme}://127.0.0.1:{}/feeds?all", serve(response, tls).await);
     json!({ "http": { "url": url, "bearer": { "value": MARKER } } })
 }
 
@@ -101,7 +101,7 @@ async fn a_web_service_gives_the_same_rows_or_none() {
     let (all, ndjson) = (json!(rows(bed, ROWS)), "content-type: application/x-ndjson\r\n");
     let from = http(ok(ndjson, lines(bed, Value::to_string)), None).await;
     assert_same_rows(bed, from);
-    for (answer, why) in [
+    for (response, why) in [
         ("HTTP/1.1 503 No\r\ncontent-length: 2\r\n\r\n[]".to_owned(), "returned 503"),
         ("HTTP/1.1 302 No\r\nlocation: /\r\n\r\n".to_owned(), "redirects are not followed"),
         ("HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\n[]".to_owned(), "was cut off"),
@@ -109,7 +109,7 @@ async fn a_web_service_gives_the_same_rows_or_none() {
         (ok("x-next-page: 2\r\n", &all), "one page of several"),
         (ok("", "<html>"), "not JSON"),
     ] {
-        assert_unreadable(bed, http(answer, None).await, why);
+        assert_unreadable(bed, http(response, None).await, why);
     }
 
     let own = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
@@ -133,7 +133,7 @@ async fn an_address_out_of_reach_sees_no_connection() {
     let call = async |network: &str| {
         let request = axum::http::Request::get(&url).body(Default::default()).unwrap();
         let client = HttpClient::new(Reach::PublicAnd(vec![network.parse().unwrap()]));
-        client.send(request, None).await.map(|answer| answer.status().as_u16())
+        client.send(request, None).await.map(|response| response.status().as_u16())
     };
     assert!(call("127.0.0.2/32").await.unwrap_err().contains("outside the allowed networks"));
     assert_eq!(call("127.0.0.1/32").await, Ok(401), "the blocked request did not use up the server's only connection");

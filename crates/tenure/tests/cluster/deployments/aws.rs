@@ -20,7 +20,7 @@ use tokio::{
 use tokio_rustls::TlsAcceptor;
 
 use crate::support::{
-    cluster::{PATIENCE, program, until},
+    cluster::{TIMEOUT, program, until},
     node::{Node, flow, ingest},
     upstream::header,
 };
@@ -104,7 +104,7 @@ impl Mock {
     }
 
     async fn receives(&self, words: &str) {
-        until(&format!("a request with {words:?}"), PATIENCE, || async { self.count(words) > 0 }).await;
+        until(&format!("a request with {words:?}"), TIMEOUT, || async { self.count(words) > 0 }).await;
     }
 }
 
@@ -131,16 +131,16 @@ async fn serve(stream: impl AsyncRead + AsyncWrite + Unpin, seen: &Requests) -> 
 }
 
 /// A server that keeps trying to open its store in DynamoDB.
-struct Opening {
+struct RetryingServer {
     _process: NodeProcess,
     plan: NodePlan,
     _ports: Ports,
     _dir: TempDir,
 }
 
-impl Opening {
+impl RetryingServer {
     /// Starts the server. `parameters` are appended to the store's URL, which names a region that does not exist.
-    fn start(parameters: &str, variables: &[(&str, &str)]) -> Opening {
+    fn start(parameters: &str, variables: &[(&str, &str)]) -> RetryingServer {
         let (dir, mut ports) = (tempfile::tempdir().unwrap(), Ports::new().unwrap());
         let plan = NodePlan {
             program: program(),
@@ -154,11 +154,11 @@ impl Opening {
             extra: vec![format!("--store=dynamodb://tenure?region=xx-test-1{parameters}"), "--session-ttl=60s".into()],
             env: environment(variables).into_iter().map(|(name, value)| (name.into(), value.into())).collect(),
         };
-        Opening { _process: plan.start().unwrap(), plan, _ports: ports, _dir: dir }
+        RetryingServer { _process: plan.start().unwrap(), plan, _ports: ports, _dir: dir }
     }
 }
 
-impl Drop for Opening {
+impl Drop for RetryingServer {
     fn drop(&mut self) {
         // The test harness shows this output if the test fails.
         println!("{}", self.plan.last_words(10));
@@ -169,7 +169,7 @@ impl Drop for Opening {
 /// it safe for a test to let Tenure choose the AWS endpoint.
 async fn proxy_in_use() -> Mock {
     let (proxy, service) = (Mock::start(None).await, Mock::start(Some(tls().0)).await);
-    let _node = Opening::start("", &[("AWS_ENDPOINT_URL", &service.url), ("HTTPS_PROXY", &proxy.url)]);
+    let _node = RetryingServer::start("", &[("AWS_ENDPOINT_URL", &service.url), ("HTTPS_PROXY", &proxy.url)]);
     proxy.receives(&format!("CONNECT {} ", service.address)).await;
     proxy
 }
@@ -185,7 +185,7 @@ async fn https_proxy_is_used_except_for_the_hosts_in_no_proxy() {
         ("HTTPS_PROXY", &proxy.url),
         ("NO_PROXY", "internal.example, 127.0.0.1"),
     ];
-    let _node = Opening::start("", &variables);
+    let _node = RetryingServer::start("", &variables);
     service.receives("DescribeTable").await;
     assert_eq!(proxy.count(""), 0);
 }
@@ -201,7 +201,7 @@ async fn container_credentials_and_plain_http_bypass_the_proxy() {
         ("AWS_CA_BUNDLE", bundle.path().to_str().unwrap()),
         ("HTTPS_PROXY", &proxy.url),
     ];
-    let _node = Opening::start("", &[&NO_KEYS[..], &variables].concat());
+    let _node = RetryingServer::start("", &[&NO_KEYS[..], &variables].concat());
     service.receives("Credential=TASKKEY/").await;
     assert_eq!(proxy.count(""), 0);
 }
@@ -213,7 +213,8 @@ async fn fips_and_dual_stack_endpoints_are_used() {
         ("AWS_USE_FIPS_ENDPOINT", "dynamodb-fips.xx-test-1.amazonaws.com"),
         ("AWS_USE_DUALSTACK_ENDPOINT", "dynamodb.xx-test-1.api.aws"),
     ] {
-        let _node = Opening::start("", &[("AWS_ENDPOINT_URL", ""), ("HTTPS_PROXY", &proxy.url), (variable, "true")]);
+        let _node =
+            RetryingServer::start("", &[("AWS_ENDPOINT_URL", ""), ("HTTPS_PROXY", &proxy.url), (variable, "true")]);
         proxy.receives(&format!("CONNECT {host}:443 ")).await;
     }
 }
@@ -223,10 +224,13 @@ async fn aws_ca_bundle_names_the_trusted_authorities() {
     let ((acceptor, bundle), (_, other)) = (tls(), tls());
     let service = Mock::start(Some(acceptor)).await;
     let trusting = |file: &NamedTempFile| {
-        Opening::start("", &[("AWS_ENDPOINT_URL", &service.url), ("AWS_CA_BUNDLE", file.path().to_str().unwrap())])
+        RetryingServer::start(
+            "",
+            &[("AWS_ENDPOINT_URL", &service.url), ("AWS_CA_BUNDLE", file.path().to_str().unwrap())],
+        )
     };
     let node = trusting(&other);
-    until("the certificate is rejected", PATIENCE, || async { node.plan.last_words(50).contains("certificate") }).await;
+    until("the certificate is rejected", TIMEOUT, || async { node.plan.last_words(50).contains("certificate") }).await;
     assert_eq!(service.count(""), 0);
     let _node = trusting(&bundle);
     service.receives("DescribeTable").await;
@@ -241,14 +245,14 @@ async fn web_identity_uses_the_region_of_the_store() {
         ("AWS_ROLE_ARN", ROLE),
         ("AWS_WEB_IDENTITY_TOKEN_FILE", token.path().to_str().unwrap()),
     ];
-    let _node = Opening::start("", &[&NO_KEYS[..], &variables].concat());
+    let _node = RetryingServer::start("", &[&NO_KEYS[..], &variables].concat());
     aws.receives("Credential=ROLEKEY/").await;
 }
 
 #[tokio::test]
 async fn the_store_assumes_a_role() {
     let aws = Mock::start(None).await;
-    let _node = Opening::start(&format!("&role_arn={ROLE}"), &[("AWS_ENDPOINT_URL", &aws.url)]);
+    let _node = RetryingServer::start(&format!("&role_arn={ROLE}"), &[("AWS_ENDPOINT_URL", &aws.url)]);
     aws.receives("Credential=ROLEKEY/").await;
     assert_eq!(aws.count(&format!("Credential={KEY_ID}/")), aws.count("Action=AssumeRole&"));
 }

@@ -9,7 +9,7 @@ use tenure_fleet::{client::Api, feeds::FeedPlan};
 use tenure_testbed::server::Postgres;
 
 use crate::support::{
-    cluster::{Bed, PATIENCE, figure, program, until},
+    cluster::{Bed, TIMEOUT, figure, program, until},
     node::{self, Node},
     person::{MARKER, assert_sealed, customers, rows, write},
     plane::data_plane_of,
@@ -87,9 +87,9 @@ async fn an_embedded_cluster_moves_to_postgresql_under_load_with_its_suspensions
     let (since, import) = (bed.server.now(), "cluster import -f backup.json --old-secret-file old-secret");
     expect(tenure(&bed, target, import), 0, "flows     11 created, 0 unchanged");
     let api = bed.fleet.api(target).clone();
-    until("the same flows are in the same states", PATIENCE, async || states(&api).await == before).await;
+    until("the same flows are in the same states", TIMEOUT, async || states(&api).await == before).await;
     let old = bed.fleet.api(server).clone();
-    until("the old cluster is fenced off", PATIENCE, async || states(&old).await.values().all(|it| it != "running"))
+    until("the old cluster is fenced off", TIMEOUT, async || states(&old).await.values().all(|it| it != "running"))
         .await;
     expect(tenure(&bed, target, import), 0, "flows     0 created, 11 unchanged");
     expect(tenure(&bed, target, "catalog read customers"), 0, "4 rows, 4 flows");
@@ -120,7 +120,7 @@ async fn an_embedded_cluster_moves_to_postgresql_under_load_with_its_suspensions
     feeds.remove(&topic);
     bed.close(&feeds).await;
     let last = bed.server.produced()[&topic] as i64;
-    until("the transfer is complete", PATIENCE, async || plane.partner.numbers("t").last() == Some(&last)).await;
+    until("the transfer is complete", TIMEOUT, async || plane.partner.numbers("t").last() == Some(&last)).await;
     assert_eq!(plane.partner.numbers("t"), Vec::from_iter(1..=last));
     figure(format!("the transfer's receiver got {last} rows, lost 0, duplicated 0"));
     assert_sealed(&bed);
@@ -211,13 +211,13 @@ async fn an_emptied_store_is_written_back_and_a_rolled_back_one_is_reported() {
     let before = states(&api).await;
     let reports = async |bed: &Bed, words: &str| {
         for node in nodes {
-            until(words, PATIENCE, async || tenure(bed, node, "cluster status").1.contains(words)).await;
+            until(words, TIMEOUT, async || tenure(bed, node, "cluster status").1.contains(words)).await;
         }
     };
 
     store.sql(&url, "TRUNCATE tenure_journal");
     reports(&bed, "lost 10 flows and 1 catalog, which the servers have since restored").await;
-    until("the same flows are in the same states", PATIENCE, async || states(&api).await == before).await;
+    until("the same flows are in the same states", TIMEOUT, async || states(&api).await == before).await;
     expect(tenure(&bed, 0, "catalog read customers"), 0, "4 rows, 4 flows");
     let read = bed.came_since(since);
     assert!([0, ROWS].iter().all(|feed| !read.contains(bed.server.name(*feed))), "a suspended flow ran: {read:?}");
@@ -233,7 +233,7 @@ async fn an_emptied_store_is_written_back_and_a_rolled_back_one_is_reported() {
     api.tell(&suspended[1], "suspend").await.expect("the flow is suspended");
     store.sql(&url, &format!("DELETE FROM tenure_journal WHERE space = 0 AND at > {last}"));
     reports(&bed, "has lost 1 flow and 0 catalogs").await;
-    until("all flows run", PATIENCE, async || {
+    until("all flows run", TIMEOUT, async || {
         states(&api).await.values().filter(|state| *state == "running").count() == FEEDS
     })
     .await;

@@ -19,7 +19,7 @@ use tenure_fleet::{
 };
 use tokio::time::sleep;
 
-use crate::support::cluster::{CALM, PATIENCE, program};
+use crate::support::cluster::{OBSERVATION_PERIOD, TIMEOUT, program};
 
 const FEEDS: usize = 3;
 const OLD_SECRET: &str = "0123456789abcdef0123456789abcdef";
@@ -76,7 +76,7 @@ impl Site {
 
     async fn wait_until_ready(&mut self, nodes: &[usize]) {
         for node in nodes {
-            self.fleet.ready(*node, PATIENCE).await.expect("the node is ready");
+            self.fleet.ready(*node, TIMEOUT).await.expect("the node is ready");
         }
     }
 
@@ -89,7 +89,7 @@ impl Site {
     async fn three_voters(&mut self) -> Vec<usize> {
         let servers = self.plan_alike();
         self.serve(&servers).await;
-        self.fleet.voters(3, PATIENCE).await.expect("all servers vote");
+        self.fleet.voters(3, TIMEOUT).await.expect("all servers vote");
         servers
     }
 
@@ -104,7 +104,7 @@ impl Site {
     async fn apply(&self, node: usize, feeds: usize) {
         for feed in 0..feeds {
             let flow = documents::flow(&self.feeds, feed, Way::Tcp, &documents::sqlite(&self.sink()));
-            self.fleet.api(node).patient(PATIENCE).put(&flow).await.expect("the flow is applied");
+            self.fleet.api(node).with_timeout(TIMEOUT).put(&flow).await.expect("the flow is applied");
         }
     }
 
@@ -161,13 +161,16 @@ impl Site {
         };
         self.until(&format!("/readyz names {old} and {cause:?}"), &is_explained).await;
         let since = Instant::now();
-        self.until("the servers have kept waiting", async || is_explained().await && since.elapsed() > CALM).await;
+        self.until("the servers have kept waiting", async || {
+            is_explained().await && since.elapsed() > OBSERVATION_PERIOD
+        })
+        .await;
     }
 
     async fn until(&self, what: &str, mut condition: impl AsyncFnMut() -> bool) {
         let start = Instant::now();
         while !condition().await {
-            assert!(start.elapsed() < PATIENCE, "timed out waiting until {what}\n{}", self.logs());
+            assert!(start.elapsed() < TIMEOUT, "timed out waiting until {what}\n{}", self.logs());
             sleep(Duration::from_millis(100)).await;
         }
     }
@@ -242,7 +245,7 @@ async fn a_worker_exits_when_another_cluster_has_replaced_its_servers() {
     std::fs::remove_dir_all(&site.fleet.plan_of(server).data).expect("the data is removed");
     site.start(&[server]);
 
-    let ended = site.fleet.process(worker).expect("a process").end_within(PATIENCE).await.expect("its status");
+    let ended = site.fleet.process(worker).expect("a process").end_within(TIMEOUT).await.expect("its status");
     let log = site.fleet.plan_of(worker).last_words(3);
     assert!(
         ended.is_some_and(|status| status.code() == Some(1)) && log.contains("another cluster"),
@@ -275,7 +278,7 @@ async fn suspend_stops_the_worker_of_an_old_cluster_although_the_flow_was_never_
     let (suspended, output) = site.cli(new, &["flow", "suspend", site.feeds.name(0)]);
     assert!(suspended, "{output}");
     let stored = site.rows().expect("the rows are counted");
-    sleep(CALM).await;
+    sleep(OBSERVATION_PERIOD).await;
     assert_eq!(site.rows(), Some(stored), "rows were written after `suspend` returned");
 }
 

@@ -21,7 +21,7 @@ use tokio_rustls::TlsAcceptor;
 use super::aws::{KEY_ID, SECRET_KEY, check_catalog, environment, tls};
 use crate::support::node::{Node, flow, increasing, ingest, records};
 
-const PROTECTED: &str = "holds the store's password";
+const PROTECTED_ERROR: &str = "holds the store's password";
 /// Node configuration with a long session TTL, so that database logins have time to finish on a busy machine.
 const CONFIG: &str = "session-ttl = \"30s\"";
 
@@ -53,7 +53,7 @@ async fn rotate(postgres: &Postgres, node: &Node, file: &NamedTempFile, content:
     assert_ne!(postgres.sql(&postgres.url(), close), "");
     let document = flow(ingest(), increasing(), json!({ "seq": "/seq" }));
     node.until("the store accepts a write", async || node.api.put(&document).await.is_ok()).await;
-    assert_unreadable(node, &query(&json!({ "file": file.path() })), PROTECTED);
+    assert_unreadable(node, &query(&json!({ "file": file.path() })), PROTECTED_ERROR);
     assert!(!node.log().contains("sec:ond"));
 }
 
@@ -83,8 +83,8 @@ async fn pgpassword_is_used_for_the_store_and_for_nothing_else() {
     let variables = [("TENURE_STORE", url.as_str()), ("PGPASSWORD", "first"), ("PG_URL", &with_password)];
     let node = Node::start_with(&environment(&variables), CONFIG).await;
     assert_unreadable(&node, &query(&json!({ "env": "TENURE_STORE" })), "password missing");
-    assert_unreadable(&node, &query(&json!({ "env": "PGPASSWORD" })), PROTECTED);
-    assert_unreadable(&node, &query(&json!({ "file": "/proc/self/environ" })), PROTECTED);
+    assert_unreadable(&node, &query(&json!({ "env": "PGPASSWORD" })), PROTECTED_ERROR);
+    assert_unreadable(&node, &query(&json!({ "file": "/proc/self/environ" })), PROTECTED_ERROR);
     // Only the store's own variable is protected. Another variable may contain the same password.
     let (code, output) = check_catalog(&node, &query(&json!({ "env": "PG_URL" })));
     assert_eq!(code, 0, "{output}");

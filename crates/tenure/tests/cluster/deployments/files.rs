@@ -24,7 +24,7 @@ use self::{
     containers::{Container, Deployment, image_list, isolated, read, source, stdout},
 };
 use crate::support::{
-    cluster::{PATIENCE, program, until},
+    cluster::{TIMEOUT, program, until},
     upstream::Upstream,
 };
 
@@ -67,7 +67,7 @@ async fn await_new_rows(postgres: &Postgres, url: &str, symbols: usize) {
     // The table does not exist until the first flow has started.
     let before = postgres.psql(url, "SELECT coalesce(max(seq), 0) FROM trades").unwrap_or_else(|_| "0".to_owned());
     let advanced = format!("SELECT count(DISTINCT symbol) FROM trades WHERE seq > {before}");
-    until("new rows arrive", PATIENCE, || ready(postgres.psql(url, &advanced) == Ok(symbols.to_string()))).await;
+    until("new rows arrive", TIMEOUT, || ready(postgres.psql(url, &advanced) == Ok(symbols.to_string()))).await;
     let broken =
         "SELECT symbol FROM trades GROUP BY symbol HAVING count(*) <> max(seq) OR count(*) <> count(DISTINCT seq)";
     assert_eq!(postgres.sql(url, broken), "");
@@ -77,7 +77,7 @@ async fn await_new_rows(postgres: &Postgres, url: &str, symbols: usize) {
 async fn await_cluster(deployment: &Deployment, host: &str, names: &[impl AsRef<str>]) {
     let api = deployment.api(host);
     let names: BTreeSet<&str> = names.iter().map(AsRef::as_ref).collect();
-    until(&format!("{names:?} form a cluster"), PATIENCE, || async {
+    until(&format!("{names:?} form a cluster"), TIMEOUT, || async {
         let (Ok(nodes), Ok(cluster)) = (api.nodes().await, api.cluster().await) else { return false };
         nodes.iter().map(|node| node.name.as_str()).collect::<BTreeSet<_>>() == names
             && cluster.raft.is_none_or(|raft| raft.voters.len() == names.len())
@@ -247,7 +247,7 @@ async fn with_deploy_tools_the_helm_chart_forms_a_cluster_that_survives_the_rest
             let (api, request) = (deployment.api(host), &spec[probe]["httpGet"]);
             assert_eq!(deployment.address(host, port(&request["port"])), api.address());
             let path = text(&request["path"]);
-            until(probe, PATIENCE, || async { api.call(Method::GET, &path, None).await.is_ok() }).await;
+            until(probe, TIMEOUT, || async { api.call(Method::GET, &path, None).await.is_ok() }).await;
         }
     };
     deployment.start_all();
@@ -335,7 +335,7 @@ fn the_ecs_roles_allow_what_the_store_and_the_secrets_need() {
 async fn create_table(stack: &Stack, dynamodb: &DynamoDbLocal) {
     let mut table = stack.properties("Table");
     table["TableName"] = stack.reference("Table").into();
-    let client = http::plain().timeout(PATIENCE).build().expect("a client");
+    let client = http::plain().timeout(TIMEOUT).build().expect("a client");
     let signature =
         "AWS4-HMAC-SHA256 Credential=madeup/20260101/eu-west-1/dynamodb/aws4_request, SignedHeaders=host, Signature=0";
     let request = (client.post(dynamodb.url()).body(table.to_string()))
@@ -415,7 +415,7 @@ async fn an_ecs_server_whose_volume_is_deleted_with_its_task_leaves_the_cluster_
     let api = deployment.api("kept1");
     for (stopped, remains) in [("fargate", false), ("anonymous", false), ("kept3", true)] {
         deployment.stop(stopped).await;
-        until(&format!("{stopped} is a member: {remains}"), PATIENCE, || async {
+        until(&format!("{stopped} is a member: {remains}"), TIMEOUT, || async {
             let raft = api.cluster().await.ok().and_then(|cluster| cluster.raft);
             raft.is_some_and(|raft| raft.voters.iter().chain(&raft.learners).any(|name| name == stopped) == remains)
         })

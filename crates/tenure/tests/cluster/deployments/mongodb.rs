@@ -111,13 +111,13 @@ async fn the_usual_urls_work_or_name_the_remedy() {
     let authority = CertifiedIssuer::self_signed(authority, KeyPair::generate().unwrap()).unwrap();
     let key = KeyPair::generate().unwrap();
     let certificate = CertificateParams::new(["127.0.0.1".to_owned()]).unwrap().signed_by(&key, &authority).unwrap();
-    let stranger = rcgen::generate_simple_self_signed(["stranger".to_owned()]).unwrap().cert;
+    let unrelated_cert = rcgen::generate_simple_self_signed(["stranger".to_owned()]).unwrap().cert;
     let dir = tempfile::tempdir().unwrap();
     let file = |name: &str, content: String| {
         fs::write(dir.path().join(name), content).unwrap();
         dir.path().join(name).display().to_string()
     };
-    let (system, other) = (file("system.pem", authority.pem()), file("other.pem", stranger.pem()));
+    let (system, other) = (file("system.pem", authority.pem()), file("other.pem", unrelated_cert.pem()));
     let identity = file("server.pem", certificate.pem() + &key.serialize_pem());
     let tls = ["--tlsMode", "allowTLS", "--tlsCertificateKeyFile", &identity, "--tlsCAFile", &system];
     let arguments = [&tls[..], &["--tlsAllowConnectionsWithoutCertificates", "--replSet", "rs0"]].concat();

@@ -5,7 +5,7 @@ use std::{process::Command, time::Duration};
 use reqwest::Method;
 use tokio::time::{Instant, sleep};
 
-use crate::support::cluster::{Bed, PATIENCE, program};
+use crate::support::cluster::{Bed, TIMEOUT, program};
 
 /// Runs a command against a node. Returns its exit code and all of its output.
 pub(super) fn run(bed: &Bed, node: usize, line: &str) -> (i32, String) {
@@ -23,7 +23,7 @@ pub(super) async fn shows(bed: &Bed, node: usize, line: &str, text: &str) -> Str
         if output.contains(text) {
             return output;
         }
-        assert!(start.elapsed() < PATIENCE, "`tenure {line}` does not show {text:?}:\n{output}");
+        assert!(start.elapsed() < TIMEOUT, "`tenure {line}` does not show {text:?}:\n{output}");
         sleep(Duration::from_millis(200)).await;
     }
 }
@@ -42,7 +42,7 @@ pub(super) async fn stalls(bed: &Bed, node: usize, cause: &str) -> String {
         if why.contains(cause) {
             return why;
         }
-        assert!(start.elapsed() < PATIENCE, "{name} does not name {cause:?}: {why}");
+        assert!(start.elapsed() < TIMEOUT, "{name} does not name {cause:?}: {why}");
         sleep(Duration::from_millis(20)).await;
     }
 }

@@ -15,7 +15,7 @@ use tokio::{
 };
 
 use super::operator::{run, set_variable, shows, stalls, why_not_ready};
-use crate::support::cluster::{Bed, CALM, PATIENCE, until};
+use crate::support::cluster::{Bed, OBSERVATION_PERIOD, TIMEOUT, until};
 
 const FEEDS: usize = 12;
 
@@ -77,7 +77,7 @@ async fn a_new_node_without_the_sinks_variable_takes_no_feed_and_is_named() {
         .expect("the flow that was checked");
     bed.api().tell(&checked, "suspend").await.expect("the flow is suspended");
     let names_another = || async { !stalls(&bed, new, "although other nodes can").await.contains(&checked) };
-    until("another flow is checked", PATIENCE, names_another).await;
+    until("another flow is checked", TIMEOUT, names_another).await;
     // Allow for one flow that moves between the old nodes to balance them.
     let flows = bed.flows().await;
     assert_eq!(bed.of(&flows, new), BTreeSet::new());
@@ -98,7 +98,7 @@ async fn a_new_node_that_cannot_log_in_or_write_is_not_ready_while_the_old_ones_
     };
     bed.postgres.sql(&bed.url, "CREATE ROLE app SUPERUSER LOGIN");
     let old = start_as(&mut bed, "app");
-    bed.fleet.ready(old, PATIENCE).await.expect("the node is ready");
+    bed.fleet.ready(old, TIMEOUT).await.expect("the node is ready");
     bed.run_feeds(0..FEEDS).await;
     let since = bed.server.now();
 
@@ -133,12 +133,12 @@ async fn a_node_that_loses_its_route_to_the_sink_gives_its_feeds_back_until_it_i
         let flows = api.flows().await.expect("the flows");
         flows.values().all(|flow| flow.state == "running" && flow.node.as_deref() != Some("n3"))
     };
-    until("all flows run on the other nodes", PATIENCE, run_elsewhere).await;
+    until("all flows run on the other nodes", TIMEOUT, run_elsewhere).await;
     stalls(&bed, node, "although other nodes can").await;
     assert_eq!(run(&bed, node, "health --ready").0, 1);
 
     route.send_replace(true);
-    bed.fleet.ready(node, PATIENCE).await.expect("the node is ready again");
+    bed.fleet.ready(node, TIMEOUT).await.expect("the node is ready again");
     assert_balanced(bed).await;
 }
 
@@ -150,7 +150,7 @@ async fn a_database_or_upstream_that_fails_for_all_nodes_moves_nothing() {
     (dead["id"], dead["source"]["tcp"]["address"]) = (json!("dead"), json!("127.0.0.1:1"));
     bed.api().put(&dead).await.expect("the flow is applied");
     let api = bed.api();
-    until("the flow is assigned", PATIENCE, || async { api.flow("dead").await.is_ok_and(|it| it["node"].is_string()) })
+    until("the flow is assigned", TIMEOUT, || async { api.flow("dead").await.is_ok_and(|it| it["node"].is_string()) })
         .await;
     let holders = async || -> Vec<_> { api.flows().await.expect("flows").into_values().map(|it| it.node).collect() };
     let before = holders().await;
@@ -159,7 +159,7 @@ async fn a_database_or_upstream_that_fails_for_all_nodes_moves_nothing() {
     shows(&bed, 0, "flow ls", "sink_unreachable").await;
     // Keep checking for longer than a node needs to detect a fault of its own.
     let start = Instant::now();
-    while start.elapsed() < 3 * CALM {
+    while start.elapsed() < 3 * OBSERVATION_PERIOD {
         for node in bed.fleet.all() {
             let why = why_not_ready(&bed, node).await.unwrap_or_default();
             assert!(!why.contains("flow"), "{why}");
@@ -193,7 +193,7 @@ async fn the_ready_check_fails_until_the_store_is_reached_and_survives_a_later_o
     store.start_again();
     shows(&bed, node, "health --ready", "the node is ready").await;
     store.stop();
-    until("/readyz fails", PATIENCE, || async { why_not_ready(&bed, node).await.is_some() }).await;
+    until("/readyz fails", TIMEOUT, || async { why_not_ready(&bed, node).await.is_some() }).await;
     assert_eq!(run(&bed, node, "health --ready").0, 0, "the platform must not replace nodes whose feeds still run");
 }
 

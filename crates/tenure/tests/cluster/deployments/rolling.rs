@@ -9,11 +9,11 @@ use tenure_testbed::server::Postgres;
 use tokio::time::{Instant, sleep};
 
 use super::operator::{run, set_variable, stalls, why_not_ready};
-use crate::support::cluster::{Bed, CALM, PATIENCE, figure};
+use crate::support::cluster::{Bed, OBSERVATION_PERIOD, TIMEOUT, figure};
 
 const FEEDS: usize = 30;
 const SERVERS: usize = 3;
-const FREEZE: Duration = Duration::from_secs(20);
+const FREEZE_PERIOD: Duration = Duration::from_secs(20);
 const SECRET: &str = "the-secret-of-the-running-revision-0123456789";
 const OTHER_SECRET: &str = "the-secret-of-the-next-revision-0123456789ab";
 
@@ -46,7 +46,7 @@ impl Service {
         let mut service = Service { bed, store, variables, old: Vec::new(), cluster_id: String::new() };
         let first = service.start(SERVERS, None);
         for node in &first {
-            service.bed.fleet.ready(*node, PATIENCE).await.expect("the node is ready");
+            service.bed.fleet.ready(*node, TIMEOUT).await.expect("the node is ready");
         }
         service.bed.run_feeds(0..FEEDS).await;
         Service { cluster_id: service.cluster_id().await, old: first, ..service }
@@ -70,7 +70,7 @@ impl Service {
 
     /// Stops the old node as soon as the new one is ready.
     async fn replace(&mut self, old: usize, new: usize, signal: Signal) {
-        self.bed.fleet.ready(new, PATIENCE).await.expect("the successor is ready");
+        self.bed.fleet.ready(new, TIMEOUT).await.expect("the successor is ready");
         self.bed.end(old, signal).await;
         self.bed.discard(old);
     }
@@ -89,7 +89,7 @@ impl Service {
         for node in &new {
             stalls(&self.bed, *node, cause).await;
         }
-        self.none_is_ready(&new, CALM).await;
+        self.none_is_ready(&new, OBSERVATION_PERIOD).await;
         figure(format!("{:?} stalls: {}", self.store, stalls(&self.bed, new[0], cause).await));
         let (code, output) = run(&self.bed, new[0], "health --ready");
         assert!(code == 1 && output.contains(cause), "exit code {code}: {output}");
@@ -169,12 +169,12 @@ async fn old_servers_frozen(mut service: Service) {
     let new = service.start(SERVERS, None);
     match service.store {
         Store::Embedded => {
-            service.none_is_ready(&new, FREEZE).await;
+            service.none_is_ready(&new, FREEZE_PERIOD).await;
             let silent = service.bed.fleet.plan_of(service.old[0]).peer.to_string();
             figure(format!("Embedded waits: {}", stalls(&service.bed, new[0], &silent).await));
         }
         // With this store, the new servers need nothing from the frozen ones and take over their feeds during the wait.
-        Store::Postgres => sleep(FREEZE).await,
+        Store::Postgres => sleep(FREEZE_PERIOD).await,
     }
     for node in &service.old {
         service.bed.fleet.thaw(*node).expect("the process continues");

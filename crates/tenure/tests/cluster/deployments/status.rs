@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use tenure_fleet::feeds::FeedPlan;
 
 use super::operator::{run, set_variable, shows};
-use crate::support::cluster::{Bed, PATIENCE, Part, released, until};
+use crate::support::cluster::{Bed, NodeKind, TIMEOUT, released, until};
 
 const FEEDS: usize = 6;
 
@@ -19,7 +19,7 @@ const FEEDS: usize = 6;
 async fn without_quorum_no_dead_node_is_called_leader_and_no_move_is_promised() {
     let mut bed = Bed::new(3, 0, &FeedPlan::new(FEEDS)).await;
     bed.run_feeds(0..FEEDS).await;
-    let (leader, _) = bed.pick(Part::Leader).await;
+    let (leader, _) = bed.pick(NodeKind::Leader).await;
     let (other, survivor) = ((leader + 1) % 3, (leader + 2) % 3);
     let flows = bed.flows().await;
     let orphan = bed.of(&flows, leader).pop_first().expect("a flow of the leader");
@@ -48,7 +48,7 @@ async fn a_killed_node_stays_listed_as_dead_until_it_is_back() {
     shows(&bed, 0, "cluster status", "gone nodes").await;
 
     bed.start(1).await;
-    until("the node is live again", PATIENCE, || async { !run(&bed, 0, "node ls").1.contains("gone") }).await;
+    until("the node is live again", TIMEOUT, || async { !run(&bed, 0, "node ls").1.contains("gone") }).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -80,7 +80,7 @@ async fn a_certificate_near_its_end_is_reported_until_it_is_renewed() {
     issue(90);
     let api = bed.api();
     let has_ended = || async { api.metric("tenure_cluster_complaints").await.is_ok_and(|count| count == Some(0.0)) };
-    until("the problem is no longer reported", PATIENCE, has_ended).await;
+    until("the problem is no longer reported", TIMEOUT, has_ended).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -112,10 +112,10 @@ async fn first_document_waits_for(release: &str, use_later_field: fn(&mut Value)
     let api = bed.api();
     let exists = async |flow: &str| api.flow(flow).await.is_ok();
     let [postponed, plain] = [0, 1].map(|feed| bed.server.name(feed).to_owned());
-    until("the other flow is applied", PATIENCE, || exists(&plain)).await;
+    until("the other flow is applied", TIMEOUT, || exists(&plain)).await;
     assert!(!exists(&postponed).await);
     bed.end(old, Signal::TERM).await;
-    until("the postponed flow is applied", PATIENCE, || exists(&postponed)).await;
+    until("the postponed flow is applied", TIMEOUT, || exists(&postponed)).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -27,7 +27,7 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 
-use crate::support::cluster::{Bed, PATIENCE, figure, program, until};
+use crate::support::cluster::{Bed, TIMEOUT, figure, program, until};
 
 const FEEDS: usize = 6;
 
@@ -45,7 +45,7 @@ async fn status_shows(bed: &Bed, node: usize, text: &str) {
         if status.contains(text) {
             return;
         }
-        assert!(begin.elapsed() < PATIENCE, "{text:?} is missing in:\n{status}");
+        assert!(begin.elapsed() < TIMEOUT, "{text:?} is missing in:\n{status}");
         sleep(Duration::from_millis(200)).await;
     }
 }
@@ -53,7 +53,7 @@ async fn status_shows(bed: &Bed, node: usize, text: &str) {
 /// Applies the flow of a feed, with retries.
 async fn apply(bed: &mut Bed, feed: usize) {
     let (api, document) = (bed.api(), bed.document(feed));
-    until("the flow is applied", PATIENCE, || async { api.put(&document).await.is_ok() }).await;
+    until("the flow is applied", TIMEOUT, || async { api.put(&document).await.is_ok() }).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -174,7 +174,7 @@ async fn cluster_status_names_a_rejected_login_and_a_dropped_table() {
     store.sql(&url, "DROP TABLE tenure_journal; ALTER ROLE keeper LOGIN");
     status_shows(&bed, node, "does not exist").await;
     let logged = || async { bed.fleet.plan_of(node).last_words(usize::MAX).contains("does not exist") };
-    until("the new error is logged", PATIENCE, logged).await;
+    until("the new error is logged", TIMEOUT, logged).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -194,7 +194,7 @@ async fn a_server_with_another_secret_waits_while_the_old_servers_run() {
     bed.fleet.start(changed).expect("the process starts");
     let (client, url) =
         (http::plain().build().expect("a client"), format!("http://{}/readyz", bed.fleet.api(changed).address()));
-    until("/readyz names the cause and the fix", PATIENCE, || async {
+    until("/readyz names the cause and the fix", TIMEOUT, || async {
         let Ok(response) = client.get(&url).send().await else { return false };
         assert!(!response.status().is_success(), "a server with another secret is ready");
         response.text().await.is_ok_and(|text| {
@@ -208,7 +208,7 @@ async fn a_server_with_another_secret_waits_while_the_old_servers_run() {
     bed.start(both).await;
     assert!(!bed.fleet.api(changed).is_ready().await, "the first server still rejects the new secret");
     bed.kill(first);
-    bed.fleet.ready(changed, PATIENCE).await.expect("all running servers accept the new secret");
+    bed.fleet.ready(changed, TIMEOUT).await.expect("all running servers accept the new secret");
 
     // Lease rows left behind by killed servers do not block a server with a different secret.
     bed.kill(both);
@@ -297,7 +297,7 @@ impl DynamoDbProxy {
 async fn a_failing_dynamodb_table_gets_no_more_requests_than_at_rest() {
     /// Requests per second from an idle node: five polls of the leases, five polls of the log, and one lease renewal
     /// with its read. A busy machine sends fewer.
-    const AT_REST: f64 = 12.0;
+    const IDLE_REQUEST_RATE: f64 = 12.0;
     let local = DynamoDbLocal::start();
     let (proxy, mut bed, node) = DynamoDbProxy::with_cluster(&local).await;
     bed.start(node).await;
@@ -305,8 +305,10 @@ async fn a_failing_dynamodb_table_gets_no_more_requests_than_at_rest() {
         proxy.set(mode);
         // The first retries are quick by design, so only the second measurement is checked.
         let (first, later) = (proxy.requests_per_second().await, proxy.requests_per_second().await);
-        figure(format!("{mode:?}: {first:.1} requests a second at first, then {later:.1}; {AT_REST} at rest"));
-        assert!(later <= AT_REST * 1.25, "{mode:?}: {later:.1} requests a second");
+        figure(format!(
+            "{mode:?}: {first:.1} requests a second at first, then {later:.1}; {IDLE_REQUEST_RATE} at rest"
+        ));
+        assert!(later <= IDLE_REQUEST_RATE * 1.25, "{mode:?}: {later:.1} requests a second");
         status_shows(&bed, node, error).await;
     }
     proxy.set(Mode::Forward);
@@ -322,7 +324,7 @@ async fn a_missing_dynamodb_permission_is_named_in_the_log_and_the_status() {
     proxy.set(Mode::DenyTransactions);
     let (api, document) = (bed.api(), bed.document(0));
     let is_named = || async { api.put(&document).await.is_err_and(|error| error.to_string().contains("AccessDenied")) };
-    until("the response to a change names the error", PATIENCE, is_named).await;
+    until("the response to a change names the error", TIMEOUT, is_named).await;
     // The error is only reported while writes are being attempted, so keep trying in the background.
     tokio::spawn(async move {
         while api.put(&document).await.is_err() {
@@ -331,7 +333,7 @@ async fn a_missing_dynamodb_permission_is_named_in_the_log_and_the_status() {
     });
     status_shows(&bed, node, "AccessDeniedException").await;
     let log = || bed.fleet.plan_of(node).last_words(usize::MAX);
-    until("the error is logged", PATIENCE, || async { log().contains("AccessDeniedException") }).await;
+    until("the error is logged", TIMEOUT, || async { log().contains("AccessDeniedException") }).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -348,7 +350,7 @@ async fn a_new_dynamodb_table_is_protected_and_a_strongly_consistent_global_tabl
     bed.kill(node);
     proxy.set(Mode::Global("STRONG"));
     bed.fleet.start(node).expect("the process starts");
-    let status = bed.fleet.process(node).expect("a process").end_within(PATIENCE).await.expect("its status");
+    let status = bed.fleet.process(node).expect("a process").end_within(TIMEOUT).await.expect("its status");
     let log = bed.fleet.plan_of(node).last_words(5);
     assert!(status.is_some_and(|status| !status.success()) && log.contains("MultiRegionConsistency STRONG"), "{log}");
 }

@@ -5,7 +5,7 @@ use std::process::Command;
 use serde_json::{Value, json};
 
 use crate::support::{
-    cluster::{PATIENCE, figure, until},
+    cluster::{TIMEOUT, figure, until},
     federation::{Federation, TENURE, ad, output},
 };
 
@@ -74,7 +74,7 @@ async fn tokens_advertise_one_service_with_its_paths_and_do_nothing_else() {
     assert_eq!([put(&own, "files.eu", "/v2.0"), put(&own, "files.eu", "/data/eu/fr")], ["200"; 2]);
     assert_eq!(call("", "POST", "/data/eu/fr/a", &flows), "307");
     let list = format!("director ads --directors {}", secure[1]);
-    until("the other director has the advertisement", PATIENCE, async || tenure(&list).contains("/data/eu/fr")).await;
+    until("the other director has the advertisement", TIMEOUT, async || tenure(&list).contains("/data/eu/fr")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -95,5 +95,5 @@ async fn clients_are_shown_the_operators_certificate_while_nodes_go_by_the_secre
     curl.args(["-fsS", "--noproxy", "*", "--oauth2-bearer", tenure("token ci --read-only").trim(), "--cacert"]);
     curl.arg(all.dir.path().join("TENURE_TLS_CERT")).arg(format!("{}/v1/ads", secure[1]));
     let api = all.fleet.plan_of(node).api.to_string();
-    until("the other director lists the node", PATIENCE, || std::future::ready(output(&mut curl).contains(&api))).await;
+    until("the other director lists the node", TIMEOUT, || std::future::ready(output(&mut curl).contains(&api))).await;
 }

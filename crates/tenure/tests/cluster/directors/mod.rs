@@ -17,7 +17,7 @@ use tenure_testbed::size::size;
 use tokio::{net::TcpListener, time::sleep};
 
 use crate::support::{
-    cluster::{self, PATIENCE, figure, until},
+    cluster::{self, TIMEOUT, figure, until},
     federation::{Federation, ad},
 };
 
@@ -42,7 +42,7 @@ async fn from_one_url_each_lists_three_and_asks_two_under_whatever_names() {
     all.all_have("settled", 1).await;
     let rates = futures_util::future::join_all((0..3).map(async |n| {
         let (start, before) = (Instant::now(), all.metric(n, "questions_total").await);
-        until("the director has sent 20 more sync requests", PATIENCE, async || {
+        until("the director has sent 20 more sync requests", TIMEOUT, async || {
             all.metric(n, "questions_total").await >= before + 20.0
         })
         .await;
@@ -62,8 +62,8 @@ async fn an_ad_is_relayed_between_two_that_are_cut_off_from_each_other() {
     // director.
     for n in [0, 2] {
         let (http, behind, second) = (all.http.clone(), format!("{}/v1/sync", all.urls[n]), all.urls[1].clone());
-        let filter = move |question: String| {
-            let call = question.contains(&second).then(|| http.post(&behind).body(question).send());
+        let filter = move |request: String| {
+            let call = request.contains(&second).then(|| http.post(&behind).body(request).send());
             async { async { call?.await.ok()?.bytes().await.ok() }.await.ok_or(StatusCode::BAD_GATEWAY) }
         };
         all.set(n, "TENURE_ADVERTISE", serve(Router::new().fallback(filter)).await);
@@ -72,7 +72,7 @@ async fn an_ad_is_relayed_between_two_that_are_cut_off_from_each_other() {
     let all = all.started().await;
     all.advertise(0, "files", &ad("files", "/data")).await;
     let took = all.all_say("/data/a%20b?c=%2f", "307 http://files.example/data/a%20b?c=%2f").await;
-    until("the third director logs a blocked request", PATIENCE, async || {
+    until("the third director logs a blocked request", TIMEOUT, async || {
         all.fleet.plan_of(2).last_words(99).contains("502")
     })
     .await;
@@ -82,7 +82,7 @@ async fn an_ad_is_relayed_between_two_that_are_cut_off_from_each_other() {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_restart_of_each_gives_only_redirects_and_one_of_all_no_404() {
     let (mut all, services) = (Federation::planned(3).started().await, size(1_000, 10_000));
-    let mut callers = all.crowd(services);
+    let mut callers = all.simulate_services(services);
     all.all_have("offered", services).await;
     all.all_have("settled", 1).await;
     // Count the responses by HTTP status. 0 means that no director was listening, and 1 means a redirect to the wrong
@@ -93,22 +93,24 @@ async fn a_restart_of_each_gives_only_redirects_and_one_of_all_no_404() {
         for n in (0..services).cycle().step_by(7) {
             let mut status = 0;
             for url in urls.iter().cycle().skip(n % 3).take(3) {
-                let Ok(answer) = http.get(format!("{url}/data/{n}/a")).send().await else { continue };
-                let is_right =
-                    answer.headers().get("location").is_none_or(|to| *to == format!("http://s{n}.example/data/{n}/a"));
-                status = if is_right { answer.status().as_u16() } else { 1 };
-                drop(answer.bytes().await);
+                let Ok(response) = http.get(format!("{url}/data/{n}/a")).send().await else { continue };
+                let is_right = response
+                    .headers()
+                    .get("location")
+                    .is_none_or(|to| *to == format!("http://s{n}.example/data/{n}/a"));
+                status = if is_right { response.status().as_u16() } else { 1 };
+                drop(response.bytes().await);
                 break;
             }
             *notes.lock().unwrap().entry(status).or_default() += 1;
         }
     });
-    let asked = || seen.lock().unwrap().values().sum::<u64>();
+    let request_count = || seen.lock().unwrap().values().sum::<u64>();
     let mut back = Vec::new();
     for n in 0..3 {
         back.push(all.restart(n).await);
-        let before = asked();
-        until("the client has sent 1,000 more requests", PATIENCE, async || asked() > before + 1000).await;
+        let before = request_count();
+        until("the client has sent 1,000 more requests", TIMEOUT, async || request_count() > before + 1000).await;
     }
     let one_by_one = std::mem::take(&mut *seen.lock().unwrap());
     figure(format!("{services} services; each director listened again after {back:.2?}; responses {one_by_one:?}"));
@@ -166,7 +168,7 @@ async fn a_downtime_outlives_all_directors_and_its_end_one_that_was_off() {
     figure(all.tenure("director downtime files --end"));
     all.restart_all().await;
     all.all_have("directors", 3).await;
-    sleep(cluster::CALM).await;
+    sleep(cluster::OBSERVATION_PERIOD).await;
     all.advertise(0, "files", &ad("files", "/data")).await;
     all.all_say("/data", "307").await;
 }
@@ -184,7 +186,7 @@ async fn what_is_wrong_with_an_ad_is_named() {
     ] {
         let mut wrong = ad("files", "/data");
         wrong[field] = value;
-        let said = all.advertise(0, "files", &wrong).await;
-        assert!(said.starts_with("422") && said.contains(words), "{said}");
+        let response = all.advertise(0, "files", &wrong).await;
+        assert!(response.starts_with("422") && response.contains(words), "{response}");
     }
 }

@@ -3,8 +3,8 @@
 use tenure_fleet::feeds::FeedPlan;
 
 use crate::support::{
-    cluster::{Bed, PATIENCE, figure, until},
-    federation::{Federation, said},
+    cluster::{Bed, TIMEOUT, figure, until},
+    federation::{Federation, summarise},
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -16,13 +16,13 @@ async fn flows_are_found_without_a_quorum_and_without_any_server() {
     let flows = bed.flows().await;
     let ids = [0, 1, 2, 3].map(|node| bed.of(&flows, node).pop_first().unwrap());
     let apis = [0, 1, 2, 3].map(|node| format!("http://{}", bed.fleet.api(node).address()));
-    let (locate, home) =
+    let (locate, flow_url) =
         (|n: usize| format!("/v1/locate/{}", ids[n]), |n: usize| format!("{}/v1/flows/{}", apis[n], ids[n]));
     let http = all.http.clone();
-    let get = async |url: String| said(http.get(url).send().await.unwrap()).await;
+    let get = async |url: String| summarise(http.get(url).send().await.unwrap()).await;
     for (node, api) in apis.iter().enumerate() {
-        all.all_say(&locate(node), &format!("307 {}", home(node))).await;
-        until("the node has discovered the second director", PATIENCE, async || {
+        all.all_say(&locate(node), &format!("307 {}", flow_url(node))).await;
+        until("the node has discovered the second director", TIMEOUT, async || {
             get(format!("{api}/v1/directors")).await.contains(&all.urls[1])
         })
         .await;
@@ -35,13 +35,13 @@ async fn flows_are_found_without_a_quorum_and_without_any_server() {
     (0..2).for_each(|node| _ = bed.kill(node));
     for dead in 0..2 {
         all.all_say(&locate(dead), "last advertised").await;
-        until("the surviving server returns 503 for the dead node's flow", PATIENCE, async || {
+        until("the surviving server returns 503 for the dead node's flow", TIMEOUT, async || {
             get(apis[2].clone() + &locate(dead)).await.starts_with("503")
         })
         .await;
     }
-    for answer in [all.ask(1, &locate(2)).await, get(apis[2].clone() + &locate(2)).await] {
-        assert!(answer.starts_with(&format!("307 {}", home(2))), "{answer}");
+    for response in [all.ask(1, &locate(2)).await, get(apis[2].clone() + &locate(2)).await] {
+        assert!(response.starts_with(&format!("307 {}", flow_url(2))), "{response}");
     }
     figure(format!(
         "two of three servers killed: 307 to the third; for the dead servers' flows {}",
@@ -49,11 +49,11 @@ async fn flows_are_found_without_a_quorum_and_without_any_server() {
     ));
 
     bed.fleet.freeze(2).unwrap();
-    assert!(get(home(3)).await.starts_with("200"), "the worker does not wait for a server that hangs");
+    assert!(get(flow_url(3)).await.starts_with("200"), "the worker does not wait for a server that hangs");
     bed.kill(2);
     all.all_say(&locate(2), "last advertised").await;
-    assert!(all.ask(1, &locate(3)).await.starts_with(&format!("307 {}", home(3))));
-    let own = get(home(3)).await;
+    assert!(all.ask(1, &locate(3)).await.starts_with(&format!("307 {}", flow_url(3))));
+    let own = get(flow_url(3)).await;
     assert!(own.starts_with("200") && own.contains(r#""state":"running""#), "{own}");
     assert!(get(apis[3].clone() + &locate(3)).await.starts_with("307"));
     assert!(get(apis[3].clone() + &locate(2)).await.starts_with("503"));

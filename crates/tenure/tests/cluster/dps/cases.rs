@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tenure_fleet::feeds::FeedPlan;
 
 use crate::support::{
-    cluster::{PATIENCE, figure, until},
+    cluster::{TIMEOUT, figure, until},
     plane::{ControlPlane, data_plane},
 };
 
@@ -23,7 +23,7 @@ const CASES: [(&str, &[(&str, &str)]); 5] = [
 ];
 
 /// Converts `message` to the field names used by release candidate number `candidate` of the protocol.
-fn spelled(mut message: Value, candidate: usize) -> Value {
+fn for_release_candidate(mut message: Value, candidate: usize) -> Value {
     let members = message.as_object_mut().unwrap();
     for (_, new, old) in
         [(4, "dataFlowId", "processId"), (3, "profile", "transferType")].into_iter().filter(|it| candidate < it.0)
@@ -39,22 +39,25 @@ fn spelled(mut message: Value, candidate: usize) -> Value {
 async fn case(plane: &ControlPlane, topic: &str, round: usize, provides: bool, (name, steps): (&str, &[(&str, &str)])) {
     let id = format!("DP_{}_PUSH_{name}-{round}", if provides { 'P' } else { 'C' });
     let (mut message, ends_itself) = (plane.start_message(&id, topic), provides && name == "03-01");
-    let ear = format!("transfers/{id}/dataflow/completed");
+    let callback_path = format!("transfers/{id}/dataflow/completed");
     if ends_itself {
         message["profile"] = json!("count-push");
-        plane.partner.book().answers.insert(ear.clone(), vec![404]);
+        plane.partner.state().statuses.insert(callback_path.clone(), vec![404]);
     } else if !provides {
         message["dataAddress"].take();
     }
     let (verb, state) = if provides { ("start", "STARTED") } else { ("prepare", "PREPARED") };
-    let answer = plane.ok(round, verb, &spelled(message, 2 + round % 3)).await;
+    let response = plane.ok(round, verb, &for_release_candidate(message, 2 + round % 3)).await;
     assert_eq!(
-        (&answer["state"], &answer["dataFlowId"], answer["dataAddress"].is_null()),
+        (&response["state"], &response["dataFlowId"], response["dataAddress"].is_null()),
         (&json!(state), &json!(id), provides)
     );
     if ends_itself {
-        let told = plane.partner.gets(&ear, 2).await;
-        assert!(told[0].1 == told[1].1 && told[0].1.contains(r#""state":"COMPLETED""#), "{told:?}");
+        let notifications = plane.partner.gets(&callback_path, 2).await;
+        assert!(
+            notifications[0].1 == notifications[1].1 && notifications[0].1.contains(r#""state":"COMPLETED""#),
+            "{notifications:?}"
+        );
         let numbers = plane.partner.numbers(&id);
         assert!((1..=500).all(|number| numbers.contains(&number)));
         return assert_eq!(plane.tell(round, &id, "status").await, "COMPLETED");
@@ -116,12 +119,12 @@ async fn one_cluster_plays_both_sides_and_each_row_lands_once_though_nodes_die()
         plane.ok(0, "start", &start).await;
     }
     bed.even().await;
-    until("rows", PATIENCE, async || bed.rows().await.values().filter(|rows| **rows > 7).count() == 6).await;
+    until("rows", TIMEOUT, async || bed.rows().await.values().filter(|rows| **rows > 7).count() == 6).await;
     bed.kill(1);
     bed.kill(2);
     bed.even().await;
     let produced = bed.server.produced();
-    until("more rows", PATIENCE, async || bed.rows().await.iter().all(|(feed, rows)| *rows as u64 > produced[feed]))
+    until("more rows", TIMEOUT, async || bed.rows().await.iter().all(|(feed, rows)| *rows as u64 > produced[feed]))
         .await;
     bed.close(&feeds).await;
 }
@@ -156,8 +159,8 @@ async fn repeats_change_nothing_and_wrong_calls_are_named() {
         ("u/status", json!({}), 404, "no transfer"),
         ("../../dataflows/t/status", json!({}), 404, "no such route"),
     ] {
-        let said = plane.call(0, path, &message).await;
-        assert!(said.0 == status && said.1.to_string().contains(words), "{path}: {said:?}");
+        let response = plane.call(0, path, &message).await;
+        assert!(response.0 == status && response.1.to_string().contains(words), "{path}: {response:?}");
     }
     plane.ok(0, "start", &with("dataFlowId", json!("urn:ä/ 1"))).await;
     assert_eq!(plane.tell(0, "urn:%C3%A4%2F%201", "terminate").await, "TERMINATED");

@@ -9,7 +9,7 @@ use tokio::{
 };
 
 use crate::support::{
-    cluster::{PATIENCE, until},
+    cluster::{TIMEOUT, until},
     plane::data_plane,
 };
 
@@ -22,21 +22,21 @@ async fn a_finite_flow_ends_when_its_receiver_has_everything_and_goes_on_from_th
         let sink = json!({ "http": { "url": format!("{}/in", receiver.url) } });
         json!({ "id": "f", "params": { "last": last }, "source": source, "codec": { "ndjson": { "position": "/seq" } }, "sink": sink })
     };
-    receiver.book().answers.insert("in".to_owned(), vec![403, 429]);
+    receiver.state().statuses.insert("in".to_owned(), vec![403, 429]);
     api.put(&flow("1")).await.unwrap();
     let is_complete = async || api.flow("f").await.unwrap()["reason"]["code"] == "completed";
-    until("the flow completes", PATIENCE, &is_complete).await;
+    until("the flow completes", TIMEOUT, &is_complete).await;
     let posts = receiver.posts("in");
     assert_eq!(posts[0].0["idempotency-key"], posts[1].0["idempotency-key"]);
     assert_eq!(receiver.numbers("in"), [1, 1, 1]);
     api.put(&flow("3")).await.unwrap();
     api.tell("f", "resume").await.unwrap();
     receiver.gets("in", 4).await;
-    until("the flow completes again", PATIENCE, &is_complete).await;
+    until("the flow completes again", TIMEOUT, &is_complete).await;
     assert_eq!(receiver.numbers("in"), [1, 1, 1, 2, 3]);
     api.call(reqwest::Method::DELETE, "/v1/flows/f", None).await.unwrap();
     api.put(&flow("1")).await.unwrap();
-    until("the recreated flow starts from the beginning", PATIENCE, async || {
+    until("the recreated flow starts from the beginning", TIMEOUT, async || {
         receiver.numbers("in") == [1, 1, 1, 2, 3, 1]
     })
     .await;
@@ -88,7 +88,7 @@ async fn a_batch_is_sent_again_if_its_200_breaks_off() {
     flow["sink"] = json!({ "http": { "url": format!("http://{}", receiver.local_addr().unwrap()) } });
     bed.api().put(&flow).await.unwrap();
     let first_record = async || {
-        let mut lines = BufReader::new(timeout(PATIENCE, receiver.accept()).await.unwrap().unwrap().0).lines();
+        let mut lines = BufReader::new(timeout(TIMEOUT, receiver.accept()).await.unwrap().unwrap().0).lines();
         while !lines.next_line().await.unwrap().unwrap().is_empty() {}
         let record = lines.next_line().await.unwrap().unwrap();
         lines.get_mut().write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n").await.unwrap();

@@ -10,10 +10,10 @@ fn without_a_quorum_a_call_gets_no_answer_and_its_repeat_gets_200() {
     let addresses = Vec::from_iter((0..10).map(|_| ports.free().unwrap().to_string())).join(" ");
     let mut example = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/dps/quorum"));
     let output = example.env("TENURE", env!("CARGO_BIN_EXE_tenure")).env("ADDRESSES", addresses).output().unwrap();
-    let said = String::from_utf8_lossy(&output.stdout);
+    let stdout = String::from_utf8_lossy(&output.stdout);
     for words in
         [r#""state":"STARTED""#, r#"received {"topic": "boiler", "seq": 1}"#, "exit code 52", r#""state":"TERMINATED""#]
     {
-        assert!(output.status.success() && said.contains(words), "{words}: {output:?}");
+        assert!(output.status.success() && stdout.contains(words), "{words}: {output:?}");
     }
 }

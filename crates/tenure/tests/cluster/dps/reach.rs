@@ -5,7 +5,7 @@ use serde_json::json;
 use tenure_fleet::feeds::FeedPlan;
 
 use crate::support::{
-    cluster::{PATIENCE, figure, until},
+    cluster::{TIMEOUT, figure, until},
     partner::Partner,
     plane::data_plane,
 };
@@ -36,9 +36,9 @@ async fn no_address_out_of_a_message_is_called_outside_reach() {
     }
     assert!(bed.flows().await.is_empty());
 
-    let ear = "transfers/finite/dataflow/completed";
-    plane.partner.book().answers.extend(["t", ear].map(|path| (path.to_owned(), vec![307])));
-    for (message, path) in [(&start, "t"), (&finite, ear)] {
+    let callback_path = "transfers/finite/dataflow/completed";
+    plane.partner.state().statuses.extend(["t", callback_path].map(|path| (path.to_owned(), vec![307])));
+    for (message, path) in [(&start, "t"), (&finite, callback_path)] {
         plane.ok(0, "start", message).await;
         plane.partner.gets(path, 2).await;
     }
@@ -50,12 +50,12 @@ async fn no_address_out_of_a_message_is_called_outside_reach() {
     let mut flow = bed.document(0);
     flow["sink"] = json!({ "http": { "url": unlisted.url, "reach": ["127.0.0.1/32"] } });
     api.put(&flow).await.unwrap();
-    until("the sink rejects the address", PATIENCE, async || {
+    until("the sink rejects the address", TIMEOUT, async || {
         api.flow(bed.server.name(0)).await.unwrap().to_string().contains("sink_unreachable")
     })
     .await;
-    figure(format!("the unlisted server saw {} connections", unlisted.book().connections));
-    assert_eq!(unlisted.book().connections, 0);
+    figure(format!("the unlisted server saw {} connections", unlisted.state().connections));
+    assert_eq!(unlisted.state().connections, 0);
 }
 
 #[tokio::test]

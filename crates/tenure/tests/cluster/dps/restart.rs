@@ -4,11 +4,11 @@ use std::{cell::Cell, time::Duration};
 
 use futures_util::{StreamExt as _, stream};
 use rustix::process::Signal;
-use tenure_fleet::{balance::Count, feeds::FeedPlan};
+use tenure_fleet::{balance::RowCounter, feeds::FeedPlan};
 use tenure_testbed::size::size;
 
 use crate::support::{
-    cluster::{PATIENCE, figure, until},
+    cluster::{TIMEOUT, figure, until},
     plane::data_plane,
 };
 
@@ -44,9 +44,9 @@ async fn a_rolling_restart_fails_no_call_and_neither_loses_nor_repeats_a_row() {
     bed.even().await;
     bed.server.stop_production();
     let produced = bed.server.produced();
-    let mut count = Count::of(&produced);
+    let mut count = RowCounter::of(&produced);
     for id in &ids {
-        until(id, PATIENCE, async || plane.partner.numbers(id).pop().unwrap_or(0) == produced[id] as i64).await;
+        until(id, TIMEOUT, async || plane.partner.numbers(id).pop().unwrap_or(0) == produced[id] as i64).await;
         plane.partner.numbers(id).into_iter().for_each(|number| count.row(id, number));
     }
     let it = count.balance();

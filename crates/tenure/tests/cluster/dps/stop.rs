@@ -7,7 +7,7 @@ use tenure_fleet::feeds::FeedPlan;
 use tokio::{io::AsyncReadExt as _, net::TcpSocket};
 
 use crate::support::{
-    cluster::{Bed, CALM, figure},
+    cluster::{Bed, OBSERVATION_PERIOD, figure},
     plane::{ControlPlane, data_plane},
 };
 
@@ -15,11 +15,11 @@ const STOPS: usize = 100;
 
 /// Starts `STOPS` transfers to a receiver that responds with `status`. The worker holds every flow, while the control
 /// plane sends its requests to the server.
-async fn running(answer: u16) -> (Bed, ControlPlane, Vec<String>) {
+async fn running(status: u16) -> (Bed, ControlPlane, Vec<String>) {
     let (bed, plane) = data_plane(&["server", "worker"], &FeedPlan::new(STOPS), true).await;
     let ids: Vec<String> = bed.server.names().map(str::to_owned).collect();
     for id in &ids {
-        plane.partner.book().answers.insert(id.clone(), vec![answer; 1000]);
+        plane.partner.state().statuses.insert(id.clone(), vec![status; 1000]);
         plane.ok(0, "start", &plane.start_message(id, id)).await;
     }
     for id in &ids {
@@ -36,7 +36,7 @@ async fn stay_silent(how: &str, plane: &ControlPlane, ids: &[String], at_once: u
     };
     let (bytes, took): (Vec<usize>, Vec<Duration>) = stream::iter(0..STOPS).map(&stop).buffered(at_once).unzip().await;
     then().await;
-    tokio::time::sleep(CALM).await;
+    tokio::time::sleep(OBSERVATION_PERIOD).await;
     let late = ids.iter().map(|id| plane.partner.bytes(id)).sum::<usize>() - bytes.iter().sum::<usize>();
     figure(format!("{STOPS} stops {how}: {late} bytes after the 200, the slowest {:.0?}", took.iter().max().unwrap()));
     assert_eq!(late, 0);
@@ -58,7 +58,7 @@ async fn a_frozen_holder_sends_nothing_when_it_wakes() {
 #[tokio::test]
 async fn a_dead_receiver_holds_up_no_stop_and_gets_nothing_when_it_is_back() {
     let (_bed, plane, ids) = running(503).await;
-    stay_silent("with a dead receiver", &plane, &ids, 1, async || plane.partner.book().answers.clear()).await;
+    stay_silent("with a dead receiver", &plane, &ids, 1, async || plane.partner.state().statuses.clear()).await;
 }
 
 #[tokio::test]

@@ -11,7 +11,7 @@ use super::{
     rows::write_rows,
     upstream::Upstream,
 };
-use crate::support::cluster::{PATIENCE, released};
+use crate::support::cluster::{TIMEOUT, released};
 
 #[tokio::test]
 async fn a_pointer_deeper_than_any_record_is_refused() {
@@ -91,7 +91,7 @@ async fn idle_connections_do_not_lock_out_the_api() {
     let node = Node::limited("--nofile=300").await;
     for greeting in ["", "GET /healthz HTTP/1.1\r\n", "GET /healthz HTTP/1.1\r\nhost: localhost\r\n\r\n"] {
         let connect = |_| {
-            let mut stream = TcpStream::connect_timeout(&node.plan.api, PATIENCE).unwrap();
+            let mut stream = TcpStream::connect_timeout(&node.plan.api, TIMEOUT).unwrap();
             drop(stream.write_all(greeting.as_bytes()));
             stream
         };

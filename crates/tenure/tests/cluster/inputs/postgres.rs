@@ -118,11 +118,11 @@ async fn apply_verifying(node: &Node, postgres: &Postgres, root: &str) {
 
 #[tokio::test]
 async fn sslrootcert_is_the_only_authority_that_counts() {
-    let ((postgres, issuer), (_other, stranger)) = (with_authority(2999), with_authority(2998));
+    let ((postgres, issuer), (_other, unrelated_authority)) = (with_authority(2999), with_authority(2998));
     let system = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&system, &issuer).unwrap();
     let node = Node::start_with(&[("SSL_CERT_FILE", system.path().to_str().unwrap())], "").await;
-    apply_verifying(&node, &postgres, &stranger).await;
+    apply_verifying(&node, &postgres, &unrelated_authority).await;
     node.reports("was not issued by a trusted CA").await;
 
     let node = Node::start().await;

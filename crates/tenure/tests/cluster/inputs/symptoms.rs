@@ -15,7 +15,7 @@ fn polled(upstream: &Upstream) -> Value {
     json!({ "http": { "url": upstream.url("http"), "every": "1s" } })
 }
 
-fn answering(body: &'static str) -> Upstream {
+fn responding_with(body: &'static str) -> Upstream {
     Upstream::start(move |mut client| {
         client.request();
         client.respond(JSON, body);
@@ -24,7 +24,7 @@ fn answering(body: &'static str) -> Upstream {
 
 #[tokio::test]
 async fn an_error_with_status_200_is_quoted() {
-    let upstream = answering(r#"{"ok": false, "error": "token_revoked"}"#);
+    let upstream = responding_with(r#"{"ok": false, "error": "token_revoked"}"#);
     for codec in [json!({ "each": "/items" }), json!({})] {
         let node = Node::running(&flow(polled(&upstream), codec, json!({ "seq": "/seq" }))).await;
         node.reports("token_revoked").await;
@@ -57,10 +57,10 @@ async fn a_mistyped_position_is_reported_by_the_flow_and_by_explain_and_verify()
 
 #[tokio::test]
 async fn the_last_line_before_a_close_is_quoted_and_is_no_row() {
-    for refusal in ["ERR invalid api key\n", "ERR invalid api key", "{\"error\":\"invalid api key\"}\n"] {
+    for error_line in ["ERR invalid api key\n", "ERR invalid api key", "{\"error\":\"invalid api key\"}\n"] {
         let upstream = Upstream::start(move |mut client| {
             client.line();
-            client.send(refusal);
+            client.send(error_line);
         });
         let node = Node::running(&flow(upstream.tcp(), increasing(), json!({ "seq": "/seq", "raw": "" }))).await;
         node.until("`flow why` quotes the upstream", async || node.cli("flow why f").1.contains("invalid api key"))
@@ -82,7 +82,7 @@ async fn the_last_line_of_a_plain_text_feed_is_quoted() {
 
 #[tokio::test]
 async fn a_finite_feed_with_a_record_that_no_receiver_got_is_not_complete() {
-    let receiver = answering("");
+    let receiver = responding_with("");
     let config = "[exec.export]\ncommand = ['printf', '{\"seq\":1}\\nnot json\\n{\"seq\":2}\\n']";
     let node = Node::start_with(&[], config).await;
     let mut document = flow(json!({ "exec": { "name": "export" }, "finite": true }), json!({}), json!({}));

@@ -7,17 +7,17 @@ use rustix::process::Signal;
 use tenure_fleet::feeds::FeedPlan;
 use tenure_testbed::size::size;
 
-use crate::support::cluster::{Bed, PATIENCE, Part, figure};
+use crate::support::cluster::{Bed, NodeKind, TIMEOUT, figure};
 
 /// Maximum 99th percentile of the time that a moved feed has no reader.
-const ALLOWED: Duration = Duration::from_millis(500);
+const P99_GAP_THRESHOLD: Duration = Duration::from_millis(500);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_asked_to_end_hands_its_feeds_over_within_half_a_second_each() {
     let feeds = size(300, 1_000);
     let mut bed = Bed::new(3, 0, &FeedPlan::new(feeds)).await;
     bed.run_feeds(0..feeds).await;
-    for part in [Part::Plain, Part::Leader] {
+    for part in [NodeKind::Plain, NodeKind::Leader] {
         let (node, led) = bed.pick(part).await;
         drain(&mut bed, node, led, feeds).await;
         bed.start(node).await;
@@ -30,17 +30,17 @@ async fn a_node_asked_to_end_hands_its_feeds_over_within_half_a_second_each() {
 async fn drain(bed: &mut Bed, node: usize, led: bool, feeds: usize) {
     let before = bed.flows().await;
     let leaving = bed.of(&before, node);
-    let (asked, start) = (bed.server.now(), Instant::now());
+    let (signalled_at, start) = (bed.server.now(), Instant::now());
     bed.fleet.signal(node, Signal::TERM).expect("the signal is sent");
     let process = bed.fleet.process(node).expect("a process");
-    let status = process.end_within(PATIENCE).await.expect("its status").expect("it ends");
+    let status = process.end_within(TIMEOUT).await.expect("its status").expect("it ends");
     let took = start.elapsed();
     assert_eq!(status.code(), Some(0), "{}", bed.fleet.plan_of(node).last_words(20));
     bed.fleet.kill(node).expect("it has ended");
     bed.all_read(feeds).await;
-    let gaps = bed.server.report().gaps_between(asked, bed.server.now());
+    let gaps = bed.server.report().gaps_between(signalled_at, bed.server.now());
     let what = if led { "the raft leader" } else { "a plain node" };
     figure(format!("SIGTERM to {what} with {} flows: exit 0 after {took:.1?}; {gaps}", leaving.len()));
-    assert!(gaps.count >= leaving.len().min(1) && gaps.p99 <= ALLOWED, "{gaps}");
-    assert_eq!(bed.left_since(asked), leaving, "only its own feeds changed their reader");
+    assert!(gaps.count >= leaving.len().min(1) && gaps.p99 <= P99_GAP_THRESHOLD, "{gaps}");
+    assert_eq!(bed.left_since(signalled_at), leaving, "only its own feeds changed their reader");
 }

@@ -7,14 +7,14 @@ use tenure_fleet::feeds::FeedPlan;
 use tenure_testbed::size::size;
 use tokio::time::sleep;
 
-use crate::support::cluster::{Bed, CALM, Part, TTL, assert_moved_once, fewest_moves, figure};
+use crate::support::cluster::{Bed, NodeKind, OBSERVATION_PERIOD, TTL, assert_moved_once, fewest_moves, figure};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn feeds_of_a_killed_node_are_read_again_in_time_and_nothing_is_lost_or_doubled() {
     let feeds = size(300, 1_000);
     let mut bed = Bed::new(3, 0, &FeedPlan::new(feeds)).await;
     bed.run_feeds(0..feeds).await;
-    for part in [Part::Plain, Part::Coordinator, Part::Leader] {
+    for part in [NodeKind::Plain, NodeKind::Coordinator, NodeKind::Leader] {
         let (node, led) = bed.pick(part).await;
         lose(&mut bed, part, node, led, feeds).await;
         come_back(&mut bed, node).await;
@@ -41,17 +41,17 @@ async fn a_dead_process_is_not_waited_for_but_by_feeds_that_must_have_one_reader
     assert_eq!(bed.fleet.api(0).apply(&documents).await.expect("applied").failed, 0);
     let strict: BTreeSet<String> = (0..FEEDS).filter(strict).map(|feed| bed.server.name(feed).to_owned()).collect();
     let mut waiting = BTreeSet::new();
-    for (node, what) in [(3, "the worker"), (bed.pick(Part::Leader).await.0, "the leader")] {
+    for (node, what) in [(3, "the worker"), (bed.pick(NodeKind::Leader).await.0, "the leader")] {
         let before = bed.even().await;
         // A server can only detect a node's failure after it has exchanged messages with that node in both directions.
-        sleep(CALM).await;
+        sleep(OBSERVATION_PERIOD).await;
         let victims = bed.of(&before, node);
         let killed = bed.kill(node);
-        bed.seen_gone(&victims, killed).await;
+        bed.wait_for_disconnects(&victims, killed).await;
         waiting.extend(victims.intersection(&strict).cloned());
         assert!(!waiting.is_empty() && !victims.is_subset(&strict), "{what} has feeds of both kinds: {victims:?}");
         bed.all_read(FEEDS - waiting.len()).await;
-        sleep(CALM).await;
+        sleep(OBSERVATION_PERIOD).await;
         assert_eq!(bed.server.read_now(), FEEDS - waiting.len(), "strict flows wait for the session to expire");
         let state = |node: &tenure_fleet::client::NodeInfo| (node.name.clone(), node.state.clone());
         let states: Vec<_> = bed.fleet.nodes().await.expect("nodes").iter().map(state).collect();
@@ -63,14 +63,14 @@ async fn a_dead_process_is_not_waited_for_but_by_feeds_that_must_have_one_reader
     }
 }
 
-async fn lose(bed: &mut Bed, part: Part, node: usize, led: bool, feeds: usize) {
+async fn lose(bed: &mut Bed, part: NodeKind, node: usize, led: bool, feeds: usize) {
     let before = bed.flows().await;
     let victims = bed.of(&before, node);
     let killed = bed.kill(node);
-    bed.seen_gone(&victims, killed).await;
+    bed.wait_for_disconnects(&victims, killed).await;
     bed.all_read(feeds).await;
     // Wait long enough for any disturbance of other flows to show.
-    sleep(CALM).await;
+    sleep(OBSERVATION_PERIOD).await;
     let gaps = bed.server.report().gaps_between(killed, bed.server.now());
     let bound = TTL + Duration::from_secs(if led { 3 } else { 2 });
     figure(format!("SIGKILL to the {part:?} node, led raft: {led}: {gaps}; allowed {} ms", bound.as_millis()));
@@ -93,7 +93,7 @@ async fn come_back(bed: &mut Bed, node: usize) {
     let back = bed.server.now();
     bed.start(node).await;
     bed.even().await;
-    sleep(CALM).await;
+    sleep(OBSERVATION_PERIOD).await;
     let after = bed.even().await;
     let name = bed.fleet.name(node).to_owned();
     assert_moved_once(&before, &after, fewest, &name);

@@ -5,7 +5,7 @@ use tenure_fleet::feeds::FeedPlan;
 use tenure_testbed::size::size;
 use tokio::time::sleep;
 
-use crate::support::cluster::{Bed, CALM, assert_moved_once, fewest_moves, figure};
+use crate::support::cluster::{Bed, OBSERVATION_PERIOD, assert_moved_once, fewest_moves, figure};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_joins_gets_exactly_the_minimum_and_nothing_moves_twice() {
@@ -18,7 +18,7 @@ async fn a_node_that_joins_gets_exactly_the_minimum_and_nothing_moves_twice() {
     let joined = bed.server.now();
     let node = bed.add("all").await;
     bed.even().await;
-    sleep(CALM).await;
+    sleep(OBSERVATION_PERIOD).await;
     let after = bed.even().await;
     let name = bed.fleet.name(node).to_owned();
     assert_moved_once(&before, &after, fewest_moves(&counts), &name);

@@ -20,7 +20,7 @@ use tokio::{
 };
 
 use super::host::{Peer, open};
-use crate::support::cluster::{Bed, PATIENCE, figure, until};
+use crate::support::cluster::{Bed, TIMEOUT, figure, until};
 
 /// A token bucket that allows eight connections per second, with bursts of twenty.
 struct Bucket {
@@ -29,13 +29,13 @@ struct Bucket {
 }
 
 impl Bucket {
-    fn lets_in(&mut self) -> bool {
+    fn admits(&mut self) -> bool {
         let now = Instant::now();
         self.tokens = (self.tokens + (now - self.at).as_secs_f64() * 8.0).min(20.0);
         self.at = now;
-        let lets_in = self.tokens >= 1.0;
-        self.tokens -= f64::from(u8::from(lets_in));
-        lets_in
+        let admits = self.tokens >= 1.0;
+        self.tokens -= f64::from(u8::from(admits));
+        admits
     }
 }
 
@@ -59,13 +59,13 @@ impl Host {
         let (port, _) = open(move |mut stream, _| {
             let host = host.clone();
             async move {
-                if host.is_strict.load(Ordering::Relaxed) && !host.bucket.lock().expect("nobody panicked").lets_in() {
+                if host.is_strict.load(Ordering::Relaxed) && !host.bucket.lock().expect("nobody panicked").admits() {
                     host.refused.fetch_add(1, Ordering::Relaxed);
-                    let _asked = stream.read(&mut [0; 1024]).await?;
+                    let _request_bytes = stream.read(&mut [0; 1024]).await?;
                     stream.write_all(b"HTTP/1.1 429 Too Many Requests\r\nContent-Length: 0\r\n\r\n").await?;
                     return Ok(());
                 }
-                let (peer, mut closing) = (Peer::greet(stream, "/").await?, host.closing.subscribe());
+                let (peer, mut closing) = (Peer::accept(stream, "/").await?, host.closing.subscribe());
                 host.open.fetch_add(1, Ordering::Relaxed);
                 closing.changed().await?;
                 host.open.fetch_sub(1, Ordering::Relaxed);
@@ -82,13 +82,13 @@ impl Host {
         self.is_strict.store(true, Ordering::Relaxed);
         let (start, refused) = (Instant::now(), self.refused.load(Ordering::Relaxed));
         self.closing.send_replace(());
-        until("all have left", PATIENCE, || async { self.open.load(Ordering::Relaxed) < flows }).await;
+        until("all have left", TIMEOUT, || async { self.open.load(Ordering::Relaxed) < flows }).await;
         self.all_open(flows).await;
         (self.refused.load(Ordering::Relaxed) - refused, start.elapsed())
     }
 
     async fn all_open(&self, flows: u64) {
-        until("all are open", PATIENCE, || async { self.open.load(Ordering::Relaxed) == flows }).await;
+        until("all are open", TIMEOUT, || async { self.open.load(Ordering::Relaxed) == flows }).await;
     }
 }
 
@@ -114,7 +114,7 @@ async fn come_back(limit: Option<&str>, dir: &Path) -> (u64, Duration) {
     host.all_open(flows).await;
     let api = bed.api();
     // Flows that are waiting for their turn to connect must report the reason `paced`.
-    let told = async {
+    let paced_reason = async {
         loop {
             let flows = api.flows().await.unwrap_or_default();
             if let Some(reason) = flows.into_values().filter_map(|flow| flow.reason).find(|why| why["code"] == "paced")
@@ -124,12 +124,12 @@ async fn come_back(limit: Option<&str>, dir: &Path) -> (u64, Duration) {
             sleep(Duration::from_millis(50)).await;
         }
     };
-    let told = timeout(PATIENCE, told);
-    let (back, told) = tokio::join!(host.close_all(flows), told);
+    let paced_reason = timeout(TIMEOUT, paced_reason);
+    let (back, paced_reason) = tokio::join!(host.close_all(flows), paced_reason);
     let (refused, took) = back;
     figure(format!(
         "{flows} flows, limit {limit:?}: {refused} refused, all back after {took:.1?}; {}",
-        told.expect("a reason")
+        paced_reason.expect("a reason")
     ));
     back
 }

@@ -7,10 +7,10 @@ use serde_json::Value;
 use tenure_fleet::feeds::FeedPlan;
 
 use super::{
-    host::{Book, open},
+    host::{UpstreamLog, open},
     rules::{self, RECORDS, SECRET},
 };
-use crate::support::cluster::{Bed, PATIENCE, figure, until};
+use crate::support::cluster::{Bed, TIMEOUT, figure, until};
 
 /// An example flow document, with its sink table, the column that numbers its records, and the log of its mock
 /// upstream.
@@ -18,7 +18,7 @@ struct Example {
     document: Value,
     table: &'static str,
     number: &'static str,
-    book: Arc<Book>,
+    log: Arc<UpstreamLog>,
 }
 
 /// Loads an example document with some text replaced, to point it at the mock server and to shorten its intervals.
@@ -41,7 +41,7 @@ async fn examples(dir: &Path) -> Vec<Example> {
     let (upbit, upbit_book) = open(rules::upbit).await;
     let (massive, massive_book) = open(rules::massive).await;
     let (binance, binance_book) = open(rules::binance).await;
-    let (betfair, betfair_book) = open(move |stream, book| rules::betfair(acceptor.clone(), stream, book)).await;
+    let (betfair, betfair_book) = open(move |stream, log| rules::betfair(acceptor.clone(), stream, log)).await;
     let at = |port: u16| format!("ws://127.0.0.1:{port}");
     let tls = format!("tls: true\n    tls_ca: {}", trusted.display());
     vec![
@@ -49,25 +49,25 @@ async fn examples(dir: &Path) -> Vec<Example> {
             document: example("deribit.yaml", &[("wss://www.deribit.com", at(deribit))]),
             table: "deribit_trades",
             number: "seq",
-            book: deribit_book,
+            log: deribit_book,
         },
         Example {
             document: example("upbit.yaml", &[("wss://sg-api.upbit.com", at(upbit)), ("60s", "1s".to_owned())]),
             table: "upbit_trades",
             number: "id",
-            book: upbit_book,
+            log: upbit_book,
         },
         Example {
             document: example("massive.yaml", &[("wss://socket.massive.com", at(massive))]),
             table: "stock_trades",
             number: "seq",
-            book: massive_book,
+            log: massive_book,
         },
         Example {
             document: example("binance.yaml", &[("wss://stream.binance.com:9443", at(binance))]),
             table: "binance_trades",
             number: "id",
-            book: binance_book,
+            log: binance_book,
         },
         Example {
             document: example(
@@ -80,7 +80,7 @@ async fn examples(dir: &Path) -> Vec<Example> {
             ),
             table: "betfair_prices",
             number: "published",
-            book: betfair_book,
+            log: betfair_book,
         },
     ]
 }
@@ -98,20 +98,20 @@ async fn the_examples_keep_their_feeds_rules_and_lose_nothing() {
     let applied = bed.api().apply(&documents).await.expect("the flows are applied");
     assert_eq!((applied.applied, applied.failed), (5, 0), "{:?}", applied.outcomes);
     let database = bed.database().await;
-    for Example { document, table, number, book } in &examples {
+    for Example { document, table, number, log } in &examples {
         let sql = format!("SELECT count(*), count(DISTINCT {number}), min({number}), max({number}) FROM {table}");
         let found = async || {
             let row = database.query_one(&sql, &[]).await.ok()?;
             Some([0, 1, 2, 3].map(|at| row.get::<_, Option<i64>>(at)))
         };
-        until(&format!("{table} has all records"), PATIENCE, || async {
-            assert_eq!(book.broken(), [""; 0], "{table}");
+        until(&format!("{table} has all records"), TIMEOUT, || async {
+            assert_eq!(log.broken(), [""; 0], "{table}");
             found().await.is_some_and(|[count, ..]| count >= Some(RECORDS as i64))
         })
         .await;
         let all = RECORDS as i64;
         assert_eq!(found().await, Some([all, all, 1, all].map(Some)), "{table}: each once");
-        let connections = book.connections.load(std::sync::atomic::Ordering::Relaxed);
+        let connections = log.connections.load(std::sync::atomic::Ordering::Relaxed);
         assert!(connections > 1, "{table}: the flow had to reconnect");
         figure(format!("{}: {all} records on {connections} connections, each once; no rule broken", document["id"]));
     }

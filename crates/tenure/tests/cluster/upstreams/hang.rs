@@ -7,14 +7,14 @@ use tenure_fleet::feeds::FeedPlan;
 use tokio::time::Instant;
 
 use super::host::{Peer, open};
-use crate::support::cluster::{Bed, PATIENCE, figure, until};
+use crate::support::cluster::{Bed, TIMEOUT, figure, until};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_upstream_that_hangs_after_one_record_is_left_and_called_again() {
-    let (port, book) = open(|stream, book| async move {
-        let mut peer = Peer::greet(stream, "/").await?;
-        if let Some(n) = book.next(2) {
-            peer.say(json!({ "n": n })).await?;
+    let (port, log) = open(|stream, log| async move {
+        let mut peer = Peer::accept(stream, "/").await?;
+        if let Some(n) = log.next(2) {
+            peer.send_json(json!({ "n": n })).await?;
         }
         peer.stay().await
     })
@@ -35,16 +35,16 @@ async fn an_upstream_that_hangs_after_one_record_is_left_and_called_again() {
         let row = database.query_one("SELECT count(*) FROM hung", &[]).await;
         row.map_or(0, |row| row.get::<_, i64>(0))
     };
-    until("the first record is stored", PATIENCE, || async { rows().await == 1 }).await;
+    until("the first record is stored", TIMEOUT, || async { rows().await == 1 }).await;
     let start = Instant::now();
-    until("the flow reports that its feed is quiet", PATIENCE, || async {
+    until("the flow reports that its feed is quiet", TIMEOUT, || async {
         api.flow("hangs").await.is_ok_and(|flow| flow["reason"]["code"] == "quiet")
     })
     .await;
     let flow = api.flow("hangs").await.expect("the flow");
     figure(format!("meanwhile: {} {}", flow["state"], flow["reason"]));
-    assert_eq!(book.connections.load(Ordering::Relaxed), 1);
-    until("data flows again", PATIENCE, || async { rows().await == 2 }).await;
+    assert_eq!(log.connections.load(Ordering::Relaxed), 1);
+    until("data flows again", TIMEOUT, || async { rows().await == 2 }).await;
     let after = start.elapsed();
     figure(format!("data flows again {after:.1?} after the last record"));
     assert!(after > Duration::from_secs(3), "the first connection was not closed early");

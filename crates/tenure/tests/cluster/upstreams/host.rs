@@ -27,37 +27,37 @@ use tokio_tungstenite::{
 };
 
 /// Maximum time to wait for the client's next message.
-const IN_TIME: Duration = Duration::from_secs(5);
+const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The reason that a connection ended early.
-pub(crate) enum Over {
+pub(crate) enum Disconnect {
     /// The client broke the given rule, and is banned.
     Rule(String),
     /// The client disconnected.
     Gone,
 }
 
-impl<E: std::error::Error> From<E> for Over {
-    fn from(_: E) -> Over {
-        Over::Gone
+impl<E: std::error::Error> From<E> for Disconnect {
+    fn from(_: E) -> Disconnect {
+        Disconnect::Gone
     }
 }
 
 /// Returns a rule violation described by `what` unless `is_kept` is true.
-pub(crate) fn rule(is_kept: bool, what: impl Display) -> Result<(), Over> {
-    if is_kept { Ok(()) } else { Err(Over::Rule(what.to_string())) }
+pub(crate) fn rule(is_kept: bool, what: impl Display) -> Result<(), Disconnect> {
+    if is_kept { Ok(()) } else { Err(Disconnect::Rule(what.to_string())) }
 }
 
 /// A mock upstream's record of its connections, the records it sent and the rules that clients broke.
 #[derive(Default)]
-pub(crate) struct Book {
+pub(crate) struct UpstreamLog {
     sent: AtomicU64,
     pub(crate) connections: AtomicU64,
     pub(crate) readers: AtomicU64,
     broken: Mutex<Vec<String>>,
 }
 
-impl Book {
+impl UpstreamLog {
     /// Returns the number of the next record, counting from 1, or `None` once `of` records have been sent.
     pub(crate) fn next(&self, of: u64) -> Option<u64> {
         let next = self.sent.load(Ordering::Relaxed) + 1;
@@ -77,28 +77,28 @@ impl Book {
 
 /// Listens on a free port and runs `serve` for each connection. Once a rule has been broken, new connections are
 /// dropped. The listener runs until the runtime shuts down.
-pub(crate) async fn open<F, V>(serve: F) -> (u16, Arc<Book>)
+pub(crate) async fn open<F, V>(serve: F) -> (u16, Arc<UpstreamLog>)
 where
-    F: Fn(TcpStream, Arc<Book>) -> V + Send + 'static,
-    V: Future<Output = Result<(), Over>> + Send + 'static,
+    F: Fn(TcpStream, Arc<UpstreamLog>) -> V + Send + 'static,
+    V: Future<Output = Result<(), Disconnect>> + Send + 'static,
 {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let port = listener.local_addr().expect("its address").port();
-    let book = Arc::new(Book::default());
-    let held = Arc::clone(&book);
+    let log = Arc::new(UpstreamLog::default());
+    let held = Arc::clone(&log);
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            book.connections.fetch_add(1, Ordering::Relaxed);
-            if !book.broken().is_empty() {
+            log.connections.fetch_add(1, Ordering::Relaxed);
+            if !log.broken().is_empty() {
                 continue;
             }
-            let (visit, book) = (serve(stream, Arc::clone(&book)), Arc::clone(&book));
+            let (visit, log) = (serve(stream, Arc::clone(&log)), Arc::clone(&log));
             tokio::spawn(async move {
-                book.readers.fetch_add(1, Ordering::Relaxed);
-                if let Err(Over::Rule(rule)) = visit.await {
-                    book.broken.lock().expect("nobody panicked").push(rule);
+                log.readers.fetch_add(1, Ordering::Relaxed);
+                if let Err(Disconnect::Rule(rule)) = visit.await {
+                    log.broken.lock().expect("nobody panicked").push(rule);
                 }
-                book.readers.fetch_sub(1, Ordering::Relaxed);
+                log.readers.fetch_sub(1, Ordering::Relaxed);
             });
         }
     });
@@ -110,51 +110,51 @@ pub(crate) struct Peer(pub(crate) WebSocketStream<TcpStream>);
 
 impl Peer {
     /// Accepts the WebSocket handshake. Requesting any path other than `path` breaks a rule.
-    pub(crate) async fn greet(stream: TcpStream, path: &str) -> Result<Peer, Over> {
-        let mut asked = String::new();
+    pub(crate) async fn accept(stream: TcpStream, path: &str) -> Result<Peer, Disconnect> {
+        let mut requested = String::new();
         #[allow(clippy::result_large_err, reason = "the library requires this error type")]
         let see = |request: &Request, response: Response| {
-            asked = request.uri().to_string();
+            requested = request.uri().to_string();
             Ok(response)
         };
         let socket = accept_hdr_async(stream, see).await?;
-        rule(asked == path, format!("requested the path {asked}"))?;
+        rule(requested == path, format!("requested the path {requested}"))?;
         Ok(Peer(socket))
     }
 
     /// Returns the client's next text message, which must arrive within `READ_TIMEOUT`.
-    pub(crate) async fn text(&mut self) -> Result<String, Over> {
+    pub(crate) async fn text(&mut self) -> Result<String, Disconnect> {
         loop {
-            match timeout(IN_TIME, self.0.next()).await {
+            match timeout(READ_TIMEOUT, self.0.next()).await {
                 Ok(Some(Ok(Message::Text(text)))) => return Ok(text.to_string()),
                 Ok(Some(Ok(Message::Ping(_) | Message::Pong(_)))) => (),
-                Ok(Some(Ok(other))) if !other.is_close() => return Err(Over::Rule(format!("sent {other:?}"))),
-                Ok(_) => return Err(Over::Gone),
-                Err(_) => return Err(Over::Rule("sent nothing in time".to_owned())),
+                Ok(Some(Ok(other))) if !other.is_close() => return Err(Disconnect::Rule(format!("sent {other:?}"))),
+                Ok(_) => return Err(Disconnect::Gone),
+                Err(_) => return Err(Disconnect::Rule("sent nothing in time".to_owned())),
             }
         }
     }
 
     /// Returns the client's next text message, which must be valid JSON.
-    pub(crate) async fn json(&mut self) -> Result<Value, Over> {
+    pub(crate) async fn json(&mut self) -> Result<Value, Disconnect> {
         let text = self.text().await?;
-        serde_json::from_str(&text).map_err(|error| Over::Rule(format!("sent {text}: {error}")))
+        serde_json::from_str(&text).map_err(|error| Disconnect::Rule(format!("sent {text}: {error}")))
     }
 
-    pub(crate) async fn say(&mut self, what: Value) -> Result<(), Over> {
+    pub(crate) async fn send_json(&mut self, what: Value) -> Result<(), Disconnect> {
         Ok(self.0.send(Message::text(what.to_string())).await?)
     }
 
     /// Sends a close frame and waits for the client to close the connection.
-    pub(crate) async fn leave(mut self) -> Result<(), Over> {
+    pub(crate) async fn leave(mut self) -> Result<(), Disconnect> {
         self.0.close(Some(CloseFrame { code: CloseCode::Away, reason: "".into() })).await?;
-        while self.0.next().await.is_some_and(|said| said.is_ok()) {}
+        while self.0.next().await.is_some_and(|message| message.is_ok()) {}
         Ok(())
     }
 
     /// Keeps the connection open until the client closes it.
-    pub(crate) async fn stay(mut self) -> Result<(), Over> {
-        while self.0.next().await.is_some_and(|said| said.is_ok()) {}
+    pub(crate) async fn stay(mut self) -> Result<(), Disconnect> {
+        while self.0.next().await.is_some_and(|message| message.is_ok()) {}
         Ok(())
     }
 }

@@ -21,76 +21,84 @@ use tokio::{
 use tokio_rustls::TlsAcceptor;
 use tokio_tungstenite::tungstenite::Message;
 
-use super::host::{Book, Over, Peer, rule};
+use super::host::{Disconnect, Peer, UpstreamLog, rule};
 
 /// Number of records in each feed.
 pub(crate) const RECORDS: u64 = 200;
 /// The value of every secret in the example documents.
 pub(crate) const SECRET: &str = "a \"quoted\" secret";
 /// Number of records after which the feeds that count records close a connection.
-const VISIT: u64 = 60;
-const SOON: Duration = Duration::from_millis(5);
+const RECORDS_PER_CONNECTION: u64 = 60;
+const SEND_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A mock of Deribit. Raw trades require a login, and a client that does not respond to a test request is disconnected.
-pub(crate) async fn deribit(stream: TcpStream, book: Arc<Book>) -> Result<(), Over> {
-    let mut peer = Peer::greet(stream, "/ws/api/v2").await?;
-    let mut asks = async |method: &str, result: Value| -> Result<Value, Over> {
-        let said = peer.json().await?;
-        rule(said["method"] == method && said["jsonrpc"] == "2.0", format!("{said} instead of {method}"))?;
-        peer.say(json!({ "jsonrpc": "2.0", "id": said["id"], "result": result, "usIn": 1, "usOut": 2 })).await?;
-        Ok(said["params"].clone())
+pub(crate) async fn deribit(stream: TcpStream, log: Arc<UpstreamLog>) -> Result<(), Disconnect> {
+    let mut peer = Peer::accept(stream, "/ws/api/v2").await?;
+    let mut expect_request = async |method: &str, result: Value| -> Result<Value, Disconnect> {
+        let request = peer.json().await?;
+        rule(request["method"] == method && request["jsonrpc"] == "2.0", format!("{request} instead of {method}"))?;
+        peer.send_json(json!({ "jsonrpc": "2.0", "id": request["id"], "result": result, "usIn": 1, "usOut": 2 }))
+            .await?;
+        Ok(request["params"].clone())
     };
-    let login = asks("public/auth", json!({ "access_token": "t", "expires_in": 900, "scope": "connection" })).await?;
+    let login =
+        expect_request("public/auth", json!({ "access_token": "t", "expires_in": 900, "scope": "connection" })).await?;
     rule(login["client_id"] == SECRET && login["client_secret"] == SECRET, "a wrong login")?;
-    asks("public/set_heartbeat", json!("ok")).await?;
+    expect_request("public/set_heartbeat", json!("ok")).await?;
     let channel = json!(["trades.BTC-PERPETUAL.raw"]);
-    rule(asks("private/subscribe", channel.clone()).await?["channels"] == channel, "another channel")?;
+    rule(expect_request("private/subscribe", channel.clone()).await?["channels"] == channel, "another channel")?;
     for visit in 1.. {
         let trade = |seq| {
             json!({ "trade_seq": seq, "trade_id": format!("t{seq}"), "price": 64000.5, "amount": 10.0,
                     "direction": "buy", "instrument_name": "BTC-PERPETUAL" })
         };
-        let trades: Vec<Value> = (0..3).map_while(|_| book.next(RECORDS)).map(trade).collect();
+        let trades: Vec<Value> = (0..3).map_while(|_| log.next(RECORDS)).map(trade).collect();
         if trades.is_empty() {
             return peer.stay().await;
         }
         let params = json!({ "channel": "trades.BTC-PERPETUAL.raw", "data": trades });
-        peer.say(json!({ "jsonrpc": "2.0", "method": "subscription", "params": params })).await?;
+        peer.send_json(json!({ "jsonrpc": "2.0", "method": "subscription", "params": params })).await?;
         if visit % 5 == 0 {
-            peer.say(json!({ "jsonrpc": "2.0", "method": "heartbeat", "params": { "type": "heartbeat" } })).await?;
-            peer.say(json!({ "jsonrpc": "2.0", "method": "heartbeat", "params": { "type": "test_request" } })).await?;
-            let answer = peer.json().await?;
-            rule(answer["method"] == "public/test", format!("{answer} instead of public/test"))?;
-            peer.say(json!({ "jsonrpc": "2.0", "id": answer["id"], "result": { "version": "1.2.26" } })).await?;
+            peer.send_json(json!({ "jsonrpc": "2.0", "method": "heartbeat", "params": { "type": "heartbeat" } }))
+                .await?;
+            peer.send_json(json!({ "jsonrpc": "2.0", "method": "heartbeat", "params": { "type": "test_request" } }))
+                .await?;
+            let response = peer.json().await?;
+            rule(response["method"] == "public/test", format!("{response} instead of public/test"))?;
+            peer.send_json(json!({ "jsonrpc": "2.0", "id": response["id"], "result": { "version": "1.2.26" } }))
+                .await?;
         }
-        if visit * 3 >= VISIT {
+        if visit * 3 >= RECORDS_PER_CONNECTION {
             return peer.leave().await;
         }
-        sleep(SOON).await;
+        sleep(SEND_INTERVAL).await;
     }
     Ok(())
 }
 
 /// A mock of Upbit, which closes a connection if the client sends nothing for two minutes (two seconds here).
-pub(crate) async fn upbit(stream: TcpStream, book: Arc<Book>) -> Result<(), Over> {
-    let mut peer = Peer::greet(stream, "/websocket/v1").await?;
-    let asked = peer.json().await?;
-    rule(asked[0]["ticket"].is_string() && asked[1]["codes"] == json!(["SGD-BTC"]), format!("requested {asked}"))?;
-    let (start, mut heard) = (Instant::now(), Instant::now());
+pub(crate) async fn upbit(stream: TcpStream, log: Arc<UpstreamLog>) -> Result<(), Disconnect> {
+    let mut peer = Peer::accept(stream, "/websocket/v1").await?;
+    let request = peer.json().await?;
+    rule(
+        request[0]["ticket"].is_string() && request[1]["codes"] == json!(["SGD-BTC"]),
+        format!("requested {request}"),
+    )?;
+    let (start, mut last_received) = (Instant::now(), Instant::now());
     // Keep the connection open long enough to detect a client that sends nothing.
-    while start.elapsed() < Duration::from_secs(3) || book.sent() == RECORDS {
-        match timeout(SOON * 4, peer.0.next()).await {
+    while start.elapsed() < Duration::from_secs(3) || log.sent() == RECORDS {
+        match timeout(SEND_INTERVAL * 4, peer.0.next()).await {
             Ok(Some(Ok(Message::Text(text)))) => {
                 rule(text.as_str() == "PING", format!("sent {text}"))?;
-                heard = Instant::now();
-                peer.say(json!({ "status": "UP" })).await?;
+                last_received = Instant::now();
+                peer.send_json(json!({ "status": "UP" })).await?;
             }
-            Ok(Some(Ok(Message::Ping(_)))) => heard = Instant::now(),
+            Ok(Some(Ok(Message::Ping(_)))) => last_received = Instant::now(),
             Ok(Some(Ok(_))) => (),
             Ok(_) => return Ok(()),
-            Err(_) => rule(heard.elapsed() < Duration::from_secs(2), "sent nothing for two minutes")?,
+            Err(_) => rule(last_received.elapsed() < Duration::from_secs(2), "sent nothing for two minutes")?,
         }
-        let Some(id) = book.next(RECORDS) else { continue };
+        let Some(id) = log.next(RECORDS) else { continue };
         let trade = json!({ "type": "trade", "code": "SGD-BTC", "trade_price": 81000.0, "trade_volume": 0.25,
                             "ask_bid": "ASK", "sequential_id": id, "stream_type": "REALTIME" });
         peer.0.send(Message::binary(trade.to_string())).await?;
@@ -99,55 +107,55 @@ pub(crate) async fn upbit(stream: TcpStream, book: Arc<Book>) -> Result<(), Over
 }
 
 /// A mock of Massive. Every message is a JSON array, and only one connection per API key is allowed.
-pub(crate) async fn massive(stream: TcpStream, book: Arc<Book>) -> Result<(), Over> {
-    rule(book.readers.load(Ordering::Relaxed) <= 1, "a second connection")?;
-    let mut peer = Peer::greet(stream, "/stocks").await?;
+pub(crate) async fn massive(stream: TcpStream, log: Arc<UpstreamLog>) -> Result<(), Disconnect> {
+    rule(log.readers.load(Ordering::Relaxed) <= 1, "a second connection")?;
+    let mut peer = Peer::accept(stream, "/stocks").await?;
     let status = |status, message| json!([{ "ev": "status", "status": status, "message": message }]);
-    peer.say(status("connected", "Connected Successfully")).await?;
+    peer.send_json(status("connected", "Connected Successfully")).await?;
     rule(peer.json().await? == json!({ "action": "auth", "params": SECRET }), "a wrong login")?;
-    peer.say(status("auth_success", "authenticated")).await?;
+    peer.send_json(status("auth_success", "authenticated")).await?;
     rule(peer.json().await? == json!({ "action": "subscribe", "params": "T.MSFT" }), "another subscription")?;
-    peer.say(status("success", "subscribed to: T.MSFT")).await?;
-    let mut left = VISIT;
+    peer.send_json(status("success", "subscribed to: T.MSFT")).await?;
+    let mut left = RECORDS_PER_CONNECTION;
     for many in (1..6).cycle() {
         let trade =
             |seq| json!({ "ev": "T", "sym": "MSFT", "x": 4, "p": 114.125, "s": 100, "t": 1536036818784_u64, "q": seq });
-        let trades: Vec<Value> = (0..many).map_while(|_| book.next(RECORDS)).map(trade).collect();
+        let trades: Vec<Value> = (0..many).map_while(|_| log.next(RECORDS)).map(trade).collect();
         left = left.saturating_sub(many);
         match trades.is_empty() {
             true => return peer.stay().await,
-            false => peer.say(Value::Array(trades)).await?,
+            false => peer.send_json(Value::Array(trades)).await?,
         }
         if left == 0 {
             return peer.leave().await;
         }
-        sleep(SOON).await;
+        sleep(SEND_INTERVAL).await;
     }
     Ok(())
 }
 
 /// A mock of Binance. The real feed pings every 20 seconds and requires a pong within a minute, limits other messages
 /// from the client, and closes every connection after 24 hours (one second here).
-pub(crate) async fn binance(stream: TcpStream, book: Arc<Book>) -> Result<(), Over> {
-    rule(book.connections.load(Ordering::Relaxed) <= 300, "300 connections within five minutes")?;
-    let mut peer = Peer::greet(stream, "/ws/btcusdt@trade").await?;
-    let (start, mut asked) = (Instant::now(), None);
-    while start.elapsed() < Duration::from_secs(1) || book.sent() == RECORDS {
-        if asked.is_none() {
+pub(crate) async fn binance(stream: TcpStream, log: Arc<UpstreamLog>) -> Result<(), Disconnect> {
+    rule(log.connections.load(Ordering::Relaxed) <= 300, "300 connections within five minutes")?;
+    let mut peer = Peer::accept(stream, "/ws/btcusdt@trade").await?;
+    let (start, mut ping_sent) = (Instant::now(), None);
+    while start.elapsed() < Duration::from_secs(1) || log.sent() == RECORDS {
+        if ping_sent.is_none() {
             peer.0.send(Message::Ping("1735000000000".into())).await?;
-            asked = Some(Instant::now());
+            ping_sent = Some(Instant::now());
         }
-        match timeout(SOON * 2, peer.0.next()).await {
+        match timeout(SEND_INTERVAL * 2, peer.0.next()).await {
             Ok(Some(Ok(Message::Pong(payload)))) => {
                 rule(payload == "1735000000000".as_bytes(), "a pong for another ping")?;
-                asked = None;
+                ping_sent = None;
             }
             Ok(Some(Ok(Message::Close(_))) | Some(Err(_)) | None) => return Ok(()),
-            Ok(Some(Ok(other))) => return Err(Over::Rule(format!("sent {other:?}"))),
-            Err(_) => rule(asked.is_none_or(|at| at.elapsed() < Duration::from_secs(3)), "no pong")?,
+            Ok(Some(Ok(other))) => return Err(Disconnect::Rule(format!("sent {other:?}"))),
+            Err(_) => rule(ping_sent.is_none_or(|at| at.elapsed() < Duration::from_secs(3)), "no pong")?,
         }
-        let Some(id) = book.next(RECORDS) else { continue };
-        peer.say(
+        let Some(id) = log.next(RECORDS) else { continue };
+        peer.send_json(
             json!({ "e": "trade", "E": 1, "s": "BTCUSDT", "t": id, "p": "64000.01", "q": "0.00100000", "m": true }),
         )
         .await?;
@@ -156,22 +164,22 @@ pub(crate) async fn binance(stream: TcpStream, book: Arc<Book>) -> Result<(), Ov
 }
 
 /// A mock of Betfair, which sends lines of JSON over TLS and requires a client certificate and a login.
-pub(crate) async fn betfair(acceptor: TlsAcceptor, stream: TcpStream, book: Arc<Book>) -> Result<(), Over> {
-    let stream = acceptor.accept(stream).await.map_err(|error| Over::Rule(format!("TLS: {error}")))?;
+pub(crate) async fn betfair(acceptor: TlsAcceptor, stream: TcpStream, log: Arc<UpstreamLog>) -> Result<(), Disconnect> {
+    let stream = acceptor.accept(stream).await.map_err(|error| Disconnect::Rule(format!("TLS: {error}")))?;
     let mut stream = BufReader::new(stream);
     let line = |value: Value| format!("{value}\r\n");
     let success =
         |id: &Value| line(json!({ "op": "status", "id": id, "statusCode": "SUCCESS", "connectionClosed": false }));
     stream.write_all(line(json!({ "op": "connection", "connectionId": "002-1" })).as_bytes()).await?;
-    let login = asked(&mut stream).await?;
+    let login = read_request(&mut stream).await?;
     let is_right = login["op"] == "authentication" && login["appKey"] == SECRET && login["session"] == SECRET;
     rule(is_right, "a wrong login")?;
     stream.write_all(success(&login["id"]).as_bytes()).await?;
-    let wanted = asked(&mut stream).await?;
+    let wanted = read_request(&mut stream).await?;
     rule(wanted["op"] == "marketSubscription" && wanted["marketFilter"].is_object(), format!("requested {wanted}"))?;
     stream.write_all(success(&wanted["id"]).as_bytes()).await?;
-    for number in 1..=VISIT {
-        let Some(id) = book.next(RECORDS) else { break };
+    for number in 1..=RECORDS_PER_CONNECTION {
+        let Some(id) = log.next(RECORDS) else { break };
         let mut change = json!({ "op": "mcm", "id": 2, "clk": "AAA", "pt": id, "mc": [{ "id": "1.2", "rc": [] }] });
         if number == 1 {
             change["ct"] = json!("SUB_IMAGE");
@@ -179,21 +187,21 @@ pub(crate) async fn betfair(acceptor: TlsAcceptor, stream: TcpStream, book: Arc<
         let heartbeat = json!({ "op": "mcm", "id": 2, "clk": "AAA", "pt": 0, "ct": "HEARTBEAT" });
         stream.write_all((line(change) + &line(heartbeat)).as_bytes()).await?;
         stream.flush().await?;
-        sleep(SOON).await;
+        sleep(SEND_INTERVAL).await;
     }
-    if book.sent() == RECORDS {
+    if log.sent() == RECORDS {
         let _gone = stream.read_line(&mut String::new()).await;
     }
     Ok(stream.shutdown().await?)
 }
 
 /// Reads the client's next line of JSON, which must end in CRLF.
-async fn asked(stream: &mut (impl AsyncBufReadExt + AsyncRead + Unpin)) -> Result<Value, Over> {
+async fn read_request(stream: &mut (impl AsyncBufReadExt + AsyncRead + Unpin)) -> Result<Value, Disconnect> {
     let mut line = String::new();
     let read = timeout(Duration::from_secs(15), stream.read_line(&mut line)).await;
-    read.map_err(|_| Over::Rule("sent nothing in time".to_owned()))??;
+    read.map_err(|_| Disconnect::Rule("sent nothing in time".to_owned()))??;
     rule(line.ends_with("\r\n"), format!("{line:?} does not end in CRLF"))?;
-    serde_json::from_str(&line).map_err(|error| Over::Rule(format!("sent {line}: {error}")))
+    serde_json::from_str(&line).map_err(|error| Disconnect::Rule(format!("sent {line}: {error}")))
 }
 
 /// Returns a TLS acceptor that requires client certificates, the CA certificate in PEM, and a client certificate with

@@ -7,12 +7,12 @@ use tenure_fleet::feeds::FeedPlan;
 use tokio::{io::AsyncWriteExt, time::sleep};
 
 use super::host::open;
-use crate::support::cluster::{Bed, PATIENCE, figure, until};
+use crate::support::cluster::{Bed, TIMEOUT, figure, until};
 
 /// Generates the text of a feed's `n`th write.
-type Says = fn(u64) -> String;
+type Generator = fn(u64) -> String;
 
-const FEEDS: [(&str, Says, &str, &str); 4] = [
+const FEEDS: [(&str, Generator, &str, &str); 4] = [
     ("twice", |n| format!("{{\"n\":{n}}}\n{{\"n\":{n},\"other\":1}}\n"), "notice", "differs for each record"),
     ("anew", |n| format!("{{\"n\":{}}}\n", if n < 9 { n } else { n % 5 }), "counts_anew", "positions went back"),
     ("endless", |n| format!("{{\"n\":{n}}} "), "quiet", "the current record has been incomplete"),
@@ -23,10 +23,10 @@ const FEEDS: [(&str, Says, &str, &str); 4] = [
 async fn a_flow_that_stores_nothing_or_not_all_says_what_its_feed_does() {
     let mut bed = Bed::new(1, 0, &FeedPlan::new(1)).await;
     let mut documents: Vec<Value> = Vec::new();
-    for (id, says, ..) in FEEDS {
+    for (id, generate, ..) in FEEDS {
         let (port, _) = open(move |mut stream, _| async move {
             for n in 1.. {
-                stream.write_all(says(n).as_bytes()).await?;
+                stream.write_all(generate(n).as_bytes()).await?;
                 sleep(Duration::from_millis(50)).await;
             }
             Ok(())
@@ -42,13 +42,14 @@ async fn a_flow_that_stores_nothing_or_not_all_says_what_its_feed_does() {
     let applied = bed.api().apply(&documents).await.expect("the flows are applied");
     assert_eq!(applied.applied, 4, "{:?}", applied.outcomes);
     let api = bed.api();
-    for (id, _, code, words) in FEEDS {
-        let says = async || {
+    for (id, _, code, expected) in FEEDS {
+        let generate = async || {
             let flow = api.flow(id).await.unwrap_or_default();
             let detail = flow["reason"]["detail"].as_str().unwrap_or_default().to_owned();
-            (flow["state"] == "running" && flow["reason"]["code"] == code && detail.contains(words)).then_some(detail)
+            (flow["state"] == "running" && flow["reason"]["code"] == code && detail.contains(expected))
+                .then_some(detail)
         };
-        until(&format!("{id} reports the reason"), PATIENCE, || async { says().await.is_some() }).await;
-        figure(format!("{id}: {code}, {}", says().await.unwrap_or_default()));
+        until(&format!("{id} reports the reason"), TIMEOUT, || async { generate().await.is_some() }).await;
+        figure(format!("{id}: {code}, {}", generate().await.unwrap_or_default()));
     }
 }

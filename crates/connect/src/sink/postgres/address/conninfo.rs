@@ -14,95 +14,97 @@ const UNREADABLE: &str =
     "cannot parse the connection string; expected the form postgres://user@host:5432/database?sslmode=require";
 
 /// How a libpq parameter is handled.
-enum Meaning {
+enum Handling {
     Used,
     /// Accepted and ignored. A sink names its own connections, sends UTF-8, detects an unresponsive server with its own
     /// timeouts, and needs the one host that accepts writes.
-    Idle,
+    Ignored,
     /// Ignored if it has one of these values. Other values are not supported.
-    Harmless(&'static [&'static str]),
+    IgnoredIf(&'static [&'static str]),
     /// Not supported. Contains the explanation for the user.
-    Refused(&'static str),
+    Unsupported(&'static str),
 }
 
-use Meaning::{Harmless, Idle, Refused, Used};
+use Handling::{Ignored, IgnoredIf, Unsupported, Used};
 
-const NOT_READ: &str = "service files are not supported; put their settings in the connection string";
+const NO_SERVICE_FILE: &str = "service files are not supported; put their settings in the connection string";
 const NOT_CHECKED: &str = "this check is not supported";
 const NO_OAUTH: &str = "OAuth is not supported";
 
 /// libpq's parameters, and our own `aws_iam` and `aws_region`.
-static KNOWN: [(&str, Meaning); 54] = [
-    ("application_name", Idle),
+static KNOWN: [(&str, Handling); 54] = [
+    ("application_name", Ignored),
     ("aws_iam", Used),
     ("aws_region", Used),
     ("channel_binding", Used),
-    ("client_encoding", Idle),
+    ("client_encoding", Ignored),
     ("connect_timeout", Used),
     ("dbname", Used),
-    ("fallback_application_name", Idle),
-    ("gssdelegation", Idle),
-    ("gssencmode", Harmless(&["disable", "prefer"])),
-    ("gsslib", Idle),
+    ("fallback_application_name", Ignored),
+    ("gssdelegation", Ignored),
+    ("gssencmode", IgnoredIf(&["disable", "prefer"])),
+    ("gsslib", Ignored),
     ("host", Used),
     ("hostaddr", Used),
-    ("keepalives", Idle),
-    ("keepalives_count", Idle),
-    ("keepalives_idle", Idle),
-    ("keepalives_interval", Idle),
-    ("keepalives_retries", Idle),
-    ("krbsrvname", Idle),
-    ("load_balance_hosts", Idle),
-    ("max_protocol_version", Idle),
-    ("min_protocol_version", Harmless(&["3.0"])),
-    ("oauth_client_id", Refused(NO_OAUTH)),
-    ("oauth_client_secret", Refused(NO_OAUTH)),
-    ("oauth_issuer", Refused(NO_OAUTH)),
-    ("oauth_scope", Refused(NO_OAUTH)),
+    ("keepalives", Ignored),
+    ("keepalives_count", Ignored),
+    ("keepalives_idle", Ignored),
+    ("keepalives_interval", Ignored),
+    ("keepalives_retries", Ignored),
+    ("krbsrvname", Ignored),
+    ("load_balance_hosts", Ignored),
+    ("max_protocol_version", Ignored),
+    ("min_protocol_version", IgnoredIf(&["3.0"])),
+    ("oauth_client_id", Unsupported(NO_OAUTH)),
+    ("oauth_client_secret", Unsupported(NO_OAUTH)),
+    ("oauth_issuer", Unsupported(NO_OAUTH)),
+    ("oauth_scope", Unsupported(NO_OAUTH)),
     ("options", Used),
     ("passfile", Used),
     ("password", Used),
     ("port", Used),
-    ("replication", Refused("a sink writes to tables and cannot use a replication connection")),
-    ("require_auth", Refused(NOT_CHECKED)),
-    ("requirepeer", Refused(NOT_CHECKED)),
-    ("scram_client_key", Refused("SCRAM keys are not supported; use a password")),
-    ("scram_server_key", Refused("SCRAM keys are not supported; use a password")),
-    ("service", Refused(NOT_READ)),
-    ("servicefile", Refused(NOT_READ)),
-    ("ssl_max_protocol_version", Harmless(&["TLSv1.3"])),
+    ("replication", Unsupported("a sink writes to tables and cannot use a replication connection")),
+    ("require_auth", Unsupported(NOT_CHECKED)),
+    ("requirepeer", Unsupported(NOT_CHECKED)),
+    ("scram_client_key", Unsupported("SCRAM keys are not supported; use a password")),
+    ("scram_server_key", Unsupported("SCRAM keys are not supported; use a password")),
+    ("service", Unsupported(NO_SERVICE_FILE)),
+    ("servicefile", Unsupported(NO_SERVICE_FILE)),
+    ("ssl_max_protocol_version", IgnoredIf(&["TLSv1.3"])),
     ("ssl_min_protocol_version", Used),
     ("sslcert", Used),
-    ("sslcertmode", Harmless(&["allow"])),
-    ("sslcompression", Idle),
-    ("sslcrl", Refused("certificate revocation lists are not supported")),
-    ("sslcrldir", Refused("certificate revocation lists are not supported")),
+    ("sslcertmode", IgnoredIf(&["allow"])),
+    ("sslcompression", Ignored),
+    ("sslcrl", Unsupported("certificate revocation lists are not supported")),
+    ("sslcrldir", Unsupported("certificate revocation lists are not supported")),
     ("sslkey", Used),
-    ("sslkeylogfile", Idle),
+    ("sslkeylogfile", Ignored),
     ("sslmode", Used),
     ("sslnegotiation", Used),
     (
         "sslpassword",
-        Refused("encrypted keys are not supported; decrypt the key with: openssl pkey -in client.key -out plain.key"),
+        Unsupported(
+            "encrypted keys are not supported; decrypt the key with: openssl pkey -in client.key -out plain.key",
+        ),
     ),
     ("sslrootcert", Used),
     ("sslsni", Used),
     ("target_session_attrs", Used),
-    ("tcp_user_timeout", Idle),
+    ("tcp_user_timeout", Ignored),
     ("user", Used),
 ];
 
 /// The parameters of a connection string, under libpq's names. An empty value counts as not set.
 #[derive(Default)]
-pub(super) struct Given {
+pub(super) struct ConnectionParameters {
     texts: BTreeMap<&'static str, String>,
     /// The password, which need not be valid UTF-8.
     pub(super) password: Option<Vec<u8>>,
 }
 
-impl Given {
+impl ConnectionParameters {
     /// Parses a connection string in URL or key/value format.
-    pub(super) fn read(text: &str) -> Result<Given, String> {
+    pub(super) fn read(text: &str) -> Result<ConnectionParameters, String> {
         let text = bare(text);
         match text.split_once("://") {
             Some((scheme, rest)) if ["postgres", "postgresql"].iter().any(|s| scheme.eq_ignore_ascii_case(s)) => {
@@ -133,19 +135,19 @@ impl Given {
     /// Sets a parameter. If it is repeated, the last value wins, as in libpq. `shown` is true if the name cannot be
     /// part of a password, and so may appear in an error.
     fn put(&mut self, name: &str, value: Vec<u8>, shown: bool) -> Result<(), String> {
-        let Some((name, meaning)) = KNOWN.iter().find(|(known, _)| *known == name) else {
+        let Some((name, handling)) = KNOWN.iter().find(|(known, _)| *known == name) else {
             return Err(if shown && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'_') {
                 format!("unknown parameter in the connection string: {name}")
             } else {
                 UNREADABLE.to_owned()
             });
         };
-        match meaning {
+        match handling {
             _ if value.is_empty() => {}
-            Idle => {}
-            Harmless(values) if values.iter().any(|harmless| value == harmless.as_bytes()) => {}
-            Harmless(values) => return Err(none_of(name, values)),
-            Refused(why) => return Err(format!("cannot use the connection string parameter {name}: {why}")),
+            Ignored => {}
+            IgnoredIf(values) if values.iter().any(|harmless| value == harmless.as_bytes()) => {}
+            IgnoredIf(values) => return Err(none_of(name, values)),
+            Unsupported(why) => return Err(format!("cannot use the connection string parameter {name}: {why}")),
             Used if *name == "password" => self.password = Some(value),
             Used => {
                 let value = String::from_utf8(value).map_err(|_| format!("{name} is not UTF-8"))?;
@@ -169,8 +171,8 @@ fn bare(text: &str) -> &str {
 }
 
 /// Parses the part of a URL after the scheme: `user:password@host:port,host:port/database?name=value&name=value`.
-fn of_url(rest: &str) -> Result<Given, String> {
-    let mut given = Given::default();
+fn of_url(rest: &str) -> Result<ConnectionParameters, String> {
+    let mut given = ConnectionParameters::default();
     let (credentials, rest) = credentials(rest)?;
     if let Some(credentials) = credentials {
         let (user, password) = credentials.split_once(':').unwrap_or((credentials, ""));
@@ -202,7 +204,7 @@ fn of_url(rest: &str) -> Result<Given, String> {
 fn credentials(rest: &str) -> Result<(Option<&str>, &str), String> {
     match rest.split_once('@') {
         None => Ok((None, rest)),
-        Some((before, after)) if !after.contains('@') && !may_be_a_place(before) => Ok((Some(before), after)),
+        Some((before, after)) if !after.contains('@') && !may_be_an_address(before) => Ok((Some(before), after)),
         Some(_) => Err(ESCAPES.to_owned()),
     }
 }
@@ -210,7 +212,7 @@ fn credentials(rest: &str) -> Result<(Option<&str>, &str), String> {
 /// Returns whether the text before an `@` could be an address such as `host/database?user=me`, rather than credentials
 /// such as `user:pass/word`. It could if it contains `/`, `?` or `#`, and every host before that character has a
 /// numeric port or none.
-fn may_be_a_place(before: &str) -> bool {
+fn may_be_an_address(before: &str) -> bool {
     let Some(end) = before.find(['/', '?', '#']) else { return false };
     before[..end].split(',').all(|host| host_and_port(host).1.bytes().all(|byte| byte.is_ascii_digit()))
 }
@@ -228,9 +230,9 @@ fn decoded(text: &str) -> Vec<u8> {
 }
 
 /// Parses the key/value format, such as `host=h password='it\'s'`.
-fn of_pairs(text: &str) -> Result<Given, String> {
+fn of_pairs(text: &str) -> Result<ConnectionParameters, String> {
     let pairs = pairs(text).ok_or(UNREADABLE)?;
-    let mut given = Given::default();
+    let mut given = ConnectionParameters::default();
     // If no parameter is known, the text may be something else, such as a bare password, so errors must not quote it.
     let mut shown = pairs.iter().any(|(name, _)| KNOWN.iter().any(|(known, _)| known == name));
     for (name, value) in pairs {

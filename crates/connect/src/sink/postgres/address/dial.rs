@@ -29,17 +29,17 @@ use tokio_postgres::{
 use tokio_postgres_rustls::MakeRustlsConnect;
 use tracing::debug;
 
-use super::{Address, Host, HostKind, PATIENCE, Wanted, password::Passwords, refuses};
-use crate::{attempts::first_of, certificate, sink::postgres::session::spoken};
+use super::{Address, DEFAULT_CONNECT_TIMEOUT, Host, HostKind, ServerKind, password::Passwords, refuses};
+use crate::{attempts::first_success, certificate, sink::postgres::session::error_message};
 
 /// TCP keepalive idle time and user timeout. A peer that acknowledges nothing for this long is considered dead.
-const SILENT_MAX: Duration = Duration::from_secs(5);
+const TCP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum time to wait for one host before the next host is tried in parallel.
-const HEAD_START_MAX: Duration = Duration::from_secs(1);
+const MAX_ATTEMPT_DELAY: Duration = Duration::from_secs(1);
 
 /// The kind of access that a connection needs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(in crate::sink::postgres) enum Need {
+pub(in crate::sink::postgres) enum Access {
     /// Only a server that accepts writes will do.
     Write,
     /// A server that accepts writes is preferred, but a standby will do.
@@ -50,15 +50,15 @@ pub(in crate::sink::postgres) enum Need {
 type LoggedIn = (Client, Pin<Box<dyn Future<Output = ()> + Send>>);
 
 /// The error for a host that cannot be used.
-struct Refusal {
+struct HostError {
     why: String,
     /// Whether the host is reachable but read-only.
-    reads: bool,
+    is_read_only: bool,
 }
 
-impl Refusal {
-    fn new(why: impl ToString) -> Refusal {
-        Refusal { why: why.to_string(), reads: false }
+impl HostError {
+    fn new(why: impl ToString) -> HostError {
+        HostError { why: why.to_string(), is_read_only: false }
     }
 }
 
@@ -68,9 +68,9 @@ struct Login {
     passwords: Passwords,
     tls: MakeRustlsConnect,
     /// The TLS modes to try, in order.
-    ways: &'static [SslMode],
-    wanted: Wanted,
-    patience: Duration,
+    ssl_modes: &'static [SslMode],
+    wanted: ServerKind,
+    connect_timeout: Duration,
 }
 
 /// A host, and the password to send to it in place of the connection string's.
@@ -89,25 +89,26 @@ impl Address {
     pub(in crate::sink::postgres) async fn connect(
         &self,
         application_name: &str,
-        need: Need,
+        access: Access,
     ) -> Result<(Client, AbortHandle), Reason> {
         let mut login = self.login(application_name).await?;
         let mut found = self.search(&login).await;
-        if need == Need::Read && matches!(&found, Err(refusals) if refusals.iter().any(|(_, refusal)| refusal.reads)) {
-            login.wanted = Wanted::Any;
+        if access == Access::Read && matches!(&found, Err(errors) if errors.iter().any(|(_, error)| error.is_read_only))
+        {
+            login.wanted = ServerKind::Any;
             found = self.search(&login).await;
         }
-        let (client, driver) = found.map_err(|refusals| self.unreachable(&refusals))?;
+        let (client, driver) = found.map_err(|errors| self.unreachable(&errors))?;
         Ok((client, tokio::spawn(driver).abort_handle()))
     }
 
     /// Returns whether the most recently used host still accepts logins. A connection pooler accepts them even if no
     /// server is behind it.
-    pub(in crate::sink::postgres) async fn is_anybody_there(&self) -> bool {
+    pub(in crate::sink::postgres) async fn accepts_logins(&self) -> bool {
         let Ok(login) = self.login("tenure-looks").await else { return false };
-        let login = Login { wanted: Wanted::Any, ..login };
-        let good = self.good.load(Ordering::Relaxed);
-        login.within_patience(self.target(&login, good % self.hosts.len())).await.is_ok()
+        let login = Login { wanted: ServerKind::Any, ..login };
+        let good = self.last_good_host.load(Ordering::Relaxed);
+        login.connect_with_timeout(self.target(&login, good % self.hosts.len())).await.is_ok()
     }
 
     async fn login(&self, application_name: &str) -> Result<Login, Reason> {
@@ -116,14 +117,14 @@ impl Address {
         let tls = Arc::clone(&self.tls);
         let read = tokio::task::spawn_blocking(move || tls.connector()).await;
         let tls = read.unwrap_or_else(|gone| Err(format!("cannot read the certificates: {gone}"))).map_err(refuses)?;
-        let passwords = self.passwords().await.map_err(|why| self.unreachable(&[(0, Refusal::new(why))]))?;
+        let passwords = self.passwords().await.map_err(|why| self.unreachable(&[(0, HostError::new(why))]))?;
         Ok(Login {
             config,
             passwords,
             tls,
-            ways: self.tls.ways(),
+            ssl_modes: self.tls.ssl_modes(),
             wanted: self.wanted,
-            patience: self.patience.unwrap_or(PATIENCE),
+            connect_timeout: self.connect_timeout.unwrap_or(DEFAULT_CONNECT_TIMEOUT),
         })
     }
 
@@ -131,69 +132,73 @@ impl Address {
         Target { host: &self.hosts[index], password: login.passwords.of_host(index) }
     }
 
-    async fn search(&self, login: &Login) -> Result<LoggedIn, Vec<(usize, Refusal)>> {
-        let (count, good) = (self.hosts.len(), self.good.load(Ordering::Relaxed));
+    async fn search(&self, login: &Login) -> Result<LoggedIn, Vec<(usize, HostError)>> {
+        let (count, good) = (self.hosts.len(), self.last_good_host.load(Ordering::Relaxed));
         let attempts = (0..count).map(|n| (good + n) % count).map(|n| async move {
-            match login.within_patience(self.target(login, n)).await {
+            match login.connect_with_timeout(self.target(login, n)).await {
                 Ok(logged_in) => Ok((n, logged_in)),
-                Err(refusal) => Err((n, refusal)),
+                Err(error) => Err((n, error)),
             }
         });
-        let (n, logged_in) = first_of(attempts, login.head_start(count)).await?;
-        self.good.store(n, Ordering::Relaxed);
+        let (n, logged_in) = first_success(attempts, login.attempt_delay(count)).await?;
+        self.last_good_host.store(n, Ordering::Relaxed);
         Ok(logged_in)
     }
 
-    fn unreachable(&self, refusals: &[(usize, Refusal)]) -> Reason {
-        let told: Vec<String> = match refusals {
-            [(_, refusal)] => vec![refusal.why.clone()],
-            several => several.iter().map(|(n, refusal)| format!("{}: {}", self.hosts[*n], refusal.why)).collect(),
+    fn unreachable(&self, errors: &[(usize, HostError)]) -> Reason {
+        let error_text: Vec<String> = match errors {
+            [(_, error)] => vec![error.why.clone()],
+            several => several.iter().map(|(n, error)| format!("{}: {}", self.hosts[*n], error.why)).collect(),
         };
-        Reason::new(Code::SinkUnreachable, format!("postgres {self}: {}", told.join("; ")))
+        Reason::new(Code::SinkUnreachable, format!("postgres {self}: {}", error_text.join("; ")))
     }
 }
 
 impl Login {
     /// Returns the delay between attempts on `count` hosts. It is short enough that the last attempt starts before the
     /// first one times out.
-    fn head_start(&self, count: usize) -> Duration {
-        (self.patience / count.max(1) as u32).min(HEAD_START_MAX)
+    fn attempt_delay(&self, count: usize) -> Duration {
+        (self.connect_timeout / count.max(1) as u32).min(MAX_ATTEMPT_DELAY)
     }
 
-    async fn within_patience(&self, target: Target<'_>) -> Result<LoggedIn, Refusal> {
+    async fn connect_with_timeout(&self, target: Target<'_>) -> Result<LoggedIn, HostError> {
         let accepted = AtomicBool::new(false);
-        timeout(self.patience, self.at(target, &accepted)).await.unwrap_or_else(|_| {
+        timeout(self.connect_timeout, self.at(target, &accepted)).await.unwrap_or_else(|_| {
             let what = if accepted.into_inner() {
                 "the server accepted the connection but did not respond"
             } else {
                 "no response"
             };
-            Err(Refusal::new(format!("{what} within {:?}", self.patience)))
+            Err(HostError::new(format!("{what} within {:?}", self.connect_timeout)))
         })
     }
 
-    async fn at(&self, target: Target<'_>, accepted: &AtomicBool) -> Result<LoggedIn, Refusal> {
+    async fn at(&self, target: Target<'_>, accepted: &AtomicBool) -> Result<LoggedIn, HostError> {
         let host = target.host;
         let addresses: Vec<SocketAddr> = match &host.at {
             HostKind::Socket(directory) => {
                 let socket = directory.join(format!(".s.PGSQL.{}", host.port));
-                let stream = UnixStream::connect(socket).await.map_err(Refusal::new)?;
+                let stream = UnixStream::connect(socket).await.map_err(HostError::new)?;
                 accepted.store(true, Ordering::Relaxed);
                 // A Unix socket cannot be intercepted, and PostgreSQL does not support TLS on one.
                 let logged_in = self.over(stream, target, SslMode::Disable).await;
-                return suited(logged_in.map_err(|error| Refusal::new(self.failure(&error)))?, self.wanted).await;
+                return check_server_kind(
+                    logged_in.map_err(|error| HostError::new(self.failure(&error)))?,
+                    self.wanted,
+                )
+                .await;
             }
             HostKind::Ip(ip) => vec![(*ip, host.port).into()],
-            HostKind::Named => lookup_host((host.name.as_str(), host.port)).await.map_err(Refusal::new)?.collect(),
+            HostKind::Named => lookup_host((host.name.as_str(), host.port)).await.map_err(HostError::new)?.collect(),
         };
-        let head_start = self.head_start(addresses.len());
-        let attempts = addresses
-            .into_iter()
-            .map(|address| async move { suited(self.at_address(address, target, accepted).await?, self.wanted).await });
-        first_of(attempts, head_start).await.map_err(|refusals| {
-            let mut whys: Vec<&str> = refusals.iter().map(|refusal| refusal.why.as_str()).collect();
-            whys.dedup();
-            Refusal { why: whys.join("; "), reads: refusals.iter().any(|refusal| refusal.reads) }
+        let attempt_delay = self.attempt_delay(addresses.len());
+        let attempts = addresses.into_iter().map(|address| async move {
+            check_server_kind(self.at_address(address, target, accepted).await?, self.wanted).await
+        });
+        first_success(attempts, attempt_delay).await.map_err(|errors| {
+            let mut messages: Vec<&str> = errors.iter().map(|error| error.why.as_str()).collect();
+            messages.dedup();
+            HostError { why: messages.join("; "), is_read_only: errors.iter().any(|error| error.is_read_only) }
         })
     }
 
@@ -202,32 +207,32 @@ impl Login {
         address: SocketAddr,
         target: Target<'_>,
         accepted: &AtomicBool,
-    ) -> Result<LoggedIn, Refusal> {
-        let mut whys: Vec<String> = Vec::new();
-        for way in self.ways {
-            let stream = TcpStream::connect(address).await.map_err(Refusal::new)?;
+    ) -> Result<LoggedIn, HostError> {
+        let mut messages: Vec<String> = Vec::new();
+        for ssl_mode in self.ssl_modes {
+            let stream = TcpStream::connect(address).await.map_err(HostError::new)?;
             accepted.store(true, Ordering::Relaxed);
-            attentive(&stream).map_err(Refusal::new)?;
-            match self.over(stream, target, *way).await {
+            configure_socket(&stream).map_err(HostError::new)?;
+            match self.over(stream, target, *ssl_mode).await {
                 Ok(logged_in) => return Ok(logged_in),
                 Err(error) => {
-                    whys.push(self.failure(&error));
+                    messages.push(self.failure(&error));
                     if !is_about_encryption(&error) {
                         break;
                     }
                 }
             }
         }
-        whys.dedup();
-        Err(Refusal::new(whys.join("; ")))
+        messages.dedup();
+        Err(HostError::new(messages.join("; ")))
     }
 
-    async fn over<S>(&self, stream: S, target: Target<'_>, way: SslMode) -> Result<LoggedIn, tokio_postgres::Error>
+    async fn over<S>(&self, stream: S, target: Target<'_>, ssl_mode: SslMode) -> Result<LoggedIn, tokio_postgres::Error>
     where
         S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
     {
         let mut config = self.config.clone();
-        config.ssl_mode(way);
+        config.ssl_mode(ssl_mode);
         if let Some(password) = target.password {
             config.password(password);
         }
@@ -238,7 +243,7 @@ impl Login {
 
     /// Describes a failed login. If authentication failed, it adds where the password came from.
     fn failure(&self, error: &tokio_postgres::Error) -> String {
-        let why = told(error);
+        let why = error_text(error);
         // The driver has no code for a server that asks for a password when there is none.
         let is_authentication =
             error.code().map_or(why.contains("password missing"), |code| code.code().starts_with("28"));
@@ -265,40 +270,39 @@ where
 }
 
 /// Returns the connection if the server is of the `wanted` kind, and an error otherwise.
-async fn suited((client, mut driver): LoggedIn, wanted: Wanted) -> Result<LoggedIn, Refusal> {
-    let (question, unsuited) = match wanted {
-        Wanted::Any => return Ok((client, driver)),
-        Wanted::Writes => ("SHOW transaction_read_only", "on"),
-        Wanted::Primary => ("SELECT pg_is_in_recovery()", "t"),
+async fn check_server_kind((client, mut driver): LoggedIn, wanted: ServerKind) -> Result<LoggedIn, HostError> {
+    let (query, unsuited) = match wanted {
+        ServerKind::Any => return Ok((client, driver)),
+        ServerKind::Writes => ("SHOW transaction_read_only", "on"),
+        ServerKind::Primary => ("SELECT pg_is_in_recovery()", "t"),
     };
-    let answer = tokio::select! {
-        answer = client.simple_query(question) => answer,
-        () = &mut driver => return Err(Refusal::new("the server closed the connection after the login")),
+    let response = tokio::select! {
+        response = client.simple_query(query) => response,
+        () = &mut driver => return Err(HostError::new("the server closed the connection after the login")),
     };
-    let answers = match answer {
-        Ok(answers) => answers,
+    let messages = match response {
+        Ok(messages) => messages,
         // A server that does not support this query has no standbys of this kind.
         Err(error) if error.as_db_error().is_some() => return Ok((client, driver)),
-        Err(error) => return Err(Refusal::new(told(&error))),
+        Err(error) => return Err(HostError::new(error_text(&error))),
     };
-    let is_unsuited =
-        |answer: &SimpleQueryMessage| matches!(answer, SimpleQueryMessage::Row(row) if row.get(0) == Some(unsuited));
-    match answers.iter().any(is_unsuited) {
-        true => Err(Refusal {
+    let is_unsuited = |response: &SimpleQueryMessage| matches!(response, SimpleQueryMessage::Row(row) if row.get(0) == Some(unsuited));
+    match messages.iter().any(is_unsuited) {
+        true => Err(HostError {
             why: "the server does not accept writes: it is a standby or read-only".to_owned(),
-            reads: true,
+            is_read_only: true,
         }),
         false => Ok((client, driver)),
     }
 }
 
 /// Configures the socket to send small messages immediately and to detect a dead peer.
-fn attentive(stream: &TcpStream) -> std::io::Result<()> {
+fn configure_socket(stream: &TcpStream) -> std::io::Result<()> {
     stream.set_nodelay(true)?;
     sockopt::set_socket_keepalive(stream, true)?;
-    sockopt::set_tcp_keepidle(stream, SILENT_MAX)?;
+    sockopt::set_tcp_keepidle(stream, TCP_TIMEOUT)?;
     #[cfg(target_os = "linux")]
-    sockopt::set_tcp_user_timeout(stream, SILENT_MAX.as_millis() as u32)?;
+    sockopt::set_tcp_user_timeout(stream, TCP_TIMEOUT.as_millis() as u32)?;
     Ok(())
 }
 
@@ -309,6 +313,6 @@ fn is_about_encryption(error: &tokio_postgres::Error) -> bool {
     error.code().is_none_or(|code| code.code() == "28000" || code.code().starts_with("08"))
 }
 
-fn told(error: &tokio_postgres::Error) -> String {
-    certificate::refusal(error).unwrap_or_else(|| spoken(error))
+fn error_text(error: &tokio_postgres::Error) -> String {
+    certificate::handshake_error_message(error).unwrap_or_else(|| error_message(error))
 }

@@ -3,7 +3,7 @@
 use tenure_aws::{Credentials, Environment, Provider, rds};
 use tokio::task::spawn_blocking;
 
-use super::{Host, HostKind, conninfo::Given};
+use super::{Host, HostKind, conninfo::ConnectionParameters};
 
 /// The user and region that IAM tokens are signed for.
 pub(super) struct Iam {
@@ -20,7 +20,7 @@ pub(super) struct Signer {
 
 impl Iam {
     /// Reads the IAM settings from the connection string. Returns `None` if it does not enable IAM authentication.
-    pub(super) fn asked(given: &Given, hosts: &[Host]) -> Result<Option<Iam>, String> {
+    pub(super) fn configured(given: &ConnectionParameters, hosts: &[Host]) -> Result<Option<Iam>, String> {
         let region = given.get("aws_region").map(str::to_owned);
         if given.one_of("aws_iam", &[("true", true), ("false", false)])? != Some(true) {
             return if region.is_some() { Err("aws_region needs aws_iam=true".to_owned()) } else { Ok(None) };
@@ -38,11 +38,11 @@ impl Iam {
     /// Signs a new token for each host, in the order of `hosts`.
     pub(super) async fn tokens(&self, hosts: &[Host]) -> Result<(Vec<String>, Signer), String> {
         let region = |host: &Host| self.region.clone().or_else(|| rds::region_of_host(&host.name));
-        let asked: Vec<Option<String>> = hosts.iter().map(region).collect();
+        let configured: Vec<Option<String>> = hosts.iter().map(region).collect();
         // This blocks, because the AWS profile and the certificate authorities are read from files.
         let (provider, regions) = spawn_blocking(move || {
             let environment = Environment::of_this_process();
-            let regions = asked.iter().map(|region| environment.region(region.as_deref()));
+            let regions = configured.iter().map(|region| environment.region(region.as_deref()));
             (Provider::shared(), regions.collect::<Result<Vec<_>, _>>())
         })
         .await
@@ -60,6 +60,6 @@ impl Iam {
 impl Signer {
     /// Reports that the server rejected a token. The AWS keys may have been rotated, so the provider loads them again.
     pub(super) fn rejected(&self) {
-        self.provider.refused(&self.credentials);
+        self.provider.mark_rejected(&self.credentials);
     }
 }

@@ -23,12 +23,12 @@ use tokio_postgres::{
     config::{ChannelBinding, SslNegotiation},
 };
 
-pub(super) use self::dial::Need;
-use self::{conninfo::Given, iam::Iam, password::PasswordSource, tls::Tls};
+pub(super) use self::dial::Access;
+use self::{conninfo::ConnectionParameters, iam::Iam, password::PasswordSource, tls::Tls};
 
 /// Timeout for connecting and logging in to one host, unless `connect_timeout` is set.
-const PATIENCE: Duration = Duration::from_secs(3);
-const PORT: u16 = 5432;
+const DEFAULT_CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
+const DEFAULT_PORT: u16 = 5432;
 
 /// The address and login settings of a PostgreSQL database. The password is never displayed.
 pub(super) struct Address {
@@ -37,12 +37,12 @@ pub(super) struct Address {
     password: PasswordSource,
     hosts: Vec<Host>,
     /// The kind of server that is required.
-    wanted: Wanted,
+    wanted: ServerKind,
     /// The timeout for one host, from resolving its name to the end of the login, if one is configured.
-    patience: Option<Duration>,
+    connect_timeout: Option<Duration>,
     tls: Arc<Tls>,
     /// The index of the host that last worked. It is tried first, so that all connections go to the same server.
-    good: AtomicUsize,
+    last_good_host: AtomicUsize,
 }
 
 /// One of the hosts in a connection string.
@@ -63,7 +63,7 @@ enum HostKind {
 
 /// The values of `target_session_attrs` that a sink supports.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-enum Wanted {
+enum ServerKind {
     Any,
     Writes,
     Primary,
@@ -72,15 +72,15 @@ enum Wanted {
 impl Address {
     /// Parses a connection string and reads the files that it names.
     pub(super) fn parse(text: &str) -> Result<Address, Reason> {
-        let address = Address::understood(text).map_err(refuses)?;
+        let address = Address::parse_without_files(text).map_err(refuses)?;
         // Report a bad certificate file now, before any time is spent waiting for a server.
         address.tls.connector().map_err(refuses)?;
         Ok(address)
     }
 
     /// Parses a connection string without reading any files.
-    pub(super) fn understood(text: &str) -> Result<Address, String> {
-        let given = Given::read(text)?;
+    pub(super) fn parse_without_files(text: &str) -> Result<Address, String> {
+        let given = ConnectionParameters::read(text)?;
         if given.get("passfile").is_some() {
             return Err("cannot use the connection string parameter passfile: it is supported only for the store; \
                 put the password in the connection string"
@@ -96,7 +96,7 @@ impl Address {
         password_file: Option<&Path>,
         variable: impl Fn(&str) -> Option<String>,
     ) -> Result<Address, String> {
-        let given = Given::read(text)?;
+        let given = ConnectionParameters::read(text)?;
         let mut address = Address::from_parameters(&given)?;
         address.password = address.password.for_store(&given, password_file, variable)?;
         if let PasswordSource::File(path) = &address.password {
@@ -111,32 +111,32 @@ impl Address {
         self.password.protect();
     }
 
-    fn from_parameters(given: &Given) -> Result<Address, String> {
-        let patience = match given.get("connect_timeout").map(str::parse::<i64>) {
+    fn from_parameters(given: &ConnectionParameters) -> Result<Address, String> {
+        let connect_timeout = match given.get("connect_timeout").map(str::parse::<i64>) {
             None => None,
             Some(Ok(seconds)) => u64::try_from(seconds).ok().filter(|s| *s > 0).map(Duration::from_secs),
             Some(Err(_)) => return Err("connect_timeout is not a number of seconds".to_owned()),
         };
-        let servers = [("any", Wanted::Any), ("read-write", Wanted::Writes), ("primary", Wanted::Primary)];
+        let servers = [("any", ServerKind::Any), ("read-write", ServerKind::Writes), ("primary", ServerKind::Primary)];
         let wanted = given.one_of("target_session_attrs", &servers);
         let wanted = wanted.map_err(|error| format!("{error} (a sink needs a server that accepts writes)"))?;
         let (login, hosts) = (login(given)?, hosts(given)?);
-        let iam = Iam::asked(given, &hosts)?;
-        let tls = Arc::new(Tls::asked(given, iam.is_some())?);
+        let iam = Iam::configured(given, &hosts)?;
+        let tls = Arc::new(Tls::configured(given, iam.is_some())?);
         Ok(Address {
             login,
             password: iam.map_or(PasswordSource::ConnectionString, PasswordSource::Iam),
             hosts,
-            wanted: wanted.unwrap_or(Wanted::Writes),
-            patience,
+            wanted: wanted.unwrap_or(ServerKind::Writes),
+            connect_timeout,
             tls,
-            good: AtomicUsize::new(0),
+            last_good_host: AtomicUsize::new(0),
         })
     }
 
     /// Sets the per-host timeout, unless the connection string has a `connect_timeout`.
-    pub(super) fn within(mut self, patience: Duration) -> Address {
-        self.patience.get_or_insert(patience);
+    pub(super) fn with_default_timeout(mut self, connect_timeout: Duration) -> Address {
+        self.connect_timeout.get_or_insert(connect_timeout);
         self
     }
 
@@ -146,7 +146,7 @@ impl Address {
     }
 }
 
-fn login(given: &Given) -> Result<Config, String> {
+fn login(given: &ConnectionParameters) -> Result<Config, String> {
     let mut login = Config::new();
     if let Some(user) = given.get("user") {
         login.user(user);
@@ -176,7 +176,7 @@ fn login(given: &Given) -> Result<Config, String> {
 }
 
 /// Builds the list of hosts from `host`, `hostaddr` and `port`, which are parallel lists.
-fn hosts(given: &Given) -> Result<Vec<Host>, String> {
+fn hosts(given: &ConnectionParameters) -> Result<Vec<Host>, String> {
     let (names, addresses, ports) = (given.list("host"), given.list("hostaddr"), given.list("port"));
     let count = names.len().max(addresses.len());
     if count == 0 {
@@ -192,7 +192,7 @@ fn hosts(given: &Given) -> Result<Vec<Host>, String> {
     }
     let host = |n: usize| {
         let port = match ports.get(n).or(ports.first()) {
-            None | Some(&"") => PORT,
+            None | Some(&"") => DEFAULT_PORT,
             Some(port) => port.parse().map_err(|_| "a port is not a number from 0 to 65535")?,
         };
         let name = names.get(n).or(addresses.get(n)).copied().unwrap_or_default().to_owned();

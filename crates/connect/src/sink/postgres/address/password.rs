@@ -7,7 +7,7 @@ use tokio::task::spawn_blocking;
 
 use super::{
     Address,
-    conninfo::Given,
+    conninfo::ConnectionParameters,
     iam::{Iam, Signer},
     passfile,
 };
@@ -48,7 +48,7 @@ impl PasswordSource {
     /// variables.
     pub(super) fn for_store(
         self,
-        given: &Given,
+        given: &ConnectionParameters,
         file: Option<&Path>,
         variable: impl Fn(&str) -> Option<String>,
     ) -> Result<PasswordSource, String> {

@@ -8,11 +8,11 @@ use super::*;
 
 /// Returns the text that a user would see: the address, or the error.
 fn shown(text: &str) -> String {
-    Address::understood(text).map_or_else(|wrong| wrong, |address| address.to_string())
+    Address::parse_without_files(text).map_or_else(|wrong| wrong, |address| address.to_string())
 }
 
 fn password(text: &str) -> Option<Vec<u8>> {
-    Address::understood(text).ok()?.secrets().0.map(<[u8]>::to_vec)
+    Address::parse_without_files(text).ok()?.secrets().0.map(<[u8]>::to_vec)
 }
 
 #[test]
@@ -81,7 +81,7 @@ fn what_cannot_be_kept_is_named_and_nothing_else() {
 
 #[test]
 fn iam_authentication_needs_tls_and_a_user_and_excludes_a_password() {
-    let requires_tls = |text| Address::understood(text).unwrap().secrets().1;
+    let requires_tls = |text| Address::parse_without_files(text).unwrap().secrets().1;
     assert!(requires_tls("postgres://u@h/d?aws_iam=true") && !requires_tls("postgres://u@h/d?aws_iam=false"));
     for (text, named) in [
         ("postgres://u@h/d?aws_iam=true&sslmode=prefer", "needs sslmode=require"),

@@ -14,14 +14,14 @@ use rustls::{
 use tokio_postgres::config::SslMode;
 use tokio_postgres_rustls::MakeRustlsConnect;
 
-use super::conninfo::Given;
+use super::conninfo::ConnectionParameters;
 use crate::{
-    certificate::{Check, Judge},
+    certificate::{CertificateVerifier, Check},
     pem,
 };
 
 /// The name of the parameter for the file of trusted certificates, for use in error messages.
-const FILE: &str = "sslrootcert";
+const ROOT_CERT_PARAMETER: &str = "sslrootcert";
 
 /// The part of `sslmode` that decides whether to encrypt. Certificate verification is described by a [`Check`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -42,14 +42,14 @@ pub(super) struct Tls {
     /// The `sslrootcert` file, or `None` to use the system's certificate authorities.
     root: Option<String>,
     /// The client certificate and key files (`sslcert` and `sslkey`).
-    own: Option<(String, String)>,
-    names_host: bool,
-    newest_only: bool,
+    client_cert: Option<(String, String)>,
+    enable_sni: bool,
+    tls13_only: bool,
     direct: bool,
-    ready: Mutex<Option<Ready>>,
+    ready: Mutex<Option<CachedConnector>>,
 }
 
-struct Ready {
+struct CachedConnector {
     changed: Vec<Option<SystemTime>>,
     connector: MakeRustlsConnect,
 }
@@ -62,7 +62,7 @@ impl Tls {
     /// one from the user who tested the connection string.
     ///
     /// With `sends_token`, encryption is required, because an IAM token is sent as a cleartext password.
-    pub(super) fn asked(given: &Given, sends_token: bool) -> Result<Tls, String> {
+    pub(super) fn configured(given: &ConnectionParameters, sends_token: bool) -> Result<Tls, String> {
         let modes = [
             ("disable", (Mode::Disable, Check::Nothing)),
             ("allow", (Mode::Allow, Check::Nothing)),
@@ -73,12 +73,12 @@ impl Tls {
         ];
         let system = given.get("sslrootcert") == Some("system");
         let root = given.get("sslrootcert").filter(|_| !system).map(str::to_owned);
-        let asked = given.one_of("sslmode", &modes)?;
-        let (mode, check) = match asked {
+        let configured = given.one_of("sslmode", &modes)?;
+        let (mode, check) = match configured {
             None if system => (Mode::Require, Check::IssuerAndName),
             None if sends_token => (Mode::Require, Check::Nothing),
             None => (Mode::Prefer, Check::Nothing),
-            Some(asked) => asked,
+            Some(configured) => configured,
         };
         if sends_token && mode != Mode::Require {
             return Err("aws_iam=true needs sslmode=require, verify-ca or verify-full".to_owned());
@@ -87,7 +87,7 @@ impl Tls {
         if system && check != Check::IssuerAndName {
             return Err("sslrootcert=system needs sslmode=verify-full".to_owned());
         }
-        let own = match (given.get("sslcert"), given.get("sslkey")) {
+        let client_cert = match (given.get("sslcert"), given.get("sslkey")) {
             (None, None) => None,
             (Some(certificate), Some(key)) => Some((certificate.to_owned(), key.to_owned())),
             _ => return Err("sslcert and sslkey must be set together".to_owned()),
@@ -101,16 +101,16 @@ impl Tls {
             mode,
             check: if root.is_some() { check.max(Check::Issuer) } else { check },
             root,
-            own,
-            names_host: given.one_of("sslsni", &[("1", true), ("0", false)])?.unwrap_or(true),
-            newest_only: given.one_of("ssl_min_protocol_version", &versions)?.unwrap_or(false),
+            client_cert,
+            enable_sni: given.one_of("sslsni", &[("1", true), ("0", false)])?.unwrap_or(true),
+            tls13_only: given.one_of("ssl_min_protocol_version", &versions)?.unwrap_or(false),
             direct,
             ready: Mutex::default(),
         })
     }
 
     /// Returns the TLS modes to try, in order.
-    pub(super) fn ways(&self) -> &'static [SslMode] {
+    pub(super) fn ssl_modes(&self) -> &'static [SslMode] {
         match self.mode {
             Mode::Disable => &[SslMode::Disable],
             Mode::Allow => &[SslMode::Disable, SslMode::Require],
@@ -126,33 +126,33 @@ impl Tls {
     /// Returns the TLS connector, reading the certificate files again if they have changed. May block, so do not call
     /// it on an async worker thread.
     pub(super) fn connector(&self) -> Result<MakeRustlsConnect, String> {
-        let own = self.own.iter().flat_map(|(certificate, key)| [certificate, key]);
+        let client_cert = self.client_cert.iter().flat_map(|(certificate, key)| [certificate, key]);
         let modified = |file: &String| Path::new(file).metadata().ok()?.modified().ok();
-        let changed: Vec<Option<SystemTime>> = self.root.iter().chain(own).map(modified).collect();
+        let changed: Vec<Option<SystemTime>> = self.root.iter().chain(client_cert).map(modified).collect();
         let mut ready = self.ready.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(ready) = ready.as_ref().filter(|ready| ready.changed == changed) {
             return Ok(ready.connector.clone());
         }
         let connector = MakeRustlsConnect::new(self.config()?);
-        *ready = Some(Ready { changed, connector: connector.clone() });
+        *ready = Some(CachedConnector { changed, connector: connector.clone() });
         Ok(connector)
     }
 
     fn config(&self) -> Result<ClientConfig, String> {
         let provider = Arc::new(ring::default_provider());
         let judge = Arc::new(self.judge(&provider)?);
-        let versions = if self.newest_only { &[&TLS13][..] } else { &[&TLS13, &TLS12] };
+        let versions = if self.tls13_only { &[&TLS13][..] } else { &[&TLS13, &TLS12] };
         let config = ClientConfig::builder_with_provider(Arc::clone(&provider))
             .with_protocol_versions(versions)
             .map_err(|error| format!("TLS: {error}"))?
             .dangerous()
             .with_custom_certificate_verifier(judge);
-        let mut config = match &self.own {
+        let mut config = match &self.client_cert {
             Some((certificate, key)) if self.mode != Mode::Disable => config
                 .with_client_cert_resolver(Arc::new(pem::own(("sslcert", certificate), ("sslkey", key), &provider)?)),
             _ => config.with_no_client_auth(),
         };
-        config.enable_sni = self.names_host;
+        config.enable_sni = self.enable_sni;
         if self.direct {
             // The server requires ALPN when TLS starts directly, without an `SSLRequest`.
             config.alpn_protocols = vec![b"postgresql".to_vec()];
@@ -160,14 +160,22 @@ impl Tls {
         Ok(config)
     }
 
-    fn judge(&self, provider: &Arc<CryptoProvider>) -> Result<Judge, String> {
-        let unasked = || Ok(Judge::new(Check::Nothing, Vec::new(), RootCertStore::empty(), provider, FILE));
+    fn judge(&self, provider: &Arc<CryptoProvider>) -> Result<CertificateVerifier, String> {
+        let unverified = || {
+            Ok(CertificateVerifier::new(
+                Check::Nothing,
+                Vec::new(),
+                RootCertStore::empty(),
+                provider,
+                ROOT_CERT_PARAMETER,
+            ))
+        };
         let known = match &self.root {
-            _ if self.mode == Mode::Disable || self.check == Check::Nothing => return unasked(),
+            _ if self.mode == Mode::Disable || self.check == Check::Nothing => return unverified(),
             None => Vec::new(),
-            Some(file) => match pem::certificates(FILE, file) {
+            Some(file) => match pem::certificates(ROOT_CERT_PARAMETER, file) {
                 // A mode that allows unencrypted connections does not need this file.
-                Err(_) if self.mode != Mode::Require => return unasked(),
+                Err(_) if self.mode != Mode::Require => return unverified(),
                 known => known?,
             },
         };
@@ -177,6 +185,6 @@ impl Tls {
         if self.root.is_none() {
             system.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         }
-        Ok(Judge::new(self.check, known, system, provider, FILE))
+        Ok(CertificateVerifier::new(self.check, known, system, provider, ROOT_CERT_PARAMETER))
     }
 }

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use serde_json::json;
-use tenure_core::{flow::Spec, moment::Dice};
+use tenure_core::{flow::Spec, moment::Rng};
 
 use crate::support::spec;
 
@@ -19,8 +19,8 @@ pub(super) struct Shape {
 }
 
 impl Shape {
-    pub(super) fn draw(dice: &mut Dice) -> Shape {
-        let mut pick = |all: &[&'static str]| all[dice.below(all.len() as u64) as usize];
+    pub(super) fn draw(rng: &mut Rng) -> Shape {
+        let mut pick = |all: &[&'static str]| all[rng.below(all.len() as u64) as usize];
         let codec = pick(&["ndjson", "ndjson", "each", "each", "lines"]);
         Shape {
             source: pick(&["tcp", "websocket", "http", "ingest"]),
@@ -95,18 +95,18 @@ pub(super) struct Feed {
 }
 
 impl Feed {
-    pub(super) fn draw(shape: Shape, dice: &mut Dice) -> Feed {
-        let (is_in_order, spelling) = (dice.below(3) == 0, dice.below(3));
+    pub(super) fn draw(shape: Shape, rng: &mut Rng) -> Feed {
+        let (is_in_order, spelling) = (rng.below(3) == 0, rng.below(3));
         // Make a few feeds longer than the history of fingerprints that is used to detect duplicates.
-        let length = if dice.below(50) == 0 { 200 } else { 1 + dice.below(20) };
+        let length = if rng.below(50) == 0 { 200 } else { 1 + rng.below(20) };
         let (mut id, mut highest) = (0, 5);
-        let mut record = |dice: &mut Dice| {
+        let mut record = |rng: &mut Rng| {
             id += 1;
-            let number = match dice.below(6) {
+            let number = match rng.below(6) {
                 0 if !is_in_order => highest,
-                1 if !is_in_order => highest - 1 - dice.below(5),
+                1 if !is_in_order => highest - 1 - rng.below(5),
                 _ => {
-                    highest += 1 + dice.below(2);
+                    highest += 1 + rng.below(2);
                     highest
                 }
             };
@@ -120,7 +120,7 @@ impl Feed {
                     ["", ".5"][number as usize % 2]
                 ),
             };
-            let kind = match dice.below(12) {
+            let kind = match rng.below(12) {
                 0 => Kind::Oversized,
                 1 if shape.order != "none" => Kind::Unreadable,
                 2 | 3 if shape.codec != "lines" => Kind::Filtered,
@@ -128,24 +128,24 @@ impl Feed {
             };
             Record { id, kind, position }
         };
-        let mut message = |dice: &mut Dice| {
-            let records = if shape.codec == "each" { 1 + dice.below(4) } else { 1 };
-            (0..records).map(|_| record(dice)).collect()
+        let mut message = |rng: &mut Rng| {
+            let records = if shape.codec == "each" { 1 + rng.below(4) } else { 1 };
+            (0..records).map(|_| record(rng)).collect()
         };
-        let messages = (0..length).map(|_| message(dice)).collect();
-        Feed { shape, messages, is_in_order, line_end: ["\n", "\r\n"][dice.below(2) as usize] }
+        let messages = (0..length).map(|_| message(rng)).collect();
+        Feed { shape, messages, is_in_order, line_end: ["\n", "\r\n"][rng.below(2) as usize] }
     }
 
     /// Returns the index of the message at which a new connection starts. A feed with positions replays from the first
     /// message that has the stored position, or from further back. Any other sender repeats the messages that were not
     /// `confirmed`.
-    pub(super) fn resumes_at(&self, position: Option<&str>, confirmed: usize, dice: &mut Dice) -> usize {
+    pub(super) fn resumes_at(&self, position: Option<&str>, confirmed: usize, rng: &mut Rng) -> usize {
         let has_it = |record: &Record| Some(record.position.trim_matches('"')) == position;
         let start = match self.messages.iter().position(|message| message.iter().any(has_it)) {
             Some(at) if self.shape.source != "ingest" => at,
             _ => confirmed,
         };
-        if dice.below(2) == 0 { start } else { dice.below(start as u64 + 1) as usize }
+        if rng.below(2) == 0 { start } else { rng.below(start as u64 + 1) as usize }
     }
 
     pub(super) fn text(&self, message: usize) -> String {

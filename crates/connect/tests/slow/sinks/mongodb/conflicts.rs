@@ -8,7 +8,7 @@ use tenure_connect::{
 };
 
 use super::{Mongo, SERVER, records::records};
-use crate::support::sinks::{Claim, Database, grant, open, rows, settled, sinks, spec, write};
+use crate::support::sinks::{Claim, Database, committed, grant, open, rows, sinks, spec, write};
 
 impl Mongo {
     fn sink_with(&self, on_conflict: Option<&str>, fields: Value) -> Value {
@@ -66,7 +66,7 @@ async fn skip_keeps_the_first_record_of_a_key_and_update_the_last() {
             .map(|members| format!("{{{extra}, {members}}}"));
             assert_eq!(
                 write(&sink, &g, 1, records(&all.each_ref().map(String::as_str))).await,
-                settled(8, 0),
+                committed(8, 0),
                 "{extra}"
             );
             // The driver and the server each generate an `_id` for one of the last two.
@@ -92,7 +92,7 @@ async fn update_sets_the_mapped_fields_and_keeps_the_others() {
         let batch = [("1", "new"), ("2", "first"), ("2", "$last")].map(|(k, v)| [Cell::Number(k), Cell::Text(v)]);
         assert_eq!(
             write(&sink, &g, 1, Batch { rows: batch.into_iter().collect(), ..Batch::default() }).await,
-            settled(3, 0)
+            committed(3, 0)
         );
         assert_eq!(
             (db.values(), db.documents("t")[0].get("mine")),
@@ -121,7 +121,7 @@ async fn a_value_is_never_an_operator_and_a_bad_record_is_rejected_alone() {
             r#"{"_id": 6, "k": 1, "v": "other"}"#,
         ]);
         let rejected = if on_conflict == "skip" { 4 } else { 5 };
-        assert_eq!(write(&sink, &g, 1, batch).await, settled(8 - rejected, rejected), "{:?}", db.errors());
+        assert_eq!(write(&sink, &g, 1, batch).await, committed(8 - rejected, rejected), "{:?}", db.errors());
         assert_eq!(db.values(), "old good good literal");
         for (error, words) in db.errors().iter().zip(["$gt", "$ne", "_id", "$ne", "does not apply to this key"]) {
             assert!(error.contains(words), "{error}");
@@ -140,7 +140,7 @@ async fn only_a_key_that_an_index_really_enforces_counts() {
     let different =
         [r#"{"partial": 1}"#, r#"{"partial": 1}"#, r#"{"exact": "a"}"#, r#"{"exact": "A"}"#, r#"{"name": null}"#];
     let same = [r#"{"name": "a"}"#, r#"{"name": "A"}"#];
-    assert_eq!(write(&sink, &g, 1, records(&[&different[..], &same].concat())).await, settled(7, 0));
+    assert_eq!(write(&sink, &g, 1, records(&[&different[..], &same].concat())).await, committed(7, 0));
     assert_eq!(db.documents("t").len(), different.len() + 1);
 }
 
@@ -154,7 +154,7 @@ async fn flows_with_different_settings_share_a_collection() {
         let [known, new] = [id, id + 10].map(|id| json!({ "_id": id, "v": "new" }).to_string());
         writes.push(async move { write(&sink, &g, 1, records(&[&known, &new])).await });
     }
-    assert_eq!(futures_util::future::join_all(writes).await, [settled(1, 1), settled(2, 0), settled(2, 0)]);
+    assert_eq!(futures_util::future::join_all(writes).await, [committed(1, 1), committed(2, 0), committed(2, 0)]);
     assert_eq!(db.values(), "old old new new new new");
 }
 
@@ -165,7 +165,7 @@ async fn a_batch_may_be_larger_than_a_command() {
     let large = |id: Value, mib: usize| format!(r#"{{"_id": {id}, "v": "{}"}}"#, "x".repeat(mib << 20));
     let all =
         [large(json!(1), 6), large(json!(2), 6), large(json!(3), 6), large(json!({ "$a": 1 }), 0), large(json!(4), 16)];
-    assert_eq!(write(&sink, &g, 1, records(&all.each_ref().map(String::as_str))).await, settled(3, 2));
+    assert_eq!(write(&sink, &g, 1, records(&all.each_ref().map(String::as_str))).await, committed(3, 2));
     assert_eq!(db.command(doc! { "count": "t" }).get_i32("n").unwrap(), 3);
 }
 
@@ -177,7 +177,7 @@ async fn a_flow_that_cannot_go_on_names_on_conflict() {
     let Err(ClaimError::Failed(reason)) = keyless.claim(&grant("keyless", 1, 1)).await else { panic!() };
     assert!(reason.detail.contains("no unique index on the flow's fields"), "{reason}");
 
-    assert_eq!(write(&sink, &g, 1, rows(0..100)).await, settled(100, 0));
+    assert_eq!(write(&sink, &g, 1, rows(0..100)).await, committed(100, 0));
     let Written::Failed(reason) = write(&sink, &g, 2, rows(0..100)).await else { panic!() };
     assert!(reason.detail.contains("`on_conflict: skip`"), "{reason}");
 }

@@ -8,7 +8,7 @@ use serde_json::json;
 use tenure_testbed::mongodb::DocumentDb;
 
 use super::{Mongo, SERVER, records::records};
-use crate::support::sinks::{at, claimed, grant, settled, sinks, with_rejected, write};
+use crate::support::sinks::{at, claimed, committed, grant, sinks, with_rejected, write};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_kind_of_write_keeps_to_what_documentdb_supports() {
@@ -18,9 +18,9 @@ async fn every_kind_of_write_keeps_to_what_documentdb_supports() {
     {
         let (sink, g) = db.claim_with(&sinks, flow, on_conflict, json!({})).await;
         let record = json!({ "_id": 1, "v": flow }).to_string();
-        assert_eq!(write(&sink, &g, 1, with_rejected(records(&[&record]), "x")).await, settled(1, 1));
+        assert_eq!(write(&sink, &g, 1, with_rejected(records(&[&record]), "x")).await, committed(1, 1));
         let again = at("p", records(&[&record, r#"{"v": "keyless"}"#]));
-        assert_eq!(write(&sink, &g, 2, again).await, settled(2 - rejected, rejected));
+        assert_eq!(write(&sink, &g, 2, again).await, committed(2 - rejected, rejected));
         assert_eq!(sink.claim(&grant(flow, 2, 2)).await, claimed(2, Some("p")));
     }
     assert_eq!((direct.values(), proxy.rejected()), ("update keyless keyless keyless".to_owned(), vec![]));

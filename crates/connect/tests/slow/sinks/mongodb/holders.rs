@@ -18,12 +18,14 @@ use super::{Mongo, SERVER};
 use crate::{
     sinks::proxy::{Cut, Proxy},
     support::{
-        PATIENCE, eventually,
-        sinks::{Database, at, claimed, first_claim, first_claims, grant, rows, settled, sinks, with_rejected, write},
+        TIMEOUT, eventually,
+        sinks::{
+            Database, at, claimed, committed, first_claim, first_claims, grant, rows, sinks, with_rejected, write,
+        },
     },
 };
 
-async fn behind_scissors(server: &MongoDb, db: &Mongo) -> (Proxy, Mongo) {
+async fn behind_proxy(server: &MongoDb, db: &Mongo) -> (Proxy, Mongo) {
     let proxy = Proxy::start(server.port()).await;
     let url = db.url.replace(&format!("127.0.0.1:{}", server.port()), &proxy.address.to_string());
     (proxy, Mongo { url })
@@ -32,14 +34,14 @@ async fn behind_scissors(server: &MongoDb, db: &Mongo) -> (Proxy, Mongo) {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_commit_whose_answer_is_lost_lands_once() {
     let db = Mongo::on(&SERVER);
-    let (proxy, cut_off) = behind_scissors(&SERVER, &db).await;
+    let (proxy, cut_off) = behind_proxy(&SERVER, &db).await;
     let (sink, g) = first_claim(cut_off.handle(&sinks("a/1"), "f")).await;
     // The driver retries a commit once automatically. After a second cut, the committer must determine the outcome
     // itself.
-    let cuts = [Cut::BeforeTheLastMessage, Cut::BeforeItsAnswer].into_iter().flat_map(|cut| [(cut, 1), (cut, 2)]);
+    let cuts = [Cut::BeforeTheLastMessage, Cut::BeforeTheResponse].into_iter().flat_map(|cut| [(cut, 1), (cut, 2)]);
     for (seq, (cut, times)) in (1..).zip(cuts) {
         (0..times).for_each(|_| proxy.cut_once(cut));
-        assert_eq!(write(&sink, &g, seq, rows([seq as i64])).await, settled(1, 0));
+        assert_eq!(write(&sink, &g, seq, rows([seq as i64])).await, committed(1, 0));
         assert!(proxy.has_cut());
     }
     assert_eq!(db.numbers(), [1, 2, 3, 4]);
@@ -60,7 +62,7 @@ async fn a_user_who_may_only_read_and_write_ends_a_frozen_transaction_of_its_own
     let _victim = Victim::frozen(&db, &root).await;
     let (sink, g) = (db.handle(&sinks("next/2"), "f"), grant("f", 2, 2));
     let found = sink.claim(&g).await.unwrap();
-    assert_eq!(write(&sink, &g, found.seq + 1, with_rejected(rows(0..1), "x")).await, settled(1, 1));
+    assert_eq!(write(&sink, &g, found.seq + 1, with_rejected(rows(0..1), "x")).await, committed(1, 1));
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -69,17 +71,17 @@ async fn a_strangers_lock_holds_up_the_writes_and_claims_of_one_flow_only() {
     let handles = first_claims(&db, &sinks, 20).await;
     let client = Client::with_uri_str(&db.url).await.unwrap();
     let fences = client.default_database().unwrap().collection::<Document>("tenure_flow_fence");
-    let mut stranger = client.start_session().await.unwrap();
-    stranger.start_transaction().await.unwrap();
-    fences.update_one(doc! { "_id": "f7" }, doc! { "$set": { "note": 1 } }).session(&mut stranger).await.unwrap();
+    let mut other_client = client.start_session().await.unwrap();
+    other_client.start_transaction().await.unwrap();
+    fences.update_one(doc! { "_id": "f7" }, doc! { "$set": { "note": 1 } }).session(&mut other_client).await.unwrap();
     let mut written = join_all(handles.iter().map(|(sink, g)| write(sink, g, 1, rows(0..1)))).await;
     let mut claims = join_all(handles.iter().map(|(sink, g)| sink.claim(&grant(g.flow.as_str(), 2, 1)))).await;
     let held = format!("{:?} {:?}", written.remove(7), claims.remove(7));
     assert_eq!(held.matches("is locked by").count(), 2, "{held}");
-    assert_eq!((written, claims), (vec![settled(1, 0); 19], vec![claimed(1, None); 19]));
+    assert_eq!((written, claims), (vec![committed(1, 0); 19], vec![claimed(1, None); 19]));
 }
 
-const VICTIM: &str = "TENURE_TEST_VICTIM_URL";
+const VICTIM_URL_VARIABLE: &str = "TENURE_TEST_VICTIM_URL";
 
 /// A child process, running this test binary, that holds the flow and writes numbers until it is fenced off.
 struct Victim(Child);
@@ -98,7 +100,7 @@ impl Victim {
     /// Starts the child process, then repeatedly freezes it until it is caught inside a transaction.
     async fn frozen(db: &Mongo, admin: &Mongo) -> Victim {
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.arg("a_frozen_holder_and_a_killed_one").env(VICTIM, &db.url).stdout(Stdio::null());
+        command.arg("a_frozen_holder_and_a_killed_one").env(VICTIM_URL_VARIABLE, &db.url).stdout(Stdio::null());
         let victim = Victim(command.spawn().unwrap());
         eventually("the child process writes rows", || db.numbers().len() > 200).await;
         let session = db.documents("tenure_flow_fence")[0].get("session").cloned();
@@ -107,11 +109,11 @@ impl Victim {
         ] };
         eventually("the child process is frozen inside a transaction", || {
             victim.signal(Signal::STOP);
-            let is_within = !admin.list(open.clone()).is_empty();
-            if !is_within {
+            let is_in_transaction = !admin.list(open.clone()).is_empty();
+            if !is_in_transaction {
                 victim.signal(Signal::CONT);
             }
-            is_within
+            is_in_transaction
         })
         .await;
         victim
@@ -120,11 +122,11 @@ impl Victim {
     async fn work(db: Mongo) {
         let (sink, g) = first_claim(db.handle(&sinks("victim/1"), "f")).await;
         let start = Instant::now();
-        for seq in (1..).take_while(|_| start.elapsed() < PATIENCE * 3) {
+        for seq in (1..).take_while(|_| start.elapsed() < TIMEOUT * 3) {
             let next = seq as i64 * 20;
             match write(&sink, &g, seq, at(&next.to_string(), rows(next - 20..next))).await {
                 Written::Fenced { .. } => return,
-                written => assert_eq!(written, settled(20, 0)),
+                written => assert_eq!(written, committed(20, 0)),
             }
         }
         panic!("no other holder took over");
@@ -133,7 +135,7 @@ impl Victim {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_frozen_holder_and_a_killed_one_leave_no_hole_and_nothing_twice() {
-    if let Ok(url) = std::env::var(VICTIM) {
+    if let Ok(url) = std::env::var(VICTIM_URL_VARIABLE) {
         return Victim::work(Mongo { url }).await;
     }
     for (signal, fate) in [(Signal::STOP, "frozen"), (Signal::KILL, "killed")] {
@@ -148,7 +150,7 @@ async fn a_frozen_holder_and_a_killed_one_leave_no_hole_and_nothing_twice() {
             "the claim must not wait for the server's one-minute transaction timeout: {took:?}"
         );
         let next: i64 = found.position.unwrap().0.parse().unwrap();
-        assert_eq!(write(&sink, &g, found.seq + 1, rows(next..next + 10)).await, settled(10, 0));
+        assert_eq!(write(&sink, &g, found.seq + 1, rows(next..next + 10)).await, committed(10, 0));
         victim.signal(Signal::CONT);
         assert_eq!(
             victim.0.wait().unwrap().success(),

@@ -6,30 +6,30 @@ use mongodb::bson::{Decimal128, doc};
 use serde_json::json;
 use tenure_connect::{
     record::{Batch, Cell},
-    sink::{ASIDE_KEPT, ClaimError, FlowSink, Written, registry::Sinks},
+    sink::{ClaimError, FlowSink, MAX_REJECTED_PER_FLOW, Written, registry::Sinks},
 };
 
 use super::{Mongo, SERVER};
 use crate::support::{
     eventually,
-    sinks::{Database, at, claimed, first_claim, grant, open, rows, settled, sinks, spec, unreadable, write},
+    sinks::{Database, at, claimed, committed, first_claim, grant, open, rows, sinks, spec, unreadable, write},
 };
 
 pub(super) fn records(all: &[&str]) -> Batch {
     Batch { rows: all.iter().map(|record| [Cell::Json(record)]).collect(), ..Batch::default() }
 }
 
-fn whole(db: &Mongo, sinks: &Sinks, flow: &str) -> Arc<dyn FlowSink> {
+fn whole_record_sink(db: &Mongo, sinks: &Sinks, flow: &str) -> Arc<dyn FlowSink> {
     open(sinks, &spec(flow, db.sink(json!({}))))
 }
 
 #[tokio::test]
 async fn a_record_arrives_as_it_came_and_none_of_its_names_is_an_operator() {
     let db = Mongo::on(&SERVER);
-    let (sink, g) = first_claim(whole(&db, &sinks("a/1"), "f")).await;
+    let (sink, g) = first_claim(whole_record_sink(&db, &sinks("a/1"), "f")).await;
     let record =
         r#"{"_id": 1, "z": 0, "z": [1.5, null, true, "ü\u0000"], "a.b": {"$date": "x"}, "u": 18446744073709551616}"#;
-    assert_eq!(write(&sink, &g, 1, at("$seq", records(&[record, "[7]"]))).await, settled(2, 0));
+    assert_eq!(write(&sink, &g, 1, at("$seq", records(&[record, "[7]"]))).await, committed(2, 0));
     let large: Decimal128 = "18446744073709551616".parse().unwrap();
     let wanted = doc! { "_id": 1_i64, "z": [1.5, null, true, "ü\0"], "a.b": { "$date": "x" }, "u": large };
     let stored = db.documents("t");
@@ -43,8 +43,8 @@ async fn a_duplicate_key_and_other_faults_of_a_record_set_it_aside_and_stop_nobo
     let (db, sinks) = (Mongo::on(&SERVER), sinks("a/1"));
     db.run(r#"{"create": "t", "validator": {"price": {"$ne": 0}}}"#);
     db.run(r#"{"createIndexes": "t", "indexes": [{"name": "at", "key": {"at": "2dsphere"}}]}"#);
-    let (f, gf) = first_claim(whole(&db, &sinks, "f")).await;
-    let (other, go) = (whole(&db, &sinks, "other"), grant("other", 1, 1));
+    let (f, gf) = first_claim(whole_record_sink(&db, &sinks, "f")).await;
+    let (other, go) = (whole_record_sink(&db, &sinks, "other"), grant("other", 1, 1));
     other.claim(&go).await.unwrap();
     let bad = [
         (r#"{"_id": 1 }"#, "duplicate key"),
@@ -57,10 +57,10 @@ async fn a_duplicate_key_and_other_faults_of_a_record_set_it_aside_and_stop_nobo
     ];
     let mixed = records(&[&[r#"{"_id": 1}"#][..], &bad.map(|(record, _)| record), &["{}"]].concat());
     let written = tokio::join!(write(&f, &gf, 1, mixed), write(&other, &go, 1, records(&["{}"])));
-    assert_eq!(written, (settled(2, 7), settled(1, 0)));
-    let aside = db.documents("tenure_rejected");
-    assert_eq!((db.documents("t").len(), aside.len()), (3, 7));
-    for (kept, (record, why)) in aside.iter().zip(bad) {
+    assert_eq!(written, (committed(2, 7), committed(1, 0)));
+    let rejected = db.documents("tenure_rejected");
+    assert_eq!((db.documents("t").len(), rejected.len()), (3, 7));
+    for (kept, (record, why)) in rejected.iter().zip(bad) {
         assert!(kept.get_str("raw").unwrap() == record && kept.get_str("error").unwrap().contains(why), "{kept}");
     }
 }
@@ -93,12 +93,12 @@ async fn only_the_newest_rejected_records_of_a_flow_stay() {
     let db = Mongo::on(&SERVER);
     let (sink, g) = first_claim(db.handle(&sinks("a/1"), "f")).await;
     db.command(doc! { "aggregate": "tenure_flow_fence", "cursor": {}, "writeConcern": { "w": "majority" }, "pipeline": [
-        { "$project": { "n": { "$range": [0, ASIDE_KEPT as i32] } } }, { "$unwind": "$n" },
+        { "$project": { "n": { "$range": [0, MAX_REJECTED_PER_FLOW as i32] } } }, { "$unwind": "$n" },
         { "$project": { "_id": { "$toObjectId": { "$concat": ["00000000000000000", { "$toString": { "$add": ["$n", 1_000_000] } }] } }, "flow": "f" } },
         { "$out": "tenure_rejected" },
     ] });
-    assert_eq!(write(&sink, &g, 1, unreadable(3)).await, settled(0, 3));
+    assert_eq!(write(&sink, &g, 1, unreadable(3)).await, committed(0, 3));
     let count = |query| db.command(doc! { "count": "tenure_rejected", "query": query }).get_i32("n").unwrap() as usize;
-    eventually("the three oldest records are pruned", || count(doc! { "flow": "f" }) == ASIDE_KEPT).await;
+    eventually("the three oldest records are pruned", || count(doc! { "flow": "f" }) == MAX_REJECTED_PER_FLOW).await;
     assert_eq!(count(doc! { "error": "bad" }), 3);
 }

@@ -16,15 +16,15 @@ use tenure_testbed::mongodb::MongoDb;
 
 use super::{Mongo, SERVER};
 use crate::support::{
-    PATIENCE, eventually,
-    sinks::{Database, at, claimed, first_claim, grant, rows, settled, sinks, write},
+    TIMEOUT, eventually,
+    sinks::{Database, at, claimed, committed, first_claim, grant, rows, sinks, write},
     world,
 };
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_urls_mistakes_are_named_and_its_password_is_not() {
     let (alone, host) = (MongoDb::start(&[]), SERVER.url().replace("mongodb://", ""));
-    let mistakes = [
+    let cases = [
         (format!("{}/d", alone.url()), Code::SinkRefuses, "mongod --replSet"),
         (format!("postgres://me:MARKER@{host}/d"), Code::SinkRefuses, "must start with mongodb://"),
         (format!("mongodb://me:MARKER@{host}"), Code::SinkRefuses, "no database is named"),
@@ -35,17 +35,17 @@ async fn a_urls_mistakes_are_named_and_its_password_is_not() {
         (format!("mongodb://{host}/d?replicaSet=other"), Code::SinkUnreachable, "replicaSet"),
         ("mongodb://me:MARKER@127.0.0.1:1/d".to_owned(), Code::SinkUnreachable, "Connection refused"),
     ];
-    let tried = mistakes.map(async |(url, code, words)| {
+    let attempts = cases.map(async |(url, code, words)| {
         let claimed = Mongo { url }.handle(&sinks("a/1"), "f").claim(&grant("f", 1, 1)).await;
         let Err(ClaimError::Failed(reason)) = claimed else { panic!("{words}: {claimed:?}") };
         println!("{reason}");
         assert!(reason.code == code && reason.detail.contains(words) && !reason.detail.contains("MARKER"), "{reason}");
     });
-    futures_util::future::join_all(tried).await;
+    futures_util::future::join_all(attempts).await;
 }
 
 /// Makes the server's next insert fail, using the fail point options in `how`.
-fn spoil_an_insert(server: &MongoDb, mut how: Document) {
+fn fail_next_insert(server: &MongoDb, mut how: Document) {
     how.insert("failCommands", vec!["insert"]);
     Mongo::admin(server).command(doc! { "configureFailPoint": "failCommand", "mode": { "times": 1 }, "data": how });
 }
@@ -55,11 +55,11 @@ async fn a_slow_server_is_waited_for_and_a_hung_one_is_not() {
     let server = MongoDb::replica_set();
     let db = Mongo::on(&server);
     let (sink, g) = first_claim(db.handle(&sinks("a/1"), "f")).await;
-    spoil_an_insert(&server, doc! { "blockConnection": true, "blockTimeMS": 10_000 });
-    let says_so =
-        eventually("the sink reports that it is slow", || sink.remark().is_some_and(|it| it.code == Code::SinkSlow));
-    assert_eq!(tokio::join!(write(&sink, &g, 1, rows(0..1)), says_so).0, settled(1, 0));
-    assert_eq!(sink.remark(), None);
+    fail_next_insert(&server, doc! { "blockConnection": true, "blockTimeMS": 10_000 });
+    let reports_slow =
+        eventually("the sink reports that it is slow", || sink.warning().is_some_and(|it| it.code == Code::SinkSlow));
+    assert_eq!(tokio::join!(write(&sink, &g, 1, rows(0..1)), reports_slow).0, committed(1, 0));
+    assert_eq!(sink.warning(), None);
 
     server.signal(Signal::STOP);
     let written = write(&sink, &g, 2, rows(1..2)).await;
@@ -67,7 +67,7 @@ async fn a_slow_server_is_waited_for_and_a_hung_one_is_not() {
     server.signal(Signal::CONT);
     let g = grant("f", 2, 1);
     assert_eq!(sink.claim(&g).await, claimed(1, None));
-    assert_eq!(write(&sink, &g, 2, rows(1..2)).await, settled(1, 0));
+    assert_eq!(write(&sink, &g, 2, rows(1..2)).await, committed(1, 0));
     assert_eq!(db.numbers(), [0, 1]);
 }
 
@@ -78,16 +78,16 @@ async fn neither_a_servers_fault_nor_the_end_of_a_permit_sets_a_row_aside_or_sto
     let (sink, g) = first_claim(db.handle(&sinks("a/1"), "f")).await;
     // These are the error codes for a missing privilege and a full disk.
     for code in [13, 14031] {
-        spoil_an_insert(&server, doc! { "errorCode": code });
+        fail_next_insert(&server, doc! { "errorCode": code });
         let written = write(&sink, &g, 1, rows(0..1)).await;
         assert!(matches!(&written, Written::Failed(it) if it.code == Code::SinkRefuses), "{written:?}");
     }
-    spoil_an_insert(&server, doc! { "blockConnection": true, "blockTimeMS": 2_000 });
+    fail_next_insert(&server, doc! { "blockConnection": true, "blockTimeMS": 2_000 });
     let validity = Validity::until(world().now().after(Duration::from_secs(1)));
     let strict = Grant { on_lease_loss: OnLeaseLoss::Stop, validity, ..g.clone() };
     let written = write(&sink, &strict, 1, rows(0..1)).await;
     assert!(matches!(&written, Written::Failed(it) if it.code == Code::LeaseDoubtful), "{written:?}");
-    assert_eq!(write(&sink, &g, 1, rows(1..2)).await, settled(1, 0));
+    assert_eq!(write(&sink, &g, 1, rows(1..2)).await, committed(1, 0));
     assert_eq!((db.numbers(), db.documents("tenure_rejected").len()), (vec![1], 0));
 }
 
@@ -109,12 +109,12 @@ async fn what_was_settled_outlives_the_primary_whatever_the_url_says() {
     let (mut stored, mut is_killed) = (0, false);
     // After a failure, claim again and resume from the stored sequence number, as a pipeline does.
     for epoch in 1.. {
-        assert!(start.elapsed() < PATIENCE * 4, "only {stored} are stored");
+        assert!(start.elapsed() < TIMEOUT * 4, "only {stored} are stored");
         let g = grant("f", epoch, 1);
         let Ok(found) = sink.claim(&g).await else { continue };
         assert!(found.seq >= stored, "{stored} batches were committed before");
         stored = found.seq;
-        while stored < 40 && write(&sink, &g, stored + 1, at("p", rows([stored as i64]))).await == settled(1, 0) {
+        while stored < 40 && write(&sink, &g, stored + 1, at("p", rows([stored as i64]))).await == committed(1, 0) {
             stored += 1;
             if stored >= 20
                 && !is_killed

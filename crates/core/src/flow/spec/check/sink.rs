@@ -1,35 +1,35 @@
 //! Validates the sink of a flow document.
 
-use super::{Complaints, sql_type};
+use super::{ProblemList, sql_type};
 use crate::flow::spec::{Column, Document, FieldType, HttpSink, MAX_COLUMNS, MongoDbSink, Sink, Text, placeholders};
 
 impl Document {
-    pub(super) fn check_sink(&self, wrong: &mut Complaints) {
+    pub(super) fn check_sink(&self, problems: &mut ProblemList) {
         if let Some(table) = self.sink.table().filter(|table| table.columns.len() > MAX_COLUMNS) {
             let message = format!("has {} columns; the limit is {MAX_COLUMNS}", table.columns.len());
-            return wrong.add(format!("sink.{}", self.sink.kind()), message);
+            return problems.add(format!("sink.{}", self.sink.kind()), message);
         }
         let (name, table, columns) = match &self.sink {
             Sink::Postgres(s) => ("postgres", &s.table, &s.columns),
             Sink::Sqlite(s) => {
                 if s.path.is_empty() {
-                    wrong.add("sink.sqlite.path", "must not be empty");
+                    problems.add("sink.sqlite.path", "must not be empty");
                 }
                 ("sqlite", &s.table, &s.columns)
             }
-            Sink::MongoDb(sink) => return self.check_collection(sink, wrong),
-            Sink::Http(sink) => return self.check_receiver(sink, wrong),
+            Sink::MongoDb(sink) => return self.check_collection(sink, problems),
+            Sink::Http(sink) => return self.check_receiver(sink, problems),
             Sink::Stdout(_) => return,
         };
         let parts: Vec<&str> = table.split('.').collect();
         let parts_max = if name == "postgres" { 2 } else { 1 };
         if parts.len() > parts_max || !parts.iter().all(|p| is_sql_name(p)) {
-            wrong.add(format!("sink.{name}.table"), format!("{table:?} is not a table name: use at most 63 letters, digits and '_', and do not start with a digit"));
+            problems.add(format!("sink.{name}.table"), format!("{table:?} is not a table name: use at most 63 letters, digits and '_', and do not start with a digit"));
         }
         // SQLite ignores the case of names. PostgreSQL does not, because Tenure quotes them.
         let folded = if name == "sqlite" { table.to_ascii_lowercase() } else { table.clone() };
         if folded.rsplit('.').next().is_some_and(|table| table.starts_with("tenure_")) {
-            wrong.add(
+            problems.add(
                 format!("sink.{name}.table"),
                 "table names that start with tenure_ are reserved for Tenure's own tables",
             );
@@ -37,14 +37,14 @@ impl Document {
         for (column, value) in columns {
             let path = format!("sink.{name}.columns.{column}");
             if !is_sql_name(column) {
-                wrong.add(
+                problems.add(
                     &path,
                     "is not a column name: use at most 63 letters, digits and '_', and do not start with a digit",
                 );
             }
-            self.check_value(&path, value, wrong);
+            self.check_value(&path, value, problems);
             if value.sql_type().is_some_and(|t| !sql_type::is_valid(t)) {
-                wrong.add(
+                problems.add(
                     format!("{path}.type"),
                     "is not a type name such as bigint, double precision, numeric(10,2), text[] or public.mood",
                 );
@@ -52,48 +52,50 @@ impl Document {
         }
     }
 
-    fn check_collection(&self, sink: &MongoDbSink, wrong: &mut Complaints) {
+    fn check_collection(&self, sink: &MongoDbSink, problems: &mut ProblemList) {
         let (path, name) = ("sink.mongodb.collection", &sink.collection);
         let is_odd = |c: char| c == '$' || c.is_whitespace() || c.is_control();
         if name.split('.').any(str::is_empty) || name.len() > 120 || name.contains(is_odd) {
-            wrong.add(path, format!("{name:?} is not a collection name: use at most 120 bytes, without '$' or spaces"));
+            problems
+                .add(path, format!("{name:?} is not a collection name: use at most 120 bytes, without '$' or spaces"));
         }
         if name.starts_with("tenure_") || name.starts_with("system.") {
-            wrong.add(path, "collection names that start with tenure_ or system. are reserved for Tenure and MongoDB");
+            problems
+                .add(path, "collection names that start with tenure_ or system. are reserved for Tenure and MongoDB");
         }
         for (field, value) in &sink.fields {
             let path = format!("sink.mongodb.fields.{field}");
             if field.is_empty() || field.starts_with('$') || field.contains(['.', '\0']) {
-                wrong.add(&path, "is not a field name: it must not contain '.' or start with '$'");
+                problems.add(&path, "is not a field name: it must not contain '.' or start with '$'");
             }
-            self.check_value(&path, value, wrong);
+            self.check_value(&path, value, problems);
             if value.sql_type().is_some_and(|name| FieldType::named(name).is_none()) {
-                wrong.add(format!("{path}.type"), "must be one of string, long, double, decimal and date");
+                problems.add(format!("{path}.type"), "must be one of string, long, double, decimal and date");
             }
         }
     }
 
-    fn check_receiver(&self, sink: &HttpSink, wrong: &mut Complaints) {
-        sink.url.plain().into_iter().for_each(|url| self.check_url("sink.http.url", "http", url, wrong));
-        self.check_headers("sink.http", &sink.headers, wrong);
+    fn check_receiver(&self, sink: &HttpSink, problems: &mut ProblemList) {
+        sink.url.plain().into_iter().for_each(|url| self.check_url("sink.http.url", "http", url, problems));
+        self.check_headers("sink.http", &sink.headers, problems);
         let has_name = |text: &Text| matches!(text, Text::Plain(text) if placeholders(text).next().is_some());
         if sink.headers.values().chain([&sink.url]).any(has_name) {
-            wrong.add(
+            problems.add(
                 "sink.http",
                 "placeholders are not supported in a sink's url and headers; write the complete value, or use a secret",
             );
         }
         for network in sink.reach.iter().flatten().filter(|network| !is_network(network)) {
-            wrong.add("sink.http.reach", format!("{network:?} is not a network such as 10.0.0.0/8"));
+            problems.add("sink.http.reach", format!("{network:?} is not a network such as 10.0.0.0/8"));
         }
     }
 
-    fn check_value(&self, path: &str, value: &Column, wrong: &mut Complaints) {
-        value.pointer().into_iter().for_each(|place| self.check_place(path, place, wrong));
+    fn check_value(&self, path: &str, value: &Column, problems: &mut ProblemList) {
+        value.pointer().into_iter().for_each(|place| self.check_place(path, place, problems));
         match value.param().map(|name| (name, self.params.get(name))) {
-            Some((name, None)) => wrong.add(path, format!("there is no parameter {name}; add it under params")),
+            Some((name, None)) => problems.add(path, format!("there is no parameter {name}; add it under params")),
             Some((name, Some(Text::Secret(_)))) => {
-                wrong.add(path, format!("the parameter {name} is a secret, and cannot be stored in a column"))
+                problems.add(path, format!("the parameter {name} is a secret, and cannot be stored in a column"))
             }
             Some((_, Some(_))) | None => (),
         }

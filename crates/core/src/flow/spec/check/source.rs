@@ -2,10 +2,10 @@
 
 use std::collections::BTreeMap;
 
-use super::{Complaints, check_pointer};
+use super::{ProblemList, check_pointer};
 use crate::flow::spec::{
-    Codec, Document, EVERY_MIN, Hello, Keepalive, Source, SourceKind, Span, Step, Subprotocols, Talk, Text, leading,
-    placeholders,
+    Codec, ControlMessages, Document, Hello, Keepalive, MIN_REPEAT_INTERVAL, Source, SourceKind, Span, Step,
+    Subprotocols, Text, leading, placeholders,
 };
 
 /// Maximum number of placeholders in a flow. Each copies a possibly long parameter into an outgoing message.
@@ -14,61 +14,63 @@ const MAX_PLACEHOLDERS: usize = 500;
 const MAX_ANSWER_POINTERS: usize = 8;
 
 impl Document {
-    pub(super) fn check_source(&self, wrong: &mut Complaints) {
+    pub(super) fn check_source(&self, problems: &mut ProblemList) {
         let Source { websocket, exec, finite, .. } = &self.source;
         let given = self.source.given().count();
         if given != 1 {
-            wrong.add("source", format!("set exactly one of tcp, websocket, http, ingest and exec; found {given}"));
+            problems.add("source", format!("set exactly one of tcp, websocket, http, ingest and exec; found {given}"));
         }
         if *finite && exec.is_none() && websocket.is_none() {
-            wrong.add(
+            problems.add(
                 "source.finite",
                 "only exec and websocket sources can be finite: other connections close in the same way whether \
                  the upstream finished or was killed",
             );
         }
-        self.source.given().for_each(|source| self.check_settings(source, given == 1, wrong));
+        self.source.given().for_each(|source| self.check_settings(source, given == 1, problems));
     }
 
-    fn check_settings(&self, source: SourceKind<'_>, is_alone: bool, wrong: &mut Complaints) {
+    fn check_settings(&self, source: SourceKind<'_>, is_alone: bool, problems: &mut ProblemList) {
         match source {
             SourceKind::Tcp(tcp) => {
                 if !is_host_port(&tcp.address) {
                     let scheme = tcp.address.split_once("://").map_or("", |_| "; remove the scheme and ://");
-                    wrong.add("source.tcp.address", format!("{:?} is not host:port{scheme}", tcp.address));
+                    problems.add("source.tcp.address", format!("{:?} is not host:port{scheme}", tcp.address));
                 }
                 for (name, given) in [("tls_ca", &tcp.tls_ca), ("tls_cert", &tcp.tls_cert), ("tls_key", &tcp.tls_key)] {
                     if given.is_some() && !tcp.tls {
-                        wrong.add(format!("source.tcp.{name}"), "has no effect without tls: true");
+                        problems.add(format!("source.tcp.{name}"), "has no effect without tls: true");
                     }
                 }
-                check_own_certificate("source.tcp", tcp.tls_cert.as_ref(), tcp.tls_key.as_ref(), wrong);
-                self.check_talk("source.tcp", wrong);
+                check_own_certificate("source.tcp", tcp.tls_cert.as_ref(), tcp.tls_key.as_ref(), problems);
+                self.check_control_messages("source.tcp", problems);
                 if tcp.keepalive.as_ref().is_some_and(|keepalive| keepalive.send.is_none()) {
-                    wrong.add("source.tcp.keepalive", "requires `send`; only a WebSocket has built-in pings");
+                    problems.add("source.tcp.keepalive", "requires `send`; only a WebSocket has built-in pings");
                 }
             }
             SourceKind::WebSocket(ws) => {
-                self.check_url("source.websocket.url", "ws", &ws.url, wrong);
-                self.check_template("source.websocket.url", &ws.url, wrong);
-                check_own_certificate("source.websocket", ws.tls_cert.as_ref(), ws.tls_key.as_ref(), wrong);
-                self.check_talk("source.websocket", wrong);
-                self.check_headers("source.websocket", &ws.headers, wrong);
+                self.check_url("source.websocket.url", "ws", &ws.url, problems);
+                self.check_template("source.websocket.url", &ws.url, problems);
+                check_own_certificate("source.websocket", ws.tls_cert.as_ref(), ws.tls_key.as_ref(), problems);
+                self.check_control_messages("source.websocket", problems);
+                self.check_headers("source.websocket", &ws.headers, problems);
                 for name in ws.subprotocol.iter().flat_map(Subprotocols::names) {
-                    self.check_template("source.websocket.subprotocol", name, wrong);
+                    self.check_template("source.websocket.subprotocol", name, problems);
                     if !name.bytes().all(|b| b.is_ascii_graphic()) {
-                        wrong.add("source.websocket.subprotocol", "is not a valid subprotocol name");
+                        problems.add("source.websocket.subprotocol", "is not a valid subprotocol name");
                     }
                 }
             }
             SourceKind::Http(http) => {
-                self.check_url("source.http.url", "http", &http.url, wrong);
-                self.check_template("source.http.url", &http.url, wrong);
-                check_own_certificate("source.http", http.tls_cert.as_ref(), http.tls_key.as_ref(), wrong);
-                self.check_headers("source.http", &http.headers, wrong);
-                http.every.into_iter().for_each(|every| check_every("source.http.every".to_owned(), every, wrong));
+                self.check_url("source.http.url", "http", &http.url, problems);
+                self.check_template("source.http.url", &http.url, problems);
+                check_own_certificate("source.http", http.tls_cert.as_ref(), http.tls_key.as_ref(), problems);
+                self.check_headers("source.http", &http.headers, problems);
+                http.every
+                    .into_iter()
+                    .for_each(|every| check_interval("source.http.every".to_owned(), every, problems));
                 if let Some(timeout) = http.response_timeout.filter(|it| !(1..=3600).contains(&it.0.as_secs())) {
-                    wrong
+                    problems
                         .add("source.http.response_timeout", format!("{timeout} is out of range; it must be 1s to 1h"));
                 }
             }
@@ -77,10 +79,11 @@ impl Document {
                 if exec.name.is_empty()
                     || !exec.name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_' || b == b'-')
                 {
-                    wrong.add("source.exec.name", format!("{:?} is not the name of an [exec.NAME] table", exec.name));
+                    problems
+                        .add("source.exec.name", format!("{:?} is not the name of an [exec.NAME] table", exec.name));
                 }
                 if is_alone {
-                    self.check_talk("source.exec", wrong);
+                    self.check_control_messages("source.exec", problems);
                 }
             }
         }
@@ -88,61 +91,61 @@ impl Document {
 
     /// Checks a URL's scheme and port. If the URL starts with a `{ text: }` parameter, that parameter is checked
     /// instead. If it starts with a secret, it is checked only when connecting.
-    pub(super) fn check_url(&self, path: &str, scheme: &str, url: &str, wrong: &mut Complaints) {
+    pub(super) fn check_url(&self, path: &str, scheme: &str, url: &str, problems: &mut ProblemList) {
         let (path, url) = match leading(url).and_then(|(name, _)| self.params.get_key_value(name)) {
             Some((_, Text::Secret(_))) => return,
             Some((name, Text::Literal { text })) => (format!("params.{name}"), text.as_str()),
             Some((_, Text::Plain(_))) | None => (path.to_owned(), url),
         };
         if !url.strip_prefix(scheme).is_some_and(|rest| rest.starts_with("://") || rest.starts_with("s://")) {
-            wrong.add(&path, format!("{url:?} must start with {scheme}:// or {scheme}s://"));
+            problems.add(&path, format!("{url:?} must start with {scheme}:// or {scheme}s://"));
         }
         if !has_good_port(url) {
-            wrong.add(path, format!("{url:?} has an invalid port"));
+            problems.add(path, format!("{url:?} has an invalid port"));
         }
     }
 
-    fn check_talk(&self, source: &str, wrong: &mut Complaints) {
-        let Talk { hello, keepalive, answers } = self.source.talk();
+    fn check_control_messages(&self, source: &str, problems: &mut ProblemList) {
+        let ControlMessages { hello, keepalive, answers } = self.source.control_messages();
         match hello {
-            Some(Hello::Text(text)) => self.check_template(&format!("{source}.hello"), text, wrong),
+            Some(Hello::Text(text)) => self.check_template(&format!("{source}.hello"), text, problems),
             Some(Hello::Steps(steps)) => {
                 for (at, step) in steps.iter().enumerate() {
                     let path = format!("{source}.hello.{at}");
                     match step {
-                        Step::Send(text) => self.check_template(&path, text, wrong),
-                        Step::Expect(condition) => check_pointer(&path, &condition.at, wrong),
+                        Step::Send(text) => self.check_template(&path, text, problems),
+                        Step::Expect(condition) => check_pointer(&path, &condition.at, problems),
                     }
                 }
             }
             None => {}
         }
         if let Some(Keepalive { every, send }) = keepalive {
-            self.check_template(&format!("{source}.keepalive.send"), send.as_deref().unwrap_or_default(), wrong);
-            check_every(format!("{source}.keepalive.every"), *every, wrong);
+            self.check_template(&format!("{source}.keepalive.send"), send.as_deref().unwrap_or_default(), problems);
+            check_interval(format!("{source}.keepalive.every"), *every, problems);
         }
-        for (at, answer) in answers.iter().enumerate() {
+        for (at, rule) in answers.iter().enumerate() {
             let path = format!("{source}.answers.{at}");
-            check_pointer(&path, &answer.to.at, wrong);
-            self.check_template(&path, answer.send.as_deref().unwrap_or_default(), wrong);
-            if answer.send.as_ref().is_some_and(|send| send.matches("{/").count() > MAX_ANSWER_POINTERS) {
-                wrong.add(
+            check_pointer(&path, &rule.to.at, problems);
+            self.check_template(&path, rule.send.as_deref().unwrap_or_default(), problems);
+            if rule.send.as_ref().is_some_and(|send| send.matches("{/").count() > MAX_ANSWER_POINTERS) {
+                problems.add(
                     &path,
                     format!("uses more than {MAX_ANSWER_POINTERS} values from the message that it replies to"),
                 );
             }
             if matches!(self.codec, Codec::Lines(_)) {
-                wrong.add(&path, "requires JSON records; use the codec ndjson");
+                problems.add(&path, "requires JSON records; use the codec ndjson");
             }
         }
     }
 
-    pub(super) fn check_headers(&self, owner: &str, headers: &BTreeMap<String, Text>, wrong: &mut Complaints) {
+    pub(super) fn check_headers(&self, owner: &str, headers: &BTreeMap<String, Text>, problems: &mut ProblemList) {
         for (name, value) in headers {
             let path = format!("{owner}.headers.{name}");
             let is_token = |b: u8| b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b);
             if name.is_empty() || !name.bytes().all(is_token) {
-                wrong.add(&path, "is not a valid header name");
+                problems.add(&path, "is not a valid header name");
             }
             let lower = name.to_ascii_lowercase();
             if matches!(&*lower, "host" | "connection" | "upgrade" | "content-length")
@@ -155,27 +158,27 @@ impl Document {
                     }
                     _ => "is set by the connection itself and cannot be overridden",
                 };
-                wrong.add(&path, why);
+                problems.add(&path, why);
             }
             if let Text::Plain(value) = value {
-                self.check_template(&path, value, wrong);
+                self.check_template(&path, value, problems);
                 if value.contains(['\r', '\n', '\0']) {
-                    wrong.add(&path, "contains a line break or a NUL character");
+                    problems.add(&path, "contains a line break or a NUL character");
                 }
             }
         }
     }
 
-    fn check_template(&self, path: &str, template: &str, wrong: &mut Complaints) {
+    fn check_template(&self, path: &str, template: &str, problems: &mut ProblemList) {
         for name in placeholders(template) {
-            wrong.1 += 1;
-            if wrong.1 > MAX_PLACEHOLDERS {
-                return wrong.add(path, format!("the flow has more than {MAX_PLACEHOLDERS} placeholders"));
+            problems.1 += 1;
+            if problems.1 > MAX_PLACEHOLDERS {
+                return problems.add(path, format!("the flow has more than {MAX_PLACEHOLDERS} placeholders"));
             }
             let is_session = name == "session" && self.codec.position().is_some_and(|it| it.session().is_some());
             if name != "position" && !is_session && !self.params.contains_key(name) {
                 let known: Vec<&str> = self.params.keys().map(String::as_str).take(50).collect();
-                wrong.add(
+                problems.add(
                     path,
                     format!("{{{name}}} is neither {{position}} nor a parameter; params has [{}]", known.join(", ")),
                 );
@@ -184,15 +187,16 @@ impl Document {
     }
 }
 
-fn check_every(path: String, every: Span, wrong: &mut Complaints) {
-    if every.0 < EVERY_MIN {
-        wrong.add(path, format!("{every} is too short; the interval must be at least {}", Span(EVERY_MIN)));
+fn check_interval(path: String, every: Span, problems: &mut ProblemList) {
+    if every.0 < MIN_REPEAT_INTERVAL {
+        problems
+            .add(path, format!("{every} is too short; the interval must be at least {}", Span(MIN_REPEAT_INTERVAL)));
     }
 }
 
-fn check_own_certificate(source: &str, certificate: Option<&String>, key: Option<&String>, wrong: &mut Complaints) {
+fn check_own_certificate(source: &str, certificate: Option<&String>, key: Option<&String>, problems: &mut ProblemList) {
     if certificate.is_none() && key.is_some() {
-        wrong.add(format!("{source}.tls_key"), "has no effect without tls_cert");
+        problems.add(format!("{source}.tls_key"), "has no effect without tls_cert");
     }
 }
 

@@ -12,7 +12,7 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process};
 use tenure_fleet::{client::Api, ports::Ports};
 
-use crate::support::cluster::{PATIENCE, figure, program, until};
+use crate::support::cluster::{TIMEOUT, figure, program, until};
 
 /// Returns the full path of a file, given its path from the repository's root.
 pub(super) fn source(path: &str) -> PathBuf {
@@ -130,7 +130,7 @@ impl Deployment {
     }
 
     pub(super) fn api(&self, host: &str) -> Api {
-        Api::at(self.address(host, 7070)).patient(Duration::from_secs(10))
+        Api::at(self.address(host, 7070)).with_timeout(Duration::from_secs(10))
     }
 
     /// Replaces every `host:port` in `text` with its loopback addresses. Panics on an unknown one, so that no process
@@ -215,7 +215,7 @@ impl Deployment {
     pub(super) async fn stop(&mut self, host: &str) {
         let process = self.processes.get_mut(host).expect("a running container");
         kill_process(Pid::from_child(process), Signal::TERM).expect("the signal is sent");
-        until("the container exits", PATIENCE, || std::future::ready(process.try_wait().expect("a status").is_some()))
+        until("the container exits", TIMEOUT, || std::future::ready(process.try_wait().expect("a status").is_some()))
             .await;
         assert!(process.wait().expect("a status").success(), "{host} did not exit cleanly");
     }
@@ -223,7 +223,7 @@ impl Deployment {
     /// Waits until a health check of the form `[CMD, program, arguments...]` passes.
     pub(super) async fn await_healthy(&self, host: &str, check: &[String]) {
         assert_eq!(check[0], "CMD");
-        until(&format!("{check:?} passes in {host}"), PATIENCE, || async {
+        until(&format!("{check:?} passes in {host}"), TIMEOUT, || async {
             let output = self.exec(host, &check[1..]).output().expect("setpriv runs");
             assert_ne!(output.status.code(), Some(2), "a usage error: {output:?}");
             output.status.success()

@@ -13,9 +13,9 @@ use super::Written;
 /// The number of consecutive rejected rows per flow. There is one per node, and it holds only flows whose rows are
 /// currently being rejected.
 #[derive(Clone, Default)]
-pub(crate) struct Refusals(Arc<Mutex<HashMap<FlowId, u32>>>);
+pub(crate) struct RejectionStreaks(Arc<Mutex<HashMap<FlowId, u32>>>);
 
-impl Refusals {
+impl RejectionStreaks {
     fn counts(&self) -> MutexGuard<'_, HashMap<FlowId, u32>> {
         // A panic while the lock was held cannot have left this map of counters inconsistent.
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
@@ -29,7 +29,7 @@ impl Refusals {
     /// Records the result of a batch. `unreadable` is the number of its records that were rejected before they reached
     /// the table, which do not count.
     pub(crate) fn note(&self, flow: &FlowId, written: &Written, unreadable: u64) {
-        let Written::Settled { rows, rejected } = written else { return };
+        let Written::Committed { rows, rejected } = written else { return };
         let refused = rejected.saturating_sub(unreadable);
         if *rows > 0 {
             self.counts().remove(flow);
@@ -48,14 +48,14 @@ mod tests {
 
     #[test]
     fn refusals_add_up_until_a_row_is_stored() {
-        let (refusals, flow) = (Refusals::default(), FlowId::new("f").unwrap());
-        let settled = |rows, rejected| Written::Settled { rows, rejected };
-        refusals.note(&flow, &settled(0, 3), 0);
-        refusals.note(&flow, &settled(0, 4), 2);
-        assert_eq!(refusals.of(&flow), 5);
-        refusals.note(&flow, &settled(0, 1), 1);
-        assert_eq!(refusals.of(&flow), 5, "records that could not be parsed do not count against the table");
-        refusals.note(&flow, &settled(1, 9), 0);
-        assert_eq!(refusals.of(&flow), 0);
+        let (rejections, flow) = (RejectionStreaks::default(), FlowId::new("f").unwrap());
+        let committed = |rows, rejected| Written::Committed { rows, rejected };
+        rejections.note(&flow, &committed(0, 3), 0);
+        rejections.note(&flow, &committed(0, 4), 2);
+        assert_eq!(rejections.of(&flow), 5);
+        rejections.note(&flow, &committed(0, 1), 1);
+        assert_eq!(rejections.of(&flow), 5, "records that could not be parsed do not count against the table");
+        rejections.note(&flow, &committed(1, 9), 0);
+        assert_eq!(rejections.of(&flow), 0);
     }
 }

@@ -7,14 +7,14 @@ use tenure_store_embedded::{EngineConfig, RaftTiming};
 use crate::support::{Cluster, get, put, wait_for};
 
 /// Sets election timeouts so long that no election starts on its own during a test.
-fn patient(config: EngineConfig) -> EngineConfig {
+fn without_election_timeouts(config: EngineConfig) -> EngineConfig {
     let (election_min, election_max) = (Duration::from_secs(100), Duration::from_secs(200));
     EngineConfig { timing: RaftTiming { election_min, election_max, ..RaftTiming::default() }, ..config }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dead_leader_is_replaced_without_an_election_timeout_and_a_living_one_steps_down() {
-    let mut cluster = Cluster::with(3, patient).await;
+    let mut cluster = Cluster::with(3, without_election_timeouts).await;
     put(&cluster.store(0), "a", "1").await;
     for dies in [false, true] {
         let leader = cluster.leader().await;
@@ -24,7 +24,7 @@ async fn a_dead_leader_is_replaced_without_an_election_timeout_and_a_living_one_
             cluster.servers.remove(leader).shutdown().await;
         }
         for server in &cluster.servers {
-            server.succeed(&addr).await;
+            server.report_dead_server(&addr).await;
         }
         wait_for("another leader", || async {
             let status = cluster.servers[cluster.leader_now()?].status();

@@ -13,16 +13,16 @@ pub(crate) fn secret(text: &str) -> NamedTempFile {
     file
 }
 
-pub(crate) async fn visit(text: &str) -> Result<Inspection, Reason> {
+pub(crate) async fn connect(text: &str) -> Result<Inspection, Reason> {
     let file = secret(text);
     Inspection::open(&Secret::File(file.path().to_str().unwrap().into()), "tenure-test").await
 }
 
 /// Connects with the connection string `text`, runs a query, and returns the first cell of the result.
-pub(crate) async fn ask(text: &str, question: &str) -> Result<String, String> {
-    let visit = visit(text).await.map_err(|reason| reason.to_string())?;
-    let answers = visit.client.simple_query(question).await.unwrap();
-    let cell = answers.iter().find_map(|answer| match answer {
+pub(crate) async fn query_one(text: &str, sql: &str) -> Result<String, String> {
+    let connect = connect(text).await.map_err(|reason| reason.to_string())?;
+    let messages = connect.client.simple_query(sql).await.unwrap();
+    let cell = messages.iter().find_map(|message| match message {
         tokio_postgres::SimpleQueryMessage::Row(row) => row.get(0),
         _ => None,
     });

@@ -11,7 +11,7 @@ use crate::{
 };
 
 /// Maximum number of flows or bad rows to list. `--output json` shows more.
-const NAMED: usize = 20;
+const MAX_LISTED: usize = 20;
 
 pub(super) fn list(catalogs: &[CatalogLine]) -> Result<(), Failure> {
     if catalogs.is_empty() {
@@ -42,26 +42,31 @@ pub(super) fn one(view: &CatalogView) -> Result<(), Failure> {
         line.error.iter().map(|why| ("error", format!("{}\nexisting flows keep running unchanged", printable(why)))),
     );
     facts.extend(view.notices.iter().map(|notice| ("notice", notice.clone())));
-    facts.extend(bad(&view.bad, NAMED));
+    facts.extend(bad(&view.bad, MAX_LISTED));
     facts.extend(view.removals.iter().map(|held| {
-        let what =
-            format!("removal of {} of {} flows, whose rows are missing: {}", held.count, line.flows, some(&held.flows));
+        let what = format!(
+            "removal of {} of {} flows, whose rows are missing: {}",
+            held.count,
+            line.flows,
+            abbreviated(&held.flows)
+        );
         ("held", format!("{what}\nto approve: {}", approve(held)))
     }));
     facts.extend(view.failed_wave.iter().chain(&view.earlier_failed_waves).map(|held| {
         let is_only = view.earlier_failed_waves.is_empty();
         let changes = if is_only { count(line.held_changes, "change") } else { "changes".to_owned() };
-        let fields = if held.fields.is_empty() { String::new() } else { format!(" to {}", some(&held.fields)) };
+        let fields = if held.fields.is_empty() { String::new() } else { format!(" to {}", abbreviated(&held.fields)) };
         let what = format!("{changes}{}, because these flows of the last wave are not running", printable(&fields));
         let remedy = "run `tenure flow why ID` for the cause, and fix the template or the rows; or continue anyway";
-        ("held", format!("{what}: {}\n{remedy}: {}", some(&held.flows), approve(held)))
+        ("held", format!("{what}: {}\n{remedy}: {}", abbreviated(&held.flows), approve(held)))
     }));
     show::facts(&facts)
 }
 
 pub(super) fn preview(preview: &PreviewView) -> Result<(), Failure> {
     let lists = [("create", &preview.create), ("change", &preview.change), ("remove", &preview.remove)];
-    let mut facts: Vec<_> = lists.iter().filter(|(_, it)| !it.is_empty()).map(|(verb, it)| (*verb, some(it))).collect();
+    let mut facts: Vec<_> =
+        lists.iter().filter(|(_, it)| !it.is_empty()).map(|(verb, it)| (*verb, abbreviated(it))).collect();
     facts.extend(preview.samples.iter().map(|flow| ("flow", flow.to_string())));
     facts.extend(preview.notices.iter().map(|notice| ("notice", notice.clone())));
     facts.extend(bad(&preview.bad, usize::MAX));
@@ -96,18 +101,18 @@ fn held(line: &CatalogLine) -> Option<String> {
     (!held.is_empty()).then(|| held.join(", "))
 }
 
-fn bad(rows: &[BadRowView], most: usize) -> Vec<(&'static str, String)> {
-    let told = |BadRowView { flow, invalid_id, why }: &BadRowView| match flow {
+fn bad(rows: &[BadRowView], limit: usize) -> Vec<(&'static str, String)> {
+    let output = |BadRowView { flow, invalid_id, why }: &BadRowView| match flow {
         Some(flow) => ("bad row", format!("{flow}: {}", printable(why))),
         None if *invalid_id => ("bad row", printable(why)),
         None => ("bad row", format!("{}; removals need approval as long as a row has no ID", printable(why))),
     };
     let more =
-        (rows.len() > most).then(|| ("bad row", ".. run `tenure catalog check FILE` to list all bad rows".to_owned()));
-    rows.iter().take(most).map(told).chain(more).collect()
+        (rows.len() > limit).then(|| ("bad row", ".. run `tenure catalog check FILE` to list all bad rows".to_owned()));
+    rows.iter().take(limit).map(output).chain(more).collect()
 }
 
-fn some(flows: &[String]) -> String {
-    let more = if flows.len() > NAMED { ", .." } else { "" };
-    format!("{}{more}", flows[..flows.len().min(NAMED)].join(", "))
+fn abbreviated(flows: &[String]) -> String {
+    let more = if flows.len() > MAX_LISTED { ", .." } else { "" };
+    format!("{}{more}", flows[..flows.len().min(MAX_LISTED)].join(", "))
 }

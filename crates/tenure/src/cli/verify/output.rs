@@ -8,7 +8,7 @@ use serde_json::json;
 
 use super::{
     super::{failure::Failure, format::Format, show},
-    in_short, verdict,
+    fail_on_violation, summarise,
 };
 use crate::verify::{
     finding::Finding,
@@ -17,22 +17,22 @@ use crate::verify::{
 };
 
 /// Maximum number of flows to list per sink without `--all`. Flows with findings come first.
-const SHOWN: usize = 20;
+const MAX_LISTED_FLOWS: usize = 20;
 /// Maximum number of findings to list per sink.
-const FOUND: usize = 50;
+const MAX_LISTED_FINDINGS: usize = 50;
 /// Positions are truncated to this many characters.
-const POSITION: usize = 24;
+const MAX_POSITION_CHARS: usize = 24;
 
 /// The report for one sink, with the sink's name.
 #[derive(Serialize)]
-pub(super) struct Told {
+pub(super) struct SinkReport {
     pub(super) sink: String,
     #[serde(flatten)]
     pub(super) report: Report,
 }
 
-pub(super) fn reports(format: Format, reports: &[Told], all: bool) -> Result<(), Failure> {
-    let findings = || reports.iter().flat_map(|told| &told.report.findings);
+pub(super) fn reports(format: Format, reports: &[SinkReport], all: bool) -> Result<(), Failure> {
+    let findings = || reports.iter().flat_map(|output| &output.report.findings);
     match format {
         Format::Json => {
             let violations = findings().filter(|finding| finding.is_violation()).count();
@@ -40,29 +40,29 @@ pub(super) fn reports(format: Format, reports: &[Told], all: bool) -> Result<(),
             show::json(format, &json!({ "sinks": reports, "violations": violations, "notes": notes }))?;
         }
         Format::Ndjson => show::list(format, &(), &of_sinks(reports))?,
-        Format::Table => reports.iter().try_for_each(|told| report(told, all))?,
+        Format::Table => reports.iter().try_for_each(|output| report(output, all))?,
     }
-    verdict(findings())
+    fail_on_violation(findings())
 }
 
 /// A finding with the name of its sink, for NDJSON output.
 #[derive(Serialize)]
-struct OfSink<'t> {
+struct SinkFinding<'t> {
     sink: &'t str,
     #[serde(flatten)]
     finding: &'t Finding,
 }
 
-fn of_sinks(reports: &[Told]) -> Vec<OfSink<'_>> {
+fn of_sinks(reports: &[SinkReport]) -> Vec<SinkFinding<'_>> {
     reports
         .iter()
-        .flat_map(|told| told.report.findings.iter().map(|finding| OfSink { sink: &told.sink, finding }))
+        .flat_map(|output| output.report.findings.iter().map(|finding| SinkFinding { sink: &output.sink, finding }))
         .collect()
 }
 
-fn report(told: &Told, all: bool) -> Result<(), Failure> {
-    let Report { flows, findings } = &told.report;
-    show::line(&told.sink)?;
+fn report(output: &SinkReport, all: bool) -> Result<(), Failure> {
+    let Report { flows, findings } = &output.report;
+    show::line(&output.sink)?;
     if !flows.is_empty() {
         lines(flows, findings, all)?;
     }
@@ -71,20 +71,23 @@ fn report(told: &Told, all: bool) -> Result<(), Failure> {
     let tables = flows.iter().any(|line| line.rows.is_some());
     let rows = if tables { format!(", {}", show::count(rows as usize, "row")) } else { String::new() };
     let fences = flows.iter().filter(|line| line.token.is_some()).count();
-    show::line(format!("{}{rows}: {}", show::count(fences, "fence row"), in_short(findings)))
+    show::line(format!("{}{rows}: {}", show::count(fences, "fence row"), summarise(findings)))
 }
 
 /// Prints one line per finding.
 pub(super) fn findings(findings: &[Finding]) -> Result<(), Failure> {
-    for finding in findings.iter().take(FOUND) {
+    for finding in findings.iter().take(MAX_LISTED_FINDINGS) {
         let text = match finding.is_violation() {
             true => format!("{} {finding}", "violation:".red().bold()),
             false => format!("{} {finding}", "note:".yellow()),
         };
         show::styled(&text)?;
     }
-    if findings.len() > FOUND {
-        show::line(format!("and {} more; use --output json to see all findings", findings.len() - FOUND))?;
+    if findings.len() > MAX_LISTED_FINDINGS {
+        show::line(format!(
+            "and {} more; use --output json to see all findings",
+            findings.len() - MAX_LISTED_FINDINGS
+        ))?;
     }
     Ok(())
 }
@@ -93,7 +96,7 @@ fn lines(flows: &[Line], findings: &[Finding], all: bool) -> Result<(), Failure>
     let marked: BTreeSet<&str> = findings.iter().filter_map(|finding| finding.flow.as_deref()).collect();
     let (first, rest): (Vec<&Line>, Vec<&Line>) =
         flows.iter().partition(|line| line.flow.as_deref().is_some_and(|flow| marked.contains(flow)));
-    let shown = if all { flows.len() } else { SHOWN };
+    let shown = if all { flows.len() } else { MAX_LISTED_FLOWS };
     let columns = Columns::of(flows);
     let mut table = show::table(&columns.header());
     for line in first.into_iter().chain(rest).take(shown) {
@@ -111,7 +114,7 @@ struct Columns {
     table: bool,
     rows: bool,
     numbers: bool,
-    aside: bool,
+    rejected: bool,
 }
 
 impl Columns {
@@ -121,13 +124,14 @@ impl Columns {
             table: tables.len() > 1,
             rows: !tables.is_empty(),
             numbers: flows.iter().any(|line| line.first.is_some()),
-            aside: flows.iter().any(|line| line.kept_aside > 0),
+            rejected: flows.iter().any(|line| line.kept_aside > 0),
         }
     }
 
     fn header(&self) -> Vec<&'static str> {
         let mut header = vec!["FLOW", "TOKEN", "BATCH", "POSITION", "LAST CHANGE"];
-        let more = [(self.table, "TABLE"), (self.rows, "ROWS"), (self.numbers, "SEQUENCE"), (self.aside, "REJECTED")];
+        let more =
+            [(self.table, "TABLE"), (self.rows, "ROWS"), (self.numbers, "SEQUENCE"), (self.rejected, "REJECTED")];
         header.extend(more.into_iter().filter(|(is, _)| *is).map(|(_, name)| name));
         header
     }
@@ -149,7 +153,7 @@ impl Columns {
             (self.table, show::or_dash(line.table.as_ref())),
             (self.rows, show::or_dash(line.rows)),
             (self.numbers, show::or_dash(numbers)),
-            (self.aside, line.kept_aside.to_string()),
+            (self.rejected, line.kept_aside.to_string()),
         ];
         row.extend(more.into_iter().filter(|(is, _)| *is).map(|(_, cell)| cell));
         row.iter().map(|cell| show::printable(cell)).collect()
@@ -157,8 +161,8 @@ impl Columns {
 }
 
 fn cut(position: &str) -> String {
-    if position.chars().count() <= POSITION {
+    if position.chars().count() <= MAX_POSITION_CHARS {
         return position.to_owned();
     }
-    format!("{}..", position.chars().take(POSITION).collect::<String>())
+    format!("{}..", position.chars().take(MAX_POSITION_CHARS).collect::<String>())
 }

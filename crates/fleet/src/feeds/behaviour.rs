@@ -6,10 +6,10 @@ use super::cursor::Framing;
 
 /// The way that a feed treats its readers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
-pub enum Manner {
+pub enum FeedBehaviour {
     /// Sends records normally.
     #[default]
-    Proper,
+    Normal,
     /// Reads the hello and then resets the connection.
     Refuse,
     /// Produces records as fast as the reader accepts them, far ahead of the schedule.
@@ -23,15 +23,15 @@ pub enum Manner {
 }
 
 /// The length in bytes of the line that [`FeedBehaviour::LongLine`] sends.
-pub const LONG_LINE: usize = 10 * 1024 * 1024;
+pub const LONG_LINE_BYTES: usize = 10 * 1024 * 1024;
 
 /// Returns the bytes, if any, that a feed with this behaviour sends before its first record.
-pub(super) fn aside(manner: Manner, framing: Framing) -> Option<Arc<[u8]>> {
-    let body = match manner {
-        Manner::LongLine => vec![b'x'; LONG_LINE],
+pub(super) fn preamble(behaviour: FeedBehaviour, framing: Framing) -> Option<Arc<[u8]>> {
+    let body = match behaviour {
+        FeedBehaviour::LongLine => vec![b'x'; LONG_LINE_BYTES],
         // These are the first two of the three bytes of a euro sign.
-        Manner::HalfUtf8 => b"half \xE2\x82".to_vec(),
-        Manner::Proper | Manner::Refuse | Manner::Flood | Manner::Silent => return None,
+        FeedBehaviour::HalfUtf8 => b"half \xE2\x82".to_vec(),
+        FeedBehaviour::Normal | FeedBehaviour::Refuse | FeedBehaviour::Flood | FeedBehaviour::Silent => return None,
     };
     let mut bytes = Vec::new();
     framing.wrap(&mut bytes, |out| out.extend_from_slice(&body));

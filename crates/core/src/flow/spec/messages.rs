@@ -100,7 +100,7 @@ impl Text {
 
 /// The settings for the messages that a source sends to its upstream.
 #[derive(Clone, Copy, Default, Debug)]
-pub struct Talk<'s> {
+pub struct ControlMessages<'s> {
     /// The messages sent at the start of every connection.
     pub hello: Option<&'s Hello>,
     /// The message sent periodically.

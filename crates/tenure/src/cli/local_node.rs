@@ -4,7 +4,7 @@
 use clap::{Args as _, FromArgMatches as _};
 
 use crate::{
-    config::{OwnApi, RawConfig},
+    config::{LocalApiConfig, RawConfig},
     identity::{
         access::{Access, AccessRole, day},
         secret::{SecretSource, Secrets},
@@ -12,24 +12,24 @@ use crate::{
 };
 
 /// The local node's API address and cluster secret.
-pub(super) struct Own {
-    settings: OwnApi,
+pub(super) struct LocalNode {
+    settings: LocalApiConfig,
     /// The cluster's secret, if this machine has it.
     pub(super) secrets: Option<Secrets>,
 }
 
-impl Own {
+impl LocalNode {
     /// Reads the settings from the environment and the settings file.
     ///
     /// # Errors
     /// Returns a description of the invalid settings.
-    pub(super) fn read() -> Result<Own, String> {
+    pub(super) fn read() -> Result<LocalNode, String> {
         let up = super::without_empty_variables(RawConfig::augment_args(clap::Command::new("up")));
         let given = up.try_get_matches_from(["up"]).and_then(|found| RawConfig::from_arg_matches(&found));
         let given = given.map_err(|error| error.to_string())?;
-        let settings = given.with_file().and_then(RawConfig::own_api).map_err(|complaints| complaints.join("; "))?;
+        let settings = given.with_file().and_then(RawConfig::local_api).map_err(|problems| problems.join("; "))?;
         let secrets = settings.secret.as_ref().map(SecretSource::read).transpose()?;
-        Ok(Own { settings, secrets })
+        Ok(LocalNode { settings, secrets })
     }
 
     /// Returns the URL at which the node's API is reachable from this machine.

@@ -4,10 +4,10 @@ use std::time::Duration;
 
 use serde_json::json;
 
-use super::house::{Feed, Node, server, until};
+use super::harness::{Feed, Node, server, until};
 use crate::support::eventually;
 
-const SOON: Duration = Duration::from_secs(15);
+const TIMEOUT: Duration = Duration::from_secs(15);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_table_that_refuses_record_after_record_stops_its_flow() {
@@ -16,18 +16,18 @@ async fn a_table_that_refuses_record_after_record_stops_its_flow() {
     let running = Node::new("refuses").run(&feed.flow("f", &url, "t", json!({})));
     // Send the records one at a time, so that no single batch has enough rejections to stop the flow.
     for _ in 0..400 {
-        feed.say(json!({}));
+        feed.send(json!({}));
         tokio::time::sleep(Duration::from_millis(3)).await;
     }
-    let says = |reason: &str| reason.contains("consecutive records") && reason.contains("never");
-    eventually("the flow stops", || running.failures().iter().any(|reason| says(reason))).await;
-    let aside = || server().sql(&url, "SELECT count(*) FROM tenure_rejected").parse::<usize>().unwrap();
-    assert!(aside() <= 100, "{}", aside());
+    let is_expected = |reason: &str| reason.contains("consecutive records") && reason.contains("never");
+    eventually("the flow stops", || running.failures().iter().any(|reason| is_expected(reason))).await;
+    let rejected = || server().sql(&url, "SELECT count(*) FROM tenure_rejected").parse::<usize>().unwrap();
+    assert!(rejected() <= 100, "{}", rejected());
     server().sql(&url, "ALTER TABLE t DROP CONSTRAINT never");
     let all = "SELECT (SELECT count(*) FROM t) + (SELECT count(*) FROM tenure_rejected)";
-    until(&url, all, "400", SOON).await;
+    until(&url, all, "400", TIMEOUT).await;
     // The rows of the last batch may have been rejected just before the constraint was dropped.
-    assert!(aside() <= 200, "{}", aside());
+    assert!(rejected() <= 200, "{}", rejected());
     running.stop().await;
 }
 
@@ -40,7 +40,7 @@ async fn one_row_in_ten_that_is_refused_keeps_no_backlog_waiting() {
          CREATE TABLE checked (seq bigint CHECK (seq % 10 <> 3)); CREATE TABLE child (seq bigint REFERENCES mother)",
     );
     let feed = Feed::new().await;
-    (0..1000).for_each(|_| feed.say(json!({})));
+    (0..1000).for_each(|_| feed.send(json!({})));
     // The error for a check constraint identifies the offending row, but the error for a foreign key does not.
     let running = ["checked", "child"].map(|table| node.run(&feed.flow(table, &url, table, json!({}))));
     for table in ["checked", "child"] {
@@ -62,9 +62,9 @@ async fn a_trigger_that_raises_a_constraints_error_refuses_a_row() {
              IF NEW.seq = 7 THEN RAISE EXCEPTION 'unlucky' USING ERRCODE = 'check_violation'; END IF; RETURN NEW; END $$;
          CREATE TRIGGER f BEFORE INSERT ON t FOR EACH ROW EXECUTE FUNCTION f()",
     );
-    (0..40).for_each(|_| feed.say(json!({})));
+    (0..40).for_each(|_| feed.send(json!({})));
     let running = Node::new("raises").run(&feed.flow("f", &url, "t", json!({})));
-    until(&url, "SELECT count(*) FROM t", "39", SOON).await;
+    until(&url, "SELECT count(*) FROM t", "39", TIMEOUT).await;
     assert_eq!(server().sql(&url, "SELECT count(*) FROM tenure_rejected"), "1");
     assert_eq!(running.failures(), [""; 0]);
 }
@@ -82,8 +82,8 @@ async fn an_error_that_nobody_knows_fails_its_flow_alone_and_loses_nothing() {
     );
     let (bad, good) = (Feed::new().await, Feed::new().await);
     for _ in 0..3 {
-        bad.say(json!({"who": "bad"}));
-        good.say(json!({"who": "good"}));
+        bad.send(json!({"who": "bad"}));
+        good.send(json!({"who": "good"}));
     }
     let columns = json!({"who": "/who"});
     let failing = node.run(&bad.flow("bad", &url, "t", columns.clone()));
@@ -92,9 +92,9 @@ async fn an_error_that_nobody_knows_fails_its_flow_alone_and_loses_nothing() {
         failing.failures().iter().any(|reason| reason.contains("not today"))
     })
     .await;
-    until(&url, "SELECT count(*) FROM t WHERE who = 'good'", "3", SOON).await;
+    until(&url, "SELECT count(*) FROM t WHERE who = 'good'", "3", TIMEOUT).await;
     server().sql(&url, "DROP TRIGGER f ON t");
-    until(&url, "SELECT count(*) FROM t WHERE who = 'bad'", "3", SOON).await;
+    until(&url, "SELECT count(*) FROM t WHERE who = 'bad'", "3", TIMEOUT).await;
     assert_eq!(server().sql(&url, "SELECT count(*) FROM tenure_rejected"), "0");
 }
 
@@ -104,10 +104,10 @@ async fn a_number_that_the_table_would_give_itself_comes_from_the_feed() {
     for on_conflict in [json!(null), json!("skip"), json!("update")] {
         let (url, feed) = (server().database(), Feed::new().await);
         server().sql(&url, "CREATE TABLE t (seq bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY, v text)");
-        (0..3).for_each(|_| feed.say(json!({"v": "x"})));
+        (0..3).for_each(|_| feed.send(json!({"v": "x"})));
         let sink = json!({"table": "t", "columns": {"v": "/v"}, "on_conflict": on_conflict});
         let _running = node.run(&feed.flow_with("f", &url, sink));
-        until(&url, "SELECT string_agg(seq::text, ',' ORDER BY seq) FROM t", "1,2,3", SOON).await;
+        until(&url, "SELECT string_agg(seq::text, ',' ORDER BY seq) FROM t", "1,2,3", TIMEOUT).await;
     }
 }
 
@@ -127,10 +127,10 @@ async fn a_key_that_is_there_is_left_out_or_takes_the_new_values() {
         let keys = [json!(1), json!(2), json!(3), json!(4.01), json!(4.02), json!(null), json!(null)];
         let values = ["new", "new", "new", "first", "last", "none", "none"];
         for (key, v) in keys.into_iter().zip(values) {
-            feed.say(json!({"key": key, "v": v}));
+            feed.send(json!({"key": key, "v": v}));
         }
         let running = node.run(&feed.flow_with("f", &url, sink));
-        until(&url, "SELECT string_agg(v, ',' ORDER BY key) FROM t", wanted, SOON).await;
+        until(&url, "SELECT string_agg(v, ',' ORDER BY key) FROM t", wanted, TIMEOUT).await;
         assert_eq!(server().sql(&url, "SELECT count(*) FROM tenure_rejected"), "0");
         running.stop().await;
     }

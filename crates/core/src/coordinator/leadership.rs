@@ -10,16 +10,16 @@ use crate::{
 /// Proof that this node was elected coordinator, and at which revision. It can only be built from the store's record of
 /// the election. Every coordinator commit is guarded by it, so a deposed coordinator cannot write.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Office {
+pub struct Leadership {
     created: Revision,
     session: SessionId,
 }
 
-impl Office {
+impl Leadership {
     /// Returns the proof of leadership if `record` names this node and this session.
-    pub(crate) fn won(record: &Stored<CoordinatorRecord>, me: &NodeName, session: SessionId) -> Option<Office> {
+    pub(crate) fn won(record: &Stored<CoordinatorRecord>, me: &NodeName, session: SessionId) -> Option<Leadership> {
         let ours = record.value.node == *me && record.value.session == session;
-        ours.then_some(Office { created: record.created, session })
+        ours.then_some(Leadership { created: record.created, session })
     }
 
     /// Returns the revision at which the coordinator record was created. Every commit is guarded by this revision.
@@ -33,7 +33,7 @@ impl Office {
     }
 }
 
-impl fmt::Display for Office {
+impl fmt::Display for Leadership {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "office {}", self.created)
     }

@@ -3,22 +3,23 @@
 use super::super::{rows::Run, target::CheckedTable};
 
 /// The columns of a fence row after `flow`, in the order in which they are read.
-pub(super) const STATE: [&str; 8] = ["lineage", "epoch", "attempt", "holder", "seq", "nonce", "position", "origin"];
+pub(super) const FENCE_COLUMNS: [&str; 8] =
+    ["lineage", "epoch", "attempt", "holder", "seq", "nonce", "position", "origin"];
 
 /// Returns the query for all fence rows and the subjects of their positions. `age` is the database-specific expression
 /// for the seconds since a row last changed.
 pub(super) fn fences(age: &str) -> String {
-    format!("SELECT flow, {}, {age}, about FROM tenure_flow_fence", STATE.join(", "))
+    format!("SELECT flow, {}, {age}, about FROM tenure_flow_fence", FENCE_COLUMNS.join(", "))
 }
 
 /// Query that counts each flow's rejected records, and how many of them were truncated.
-pub(super) const ASIDE: &str =
+pub(super) const COUNT_REJECTED: &str =
     "SELECT flow, count(*), count(*) FILTER (WHERE length > length(raw)) FROM tenure_rejected GROUP BY flow";
 
 /// Returns the query for the entire audit trail. After `flow` come the old values of the fence row, then the new ones.
 pub(super) fn trail() -> String {
-    let was = STATE.map(|column| format!("was_{column}"));
-    format!("SELECT id, op, flow, {}, {} FROM tenure_fence_audit ORDER BY id", was.join(", "), STATE.join(", "))
+    let was = FENCE_COLUMNS.map(|column| format!("was_{column}"));
+    format!("SELECT id, op, flow, {}, {} FROM tenure_fence_audit ORDER BY id", was.join(", "), FENCE_COLUMNS.join(", "))
 }
 
 /// Quotes an arbitrary name as a SQL identifier.

@@ -6,9 +6,9 @@ use serde_json::Value;
 
 /// An error response from AWS: the request was received and had no effect.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct AwsRefusal {
+pub struct AwsRejection {
     /// The category of the error, for callers to match on.
-    pub why: RefusalKind,
+    pub kind: AwsRejectionKind,
     /// The AWS error code, such as `AccessDeniedException`.
     pub code: String,
     /// The complete error message from AWS.
@@ -17,7 +17,7 @@ pub struct AwsRefusal {
 
 /// The categories of AWS errors that callers handle differently.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub enum RefusalKind {
+pub enum AwsRejectionKind {
     /// The write's condition expression was false.
     Condition,
     /// Another transaction is using the item. An immediate retry may succeed.
@@ -25,7 +25,7 @@ pub enum RefusalKind {
     /// The request rate of the table or the account was exceeded. A later retry may succeed.
     Throttled,
     /// A transaction was cancelled. Holds one element per action, in order: the error of that action, if it had one.
-    Cancelled(Vec<Option<RefusalKind>>),
+    Cancelled(Vec<Option<AwsRejectionKind>>),
     /// The table does not exist.
     NotFound,
     /// The table already exists, or is being created or deleted.
@@ -36,41 +36,41 @@ pub enum RefusalKind {
     Other,
 }
 
-impl AwsRefusal {
+impl AwsRejection {
     /// Parses the body of an error response.
-    pub(crate) fn read(body: &Value) -> Option<AwsRefusal> {
+    pub(crate) fn read(body: &Value) -> Option<AwsRejection> {
         let kind = body["__type"].as_str()?;
         let code = kind.rsplit('#').next().unwrap_or(kind).to_owned();
         let message = body["message"].as_str().or_else(|| body["Message"].as_str()).unwrap_or_default().to_owned();
-        let why = match body["CancellationReasons"].as_array() {
-            Some(reasons) => {
-                RefusalKind::Cancelled(reasons.iter().map(|reason| reason["Code"].as_str().and_then(of)).collect())
-            }
-            None => of(&code).unwrap_or(RefusalKind::Other),
+        let kind = match body["CancellationReasons"].as_array() {
+            Some(reasons) => AwsRejectionKind::Cancelled(
+                reasons.iter().map(|reason| reason["Code"].as_str().and_then(classify)).collect(),
+            ),
+            None => classify(&code).unwrap_or(AwsRejectionKind::Other),
         };
-        Some(AwsRefusal { why, code, message })
+        Some(AwsRejection { kind, code, message })
     }
 }
 
 /// Classifies an AWS error code. The cancellation reasons of a transaction use the same codes without the `Exception`
 /// suffix.
-fn of(code: &str) -> Option<RefusalKind> {
+fn classify(code: &str) -> Option<AwsRejectionKind> {
     Some(match code.trim_end_matches("Exception") {
         "None" => return None,
-        "ConditionalCheckFailed" => RefusalKind::Condition,
-        "TransactionConflict" | "TransactionInProgress" | "ReplicatedWriteConflict" => RefusalKind::Conflict,
+        "ConditionalCheckFailed" => AwsRejectionKind::Condition,
+        "TransactionConflict" | "TransactionInProgress" | "ReplicatedWriteConflict" => AwsRejectionKind::Conflict,
         "ProvisionedThroughputExceeded" | "Throttling" | "ThrottlingError" | "RequestLimitExceeded" => {
-            RefusalKind::Throttled
+            AwsRejectionKind::Throttled
         }
-        "ResourceNotFound" => RefusalKind::NotFound,
-        "ResourceInUse" => RefusalKind::InUse,
-        "ExpiredToken" | "UnrecognizedClient" | "InvalidClientTokenId" => RefusalKind::Credentials,
-        _ => RefusalKind::Other,
+        "ResourceNotFound" => AwsRejectionKind::NotFound,
+        "ResourceInUse" => AwsRejectionKind::InUse,
+        "ExpiredToken" | "UnrecognizedClient" | "InvalidClientTokenId" => AwsRejectionKind::Credentials,
+        _ => AwsRejectionKind::Other,
     })
 }
 
 /// Returns the root cause of a failed request, without the wrapping errors and without the URL.
-pub(crate) fn innermost(error: &reqwest::Error) -> String {
+pub(crate) fn root_cause(error: &reqwest::Error) -> String {
     let mut why: &dyn Error = error;
     while let Some(deeper) = why.source() {
         why = deeper;
@@ -78,7 +78,7 @@ pub(crate) fn innermost(error: &reqwest::Error) -> String {
     if error.is_timeout() { "request timed out".to_owned() } else { why.to_string() }
 }
 
-impl fmt::Display for AwsRefusal {
+impl fmt::Display for AwsRejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: {}", self.code, self.message)
     }

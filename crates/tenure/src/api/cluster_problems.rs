@@ -35,8 +35,8 @@ pub(super) fn failures(
     // This node's stored record is out of date while the store accepts no writes, so use its local findings too.
     let own = cluster.raft.iter().filter_map(|raft| Some((me, raft.other_clusters.first()?)));
     let published = self_checks(records).filter_map(|(name, it)| Some((name, it.other_cluster.as_ref()?)));
-    let met: BTreeMap<&NodeName, &String> = published.chain(own).collect();
-    all.extend(met.first_key_value().map(|(name, address)| {
+    let other_clusters: BTreeMap<&NodeName, &String> = published.chain(own).collect();
+    all.extend(other_clusters.first_key_value().map(|(name, address)| {
         format!(
             "node {name} is not ready because its --join address {address} belongs to another cluster; \
              compare the flows of both clusters, then stop the servers of one and delete their data"
@@ -51,7 +51,7 @@ pub(super) fn failures(
 /// Returns the problems that an operator should see, but that a deployment does not make worse. `now` is in Unix
 /// seconds.
 pub(super) fn warnings(cluster: &ClusterStatus, records: &ClusterState, now: u64) -> Vec<String> {
-    let mut all = Vec::from_iter(records.cluster.as_ref().and_then(|it| it.value.loss).map(lost));
+    let mut all = Vec::from_iter(records.cluster.as_ref().and_then(|it| it.value.loss).map(describe_loss));
     let rejecting = cluster.raft.iter().flat_map(|raft| &raft.rejecting);
     all.extend(limited(
         rejecting.map(|(address, why)| format!("the --join address {address} rejects this cluster: {why}")),
@@ -74,8 +74,8 @@ fn self_checks(records: &ClusterState) -> impl Iterator<Item = (&NodeName, &Self
     records.nodes.iter().filter_map(|(name, node)| Some((name, node.value.self_check.as_ref()?)))
 }
 
-fn limited(complaints: impl Iterator<Item = String>) -> Vec<String> {
-    let mut all: Vec<String> = complaints.collect();
+fn limited(problems: impl Iterator<Item = String>) -> Vec<String> {
+    let mut all: Vec<String> = problems.collect();
     let rest = all.split_off(all.len().min(MAX_NAMED_NODES));
     all.extend((!rest.is_empty()).then(|| format!("the same problem affects {} more", rest.len())));
     all
@@ -105,7 +105,7 @@ fn without_quorum(cluster: &ClusterStatus) -> Vec<String> {
 /// Describes which voters are gone, and how many more can fail before quorum is lost.
 fn gone_voters(raft: &Raft, quorum: bool, records: &ClusterState, me: &NodeName) -> Option<String> {
     let gone = dead_voters(raft, quorum, records, me);
-    let said = match gone.as_slice() {
+    let summary = match gone.as_slice() {
         [] => return None,
         [one] => format!("voter {one} is gone"),
         several => format!("voters {} are gone", several.join(", ")),
@@ -114,13 +114,13 @@ fn gone_voters(raft: &Raft, quorum: bool, records: &ClusterState, me: &NodeName)
     let spare = (voters - gone.len()).saturating_sub(voters / 2 + 1);
     // If quorum is already lost, there is no margin to report.
     Some(match (quorum, spare) {
-        (false, _) => said,
-        (true, 0) => format!("{said}; losing one more server loses quorum (running flows would continue)"),
-        (true, _) => format!("{said}; {spare} more can fail without losing quorum"),
+        (false, _) => summary,
+        (true, 0) => format!("{summary}; losing one more server loses quorum (running flows would continue)"),
+        (true, _) => format!("{summary}; {spare} more can fail without losing quorum"),
     })
 }
 
-fn lost(Loss { flows, catalogs, is_restored }: Loss) -> String {
+fn describe_loss(Loss { flows, catalogs, is_restored }: Loss) -> String {
     let count = |number, noun| format!("{number} {noun}{}", if number == 1 { "" } else { "s" });
     let what = format!("{} and {}", count(flows, "flow"), count(catalogs, "catalog"));
     let (event, remedy) = match is_restored {

@@ -9,7 +9,7 @@ use std::{
 use miette::{Context, IntoDiagnostic, Result, miette};
 use tenure_core::moment::Moment;
 use tenure_fleet::{
-    balance::{self, Balance, Count},
+    balance::{self, Balance, RowCounter},
     client::ClusterInfo,
     documents::{self, TABLE, Way},
     feeds::{FeedPlan, FeedServer},
@@ -21,24 +21,24 @@ use tokio::{
 };
 
 use super::{
-    Args, SETTLE, Victim,
-    show::{NodeRow, Show, number, seconds},
+    Args, CATCH_UP_TIMEOUT, Victim,
+    show::{DemoOutput, NodeRow, number, seconds},
 };
 
 /// Maximum time for the three nodes to form a cluster, and for the flows to start running.
-const BRING_UP: Duration = Duration::from_secs(60);
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval at which the nodes and the progress are polled.
-const LOOK: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Pause between two steps of the scenario.
-const BREATH: Duration = Duration::from_secs(2);
+const STEP_DELAY: Duration = Duration::from_secs(2);
 /// Time until the first node is killed if `--seconds` is not given. Further kills follow every `KILL_INTERVAL`.
-const FIRST_LOSS: Duration = Duration::from_secs(15);
-const BETWEEN_LOSSES: Duration = Duration::from_secs(60);
+const FIRST_KILL_DELAY: Duration = Duration::from_secs(15);
+const KILL_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum time for the nodes to shut down at the end.
-const END: Duration = Duration::from_secs(4);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Runs the demo in `dir`, which must exist.
-pub(super) async fn tell(args: &Args, dir: &Path) -> Result<ExitCode> {
+pub(super) async fn run(args: &Args, dir: &Path) -> Result<ExitCode> {
     let mut interrupts = Interrupts::new().into_diagnostic()?;
     let mut demo = Demo::new(args, dir)?;
     if cfg!(debug_assertions) {
@@ -47,20 +47,20 @@ pub(super) async fn tell(args: &Args, dir: &Path) -> Result<ExitCode> {
     let server = tokio::select! {
         server = demo.bring_up() => server?,
         () = interrupts.stop() => {
-            demo.show.say("interrupted before all flows were running");
+            demo.show.event("interrupted before all flows were running");
             return Ok(ExitCode::FAILURE);
         }
     };
     let length = args.seconds.map_or(Duration::MAX, Duration::from_secs).saturating_sub(since_start(&server));
     tokio::select! {
-        failed = demo.acts(&server) => failed?,
+        failed = demo.kill_nodes(&server) => failed?,
         () = sleep(length) => {}
-        () = interrupts.stop() => demo.show.say("interrupted; stopping the feeds and checking the data"),
+        () = interrupts.stop() => demo.show.event("interrupted; stopping the feeds and checking the data"),
     }
     tokio::select! {
         code = demo.close(&server) => code,
         () = interrupts.stop() => {
-            demo.show.say("interrupted again; exiting without checking the data");
+            demo.show.event("interrupted again; exiting without checking the data");
             Ok(ExitCode::FAILURE)
         }
     }
@@ -92,7 +92,7 @@ fn since_start(server: &FeedServer) -> Duration {
 /// The state that all steps of the demo share.
 struct Demo {
     args: Args,
-    show: Show,
+    show: DemoOutput,
     fleet: Fleet,
     database: PathBuf,
     /// The nodes that were killed, with their roles, for the final summary.
@@ -104,7 +104,7 @@ impl Demo {
         let program = std::env::current_exe().into_diagnostic().wrap_err("cannot find the tenure executable")?;
         Ok(Demo {
             args: args.clone(),
-            show: Show::new(args.seconds.map(Duration::from_secs)),
+            show: DemoOutput::new(args.seconds.map(Duration::from_secs)),
             fleet: Fleet::new(&program, dir).into_diagnostic()?,
             database: dir.join("feeds.db"),
             killed: Vec::new(),
@@ -117,37 +117,37 @@ impl Demo {
         let Args { feeds, rate, .. } = self.args;
         let plan = FeedPlan { rate, ..FeedPlan::new(feeds.into()) };
         let server = FeedServer::start(&plan).into_diagnostic().wrap_err("cannot start the feed server")?;
-        self.show.say(&format!(
+        self.show.event(&format!(
             "started a feed server on {}: {feeds} feeds with {rate} records per second each, half TCP and \
              half WebSocket",
             server.address()
         ));
         self.apply(&server).await?;
-        self.all_read(&server, BRING_UP).await?;
+        self.wait_until_all_read(&server, STARTUP_TIMEOUT).await?;
         let took = seconds(since_start(&server));
-        self.show.say(&format!("all feeds are being read, {took} after the first record"));
+        self.show.event(&format!("all feeds are being read, {took} after the first record"));
         self.even(&server).await?;
         self.table().await;
         Ok(server)
     }
 
     async fn start_nodes(&mut self) -> std::io::Result<()> {
-        self.show.say(&format!("starting three nodes in {}", self.fleet.dir().display()));
+        self.show.event(&format!("starting three nodes in {}", self.fleet.dir().display()));
         for _ in 0..3 {
             let node = self.fleet.plan(&[], &[])?;
             self.fleet.start(node)?;
             if node == 0 {
                 // Wait for the first node, because the others join it.
-                self.fleet.ready(node, BRING_UP).await?;
+                self.fleet.ready(node, STARTUP_TIMEOUT).await?;
             }
         }
         for node in self.fleet.all() {
-            self.fleet.ready(node, BRING_UP).await?;
+            self.fleet.ready(node, STARTUP_TIMEOUT).await?;
             let (id, api) =
                 (self.fleet.process(node).map_or(0, |process| process.id()), self.fleet.api(node).address());
-            self.show.say(&format!("{} is ready: process {id}, http://{api}", self.fleet.name(node)));
+            self.show.event(&format!("{} is ready: process {id}, http://{api}", self.fleet.name(node)));
         }
-        self.fleet.voters(3, BRING_UP).await
+        self.fleet.voters(3, STARTUP_TIMEOUT).await
     }
 
     async fn apply(&mut self, server: &FeedServer) -> Result<()> {
@@ -164,30 +164,30 @@ impl Demo {
                 applied.outcomes.first()
             ));
         }
-        self.show.say(&format!("applied {} flows that write to {}", flows.len(), self.database.display()));
+        self.show.event(&format!("applied {} flows that write to {}", flows.len(), self.database.display()));
         Ok(())
     }
 
     /// Kills and restarts nodes on schedule. It returns only on an error; the caller cancels it when the demo ends.
-    async fn acts(&mut self, server: &FeedServer) -> Result<()> {
-        let first = self.args.seconds.map_or(FIRST_LOSS, |seconds| Duration::from_secs(seconds) / 3);
-        self.watch(server, first.saturating_sub(since_start(server)).max(BREATH)).await?;
+    async fn kill_nodes(&mut self, server: &FeedServer) -> Result<()> {
+        let first = self.args.seconds.map_or(FIRST_KILL_DELAY, |seconds| Duration::from_secs(seconds) / 3);
+        self.watch(server, first.saturating_sub(since_start(server)).max(STEP_DELAY)).await?;
         let turns = [Victim::Leader, Victim::Plain, Victim::Coordinator];
         let from = turns.iter().position(|victim| *victim == self.args.kill);
         if let Some(from) = from {
-            self.lose(server, self.args.kill).await?;
+            self.kill_and_restart(server, self.args.kill).await?;
             // With `--seconds`, kill only one node. Otherwise, keep killing a node of each role in turn.
             let further = if self.args.seconds.is_some() { 0 } else { usize::MAX };
             for victim in turns.iter().cycle().skip(from + 1).take(further) {
-                self.watch(server, BETWEEN_LOSSES).await?;
-                self.lose(server, *victim).await?;
+                self.watch(server, KILL_INTERVAL).await?;
+                self.kill_and_restart(server, *victim).await?;
             }
         }
         self.watch(server, Duration::MAX).await
     }
 
     /// Kills a node with SIGKILL, waits for its flows to fail over, and restarts it.
-    async fn lose(&mut self, server: &FeedServer, victim: Victim) -> Result<()> {
+    async fn kill_and_restart(&mut self, server: &FeedServer, victim: Victim) -> Result<()> {
         let Some(cluster) = self.fleet.cluster().await else {
             return Err(miette!("no node is responding"));
         };
@@ -199,22 +199,22 @@ impl Demo {
         let part = if roles.is_empty() { "neither coordinator nor raft leader" } else { &roles };
         let lost_at = server.now();
         self.fleet.kill(node).into_diagnostic()?;
-        self.show.say(&format!("sent SIGKILL to {name} (process {id}): {part}, {flows} flows"));
+        self.show.event(&format!("sent SIGKILL to {name} (process {id}): {part}, {flows} flows"));
         self.killed.push(format!("{name} ({part})"));
 
-        self.left(server, lost_at, flows as usize).await?;
-        self.all_read(server, BRING_UP).await?;
+        self.wait_for_disconnects(server, lost_at, flows as usize).await?;
+        self.wait_until_all_read(server, STARTUP_TIMEOUT).await?;
         let gaps = server.report().gaps_between(lost_at, server.now());
-        self.show.say(&format!("all feeds are being read again: {gaps}"));
-        self.watch(server, BREATH).await?;
+        self.show.event(&format!("all feeds are being read again: {gaps}"));
+        self.watch(server, STEP_DELAY).await?;
 
         let back_at = server.now();
         self.fleet.start(node).into_diagnostic()?;
-        self.fleet.ready(node, BRING_UP).await.into_diagnostic()?;
-        self.show.say(&format!("restarted {name} with the same name and data directory"));
+        self.fleet.ready(node, STARTUP_TIMEOUT).await.into_diagnostic()?;
+        self.show.event(&format!("restarted {name} with the same name and data directory"));
         self.even(server).await?;
         let gaps = server.report().gaps_between(back_at, server.now());
-        self.show.say(&format!("rebalanced the flows, one handover at a time: {gaps}"));
+        self.show.event(&format!("rebalanced the flows, one handover at a time: {gaps}"));
         self.table().await;
         Ok(())
     }
@@ -235,29 +235,29 @@ impl Demo {
     async fn watch(&mut self, server: &FeedServer, time: Duration) -> Result<()> {
         let start = Instant::now();
         while start.elapsed() < time {
-            self.look(server).await?;
+            self.poll(server).await?;
         }
         Ok(())
     }
 
     /// Waits until the feed server has seen `count` readers disconnect. The wait is short, because the kernel closes a
     /// killed process's sockets immediately.
-    async fn left(&mut self, server: &FeedServer, since: Moment, count: usize) -> Result<()> {
+    async fn wait_for_disconnects(&mut self, server: &FeedServer, since: Moment, count: usize) -> Result<()> {
         let start = Instant::now();
-        while server.ledger().left_between(since, Moment(u64::MAX)).len() < count && start.elapsed() < BREATH {
-            self.look(server).await?;
+        while server.ledger().left_between(since, Moment(u64::MAX)).len() < count && start.elapsed() < STEP_DELAY {
+            self.poll(server).await?;
         }
         Ok(())
     }
 
-    async fn all_read(&mut self, server: &FeedServer, within: Duration) -> Result<()> {
+    async fn wait_until_all_read(&mut self, server: &FeedServer, timeout: Duration) -> Result<()> {
         let start = Instant::now();
         while server.read_now() < usize::from(self.args.feeds) {
-            if start.elapsed() > within {
+            if start.elapsed() > timeout {
                 let read = server.read_now();
-                return Err(miette!("only {read} of {} feeds are being read after {within:?}", self.args.feeds));
+                return Err(miette!("only {read} of {} feeds are being read after {timeout:?}", self.args.feeds));
             }
-            self.look(server).await?;
+            self.poll(server).await?;
         }
         Ok(())
     }
@@ -265,8 +265,8 @@ impl Demo {
     /// Waits until all flows are running and the nodes' flow counts differ by at most one.
     async fn even(&mut self, server: &FeedServer) -> Result<()> {
         let start = Instant::now();
-        while start.elapsed() < BRING_UP {
-            self.look(server).await?;
+        while start.elapsed() < STARTUP_TIMEOUT {
+            self.poll(server).await?;
             let rows = self.rows().await;
             let running = || rows.iter().map(|row| row.running);
             let even = running().max().unwrap_or(0) <= running().min().unwrap_or(0) + 1;
@@ -274,18 +274,18 @@ impl Demo {
                 return Ok(());
             }
         }
-        self.show.say(&format!("the flows are still not balanced after {BRING_UP:?}"));
+        self.show.event(&format!("the flows are still not balanced after {STARTUP_TIMEOUT:?}"));
         Ok(())
     }
 
     /// Checks that no node has exited unexpectedly, updates the progress, and sleeps for one poll interval.
-    async fn look(&mut self, server: &FeedServer) -> Result<()> {
+    async fn poll(&mut self, server: &FeedServer) -> Result<()> {
         self.fleet.check().into_diagnostic()?;
         let stored = balance::rows_sqlite(&self.database, TABLE).unwrap_or(0);
         let (read, feeds) = (server.read_now(), self.args.feeds);
         let (sent, stored) = (number(server.sent()), number(stored));
         self.show.progress(since_start(server), &format!("{read}/{feeds} feeds read · {sent} sent · {stored} stored"));
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
         Ok(())
     }
 
@@ -320,17 +320,17 @@ impl Demo {
     async fn close(&mut self, server: &FeedServer) -> Result<ExitCode> {
         self.show.finish();
         server.stop_production();
-        self.show.say(&format!("stopped the feeds after {} records", number(server.sent())));
-        let settled = self.settle(server).await?;
+        self.show.event(&format!("stopped the feeds after {} records", number(server.sent())));
+        let at_deadline = self.wait_until_stored(server).await?;
         self.table().await;
-        self.fleet.end(END).await.into_diagnostic()?;
+        self.fleet.shut_down(SHUTDOWN_TIMEOUT).await.into_diagnostic()?;
         let count = self.count(server)?;
         let missing = count.missing(5);
         // Records that arrive after the timeout still count as lost, but duplicates count no matter when they were
         // written.
-        let balance = if settled.is_even() { count.balance() } else { settled };
+        let balance = if at_deadline.is_even() { count.balance() } else { at_deadline };
         let killed = if self.killed.is_empty() { "none".to_owned() } else { self.killed.join(", then ") };
-        self.show.say(&format!("all nodes have shut down; killed during the demo: {killed}"));
+        self.show.event(&format!("all nodes have shut down; killed during the demo: {killed}"));
         if self.args.keep {
             self.show.line(&format!("          database, data and logs are kept in {}", self.fleet.dir().display()));
         }
@@ -339,34 +339,36 @@ impl Demo {
             self.show.line(&format!(
                 "the stored records do not match those sent; database, data and logs are kept in {place}"
             ));
-            self.show
-                .line(&format!("{} stored rows were never sent; first missing records: {missing:?}", balance.strange));
+            self.show.line(&format!(
+                "{} stored rows were never sent; first missing records: {missing:?}",
+                balance.unexpected
+            ));
         }
         self.show.line(&format!("{balance}\nlongest gap {}", seconds(server.report().longest_gap())));
         Ok(if balance.is_even() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
     }
 
     /// Waits until every record that was sent is stored, or until `CATCH_UP_TIMEOUT` has passed.
-    async fn settle(&mut self, server: &FeedServer) -> Result<Balance> {
+    async fn wait_until_stored(&mut self, server: &FeedServer) -> Result<Balance> {
         let start = Instant::now();
         loop {
-            let late = start.elapsed() >= SETTLE;
+            let late = start.elapsed() >= CATCH_UP_TIMEOUT;
             let rows = balance::rows_sqlite(&self.database, TABLE).unwrap_or(0);
             // The full comparison is expensive, so run it only once the row count suggests that everything has arrived.
             if late || rows >= server.sent() {
                 let balance = self.count(server)?.balance();
                 if late || balance.is_even() {
                     let (stored, took) = (number(balance.stored), seconds(start.elapsed()));
-                    self.show.say(&format!("{stored} records are stored after another {took}"));
+                    self.show.event(&format!("{stored} records are stored after another {took}"));
                     return Ok(balance);
                 }
             }
             self.fleet.check().into_diagnostic()?;
-            sleep(LOOK).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn count(&self, server: &FeedServer) -> Result<Count> {
+    fn count(&self, server: &FeedServer) -> Result<RowCounter> {
         balance::count_sqlite(&self.database, TABLE, &server.produced()).into_diagnostic()
     }
 }

@@ -5,8 +5,8 @@ use std::time::Duration;
 use tenure_core::flow::{Spec, reason::Code, spec::Column};
 use tokio::time::timeout;
 
-use super::super::{Ask, asking};
-use crate::{api::views::FlowView, documents::Found};
+use super::super::{ClientOptions, with_client};
+use crate::{api::views::FlowView, documents::LoadedFlow};
 
 /// Maximum time to wait for the cluster. After that, the flows are explained from their documents alone.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -29,7 +29,7 @@ fn of_document(spec: &Spec) -> Option<String> {
 }
 
 /// A reason why a flow's guarantee may not hold.
-pub(super) enum Doubt {
+pub(super) enum Caveat {
     /// The document seems to contain a typo, and no running flow proves that it is correct.
     Suspected(String),
     /// The running flow reports this problem.
@@ -37,16 +37,16 @@ pub(super) enum Doubt {
 }
 
 /// Returns the caveat for each flow, if it has one. The cluster is queried, but it is not an error if none responds.
-pub(super) fn about(ask: &Ask, flows: &[Found]) -> Vec<Option<Doubt>> {
-    let mut doubts: Vec<_> = flows.iter().map(|found| of_document(&found.spec).map(Doubt::Suspected)).collect();
-    let _no_cluster = asking(ask, async |client| {
+pub(super) fn about(ask: &ClientOptions, flows: &[LoadedFlow]) -> Vec<Option<Caveat>> {
+    let mut caveats: Vec<_> = flows.iter().map(|found| of_document(&found.spec).map(Caveat::Suspected)).collect();
+    let _no_cluster = with_client(ask, async |client| {
         let all = async {
-            for (Found { spec, .. }, doubt) in flows.iter().zip(&mut doubts) {
+            for (LoadedFlow { spec, .. }, caveat) in flows.iter().zip(&mut caveats) {
                 match client.get::<FlowView>(&["v1", "flows", spec.id.as_str()], &[]).await {
                     // Compare the codecs, because the file may be a corrected version of the running flow.
                     Ok(view) if serde_json::to_value(&spec.codec).is_ok_and(|it| it == view.spec["codec"]) => {
-                        doubt.take_if(|_| view.position.is_some());
-                        *doubt = reported(&view).map(Doubt::Reported).or(doubt.take());
+                        caveat.take_if(|_| view.position.is_some());
+                        *caveat = reported(&view).map(Caveat::Reported).or(caveat.take());
                     }
                     Ok(_) | Err(super::Failure::NotFound(_)) => (),
                     Err(failure) => return Err(failure),
@@ -56,7 +56,7 @@ pub(super) fn about(ask: &Ask, flows: &[Found]) -> Vec<Option<Doubt>> {
         };
         timeout(CLUSTER_TIMEOUT, all).await.unwrap_or(Ok(()))
     });
-    doubts
+    caveats
 }
 
 fn reported(view: &FlowView) -> Option<String> {

@@ -4,31 +4,31 @@ use std::time::{Duration, SystemTime};
 
 use tenure_core::id::FlowId;
 
-use super::upstreams::Call;
+use super::upstreams::ConnectionAttempt;
 
 /// Maximum number of bytes quoted from the body of an error response.
-pub(super) const WORDS_MAX: usize = 300;
+pub(super) const MAX_ERROR_BODY_BYTES: usize = 300;
 /// Timeout for reading the body of an error response.
-pub(super) const WORDS_WITHIN: Duration = Duration::from_millis(500);
+pub(super) const ERROR_BODY_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Upper limit for a `Retry-After` delay.
-const BAN_MAX: Duration = Duration::from_secs(24 * 3600);
+const MAX_RETRY_AFTER_DELAY: Duration = Duration::from_secs(24 * 3600);
 /// Upper limit for the `Retry-After` delay of a 503 response. The server may recover sooner than it estimated.
-const OUTAGE_MAX: Duration = Duration::from_secs(60);
+const MAX_OUTAGE_DELAY: Duration = Duration::from_secs(60);
 
 /// The status and relevant headers of an error response.
-pub(crate) struct Refusal<'a> {
+pub(crate) struct HttpErrorResponse<'a> {
     pub(crate) status: u16,
     pub(crate) phrase: &'a str,
     pub(crate) retry_after: Option<&'a str>,
     pub(crate) location: Option<&'a str>,
 }
 
-impl Refusal<'_> {
+impl HttpErrorResponse<'_> {
     /// Slows down new connections to the server if this response asks the client to back off.
-    pub(super) fn heed(&self, call: &Call, flow: &FlowId) {
+    pub(super) fn apply_backoff(&self, call: &ConnectionAttempt, flow: &FlowId) {
         if let Some(wait) = self.wait() {
-            if self.status == 429 { call.had_too_many_of(flow, wait) } else { call.was_refused(wait) }
+            if self.status == 429 { call.was_rate_limited(flow, wait) } else { call.was_refused(wait) }
         }
     }
 
@@ -42,7 +42,7 @@ impl Refusal<'_> {
                 Some(httpdate::parse_http_date(after).ok()?.duration_since(SystemTime::now()).unwrap_or_default())
             })
         });
-        let longest = if status == 503 { OUTAGE_MAX } else { BAN_MAX };
+        let longest = if status == 503 { MAX_OUTAGE_DELAY } else { MAX_RETRY_AFTER_DELAY };
         match after {
             Some(wait) => Some(wait.min(longest)),
             None => matches!(status, 429 | 503).then_some(Duration::ZERO),
@@ -50,15 +50,15 @@ impl Refusal<'_> {
     }
 
     /// Formats the status and the start of the body for an error message.
-    pub(super) fn words(&self, mut said: Vec<u8>) -> String {
+    pub(super) fn describe(&self, mut body: Vec<u8>) -> String {
         let status = format!("{} {}", self.status, self.phrase);
-        said.truncate(WORDS_MAX);
-        let said = String::from_utf8_lossy(&said).split_whitespace().collect::<Vec<_>>().join(" ");
+        body.truncate(MAX_ERROR_BODY_BYTES);
+        let body = String::from_utf8_lossy(&body).split_whitespace().collect::<Vec<_>>().join(" ");
         // Strip the query string, which may repeat secret parameters that the flow sent.
         let place = |place: &str| place.split(['?', '#']).next().unwrap_or_default().to_owned();
         let to = self.location.map(|to| format!(" to {}", place(to))).unwrap_or_default();
         let wait = self.retry_after.map(|wait| format!(", Retry-After: {wait}")).unwrap_or_default();
-        let said = if said.is_empty() { String::new() } else { format!(" ({said})") };
-        format!("{}{to}{wait}{said}", status.trim())
+        let body = if body.is_empty() { String::new() } else { format!(" ({body})") };
+        format!("{}{to}{wait}{body}", status.trim())
     }
 }

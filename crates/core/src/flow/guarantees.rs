@@ -48,7 +48,7 @@ pub enum OnLeaseLoss {
 
 /// The guarantees of one flow.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
-pub struct Promise {
+pub struct FlowGuarantees {
     /// The delivery guarantee across a handover or a crash.
     pub replay: Replay,
     /// The protection against writes by a former holder.
@@ -60,10 +60,10 @@ pub struct Promise {
 }
 
 /// Derives the guarantees of a flow from its document.
-pub fn promise(document: &Document) -> Promise {
+pub fn guarantees(document: &Document) -> FlowGuarantees {
     let keeps_position = !matches!(document.sink, Sink::Stdout(_));
     let is_fenced = document.sink.database().is_some();
-    let replay = match (keeps_position && document.codec.position().is_some(), is_told_position(document)) {
+    let replay = match (keeps_position && document.codec.position().is_some(), sends_position(document)) {
         _ if document.source.ingest.is_some() => Replay::Depends,
         (true, true) if !is_fenced => Replay::Repeats,
         (true, true) => Replay::Resumes,
@@ -76,19 +76,19 @@ pub fn promise(document: &Document) -> Promise {
         (Fencing::Enforced, false) => OnLeaseLoss::RideThrough,
         (Fencing::Enforced, true) | (Fencing::LeaseOnly, _) => OnLeaseLoss::Stop,
     };
-    Promise { replay, fencing, one_reader, on_lease_loss }
+    FlowGuarantees { replay, fencing, one_reader, on_lease_loss }
 }
 
 /// True if the flow stops while its node's session is unconfirmed. Uses the document's setting, or else the default for
 /// its connectors.
 pub fn stops_on_lease_loss(document: &Document) -> bool {
-    document.supervision.on_lease_loss.unwrap_or_else(|| promise(document).on_lease_loss) == OnLeaseLoss::Stop
+    document.supervision.on_lease_loss.unwrap_or_else(|| guarantees(document).on_lease_loss) == OnLeaseLoss::Stop
 }
 
 /// True if the flow sends its resume position to the upstream.
-pub fn is_told_position(document: &Document) -> bool {
+pub fn sends_position(document: &Document) -> bool {
     let source = &document.source;
-    let hello = source.talk().hello.into_iter().flat_map(Hello::texts);
+    let hello = source.control_messages().hello.into_iter().flat_map(Hello::texts);
     hello.chain(source.url()).any(|text| placeholders(text).any(|name| name == "position"))
         || source.has_position_in_a_header()
         || document.resumes_by_event_id()
@@ -138,12 +138,12 @@ mod tests {
         let text = format!(
             r#"{{"id":"a","source":{source},"codec":{{"ndjson":{{"position":"/seq"}}}},"sink":{{"sqlite":{{"path":"f","table":"t"}}}}}}"#
         );
-        promise(&serde_json::from_str(&text).unwrap()).replay
+        guarantees(&serde_json::from_str(&text).unwrap()).replay
     }
 
     #[test]
     fn only_a_source_that_is_told_the_position_resumes() {
-        for told in [
+        for source in [
             r#"{"tcp":{"address":"h:1","hello":"FROM {position}"}}"#,
             r#"{"websocket":{"url":"ws://h/?from={position}"}}"#,
             r#"{"websocket":{"url":"ws://h","hello":"{position}"}}"#,
@@ -151,16 +151,16 @@ mod tests {
             r#"{"http":{"url":"http://h/","headers":{"x-after":"{position}"}}}"#,
             r#"{"exec":{"name":"x","hello":"{position}"}}"#,
         ] {
-            assert_eq!(replay(told), Replay::Resumes, "{told}");
+            assert_eq!(replay(source), Replay::Resumes, "{source}");
         }
-        for untold in [
+        for source in [
             r#"{"tcp":{"address":"h:1"}}"#,
             r#"{"tcp":{"address":"h:1","hello":"GO {channel}"}}"#,
             r#"{"websocket":{"url":"ws://h"}}"#,
             r#"{"http":{"url":"http://h/","events":true}}"#,
             r#"{"exec":{"name":"x"}}"#,
         ] {
-            assert_eq!(replay(untold), Replay::Depends, "{untold}");
+            assert_eq!(replay(source), Replay::Depends, "{source}");
         }
     }
 }

@@ -59,7 +59,7 @@ impl Feed {
     }
 
     /// Appends a record to the feed, and sets its `seq` field to its number.
-    pub(crate) fn say(&self, mut record: Value) {
+    pub(crate) fn send(&self, mut record: Value) {
         let mut records = self.records.lock().unwrap();
         record["seq"] = (records.len() + 1).into();
         records.push(format!("{record}\n"));
@@ -68,7 +68,7 @@ impl Feed {
     }
 
     /// Appends a record given as raw text. `SEQ` in the text is replaced by the record's number.
-    pub(crate) fn say_text(&self, record: &str) {
+    pub(crate) fn send_text(&self, record: &str) {
         let mut records = self.records.lock().unwrap();
         let record = record.replace("SEQ", &(records.len() + 1).to_string());
         records.push(format!("{record}\n"));
@@ -76,7 +76,7 @@ impl Feed {
         self.more.notify_waiters();
     }
 
-    pub(crate) fn said(&self) -> usize {
+    pub(crate) fn sent(&self) -> usize {
         self.records.lock().unwrap().len()
     }
 
@@ -198,15 +198,15 @@ pub(crate) fn server() -> &'static Postgres {
 }
 
 /// Polls a query until it returns `wanted`. On timeout, panics with the last result.
-pub(crate) async fn until(url: &str, sql: &str, wanted: &str, within: Duration) {
+pub(crate) async fn until(url: &str, sql: &str, wanted: &str, timeout: Duration) {
     let start = Instant::now();
     loop {
         let (at, query) = (url.to_owned(), sql.to_owned());
-        let said = tokio::task::spawn_blocking(move || server().sql(&at, &query)).await.unwrap();
-        if said == wanted {
+        let output = tokio::task::spawn_blocking(move || server().sql(&at, &query)).await.unwrap();
+        if output == wanted {
             return;
         }
-        assert!(start.elapsed() < within, "{sql}: got {said} instead of {wanted} after {within:?}");
+        assert!(start.elapsed() < timeout, "{sql}: got {output} instead of {wanted} after {timeout:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

@@ -1,0 +1,311 @@
+//! Applies a writer's result to the entries that were in the batch.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use tenure_core::{
+    flow::{Reason, reason::Code},
+    id::FlowId,
+    moment::Moment,
+};
+
+use super::{
+    BatchId, Committer, Effect, Fault, Group, Nonce, Open, Outage, Payload, RETRY_TIMEOUT, RowRejection, StoredFence,
+    Target, Ticket, Work, WorkResult, WorkState, backoff,
+    bisect::Next,
+    entry::{Entry, Round},
+};
+use crate::sink::Written;
+
+impl<P: Payload> Committer<P> {
+    pub(super) fn result(&mut self, now: Moment, id: BatchId, result: WorkResult, out: &mut Vec<Effect<P>>) {
+        let Some(open) = self.open.remove(&id) else { return };
+        let Open { writer, entries, suspect, stage, since, timed_out_flows, cancelled: _ } = open;
+        self.writers[writer] = None;
+        timed_out_flows.into_iter().for_each(|flow| self.free(&flow));
+        if !matches!(result, WorkResult::Retry { target: None, .. } | WorkResult::Ambiguous(_)) {
+            self.outage = None;
+        }
+        if entries.is_empty() {
+            return;
+        }
+        if matches!((&stage, &result), (WorkState::Committing(_), WorkResult::Done { .. } | WorkResult::Ambiguous(_))) {
+            self.adapt(entries.iter().map(|entry| entry.submission.load.rows()).sum(), now.since(since));
+        }
+        let round = Round { now, writer, suspect };
+        match stage {
+            WorkState::Committing(nonce) => self.on_commit_result(round, entries, nonce, result, out),
+            WorkState::Probing => self.on_probe_result(round, entries, result, out),
+            WorkState::ReadingFences(before) => self.on_fences_read(round, entries, before, result, out),
+        }
+    }
+
+    fn on_commit_result(
+        &mut self,
+        round: Round,
+        entries: Group<P>,
+        nonce: Nonce,
+        result: WorkResult,
+        out: &mut Vec<Effect<P>>,
+    ) {
+        match result {
+            WorkResult::Done { rejected_rows } => {
+                let rejected_rows: BTreeMap<Ticket, u64> = rejected_rows.into_iter().collect();
+                for entry in entries {
+                    let by_writer = rejected_rows.get(&entry.submission.ticket).copied().unwrap_or(0);
+                    let written = entry.committed(nonce, by_writer);
+                    self.reply(entry, written, out);
+                }
+            }
+            WorkResult::Fenced(rows) if !rows.is_empty() => self.on_fenced(round, entries, rows, out),
+            WorkResult::Ambiguous(reason) => {
+                let unconfirmed = entries.into_iter().map(Entry::mark_unconfirmed).collect();
+                self.on_unreachable(round.now, unconfirmed, &reason, out);
+            }
+            WorkResult::FenceLocked { flows, reason } => {
+                let (held, others) = entries.into_iter().partition(|entry| flows.contains(&entry.submission.flow));
+                self.retry_later(round.now, held, &reason, out);
+                self.start(round, others, out);
+            }
+            WorkResult::Retry { target, reason } => self.on_transient_error(round.now, entries, target, &reason, out),
+            rejection if entries.iter().any(|entry| entry.unconfirmed) => {
+                self.read_fences(round, entries, Some(rejection), out);
+            }
+            rejection => self.on_error(round, entries, rejection, out),
+        }
+    }
+
+    /// Handles a fence mismatch. This attempt committed nothing, but a fence row may show that one of our earlier
+    /// attempts did.
+    fn on_fenced(
+        &mut self,
+        round: Round,
+        entries: Group<P>,
+        rows: Vec<(FlowId, Option<StoredFence>)>,
+        out: &mut Vec<Effect<P>>,
+    ) {
+        let mut rows: BTreeMap<FlowId, Option<StoredFence>> = rows.into_iter().collect();
+        let entries = self.complete_proven(entries, rows.values().flatten().map(|stored| stored.nonce), out);
+        let mut others = Vec::new();
+        for entry in entries {
+            match rows.remove(&entry.submission.flow) {
+                Some(stored) => {
+                    let written = entry.fenced_result(stored);
+                    self.reply(entry, written, out);
+                }
+                None => others.push(entry),
+            }
+        }
+        self.start(round, others, out);
+    }
+
+    /// Reports as committed every entry that was sent under a nonce in `seen`, and returns the other entries. A single
+    /// fence row with an attempt's nonce proves that the attempt committed for all its members, including those whose
+    /// own fence row has changed since.
+    fn complete_proven(
+        &mut self,
+        entries: Group<P>,
+        seen: impl Iterator<Item = Nonce>,
+        out: &mut Vec<Effect<P>>,
+    ) -> Group<P> {
+        let seen: BTreeSet<Nonce> = seen.collect();
+        let mut left = Vec::new();
+        for entry in entries {
+            match entry.proven_by(&seen) {
+                Some(written) => self.reply(entry, written, out),
+                None => left.push(entry),
+            }
+        }
+        left
+    }
+
+    fn on_fences_read(
+        &mut self,
+        round: Round,
+        entries: Group<P>,
+        before: Option<WorkResult>,
+        result: WorkResult,
+        out: &mut Vec<Effect<P>>,
+    ) {
+        let rows = match result {
+            WorkResult::FencesRead(rows) => rows,
+            WorkResult::Ambiguous(reason) | WorkResult::Retry { reason, .. } => {
+                return self.on_unreachable(round.now, entries, &reason, out);
+            }
+            other => return self.on_error(round, entries, other, out),
+        };
+        let requested = entries.len();
+        let entries = self.complete_proven(entries, rows.values().map(|stored| stored.nonce), out);
+        let mut expected = Vec::new();
+        for entry in entries {
+            let stored = rows.get(&entry.submission.flow).copied();
+            if stored.is_some_and(|stored| entry.expects(stored)) {
+                expected.push(entry);
+            } else {
+                let written = entry.fenced_result(stored);
+                self.reply(entry, written, out);
+            }
+        }
+        match before {
+            // The earlier error was for the whole group. If an entry has left the group, that entry may have caused it,
+            // so the rest are retried instead.
+            Some(rejection) if expected.len() == requested => self.on_error(round, expected, rejection, out),
+            _ => self.start(round, expected, out),
+        }
+    }
+
+    /// Handles an error from the sink, or a result that does not match the work that the writer was given.
+    fn on_error(&mut self, round: Round, entries: Group<P>, rejection: WorkResult, out: &mut Vec<Effect<P>>) {
+        match rejection {
+            WorkResult::Rejected(rejection) if entries.len() > 1 => self.divide(entries, &rejection),
+            WorkResult::Rejected(RowRejection { error, fault: Fault::Flow, .. }) => {
+                for entry in entries {
+                    let detail = format!("{}: {error}", entry.submission.target);
+                    self.reply(entry, Written::Failed(Reason::new(Code::SinkRefuses, detail)), out);
+                }
+            }
+            WorkResult::Rejected(rejection) => {
+                for mut entry in entries {
+                    entry.start_bisection(&rejection);
+                    self.continue_bisection(round, entry, out);
+                }
+            }
+            WorkResult::TableUnusable { target, reason } => {
+                let (unfit, others) = by_target(entries, target.as_ref());
+                unfit.into_iter().for_each(|entry| self.reply(entry, Written::Failed(reason.clone()), out));
+                self.push_first(others.into_iter());
+            }
+            WorkResult::Retry { target, reason } => self.on_transient_error(round.now, entries, target, &reason, out),
+            WorkResult::Ambiguous(reason) => self.on_unreachable(round.now, entries, &reason, out),
+            WorkResult::Done { .. }
+            | WorkResult::FencesRead(_)
+            | WorkResult::Fenced(_)
+            | WorkResult::FenceLocked { .. } => {
+                let reason =
+                    Reason::new(Code::SinkRefuses, "internal error: the writer's response does not match the request");
+                entries.into_iter().for_each(|entry| self.reply(entry, Written::Failed(reason.clone()), out));
+            }
+        }
+    }
+
+    /// Narrows a rejected batch down to one flow. Flows that write to another table return to the ready queue. The
+    /// suspects are split in half (or the flow that the sink named is separated from the rest) and retried.
+    fn divide(&mut self, entries: Group<P>, rejection: &RowRejection) {
+        let (mut suspects, innocent) = by_target(entries, rejection.target.as_ref());
+        self.push_first(innocent.into_iter());
+        let named = rejection.row.and_then(|(ticket, _)| suspects.iter().position(|e| e.submission.ticket == ticket));
+        let rest = match named {
+            Some(at) => {
+                let rest = suspects.split_off(at + 1);
+                let named = suspects.split_off(at);
+                self.suspects.push_back(named);
+                rest
+            }
+            None => suspects.split_off(suspects.len() / 2),
+        };
+        // When the sink named a flow, the entries before and after it are retried as one group.
+        if named.is_some() {
+            suspects.extend(rest);
+            self.suspects.extend((!suspects.is_empty()).then_some(suspects));
+        } else {
+            self.suspects.extend([suspects, rest].into_iter().filter(|group| !group.is_empty()));
+        }
+    }
+
+    /// Takes the next step in the search for the rejected rows of a single flow.
+    pub(super) fn continue_bisection(&mut self, round: Round, mut entry: Entry<P>, out: &mut Vec<Effect<P>>) {
+        match entry.bisection.as_mut().map_or(Next::Found(Vec::new()), |bisection| bisection.next()) {
+            Next::Probe(rows) => {
+                let work = Work::Probe(entry.member(rows));
+                self.open(Round { suspect: true, ..round }, vec![entry], WorkState::Probing, work, out);
+            }
+            Next::Found(rows) if rows.is_empty() => {
+                let detail =
+                    format!("{} rejects a batch as a whole, but accepts each of its rows", entry.submission.target);
+                self.reply(entry, Written::Failed(Reason::new(Code::SinkRefuses, detail)), out);
+            }
+            Next::Found(rows) => {
+                entry.reject_rows(rows);
+                self.start(Round { suspect: true, ..round }, vec![entry], out);
+            }
+            Next::GiveUp(error) => {
+                let detail =
+                    format!("{} rejects too many rows of one batch; last error: {error}", entry.submission.target);
+                self.reply(entry, Written::Failed(Reason::new(Code::SinkRefuses, detail)), out);
+            }
+        }
+    }
+
+    fn on_probe_result(&mut self, round: Round, entries: Group<P>, result: WorkResult, out: &mut Vec<Effect<P>>) {
+        for mut entry in entries {
+            let Some(bisection) = entry.bisection.as_mut() else { continue };
+            match &result {
+                WorkResult::Done { .. } => bisection.passed(),
+                WorkResult::Rejected(rejection) if rejection.fault == Fault::Row => {
+                    bisection.rejected(&rejection.error, rejection.row.map(|(_, row)| row))
+                }
+                WorkResult::Fenced(rows) if rows.iter().any(|(flow, _)| *flow == entry.submission.flow) => {
+                    return self.on_fenced(round, vec![entry], rows.clone(), out);
+                }
+                other => {
+                    bisection.undecided();
+                    return self.on_error(round, vec![entry], other.clone(), out);
+                }
+            }
+            self.continue_bisection(round, entry, out);
+        }
+    }
+
+    /// Handles a transient error that affects one table or, if `target` is `None`, the whole sink.
+    fn on_transient_error(
+        &mut self,
+        now: Moment,
+        entries: Group<P>,
+        target: Option<Target>,
+        reason: &Reason,
+        out: &mut Vec<Effect<P>>,
+    ) {
+        if target.is_none() {
+            return self.on_unreachable(now, entries, reason, out);
+        }
+        let (blocked, others) = by_target(entries, target.as_ref());
+        self.push_first(others.into_iter());
+        self.retry_later(now, blocked, reason, out);
+    }
+
+    /// Schedules the entries for a retry after a backoff, separately from other entries. Entries that have been failing
+    /// for `RETRY_TIMEOUT` fail instead.
+    fn retry_later(&mut self, now: Moment, mut blocked: Group<P>, reason: &Reason, out: &mut Vec<Effect<P>>) {
+        let timed_out = |entry: &mut Entry<P>| now.since(*entry.blocked_since.get_or_insert(now)) >= RETRY_TIMEOUT;
+        for entry in blocked.extract_if(.., timed_out).collect::<Vec<_>>() {
+            self.reply(entry, Written::Failed(reason.clone()), out);
+        }
+        let tries = blocked.iter_mut().map(Entry::count_try).max();
+        if let Some(tries) = tries {
+            self.later.push((now.after(backoff(tries)), blocked));
+        }
+    }
+
+    /// Handles an unreachable sink. All entries wait for a retry, and each fails once it has waited for
+    /// `RETRY_TIMEOUT`.
+    fn on_unreachable(&mut self, now: Moment, entries: Group<P>, reason: &Reason, out: &mut Vec<Effect<P>>) {
+        let tries = self.outage.map_or(0, |down| down.tries + 1);
+        let since = self.outage.map_or(now, |down| down.since);
+        self.outage = Some(Outage { since, until: now.after(backoff(tries)), tries });
+        self.last_fresh = None;
+        // Unconfirmed entries and bisections keep their state, and are retried first.
+        let (bisecting, plain): (Group<P>, Group<P>) = entries.into_iter().partition(|entry| entry.bisection.is_some());
+        self.suspects.extend(bisecting.into_iter().map(|entry| vec![entry]));
+        self.push_first(plain.into_iter());
+        let late = |entry: &Entry<P>| now.since(since.max(entry.since)) >= RETRY_TIMEOUT;
+        for entry in self.take_waiting(late) {
+            self.reply(entry, Written::Failed(reason.clone()), out);
+        }
+    }
+}
+
+/// Splits the entries into those that write to `target` and the others. If `target` is `None` or matches no entry, all
+/// entries are in the first group.
+fn by_target<P>(entries: Group<P>, target: Option<&Target>) -> (Group<P>, Group<P>) {
+    let of_target = |entry: &Entry<P>| target.is_some_and(|target| entry.submission.target == *target);
+    if entries.iter().any(of_target) { entries.into_iter().partition(of_target) } else { (entries, Vec::new()) }
+}
