@@ -17,7 +17,8 @@ concurrency:
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
-  # What a newcomer does: a shallow clone, nothing installed, and the oldest Rust that Cargo.toml allows.
+  # Runs the README's commands as a new user would: in a shallow clone, without extra packages, and with the oldest Rust
+  # version that Cargo.toml allows.
   readme:
     runs-on: ubuntu-24.04
     timeout-minutes: 30
@@ -37,7 +38,7 @@ jobs:
     steps:
       - uses: actions/checkout@v4
         with:
-          # Earlier releases are built from the history.
+          # Fetch the complete git history, because the tests build earlier releases from it.
           fetch-depth: 0
       - name: Install Rust
         run: |

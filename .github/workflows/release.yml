@@ -34,7 +34,7 @@ jobs:
     needs: version
     strategy:
       matrix:
-        # Their C library is older than Debian 12's, so the binary also starts in the container image.
+        # These runners have an older C library than Debian 12, so the binary also runs in the container image.
         runner: [ubuntu-22.04, ubuntu-22.04-arm]
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 60

@@ -1,9 +1,11 @@
-# What `up` and `quorum` share: three nodes and a receiver on loopback, which end with the script.
+# Shared setup for the scripts `up` and `quorum`. Starts three nodes and an HTTP receiver on the loopback interface, and
+# kills them when the script exits.
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 tenure=${TENURE:-$here/../../target/release/tenure}
-command -v "$tenure" >/dev/null || { echo "there is no $tenure: run 'cargo build --release', or set TENURE" >&2; exit 1; }
-# The nodes' APIs, their peers, their signaling, and the receiver.
+command -v "$tenure" >/dev/null || { echo "cannot find $tenure; run 'cargo build --release', or set TENURE to the binary's path" >&2; exit 1; }
+# Ten addresses, in this order: the nodes' three API addresses, their three peer addresses, their three Data Plane
+# Signaling addresses, and the receiver's address.
 read -ra at <<<"${ADDRESSES:-$(echo 127.0.0.1:70{70,80,90,71,81,91,74,84,94,99})}"
 A=http://${at[6]} B=http://${at[7]}
 dir=$(mktemp -d)
@@ -31,7 +33,7 @@ END
 
 await() {
     for _ in $(seq 300); do "$@" >/dev/null 2>&1 && return || sleep 0.2; done
-    echo "waited in vain for: $*" >&2
+    echo "timed out waiting for this command to succeed: $*" >&2
     tail "$dir/log" >&2
     exit 1
 }
