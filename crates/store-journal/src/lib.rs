@@ -12,9 +12,9 @@
 //!   and trimmed the log therefore cannot write at a position that is no longer read.
 //! - If the condition held, this server is up to date. It applies the entry and responds to all waiting callers,
 //!   including readers.
-//! - If the condition failed or there was no response, the appender reads the log from its last entry. If it finds its
-//!   own tag, the commit succeeded. If it finds another server's entry, it applies that entry and tries the next
-//!   number. If it finds nothing, it writes the same row again.
+//! - If the condition failed or there was no response, the appender reads the log from its last entry. Every entry has
+//!   a random tag. If the appender finds the tag that it wrote, the commit succeeded. If it finds another server's
+//!   entry, it applies that entry and tries the next number. If it finds nothing, it writes the same row again.
 //! - After [`Settings::request_timeout`] (two seconds by default) the commit fails. The result is `Unavailable` if
 //!   every attempt got a response, and `Unknown` otherwise.
 //!

@@ -18,8 +18,8 @@ use crate::{
     shared::Shared,
 };
 
-/// The number of the probe row, which is not a real lease. A server that is handling no renewals writes this row to
-/// find out whether renewals are possible.
+/// The number of the probe row, which is stored among the lease rows but is not a real lease. A server that is not
+/// handling any renewals writes this row to check that the database would accept one.
 const PROBE_ROW: LeaseId = LeaseId(i64::MAX as u64);
 
 /// Revokes leases that are not renewed in time. Runs on every server until the store is dropped.
@@ -38,8 +38,8 @@ pub(crate) async fn observe(shared: Weak<Shared>, requests: mpsc::WeakSender<App
     }
 }
 
-/// Reports the latest revision to idle watches. This has its own timer, because if it waited for a slow database,
-/// readers would conclude that their watches had stalled.
+/// Reports the latest revision to idle watches. This task has its own timer and never waits for the database. Otherwise
+/// a slow database would delay the reports, and readers would conclude that their watches had stalled.
 pub(crate) async fn report_progress(shared: Weak<Shared>) {
     while let Some(shared) = shared.upgrade() {
         shared.applied().hub.tick();

@@ -15,11 +15,12 @@ use crate::{
 /// Size of one piece, in bytes. It fits in a DynamoDB item with room to spare for the attribute names.
 const PIECE_BYTES: usize = 256 * 1024;
 
-/// Number of low bits of a row number that index the pieces of a snapshot. This limits the number of pieces.
+/// In a snapshot row's number, this many low bits give the row's index within the snapshot. This limits the number of
+/// pieces in a snapshot.
 const SNAPSHOT_BITS: u32 = 16;
 
-/// Returns the entries for `commands`: the leading pieces, and the final entry at which the commands take effect. There
-/// are no pieces if the commands fit in one row.
+/// Encodes `commands` as log entries. Returns the entries that hold the pieces, and a final entry that makes the
+/// commands take effect. If the commands fit in one row, there are no pieces and the final entry holds the commands.
 ///
 /// A database rollback loses later entries first, so the final entry never survives without its pieces.
 pub(crate) fn entries(commands: Vec<Command>) -> (Vec<Entry>, Entry) {
@@ -43,7 +44,7 @@ pub(crate) fn entry_after(row: u64) -> u64 {
     row >> SNAPSHOT_BITS
 }
 
-/// Returns the lowest row number that can belong to a later snapshot than `row` does.
+/// Returns the first row number after the range that is reserved for the snapshot containing `row`.
 pub(crate) fn after_snapshot(row: u64) -> u64 {
     first_snapshot_row(entry_after(row) + 1)
 }

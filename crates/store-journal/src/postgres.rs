@@ -82,8 +82,9 @@ impl Statements {
                  WHERE before < {MAX_PAGE_BYTES} ORDER BY at"
             ),
             put_absent: format!("{insert} SELECT $1, $2, $3, $4 WHERE {DURABLE_CONDITION} ON CONFLICT DO NOTHING"),
-            // `FOR KEY SHARE` waits for a concurrent trim that is deleting both rows. Without it, the statement could
-            // still see the preceding row while finding its own position free.
+            // `FOR KEY SHARE` makes the insert wait for a concurrent trim that is deleting both the preceding row and
+            // the row at the new position. Without it, the insert could still see the preceding row, find the new
+            // position free, and write into the trimmed part of the log.
             put_after: format!(
                 "{insert} SELECT $1, $2, $3, $4 WHERE {DURABLE_CONDITION} AND EXISTS \
                  (SELECT FROM {t} WHERE space = $1 AND at = $2 - 1 AND tag = $5 FOR KEY SHARE) ON CONFLICT DO NOTHING"
@@ -128,7 +129,8 @@ impl Postgres {
 
     async fn find_or_create(&self, table: &str) -> Result<(), TableOpenError> {
         let session = self.log.session(&self.login).await.map_err(TableOpenError::Unreachable)?;
-        // Check for the table first, because `CREATE TABLE` requires the privilege even if the table already exists.
+        // Check for the table first, because `CREATE TABLE` requires the `CREATE` privilege even if the table already
+        // exists.
         let Err(missing) = session.run(&self.statements.probe).await else { return Ok(()) };
         let Some(refused) = missing.as_db_error() else {
             return Err(TableOpenError::Unreachable(describe_error(&missing)));
@@ -214,7 +216,8 @@ impl Driver for Postgres {
         Box::pin(async move {
             let (number, below) = (space as i16, signed(below));
             let params: [Param<'_>; 2] = [(&number, Type::INT2), (&below, Type::INT8)];
-            // Always trim on the lease connection, whatever the space, so that commits do not have to wait.
+            // Trim every kind of row through the connection that leases use. On the log's connection, a trim would
+            // delay commits.
             while self.execute(Space::Lease, &self.statements.trim, &params).await? > 0 {}
             Ok(())
         })

@@ -1,9 +1,10 @@
 //! Recovery after the database has lost acknowledged commits.
 //!
-//! A server that knew a lost commit appends [`Entry::Lost`], and from then on no server serves clients. Once no lease
-//! holder can still be relying on a lost response, one server restores the surviving state ([`Entry::Restored`] and the
-//! commits after it) and then reopens the store ([`Entry::Resumed`]). If that server does not finish, another one
-//! starts the restore again.
+//! A server that had applied one of the lost commits appends [`Entry::Lost`], and from then on no server serves
+//! clients. The servers wait until no lease holder can still be relying on a response that was based on the lost
+//! commits. One server then restores the surviving state, by appending [`Entry::Restored`] and the commits that follow
+//! it, and reopens the store with [`Entry::Resumed`]. If that server does not finish, another one starts the restore
+//! again.
 
 use std::time::Duration;
 
@@ -18,16 +19,16 @@ use crate::{
     replica::Mark,
 };
 
-/// A server that has not read the journal for this long cannot know whether other servers resumed and served clients in
-/// the meantime.
+/// Maximum age of a server's last read of the journal when it performs a restore. With an older read, the server cannot
+/// know whether other servers have resumed and served clients in the meantime.
 pub(crate) const MAX_VIEW_AGE: Duration = Duration::from_millis(1_500);
 
 /// The waiting period before a restore, during which no client is served.
 pub(crate) struct RecoveryWait {
-    /// The time, on this server's clock, since which nothing has been appended to the journal.
+    /// When this server last saw the journal change, on its own clock. The waiting period is measured from this time.
     pub(crate) since: Instant,
-    /// The last entry of the journal, including its tag. After a second loss, a different entry could have the same
-    /// number.
+    /// The number and tag of the journal's last entry. The tag is needed because, after a second loss, a different
+    /// entry could have the same number.
     last: Option<Mark>,
 }
 
@@ -43,7 +44,8 @@ impl Appender {
             // The waiting period for this loss has not started yet, so time spent waiting for an earlier loss does not
             // count.
             self.pause = None;
-            // If the read merely went to a lagging replica, this position is already taken and nothing is written.
+            // If nothing was lost and this server only read from a lagging replica, the log already has an entry at
+            // this position, so the conditional write has no effect.
             self.put_once(Entry::Lost { clock: missing.clock }).await;
             return Ok(());
         }
@@ -54,8 +56,8 @@ impl Appender {
         let silence = self.shared.applied().replica.state.silence(self.shared.settings.recovery.silence);
         let pause = self.pause.get_or_insert_with(|| {
             error!(
-                "the database has lost acknowledged commits; the cluster will resume from the remaining data \
-                 in {silence:?}"
+                "the database has lost acknowledged commits; waiting {silence:?} before the cluster resumes \
+                 from the remaining data"
             );
             RecoveryWait { since: Instant::now(), last }
         });
@@ -83,8 +85,8 @@ impl Appender {
         self.shared.settings.scale.apply(MAX_VIEW_AGE)
     }
 
-    /// Restores the surviving state and reopens the store. Returns whether this server finished without another
-    /// server's entry getting in between.
+    /// Restores the surviving state and reopens the store. Returns false if the restore was interrupted, for example
+    /// because another server appended an entry.
     async fn restore(&mut self, min_clock: u64) -> Result<bool, AppenderError> {
         let recovery = self.shared.settings.recovery;
         let clock = min_clock.max((recovery.clock)());

@@ -7,7 +7,8 @@ use tenure_store::state::{Command, Reply, StoreState};
 
 use crate::entry::{Entry, decode};
 
-/// Number of recent entries whose tags are remembered. A database replica may lag by fewer entries than this.
+/// Number of recent entries whose tags are remembered. A read from a lagging database replica can be told apart from a
+/// real loss only while the tag of the missing entry is remembered.
 const MAX_RECENT_TAGS: usize = 1_000;
 /// Number of entries after which an incomplete set of pieces is discarded, because its writer is not going to finish.
 const MAX_PIECE_AGE_ENTRIES: u64 = 10_000;
@@ -26,13 +27,13 @@ pub(crate) struct Replica {
     pub(crate) cluster: u128,
     /// The last applied entry, or `None` if no entry has been applied.
     pub(crate) last: Option<Mark>,
-    /// Set during recovery from lost commits, to the smallest clock that the restore may use. No client is served while
-    /// this is set.
+    /// Set during recovery from lost commits. The value is the earliest time, in Unix seconds, that may be passed to
+    /// `StoreState::restore`. No client is served while this is set.
     pub(crate) suspended: Option<u64>,
     /// The tags of the most recent entries, oldest first.
     recent: VecDeque<u64>,
-    /// Incomplete commands that were split into pieces, by ID: the position of the first piece and the bytes received
-    /// so far.
+    /// The pieces of split commands whose final entry has not been applied yet, by ID. Each value is the log position
+    /// of the first piece and the bytes received so far.
     pieces: BTreeMap<u64, (u64, Vec<u8>)>,
     pub(crate) state: StoreState,
 }
@@ -109,8 +110,8 @@ impl Replica {
         back.and_then(|back| self.recent.iter().rev().nth(back)) == Some(&mark.tag)
     }
 
-    /// Whether this history has moved past every revision and ID issued by the server that requires `clock` as the
-    /// smallest restore clock.
+    /// Whether this replica's revision or ID counters have advanced beyond everything that another state issued.
+    /// `clock` is the other state's `StoreState::min_restore_clock`.
     pub(crate) fn is_beyond(&self, clock: u64) -> bool {
         self.state.min_restore_clock() > clock
     }

@@ -37,12 +37,14 @@ pub struct Settings {
 /// replica or a restore from a backup.
 #[derive(Clone, Copy, Debug)]
 pub struct Recovery {
-    /// How long to stop serving clients, so that no lease holder still relies on a lost response afterwards.
+    /// How long to stop serving clients after a loss. By the end of this period, no lease holder may still be relying
+    /// on a response that was based on the lost commits.
     pub silence: Duration,
     /// Returns the wall-clock time in Unix seconds. It is used to make new revisions and IDs higher than all earlier
     /// ones.
     pub clock: fn() -> u64,
-    /// Returns the transactions to commit before the store reopens, given the surviving state and the restore clock.
+    /// Returns the transactions to commit before the store reopens. The arguments are the surviving state and the time
+    /// of the restore, in Unix seconds.
     pub begin: fn(&Snapshot, u64) -> Result<Vec<Txn>, String>,
 }
 

@@ -31,10 +31,10 @@ pub(crate) struct AppliedState {
     /// Entries that this server applied but the database no longer returns. No client is served until they reappear or
     /// recovery completes.
     pub(crate) missing: Option<Missing>,
-    /// The state at the time the entries went missing. It is kept until we know whether that was a real loss or a
-    /// lagging read.
+    /// The state at the time the entries went missing. It is kept until it is clear whether the entries were really
+    /// lost, or the read only went to a lagging replica.
     before_missing: Option<Snapshot>,
-    /// The state before a confirmed loss, until the application takes it.
+    /// The state as it was before a confirmed loss. It is kept here until the application retrieves it.
     pub(crate) lost: Option<Snapshot>,
     /// Publishes the replica's cluster ID to tasks that wait for it to change.
     pub(crate) cluster: watch::Sender<u128>,
@@ -45,7 +45,8 @@ pub(crate) struct AppliedState {
 pub(crate) struct Missing {
     /// The last of the missing entries.
     pub(crate) last: Mark,
-    /// The smallest restore clock that reissues no revision or ID from the missing entries.
+    /// The earliest time, in Unix seconds, that a restore may use. New revisions and IDs are derived from that time, so
+    /// an earlier one could reuse those of the missing entries.
     pub(crate) clock: u64,
     pub(crate) cluster: u128,
 }
@@ -84,7 +85,8 @@ impl AppliedState {
         }
     }
 
-    /// Returns the missing entries, unless the history has already moved past them.
+    /// Returns the missing entries, unless the store's counters have since advanced beyond the revisions and IDs of
+    /// those entries.
     pub(crate) fn unresolved_missing(&self) -> Option<Missing> {
         self.missing.filter(|missing| !self.replica.is_beyond(missing.clock))
     }
@@ -111,11 +113,13 @@ impl AppliedState {
         self.confirm_loss();
     }
 
-    /// Confirms a loss once the history has moved past the missing entry without containing it.
+    /// Confirms a loss if the store has advanced beyond the missing entries and they have not reappeared. The state
+    /// from before the loss is then moved to `lost`.
     fn confirm_loss(&mut self) {
         if self.unresolved_missing().is_none() {
             let confirmed = self.before_missing.take().filter(|_| self.missing.is_some());
-            // If a second loss follows before the first is taken, the earlier state is the more complete one.
+            // If the application has not yet retrieved the state from an earlier loss, keep that state, because it is
+            // the more complete one.
             self.lost = self.lost.take().or(confirmed);
         }
     }

@@ -15,9 +15,9 @@ use crate::{
     shared::{Shared, random_u64},
 };
 
-/// Saves a snapshot and trims the log. Every server calls this at the same entry with the same state, and only the
-/// first one writes it. The log is kept from the previous snapshot onwards, for servers that have just loaded that
-/// snapshot.
+/// Saves a snapshot and trims the log. Every server calls this at the same entry with the same state, but only the
+/// first server writes the snapshot. The entries after the previous snapshot are kept, because a server that has just
+/// loaded the previous snapshot still needs them.
 pub(crate) async fn save(shared: Arc<Shared>, mut replica: Replica) {
     // The history is not needed, because watches start with a full list after a snapshot is loaded.
     replica.state.forget_history();
@@ -58,16 +58,16 @@ async fn write(shared: &Shared, replica: &Replica) -> Result<bool, DriverError> 
         && is_of_this_log(shared, replica).await?)
 }
 
-/// Whether the log contains the last entry of `replica`. This check works because the log is kept from the previous
-/// snapshot onwards.
+/// Whether the log contains the last entry of `replica`, which proves that the snapshot was taken from this log.
+/// Trimming does not remove that entry, because the log is kept from the previous snapshot onwards.
 async fn is_of_this_log(shared: &Shared, replica: &Replica) -> Result<bool, DriverError> {
     let Some(last) = replica.last else { return Ok(false) };
     let page = shared.database.read(Space::Log, last.at, Instant::now() + shared.settings.request_timeout).await?;
     Ok(page.rows.first().is_some_and(|row| (row.at, row.tag) == (last.at, last.tag)))
 }
 
-/// Loads the newest complete snapshot that ends before the entry `before`. Skips snapshots that do not match the log,
-/// since a delayed write can store a snapshot of history that the database has lost.
+/// Loads the newest complete snapshot that ends before the entry `before`. Skips snapshots that do not match the log.
+/// These can exist because a delayed write may store a snapshot after the database has lost the commits in it.
 pub(crate) async fn newest(shared: &Shared, before: u64) -> Result<Option<Replica>, AppenderError> {
     let deadline = || Instant::now() + shared.settings.request_timeout;
     let (mut heads, mut from) = (Vec::new(), 0);

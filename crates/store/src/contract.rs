@@ -132,7 +132,7 @@ fn keys(names: &[&str]) -> Vec<Key> {
 fn done(committed: Committed) -> Revision {
     match committed {
         Committed::Done(at) => at,
-        other => panic!("should be done, but is {other}"),
+        other => panic!("expected the commit to succeed, but got: {other}"),
     }
 }
 
@@ -141,7 +141,7 @@ fn done(committed: Committed) -> Revision {
 fn refused(committed: Committed) -> Guard {
     match committed {
         Committed::Refused(guard) => guard,
-        other => panic!("should be refused, but is {other}"),
+        other => panic!("expected a guard to reject the commit, but got: {other}"),
     }
 }
 
@@ -154,7 +154,7 @@ async fn delete(bench: &dyn Bench, name: &str) -> Revision {
 }
 
 async fn read(bench: &dyn Bench, prefixes: &[&str]) -> Snapshot {
-    bench.store().read(keys(prefixes)).await.expect("a store that is up can be read")
+    bench.store().read(keys(prefixes)).await.expect("reads should succeed while the store is available")
 }
 
 /// Returns the entry with exactly this key.
@@ -163,7 +163,7 @@ async fn get(bench: &dyn Bench, name: &str) -> Option<Entry> {
 }
 
 async fn grant(bench: &dyn Bench, ttl: Duration) -> LeaseId {
-    bench.store().grant(ttl).await.expect("a store that is up grants leases")
+    bench.store().grant(ttl).await.expect("lease grants should succeed while the store is available")
 }
 
 /// Yields once, so that futures joined with the current one can interleave with it.

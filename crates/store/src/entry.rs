@@ -6,9 +6,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::LeaseId;
 
-/// A key: UTF-8 text of at most [`MAX_KEY_BYTES`](crate::KEY_MAX) bytes. Slashes have no special meaning to the store.
+/// A key: UTF-8 text of at most [`MAX_KEY_BYTES`](crate::MAX_KEY_BYTES) bytes. Slashes have no special meaning to the
+/// store.
 pub type Key = Arc<str>;
-/// A value: at most [`MAX_VALUE_BYTES`](crate::VALUE_MAX) bytes.
+/// A value: at most [`MAX_VALUE_BYTES`](crate::MAX_VALUE_BYTES) bytes.
 pub type Value = Arc<[u8]>;
 
 /// The sequence number that the store assigns to a commit. Zero is the state before the first commit.

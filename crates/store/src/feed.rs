@@ -65,9 +65,9 @@ impl WatchHub {
         }
     }
 
-    /// Opens a watch that starts with the changes after `from`. It starts with a full listing instead if `from` is
-    /// `None` or is not in the history. An engine whose state may lag must first bring it up to `from` and to every
-    /// acknowledged commit.
+    /// Opens a watch that starts with the changes after `from`. If `from` is `None` or is not in the history, the watch
+    /// starts with a full listing instead. If an engine's copy of the state can lag, the engine must catch up before
+    /// calling this, so that `state` includes `from` and every acknowledged commit.
     pub fn open(&mut self, state: &StoreState, prefixes: Vec<Key>, from: Option<Revision>) -> Box<dyn Watch> {
         self.publish(state);
         let prefixes = Prefixes::new(prefixes);

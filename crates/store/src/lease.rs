@@ -16,7 +16,8 @@ pub struct LeaseId(pub u64);
 pub enum Renewal {
     /// The lease was renewed. It lasts at least one TTL from the time at which the store received the renewal.
     Alive {
-        /// A revision that was committed when the store responded. Used to detect stalled watches.
+        /// A revision that had already been committed when the store responded. A watch that does not reach this
+        /// revision soon is stalled.
         committed: Revision,
     },
     /// A commit has ended the lease, or no lease with this ID ever existed. This result is final.

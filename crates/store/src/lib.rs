@@ -13,9 +13,10 @@
 //!
 //! **Commits.**
 //! 2. A commit is atomic, and takes effect at one instant between the request and its response. It changes nothing
-//!    unless it passes three checks, in this order: it is well-formed ([`Txn::complaint`]; otherwise `Unavailable`),
-//!    every guard holds (otherwise `Refused`, with the first guard that fails), and every lease that it uses exists
-//!    (otherwise `Unavailable`). `Refused`, and `Done` without changes, are as current as a read.
+//!    unless it passes three checks, in this order. It must be well-formed (see [`Txn::validation_error`]), or the
+//!    result is `Unavailable`. Every guard must hold, or the result is `Refused`, with the first guard that fails.
+//!    Every lease that it uses must exist, or the result is `Unavailable`. Even when a commit changes nothing, a
+//!    `Refused` or `Done` result is based on data that is as current as a read (see 4).
 //! 3. There are three kinds of result. `Done` and `Refused` are definite. `Unavailable` means that the commit has not
 //!    been applied and never will be. Anything else is [`Committed::Unknown`]. Engines never guess, and never retry a
 //!    commit whose response is missing: the caller reads the store and decides.
@@ -46,10 +47,10 @@
 //!    with `Alive`. It may last longer: after an outage or a leader change it has a full TTL again. Callers must not
 //!    rely on a lease expiring promptly. Expiry uses neither a client's clock nor a wall clock. A server measures with
 //!    a monotonic clock, and may propose an expiry only on the basis of its own measurement.
-//! 10. A server responds to a renewal only if it can prove that it was responsible for lease deadlines at some time
-//!     after receiving it. `Alive` carries a revision that was committed at the time of the response, and that is no
-//!     older than any commit acknowledged before the renewal started. A watch that does not reach that revision soon is
-//!     stalled.
+//! 10. After receiving a renewal and before responding, a server must confirm that it is still responsible for lease
+//!     deadlines. `Alive` carries a revision that was already committed at the time of the response. That revision is
+//!     no older than any commit acknowledged before the renewal started. A watch that does not reach that revision
+//!     soon is stalled.
 //!
 //! Engines differ only in speed, in how much history they keep, and in how soon after its deadline a lease expires.
 //!
@@ -90,15 +91,15 @@ pub use txn::{
 };
 
 /// Maximum interval at which an engine reports the latest revision to an idle watch. Each engine sets its timer from
-/// this value. A reader may treat a watch as stalled if, after several intervals, it is still behind the revision
-/// returned by a renewal.
+/// this value. A lease renewal also returns a revision. If a watch has not reached that revision after several
+/// intervals, the reader may treat the watch as stalled.
 pub const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The interface of a store engine. It is object-safe, and is normally used as `Arc<dyn Store>`.
 ///
 /// `Unavailable` means that the call had no effect and may be retried; [`Store::grant`] is the only exception. Any
-/// future may be dropped. A dropped read or watch leaves nothing behind, and for the other operations the outcome is
-/// unknown.
+/// future may be dropped. Dropping a read or a watch has no side effects. Dropping any other operation leaves its
+/// outcome unknown.
 pub trait Store: Send + Sync + 'static {
     /// Returns all current entries whose key starts with one of the prefixes. A full key also acts as a prefix, and so
     /// may match longer keys.
@@ -115,17 +116,17 @@ pub trait Store: Send + Sync + 'static {
     /// Creates a lease. After an error the lease may exist anyway, but it has no keys and will expire.
     fn grant(&self, ttl: Duration) -> BoxFuture<'_, Result<LeaseId, Unavailable>>;
 
-    /// Renews a lease. The caller must record the time *before* calling, because it measures the lease from the send
-    /// while the store measures from the receipt. After an error the lease may have been renewed, but the caller must
-    /// assume that it was not.
+    /// Renews a lease. The caller must record the time *before* calling, and measure the TTL from then. The store
+    /// measures it from when the request arrives, so the caller's deadline is never later than the store's. After an
+    /// error the lease may have been renewed, but the caller must assume that it was not.
     fn keep_alive(&self, lease: LeaseId) -> BoxFuture<'_, Result<Renewal, Unavailable>>;
 
     /// Ends a lease immediately and deletes its keys, in one commit. Revoking a lease that has already ended succeeds
     /// and returns the current revision.
     fn revoke(&self, lease: LeaseId) -> BoxFuture<'_, Committed>;
 
-    /// Returns the timeout to use for a request whose timeout is `default` under default settings. Engines keep this
-    /// implementation; a node overrides it to apply its own settings (see [`TimeoutScale`]).
+    /// Adjusts a request's `default` timeout to the configured settings. Engines do not override this method; a node
+    /// wraps its store and overrides it to apply the node's settings (see [`TimeoutScale`]).
     fn scale_timeout(&self, default: Duration) -> Duration {
         default
     }

@@ -24,8 +24,9 @@ impl Prefixes {
 
     /// Whether some prefix covers the key.
     pub fn cover(&self, key: &str) -> bool {
-        // Only the last prefix that sorts at or before the key can match. Every string between a matching prefix and
-        // the key starts with that prefix, and no prefix in this set starts with another.
+        // Only the last prefix that sorts at or before the key can match. If an earlier prefix matched, every prefix
+        // that sorts between it and the key would start with it. That is impossible, because no prefix in this set
+        // starts with another.
         let above = self.0.partition_point(|prefix| &**prefix <= key);
         above > 0 && key.starts_with(&*self.0[above - 1])
     }

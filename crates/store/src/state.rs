@@ -18,8 +18,9 @@ use crate::{
     prefixes::Prefixes,
 };
 
-/// Upper bound on the revisions, leases or IDs that any store issues per second. A restored backup continues from this
-/// value times the Unix time in seconds. Revisions still stay exact as JSON numbers for centuries.
+/// An upper bound on the number of revisions, lease IDs or allocated IDs that any store issues per second. After a
+/// restore, these counters continue from at least this value multiplied by the Unix time in seconds. Even so, revisions
+/// will remain small enough to be exact as JSON numbers for centuries.
 pub const MAX_IDS_PER_SECOND: u64 = 1_000_000;
 
 /// A command that changes the state.
@@ -127,8 +128,8 @@ impl StoreState {
     /// therefore ends every lease, and skips past all revisions, lease IDs and allocated IDs that may have been issued
     /// since, including after an earlier restore of the same backup. Watches start with a full listing.
     ///
-    /// `clock` is the wall-clock time of the restore, in Unix seconds. It is needed because nothing in a backup
-    /// increases from one restore to the next.
+    /// `clock` is the wall-clock time of the restore, in Unix seconds. The counters are derived from it, because
+    /// otherwise two restores of the same backup would issue the same numbers.
     pub fn restore(&mut self, clock: u64) {
         let beyond = |last: u64| clock.saturating_mul(MAX_IDS_PER_SECOND).max(last + MAX_IDS_PER_SECOND);
         self.revision.0 = beyond(self.revision.0);
@@ -141,8 +142,8 @@ impl StoreState {
         self.forget_history();
     }
 
-    /// Returns the smallest `clock` with which a [restore](StoreState::restore) of any older copy reissues no revision
-    /// or ID that this state has issued.
+    /// Returns the smallest `clock` that is safe to pass to [`StoreState::restore`] on an older copy of this state.
+    /// With a smaller value, the restored copy could reuse a revision or ID that this state has already issued.
     pub fn min_restore_clock(&self) -> u64 {
         self.revision.0.max(self.last_lease).max(self.last_id) / MAX_IDS_PER_SECOND + 1
     }
@@ -157,8 +158,8 @@ impl StoreState {
         self.leases.iter().map(|(id, lease)| (*id, lease))
     }
 
-    /// Returns how long to wait until no holder can still rely on a lease. This is `usual`, unless a lease has a longer
-    /// TTL. In that case it is that TTL plus 2 %, to allow for a holder with a slow clock.
+    /// Returns how long to wait until no client can still be relying on a lease. This is `usual`, unless some lease has
+    /// a longer TTL. In that case it is the longest TTL plus 2 %, to allow for a client with a slow clock.
     pub fn silence(&self, usual: Duration) -> Duration {
         let longest = self.leases.values().map(|lease| Duration::from_millis(lease.ttl_ms)).max();
         longest.filter(|ttl| *ttl > usual).map_or(usual, |ttl| ttl + ttl / 50)
@@ -316,8 +317,10 @@ impl Command {
 impl fmt::Display for Command {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Command::Txn(txn) => write!(f, "txn of {} guards and {} operations", txn.guards.len(), txn.ops.len()),
-            Command::Grant { ttl_ms } => write!(f, "grant for {ttl_ms} ms"),
+            Command::Txn(txn) => {
+                write!(f, "transaction with {} guards and {} operations", txn.guards.len(), txn.ops.len())
+            }
+            Command::Grant { ttl_ms } => write!(f, "grant a lease for {ttl_ms} ms"),
             Command::Revoke(lease) => write!(f, "revoke {lease}"),
             Command::AllocateId => f.write_str("allocate an ID"),
         }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// The RPC timeout for which the default timeouts of the stores and their callers are chosen.
+/// The default RPC timeout. The default timeouts of the stores and their callers assume this value.
 const DEFAULT_RPC_TIMEOUT: Duration = Duration::from_millis(800);
 
 /// Lengthens default timeouts in proportion to the configured RPC timeout. It never shortens them.

@@ -27,7 +27,8 @@ pub enum Guard {
     Unchanged(Key, Revision),
     /// The key exists and was created at this revision, regardless of later writes.
     CreatedAt(Key, Revision),
-    /// The key does not exist, or was created at a different revision. The key created at this revision is gone.
+    /// The key does not exist, or was created at a different revision. In other words, if the key was created at this
+    /// revision, it has been deleted since.
     NotCreatedAt(Key, Revision),
 }
 

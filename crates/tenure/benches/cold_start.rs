@@ -23,7 +23,7 @@ use tenure_testbed::server::Postgres;
 use tokio::time::sleep;
 
 const TIMEOUT: Duration = Duration::from_secs(300);
-/// Time for which the cluster is left alone to measure its store writes while idle.
+/// How long to leave the cluster idle while measuring its writes to the store.
 const IDLE_PERIOD: Duration = Duration::from_secs(20);
 
 fn main() -> Result<(), Box<dyn Error>> {

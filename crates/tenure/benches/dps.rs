@@ -1,4 +1,5 @@
-//! Compares the data plane with a bare loop of POSTs to the same receiver: `cargo xtask bench dps`.
+//! Compares the dataspace data plane with a plain loop that sends POST requests to the same receiver. Run it with
+//! `cargo xtask bench dps`.
 
 #[path = "../tests/support/mod.rs"]
 mod support;

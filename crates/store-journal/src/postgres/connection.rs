@@ -26,11 +26,13 @@ use crate::{backoff::jittered_backoff, driver::DriverError};
 const INITIAL_BACKOFF: Duration = Duration::from_millis(125);
 /// Maximum delay between logins when the login itself fails.
 const MAX_REJECTED_BACKOFF: Duration = Duration::from_secs(1);
-/// Maximum delay between logins when the database accepts the login and then stops responding. It is longer because
-/// each abandoned statement may still be waiting there and occupying a connection slot.
+/// Maximum delay between logins when the database accepts the login and then stops responding. This is longer than
+/// `MAX_REJECTED_BACKOFF`, because each abandoned statement may still be waiting in the database and occupying a
+/// connection slot.
 const MAX_UNRESPONSIVE_BACKOFF: Duration = Duration::from_secs(4);
-/// Makes PostgreSQL cancel a statement that is waiting for a lock soon after its client disconnects. Older versions do
-/// not have this setting. Behind a pooler another client may inherit it, which is harmless.
+/// Makes PostgreSQL check regularly whether the client is still connected, so that a statement that is waiting for a
+/// lock is cancelled soon after a disconnect. Older versions do not have this setting. Behind a pooler another client
+/// may inherit the setting, which is harmless.
 const SET_CONNECTION_CHECK: &str = "SET client_connection_check_interval = '1s'";
 
 /// A logged-in client and the task that drives its connection. Aborting the task closes the connection immediately.
@@ -39,8 +41,8 @@ pub type LoggedIn = (Client, AbortHandle);
 /// A function that logs in to the primary server within a bounded time. On failure it returns a message for the user.
 pub type Login = Arc<dyn Fn() -> BoxFuture<'static, Result<LoggedIn, String>> + Send + Sync>;
 
-/// A login in progress, or its result. The login continues even if the caller that started it gives up, because the
-/// last host to be tried may be the one that responds.
+/// A login in progress, or its result. The login continues even if the caller that started it gives up. A login tries
+/// several hosts in turn, and must have time to reach the last one.
 type LoginAttempt = Shared<BoxFuture<'static, Result<Arc<OpenConnection>, String>>>;
 
 /// A connection that is re-established, with backoff, whenever it breaks.
@@ -70,7 +72,8 @@ struct Progress {
     has_responded: bool,
     /// Whether a request has been sent since the last response.
     awaits_response: bool,
-    /// The time of the last response, or of the first request after it.
+    /// The time from which the response timeout is measured: when the last response arrived or, if requests have been
+    /// sent since then, when the first of them was sent.
     since: Instant,
 }
 
@@ -141,8 +144,8 @@ impl OpenConnection {
         self.client.batch_execute(statements).await
     }
 
-    /// Sends a request and waits for its response. If the connection is silent for too long, it is closed, whichever
-    /// request it is stuck on, because all later requests would queue behind that one.
+    /// Sends a request and waits for its response. Closes the connection if no request on it gets a response within the
+    /// timeout. Even if a different request is the one that is stuck, all later requests would queue behind it.
     pub(super) async fn response<'a, T, F: Future<Output = Result<T, Error>>>(
         &'a self,
         send: impl FnOnce(&'a Client) -> F,

@@ -31,7 +31,7 @@ async fn nobody_is_served_until_nobody_counts_on_what_is_forgotten() {
 
     *table.rows() = backup;
     let start = Instant::now();
-    // Servers that knew the lost commits stop serving, and a new server learns of the loss from the journal.
+    // Servers that had applied the lost commits stop serving, and a new server learns of the loss from the journal.
     assert!(two.read(vec!["".into()]).await.is_err());
     assert!(one.keep_alive(lease).await.is_err());
     let three = open(Arc::new(table.clone()), "three").await;

@@ -1,4 +1,4 @@
-//! Tests a writer that is far behind while the log is being trimmed.
+//! Tests that a server which has fallen far behind cannot write to a part of the log that is being trimmed.
 
 use std::{sync::Arc, time::Duration};
 

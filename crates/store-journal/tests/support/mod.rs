@@ -157,15 +157,17 @@ impl Bench for Pair {
     fn compact(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             for server in [&self.here, &self.there] {
-                // Catch up first, because entries applied later would remain in the history.
+                // Apply all outstanding entries before discarding the history. Otherwise they would be added to it
+                // afterwards.
                 server.read(vec![]).await.expect("a read");
                 server.forget_history();
             }
         })
     }
 
-    /// Loses the next response and starts an outage. After a lost response alone, the journal would find out the
-    /// outcome. The outcome only stays unknown if the outage outlasts the request timeout.
+    /// Drops the next response and starts an outage. If only the response were lost, the journal would find out the
+    /// commit's outcome by reading the log. The outcome stays unknown only if the outage lasts longer than the request
+    /// timeout.
     fn lose_next_response(&self) {
         self.link.lose_next_response();
     }

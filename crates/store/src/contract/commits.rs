@@ -13,7 +13,7 @@ pub async fn every_commit_that_changes_something_has_a_greater_revision(bench: &
     let mut last = read(bench, &[""]).await.at;
     for value in ["1", "2", "2"] {
         let at = put(bench, "a", value).await;
-        assert!(at > last, "{at} after {last}");
+        assert!(at > last, "the commit's revision {at} is not higher than the previous revision {last}");
         last = at;
     }
     assert!(delete(bench, "a").await > last);
@@ -74,8 +74,8 @@ pub async fn every_kind_of_guard_holds_and_fails_when_it_should(bench: &dyn Benc
     }
 }
 
-/// A key's `created` revision survives rewrites and ends with its deletion. A recreated key has a new one, even if it
-/// is recreated in the very next commit.
+/// A key keeps its `created` revision when it is overwritten. If the key is deleted and created again, even in the very
+/// next commit, it gets a new `created` revision.
 pub async fn a_life_of_a_key_survives_rewrites_and_ends_with_the_key(bench: &dyn Bench) {
     let born = put(bench, "a", "1").await;
     put(bench, "a", "2").await;
@@ -119,7 +119,7 @@ pub async fn a_malformed_commit_changes_nothing(bench: &dyn Bench) {
         (0..4).fold(many(1), |txn, n| txn.put(format!("part{n}"), part.as_slice())),
     ];
     for txn in malformed {
-        let error = txn.validation_error().expect("it is malformed");
+        let error = txn.validation_error().expect("the transaction should fail validation");
         assert_eq!(bench.store().commit(txn).await, Committed::Unavailable(error));
     }
     assert_eq!(read(bench, &[""]).await, before);
@@ -145,7 +145,7 @@ pub async fn an_unanswered_commit_is_unknown_and_never_repeated(bench: &dyn Benc
     bench.lose_next_response();
     let committed = bench.store().commit(Txn::new().put("a", *b"2")).await;
     assert!(matches!(committed, Committed::Unknown(_)), "{committed}");
-    let after = get(bench, "a").await.expect("it was there before");
+    let after = get(bench, "a").await.expect("the key should still exist");
     assert_eq!((&*after.value, after.created), (b"2".as_slice(), before));
     // This guard would fail if anything had repeated the commit.
     let since = Guard::Unchanged(key("a"), after.modified);

@@ -40,7 +40,7 @@ impl<'b> Follower<'b> {
     /// received.
     pub(super) async fn list(&mut self) -> Vec<Change> {
         self.step().await;
-        assert_eq!(self.received.first(), Some(&Change::Begin), "the watch should begin with a list");
+        assert_eq!(self.received.first(), Some(&Change::Begin), "the watch should begin with a full listing");
         while self.loading.is_some() {
             self.step().await;
         }
@@ -72,13 +72,16 @@ impl<'b> Follower<'b> {
         for _ in 0..WAIT_TIMEOUT.as_millis() / POLL_INTERVAL.as_millis() {
             match select(next, self.bench.pass(POLL_INTERVAL)).await {
                 Either::Left((batch, _)) => {
-                    assert_ne!(batch, Some(Vec::new()), "a batch is never empty");
+                    assert_ne!(batch, Some(Vec::new()), "the watch delivered an empty batch");
                     return batch;
                 }
                 Either::Right(((), again)) => next = again,
             }
         }
-        panic!("a watch of {:?} was silent for {WAIT_TIMEOUT:?}; seen is {:?}", self.prefixes, self.seen);
+        panic!(
+            "a watch of {:?} delivered nothing for {WAIT_TIMEOUT:?}; the last revision that it delivered was {:?}",
+            self.prefixes, self.seen
+        );
     }
 
     fn apply(&mut self, change: Change) {
@@ -86,11 +89,11 @@ impl<'b> Follower<'b> {
         match &change {
             Change::Begin => self.loading = Some(BTreeMap::new()),
             Change::Has(entry) => {
-                let listed = self.loading.as_mut().expect("`Has` follows `Begin`");
+                let listed = self.loading.as_mut().expect("`Has` should arrive only after `Begin`");
                 assert_eq!(listed.insert(entry.key.clone(), entry.clone()), None, "listed twice");
             }
             Change::Ready(at) => {
-                self.image = self.loading.take().expect("`Ready` follows `Begin`");
+                self.image = self.loading.take().expect("`Ready` should arrive only after `Begin`");
                 self.seen = Some(*at);
             }
             Change::Put(entry) => drop(self.image.insert(entry.key.clone(), entry.clone())),
@@ -102,10 +105,16 @@ impl<'b> Follower<'b> {
 
     fn check(&self, change: &Change) {
         if let Some(key) = change.key() {
-            assert!(Prefixes::new(self.prefixes.clone()).cover(key), "{key} was not asked for");
+            assert!(
+                Prefixes::new(self.prefixes.clone()).cover(key),
+                "the watch delivered {key}, which is outside the watched prefixes"
+            );
         }
         if self.loading.is_some() {
-            assert!(matches!(change, Change::Has(_) | Change::Ready(_)), "{change:?} within a list");
+            assert!(
+                matches!(change, Change::Has(_) | Change::Ready(_)),
+                "{change:?} arrived in the middle of a listing"
+            );
         }
         match change {
             Change::Put(_) | Change::Gone(..) => {
@@ -115,14 +124,22 @@ impl<'b> Follower<'b> {
                     self.seen
                 );
                 let last = self.received.iter().rev().find_map(Change::revision);
-                assert!(change.revision() >= last, "{change:?} after {last:?}");
+                assert!(change.revision() >= last, "{change:?} arrived out of order, after revision {last:?}");
             }
-            Change::At(_) => assert!(change.revision() >= self.seen, "{change:?} after {:?}", self.seen),
+            Change::At(_) => assert!(
+                change.revision() >= self.seen,
+                "{change:?} arrived out of order, after revision {:?}",
+                self.seen
+            ),
             Change::Begin | Change::Has(_) | Change::Ready(_) => (),
         }
     }
 }
 
 async fn open(bench: &dyn Bench, prefixes: &[Key], from: Option<Revision>) -> Box<dyn Watch> {
-    bench.store().watch(prefixes.to_vec(), from).await.expect("a store that is up can be watched")
+    bench
+        .store()
+        .watch(prefixes.to_vec(), from)
+        .await
+        .expect("opening a watch should succeed while the store is available")
 }

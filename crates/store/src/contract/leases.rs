@@ -7,7 +7,7 @@ use crate::{Change, Committed, LeaseId, Renewal, Revision, Txn};
 
 /// A TTL longer than any test, for leases that end only when they are revoked.
 const LONG_TTL: Duration = Duration::from_secs(600);
-/// Number of attempts before a bench is considered too slow for a conclusive result.
+/// Number of times to try a timing-sensitive test before concluding that the engine under test is too slow for it.
 const MAX_ATTEMPTS: usize = 10;
 
 /// Revoking a lease deletes all of its keys in one commit, and returns that commit's revision.
@@ -69,8 +69,8 @@ pub async fn a_put_tied_to_a_missing_lease_changes_nothing(bench: &dyn Bench) {
     assert_eq!(read(bench, &[""]).await, before);
 }
 
-/// A lease that is not renewed expires in a commit that watches receive, and all of its keys are deleted at one
-/// revision. Late renewals cannot revive it.
+/// A lease that is not renewed expires. One commit deletes all of its keys, and watches receive those deletions. A late
+/// renewal cannot revive the lease.
 pub async fn a_lease_that_is_not_renewed_ends_by_one_commit_and_is_gone_for_good(bench: &dyn Bench) {
     let lease = grant(bench, bench.ttl()).await;
     let start = put_leased(bench, &["a", "b"], lease).await;
@@ -78,7 +78,7 @@ pub async fn a_lease_that_is_not_renewed_ends_by_one_commit_and_is_gone_for_good
     let at = wait_until_gone(bench, "a").await;
     let received = gone(follower.until(at).await);
     assert_eq!(received.iter().map(|(key, _)| &**key).collect::<Vec<_>>(), ["a", "b"]);
-    assert_eq!(received[0].1, received[1].1, "one lease, one commit");
+    assert_eq!(received[0].1, received[1].1, "all keys of a lease should be deleted in one commit");
     assert!(received[0].1 > start);
     assert_eq!(bench.store().keep_alive(lease).await, Ok(Renewal::Gone));
     assert_eq!(bench.store().keep_alive(lease).await, Ok(Renewal::Gone));
@@ -105,10 +105,16 @@ pub async fn a_renewal_carries_the_committed_revision(bench: &dyn Bench) {
         let at = put(bench, "a", value).await;
         match bench.store().keep_alive(lease).await {
             Ok(Renewal::Alive { committed }) => {
-                assert!(committed >= at, "{committed} after {at} was acknowledged");
+                assert!(
+                    committed >= at,
+                    "the renewal returned revision {committed}, although the later revision {at} was already \
+                     acknowledged"
+                );
                 assert!(read(bench, &["a"]).await.at >= committed);
             }
-            other => panic!("a lease of {LONG_TTL:?} should live, but: {other:?}"),
+            other => {
+                panic!("a lease with a TTL of {LONG_TTL:?} should still be alive, but the renewal returned {other:?}")
+            }
         }
     }
 }
@@ -119,7 +125,7 @@ pub async fn a_lease_id_is_never_given_twice(bench: &dyn Bench) {
     for _ in 0..8 {
         done(bench.store().revoke(last).await);
         let next = grant(bench, LONG_TTL).await;
-        assert!(next > last, "{next} after {last}");
+        assert!(next > last, "the new lease ID ({next}) is not higher than the previous one ({last})");
         last = next;
     }
 }
@@ -152,12 +158,12 @@ async fn wait_until_gone(bench: &dyn Bench, name: &str) -> Revision {
         }
         bench.pass(bench.ttl() / 4).await;
     }
-    panic!("{name} is still there {WAIT_TIMEOUT:?} later");
+    panic!("the key {name} still exists after {WAIT_TIMEOUT:?}");
 }
 
-/// Checks that a lease survives several renewals. Returns `false` if the bench was too slow for a conclusive result.
-/// The store measures the TTL from a renewal's receipt, so only observations within one TTL of *sending* it prove
-/// anything.
+/// Checks that a lease survives several renewals. Returns `false` if the test ran too slowly for a conclusive result.
+/// The store measures the TTL from when it receives a renewal, but the test only knows when it *sent* the renewal. A
+/// missing key is therefore an error only within one TTL of sending.
 async fn lives_through_renewals(bench: &dyn Bench) -> bool {
     let mut sent = bench.now();
     let lease = grant(bench, bench.ttl()).await;

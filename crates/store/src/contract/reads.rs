@@ -11,8 +11,12 @@ pub async fn a_read_sees_every_acknowledged_commit(bench: &dyn Bench) {
     for n in 0..32u8 {
         let (writer, reader) = if n % 2 == 0 { (&here, &there) } else { (&there, &here) };
         let at = done(writer.commit(Txn::new().put("a", [n])).await);
-        let seen = reader.read(keys(&["a"])).await.expect("a store that is up can be read");
-        assert!(seen.at >= at, "read at {} after {at} was acknowledged", seen.at);
+        let seen = reader.read(keys(&["a"])).await.expect("reads should succeed while the store is available");
+        assert!(
+            seen.at >= at,
+            "the read returned revision {}, although the later revision {at} was already acknowledged",
+            seen.at
+        );
         assert_eq!(seen.entries.first().map(|entry| entry.value.to_vec()), Some(vec![n]));
     }
 }
@@ -29,7 +33,10 @@ pub async fn a_read_of_several_prefixes_is_of_one_revision(bench: &dyn Bench) {
     };
     let read_all = async {
         for _ in 1..64 {
-            let seen = reader.read(keys(&["right/", "left/"])).await.expect("a store that is up can be read");
+            let seen = reader
+                .read(keys(&["right/", "left/"]))
+                .await
+                .expect("reads should succeed while the store is available");
             assert_eq!(seen.entries.len(), 2);
             let (left, right) = (&seen.entries[0], &seen.entries[1]);
             assert_eq!((&left.value, left.modified), (&right.value, right.modified));

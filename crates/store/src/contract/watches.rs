@@ -26,7 +26,10 @@ pub async fn a_watch_list_holds_every_acknowledged_commit(bench: &dyn Bench) {
         let at = done(bench.other_handle().commit(Txn::new().put("a", [n])).await);
         let mut follower = Follower::open(bench, &["a"], None).await;
         let listed = follower.list().await;
-        assert!(listed.last().and_then(Change::revision) >= Some(at), "{listed:?} after {at}");
+        assert!(
+            listed.last().and_then(Change::revision) >= Some(at),
+            "the listing {listed:?} is older than the acknowledged revision {at}"
+        );
         assert_eq!(follower.image().first().map(|entry| entry.value.to_vec()), Some(vec![n]));
     }
 }
@@ -42,7 +45,7 @@ pub async fn a_watch_from_a_revision_skips_nothing_and_repeats_nothing(bench: &d
             written.push(done(store.commit(txn.put("a/last", [n])).await));
             yield_now().await;
         }
-        written.last().copied().expect("something was written")
+        written.last().copied().expect("at least one commit should have been made")
     };
     // One watch is opened before the first commit and read only at the end. Another is reopened repeatedly from the
     // revision that it has reached.

@@ -1,4 +1,5 @@
-//! The queue of one watch. Outside a listing, a reader can resume after any batch.
+//! The queue of batches for one watch. A reader can resume from the end of any batch, except in the middle of a full
+//! listing.
 
 use std::{
     collections::VecDeque,

@@ -239,13 +239,14 @@ fn is_kept(name: &str, operations: Operations) -> bool {
     let bench = Flawed { memory: Memory::new(), operations };
     catch_unwind(AssertUnwindSafe(|| {
         let mut running = (promise.run)(&bench);
-        // A busy loop is enough, because the test waits only for its bench, which is always ready.
+        // A busy loop is enough, because the test waits only for the `Bench`, whose futures are always ready.
         while (&mut running).now_or_never().is_none() {}
     }))
     .is_ok()
 }
 
-// Flawed commits.
+// Commit implementations: the correct one, followed by versions with deliberate bugs that the contract tests must
+// detect.
 
 fn commit(memory: &Memory, txn: Txn) -> Committed {
     at_once(memory.commit(txn))
@@ -330,7 +331,7 @@ fn send_again(memory: &Memory, txn: Txn) -> Committed {
     }
 }
 
-// Flawed reads.
+// Read implementations: the correct one, followed by versions with deliberate bugs.
 
 fn read(memory: &Memory, prefixes: Vec<Key>) -> Snapshot {
     at_once(memory.read(prefixes)).expect("the store is up")
@@ -355,7 +356,7 @@ fn read_joined(memory: &Memory, prefixes: Vec<Key>) -> Snapshot {
     Snapshot { at: memory.revision(), entries: parts.into_iter().flat_map(|part| part.entries).collect() }
 }
 
-// Flawed watches.
+// Watch implementations: the correct one, followed by versions with deliberate bugs.
 
 fn open(memory: &Memory, prefixes: Vec<Key>, from: Option<Revision>) -> Box<dyn Watch> {
     at_once(memory.watch(prefixes, from)).expect("the store is up")
@@ -381,7 +382,7 @@ fn lose_some(batch: Batch) -> Batch {
     batch.into_iter().filter(|change| !is_lost(change)).collect()
 }
 
-// Flawed leases.
+// Lease implementations: the correct ones, and versions with deliberate bugs.
 
 fn grant(memory: &Memory, ttl: Duration) -> LeaseId {
     at_once(memory.grant(ttl)).expect("the store is up")
@@ -455,7 +456,7 @@ fn retie(memory: &Memory, txn: Txn, tie: impl Fn(&Key, Option<LeaseId>) -> Optio
     commit(memory, Txn { ops: txn.ops.into_iter().map(retied).collect(), ..txn })
 }
 
-// The flawed engine and its bench.
+// The engine that runs the buggy operations, and its `Bench` for the contract tests.
 
 struct Flawed {
     memory: Memory,

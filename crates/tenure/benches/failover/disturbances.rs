@@ -1,4 +1,5 @@
-//! Disturbances that can look like a node failure although no node dies. No feed may change its reader because of them.
+//! Causes disturbances that can look like a node failure although no node dies, and checks that every feed keeps its
+//! reader.
 
 use std::{
     fs::File,
@@ -32,7 +33,7 @@ pub(crate) async fn disturb(bed: &mut Bed, length: Duration) {
     storm(bed.fleet.dir(), length).await;
     assert_no_reader_changed(bed, since, &format!("{length:?} of CPU and disk overload")).await;
     for victim in VICTIMS {
-        // Note the time before choosing the victim, because `find` may itself freeze a leader.
+        // Record the time before choosing the node to freeze, because `find` may itself freeze a leader.
         let since = bed.server.now();
         let node = victim.find(bed).await;
         bed.fleet.freeze(node).expect("the process is stopped");

@@ -10,11 +10,11 @@ use crate::{
     support::cluster::{NodeKind, TIMEOUT},
 };
 
-/// A gap longer than this means that failover waited for the session to expire (5 s) instead of being triggered by
-/// failure detection.
+/// If a feed has no reader for longer than this, the failover must have waited for the session to expire (5 s) instead
+/// of being triggered by failure detection.
 const LEASE_WAIT_THRESHOLD: Duration = Duration::from_secs(2);
-/// The allowed gap as a multiple of the bare loop's gap. The margin is there because a node reconnects while also doing
-/// other work.
+/// The longest time that a feed may have no reader, as a multiple of the time measured with the baseline reconnect
+/// loop. A node needs this margin because it does other work while it reconnects.
 const MAX_GAP_FACTOR: f64 = 1.3;
 /// Additional time allowed for detecting the failure, planning, and committing the new assignments.
 const MAX_EXTRA_DELAY: Duration = Duration::from_millis(20);
@@ -26,11 +26,11 @@ struct Death {
     victim: Victim,
     /// The longest time that a feed had no reader.
     gap: Duration,
-    /// The longest gap of the bare reconnect loop, measured just before the kill.
+    /// The longest time that a feed had no reader with the baseline reconnect loop, measured just before the kill.
     bare: Duration,
 }
 
-/// Kills `kills` nodes in each cluster, cycling through the kinds of victim. Prints the result of each kill, and then a
+/// Kills `kills` nodes in each cluster, choosing each kind of node in turn. Prints the result of each kill, and then a
 /// summary.
 pub(crate) async fn kill_by_turns(sides: &mut [Side], kills: usize) {
     let mut deaths: Vec<Vec<Death>> = sides.iter().map(|_| Vec::new()).collect();

@@ -108,7 +108,8 @@ fn main() {
     runtime.expect("threads").block_on(measure());
 }
 
-/// Configures low-traffic feeds with a short tick, because the benchmark measures connections rather than records.
+/// Configures low-traffic feeds whose records are sent every 5 ms. Little traffic is needed, because the benchmark
+/// measures connections rather than records.
 fn plan(feeds: usize) -> FeedPlan {
     FeedPlan { rate: 1.0, tick: Duration::from_millis(5), ..FeedPlan::new(feeds) }
 }

@@ -46,7 +46,7 @@ pub(super) async fn require_token(State(settings): State<ApiSettings>, mut reque
                 [SYNC_PATH, ADS_PATH, INLETS_PATH].iter().any(|path| request.uri().path().starts_with(path));
             if is_mutating(request.method()) && !is_routine {
                 let (method, path) = (request.method(), request.uri().path());
-                info!(caller = %access.name, %method, path, "received a request to make a change");
+                info!(caller = %access.name, %method, path, "received an API request to make a change");
             }
             request.extensions_mut().insert(access);
             next.run(request).await

@@ -34,7 +34,7 @@ pub trait Backend: Send + Sync + 'static {
     /// Returns the current time on the clock that timestamps status reports.
     fn now(&self) -> Moment;
 
-    /// Returns this node's view of the cluster. The API watches its revisions to wait for a stop to complete.
+    /// Returns this node's view of the cluster. The API watches it for changes while it waits for a flow to stop.
     fn read_model(&self) -> &ReadModel;
 
     /// Creates or replaces flows, and returns one outcome per spec, in the same order. Flows may share a commit, but
@@ -89,7 +89,7 @@ pub trait CatalogBackend: Send + Sync {
     /// Creates or replaces a catalog. Returns the revision of its record.
     fn apply_catalog(&self, document: CatalogDocument) -> BoxFuture<'_, Result<(ApplyEffect, Revision), BackendError>>;
 
-    /// Reads a catalog's list on this server and previews the result, without changing anything.
+    /// Reads a catalog's rows on this server and previews the changes that they would cause, without changing anything.
     fn check_catalog(&self, document: CatalogDocument) -> BoxFuture<'_, Result<CatalogPreview, BackendError>>;
 
     /// Applies `change` to an existing catalog. Returns the revision of the change.
@@ -100,8 +100,8 @@ pub trait CatalogBackend: Send + Sync {
     /// the keys are unavailable, the specs are left unchanged.
     fn seal_for_comparing<'a>(&'a self, specs: &'a mut [Spec]) -> BoxFuture<'a, ()>;
 
-    /// Generates a new sealing key and seals every record with it. Returns the number of records. With `force`, keys
-    /// that none of this node's secrets can decrypt are discarded.
+    /// Generates a new sealing key and encrypts the secrets of every flow and catalog with it. Returns the number of
+    /// flows and catalogs. With `force`, discards any old key that this node's cluster secrets cannot decrypt.
     fn rekey(&self, force: bool) -> BoxFuture<'_, Result<usize, BackendError>>;
 }
 
@@ -124,19 +124,20 @@ pub struct SignalOutcome {
     pub state: TransferState,
     /// The transfer's profile.
     pub profile: String,
-    /// The token with which data must be sent to a consumer. Set only if the response must include the consumer's data
-    /// address.
+    /// The token that a provider must present when it sends data to this consumer. Set only if the response must
+    /// include the consumer's data address.
     pub token: Option<String>,
 }
 
 /// The reason why a control plane request failed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SignalError {
-    /// The transfer state rules do not allow the request.
+    /// The request is not allowed in the transfer's current state.
     Denied(Denial),
     /// The cluster rejected the request, and a retry would not help.
     Refused(BackendError),
-    /// The stop is committed to the store but not yet confirmed.
+    /// The request to stop the transfer is committed to the store, but the transfer is not yet confirmed to have
+    /// stopped.
     StopPending,
     /// The store is not responding. Retrying the request reveals whether it took effect.
     Unavailable,
@@ -145,9 +146,10 @@ pub enum SignalError {
 /// An operator's request concerning a catalog.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum CatalogChange {
-    /// Read the list now.
+    /// Read the catalog's rows now.
     Read,
-    /// Approve the held removals or failed wave that has exactly this digest.
+    /// Approve changes that the catalog is holding back: either flow removals, or the updates after a failed wave. The
+    /// digest identifies exactly which ones.
     Approve(ListDigest),
     /// Remove the catalog.
     Remove {
@@ -161,9 +163,9 @@ pub enum CatalogChange {
 pub struct CatalogPreview {
     /// The effect on the catalog's own record.
     pub effect: ApplyEffect,
-    /// The effect on flows.
+    /// The flows that would be created, changed or removed.
     pub survey: Survey,
-    /// The first flows, without their secrets.
+    /// The documents of the first few flows, with their secrets hidden.
     pub samples: Vec<Document>,
 }
 
@@ -182,7 +184,8 @@ pub enum FlowChange {
         /// Stop the flow even if its sink does not confirm the stop.
         force: bool,
     },
-    /// Restart the flow under the next attempt number. Fails unless the desired state is running.
+    /// Restart the flow, which increments the attempt number in its fencing token. Fails unless the desired state is
+    /// running.
     Restart {
         /// Discard the position, so that the feed is read from its start.
         from_start: bool,
@@ -283,7 +286,7 @@ impl fmt::Display for BackendError {
             BackendError::Transfer => f.write_str(
                 "flows named dps.* are dataspace transfers, which only their control plane can start and stop",
             ),
-            BackendError::Unreadable(why) => write!(f, "cannot read the catalog's list: {why}"),
+            BackendError::Unreadable(why) => write!(f, "cannot read the catalog's rows: {why}"),
             BackendError::WrongState(why) | BackendError::Invalid(why) => f.write_str(why),
             BackendError::Unavailable(why) => write!(f, "the cluster cannot accept writes at the moment: {why}"),
             BackendError::Unknown(why) => write!(f, "the store's response was lost: {why}"),
@@ -391,6 +394,6 @@ pub struct ApiSettings {
     pub directors: watch::Sender<DirectorsView>,
     /// The `ingest` flows that run on this node.
     pub inlets: Inlets,
-    /// The inputs to the readiness check, other than the session.
+    /// The health information that the readiness check uses in addition to the state of the node's session.
     pub health: NodeHealth,
 }

@@ -34,8 +34,8 @@ const MAX_CHUNK_FLOWS: usize = 512;
 const MAX_LINE_BYTES: usize = 2 * MAX_DOCUMENT_BYTES;
 /// A chunk is passed to the backend early once its documents total this many bytes.
 const MAX_CHUNK_BYTES: usize = 4 * 1024 * 1024;
-/// Maximum number of invalid documents that get their own outcome, each with up to `MAX_DETAIL_BYTES` of error text.
-/// Further invalid documents are only counted.
+/// Maximum number of invalid documents that are reported individually, each with up to `MAX_DETAIL_BYTES` of error
+/// text. Further invalid documents are only counted.
 const MAX_REPORTED_ERRORS: usize = 1_000;
 const MAX_DETAIL_BYTES: usize = 4 * 1024;
 
@@ -243,7 +243,7 @@ impl<'a> BulkApply<'a> {
         }
     }
 
-    /// Adds to `problem` how many flows were applied before the request failed.
+    /// Adds a note to `problem` that states how many flows were applied before the request failed.
     fn with_progress(&self, problem: Problem) -> Problem {
         match self.done.applied {
             0 => problem,

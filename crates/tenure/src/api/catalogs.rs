@@ -65,7 +65,7 @@ pub(super) async fn put(
     let document =
         document.map_err(|errors| Problem::bad_document(&errors).hint("`tenure schema catalog` prints the schema"))?;
     if document.catalog != catalog_name(&name)? {
-        let detail = format!("the path names catalog {name}, the document names {}", document.catalog);
+        let detail = format!("the catalog name is {name} in the path but {} in the document", document.catalog);
         return Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "id_mismatch", detail));
     }
     let (effect, revision, preview) = if query.dry_run {

@@ -38,8 +38,8 @@ pub(super) async fn remove(
     if known && app.backend.read_model().snapshot().records().nodes.contains_key(&name) {
         // A server that is still running would just ask to join again.
         let why = format!(
-            "{name} has a live session; stop it first (`tenure up` shuts down on SIGTERM), or, if it is \
-             already dead, wait for its session to expire"
+            "cannot remove {name}, because it has a live session; stop it first (`tenure up` shuts down on \
+             SIGTERM), or, if it is already dead, wait for its session to expire"
         );
         return Err(BackendError::WrongState(why).into());
     }

@@ -32,14 +32,16 @@ pub(super) fn failures(
         all.extend(unreachable.map(|(name, why)| format!("cannot reach {name} at {why}")));
     }
 
-    // This node's stored record is out of date while the store accepts no writes, so use its local findings too.
+    // This node cannot update its store record while the store accepts no writes, so also use what it has detected
+    // locally.
     let own = cluster.raft.iter().filter_map(|raft| Some((me, raft.other_clusters.first()?)));
     let published = self_checks(records).filter_map(|(name, it)| Some((name, it.other_cluster.as_ref()?)));
     let other_clusters: BTreeMap<&NodeName, &String> = published.chain(own).collect();
     all.extend(other_clusters.first_key_value().map(|(name, address)| {
         format!(
             "node {name} is not ready because its --join address {address} belongs to another cluster; \
-             compare the flows of both clusters, then stop the servers of one and delete their data"
+             compare the flows of the two clusters and choose one to keep, then stop the other cluster's \
+             servers and delete their data"
         )
     }));
     let faults =
@@ -54,7 +56,7 @@ pub(super) fn warnings(cluster: &ClusterStatus, records: &ClusterState, now: u64
     let mut all = Vec::from_iter(records.cluster.as_ref().and_then(|it| it.value.loss).map(describe_loss));
     let rejecting = cluster.raft.iter().flat_map(|raft| &raft.rejecting);
     all.extend(limited(
-        rejecting.map(|(address, why)| format!("the --join address {address} rejects this cluster: {why}")),
+        rejecting.map(|(address, why)| format!("the node at the --join address {address} rejects this cluster: {why}")),
     ));
     all.extend(limited(self_checks(records).filter_map(|(name, it)| {
         Some(format!("node {name}: {}", certificates::expiry_warning(it.certificate_expires?, now)?))
@@ -62,8 +64,8 @@ pub(super) fn warnings(cluster: &ClusterStatus, records: &ClusterState, now: u64
     all
 }
 
-/// Returns the voters that have no session. Sessions cannot expire without a quorum, so in that case it returns the
-/// unreachable voters instead.
+/// Returns the voters that have no session. Without a quorum, sessions cannot expire, so this returns the unreachable
+/// voters instead.
 pub(super) fn dead_voters<'r>(raft: &'r Raft, quorum: bool, records: &ClusterState, me: &NodeName) -> Vec<&'r str> {
     let has_session = |voter: &str| records.nodes.keys().any(|node| node.as_str() == voter);
     let is_dead = |voter: &&str| if quorum { !has_session(voter) } else { raft.unreachable.contains_key(*voter) };
@@ -77,7 +79,7 @@ fn self_checks(records: &ClusterState) -> impl Iterator<Item = (&NodeName, &Self
 fn limited(problems: impl Iterator<Item = String>) -> Vec<String> {
     let mut all: Vec<String> = problems.collect();
     let rest = all.split_off(all.len().min(MAX_NAMED_NODES));
-    all.extend((!rest.is_empty()).then(|| format!("the same problem affects {} more", rest.len())));
+    all.extend((!rest.is_empty()).then(|| format!("the same problem affects {} more of the nodes", rest.len())));
     all
 }
 

@@ -61,7 +61,7 @@ fn tags(headers: &HeaderMap, name: HeaderName, code: &'static str) -> Result<Opt
             if tag == "*" {
                 return Ok(Some(Tags::Any));
             }
-            // A proxy that compresses a response marks its tag as weak, but the revision is the same.
+            // A proxy that compresses a response marks the ETag as weak (`W/`), but the revision in it is still valid.
             let number = tag.strip_prefix("W/").unwrap_or(tag).trim_matches('"');
             these.push(Revision(number.parse().map_err(|_| {
                 Problem::new(StatusCode::BAD_REQUEST, code, format!("{name}: {tag:?} is not a revision"))
