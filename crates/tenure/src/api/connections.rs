@@ -20,7 +20,7 @@ pub(super) struct Connections {
     open: Mutex<Vec<Weak<Slot>>>,
 }
 
-/// The state of one open connection. Dropping it frees the connection's place under the limit.
+/// The state of one open connection. When this is dropped, the connection no longer counts towards the limit.
 pub(super) struct Slot {
     port_started: Instant,
     /// The time of the last read or write, in microseconds since the port was opened.

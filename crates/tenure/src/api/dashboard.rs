@@ -58,7 +58,7 @@ fn file_response(kind: &'static str, text: &'static str) -> Response {
     let headers = [
         (header::CONTENT_TYPE, kind),
         (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
-        // The next release serves different contents under the same names.
+        // Make browsers revalidate the files, because a new release serves different contents under the same names.
         (header::CACHE_CONTROL, "no-cache"),
         (header::VARY, "accept"),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),

@@ -42,7 +42,7 @@ use crate::{
     identity::access::Access,
 };
 
-/// The path at which directors fetch each other's tables.
+/// The path at which directors fetch each other's lists of services.
 pub const SYNC_PATH: &str = "/v1/sync";
 /// The path prefix to which services send advertisements, followed by the service name.
 pub const ADS_PATH: &str = "/v1/ads/";
@@ -141,13 +141,15 @@ async fn advertise(
     }
     let mut table = live.table();
     table.receive(now(), name.clone(), ad).map_err(|error| match error {
-        AdRejection::NameTaken(url) => {
-            Problem::new(StatusCode::CONFLICT, "name_taken", format!("another process advertises {name}, at {url}"))
-                .hint(
-                    "choose another name, or keep retrying: the name becomes free once the other process has \
-                     not advertised for its ttl",
-                )
-        }
+        AdRejection::NameTaken(url) => Problem::new(
+            StatusCode::CONFLICT,
+            "name_taken",
+            format!("the service name {name} is already advertised by another process, at {url}"),
+        )
+        .hint(
+            "choose another name, or keep retrying: the name becomes free when the `ttl` of the \
+             other process's last advertisement expires",
+        ),
         AdRejection::Older(known) => Problem::new(
             StatusCode::CONFLICT,
             "older_ad",
@@ -171,8 +173,10 @@ async fn downtime(State(live): Live, Path(name): Path<ServiceName>, body: Body) 
     }
     live.table().set_downtime(now(), name.clone(), span.0, reason, time_of_day());
     live.save().await.map_err(|why| {
-        Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "not_saved", why)
-            .changed("the downtime is in effect, and the other directors will replicate and save it")
+        Problem::new(StatusCode::INTERNAL_SERVER_ERROR, "not_saved", why).changed(
+            "the downtime is in effect; this director could not save it, but the other directors will \
+             replicate and save it",
+        )
     })?;
     let table = live.table();
     Ok(Json(view(&table, &name, table.ads().find(|(known, _)| **known == name).map(|(_, record)| record))))
@@ -184,7 +188,7 @@ async fn sync(State(live): Live, body: Body) -> Result<Response, Problem> {
         Problem::new(
             StatusCode::CONFLICT,
             "url_shared",
-            "two directors have the same URL; give each its own with --advertise",
+            "two directors have the same URL; use --advertise to give each one a different URL",
         )
     })?;
     let page = serde_json::to_vec(&page).unwrap_or_default();
@@ -193,8 +197,8 @@ async fn sync(State(live): Live, body: Body) -> Result<Response, Problem> {
     Ok(([(header::CONTENT_TYPE, "application/json")], page).into_response())
 }
 
-/// Reports ready even before the director's table is complete. Otherwise a load balancer would withhold the
-/// advertisements that complete it.
+/// Reports ready even before the director knows all services. Otherwise a load balancer would send it no requests,
+/// including the advertisements from which it learns about them.
 async fn ready(State(live): Live) -> Json<Value> {
     Json(json!({ "ready": true, "settled": live.table().is_warm(now()) }))
 }

@@ -192,7 +192,7 @@ pub(super) async fn history(State(app): State<Shared>, Path(id): Path<String>) -
     let id = flow_id(&id)?;
     let now = app.backend.now();
     let snapshot = app.backend.read_model().snapshot();
-    // An assignment outlives its flow, so the history of a deleted flow is still available.
+    // The assignment record is kept after a flow is deleted, so the history of a deleted flow is still available.
     let assignment = snapshot.records().assignments.get(&id);
     if assignment.is_none() && !snapshot.records().flows.contains_key(&id) {
         return Err(not_found(&id));

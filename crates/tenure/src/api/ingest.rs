@@ -35,8 +35,8 @@ pub(super) const INLETS_PATH: &str = "/internal/inlets/";
 /// The header that carries the sender's ingest token, because `Authorization` carries the forwarding server's API
 /// token.
 const INGEST_TOKEN_HEADER: &str = "tenure-ingest-token";
-/// Maximum size of a body that is read before its token is checked. For a larger body, the holder must first accept an
-/// empty body with the same token.
+/// Maximum size of a body that is read before its ingest token is checked. Before reading a larger body, the server
+/// checks the token by sending an empty body to the flow's holder.
 const MAX_UNCHECKED_BYTES: u64 = 64 * 1024;
 /// Maximum time to wait for a flow to start running, for example because it is new or is moving.
 const HOLDER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -183,8 +183,8 @@ enum Holder {
 }
 
 impl Endpoint {
-    /// Waits briefly for an unknown flow to appear, because this server may learn of a new flow slightly later than the
-    /// sender.
+    /// Waits briefly for an unknown flow to appear. A client may send records to a new flow just before this server
+    /// learns that the flow exists.
     async fn wait_for(&self, id: &FlowId) -> Result<(), Problem> {
         let until = Instant::now() + HOLDER_TIMEOUT / 5;
         while Instant::now() < until && self.holder(id).is_err_and(|problem| problem.status == 404) {

@@ -41,8 +41,8 @@ pub(super) struct StopOptions {
     force: bool,
 }
 
-/// Rejects all query parameters. A stop takes its options from the body, so an option in the query must not be silently
-/// ignored.
+/// Rejects all query parameters. Suspend and terminate take their options from the body, so an option in the query
+/// would otherwise be silently ignored.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct NoQuery {}
@@ -110,7 +110,7 @@ pub(super) async fn delete(
     let revision = app.backend.change(id.clone(), FlowChange::Forget { force }, IfMatch::of(&headers)?).await?;
     match app.wait_until(|snapshot| forgotten(snapshot, &id, revision)).await {
         Some(Stopped::ByForce) if !force => Err(by_force(&id, "forgotten")
-            .hint("to get the sink's confirmation, apply the flow again and then remove it without force")),
+            .hint("to have the sink confirm the stop, apply the flow again and then remove it without force")),
         Some(_) => Ok(reached(&id, "forgotten", revision)),
         None => Err(app.pending(&id, "it will be deleted as soon as it has stopped")),
     }
@@ -196,13 +196,16 @@ async fn stop(
             let problem = Problem::new(StatusCode::CONFLICT, "overtaken", detail);
             Err(problem.changed("the stop was accepted, and then superseded by another request"))
         }
-        None => {
-            Err(app.pending(&id, "it will stop as soon as its holder responds or a live node has raised its fence"))
-        }
+        None => Err(app.pending(
+            &id,
+            "it will stop as soon as its holder responds, or another node raises the fence in the sink to \
+             block further writes",
+        )),
     }
 }
 
-/// Returns the error for a caller that did not use `force`, when another caller's forced request stopped the flow.
+/// Returns the error for a caller that did not use `force`, when another caller has stopped the flow by force in the
+/// meantime.
 fn by_force(id: &FlowId, state: &str) -> Problem {
     let detail =
         format!("flow {id} was stopped by another request that used force, and a sink did not confirm the stop");

@@ -52,8 +52,9 @@ impl Connected<serve::IncomingStream<'_, Listener>> for ConnectionInfo {
 }
 
 impl Listener {
-    /// Creates a listener on `port`. `longest` is the longest time that a handler may take to respond, during which the
-    /// connection is idle. With an identity, clients may use TLS.
+    /// Creates a listener on `port`. `longest` is the maximum time that a handler may take to respond; the idle timeout
+    /// must allow for it, because the connection carries no traffic in the meantime. If `identity` is given, clients
+    /// may use TLS.
     pub(super) fn on(port: TcpListener, longest: Duration, identity: Option<Arc<Identity>>) -> io::Result<Listener> {
         let gate = TlsGate::start(port, move |stream| handshake(stream, identity.clone()))?;
         let connections = Connections::up_to(descriptors::connections_per_port());
@@ -85,7 +86,7 @@ impl serve::Listener for Listener {
                 return (HttpConnection::new(stream, slot, self.idle_timeout), ConnectionInfo { from, protected });
             }
         }
-        // The gate closes only when the runtime is shutting down.
+        // `self.gate` stops yielding connections only when the runtime is shutting down.
         std::future::pending().await
     }
 
@@ -100,7 +101,7 @@ pub(super) struct HttpConnection<S> {
     slot: Arc<Slot>,
     idle_timeout: Duration,
     opened: Instant,
-    /// The number of bytes received of the first request's headers, and whether the last byte was a line break.
+    /// How many bytes of the first request's headers have been received, and whether the last of them was a line break.
     head: (usize, bool),
     timer: Pin<Box<Sleep>>,
 }

@@ -79,7 +79,8 @@ struct App {
     settings: ApiSettings,
     request_counters: RequestCounters,
     response_cache: ResponseCache,
-    /// The prefix of the change marks that this process issues, which distinguishes them from those of other processes.
+    /// The prefix of the `mark` values that this process returns in flow listings. It distinguishes them from the
+    /// values that other processes return.
     mark_prefix: String,
 }
 
@@ -91,8 +92,8 @@ type Shared = Arc<App>;
 /// # Errors
 /// Returns the listener's I/O error.
 pub async fn serve(listener: TcpListener, front: impl Future<Output = Front>, settings: ApiSettings) -> io::Result<()> {
-    // On loopback the API serves only plain HTTP. Detecting TLS would wait for the first byte, and a client that
-    // connects early may send nothing for a long time.
+    // On loopback the API serves only plain HTTP. To detect TLS, the listener would have to wait for each connection's
+    // first byte, and a client that connects in advance may send nothing for a long time.
     let identity = settings.identity.clone().filter(|_| !settings.loopback_only);
     let listener = Listener::on(listener, settings.stop_timeout, identity)?;
     let inner_router = Arc::new(OnceLock::new());

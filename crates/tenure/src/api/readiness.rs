@@ -1,4 +1,5 @@
-//! The readiness check. In a rolling update, a node is ready once the node that it replaces can safely stop.
+//! The readiness check. During a rolling update, a new node reports ready only when it is safe to stop the node that it
+//! replaces.
 
 use std::sync::{
     Arc,
@@ -29,8 +30,8 @@ pub struct NodeHealth {
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct ReadyQuery {
-    /// For platforms that have a single health check and replace a container that fails it. If true, once the node has
-    /// been ready, only a fault in the node itself fails the check; an outage of the store does not.
+    /// If true, a node that has been ready once fails the check only for a fault of its own, and not for an outage of
+    /// the store. Use this on platforms that have a single health check and replace any container that fails it.
     #[serde(default)]
     once: bool,
 }
@@ -52,8 +53,8 @@ impl NodeHealth {
         let undecided =
             self_check.failures.iter().find(|failure| failure.is_from_start).map(|Failure { flow, reason, .. }| {
                 format!(
-                    "the self-check for flow {flow} fails on this node ({reason}); waiting for other nodes to \
-                     run the same check"
+                    "the self-check for flow {flow} fails on this node ({reason}); waiting for other nodes \
+                     to run the same check, to find out whether the fault is in this node"
                 )
             });
         match in_cluster.err().or(undecided) {

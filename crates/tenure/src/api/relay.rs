@@ -154,7 +154,7 @@ enum RequestBody {
 }
 
 impl Relay {
-    /// Responds from local state to a read of a flow that runs on this node. Returns `None` for any other path.
+    /// Serves a GET request for a flow that runs on this node, from local state. Returns `None` for any other path.
     async fn local_response(&self, path: Option<String>) -> Option<Response> {
         let (call, id) =
             path.as_deref()?.rsplit_once('/').filter(|(call, _)| ["/v1/flows", "/v1/locate"].contains(call))?;
@@ -187,8 +187,8 @@ impl Relay {
         match load {
             RequestBody::Buffered(bytes) => {
                 for server in &servers {
-                    // A frozen server still accepts connections, and the outcome of a change sent to it would be
-                    // unknown, so check that it is alive first.
+                    // Check that the server is alive before sending it a change. A frozen server still accepts
+                    // connections, so the change would time out and its outcome would be unknown.
                     if guard::is_mutating(&parts.method) && !self.is_alive(server).await {
                         continue;
                     }

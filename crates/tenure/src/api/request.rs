@@ -22,8 +22,8 @@ pub(super) const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of bytes of each body that can be read without reserving memory, however busy the server is.
 const UNRESERVED_BYTES: usize = 16 * 1024;
 
-/// The memory budget for all request bodies in this process, beyond `UNRESERVED_BYTES` each. One permit is one byte.
-/// `ingest` uploads have a separate budget.
+/// The memory budget that all request bodies in this process share. The first `UNRESERVED_BYTES` of each body do not
+/// count towards it. One permit is one byte. `ingest` uploads have a separate budget.
 static BODY_MEMORY: Semaphore = Semaphore::const_new(2 * MAX_BULK_BYTES + MAX_BULK_BYTES / 2);
 
 /// A buffered body, which holds its memory reservation until it is dropped.

@@ -1,4 +1,5 @@
-//! Decides when a stop request can succeed. Success guarantees that the flow writes nothing more to its sink.
+//! Decides when a request to stop a flow can report success. Success guarantees that the flow writes nothing more to
+//! its sink.
 
 use tenure_core::{
     flow::state::is_stop_confirmed,
@@ -19,7 +20,7 @@ pub enum Stopped {
     Superseded,
 }
 
-/// Returns the outcome of the stop that was committed at `revision`, or `None` if it is still in progress.
+/// Returns the outcome of the stop request that was committed at `revision`, or `None` if the flow is still stopping.
 pub fn stopped(snapshot: &ClusterSnapshot, id: &FlowId, outcome: Outcome, revision: Revision) -> Option<Stopped> {
     if let Some(stop_record) =
         snapshot.stop_record(id).filter(|stop_record| is_stop_confirmed(Some(stop_record), outcome, revision))
@@ -34,14 +35,14 @@ pub fn stopped(snapshot: &ClusterSnapshot, id: &FlowId, outcome: Outcome, revisi
     }
 }
 
-/// Returns how the flow stopped that the commit at `revision` asked to delete, or `None` if it has not been deleted
-/// yet. If the flow was applied again during the deletion, the old flow still counts as deleted.
+/// Returns the outcome of the delete request that was committed at `revision`, or `None` if the flow has not been
+/// deleted yet. If the flow was applied again during the deletion, the old flow still counts as deleted.
 pub fn forgotten(snapshot: &ClusterSnapshot, id: &FlowId, revision: Revision) -> Option<Stopped> {
     // A snapshot from before the commit still shows the flow as it was.
     let gone =
         snapshot.revision() >= revision && snapshot.records().flows.get(id).is_none_or(|flow| !flow.value.forget);
-    // The stop record outlives its flow. Check it, because a stop that any caller forced lacks the guarantee that other
-    // callers expect.
+    // The stop record is kept after the flow is deleted. Check whether it shows a forced stop: another caller may have
+    // used `force`, and then this caller cannot be promised that the flow writes nothing more.
     let forced = snapshot.stop_record(id).is_some_and(|stop_record| stop_record.forced);
     gone.then_some(if forced { Stopped::ByForce } else { Stopped::Yes })
 }

@@ -26,8 +26,8 @@ const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(15);
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub(super) struct EventQuery {
-    /// Start with the events after this event ID, as far as the server still has them. IDs have the form `NODE:NUMBER`;
-    /// for example, `n1:0` replays all events that server n1 has kept.
+    /// Start with the events after this event ID, if the server still has them. IDs have the form `NODE:NUMBER`; for
+    /// example, `n1:0` replays all events that server n1 has kept.
     after: Option<String>,
     /// Return only events about this flow.
     flow: Option<String>,
@@ -46,7 +46,8 @@ pub(super) async fn events(
 ) -> Sse<impl Stream<Item = Result<Frame, Infallible>>> {
     let latest = app.backend.read_model().events().latest();
     let requested = query.after.clone().or_else(|| Some(headers.get("last-event-id")?.to_str().ok()?.to_owned()));
-    // Ignore an ID from another server, and one that is too high because it dates from before this server restarted.
+    // Ignore an event ID from another server. Also ignore one that is higher than the newest ID, because it must date
+    // from before this server restarted.
     let newest = *latest.borrow();
     let mine = format!("{}:", app.backend.me());
     let after =

@@ -513,7 +513,7 @@ async fn events_go_on_after_the_last_one_seen() {
     assert!(text.contains("id: n1:4") && text.contains("event: coordinator.vacant"), "{text}");
 }
 
-/// An alert on a metric that does not exist would never fire.
+/// Checks that every metric named in the docs exists, because an alert on a missing metric would never fire.
 #[tokio::test]
 async fn the_manual_names_no_metric_that_is_not_there() {
     use tenure_core::{director::Director, moment::Moment};

@@ -50,7 +50,8 @@ impl Uploads {
         Uploads { all: Arc::new(Semaphore::new(MAX_UPLOADS * MAX_UPLOAD_BYTES)), shares: Mutex::default() }
     }
 
-    /// Reserves memory for the largest size that the body may have, then reads it and releases the excess.
+    /// Reads a body. First reserves memory for the largest size that the body may have, and afterwards releases the
+    /// part that was not needed.
     pub(super) async fn read(&self, flow: &FlowId, body: Body) -> Result<Bytes, Problem> {
         let max_length = body.size_hint().upper().unwrap_or(MAX_UPLOAD_BYTES as u64);
         if max_length > MAX_UPLOAD_BYTES as u64 {

@@ -37,7 +37,8 @@ Run `tenure schema flow` for the complete schema, and `tenure explain FILE` for 
 
 /// Maximum number of flows in one request.
 const MAX_FLOWS_PER_REQUEST: usize = 500;
-/// Maximum size, in bytes, of a file with an unknown extension that is searched for flow documents before pruning.
+/// Maximum size, in bytes, of a skipped file that `--prune` searches for flow documents. A file is skipped if its
+/// extension is unknown.
 const MAX_SKIPPED_FILE_BYTES: u64 = 16 * 1024 * 1024;
 /// Maximum number of removal requests in flight.
 const MAX_CONCURRENT_REMOVALS: usize = 64;

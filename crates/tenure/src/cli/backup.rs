@@ -58,7 +58,8 @@ impl Export {
         }
         let Some(file) = self.file.as_deref().filter(|file| *file != Path::new("-")) else {
             let mut out = io::stdout().lock();
-            // Unlike a listing, a backup that was only partly written is a failure.
+            // Treat a closed pipe as an error here, although other commands ignore it, because a partly written export
+            // is not a usable backup.
             let written =
                 writeln!(out, "{}", printable_json(&String::from_utf8_lossy(&bytes))).and_then(|()| out.flush());
             return written.map_err(|error| Failure::failed(format!("cannot write the export: {error}")));
@@ -98,8 +99,8 @@ impl Import {
         match imported.conflicts.len() {
             0 => Ok(()),
             count => Err(Failure::Conflict(format!(
-                "skipped {} that this cluster already has in a different form; to replace a record, remove it and \
-                 import again",
+                "skipped {} that this cluster already has with different contents; to replace a record, \
+                 remove it and import again",
                 show::count(count, "record")
             ))),
         }

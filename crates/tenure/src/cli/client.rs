@@ -185,7 +185,8 @@ fn printable(value: Value) -> Value {
         Value::String(text) => show::printable(&text).into(),
         Value::Array(items) => items.into_iter().map(printable).collect(),
         Value::Object(members) => {
-            // Documents are printed as JSON, so they must not be altered.
+            // Do not escape the strings in flow and catalog documents. They are printed as JSON, and must stay exactly
+            // as they were applied.
             let is_document = |name: &str, value: &Value| matches!(name, "spec" | "samples") && !value.is_string();
             let member = |(name, value): (String, Value)| {
                 (show::printable(&name), if is_document(&name, &value) { value } else { printable(value) })

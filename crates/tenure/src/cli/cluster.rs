@@ -26,8 +26,8 @@ pub(super) enum ClusterCommand {
     ///
     /// No flows are restarted.
     Rekey {
-        /// Discard keys whose TENURE_SECRET has been lost. Secrets that were encrypted with those keys must be applied
-        /// again.
+        /// Discard keys whose TENURE_SECRET has been lost. Documents whose secrets were encrypted with those keys must
+        /// be applied again.
         #[arg(long)]
         force: bool,
     },

@@ -32,8 +32,8 @@ pub(super) struct Events {
     /// Show only the events of this node.
     #[arg(long)]
     node: Option<String>,
-    /// Start after the event with this ID, as far as the server still has those events. To see all past events that the
-    /// server n1 has kept, use n1:0.
+    /// Start with the events after this event ID, if the server still has them. To see all past events that the server
+    /// n1 has kept, use n1:0.
     #[arg(long, value_name = "ID")]
     after: Option<String>,
 }

@@ -1,6 +1,6 @@
 //! `tenure explain`: prints a flow's delivery guarantees and the reasons for them. The guarantees follow from the
-//! document, so no cluster is needed. If a cluster is reachable and runs the flow, a problem that it reports can
-//! withdraw a guarantee.
+//! document, so no cluster is needed. If a reachable cluster runs the flow and reports a problem that affects the
+//! delivery guarantee, that problem is printed instead of the guarantee.
 
 mod caveats;
 
@@ -118,7 +118,7 @@ impl Explanation {
         let mut lines = vec![format!("{}: {}", self.id, self.path)];
         let notes = self.notes.iter().map(|note| ("note", note.clone()));
         for (name, text) in self.because.iter().cloned().chain(notes) {
-            // The JSON output keeps the released name of this topic.
+            // The JSON output must keep the released name `doubt`, but the text output uses a clearer one.
             let name = if name == "doubt" { "lease loss" } else { name };
             let parts = text.split('\n').flat_map(wrapped);
             lines.extend(parts.enumerate().map(|(n, part)| format!("  {:<13} {part}", if n == 0 { name } else { "" })));
@@ -297,7 +297,8 @@ fn notes(spec: &Spec, promise: FlowGuarantees) -> Vec<String> {
             notes.push("if a holder freezes inside a transaction, the next holder's claim terminates that transaction \
                 within half a second".to_owned());
             notes.push("`sslmode` in the connection string works as in psql: `verify-full` verifies the server's \
-                identity; `require`, or none, does so only if `sslrootcert` is given".to_owned());
+                identity; with `require` or no `sslmode`, the identity is verified only if `sslrootcert` is \
+                given".to_owned());
         }
         Sink::MongoDb(sink) => notes.extend([
             "this sink requires transactions: a replica set (one member is enough), a sharded cluster, or \
@@ -318,8 +319,8 @@ fn notes(spec: &Spec, promise: FlowGuarantees) -> Vec<String> {
     }
     if spec.resumes_by_event_id() {
         notes.push(
-            "the position is sent as Last-Event-ID; an upstream that no longer knows that ID does not report it, \
-             and events without an ID of their own may be stored again"
+            "the position is sent as Last-Event-ID; if the upstream no longer knows that ID, it reports no \
+             error; events without an ID of their own may be stored again"
                 .to_owned(),
         );
     } else if spec.source.http.is_some() && promise.replay == Replay::FireAndForget {
@@ -419,7 +420,7 @@ mod tests {
             SEQ,
             "{ exec: { name: x } }",
         ));
-        assert!(text.contains("`require`, or none, does so only if `sslrootcert` is given"), "{text}");
+        assert!(text.contains("the identity is verified only if `sslrootcert` is given"), "{text}");
     }
 
     #[test]

@@ -118,7 +118,8 @@ impl Failures {
         Failures { format, worst: None }
     }
 
-    /// Prints a failure, prefixed with `what` it concerns, so that the command can continue.
+    /// Prints and records a failure, so that the command can continue. The message is prefixed with `what`, the name of
+    /// the object that it concerns.
     ///
     /// # Errors
     /// Returns the failure itself if standard output is closed, because there is then no point in continuing.

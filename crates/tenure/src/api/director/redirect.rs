@@ -67,9 +67,11 @@ pub(super) async fn to_flow(State(live): Live, Path(id): Path<String>) -> Result
             (StatusCode::TEMPORARY_REDIRECT, [(header::LOCATION, format!("{}/v1/flows/{id}", ad.url))], Json(view))
                 .into_response()
         }
-        Choice::Withheld(node, withheld) => {
-            Problem::retry_later("no_home", format!("flow {id} was on {node}: {}", why(withheld).1)).into_response()
-        }
+        Choice::Withheld(node, withheld) => Problem::retry_later(
+            "no_home",
+            format!("flow {id} was last advertised by node {node}, which is unavailable: {}", why(withheld).1),
+        )
+        .into_response(),
         Choice::Unknown | Choice::Nowhere => {
             Problem::retry_later("no_home", format!("no node advertises a flow named {id}")).into_response()
         }
@@ -78,7 +80,7 @@ pub(super) async fn to_flow(State(live): Live, Path(id): Path<String>) -> Result
     Ok(response)
 }
 
-/// Returns the error code and a human-readable explanation of why a service is not offered.
+/// Returns the error code and a human-readable explanation of why clients are not redirected to a service.
 pub(super) fn why(withheld: Withheld<'_>) -> (&'static str, String) {
     match withheld {
         Withheld::Silent(age) => ("silent", format!("last advertised {} s ago", age.as_secs())),

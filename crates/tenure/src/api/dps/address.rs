@@ -23,7 +23,8 @@ impl DataPlane {
         };
         let (is_encrypted, reach) = (scheme == "https", Reach::public_and(&self.config.reach));
         let port = uri.port_u16().unwrap_or(if is_encrypted { 443 } else { 80 });
-        // HTTPS on port 443 is always allowed: nearly every receiver uses it, and a cluster API there requires a token.
+        // HTTPS on port 443 is always allowed, because nearly every receiver uses it. If the cluster's own API is on
+        // that port, it is still protected by its API token.
         if !(is_encrypted && port == 443) && self.is_cluster_port(port) {
             return Err(format!(
                 "{field}: port {port} is not allowed, because this cluster uses it for its own API, peer or \

@@ -37,7 +37,12 @@ pub fn sender(config: &DpsConfig) -> impl Fn(Notification) -> BoxFuture<'static,
                 Ok(status) => (Delivery::Refused, status.to_string()),
                 Err(why) => (Delivery::Failed, why),
             };
-            info!(transfer, why, "cannot notify the control plane that a transfer is complete");
+            info!(
+                transfer,
+                why,
+                "cannot notify the control plane that a transfer is complete; retrying, unless it has been \
+                 rejecting the notification for a minute"
+            );
             delivery
         })
     }

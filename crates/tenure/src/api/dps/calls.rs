@@ -60,7 +60,7 @@ pub(super) async fn reply(
     let (flow, signal) = (flow_id(&id), Signal { message: message_key.as_deref().map(hashed), verb: wanted });
     let done =
         plane.backend.signal(flow.clone(), signal, plane.stop_timeout).await.map_err(|not| failure(not, &id, verb));
-    // Log the failure here, because control planes show little about why they ended a transfer.
+    // Log the failure here, because control planes usually give little detail about why they terminated a transfer.
     let done = done
         .inspect_err(|problem| info!(%flow, verb, why = problem.detail, "a request from the control plane failed"))?;
     let mut reply = status(&message_key.unwrap_or_else(|| format!("{verb} {id}")), &id, done.state);
@@ -166,7 +166,8 @@ impl DataPlane {
     }
 }
 
-/// Converts a failed signal into an error response. A 5xx response is never sent; the connection is closed instead.
+/// Converts a failed control plane request into an error response. If the status is 5xx, the listener closes the
+/// connection instead of sending the response.
 fn failure(not: SignalError, id: &str, verb: &str) -> Problem {
     let conflict = |code, detail: String| Problem::new(StatusCode::CONFLICT, code, detail);
     match not {
@@ -177,15 +178,17 @@ fn failure(not: SignalError, id: &str, verb: &str) -> Problem {
             conflict("transfer_exists", format!("transfer {id:?} already exists with different content"))
         }
         SignalError::Denied(Denial::NotIn(state)) => {
-            conflict("wrong_state", format!("transfer {id:?} is {state}, which does not allow {verb}"))
+            conflict("wrong_state", format!("the {verb} request is not allowed, because transfer {id:?} is {state}"))
         }
         SignalError::Denied(Denial::Invalid(why)) => bad_message(why),
         SignalError::Refused(failure) => failure.into(),
-        // The control plane terminates the transfer whatever the response, so respond now to free its thread.
-        SignalError::StopPending if verb == "terminate" => {
-            conflict("stop_pending", format!("the sink of {id:?} has not confirmed the stop"))
-                .changed("the stop is still in progress")
-        }
+        // The control plane treats the transfer as terminated regardless of the response, so respond now rather than
+        // keep its thread waiting.
+        SignalError::StopPending if verb == "terminate" => conflict(
+            "stop_pending",
+            format!("the sink of transfer {id:?} has not confirmed that the transfer has stopped"),
+        )
+        .changed("the stop is still in progress"),
         SignalError::StopPending => Problem::unavailable("the stop is not confirmed yet"),
         SignalError::Unavailable => Problem::unavailable("the store cannot accept writes"),
     }

@@ -114,8 +114,8 @@ pub(super) fn hashed(text: &str) -> String {
     hex::encode(&digest(&SHA256, text.as_bytes()).as_ref()[..16])
 }
 
-/// Returns the flow ID for a transfer. A transfer ID that is not valid in a flow ID is replaced by its hash, and so is
-/// one that already looks like a hash.
+/// Returns the flow ID for a transfer. The transfer ID is replaced by its hash if it is not valid in a flow ID. It is
+/// also hashed if it already looks like a hash, so that it cannot collide with the hash of another ID.
 pub(super) fn flow_id(transfer: &str) -> FlowId {
     let own = FlowId::new(&format!("{ID_PREFIX}{transfer}"))
         .ok()

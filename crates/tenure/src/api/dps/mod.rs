@@ -1,7 +1,7 @@
 //! Data Plane Signaling: one endpoint for dataspace control planes, and one for data from other participants.
 //!
-//! A control plane treats any response other than 2xx as final, and retries only requests that got no response. So
-//! where another API would return 503, this one closes the connection.
+//! A control plane treats any response other than 2xx as final, and retries only requests that got no response. On a
+//! temporary failure, the signaling endpoint therefore closes the connection instead of returning 503.
 
 mod address;
 pub mod callback;

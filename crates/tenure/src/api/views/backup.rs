@@ -8,7 +8,8 @@ use utoipa::ToSchema;
 pub const EXPORT_FORMAT: &str = "tenure-export";
 /// The export format version that this release writes, which is also the newest that it can read.
 pub const EXPORT_VERSION: u64 = 1;
-/// The error shown for a catalog that has no sync record, which is the last thing that an import writes.
+/// The error shown for a catalog that has no sync record. An import writes that record last, so its absence means that
+/// the import has not finished.
 pub const IMPORT_UNFINISHED: &str =
     "the import of this catalog has not finished; if it was interrupted, run `tenure cluster import` again";
 /// Maximum number of records in one part of an import.
@@ -29,7 +30,8 @@ pub struct ExportView {
     pub release: String,
     /// The ID of the exported cluster.
     pub cluster_id: String,
-    /// The lineage of the exported cluster. An import raises the target cluster's lineage above this number.
+    /// The lineage of the exported cluster, which is the first part of its fencing tokens. An import raises the target
+    /// cluster's lineage above this number.
     pub lineage: u64,
     /// The revision at which the store was read.
     pub revision: u64,

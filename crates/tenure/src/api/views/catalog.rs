@@ -75,7 +75,8 @@ pub struct CatalogView {
     pub notices: Vec<String>,
     /// The flows whose removal is held until an operator approves it.
     pub removals: Option<HeldView>,
-    /// The newest failed wave that is holding back changes, with those of its flows that are not running.
+    /// The newest failed wave (batch of changes) that is holding back further changes. Lists the wave's flows that are
+    /// not running.
     pub failed_wave: Option<HeldView>,
     /// Older failed waves that are also holding back changes. Each must be approved separately.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]

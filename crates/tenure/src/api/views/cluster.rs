@@ -39,7 +39,8 @@ pub struct ClusterView {
     pub health: String,
     /// A human-readable description of each current problem; empty if there are none.
     pub complaints: Vec<String>,
-    /// True if none of the problems should block a deployment. For example, a certificate that expires soon does not.
+    /// True if none of the problems should block a deployment. For example, a certificate that expires soon is a
+    /// problem, but does not block one.
     #[serde(default)]
     pub stable: bool,
     /// The nodes that died within the last hour and have not returned, and any Raft voters that are missing.

@@ -52,7 +52,8 @@ pub struct AdView {
     pub heard_ms: Option<u64>,
     /// One of `offered`, `withdrawn`, `silent` or `downtime`.
     pub state: String,
-    /// The reason why clients are not redirected to the service, if it is silent or in a downtime.
+    /// The reason why clients are not redirected to the service, if it has stopped advertising (`silent`) or is in a
+    /// downtime.
     pub detail: Option<String>,
 }
 

@@ -25,8 +25,8 @@ pub struct FlowPage {
     /// Pass this value as `since` to get only the flows that change after this response.
     #[serde(default)]
     pub mark: Option<String>,
-    /// The IDs of the flows that were deleted or no longer match the filters. Present only if the response lists the
-    /// changes since `since`; if it is absent, the response is a full list.
+    /// The IDs of the flows that were deleted or no longer match the filters. Present only if the response lists just
+    /// the changes requested with `since`. If this field is absent, the response is a full list.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub gone: Option<Vec<String>>,
 }
@@ -142,8 +142,8 @@ pub struct FlowView {
     pub position: Option<String>,
     /// The session ID of the flow's node.
     pub session: Option<u64>,
-    /// The time for which this server has seen the flow in its current state, in milliseconds. The actual time may be
-    /// longer.
+    /// How long the flow has been in its current state, in milliseconds, as observed by this server. The actual time
+    /// may be longer.
     pub state_for_ms: Option<u64>,
 }
 
@@ -158,8 +158,8 @@ pub struct HolderView {
     pub session: u64,
     /// The phase of the assignment: `held`, `leaving` (being handed over) or `stopping`.
     pub phase: String,
-    /// The purpose of the assignment: `run`, or `close` if the node only raises the fence in the sink to complete a
-    /// stop.
+    /// The purpose of the assignment: `run`, or `close` if the flow is being stopped and the node only has to raise the
+    /// fence in the sink, which blocks writes from earlier holders.
     pub purpose: String,
     /// The node that the flow is being handed over to.
     pub leaving_to: Option<String>,

@@ -57,7 +57,8 @@ pub(super) fn one(view: &CatalogView) -> Result<(), Failure> {
         let changes = if is_only { count(line.held_changes, "change") } else { "changes".to_owned() };
         let fields = if held.fields.is_empty() { String::new() } else { format!(" to {}", abbreviated(&held.fields)) };
         let what = format!("{changes}{}, because these flows of the last wave are not running", printable(&fields));
-        let remedy = "run `tenure flow why ID` for the cause, and fix the template or the rows; or continue anyway";
+        let remedy =
+            "run `tenure flow why ID` to find the cause, then fix the template or the rows; to continue anyway";
         ("held", format!("{what}: {}\n{remedy}: {}", abbreviated(&held.flows), approve(held)))
     }));
     show::facts(&facts)

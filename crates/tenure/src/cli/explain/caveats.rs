@@ -16,7 +16,7 @@ fn of_document(spec: &Spec) -> Option<String> {
     let position = spec.codec.position()?.pointer();
     let columns = || spec.sink.table().into_iter().flat_map(|table| table.columns.values()).filter_map(Column::pointer);
     let is_near = |column: &&str| {
-        // Records often have both an `/id` and a `/uid`.
+        // Do not treat a name with an extra leading letter as a typo: records often have both an `/id` and a `/uid`.
         let is_longer_name = column.len() > position.len() && position.get(1..).is_some_and(|it| column.ends_with(it));
         column.eq_ignore_ascii_case(position)
             || column.len().max(position.len()) > 3 && strsim::osa_distance(column, position) == 1 && !is_longer_name
@@ -43,7 +43,8 @@ pub(super) fn about(ask: &ClientOptions, flows: &[LoadedFlow]) -> Vec<Option<Cav
         let all = async {
             for (LoadedFlow { spec, .. }, caveat) in flows.iter().zip(&mut caveats) {
                 match client.get::<FlowView>(&["v1", "flows", spec.id.as_str()], &[]).await {
-                    // Compare the codecs, because the file may be a corrected version of the running flow.
+                    // Use the running flow's status only if its codec matches the file's, because the file may be a
+                    // corrected version of that flow.
                     Ok(view) if serde_json::to_value(&spec.codec).is_ok_and(|it| it == view.spec["codec"]) => {
                         caveat.take_if(|_| view.position.is_some());
                         *caveat = reported(&view).map(Caveat::Reported).or(caveat.take());
