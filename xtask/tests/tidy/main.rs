@@ -2,6 +2,7 @@
 
 mod build;
 mod layers;
+mod limits;
 mod names;
 mod rule;
 mod sources;

@@ -1,0 +1,56 @@
+//! Checks the limits in the manual against the constants that enforce them.
+//!
+//! Each value on the page is followed by a comment such as `<!-- connect/src/pem.rs MAX_FILE_BYTES -->`, with a path
+//! below `crates/` and a constant or a product of constants. The few other values have `<!-- not a constant -->`.
+
+use std::fs;
+
+use crate::sources::root;
+
+/// Evaluates a product of integers, durations in seconds, and constants that are defined in `source`.
+fn evaluate(expression: &str, source: &str) -> u64 {
+    let factor = |text: &str| {
+        let text = text.trim().trim_start_matches("Duration::from_secs(").trim_end_matches(')');
+        text.replace('_', "").parse().unwrap_or_else(|_| {
+            let (_, rest) =
+                source.split_once(&format!("const {text}: ")).unwrap_or_else(|| panic!("no constant {text}"));
+            evaluate(rest.split(['=', ';']).nth(1).unwrap(), source)
+        })
+    };
+    expression.split('*').map(factor).product()
+}
+
+/// Returns the first quantity in a table cell, in bytes, seconds or items.
+fn quantity(cell: &str) -> u64 {
+    let text = cell.replace(',', "");
+    let mut words = text.split_whitespace().skip_while(|word| word.parse::<u64>().is_err());
+    let number: u64 = words.next().unwrap_or_else(|| panic!("no number in {cell:?}")).parse().unwrap();
+    match words.next() {
+        Some("KiB") => number << 10,
+        Some("MiB") => number << 20,
+        Some("minute" | "minutes") => number * 60,
+        _ => number,
+    }
+}
+
+#[test]
+fn the_limits_in_the_manual_are_those_in_the_code() {
+    let page = fs::read_to_string(root().join("docs/reference/limits.md")).unwrap();
+    let cells = page.lines().filter_map(|line| line.strip_prefix("| ")?.split(" |").nth(1)).map(str::trim);
+    let mut checked = 0;
+    for cell in cells.filter(|cell| !["Limit", "---"].contains(cell)) {
+        let (value, comment) =
+            cell.split_once("<!-- ").unwrap_or_else(|| panic!("{cell:?} does not name its constant"));
+        if comment != "not a constant -->" {
+            let (file, expression) = comment.trim_end_matches("-->").split_once(' ').unwrap();
+            let source = fs::read_to_string(root().join("crates").join(file)).unwrap_or_else(|e| panic!("{file}: {e}"));
+            assert_eq!(
+                quantity(value),
+                evaluate(expression, &source),
+                "docs/reference/limits.md is out of date: {cell}"
+            );
+            checked += 1;
+        }
+    }
+    assert!(checked >= 50, "only {checked} limits were found");
+}
