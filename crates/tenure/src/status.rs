@@ -1,6 +1,7 @@
 //! The status reports that nodes send about the flows they hold. Reports are informational; only the store is
-//! authoritative. Each node pushes changes to every server immediately, and a full report every [`EVERY`]. Servers keep
-//! the reports in memory, and use the fencing token to decide which report is newer.
+//! authoritative. Each node pushes changes to every server immediately, and a full report every
+//! [`FULL_REPORT_INTERVAL`]. Servers keep the reports in memory, and use the fencing token to decide which report is
+//! newer.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -26,7 +27,7 @@ pub const MAX_REPORT_AGE: Duration = Duration::from_secs(12);
 pub struct NodeReport {
     /// The node that sent the report.
     pub node: NodeName,
-    /// The node's session. Later sessions compare greater.
+    /// The node's session. A later session has a higher ID.
     pub session: SessionId,
     /// A sequence number within the session, used to detect reports that arrive out of order.
     pub number: u64,
@@ -119,7 +120,8 @@ struct LastNodeReport {
 
 impl Statuses {
     /// Records a node's report, and returns the flows whose stage, reason or token changed. A report that arrives out
-    /// of order is ignored, and so is a flow's entry if its token is lower than the known one.
+    /// of order is ignored. An entry for a flow is ignored if its token is lower than the token already known for that
+    /// flow.
     pub fn receive(&mut self, now: Moment, push: NodeReport) -> Vec<FlowId> {
         let NodeReport { node, session, number, complete, time, flows } = push;
         if self.nodes.get(&node).is_some_and(|known| (known.session, known.number) >= (session, number)) {
@@ -151,8 +153,8 @@ impl Statuses {
         (!same).then_some(id)
     }
 
-    /// Whether a node has reported in this session before, but not recently. A node that has never reported does not
-    /// count as silent, because this server may have only just started.
+    /// Whether a node has sent a report in this session, but none recently. A node that has never sent a report does
+    /// not count as silent, because this server may have only just started.
     pub fn is_silent(&self, node: &NodeName, session: SessionId, now: Moment) -> bool {
         self.nodes.get(node).is_some_and(|last| last.session == session && now.since(last.at) > MAX_REPORT_AGE)
     }

@@ -1,4 +1,5 @@
-//! Handles finished transfers on the coordinator's server: notifies their control plane, and removes old ones.
+//! Notifies the control plane when a transfer has finished, and removes old finished transfers. Only the server that is
+//! the coordinator does this work.
 
 use std::{sync::Arc, time::Duration};
 
@@ -20,7 +21,8 @@ use crate::records::{requests, transfers};
 const TICK_INTERVAL: Duration = Duration::from_millis(250);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Runs until the process exits. `send` makes one attempt to deliver a notification.
+/// Sends notifications and removes old transfers until the process exits. `send` makes one attempt to deliver a
+/// notification.
 pub async fn notify(server: Arc<ServerBackend>, send: impl Fn(Notification) -> BoxFuture<'static, Delivery> + Send) {
     let (mut notifier, mut in_flight, mut tick) =
         (NotificationSchedule::default(), FuturesUnordered::new(), server.world.sleep(TICK_INTERVAL));
@@ -48,14 +50,16 @@ pub async fn notify(server: Arc<ServerBackend>, send: impl Fn(Notification) -> B
 
 fn mark_notified(server: &ServerBackend, flow: &FlowId, delivery: Delivery) {
     if delivery != Delivery::Accepted {
-        warn!(%flow, "the control plane has rejected a transfer's completion notification for a minute; giving up");
+        warn!(%flow, "the control plane has been rejecting the notification that this transfer has ended for a minute; \
+            the notification will not be sent again");
     }
     let known = server.read_model.snapshot();
     let found = Records::find(known.records(), flow).and_then(FoundTransfer::of);
     commit(server, found.map(|found| requests::put_flow(flow, Some(found.at), &found.notified())));
 }
 
-/// Commits in the background. If the commit fails, a later tick finds that the work is still due.
+/// Commits a transaction in the background. A failure is ignored, because a later tick finds the same work still to be
+/// done and retries it.
 fn commit(server: &ServerBackend, txn: Option<Txn>) {
     let Some(txn) = txn else { return };
     let (world, store) = (Arc::clone(&server.world), Arc::clone(&server.store));

@@ -22,7 +22,7 @@ use crate::records::join;
 pub struct FlowWrite {
     /// The flow that the write is for.
     pub flow: FlowId,
-    /// The revision of the inbox order that the write carries out.
+    /// The revision of the inbox order (the node's instruction for this flow) that the write carries out.
     pub revision: Revision,
     /// The transaction, including its guards.
     pub txn: Txn,

@@ -82,8 +82,8 @@ pub struct Pipelines {
 }
 
 impl Pipelines {
-    /// Creates an empty table. Pipelines run on the threads of `data`. Their stop deadlines run on the threads of
-    /// `control`, so that a busy data path cannot delay them.
+    /// Creates an empty table. Pipelines run on the threads of `data`. The timers that abort pipelines that are slow to
+    /// stop run on the threads of `control`, so that a busy data path cannot delay them.
     pub fn new(
         connectors: Connectors,
         control: Arc<dyn World>,
@@ -94,7 +94,8 @@ impl Pipelines {
         Pipelines { connectors, control, data, to_node, metrics, table: Arc::default() }
     }
 
-    /// Starts one pipeline attempt. The node is notified exactly once when it ends, even if it panics or is aborted.
+    /// Starts one attempt to run a flow's pipeline. The node is notified exactly once when the pipeline ends, even if
+    /// the pipeline panics or is aborted.
     pub fn start(&self, grant: Grant, spec: Arc<Spec>) {
         let (flow, token) = (grant.flow.clone(), grant.token);
         let (stop, gauge) = (StopSignal::default(), Arc::new(Gauge::default()));
@@ -126,7 +127,7 @@ impl Pipelines {
         }));
     }
 
-    /// Signals an attempt to stop, and aborts it if it is still running at `by`.
+    /// Signals a flow's pipeline to stop, and aborts the pipeline if it is still running at the deadline `by`.
     pub fn halt(&self, flow: FlowId, token: Token, flush: bool, by: Moment) {
         let table = self.table();
         let Some(running) = table.running.get(&flow).filter(|r| r.token == token) else {
@@ -141,7 +142,7 @@ impl Pipelines {
         }));
     }
 
-    /// Returns the fencing token and gauge of a flow's current attempt.
+    /// Returns the fencing token and the gauge (the live counters) of a flow's current pipeline.
     pub fn gauge(&self, flow: &FlowId) -> Option<(Token, Arc<Gauge>)> {
         self.table().running.get(flow).map(|r| (r.token, Arc::clone(&r.gauge)))
     }
@@ -197,8 +198,8 @@ impl Pipelines {
             Exit::Failed(reason) if matches!(reason.code, Code::SourceEnded | Code::Incomplete) => {
                 info!(%flow, %token, %reason, "upstream ended the feed; not reconnecting until the flow is restarted")
             }
-            // The flow is only waiting for its turn to connect. Hundreds of flows may be waiting, so this is logged per
-            // node instead.
+            // The flow is only waiting because of a connection rate limit. Hundreds of flows may be waiting, so this is
+            // logged for the node as a whole instead of for each flow.
             Exit::Failed(reason) if reason.code == Code::Paced => (),
             Exit::Failed(reason) => {
                 self.metrics.failures.inc();
@@ -209,7 +210,7 @@ impl Pipelines {
                 info!(%flow, %token, %by, "pipeline stopped because the sink's fence holds a different fencing token");
             }
             Exit::Regressed { stored } => {
-                warn!(%flow, %token, %stored, "the sink holds a greater fencing token than this node was issued; not starting the flow")
+                warn!(%flow, %token, %stored, "the sink holds a higher fencing token than the one issued to this node; not starting the flow")
             }
         }
         drop(self.to_node.send(Input::Exited(flow, token, exit)));

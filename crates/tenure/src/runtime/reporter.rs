@@ -62,7 +62,7 @@ pub struct Reporter {
     seen: HashMap<FlowId, LastCounters>,
 }
 
-/// How long after its latest rejected record a flow still shows rejected records as its reason.
+/// How long a flow keeps showing the reason `bad_records` after it last rejected a record.
 const REJECTED_REASON_TTL: Duration = Duration::from_secs(60);
 
 /// The number of records that a flow's current attempt has rejected, and when that number last changed.
@@ -103,15 +103,16 @@ impl Reporter {
         }
     }
 
-    /// Makes the reporter include the node's CPU load, and send a full report at least twice per `round`.
+    /// Makes the reporter include the node's CPU load. `round` is the interval at which the coordinator considers
+    /// swapping flows between nodes, and a full report is sent at least twice in that interval.
     #[must_use]
     pub fn with_meter(self, meter: ProcessorMeter, round: Duration) -> Reporter {
         Reporter { meter, full_report_interval: FULL_REPORT_INTERVAL.min(round / 2), ..self }
     }
 
     /// Pushes any reports that are due. Changes are sent after a short batching delay. A full report is sent every
-    /// [`FULL_REPORT_INTERVAL`], when a new server connects, and at the start of each session, so that servers know
-    /// which session the connection belongs to.
+    /// [`FULL_REPORT_INTERVAL`] and when a new server connects. One is also sent at the start of each session, so that
+    /// the servers know which session this node's connection belongs to.
     pub fn push_due(&mut self, now: Moment, machine: &NodeMachine, pipelines: &Pipelines, changed: BTreeSet<FlowId>) {
         self.dirty.extend(changed);
         if now >= self.swept_at.after(SWEEP_INTERVAL) {
@@ -225,7 +226,8 @@ impl Reporter {
             HolderStage::Running => {
                 let problem = vitals.as_ref().and_then(Vitals::problem);
                 let notice = vitals.as_ref().and_then(Vitals::notice);
-                // A few rejected records must not hide a symptom showing that the accepted records are useless.
+                // If there is a symptom that the accepted records are useless, report that symptom instead of the
+                // rejected records, which are the smaller problem.
                 let is_symptom = vitals.as_ref().is_some_and(Vitals::has_symptom);
                 let bad_records = || self.bad_records(now, &flow, local, gauge.as_deref()).filter(|_| !is_symptom);
                 problem.or_else(bad_records).or(notice)
@@ -291,7 +293,10 @@ impl Reporter {
 /// Returns the reason why a queued flow has not started yet.
 fn queued_reason(machine: &NodeMachine, local: &Local) -> Reason {
     if machine.is_starting() {
-        return Reason::new(Code::Paced, "waiting for its turn under this node's limit on starts per second");
+        return Reason::new(
+            Code::Paced,
+            "waiting to start, because this node limits how many flows it starts per second",
+        );
     }
     let unconfirmed = || Reason::new(Code::LeaseDoubtful, "the store has not confirmed this node's session recently");
     local.reason.clone().unwrap_or_else(unconfirmed)

@@ -4,8 +4,11 @@ use tenure_core::session::Standing;
 
 use super::{engine::Engine, node::NodeHandle};
 
-/// Succeeds if the node has a live session, has become a Raft voter if it should be one, and has not found a different
-/// cluster behind `--join`.
+/// Succeeds if all of the following hold:
+///
+/// - The node has a live session.
+/// - The node has become a Raft voter, if it should be one.
+/// - No `--join` address has turned out to belong to another cluster.
 pub(super) fn check(node: &NodeHandle, engine: &Engine) -> Result<(), String> {
     if let Some(address) = engine.other_cluster() {
         return Err(format!("the --join address {address} belongs to another cluster; see `tenure cluster status`"));

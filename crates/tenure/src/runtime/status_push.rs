@@ -33,8 +33,8 @@ use crate::{read_model::ReadModel, status::NodeReport};
 
 /// Capacity of the queue of outgoing pushes. A full report on ten thousand flows takes ten pushes.
 const PUSH_QUEUE_CAPACITY: usize = 64;
-/// How often to refresh the list of servers. A server cannot detect that a node's process is gone until that node has
-/// connected to it.
+/// How often to refresh the list of servers. The interval is short because a server can only detect that a node's
+/// process has died if that node had already connected to the server.
 const SERVER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Timeout for a connection probe. A reachable host responds within this time.
@@ -42,8 +42,9 @@ const DIAL_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long an accepted probe connection must stay open for the process to count as alive. An exiting process closes
 /// its sockets one by one, so it may still accept a connection and then drop it.
 const EXIT_DETECTION_WINDOW: Duration = Duration::from_millis(100);
-/// Maximum number of probes while connections are accepted and then dropped. A process with thousands of connections
-/// takes a while to exit. `DIAL_RETRY_DELAY` separates the probes.
+/// Maximum number of probes of a process that keeps accepting connections and then dropping them. Many probes may be
+/// needed, because a process with thousands of connections takes a while to exit. The probes are `DIAL_RETRY_DELAY`
+/// apart.
 const MAX_DIAL_ATTEMPTS: usize = 40;
 const DIAL_RETRY_DELAY: Duration = Duration::from_millis(5);
 
@@ -129,7 +130,8 @@ fn read(line: u64, frame: &[u8]) -> Option<PeerEvent> {
     if let Ok(status) = serde_json::from_slice(frame) {
         return Some(PeerEvent::Catalog(status));
     }
-    // Reports are soft state, so it is safe to skip one from an incompatible version. The next one may be readable.
+    // It is safe to skip a report from an incompatible version, because reports are only informational and are sent
+    // again regularly. The next report may be readable.
     let unreadable =
         |error| debug!(%error, "cannot decode a status report, possibly from another release; skipping it");
     serde_json::from_slice(frame).map(PeerEvent::FailureReported).map_err(unreadable).ok()

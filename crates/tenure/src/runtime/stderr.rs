@@ -107,10 +107,11 @@ pub fn install_panic_hook() {
     hide_driver_cancellations();
 }
 
-/// Hides the MongoDB driver's harmless panics at shutdown from the current panic hook, and passes on all others.
+/// Wraps the current panic hook so that it ignores the harmless panics of the MongoDB driver at shutdown. All other
+/// panics still reach the hook.
 ///
-/// The driver assumes that the tasks of its connection pool never end. When the runtime shuts down and cancels them, a
-/// task that is requesting a connection panics just before it would have been cancelled too.
+/// The driver assumes that the tasks of its connection pool never end. When the runtime shuts down and cancels those
+/// tasks, any other task that is requesting a connection panics. That task was about to be cancelled anyway.
 pub fn hide_driver_cancellations() {
     let report = panic::take_hook();
     panic::set_hook(Box::new(move |panic| {
@@ -121,7 +122,8 @@ pub fn hide_driver_cancellations() {
 }
 
 fn is_driver_cancellation(panic: &PanicHookInfo<'_>) -> bool {
-    /// Each known panic, as the driver's source file and the error that it unwraps there.
+    /// The known panics. Each entry names a source file of the driver and the error that the driver unwraps in that
+    /// file.
     const KNOWN_PANICS: [(&str, &str); 3] = [
         ("src/runtime/join_handle.rs", "JoinError::Cancelled"),
         ("src/cmap/connection_requester.rs", "SendError"),

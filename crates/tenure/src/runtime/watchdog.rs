@@ -16,8 +16,8 @@ use tenure_core::moment::Moment;
 
 /// How often the data threads record a heartbeat.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
-/// Time without a heartbeat after which the data threads count as blocked. It is generous, because otherwise a merely
-/// slow machine would lose its flows to others that are just as slow.
+/// Time without a heartbeat after which the data threads count as blocked. It is generous so that a machine that is
+/// merely slow does not lose its flows to other machines that are just as slow.
 pub const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A gap of this length between two checks means that the whole process was paused, including the data threads.

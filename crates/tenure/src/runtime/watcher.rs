@@ -38,9 +38,8 @@ pub struct Watcher {
 }
 
 impl Watcher {
-    /// Watches the given key prefixes. `what` names the watch in the log. `committed` is the latest revision that the
-    /// node's lease renewals have shown to be committed. A watch that does not reach that revision soon counts as
-    /// stalled.
+    /// Watches the given key prefixes. `what` names the watch in the log. `committed` is the latest committed revision,
+    /// which the node learns from its lease renewals. A watch that does not reach that revision soon counts as stalled.
     pub fn new(
         what: &'static str,
         world: Arc<dyn World>,

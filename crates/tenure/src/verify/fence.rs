@@ -14,11 +14,11 @@ pub const TABLE: &str = "tenure_flow_fence";
 /// [`tenure_core::token::Token`], because a damaged row may hold values that are invalid for a token.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Rank(
-    /// The lineage.
+    /// The token's first and most significant part, the lineage.
     pub i64,
-    /// The epoch.
+    /// The token's second part, the epoch.
     pub i64,
-    /// The attempt.
+    /// The token's third part, the attempt number.
     pub i64,
 );
 
@@ -39,7 +39,7 @@ impl Serialize for Rank {
 pub struct Fence {
     /// The ID of the flow that the row belongs to.
     pub flow: String,
-    /// The greatest fencing token that has been claimed.
+    /// The highest fencing token that has been claimed.
     pub token: Rank,
     /// The ID of the process that holds the token, as 32 hex digits.
     pub holder: String,
@@ -49,8 +49,8 @@ pub struct Fence {
     pub nonce: i64,
     /// The position at which the feed resumes.
     pub position: Option<String>,
-    /// Increases when the flow starts again from scratch, either on request or because its table or position field
-    /// changed. It is 0 if that never happened.
+    /// A counter that increases when the flow starts again from scratch, either on request or because its table or
+    /// position field changed. It is 0 if that never happened.
     pub origin: i64,
 }
 
@@ -79,7 +79,7 @@ impl Fence {
             (!hex, format!("{holder:?} is not a valid holder ID (32 hex digits)")),
             (*seq < 0, format!("{seq} is not a valid batch number")),
             (*seq == 0 && position.is_some(), "the row has a position although no batch was written".to_owned()),
-            (*origin < 0, format!("{origin} is not a valid origin")),
+            (*origin < 0, format!("{origin} is not a valid origin (the counter of restarts from scratch)")),
         ];
         let remedy =
             "Tenure never writes such a row; find out who changed it, and restart the flow from a known position";

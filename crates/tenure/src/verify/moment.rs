@@ -17,8 +17,8 @@ use super::{
 pub struct SinkFacts {
     /// The fence rows, or `None` if the fence table does not exist.
     pub fences: Option<Fences>,
-    /// The subject of each flow's position (its table and field), in the format of [`tenure_connect::sink::about`]. A
-    /// flow has no entry until a holder has claimed the table.
+    /// For each flow, the table and field that its position refers to, in the format of
+    /// [`tenure_connect::sink::about`]. A flow has no entry until a holder has claimed the table.
     pub about: BTreeMap<String, String>,
     /// Seconds since each fence row was last changed, by the database's clock.
     pub idle: BTreeMap<String, i64>,
@@ -27,8 +27,8 @@ pub struct SinkFacts {
     /// The row tallies for each of the target's tables, in the same order. An entry is `None` if that table does not
     /// exist.
     pub tables: Vec<Option<Tallies>>,
-    /// `None` if everything was read in one snapshot. Otherwise, the flows whose fence changed while the rows were
-    /// being read. Their rows may end at any position that the fence held during that time.
+    /// The flows whose fence changed while the rows were being read, or `None` if everything was read in one snapshot.
+    /// The rows of such a flow may end at any position that its fence held during the read.
     pub moved: Option<BTreeSet<String>>,
 }
 
@@ -53,7 +53,7 @@ pub struct Line {
     pub first: Option<i64>,
     /// The highest sequence number in the rows.
     pub last: Option<i64>,
-    /// The number of records in `tenure_rejected`, which keeps only the newest for each flow.
+    /// The number of the flow's records in `tenure_rejected`. That table keeps only the newest records of each flow.
     pub kept_aside: i64,
 }
 
@@ -73,7 +73,7 @@ pub fn judge(target: &CheckedSink, facts: &SinkFacts, cluster: Option<&KnownClus
     let documented: BTreeSet<&str> = target.flows().collect();
     let mut findings: Vec<Finding> = fences.values().flat_map(Fence::check).collect();
     let mut lines = Lines { facts, fences, done: BTreeSet::new(), lines: Vec::new() };
-    // Treat flows in unchecked tables as started, because there is no way to know that they have not.
+    // Assume that the flows in unchecked tables have started, because their rows were not read.
     let mut begun: BTreeSet<&str> = target.elsewhere.iter().map(String::as_str).collect();
     for (table, tallies) in target.tables.iter().zip(&facts.tables) {
         if tallies.is_none() {
@@ -112,8 +112,8 @@ pub fn judge(target: &CheckedSink, facts: &SinkFacts, cluster: Option<&KnownClus
     Report { flows: lines.lines, findings }
 }
 
-/// Adjusts the findings of a check that ran without a snapshot. Removes those that compare rows with a fence that
-/// changed meanwhile, and adds a note.
+/// Adjusts the findings of a check that ran without a snapshot. Removes the findings that compare rows with a fence
+/// that changed during the check, and adds a note that says so.
 fn allow_for_writes(moved: &BTreeSet<String>, findings: &mut Vec<Finding>) {
     findings.retain(|finding| {
         let is_about_the_end = matches!(finding.code, "past_the_fence" | "short_of_the_fence");
@@ -156,7 +156,8 @@ fn rows<'a>(
     tallies: &'a Tallies,
 ) -> CheckedRows<'a> {
     let documented: BTreeSet<&str> = target.flows().collect();
-    // A flow that switches to another table leaves its rows behind, and its origin increases with the next claim.
+    // A flow may have written to this table before it switched to another one, and its old rows stay here. After such a
+    // switch, its fence either still names this table or, from the next claim on, has an origin above 0.
     let was_here = |flow: &str| facts.about.get(flow).is_some_and(|about| about.split(' ').next() == Some(&table.name));
     let may_have_written =
         |fence: &Fence| fence.origin > 0 || was_here(&fence.flow) || !documented.contains(fence.flow.as_str());

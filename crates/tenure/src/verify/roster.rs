@@ -11,7 +11,7 @@ use super::{
 /// A flow's state as reported by the cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReportedFlowState {
-    /// The lineage and epoch of the flow's holder, or `None` if it never had one.
+    /// The first two parts (lineage and epoch) of the holder's fencing token, or `None` if the flow never had a holder.
     pub owner: Option<(i64, i64)>,
     /// Whether the flow is running, which means that its holder has claimed the fence.
     pub running: bool,
@@ -20,9 +20,11 @@ pub struct ReportedFlowState {
 /// The flow states that the cluster reported before and after the sink was read.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct KnownCluster {
-    /// The states before the read. Any flow that was running had already claimed its fence.
+    /// The states before the sink was read. A flow that is running in these states had claimed its fence before the
+    /// read.
     pub before: BTreeMap<String, ReportedFlowState>,
-    /// The states after the read. Any holder that claimed a fence during the read had been assigned the flow by now.
+    /// The states after the sink was read. These states reflect the assignment of every holder that claimed a fence
+    /// during the read.
     pub after: BTreeMap<String, ReportedFlowState>,
 }
 
@@ -67,16 +69,18 @@ pub fn compare_with_cluster(cluster: &KnownCluster, documented: &BTreeSet<&str>,
         let after = cluster.after.get(flow).and_then(|reported| reported.owner);
         if let Some(owner) = after.filter(|owner| stored > *owner) {
             let what = format!(
-                "the fence holds token {}, but the cluster's latest assignment is only {}.{}",
+                "the fence holds token {}, which is higher than the latest token that the cluster issued for \
+                 the flow, {}.{}",
                 fence.token, owner.0, owner.1
             );
-            let remedy = "another cluster uses this sink, or the cluster was rolled back without a new lineage";
+            let remedy = "another cluster uses this sink, or the cluster's store was rolled back and its fencing tokens \
+                were not advanced afterwards";
             found.push(Finding::violation("fence_above_cluster", TABLE, what, remedy).of(flow));
         }
         let before = cluster.before.get(flow).filter(|reported| reported.running).and_then(|reported| reported.owner);
         if let Some(owner) = before.filter(|owner| stored < *owner) {
             let what = format!(
-                "the fence holds token {}, but the cluster is running the flow with the newer token {}.{}",
+                "the fence holds token {}, but the cluster is running the flow with the higher token {}.{}",
                 fence.token, owner.0, owner.1
             );
             found.push(below("fence_below_cluster", documented.contains(flow.as_str()), what).of(flow));

@@ -25,17 +25,17 @@ pub struct CheckedRows<'a> {
     pub fences: &'a Fences,
     /// The rejected records, by flow.
     pub rejected: &'a BTreeMap<String, RejectedRecords>,
-    /// The subject of each flow's position: see [`super::moment::SinkFacts::about`].
+    /// The table and field that each flow's position refers to. See [`super::moment::SinkFacts::about`].
     pub about: &'a BTreeMap<String, String>,
-    /// Whether flows other than the table's documented ones have a fence row in this sink and may also have written to
-    /// the table.
+    /// Whether the table may contain rows from other flows. These are flows that have a fence row in this sink, but no
+    /// given document that names this table.
     pub has_other_writers: bool,
 }
 
 impl<'a> CheckedRows<'a> {
-    /// Returns the flow that a group of rows belongs to. The group name is matched against flow IDs, and then against
-    /// parameter values that are unique to one flow. A table with a single flow needs no such column, provided that no
-    /// other flow can be writing to it.
+    /// Returns the flow that a group of rows belongs to. `group` is the rows' value in the `--per` column. It is
+    /// matched against flow IDs, and then against parameter values that are unique to one flow. Without a `--per`
+    /// column, the rows belong to the table's only flow, provided that no other flow can have written to the table.
     pub fn flow_of(&self, group: Option<&str>) -> Option<&'a str> {
         let CheckedRows { table, fences, .. } = self;
         match (&table.per, group) {
@@ -119,9 +119,13 @@ impl<'a> CheckedRows<'a> {
         let CheckedTable { per, flows, name, .. } = self.table;
         let what = match flows.len() {
             _ if per.is_some() || self.tallies.is_empty() => return None,
-            2.. => format!("{} flows share the table, so their rows were only counted together", flows.len()),
+            2.. => {
+                format!("{} flows share the table, so its rows were counted but not checked for each flow", flows.len())
+            }
             1 if self.has_other_writers => {
-                "other flows may also have written to this table, so its rows were only counted".to_owned()
+                "other flows may also have written to this table, so its rows were counted but not checked \
+                 for each flow"
+                    .to_owned()
             }
             _ => return None,
         };
@@ -150,21 +154,21 @@ impl<'a> CheckedRows<'a> {
         rejected: &RejectedRecords,
     ) -> Vec<Finding> {
         let CheckedTable { name, sequence: Some(sequence), per, flows } = self.table else { return Vec::new() };
-        // The mixed sequence numbers of several flows cannot be checked.
+        // Sequence numbers cannot be checked if the rows of several flows are mixed together.
         let is_mixed = flows.len() > 1 || self.has_other_writers && !sequence.gapless;
         if per.is_none() && is_mixed {
             return Vec::new();
         }
         let place = format!("{name}.{}", sequence.column);
         let unknown = (known.is_none() && !flows.is_empty())
-            .then_some("these rows may belong to a flow whose document for this table was not given");
+            .then_some("these rows may belong to another flow, for which no document that names this table was given");
         let missed = known.filter(|known| !known.resumes).map(|_| {
             "the flow document does not resume the feed from a position, so records sent while the flow was \
              not reading may be lost"
         });
         let repeated = known.filter(|known| !known.rises).map(|_| {
-            "records that the feed sends again are stored again; if its positions increase, set `order: \
-             increasing` in the flow document"
+            "if the feed resends a record, the flow stores it twice; if the feed's positions increase, set \
+             `order: increasing` in the flow document"
         });
         let mut found = Vec::new();
         // Positions need not be numbers, but if some are, all of them should be.
@@ -211,7 +215,7 @@ fn holes(place: &str, tally: &Tally, rejected: &RejectedRecords, excuse: Option<
         let remedy =
             "check with the feed's provider: either the feed never sent them, or the rows were deleted or lost";
         let unread = rejected.may_explain(&[&left]).then_some(
-            "the flow has enough rejected records with an unreadable number to account for these; see \
+            "these may be among the flow's rejected records whose sequence number cannot be read; see \
              tenure_rejected",
         );
         found.push(Finding::violation("hole", place, what, remedy).unless(unread.or(excuse)));

@@ -19,7 +19,7 @@ pub struct CheckedSink {
     pub tables: Vec<CheckedTable>,
     /// Flows that have a document but write to a table that is not being checked.
     pub elsewhere: Vec<String>,
-    /// Whether all relevant flows of the sink are known from documents.
+    /// Whether the sink's flows are known from flow documents. This is false if only the sink's address was given.
     pub documented: bool,
 }
 
@@ -56,9 +56,9 @@ pub struct DocumentedFlow {
     pub params: Vec<String>,
     /// The column that holds the same position as the fence row, if there is one.
     pub position: Option<String>,
-    /// The subject of the position (its table and field): see [`about`].
+    /// The table and field that the position refers to. See [`about`].
     pub about: String,
-    /// Whether positions increase, so that records that the feed sends again are dropped.
+    /// Whether the feed's positions increase. If they do, the flow drops any record that the feed resends.
     pub rises: bool,
     /// Whether the feed is resumed from the stored position, so that no records are missed.
     pub resumes: bool,
@@ -179,7 +179,7 @@ fn pointer_of<'s>(spec: &'s Spec, column: &str) -> Option<&'s str> {
 fn position_column(spec: &Spec) -> Option<&str> {
     let at = spec.codec.position().filter(|position| position.session().is_none())?.pointer();
     if matches!(&spec.sink, Sink::MongoDb(sink) if sink.fields.is_empty()) {
-        // The record is stored as the document, so each of its top-level members is a field.
+        // Each record is stored as a MongoDB document, so each top-level member of the record becomes a field.
         return at.strip_prefix('/').filter(|name| !name.is_empty() && !name.contains(['/', '~', '.', '$']));
     }
     spec.sink.table()?.columns.iter().find(|(_, column)| column.pointer() == Some(at)).map(|(name, _)| name.as_str())

@@ -126,7 +126,7 @@ fn batch(old: &Fence, new: &Fence) -> Vec<Finding> {
     }
     if new.token != old.token {
         let what = format!(
-            "batch {} was written with token {} by holder {} while the fence held {}",
+            "batch {} was written with token {} by holder {}, but the fence held token {} at the time",
             new.seq,
             new.token,
             short(&new.holder),
@@ -135,7 +135,10 @@ fn batch(old: &Fence, new: &Fence) -> Vec<Finding> {
         found.push(Finding::violation("batch_without_claim", "", what, by_hand));
     }
     if new.origin != old.origin {
-        let what = format!("batch {} changed the origin from {} to {}", new.seq, old.origin, new.origin);
+        let what = format!(
+            "batch {} changed the origin (the counter of restarts from scratch) from {} to {}",
+            new.seq, old.origin, new.origin
+        );
         found.push(Finding::violation("batch_without_claim", "", what, by_hand));
     }
     found
@@ -148,7 +151,7 @@ fn made(new: &Fence) -> Option<Finding> {
             "seq_jumped",
             "",
             what,
-            "a claim creates the row with batch number 0, so it was written manually",
+            "Tenure always creates a fence row with batch number 0, so this row was written manually",
         )
     })
 }
@@ -163,7 +166,7 @@ fn unseen(place: &str, from: Option<&Fence>, to: Option<&Fence>) -> Finding {
         (from, to) if from == to => format!("the fence row ({to}) was changed without an audit entry"),
         (from, to) => format!("the fence changed from {from} to {to} without an audit entry"),
     };
-    let remedy = "auditing was disabled for a while, the table was emptied, or the sink was rolled back";
+    let remedy = "auditing was disabled for a while, the audit table was emptied, or the sink was rolled back";
     Finding::violation("trail_broken", place, what, remedy)
 }
 

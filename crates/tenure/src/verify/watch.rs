@@ -63,7 +63,13 @@ pub(super) fn went_back(old: &Fence, new: &Fence) -> Vec<Finding> {
         found.push(fell("seq_fell", format!("the batch number decreased from {} to {}", old.seq, new.seq)));
     }
     if new.origin < old.origin {
-        found.push(fell("origin_fell", format!("the origin decreased from {} to {}", old.origin, new.origin)));
+        found.push(fell(
+            "origin_fell",
+            format!(
+                "the origin (the counter of restarts from scratch) decreased from {} to {}",
+                old.origin, new.origin
+            ),
+        ));
     }
     found
 }
@@ -72,7 +78,12 @@ pub(super) fn went_back(old: &Fence, new: &Fence) -> Vec<Finding> {
 pub(super) fn impossible(old: &Fence, new: &Fence) -> Vec<Finding> {
     let mut found = Vec::new();
     if new.token == old.token && new.holder != old.holder {
-        let what = format!("token {} passed from holder {} to {}", new.token, short(&old.holder), short(&new.holder));
+        let what = format!(
+            "the holder changed while the fencing token stayed at {}: from {} to {}",
+            new.token,
+            short(&old.holder),
+            short(&new.holder)
+        );
         let remedy = "two processes used the same fencing token; check whether two clusters, or a copy of a node's data \
             directory, ran the flow";
         found.push(Finding::violation("two_holders", TABLE, what, remedy));
@@ -89,7 +100,7 @@ pub(super) fn impossible(old: &Fence, new: &Fence) -> Vec<Finding> {
         let position_of = |fence: &Fence| fence.position.clone().unwrap_or_else(|| "none".to_owned());
         let what = format!("the position went from {} to {} without a batch", position_of(old), position_of(new));
         let remedy =
-            "only a batch or a restart from the start changes the position, so the fence row was edited manually";
+            "only a batch or a restart from scratch changes the position, so the fence row was edited manually";
         found.push(Finding::violation("position_moved", TABLE, what, remedy));
     }
     found

@@ -1,6 +1,9 @@
-//! Tests of changing a flow's sink. A flow that is given a different table, by an update or by being deleted and
-//! recreated, stores its complete feed there. A flow that returns to an earlier sink resumes at its old position. A
-//! restart from the beginning takes effect even if the flow is deleted before it could run.
+//! Tests of changing a flow's sink.
+//!
+//! - A flow stores its complete feed in a new table, whether the table was changed by an update or by deleting and
+//!   recreating the flow.
+//! - A flow that returns to an earlier sink resumes at its old position.
+//! - A restart from the beginning takes effect even if the flow is deleted before it could run.
 
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -24,7 +27,7 @@ async fn a_feed_begins_anew_in_another_table_and_goes_on_after_a_detour() {
     change(&mut bed, 0, &elsewhere).await;
     assert_complete(&bed, 0, "updated").await;
 
-    // The sink still has the fence row, with the position, of the deleted flow with the same ID.
+    // The sink still has the fence row and the position of the deleted flow, which had the same ID.
     let gone = format!("/v1/flows/{}", bed.server.name(1));
     bed.api().call(Method::DELETE, &gone, None).await.expect("the flow is deleted");
     bed.api().put(&into(&bed, 1, "applied_again")).await.expect("it is applied again");

@@ -1,5 +1,6 @@
-//! Tests a newly bootstrapped cluster whose sinks hold a higher lineage than its own. This happens if the new cluster's
-//! clock is behind, or the old cluster's clock was ahead.
+//! Tests a newly bootstrapped cluster whose sinks hold higher fencing tokens than the cluster issues. A token starts
+//! with the cluster's bootstrap time (its lineage), so this happens if the new cluster's clock is behind or the old
+//! cluster's clock was ahead.
 
 use std::{
     path::Path,

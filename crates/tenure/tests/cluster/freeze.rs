@@ -1,5 +1,5 @@
-//! Freezes a node under load, up to 20 times. Its flows fail over to other nodes. It then wakes up with open
-//! connections and buffered data, and none of those stale rows may reach the database.
+//! Freezes a node under load, up to 20 times. Each time, its flows fail over to other nodes. The node then resumes with
+//! open connections and buffered rows, and none of those stale rows may reach the database.
 
 use std::{
     collections::BTreeSet,
@@ -61,8 +61,9 @@ async fn a_frozen_node_wakes_up_fenced_and_writes_no_stale_row() {
     assert!(longest <= MAX_CLAIM_DELAY, "{longest:?}");
 }
 
-/// Asserts that no holder wrote a row after its successor had started. Each holder writes one run of records and there
-/// is one holder per epoch, so a stale row would show up as more runs than epochs.
+/// Asserts that no holder wrote a row after its successor had started. Each holder should write one unbroken run of
+/// records, and each new holder increments the token's epoch. A stale row would therefore result in more runs than
+/// epochs.
 async fn no_writer_came_back(bed: &mut Bed) {
     let flows = bed.flows().await;
     let rows = bed.database().await.query(RUNS, &[]).await.expect("the writers");

@@ -149,7 +149,8 @@ async fn a_node_with_more_flows_than_files_runs_what_fits_and_says_why_the_other
     drop(crowd);
     until("the API answers again", async || hosts.api(node).flows().await.is_ok()).await;
 
-    // Another node can still connect to this one, and takes over the flows that do not fit.
+    // Another node can still connect to this node, and takes over the flows for which this node has too few file
+    // descriptors.
     let other = hosts.add("", &["--role", "worker"]).await;
     until("the other node runs its share", async || {
         let flows = hosts.api(node).flows().await.expect("the API answers");
@@ -191,7 +192,8 @@ async fn a_node_whose_log_nobody_reads_hands_its_flows_over() {
     let server = FeedServer::start(&FeedPlan::new(6)).expect("a feed server");
     let first = hosts.add("", &[]).await;
     hosts.run(first, &hosts.feeds(&server, 6)).await;
-    // The first node's log reader exits, and the second node's never reads.
+    // The process that reads the first node's log exits. The process that should read the second node's log never reads
+    // anything.
     for prepare in ["exec 2> >(head -n 1)", FULL_PIPE] {
         let node = hosts.add(prepare, &["--role", "worker"]).await;
         let name = hosts.fleet.name(node).to_owned();

@@ -17,20 +17,20 @@ use tracing::info;
 
 use super::{super::pipelines::Pipelines, Shell};
 
-/// Timeout for querying fences. A timeout is reported to the state machine as a result of its own.
+/// Timeout for querying fences. If it expires, the state machine receives `FenceReading::NoResponse`.
 const FENCE_QUERY_TIMEOUT: Duration = Duration::from_millis(900);
 /// Timeout for one attempt to raise a fence. A failed attempt is retried.
 const RAISE_FENCE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for raising a fence during a stop with `--force`.
+/// Timeout for raising a fence when a flow is stopped with `--force`.
 const FORCED_RAISE_FENCE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Initial delay before retrying to raise the fence in a flow's former sink. It doubles after each failure.
 const FORMER_SINK_MIN_BACKOFF: Duration = Duration::from_secs(1);
 const FORMER_SINK_MAX_BACKOFF: Duration = Duration::from_secs(60);
 
 impl Shell {
-    /// Raises the fences in the flow's former sinks in the background, so that they reject any earlier holder that is
-    /// still writing. Retries for as long as this pipeline attempt runs. Nothing waits for the result, because a stop
-    /// raises these fences again and does wait.
+    /// Raises the fences in the sinks that the flow used before, so that those sinks reject any earlier holder that is
+    /// still writing. The work runs in the background, and is retried for as long as this pipeline attempt runs.
+    /// Nothing has to wait for it, because stopping the flow raises these fences again and waits for the result.
     pub(super) fn fence_off_former_sinks(
         &self,
         flow: &FlowId,
@@ -51,8 +51,8 @@ impl Shell {
         }));
     }
 
-    /// Raises the fence in the current sink and all former sinks concurrently. The flow's sink may have been changed,
-    /// and a holder that has not seen the change still writes to the former one.
+    /// Raises the fence in the flow's current sink and in all of its former sinks, concurrently. Former sinks are
+    /// included because a holder that has not seen the change of sink may still be writing to one.
     pub(super) fn close_fence(&self, flow: FlowId, token: Token, order: &InboxOrder, fenced_before: FencedBefore) {
         let timeout = if order.flow.force { FORCED_RAISE_FENCE_TIMEOUT } else { RAISE_FENCE_TIMEOUT };
         let documents: Vec<Document> = order.flow.active_documents(fenced_before).cloned().collect();
@@ -61,7 +61,8 @@ impl Shell {
             let closings = documents.iter().map(|document| this.close(&flow, token, document, timeout));
             let mut closed = join_all(closings).await.into_iter();
             let present = closed.next().unwrap_or(Closed::Done);
-            // A greater token in a former sink already fences ours off, so it counts as success.
+            // If a former sink holds a higher token, it already rejects writes with our token, so that counts as
+            // success.
             let closed = closed.map(Closed::or_above).fold(present, worse);
             drop(to_node.send(Input::FenceClosed(flow, token, closed)));
         }));
@@ -95,8 +96,8 @@ impl Shell {
 struct Closer {
     pipelines: Pipelines,
     holder: Holder,
-    /// The flow's origin. It is written to the fence so that a restart from the start takes effect even if no holder
-    /// claims the sink before the flow is removed.
+    /// The flow's origin, a counter that `restart --from-start` increments. It is written to the fence so that the
+    /// restart takes effect even if the flow is removed before any holder claims the sink.
     origin: u64,
     validity: Validity,
 }
@@ -137,8 +138,8 @@ impl Closer {
     }
 }
 
-/// Returns the result with the weaker guarantee. A greater token still fences ours off, whereas a failure fences off no
-/// writer.
+/// Returns the worse of two results. `Failed` is the worst, because the sink may still accept the old writer. `Higher`
+/// comes next, because a sink with a higher token at least rejects writes with our token.
 fn worse(a: Closed, b: Closed) -> Closed {
     match (a, b) {
         (Closed::Failed(reason), _) | (_, Closed::Failed(reason)) => Closed::Failed(reason),

@@ -1,4 +1,5 @@
-//! Queries about a node's own flows that need no server. The node's loop runs them between two iterations.
+//! Queries about a node's own flows, which the node can handle without contacting a server. They run between two
+//! iterations of the node's event loop.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -32,7 +33,8 @@ impl NodeHandle {
         held.await.unwrap_or_default()
     }
 
-    /// Returns the inbox orders of the flows that are failing with an error that may be this node's fault.
+    /// Returns the inbox orders (the instructions to run a flow) for the flows that are failing with an error that may
+    /// be this node's fault.
     pub async fn failing_orders(&self) -> Vec<Arc<InboxOrder>> {
         let failing = self.query(|Shell { machine, .. }| {
             let flows = machine.flows().iter();

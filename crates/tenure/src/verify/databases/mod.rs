@@ -100,8 +100,8 @@ impl OpenSink {
         }
     }
 
-    /// Checks that tables named only on the command line exist. A table named in a flow document may be missing,
-    /// because the first claim creates it.
+    /// Checks that a table exists if it is named only on the command line. A table that is named in a flow document is
+    /// allowed to be missing, because it is created when the flow first claims the sink.
     ///
     /// # Errors
     /// A table does not exist, or the sink does not respond.

@@ -76,7 +76,8 @@ impl OpenMongoDb {
             facts.moved = Some(moved.map(|(flow, _)| flow.clone()).collect());
         }
         facts.tables = tables;
-        // Read the rejected records last, so that they include every record that the rows and fences have skipped.
+        // Read the rejected records last. Any record that is missing from the rows because it was rejected is then sure
+        // to be among them.
         reader.rejected(target, &mut facts).await?;
         Ok(facts)
     }
@@ -91,9 +92,9 @@ impl OpenMongoDb {
         Ok(SessionReader { of: self, session, is_snapshot })
     }
 
-    /// Tests whether the server supports snapshot reads. A server that does not either rejects the read or returns no
-    /// snapshot time. If the read is rejected for another reason, such as a missing privilege, the next read reports
-    /// that.
+    /// Tests whether the server supports snapshot reads. A server without that support either rejects the read or
+    /// returns no snapshot time. If the read is rejected for another reason, such as a missing privilege, the next read
+    /// reports the error.
     async fn takes_snapshot(&self, session: &mut ClientSession) -> Result<bool, Error> {
         let fences = self.client.database.collection::<Document>(TABLE);
         match fences.find_one(doc! {}).read_concern(ReadConcern::snapshot()).session(&mut *session).await {
@@ -139,7 +140,8 @@ impl SessionReader<'_> {
         Ok(())
     }
 
-    /// Reads the fence rows, with each one's idle time and the subject of its position.
+    /// Reads the fence rows. For each row, also reads how long ago it changed, and which table and field its position
+    /// refers to.
     async fn read_fences(&mut self) -> Result<SinkFacts, VerifyError> {
         let (mut facts, mut fences) = (SinkFacts::default(), Fences::new());
         let server = self.of.with_timeout(self.of.client.database.run_command(doc! { "isMaster": 1 })).await?;
@@ -187,8 +189,8 @@ impl SessionReader<'_> {
         Ok(())
     }
 
-    /// Tallies a collection's documents. The server counts and sorts the sequence numbers, and consecutive ones are
-    /// merged here.
+    /// Tallies a collection's documents. The server counts and sorts the sequence numbers, and this function merges
+    /// consecutive numbers into runs.
     async fn tallies(&mut self, table: &CheckedTable) -> Result<Option<Tallies>, VerifyError> {
         if !self.of.has(&table.name).await? {
             return Ok(None);
@@ -220,7 +222,8 @@ impl SessionReader<'_> {
         let no_number = sequence.filter(|_| gapless && tallies.values().all(|tally| tally.span.is_none()));
         match no_group.or(no_number.map(|it| &it.column)).filter(|_| !tallies.is_empty()) {
             Some(name) => Err(VerifyError::Missing(format!(
-                "{}: no document of {} has a field {name} that can be counted",
+                "{}: no document of {} has a usable value in the field {name}; check the name given to --per \
+                 or --sequence",
                 self.of.client, table.name
             ))),
             None => Ok(Some(tallies)),

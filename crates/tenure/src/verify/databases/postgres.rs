@@ -82,7 +82,8 @@ impl OpenServer {
         Ok(facts)
     }
 
-    /// Reads the fence rows, with each one's idle time and the subject of its position.
+    /// Reads the fence rows. For each row, also reads how long ago it changed, and which table and field its position
+    /// refers to.
     async fn read_fences(&self) -> Result<SinkFacts, VerifyError> {
         if self.columns(TABLE).await?.is_empty() {
             return Ok(SinkFacts::default());
@@ -170,8 +171,10 @@ impl OpenServer {
         }
         let (summary, mut findings) = trail.end(&self.read_fences().await?.fences.unwrap_or_default());
         let broken = findings.iter().any(|finding| finding.code == "trail_broken");
-        let excuse = broken
-            .then_some("the audit trail is incomplete, so these rows may belong to a fence update that it missed");
+        let excuse = broken.then_some(
+            "the audit trail is incomplete, so these rows may have been written with a fence update that was \
+             not recorded",
+        );
         for table in &target.tables {
             findings.extend(self.strays(table).await?.map(|finding| finding.unless(excuse)));
         }

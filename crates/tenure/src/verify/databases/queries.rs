@@ -6,8 +6,8 @@ use super::super::{rows::Run, target::CheckedTable};
 pub(super) const FENCE_COLUMNS: [&str; 8] =
     ["lineage", "epoch", "attempt", "holder", "seq", "nonce", "position", "origin"];
 
-/// Returns the query for all fence rows and the subjects of their positions. `age` is the database-specific expression
-/// for the seconds since a row last changed.
+/// Returns the query for all fence rows, including the table and field that each row's position refers to. `age` is the
+/// database-specific expression for the seconds since a row last changed.
 pub(super) fn fences(age: &str) -> String {
     format!("SELECT flow, {}, {age}, about FROM tenure_flow_fence", FENCE_COLUMNS.join(", "))
 }
@@ -16,7 +16,8 @@ pub(super) fn fences(age: &str) -> String {
 pub(super) const COUNT_REJECTED: &str =
     "SELECT flow, count(*), count(*) FILTER (WHERE length > length(raw)) FROM tenure_rejected GROUP BY flow";
 
-/// Returns the query for the entire audit trail. After `flow` come the old values of the fence row, then the new ones.
+/// Returns the query for the entire audit trail. In each result row, the column `flow` is followed by the old values of
+/// the fence row and then by the new values.
 pub(super) fn trail() -> String {
     let was = FENCE_COLUMNS.map(|column| format!("was_{column}"));
     format!("SELECT id, op, flow, {}, {} FROM tenure_fence_audit ORDER BY id", was.join(", "), FENCE_COLUMNS.join(", "))

@@ -1,5 +1,5 @@
-//! Reads facts from a SQLite file, opened read-only. A read transaction sees one snapshot. In WAL mode, which the sink
-//! sets on the files it creates, it does not block writers.
+//! Reads facts from a SQLite file, opened read-only. A read transaction sees one snapshot. Reading does not block
+//! writers if the file is in WAL mode, as all files that the sink creates are.
 
 use std::{collections::BTreeMap, path::Path, sync::mpsc, thread, time::Duration};
 
@@ -164,7 +164,8 @@ fn blame(path: &str, error: &rusqlite::Error) -> VerifyError {
     }
 }
 
-/// Reads the fence rows, with each one's idle time and the subject of its position.
+/// Reads the fence rows. For each row, also reads how long ago it changed, and which table and field its position
+/// refers to.
 fn fences(db: &Connection) -> rusqlite::Result<SinkFacts> {
     if columns(db, super::super::fence::TABLE)?.is_empty() {
         return Ok(SinkFacts::default());

@@ -53,9 +53,11 @@ fn definitions(prefix: &str, number: &str, text: &str) -> String {
     FENCE_COLUMNS.map(|column| format!("{prefix}{column} {}", kind(column))).join(", ")
 }
 
-/// Returns the SQL that records the fence rows that exist when the trail starts. In PostgreSQL, the savepoint gives the
-/// `began` entry its own transaction ID, allocated while the fence table is locked. Any transaction with a greater ID
-/// updates its fence later, so the trigger records it.
+/// Returns the SQL that records the fence rows that exist when the trail starts.
+///
+/// In PostgreSQL, the savepoint gives the `began` entry its own transaction ID, which is allocated while the fence
+/// table is locked. A transaction with a higher ID can only update a fence after that lock is released. The trigger is
+/// installed by then, so it records the update.
 fn baseline() -> String {
     let state = columns("");
     format!(

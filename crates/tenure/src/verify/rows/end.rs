@@ -14,24 +14,26 @@ use super::{
 };
 
 const LOST_ROWS_REMEDY: &str = "rows were deleted, or the table was restored without its fence row";
-const REJECTED_EXPLANATION: &str = "records of the flow were rejected; see tenure_rejected";
+const REJECTED_EXPLANATION: &str = "the missing rows may be records that the flow rejected; see tenure_rejected";
 
 impl<'a> CheckedRows<'a> {
-    /// Returns the position in a flow's fence, unless it still refers to a different table or field.
+    /// Returns the position in a flow's fence. Returns `None` if there is no position, or if it refers to a different
+    /// table or field than the flow's document does.
     fn position(&self, known: &DocumentedFlow) -> Option<&'a str> {
         let means_this = self.about.get(&known.id).is_none_or(|about| *about == known.about);
         self.fences.get(&known.id)?.position.as_deref().filter(|it| means_this && !it.is_empty())
     }
 
-    /// Reports flows that have stored rows without ever finding the position that their document specifies.
+    /// Reports flows whose document specifies a position field, but which have stored rows without ever finding that
+    /// field in a record.
     pub(super) fn without_position(&self) -> Vec<Finding> {
         let finding = |known: &DocumentedFlow| {
             let fence = self.fences.get(&known.id)?;
             let means_this = self.about.get(&known.id).is_none_or(|about| *about == known.about);
             let has_rows =
                 !self.tallies.is_empty() && !self.rejected.get(&known.id).is_some_and(|it| it.may_be_all(fence.seq));
-            // A node writes an empty position for such rows. Release 0.2.0 writes no position at all, which looks like
-            // a fresh start.
+            // A node writes an empty position if it stores rows without finding a position. Release 0.2.0 writes no
+            // position at all in that case, which is hard to tell from a flow that has only just started.
             let is_missing = fence
                 .position
                 .as_deref()
@@ -66,8 +68,8 @@ impl<'a> CheckedRows<'a> {
         end.zip(tally.span).is_some_and(|((_, end), (_, last))| last < end)
     }
 
-    /// Checks that the flow's last row has the position in its fence. Flows without a document for this table are
-    /// skipped, because their position may refer to another table.
+    /// Checks that the sequence number of the flow's last row equals the position in the flow's fence. Flows without a
+    /// document for this table are skipped, because their position may refer to another table.
     pub(super) fn compare_with_fence(&self, flow: &str, tally: &Tally, rejected: &RejectedRecords) -> Option<Finding> {
         let known = self.table.known(flow)?;
         let ((sequence, end), (_, last)) = self.end(known)?.ok().zip(tally.span)?;
@@ -90,7 +92,7 @@ impl<'a> CheckedRows<'a> {
             return None;
         }
         let mut tail = Tally::default();
-        // If the numbers need not be consecutive, only the record at the position itself is known to have existed.
+        // If the sequence may have gaps, the only record known to have existed is the one at the fence's position.
         tail.hole(if sequence.gapless && known.resumes { last + 1 } else { end }..=end);
         let tail = tail.explained_by(&rejected.numbers);
         let what = format!("the rows end at {last}, but the fence's position is {end}");
@@ -101,8 +103,8 @@ impl<'a> CheckedRows<'a> {
         })
     }
 
-    /// Returns the flows that have a position for this table but no rows in it. If no column distinguishes the flows,
-    /// any existing row may be theirs, so none are returned.
+    /// Returns the flows that have a position for this table but no rows in it. Returns no flows if the table has rows
+    /// but no `--per` column, because those rows could belong to any flow.
     pub(super) fn gone(&self) -> Vec<&'a DocumentedFlow> {
         if self.table.per.is_none() && !self.tallies.is_empty() {
             return Vec::new();
@@ -121,15 +123,16 @@ impl<'a> CheckedRows<'a> {
         let has_unattributed_rows = self.tallies.keys().any(|group| self.flow_of(group.as_deref()).is_none());
         if has_unattributed_rows && !gone.is_empty() {
             let what = format!("no rows were found for {}", some_of(gone.iter().map(|known| &known.id), "flow"));
-            let remedy = "the rows that match no flow may be theirs; check that --per names the right column";
+            let remedy = "some rows match no flow and may be the missing ones; check that --per names the right column";
             return vec![Finding::note("short_of_the_fence", &self.table.name, what, remedy)];
         }
         let lost = |known: &DocumentedFlow| {
             let what = format!("the flow has no rows, but the fence's position is {}", self.position(known)?);
             let fence = self.fences.get(&known.id)?;
             let excused = self.rejected.get(&known.id).is_some_and(|rejected| {
-                // Every batch contained at least one record, even if it produced no row. Some batches may date from
-                // before the flow switched tables.
+                // A flow can have no rows because all of its records were rejected. That requires at least one rejected
+                // record per batch. The count is not checked if the origin is above 0, because some batches may then
+                // have gone to another table.
                 let ever_refused = fence.origin > 0 || rejected.may_be_all(fence.seq);
                 ever_refused && self.end(known).is_none_or(|end| end.map_or(true, |(_, end)| rejected.may_hold(end)))
             });

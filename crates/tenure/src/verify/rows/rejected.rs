@@ -24,15 +24,17 @@ pub struct RejectedRecords {
 }
 
 impl RejectedRecords {
-    /// Returns whether the record at this position may be among the rejected ones. An unparsable record does not
-    /// advance the position, so it must be a record whose row the table rejected. The number of such a record is known
-    /// unless it was truncated.
+    /// Returns whether the record at `position`, a position stored in the fence, may be among the rejected records.
+    ///
+    /// A record that cannot be parsed never advances the position. So if this record was rejected, it was parsed and
+    /// the table then rejected its row. The sequence number of such a record is in `numbers`, unless the record was
+    /// truncated.
     pub(super) fn may_hold(&self, position: i64) -> bool {
         self.cut > 0 || self.numbers.contains(&position)
     }
 
-    /// Returns whether these records may be the entire contents of that many batches, each of which holds at least one
-    /// record.
+    /// Returns whether there are enough rejected records for all of the flow's `batches` batches to have contained
+    /// nothing else. Each batch holds at least one record.
     pub(super) fn may_be_all(&self, batches: i64) -> bool {
         self.count > 0 && self.count >= batches.min(PRUNING_THRESHOLD)
     }
@@ -44,8 +46,9 @@ impl RejectedRecords {
         needed <= self.count - self.numbers.len() as i64
     }
 
-    /// Returns how many missing numbers need a rejected record to explain them. Deleted records are older than the
-    /// remaining ones, so every number above the lowest remaining one must be accounted for.
+    /// Returns how many missing numbers need a rejected record to explain them. If old rejected records may have been
+    /// deleted, only the missing numbers above the oldest remaining record count. Lower numbers may belong to the
+    /// deleted records.
     fn needed(&self, left: &Tally) -> i64 {
         if self.count < PRUNING_THRESHOLD {
             return left.missing;
@@ -56,8 +59,8 @@ impl RejectedRecords {
     }
 }
 
-/// Extracts the sequence number from a rejected record, which is either a row as a JSON object keyed by column, or the
-/// original record.
+/// Extracts the sequence number from a rejected record. `raw` is either the original record, or the rejected row as a
+/// JSON object keyed by column name.
 pub fn rejected_number(raw: &[u8], sequence: &Sequence) -> Option<i64> {
     let json: Value = serde_json::from_slice(raw).ok()?;
     let found = json.get(&sequence.column).or_else(|| json.pointer(sequence.pointer.as_deref()?))?;

@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use tenure_connect::sink::MAX_REJECTED_PER_FLOW;
 
-/// Maximum number of holes tracked individually; further ones are only counted. This many holes already exceed what the
-/// retained rejected records could explain.
+/// Maximum number of holes that are tracked individually. Further holes are only counted. The limit is one more than
+/// the number of rejected records that a sink keeps per flow, so the kept records could never explain this many holes.
 const MAX_TRACKED_HOLES: usize = MAX_REJECTED_PER_FLOW + 1;
 
 /// A run of consecutive sequence numbers in one flow's rows, or that flow's rows without a number.

@@ -1,5 +1,5 @@
-//! One customer's bad rows do not block a catalog, and the first page of a list is never mistaken for the complete
-//! list.
+//! Tests that one customer's bad rows do not block a catalog, and that the first page of a paginated list of feeds is
+//! never mistaken for the complete list.
 
 use std::sync::{
     Arc,

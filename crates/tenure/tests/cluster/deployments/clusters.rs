@@ -145,9 +145,9 @@ impl Site {
         .await;
     }
 
-    /// Checks that the fresh servers do not bootstrap a cluster. Waits until each of them sees the other two and
-    /// reports the old server's address together with `cause`. None may become ready during that wait or for a while
-    /// afterwards.
+    /// Checks that the fresh servers do not bootstrap a cluster. Waits until each fresh server sees the other two, and
+    /// its `/readyz` response names the old server's address and `cause`. No fresh server may become ready during that
+    /// wait or for a while afterwards.
     async fn assert_blocked(&self, fresh: &[usize], old: usize, cause: &str) {
         let old = self.fleet.plan_of(old).peer.to_string();
         let is_explained = async || {
@@ -264,8 +264,8 @@ async fn suspend_stops_the_worker_of_an_old_cluster_although_the_flow_was_never_
     site.apply(old, 1).await;
     site.wait_until_running(old, 1).await;
     site.kill(&[old]);
-    // A cluster's lineage is its bootstrap time in seconds, and the new cluster needs a greater lineage than the old
-    // one.
+    // The first part of a cluster's fencing tokens (the lineage) is its bootstrap time in seconds. Wait so that the new
+    // cluster's tokens are higher than the old cluster's.
     sleep(Duration::from_secs(1)).await;
 
     // The old worker never connects to the new cluster, so the new cluster has no node that can run flows.

@@ -61,8 +61,8 @@ fn sample_feed() -> Container {
     }
 }
 
-/// Waits until `symbols` feeds have each stored a sequence number above the current maximum, then checks that no row is
-/// lost or duplicated.
+/// Waits until `symbols` feeds have each stored a row with a higher sequence number than any row had before the call.
+/// Then checks that no row is lost or duplicated.
 async fn await_new_rows(postgres: &Postgres, url: &str, symbols: usize) {
     // The table does not exist until the first flow has started.
     let before = postgres.psql(url, "SELECT coalesce(max(seq), 0) FROM trades").unwrap_or_else(|_| "0".to_owned());
@@ -382,8 +382,8 @@ async fn the_ecs_task_definition_forms_a_cluster_on_dynamodb_and_stores_rows() {
 
 #[tokio::test]
 async fn an_ecs_server_whose_volume_is_deleted_with_its_task_leaves_the_cluster_when_it_is_stopped() {
-    // Avoid /tmp. If the tests run in a container, /tmp is on an overlay file system, and the node would treat it as
-    // ephemeral for that reason instead of the one under test.
+    // Avoid /tmp, which is on an overlay file system if the tests run in a container. The node treats a directory on an
+    // overlay file system as ephemeral, so the test would not show whether the node used the ECS metadata.
     let dir = tempfile::tempdir_in("/dev/shm").expect("a directory");
     let data = image_list("VOLUME");
     // The node's data directory is below `dir`, so the mount point must be too.

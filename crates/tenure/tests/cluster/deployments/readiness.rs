@@ -69,7 +69,8 @@ async fn a_new_node_without_the_sinks_variable_takes_no_feed_and_is_named() {
     let (code, output) = run(&bed, 0, "cluster wait --timeout 0s");
     assert!(code == 1 && output.contains("node n3 cannot run"), "exit code {code}: {output}");
 
-    // The node stays unfit when the flow that it checked is suspended, because it then checks another flow.
+    // The node found that it is unfit by checking one flow. Suspending that flow must not make the node fit, because
+    // the node then checks another flow.
     let checked = bed
         .all_feeds()
         .into_iter()

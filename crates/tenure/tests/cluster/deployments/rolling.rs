@@ -26,7 +26,7 @@ enum Store {
 struct Service {
     bed: Bed,
     store: Store,
-    /// The environment variables of a working revision.
+    /// The environment variables of a correctly configured node.
     variables: Vec<(&'static str, String)>,
     old: Vec<usize>,
     cluster_id: String,
@@ -82,7 +82,8 @@ impl Service {
         }
     }
 
-    /// Starts a broken revision, checks that it never becomes ready and interrupts no feed, and rolls it back.
+    /// Starts new nodes with a broken configuration, checks that they never become ready and interrupt no feed, and
+    /// then rolls the deployment back.
     async fn stalls_with(&mut self, change: (&str, Option<&str>), cause: &str) {
         let since = self.bed.server.now();
         let new = self.start(SERVERS, Some(change));
@@ -173,7 +174,8 @@ async fn old_servers_frozen(mut service: Service) {
             let silent = service.bed.fleet.plan_of(service.old[0]).peer.to_string();
             figure(format!("Embedded waits: {}", stalls(&service.bed, new[0], &silent).await));
         }
-        // With this store, the new servers need nothing from the frozen ones and take over their feeds during the wait.
+        // With the store in PostgreSQL, the new servers do not depend on the frozen servers, and take over their feeds
+        // during this wait.
         Store::Postgres => sleep(FREEZE_PERIOD).await,
     }
     for node in &service.old {

@@ -1,5 +1,5 @@
-//! Tests of how the status commands report lost quorum, dead nodes and expiring certificates, and of `--flows`
-//! documents that must wait for an old node to leave.
+//! Tests of how the status commands report lost quorum, dead nodes and expiring certificates. Also tests that a
+//! `--flows` document is postponed while a node of an older release cannot read it.
 
 use std::{
     fs,

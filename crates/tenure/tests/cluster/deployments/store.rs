@@ -237,8 +237,8 @@ struct DynamoDbProxy {
 }
 
 impl DynamoDbProxy {
-    /// Starts the proxy. Returns it together with a cluster and that cluster's only node, which is configured to use
-    /// the proxy but not yet started.
+    /// Starts the proxy. Returns the proxy, a cluster, and the index of the cluster's only node. The node is configured
+    /// to use the proxy, but has not been started.
     async fn with_cluster(local: &DynamoDbLocal) -> (Arc<DynamoDbProxy>, Bed, usize) {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
         let endpoint = listener.local_addr().expect("an address");

@@ -1,5 +1,5 @@
-//! Tests of directors that run as real processes. The simulator enforces their time limits; these tests only print the
-//! times that they measure.
+//! Tests of directors that run as real processes. These tests print the times that they measure but do not assert
+//! limits on them, because the simulator checks those limits.
 
 mod access;
 mod manual;

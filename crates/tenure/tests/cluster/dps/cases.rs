@@ -12,8 +12,8 @@ use crate::support::{
     plane::{ControlPlane, data_plane},
 };
 
-/// The test kit's cases: a name, and the requests that follow the start of the transfer, each with the expected state.
-/// Every case runs once as a consumer and once as a provider.
+/// The test kit's cases. Each has a name, and a list of the requests to send after the transfer has started, with the
+/// state expected after each request. Every case runs once as a consumer and once as a provider.
 const CASES: [(&str, &[(&str, &str)]); 5] = [
     ("01-01", &[]),
     ("01-02", &[("terminate", "TERMINATED")]),

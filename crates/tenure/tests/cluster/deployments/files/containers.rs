@@ -105,7 +105,8 @@ impl Deployment {
         Deployment::in_dir(tempfile::tempdir().expect("a directory"), containers)
     }
 
-    /// Like `new`, but keeps the containers' volumes in `dir`.
+    /// Assigns a loopback address to each port of the containers, without starting them. The containers' volumes are
+    /// kept in `dir`.
     pub(super) fn in_dir(dir: tempfile::TempDir, containers: Vec<Container>) -> Deployment {
         let mut ports = Ports::new().expect("ports");
         let mut addresses = BTreeMap::new();
@@ -133,8 +134,8 @@ impl Deployment {
         Api::at(self.address(host, 7070)).with_timeout(Duration::from_secs(10))
     }
 
-    /// Replaces every `host:port` in `text` with its loopback addresses. Panics on an unknown one, so that no process
-    /// connects to another machine.
+    /// Replaces every `host:port` in `text` with its loopback addresses. Panics on an unknown `host:port`, so that no
+    /// process connects to another machine.
     fn with_loopback_addresses(&self, text: &str) -> String {
         let is_separator = |c: char| c.is_whitespace() || "\",@/".contains(c);
         let replace = |piece: &str| {
