@@ -32,7 +32,7 @@ struct Bank {
 pub(crate) const CATALOG_SEED: u64 = 1_000_000;
 /// The first seed at which the main simulator includes transfers.
 pub(crate) const TRANSFER_SEED: u64 = 2_000_000;
-/// The first seed at which the nodes of the main simulator check their fitness.
+/// The first seed at which the nodes of the main simulator check whether they are fit to run flows.
 pub(crate) const FITNESS_SEED: u64 = 3_000_000;
 
 const BANKS: &[Bank] = &[
@@ -55,8 +55,8 @@ const BANKS: &[Bank] = &[
     },
 ];
 
-/// Packages that are built without optimisation. Running a bug's known seed takes seconds even so, whereas optimising
-/// these packages takes over a minute per bug.
+/// Packages that are built without optimisation. Optimising them takes over a minute per bug, whereas running a bug's
+/// known seed takes only seconds even without optimisation.
 const UNOPTIMISED: [&str; 4] =
     ["tenure-store-embedded", "tenure-store-journal", "tenure-sim-embedded", "tenure-sim-journal"];
 
@@ -310,8 +310,8 @@ fn parse_result(bank: &Bank, run: &Output) -> HuntResult {
     HuntResult::Caught { seeds: seed.saturating_sub(bank.first) + 1, by }
 }
 
-/// Runs `git apply` on the copy. `GIT_DIR` stops git from finding the enclosing repository, which would make it skip
-/// paths outside the current directory.
+/// Runs `git apply` on the copy of the tree. `GIT_DIR` is set so that git does not find the enclosing repository. If
+/// git found it, git would skip paths outside the current directory.
 fn apply(tree: &Path, bug: &Bug, more: &[&str]) -> Result<Output, Failed> {
     git(tree).env("GIT_DIR", "/dev/null").arg("apply").args(more).arg(&bug.patch).output().map_err(failed)
 }

@@ -1,4 +1,5 @@
-//! Installs programs that Debian does not package from conda-forge, into a directory of this checkout.
+//! Installs programs from conda-forge into a directory of this checkout. This is for programs that Debian does not
+//! package.
 
 use std::path::Path;
 

@@ -17,7 +17,7 @@ use crate::steps::{Failed, root, run_with};
 
 /// Default run time for each target, in seconds.
 const DEFAULT_SECONDS: u64 = 60;
-/// Memory limit in MiB. Exceeding it counts as a finding for any input. It is far above what a valid input needs.
+/// Memory limit in MiB. Any input that exceeds it counts as a finding. The limit is far above what a valid input needs.
 const MAX_RSS_MIB: u32 = 512;
 /// Time limit for one input, in seconds. Exceeding it counts as a finding.
 const INPUT_TIMEOUT_SECONDS: u32 = 1;
@@ -172,8 +172,8 @@ impl Run<'_> {
 
     /// Runs the fuzzer until the time is up or it has a finding.
     fn once(&self, seconds: u64, from: &[&PathBuf], result: &mut TargetReport) -> Result<(), Failed> {
-        // Start with an empty directory. Findings are named after their content, so a repeated finding would otherwise
-        // look like no finding.
+        // Start with an empty directory. A finding's file is named after its content, so a repeated finding would
+        // otherwise overwrite the earlier file and go unnoticed.
         let artifacts = emptied(self.work("artifacts"))?;
         let mut command = self.command();
         command.arg(format!("-max_total_time={seconds}")).arg(format!("-max_len={MAX_INPUT_BYTES}"));
@@ -231,7 +231,8 @@ impl Run<'_> {
         self.kept.join(what).join(self.target)
     }
 
-    /// Replaces the checked-in corpus with the few known inputs that add the most coverage beyond the seeds.
+    /// Replaces the checked-in corpus with a small selection of the known inputs. It selects those that add the most
+    /// coverage to what the seeds already cover.
     fn keep(&self, from: &[&PathBuf]) -> Result<(), Failed> {
         let seeds = self.work("seeds");
         let (seeds, inputs): (Vec<_>, Vec<_>) =

@@ -43,7 +43,8 @@ pub(crate) fn text() -> Result<String, Failed> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let mut libraries = Vec::new();
     for package in metadata["packages"].as_array().into_iter().flatten() {
-        // Our own crates have a path after their version, and so never match.
+        // `cargo tree` prints a path after the version of our own crates, so they never match this title and are left
+        // out.
         let title = format!("{} v{}", text(&package["name"]), text(&package["version"]));
         if linked.contains(title.as_str()) {
             let texts = licence_files(&Path::new(&text(&package["manifest_path"])).with_file_name(""))?;

@@ -22,7 +22,7 @@ pub(crate) fn run(step: &str, program: &str, args: &[&str]) -> Result<(), Failed
     run_with(step, program, args, &[])
 }
 
-/// Like [`run`], but with additional environment variables.
+/// Runs a program in the workspace root, with additional environment variables.
 pub(crate) fn run_with(step: &str, program: &str, args: &[&str], env: &[(&str, &str)]) -> Result<(), Failed> {
     println!("\n--- {step}: {program} {}", args.join(" "));
     let began = Instant::now();

@@ -28,7 +28,8 @@ const EXHAUSTIVE: &[&str] = &["untimed::", "mutations::"];
 /// of CPU until it is reported as hung.
 pub(crate) const BACKGROUND_NICENESS: u8 = 10;
 
-/// The default members that have no unit test behind a cargo feature, so that `cargo test` has already run them all.
+/// The default workspace members whose unit tests are all run by plain `cargo test`, because none of those tests needs
+/// a cargo feature.
 const ALREADY_TESTED: &[&str] = &[
     "tenure",
     "tenure-aws",
@@ -163,7 +164,8 @@ impl Selection {
         let mut options = vec!["--lib", "--bins"];
         if self.tier.skips_quick {
             options.extend(ALREADY_TESTED.iter().flat_map(|name| ["--exclude", name]));
-            // `--all-features` does not apply to an excluded package. Without this feature, `tenure` would be rebuilt.
+            // `--all-features` does not apply to an excluded package. Enable this feature explicitly, or `tenure` would
+            // be rebuilt without it.
             options.extend(["--features", "tenure/mongodb"]);
         } else {
             options.extend(binaries(QUICK));
@@ -257,7 +259,7 @@ mod tests {
         }
     }
 
-    /// A test binary with any other name would not be run by any tier.
+    /// Each tier selects test binaries by name, so a binary with an unknown name would never be run.
     #[test]
     fn every_crate_has_at_most_two_integration_test_binaries_and_each_belongs_to_a_tier() {
         let manifest: toml::Table = fs::read_to_string(Path::new(root()).join("Cargo.toml")).unwrap().parse().unwrap();

@@ -1,5 +1,5 @@
-//! Prints, at the end of a plain `cargo test`, which tests were not run. This is a notice, not a test. Cargo runs it
-//! last because it sorts by package and then by binary.
+//! Prints, at the end of a plain `cargo test`, which tests were not run. This is a notice, not a test. It runs last
+//! because Cargo runs tests in order of package name and then binary name.
 
 fn main() {
     // Arguments mean that the user is filtering or listing tests, in which case the notice would be noise.

@@ -74,7 +74,7 @@ impl Drop for DynamoDbLocal {
         // Closing the guard script's standard input makes it stop the server.
         drop(self.guard.stdin.take());
         let _ended = self.guard.wait();
-        // Wake the forwarding thread, so that it notices that the server is gone and exits.
+        // Wake the forwarding thread. It then notices that the server is gone, and exits.
         let _refused = TcpStream::connect(("127.0.0.1", self.port));
     }
 }
@@ -84,8 +84,9 @@ fn launch(program: &Path, dir: &Path, port: u16) -> Child {
     let libraries = program.with_file_name("DynamoDBLocal_lib");
     let mut command = Command::new("sh");
     command.env("END_WITH", "KILL").args(["-c", GUARD_SCRIPT]).arg(dir);
-    // This server stands in for a remote service, for which a node waits less than a second. So raise its CPU priority
-    // above other tests, if this user is allowed to, and limit the time that it spends on JIT compilation.
+    // A node waits less than a second for a response from DynamoDB, so this server must respond quickly. Give it a
+    // higher CPU priority than the tests, if this user is allowed to, and limit the time that it spends on JIT
+    // compilation.
     command.args(["nice", "-n", "-10", "java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC"]);
     command.arg(format!("-Djava.library.path={}", libraries.display())).arg(format!("-Duser.home={}", dir.display()));
     command.arg("-jar").arg(program).args(["-inMemory", "-sharedDb", "-disableTelemetry", "-port", &port.to_string()]);
@@ -137,15 +138,15 @@ fn wait(dir: &Path, port: u16) {
     }
 }
 
-/// Forwards connections from `listener`, which stays in the network namespace where it was created, to `port` in this
-/// thread's namespace. Returns once nothing listens on that port.
+/// Forwards connections from `listener` to `port` in this thread's network namespace. `listener` stays in the namespace
+/// where it was created. Returns once nothing listens on `port`.
 fn forward(listener: &TcpListener, port: u16) {
     while let (Ok((outer, _)), Ok(inner)) = (listener.accept(), TcpStream::connect(("127.0.0.1", port))) {
         for (from, to) in [(&outer, &inner), (&inner, &outer)] {
             to.set_nodelay(true).expect("a socket");
             let (mut from, mut to) = (from.try_clone().expect("a socket"), to.try_clone().expect("a socket"));
             thread::spawn(move || {
-                // However this direction ends, pass the end of stream on to the other side.
+                // Whether the copy ends normally or with an error, pass the end of the stream on to the other side.
                 let _broken = io::copy(&mut from, &mut to);
                 let _gone = to.shutdown(Shutdown::Write);
             });

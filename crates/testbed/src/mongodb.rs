@@ -101,7 +101,7 @@ impl MongoDb {
     ///
     /// If the server is not running.
     pub fn signal(&self, signal: Signal) {
-        kill_process(children(Pid::from_child(&self.guard))[0], signal).expect("mongod is there");
+        kill_process(children(Pid::from_child(&self.guard))[0], signal).expect("mongod is running");
     }
 
     /// Returns the loopback port that the server listens on.

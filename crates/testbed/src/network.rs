@@ -17,7 +17,7 @@ pub fn own() -> io::Result<()> {
     Ok(unsafe { unshare_unsafe(UnshareFlags::NEWNET) }?)
 }
 
-/// Like [`own`], but also brings up the loopback interface.
+/// Moves this thread into a new network namespace, as [`own`] does, and brings up the loopback interface there.
 pub(crate) fn own_loopback() -> io::Result<()> {
     own()?;
     let is_up = Command::new("ip").args(["link", "set", "lo", "up"]).status();

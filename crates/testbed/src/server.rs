@@ -26,9 +26,9 @@ use crate::{
 /// Maximum time to wait for a server to start or shut down. It is generous because test machines are busy.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A shell script that runs a server and stops it when standard input closes, which happens however the test process
-/// exits. It sends the signal named by `END_WITH`, even to a frozen server, and then removes the server's directory
-/// unless it read the line `keep`.
+/// A shell script that runs a server and stops it when the script's standard input closes. That happens whenever the
+/// test process exits, even if it is killed. The script sends the signal named by `END_WITH`, and resumes the server in
+/// case it is frozen. It then removes the server's directory, unless it has read the line `keep`.
 pub(crate) const GUARD_SCRIPT: &str = r#"exec 3<&0
 "$@" </dev/null &
 server=$!
@@ -93,7 +93,7 @@ impl Postgres {
         server.address = address;
         let file = server.data_dir().join("pg_hba.conf");
         let mut allowed = fs::OpenOptions::new().append(true).open(file).expect("opening pg_hba.conf");
-        writeln!(allowed, "host all all {address}/24 trust").expect("writing into the cluster");
+        writeln!(allowed, "host all all {address}/24 trust").expect("writing a file in the data directory");
         server.start_again();
         server
     }
@@ -121,7 +121,7 @@ impl Postgres {
     /// If the file cannot be written.
     pub fn put(&self, name: &str, content: &str) {
         let path = self.data_dir().join(name);
-        fs::write(&path, content).expect("writing into the cluster");
+        fs::write(&path, content).expect("writing a file in the data directory");
         fs::set_permissions(&path, fs::Permissions::from_mode(0o600)).expect("restricting the file's permissions");
         if let Some((uid, gid)) = self.user {
             std::os::unix::fs::chown(&path, Some(uid), Some(gid)).expect("changing the file's owner");
@@ -139,7 +139,7 @@ impl Postgres {
         let loaded = || self.sql(&self.url(), "SELECT pg_conf_load_time()");
         let before = loaded();
         self.sql(&self.url(), "SELECT pg_reload_conf()");
-        self.wait("the server to read its files", || loaded() != before);
+        self.wait("the server to reload its configuration", || loaded() != before);
     }
 
     fn initialised() -> Postgres {
@@ -194,7 +194,8 @@ impl Postgres {
         self.psql(url, sql).unwrap_or_else(|error| panic!("{sql}: {error}"))
     }
 
-    /// Like [`Postgres::sql`], but returns an error instead of panicking.
+    /// Runs SQL and returns the rows as `psql` prints them. Unlike [`Postgres::sql`], this returns an error if the SQL
+    /// fails.
     ///
     /// # Errors
     ///
@@ -348,7 +349,8 @@ impl Postgres {
         self.wait("the server to go down", || processes.iter().all(|pid| is_gone(*pid)));
         let Some(mut guard) = self.guard.lock().unwrap_or_else(PoisonError::into_inner).take() else { return };
         if let Some(mut input) = guard.stdin.take() {
-            // The write fails if the guard script has already exited, but then it does not remove the directory either.
+            // The write fails if the guard script has already exited. That is harmless, because the script can then no
+            // longer remove the directory.
             let _gone = input.write_all(b"keep\n");
         }
         let _status = guard.wait();

@@ -19,7 +19,7 @@ impl Postgres {
         assert!(out.status.success(), "pg_basebackup: {}", String::from_utf8_lossy(&out.stderr));
         standby.start_again();
         let streams = "SELECT count(*) FROM pg_stat_wal_receiver WHERE status = 'streaming'";
-        standby.wait("the standby to follow", || standby.sql(&standby.url(), streams) == "1");
+        standby.wait("the standby to start replicating", || standby.sql(&standby.url(), streams) == "1");
         standby
     }
 
@@ -56,7 +56,7 @@ impl Postgres {
         self.sql(&self.url(), "ALTER SYSTEM SET primary_conninfo = ''");
         self.sql(&self.url(), "SELECT pg_reload_conf()");
         let follows = "SELECT count(*) FROM pg_stat_wal_receiver";
-        self.wait("the standby to stop following", || self.sql(&self.url(), follows) == "0");
+        self.wait("the standby to stop replicating", || self.sql(&self.url(), follows) == "0");
     }
 
     /// Promotes this standby so that it accepts writes. The former primary is left alone: the caller can stop it,

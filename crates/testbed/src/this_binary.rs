@@ -45,7 +45,8 @@ mod tests {
     #[should_panic(expected = "raised in the child")]
     fn a_failure_in_the_child_fails_the_test() {
         alone(|| {
-            // The child expects this panic too, so it has to fail in another way.
+            // `should_panic` applies in the child process too, so a panic would make the child pass. Exit with an error
+            // instead.
             eprintln!("raised in the child");
             std::process::exit(1);
         });

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 /// Maximum total size of the checked-in inputs of one target, in bytes.
 const MAX_BYTES: usize = 8 * 1024;
 const MAX_FILES: usize = 32;
-/// The fixed cost of an input in addition to its length, so that the size limit and the file limit are reached at about
-/// the same time.
+/// A fixed cost that is added to the length of each input. It is chosen so that `MAX_BYTES` and `MAX_FILES` are reached
+/// at about the same time.
 const FILE_COST: usize = MAX_BYTES / MAX_FILES;
 
 /// A fuzz input and its coverage.
@@ -25,8 +25,8 @@ impl Input {
     }
 }
 
-/// Parses libFuzzer's merge control file. It contains two counts, the file names, and then for each file a line with
-/// its length and a line with its coverage. An input that did not finish has only the first line and is skipped.
+/// Parses libFuzzer's merge control file. The file contains two counts, the names of the inputs, and then two lines for
+/// each input: its length and its coverage. An input that did not finish has no coverage line, and is skipped.
 pub(super) fn read(control: &str) -> Vec<Input> {
     let mut lines = control.lines();
     let count = lines.next().and_then(|count| count.parse().ok()).unwrap_or(0);

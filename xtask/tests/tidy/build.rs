@@ -1,4 +1,5 @@
-//! Rules that keep the first build and plain `cargo test` short and complete.
+//! Rules that keep the first build and plain `cargo test` fast, and ensure that `cargo test` covers every product
+//! crate.
 
 use std::{collections::BTreeSet, fs, process::Command};
 
@@ -37,7 +38,7 @@ fn cargo_test_selects_every_product_crate() {
     let selected = manifest["workspace"]["default-members"].as_array().unwrap();
     for entry in fs::read_dir(root().join("crates")).unwrap() {
         let member = format!("crates/{}", entry.unwrap().file_name().display());
-        // The testbed starts database servers for other tests, and its own tests need them.
+        // The testbed is left out, because its own tests need database servers.
         assert_eq!(selected.contains(&member.as_str().into()), member != "crates/testbed", "{member}");
     }
 }

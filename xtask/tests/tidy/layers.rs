@@ -143,7 +143,7 @@ fn the_time_of_day_is_read_only_where_the_architecture_says() {
         "crates/fleet/",                               // This crate is not part of a node.
         "crates/connect/src/sink/rejected_file.rs",    // Rejected records are timestamped for users.
         "crates/connect/src/source/error_response.rs", // `Retry-After` may contain a date.
-        "crates/tenure/src/calendar.rs",               // Times shown to users, and downtime numbers.
+        "crates/tenure/src/calendar.rs",               // Times shown to users, and downtime timestamps.
         "crates/tenure/src/cli/",                      // Times shown to users.
         "crates/tenure/src/identity.rs",               // Certificates have an expiry date.
         "crates/tenure/src/identity/access.rs",        // API tokens have an expiry date.

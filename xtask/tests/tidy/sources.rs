@@ -31,8 +31,8 @@ fn walk(dir: &Path, found: &mut Vec<PathBuf>) {
     }
 }
 
-/// Returns the part of a file above its inline unit tests. A `mod tests;` declaration does not end that part, because
-/// it may appear anywhere.
+/// Returns the part of a file above its inline unit tests. A `mod tests;` declaration does not count as the start of
+/// the tests, because it may appear anywhere in the file.
 pub(crate) fn product(text: &str) -> &str {
     let opens_a_module = |at: &usize| text[*at..].lines().nth(1).is_some_and(|line| line.ends_with("mod tests {"));
     text.match_indices("#[cfg(test)]").map(|(at, _)| at).find(opens_a_module).map_or(text, |at| &text[..at])

@@ -101,8 +101,8 @@ async fn cut_streams_and_a_killed_holder_leave_every_id_once() {
             }
         };
         let mut pieces: Vec<String> = (last + 1..=last + 31).map(|n| chunk(&record(n))).collect();
-        // Every response ends in the middle of a record. Most end with a terminating chunk, as when a load balancer
-        // cuts a stream, and some without one.
+        // Every response ends in the middle of a record. Most responses still end with a terminating chunk, as they do
+        // when a load balancer cuts a stream. The others lack that chunk.
         let cut = record(last + 32);
         pieces.push(chunk(&cut[..cut.len() - 2]));
         pieces.extend((last % 5 != 1).then(|| END.to_owned()));
@@ -110,7 +110,8 @@ async fn cut_streams_and_a_killed_holder_leave_every_id_once() {
     })
     .await;
     let mut bed = Bed::new(1, 2, &FeedPlan::new(1)).await;
-    // Positions are opaque here, so only resuming with the correct request prevents duplicate rows.
+    // The flow cannot compare these positions, so it cannot drop duplicates. It only avoids duplicate rows if it
+    // resumes with the correct request.
     let events = |id| flow(id, json!({ "url": upstream.url, "events": true }), json!({ "position": "/id" }), "/data/n");
     let lines = |id| {
         flow(id, json!({ "url": format!("{}?after={{position|0}}", upstream.url) }), json!({ "position": "/n" }), "/n")

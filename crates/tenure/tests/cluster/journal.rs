@@ -40,7 +40,8 @@ async fn cluster_status(bed: &Bed, node: usize) -> Value {
     serde_json::from_str(&cluster_status).expect("JSON")
 }
 
-/// Waits until the cluster has recovered from a data loss, with a lineage higher than `lineage`.
+/// Waits until the cluster has recovered from a data loss, and the first part of its fencing tokens (the lineage) is
+/// higher than `lineage`.
 async fn wait_for_new_lineage(bed: &Bed, node: usize, lineage: Option<u64>) {
     until("the cluster has a new lineage", TIMEOUT, || async {
         cluster_status(bed, node).await["lineage"].as_u64() > lineage
@@ -318,7 +319,8 @@ async fn is_written_back(api: &tenure_fleet::client::Api) -> bool {
         .is_ok_and(|cluster| cluster.contains("the servers have since restored"))
 }
 
-/// This happens, for example, when a backup of another cluster is restored into the database.
+/// Tests servers that find another cluster's data in their database. This happens, for example, when a backup of
+/// another cluster is restored into the database.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn servers_whose_database_is_another_clusters_hear_each_other_there() {
     let store = Postgres::start();

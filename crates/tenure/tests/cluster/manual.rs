@@ -48,7 +48,7 @@ fn steps(page: &str) -> Vec<Step> {
     (1..parts.len()).step_by(2).filter_map(step).collect()
 }
 
-/// Removes what differs between runs from a line: the width of columns, and every number except zero.
+/// Normalises a line by removing what differs between runs: the width of columns, and every number except zero.
 fn shape(line: &str) -> String {
     let chars: Vec<char> = line.split_whitespace().collect::<Vec<_>>().join(" ").chars().collect();
     let is_numeric = |c: &char| c.is_ascii_digit() || *c == '.';
@@ -102,7 +102,8 @@ impl Shell {
         (code.trim() == "0", fs::read_to_string(self.directory.path().join("step.out")).unwrap())
     }
 
-    /// Runs a step. One with an expected output is repeated until that appears, as a reader would repeat a query.
+    /// Runs a step. If the step has an expected output, it is repeated until that output appears, as a reader would
+    /// repeat a query.
     fn follow(&mut self, step: &Step) {
         let start = Instant::now();
         loop {

@@ -76,7 +76,7 @@ async fn stop_some(bed: &mut Bed) -> Acknowledged {
     bed.flows().await.into_values().map(|flow| (flow.id, (flow.desired, flow.generation))).collect()
 }
 
-/// Returns the sequence number in each flow's fence row.
+/// Returns the number of the last durable batch in each flow's fence row.
 async fn fences(bed: &Bed) -> BTreeMap<String, i64> {
     let sql = "SELECT flow, seq FROM tenure_flow_fence";
     let rows = bed.database().await.query(sql, &[]).await.expect("the fences");

@@ -53,8 +53,8 @@ async fn set_secrets(bed: &mut Bed, secrets: &str) {
     figure(format!("every node knows {takes} secrets"));
 }
 
-/// Restarts a member with an outdated secret. It must log why it cannot reach the others, and must refuse to bootstrap
-/// a second cluster beside the running one. Finally it rejoins with the current secret.
+/// Restarts a node with an outdated secret. The node must log why it cannot reach the other nodes, and must not
+/// bootstrap a second cluster. The node then rejoins with the current secret.
 async fn rejoin_with_old_secret(bed: &mut Bed, node: usize) {
     bed.fleet.signal(node, Signal::TERM).expect("the signal is sent");
     let process = bed.fleet.process(node).expect("a process");

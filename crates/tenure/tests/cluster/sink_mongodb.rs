@@ -1,4 +1,4 @@
-//! Tests flows into a real MongoDB server, applied and verified through the CLI.
+//! Tests flows that write to a real MongoDB server. The flows are applied and verified through the CLI.
 
 use std::thread;
 
@@ -73,12 +73,14 @@ async fn a_standalone_server_is_refused_with_the_remedy() {
     assert_eq!(bed.server.read_now(), 0);
 }
 
-/// Shuts down the driver's runtime while commands on other runtimes are at each step of getting a connection.
+/// Triggers the MongoDB driver's known panics. Shuts down the driver's runtime while commands on another runtime are at
+/// different stages of getting a connection.
 fn cause_the_drivers_panics() {
     // This runtime's tasks only run during `block_on`.
     let driver = runtime::Builder::new_current_thread().enable_all().build().unwrap();
     let server = driver.block_on(TcpListener::bind("127.0.0.1:0")).unwrap();
-    // The driver does not monitor a load balancer, so the first connection is a command's.
+    // In load-balanced mode the driver opens no monitoring connection, so the first connection that the server accepts
+    // belongs to a command.
     let url = format!("mongodb://{}/?loadBalanced=true&connectTimeoutMS=600000", server.local_addr().unwrap());
     let database = driver.block_on(async { Client::with_uri_str(url).await }).unwrap().database("d");
     let ping = || {
@@ -95,7 +97,8 @@ fn cause_the_drivers_panics() {
         other.block_on(command).expect_err("the driver no longer panics; update `hide_driver_cancellations`");
     };
     panics(connecting);
-    // A new command finds the server only while the queued one still refers to it.
+    // Start a new command before finishing the queued command. The driver only finds the server while the queued
+    // command still holds a reference to it.
     panics(other.spawn(ping()));
     panics(other.spawn(queued));
 }

@@ -125,7 +125,7 @@ async fn a_flow_whose_sink_was_wrong_at_first_is_stopped_like_any_other() {
     }
     bed.even().await;
     is_stopped(&mut bed, 0).await;
-    // The holder records in the background that the old sink no longer needs fencing, so give it time.
+    // Give the holder time to record that the old sink no longer needs fencing, which it does in the background.
     sleep(OBSERVATION_PERIOD).await;
     let flow = bed.flows().await.remove(bed.server.name(1)).expect("the flow");
     let holder = flow.node.as_deref().and_then(|name| bed.fleet.number(name)).expect("a holder");

@@ -39,8 +39,8 @@ pub(crate) trait Bed {
     /// Returns SQL that disables the audit trigger, so that the audit trail misses further changes.
     fn audit_off(&self) -> &'static str;
 
-    /// Writes a file of documents for flows that use this sink, have increasing positions and resume from the stored
-    /// position.
+    /// Writes a file with a document for each of `flows`. Each flow writes to this sink, has increasing positions, and
+    /// resumes from the stored position.
     fn documents(&self, flows: &[&str]) -> NamedTempFile {
         let all: Vec<(&str, Value)> = flows.iter().map(|flow| (*flow, self.sink())).collect();
         documents_of(&all)
@@ -198,7 +198,8 @@ pub(crate) struct Held {
     flow: String,
     grant: Grant,
     sink: Arc<dyn FlowSink>,
-    // Keeps the sink registry alive for the whole test. The connection hub itself lives as long as any handle to it.
+    // Keeps the sink registry alive for the whole test. The hub (the part of a sink that flows share) does not depend
+    // on this field, because it lives as long as any handle to it.
     _sinks: Sinks,
 }
 
@@ -226,7 +227,8 @@ impl Held {
         self.store(seq, numbers, None).await;
     }
 
-    /// Like `write`, but stores record `refused` as a rejected record.
+    /// Stores the records with the given numbers as one batch, in which the record with the number `refused` is stored
+    /// as a rejected record.
     pub(crate) async fn write_with_one_refused(&self, seq: u64, numbers: RangeInclusive<i64>, refused: i64) {
         self.store(seq, numbers, Some(refused)).await;
     }

@@ -28,7 +28,8 @@ use tokio::time::sleep;
 pub(crate) const TTL: Duration = Duration::from_secs(5);
 /// Timeout for any wait that has no specific limit. It is generous so that tests do not fail on a busy machine.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(90);
-/// The name under which the release guards use [`TIMEOUT`]. Those tests are frozen, so they keep it.
+/// An alias of [`TIMEOUT`] for the compatibility tests in `cluster/released`. Those tests must not be edited, so they
+/// still use this name.
 pub(crate) const PATIENCE: Duration = TIMEOUT;
 /// The environment variable that gives the nodes the URL of the sink database.
 const PG_URL: &str = "PG_URL";
@@ -85,12 +86,13 @@ impl Bed {
         Bed::with_roles(&roles, plan).await
     }
 
-    /// Like `new`, but with an explicit role for each node.
+    /// Starts a PostgreSQL server, a feed server and a cluster with one node for each of `roles`. Applies no flows.
     pub(crate) async fn with_roles(roles: &[&str], plan: &FeedPlan) -> Bed {
         Bed::with_arguments(roles, &[], plan).await
     }
 
-    /// Like `with_roles`, but passes additional arguments to every node.
+    /// Starts a PostgreSQL server, a feed server and a cluster with one node for each of `roles`, and passes
+    /// `arguments` to every node. Applies no flows.
     pub(crate) async fn with_arguments(roles: &[&str], arguments: &'static [&'static str], plan: &FeedPlan) -> Bed {
         let mut bed = Bed::without_nodes(arguments, plan);
         for role in roles {
@@ -235,7 +237,8 @@ impl Bed {
     }
 
     /// Returns a node of the given kind, and whether it is the Raft leader. If the coordinator is requested and is also
-    /// the Raft leader, Raft leadership is moved first, because losing the leader is measured separately.
+    /// the Raft leader, another node is first made the Raft leader. This lets tests measure the loss of the coordinator
+    /// separately from the loss of the Raft leader.
     pub(crate) async fn pick(&mut self, kind: NodeKind) -> (usize, bool) {
         let start = Instant::now();
         loop {
@@ -373,7 +376,8 @@ impl Bed {
         self.server.stop_production();
         let start = Instant::now();
         loop {
-            // Counting millions of rows can itself take ten seconds, so only a count that began late may fail.
+            // Counting millions of rows can itself take ten seconds. So a mismatch only fails the test if the count
+            // started after the ten seconds had passed.
             let is_late = start.elapsed() > Duration::from_secs(10);
             let count = self.count(feeds).await;
             let missing = count.missing(5);
@@ -427,8 +431,8 @@ pub(crate) fn fewest_moves(counts: &[usize]) -> usize {
     counts.iter().enumerate().map(|(place, count)| count.saturating_sub(target(place))).sum()
 }
 
-/// Asserts that exactly `moved` flows changed nodes between `before` and `after`, each once and all to node `to`, and
-/// that all other flows kept their fencing tokens.
+/// Asserts that exactly `moved` flows changed nodes between `before` and `after`. Each of them must have moved once, to
+/// node `to`. All other flows must have kept their fencing tokens.
 pub(crate) fn assert_moved_once(
     before: &BTreeMap<String, FlowInfo>,
     after: &BTreeMap<String, FlowInfo>,

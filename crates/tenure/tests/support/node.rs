@@ -95,8 +95,8 @@ impl Node {
     pub(crate) async fn limited(options: &str) -> Node {
         let mut node = Node::start().await;
         node.write("script", format!("#!/bin/sh\nexec prlimit --core=0 {options} '{}' \"$@\"\n", program().display()));
-        // Let another process write the executable. If this process did, children of other tests could inherit the open
-        // file, which would make it impossible to execute.
+        // Let another process write the executable. If this process wrote it, a child process of another test could
+        // inherit the open file, and a file that is open for writing cannot be executed.
         let installed = Command::new("install").args(["script", "limited"]).current_dir(&node.dir).status();
         assert!(installed.expect("install runs").success());
         node.restart_as(node.path("limited")).await;

@@ -52,7 +52,7 @@ pub(crate) async fn data_plane(roles: &[&str], feeds: &FeedPlan, is_registered: 
     data_plane_of(&nodes, feeds, is_registered).await
 }
 
-/// Like `data_plane`, but with a role and a binary for each node.
+/// Starts a data plane with the given role and binary for each node. See `data_plane` for `is_registered`.
 pub(crate) async fn data_plane_of(
     nodes: &[(&str, PathBuf)],
     feeds: &FeedPlan,
@@ -124,7 +124,8 @@ impl ControlPlane {
         response
     }
 
-    /// Sends `verb` for a transfer, in a message that holds only a new message ID. Returns the state in the response.
+    /// Sends the request `verb`, such as `suspend`, for a transfer. The message contains only a new message ID. Returns
+    /// the state in the response.
     pub(crate) async fn tell(&self, first: usize, id: &str, verb: &str) -> Value {
         let message = json!({ "messageId": self.messages.fetch_add(1, Relaxed).to_string() });
         self.ok(first, &format!("{id}/{verb}"), &message).await["state"].take()

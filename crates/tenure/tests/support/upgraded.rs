@@ -32,7 +32,8 @@ pub(crate) fn fixtures(version: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released").join(version)
 }
 
-/// Unpacks an archive of a release into a new directory, beside a `tenure.toml` whose feeds go up to [`NOW`].
+/// Unpacks an archive of a release's data into a new directory, and adds a `tenure.toml` whose feeds end at record
+/// [`NOW`].
 pub(crate) fn unpack(version: &str, archive: &str) -> tempfile::TempDir {
     let (files, dir) = (fixtures(version), tempfile::tempdir().expect("a directory"));
     let unpacked = Command::new("tar").arg("-xzf").arg(files.join(archive)).arg("-C").arg(dir.path()).status();
@@ -76,7 +77,8 @@ pub(crate) async fn assert_same_flows(api: &Api, dir: &Path) {
     }
 }
 
-/// A table's number of rows, number of distinct `seq` values, and greatest `seq`; zeros if the table is missing.
+/// Returns a table's number of rows, its number of distinct `seq` values, and its highest `seq`. All are zero if the
+/// table is missing.
 pub(crate) fn rows(dir: &Path, table: &str) -> (i64, i64, i64) {
     let sql = format!("SELECT count(*), count(DISTINCT seq), max(seq) FROM {table}");
     sink(dir).query_row(&sql, [], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?))).unwrap_or_default()
@@ -108,7 +110,8 @@ impl Upgraded {
     /// Starts the node in a directory from [`unpack`]. The catalog's file is missing there, so the flows and their
     /// secrets can only come from the store.
     pub(crate) async fn start(dir: tempfile::TempDir, env: &[(String, String)]) -> Upgraded {
-        // The addresses are fixed. Binding this one first acts as a lock on the others when tests run concurrently.
+        // The fixtures use fixed addresses, so only one test can use them at a time. Binding the receiver's address
+        // first acts as a lock on all of them.
         let start = Instant::now();
         let listener = loop {
             match TcpListener::bind(RECEIVER).await {
@@ -171,7 +174,7 @@ impl Upgraded {
         assert_complete(self.dir.path(), "received").await;
     }
 
-    /// Checks that a table is complete, and that its feed was given the flow's sealed key.
+    /// Checks that a table is complete, and that the flow passed its sealed key to the feed.
     async fn assert_stored_with_key(&self, table: &str) {
         assert_complete(self.dir.path(), table).await;
         let sql = format!("SELECT group_concat(DISTINCT key) FROM {table}");
@@ -179,7 +182,8 @@ impl Upgraded {
         assert_eq!(keys, format!("key-of-{table}"));
     }
 
-    /// Checks that an HTTP sink resumes from its checkpoint, with its sealed header.
+    /// Checks that an HTTP sink resumes from its checkpoint, and still sends the header whose value was stored as a
+    /// sealed secret.
     async fn assert_posted(&self, path: &str, authorization: &str) {
         until(&format!("/{path} has record {NOW}"), TIMEOUT, async || self.receiver.numbers(path).contains(&NOW)).await;
         assert_eq!(self.receiver.numbers(path), Vec::from_iter(THEN + 1..=NOW), "/{path}");

@@ -16,7 +16,7 @@ use tokio_tungstenite::tungstenite::{WebSocket, handshake::derive_accept_key, pr
 
 use super::cluster::TIMEOUT;
 
-/// The first line or HTTP head that each connection sent, with the time at which it arrived.
+/// What each connection sent first (a line, or an HTTP request line with its headers), and when it arrived.
 type Requests = Arc<Mutex<Vec<(Instant, String)>>>;
 
 pub(crate) struct Upstream {
@@ -61,7 +61,7 @@ impl Upstream {
         Upstream::start(move |mut client| client.send(&text).wait())
     }
 
-    /// Returns a TCP source for this upstream, whose hello is `FROM` followed by the position.
+    /// Returns a TCP source for this upstream. On connecting, the source sends `FROM` followed by the position.
     pub(crate) fn tcp(&self) -> Value {
         json!({ "tcp": { "address": self.address.to_string(), "hello": "FROM {position|0}\n" } })
     }
@@ -70,7 +70,7 @@ impl Upstream {
         format!("{scheme}://{}/", self.address)
     }
 
-    /// Returns the first line or HTTP head that each connection sent.
+    /// Returns what each connection sent first: a line, or an HTTP request line with its headers.
     pub(crate) fn requests(&self) -> Vec<String> {
         self.requests.lock().expect("no script has panicked").iter().map(|(_, text)| text.clone()).collect()
     }
@@ -99,7 +99,7 @@ impl Client {
         self.read_until("\n")
     }
 
-    /// Reads the hello of an [`Upstream::tcp`] source and returns the position in it.
+    /// Reads the first line that an [`Upstream::tcp`] source sends, and returns the position in that line.
     pub(crate) fn position(&mut self) -> u64 {
         self.line().trim_start_matches("FROM ").trim().parse().unwrap_or_default()
     }

@@ -160,7 +160,8 @@ impl ProxyState {
         if command.get("commitTransaction").exists() {
             self.commits.fetch_add(1, Ordering::SeqCst);
         } else if command.get("aggregate").exists() && self.delays_queries.load(Ordering::SeqCst) {
-            // A writer sends its next commit only after the previous one has completed.
+            // Wait for two more commit requests. A writer only sends a commit after its previous commit has completed,
+            // so the second request shows that the first has taken effect.
             let (wanted, start) = (self.commits.load(Ordering::SeqCst) + 2, Instant::now());
             while self.commits.load(Ordering::SeqCst) < wanted && start.elapsed() < TIMEOUT {
                 thread::sleep(Duration::from_millis(5));

@@ -1,5 +1,5 @@
-//! Enough of MongoDB's wire protocol and of BSON for the test servers. The driver would add minutes to the build of
-//! every user of this crate.
+//! The parts of MongoDB's wire protocol and of BSON that the test servers need. Using the MongoDB driver instead would
+//! add minutes to the build of every crate that depends on this one.
 
 use std::io::{self, Read};
 
@@ -80,7 +80,8 @@ pub(super) fn string(text: &str) -> Vec<u8> {
     [&(text.len() as u32 + 1).to_le_bytes()[..], text.as_bytes(), &[0]].concat()
 }
 
-/// Encodes an `OP_MSG` with the given body, as the response to `request` or, without one, as a new request.
+/// Encodes an `OP_MSG` with the given body. The message is a response to `request`, or a new request if `request` is
+/// `None`.
 pub(super) fn message(request: Option<&[u8]>, body: &[u8]) -> Vec<u8> {
     let responds_to = request.map_or(0, |request| length(&request[4..]) as u32);
     let header = [1, responds_to, OP_MSG, 0].map(u32::to_le_bytes).concat();

@@ -1,5 +1,5 @@
-//! Tests of positions that arrive out of order, are shared by several records, are text, or advance although no row is
-//! stored.
+//! Tests of unusual positions: out-of-order positions, positions shared by several records, text positions, and
+//! positions that advance although no row is stored.
 
 use std::{thread::sleep, time::Duration};
 
@@ -25,8 +25,8 @@ async fn records_that_overtake_each_other_are_all_stored() {
 
 #[tokio::test]
 async fn records_that_share_a_position_are_stored_once_each() {
-    // Every position is shared by two records. Each connection starts with the records at the stored position, and
-    // closes between the two records of a later position.
+    // Every position is shared by two records. On each connection, the upstream starts with the records at the stored
+    // position. It closes the connection after sending only the first record of a later position.
     let upstream = Upstream::start(|mut client| {
         let numbers = (client.position() * 2..100).take(25);
         client.send(numbers.map(|n| format!("{{\"seq\":{},\"n\":{n}}}\n", n / 2)).collect::<String>());

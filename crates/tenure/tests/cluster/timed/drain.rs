@@ -9,7 +9,7 @@ use tenure_testbed::size::size;
 
 use crate::support::cluster::{Bed, NodeKind, TIMEOUT, figure};
 
-/// Maximum 99th percentile of the time that a moved feed has no reader.
+/// Upper limit for the 99th percentile of the time that a moved feed has no reader.
 const P99_GAP_THRESHOLD: Duration = Duration::from_millis(500);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

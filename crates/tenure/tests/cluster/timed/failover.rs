@@ -108,7 +108,8 @@ async fn come_back(bed: &mut Bed, node: usize) {
     figure(format!("{name} is back: {fewest} flows moved, the minimum; {gaps}"));
 }
 
-/// Returns the number of flows on each node, including the returning node `back`, which has none.
+/// Returns the number of flows on each node. The result includes the node `back`, which is about to rejoin and has no
+/// flows.
 fn counts_with(
     bed: &mut Bed,
     flows: &std::collections::BTreeMap<String, tenure_fleet::client::FlowInfo>,

@@ -113,7 +113,7 @@ async fn come_back(limit: Option<&str>, dir: &Path) -> (u64, Duration) {
     assert_eq!(applied.applied, flows, "{:?}", applied.outcomes.first());
     host.all_open(flows).await;
     let api = bed.api();
-    // Flows that are waiting for their turn to connect must report the reason `paced`.
+    // Flows that are waiting because of the connection rate limit must report the reason `paced`.
     let paced_reason = async {
         loop {
             let flows = api.flows().await.unwrap_or_default();

@@ -43,7 +43,7 @@ impl<E: std::error::Error> From<E> for Disconnect {
     }
 }
 
-/// Returns a rule violation described by `what` unless `is_kept` is true.
+/// Checks a rule of the upstream. If `is_kept` is false, returns a violation with the description `what`.
 pub(crate) fn rule(is_kept: bool, what: impl Display) -> Result<(), Disconnect> {
     if is_kept { Ok(()) } else { Err(Disconnect::Rule(what.to_string())) }
 }

@@ -27,7 +27,7 @@ use super::host::{Disconnect, Peer, UpstreamLog, rule};
 pub(crate) const RECORDS: u64 = 200;
 /// The value of every secret in the example documents.
 pub(crate) const SECRET: &str = "a \"quoted\" secret";
-/// Number of records after which the feeds that count records close a connection.
+/// Number of records after which some of the mock feeds close a connection.
 const RECORDS_PER_CONNECTION: u64 = 60;
 const SEND_INTERVAL: Duration = Duration::from_millis(5);
 
