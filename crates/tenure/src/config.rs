@@ -1,5 +1,5 @@
-//! A node's settings. In order of precedence, they come from flags, `TENURE_<APPLICATION_NAME>` environment variables,
-//! `tenure.toml` and defaults. [`RawConfig`] holds them as given, and [`Config`] after validation.
+//! A node's settings. In order of precedence, they come from flags, `TENURE_*` environment variables, `tenure.toml` and
+//! defaults. [`RawConfig`] holds them as given, and [`Config`] after validation.
 
 mod director;
 mod dps;
@@ -113,7 +113,7 @@ pub struct Config {
     pub connection_limits: BTreeMap<String, Limit>,
     /// The environment variables and directories that flows and catalogs may read.
     pub flow_access: FlowAccess,
-    /// How long load is measured before flows are swapped off busy nodes; see [`Settings::trade_every`].
+    /// How long load is measured before flows are swapped off busy nodes; see [`Settings::swap_interval`].
     pub swap_interval: Duration,
     /// The dataspace data plane's settings. Workers ignore them.
     pub dps: DpsConfig,
@@ -183,7 +183,7 @@ impl RawConfig {
         self.check_at(name::address_of_host)
     }
 
-    /// Like [`RawConfig::check`], with `host` supplying the address at which other machines reach this one.
+    /// Validates all settings. `host` supplies the address at which other machines reach this one.
     fn check_at(mut self, host: impl FnOnce() -> Option<IpAddr>) -> Result<Config, Vec<String>> {
         let mut problems = Vec::new();
         let insecure = self.insecure.unwrap_or(false);

@@ -26,7 +26,7 @@ pub struct LiveDirector {
 }
 
 impl LiveDirector {
-    /// Locks the director's table. Release the guard promptly, and never hold it across an await.
+    /// Locks the director's table of services. Release the guard promptly, and never hold it across an await.
     pub(crate) fn table(&self) -> MutexGuard<'_, Director> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -44,8 +44,8 @@ impl LiveDirector {
     }
 }
 
-/// Returns the machine's clock plus an offset, so that subtracting even the largest age that another director can
-/// report does not underflow.
+/// Returns the machine's clock plus a large offset. Other directors report ages, which are subtracted from this time,
+/// and the offset keeps that subtraction from underflowing.
 pub(crate) fn now() -> Moment {
     clock::now().after(MAX_DOWNTIME_PERIOD * 10)
 }

@@ -74,7 +74,7 @@ impl LoadedDocuments {
     ///
     /// # Errors
     /// Fails with the file's name if a file cannot be read. Errors in the contents, including duplicate IDs, are
-    /// collected in [`LoadedDocuments::mistakes`] instead.
+    /// collected in [`LoadedDocuments::errors`] instead.
     pub fn from_paths(paths: &[String]) -> io::Result<LoadedDocuments> {
         let mut all = LoadedDocuments::default();
         for path in paths {

@@ -1,7 +1,8 @@
-//! Cluster membership and authentication: a node belongs to the cluster if it knows the cluster secret. From the
-//! secret, every node derives the same certificate authority, which signs the certificates that the node generates at
-//! startup, and the key that signs API tokens. No other service is involved, the derived certificates never expire, and
-//! nothing is written to disk.
+//! Cluster membership and authentication. A node belongs to the cluster if it knows the cluster secret.
+//!
+//! Every node derives two things from the secret: a certificate authority, which signs the certificate that the node
+//! generates at startup, and the key that signs API tokens. No other service is involved, the derived certificates
+//! never expire, and nothing is written to disk.
 
 pub mod access;
 pub mod authority;
@@ -60,7 +61,7 @@ pub struct DerivedKeys {
 
 impl Identity {
     /// Creates the identity of the node `node`, whose API is reached at the host names `names`. Set `open` while a
-    /// secret is being introduced to a running cluster, so that nodes without it can still take part.
+    /// secret is being introduced to a running cluster, so that nodes without the secret can still take part.
     ///
     /// # Errors
     /// Fails if the source holds no valid secret, or if one of the operator's certificate files cannot be used.
@@ -90,7 +91,8 @@ impl Identity {
         self.open
     }
 
-    /// Returns, for each cluster secret, the key that wraps the keys of sealed secrets.
+    /// Returns one key for each cluster secret. Each is used to encrypt the keyring, which holds the keys for sealed
+    /// secrets.
     pub fn sealing_keys(&self) -> Vec<[u8; 32]> {
         self.now().secrets.sealing_keys()
     }
@@ -107,7 +109,8 @@ impl Identity {
         loop {
             let now = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs());
             let warning = self.now().certificate_expires.and_then(|at| certificates::expiry_warning(at, now));
-            // The text changes once a day, so the warning is logged daily.
+            // Log the warning only when its text changes. The text includes the number of days left, so this happens
+            // once a day.
             if let Some(warning) = warning.as_ref().filter(|_| warning != warned) {
                 warn!("{warning}");
             }

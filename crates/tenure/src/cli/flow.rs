@@ -182,7 +182,8 @@ struct Listed<'a> {
 
 async fn ls(client: &Client, filter: &[(&str, String)], wide: bool) -> Result<(), Failure> {
     let (revision, mut flows) = client.flows(filter).await?;
-    // Thousands of terminated transfers are kept for their control planes, so hide them unless a filter is given.
+    // The cluster keeps thousands of terminated transfers so that control planes can still query them. Hide them
+    // unless a filter is given.
     flows.retain(|flow| !filter.is_empty() || flow.transfer.is_none() || flow.state != StateView::Terminated);
     if client.format != Format::Table {
         return show::list(client.format, &Listed { revision, flows: &flows }, &flows);
@@ -257,7 +258,7 @@ fn totals_line(rates: &RatesView) -> String {
     let repeated = if rates.repeated > 0 { format!(", {} repeated", rates.repeated) } else { String::new() };
     let filtered = if rates.unwanted > 0 { format!(", {} filtered", rates.unwanted) } else { String::new() };
     format!(
-        "{} committed{rejected}{repeated}{filtered}, {} received by this holder",
+        "{} committed{rejected}{repeated}{filtered}, {} received by the current holder",
         rates.settled,
         show::bytes(rates.bytes as f64)
     )

@@ -42,8 +42,9 @@ impl LocalNode {
         format!("{}://{api}", if protected { "https" } else { "http" })
     }
 
-    /// Creates short-lived API tokens for one command, one for each secret, because the node may not have loaded a new
-    /// secret yet. They are valid through tomorrow, in case the node's clock shows a different day.
+    /// Creates short-lived API tokens for one command. There is one token for each secret, because the node may not
+    /// have loaded a new secret yet. The tokens are valid until the end of tomorrow, in case the node's clock shows a
+    /// different day.
     pub(super) fn token(&self) -> Option<String> {
         let access = Access { role: AccessRole::Admin, name: "command-line".to_owned(), until: day(1) };
         access.tokens(self.secrets.as_ref()?).ok()

@@ -1,5 +1,5 @@
-//! Checks the manual against the code: its commands, documents and settings are parsed by the program itself, and its
-//! reference pages are generated.
+//! Checks the manual against the code. The commands, documents and settings in the manual must be accepted by Tenure's
+//! own parsers, and the reference pages must match the text generated from the code.
 
 use clap::error::ErrorKind;
 use tenure_core::flow::reason::{self, Code};
@@ -13,7 +13,7 @@ use crate::{
     manual::{self, assert_generated, examples, pages, read},
 };
 
-/// Returns the YAML examples of all pages that have this top-level key, each with its page.
+/// Returns every YAML example in the manual that has the top-level key `key`, together with the page that it is on.
 fn documents_with(key: &str) -> Vec<(String, String)> {
     let all =
         pages().into_iter().flat_map(|page| examples(&page, "yaml").into_iter().map(move |it| (page.clone(), it)));
@@ -113,7 +113,7 @@ fn the_table_of_settings_has_flags_that_exist_and_the_defaults_that_hold() {
     let up = root.find_subcommand("up").unwrap();
     assert_generated("docs/reference/settings.md", &manual::commands::settings(up));
 
-    // The defaults are stated in the help texts, so check that setting them changes nothing.
+    // The help texts state the defaults. Check that setting each option to its stated default changes nothing.
     let mut defaults = String::new();
     for arg in up.get_arguments().filter(|arg| !arg.is_global_set()) {
         let help = arg.get_help().unwrap().to_string();

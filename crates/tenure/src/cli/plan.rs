@@ -28,7 +28,7 @@ pub(super) async fn run(client: &Client) -> Result<(), Failure> {
     }
     if plan.held_back > 0 {
         let number = show::count(plan.held_back as usize, "move");
-        show::line(format!("waiting for other flows to leave and free capacity: {number}"))?;
+        show::line(format!("{number} must wait until other flows have left and freed capacity"))?;
     }
     if !plan.unplaced.is_empty() {
         let mut table = show::table(&["NOT PLACED", "REASON", "DETAIL"]);

@@ -106,8 +106,8 @@ impl Top {
     }
 }
 
-/// Draws the lines. If colour is off, it is stripped from the lines rather than from the stream, because the escape
-/// codes that move the cursor must still get through.
+/// Draws the lines. If colour is off, the colour codes are removed from each line. Filtering the whole output stream
+/// would also remove the escape codes that move the cursor.
 fn draw(mut lines: Vec<String>, painter: &mut Painter, size: (usize, usize)) -> io::Result<()> {
     let mut out = io::stdout();
     if AutoStream::choice(&out) == ColorChoice::Never {

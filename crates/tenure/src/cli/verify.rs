@@ -195,9 +195,11 @@ impl Verify {
 const MAX_CLUSTER_RETRIES: usize = 3;
 const CLUSTER_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Compares a sink with the cluster's view from before and after the sink's snapshot. A flow that was running before
-/// must have claimed its fence by the snapshot, and any claim in the snapshot must be known to the cluster afterwards.
-/// A server may lag slightly behind the sink, so the second query is retried.
+/// Compares a snapshot of a sink with the cluster's state, which is queried both before and after the snapshot.
+///
+/// A flow that was running in the first query must have claimed its fence in the snapshot. Every claim in the snapshot
+/// must appear in the second query. A server may lag slightly behind the sink, so the second query is retried if a
+/// claim is missing.
 async fn compare_with_cluster(
     client: &Client,
     sink: &OpenSink,

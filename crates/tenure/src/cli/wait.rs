@@ -13,7 +13,7 @@ use crate::api::views::{ClusterView, FlowLine, NodePage, PlanView};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum interval between progress messages.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// One poll may take this long even if the timeout is shorter, so that `--timeout 0s` checks once.
+/// Minimum timeout for one poll. It applies even if `--timeout` is shorter, so that `--timeout 0s` still checks once.
 const MIN_POLL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The arguments of `tenure cluster wait`.

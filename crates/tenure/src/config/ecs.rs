@@ -70,8 +70,10 @@ impl Task {
         }
     }
 
-    /// Whether `data` is on a volume that is deleted with the task. The metadata does not identify our own container,
-    /// so this must hold for every container's volume at the innermost mount point.
+    /// Whether `data` is on a volume that is deleted with the task.
+    ///
+    /// The metadata does not say which of the task's containers this process runs in. So this finds the innermost mount
+    /// point that contains `data`, and checks the volumes of all containers at that mount point.
     fn is_on_task_volume(&self, data: &Path) -> bool {
         let volumes = self.containers.iter().flat_map(|container| &container.volumes);
         let above = volumes.filter(|volume| data.starts_with(&volume.destination));

@@ -87,8 +87,8 @@ pub struct PostgresStore {
 }
 
 impl PostgresStore {
-    /// Returns the connection settings of the database server. A host that has not completed the login after
-    /// `host_timeout` is skipped, unless the URL sets `connect_timeout`.
+    /// Returns the connection settings of the database server. A host is skipped if logging in to it takes longer than
+    /// `host_timeout`, or than the URL's `connect_timeout` if that is set.
     ///
     /// # Errors
     /// Fails if the connection string, or a file that it refers to, is invalid.
@@ -162,7 +162,8 @@ fn postgres(url: &str, password_file: Option<PathBuf>) -> Result<StoreKind, Stri
         return Err("the `table` parameter is not a valid table name".to_owned());
     }
     let store = PostgresStore { url, password_file, table };
-    // This checks the settings, and hides the password from flows on workers too. It does not connect.
+    // This call validates the settings without connecting. It also marks the password as one that flows may not read,
+    // which is needed on workers too.
     store.server(Duration::ZERO)?;
     Ok(StoreKind::Database(JournalDatabase::Postgres(store)))
 }

@@ -326,8 +326,8 @@ impl Demo {
         self.fleet.shut_down(SHUTDOWN_TIMEOUT).await.into_diagnostic()?;
         let count = self.count(server)?;
         let missing = count.missing(5);
-        // Records that arrive after the timeout still count as lost, but duplicates count no matter when they were
-        // written.
+        // A record that arrives after the timeout counts as lost. If the counts matched at the timeout, count again, to
+        // catch duplicates that were written during shutdown.
         let balance = if at_deadline.is_even() { count.balance() } else { at_deadline };
         let killed = if self.killed.is_empty() { "none".to_owned() } else { self.killed.join(", then ") };
         self.show.event(&format!("all nodes have shut down; killed during the demo: {killed}"));
@@ -359,7 +359,7 @@ impl Demo {
                 let balance = self.count(server)?.balance();
                 if late || balance.is_even() {
                     let (stored, took) = (number(balance.stored), seconds(start.elapsed()));
-                    self.show.event(&format!("{stored} records are stored after another {took}"));
+                    self.show.event(&format!("{stored} records are stored, {took} after the feeds stopped"));
                     return Ok(balance);
                 }
             }

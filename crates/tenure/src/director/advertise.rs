@@ -26,8 +26,8 @@ use crate::{
 };
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a node's advertisement stays valid. Without a quorum a dead node's flows are not reassigned, so only this
-/// expiry reveals that the node is gone.
+/// How long a node's advertisement stays valid. If the cluster has no quorum, a dead node's flows are not reassigned.
+/// Directors then learn that the node is gone only because its advertisement expires.
 const AD_TTL: Duration = Duration::from_secs(12);
 
 /// Starts advertising this node, whose API is bound to `api`. Does nothing if no directors are configured.
@@ -82,7 +82,8 @@ impl Advertiser {
             self.directors.configure(&configured.borrow());
             self.directors.forget(now());
             published.send_replace(self.directors.last_seen(now()).collect());
-            // Advertise only with a session. A second process with this node's name gets none, and so never advertises.
+            // Advertise only once the node has opened a session. A second process with the same node name cannot open
+            // one, so it never advertises.
             let started = node.status().borrow().session.map_or(self.ad.started, |session| session.0);
             let flows = node.held_flows().await;
             if (started, &flows) != (self.ad.started, &self.ad.flows) {

@@ -17,7 +17,7 @@ use crate::{
     runtime::error::StartError,
 };
 
-/// Maximum time for a request to a director. A complete table can be a few megabytes.
+/// Maximum time for a request to a director. A complete table of services can be a few megabytes.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct DirectorClient {

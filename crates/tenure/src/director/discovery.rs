@@ -14,7 +14,7 @@ use crate::{
 };
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
-/// The interval between attempts while any discovery document has never been read successfully.
+/// The interval between retries, which applies until every discovery document has been read successfully at least once.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -49,8 +49,8 @@ pub async fn resolve(url: &BaseUrl) -> Result<Vec<BaseUrl>, String> {
     }
 }
 
-/// Resolves the configured URLs periodically, and publishes the directors after each round. If a document cannot be
-/// read, its last contents are used.
+/// Resolves the configured URLs periodically, and publishes the resulting list of directors each time. If a discovery
+/// document cannot be read, its last known contents are used.
 pub(super) fn follow(given: Vec<BaseUrl>) -> watch::Receiver<Vec<BaseUrl>> {
     let (sender, receiver) = watch::channel(given.iter().filter(|url| !url.has_path()).cloned().collect());
     tokio::spawn(async move {

@@ -1,5 +1,5 @@
-//! The file in which a director saves downtimes. They are its only persistent state because, unlike advertisements,
-//! they are sent only once.
+//! The file in which a director saves downtimes. They are a director's only persistent state. Advertisements need no
+//! saving because they are sent repeatedly, but a downtime is sent only once.
 
 use std::{
     fs::{self, File},

@@ -27,8 +27,9 @@ use crate::{
 };
 
 const TICK_INTERVAL: Duration = Duration::from_millis(50);
-/// Maximum time to keep the port closed while waiting for another director's table. A client whose connection is
-/// refused tries the next address, whereas one that gets a 503 does not.
+/// Maximum time for which a starting director refuses connections while it waits for the list of services from another
+/// director. Refusing is better than responding with 503, because a client tries the next address only if its
+/// connection is refused.
 const FIRST_TABLE_TIMEOUT: Duration = Duration::from_secs(2);
 const LISTEN_BACKLOG: u32 = 4096;
 
@@ -109,7 +110,7 @@ async fn sync_with(
         Ok(page) => live.table().merge(now(), &director, page),
         Err(why) => {
             if live.table().failed(now(), &director) && director != request.url {
-                warn!(%director, why, "cannot fetch the table from a director; retrying");
+                warn!(%director, why, "cannot fetch the list of services from a director; retrying");
             }
         }
     }

@@ -13,7 +13,7 @@ use super::{
 /// A valid catalog document and its location.
 #[derive(Clone, PartialEq, Debug)]
 pub struct LoadedCatalog {
-    /// The document, validated as far as is possible without rows.
+    /// The document. It has passed all checks that do not need the catalog's rows.
     pub document: CatalogDocument,
     /// The location of the document in its file.
     pub location: TextLocation,

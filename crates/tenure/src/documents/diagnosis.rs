@@ -17,7 +17,8 @@ pub(crate) fn read<T: DeserializeOwned>(node: &Node) -> Result<T, Fault> {
     attempt(node).map_err(|failure| failure.fault)
 }
 
-/// Like [`read`], but also returns what is needed to repair the error.
+/// Deserialises the value in the tree. On failure, returns the first error with its cause and its path in the tree, so
+/// that the caller can repair the tree and try again.
 pub(super) fn attempt<T: DeserializeOwned>(node: &Node) -> Result<T, ReadFailure> {
     T::deserialize(Reader(node)).map_err(|ReadError { spot, message, path, cause }| ReadFailure {
         fault: Fault { spot: spot.unwrap_or(node.spot), message },
@@ -44,7 +45,8 @@ pub(super) enum ErrorCause {
     InvalidValue,
 }
 
-/// A deserialisation error. Its location is set by the innermost reader that it passes through.
+/// A deserialisation error. As it propagates up the tree, the first deserialiser that it passes through sets its
+/// location.
 #[derive(Debug)]
 struct ReadError {
     spot: Option<LineColumn>,
@@ -263,7 +265,8 @@ impl<'de> Deserializer<'de> for Reader<'_> {
             }
             Value::Text(text) | Value::Untyped(text) => visitor
                 .visit_enum(Choice { name: text, spot, value: None })
-                // The unknown name is a value here, so there is no key to correct.
+                // The unknown variant name was written as a value. Report it as an invalid value, so that error
+                // recovery does not try to rename a key.
                 .map_err(|error| ReadError { cause: ErrorCause::InvalidValue, ..error }),
             Value::Map(entries) => match entries.as_slice() {
                 [(key, value)] => visitor

@@ -17,7 +17,8 @@ use super::{
 
 /// Maximum number of times that one document is read.
 const MAX_ATTEMPTS: usize = 200;
-/// Maximum number of nodes in all attempts together, so that an oversized document is still rejected quickly.
+/// Maximum number of tree nodes to visit, summed over all reads of one document, so that an oversized document is still
+/// rejected quickly.
 const MAX_VISITED_NODES: usize = 500_000;
 
 /// The values that are tried for a missing key. Each required field of a flow or a catalog accepts one of them.
@@ -66,8 +67,9 @@ pub(super) fn read<T: DeserializeOwned>(node: &Node) -> Recovered<'_, T> {
 }
 
 impl Repairs<'_> {
-    /// Returns whether a problem of the repaired document may be the result of a repair. Such a problem is at, above or
-    /// below a changed value, or its message mentions that value's key or section.
+    /// Returns whether a validation problem may have been caused by a repair rather than by the document's author. This
+    /// is the case if the problem's path is that of a changed value, or of one of its parents or children. It is also
+    /// the case if the message mentions the changed value's key or top-level section.
     pub(super) fn may_explain(&self, problem: &SpecProblem) -> bool {
         let mentions =
             |key: &String| problem.message.split(|c: char| !c.is_alphanumeric() && c != '_').any(|w| w == key);
@@ -76,7 +78,7 @@ impl Repairs<'_> {
         })
     }
 
-    /// Returns whether an earlier repair caused this error, so that it is not the author's.
+    /// Returns whether this error was caused by an earlier repair rather than by the document's author.
     fn caused(&self, failure: &ReadFailure) -> bool {
         let was_removed = |key| self.changed.contains(&[self.keys(&failure.path), vec![key]].concat());
         let is_in_placeholder = self.placeholder.as_ref().is_some_and(|(path, _)| failure.path.starts_with(path));
@@ -111,7 +113,8 @@ impl Repairs<'_> {
         self.try_placeholder(path, 0)
     }
 
-    /// Puts the placeholder with this index at `path`. If none is left, removes the mapping that lacks the key.
+    /// Puts the placeholder with this index at `path`. If all placeholders have been tried, removes the mapping that
+    /// lacks the key.
     fn try_placeholder(&mut self, path: Vec<usize>, index: usize) -> Option<()> {
         let Some(placeholder) = PLACEHOLDERS.documents().get(index) else { return self.remove(path.split_last()?.1) };
         *self.node(&path)? = placeholder.clone();
@@ -152,7 +155,8 @@ impl Repairs<'_> {
         })
     }
 
-    /// Converts a path of indices to a path of keys. It ends at the first list, because removals shift a list's items.
+    /// Converts a path of indices to a path of keys. The result stops at the first list, because removing an item
+    /// changes the indices of the items after it.
     fn keys(&self, path: &[usize]) -> Vec<String> {
         let mut node = &*self.tree;
         let key = |index: &usize| {
@@ -165,7 +169,8 @@ impl Repairs<'_> {
     }
 }
 
-/// Returns whether one dotted path equals the other or leads into it. The empty path is nested with no other.
+/// Returns whether two dotted paths are equal, or one is a prefix of the other. An empty path does not count as a
+/// prefix.
 pub(super) fn are_nested(one: &str, other: &str) -> bool {
     one.split('.').zip(other.split('.')).all(|(a, b)| a == b)
 }

@@ -77,10 +77,11 @@ impl Template {
             problems.push(problem("id", "must contain a column that identifies the row, as in \"c.${feed_id}\""));
         }
         if is_parsed {
-            // If a name in `secrets` is misspelt, the intended column would be stored unencrypted.
+            // Reject a name in `secrets` that the template does not use. It may be misspelt, and the intended column
+            // would then be stored unencrypted.
             let used = || template.slots().flat_map(|(_, slot)| slot::columns(&slot.pieces));
             for unused in catalog.secrets.iter().filter(|secret| !used().any(|column| is_within(column, secret))) {
-                let message = format!("the template has no column {unused}");
+                let message = format!("the template does not use a column named {unused}");
                 problems.push(SpecProblem { path: "secrets".to_owned(), message });
             }
         }
@@ -113,8 +114,8 @@ impl Template {
         faults.iter().map(located).chain(problems.map(|it| problem(&it.path, &it.message))).collect()
     }
 
-    /// Returns a column that `where` requires and that none of these rows has. Without this check, the list would
-    /// appear to be empty for no visible reason.
+    /// Returns a column that `where` requires but that none of these rows has. Without this check, `where` would
+    /// silently exclude every row.
     pub fn unknown_column(&self, rows: &[Box<RawValue>]) -> Option<&str> {
         let needed = self.only.iter().filter(|(_, values)| !values.include(None));
         absent(needed.map(|(column, _)| column.as_str()).collect(), rows).pop_first()

@@ -247,7 +247,8 @@ fn thousands_of_documents_are_read_quickly() {
     let mut all = LoadedDocuments::from_text("f.yaml", &text);
     all.remove_duplicates();
     assert_eq!((all.flows.len(), all.errors.len()), (count, 0));
-    // The limit is generous, because a reader with quadratic cost would take minutes.
+    // The time limit can be generous, because it only has to catch a parser with quadratic cost, which would take
+    // minutes.
     assert!(start.elapsed() < std::time::Duration::from_secs(60), "{:?}", start.elapsed());
 }
 
@@ -283,7 +284,7 @@ const TYPOS: [(&str, &str); 9] = [
 
 #[test]
 fn any_combination_of_errors_is_reported_in_one_run_and_none_is_invented() {
-    // A change moves the rest of its line, so compare lines and messages but not columns.
+    // An edit shifts the text after it on the same line, so compare line numbers and messages but not columns.
     let errors = |text: &str| -> std::collections::BTreeSet<(usize, String)> {
         LoadedDocuments::from_text("f", text).errors.into_iter().map(|it| (it.location.line, it.message)).collect()
     };

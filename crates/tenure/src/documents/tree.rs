@@ -51,8 +51,9 @@ impl Node {
         }
     }
 
-    /// Returns the location for a path such as `sink.postgres.columns.seq`: that of the value if it is a scalar, and
-    /// otherwise that of its key. If the path does not exist, returns the location of its longest prefix that does.
+    /// Returns the location for a path such as `sink.postgres.columns.seq`. For a scalar this is the location of the
+    /// value, and for a mapping or list it is the location of the key. If the path does not exist, its longest existing
+    /// prefix is used.
     pub(crate) fn find(&self, path: &str) -> LineColumn {
         let mut node = self;
         let mut spot = self.spot;
@@ -69,8 +70,8 @@ impl Node {
     }
 }
 
-/// Number of nodes (keys, values and collections) that any text may have after alias expansion. A longer text may have
-/// more, up to [`MAX_NODES`].
+/// The base limit on the number of nodes (keys, values and collections) after alias expansion. The limit grows with the
+/// length of the text, up to [`MAX_NODES`].
 const MIN_NODES: usize = 250_000;
 /// Maximum number of nodes in one text, which is enough for a list of about 60,000 flows.
 const MAX_NODES: usize = 2_000_000;
@@ -100,8 +101,8 @@ pub(crate) fn parse(piece: &Piece<'_>) -> Result<Node, Fault> {
     }
 }
 
-/// Rewrites the parser's message for users. It drops the location, which is reported separately, and hints for
-/// programmers.
+/// Rewrites the parser's message for users. Removes the hints that are meant for programmers, and the location, which
+/// is reported separately.
 fn plain_words(message: &str, cause: Option<&str>) -> String {
     let message = message.rsplit_once(" at line ").map_or(message, |(m, _)| m);
     match message.strip_prefix("duplicate mapping key: ") {

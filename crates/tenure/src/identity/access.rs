@@ -28,7 +28,7 @@ pub enum AccessRole {
     Admin,
     /// Permission to advertise one service to directors; see [`Access::to_advertise`].
     Advertise,
-    /// Permission to sync with directors, and so to act as one.
+    /// Permission to sync with directors, which lets the caller act as a director.
     Director,
 }
 
@@ -99,8 +99,8 @@ impl AccessRole {
 }
 
 impl Access {
-    /// Returns the permission to advertise `service` with `paths` and everything below them. The scope is encoded in
-    /// the token's name, as in `files:/a:/b`, with `+` in place of each dot.
+    /// Returns the permission to advertise `service` for `paths` and all paths below them. The service and paths are
+    /// encoded in the token's name, as in `files:/a:/b`, with `+` in place of each dot.
     pub fn to_advertise(service: &ServiceName, paths: &[Prefix], until: String) -> Access {
         let name = paths.iter().fold(service.to_string(), |name, path| format!("{name}:{path}"));
         Access { role: AccessRole::Advertise, name: name.replace('.', "+"), until }

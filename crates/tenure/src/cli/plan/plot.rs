@@ -46,8 +46,7 @@ impl Display for Plot<'_> {
             let top = TOP + ROW * row as f64 + 14.0;
             text(f, (16.0, top), "head", &method.name)?;
             let moves = [("leaves", method.node_goes), ("joins", method.node_comes)];
-            let moves =
-                moves.map(|(verb, it)| format!("a node {verb}: {} moved, its share is {}", it.moved, it.needed));
+            let moves = moves.map(|(verb, it)| format!("a node {verb}: {} moved, {} needed", it.moved, it.needed));
             for (line, words) in
                 (1..).zip(moves.into_iter().chain(ignores(method).iter().map(|it| format!("ignores {it}"))))
             {

@@ -30,7 +30,8 @@ struct Watched<'t> {
     target: &'t CheckedSink,
     sink: Option<OpenSink>,
     last: Option<Fences>,
-    /// The error from the last failed poll. It is cleared once two samples have been compared again.
+    /// The error from the last failed poll. It is cleared when a later poll succeeds and is compared with an earlier
+    /// sample.
     last_error: Option<String>,
 }
 
@@ -92,7 +93,7 @@ pub(super) async fn watch(
         if let Some(why) = last_error {
             failures.note(
                 &about(&target.database),
-                Failure::Unavailable(format!("{why}; the sink could not be watched until the end")),
+                Failure::Unavailable(format!("{why}; the sink could not be checked for the whole --watch period")),
             )?;
         }
     }

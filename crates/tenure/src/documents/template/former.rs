@@ -1,6 +1,6 @@
 //! Computes the flow that release 0.2.0 built from a row. That release read `007` in YAML as 7, and left `101.0` in CSV
-//! unchanged. A position is tied to a flow ID and a table, so a flow that already runs under the old ID and table keeps
-//! them.
+//! unchanged, so the same row may now produce a different flow ID or table name. A position is tied to both, so a flow
+//! that already runs under the old ID and table name keeps them.
 
 use serde_json::{Value, value::RawValue};
 use tenure_core::{catalog::RowFormat, flow::Document};
@@ -31,12 +31,12 @@ fn replace(value: &mut Value, former: fn(&Value) -> Option<Value>) -> bool {
     }
 }
 
-/// Release 0.2.0 read every CSV cell as text.
+/// Converts a floating-point number back to text, because release 0.2.0 read every CSV cell as text.
 fn as_in_csv(value: &Value) -> Option<Value> {
     value.is_f64().then(|| value.to_string().into())
 }
 
-/// Release 0.2.0 let the YAML library convert text that looks like a number, or like `True`.
+/// Converts text that looks like a number or a boolean (such as `True`) to that type, as release 0.2.0 did for YAML.
 fn as_in_yaml(value: &Value) -> Option<Value> {
     let text = value.as_str().filter(|text| text.len() <= 64)?;
     let may_differ = text.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c))

@@ -1,5 +1,5 @@
-//! Decides which fields of a flow document a catalog row may fill. A field that is not listed here accepts no column,
-//! so a new field is closed to rows until it is added deliberately.
+//! Decides which fields of a flow document may be filled from a catalog row. Only the fields listed here may contain a
+//! column, so rows cannot set a new field until it is deliberately added here.
 
 /// The kind of field that a row's value is substituted into.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -18,7 +18,7 @@ pub(super) enum FieldKind {
 }
 
 impl FieldKind {
-    /// Returns the kind of the field at `path`, or the reason why that field accepts no column.
+    /// Returns the kind of the field at `path`, or the reason why that field may not contain a column.
     pub(super) fn of(path: &[&str]) -> Result<FieldKind, &'static str> {
         match path {
             ["id"] => Ok(FieldKind::Id),
@@ -58,9 +58,9 @@ pub(super) fn sample(path: &[&str]) -> &'static str {
     }
 }
 
-/// Checks a connection string that contains values from a row. A connection string can refer to files and sockets on
-/// the node, so this one must name a host. If the row supplies the entire string (`is_whole`), only harmless options
-/// are allowed; otherwise the options come from the template.
+/// Checks a connection string that contains values from a row. It must name a host, so that it cannot point to a socket
+/// on the node. Options can refer to the node's files, so only harmless options are allowed if the row supplies the
+/// entire string (`is_whole`). Otherwise the options come from the template, and are trusted.
 pub(super) fn check_connection(url: &str, is_whole: bool) -> Result<(), &'static str> {
     let (allowed, error, rest): (&[&str], _, _) = match url.split_once("://") {
         Some(("postgres" | "postgresql", rest)) => {

@@ -1,4 +1,4 @@
-//! One row of a catalog's list, and access to the values of its columns.
+//! One row read from a catalog's source, and access to the values of its columns.
 
 use std::{cell, collections::BTreeMap};
 
@@ -39,7 +39,8 @@ impl<'r> Row<'r> {
         Ok(cell)
     }
 
-    /// Like [`Row::get`], but the value may contain control characters, so it must not be put into a document.
+    /// Returns a column's value without checking it for control characters, which [`Row::get`] rejects. Do not put the
+    /// result into a document.
     pub(super) fn get_unchecked(&self, column: &str) -> Result<Option<Cell>, String> {
         let (name, pointer) = split(column);
         let Some(json) = self.column(&name)?.and_then(|value| at_pointer(value, pointer)) else { return Ok(None) };
@@ -63,7 +64,8 @@ impl<'r> Row<'r> {
             }
             Some(b't' | b'f') => plain(json.to_owned()),
             Some(_) => {
-                // Exports often write a port as 9001.0. A double represents up to fifteen digits exactly.
+                // Remove a trailing `.0`, because exported data often has integers such as a port written as 9001.0. Do
+                // this only up to fifteen digits, because a longer floating-point number may have been rounded.
                 let number = json.strip_suffix(".0").filter(|whole| whole.len() <= 15).unwrap_or(json);
                 Cell {
                     text: number.to_owned(),

@@ -24,8 +24,9 @@ pub(super) fn columns(pieces: &[Piece]) -> impl Iterator<Item = &str> {
     pieces.iter().filter_map(|piece| if let Piece::Column { name, .. } = piece { Some(name.as_str()) } else { None })
 }
 
-/// In release 0.2.0, `${lower(key)}` referred to a column literally named `lower(key)`, which is the name that some
-/// databases give to that expression. Such a column is still used if the row has no `key`.
+/// Returns the literal column name `lower(key)` for the column `key`. Some databases give that name to the result of
+/// the SQL expression, and in release 0.2.0 `${lower(key)}` referred to such a column. It is still used if the row has
+/// no `key` column.
 pub(super) fn column_named_lower(name: &str) -> String {
     format!("lower({name})")
 }
@@ -77,7 +78,7 @@ impl Slot {
     }
 
     /// Returns the ID that the row would have if its values were trimmed and in lower case. Returns `None` if a value
-    /// is missing or blank, or has lost digits.
+    /// is missing or blank, or is a number with an exponent, which may have lost digits.
     pub(super) fn normalised(&self, row: &Row<'_>) -> Option<String> {
         let text_of = |piece: &Piece| match piece {
             Piece::Text(text) => Some(text.clone()),
