@@ -145,7 +145,8 @@ impl ReadModel {
             if known.leadership > status.leadership {
                 return;
             }
-            // A new coordinator does not know about earlier reads. Carry their age over, because operators alert on it.
+            // A new coordinator does not know when the catalog was last read. Keep the age of the last read from the
+            // previous report, because operators alert on it.
             if status.read_age_ms.is_none() {
                 status.read_age_ms = known.read_age_ms.map(|age| age + now.since(received_at).as_millis() as u64);
                 status.rows = known.rows;
@@ -191,7 +192,7 @@ impl ClusterSnapshot {
         &self.statuses
     }
 
-    /// Returns the record of the flow's last stop.
+    /// Returns the flow's stop record, which describes the last time that the flow was stopped.
     pub fn stop_record(&self, id: &FlowId) -> Option<&StopRecord> {
         self.records().stop_records.get(id).map(|stop_record| &stop_record.value)
     }
@@ -252,8 +253,9 @@ impl ClusterSnapshot {
                 changed.push(id.clone());
             }
             WatchEvent::Changed(Fact::Node(name, record)) => self.node_changed(now, name, record.is_some()),
-            // Flows may have been deleted while the watch was down. Keep the status of a flow that is in neither
-            // listing: it is new, and its record will arrive.
+            // Forget the flows that were deleted while the watch was down: they are in the old listing but not in the
+            // new one. A flow that has a status but is in neither listing has just been created, so keep its status
+            // until its record arrives.
             WatchEvent::Ready(_) => {
                 let listed = |id: &&FlowId| self.mirror.loading().is_some_and(|new| new.flows.contains_key(*id));
                 let gone: Vec<FlowId> = self.records().flows.keys().filter(|id| !listed(id)).cloned().collect();

@@ -26,8 +26,8 @@ use super::secret::Secrets;
 pub const PEER_NAME: &str = "peer.tenure";
 /// The DNS name in every node's API certificate.
 const API_NAME: &str = "api.tenure";
-/// An ALPN protocol that nodes and the `tenure` command offer in order to get the API certificate derived from the
-/// secret. It is never negotiated.
+/// An ALPN protocol name that nodes and the `tenure` command offer to identify themselves. The server then presents the
+/// API certificate derived from the secret, instead of the operator's. The protocol itself is never selected.
 pub(super) const MEMBER_ALPN: &[u8] = b"tenure";
 /// The PKCS#8 encoding of an Ed25519 private key, without the final 32 key bytes (RFC 8410).
 const ED25519_PKCS8_PREFIX: [u8; 16] = *b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
@@ -99,8 +99,9 @@ pub fn tls_configs(node: &str, names: &[String], secrets: &Secrets) -> Result<Tl
     })
 }
 
-/// Generates a certificate signed by the first authority, with a chain in which each other authority cross-signs the
-/// first. A node that knows only one of the secrets can then verify it, so nodes can receive a new secret in any order.
+/// Generates a certificate signed by the first secret's authority. Its chain also contains that authority's
+/// certificate, cross-signed by the authority of each other secret. A node that knows any one of the secrets can
+/// therefore verify it, so a new secret can be rolled out to the nodes in any order.
 fn certificate(
     authorities: &[(CertificateParams, KeyPair)],
     node: &str,
@@ -135,8 +136,9 @@ pub fn certificates(secrets: &Secrets) -> Result<String, IdentityError> {
     secrets.iter().map(pem).collect()
 }
 
-/// Returns a client configuration that trusts the API of the cluster whose authority has `public_key`, at any address.
-/// It also trusts a proxy in front of the API whose certificate the system trusts.
+/// Returns a client configuration for the API of the cluster whose certificate authority has `public_key`. It accepts
+/// that cluster's certificates at any address. It also accepts certificates that the system trusts, in case there is a
+/// proxy in front of the API.
 ///
 /// # Errors
 /// Fails if the system's root certificates cannot be used.

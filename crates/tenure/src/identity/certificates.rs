@@ -69,8 +69,8 @@ impl CertificateFiles {
         hasher.finish()
     }
 
-    /// Returns when the files stop being usable, in Unix seconds: the earliest expiry in the node's chain, or the
-    /// latest expiry among the trusted authorities if that is sooner.
+    /// Returns when the files stop being usable, in Unix seconds. That is when any certificate in the node's chain has
+    /// expired, or when all trusted authorities have expired, whichever comes first.
     pub(super) fn expires(&self) -> Option<u64> {
         let ends = |file: &PathBuf| {
             let all = pem::certificates("", &file.display().to_string()).unwrap_or_default().into_iter();
@@ -98,7 +98,8 @@ impl CertificateFiles {
             roots.add(certificate)?;
         }
         let roots = Arc::new(roots);
-        // Verify our own certificate now. Otherwise other nodes would reject it, and only their logs would show why.
+        // Verify this node's own certificate now. If it is invalid, other nodes will reject it, and without this check
+        // the reason would appear only in their logs.
         let own = pem::certificates("tls-cert", &cert)?;
         let verifier =
             WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider)).build()?;

@@ -82,7 +82,7 @@ where
         let Ok(Ok(slot)) = timeout_at(oldest + OVERLOAD_HANDSHAKE_TIMEOUT, Arc::clone(&slots).acquire_owned()).await
         else {
             handshakes.pop_front().into_iter().for_each(|(_, attempt)| attempt.abort());
-            // Wait for the slot, which is released only when the aborted task has been dropped.
+            // Wait for the aborted handshake's slot to become free, which happens only when its task has been dropped.
             drop(timeout(ACCEPT_BACKOFF, slots.acquire()).await);
             continue;
         };

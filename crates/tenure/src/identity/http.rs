@@ -50,9 +50,9 @@ pub fn root_cause(error: &reqwest::Error) -> String {
     why.to_string()
 }
 
-/// Returns the URL schemes to try for the node API at `addr` (`host:port`), in order of preference. Loopback needs no
-/// TLS. While a secret is being introduced to a cluster, both are tried: the other node may not have the secret yet, or
-/// may already require it.
+/// Returns the URL schemes to try for the node API at `addr` (`host:port`), in order of preference. A loopback address
+/// uses plain HTTP. While a secret is being introduced to a cluster, both HTTPS and HTTP are tried, because the other
+/// node may already require TLS or may not have the secret yet.
 pub fn schemes(identity: Option<&Identity>, addr: &str) -> &'static [&'static str] {
     let is_here = addr.parse::<SocketAddr>().is_ok_and(|addr| addr.ip().is_loopback());
     match identity.filter(|_| !is_here) {

@@ -10,8 +10,8 @@ use tenure_connect::{bounded, encoding, secret};
 /// The environment variable that holds the secret. There is no flag for it, because every user on a machine can read a
 /// process's arguments.
 pub const VARIABLE: &str = secret::CLUSTER_VARIABLE;
-/// Minimum length of a secret. Any client can obtain a certificate derived from the secret, and test guesses against it
-/// offline.
+/// Minimum length of a secret. It must be long, because any client can obtain a certificate derived from the secret and
+/// then use it to test guesses offline.
 const MIN_SECRET_LENGTH: usize = 32;
 /// Advice on generating a strong secret, appended to errors.
 const REMEDY: &str = "generate one with `openssl rand -hex 32`";
@@ -44,7 +44,8 @@ impl Secrets {
         self.0.iter().map(String::as_bytes)
     }
 
-    /// Returns, for each cluster secret, the key that wraps the keys of sealed secrets.
+    /// Returns one key for each cluster secret. Each is used to encrypt the keyring, which holds the keys for sealed
+    /// secrets.
     pub fn sealing_keys(&self) -> Vec<[u8; 32]> {
         self.iter().filter_map(|secret| super::authority::derive(secret, "sealing").ok()).collect()
     }

@@ -16,8 +16,8 @@ use super::{Identity, TlsGate, authority::PEER_NAME};
 
 /// The first byte of a TLS connection. Neither our length-prefixed frames nor HTTP requests begin with it.
 const TLS_HANDSHAKE_BYTE: u8 = 22;
-/// The byte that a server sends right after the handshake. In TLS 1.3, a client learns whether its certificate was
-/// accepted only on its first read.
+/// The byte that a server sends right after the handshake, to confirm that it accepted the client's certificate. It is
+/// needed because a TLS 1.3 client learns of a rejection only on its first read.
 const ACCEPTED_BYTE: u8 = 1;
 
 /// The transport between the nodes of a cluster that has a secret: TLS over [`TcpTransport`].

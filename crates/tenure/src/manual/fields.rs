@@ -1,7 +1,7 @@
 //! Renders the field reference of a document from its JSON Schema.
 //!
-//! Each named type of the schema gets a section. A type that only one field uses is called by that field's path, such
-//! as `source.tcp`. Types that several fields share keep their names, and come last.
+//! Each named type of the schema gets a section. If only one field uses a type, the section's title is that field's
+//! path, such as `source.tcp`. Types that several fields share are listed last, under their own names.
 
 use std::collections::BTreeMap;
 

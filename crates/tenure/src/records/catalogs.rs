@@ -47,8 +47,8 @@ pub fn put_catalog(state: &ClusterState, catalog: &Catalog) -> Txn {
     guarded_txn(state, name).put(keys::catalog(name), encode(catalog))
 }
 
-/// Writes a catalog's sync record, provided that the stored records are still those in `state`. Passing `None` removes
-/// the catalog.
+/// Writes a catalog's sync record, which holds the reconciler's state. The transaction commits only if the stored
+/// records still match `state`. Passing `None` removes the catalog.
 pub fn put_sync(state: &ClusterState, name: &CatalogName, sync: Option<&CatalogSync>) -> Txn {
     let seen = state.syncs.get(name);
     let txn = guarded_txn(state, name).guard(as_seen(keys::sync(name), seen.map(|seen| seen.modified)));

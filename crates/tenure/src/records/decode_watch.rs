@@ -15,8 +15,9 @@ use tracing::error;
 
 use super::{KeyKind, Undecodable, core_revision, decode, keys};
 
-/// Converts a change in a node's inbox into an input for the node state machine. Returns `None` if the key is not an
-/// inbox order, or if the order cannot be decoded, which is logged here.
+/// Converts a change in a node's inbox into an input for the node state machine. Returns `None` if the key is not that
+/// of an inbox order (an instruction to the node about one flow), or if the order cannot be decoded. Decoding errors
+/// are logged here.
 pub fn inbox_input(change: Change) -> Option<Input> {
     Some(match change {
         Change::Begin => Input::InboxBegin,
@@ -66,8 +67,9 @@ pub fn cluster_state_prefixes() -> Vec<tenure_store::Key> {
         .collect()
 }
 
-/// Converts a change to a cluster state record into an event for the mirror. Returns `None` if the key is not part of
-/// the cluster state, or if the record cannot be decoded, which is logged here.
+/// Converts a change to a record into an event for the mirror, which is the in-memory copy of the cluster state.
+/// Returns `None` if the key is not part of the cluster state, or if the record cannot be decoded. Decoding errors are
+/// logged here.
 pub fn watch_event(change: Change) -> Option<WatchEvent<Fact>> {
     Some(match change {
         Change::Begin => WatchEvent::Begin,

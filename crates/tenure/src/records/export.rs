@@ -98,8 +98,8 @@ pub(super) fn signed_bytes(record: &RawValue) -> Option<Vec<u8>> {
     serde_json::to_vec(&members).ok()
 }
 
-/// Returns the portable form of a stored flow. The flow keeps its owner only if the snapshot contains the catalog that
-/// created it, rather than a later catalog with the same name.
+/// Returns the portable form of a stored flow. Its `owner` is cleared unless the catalog that created the flow is in
+/// the snapshot. A later catalog with the same name does not count.
 pub(super) fn stored_flow(snapshot: &Snapshot, stored: &Entry) -> Result<Flow, Undecodable> {
     let mut flow: Flow = decoded(stored)?;
     flow.owner = flow.owner.filter(|owner| {

@@ -10,9 +10,11 @@ use tenure_store::{Guard, Key, Txn};
 
 use super::{as_seen, encode, keys, store_revision};
 
-/// Starts a transaction with the guards that every write by a holder needs: its session is still live, and the
-/// assignment has not changed since the inbox order was written. One commit writes both the assignment and the order,
-/// so they have the same revision.
+/// Starts a transaction with the two guards that every write by a flow's holder needs: the holder's session is still
+/// live, and the assignment has not changed.
+///
+/// `order` is the revision of the inbox order that told the node to run the flow. The order and the assignment are
+/// written in one commit, so this is also the assignment's revision.
 fn holder_txn(flow: &FlowId, node: &NodeName, session: SessionId, order: Revision) -> Txn {
     Txn::new()
         .guard(Guard::Unchanged(keys::assignment(flow), store_revision(order)))
@@ -51,8 +53,8 @@ pub fn release(flow: &FlowId, order: &InboxOrder, revision: Revision, fenced_bef
         .delete(keys::order(&mine.node, flow))
 }
 
-/// Terminates the flow because its feed is complete, provided that the flow record is still the one that the holder
-/// ran.
+/// Terminates the flow because its feed is complete. The transaction commits only if the flow record is still the
+/// version that the holder was running.
 pub fn complete(flow: &FlowId, order: &InboxOrder, revision: Revision) -> Txn {
     let mine = &order.assignment;
     holder_txn(flow, &mine.node, mine.session, revision)
@@ -87,8 +89,8 @@ pub fn record_stop(
 ) -> Txn {
     let stop_record = StopRecord { outcome, generation: order.assignment.generation, token, forced };
     let mine = &order.assignment;
-    // An unforced stop has raised the fence in every current and former sink above all earlier writers. A forced stop
-    // gives no such guarantee.
+    // A normal stop has raised the fence in the flow's current sink and in all its former sinks, so no earlier writer
+    // can write to them. A forced stop gives no such guarantee.
     let fenced_before =
         if forced { mine.lost().fenced_before } else { FencedBefore { before: mine.generation, alone: true } };
     release(flow, order, revision, fenced_before).put(keys::stop_record(flow), encode(&stop_record))

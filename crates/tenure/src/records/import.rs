@@ -1,7 +1,8 @@
-//! The commits that create the records of an export.
+//! Builds the commits that import an export's records into a store.
 //!
-//! Catalogs are written first, but without their sync records. The reconciler skips such a catalog, so it cannot create
-//! a suspended row's flow as a running one before the import reaches that flow.
+//! Catalogs are written first, but their sync records (the reconciler's state) are written last. The reconciler skips a
+//! catalog that has no sync record. Otherwise it could create and start a flow before the import writes it, even though
+//! the flow is suspended in the export.
 
 use std::collections::BTreeMap;
 
@@ -90,8 +91,9 @@ impl ImportRecords {
             || self.flows.values().any(|it| it.has_secret(&predicate))
     }
 
-    /// Decrypts the secrets with the export's keys. A secret that they cannot decrypt is discarded. Otherwise the
-    /// target cluster's own keys might decrypt it later, for a document whose signature was never checked.
+    /// Decrypts the secrets with the export's keys, and discards any secret that these keys cannot decrypt. If such a
+    /// secret were kept, the target cluster's own keys might decrypt it later, and it would be used in a document whose
+    /// signature was never checked.
     pub fn open(&mut self, keyring: Option<&Keyring>) {
         fn open(document: &mut impl HasSecrets, keyring: Option<&Keyring>) {
             keyring.iter().for_each(|keyring| keyring.open(document));

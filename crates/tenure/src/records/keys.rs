@@ -18,7 +18,7 @@ pub const ASSIGNMENTS: &str = "assign/";
 pub const STOP_RECORDS: &str = "verdict/";
 /// Key of the record that names the current coordinator.
 pub const LEADERSHIP: &str = "office";
-/// Key of the cluster record, which holds the cluster's ID and lineage.
+/// Key of the cluster record, which holds the cluster's ID and its lineage (the first component of its fencing tokens).
 pub const CLUSTER: &str = "cluster";
 /// Key prefix of catalog records.
 pub const CATALOGS: &str = "catalog/";
@@ -56,7 +56,8 @@ pub fn stop_record(id: &FlowId) -> Key {
     format!("{STOP_RECORDS}{id}").into()
 }
 
-/// The key prefix of a node's inbox, which holds one order for each flow assigned to the node.
+/// The key prefix of a node's inbox. The inbox holds one order for each flow assigned to the node, which tells the node
+/// what to do with that flow.
 pub fn inbox(node: &NodeName) -> Key {
     format!("inbox/{node}/").into()
 }
@@ -81,8 +82,8 @@ pub fn checkpoint(id: &FlowId) -> Key {
     format!("{CHECKPOINTS}{id}/").into()
 }
 
-/// The key of the marker for a data loss, given the cluster record from before the loss. The key is unique because
-/// every recovery raises the lineage.
+/// The key of the marker for a data loss, given the cluster record from before the loss. The key contains the cluster's
+/// lineage, which every recovery increases, so each loss has its own key.
 pub fn loss(before: &ClusterRecord) -> Key {
     format!("{LOSSES}{}/{}", before.id, before.lineage).into()
 }

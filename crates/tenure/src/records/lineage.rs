@@ -14,15 +14,18 @@ pub fn bootstrap(id: String, lineage: u64) -> Txn {
     Txn::new().guard(Guard::Absent(key.clone())).put(key, encode(&ClusterRecord { id, lineage, loss: None }))
 }
 
-/// Raises the cluster's lineage above `lineage`, so that every future holder gets a greater one. The caller should
-/// retry on failure.
+/// Raises the cluster's lineage above `lineage`, so that all future fencing tokens are higher than any token with that
+/// lineage. The caller should retry on failure.
 ///
 /// # Errors
 /// The store is unavailable, or `lineage` is already the maximum.
 pub async fn raise_above(store: &dyn Store, lineage: u64) -> Result<(), Unavailable> {
     let unavailable_error = |why: &str| Unavailable { why: why.to_owned() };
     if lineage >= MAX_LINEAGE {
-        return Err(unavailable_error("the lineage in the sink is already the maximum possible value"));
+        return Err(unavailable_error(
+            "the first component (lineage) of the fencing token in the sink is already at its maximum, so no \
+             higher token can be issued",
+        ));
     }
     loop {
         let snapshot = store.read(vec![keys::CLUSTER.into()]).await?;

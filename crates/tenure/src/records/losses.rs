@@ -1,9 +1,11 @@
 //! Records which flows and catalogs the store's database has lost.
 //!
-//! Every server that was running compares its own copy of the records with what is left in the store. The total that
-//! operators see is in the cluster record. One *marker* per loss records what has been counted and whether the lost
-//! records are being written back. The marker is kept after an operator acknowledges the loss, so that a slow server
-//! neither reports the loss again nor writes back flows that have been removed since.
+//! After a loss, every server that was running compares its own copy of the records with what is left in the store. The
+//! total number of lost records, which operators see, is kept in the cluster record.
+//!
+//! Each loss also has a *marker* record. It holds the counts so far, and whether the lost records are being written
+//! back. The marker is kept after an operator acknowledges the loss. Otherwise a slow server could report the same loss
+//! again, or write back flows that have since been removed.
 
 use serde::{Deserialize, Serialize};
 use tenure_core::record::{ClusterRecord, Loss};
@@ -18,14 +20,15 @@ use super::{
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Marker {
-    /// Revision of the latest change to a flow or catalog in the server copies compared so far.
+    /// The highest revision of any flow or catalog that the servers have compared with the store so far. A server whose
+    /// copy is no newer than this has nothing to add.
     revision: u64,
     flows: u64,
     catalogs: u64,
     /// Whether the store lost all of its data.
     is_emptied: bool,
     is_restoring: bool,
-    /// Whether the total includes an earlier loss that was neither restored nor acknowledged.
+    /// Whether the total in the cluster record includes an earlier loss that has not been restored or acknowledged.
     follows_unrestored: bool,
 }
 
@@ -46,7 +49,8 @@ pub fn prefixes() -> Vec<Key> {
     [keys::CLUSTER, keys::LOSSES, keys::CATALOGS, keys::FLOWS].map(Into::into).into()
 }
 
-/// Compares a server's copy from before a loss with the store as it is now.
+/// Compares a server's copy of the records from before a loss with the store's current contents, and returns what the
+/// server must do.
 ///
 /// # Errors
 /// A cluster record or the marker is missing or unreadable.
@@ -67,8 +71,9 @@ pub fn plan(before: &Snapshot, now: &Snapshot) -> Result<LossPlan, Undecodable> 
     // If the old cluster record was lost too, carry over any unacknowledged loss that it held.
     let total = cluster.loss.or(former.loss.filter(|_| !is_same_cluster && seen.is_none()));
     let seen = seen.unwrap_or_else(|| Marker {
-        // Recovery creates a new cluster record, at a revision above all earlier ones, only if the old record is gone.
-        // Any flows that exist in that case were applied after the loss.
+        // A different cluster ID means that the old cluster record was lost and recovery created a new one, at a
+        // revision above all earlier ones. The store then counts as emptied even if it contains flows, because they
+        // must have been applied after the loss.
         is_emptied: !is_same_cluster && (stored.created > before.at || documents(now).next().is_none()),
         follows_unrestored: total.is_some_and(|loss| !loss.is_restored),
         ..Marker::default()
@@ -94,8 +99,9 @@ pub fn plan(before: &Snapshot, now: &Snapshot) -> Result<LossPlan, Undecodable> 
     Ok(LossPlan { txn: Some(txn), flows, catalogs, needs_write_back: is_restoring })
 }
 
-/// Returns the transactions that write back the records that an import omits: the cordons, and the sealing keys as they
-/// were wrapped for each cluster secret. Each transaction is rejected if its record already exists.
+/// Returns the transactions that write back the cordons and the sealing record, which an import does not restore. The
+/// sealing record is written unchanged, so every cluster secret that could decrypt it still can. Each transaction is
+/// rejected if its record already exists.
 pub fn put_back(before: &Snapshot) -> Vec<Txn> {
     let put = |it: &Entry| Txn::new().guard(Guard::Absent(it.key.clone())).put(it.key.clone(), it.value.clone());
     under(before, keys::CORDONS).chain(entry(before, keys::SEALING)).map(put).collect()
@@ -138,8 +144,8 @@ fn documents(snapshot: &Snapshot) -> impl Iterator<Item = &Entry> {
     under(snapshot, keys::CATALOGS).chain(under(snapshot, keys::FLOWS))
 }
 
-/// Returns whether a flow or catalog is unchanged after the loss. Recovery rewrites flow records, so their bytes may
-/// differ even then.
+/// Returns whether a flow or catalog is unchanged after the loss. Comparing bytes is not enough, because recovery
+/// rewrites flow records.
 fn survives(former: &Entry, before: &Snapshot, now: &Snapshot) -> bool {
     let Some(current) = entry(now, &former.key) else { return false };
     let is_same = || {

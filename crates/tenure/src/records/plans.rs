@@ -1,5 +1,5 @@
-//! Builds the coordinator's transactions. Each is guarded by the coordinator's leadership and by every precondition of
-//! its writes.
+//! Builds the coordinator's transactions. Each commits only if this server is still the coordinator and all
+//! preconditions of its writes still hold.
 
 use tenure_core::{
     cluster_state::CoordinatorRecord,
@@ -28,8 +28,9 @@ pub(super) fn leadership_guard(leadership: &Leadership) -> Guard {
     Guard::CreatedAt(keys::LEADERSHIP.into(), store_revision(leadership.created()))
 }
 
-/// Packs the writes into transactions, which must be committed in order. There is only one, unless the flow documents
-/// are too large to fit. Every prefix of a plan is valid on its own, so splitting it is safe.
+/// Packs the writes into transactions, which must be committed in order. There is only one transaction, unless the flow
+/// documents are too large to fit. Splitting is safe, because the cluster state is valid even if only the first few
+/// writes are committed.
 pub fn commits(leadership: &Leadership, writes: &[Write]) -> Vec<Txn> {
     let mut commits = vec![Txn::new().guard(leadership_guard(leadership))];
     for write in writes {

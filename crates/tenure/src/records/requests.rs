@@ -14,18 +14,19 @@ use tenure_store::{MAX_VALUE_BYTES, Txn, state::MAX_IDS_PER_SECOND};
 use super::{encode, keys};
 use crate::api::backend::{ApplyEffect, BackendError, FlowChange};
 
-/// Maximum size of a flow record, in bytes. It leaves room for the inbox order, which contains both the flow and its
-/// assignment, to fit in one store value.
+/// Maximum size of a flow record, in bytes. It is below the store's limit for a value, because an inbox order contains
+/// both the flow record and its assignment, and must also fit in one value.
 const MAX_RECORD_BYTES: usize = MAX_VALUE_BYTES - 16 * 1024;
 
-/// A flow record as read from the store, together with the state of its stop.
+/// A flow record as read from the store, together with whether and how the flow has been stopped.
 #[derive(Clone, Copy, Debug)]
 pub struct FlowAsRead<'a> {
     /// The flow record.
     pub flow: &'a Flow,
     /// The revision at which the record was last written.
     pub at: Revision,
-    /// Whether the flow can no longer write to any sink: a stop was requested, and an unforced stop record confirms it.
+    /// Whether the flow can no longer write to any sink. This is true if the flow was asked to stop, and its stop
+    /// record shows that it stopped without being forced.
     pub is_stopped: bool,
     /// Whether the requested stop was completed by force, without the sink's confirmation.
     pub forced: bool,
@@ -53,8 +54,8 @@ impl<'a> FlowAsRead<'a> {
         }
     }
 
-    /// Like `new`, but takes the stop record and assignment from a cluster state. It is safe if the state does not
-    /// contain the stop record yet, because the flow is then assumed not to have stopped.
+    /// Combines a flow record with the stop record and assignment from a cluster state. The state may be too old to
+    /// contain the stop record. That is safe, because the flow is then assumed not to have stopped.
     pub fn from_state(state: &ClusterState, id: &FlowId, existing: &'a Stored<Arc<Flow>>) -> FlowAsRead<'a> {
         let stop_record = state.stop_records.get(id).map(|stop_record| &stop_record.value);
         FlowAsRead::new(&existing.value, existing.modified, stop_record, state.assignments.get(id).map(|a| &*a.value))
@@ -82,8 +83,8 @@ pub fn applied(seen: Option<FlowAsRead<'_>>, document: &Document) -> Result<Opti
     let flow = Flow { document: document.clone(), former_documents, requested_node: None, ..existing.clone() };
     if encode(&flow).len() > MAX_RECORD_BYTES {
         return Err(BackendError::WrongState(format!(
-            "the document of {} and the earlier versions kept since its sink changed exceed {MAX_RECORD_BYTES} \
-             bytes in total; suspend and resume it first",
+            "the document of {} is too large: together with the earlier versions that are kept because its \
+             sink changed, it exceeds {MAX_RECORD_BYTES} bytes; suspend and resume it first",
             document.id
         )));
     }
@@ -114,9 +115,11 @@ fn acts_alike(a: &Document, b: &Document) -> bool {
     a.sink.database() == b.sink.database() && stops_on_lease_loss(a) == stops_on_lease_loss(b)
 }
 
-/// Returns an origin greater than any that a sink may have seen. Revisions only increase within one store, but a
-/// replacement store counts from zero again while the sinks keep their old values. The lineage comes from the wall
-/// clock, so it keeps the origin increasing in that case.
+/// Returns a new `origin` for a restart from the start. A sink discards the flow's position when it sees a higher
+/// origin, so the result must be higher than any origin used before.
+///
+/// The store's revision alone is not enough, because a replacement store counts from zero again while the sinks keep
+/// their old origins. The result therefore also includes the cluster's lineage, which comes from the wall clock.
 fn fresh_origin(existing: &Flow, lineage: u64, now: Revision) -> u64 {
     let bootstrap = lineage.saturating_mul(MAX_IDS_PER_SECOND);
     let now = if now.0 < bootstrap { bootstrap + now.0 } else { now.0 };
@@ -165,9 +168,9 @@ pub fn changed(
             let origin = if *from_start { fresh_origin(existing, lineage, now) } else { existing.origin };
             Ok(Some(Flow { restarts: existing.restarts + 1, origin, requested_node: None, ..existing.clone() }))
         }
-        // A move request belongs to one revision of the record, and is carried out or skipped with that revision.
-        // Repeating the request therefore writes a new record. The caller checks whether the flow is already on the
-        // target node.
+        // A move request applies to only one revision of the flow record: once the move has been made or skipped, it is
+        // not tried again. So always write a new revision, even if the same move was requested before. The caller
+        // checks whether the flow is already on the target node.
         FlowChange::Move { to } => Ok(Some(Flow { requested_node: Some(to.clone()), ..existing.clone() })),
         FlowChange::Forget { force } if existing.forget => Ok(stopped(seen, Desired::Terminated, *force)),
         FlowChange::Forget { force } => Ok(Some(forgotten(existing, *force))),
@@ -185,8 +188,9 @@ fn is_allowed_on_transfer(existing: &Flow, change: &FlowChange) -> bool {
     )
 }
 
-/// Returns the record of a flow that is marked for removal. An earlier `force` is not carried over, because the stop
-/// cannot be requested again once the flow is gone.
+/// Returns the flow's record, marked for removal. The removal is forced only if this request sets `force`, even if an
+/// earlier stop was forced. Once the flow is gone, a forced stop can no longer be followed by a normal one that fences
+/// the sink.
 pub fn forgotten(existing: &Flow, force: bool) -> Flow {
     Flow { desired: Desired::Terminated, forget: true, force, requested_node: None, ..existing.clone() }
 }
@@ -377,7 +381,8 @@ mod tests {
         let restarted = |lineage, now| fresh_origin(&flow(ONE), lineage, Revision(now));
         let [lost, rebuilt] = [restarted(1_000, 90_000), restarted(1_001, 3)];
         assert!(rebuilt > lost, "a new store counts revisions from zero");
-        // A restored store does not count from zero. Its revisions continue from the wall clock, like its lineage.
+        // A restored store does not count from zero. Both its revisions and its lineage are derived from the wall clock
+        // at the time of the restore.
         let restored = restarted(2_000, 2_000 * MAX_IDS_PER_SECOND + 7);
         assert!(rebuilt < restored && restored < restarted(2_001, 3));
     }

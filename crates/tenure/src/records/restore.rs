@@ -21,9 +21,9 @@ use super::{KeyKind, Undecodable, core_revision, decode, encode, join, keys};
 
 /// Returns the transactions that prepare a restored store. They must be committed in order, before any node connects.
 ///
-/// `all` is the entire contents of the store. `clock` is the wall clock in Unix seconds. It becomes the new lineage,
-/// unless the old lineage has already reached it, because new fencing tokens must be greater than every token ever
-/// issued.
+/// `all` is the entire contents of the store, and `clock` is the wall clock in Unix seconds. New fencing tokens must be
+/// higher than every token ever issued, so their first component, the lineage, is raised. It is set to `clock`, unless
+/// the old lineage is already at least that high.
 ///
 /// # Errors
 /// A record cannot be read.
@@ -67,7 +67,8 @@ fn lost(entry: &Entry) -> Result<Txn, Undecodable> {
 
 fn rewrite_flow(entry: &Entry, id: &FlowId, assigned_generation: Option<Revision>) -> Result<Txn, Undecodable> {
     let flow: Flow = decode(&entry.value)?;
-    // A move request has the revision of its flow record. Keep it only if the assignment is older than that.
+    // Keep a move request only if it has not been handled yet, which means that the assignment is based on an older
+    // revision of the flow record.
     let requested_node = flow
         .requested_node
         .filter(|_| assigned_generation.is_none_or(|generation| generation < core_revision(entry.modified)));
@@ -76,8 +77,8 @@ fn rewrite_flow(entry: &Entry, id: &FlowId, assigned_generation: Option<Revision
     Ok(txn.put(entry.key.clone(), encode(&Flow { requested_node, ..flow })))
 }
 
-/// Creates a released placeholder assignment for a flow that has none in the backup, because the flow may have been
-/// assigned after the backup was taken.
+/// Creates a placeholder assignment, marked as released, for a flow that has no assignment in the backup. It stands for
+/// any holder that the flow may have been given after the backup was taken.
 fn placeholder_assignment(flow: &FlowId) -> Txn {
     let key = keys::assignment(flow);
     let nobody = Assignment {

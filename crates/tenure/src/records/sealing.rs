@@ -1,5 +1,5 @@
-//! The record that holds the encryption keys for sealed secrets. It contains the keyring, wrapped once for each
-//! `TENURE_SECRET` in use.
+//! The record that holds the encryption keys for sealed secrets. It contains one wrapped (encrypted) copy of the
+//! keyring for each `TENURE_SECRET` in use.
 
 use tenure_connect::keyring::{KeyBytes, Keyring};
 use tenure_core::{id::Revision, record::SealingRecord};
@@ -7,7 +7,8 @@ use tenure_store::Txn;
 
 use super::{as_seen, encode, keys};
 
-/// The all-zero key that wraps an unencrypted keyring, so that encrypted and unencrypted keyrings share one format.
+/// The all-zero key. A keyring that needs no protection is wrapped with this key, so that it has the same format as an
+/// encrypted keyring.
 const NO_KEY: KeyBytes = [0; 32];
 
 /// The keys with which a node can wrap (encrypt) the keyring.

@@ -23,7 +23,7 @@ pub enum Opened {
         /// The lease that backs the session.
         lease: LeaseId,
     },
-    /// Another process holds the name; its session must end first.
+    /// Another process has a session under the same node name. That session must end first.
     InUse {
         /// The node record of the other process.
         by: Box<Node>,
@@ -32,9 +32,11 @@ pub enum Opened {
     Unavailable(String),
 }
 
-/// Opens a session for `node`. An existing session with the same name is taken over immediately only if it has the same
-/// boot ID and data directory. The caller holds the lock on that directory, which proves that the previous process is
-/// gone. Any other session must expire first.
+/// Opens a session for `node`.
+///
+/// If a session with the same node name exists, it is replaced immediately only if it has the same boot ID and data
+/// directory. The caller holds the lock on that directory, which proves that the previous process is gone. In all other
+/// cases, the existing session must expire first.
 pub async fn open(store: &dyn Store, name: &NodeName, node: &Node, ttl: Duration) -> Opened {
     match try_open(store, name, node, ttl).await {
         Ok(opened) => opened,
@@ -59,7 +61,9 @@ async fn try_open(store: &dyn Store, name: &NodeName, node: &Node, ttl: Duration
         match store.revoke(LeaseId(theirs.lease)).await {
             Committed::Done(_) => (),
             Committed::Refused(guard) => {
-                return Ok(Opened::Unavailable(format!("the condition {guard} no longer holds")));
+                return Ok(Opened::Unavailable(format!(
+                    "cannot end this node's previous session, because the store's condition {guard} no longer holds"
+                )));
             }
             Committed::Unavailable(u) => return Err(u),
             Committed::Unknown(why) => return Ok(Opened::Unavailable(why)),
@@ -78,8 +82,9 @@ async fn try_open(store: &dyn Store, name: &NodeName, node: &Node, ttl: Duration
     }
 }
 
-/// Returns whether the record was left by an earlier session of this same node. That means either this process, or a
-/// process since the same boot that used this data directory, whose lock the caller holds.
+/// Returns whether the record was left by an earlier session of this same node. This is true if this process wrote the
+/// record. It is also true if another process wrote it since the machine last booted, using the data directory that the
+/// caller has now locked.
 fn is_former_self(theirs: &Node, node: &Node) -> bool {
     theirs.holder == node.holder
         || (!node.boot.is_empty() && theirs.boot == node.boot && theirs.data_dir_id == node.data_dir_id)
@@ -124,8 +129,8 @@ pub fn put_self_check(name: &NodeName, seen: &Stored<Arc<Node>>, self_check: Opt
 /// Sets or clears the `suspected` flag in a node's record. Returns `None` if there is nothing to change or the session
 /// has ended.
 ///
-/// The node keeps its lease, so strict flows wait just as long as before. If the suspected node is the coordinator, it
-/// loses its leadership in the same commit and can no longer write as coordinator.
+/// The node keeps its lease, so its strict flows still do not move until the lease expires. If the suspected node is
+/// the coordinator, it loses its leadership in the same commit and can no longer write as coordinator.
 pub fn suspect(incarnation: &Incarnation, suspected: bool, cluster_state: &ClusterState) -> Option<Txn> {
     let is_coordinator = suspected && cluster_state.is_coordinator(&incarnation.node);
     let node = cluster_state.incarnation(&incarnation.node, incarnation.session)?;

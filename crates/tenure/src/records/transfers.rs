@@ -5,8 +5,9 @@ use tenure_store::{Guard, MAX_TXN_OPS, Txn};
 
 use super::{as_seen, keys, store_revision};
 
-/// Deletes a batch of finished transfers, except for the latest `kept`, together with all their records. For other
-/// flows the assignment and stop record outlive the flow, but a transfer's ID is never reused.
+/// Deletes a batch of finished transfers and all their records, but keeps the `kept` most recent transfers. The
+/// assignment and stop record of an ordinary flow are kept after its removal, in case its ID is reused. A transfer's ID
+/// is never reused, so these records are deleted too.
 pub fn retire(state: &ClusterState, kept: usize) -> Option<Txn> {
     let mut txn =
         Txn::new().guard(Guard::CreatedAt(keys::LEADERSHIP.into(), store_revision(state.leadership.as_ref()?.created)));

@@ -368,7 +368,8 @@ fn plan_apply(
     let seen = existing.map(|existing| requests::FlowAsRead::from_state(cluster_state, &spec.id, existing));
     match requests::applied(seen, spec.document()) {
         Err(error) => finished(Err(error)),
-        // The flow is unchanged only if the stored record is still the one we saw, so add a guard to the shared commit.
+        // The read model may be stale, so the flow may only appear to be unchanged. Add a guard to the batch's commit
+        // that checks the revision of the stored record.
         Ok(None) => {
             let unchanged = existing.map(|s| s.modified);
             Ok(Planned { effect: ApplyEffect::Unchanged, txn: requests::as_seen(&spec.id, unchanged), unchanged })

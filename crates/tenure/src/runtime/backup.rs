@@ -33,12 +33,13 @@ use crate::{
     },
 };
 
-/// Maximum lineage accepted from an export. A lineage is multiplied by [`MAX_IDS_PER_SECOND`] to make an origin, which sinks
-/// store as a signed 64-bit integer.
+/// Maximum lineage (the first component of fencing tokens) accepted from an export. The lineage is multiplied by
+/// [`MAX_IDS_PER_SECOND`] to compute a flow's `origin`, and the result must fit in the signed 64-bit integer that sinks
+/// store.
 const MAX_LINEAGE: u64 = i64::MAX as u64 / MAX_IDS_PER_SECOND / 2;
 const MISSING_SECRET: &str = "the export contains sealed secrets that this server's TENURE_SECRET cannot decrypt; pass the exporting \
-    cluster's secret with --old-secret-file FILE, or add it to TENURE_SECRET on this cluster's servers, after \
-    their own secret and a space";
+    cluster's secret with --old-secret-file FILE, or append it to TENURE_SECRET on this cluster's servers, \
+    separated by a space";
 
 /// Performs exports and imports with a server's store and sealing keys.
 #[derive(Clone)]
@@ -68,7 +69,7 @@ impl Backups {
         let ImportRequest { export, old_keys, check_only } = request;
         if export.lineage > MAX_LINEAGE {
             return Err(BackendError::Invalid(format!(
-                "the export is damaged: its lineage {} is out of range",
+                "the export is damaged: its lineage {} (the first component of its fencing tokens) is out of range",
                 export.lineage
             )));
         }
@@ -125,7 +126,8 @@ impl Backups {
         let given = given.map_err(|error| {
             BackendError::Invalid(format!("old_keys must have 64 hexadecimal digits each: {error}"))
         })?;
-        // A caller who has the keys can read the secrets anyway, so edited records are allowed.
+        // Skip the signature check for a caller who has the export's keys, because that caller can read the secrets
+        // anyway.
         if let Some(keyring) = (WrappingKeys { keys: given, in_clear: true }).open(&record) {
             return Ok(keyring);
         }
@@ -134,8 +136,8 @@ impl Backups {
                 TENURE_SECRET that the cluster had when it was exported";
             BackendError::Invalid(if old_keys.is_empty() { MISSING_SECRET } else { wrong }.to_owned())
         })?;
-        // Without the signature check, any other caller could edit a flow so that it sends its secret to their own
-        // address.
+        // This caller does not have the keys, so check the signatures. Otherwise the caller could edit a flow to send
+        // its secret to a server that the caller controls.
         match import::first_unsigned(export, &keyring) {
             None => Ok(keyring),
             Some(name) => Err(BackendError::Invalid(format!(
@@ -153,10 +155,15 @@ impl Backups {
     }
 
     async fn write(&self, lineage: u64, records: &ImportRecords) -> Result<ImportView, BackendError> {
-        // Raise the lineage first, so that every fencing token of an imported flow fences off the exporting cluster.
+        // Raise the lineage first, so that the imported flows get higher fencing tokens than any that the exporting
+        // cluster issued.
         let timeout = self.store.scale_timeout(STORE_TIMEOUT);
         let raised = self.world.timeout(timeout, lineage::raise_above(&*self.store, lineage)).await;
-        let raised = raised.ok_or_else(|| BackendError::Unknown("timed out raising the lineage".to_owned()))?;
+        let raised = raised.ok_or_else(|| {
+            BackendError::Unknown(
+                "timed out advancing this cluster's fencing tokens past those of the exporting cluster".to_owned(),
+            )
+        })?;
         raised.map_err(|unavailable| BackendError::Unavailable(unavailable.why))?;
         let (catalogs, mut conflicts) = self.write_stage(records, ImportStage::Catalogs, "catalog").await?;
         let (flows, more) = self.write_stage(records, ImportStage::Flows, "flow").await?;
@@ -255,8 +262,8 @@ impl From<Undecodable> for BackendError {
     }
 }
 
-/// Runs work over all records of a store on a blocking thread. With 100,000 flows it takes seconds, which would stall
-/// other tasks.
+/// Runs `work` on a blocking thread. Use this for work that processes every record in the store: with 100,000 flows it
+/// takes seconds, which would stall other tasks.
 pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> Result<T, BackendError> {
     tokio::task::spawn_blocking(work).await.map_err(|error| BackendError::WrongState(error.to_string()))
 }
@@ -265,7 +272,8 @@ pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
 fn check_documents(records: &ImportRecords) -> Result<(), BackendError> {
     fn text(document: &(impl HasSecrets + serde::Serialize)) -> String {
         let mut document = document.clone();
-        // A secret that is still sealed was already unreadable in the exporting cluster.
+        // A secret that is still sealed could not be decrypted in the exporting cluster either. Replace it with a
+        // placeholder, so that it does not fail validation.
         document.change_secrets(&mut |secret| {
             if secret.is_sealed() {
                 *secret = Secret::Value("lost".to_owned());

@@ -1,4 +1,5 @@
-//! Store requests on behalf of a waiting caller. Each has a timeout and reports failure with the API's error type.
+//! Helpers for store requests whose result a caller is waiting for. Each has a timeout and reports failure with the
+//! API's error type.
 
 use std::time::Duration;
 

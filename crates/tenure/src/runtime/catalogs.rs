@@ -24,8 +24,8 @@ const TICK_INTERVAL: Duration = Duration::from_millis(500);
 /// Reconciles the catalogs while this server is the coordinator. `broadcast` sends a catalog's status to the other
 /// servers.
 ///
-/// Run this on the data path's threads. Processing a long list takes seconds, and the other threads must stay free to
-/// renew sessions.
+/// Run this on the threads that run pipelines. Processing a catalog with many rows takes seconds, and the other threads
+/// must stay free to renew sessions.
 pub async fn reconcile(server: Arc<ServerBackend>, broadcast: impl Fn(&CatalogStatus) + Send) {
     let mut machine = Reconciler::new(server.me.clone());
     let mut in_flight: FuturesUnordered<BoxFuture<'_, Input>> = FuturesUnordered::new();
@@ -92,7 +92,7 @@ fn commit<'s>(
         };
         let result = result.map_or(BatchResult::Unknown, plans::batch_result);
         if matches!(result, BatchResult::Done(_)) && !removed.is_empty() {
-            info!(%catalog, flows = ?removed, "removing flows of a catalog");
+            info!(%catalog, flows = ?removed, "removing flows that belong to a catalog");
         }
         Input::CommitFinished(reader, result)
     })
@@ -102,7 +102,7 @@ fn commit<'s>(
 fn log(before: Option<&CatalogStatus>, now: &CatalogStatus) {
     let catalog = &now.catalog;
     if let Some(error) = now.error.as_ref().filter(|_| before.is_none_or(|before| before.error != now.error)) {
-        warn!(%catalog, ?error, "cannot use the latest read of a catalog; its flows are left unchanged");
+        warn!(%catalog, ?error, "cannot read or use a catalog's rows; its flows are left unchanged");
     }
     let holds = |status: &CatalogStatus| status.held_removals.is_some() || status.failed_wave.is_some();
     if holds(now) && !before.is_some_and(holds) {

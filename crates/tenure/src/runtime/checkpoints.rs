@@ -1,6 +1,8 @@
 //! Writes a node's checkpoints to the store. Changed checkpoints are written once a second, with many flows in each
-//! commit. Every write first reads the stored checkpoint, so neither a lost response nor a newer holder needs special
-//! handling.
+//! commit.
+//!
+//! A checkpoint is written only if it is newer than the stored one, which is read first. It is therefore safe to retry
+//! after a lost response, and a newer holder's checkpoint is never overwritten.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -71,8 +73,8 @@ impl CheckpointWriter {
         }
     }
 
-    /// Returns the checkpoints to write now. Checkpoints from a lost session are dropped, because their flow and all
-    /// its records may have been removed since.
+    /// Returns the checkpoints to write now. Checkpoints taken under a session that has since been lost are dropped,
+    /// because the flow and all its records may have been removed in the meantime.
     fn due(&self, now: Moment, all: bool) -> Vec<(FlowId, Checkpoint)> {
         self.unwritten.send_modify(|pending| pending.retain(|_, it| it.session.get() > Moment(0)));
         let pending = self.unwritten.borrow();

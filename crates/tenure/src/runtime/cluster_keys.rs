@@ -23,8 +23,9 @@ use crate::{
 
 /// How often to check whether the node's cluster secret has changed.
 const SECRET_POLL_INTERVAL: Duration = Duration::from_millis(500);
-const CANNOT_DECRYPT_MESSAGE: &str = "this node's TENURE_SECRET cannot decrypt the cluster's sealing keys; list the previous secret in it \
-    together with the new one. If the previous secret is lost, `tenure cluster rekey --force` creates new keys";
+const CANNOT_DECRYPT_MESSAGE: &str = "this node's TENURE_SECRET cannot decrypt the cluster's sealing keys; set \
+    TENURE_SECRET to both the new and the previous secret, separated by a space. If the previous secret is lost, \
+    `tenure cluster rekey --force` creates new keys";
 
 /// Reads, creates and caches the keys that seal the cluster's secrets.
 pub struct ClusterKeys {
@@ -72,8 +73,8 @@ impl ClusterKeys {
         (self.wrapping)().open(record)
     }
 
-    /// Adds a new key for all future sealing, and drops the copies of the keyring that are wrapped only for previous
-    /// cluster secrets. With `force`, a keyring that cannot be decrypted is discarded.
+    /// Adds a new key, which seals all secrets from now on. Also drops the copies of the keyring that only previous
+    /// cluster secrets can decrypt. With `force`, a keyring that this node cannot decrypt is discarded.
     pub(super) async fn renew(&self, force: bool) -> Result<Keyring, BackendError> {
         self.update(|wrapping, existing| match existing.map(|record| open(wrapping, record)) {
             Some(Ok(keyring)) => Ok(wrapped(wrapping, keyring.with_new_key())),
@@ -83,8 +84,8 @@ impl ClusterKeys {
         .await
     }
 
-    /// Keeps the keyring wrapped for every cluster secret that this node has or is given later, so that the previous
-    /// secret can be retired.
+    /// Watches this node's cluster secrets, and makes sure that the store has a copy of the keyring that each of them
+    /// can decrypt. This allows the previous secret to be retired after a rotation.
     pub async fn follow(self: Arc<Self>) {
         let mut done = WrappingKeys::NONE;
         loop {

@@ -100,7 +100,7 @@ struct Shell {
     role: watch::Sender<CoordinatorRole>,
     unplaced_refreshed_at: Moment,
     swap_interval: Duration,
-    /// When the current measurement round began, and the counter values at that time.
+    /// When the current period of load measurement began, and the counter values at that time.
     round: Option<(Moment, CounterSample)>,
 }
 
@@ -143,8 +143,8 @@ impl Shell {
         }
     }
 
-    /// Feeds load measurements to the state machine once per round. The first round starts when this server becomes
-    /// coordinator, so an election never makes a swap happen earlier.
+    /// Passes load measurements to the state machine once per `swap_interval`. The first interval starts when this
+    /// server becomes the coordinator, so an election never makes flows swap nodes sooner.
     fn measure(&mut self) {
         let now = self.world.now();
         if self.machine.role() != CoordinatorRole::Active {
@@ -221,7 +221,8 @@ impl Shell {
     fn publish_state(&mut self) {
         let role = self.machine.role();
         let was = *self.role.borrow();
-        // If this server has leadership to give up, report it as retired only once the resignation is committed.
+        // If this server is the coordinator, do not publish the `Retired` role until its resignation has been
+        // committed.
         let resigning =
             role == CoordinatorRole::Retired && matches!(was, CoordinatorRole::Active | CoordinatorRole::CatchingUp);
         if role != was && was != CoordinatorRole::Retired && !resigning {

@@ -18,7 +18,7 @@ use tracing::{debug, info};
 use super::critical_task::Process;
 use crate::{read_model::ReadModel, records::sessions, status::NodeReport};
 
-/// How often an idle server checks whether it is suspected itself.
+/// How often an idle server checks whether its own node is marked as suspected.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// An event received from another node. `line` is the unique ID of a connection.
@@ -43,7 +43,7 @@ pub enum PeerEvent {
     },
 }
 
-/// How a server reaches the other nodes.
+/// The operations that a server's failure detector performs on other nodes.
 pub trait Neighbours: Send + Sync {
     /// Probes a node by opening a connection and closing it again.
     fn dial(&self, node: &Node) -> BoxFuture<'static, Dialed>;
@@ -122,7 +122,8 @@ impl StatusListener {
                 }
             }
             Effect::Broadcast(failure) => {
-                debug!(node = %failure.gone.node, "a node closed its connection and its host refuses new ones; notifying the other servers");
+                debug!(node = %failure.gone.node, "a node closed its connection and its host refuses new connections, so its process appears \
+                    to be dead; notifying the other servers");
                 self.neighbours.broadcast(&failure);
             }
             Effect::Suspect(incarnation, after) => {
@@ -135,7 +136,7 @@ impl StatusListener {
         }
     }
 
-    /// Returns the node's record, if it still belongs to this incarnation.
+    /// Returns the node's record, if the node still has the session that `incarnation` identifies.
     fn node(&self, incarnation: &Incarnation) -> Option<Arc<Node>> {
         self.read_model
             .snapshot()
@@ -144,15 +145,15 @@ impl StatusListener {
             .map(|node| Arc::clone(&node.value))
     }
 
-    /// Sets or clears an incarnation's `suspected` flag after a delay, unless another server has done so by then.
+    /// Sets or clears a node's `suspected` flag after a delay, unless another server has done so by then.
     fn write(&self, incarnation: Incarnation, suspected: bool, after: Duration) {
         let decided = sessions::suspect(&incarnation, suspected, self.read_model.snapshot().records());
         let Some(txn) = decided else { return };
         let this = self.clone();
         self.world.spawn(Box::pin(async move {
             this.world.sleep(after).await;
-            // Commit the original transaction instead of building a new one. Its guard fails if the suspicion was
-            // cleared in the meantime.
+            // Check that the change is still needed, but commit the transaction that was built before the delay. Its
+            // guard fails if the suspicion was cleared in the meantime, which a newly built transaction would miss.
             if sessions::suspect(&incarnation, suspected, this.read_model.snapshot().records()).is_none() {
                 return;
             }

@@ -21,7 +21,8 @@ pub(super) async fn apply(server: Arc<ServerBackend>, all: LoadedDocuments) {
     while server.ready().is_err() {
         server.world.sleep(Duration::from_millis(100)).await;
     }
-    // A document that waits for an older node to leave must not hold up the others.
+    // Apply the documents concurrently, so that one that must wait for a node on an older release to leave does not
+    // hold up the others.
     let catalogs = join_all(all.catalogs.into_iter().map(|found| catalog(&server, found.document)));
     let left = flows(&server, all.flows.into_iter().map(|found| found.spec).collect(), false).await;
     join(flows(&server, left, true), catalogs).await;
@@ -41,8 +42,8 @@ async fn catalog(server: &ServerBackend, document: CatalogDocument) {
     }
 }
 
-/// Applies flows. Flows that an older node cannot read are retried if `awaits_older_nodes` is set, and returned
-/// otherwise.
+/// Applies flows. A flow cannot be applied while a node on an older release is unable to read it. Such flows are
+/// retried if `awaits_older_nodes` is set, and returned otherwise.
 async fn flows(server: &ServerBackend, mut left: Vec<Spec>, awaits_older_nodes: bool) -> Vec<Spec> {
     let mut postponed = Vec::new();
     while !left.is_empty() {

@@ -30,7 +30,8 @@ use crate::{
 
 /// The pause between two rounds of checks.
 const ROUND_INTERVAL: Duration = Duration::from_millis(500);
-/// The pause between rounds while no check is in progress. Such a round only looks for failing flows.
+/// The pause between rounds while no check is in progress. An idle round only looks for flows that have started to
+/// fail.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before retrying the first read from the store at startup.
@@ -142,8 +143,9 @@ impl Rounds {
         Ok(orders.filter(|order| could_get(&order.flow)).map(Arc::new).collect())
     }
 
-    /// Replaces failed checks whose flow has been stopped or changed, since that alone does not make the node fit. Such
-    /// a check continues with another flow that has the same needs, and ends only if there is none.
+    /// Finds another flow for each failed check whose flow has been stopped or changed, because losing the flow does
+    /// not prove that the node is fit. The check continues with a flow that needs the same things from the node, and
+    /// ends only if there is no such flow.
     async fn replace_obsolete(&mut self, results: &mut Vec<(Needs, CheckResult)>, cluster: &ClusterState) {
         let mut failures = self.inspector.report().failures;
         failures

@@ -30,7 +30,8 @@ pub use workers::remote;
 
 /// How often to refresh the list of servers.
 const SERVER_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Number of polls (30 s in total) after which the database no longer lists a server that is gone.
+/// Number of consecutive polls (30 s in total) for which another server must have this server's address before a
+/// warning is logged. By then, the database no longer lists a server that is gone.
 const STALE_SERVER_POLLS: u32 = 150;
 
 /// A server whose store is in a database.
@@ -139,7 +140,7 @@ async fn track_servers(server: std::sync::Weak<JournalServer>, notifier: Arc<Not
     }
 }
 
-/// The timing of connections between nodes, with every timeout following the node's RPC timeout.
+/// Returns the timing settings for connections between nodes. Every timeout is scaled with the node's RPC timeout.
 pub fn raft_timing(timing: &Timing) -> RaftTiming {
     let (scale, defaults) = (TimeoutScale::new(timing.rpc_timeout), RaftTiming::default());
     RaftTiming {
@@ -163,8 +164,8 @@ fn recovery(timing: &Timing) -> Recovery {
         begin: |all, clock| {
             let mut commits =
                 restore::prepare_restored_store(all, clock).map_err(|unreadable| unreadable.to_string())?;
-            // Servers create the cluster record at startup, but these servers are already running. The commit is
-            // rejected if the record still exists.
+            // Recreate the cluster record in case it was lost. Servers normally create it at startup, but a recovery
+            // happens while they are already running. This commit is rejected if the record still exists.
             commits.push(lineage::bootstrap(data_dir::random_holder().to_string(), clock));
             Ok(commits)
         },

@@ -41,8 +41,9 @@ impl Leaving {
         }
         self.node.leave(!successors.holder);
         let mut status = self.node.status();
-        // Other nodes may leave after this one, and the store may become unavailable. Once no node can take the flows,
-        // or the store cannot confirm that one can, release them instead.
+        // Keep checking while the handover runs, because other nodes may also leave and the store may become
+        // unavailable. If no node can take the flows any more, or the store does not respond, release the flows instead
+        // of handing them over.
         while self.world().timeout(SUCCESSOR_POLL_INTERVAL, status.wait_for(|status| status.left)).await.is_none() {
             if !self.successors().await.holder {
                 self.node.leave(true);

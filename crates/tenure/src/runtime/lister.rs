@@ -14,7 +14,7 @@ use crate::documents::Template;
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of rows to process before yielding the thread to the feeds. A hundred thousand rows take seconds.
 const ROWS_PER_YIELD: usize = 500;
-/// Maximum total size of one catalog's flow documents, as JSON. A large template can make even a short list exceed it.
+/// Maximum total size of one catalog's flow documents, as JSON. With a large template, even a few rows can exceed it.
 const MAX_FLOW_BYTES: usize = 160 * 1024 * 1024;
 
 /// Reads catalogs.
@@ -27,7 +27,7 @@ pub struct Lister {
 }
 
 impl Lister {
-    /// Reads the catalog's complete list, or returns the reason why that failed.
+    /// Reads all of the catalog's rows, or returns the reason why that failed.
     pub(super) async fn list(&self, mut catalog: CatalogDocument, keyring: &Keyring) -> Result<Listing, String> {
         keyring.open(&mut catalog);
         if catalog.has_secret(Secret::is_sealed) {
@@ -35,7 +35,7 @@ impl Lister {
         }
         let template = Template::new(&catalog).map_err(|problems| problems[0].to_string())?;
         let read = self.world.timeout(READ_TIMEOUT, self.rows.read(&catalog.from)).await;
-        let rows = read.ok_or_else(|| format!("timed out after {READ_TIMEOUT:?} reading the list"))??;
+        let rows = read.ok_or_else(|| format!("timed out after {READ_TIMEOUT:?} reading the catalog's rows"))??;
         if let Some(column) = template.unknown_column(rows.rows()) {
             let hint = if rows.format == Some(RowFormat::Csv) { "; the first line must name the columns" } else { "" };
             return Err(format!("no row has the column {column}, which `where` refers to{hint}"));
@@ -52,7 +52,8 @@ impl Lister {
             if bytes > MAX_FLOW_BYTES {
                 let most = MAX_FLOW_BYTES >> 20;
                 return Err(format!(
-                    "the flow documents for this list exceed {most} MiB; shorten the template, or split the list"
+                    "the flow documents for this catalog exceed {most} MiB; shorten the template, or split \
+                     the rows between several catalogs"
                 ));
             }
             if let Some(former) = former {

@@ -1,6 +1,7 @@
-//! Reports flows and catalogs that the store's database has lost, and writes them back if it was emptied.
+//! Reports flows and catalogs that the store's database has lost, and writes them back if the database lost all of its
+//! data.
 //!
-//! After a partial loss nothing is written back: the database may have been restored from a backup on purpose.
+//! After a partial loss nothing is written back, because the database may have been restored from a backup on purpose.
 
 use std::{sync::Arc, time::Duration};
 
@@ -49,7 +50,8 @@ pub(super) async fn handle(backups: &Backups, before: Arc<Snapshot>) -> Result<(
     for conflict in written.conflicts.iter().take(MAX_LOGGED_CONFLICTS) {
         let (kind, name, difference) = (&conflict.kind, &conflict.name, &conflict.difference);
         warn!(
-            "the {kind} {name} was not written back: it was created again after the loss, and its {difference} differs"
+            "the lost {kind} {name} was not written back to the store, because a {kind} with that name and a \
+             different {difference} was created after the loss"
         );
     }
     let finish = |now: &Snapshot| losses::finish(&before, now, written.conflicts.is_empty());

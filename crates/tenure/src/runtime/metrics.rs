@@ -71,7 +71,8 @@ impl Metrics {
     }
 }
 
-/// A store wrapper that counts commits and scales its callers' timeouts with the node's RPC timeout.
+/// A store wrapper that counts commits. It also scales the timeouts of store requests in proportion to the node's RPC
+/// timeout.
 pub struct Metered {
     inner: Arc<dyn tenure_store::Store>,
     metrics: Metrics,

@@ -43,7 +43,7 @@ const _: () = assert!(
 );
 /// Maximum number of inputs handled in one iteration of the node loop.
 const MAX_INPUTS_PER_TICK: usize = 1024;
-/// Timeout for one attempt to raise the cluster's lineage.
+/// Timeout for one attempt to raise the cluster's lineage, which is the first component of its fencing tokens.
 const RAISE_LINEAGE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The current status of a node, as published to other tasks.
@@ -59,7 +59,8 @@ pub struct NodeStatus {
 
 /// The components needed to start a node.
 pub struct NodeParts {
-    /// The clock and the threads of the control path.
+    /// Provides the clock and the threads for control tasks, such as renewing the session. Pipelines run on other
+    /// threads.
     pub world: Arc<dyn Process>,
     /// The node's name.
     pub name: NodeName,
@@ -99,7 +100,8 @@ impl NodeHandle {
         *self.lease.borrow()
     }
 
-    /// Returns a watch on the latest revision that a lease renewal has shown to be committed.
+    /// Returns a watch on the latest store revision that is known to be committed. Responses to lease renewals update
+    /// it.
     pub fn committed(&self) -> watch::Receiver<Revision> {
         self.committed.clone()
     }
@@ -252,8 +254,8 @@ impl Shell {
             Effect::Start(flow, token, order, fenced_before) => self.start_flow(flow, token, &order, fenced_before),
             Effect::Halt { flow, token, flush, by } => self.pipelines.halt(flow, token, flush, by),
             Effect::Abort(flow) => self.world.end(&format!(
-                "the pipeline of {flow} is blocking its thread and cannot be stopped, and no other node may \
-                 run that flow until it stops"
+                "the pipeline of {flow} is blocking its thread and cannot be stopped, which keeps every \
+                 other node from running that flow"
             )),
             Effect::CloseFence(flow, token, order, fenced_before) => {
                 self.close_fence(flow, token, &order, fenced_before)
@@ -424,8 +426,9 @@ impl Shell {
 
     // --- flows ---------------------------------------------------------------------------------
 
-    /// Raises the cluster's lineage above that of `stored`, then releases the flow. The order matters, because the next
-    /// holder's fencing token takes its lineage from the cluster as soon as the flow is released.
+    /// Raises the cluster's lineage so that new fencing tokens are higher than `stored`, the token found in the sink,
+    /// and then releases the flow. The lineage must be raised first, because the next holder gets its token as soon as
+    /// the flow is released.
     fn raise_lineage_and_release(&self, write: FlowWrite, stored: Token) {
         let (store, writes, to_node) = (Arc::clone(&self.store), self.writes.clone(), self.to_node.clone());
         let world: Arc<dyn World> = self.world.clone();
@@ -435,7 +438,8 @@ impl Shell {
             match raised.unwrap_or_else(|| Err(Unavailable { why: "timed out waiting for the store".to_owned() })) {
                 Ok(()) => drop(writes.send(write)),
                 Err(Unavailable { why }) => {
-                    warn!(flow = %write.flow, %stored, why, "cannot raise the cluster's lineage so that the flow can take over its sink; retrying");
+                    warn!(flow = %write.flow, %stored, why, "cannot advance the cluster's fencing tokens past the token in the sink, so the flow \
+                        cannot write yet; retrying");
                     drop(to_node.send(Input::Committed(write.flow, write.revision, CommitResult::NotNow)));
                 }
             }

@@ -105,8 +105,8 @@ impl CatalogBackend for ServerBackend {
 }
 
 impl ServerBackend {
-    /// Rejects a catalog that a live node is too old to read. The catalog's secrets must not be sealed yet, because
-    /// they may contain placeholders.
+    /// Rejects a catalog if any live node runs a release that is too old to read it. Call this before sealing the
+    /// catalog's secrets, because they may contain placeholders that must be checked too.
     pub(in crate::runtime) fn check_nodes_can_read(&self, document: &CatalogDocument) -> Result<(), BackendError> {
         let unread = unread_catalog(document, self.read_model.snapshot().records().versions());
         unread.map_or(Ok(()), |unread| Err(BackendError::OlderNode(unread)))
@@ -148,7 +148,8 @@ fn changed(snapshot: &ClusterSnapshot, name: &CatalogName, change: CatalogChange
         CatalogChange::Remove { with_flows: false } => return Ok(catalogs::put_sync(state, name, None)),
         CatalogChange::Remove { with_flows: true } => {
             let mut txn = catalogs::put_catalog(state, &Catalog { forget: true, ..Catalog::clone(&catalog.value) });
-            // The reconciler carries out the removal, and skips a catalog without a sync record.
+            // Create the sync record if it is missing. The reconciler carries out the removal, and it skips catalogs
+            // that have no sync record.
             if stored.is_none() {
                 join(&mut txn, &catalogs::put_sync(state, name, Some(&sync)));
             }

@@ -1,4 +1,5 @@
-//! Handles a control plane's request about a transfer by repeating read, decide and commit until there is a response.
+//! Handles a control plane's request about a transfer. It reads the transfer's records, decides what to do and commits
+//! any change, and repeats these steps until it can respond.
 
 use std::{sync::Arc, time::Duration};
 
@@ -33,7 +34,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 enum AttemptOutcome {
     Decided(Result<SignalOutcome, Denial>),
     Committed,
-    /// A stop is in progress according to the flow record at this revision.
+    /// The transfer's flow is still stopping. Holds the revision of the flow record that was read.
     Stopping(Revision),
 }
 
@@ -114,7 +115,8 @@ impl ServerBackend {
         }
     }
 
-    /// Waits until this server's read model shows that the request no longer needs to wait for the stop.
+    /// Waits until the read model has reached revision `since` and shows that the transfer's flow is no longer
+    /// stopping, so that the request can be tried again.
     async fn wait_for_stop(&self, id: &FlowId, signal: &Signal, since: Revision) {
         let mut revisions = self.read_model.revisions();
         let waits = || {

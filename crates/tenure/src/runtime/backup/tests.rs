@@ -147,7 +147,7 @@ async fn a_rejected_import_writes_nothing() {
     let (export, target) = (source().await.export().await.unwrap(), cluster("new", 7, 2).await);
     let before = target.all().await;
     for (export, secret, words) in [
-        (export.clone(), None, "--old-secret-file FILE, or add it to TENURE_SECRET"),
+        (export.clone(), None, "--old-secret-file FILE, or append it to TENURE_SECRET"),
         (export.clone(), Some(3), "cannot decrypt"),
         (edited(&export, "\"h:1\"", "\"no port\""), Some(1), "is not valid"),
         (edited(&export, "\"lines\"", "\"avro\""), Some(1), "cannot read the flow c.1"),
@@ -253,7 +253,8 @@ async fn a_partial_loss_is_only_reported() {
     before.entries.retain(|it| &*it.key != "flow/removed");
     cluster.put(flow("stopped")).await;
     cluster.commit(Txn::new().delete(keys::flow(&FlowId::new("new").unwrap()))).await.unwrap();
-    // Neither a record that recovery has rewritten nor a flow that was applied afterwards is a loss.
+    // Two things must not count as a loss: a record that recovery has rewritten, and a flow that was applied after the
+    // loss.
     cluster.put(Flow { requested_node: None, ..cluster.flow("c.2").await }).await;
     cluster.put(flow("later")).await;
     for _server in 0..2 {

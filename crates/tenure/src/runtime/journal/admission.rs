@@ -1,8 +1,8 @@
 //! Keeps a server with the wrong secret out of a running cluster.
 //!
-//! The database does not know the cluster's secret. Without this check, such a server could open the journal, become
-//! ready and replace the working servers in a rolling deployment, even though it can neither reach other nodes nor
-//! decrypt sealed secrets.
+//! The database does not know the cluster's secret, so it cannot reject such a server. Without this check, the server
+//! could open the store and report that it is ready, although it cannot reach other nodes or decrypt sealed secrets. A
+//! rolling deployment would then replace all the working servers.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,7 +25,7 @@ use crate::runtime::clock;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Waits until no live server rejects this one. A server is live if it still renews leases.
+/// Waits for as long as any live server rejects this server's connections. A server is live if it still renews leases.
 pub(super) async fn wait_until_accepted(
     driver: &Arc<dyn Driver>,
     transport: &dyn Transport,
@@ -55,7 +55,8 @@ pub(super) async fn wait_until_accepted(
     }
 }
 
-/// A server listed in the lease rows, the tags of those rows, and the server's response to a probe.
+/// What was observed about one server that the database's lease rows list: the tags of its rows, which change with
+/// every renewal, and its response to a probe.
 struct Observation {
     server: ServerLease,
     tags: BTreeSet<u64>,
@@ -87,7 +88,8 @@ impl Rejections {
             let rejection = match (probed, earlier) {
                 (Probed::Rejected(why), Some(earlier)) => Some(Rejection { why, ..earlier }),
                 (Probed::Rejected(why), None) => Some(Rejection { why, tags, since: now, is_renewing: false }),
-                // One probe that times out must not let this server in.
+                // If a live server has rejected this one before, keep the rejection. A probe that merely times out must
+                // not allow this server to start.
                 (Probed::Silent(_), earlier) => earlier.filter(|earlier| earlier.is_renewing),
                 (Probed::Member(_) | Probed::Newcomer, _) => None,
             };
@@ -104,11 +106,12 @@ impl Rejections {
         Some(match is_renewing {
             true => format!(
                 "this server's secret differs from that of the running server {name} at {addr} ({why}), so \
-                 it will not open the store. Start it with the cluster's secret; to change the secret, first \
-                 give every node both (TENURE_SECRET=\"NEW OLD\")"
+                 this server will not open the store. Start it with the cluster's secret; to change the \
+                 secret, first give every node both the new and the old one (TENURE_SECRET=\"NEW OLD\")"
             ),
             false => format!(
-                "{addr} rejects this server ({why}); waiting up to {ttl:?} to see whether {name} still runs there"
+                "{addr} rejects this server ({why}); waiting up to {ttl:?} to see whether server {name} is \
+                 still running at that address"
             ),
         })
     }
