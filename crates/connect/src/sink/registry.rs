@@ -1,5 +1,5 @@
-//! The registry of a node's sinks. Flows with the same address share a hub, which lives as long as any flow holds a
-//! handle to it.
+//! The registry of a node's sinks. Flows with the same sink address share one hub, which owns the connections. A hub
+//! lives as long as any flow holds a handle to it.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -41,8 +41,8 @@ use crate::{
     world::World,
 };
 
-/// Maximum time that a fence query waits to read the files that hold a sink's address. A flow whose node has an
-/// unconfirmed lease queries its fence every second.
+/// Timeout for reading the files that hold a sink's address during a fence query. It is short because a flow queries
+/// its fence every second while its node's session is unconfirmed.
 const RESOLVE_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// The sinks of one node.
@@ -72,17 +72,17 @@ struct Open {
     #[cfg(feature = "mongodb")]
     mongodb: HashMap<String, Weak<MongoDbHub>>,
     stdout: Weak<StdoutHub>,
-    /// The hubs by address as written in flow documents, before secrets and links are resolved. Each entry is the hub
-    /// that the address last resolved to.
+    /// Maps each address as written in a flow document to the hub that it last resolved to. The keys are the addresses
+    /// before secrets and symbolic links are resolved.
     by_spec_address: HashMap<Database, Weak<dyn Hub>>,
 }
 
 impl Sinks {
     /// Creates the registry. No sink is accessed before a flow claims its fence.
     ///
-    /// `application_name` identifies this process's connections to PostgreSQL's operators, and to claims that are
-    /// blocked by a frozen process. It must start with `tenure/` and be different in every process, such as
-    /// `tenure/node-1/5f3a9c01`.
+    /// `application_name` labels this process's PostgreSQL connections. Database operators see it, and a blocked claim
+    /// uses it to recognise a frozen Tenure process. It must start with `tenure/` and be different in every process,
+    /// such as `tenure/node-1/5f3a9c01`.
     ///
     /// Must be called inside a Tokio runtime, on which the hubs' tasks will run.
     pub fn new(application_name: &str, world: Arc<dyn World>) -> Sinks {
@@ -230,7 +230,11 @@ impl Registry {
             Sink::Http(sink) => {
                 let checkpoints = self.checkpoints.get().cloned();
                 let checkpoints = checkpoints.ok_or_else(|| {
-                    Reason::new(Code::SinkRefuses, "an http sink can run only on a node, which stores its position")
+                    Reason::new(
+                        Code::SinkRefuses,
+                        "an http sink can run only on a node, because the flow's position has to be stored in \
+                         the cluster",
+                    )
                 })?;
                 let receiver = HttpReceiver::new(sink, &spec.codec, self.trust.clone(), Arc::clone(&self.world))?;
                 Arc::new(PushSink::new(spec, Box::new(receiver), checkpoints, Arc::clone(&self.world)))
@@ -256,14 +260,14 @@ impl Registry {
             Sink::MongoDb(it) => self.mongodb(&it.url).map_err(|reason| SinkLabel(sink).annotate(&reason))?,
             #[cfg(not(feature = "mongodb"))]
             Sink::MongoDb(_) => return Err(super::without_mongodb()),
-            // Neither sink has fences, and the stdout hub reports none.
+            // Neither of these sinks has fences. The stdout hub reports no fences, so it serves for both.
             Sink::Stdout(_) | Sink::Http(_) => self.stdout(),
             Sink::Postgres(postgres) => self.postgres(postgres).map_err(|reason| SinkLabel(sink).annotate(&reason))?,
         })
     }
 
-    /// Finds the hub for these flows. If it is already open, it is found by its address as written, without reading any
-    /// file.
+    /// Finds the hub for these flows. A hub that is already open is looked up by the address in the flow document, so
+    /// no file has to be read.
     async fn find(
         self: &Arc<Self>,
         database: Option<Database>,

@@ -10,11 +10,11 @@ use std::{
 use super::committer::RejectedRow;
 use crate::record::{Cell, Rejected, Row};
 
-/// Number of rejected records that `tenure_rejected` keeps per flow; older ones are deleted. This covers a night of a
-/// feed that sends a bad record every half second.
+/// Number of rejected records that `tenure_rejected` keeps per flow. Older ones are deleted. This is enough for one
+/// night if a feed sends a bad record every half second.
 pub const MAX_REJECTED_PER_FLOW: usize = 100_000;
 
-/// Number of rejected records of a flow between two deletions of its oldest ones.
+/// A flow's oldest rejected records are deleted each time it has rejected this many more.
 const RECORDS_PER_CLEANUP: u32 = 1_000;
 
 /// The number of records rejected per flow since its oldest ones were last deleted.
@@ -22,8 +22,8 @@ const RECORDS_PER_CLEANUP: u32 = 1_000;
 pub(super) struct CleanupCounters(Mutex<HashMap<Box<str>, u32>>);
 
 impl CleanupCounters {
-    /// Counts one rejected record, and returns whether it is time to delete the flow's oldest. That is the case for the
-    /// first record, because the number already stored is unknown, and then periodically.
+    /// Counts one rejected record, and returns whether the flow's oldest rejected records should be deleted now.
+    /// Returns true periodically, and also for the first record, because the number already stored is unknown.
     pub(super) fn count_and_check(&self, flow: &str) -> bool {
         let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match kept.get_mut(flow) {

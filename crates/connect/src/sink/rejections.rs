@@ -1,5 +1,7 @@
-//! Counts each flow's consecutive rejected rows since its last stored row. The count outlives the flow's attempts,
-//! because otherwise a flow that failed for too many rejected rows would skip as many again each time it restarts.
+//! Counts each flow's consecutive rejected rows since its last stored row.
+//!
+//! The count is kept when a flow restarts. Otherwise a flow that failed because of too many rejected rows would skip
+//! the same number of rows again after every restart.
 
 use std::{
     collections::HashMap,
@@ -10,8 +12,8 @@ use tenure_core::id::FlowId;
 
 use super::Written;
 
-/// The number of consecutive rejected rows per flow. There is one per node, and it holds only flows whose rows are
-/// currently being rejected.
+/// The number of consecutive rejected rows per flow. Each node has one such map, which contains only the flows whose
+/// rows are currently being rejected.
 #[derive(Clone, Default)]
 pub(crate) struct RejectionStreaks(Arc<Mutex<HashMap<FlowId, u32>>>);
 
@@ -26,8 +28,8 @@ impl RejectionStreaks {
         self.counts().get(flow).copied().unwrap_or(0)
     }
 
-    /// Records the result of a batch. `unreadable` is the number of its records that were rejected before they reached
-    /// the table, which do not count.
+    /// Updates the count with the result of a batch. `unreadable` is the number of records in the batch that were
+    /// rejected before they reached the table. Those records are not counted.
     pub(crate) fn note(&self, flow: &FlowId, written: &Written, unreadable: u64) {
         let Written::Committed { rows, rejected } = written else { return };
         let refused = rejected.saturating_sub(unreadable);

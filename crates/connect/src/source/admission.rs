@@ -1,10 +1,11 @@
-//! Checks that a flow can keep all of a POST body, before any of the body is accepted.
+//! Checks a POST body before any of it is accepted, to ensure that the flow can store every record in full, either as a
+//! row or as a rejected record.
 
 use tenure_core::flow::Spec;
 
 use crate::{codec::Decoder, record::Batch, sink::MAX_REJECTED_PER_FLOW};
 
-/// A body of up to this size is kept in full even if all of it is rejected.
+/// A body of up to this size is small enough to be stored in full, even if all of its records are rejected.
 const MAX_UNCHECKED_BYTES: usize = 16 * 1024;
 
 /// The reason why a request body is rejected.

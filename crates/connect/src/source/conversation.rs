@@ -41,7 +41,7 @@ pub(super) struct PlaceholderValues {
     /// The feed session of the position, if the flow uses `position.session`.
     pub(super) session: Option<String>,
     pub(super) params: BTreeMap<String, String>,
-    /// The parameters that may come from a catalog's row.
+    /// The names of the parameters whose values may come from a catalog's row.
     pub(super) opaque: Vec<String>,
 }
 
@@ -81,8 +81,8 @@ struct Reply {
 }
 
 impl Script {
-    /// Builds the script of a flow. `ending` is appended to each message that lacks it, except for a `hello` that is a
-    /// single string.
+    /// Builds the script of a flow. `ending` is appended to each message that does not already end with it. The
+    /// exception is a `hello` that is a single string, which is sent as written.
     pub(super) fn of(document: &Document, names: PlaceholderValues, ending: &'static str, deadline: Instant) -> Script {
         let ControlMessages { hello, keepalive, answers } = document.source.control_messages();
         let fill =
@@ -178,8 +178,8 @@ struct KeepaliveTimer {
 }
 
 impl<L: DuplexSource> Conversation<L> {
-    /// Waits for the expected response, removes it from `early` unless it is in an array with data, and returns its
-    /// index.
+    /// Waits for the expected response and returns its index in `early`. The response is removed from `early`, unless
+    /// it arrived in a JSON array that also contains data.
     async fn expect(&mut self, mut test: ConditionMatcher, from: usize, deadline: Instant) -> Result<usize, Reason> {
         let (mut seen, mut came) = (from, 0);
         loop {
@@ -287,7 +287,7 @@ impl<L: DuplexSource> Source for Conversation<L> {
 /// The automatic reply to a message.
 struct AutoReply {
     text: Option<String>,
-    /// False if the matching message was in an array together with data.
+    /// False if the message that triggered the reply arrived in a JSON array that also contains data.
     is_alone: bool,
 }
 

@@ -27,7 +27,7 @@ pub(super) async fn dial(address: &str) -> Result<TcpStream, Reason> {
     dial_where(address, |_| true).await
 }
 
-/// Like `dial`, but tries only the addresses for which `is_allowed` returns true.
+/// Connects to `host:port`, trying only the IP addresses for which `is_allowed` returns true.
 pub(crate) async fn dial_where(address: &str, is_allowed: impl Fn(IpAddr) -> bool) -> Result<TcpStream, Reason> {
     let unreachable = |error: &dyn std::fmt::Display| {
         Reason::new(Code::SourceUnreachable, format!("cannot connect to {address}: {error}"))
@@ -42,8 +42,8 @@ pub(crate) async fn dial_where(address: &str, is_allowed: impl Fn(IpAddr) -> boo
         Some(DialError::Failed(error)) => unreachable(&error),
         None => unreachable(&"the host name resolves to no address"),
     })?;
-    // Disable Nagle's algorithm. Outgoing messages are hellos and pongs, which are small and which the upstream waits
-    // for.
+    // Disable Nagle's algorithm. The only outgoing messages are small ones, such as the `hello` and pongs, and the
+    // upstream is waiting for them.
     stream.set_nodelay(true).map_err(|error| unreachable(&error))?;
     keep_alive(&stream).map_err(|error| unreachable(&error))?;
     Ok(stream)

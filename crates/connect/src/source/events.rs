@@ -28,7 +28,7 @@ pub(super) struct Events {
     has_id: bool,
     /// Whether the flow's position is the event ID. If so, an ID without data also moves the position.
     pub(super) resumes_by_id: bool,
-    /// The delay that the server requested before each later request.
+    /// The delay that the server asked clients to wait before each reconnect.
     pub(super) retry: Option<Duration>,
 }
 
@@ -99,8 +99,8 @@ impl Events {
             record.extend(b"}\n");
             take(Chunk { bytes: &record, end: End::Open });
         }
-        // Report the ID separately if there is no record to carry it, or if it is empty and so clears the position.
-        // Increasing IDs are never cleared.
+        // Report the ID as a separate position in two cases: the event has no data, or the ID is empty, which clears
+        // the position. With `order: increasing`, an empty ID is ignored instead.
         let is_position = if self.id.is_empty() { self.inherits_id } else { !has_data };
         if std::mem::take(&mut self.has_id) && self.resumes_by_id && is_position {
             take(Chunk { bytes: &self.id, end: End::Position });

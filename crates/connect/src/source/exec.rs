@@ -89,7 +89,7 @@ impl ExecList {
 }
 
 /// Starts a configured command without a shell, and writes the flow's `hello` to its standard input. Standard input
-/// stays open, so that its closing signals the end of the flow to the command and its descendants.
+/// stays open until the flow ends, so the command and its descendants can exit when they see it close.
 pub(super) async fn open(
     list: Arc<ExecList>,
     name: &str,
@@ -159,7 +159,7 @@ impl DuplexSource for Feed {
 }
 
 impl Feed {
-    /// Takes the command out, if it is still running and is not being shut down.
+    /// Takes ownership of the command, if it is still running and is not being shut down.
     fn take(&mut self) -> Option<Box<Running>> {
         match self {
             Feed::Running(_) => match std::mem::replace(self, Feed::Closing(Box::pin(std::future::ready(())))) {
@@ -173,7 +173,8 @@ impl Feed {
 
 struct Running {
     name: Box<str>,
-    /// Declared before `child`, so that the group is killed while its leader still holds the process ID.
+    /// The command's process group. It is declared before `child` so that it is killed first, before the child is
+    /// reaped and its process ID can be reused.
     group: Group,
     child: Child,
     stdin: Option<ChildStdin>,
@@ -238,7 +239,7 @@ impl Running {
     }
 
     /// Sends SIGTERM and gives the command and its descendants time to clean up, for example to remove a lock file.
-    /// They are finished when no process holds the output pipes open.
+    /// They count as finished once no process holds the output pipes open.
     async fn terminate(mut self: Box<Self>) {
         drop(self.stdin.take());
         self.group.signal(Signal::TERM);

@@ -1,7 +1,7 @@
-//! Shortens oversized WebSocket messages before the protocol library sees them.
+//! Truncates oversized WebSocket messages before the protocol library sees them.
 //!
-//! The library can only fail the connection at such a message. The feed would then send it again after each reconnect,
-//! and the flow would never get past it.
+//! The library cannot skip an oversized message; it closes the connection with an error. The upstream would then send
+//! the same message after each reconnect, and the flow would never get past it.
 
 use std::{
     collections::VecDeque,
@@ -32,9 +32,10 @@ pub(super) struct FrameLimit<S> {
 #[derive(Default)]
 struct Filter {
     limit: u64,
-    /// The bytes received so far of an incomplete frame header.
+    /// The part of the current frame header that has been received so far.
     header: Vec<u8>,
-    /// The number of bytes of the current frame that remain to be passed on. The next `dropping` bytes are discarded.
+    /// The number of bytes of the current frame that remain to be passed on. After those, `dropping` more bytes are
+    /// discarded.
     passing: u64,
     dropping: u64,
     /// The length of the current message so far.
@@ -47,7 +48,7 @@ struct Filter {
 }
 
 impl<S> FrameLimit<S> {
-    /// `already_read` is what arrived together with the handshake.
+    /// Wraps `stream`. `already_read` holds any bytes that arrived together with the handshake response.
     pub(super) fn new(stream: S, already_read: &[u8], limit: usize) -> io::Result<FrameLimit<S>> {
         let (mut filter, mut ready) = (Filter { limit: limit as u64, ..Filter::default() }, VecDeque::new());
         filter.run(already_read, &mut ready)?;
@@ -91,8 +92,8 @@ impl Filter {
         self.header.clear();
         self.passing = length;
         if let OpCode::Data(kind) = header.opcode {
-            // Relabel text as binary, because the library fails the connection on truncated or invalid UTF-8. The codec
-            // rejects only the affected record.
+            // Relabel text messages as binary, because the library closes the connection if text is truncated or
+            // invalid UTF-8. The codec handles invalid text by rejecting only the affected record.
             header.opcode = OpCode::Data(if kind == Data::Text { Data::Binary } else { kind });
             let before = std::mem::take(&mut self.length);
             let total = before.saturating_add(length);

@@ -71,7 +71,8 @@ impl<'d> Get<'d> {
         let public = [
             (ACCEPT, accept),
             (ACCEPT_ENCODING, "identity"),
-            // Some servers never respond with 304 to `no-cache`. Either value makes a cache revalidate with the server.
+            // Send `max-age=0` with an ETag, because some servers never respond with 304 to `no-cache`. Both values
+            // make a cache revalidate with the server.
             (CACHE_CONTROL, if etag.is_some() { "max-age=0" } else { "no-cache" }),
             (IF_NONE_MATCH, etag.unwrap_or_default()),
             (HeaderName::from_static("last-event-id"), last_id),
@@ -164,8 +165,8 @@ impl<'d> Get<'d> {
             is_own &= is_same_server(&uri, &next);
             if !is_own && self.document.source.has_position_in_a_header() {
                 return Err(self.failed(
-                    "redirects to another server, which would not receive the header with the position; use \
-                     that server's URL instead",
+                    "redirects to another server, but the header with the position is sent only to the \
+                     server in the flow's URL; set the URL to the other server instead",
                 ));
             }
             if !is_own {

@@ -52,7 +52,8 @@ pub enum Ingested {
     WrongToken,
     /// Nothing was stored, because too many requests are queued.
     Busy,
-    /// Nothing was stored, because part of the body could not have been kept.
+    /// Nothing was stored, because the body has records that the flow could store neither as rows nor as complete
+    /// rejected records.
     Refused(BodyRejection),
     /// The flow ended while processing the body. Some of its records may be stored.
     Unknown,
@@ -102,8 +103,8 @@ impl std::fmt::Debug for Inlets {
     }
 }
 
-/// The source of an ingest flow. Delivers all queued bodies, and then no more until they are committed. The pipeline
-/// polls it again after the commit.
+/// The source of an ingest flow. It delivers all queued request bodies, and then delivers nothing more until those are
+/// committed. The pipeline polls it again after the commit.
 struct Feed {
     flow: FlowId,
     inlets: Inlets,
@@ -119,7 +120,7 @@ impl Source for Feed {
         if ready!(self.waiting.poll_recv_many(cx, &mut self.taken, MAX_QUEUED_BODIES)) == 0 {
             return Poll::Ready(Err(Reason::new(
                 Code::SourceClosed,
-                "a newer attempt of the flow now receives its records",
+                "the flow was started again on this node, and the new run now receives the posted records",
             )));
         }
         self.taken.iter_mut().for_each(|post| take(Chunk { bytes: &std::mem::take(&mut post.body), end: End::Record }));

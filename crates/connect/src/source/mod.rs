@@ -40,9 +40,11 @@ pub const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An open feed. It is polled rather than awaited, so that an idle feed needs neither a future nor a read buffer.
 pub trait Source: Send {
-    /// Passes the available data to `take`. `Ready(Ok)` means that more may be available immediately, and `Pending`
-    /// that the task of `cx` will be woken. An error ends the feed, which must not be polled again. No data is lost if
-    /// the source is not polled for a while.
+    /// Passes the available data to `take`.
+    ///
+    /// `Ready(Ok)` means that more data may be available immediately. `Pending` means that the task of `cx` will be
+    /// woken when there is more. After an error the feed has ended, and the source must not be polled again. No data is
+    /// lost if the source is not polled for a while.
     fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>>;
 
     /// Closes the source gracefully. Ready once the peer has had time to react. Dropping a source closes it
@@ -78,11 +80,11 @@ pub trait Source: Send {
 /// How an HTTP response ended.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Ending {
-    /// The response was complete, so the source may be reopened within the same attempt.
+    /// The response was complete, so the next request can be made without restarting the flow.
     pub is_complete: bool,
     /// The server reported that nothing has changed since the previous response (304).
     pub is_unchanged: bool,
-    /// The delay that an event stream requested before each later request.
+    /// The delay that an event stream asked clients to wait before each reconnect.
     pub retry: Option<Duration>,
     /// The `ETag` of a complete response to a poll.
     pub etag: Option<Box<str>>,
@@ -93,11 +95,11 @@ pub struct Ending {
 pub struct Chunk<'a> {
     /// The data. Chunk boundaries are arbitrary unless `end` says otherwise.
     pub bytes: &'a [u8],
-    /// The meaning of the end of this chunk.
+    /// Whether a record or the feed ends with this chunk.
     pub end: End,
 }
 
-/// The meaning of the end of a chunk.
+/// Describes what ends with a chunk: a record, the feed, or nothing.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum End {
     /// The chunk ends at an arbitrary point, and more data may follow.
@@ -107,7 +109,7 @@ pub enum End {
     /// The feed has ended, but it is unknown whether the upstream finished or was killed. The last record is accepted
     /// only if it is certainly complete.
     Closed,
-    /// The feed has ended, and will not resend the incomplete record.
+    /// The feed has ended in the middle of a record, and the upstream will not send that record again.
     Broken,
     /// The bytes are the start of a message that was too long to receive. Contains the message's full length.
     Oversized(u64),
@@ -131,7 +133,8 @@ pub trait Opener: Send + Sync {
         Box::pin(std::future::ready(Ok(())))
     }
 
-    /// Returns what is delaying a flow that is being opened, other than its upstream's response.
+    /// Returns the reason why opening the flow's source is delayed, such as a connection rate limit. Waiting for the
+    /// upstream's response does not count as a delay.
     fn blocker(&self, _document: &Document) -> Option<Reason> {
         None
     }
@@ -144,7 +147,8 @@ pub trait Opener: Send + Sync {
         position: Option<&Position>,
     ) -> BoxFuture<'static, Result<Box<dyn Source>, Reason>>;
 
-    /// Like [`Opener::open`], but returns an empty feed if the resource still has the given `ETag`.
+    /// Opens the source, unless the resource still has the given `ETag`, in which case it returns an empty feed.
+    /// Otherwise this is the same as [`Opener::open`].
     fn open_if_changed(
         &self,
         spec: &Arc<Spec>,

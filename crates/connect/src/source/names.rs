@@ -15,12 +15,12 @@ use futures_util::{
 use tokio::sync::Semaphore;
 
 /// Maximum number of concurrent lookups. Each lookup blocks a thread until the system resolver gives up, even if no
-/// flow is waiting any more, and files and databases need those threads too.
+/// flow is waiting any more. The limit leaves blocking threads free for files and databases.
 const MAX_LOOKUPS: usize = 256;
 /// Maximum number of concurrent lookups of names that failed last time. The remaining slots are reserved for other
 /// names.
 const MAX_FAILING_LOOKUPS: usize = 192;
-/// How long a result that arrived after all callers gave up is kept for the next caller.
+/// How long a late result is kept for the next caller. A result is late if it arrives after all callers have given up.
 const LATE_RESULT_TTL: Duration = Duration::from_secs(30);
 
 type LookupResult = Result<Arc<[SocketAddr]>, Arc<str>>;
@@ -69,7 +69,8 @@ impl LookupGuard {
     fn note(&self, found: &io::Result<Vec<SocketAddr>>) {
         let mut resolver = resolver();
         let resolver = resolver.get_or_insert_default();
-        // The in-progress map holds one reference itself, so a waiting caller means more than one.
+        // The in-progress map holds one reference itself, so a caller is waiting only if there is more than one
+        // reference.
         let is_awaited =
             resolver.in_progress.get(&self.0).is_some_and(|in_progress| in_progress.strong_count() > Some(1));
         match found {
@@ -107,9 +108,10 @@ fn look_up(place: &str, is_failing: bool) -> Shared<BoxFuture<'static, LookupRes
         Ok(found) => found.map_err(|error| error.to_string().into()),
         Err(_) => Err("the DNS lookup was cancelled".into()),
     };
-    // Run the lookup in its own task, because the first caller may give up before the others. Spawn it when the future
-    // is first polled, not here where the resolver is locked: a runtime that is shutting down drops a new task
-    // immediately, and dropping the guard takes the same lock.
+    // Run the lookup in its own task, because the first caller may give up before the others.
+    //
+    // Spawn the task when the future is first polled, because the resolver is locked here and spawning could deadlock.
+    // A runtime that is shutting down drops a new task immediately, and dropping the task's guard takes the same lock.
     async move { convert(tokio::spawn(look_up).await) }.boxed().shared()
 }
 

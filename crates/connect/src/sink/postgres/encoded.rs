@@ -30,11 +30,12 @@ pub(super) struct Encoded {
 struct Encoding {
     layout: Arc<Layout>,
     bytes: Vec<u8>,
-    /// The offset in `bytes` at which each row ends. A row that does not fit has no bytes.
+    /// The offset in `bytes` at which each row ends. A row whose values do not fit the table's columns takes up no
+    /// bytes.
     ends: Vec<usize>,
     /// The rows whose values do not fit the table's columns.
     invalid_rows: Vec<RejectedRow>,
-    /// The notice about the first date whose day and month are ambiguous.
+    /// A notice for the user about the first date in which the day and the month could be confused.
     notice: Option<Reason>,
 }
 
@@ -143,8 +144,8 @@ fn ambiguous_date_notice(layout: &Layout, row: Row<'_>) -> Option<Reason> {
     let (date, column) =
         cells.find_map(|((cell, takes), column)| Some((text::ambiguous_date(cell, *takes)?, column)))?;
     let detail = format!(
-        "column {column}: {} can be read day first or month first, and was stored according to the database's \
-         DateStyle; give the column `date_order: dmy` or `date_order: mdy`",
+        "column {column}: the date {} can be read day first or month first, and was stored according to the \
+         database's DateStyle; give the column `date_order: dmy` or `date_order: mdy`",
         encode::shown(Cell::Text(date))
     );
     Some(Reason::new(Code::Notice, detail))

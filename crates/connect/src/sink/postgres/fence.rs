@@ -1,4 +1,5 @@
-//! Fence rows in PostgreSQL: Tenure's tables, the claim, and the single message that checks the fences and commits.
+//! Fence rows in PostgreSQL. This module has the SQL that creates Tenure's tables, claims a fence, and commits a batch
+//! after checking its fences.
 
 use std::{collections::BTreeMap, fmt::Write as _};
 
@@ -23,8 +24,10 @@ const SCHEMA_EXISTS: &str =
     "SELECT (to_regclass('tenure_flow_fence') IS NOT NULL AND to_regclass('tenure_rejected') IS NOT NULL
     AND EXISTS (SELECT FROM pg_proc WHERE proname = 'tenure_fence_advance_v1' AND pg_function_is_visible(oid)))::text";
 
-/// SQL that creates Tenure's tables. Flow IDs are collated in byte order everywhere, because that is the order in which
-/// rows are locked. Half-empty pages let each flow's frequently updated row be updated in place.
+/// SQL that creates Tenure's tables.
+///
+/// Flow IDs always use the "C" collation (byte order), so that every statement locks rows in the same order. The fence
+/// table has a fill factor of 50, which leaves room to update its frequently changed rows within the same page.
 const TABLES: &str = r#"
 CREATE TABLE IF NOT EXISTS tenure_flow_fence (
     flow text COLLATE "C" PRIMARY KEY,
@@ -44,9 +47,11 @@ COMMENT ON TABLE tenure_flow_fence IS 'One row per Tenure flow: who may write (l
 COMMENT ON TABLE tenure_rejected IS 'Records that Tenure kept aside, the newest 100,000 per flow. Safe to read and to empty.';
 "#;
 
-/// SQL that creates the function that advances fences. The function locks all rows in flow ID order and advances those
-/// that have the expected values. If any row does not, it raises an error that lists those rows and their values. The
-/// error aborts the transaction on the server, whatever the client does next.
+/// SQL that creates the function that advances fences.
+///
+/// The function locks the fence rows of the given flows in flow ID order, and updates those that have the expected
+/// values. If any row has other values, the function raises an error that lists the mismatched rows. That error aborts
+/// the transaction on the server, whatever the client does next.
 const ADVANCE: &str = r#"
 CREATE OR REPLACE FUNCTION tenure_fence_advance_v1(
     flows text[], lineages bigint[], epochs bigint[], attempts bigint[], holders text[], seqs bigint[],
@@ -77,9 +82,12 @@ BEGIN
 END $tenure$;
 "#;
 
-/// Statement that raises fences, in flow ID order, and returns only the rows that it could raise. A greater origin
-/// discards the position. So does a claim with a different position scope (`about`), which counts as a new origin. The
-/// last batch's sequence number and nonce are kept, because they prove that the batch committed.
+/// Statement that claims fences in flow ID order. It returns only the rows whose claim succeeded.
+///
+/// The `origin` column counts how often the flow was restarted from the beginning. A claim discards the stored position
+/// if it has a higher origin. It also discards the position, and increments the origin, if the position scope (`about`)
+/// has changed. The last batch's sequence number and nonce are always kept, because they prove that the batch was
+/// committed.
 pub(super) const CLAIM: &str = "
 INSERT INTO tenure_flow_fence AS x (flow, lineage, epoch, attempt, holder, seq, nonce, origin, about)
 SELECT w.flow, w.lineage, w.epoch, w.attempt, w.holder, 0, 0, w.origin, w.about
@@ -96,7 +104,7 @@ ON CONFLICT (flow) DO UPDATE
         AND x.holder = excluded.holder)
 RETURNING flow, seq, position";
 
-/// Query that returns those of the given flows whose fence rows are not locked.
+/// Query that takes a list of flow IDs and returns the IDs whose fence rows are not locked.
 pub(super) const SELECT_UNLOCKED: &str =
     "SELECT flow FROM tenure_flow_fence WHERE flow = ANY ($1::text[]) FOR NO KEY UPDATE SKIP LOCKED";
 
@@ -134,8 +142,8 @@ pub(super) struct ClaimArrays<'g> {
 }
 
 impl<'g> ClaimArrays<'g> {
-    /// Builds the arrays. PostgreSQL has no unsigned integers, but lineages are seconds and epochs are counters, so
-    /// neither comes close to overflowing an `i64`.
+    /// Builds the arrays. Values are converted to `i64`, because PostgreSQL has no unsigned integers. They cannot
+    /// overflow: a fencing token's lineage is a time in seconds, and its epoch is a counter.
     pub(super) fn of(claims: impl Iterator<Item = (&'g Grant, Option<&'g str>)>) -> ClaimArrays<'g> {
         let mut arrays = ClaimArrays::default();
         for (grant, about) in claims {
@@ -167,8 +175,10 @@ fn holder(hex: &str) -> Holder {
     Holder(u128::from_str_radix(hex, 16).unwrap_or(0))
 }
 
-/// Builds the last message of a batch, which runs the deferred constraint checks, then checks and advances every fence,
-/// and then commits. It is a single message, so that the server never waits for the client while fence rows are locked.
+/// Builds the last message that is sent for a batch. The message runs the deferred constraint checks, checks and
+/// advances every fence, and commits.
+///
+/// These steps are sent together, so that the server never waits for the client while fence rows are locked.
 /// `timeout_ms` limits the wait for those locks.
 pub(super) fn advance_and_commit<P: Payload>(
     members: &[Member<P>],
@@ -176,8 +186,8 @@ pub(super) fn advance_and_commit<P: Payload>(
     position: impl Fn(&P) -> Option<&str>,
     timeout_ms: Option<u64>,
 ) -> String {
-    // A blocking backend that we may terminate is gone after half a second. Any other lock is not worth waiting for
-    // here.
+    // A lock timeout of one second is enough. If a stalled Tenure writer holds the lock, it is terminated after half a
+    // second. Locks held by other clients are not worth waiting for here.
     let mut sql = String::from("SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL lock_timeout = '1s'; ");
     if let Some(ms) = timeout_ms {
         add(&mut sql, format_args!("SET LOCAL statement_timeout = {}; ", ms.max(1)));

@@ -32,19 +32,24 @@ pub(super) struct PostgresSink {
     /// The table's layout as it was last read.
     pub(super) layout: Arc<Mutex<Option<Arc<Layout>>>>,
     pub(super) rejections: RejectionStreaks,
-    /// The first notice about this flow's values.
+    /// The first notice for the user about this flow's values, such as an ambiguous date.
     pub(super) notice: Arc<OnceLock<Reason>>,
 }
 
 impl PostgresSink {
-    /// Queues a claim immediately, and returns a future for its result. Without `wanted`, only the fence is raised.
+    /// Queues a claim immediately, and returns a future for its result. If `wanted` is `None`, the claim raises the
+    /// fence but does not prepare a table.
     fn raise(&self, grant: &Grant, wanted: Option<Arc<TableSpec>>) -> impl Future<Output = ClaimResult> + use<> {
         let (reply, receiver) = oneshot::channel::<ClaimResult>();
         let since = self.hub.shared.world.now();
         let sent = self.hub.claims.send(Claim { grant: grant.clone(), wanted, since, reply });
         let hub = Arc::clone(&self.hub);
         async move {
-            let gone = || ClaimError::Failed(hub.shared.reason("the sink's background task has exited"));
+            let gone = || {
+                ClaimError::Failed(
+                    hub.shared.reason("cannot claim the fence because the sink's background task has exited"),
+                )
+            };
             sent.map_err(|_| gone())?;
             receiver.await.unwrap_or_else(|_| Err(gone()))
         }
@@ -60,7 +65,10 @@ impl PostgresSink {
 
     async fn write_batch(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> Written {
         let Some(layout) = self.layout() else {
-            return Written::Failed(self.hub.shared.sink_error("internal error: write before the fence was claimed"));
+            return Written::Failed(self.hub.shared.sink_error(
+                "internal error: the flow tried to write a batch before it had claimed its fence; the batch was \
+                 not written",
+            ));
         };
         let (flow, already_rejected) = (&permit.grant.flow, batch.rejected.len() as u64);
         let mut load = match Encoded::of(batch, layout, self.rejections.of(flow)) {
@@ -87,8 +95,8 @@ impl PostgresSink {
             // The table has changed. Claiming again with the same token leaves the fence as it is and reads the new
             // layout.
             match self.raise(permit.grant, Some(Arc::clone(&self.wanted))).await {
-                // Any other sequence number means that the batch was committed and only the response was lost. The
-                // flow's next start will see that.
+                // Write the batch again only if the fence row still shows the previous sequence number. Otherwise the
+                // batch was committed and only the response was lost, which the flow will detect when it next starts.
                 Ok((claimed, Some(layout))) if claimed.seq + 1 == seq => {
                     self.set_layout(Some(Arc::clone(&layout)));
                     load = Arc::new(load.reencode(layout));

@@ -16,8 +16,8 @@ use super::{
 pub(super) struct Key(Vec<String>);
 
 impl Key {
-    /// Finds the key for `on_conflict: update`: the primary key or else the only unique index. Only keys whose columns
-    /// the flow writes are considered.
+    /// Finds the key to use for `on_conflict: update`. This is the primary key or, failing that, the table's only
+    /// unique index. A key is considered only if the flow writes all of its columns.
     pub(super) async fn read(session: &Session, wanted: &TableSpec) -> Result<Key, Option<Reason>> {
         let sql = "SELECT i.indisprimary, array_agg(a.attname::text ORDER BY k.at)
               FROM pg_index i

@@ -1,4 +1,5 @@
-//! Tracks the tables that a writer recently failed to lock, so that their flows can report why they store nothing.
+//! Tracks the tables that a writer recently failed to lock, so that their flows can report why no rows are being
+//! stored.
 
 use std::{
     collections::HashMap,

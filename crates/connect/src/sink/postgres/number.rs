@@ -1,5 +1,5 @@
-//! Converts numbers from their text to PostgreSQL's representations. A value passes through a float only if its column
-//! is a float.
+//! Converts numbers from text to PostgreSQL's representations. A value is converted to a float only if its column has a
+//! floating-point type, so other values lose no precision.
 
 /// Parses an integer, including forms such as `3.0` and `1e3`.
 pub(super) fn whole(text: &str) -> Option<i64> {
@@ -103,8 +103,8 @@ pub(super) fn numeric(text: &str, out: &mut Vec<u8>) -> Option<()> {
     Some(())
 }
 
-/// Maximum total number of digits in a `numeric`. This is far fewer than the server allows, and more than any feed
-/// sends. The next constant is the server's limit on digits after the point.
+/// Maximum total number of digits in a `numeric`. This is far fewer than the server allows, but more than any feed
+/// sends. `MAX_NUMERIC_SCALE` is the server's limit on digits after the decimal point.
 const MAX_NUMERIC_DIGITS: usize = 16_000;
 const MAX_NUMERIC_SCALE: i32 = 16_383;
 

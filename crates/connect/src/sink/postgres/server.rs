@@ -1,4 +1,5 @@
-//! The PostgreSQL server of the store. It is found in the same way as a sink's, and has more sources of passwords.
+//! Connects to a PostgreSQL server that holds the cluster's store. The connection string works as it does for a sink,
+//! but the password can come from more places.
 
 use std::{fmt, path::Path, time::Duration};
 
@@ -12,14 +13,15 @@ use super::address::{Access, Address};
 pub struct Server(Address);
 
 impl Server {
-    /// Reads the store's connection string, in either of libpq's forms, and the files that it names. A host has
-    /// `host_timeout` to complete a login, unless the string sets `connect_timeout`.
+    /// Parses the store's connection string, in libpq's URL or key-value form, and reads the files that it names. The
+    /// login to each host times out after `host_timeout`, unless the string sets `connect_timeout`.
     ///
-    /// The password comes from the first of `password_file`, the string, `PGPASSWORD`, the string's `passfile` and
-    /// `PGPASSFILE`. From now on, flows and catalogs cannot read that variable or file.
+    /// The password is taken from the first of these that is available: `password_file`, the connection string,
+    /// `PGPASSWORD`, the string's `passfile`, and `PGPASSFILE`. After this call, flows and catalogs cannot read the
+    /// variable or file that holds the password.
     ///
     /// # Errors
-    /// The string is invalid, or a file cannot be used.
+    /// Fails if the string is invalid, or a file cannot be used.
     pub fn parse(text: &str, password_file: Option<&Path>, host_timeout: Duration) -> Result<Server, String> {
         let address = Address::of_store(text, password_file, |name| std::env::var(name).ok())?;
         address.protect_password();

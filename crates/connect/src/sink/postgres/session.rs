@@ -30,21 +30,22 @@ use super::{
 /// The purpose of a connection, which determines its timeouts and its application name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Purpose {
-    /// Writes batches. A claim that this connection blocks may terminate it.
+    /// Writes batches. If this connection blocks another process's claim, that process may terminate it.
     Write,
-    /// Makes claims.
+    /// Claims fences.
     Claim,
     /// Runs short queries and terminates blocking transactions.
     Auxiliary,
 }
 
-/// Timeouts for writers. The server terminates a client that freezes inside a transaction after two seconds, and
-/// detects one that is gone. A slow server may spend minutes on a batch.
+/// Timeouts for writers. If a client freezes inside a transaction, the server terminates it after two seconds. The
+/// server also detects a client that has disappeared. The statement timeout is long, because a slow server may spend
+/// minutes on a batch.
 const WRITER_TIMEOUTS_SQL: &str =
     "SET LOCAL idle_in_transaction_session_timeout = '2s'; SET LOCAL statement_timeout = '10min';
     SET LOCAL lock_timeout = '4s';";
-/// Timeouts for the claimer. The lock timeout is longer than the two seconds after which the server terminates a frozen
-/// writer, in case we lack the privilege to terminate it.
+/// Timeouts for the connection that claims fences. We may lack the privilege to terminate a frozen writer that holds a
+/// lock. The server terminates such a writer after two seconds, so the lock timeout is longer than that.
 const CLAIMER_TIMEOUTS_SQL: &str = "SET LOCAL lock_timeout = '2500ms'; SET LOCAL statement_timeout = '10s';";
 const AUXILIARY_TIMEOUTS_SQL: &str = "SET LOCAL statement_timeout = '2s';";
 /// Begins a transaction at `READ COMMITTED`, where a changed fence row is visible. At stricter levels it would cause a
@@ -76,7 +77,8 @@ pub(super) struct Backend {
     own: Arc<OwnPids>,
 }
 
-/// The backends that are currently serving this process, tracked so that it never terminates its own.
+/// The process IDs of the backends that are currently running this process's transactions. They are tracked so that
+/// this process never terminates one of its own backends.
 #[derive(Default)]
 pub(super) struct OwnPids(Mutex<BTreeMap<i32, usize>>);
 
@@ -160,7 +162,7 @@ impl Session {
         self.begin_with("").await
     }
 
-    /// Like `begin`, but also applies `settings`.
+    /// Begins a transaction with the extra `settings`, and records the process ID of its backend.
     pub(super) async fn begin_with(&self, settings: &str) -> Result<(), tokio_postgres::Error> {
         let messages = self.client.simple_query(&format!("{} {settings} SELECT pg_backend_pid()", self.begin)).await?;
         let pid = messages.iter().rev().find_map(|message| match message {
@@ -182,7 +184,7 @@ impl Session {
         self.query_with("", sql, values).await
     }
 
-    /// Like `query`, but also applies `settings`.
+    /// Runs one statement in its own transaction, with the extra `settings` applied.
     pub(super) async fn query_with(
         &self,
         settings: &str,
@@ -208,8 +210,8 @@ impl Drop for Session {
     }
 }
 
-/// Returns the application name for a connection. Only writers get the prefix that a blocked claim looks for when it
-/// terminates backends. The server truncates names to 63 bytes.
+/// Returns the application name for a connection, truncated to the server's limit of 63 bytes. Only writers get the
+/// prefix `tenure/`, because a blocked claim terminates only backends whose name has that prefix.
 fn name_for(application_name: &str, purpose: Purpose) -> String {
     let name = match purpose {
         Purpose::Write => application_name.to_owned(),
@@ -224,8 +226,8 @@ pub(super) fn unreachable(address: &Address, error: &tokio_postgres::Error) -> R
     Reason::new(Code::SinkUnreachable, format!("postgres {address}: {}", error_message(error)))
 }
 
-/// Formats an error with its SQLSTATE and, if there is one, a hint or remedy. For client errors it includes the source,
-/// where `tokio_postgres` keeps the useful part.
+/// Formats an error with its SQLSTATE and any hint or remedy. For a client-side error, the text includes the error's
+/// `source()`, because `tokio_postgres` puts the useful details there.
 pub(super) fn error_message(error: &tokio_postgres::Error) -> String {
     use std::error::Error as _;
     let Some(db) = error.as_db_error() else {

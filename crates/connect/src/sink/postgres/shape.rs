@@ -5,11 +5,12 @@ use std::fmt::Write as _;
 
 use super::fence::literal;
 
-/// The prefix of the text in the error that the shape check raises. The check needs no function in the user's database:
-/// it casts this text to an integer, which aborts the transaction with an error that quotes the text.
+/// The prefix of the error text that reports a changed table. To raise the error without installing a function in the
+/// user's database, the check casts this text to an integer. The cast fails, which aborts the transaction with an error
+/// that quotes the text.
 const CHANGED: &str = "tenure: a table has changed, number ";
 
-/// Returns an SQL expression for the shape of the table that the SQL expression `table` names.
+/// Returns an SQL expression that computes a table's shape. `table` is an SQL expression for the table's name.
 pub(super) fn of(table: &str) -> String {
     format!(
         "(SELECT string_agg(concat_ws(' ', a.attname, a.atttypid, a.atttypmod, c.relpersistence), ',' ORDER BY a.attnum)

@@ -31,7 +31,8 @@ use crate::{sink::rejected::CleanupCounters, world::World};
 
 /// How long a claim or batch waits for a lock before the blocking transactions are terminated.
 const BLOCKED_THRESHOLD: Duration = Duration::from_millis(500);
-/// Time after which the watchdog checks on a batch that has no response. A batch normally takes milliseconds.
+/// How long a batch may go without a response before the watchdog checks its backend. A batch normally takes
+/// milliseconds.
 const WATCHDOG_DELAY: Duration = Duration::from_secs(5);
 /// Interval between the watchdog's later checks.
 const WATCHDOG_INTERVAL: Duration = Duration::from_secs(2);
@@ -39,14 +40,15 @@ const WATCHDOG_INTERVAL: Duration = Duration::from_secs(2);
 /// it.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Statement that terminates the Tenure backends of other processes that block a given backend while waiting for a
-/// stalled client. Active backends are left alone because they will finish, and a backend that waits for a standby has
-/// already committed.
+/// Statement that terminates stalled Tenure backends of other processes if they block a given backend.
+///
+/// A backend is stalled if it is waiting for its client. Active backends are left alone, because they will finish. So
+/// are backends that are waiting for a standby, because they have already committed.
 const TERMINATE_BLOCKERS: &str = "SELECT a.pid, a.application_name, pg_terminate_backend(a.pid) FROM pg_stat_activity a
     WHERE a.pid = ANY (pg_blocking_pids($1)) AND a.application_name LIKE 'tenure/%' AND a.pid <> ALL ($2)
       AND (a.state IS NULL OR a.wait_event = 'ClientRead')";
-/// Query for a backend's wait event and state. These are hidden for the backends of other roles, which are never
-/// queried.
+/// Query for a backend's wait event and state. PostgreSQL hides these for the backends of other roles, but we only
+/// query our own.
 const SELECT_ACTIVITY: &str =
     "SELECT coalesce(wait_event, ''), coalesce(state, '') FROM pg_stat_activity WHERE pid = $1";
 
@@ -123,14 +125,19 @@ impl Shared {
         self.slow_reasons.lock().unwrap_or_else(PoisonError::into_inner).iter().flatten().next().cloned()
     }
 
-    /// A watchdog to run in a `select!` next to an operation. It records what the backend is waiting for, and completes
-    /// with a reason when the server has lost the transaction or stops responding. A server that is still working gets
-    /// more time, because cancelling would only make it redo the same work.
+    /// Monitors a slow operation and records what its backend is waiting for. Run it in a `select!` next to the
+    /// operation.
+    ///
+    /// Returns a reason when the transaction no longer exists on the server, or the server stops responding. It does
+    /// not return while the server is still working, because cancelling the operation would only make the server redo
+    /// the same work.
     pub(super) async fn watch(&self, writer: usize, backend: &Backend) -> Reason {
         self.world.sleep(WATCHDOG_DELAY).await;
         let (mut waited_for_us, mut was_silent) = (false, false);
         loop {
-            let Some(pid) = backend.pid() else { return self.reason("no response for 5 s") };
+            let Some(pid) = backend.pid() else {
+                return self.reason("no response from the server for 5 s; closing the connection");
+            };
             match self.backend_activity(pid).await {
                 Activity::NoResponse if was_silent => return self.reason("the server is not responding"),
                 Activity::NoResponse => {
@@ -141,7 +148,10 @@ impl Shared {
                     return self.reason("the transaction's backend process no longer exists on the server");
                 }
                 Activity::Idle if waited_for_us => {
-                    return self.reason("the server is idle and is not receiving the data that was sent");
+                    return self.reason(
+                        "the server is waiting for data that this node has already sent, so the connection is \
+                         probably broken",
+                    );
                 }
                 Activity::Idle => waited_for_us = true,
                 Activity::Unknown => waited_for_us = false,
@@ -201,9 +211,10 @@ impl Shared {
             if let Err(error) = cleared
                 && !self.warned_about_privileges.swap(true, Ordering::Relaxed)
             {
-                warn!(sink = %self.address, %error, "cannot terminate blocking transactions; they will time out \
-                                                     after 2 s instead; use the same role on all nodes, or roles \
-                                                     that are members of pg_signal_backend");
+                warn!(sink = %self.address, %error, "cannot terminate blocking transactions of other Tenure nodes; \
+                                                     waiting for the server to time them out after 2 s instead; to \
+                                                     avoid this delay, use the same role on all nodes, or roles that \
+                                                     are members of pg_signal_backend");
             }
         }
     }
@@ -215,7 +226,8 @@ impl Shared {
         let ended = ended.map_err(|error| self.reason(&error_message(&error)))?;
         for row in &ended {
             let (whose, pid): (String, i32) = (row.get(1), row.get(0));
-            info!(sink = %self.address, whose, pid, "terminated a transaction that was blocking a claim or a batch");
+            info!(sink = %self.address, whose, pid, "terminated another Tenure process's stalled transaction, because \
+                                                     it was blocking a fence claim or a write");
         }
         Ok(())
     }

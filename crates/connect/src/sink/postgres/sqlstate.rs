@@ -13,7 +13,7 @@ pub(super) enum ErrorClass {
     Row,
     /// One flow caused the error, or the cause is unknown. The flow fails, and no row is rejected or skipped.
     Flow,
-    /// The table or our privileges on it caused the error, so every row would fail.
+    /// The problem is with the table or with our privileges on it, so every row would fail.
     Table,
     /// A transient problem with the table: a lock, a deadlock or a timeout.
     Blocked,
@@ -34,15 +34,16 @@ const ERROR_CLASSES: &[(&str, ErrorClass)] = &[
     ("26", ErrorClass::Lost),
     ("42P05", ErrorClass::Lost),
     ("25P", ErrorClass::Lost),
-    // The number of columns does not match. An invalid binary value (22P03) is a row error instead, because the table
-    // is checked for changes first. For example, PostgreSQL 13 has no infinite `numeric`.
+    // The number of columns does not match the table. An invalid binary value (22P03) is not listed here and counts as
+    // a row error, because a changed table has been ruled out by then. An example is an infinite `numeric`, which
+    // PostgreSQL 13 does not support.
     ("08P01", ErrorClass::Table),
     ("22P04", ErrorClass::Table),
     // A value that the column's type cannot hold.
     ("22", ErrorClass::Row),
     // A constraint violation: a duplicate key, a NULL in a NOT NULL column, or a failed check.
     ("23", ErrorClass::Row),
-    // A violation of a view's `WITH SET_CONNECTION_CHECK OPTION`.
+    // A violation of a view's `WITH CHECK OPTION`.
     ("44", ErrorClass::Row),
     // Errors from a trigger: `RAISE`, or a query that found no rows or too many.
     ("P0", ErrorClass::Row),

@@ -31,7 +31,7 @@ pub(super) struct TableSpec {
     /// The table, its columns and the write options. Used in messages and as a cache key.
     pub(super) key: Arc<str>,
     pub(super) name: Box<str>,
-    /// The scope of the flow's position. See [`crate::sink::position_scope`].
+    /// Identifies what the flow's position refers to. See [`crate::sink::position_scope`].
     pub(super) about: Box<str>,
     pub(super) quoted: String,
     pub(super) columns: Vec<Box<str>>,
@@ -81,15 +81,15 @@ pub(super) enum LoadMethod {
     Binary(Vec<Kind>),
     /// `COPY` in text format, because the table has a column that only the server can parse.
     Text,
-    /// This `INSERT` statement, because the flow has `on_conflict`.
+    /// An `INSERT` statement, because the flow sets `on_conflict`. Contains the statement's SQL.
     Insert(String),
 }
 
 /// A table's definition as it was read from the server, and how to write rows to it.
 #[derive(Debug)]
 pub(super) struct Layout {
-    /// The committer's name for this layout. It is different each time the table is read, so that rows encoded for
-    /// different versions of a table never share a statement.
+    /// The name by which the group committer identifies this layout. It changes each time the table's definition is
+    /// read, so that rows encoded for different versions of a table are never sent in the same statement.
     pub(super) target: Target,
     key: Arc<str>,
     pub(super) name: Box<str>,
@@ -102,8 +102,8 @@ pub(super) struct Layout {
     pub(super) method: LoadMethod,
     /// The COPY statement.
     pub(super) copy: String,
-    /// A text-format layout of the same table, for batches with a time that only the server can parse. Set only with
-    /// [`LoadMethod::Binary`].
+    /// A text-format layout of the same table. It is used for batches that contain a timestamp that only the server can
+    /// parse. Set only with [`LoadMethod::Binary`].
     pub(super) text_fallback: Option<Arc<Layout>>,
     /// Whether the server parses times in these rows. If so, they are sent with the time zone set to UTC.
     pub(super) in_utc: bool,
@@ -196,7 +196,8 @@ struct TableInfo {
     /// The table's columns. Empty if the table does not exist; a table without columns could not store anything either.
     columns: Vec<Column>,
     shape: String,
-    /// The name of the table, or of its first partition, that is unlogged and so is emptied by a server crash.
+    /// If the table is unlogged, its name. Otherwise the name of its first unlogged partition, if any. A server crash
+    /// empties unlogged tables.
     unlogged: Option<String>,
     is_foreign: bool,
 }
@@ -245,7 +246,7 @@ impl TableInfo {
         })
     }
 
-    /// Returns a warning if the table's rows and the flow's position cannot be kept atomic.
+    /// Returns a warning if a crash could leave the table's rows inconsistent with the flow's position.
     fn warning(&self, wanted: &TableSpec) -> Option<Reason> {
         let detail = match &self.unlogged {
             Some(table) => format!(
@@ -264,8 +265,8 @@ impl TableInfo {
 }
 
 async fn create(session: &Session, wanted: &TableSpec) -> Result<(), Option<Reason>> {
-    // Look for a table whose name differs only in case. A user who writes `Swaps` when `trades` exists means that
-    // table, because PostgreSQL folds unquoted names to lower case.
+    // Look for a table whose name differs only in case. A user who writes `Trades` when `trades` exists means the
+    // existing table, because PostgreSQL folds unquoted names to lower case.
     let other = "SELECT concat(n.nspname || '.', c.relname) FROM pg_class c LEFT JOIN pg_namespace n
            ON n.oid = c.relnamespace AND $1 <> ''
         WHERE c.relkind IN ('r', 'p', 'f', 'v') AND lower(c.relname) = lower($2)

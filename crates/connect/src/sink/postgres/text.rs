@@ -77,11 +77,14 @@ fn any(cell: Cell<'_>) -> Result<Cow<'_, str>, String> {
     if text.contains('\0') { Err(format!("{} contains a NUL character", shown(cell))) } else { Ok(text) }
 }
 
-/// Like `any`, but first rewrites dates in the text to ISO format. Ambiguous dates are left as they are.
+/// Rewrites the dates in a cell's text to ISO format, and leaves the rest for the server to parse. Ambiguous dates are
+/// left unchanged.
 fn with_dates(cell: Cell<'_>) -> Result<Cow<'_, str>, String> {
     match trimmed_text(cell).and_then(|text| dates::read(text, None)) {
         Some(Reading::Iso(iso)) => any(Cell::Text(&iso)).map(|text| text.into_owned().into()),
-        Some(Reading::Impossible) => Err(format!("{} is not a date; a date with dots is read day first", shown(cell))),
+        Some(Reading::Impossible) => {
+            Err(format!("{} is not a date; a date with dots is read day first, as DD.MM.YYYY", shown(cell)))
+        }
         Some(Reading::Ambiguous) | None => any(cell),
     }
 }

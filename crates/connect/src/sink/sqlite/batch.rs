@@ -1,4 +1,5 @@
-//! The work that is done inside an SQLite transaction: claims, batches and probes.
+//! The work that is done inside an SQLite transaction: claiming fences, writing batches, and testing whether rows can
+//! be inserted.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -113,7 +114,7 @@ impl Tables {
         claims.iter().map(one).collect()
     }
 
-    /// Advances the members' fences and writes their rows. The caller must commit if the result is
+    /// Advances the fence and writes the rows of each flow in the batch. The caller must commit if the result is
     /// [`WorkResult::Done`], and roll back otherwise.
     pub(super) fn commit(
         &mut self,
@@ -186,7 +187,7 @@ impl Tables {
                 let detail = format!("{}: {}", self.file, rejected.error);
                 WorkResult::TableUnusable { target: None, reason: Reason::new(Code::SinkRefuses, detail) }
             }
-            // To avoid failing the other flows, name this flow so that it is retried without them.
+            // Report which flow caused the error, so that it is retried on its own and does not fail the other flows.
             InsertError::Row(rejected) => refused(rejected, Fault::Row, target, member),
             InsertError::Flow(rejected) => refused(rejected, Fault::Flow, target, member),
         })

@@ -22,15 +22,17 @@ pub(super) enum Affinity {
     Numbers,
     /// Every value is stored as it is.
     Anything,
-    /// The column converts like `Numbers`, but unintentionally: its type name does not mean a number.
+    /// SQLite converts text that looks like a number to a number, although the column's type name (such as `uuid`) does
+    /// not describe a number.
     NumbersByAccident,
-    /// The column is unintentionally numeric, but an earlier release of Tenure created and filled it, so it keeps its
-    /// behaviour.
+    /// SQLite treats the column as numeric, although its type name does not describe a number. An earlier release of
+    /// Tenure created and filled the column, so the conversion is still allowed.
     LegacyNumbers,
 }
 
-/// Type names that SQLite treats as numeric only because it does not recognise them, but that do mean numbers. Any
-/// other unrecognised name, such as `uuid`, `date` or the name of an enum, means text.
+/// Names of numeric types that SQLite does not recognise. SQLite treats every unrecognised name as numeric, which is
+/// correct for these. Tenure takes any other unrecognised name, such as `uuid`, `date` or the name of an enum, to mean
+/// text.
 const NUMBERS: [&str; 14] = [
     "numeric",
     "decimal",
@@ -113,8 +115,8 @@ impl Affinity {
     }
 }
 
-/// Returns the type to declare for a new column. This is the requested type, except that the word `text` is added to a
-/// name that means text but that SQLite would treat as numeric. The original name stays visible to users.
+/// Returns the type to declare for a new column, which is normally the requested type. If the requested type means text
+/// but SQLite would treat it as numeric, the word `text` is added. The original name stays visible to users.
 pub(super) fn declared(requested: &str) -> Cow<'_, str> {
     let name = type_name(requested);
     if Affinity::of(name) != Affinity::NumbersByAccident {
@@ -189,7 +191,7 @@ fn is_number(text: &str) -> bool {
     text.bytes().all(|b| b.is_ascii_digit() || b"+-.eE".contains(&b)) && text.parse::<f64>().is_ok()
 }
 
-/// Returns whether the text is an integer that is formatted back to the same text.
+/// Returns whether the text is an integer that stays the same when it is parsed and formatted again.
 fn is_plain(text: &str) -> bool {
     text.parse::<i64>().is_ok_and(|whole| whole.to_string() == text)
 }

@@ -54,9 +54,11 @@ impl ErrorClass {
         }
     }
 
-    /// Classifies an error from inserting one row with the statement `insert`. A generated column, index or check may
-    /// fail for this row alone ("malformed JSON"), and SQLite has no specific code for that. Such an error counts as
-    /// the row's if the statement can still be prepared.
+    /// Classifies an error from inserting one row with the statement `insert`.
+    ///
+    /// A generated column, an index or a check may fail for just this row, for example with "malformed JSON". SQLite
+    /// has no specific code for such errors. The row is considered to be at fault if the statement can still be
+    /// prepared.
     pub(super) fn of_row(error: &Error, db: &Connection, insert: &str) -> ErrorClass {
         let is_right = || db.prepare(insert).is_ok();
         match ErrorClass::of(error) {

@@ -34,8 +34,10 @@ fn stored(row: &Row<'_>) -> rusqlite::Result<StoredFence> {
     })
 }
 
-/// Raises the fence to the grant's token. A greater origin discards the position. So does a claim with a different
-/// position scope (`about`), which counts as a new origin.
+/// Raises the fence to the grant's token.
+///
+/// The stored position is discarded if the grant has a higher origin, which means that the flow was restarted from the
+/// beginning. It is also discarded, and the origin is incremented, if the position scope (`about`) has changed.
 pub(super) fn claim(
     db: &Connection,
     grant: &Grant,

@@ -34,8 +34,8 @@ const MAX_BUSY_RETRIES: i32 = 25;
 /// Number of attempts, 10 ms apart, to change the journal mode. The change briefly needs exclusive access to the file,
 /// and another process may be trying the same.
 const MAX_JOURNAL_ATTEMPTS: u32 = 100;
-/// Number of attempts, of about 125 ms each, to checkpoint the log of a file that has moved. Its readers may block the
-/// checkpoint.
+/// Number of attempts to checkpoint the write-ahead log of a file that has moved. Each attempt takes about 125 ms.
+/// Several may be needed, because readers of the file can block the checkpoint.
 const MAX_CHECKPOINT_ATTEMPTS: u32 = 16;
 
 /// An open database file.
@@ -59,7 +59,7 @@ impl File {
         let disk = Disk::under(path);
         if disk == Disk::Network {
             warn!(path = %path.display(), "the SQLite file is on a network file system, where locks are unreliable; \
-                                           keep all of its flows on one machine");
+                keep all of its flows on one machine");
         }
         File::open_on(path, disk)
     }
@@ -84,8 +84,9 @@ impl File {
         let file = File { db, device, log: [None; 2], path: path.to_owned(), real };
         let log = file.current_log();
         if matches!(log, [Some(_), None]) {
-            // The log's index holds the locks. Another connection of this process still has a deleted index open. This
-            // connection would share it, and no other process would see its locks.
+            // The write-ahead log's index file has been deleted, but another connection of this process still has it
+            // open. This connection would share the deleted file. SQLite keeps its locks in that file, so other
+            // processes would not see this connection's locks.
             thread::sleep(Duration::from_millis(10));
             return Err(sqlite_error(
                 ffi::SQLITE_BUSY,
@@ -121,17 +122,20 @@ impl File {
         result.is_err() || moved != 0 || identity(&self.real).is_none_or(|(device, _)| device != self.device)
     }
 
-    /// Closes a file that has moved. Its log may still be at the old path, where SQLite would apply it to the new file
-    /// and corrupt it. So the log is checkpointed into the old file and then removed.
+    /// Closes a database file that has moved. Its write-ahead log may still be at the old path, where SQLite would
+    /// apply it to the new database file and corrupt that file. To prevent this, the log is checkpointed into the old
+    /// file and then removed.
     pub(super) fn close_moved(self) {
         let there = self.current_log();
-        // If the log is still next to its own file, the next connection will read it.
+        // There is nothing to clean up if the log is still next to the database file that it belongs to. The next
+        // connection will read it.
         if self.log[0].is_none() || (self.log[0] == there[0] && !self.is_replaced()) {
             return;
         }
         let busy = || self.db.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get::<_, i64>(0));
         let empty = (0..MAX_CHECKPOINT_ATTEMPTS).any(|_| matches!(busy(), Ok(0)));
-        // Other processes that are closing this file wait for the lock, and then find either no log or a new one.
+        // Take the write lock. Any other process that is closing this file then waits until we have removed the old
+        // log.
         let locked = (0..MAX_CHECKPOINT_ATTEMPTS).any(|_| self.db.execute_batch("BEGIN IMMEDIATE").is_ok());
         let there = self.current_log();
         if there[0].is_some() && there[0] == self.log[0] {
@@ -140,8 +144,9 @@ impl File {
             } else {
                 let kept = self.beside("-wal.former");
                 warn!(log = %kept.display(), "cannot checkpoint the previous SQLite file because other processes are \
-                                              reading it, so it lacks its last rows; to recover them, move this log \
-                                              next to that file and give it the file's name followed by -wal");
+                                              reading it; its last rows are only in this write-ahead log; to recover \
+                                              them, move the log next to the previous file and rename it to that \
+                                              file's name followed by -wal");
                 self.warn_on_cleanup_error(fs::rename(self.beside(WAL_SUFFIXES[0]), kept));
             }
         }
@@ -183,9 +188,9 @@ fn set_journal_mode(db: &Connection, mode: &str) -> rusqlite::Result<()> {
 }
 
 fn wal_in_use_error() -> rusqlite::Error {
-    let message = "the file is on a network file system and uses a write-ahead log, which does not work there; the mode \
-        cannot be changed while other processes have the file open; close them once, or move the file to a local \
-        disk";
+    let message = "the file is on a network file system and uses a write-ahead log, which does not work there; the \
+                   journal mode cannot be changed while other processes have the file open; stop those processes \
+                   briefly so that Tenure can change it, or move the file to a local disk";
     sqlite_error(ffi::SQLITE_CANTOPEN, message.to_owned())
 }
 
@@ -193,8 +198,9 @@ fn identity(path: &Path) -> Option<Identity> {
     fs::metadata(path).ok().map(|found| (found.dev(), found.ino()))
 }
 
-/// The busy handler. SQLite's own sleeps for up to 100 ms, but competing processes take turns faster with short sleeps.
-/// The process ID varies the delay so that they do not retry in step.
+/// The busy handler, which sleeps briefly while the file is locked. SQLite's default handler sleeps for up to 100 ms,
+/// but shorter sleeps let competing processes get the lock sooner. The delay depends on the process ID, so that
+/// processes do not all retry at the same moment.
 fn busy_handler(tries: i32) -> bool {
     let step = 1 + (std::process::id() as u64 + tries as u64 * 7) % 9;
     thread::sleep(Duration::from_millis(step));

@@ -53,10 +53,10 @@ use crate::{record::Batch, world::World};
 /// The warning for a flow with an SQLite sink that may run on several machines. The fence in one file cannot stop a
 /// node that writes to another file.
 pub const ONE_MACHINE: &str = "an SQLite file belongs to one machine: a node on another machine writes its own file \
-                               and stores all records again; keep the flow on one machine with `placement.require`, \
-                               or use PostgreSQL";
+    and stores all records again; keep the flow on one machine with `placement.require`, \
+    or use PostgreSQL";
 
-/// The hub for one database file.
+/// The writer thread and other state shared by all flows that write to one database file.
 pub struct SqliteHub {
     path: PathBuf,
     jobs: std_mpsc::Sender<Job>,
@@ -110,7 +110,7 @@ impl SqliteHub {
         thread::start(path.clone(), Arc::clone(&world), job_receiver, result_sender, Arc::clone(&closing));
         let to_thread = jobs.clone();
         let writer = Box::new(move |command: WriterCommand<Rows>| {
-            // The thread outlives the group, because the group holds this sender.
+            // The send cannot fail, because the thread runs for as long as the group committer holds this sender.
             drop(to_thread.send(Job::Command(command)));
         });
         let group = Group::start(world, super::nonce_rng(), vec![writer], results);
@@ -150,7 +150,8 @@ pub struct SqliteSink {
 }
 
 impl SqliteSink {
-    /// Queues a claim immediately, and returns a future for its result. Without `table`, only the fence is raised.
+    /// Queues a claim immediately, and returns a future for its result. If `table` is `None`, the claim raises the
+    /// fence but does not prepare a table.
     fn raise(
         &self,
         grant: &Grant,
@@ -162,7 +163,10 @@ impl SqliteSink {
         let hub = Arc::clone(&self.hub);
         async move {
             let gone = || {
-                let detail = format!("{}: the sink's writer thread has exited", hub.path.display());
+                let detail = format!(
+                    "{}: cannot claim the fence because the sink's writer thread has exited",
+                    hub.path.display()
+                );
                 ClaimError::Failed(Reason::new(Code::SinkUnreachable, detail))
             };
             sent.map_err(|_| gone())?;

@@ -14,9 +14,10 @@ use super::{
 /// A flow's table, as its document describes it.
 #[derive(Debug)]
 pub(super) struct Table {
-    /// The committer's name for the table. It is the same for flows with the same table, columns and `on_conflict`.
+    /// The name by which the group committer identifies the table. It is the same for flows with the same table,
+    /// columns and `on_conflict`.
     pub(super) target: Arc<str>,
-    /// The scope of the flow's position. See [`crate::sink::position_scope`].
+    /// Identifies what the flow's position refers to. See [`crate::sink::position_scope`].
     pub(super) about: Box<str>,
     pub(super) columns: Vec<Box<str>>,
     name: Box<str>,
@@ -36,8 +37,8 @@ pub(super) struct Layout {
     pub(super) has_foreign_keys: bool,
 }
 
-/// SQL that creates Tenure's tables. `tenure_flow_fence` has one row per flow, with the greatest token claimed and the
-/// last durable batch. `tenure_rejected` has each flow's newest rejected records.
+/// SQL that creates Tenure's tables. `tenure_flow_fence` has one row per flow, with the highest fencing token claimed
+/// and the last durable batch. `tenure_rejected` has each flow's newest rejected records.
 const CREATE_OWN_TABLES: &str = "
 CREATE TABLE IF NOT EXISTS tenure_flow_fence (
     flow TEXT NOT NULL PRIMARY KEY,
@@ -140,8 +141,8 @@ impl Table {
         made_by.is_some_and(|sql| sql.to_lowercase().strip_prefix(&ours).is_some_and(|rest| rest.contains(&column)))
     }
 
-    /// Returns the columns that identify a row: the primary key, or else the only unique index. Only keys whose columns
-    /// the flow writes are considered.
+    /// Returns the columns that identify a row. These are the primary key or, failing that, the table's only unique
+    /// index. A key is considered only if the flow writes all of its columns.
     fn key(&self, db: &Connection) -> rusqlite::Result<Vec<String>> {
         let names = |sql: &str, of: &str| -> rusqlite::Result<Option<Vec<String>>> {
             let mut query = db.prepare(sql)?;

@@ -56,14 +56,14 @@ const FILE_DESCRIPTORS: u64 = 5;
 const BUSY_WARNING_THRESHOLD: Duration = Duration::from_secs(5);
 /// How often the idle thread checks whether the file has moved.
 const MOVE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// How long to wait before opening the path again after the file has moved. This gives every process time to close the
-/// old file, and a process that deletes it time to delete its log too. Two logs for one file would overwrite each
-/// other.
+/// How long to wait before opening the path again after the file has moved. The delay lets every process close the old
+/// file. It also lets a process that is deleting the file delete the write-ahead log too. Without it, one file could
+/// end up with two logs, which would overwrite each other.
 const REOPEN_DELAY: Duration = Duration::from_millis(500);
 /// Maximum time that a commit waits for readers in rollback journal mode. New readers are blocked during that wait, so
 /// after this time the transaction is rolled back to let them in, and then retried.
 const READER_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long blocked readers are given before the transaction is retried.
+/// How long to wait before retrying the transaction, so that blocked readers can finish.
 const READER_YIELD_DELAY: Duration = Duration::from_millis(100);
 
 /// Starts the writer thread. It exits when all senders of `jobs` have been dropped.
@@ -85,7 +85,7 @@ pub(super) fn start(
 /// The error for a transaction that did not complete.
 enum TransactionError {
     Sqlite(rusqlite::Error),
-    /// The permit expired, or the hub was closed, while the file was busy.
+    /// The permit to write expired, or the sink was closed, while another connection had the file locked.
     GaveUp,
 }
 
@@ -149,8 +149,8 @@ impl FileWriter {
     fn claim(&mut self, mut claims: Vec<Claim>) {
         let room = if self.file.is_none() { descriptors::room_for(FILE_DESCRIPTORS).map(Some) } else { Ok(None) };
         if let Err(reason) = &room {
-            // Fence-only claims are exempt from the file descriptor limit, because stopping a flow requires raising its
-            // fence.
+            // A claim that only raises the fence is exempt from the file descriptor limit, because a flow cannot be
+            // stopped without it.
             for claim in claims.extract_if(.., |claim| claim.table.is_some()) {
                 drop(claim.reply.send(Err(ClaimError::Failed(reason.clone()))));
             }
@@ -203,9 +203,10 @@ impl FileWriter {
 
     // ---- transactions ----
 
-    /// Runs `work` in one transaction on the file that is currently at the path. If the file is replaced in the
-    /// meantime, or the commit has to yield to readers, the work is repeated from scratch against the fence rows that
-    /// are then in the file.
+    /// Runs `work` in one transaction on the file that is currently at the path.
+    ///
+    /// The work is repeated from scratch if the file is replaced in the meantime, or if the transaction is rolled back
+    /// to let readers in. Each repetition reads the fence rows again.
     fn transaction<T>(
         &mut self,
         until: &Deadlines,
@@ -250,14 +251,14 @@ impl FileWriter {
             if !warned && self.world.now().since(since) >= BUSY_WARNING_THRESHOLD {
                 warned = true;
                 warn!(path = %self.path.display(), "another process has held the SQLite file's write lock for 5 s; \
-                                                    still waiting (if that process is frozen inside a transaction, \
-                                                    kill it on its own machine)");
+                    still waiting (if that process is frozen inside a transaction, \
+                    kill it on its own machine)");
             }
         }
     }
 
-    /// Commits the transaction. Returns false if the work is not in the file that is currently at the path, and so must
-    /// be repeated.
+    /// Commits the transaction. Returns false if the changes did not reach the file that is currently at the path, in
+    /// which case they must be repeated.
     fn commit(&mut self, until: &Deadlines) -> Result<bool, TransactionError> {
         let since = self.world.now();
         loop {
@@ -288,7 +289,7 @@ impl FileWriter {
         self.tables.forget();
         let rolled = |file: &File| file.db.is_autocommit() || file.db.execute_batch("ROLLBACK").is_ok();
         if !self.file.as_ref().is_none_or(rolled) {
-            // Closing the connection is guaranteed to roll back.
+            // Close the connection, which is guaranteed to roll back the transaction.
             self.file = None;
         }
     }
@@ -323,7 +324,7 @@ impl FileWriter {
     fn close_if_moved(&mut self) {
         if let Some(file) = self.file.take_if(|file| file.has_moved()) {
             warn!(path = %self.path.display(), "the SQLite file or its write-ahead log was moved, replaced or \
-                                                deleted; its flows continue with the file that is now at the path");
+                deleted; its flows continue with the file that is now at the path");
             file.close_moved();
             thread::sleep(REOPEN_DELAY);
         }
@@ -337,7 +338,7 @@ impl FileWriter {
             TransactionError::Sqlite(error) => error,
         };
         let reason = self.tables.reason(&error);
-        // Reopen after any error, because a new connection and reading the tables again are cheap.
+        // Reopen the file after any error. Opening a connection and reading the table definitions again is cheap.
         self.file = None;
         match ErrorClass::of(&error) {
             ErrorClass::Ambiguous => WorkResult::Ambiguous(reason),
