@@ -21,8 +21,8 @@ pub enum Stop {
     Drop,
 }
 
-/// A stop request, raised by the node and watched by one pipeline. It can only become more urgent. Clones share the
-/// same signal.
+/// A request to stop, which the node raises and one pipeline watches. Once raised, it can be made more urgent but
+/// cannot be withdrawn. Clones share the same signal.
 #[derive(Clone, Default)]
 pub struct StopSignal(Arc<Shared>);
 
@@ -59,8 +59,8 @@ impl StopSignal {
         }
     }
 
-    /// Like [`StopSignal::get`], but also wakes the task of `cx` when a more urgent stop is requested. Only one task
-    /// can watch a signal: the last caller is the one that is woken.
+    /// Returns the most urgent stop requested so far, and wakes the task of `cx` when a more urgent one is requested.
+    /// Only one task can watch a signal, so only the last caller is woken.
     pub fn watch(&self, cx: &Context<'_>) -> Option<Stop> {
         // Register the waker before reading the level, so that a concurrent `raise` is either read here or wakes the
         // task.

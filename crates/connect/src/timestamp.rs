@@ -52,7 +52,7 @@ pub(crate) fn format_timestamp(micros: i64) -> String {
         i64::MIN => return "-infinity".to_owned(),
         _ => {}
     }
-    // An offset can carry a time into the year 10000, which `Date` cannot hold.
+    // Applying a UTC offset can move a time into the year 10000, which `Date` cannot represent.
     let days = micros.div_euclid(DAY_MICROS);
     let date = Date::from_julian_day(EPOCH_JULIAN_DAY + days.rem_euclid(CYCLE_DAYS) as i32);
     let date = date.expect("the years 2000 to 2399 are in range");

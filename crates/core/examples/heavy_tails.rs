@@ -21,7 +21,7 @@ use tenure_core::{
 
 const ROUND_MINUTES: usize = 5;
 const ROUNDS_PER_DAY: usize = 24 * 60 / ROUND_MINUTES;
-/// Number of rounds in an hour.
+/// Number of load measurement rounds in an hour.
 const ROUNDS_PER_HOUR: usize = 60 / ROUND_MINUTES;
 const RUNS: u64 = 12;
 const DAYS: usize = 7;
@@ -65,7 +65,8 @@ fn main() {
     let (nodes, flows, mean, seed) = (or(0, 10.0) as usize, or(1, 1000.0) as usize, or(2, 0.6), or(3, 1.0) as u64);
     let model = Model { nodes, flows, mean, seed, error: or(4, 0.0), neighbour: or(5, 0.0) };
     println!(
-        "{nodes} nodes, {flows} flows, {:.0} % busy on average; means of {RUNS} weeks from seed {seed}",
+        "{nodes} nodes, {flows} flows, {:.0} % busy on average; results are averaged over {RUNS} simulated \
+         weeks, starting at seed {seed}",
         mean * 100.0
     );
     println!(
@@ -120,9 +121,9 @@ struct Cluster {
     input: PlacementInput,
     /// For each flow, the factor by which its measured load differs from its real load.
     errors: Vec<f64>,
-    /// The moves made in the previous round.
+    /// The moves made in the previous load measurement round.
     moved: Vec<Move>,
-    /// For each node, the round in which its capacity limit is lifted.
+    /// For each node, the load measurement round in which its capacity limit is lifted.
     limited_until: Vec<usize>,
 }
 

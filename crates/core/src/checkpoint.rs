@@ -12,7 +12,7 @@ pub struct Checkpoint {
     pub token: Token,
     /// The sequence number of the last accepted batch.
     pub seq: u64,
-    /// See [`crate::record::Flow::origin`].
+    /// A counter that is incremented to discard the stored position. See [`crate::record::Flow::origin`].
     pub origin: u64,
     /// Identifies the field of the records that the position is taken from.
     pub about: String,

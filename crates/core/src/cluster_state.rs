@@ -48,7 +48,7 @@ pub enum Fact {
     StopRecord(FlowId, Option<Stored<StopRecord>>),
     /// The current coordinator.
     Leadership(Option<Stored<CoordinatorRecord>>),
-    /// The cluster's ID and lineage.
+    /// The cluster's ID and lineage. The lineage is the most significant part of every fencing token.
     Cluster(Option<Stored<ClusterRecord>>),
     /// A catalog, which describes a list of feeds.
     Catalog(CatalogName, Option<Stored<Arc<Catalog>>>),
@@ -73,7 +73,7 @@ pub struct ClusterState {
     pub stop_records: BTreeMap<FlowId, Stored<StopRecord>>,
     /// The current coordinator, if there is one.
     pub leadership: Option<Stored<CoordinatorRecord>>,
-    /// The cluster's ID and lineage.
+    /// The cluster's ID and lineage. The lineage is the most significant part of every fencing token.
     pub cluster: Option<Stored<ClusterRecord>>,
     /// The catalogs, each of which describes a list of feeds.
     pub catalogs: BTreeMap<CatalogName, Stored<Arc<Catalog>>>,
@@ -99,8 +99,7 @@ impl ClusterState {
         self.nodes.iter().map(|(name, node)| (name, node.value.version.as_str()))
     }
 
-    /// Returns true if the servers agree that the process behind this session has died, but its lease has not expired
-    /// yet.
+    /// Returns true if the session's lease has not expired yet, but the servers agree that its process has died.
     pub fn is_suspected(&self, node: &NodeName, session: SessionId) -> bool {
         self.incarnation(node, session).is_some_and(|node| node.value.suspected)
     }

@@ -158,7 +158,8 @@ impl Sources {
             Some(SourceKind::Exec(command)) => {
                 self.with_timeout(exec::open(self.exec.clone(), &command.name, script(names, "\n"), secrets)).await
             }
-            // A validated spec always has a source. This could only be a spec from another build.
+            // A validated spec always has a source, so this can only happen with a spec that was written by a different
+            // build of Tenure.
             None => Err(Reason::new(Code::SourceFailed, "the flow has no source that this build supports")),
         }
     }

@@ -9,13 +9,13 @@ use super::{Chunk, End};
 pub(super) struct ReadAhead {
     /// The start of a line whose terminator has not arrived yet.
     head: Vec<u8>,
-    /// True while inside a line that is too long to be a control message.
+    /// True while reading a line that is too long to be a control message.
     passing: bool,
     max: usize,
 }
 
 impl ReadAhead {
-    /// Creates a splitter that passes on lines longer than `max` bytes in pieces.
+    /// Creates a splitter. Lines longer than `max` bytes are not buffered, but are passed on in pieces.
     pub(super) fn new(max: u32) -> ReadAhead {
         ReadAhead { head: Vec::new(), passing: false, max: max as usize }
     }

@@ -17,8 +17,8 @@ use crate::percent;
 const FORBIDDEN: &AsciiSet =
     &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'\\').add(b'^').add(b'`').add(b'{').add(b'|').add(b'}');
 
-/// Fills in the placeholders of a URL. A plain parameter, or any placeholder at the start of the URL, is inserted as
-/// URL syntax. All other values are percent-encoded.
+/// Fills in the placeholders of a URL. Values are percent-encoded, with two exceptions that may contain URL syntax such
+/// as `/`: a parameter that is not a secret, and a placeholder at the very start of the URL.
 pub(super) fn uri(document: &Document, url: &str, value: impl Fn(&str) -> Option<String>) -> Result<Uri, InvalidUri> {
     let encode_value = |name: &str| {
         let is_part =
@@ -28,7 +28,7 @@ pub(super) fn uri(document: &Document, url: &str, value: impl Fn(&str) -> Option
     let begun = leading(url).and_then(|(name, rest)| Some((value(name)?, rest)));
     let (beginning, rest) = begun.unwrap_or((String::new(), url));
     let (beginning, rest) = (beginning.split('#').next().unwrap_or_default(), fill(rest, encode_value));
-    // If both parts have a query string, join them with `&`.
+    // If the leading placeholder's value and the rest of the URL both have a query string, join the two with `&`.
     let more = rest.strip_prefix('?').filter(|_| beginning.contains('?'));
     encoded(&more.map_or_else(|| format!("{beginning}{rest}"), |more| format!("{beginning}&{more}"))).parse()
 }

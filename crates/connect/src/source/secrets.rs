@@ -74,8 +74,8 @@ impl SourceSecrets {
         Reason::new(reason.code, self.redact(reason.detail))
     }
 
-    /// Redacts secrets from a rejected record, which may be an error message from the upstream. The record may also be
-    /// the only copy of a customer's data, so the host and path of a secret URL are not redacted.
+    /// Redacts secrets from a rejected record, which may be an error message from the upstream. The host and path of a
+    /// secret URL are not redacted, because the record may instead be the only copy of a customer's data.
     pub(crate) fn redact_rejected(&self, rejected: &mut Rejected) {
         let mut raw = Vec::with_capacity(rejected.raw.len());
         for chunk in rejected.raw.utf8_chunks() {
@@ -92,7 +92,8 @@ impl SourceSecrets {
         self.without(text, |value| [value, ""])
     }
 
-    /// Replaces each secret, and also the components of those parts of it that `pieces` selects.
+    /// Replaces each secret in `text`. `pieces` selects the sensitive parts of a secret, such as a URL's credentials
+    /// and query. Those parts are split into components, which are also replaced wherever they appear alone.
     fn without(&self, mut text: String, pieces: fn(&str) -> [&str; 2]) -> String {
         // Skip very short values. They are not real secrets, and would match inside ordinary words.
         for Known { name, value, .. } in self.0.iter().filter(|known| known.value.len() >= 4) {
@@ -123,8 +124,8 @@ fn credentials(secret: &str) -> [&str; 2] {
     [rest.split_once('@').map_or("", |(login, _)| login), rest.split_once('?').map_or("", |(_, query)| query)]
 }
 
-/// Replaces the secret and any significant prefix of it. Prefixes matter because long responses are truncated before
-/// they are redacted.
+/// Replaces the secret, and any prefix of it that is long enough to be sensitive. Prefixes matter because long
+/// responses are truncated before they are redacted.
 fn without_prefixes(mut text: &str, secret: &str, by: &str) -> String {
     let mut clean = String::new();
     while let Some(at) = text.find(&secret[..secret.ceil_char_boundary(MIN_SECRET_PREFIX_BYTES)]) {
@@ -143,7 +144,7 @@ fn without_base64(text: &str, secret: &str, by: &str) -> String {
             .with_decode_allow_trailing_bits(true)
             .with_decode_padding_mode(DecodePaddingMode::RequireNone),
     );
-    // Search for the last long component, because the start of a URL or of `Bearer KEY` is not secret.
+    // Search for the secret's last long component, because the start of a URL or of `Bearer KEY` is not secret.
     let key =
         secret.rsplit([' ', '/', '=']).find(|part| part.len() >= MIN_SECRET_PREFIX_BYTES).unwrap_or(secret).as_bytes();
     let key = &key[..key.len().min(MIN_SECRET_PREFIX_BYTES)];

@@ -49,7 +49,8 @@ fn orders() -> io::Result<&'static mpsc::Sender<SpawnRequest>> {
     }
     let (orders, taken) = mpsc::channel();
     thread::Builder::new().name("exec-spawner".to_owned()).spawn(move || serve(&taken))?;
-    // If two callers race to initialise this, the loser's thread finds its channel closed and exits.
+    // If two callers race to initialise the sender, only one sender is kept. The thread started by the other caller
+    // finds its channel closed and exits.
     Ok(ORDERS.get_or_init(|| orders))
 }
 

@@ -37,8 +37,8 @@ pub(super) async fn open(
 struct Connection<S> {
     stream: S,
     call: ConnectionAttempt,
-    /// The meaning of the end of the stream. With TLS it is always a clean end, because reading fails if the peer sent
-    /// no `close_notify`.
+    /// How to treat the end of the stream. With TLS, the end is always clean: if the peer had not sent `close_notify`,
+    /// the read would have failed instead.
     close: End,
     /// Bytes queued for sending.
     out: Vec<u8>,

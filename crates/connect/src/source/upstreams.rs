@@ -1,4 +1,4 @@
-//! Paces new connections to each upstream host at a rate that the host accepts.
+//! Limits the rate of new connections to each upstream host to a rate that the host accepts.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -59,12 +59,14 @@ impl Upstreams {
         let blocker = upstream.pace().throttle(upstream.now()).filter(|_| waiting > 0)?;
         let why = match blocker {
             Throttle::Set(limit) => {
-                format!("new connections from this node to {address} are limited to {limit} by its configuration")
+                format!(
+                    "new connections from this node to {address} are limited to {limit} by the node's configuration"
+                )
             }
             Throttle::Learned(limit) => {
                 format!(
                     "{address} refused connections, so this node limits new ones to {limit}; the limit rises \
-                     while none are refused"
+                     as long as no more connections are refused"
                 )
             }
             Throttle::Requested(span) => {
@@ -146,8 +148,8 @@ impl Drop for WaitGuard<'_> {
     }
 }
 
-/// Tracks one connection attempt and reports its outcome to the upstream's pacing. Created before the connection is
-/// opened.
+/// Tracks one connection attempt and reports its outcome to the upstream's rate limiter. It is created before the
+/// connection is opened.
 pub(super) struct ConnectionAttempt {
     upstream: Arc<Upstream>,
     opened: Moment,
@@ -166,18 +168,21 @@ impl ConnectionAttempt {
         self.has_data = true;
     }
 
-    /// Records that the upstream refused the connection as overloaded, and asked clients to wait for `wait`.
+    /// Records that the upstream refused the connection because it is overloaded, and asked clients to wait for the
+    /// duration `wait`.
     pub(super) fn was_refused(&self, wait: Duration) {
         self.upstream.pace().refused(self.upstream.now(), wait);
     }
 
-    /// Like `was_refused`, for a rate limit (429) that may apply to this flow only.
+    /// Records that the upstream refused the connection with a rate limit (429), and asked for a delay of `wait`.
+    /// Unlike an overload, the limit may apply to this flow only.
     pub(super) fn was_rate_limited(&self, flow: &FlowId, wait: Duration) {
         self.upstream.pace().refused_one(self.upstream.now(), flow, wait);
     }
 
-    /// Records that the upstream closed the connection because of something that the client did. Just after opening,
-    /// this usually means that there were too many connections, even if the upstream sent a message first.
+    /// Records that the upstream closed the connection because of something that the client did. If this happens soon
+    /// after connecting, it usually means that the client opened too many connections. That holds even if the upstream
+    /// sent a message first.
     pub(super) fn was_rejected(&self) {
         self.upstream.pace().closed(Some(self.opened), self.upstream.now());
     }
@@ -230,7 +235,7 @@ mod tests {
         assert!(gave_up.is_err());
         assert_eq!(
             detail,
-            "new connections from this node to feed.example:443 are limited to 1/1m by its configuration; \
+            "new connections from this node to feed.example:443 are limited to 1/1m by the node's configuration; \
              flows waiting on this node: 1"
         );
         assert!(upstreams.blocker("feed.example:443", &flow("f")).is_none(), "no flow is waiting any more");

@@ -51,8 +51,8 @@ pub(super) struct WebSocketTarget {
     uri: Uri,
     /// The server's address as `host:port`.
     pub(super) address: String,
-    /// The URL as shown in messages: with placeholders unfilled and without its query, because any API user can read
-    /// reasons.
+    /// The URL as shown in messages. Its placeholders are not filled in and its query is removed, because they may
+    /// contain secrets and any API user can read the messages.
     place: Arc<str>,
     headers: Vec<(String, String)>,
     subprotocols: Vec<String>,
@@ -190,7 +190,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> Source for Socket<S> {
     }
 
     fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        // Send a close frame, or the server sees a broken connection. Do not wait for its reply.
+        // Send a close frame, because otherwise the server would see a broken connection. Do not wait for the server's
+        // reply.
         let _sent = Pin::new(&mut self.socket).poll_close(cx);
         Poll::Ready(())
     }
@@ -228,7 +229,8 @@ impl<S> Socket<S> {
             Some(CloseCode::Normal) if self.is_finite => return Reason::new(Code::SourceEnded, "the feed has ended"),
             Some(CloseCode::Restart | CloseCode::Again) => self.call.was_refused(RESTART_DELAY),
             Some(CloseCode::Policy) => self.call.was_rejected(),
-            // A server that is going away closes all connections, even new ones, so this is not a refusal.
+            // A server that is shutting down closes all connections, including new ones. This does not mean that we are
+            // connecting too often.
             Some(CloseCode::Away) => self.call.was_lost(),
             Some(_) | None => self.call.was_closed(),
         }

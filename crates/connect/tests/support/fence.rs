@@ -71,7 +71,7 @@ pub(crate) async fn a_fence_never_goes_back(database: &dyn Database) {
     let sinks = sinks("a/1");
     let mut highest = 0;
     for (turn, epoch) in [3, 1, 5, 5, 4, 9, 2, 9, 8].into_iter().enumerate() {
-        // Each turn uses a different holder, so even an equal token is rejected.
+        // Each iteration uses a different holder, so even an equal token is rejected.
         let result = database.handle(&sinks, "f").claim(&grant("f", epoch, turn as u128)).await;
         assert_eq!(result.is_ok(), epoch > highest, "epoch {epoch} after {highest}");
         highest = highest.max(epoch);
@@ -153,8 +153,8 @@ pub(crate) async fn a_position_counts_for_the_rows_that_it_is_about_and_for_no_o
         claimed(2, None),
         "a position from `/n` is not valid for `/time`"
     );
-    // Two of these claims discarded the position, and each raised the origin so that readers of the fence row can
-    // detect it.
+    // Two of these claims discarded the position. Each of them incremented the fence row's `origin` counter, so that
+    // readers of the row can detect the reset.
     database.store_origin();
     assert_eq!(database.numbers(), [0, 2]);
 }

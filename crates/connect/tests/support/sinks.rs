@@ -103,7 +103,7 @@ pub(crate) trait Database {
         true
     }
 
-    /// Inserts the origin of the only fence row into `t`, so that `numbers` can read it.
+    /// Copies the `origin` column of the only fence row into `t`, so that `numbers` can read it.
     fn store_origin(&self) {
         self.run("INSERT INTO t (n) SELECT origin FROM tenure_flow_fence");
     }
@@ -113,7 +113,7 @@ pub(crate) trait Database {
         self.sink(json!({"missing": "/n"}))
     }
 
-    /// Like `sink`, but for a different table.
+    /// Returns the `sink` section of a flow document for the given table and columns.
     fn other_table(&self, table: &str, columns: Value) -> Value {
         let mut sink = self.sink(columns);
         let options =

@@ -1,4 +1,5 @@
-//! The fields of a flow document that a change touches. A failed wave holds back only changes to the same fields.
+//! Tracks which fields of a flow document a change affects. When a wave of changes fails, it holds back only other
+//! changes to the same fields.
 
 use std::collections::BTreeSet;
 
@@ -7,11 +8,12 @@ use serde_json::Value;
 
 use crate::flow::Document;
 
-/// With more fields than this, a wave records only their sections, such as `params`. This keeps its record small.
+/// Maximum number of fields that a wave records. If more have changed, the wave records only their top-level sections,
+/// such as `params`, to keep its store record small.
 const MAX_FIELDS: usize = 32;
 
-/// Paths such as `source.tcp.address` or `params.key`. The empty set stands for all fields, because release 0.2.0
-/// recorded none.
+/// The paths of changed fields, such as `source.tcp.address` or `params.key`. An empty set means all fields, because
+/// release 0.2.0 did not record which fields had changed.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct ChangedFields(BTreeSet<String>);

@@ -38,8 +38,8 @@ struct FormerReading {
     /// The ID that the row has now, if the row is selected and has one.
     current: Option<FlowId>,
     is_bad_now: bool,
-    /// Whether release 0.2.0 parsed the row incorrectly. If so, its result is kept only to preserve the flow's ID or
-    /// sink.
+    /// Whether release 0.2.0 parsed the row incorrectly. If so, the old document is used only when that is needed to
+    /// keep the flow's ID or sink unchanged.
     was_wrong: bool,
 }
 
@@ -51,7 +51,8 @@ pub struct Listing {
     pub(super) bad: Vec<BadRow>,
     /// The IDs of the bad rows.
     pub(super) bad_ids: BTreeSet<FlowId>,
-    /// The flows whose IDs match an invalid row ID after trimming and lower-casing. They do not count as missing.
+    /// The flow IDs that result from trimming and lower-casing the invalid IDs of bad rows. These flows do not count as
+    /// missing from the list.
     pub(super) resembled: BTreeSet<FlowId>,
     formers: Vec<FormerReading>,
     /// Notices for the user about the list as a whole.
@@ -80,7 +81,8 @@ impl Listing {
         self.good.values().map(|document| &**document)
     }
 
-    /// Records the document that release 0.2.0 produced from a row. `row` is the result that the row gives now.
+    /// Records the document that release 0.2.0 produced from a row. `row` is what the current release produces from the
+    /// same row.
     pub fn add_former(&mut self, document: Document, row: Option<&Result<Document, BadRow>>, was_wrong: bool) {
         if row.is_none_or(|row| row.as_ref() != Ok(&document)) {
             let current =
@@ -90,8 +92,8 @@ impl Listing {
         }
     }
 
-    /// Keeps release 0.2.0's interpretation of each row whose flow would otherwise lose its position or be removed.
-    /// `stored` looks up the current document of one of the catalog's flows.
+    /// Uses the document that release 0.2.0 produced from a row, wherever the new document would make the flow lose its
+    /// position or be removed. `stored` looks up the current document of one of the catalog's flows.
     pub(super) fn keep_former_readings<'s>(&mut self, stored: impl Fn(&FlowId) -> Option<&'s Document>) {
         let mut kept = Vec::new();
         for FormerReading { document, current, is_bad_now, was_wrong } in std::mem::take(&mut self.formers) {
@@ -115,9 +117,10 @@ impl Listing {
         if let Some(first) = kept.first() {
             let others = if kept.len() > 1 { format!(" and {} more", kept.len() - 1) } else { String::new() };
             self.notices.push(format!(
-                "release 0.2.0 read a value in the row of {first}{others} differently, such as 007 in YAML \
-                 or 2.0 in CSV; the flow keeps the old value so that it does not lose its position. Put the \
-                 value that the flow uses in quotes in its row, so that a rebuilt cluster uses it too"
+                "release 0.2.0 read a value in the row of {first}{others} differently from this release (for \
+                 example, 007 in YAML or 2.0 in CSV); the flow keeps the old value so that it does not lose \
+                 its position. Edit the row to contain the value that the flow uses, in quotes, so that a \
+                 rebuilt cluster uses the same value"
             ));
         }
     }

@@ -33,5 +33,5 @@ pub use survey::Survey;
 pub use template::TemplateValue;
 pub use waves::Activity;
 
-/// Up to this many bad rows, removals or failures are always tolerated, however short the list is.
+/// The number of bad rows, removals or failed flows that is always tolerated, however few rows the catalog has.
 const MIN_TOLERATED: usize = 3;

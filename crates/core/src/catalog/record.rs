@@ -36,7 +36,7 @@ pub struct Owner {
 pub struct CatalogSync {
     /// The number of flows removed without approval in each recent hour, starting with the current hour.
     pub removed: Vec<usize>,
-    /// The digest of the approved removals that have not been carried out yet.
+    /// A digest of the flows whose removal has been approved but not carried out yet.
     pub approved: Option<ListDigest>,
     /// The current wave of changes. It is kept until it has succeeded.
     pub wave: Option<Wave>,

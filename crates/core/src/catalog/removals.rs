@@ -8,9 +8,9 @@ use crate::{id::FlowId, moment::Moment};
 /// Number of consecutive complete reads in which a row must be missing. One is not enough, because a scan is not a
 /// snapshot and a source may be empty just after it starts.
 const MIN_MISSING_READS: u32 = 3;
-/// The length of one bucket of the removal count, measured on the reader's monotonic clock.
+/// The period covered by each count of removals (a bucket), measured on the reader's monotonic clock.
 pub(super) const BUCKET_PERIOD: Duration = Duration::from_secs(3600);
-/// The number of hourly buckets kept: the current one and a full day.
+/// The number of hourly removal counts that are kept: one for the current hour, and 24 for the previous day.
 const MAX_BUCKETS: usize = 25;
 /// Another catalog may take a flow over once its row has been missing in this many consecutive reads.
 const MIN_HANDOVER_READS: u32 = 2;
@@ -43,13 +43,13 @@ enum RemovalDecision {
 }
 
 impl Removals {
-    /// Processes an accepted read. Only a read can make a removal due, because time spent in an outage does not show
-    /// that a row is gone.
+    /// Processes an accepted read. A removal becomes due only after a read, never just because time has passed. While
+    /// the source is unreachable, there is no evidence that the row is gone.
     pub(super) fn read(&mut self, now: Moment, survey: &Survey, policy: RemovalPolicy) {
         let has_row_without_id = survey.bad.iter().any(BadRow::lacks_id);
         if std::mem::replace(&mut self.has_row_without_id, has_row_without_id) && !has_row_without_id {
-            // The earlier reads had a row without an ID and do not prove that any row was absent. They must not count
-            // towards a removal without approval.
+            // Start counting again. The earlier reads had a row without an ID, which could have been the row of any
+            // missing flow. Those reads must not count towards a removal without approval.
             self.missing.clear();
         }
         let absence = |id: &FlowId| {
@@ -72,8 +72,10 @@ impl Removals {
         self.missing.iter_mut().for_each(|(id, absence)| absence.is_claimed = is_claimed(id));
     }
 
-    /// True if the flow has been missing for long enough to be handed over to another catalog. A row without an ID
-    /// prevents this, because it may be the flow's. An empty list delays it, because the source may be faulty.
+    /// True if the flow's row has been missing for long enough that the flow may be handed over to another catalog.
+    ///
+    /// Always false while any row has no ID, because that row may belong to this flow. If the catalog has no rows at
+    /// all, the wait is longer, because the source may be faulty.
     pub(super) fn releases(&self, id: &FlowId) -> bool {
         let is_gone = |it: &Absence| if self.is_list_empty { it.is_due } else { it.reads >= MIN_HANDOVER_READS };
         !self.has_row_without_id && self.missing.get(id).is_some_and(is_gone)
@@ -95,8 +97,8 @@ impl Removals {
         let rest = due.split_off(fitting(&due));
         match ruling {
             RemovalDecision::Approved => sync.approved = (!rest.is_empty()).then(|| ListDigest::of(&rest)),
-            // The list has changed since it was approved. Discard the approval, so that it cannot apply if the same
-            // list recurs later.
+            // The set of missing flows has changed since the approval. Discard the approval, so that it cannot apply if
+            // the same set of flows goes missing again later.
             _ if sync
                 .approved
                 .is_some_and(|approved| approved != ListDigest::of(self.unclaimed().map(|(id, _)| id))) =>
@@ -142,7 +144,7 @@ impl Removals {
     }
 }
 
-/// Starts a new hourly bucket. The list becomes empty after a day without removals.
+/// Starts the removal count for a new hour. `removed` becomes empty after a day without removals.
 pub(super) fn shift(removed: &mut Vec<usize>) {
     removed.insert(0, 0);
     removed.truncate(MAX_BUCKETS);

@@ -7,11 +7,11 @@ use crate::{cluster_state::ClusterState, flow::Document, id::FlowId, record::Flo
 
 /// If more than one row in this many is bad, the template or the source is probably at fault rather than the rows.
 const BAD_ONE_IN: usize = 5;
-/// The template and the source are considered correct if at most one in this many of the catalog's flows has lost its
-/// good row.
+/// The template and the source are considered correct as long as nearly all existing flows still have a good row. At
+/// most one flow in this many may lack one.
 const LOST_ONE_IN: usize = 10;
 
-/// The changes that one read calls for. Rows whose flows are already up to date are only counted.
+/// The changes that are needed as a result of one read. Rows whose flows are already up to date are only counted.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Survey {
     /// How many rows there are, bad ones included.
@@ -28,7 +28,7 @@ pub struct Survey {
     pub owned: usize,
     /// Notices for the user about the list as a whole.
     pub notices: Vec<String>,
-    /// The fields of each change that would interrupt a running flow.
+    /// For each change that would interrupt a running flow, the document fields that it changes.
     pub(super) fields: BTreeMap<FlowId, ChangedFields>,
     /// Rows whose flows belong to another catalog, with the document if the row is otherwise good. They count as bad
     /// rows until the flow is handed over.
@@ -73,8 +73,8 @@ impl Survey {
         survey
     }
 
-    /// Returns why the read must be rejected, if it must. This guards against a wrong template or list, not against
-    /// errors in individual customers' rows.
+    /// Returns an error message if the whole read must be rejected. This guards against a wrong template or a wrong
+    /// list of rows, not against errors in individual rows.
     pub fn rejection(&self) -> Option<String> {
         let is_claimed = |row: &BadRow| row.flow.as_ref().is_some_and(|id| self.claimed.contains_key(id));
         let (bad, rows) = (self.bad.iter().filter(|row| !is_claimed(row)).count(), self.rows);
@@ -84,7 +84,8 @@ impl Survey {
         (are_too_many && !are_flows_intact).then(|| format!("{bad} of {rows} rows are bad, more than a fifth"))
     }
 
-    /// Turns the claimed rows whose flows have been handed over to `owner` into ordinary rows.
+    /// Handles the rows in `claimed` whose flows have now been handed over to `owner`. They stop counting as bad rows
+    /// and are treated like any other.
     pub(super) fn accept_handed_over(&mut self, owner: &Owner, state: &ClusterState) {
         let is_own = |id: &FlowId| state.flows.get(id).is_some_and(|flow| is_kept_by(&flow.value, owner));
         let good = self.claimed.iter().filter(|(id, document)| document.is_some() && is_own(id));
@@ -123,7 +124,9 @@ pub(super) fn ownership_conflict(flow: &Flow, owner: &Owner, adopt: bool, state:
             "the ID belongs to the catalog {}; the flow is handed over once that catalog no longer lists it",
             other.catalog
         )),
-        None if flow.transfer.is_some() => Some("the ID belongs to a transfer of a control plane".to_owned()),
+        None if flow.transfer.is_some() => Some(
+            "the ID belongs to a flow that was created by a transfer, so the catalog cannot take it over".to_owned(),
+        ),
         None if !adopt => Some("a flow with this ID already exists; set `adopt: true` to take it over".to_owned()),
         Some(_) | None => None,
     }

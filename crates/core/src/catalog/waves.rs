@@ -1,4 +1,5 @@
-//! Waves. Running flows are changed a few at a time, so that a wrong template stops four feeds rather than all of them.
+//! Waves of changes. Running flows are changed a few at a time, so that a wrong template stops four feeds rather than
+//! all of them.
 
 use std::time::Duration;
 
@@ -11,9 +12,11 @@ use crate::{
 
 pub(super) const FIRST_WAVE_SIZE: usize = 4;
 const MAX_WAVE_SIZE: usize = 256;
-/// Maximum number of parked waves. One more failed wave holds back all changes.
+/// Maximum number of failed waves that can be parked, which lets changes to other fields continue. If another wave
+/// fails beyond this limit, it holds back all changes.
 pub(super) const MAX_PARKED: usize = 8;
-/// Delay between a wave's last change and its evaluation. Any sooner, a report of "running" may predate the change.
+/// Delay between a wave's last change and its evaluation. Without the delay, a flow might be reported as running only
+/// because its status report is older than the change.
 pub(super) const EVALUATION_DELAY: Duration = Duration::from_secs(10);
 /// A wave that is still failing after this long is reported to the user.
 pub(super) const FAILURE_REPORT_DELAY: Duration = Duration::from_secs(60);
@@ -79,8 +82,10 @@ impl Wave {
         ListDigest::of(&self.flows)
     }
 
-    /// Evaluates the wave. A flow that was stopped or removed counts as not running, because otherwise stopping one
-    /// broken flow would release the next wave. The wave ends once all flows that are not running have been removed.
+    /// Decides whether the wave has succeeded.
+    ///
+    /// A flow that was stopped or removed counts as not running. Otherwise, stopping one broken flow would allow the
+    /// next wave to start. A failed wave ends once all of its failing flows have been removed.
     pub(super) fn outcome(
         &self,
         activity: &dyn Fn(&FlowId) -> Activity,

@@ -38,8 +38,8 @@ use crate::{
     placement::Measured,
 };
 
-/// Interval at which a retired coordinator repeats its resignation while the cluster state still shows it as the
-/// leader.
+/// After the coordinator has resigned, the interval at which it repeats the resignation while the cluster state still
+/// shows it as the leader.
 const RESIGN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Matches a commit with its result. The numbers increase, and one state machine never reuses them.
@@ -55,7 +55,7 @@ pub enum Input {
     Watched(WatchEvent<Fact>),
     /// The result of an [`Effect::Commit`]. Every commit gets exactly one result.
     CommitResult(BatchNumber, BatchResult),
-    /// The load measured in the round that just ended. It is used for one plan only, and only if the cluster is in a
+    /// The load measured during the last `swap_interval`. It is used for one plan only, and only if the cluster is in a
     /// steady state.
     Measured(Measured),
     /// Give up leadership and never campaign again, because this process is about to shut down.
@@ -217,7 +217,8 @@ impl Coordinator {
             Term::Leader(workload) if self.may_work(workload) => {
                 Some(workload.wake_at(&self.settings, self.min_plan_interval()))
             }
-            // No timer is needed: work resumes on an input, either a renewed session or a completed list.
+            // No timer is needed. Work resumes when an input reports that the session has been renewed or the cluster
+            // state has been reloaded.
             Term::Leader(_) => None,
             Term::Retired { requested_at, .. } if matches!(self.observed_leader(), ObservedLeader::Ours(_)) => {
                 requested_at.map(|requested_at| requested_at.after(RESIGN_RETRY_INTERVAL))

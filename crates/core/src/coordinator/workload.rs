@@ -412,7 +412,8 @@ impl Workload {
 }
 
 impl Pending {
-    /// Returns true if this write changes which flows a node has, and it is still unknown whether it will be applied.
+    /// Returns true if this write moves a flow to or from a node, and it is not yet known whether the write will be
+    /// applied.
     pub(super) fn is_unconfirmed_move(&self) -> bool {
         let moves = matches!(self.action, Action::Give | Action::Leave | Action::Stop | Action::Close);
         moves && !self.shown && !matches!(self.until, Until::Seen(_))

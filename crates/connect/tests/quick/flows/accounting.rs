@@ -1,7 +1,8 @@
 //! Checks that every record is accounted for: received = stored + rejected + filtered + true duplicates + in flight.
 //!
-//! Each seed generates a flow, a feed, the boundaries of its chunks, and a series of attempts that end with a broken
-//! connection, a failed write or a node crash. The real pipeline runs them against a model of the sink.
+//! Each seed generates a flow, a feed and the boundaries of the feed's chunks. It also generates a series of attempts
+//! to run the flow, which end with a broken connection, a failed write or a node crash. The real pipeline runs these
+//! attempts against a model of the sink.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -43,8 +44,8 @@ struct Case {
     feed: Feed,
     sink: ModelSink,
     node: MemoryBudget,
-    /// Index of the first unconfirmed message. All earlier messages were sent in an attempt that wrote everything it
-    /// read.
+    /// Index of the first message that is not known to be stored. Each earlier message was sent during an attempt that
+    /// wrote everything it had read.
     confirmed: usize,
     /// Index of a message that is counted as received but withheld from the pipeline, to prove that the checks detect a
     /// loss.
@@ -88,7 +89,8 @@ impl Case {
         let (spec, grant) = (Arc::clone(&self.spec), grant(RideThrough, number));
         let position = self.sink.position(&grant.flow);
         let mut stage = Stage::on_node(spec, grant, Log::default(), self.sink.clone(), self.node.clone());
-        // Each stage has its own clock, so move it past the end of the previous attempt, which the node remembers.
+        // Each `Stage` starts a new clock, but the node remembers times from the previous attempt. Advance the clock
+        // past those times.
         stage.clock.step(number * 100_000);
         let start = self.feed.resumes_at(position.as_ref().map(|it| &*it.0), self.confirmed, &mut self.rng);
         let mut end = self.feed.messages.len();
@@ -221,6 +223,7 @@ fn every_record_is_accounted_for() {
 fn a_dropped_record_is_noticed() {
     let mut specs = HashMap::new();
     let noticed = (0..100).filter(|seed| Case::run(*seed, &mut specs, true, Totals::default()).is_err()).count();
-    // The loss is only missed if the record was in flight when an attempt ended and the upstream never sent it again.
+    // The checks cannot notice every dropped record. They miss it if it was in flight when an attempt ended and the
+    // upstream never sent it again.
     assert!(noticed >= 70, "noticed in {noticed} of 100 cases");
 }

@@ -1,4 +1,4 @@
-//! Tests complete attempts through `Connectors`, with real sockets and a model of the fence.
+//! Tests complete runs of a flow through `Connectors`, with real sockets and a model of the fence.
 
 use std::{
     collections::BTreeMap,
@@ -136,7 +136,8 @@ async fn a_line_of_ten_mebibytes_and_half_a_character_are_kept_aside() {
 #[tokio::test]
 async fn a_flood_is_held_back_while_the_sink_is_slow_and_lost_nothing_of() {
     const RECORDS: u64 = 300_000;
-    // The limit is two windows of maximum size, with records of at most 17 bytes, plus one read from the socket.
+    // The pipeline may buffer two batches of the maximum size, plus one read from the socket. Each record has at most
+    // 17 bytes.
     let most = (2 * MAX_WINDOW_FACTOR * BATCH_RECORDS * 17 + 64 * 1024) as u64;
     let (listener, address) = listen().await;
     let sink = ModelSink::new(Log::default());

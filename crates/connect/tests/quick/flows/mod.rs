@@ -1,4 +1,4 @@
-//! Tests of a single flow: pipeline transcripts, sources, and complete attempts with real sockets and files.
+//! Tests of a single flow: pipeline transcripts, sources, and complete runs with real sockets and files.
 
 mod accounting;
 mod connectors;

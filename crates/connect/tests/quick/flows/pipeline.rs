@@ -113,7 +113,7 @@ fn a_full_window_leaves_the_source_alone() {
     assert_eq!(stage.run(), None);
     assert_eq!(stage.script.unread(), 1, "the second chunk waits");
     while stage.sink.waiting() > 0 {
-        // A 200 ms write is neither fast nor slow, so the window keeps its size.
+        // A 200 ms write counts as neither fast nor slow, so the pipeline does not change its batch size limit.
         stage.clock.step(200);
         assert!(stage.sink.reply());
         assert_eq!(stage.run(), None);
@@ -463,8 +463,8 @@ fn feed(script: &Script, from: u64, upto: u64, rng: &mut Rng) {
     script.then(FeedAction::Breaks);
 }
 
-/// Runs attempts against one sink, with random stops, failures and takeovers, until the feed's last record is stored.
-/// Returns the stored rows.
+/// Runs the flow repeatedly against one sink, with random stops, failures and takeovers, until the feed's last record
+/// is stored. Returns the stored rows.
 fn run_with_random_faults(seed: u64, order: &str) -> Vec<String> {
     const LAST: u64 = 60;
     let (log, mut rng) = (Log::default(), Rng::from_seed(seed));

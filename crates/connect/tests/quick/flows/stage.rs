@@ -211,8 +211,8 @@ impl Stage {
         Stage::on_node(spec, grant, log, sink, MemoryBudget::default())
     }
 
-    /// Creates a stage with the given memory budget. Attempts that share a budget behave as if they ran on the same
-    /// node.
+    /// Creates a test harness with the given memory budget. Pipelines that share a budget behave as if they ran on the
+    /// same node.
     pub(crate) fn on_node(spec: Arc<Spec>, grant: Grant, log: Log, sink: ModelSink, memory: MemoryBudget) -> Stage {
         let script = Script::default();
         let opens =

@@ -113,7 +113,7 @@ impl Attempt {
         self.gauge.committed.load(Ordering::Relaxed)
     }
 
-    /// Aborts the attempt at an arbitrary point and without cleanup, as if its process had been killed.
+    /// Aborts the running flow at an arbitrary point and without cleanup, as if its process had been killed.
     async fn kill(self) {
         self.task.abort();
         let _ended = self.task.await;

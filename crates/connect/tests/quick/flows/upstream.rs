@@ -1,4 +1,4 @@
-//! Helpers for playing the upstream's side of a feed's socket.
+//! Helpers that let a test act as the upstream on a feed's socket.
 
 use tokio::{
     io::{AsyncBufReadExt, AsyncRead, BufReader},

@@ -107,7 +107,7 @@ async fn a_table_that_refuses_record_after_record_stops_its_flow() {
         assert_eq!(write(&sink, &g, seq, rows([seq as i64])).await, committed(0, 1));
     }
     for _ in 0..2 {
-        // The count of rejections carries over to a new attempt.
+        // The count of rejected rows is kept when the flow restarts.
         let sink = file.handle(&sinks, "f");
         let Written::Failed(reason) = write(&sink, &g, 100, rows([100])).await else { panic!() };
         assert!(reason.detail.contains("has rejected 100 consecutive records"), "{reason}");

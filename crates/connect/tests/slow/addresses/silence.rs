@@ -13,8 +13,8 @@ use tokio::{
 
 use super::client::connect;
 
-/// The start of a server's side of a login: the refusal of TLS, `AuthenticationOk`, and the first bytes of the next
-/// message.
+/// The first bytes that a server sends during a login: a response that declines TLS, `AuthenticationOk`, and the start
+/// of the next message.
 const LOGIN: &[u8] = b"NR\0\0\0\x08\0\0\0\0K\0\0";
 
 /// Starts a server that sends the given first bytes of a login and then nothing more. Returns its address.

@@ -36,8 +36,8 @@ async fn flows_that_start_while_the_standby_is_away_wait_for_it_and_leave_nothin
         running.push(node.run(&feed.flow(&id, &url, "t", json!({"flow": "/flow"}))));
     }
     let waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
-    // This is longer than the claim timeout, so a node that timed out and retried would have left a second waiting
-    // claim behind.
+    // Wait 12 s, which is longer than the claim timeout. If the node had timed out and retried, two claims would now be
+    // waiting on the server.
     let has_waited = format!("{waiting} AND now() - query_start > '12 s'");
     until(&url, &has_waited, "1", Duration::from_secs(90)).await;
     assert_eq!(sql(waiting).await, "1", "all flows share one claim statement");

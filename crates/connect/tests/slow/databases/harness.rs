@@ -105,7 +105,7 @@ impl Feed {
         self.flow_with(id, url, json!({"table": table, "columns": columns}))
     }
 
-    /// Like `flow`, but takes the sink's full options.
+    /// Returns a flow that writes this feed to a PostgreSQL sink with the options in `sink`.
     pub(crate) fn flow_with(&self, id: &str, url: &str, mut sink: Value) -> Arc<Spec> {
         sink["url"] = json!({"file": secret(url)});
         let mut columns = json!({"seq": {"at": "/seq", "type": "bigint"}});

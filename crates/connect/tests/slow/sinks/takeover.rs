@@ -16,7 +16,7 @@ use crate::support::{
     world,
 };
 
-/// The maximum time that Tenure guarantees for a claim against a frozen node.
+/// The time within which Tenure guarantees that a claim succeeds when the previous holder is frozen.
 const CLAIM_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[tokio::test(flavor = "multi_thread")]
@@ -129,7 +129,7 @@ async fn a_strict_write_is_cut_off_when_its_permit_ends_and_never_lands() {
     let Written::Failed(reason) = write(&sink, &g, 1, rows(0..1)).await else { panic!() };
     assert_eq!(reason.code, Code::LeaseDoubtful);
     assert!(start.elapsed() < Duration::from_secs(1), "{:?}", start.elapsed());
-    // The server also timed out at that moment, so none of our backends is left waiting for the row.
+    // The statement also timed out on the server, so none of our backends is still waiting for the fence row.
     eventually("the server to give up", || {
         db.sql(
             "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'tenure/a/1' AND wait_event_type = 'Lock'",

@@ -16,7 +16,7 @@ use crate::{
     id::FlowId,
 };
 
-/// Maximum number of flows in one commit. A commit also takes no more flows once it has reached `BYTES_MAX` bytes, so
+/// Maximum number of flows in one commit. A commit also takes no more flows once it has reached `MAX_COMMIT_BYTES`, so
 /// that it still fits into a transaction even if its last record has the maximum size.
 const MAX_COMMIT_FLOWS: usize = 64;
 const MAX_COMMIT_BYTES: usize = 256 * 1024;
@@ -65,7 +65,8 @@ impl Reader {
         let mut there = Vec::new();
         let absent = self.survey.new.values().filter(|document| match state.flows.get(&document.id) {
             Some(flow) => {
-                // A flow that is being removed stays on the list, and is created again once it is gone.
+                // A flow that is being removed stays in `survey.new`, so that it is created again once the removal is
+                // complete.
                 there.extend((!flow.value.forget).then(|| document.id.clone()));
                 false
             }
@@ -104,8 +105,8 @@ impl Reader {
 
     fn shift_hours(&mut self, CatalogCase { now, catalog, .. }: CatalogCase<'_>, sync: &mut CatalogSync) {
         if sync.removed.is_empty() || now.since(self.hour_at) >= BUCKET_PERIOD {
-            // Do not age out earlier removals while removals are held. Held removals must wait for approval, not for
-            // the 24-hour window to pass.
+            // While removals are waiting for approval, do not let earlier removals expire from the 24-hour count.
+            // Otherwise the waiting removals would eventually go ahead without approval.
             if self.removals.held(sync, catalog.value.document.removals).is_none() {
                 removals::shift(&mut sync.removed);
             }
@@ -114,8 +115,8 @@ impl Reader {
     }
 }
 
-/// Returns as many of the documents as fit into one commit. The size includes the existing record, because a record may
-/// keep its previous document.
+/// Returns as many of the documents as fit into one commit. Each flow's existing store record counts towards the size,
+/// because the new record may also contain the previous document.
 fn writable<'a>(state: &ClusterState, documents: impl Iterator<Item = &'a Document>) -> Vec<Document> {
     fitting(documents, |document| bytes(document) + record_bytes(state, &document.id))
 }

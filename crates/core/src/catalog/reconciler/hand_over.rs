@@ -5,7 +5,8 @@ use super::{CatalogCase, reader::Reader};
 use crate::{catalog::survey::is_kept_by, flow::Document, id::FlowId};
 
 impl Reader {
-    /// Updates the sets of missing and claimed flows from the flows' current owners and the other catalogs' lists.
+    /// Updates which flows are missing from this catalog, and which are listed by one catalog but owned by another. It
+    /// uses the flows' current owners and the rows of the other catalogs.
     pub(super) fn track_owners(&mut self, CatalogCase { known, others, .. }: CatalogCase<'_>) {
         let state = known.state;
         self.survey.accept_handed_over(&self.owner, state);
@@ -26,8 +27,8 @@ impl Reader {
     }
 }
 
-/// True while another catalog's first read is in progress, because that catalog may turn out to list any missing flow.
-/// Reads have a timeout, so this does not last indefinitely.
+/// True while another catalog's first read is in progress. That catalog may turn out to list any of the flows that are
+/// missing from this one. Reads have a timeout, so this state does not last indefinitely.
 pub(super) fn are_claims_unknown(CatalogCase { others, .. }: CatalogCase<'_>) -> bool {
     others.values().any(Reader::is_in_first_read)
 }

@@ -1,8 +1,9 @@
 //! The state machine that reads catalogs and keeps their flows in sync. It runs on every server, but acts only while
 //! that server is the coordinator.
 //!
-//! A catalog has at most one commit in flight, and the next is decided once the cluster state includes it. There is
-//! therefore no queue of pending writes that could be lost. Everything that a successor needs is in [`CatalogSync`].
+//! A catalog has at most one commit in flight. The next commit is decided only after the previous one appears in the
+//! cluster state, so there is no queue of pending writes that could be lost. Everything that the next coordinator needs
+//! is in [`CatalogSync`].
 
 mod decide;
 mod hand_over;
@@ -21,7 +22,7 @@ use crate::{
     moment::Moment,
 };
 
-/// The server's view of the cluster at one step.
+/// What the server knows about the cluster when it calls the reconciler.
 #[derive(Clone, Copy)]
 pub struct Knowledge<'a> {
     /// The store's records.
@@ -48,7 +49,7 @@ pub enum Input {
     Read(ReaderId, Result<Listing, String>),
     /// A commit has finished.
     CommitFinished(ReaderId, BatchResult),
-    /// A commit was not attempted, because one of its flows cannot be changed now.
+    /// A commit was not attempted, because one of its flows cannot be changed at the moment.
     Unwritable(ReaderId, BadRow),
 }
 
@@ -57,14 +58,14 @@ pub enum Input {
 pub enum Effect {
     /// Read the complete list, and respond with [`Input::Read`].
     Read(ReaderId, Arc<Catalog>),
-    /// Make the commit, and respond with [`Input::Answer`] or [`Input::Unwritable`].
+    /// Make the commit, and respond with [`Input::CommitFinished`] or [`Input::Unwritable`].
     Commit(ReaderId, CatalogCommit),
     /// Send the catalog's status to all servers.
     Report(CatalogStatus),
 }
 
-/// Changes that are committed atomically. The commit succeeds only if this server is still the coordinator, and if the
-/// records of the catalog and of these flows are unchanged since this step.
+/// Changes that are committed atomically. The commit succeeds only if this server is still the coordinator, and the
+/// store records of the catalog and of these flows have not changed since the commit was decided.
 #[derive(Clone, PartialEq, Debug)]
 pub struct CatalogCommit {
     /// The coordinator leadership that guards the commit.
@@ -89,7 +90,7 @@ pub struct Reconciler {
     keys: Option<Revision>,
 }
 
-/// The context for one step of one catalog's reader.
+/// The data that the reconciler needs to process one catalog once.
 #[derive(Clone, Copy)]
 struct CatalogCase<'a> {
     now: Moment,
@@ -116,7 +117,8 @@ impl Reconciler {
         };
         let keys = known.state.sealing.as_ref().map(|keys| keys.modified);
         if std::mem::replace(&mut self.keys, keys).is_some_and(|former| Some(former) != keys) {
-            // Start over, because the readers' unwritten documents are sealed with the previous key.
+            // Discard all readers, because the documents that they have not written yet are sealed with the previous
+            // key.
             self.readers.clear();
         }
         let catalogs = &known.state.catalogs;

@@ -1,5 +1,5 @@
-//! The reader of one catalog during one coordinator term. It schedules reads, decides whether to accept each, and
-//! reports the catalog's status.
+//! The reader of one catalog, which exists only while this server remains the coordinator. It schedules reads, decides
+//! whether to accept each result, and reports the catalog's status.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -34,18 +34,19 @@ pub(super) struct Reader {
     pub(super) removals: Removals,
     /// When the last accepted read finished.
     pub(super) read_at: Option<Moment>,
-    /// When this reader first saw the current wave completely written.
+    /// When this reader first saw that all flows of the current wave had been written.
     pub(super) wave_at: Option<Moment>,
-    /// When this reader first saw each parked wave written, keyed by the revision at which the wave was planned.
+    /// When this reader first saw that all flows of each parked wave had been written. A parked wave is an earlier wave
+    /// that failed. The key is the revision at which the wave was planned.
     pub(super) parked_at: BTreeMap<Revision, Moment>,
-    /// When the current hourly bucket of the removal count began.
+    /// When the current hour began, for the purpose of counting removals per hour.
     pub(super) hour_at: Moment,
     /// Whether the catalog is being removed together with its flows. It is then no longer read.
     is_tearing_down: bool,
     reading: Reading,
     writing: Writing,
-    /// The value of the read request counter when the latest read began. `answered` is its value for the latest
-    /// finished read.
+    /// The number of reads that users had requested when the latest read began. `reads_completed` is the same number
+    /// for the latest read that has finished.
     reads_requested: u64,
     reads_completed: Option<u64>,
     /// When the last read finished. `error` says why it was not accepted, if it was not.
@@ -112,7 +113,7 @@ impl Reader {
             Input::Tick => (),
             Input::Read(_, read) => self.reading = Reading::Ended(read),
             Input::CommitFinished(_, BatchResult::Done(at)) => self.writing = Writing::Done(at),
-            // The commit's guards make it safe to retry the same changes.
+            // Retrying the same changes is safe, because the commit fails if any of its records has changed.
             Input::CommitFinished(..) => self.writing = Writing::Next(now.after(COMMIT_RETRY_DELAY)),
             Input::Unwritable(_, row) => {
                 self.reject_row(row);
@@ -129,8 +130,8 @@ impl Reader {
         if let Writing::Next(at) = self.writing {
             self.take_read(case);
             self.track_owners(case);
-            // Do not write while an older node is in the cluster. It would drop the owner of any flow that it rewrites,
-            // and cannot decrypt sealed secrets.
+            // Do not write while any node runs a release that is too old for this catalog. Such a node would drop the
+            // owner of any flow that it rewrites, and could not decrypt sealed secrets.
             let may_write = at <= now && unread_catalog(&catalog.value.document, known.state.versions()).is_none();
             if may_write && let Some(commit) = self.decide(case) {
                 self.writing = Writing::UnderWay;

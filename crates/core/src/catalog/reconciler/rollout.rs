@@ -1,7 +1,8 @@
 //! Plans the next wave of changes, and determines which changes are held back by failed waves.
 //!
-//! A failed wave stays the current one until a change to other fields is waiting. It is then parked, and keeps holding
-//! back changes to its own fields until its flows run again, they are removed, or an operator approves.
+//! A failed wave remains the current wave until a change to other fields is waiting. The failed wave is then *parked*:
+//! it moves to a separate list, so that a new wave can start. A parked wave still holds back changes to its own fields,
+//! until its flows run again, its flows are removed, or an operator approves it.
 
 use super::{CatalogCase, reader::Reader};
 use crate::{
@@ -15,12 +16,13 @@ use crate::{
     release::Release,
 };
 
-/// The first release that supports parked waves. A node of an earlier release drops them when it writes the catalog's
-/// sync record.
+/// The first release that supports parked waves, which are failed waves kept alongside the current one. A node of an
+/// earlier release drops them when it writes the catalog's sync record.
 const PARKING_SINCE: Release = Release(0, 3, 0);
 
 impl Reader {
-    /// Drops the parked waves that are no longer failing, and replaces the current wave once it has been evaluated.
+    /// Drops the earlier failed (parked) waves that are no longer failing, and replaces the current wave once it has
+    /// been evaluated.
     pub(super) fn next_wave(&mut self, case: CatalogCase<'_>, sync: &mut CatalogSync) {
         let now = case.now;
         sync.parked.retain(|wave| matches!(self.outcome(case, wave), WaveOutcome::Failed(_)));
@@ -50,8 +52,8 @@ impl Reader {
         (sync.wave, self.wave_at) = (next, None);
     }
 
-    /// Plans a wave from the changes that no `failed` wave holds back. The wave has the initial size unless it
-    /// continues the changes of a wave that has `succeeded`.
+    /// Plans the next wave from the changes that are not held back by a wave in `failed`. The new wave has
+    /// `FIRST_WAVE_SIZE` flows at most, but may be larger if it changes the same fields as the `succeeded` wave.
     fn plan_wave(&self, case: CatalogCase<'_>, failed: &[Wave], succeeded: Option<&Wave>) -> Option<Wave> {
         let waiting = || {
             self.survey.interruptions().filter(|(id, fields)| {

@@ -137,8 +137,8 @@ impl Feed {
     }
 
     /// Returns the index of the message at which a new connection starts. A feed with positions replays from the first
-    /// message that has the stored position, or from further back. Any other sender repeats the messages that were not
-    /// `confirmed`.
+    /// message that has the stored position, or from an earlier one. A feed without positions starts at `confirmed`,
+    /// the first message that is not known to be stored.
     pub(super) fn resumes_at(&self, position: Option<&str>, confirmed: usize, rng: &mut Rng) -> usize {
         let has_it = |record: &Record| Some(record.position.trim_matches('"')) == position;
         let start = match self.messages.iter().position(|message| message.iter().any(has_it)) {

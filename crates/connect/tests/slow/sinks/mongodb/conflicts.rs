@@ -69,7 +69,8 @@ async fn skip_keeps_the_first_record_of_a_key_and_update_the_last() {
                 committed(8, 0),
                 "{extra}"
             );
-            // The driver and the server each generate an `_id` for one of the last two.
+            // The last two records may sort in either order, because the driver generates the `_id` of one and the
+            // server generates the other.
             assert_eq!(db.values().replace("b a", "a b"), wanted, "{extra}");
             let stored = db.documents("t");
             assert_eq!(

@@ -1,4 +1,4 @@
-//! Tests holders that lose the server's responses, freeze or crash.
+//! Tests holders that freeze, crash, or do not receive the server's responses.
 
 use std::{
     process::{Child, Command, Stdio},
@@ -36,8 +36,8 @@ async fn a_commit_whose_answer_is_lost_lands_once() {
     let db = Mongo::on(&SERVER);
     let (proxy, cut_off) = behind_proxy(&SERVER, &db).await;
     let (sink, g) = first_claim(cut_off.handle(&sinks("a/1"), "f")).await;
-    // The driver retries a commit once automatically. After a second cut, the committer must determine the outcome
-    // itself.
+    // The driver retries a commit once automatically. If the connection is cut a second time, the committer must
+    // determine the outcome itself.
     let cuts = [Cut::BeforeTheLastMessage, Cut::BeforeTheResponse].into_iter().flat_map(|cut| [(cut, 1), (cut, 2)]);
     for (seq, (cut, times)) in (1..).zip(cuts) {
         (0..times).for_each(|_| proxy.cut_once(cut));
