@@ -77,7 +77,11 @@ impl DynamoDb {
         let credentials = match timeout_at(deadline, self.provider.credentials()).await {
             Ok(Ok(credentials)) => credentials,
             Ok(Err(why)) => return Err(Error::NotSent(why.to_string())),
-            Err(_) => return Err(Error::NotSent("the search for AWS credentials has not finished yet".to_owned())),
+            Err(_) => {
+                return Err(Error::NotSent(
+                    "timed out while waiting for AWS credentials; the request was not sent".to_owned(),
+                ));
+            }
         };
         let result = self.send(operation, parameters.to_string(), &credentials, deadline).await;
         if matches!(&result, Err(Error::Rejected(AwsRejection { kind: AwsRejectionKind::Credentials, .. }))) {

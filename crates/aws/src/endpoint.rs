@@ -83,7 +83,8 @@ pub(crate) fn domain(region: &str, is_dual_stack: bool) -> &'static str {
 fn standard_url(environment: &Environment, service: &str, region: &str) -> Result<String, Misconfigured> {
     let is_fips = environment.flag("AWS_USE_FIPS_ENDPOINT")?;
     let is_dual_stack = environment.flag("AWS_USE_DUALSTACK_ENDPOINT")?;
-    // In GovCloud the ordinary IPv4 endpoints of DynamoDB and STS are the FIPS ones.
+    // In GovCloud, the ordinary IPv4 endpoints of DynamoDB and STS already comply with FIPS, so they get no `-fips`
+    // suffix.
     let suffix = if is_fips && (is_dual_stack || !region.starts_with("us-gov-")) { "-fips" } else { "" };
     Ok(format!("https://{service}{suffix}.{region}.{}", domain(region, is_dual_stack)))
 }
@@ -101,7 +102,7 @@ mod tests {
         Endpoint::new(&environment, service, Some(region), None).map(|endpoint| endpoint.host)
     }
 
-    /// The expected names are those that botocore 1.45 resolves.
+    /// The expected host names are taken from botocore 1.45.
     #[test]
     fn the_host_depends_on_the_partition_fips_and_dual_stack() {
         for (region, variables, expected) in [

@@ -21,7 +21,7 @@ use crate::{
     search::{FoundCredentials, NoCredentials, role, search},
 };
 
-/// How long before their expiry credentials are refreshed. AWS makes new ones available earlier than this.
+/// Credentials are refreshed this long before they expire. AWS has already made new credentials available by then.
 const REFRESH_WINDOW: Duration = Duration::from_secs(5 * 60);
 /// Minimum time between two searches for credentials, whether or not the first succeeded. The credential services limit
 /// the request rate.
@@ -107,7 +107,7 @@ impl Provider {
     /// # Errors
     /// Fails if no credentials are found. The error lists the sources that were checked.
     pub async fn credentials(&self) -> Result<Credentials, NoCredentials> {
-        // AWS gives the expiry as a date, so it has to be compared with the wall clock.
+        // AWS gives the expiry as an absolute time, so it has to be compared with the wall clock.
         self.at(SystemTime::now()).await
     }
 
@@ -138,7 +138,8 @@ impl Provider {
     /// Returns the search for credentials that is in progress or has just finished, or else starts a new one.
     fn search(&self, cache: &mut CredentialCache, now: SystemTime) -> Search {
         if let Some((began, search)) = &cache.search {
-            // If the clock was set back, `duration_since` fails and a new search starts, so searches are not blocked.
+            // If the clock was set back, `duration_since` fails and a new search starts. A clock change therefore
+            // cannot block searches.
             if search.peek().is_none() || now.duration_since(*began).is_ok_and(|since| since < MIN_SEARCH_INTERVAL) {
                 return search.clone();
             }

@@ -8,7 +8,7 @@ use crate::{
     signature::{Scope, presign},
 };
 
-/// How long a token can be used to log in. Open connections outlive it.
+/// How long a token can be used to log in. Connections that are already open stay open after the token expires.
 const TOKEN_TTL: Duration = Duration::from_secs(15 * 60);
 
 /// Creates a login token for one user on one server. The token is signed locally; no request is sent.
@@ -27,7 +27,7 @@ fn token_in(scope: &Scope<'_>, host: &str, port: u16, user: &str, credentials: &
 pub fn region_of_host(host: &str) -> Option<String> {
     let host = host.trim_end_matches('.').to_ascii_lowercase();
     let is_region = |label: &&str| {
-        // In China the region may also follow `rds`.
+        // In China, the region may come either before or after `rds` in the host name.
         let suffixes = [format!(".{label}.rds"), format!(".rds.{label}")];
         label.ends_with(|c: char| c.is_ascii_digit())
             && suffixes.iter().any(|suffix| host.ends_with(&format!("{suffix}.{}", domain(label, false))))

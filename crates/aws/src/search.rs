@@ -108,8 +108,8 @@ fn date(text: &str) -> Result<SystemTime, String> {
         .map_err(|_| format!("the credentials have the expiry time {text:?}, which is not a valid date"))
 }
 
-/// Sends a request to a credentials endpoint. Errors never include the URL path, because any process that knows a
-/// container's path can obtain its role.
+/// Sends a request to a credentials endpoint. Errors never include the URL path, because any process that knows the
+/// path can fetch the container's credentials.
 async fn send_request(request: RequestBuilder, timeout: Duration) -> Result<(StatusCode, String), String> {
     let response = request.timeout(timeout).send().await.map_err(|error| root_cause(&error))?;
     let status = response.status();

@@ -45,7 +45,8 @@ use tokio::task::JoinSet;
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
-/// How long the flows' grants stay valid. It is longer than any run, so no session expires during the benchmark.
+/// How long the flows' permissions to run (their grants) stay valid. It is longer than any run, so no session expires
+/// during the benchmark.
 const SESSION_TTL: Duration = Duration::from_secs(24 * 3600);
 
 fn main() -> Outcome<()> {
@@ -139,7 +140,7 @@ fn pair(server: &Postgres, feeds: u64, each: u64) -> Outcome<(RunCost, RunCost)>
     Ok((ours, theirs))
 }
 
-/// Runs one attempt of each flow, as a node would, until all rows are committed.
+/// Starts each flow once, as a node would, and runs it until all rows are committed.
 fn stream(server: &Postgres, url: &str, feeds: u64, each: u64) -> Outcome<RunCost> {
     let secret = tempfile::NamedTempFile::new()?;
     fs::write(&secret, url)?;
@@ -239,7 +240,8 @@ fn cpu_time_of(parent: &str) -> Outcome<Duration> {
         let before = own()?;
         let processes = fs::read_dir("/proc")?.flatten().filter_map(|process| times(&process.path()));
         let children: u64 = processes.filter(|(of, ..)| of == parent).map(|(_, own, _)| own).sum();
-        // A child that exited during the scan may be missing from both sums, so retry if the parent's total changed.
+        // If a child exits while the processes are being scanned, its CPU time may be missed. The parent's total for
+        // exited children then changes, so scan again in that case.
         if own()? == before {
             return Ok(Duration::from_secs_f64((before + children) as f64 / clock_ticks_per_second() as f64));
         }

@@ -86,9 +86,10 @@ impl FlowAccess {
         }
     }
 
-    /// Checks a connection string. One from a variable or a file was written by the operator, so its options are
-    /// trusted. One that is inline in the document must not use the node's files or AWS credentials if access is
-    /// restricted.
+    /// Checks that the flow or catalog may use a connection string.
+    ///
+    /// A string that comes from a variable or a file was written by the operator, so its options are trusted. If access
+    /// is restricted, a string written directly in the document must not use the node's files or AWS credentials.
     fn connection(&self, url: &Secret) -> Result<(), Reason> {
         let uses_iam = matches!(url, Secret::Value(url) if percent::decoded(url).contains("aws_iam"));
         if uses_iam && !self.is_unrestricted() {

@@ -16,8 +16,8 @@ pub fn read_file(path: impl AsRef<Path>, limit: usize) -> io::Result<Vec<u8>> {
     read(File::open(path)?, limit)
 }
 
-/// Like [`read_file`], for a path from a flow document. A named pipe without a writer reads as empty instead of
-/// blocking the thread.
+/// Reads a file of at most `limit` bytes whose path comes from a flow document. Unlike [`read_file`], this treats a
+/// named pipe without a writer as empty, instead of blocking the thread.
 pub(crate) fn read_without_waiting(path: &str, limit: usize) -> io::Result<Vec<u8>> {
     let file = rustix::fs::open(path, OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC, Mode::empty())?;
     rustix::fs::fcntl_setfl(&file, OFlags::empty())?;

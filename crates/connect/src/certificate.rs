@@ -23,8 +23,8 @@ use x509_cert::{
     spki::SubjectPublicKeyInfoOwned,
 };
 
-/// Marks a CA certificate that has expired or is not valid yet. rustls has no error for that case, so we use a variant
-/// that rustls never returns itself.
+/// The error for a CA certificate that has expired or is not valid yet. rustls has no error for this case, so we reuse
+/// a variant that rustls never returns itself.
 const CA_VALIDITY_ERROR: CertificateError = CertificateError::ApplicationVerificationFailure;
 
 /// How strictly a server certificate is verified.
@@ -37,15 +37,15 @@ pub(crate) enum Check {
     IssuerAndName,
 }
 
-/// Verifies server certificates. Whatever the [`Check`], the server must prove that it has the certificate's private
+/// Verifies server certificates. At every [`Check`] level, the server must prove that it has the certificate's private
 /// key.
 #[derive(Debug)]
 pub(crate) struct CertificateVerifier {
     check: Check,
     /// The contents of the trusted certificates file: CA certificates, or the server's own certificate.
     trusted: Vec<CertificateDer<'static>>,
-    /// The standard verifier for the system's CAs. It always checks both the chain and the host name, because a public
-    /// CA only vouches for a name.
+    /// The standard verifier for the system's CAs. It always checks the host name as well as the chain. Anyone can get
+    /// a certificate from a public CA for their own domain, so a valid chain alone does not identify the server.
     usual: Option<Arc<WebPkiServerVerifier>>,
     provider: Arc<CryptoProvider>,
     /// The name of the setting that specifies the trusted certificates file, for error messages.
@@ -107,8 +107,9 @@ impl CertificateVerifier {
 
     /// Returns true if `presented` is a version 1 certificate signed by a trusted CA.
     ///
-    /// rustls cannot parse version 1. Such a certificate has only names, dates and a key, and no extensions that could
-    /// restrict it, so this one signature is the whole chain to check.
+    /// rustls cannot parse version 1 certificates. They contain only names, dates and a key, and have no extensions
+    /// that could restrict their use. Apart from the names and dates, only the CA's signature therefore needs to be
+    /// checked.
     fn is_v1_from_trusted_ca(&self, presented: &CertificateDer<'_>, now: UnixTime) -> bool {
         let Some(certificate) = read(presented).filter(|c| c.tbs_certificate.version == Version::V1) else {
             return false;
@@ -264,8 +265,8 @@ fn is_authority(certificate: &TbsCertificate) -> Option<bool> {
     certificate.get::<BasicConstraints>().ok()?.map(|(_, constraints)| constraints.ca)
 }
 
-/// Returns true if a trusted certificate may issue others. A trusted server certificate only vouches for itself.
-/// Version 1 certificates have no CA flag, so they count as a CA if they are self-signed.
+/// Returns true if a trusted certificate may issue other certificates, which requires its CA flag to be set. Version 1
+/// certificates have no CA flag, so they count as CAs if they are self-signed.
 fn may_issue(certificate: &Certificate) -> bool {
     let certificate = &certificate.tbs_certificate;
     let is_root = certificate.version == Version::V1 && certificate.issuer == certificate.subject;

@@ -1,4 +1,4 @@
-//! The node's entry point to this crate: runs one attempt of a flow, raises a fence, or reads fences.
+//! The node's entry point to this crate. It can run a flow, raise the token in a flow's fence, or read fences.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -70,7 +70,7 @@ impl Connectors {
         Connectors { world: setup.world, opener: setup.opener, sinks: setup.sinks, memory: MemoryBudget::default() }
     }
 
-    /// Runs one attempt of a flow: claims the fence, opens the source, then reads and writes until the attempt ends.
+    /// Runs a flow once: claims the fence, opens the source, then reads and writes until the flow stops or fails.
     ///
     /// No work outlives the future. A panic in a connector propagates to the caller, which must catch it.
     pub fn run(
@@ -92,14 +92,14 @@ impl Connectors {
         Box::pin(flow)
     }
 
-    /// Returns the reason why opening a flow's source is blocked, if it is waiting for anything other than the
-    /// upstream's response.
+    /// Returns the reason why a flow's source cannot be opened yet. Returns `None` if the flow is only waiting for the
+    /// upstream to respond.
     pub fn blocker(&self, document: &Document) -> Option<Reason> {
         self.opener.blocker(document)
     }
 
     /// Raises the flow's fence to the grant's token without running the flow. Afterwards the sink rejects every write
-    /// with a smaller token. This works even if the user's table is missing or does not match the flow.
+    /// with a lower token. This works even if the user's table is missing or does not match the flow.
     ///
     /// # Errors
     /// See [`ClaimError`].

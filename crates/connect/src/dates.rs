@@ -66,8 +66,8 @@ fn find(text: &str) -> Option<(Range<usize>, char, [&str; 3])> {
     is_date.then_some((start..start + length, separator, numbers))
 }
 
-/// Number of bytes at the start of a text in which a date may begin. This allows for a leading weekday or time, but not
-/// for a long text.
+/// A date is only recognised if it begins within this many bytes of the start of the text. This leaves room for a
+/// leading weekday or time, but avoids searching long texts.
 const MAX_OFFSET: usize = 40;
 
 /// Parses three numbers at the start of `text`. Returns their total length in bytes, their separator, and their digits.

@@ -1,7 +1,7 @@
 //! Manages the limit on open files and sockets, and reserves the last descriptors for the API and the store.
 //!
 //! The kernel always allocates the lowest free descriptor number. The number of a newly opened descriptor therefore
-//! shows how full the table is, and no counting is needed.
+//! shows how close the process is to its limit, and no counting is needed.
 
 use std::{
     io,
@@ -79,11 +79,12 @@ pub(crate) fn room_for(files: u64) -> Result<DescriptorReservation, Reason> {
     let room = DescriptorReservation(files);
     let Some(limit) = getrlimit(Resource::Nofile).current else { return Ok(room) };
     let reserve = reserve(limit);
-    // One free number does not prove that the following ones are free, so probe once per file.
+    // One free descriptor number does not prove that the following numbers are free, so open one test socket for each
+    // file.
     let probes: io::Result<Vec<UnixDatagram>> = (0..files).map(|_| UnixDatagram::unbound()).collect();
     let is_free = match probes {
         Ok(probes) => probes.iter().map(number).max().unwrap_or(0) + kept < limit - reserve,
-        // Other errors are left for the real open to report, with its own context.
+        // Ignore other errors here. They are reported with more context when the file is actually opened.
         Err(error) => !is_out_of_descriptors(&error),
     };
     if is_free {
@@ -105,8 +106,8 @@ pub fn connections_per_port() -> usize {
     getrlimit(Resource::Nofile).current.map_or(MAX_CONNECTIONS, |limit| (limit / 4).clamp(8, MAX_CONNECTIONS)) as usize
 }
 
-/// Returns whether a newly accepted connection may stay open. The very last descriptors are reserved for the store,
-/// because the node would exit without it.
+/// Returns whether a newly accepted connection may stay open. The last few descriptors are reserved for the store,
+/// because the node exits if its store fails.
 pub fn may_keep(connection: &impl AsFd) -> bool {
     let Some(limit) = getrlimit(Resource::Nofile).current else { return true };
     let may = number(connection) < limit - reserve(limit) / 2;

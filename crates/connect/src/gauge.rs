@@ -15,7 +15,7 @@ use tenure_core::{
 
 use crate::{record::Position, sink::FlowSink};
 
-/// Statistics for one grant, written by the pipeline and read by the node. The counters never decrease.
+/// Statistics for one run of a flow, written by the pipeline and read by the node. The counters never decrease.
 #[derive(Default)]
 pub struct Gauge {
     phase: AtomicU8,
@@ -36,15 +36,15 @@ pub struct Gauge {
     pub last_record: AtomicU64,
     /// How long the current batch has been waiting for the sink to commit it.
     pub writing: ConditionTimer,
-    /// How long a slow sink has been holding back the feed.
+    /// How long the feed has been throttled because the sink is slow.
     pub slow: ConditionTimer,
     /// How long the feed has sent only records at or below the highest position seen.
     pub repeating: ConditionTimer,
     /// Whether the latest repeated record was below a position already seen on the same connection.
     pub went_back: AtomicBool,
-    /// Whether any record was stored with a position that was not above all earlier positions.
+    /// Whether any record was stored out of order, with a position no higher than that of an earlier record.
     pub is_out_of_order: AtomicBool,
-    /// Set when the attempt ends, if the attempt made progress in the feed.
+    /// Whether this run of the flow made progress in the feed. It is set when the run ends.
     pub made_progress: AtomicBool,
     /// How long the received data has consisted only of the start of one incomplete record.
     pub incomplete_record: ConditionTimer,
@@ -129,7 +129,8 @@ impl Gauge {
         *self.position.lock().unwrap_or_else(PoisonError::into_inner) = Some(position);
     }
 
-    /// Returns the problem seen in the upstream's messages since the last good record, and how long it has lasted.
+    /// Returns the problem that the upstream's messages have shown since the last valid record, and how long it has
+    /// lasted.
     pub fn symptom(&self, now: Moment) -> Option<(Symptom, Duration)> {
         self.excerpts().as_ref()?.symptom.clone().map(|(symptom, since)| (symptom, now.since(since)))
     }
@@ -158,11 +159,12 @@ impl Gauge {
 
     /// Sets the sink that [`Gauge::blocked`] and [`Gauge::warning`] query.
     pub fn set_sink(&self, sink: &Arc<dyn FlowSink>) {
-        // A gauge belongs to one attempt, which has one sink, so this is only ever set once.
+        // A gauge belongs to one run of a flow, which has one sink, so the sink is only ever set once.
         let _first = self.sink.set(Arc::clone(sink));
     }
 
-    /// See [`FlowSink::blocked`].
+    /// Returns the problem, if any, that currently prevents the sink from writing the flow's rows. See
+    /// [`FlowSink::blocked`].
     pub fn blocked(&self) -> Option<Reason> {
         self.sink.get().and_then(|sink| sink.blocked())
     }

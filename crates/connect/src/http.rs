@@ -78,7 +78,8 @@ impl HttpClient {
         self.send_with(request, files, None).await.map_err(|reason| reason.detail)
     }
 
-    /// Like `send`, but supports a client certificate and timeouts, and returns errors as source reasons.
+    /// Sends a request to its absolute URL. Unlike `send`, this supports a client certificate and timeouts, and returns
+    /// errors as a [`Reason`] for a source.
     pub(crate) async fn send_with(
         &self,
         mut request: Request<Bytes>,

@@ -1,7 +1,8 @@
 //! The keys that seal (encrypt) a cluster's secrets.
 //!
-//! Secrets are encrypted with AES-256-GCM. The nonce is an HMAC of the secret under a separate key, so an unchanged
-//! secret produces an unchanged record. As a result, the store reveals which secrets are equal, and how long they are.
+//! Secrets are encrypted with AES-256-GCM. The nonce is an HMAC of the secret under a separate key, so the same secret
+//! always produces the same ciphertext. As a result, anyone who can read the store can see which secrets are equal, and
+//! how long they are.
 
 use std::sync::Arc;
 
@@ -26,7 +27,8 @@ pub trait KeySource: Send + Sync {
     fn keyring_with<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Arc<Keyring>, String>>;
 }
 
-/// The key for deriving nonces, and every key that has been used to seal secrets. The last key seals new secrets.
+/// The cluster's keys: one for deriving nonces, and all those that have been used to seal secrets. New secrets are
+/// sealed with the most recent key.
 #[derive(Clone)]
 pub struct Keyring {
     nonces: KeyBytes,

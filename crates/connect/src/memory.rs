@@ -12,8 +12,9 @@ use tenure_core::id::FlowId;
 
 use crate::pipeline::CarryOvers;
 
-/// Maximum bytes of records that all flows of a node may buffer together. The encoded copies of the records take as
-/// much again. Each flow's own window is far smaller, so this limit only matters when many flows wait for one database.
+/// Maximum bytes of records that all flows of a node may buffer together. The encoded copies of the records use the
+/// same amount of memory again. Each flow also has a much smaller limit of its own, so this limit only matters when
+/// many flows wait for one database.
 pub const MAX_BUFFERED_BYTES: usize = 256 * 1024 * 1024;
 
 /// Tracks the memory used by a node's buffered records. Clones share the same budget.
@@ -54,7 +55,7 @@ impl MemoryBudget {
         self.held() >= self.limit
     }
 
-    /// Sets the initial batch size for the flow's next attempt. Retrying with the size that just failed might fail
+    /// Sets the batch size that the flow uses when it next starts. Retrying with the size that just failed might fail
     /// forever.
     pub fn narrow(&self, flow: &FlowId, records: usize) {
         self.between_attempts.narrowed.lock().unwrap_or_else(PoisonError::into_inner).insert(flow.clone(), records);
@@ -90,13 +91,13 @@ impl Share {
         self.held = bytes;
     }
 
-    /// Returns true if there is enough free memory to read ahead. The threshold is low so that the flows of an
-    /// unavailable sink leave enough memory for other flows.
+    /// Returns true if there is enough free memory to read ahead. Reading ahead stops at a quarter of the budget, so
+    /// that flows whose sink is unavailable leave enough memory for other flows.
     pub fn may_read_ahead(&self) -> bool {
         self.memory.held() < self.memory.limit / 4
     }
 
-    /// See [`MemoryBudget::is_short`].
+    /// Returns true if the node's whole budget is used up. See [`MemoryBudget::is_exhausted`].
     pub fn is_exhausted(&self) -> bool {
         self.memory.is_exhausted()
     }

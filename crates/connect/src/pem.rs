@@ -14,8 +14,8 @@ use crate::bounded;
 /// Maximum size of a PEM file. The bundle of all public CAs is about 250 KiB.
 const MAX_FILE_BYTES: usize = 4 * 1024 * 1024;
 
-/// Loads the certificate and private key to present to a TLS peer. Each file is given as a pair of the setting's name,
-/// for error messages, and the path.
+/// Loads the certificate and private key to present to a TLS peer. Each file is given as a pair: the name of its
+/// setting, which appears in error messages, and its path.
 ///
 /// # Errors
 /// Fails if a file cannot be read, or if the key does not match the certificate.

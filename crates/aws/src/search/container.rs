@@ -9,8 +9,8 @@ use crate::environment::Environment;
 
 const TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Addresses of the ECS and EKS agents. They do not support TLS. Apart from loopback, no other host may receive the
-/// authorisation token over plain HTTP.
+/// Addresses of the ECS and EKS agents, which do not support TLS. The authorisation token may be sent over plain HTTP
+/// only to these addresses and to loopback.
 const AGENT_ADDRESSES: [&str; 3] = ["169.254.170.2", "169.254.170.23", "fd00:ec2::23"];
 
 pub(super) async fn find(environment: &Environment, http: &Client) -> Result<FoundCredentials, Missing> {

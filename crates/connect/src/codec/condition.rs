@@ -12,7 +12,7 @@ use super::{
 /// The part of a message that matches a condition.
 pub(crate) struct Found<'m> {
     pub(crate) text: &'m str,
-    /// False if the match is in an array together with other elements.
+    /// False if the match is one of several elements of an array.
     pub(crate) is_alone: bool,
 }
 

@@ -7,8 +7,8 @@ use foldhash::quality::FixedState;
 use super::Mark;
 use crate::record::{Cell, Position, Row, Rows};
 
-/// Maximum number of records remembered from one request body or polled response. All of its records are remembered, up
-/// to this limit, because the entire body may be sent again.
+/// Maximum number of records remembered from one request body or polled response. The limit is high because the entire
+/// body may be sent again, so all of its records should be remembered.
 pub(super) const MAX_BODY_HISTORY: usize = 65_536;
 
 /// The hashes of a record's position and of its bytes.
@@ -30,8 +30,8 @@ impl Fingerprint {
     }
 }
 
-/// Hashes the values that rows take from the enclosing message, such as a symbol. Objects and arrays are skipped,
-/// because they may contain the message's other records.
+/// Hashes the values that rows take from the enclosing message, such as a ticker symbol. Objects and arrays are
+/// skipped, because they may contain the message's other records.
 pub(super) fn context_of(around: &Rows) -> u64 {
     around.iter().flat_map(Row::iter).fold(0, |hash, cell| match cell {
         Cell::Text(text) | Cell::Number(text) => FixedState::default().hash_one((hash, text)),
@@ -50,7 +50,8 @@ pub(super) enum Match {
     Record,
 }
 
-/// Two generations of fingerprints. When the current one is full, the previous one is forgotten.
+/// The fingerprints of recent records, kept in two sets called generations. When the current generation is full, it
+/// replaces the previous one and a new generation starts.
 #[derive(Debug, Default)]
 pub(super) struct History {
     current: Generation,
@@ -73,13 +74,14 @@ struct Generation {
 }
 
 impl History {
-    /// Creates an empty history that knows nothing about the records at or below `floor`.
+    /// Creates an empty history. Records at or below the position `floor` may have been stored earlier, but the history
+    /// has no fingerprints for them.
     pub(super) fn above(floor: Option<Position>) -> History {
         let generation = || Generation { floor: floor.clone(), ..Generation::default() };
         History { current: generation(), previous: generation(), message: Vec::new() }
     }
 
-    /// True if every record that was kept with this position is remembered.
+    /// True if the history still has the fingerprints of all kept records that have this position.
     pub(super) fn covers(&self, mark: &Mark<'_>) -> bool {
         self.previous.floor.as_ref().is_none_or(|floor| mark.is_above(floor))
     }
@@ -103,8 +105,8 @@ impl History {
         self.message.shrink_to(16);
     }
 
-    /// Starts a new generation if the current one has `size` previously unknown records or is full, and returns whether
-    /// it did. `highest` is the highest position kept so far.
+    /// Starts a new generation if the current one is full, or has at least `size` fingerprints that were new to the
+    /// history. Returns true if a new generation was started. `highest` is the highest position kept so far.
     pub(super) fn rotate_at(&mut self, size: usize, highest: Option<&Position>) -> bool {
         let Generation { unindexed, indexed, unknown, .. } = &self.current;
         let is_due = *unknown >= size || unindexed.len() + indexed.len() >= MAX_BODY_HISTORY;

@@ -39,14 +39,14 @@ pub(super) struct Framer {
     /// The byte that terminates lines, or `None` until it has been detected.
     end: Option<u8>,
     is_json: bool,
-    /// Offset of the next line in `head`. Set while `head` contains lines that arrived before the terminator was
-    /// detected.
+    /// Offset of the next line in `head`. It is set only while `head` holds lines that arrived before the stream's line
+    /// terminator was known.
     backlog: Option<u32>,
 }
 
 impl Framer {
-    /// Creates a framer for text lines of up to `max` bytes, excluding the terminator. A carriage return ends a line
-    /// until the first line feed arrives.
+    /// Creates a framer for text lines of up to `max` bytes, excluding the terminator. Carriage returns count as line
+    /// terminators only as long as the stream has contained no line feed.
     pub(super) fn new(max: u32) -> Framer {
         Framer { head: Vec::new(), skipped: 0, max: max as usize, end: None, is_json: false, backlog: None }
     }
@@ -66,7 +66,8 @@ impl Framer {
     /// different sender.
     pub(super) fn start_message(&mut self, bytes: &[u8]) {
         if self.unfinished() == 0 {
-            // In text, a carriage return may be part of a record, as in HL7, unless the message ends with one.
+            // A text record may contain carriage returns, as in HL7. They are therefore treated as line terminators
+            // only if the message ends with a carriage return.
             self.end = (!self.is_json && !bytes.ends_with(b"\r")).then_some(b'\n');
             self.look_ahead(bytes);
         }
@@ -119,7 +120,8 @@ impl Framer {
         Some(input[at])
     }
 
-    /// Detects the line terminator as soon as the first one has arrived.
+    /// Determines which byte terminates the lines of this stream. Returns `None` until the first line ending has
+    /// arrived.
     fn detect_terminator(&mut self, input: &[u8]) -> Option<u8> {
         let may_end = |byte: &u8| matches!(*byte, b'\n' | b'\r' | 0 | SEPARATOR);
         if self.head.last() == Some(&b'\r') || input.iter().any(may_end) {
@@ -132,7 +134,8 @@ impl Framer {
     }
 
     fn find_end(&self, input: &[u8], may_end: impl Fn(&u8) -> bool) -> Option<u8> {
-        // The buffered bytes may contain other candidate terminators. The current record starts after the last of them.
+        // The buffered bytes may contain carriage returns, NULs or record separators that were not accepted as the
+        // terminator. The current record starts after the last such byte.
         let (head, ended) = match self.head.split_last() {
             Some((b'\r', head)) => (head, input.first().is_some_and(|b| *b != b'\n')),
             _ => (&*self.head, false),

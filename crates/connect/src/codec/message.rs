@@ -5,7 +5,7 @@ use tenure_core::flow::spec::{self, Values, envelope_pointer};
 use super::ndjson::{PointerTree, Read, ValueTarget};
 use crate::record::Rows;
 
-/// Reads messages for a codec that has `each`.
+/// Splits messages into records, for a codec whose `each` setting points to an array of records.
 #[derive(Debug)]
 pub(super) struct Message {
     places: PointerTree,

@@ -1,18 +1,19 @@
-//! Tracks a flow's recent messages, so that the flow's reason can quote the upstream.
+//! Tracks the recent messages from a flow's upstream, so that they can be quoted when a problem is reported.
 
 use tenure_core::flow::symptom::{MAX_GREETING_RECORDS, Symptom, SymptomKind};
 
 /// Maximum number of bytes quoted from a message.
 const MAX_SAMPLE_BYTES: usize = 300;
-/// A connection that closes after at most this many messages has usually sent an error, even if it looks like a record.
+/// If a connection closes after this many messages or fewer, its last message is usually an error, even if the message
+/// looks like a record.
 const MAX_GREETING_MESSAGES: u8 = MAX_GREETING_RECORDS as u8;
 
 #[derive(Debug, Default)]
 pub(super) struct Observer {
     symptom: Option<Box<Symptom>>,
-    /// The start of this connection's latest message, if that may be an error.
+    /// The start of this connection's latest message. It is kept only if the message may be an error message.
     last_message: Vec<u8>,
-    /// How many messages this connection has sent, up to one more than [`MAX_GREETING_MESSAGES`].
+    /// The number of messages received on this connection. Counting stops at [`MAX_GREETING_MESSAGES`] + 1.
     messages: u8,
     has_good_records: bool,
 }
@@ -42,8 +43,8 @@ impl Observer {
         (self.symptom, self.has_good_records) = (None, true);
     }
 
-    /// Records that a message had its array of records. The array may be empty, which is how an API reports that there
-    /// is no new data.
+    /// Notes that a message contained the expected array of records. An empty array counts too, because that is how an
+    /// API reports that there is no new data.
     pub(super) fn array_found(&mut self) {
         self.symptom.take_if(|symptom| symptom.kind == SymptomKind::NoArray);
     }
@@ -60,7 +61,8 @@ impl Observer {
                     symptom.sample = sample(bytes);
                 }
             }
-            // Do not let heartbeats replace a symptom about the rows or the filtered records that arrive between them.
+            // Keep the current symptom if it is more informative than the new one. Otherwise heartbeat messages would
+            // hide a problem with the rows or filtered records that arrive between the heartbeats.
             Some(symptom) if !is_about_rows(kind) && (is_about_rows(symptom.kind) || kind == SymptomKind::NoArray) => {}
             _ => {
                 let follows_good_records = self.has_good_records;

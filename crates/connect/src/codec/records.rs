@@ -36,8 +36,8 @@ pub(super) struct Records {
     pub(super) observer: Observer,
     /// Maximum size of one element of a message, in bytes.
     max_record: u32,
-    /// Whether the source is `ingest`. Its response confirms that the entire body was kept, so a message without
-    /// records is rejected rather than filtered.
+    /// Whether the source is `ingest`. A successful response to an ingest request tells the sender that the entire body
+    /// was kept. A message without records is therefore stored as rejected, instead of being filtered out.
     is_ingest: bool,
     /// Whether the sink is at-least-once. Such a sink also receives records that might be duplicates.
     takes_repeats: bool,
@@ -118,8 +118,8 @@ impl Records {
         }
         decoded.has_moved = self.advance(last_mark.as_ref(), batch);
         decoded.lacks_position = decoded.rows > 0 && last_mark.is_none() && self.rows.has_positions();
-        // A flow without field columns stores an upstream's error message like any other line, so a stored line is not
-        // proof of a good record.
+        // If no column maps to a field, every line becomes a row, even an error message from the upstream. In such a
+        // flow, a stored row does not prove that the record was valid.
         let is_good =
             decoded.rows + decoded.repeated > 0 && self.observer.symptom().is_none() && self.rows.has_fields();
         self.observer.message(text.as_bytes(), last_mark.is_some(), is_good);
@@ -164,7 +164,7 @@ impl Records {
             }
             Ok((Read { is_wanted: true, position, .. }, _)) => {
                 if self.is_ingest {
-                    let error = "the message has no records where the codec's `each` points";
+                    let error = "the message has no records in the field that the codec's `each` setting points to";
                     return reading.reject(Rejected::valid(error, text.as_bytes()));
                 }
                 reading.decoded.filtered += usize::from(position.is_none());
@@ -221,8 +221,8 @@ impl Records {
             }
             (_, Content::Invalid(error)) => error,
             (Novelty::Unknown, _) if !self.takes_repeats => format!(
-                "position {} is not above the positions before it, and it is not known whether this record \
-                 is already stored",
+                "position {} is not higher than earlier positions, so this record may be a duplicate; Tenure \
+                 cannot determine whether it is already stored",
                 mark.map_or("", |mark| &mark.text[..mark.text.floor_char_boundary(80)])
             ),
             (_, content) => {

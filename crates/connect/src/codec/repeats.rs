@@ -1,9 +1,12 @@
 //! Detects duplicate records (repeats) in flows with `order: increasing`.
 //!
-//! A record whose position is above every earlier one is new. Any other record may be a repeat, may be late, or may
-//! share its position with another record. The position alone cannot distinguish these cases, so recent records are
-//! remembered by their fingerprints. A record that is neither known to be new nor known to be stored is rejected. The
-//! one exception is the start of a connection, where feeds replay records that a previous holder has stored.
+//! A record whose position is higher than all earlier positions is new. Any other record may be a repeat, may be late,
+//! or may share its position with another record. The position alone cannot distinguish these cases, so the
+//! fingerprints of recent records are remembered.
+//!
+//! If the fingerprints do not show whether a record is new or already stored, the record is rejected. The exception is
+//! the start of a connection: there such a record counts as a repeat, because feeds replay records that a previous
+//! holder has stored.
 
 use std::cmp::Ordering;
 
@@ -18,19 +21,19 @@ use super::{
 };
 use crate::record::Position;
 
-/// The number of records in one generation of a stream's history. It is small because thousands of flows each keep two
-/// generations, at 16 bytes per record.
+/// The number of fingerprints in one generation of the [`History`] of a streaming source. It is small because thousands
+/// of flows each keep two generations, at 16 bytes per record.
 const STREAM_HISTORY_SIZE: usize = 64;
-/// The number of records in one generation of an `ingest` source's history. It is larger because senders retry after
-/// several seconds and their requests can arrive out of order.
+/// The number of fingerprints in one generation of the [`History`] of an `ingest` source. It is larger than for a
+/// stream, because senders retry after several seconds and their requests can arrive out of order.
 const INGEST_HISTORY_SIZE: usize = 1024;
 
 /// Whether a record is new or a duplicate.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Novelty {
-    /// The record's position is above every earlier one.
+    /// The record's position is higher than all earlier positions.
     Rising,
-    /// The record's position is not above every earlier one, but the record has not been stored before.
+    /// The record has not been stored before, although an earlier record had the same or a higher position.
     Late,
     /// The record has been stored before.
     Repeat,
@@ -43,12 +46,15 @@ pub(super) enum Novelty {
 pub struct Repeats {
     /// The highest position among the records that were kept.
     kept: Highest,
-    /// The highest position among all records, tracked once a record has been filtered out. Filtered records may use a
-    /// different numbering, so they affect only the resume position.
+    /// The highest position among all records, including filtered ones. It is `None` until a record has been filtered
+    /// out. Filtered records may be numbered separately, so their positions are used only for resuming, and not for
+    /// detecting duplicates.
     passed: Option<Highest>,
-    /// The position of a filtered record that turned out to be above a later, new, unfiltered record. This suggests
-    /// that filtered records use a different numbering, so they do not advance the position until the unfiltered
-    /// records have passed this one.
+    /// Set when a new record passes the filter but has a lower position than an earlier filtered record. Holds the
+    /// position of the filtered record.
+    ///
+    /// This suggests that filtered records are numbered separately. They therefore stop advancing the resume position
+    /// until a record that passes the filter has a position higher than this one.
     foreign: Option<Position>,
     history: History,
     connection: Connection,
@@ -57,28 +63,32 @@ pub struct Repeats {
     /// Whether two different records with the same position have arrived consecutively. Until then, positions are
     /// assumed to be unique IDs.
     shares_positions: bool,
-    /// The lowest remembered position in the current and in the previous response of a poll.
+    /// For a polled source, the lowest position in the current response and the lowest in the previous response. Both
+    /// are cleared when the history starts a new generation.
     lowest: [Option<Position>; 2],
     is_ingest: bool,
     is_polled: bool,
-    /// Whether the resume position is sent to the upstream. If so, it has no reason to replay much older records.
+    /// Whether the resume position is sent to the upstream. If it is, the upstream is not expected to replay much older
+    /// records.
     sends_position: bool,
 }
 
 /// A summary of the records received on the current connection or response.
 #[derive(Clone, Copy, Debug, Default)]
 struct Connection {
-    /// A finished message had a position above every earlier one, so the upstream is no longer replaying.
+    /// Whether a fully decoded message had a position higher than all earlier ones, which shows that the upstream is no
+    /// longer replaying old records.
     has_moved_on: bool,
-    /// A finished message contained the position that the connection resumed from.
+    /// Whether a fully decoded message contained the position that the connection resumed from.
     has_caught_up: bool,
-    /// Like `has_caught_up`, but also counts the current message.
+    /// Whether any message, including the one being decoded, contained the position that the connection resumed from.
     has_met_start: bool,
     latest: Option<Fingerprint>,
-    /// The latest record that was identical to a stored one. Another record with the same position is then a separate
-    /// record, not a modified copy.
+    /// The fingerprint of the latest record that was identical to a stored record. If a different record with the same
+    /// position follows, it must be a separate record, because the stored record has just arrived unmodified.
     replayed: Option<Fingerprint>,
-    /// A record of the current message was treated as a modified copy, on the assumption that positions are unique IDs.
+    /// Whether a record of the current message was treated as an edited copy of a stored record, because it has the
+    /// same position and positions were assumed to be unique.
     has_assumed_ids: bool,
     has_positions: bool,
     /// The latest record was below the highest position, although the connection had already delivered new records.
@@ -89,8 +99,8 @@ struct Connection {
 #[derive(Debug, Default)]
 struct Highest {
     committed: Option<Position>,
-    /// The highest position in the current message. Valid only while `has_risen`; otherwise kept to reuse its
-    /// allocation.
+    /// The highest position in the current message. It is valid only while `has_risen` is true. The old value is kept
+    /// at other times so that its allocation can be reused.
     next: Position,
     has_risen: bool,
 }
@@ -104,7 +114,8 @@ impl Highest {
         self.committed.as_ref().and_then(|committed| mark.compare(committed)).unwrap_or(Ordering::Greater)
     }
 
-    /// Records a position above the committed one. The records of a message may be in any order.
+    /// Notes a position that is higher than `committed`. Only the highest one is kept, because the records of a message
+    /// may be in any order.
     fn rise(&mut self, mark: &Mark<'_>) {
         if !self.has_risen || mark.is_above(&self.next) {
             self.next.set(&mark.text);
@@ -175,7 +186,8 @@ impl Repeats {
             return Novelty::Rising;
         }
         let (found, is_highest) = (self.history.find(print), order == Ordering::Equal);
-        // A poll returns the same records many times. Those repeats must not evict other records from the history.
+        // Polling returns the same records many times. Do not count those repeats as new entries, or they would evict
+        // other records from the history.
         self.history.add(print, self.is_polled && found == Match::Record);
         let novelty = match found {
             Match::Record => Novelty::Repeat,
@@ -189,8 +201,8 @@ impl Repeats {
         novelty
     }
 
-    /// Classifies a record whose position matches a different remembered record. It is either an additional record at
-    /// that position or a copy with a modified field.
+    /// Classifies a record that has the same position as a remembered record, but different contents. It is either a
+    /// separate record that shares the position, or an edited copy of the remembered record.
     fn classify_known_position(
         &mut self,
         mark: &Mark<'_>,
@@ -207,7 +219,7 @@ impl Repeats {
         if is_live || self.connection.has_caught_up {
             return Novelty::Unknown;
         }
-        // Items of a polled list can change between polls, for example in a view counter.
+        // An item of a polled list can change between polls, for example when its view count increases.
         let is_copy = if self.is_polled { !self.shares_positions } else { !is_highest && !self.sends_position };
         self.connection.has_assumed_ids |= is_copy && self.is_polled;
         if is_copy { Novelty::Repeat } else { Novelty::Unknown }
@@ -215,7 +227,8 @@ impl Repeats {
 
     /// Classifies a record whose position matches no remembered record.
     fn classify_unknown_position(&self, mark: &Mark<'_>, is_highest: bool, is_live: bool) -> Novelty {
-        // One record at the stored position was certainly stored. A second record at that position may not have been.
+        // The sink's position proves only that one record with that position was stored. If a second record with the
+        // same position arrives, it cannot be assumed to be a replay.
         let is_past_replay = is_live || self.connection.has_caught_up || is_highest && self.connection.has_met_start;
         let was_missing_before = || self.lowest[1].as_ref().is_some_and(|lowest| mark.is_above(lowest));
         if self.history.covers(mark) {

@@ -22,7 +22,8 @@ pub(super) struct RowReader {
     dates: DateColumns,
     /// The index and value of each column that stores a parameter.
     params: Box<[(usize, Box<str>)]>,
-    /// A bit set of the columns (the first 64 only) that have been empty in every row so far. `rows` counts those rows.
+    /// A bit set of the columns that have been empty in every row so far. Only the first 64 columns are tracked. `rows`
+    /// is the number of rows checked.
     empty: u64,
     rows: u32,
 }
@@ -179,16 +180,19 @@ impl Json {
             Fields::Present => Content::Row,
             Fields::Null => Content::NullRow,
             Fields::Missing if text.starts_with('[') => Content::Invalid(
-                "the record is an array and has none of the columns' fields; if its elements are the \
-                 records, set `each: \"\"` in the codec"
+                "the record is an array and contains none of the fields that the columns map to; if its \
+                 elements are the records, set `each: \"\"` in the codec"
                     .to_owned(),
             ),
-            // A column stores the entire record, so keep it, unless it lacks the flow's position. Such a record is
-            // probably an error message rather than data.
+            // The record has none of the mapped fields, but one column stores the entire record, so keep it. The
+            // exception is a record that also lacks the flow's position, which is probably an error message rather than
+            // data.
             Fields::Missing if self.has_record_column && (mark.is_some() || self.position.is_none()) => {
                 Content::NullRow
             }
-            Fields::Missing => Content::Invalid("the record has none of the columns' fields".to_owned()),
+            Fields::Missing => {
+                Content::Invalid("the record contains none of the fields that the columns map to".to_owned())
+            }
         };
         Ok(Record { mark, content })
     }

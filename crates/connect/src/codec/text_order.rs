@@ -5,8 +5,9 @@ use std::{cmp::Ordering, time::UNIX_EPOCH};
 use super::position;
 use crate::timestamp;
 
-/// Compares two strings as numbers, as timestamps, by the first embedded counter that differs, or else byte by byte.
-/// Different spellings of the same value are ordered by their bytes, so only identical strings are equal.
+/// Compares two strings by the first of these methods that applies: as numbers, as timestamps, by the first embedded
+/// counter that differs, or byte by byte. Different spellings of the same value are ordered by their bytes, so only
+/// identical strings are equal.
 pub(super) fn compare(a: &str, b: &str) -> Ordering {
     let by_value = if is_decimal(a) && is_decimal(b) {
         position::compare(a, b)
@@ -41,8 +42,9 @@ fn instant(text: &str) -> Option<(i64, &str)> {
     Some((timestamp::timestamp(&[&text[..19], zone].concat(), true)?, fraction.trim_end_matches('0')))
 }
 
-/// Compares the numbers at the first difference, if the strings are clearly not padded to a fixed width. ULIDs, UUIDs
-/// and hexadecimal IDs have a fixed width, and must be compared byte by byte.
+/// Compares two strings by the numbers at the point where they first differ, so that `9-a` sorts before `10-a`. Returns
+/// `None` if the strings may have a fixed width, as ULIDs, UUIDs and hexadecimal IDs do. Those must be compared byte by
+/// byte.
 fn as_counters(a: &[u8], b: &[u8]) -> Option<Ordering> {
     let shared = a.iter().zip(b).take_while(|(one, other)| one == other).count();
     let start = shared - a[..shared].iter().rev().take_while(|it| it.is_ascii_digit()).count();

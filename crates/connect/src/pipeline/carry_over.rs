@@ -1,4 +1,4 @@
-//! State that one attempt of a flow passes to the next attempt on the same node.
+//! State that is kept when a flow stops, and reused if the flow restarts on the same node.
 
 use std::{
     collections::HashMap,
@@ -29,13 +29,13 @@ pub(super) struct NextRequest {
     pub(super) had_records: bool,
 }
 
-/// The state left by one attempt.
+/// The state that a flow left behind when it stopped.
 #[derive(Debug)]
 pub(super) struct CarryOver {
     pub(super) spec: Arc<Spec>,
     pub(super) origin: u64,
     pub(super) ended: Moment,
-    /// The sink's state when the attempt ended, or `None` if some records were read but not stored.
+    /// The sink's state when the flow stopped, or `None` if some records were read but not stored.
     pub(super) stored: Option<Claimed>,
     pub(super) request: NextRequest,
     pub(super) repeats: Option<Box<Repeats>>,
@@ -54,8 +54,8 @@ impl CarryOvers {
         all.insert(left.spec.id.clone(), left);
     }
 
-    /// Discards any state that does not match what the claim found in the sink. Returns the parameters of the next
-    /// request and the earliest time to send it.
+    /// Discards any saved state that does not match what the claim found in the sink. Returns the parameters of the
+    /// next request and the earliest time to send it.
     pub(super) fn check(&self, parts: &Parts, claimed: &Claimed) -> Option<(NextRequest, Moment)> {
         let mut all = self.all();
         let left = all.get_mut(&parts.spec.id)?;
@@ -66,7 +66,8 @@ impl CarryOvers {
         if left.stored.as_ref() != Some(claimed) {
             (left.repeats, left.request.etag) = (None, None);
         }
-        // Cap the delay at the maximum backoff, because no reason is shown for this wait and a restart does not end it.
+        // Cap the delay at the maximum backoff, because the flow's status does not explain this wait and restarting the
+        // flow does not cut it short.
         Some((left.request.clone(), left.ended.after(left.request.retry.min(MAX_BACKOFF))))
     }
 

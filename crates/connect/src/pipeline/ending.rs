@@ -1,4 +1,4 @@
-//! Handles the end of a source, by sending the next HTTP request or by ending the attempt.
+//! Handles the end of a source, either by sending the next HTTP request or by ending this run of the flow.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -15,7 +15,8 @@ use super::{Parts, RunningPipeline, Start, carry_over::CarryOver, unless_stopped
 use crate::sink::Claimed;
 
 impl RunningPipeline {
-    /// Finishes the attempt and returns its exit, or returns `None` if the flow continues with another request.
+    /// Ends this run of the flow and returns its result. Returns `None` if the flow continues with another HTTP request
+    /// instead.
     pub(super) async fn finish(&mut self, exit: Exit) -> Option<Exit> {
         let exit = self.send_next_request(exit).await.err()?;
         self.leave_for_next_attempt();
@@ -26,8 +27,8 @@ impl RunningPipeline {
         Some(exit)
     }
 
-    /// Adds the upstream's last message to a failure, and turns a completion into a failure if records were not
-    /// delivered.
+    /// Completes the pipeline's result. If the flow failed, the upstream's last message is added to the reason. If the
+    /// feed finished but some records were not delivered to an HTTP sink, the result becomes a failure.
     pub(super) fn explained(&self, exit: Exit) -> Exit {
         let Parts { spec, gauge, .. } = &self.parts;
         let rejected = gauge.rejected.load(Ordering::Relaxed);
@@ -39,7 +40,8 @@ impl RunningPipeline {
             (Exit::Finished, _) if rejected > 0 && matches!(spec.sink, Sink::Http(_)) => {
                 let last = gauge.last_rejected().unwrap_or_default();
                 let detail = format!(
-                    "the feed has ended, but {rejected} of its records were not delivered; the last one: {last}"
+                    "the feed has ended, but {rejected} of its records were not delivered; the last rejected \
+                     record was: {last}"
                 );
                 Exit::Failed(Reason::new(Code::Incomplete, detail))
             }
@@ -47,8 +49,8 @@ impl RunningPipeline {
         }
     }
 
-    /// Reopens the source if only an HTTP response has ended. All of its records are committed by now, so the flow
-    /// continues from that position under the same claim.
+    /// Sends the next request if the source closed only because an HTTP response was complete. All records of that
+    /// response are committed by now, so the flow continues from the committed position without a new claim.
     async fn send_next_request(&mut self, exit: Exit) -> Result<(), Exit> {
         let Some(requests) = &mut self.requests else { return Err(exit) };
         let Parts { spec, opener, world, stop, gauge, .. } = &self.parts;

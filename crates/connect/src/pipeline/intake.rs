@@ -1,4 +1,5 @@
-//! Decodes chunks into the next batch. The batch size is limited by a window that adapts to the sink's speed.
+//! Decodes chunks into the next batch. The limit on the size of a batch is called the window, and it adapts to the
+//! sink's speed.
 
 use std::{collections::VecDeque, sync::atomic::Ordering, time::Duration};
 
@@ -15,25 +16,26 @@ use crate::{
     source::{Chunk, End, Source, SourceSecrets},
 };
 
-/// Default window: a flow stops reading while this many records are waiting for the sink. Another batch of the same
-/// size may be in flight, so that reading and writing overlap.
+/// The default batch size limit (window), in records. A flow stops reading while this many records are waiting for the
+/// sink. Another batch of the same size may be in flight, so that reading and writing overlap.
 pub const BATCH_RECORDS: usize = 2048;
-/// Default window in bytes of memory. The record that crosses the limit is still accepted.
+/// The default batch size limit (window), in bytes of memory. The record that crosses the limit is still accepted.
 pub const BATCH_BYTES: usize = 512 * 1024;
-/// Maximum factor by which the window grows while the feed outpaces a fast sink, so that each commit carries more. When
-/// many flows share a sink, their writes take longer and their windows stay small.
+/// Maximum factor by which the batch size limit can grow. The limit grows when writes are fast but the feed is faster
+/// still, so that each commit carries more records. When many flows share a sink, their writes take longer, so their
+/// limits stay small.
 pub const MAX_WINDOW_FACTOR: usize = 8;
-/// Minimum window, in records. The window shrinks while the sink is slow, because the records of a failed attempt are
-/// sent again and a slow batch delays other flows.
+/// The smallest batch size limit, in records. The limit shrinks while the sink is slow, because a slow batch delays
+/// other flows, and all of its records have to be sent again if it fails.
 pub const MIN_WINDOW_RECORDS: usize = 32;
-/// The window can grow beyond its default if a batch is written in less than this time.
+/// The batch size limit can grow beyond its default if a batch is written in less than this time.
 const FAST_WRITE_THRESHOLD: Duration = Duration::from_millis(100);
 /// A sink is considered slow if a write takes at least this long.
 pub(super) const SLOW_WRITE_THRESHOLD: Duration = Duration::from_millis(400);
-/// Target for the duration of a write. If a write takes longer, the window shrinks in proportion.
+/// Target for the duration of a write. If a write takes longer, the batch size limit shrinks in proportion.
 const WINDOW_SHRINK_THRESHOLD: Duration = Duration::from_secs(1);
-/// Maximum number of bytes to read beyond a full window from an upstream that expects keepalives or replies. Reading
-/// must continue because the upstream's pings are mixed in with the data.
+/// Maximum number of bytes to read and buffer while the next batch is full. This applies to an upstream that expects
+/// keepalives or replies. Reading must continue because the upstream's pings are mixed in with the data.
 const MAX_READ_AHEAD_BYTES: usize = 8 * 1024 * 1024;
 
 pub(super) struct Intake {
@@ -50,18 +52,18 @@ pub(super) struct Intake {
     pub(super) sent_records: usize,
     /// This flow's share of the node's memory budget, which covers both batches.
     share: Share,
-    /// Chunks that did not fit into the window, in arrival order.
+    /// Chunks that did not fit into the next batch, in arrival order.
     ahead: VecDeque<Rest>,
     /// The number of undecoded bytes in `ahead`.
     ahead_bytes: usize,
     secrets: Option<SourceSecrets>,
-    /// The sink has a position, or will have one with the next batch.
+    /// Whether the sink has stored a position, or will store one with the next batch.
     has_position: bool,
-    /// Whether the gauge currently shows a symptom.
+    /// Whether the gauge currently reports a problem with the upstream's messages.
     has_symptom: bool,
     /// Whether any records were read and then discarded without being stored.
     pub(super) has_discarded: bool,
-    /// The time and value of the last position that advanced without a row.
+    /// The last position that was reached without producing a row, and the time at which it was reached.
     passed: Option<Box<(Moment, Position)>>,
 }
 
@@ -135,7 +137,7 @@ impl Intake {
         self.pending.rows.weight() + self.rejected
     }
 
-    /// Adjusts the window after the batch in flight was committed. `took` is the duration of the write.
+    /// Adjusts the batch size limit after the batch in flight was committed. `took` is the duration of the write.
     pub(super) fn committed(&mut self, took: Duration) {
         if took > WINDOW_SHRINK_THRESHOLD {
             let fitting = self.window as u128 * WINDOW_SHRINK_THRESHOLD.as_millis() / took.as_millis();
@@ -146,7 +148,7 @@ impl Intake {
             && self.is_full()
             && self.sent_records >= self.window / 2
         {
-            // Grow only after a large batch, because a small batch is fast with any sink.
+            // Raise the limit only after a large batch, because a small batch is fast with any sink.
             self.window = (self.window * 2).min(BATCH_RECORDS * MAX_WINDOW_FACTOR);
         }
         self.sent = 0;
@@ -171,7 +173,7 @@ impl Intake {
         std::mem::take(&mut self.pending)
     }
 
-    /// Decodes a chunk into the next batch, and buffers whatever does not fit into the window.
+    /// Decodes a chunk into the next batch, and buffers whatever does not fit.
     pub(super) fn take(&mut self, chunk: Chunk<'_>, parts: &Parts) {
         parts.gauge.bytes.fetch_add(chunk.bytes.len() as u64, Ordering::Relaxed);
         if self.is_full() || !self.ahead.is_empty() {
@@ -206,7 +208,7 @@ impl Intake {
         self.share.set(self.sent + self.weight() + self.ahead_bytes);
     }
 
-    /// Decodes the next buffered chunk if the window has room. Returns true if it made progress.
+    /// Decodes the next buffered chunk if the next batch has room. Returns true if it made progress.
     pub(super) fn decode_buffered(&mut self, parts: &Parts) -> bool {
         if self.is_full() {
             return false;
@@ -232,7 +234,7 @@ impl Intake {
         true
     }
 
-    /// Decodes `bytes`. Returns `None` if all were consumed, or the number consumed if the window filled up first.
+    /// Decodes `bytes`. Returns `None` if all were consumed, or the number consumed if the batch filled up first.
     fn decode(&mut self, bytes: &[u8], end: End, parts: &Parts) -> Option<usize> {
         let mut total = Decoded::default();
         let done = self.records(bytes, end, &mut total);
@@ -286,7 +288,8 @@ impl Intake {
             gauge.repeating.start(parts.world.now());
             gauge.went_back.store(behind > 0, Ordering::Relaxed);
         }
-        // The sender of an ingest flow does not resume from a position, so late records cannot be missed.
+        // A flow that resumes from a position could miss records that arrive out of order, so report them. This does
+        // not apply to `ingest`, whose sender does not resume from a position.
         if late > 0 && parts.spec.source.ingest.is_none() {
             gauge.is_out_of_order.store(true, Ordering::Relaxed);
         }
@@ -295,8 +298,8 @@ impl Intake {
         } else {
             gauge.incomplete_record.start(parts.world.now());
         }
-        // Rejected records do not count as activity. They may be the upstream's `pong` messages, which show that it is
-        // alive but not that the feed is.
+        // Rejected records do not count as activity. They may be `pong` messages, which show that the upstream is alive
+        // but not that it is still sending data.
         if rows + repeated + behind > 0 {
             gauge.last_record.store(parts.world.now().0, Ordering::Relaxed);
         }
@@ -314,8 +317,8 @@ impl Intake {
     }
 
     fn note_position(&mut self, decoded: Decoded, parts: &Parts) {
-        // Store an empty position to record that rows arrived without one. `verify` and `explain` check for it. Wait
-        // until after the first few messages, because a quiet feed's greeting has no position either.
+        // If rows arrive without a position, store an empty position so that `verify` and `explain` can detect the
+        // problem. Do not do this for the first few messages: they may be only a greeting, which never has a position.
         let is_past_greeting = || self.decoder.symptom().is_some_and(|symptom| symptom.count > MAX_GREETING_RECORDS);
         if decoded.lacks_position && !self.has_position && is_past_greeting() {
             self.pending.position.get_or_insert_default();
