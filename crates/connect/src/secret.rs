@@ -26,8 +26,8 @@ struct ClusterSecret {
     file: Option<PathBuf>,
 }
 
-/// The variable or file that the store's password comes from. The value itself is not protected, because a sink's URL
-/// may contain the same password.
+/// The variable or file that the store's password comes from, which flows and catalogs may not read. Other variables
+/// and files that contain the password are allowed, because a sink's URL may use the same password.
 static STORE: RwLock<StorePassword> = RwLock::new(StorePassword { variable: None, file: None });
 
 struct StorePassword {
@@ -120,7 +120,7 @@ pub fn resolve(secret: &Secret) -> Result<String, Reason> {
     Ok(value.to_owned())
 }
 
-/// Like [`resolve`], but reads files on the blocking thread pool.
+/// Returns the secret's value, as [`resolve`] does, but reads files on the blocking thread pool.
 pub(crate) async fn resolve_async(secret: &Secret) -> Result<String, Reason> {
     let Secret::File(_) = secret else { return resolve(secret) };
     let secret = secret.clone();

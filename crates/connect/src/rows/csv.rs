@@ -1,8 +1,9 @@
 //! Parses CSV. The first line names the columns, and an empty cell is a missing value.
 //!
-//! This module splits the fields itself, because libraries hide three things that matter here: whether a field was
-//! quoted, a quote after a space, and the line of a quote that is never closed. After an unclosed quote, a lenient
-//! parser reads the rest of the file as one value, and the flows of those rows would be removed.
+//! This module splits the fields itself, because CSV libraries do not report three things that matter here: whether a
+//! field was quoted, whether a space precedes a quote, and the line on which an unclosed quote starts. After an
+//! unclosed quote, a lenient parser reads the rest of the file as one value. The remaining rows would then appear to be
+//! deleted, and the catalog would remove their flows.
 
 use std::{
     borrow::Cow,
@@ -60,7 +61,8 @@ fn separator(text: &str) -> Result<char, String> {
         ));
     }
     let wider = SEPARATORS.into_iter().filter_map(|it| record(it, 1)).find(|second| second.filled() > 1);
-    // `id,` is not a title: it may be one named column followed by an unnamed column for notes.
+    // Detect a title above the header. A first line such as `id,` is not a title: it may be one named column followed
+    // by an unnamed column for notes.
     let is_title =
         |first: &Record<'_>| first.filled() == 1 && (first.fields.len() == 1 || first.fields[0].text.contains(' '));
     match (record(best, 0), wider) {
@@ -135,8 +137,8 @@ impl<'t> Records<'t> {
         if let Some(opened) = self.rest.trim_start_matches(is_padding).strip_prefix('"') {
             let closed =
                 closing_quote(opened).map(|at| (&opened[..at], opened[at + 1..].trim_start_matches(is_padding)));
-            // Programs do not write a space before a quote. Such a quote was typed by hand, and is not meant to span
-            // several rows.
+            // CSV writers never put a space before an opening quote, so such a quote was typed by hand. If the quoted
+            // text would span several lines, treat the quote as unclosed.
             let is_stray = |inner: &str| !self.rest.starts_with('"') && inner.contains(['\r', '\n']);
             match closed {
                 Some((inner, rest)) if rest.chars().next().is_none_or(ends) && !is_stray(inner) => {

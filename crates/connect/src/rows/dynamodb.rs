@@ -10,8 +10,8 @@ use super::RowList;
 
 /// Timeout for fetching one page of up to 1 MB.
 const PAGE_TIMEOUT: Duration = Duration::from_secs(15);
-/// Delays in milliseconds before each retry of a throttled page. Failing instead would mean reading all earlier pages
-/// again.
+/// Delays in milliseconds before each retry of a throttled page. Without retries, the whole scan would fail and all
+/// earlier pages would have to be read again.
 const RETRY_DELAYS_MS: [u64; 4] = [100, 500, 2000, 5000];
 
 pub(super) async fn read(from: &DynamoDbRows, aws: &Provider) -> Result<RowList, String> {

@@ -21,7 +21,7 @@ use crate::{
     http::{HttpClient, charset, content_coding},
 };
 
-/// Maximum number of pages in one read. This is enough for the longest allowed list at 50 rows per page.
+/// Maximum number of pages in one read. This is enough for the maximum number of catalog rows at 50 rows per page.
 const MAX_PAGES: usize = 2_000;
 
 /// The state of one read of a list, across all its pages.

@@ -10,9 +10,9 @@ use serde::{
 use serde_json::value::{RawValue, to_raw_value};
 use tenure_core::catalog::RowFormat;
 
-/// Maximum number of rows in a list.
+/// Maximum number of rows in a catalog.
 pub const MAX_LIST_ROWS: usize = 100_000;
-/// Maximum size of a list, in bytes of JSON.
+/// Maximum total size of a catalog's rows, in bytes of JSON.
 pub const MAX_LIST_BYTES: usize = 64 * 1024 * 1024;
 
 /// Maximum number of columns in a row.
@@ -93,8 +93,8 @@ pub fn at_pointer<'v>(value: &'v RawValue, pointer: &str) -> Option<&'v RawValue
     })
 }
 
-/// Returns the elements of a JSON array, but at most `limit + 1` so that the caller can detect an excess. Returns
-/// `None` if `json` is not an array.
+/// Returns the elements of a JSON array, or `None` if `json` is not an array. At most `limit + 1` elements are
+/// returned, so that the caller can detect that the limit was exceeded.
 pub fn elements(json: &str, limit: usize) -> Option<Vec<&RawValue>> {
     struct First(usize);
 

@@ -29,8 +29,8 @@ use crate::{access::FlowAccess, http::HttpClient, reach::Reach, secret, source::
 
 /// Reads the rows of a catalog. It is implemented for the real sources and by the simulator.
 pub trait RowReader: Send + Sync {
-    /// Reads the complete list, or returns an error message. The secrets in `from` must already be decrypted. Dropping
-    /// the future cancels the read.
+    /// Reads all rows of the catalog, or returns an error message. The secrets in `from` must already be decrypted.
+    /// Dropping the future cancels the read.
     fn read<'a>(&'a self, from: &'a RowSource) -> BoxFuture<'a, Result<RowList, String>>;
 }
 
@@ -84,9 +84,11 @@ pub fn folded(name: &str) -> String {
     name.to_uppercase().to_lowercase()
 }
 
-/// Converts an unquoted CSV or YAML value to JSON. The value becomes a string, exactly as written, unless it is a valid
-/// JSON integer. Exports write an integer as `101` or `101.0`, so both become numbers: every format must produce the
-/// same flow.
+/// Converts an unquoted CSV or YAML value to JSON. An integer becomes a JSON number, and any other value becomes a
+/// string, exactly as written.
+///
+/// Both `101` and `101.0` count as integers. Export tools write either form, and a row must produce the same flow
+/// whichever tool or format was used.
 fn unquoted_value(text: &str) -> String {
     let digits = text.strip_suffix(".0").unwrap_or(text);
     let digits = digits.strip_prefix('-').unwrap_or(digits);

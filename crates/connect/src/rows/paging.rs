@@ -1,9 +1,9 @@
 //! Detects from an HTTP response whether its list has more pages.
 //!
-//! Mistaking the first page for the complete list would remove running flows. Any indication of more pages is therefore
-//! either followed or reported as an error.
+//! If the first page were mistaken for the complete list, the catalog would remove the running flows of all later
+//! pages. So whenever a response indicates more pages, either the next page is fetched or the read fails.
 //!
-//! Messages name a field but never quote its value, because tokens and URLs may be secret.
+//! Error messages name a field but never quote its value, because page tokens and URLs may be secret.
 
 use hyper::{
     HeaderMap,
@@ -14,8 +14,8 @@ use url::Url;
 
 use super::{at_pointer, elements, members};
 
-/// Maximum nesting depth at which paging fields are searched in an object that encloses the list, as in
-/// `meta.pagination.links.next`.
+/// Maximum depth to which nested objects are searched for paging fields, such as `meta.pagination.links.next`. The
+/// search starts at each object that encloses the list.
 const MAX_DEPTH: usize = 3;
 /// Maximum number of elements of a `links` array that are inspected.
 const MAX_LINKS: usize = 100;
@@ -31,11 +31,12 @@ enum Meaning {
     Next,
     /// The token of the next page.
     NextToken,
-    /// A position that some services also send with the last page.
+    /// A cursor. It does not prove that there are more rows, because some services also send one with the last page.
     Cursor,
     /// A flag that is true if there are more rows.
     HasMore,
-    /// Like `HasMore`, except that false does not prove that this is the last page.
+    /// A flag that is true if there are more rows. Unlike with `HasMore`, false does not prove that this is the last
+    /// page.
     IsTruncated,
     /// A flag that is false if there are more rows.
     IsLast,
@@ -153,15 +154,15 @@ impl PagingInfo {
         if next.origin() != url.origin() {
             let origin = next.origin().ascii_serialization();
             return Err(incomplete_list_error(&format!(
-                "{place} leads to {origin}, and only links within the same origin are followed"
+                "{place} points to {origin}, but Tenure only follows links within the same origin"
             )));
         }
         next.set_fragment(None);
         Ok(Some(next))
     }
 
-    /// Keeps the higher of this page's totals and an earlier page's. If the list has shrunk since the earlier page, a
-    /// row may have been skipped.
+    /// Keeps the highest row and page totals that any page has reported. If the list shrinks during the read, a row may
+    /// be skipped. Comparing with the earlier, higher total then makes the read fail.
     pub(super) fn keep_totals_of(&mut self, earlier: PagingInfo) {
         self.rows = self.rows.take().max(earlier.rows);
         self.pages = self.pages.take().max(earlier.pages);
@@ -173,7 +174,8 @@ impl PagingInfo {
     /// Fails if a field or header indicates that there are more rows.
     pub(super) fn check_is_last(&self, rows: usize, pages: usize) -> Result<(), String> {
         let token = self.token.as_ref().filter(|_| !self.is_flagged_last);
-        // A service that pages by URL ends its list by leaving the URL out, whatever cursor it sends.
+        // Ignore the cursor if earlier pages were linked by URL. Such a service marks the last page by omitting the
+        // URL, and may still send a cursor.
         let cursor = self.cursor.as_ref().filter(|_| !self.is_flagged_last && !self.has_empty_next && pages == 1);
         if let Some(place) = self.more.as_ref().or(token).or(cursor) {
             return Err(incomplete_list_error(&format!(
@@ -184,7 +186,7 @@ impl PagingInfo {
             if let Some(StatedCount { number, place }) = stated.as_ref().filter(|it| it.number > read as u64) {
                 let why = format!("{place} counts {number} {unit}, but the list ended after {read}");
                 return Err(if pages > 1 {
-                    format!("{why}; it may have changed during the read")
+                    format!("{why}; the list may have changed while it was being read")
                 } else {
                     incomplete_list_error(&why)
                 });

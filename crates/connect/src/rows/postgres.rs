@@ -11,9 +11,9 @@ use tokio_postgres::types::Type;
 use super::{RowList, resolved};
 use crate::sink::postgres::Inspection;
 
-/// Starts the read transaction. The time zone is fixed, because a different default would change the text of every
-/// timestamp, and with it the flows. The statement timeout is shorter than the reader's, so that no statement is left
-/// running on the server.
+/// Starts the read transaction. The time zone is fixed, because a change to the server's default would change the text
+/// of every timestamp, and therefore the flows generated from the rows. The statement timeout is shorter than the
+/// timeout for reading a catalog, so that no statement is left running on the server.
 const BEGIN: &str = "BEGIN READ ONLY; SET LOCAL TimeZone = 'UTC'; SET LOCAL statement_timeout = '55s'";
 
 pub(super) async fn read(from: &PostgresRows) -> Result<RowList, String> {

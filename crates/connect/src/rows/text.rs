@@ -18,7 +18,8 @@ pub fn parse(bytes: &[u8], format: RowFormat, items: &str, item: &str) -> Result
     parse_inspecting(bytes, format, items, item, |_| ())
 }
 
-/// Like [`parse`], but also passes the whole document to `inspect` if the format is JSON or YAML.
+/// Parses the rows in a text, as [`parse`] does. If the format is JSON or YAML, it also passes the whole document to
+/// `inspect`.
 pub(super) fn parse_inspecting(
     bytes: &[u8],
     format: RowFormat,
@@ -94,8 +95,8 @@ fn decoded(bytes: &[u8]) -> Result<Cow<'_, str>, String> {
 /// Returns true if the text is valid UTF-8, or is clearly UTF-8 apart from stray bytes. One stray byte must not change
 /// how the letters in all other rows are decoded.
 fn is_utf8(bytes: &[u8]) -> bool {
-    // In Windows-1252, a letter followed by a typographic mark, as in `ß“`, happens to be valid UTF-8 for a rare
-    // character. So only common characters count as evidence.
+    // Some Windows-1252 byte pairs, such as `ß“`, happen to be the UTF-8 encoding of a rare character. A single
+    // non-ASCII character therefore counts as evidence of UTF-8 only if it is a common one.
     let is_common =
         |c: char| matches!(c, '\u{a0}'..='\u{21b}' | '\u{1e00}'..='\u{1eff}' | '\u{2000}'..='\u{2bff}' | '\u{fe00}'..);
     let has_evidence = |text: &str| {
@@ -116,7 +117,8 @@ fn of_array(document: &RawValue, items: &str, item: &str) -> Result<RowList, Str
 
 fn of_elements(elements: &[&RawValue], item: &str) -> Result<RowList, String> {
     let mut rows = RowList::default();
-    // An element that has nothing at `item` becomes an invalid row, so that it is not mistaken for a deleted row.
+    // If an element has no value at `item`, add it as an invalid row. Skipping it would make the row appear to be
+    // deleted.
     elements.iter().try_for_each(|element| rows.push(&at_pointer(element, item)))?;
     Ok(rows)
 }

@@ -46,7 +46,8 @@ pub(super) fn to_json(text: &str) -> Result<Box<RawValue>, String> {
 pub fn cause_of_error(text: &str, line: usize) -> Option<&'static str> {
     let near: Vec<&str> = text.lines().take(line).skip(line.saturating_sub(3)).collect();
     let is_comment = |line: &str| line.trim_start().starts_with("//") || line.trim_start().starts_with("/*");
-    // The parser reports a tab at the value that precedes it, so the next line must be checked too.
+    // The parser reports the error for a tab at the preceding value, so the line after the reported one must be checked
+    // too.
     let is_tabbed = |line: &str| line.trim_start_matches([' ', '-']).starts_with('\t');
     if near.iter().any(|line| line.contains('\u{a0}')) {
         Some("there is a no-break space (U+00A0) where YAML needs an ordinary space")

@@ -1,6 +1,8 @@
 //! The task that drives the group committer. It passes submissions to the state machine, commands to the writers, and
-//! the writers' results back to the state machine. There is one task per hub. The task and its writers exit when the
-//! hub's last handle is dropped.
+//! the writers' results back to the state machine.
+//!
+//! There is one task per hub (the part of a sink that all flows with the same address share). The task and its writers
+//! exit when the hub's last handle is dropped.
 
 use std::{
     collections::HashMap,
@@ -167,8 +169,9 @@ impl<P: Payload> CommitterTask<P> {
         }
     }
 
-    /// Sleeps until the committer needs a tick. The wake-up time is computed from the time of the last step, so that
-    /// anything that has become due since then wakes the task immediately instead of being skipped.
+    /// Sleeps until the committer needs a tick. The wake-up time is computed from the time of the committer's last step
+    /// rather than the current time. A timer that has expired since that step therefore wakes the task immediately
+    /// instead of being skipped.
     async fn wake(&self, stepped: Moment) {
         match self.machine.wake(stepped) {
             Some(moment) => self.world.sleep(moment.since(self.world.now())).await,

@@ -33,9 +33,10 @@ use tenure_core::{
 pub use self::rejected::MAX_REJECTED_PER_FLOW;
 use crate::record::{Batch, Position};
 
-/// Returns the scope of a flow's position: the table, and the place in the records that the position is read from. The
-/// scope is stored next to the position, which is meaningless in any other scope, and like the position it outlives the
-/// flow.
+/// Returns the scope of a flow's position: the table, and the record field that the position is read from.
+///
+/// A position is meaningless for a different table or field, so the scope is stored next to it in the sink. Both remain
+/// there after the flow is removed.
 pub fn position_scope(spec: &Spec) -> Box<str> {
     let table = spec.sink.table().map_or("", |table| table.name);
     let pointer = spec.codec.position().map_or("", |position| position.pointer());
@@ -56,12 +57,13 @@ pub fn database_at(url: Secret) -> Database {
 
 /// Returns the error for using MongoDB in a binary that was built without the driver.
 pub fn without_mongodb() -> Reason {
-    let detail = "this program was built without MongoDB; install a package, or build it with `--features mongodb`";
+    let detail = "this program was built without MongoDB support; install a Tenure release package, or build Tenure \
+                  with `--features mongodb`";
     Reason::new(Code::SinkRefuses, detail)
 }
 
-/// Returns a randomly seeded RNG for a hub's nonces. Panics if the operating system provides no randomness, without
-/// which the node could not have started.
+/// Returns a randomly seeded RNG for generating commit nonces. Panics if the operating system provides no random
+/// numbers, but in that case the node could not have started.
 fn nonce_rng() -> Rng {
     Rng::from_seed(getrandom::u64().expect("the operating system provides random numbers"))
 }
@@ -79,7 +81,7 @@ pub struct Claimed {
 /// The error for a failed claim.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ClaimError {
-    /// The sink holds a greater token (or the same one under another holder). Nothing was changed.
+    /// The sink holds a higher fencing token, or the same token with a different holder. Nothing was changed.
     Higher(Token),
     /// The sink is unreachable or returned an error, and a retry may succeed. The claim may have taken effect.
     Failed(Reason),
@@ -102,15 +104,18 @@ pub enum Written {
         by: Token,
     },
     /// The sink returned an error that is not caused by the batch (a missing table, revoked privileges), or did not
-    /// respond before the permit expired. The batch may be in the sink; the next claim shows whether it is.
+    /// respond before the permit to write expired. The batch may have been stored; the next claim shows whether it was.
     Failed(Reason),
 }
 
 /// One flow's handle to its sink. All methods may be called again after an error.
 pub trait FlowSink: Send + Sync {
     /// Raises the fence to the grant's token and returns the point to resume from. Idempotent for the same token and
-    /// holder. The stored position is discarded if the grant's `origin` is greater than the stored one, or if the
-    /// position belongs to another table or was read from another place in the records.
+    /// holder.
+    ///
+    /// The stored position is discarded if the grant's `origin` is higher than the stored one, as it is after `restart
+    /// --from-start`. It is also discarded if it belongs to another table or was read from another field of the
+    /// records.
     fn claim(&self, grant: &Grant) -> BoxFuture<'static, Result<Claimed, ClaimError>>;
 
     /// Raises the fence to the grant's token, for a node that will not run the flow. The user's table is neither read
@@ -120,10 +125,12 @@ pub trait FlowSink: Send + Sync {
     /// The same as for a claim, except for errors about the user's table.
     fn fence(&self, grant: &Grant) -> BoxFuture<'static, Result<(), ClaimError>>;
 
-    /// Makes a batch durable as number `seq` (the last claimed or committed number plus 1), in one transaction with the
-    /// fence and the position. An ambiguous commit is resolved automatically by repeating the same fenced write. A flow
-    /// has at most one write in flight. Dropping the future does not cancel the write: raise the fence with a claim to
-    /// make sure that it is not committed later.
+    /// Commits a batch in one transaction with the fence and the position. `seq` is the batch's sequence number, which
+    /// must be one more than that of the last claim or commit. If the outcome of the commit is unknown, the sink
+    /// resolves it automatically by repeating the write, which the fence makes safe.
+    ///
+    /// A flow has at most one write in flight. Dropping the future does not cancel the write. To make sure that it is
+    /// not committed later, raise the fence with a claim.
     fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written>;
 
     /// Checks, without writing, that this node could write the flow's rows. Returns `None` if the sink has no check
@@ -142,7 +149,7 @@ pub trait FlowSink: Send + Sync {
         false
     }
 
-    /// Returns the work that remains after the last write of an attempt, if any.
+    /// Returns the work that the sink must do after the flow's last write, if any.
     fn finish(&self) -> Option<BoxFuture<'static, ()>> {
         None
     }
@@ -169,7 +176,7 @@ pub trait Hub: Send + Sync {
 impl fmt::Display for ClaimError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            ClaimError::Higher(token) => write!(f, "the sink holds token {token}"),
+            ClaimError::Higher(token) => write!(f, "the sink holds fencing token {token}"),
             ClaimError::Failed(reason) => write!(f, "{reason}"),
         }
     }

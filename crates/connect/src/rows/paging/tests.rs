@@ -49,8 +49,8 @@ fn a_next_url_is_followed_wherever_services_put_it() {
 #[test]
 fn every_other_sign_of_more_pages_is_refused_by_name() {
     for (signs, named) in [
-        (with_fields(r#""next": "https://other/?MARKER""#), "the field next leads to https://other,"),
-        (with_fields(r#""next": "http://h/api/feeds?page=2""#), "leads to http://h,"),
+        (with_fields(r#""next": "https://other/?MARKER""#), "the field next points to https://other,"),
+        (with_fields(r#""next": "http://h/api/feeds?page=2""#), "points to http://h,"),
         (with_fields(r#""next": "MARKER""#), "the field next "),
         (with_fields(r#""next_page": 2"#), "next_page"),
         (with_fields(r#""truncated": true"#), "truncated"),

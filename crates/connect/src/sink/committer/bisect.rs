@@ -1,15 +1,16 @@
-//! Finds the rows of one flow's batch that the table rejects, by trying parts of the batch.
+//! Finds the rows of one flow's batch that the table rejects, by trying to insert parts of the batch.
 //!
-//! Each part is tried together with all rows known to be good, in a transaction that is always rolled back. A row may
-//! be rejected only because of another row in the same batch (two rows with the same key), so this ensures that the
-//! rows that pass here also pass when they are committed.
+//! Each trial insert (a probe) runs in a transaction that is always rolled back. A probe contains one part and all rows
+//! already known to be good, because rows can conflict with each other, for example by having the same key. This
+//! ensures that the rows that pass can also be committed together.
 
 use std::ops::Range;
 
 use super::MAX_CONSECUTIVE_REJECTED;
 
-/// Maximum number of probes before the whole batch fails. This is enough for a batch in which every third row is bad,
-/// as long as the flow's window has not grown. A window shrinks when its writes are slow.
+/// Maximum number of trial inserts (probes) before the whole batch fails. This is enough for a batch of the default
+/// size in which every third row is bad. A larger batch may need more probes, but a flow reduces its batch size when
+/// its writes are slow.
 pub const MAX_PROBES: u32 = 2_500;
 
 /// If more than this many bad rows were found, one of them is retried at the end, because the cause (a constraint, a
@@ -48,7 +49,7 @@ pub(super) struct Bisection {
     last_error: Box<str>,
     /// Whether the recheck of a bad row has been started. There is at most one per search.
     rechecked: bool,
-    /// Whether that recheck of a bad row is in progress.
+    /// Whether a bad row is currently being rechecked.
     rechecking: bool,
 }
 
@@ -83,8 +84,8 @@ impl Bisection {
         }
     }
 
-    /// Records that the sink rejected the current part. `suspect` only decides where the part is split: a row counts as
-    /// bad only after it has been rejected with nothing but good rows beside it.
+    /// Records that the sink rejected the current part. `suspect`, the row that the sink named, only decides where the
+    /// part is split. A row counts as bad only after a probe has failed in which all other rows were known to be good.
     pub(super) fn rejected(&mut self, error: &str, suspect: Option<usize>) {
         self.last_error = error.into();
         self.rechecking = false;

@@ -1,4 +1,5 @@
-//! Removes entries from the committer, either with a result or because their permit has expired.
+//! Removes submitted batches (entries) from the committer, either because they have a result or because their permit to
+//! write has expired.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -21,8 +22,7 @@ impl<P: Payload> Committer<P> {
         }
         let reason = Reason::new(
             Code::LeaseDoubtful,
-            "the node's session lease could not be confirmed in time; the write was abandoned before the sink \
-             responded",
+            "the node could not renew its session in time; the write was abandoned before the sink responded",
         );
         let late = |entry: &Entry<P>| ended.contains(&entry.submission.ticket);
         for entry in self.take_waiting(late) {
@@ -99,8 +99,8 @@ impl<P: Payload> Committer<P> {
     }
 }
 
-/// The deadlines of a transaction: the session validity of each strict flow in it. They are read again on every check,
-/// because a session can be renewed or lost while the transaction runs.
+/// The deadlines of a transaction: for each strict flow in it, the time at which the node's session expires. They are
+/// read again on every check, because a session can be renewed or lost while the transaction runs.
 #[derive(Clone, Debug, Default)]
 pub struct Deadlines(Vec<Validity>);
 

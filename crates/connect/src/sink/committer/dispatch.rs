@@ -33,8 +33,9 @@ impl<P: Payload> Committer<P> {
         }
     }
 
-    /// Picks the next group to write, and returns whether it is a suspect group. Suspects never occupy all writers
-    /// (with a single writer they alternate with new entries), so that one bad flow cannot stall the others.
+    /// Picks the next group of entries to write, and returns whether the group is a suspect, that is, a retry after an
+    /// error. Suspects never occupy all writers, so that one bad flow cannot stall the others. If there is only one
+    /// writer, it alternates between suspects and new entries.
     fn next_group(&mut self, now: Moment) -> Option<(Group<P>, bool)> {
         let allowed = (self.writers.len() - 1).max(1);
         let running = self.open.values().filter(|open| open.suspect).count();
@@ -68,7 +69,8 @@ impl<P: Payload> Committer<P> {
             rows += entry.submission.load.rows();
             bytes += entry.submission.load.weight();
             let fits = rows <= self.max_rows && bytes <= MAX_BYTES && entries.len() < MAX_FLOWS;
-            // A single flow's batch may exceed the limits. The flow's window bounds its size.
+            // Always accept the first entry, even if it exceeds the limits. Each flow limits the size of its own
+            // batches.
             if !fits && !entries.is_empty() {
                 break;
             }

@@ -49,13 +49,13 @@ pub struct Submission<P> {
     pub seq: u64,
     /// The table and columns to write to.
     pub target: Target,
-    /// For a strict flow, the session validity that the write must not outlive.
+    /// For a strict flow, the expiry time of the node's session. The write must not continue past it.
     pub until: Option<Validity>,
     /// The rows.
     pub load: Arc<P>,
 }
 
-/// One flow's share of a transaction or probe.
+/// One flow's part of a transaction or of a trial insert (probe).
 #[derive(Debug)]
 pub struct Member<P> {
     /// The flow's submission.
@@ -66,7 +66,8 @@ pub struct Member<P> {
     pub rejected_rows: Vec<RejectedRow>,
 }
 
-/// The context shared by all steps that handle one writer result.
+/// The values needed while handling one result from a writer: the current time, the writer's index, and whether the
+/// work was a retry after an error.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Round {
     pub(super) now: Moment,
@@ -79,7 +80,8 @@ pub(super) struct Entry<P> {
     pub(super) submission: Arc<Submission<P>>,
     /// The time at which the batch was submitted.
     pub(super) since: Moment,
-    /// The nonce of every attempt that may have committed, with the number of rows that the attempt rejected.
+    /// The nonce of every commit attempt that may have succeeded, with the number of rows that were rejected in that
+    /// attempt.
     sent: Vec<(Nonce, u64)>,
     /// Whether an attempt to commit got no response and its outcome is still unknown.
     pub(super) unconfirmed: bool,
@@ -94,8 +96,8 @@ pub(super) struct Entry<P> {
 /// flow and not the rows, and continuing would lose data that the feed does not send again.
 pub const MAX_CONSECUTIVE_REJECTED: usize = 100;
 
-/// Returns whether a batch must not be committed because it stores no row and brings the number of consecutive rejected
-/// rows to the limit. `before` is that number before the batch.
+/// Returns true if every row of a batch was rejected and the flow has now reached the limit of consecutive rejected
+/// rows. Such a batch must not be committed. `before` is the number of consecutive rejected rows before this batch.
 pub fn too_many_rejected(before: u32, accepted: usize, rejected: usize) -> bool {
     accepted == 0 && rejected > 0 && before as usize + rejected >= MAX_CONSECUTIVE_REJECTED
 }
@@ -145,7 +147,8 @@ impl<P: Payload> Entry<P> {
         self.tries
     }
 
-    /// Records a new attempt. Earlier attempts that definitely failed are forgotten, but unconfirmed ones must be kept.
+    /// Records a new commit attempt. Earlier attempts are forgotten if they definitely failed, and kept if their
+    /// outcome is unknown.
     pub(super) fn sent_under(&mut self, nonce: Nonce) {
         if !self.unconfirmed {
             self.sent.clear();

@@ -56,21 +56,22 @@ pub const MAX_BYTES: usize = 8 * 1024 * 1024;
 /// Maximum number of flows in one transaction. Their fence rows are locked together, and a claim has to wait for those
 /// locks. A thousand updates take a few tens of milliseconds.
 pub const MAX_FLOWS: usize = 1_000;
-/// Minimum time between the starts of two batches of new rows, unless a batch is full. Otherwise a free writer sends
-/// immediately. The delay is too short to notice, and it limits each hub to 200 commits per second however many
-/// low-traffic flows there are.
+/// Minimum time between the starts of two batches of new rows, unless a batch is full. Apart from this delay, an idle
+/// writer sends a batch immediately. The delay is too short to notice, and it limits each committer to 200 commits per
+/// second however many low-traffic flows there are.
 pub const LINGER_INTERVAL: Duration = Duration::from_millis(5);
 /// Target duration of a transaction. A slow sink gets fewer rows per transaction, so that it makes steady progress and
 /// a failed attempt costs little.
 const TARGET_COMMIT_DURATION: Duration = Duration::from_secs(1);
 /// Lower bound for the adaptive row limit. Below this size, the sink's disk latency costs more than the rows do.
 const MIN_ROWS: usize = 100;
-/// How long to keep retrying an unavailable sink before its flows fail. A database restart is shorter than this.
+/// How long to keep retrying an unavailable sink before its flows fail. This is long enough for a typical database
+/// restart.
 pub const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum delay between two attempts to reach an unavailable sink.
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
-/// Identifies one submission between the committer and the task that drives it.
+/// Identifies one submitted batch in the messages between the committer and the task that drives it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Ticket(pub u64);
 
@@ -82,13 +83,13 @@ pub struct BatchId(pub u64);
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub struct Nonce(pub u64);
 
-/// The name of a table and its columns within one hub. Flows with the same target share a statement.
+/// Identifies a table and its columns within one database. Flows with the same target share a statement.
 pub type Target = Arc<str>;
 
 /// A fence row, as a writer read it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct StoredFence {
-    /// The greatest fencing token that has been claimed.
+    /// The highest fencing token that has been claimed.
     pub token: Token,
     /// The process that claimed the token.
     pub holder: Holder,
@@ -108,8 +109,8 @@ pub enum Work<P> {
         nonce: Nonce,
         /// The flows' batches, sorted by flow ID, at most one per flow.
         members: Vec<Member<P>>,
-        /// The deadlines that the transaction must not outlive. A writer that gives up in time returns
-        /// [`WorkResult::Retry`].
+        /// The deadlines by which the transaction must end. A writer that aborts the transaction before a deadline
+        /// returns [`WorkResult::Retry`].
         until: Deadlines,
     },
     /// Try to insert these rows of one flow, and always roll back. The writer may check the fence first.
@@ -121,8 +122,8 @@ pub enum Work<P> {
 /// The result of a piece of work.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum WorkResult {
-    /// The transaction committed or, for a probe, the rows passed. A writer that can identify bad rows inside the
-    /// transaction rejects them itself and reports their number per submission.
+    /// The transaction committed or, for a probe, the table accepted the rows. Some writers can identify bad rows
+    /// inside the transaction. They reject those rows themselves and report the number for each submission.
     Done {
         /// The number of rows that the writer rejected, per submission.
         rejected_rows: Vec<(Ticket, u64)>,
@@ -209,7 +210,8 @@ pub enum Effect<P> {
         /// The work to do.
         work: Work<P>,
     },
-    /// Cancel the work as soon as possible, even if the sink has not responded, because a permit has expired.
+    /// Cancel the work as soon as possible, even if the sink has not responded, because a strict flow's permit to write
+    /// has expired.
     Cancel {
         /// The work to cancel.
         batch: BatchId,
@@ -230,18 +232,19 @@ pub struct Committer<P> {
     writers: Vec<Option<BatchId>>,
     batches: u64,
     open: BTreeMap<BatchId, Open<P>>,
-    /// New entries, oldest first. The next two fields hold their total rows and bytes.
+    /// New entries, oldest first. `ready_rows` and `ready_bytes` hold their total size.
     ready: VecDeque<Entry<P>>,
     ready_rows: usize,
     ready_bytes: usize,
     /// Groups that were rejected or whose table had an error. Each group is retried in its own transaction.
     suspects: VecDeque<Group<P>>,
     later: Vec<(Moment, Group<P>)>,
-    /// The flows that have an active entry.
+    /// The flows for which a submitted batch (an entry) is currently being processed.
     flows: HashMap<FlowId, Lane<P>>,
     /// Active entries whose caller has stopped waiting.
     withdrawn: HashSet<Ticket>,
-    /// The submissions of strict flows, grouped by session validity. A node has one session, so this list is short.
+    /// The submissions of strict flows, grouped by the node session that they depend on. A node has one session at a
+    /// time, so this list is short.
     deadlines: Vec<(Validity, BTreeSet<Ticket>)>,
     outage: Option<Outage>,
     last_fresh: Option<Moment>,
@@ -266,8 +269,8 @@ struct Open<P> {
     suspect: bool,
     stage: WorkState,
     since: Moment,
-    /// Flows that already got a failure because their permit expired. Their next entry starts when the writer's result
-    /// arrives.
+    /// Flows whose write has already been reported as failed because their permit expired. Their next submission does
+    /// not start until the writer returns its result.
     timed_out_flows: Vec<FlowId>,
     cancelled: bool,
 }
@@ -276,7 +279,8 @@ struct Open<P> {
 enum WorkState {
     Committing(Nonce),
     Probing,
-    /// Reading the fence rows. Holds the preceding error, if any, which is handled once the rows have been read.
+    /// The writer is reading the fence rows. If an error led to this read, the error is kept here and handled
+    /// afterwards.
     ReadingFences(Option<WorkResult>),
 }
 
@@ -326,11 +330,12 @@ impl<P: Payload> Committer<P> {
         out
     }
 
-    /// Returns the latest time at which [`Input::Tick`] must be delivered, or `None` if the committer is only waiting
-    /// for results.
+    /// Returns the time by which [`Input::Tick`] must be delivered, or `None` if the committer is only waiting for
+    /// results.
     ///
-    /// `now` must be the time of the last step. Anything due by then has been done or is waiting for a writer, and a
-    /// later `now` would skip whatever has become due since.
+    /// `now` must be the time that was passed to the last call of `step`. Timers due at or before `now` are ignored,
+    /// because that call has handled them or their work is waiting for a free writer. A later `now` would therefore
+    /// skip timers that have not been handled.
     pub fn wake(&self, now: Moment) -> Option<Moment> {
         // A permit that has expired since the last step is due immediately.
         let soon = now.after(Duration::from_millis(1));
@@ -365,8 +370,8 @@ impl<P: Payload> Committer<P> {
         }
     }
 
-    /// Withdraws a submission. A queued entry is removed. An active entry is only marked, and is dropped when its turn
-    /// comes.
+    /// Withdraws a submission. If it is queued behind another submission of its flow, it is removed. If it is the
+    /// flow's active submission, it is only marked, and is dropped when it would next be sent.
     fn withdraw(&mut self, flow: &FlowId, ticket: Ticket) {
         let Some(lane) = self.flows.get_mut(flow) else { return };
         lane.next.retain(|entry| entry.submission.ticket != ticket);

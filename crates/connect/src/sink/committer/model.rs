@@ -291,7 +291,7 @@ impl World {
         }
     }
 
-    /// Restarts a failed flow by claiming the fence with the next attempt number.
+    /// Restarts a failed flow by claiming the fence with a token whose `attempt` number is one higher.
     fn claim(&mut self, flow: FlowId) {
         let at = self.sink.stored(&flow);
         let token = self.tokens[&flow].next_attempt();

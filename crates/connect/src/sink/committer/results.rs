@@ -74,8 +74,8 @@ impl<P: Payload> Committer<P> {
         }
     }
 
-    /// Handles a fence mismatch. This attempt committed nothing, but a fence row may show that one of our earlier
-    /// attempts did.
+    /// Handles a commit attempt that failed because a fence row did not have the expected values. This attempt
+    /// committed nothing, but a fence row may show that one of our earlier attempts succeeded.
     fn on_fenced(
         &mut self,
         round: Round,
@@ -98,9 +98,11 @@ impl<P: Payload> Committer<P> {
         self.start(round, others, out);
     }
 
-    /// Reports as committed every entry that was sent under a nonce in `seen`, and returns the other entries. A single
-    /// fence row with an attempt's nonce proves that the attempt committed for all its members, including those whose
-    /// own fence row has changed since.
+    /// Reports an entry as committed if one of its commit attempts has a nonce in `seen`, and returns the other
+    /// entries.
+    ///
+    /// Finding a nonce in a single fence row proves that the whole transaction committed. This holds for every flow in
+    /// the transaction, even if that flow's own fence row has changed since.
     fn complete_proven(
         &mut self,
         entries: Group<P>,
@@ -146,8 +148,8 @@ impl<P: Payload> Committer<P> {
             }
         }
         match before {
-            // The earlier error was for the whole group. If an entry has left the group, that entry may have caused it,
-            // so the rest are retried instead.
+            // The earlier error applied to the whole group. If an entry has since been removed from the group, it may
+            // have caused the error, so ignore the error and retry the remaining entries.
             Some(rejection) if expected.len() == requested => self.on_error(round, expected, rejection, out),
             _ => self.start(round, expected, out),
         }
@@ -187,8 +189,9 @@ impl<P: Payload> Committer<P> {
         }
     }
 
-    /// Narrows a rejected batch down to one flow. Flows that write to another table return to the ready queue. The
-    /// suspects are split in half (or the flow that the sink named is separated from the rest) and retried.
+    /// Narrows down which flow caused a transaction to be rejected. If the sink named a table, flows that write to
+    /// other tables return to the ready queue. The remaining flows are split and each part is retried. If the sink
+    /// named a flow, it is separated from the rest; otherwise the flows are split in half.
     fn divide(&mut self, entries: Group<P>, rejection: &RowRejection) {
         let (mut suspects, innocent) = by_target(entries, rejection.target.as_ref());
         self.push_first(innocent.into_iter());
@@ -292,7 +295,8 @@ impl<P: Payload> Committer<P> {
         let since = self.outage.map_or(now, |down| down.since);
         self.outage = Some(Outage { since, until: now.after(backoff(tries)), tries });
         self.last_fresh = None;
-        // Unconfirmed entries and bisections keep their state, and are retried first.
+        // Entries whose last commit has an unknown outcome, or that are being searched for bad rows, keep their state
+        // and are retried first.
         let (bisecting, plain): (Group<P>, Group<P>) = entries.into_iter().partition(|entry| entry.bisection.is_some());
         self.suspects.extend(bisecting.into_iter().map(|entry| vec![entry]));
         self.push_first(plain.into_iter());

@@ -394,7 +394,7 @@ fn a_strict_write_is_cut_off_when_its_permit_ends() {
     assert_eq!(s.done(1).last().unwrap(), "writer 0: 2 commits fenced[0..1] strict[0..1] waiting[0..1] as n2");
     assert_eq!(s.submit_to("t", "late", 1, Some(1100)), NOTHING);
     assert_eq!(s.machine.wake(s.now), Some(Moment(1100)));
-    let unconfirmed = "failed: lease_doubtful: the node's session lease could not be confirmed in time; the write was \
+    let unconfirmed = "failed: lease_doubtful: the node could not renew its session in time; the write was \
         abandoned before the sink responded";
     assert_eq!(
         s.after(95),
@@ -420,7 +420,7 @@ fn a_strict_write_lives_as_long_as_its_session_is_renewed() {
     assert_eq!(s.done(1)[0], "a: 1 committed");
     session.set(Moment(0));
     assert_eq!(s.machine.wake(s.now), Some(Moment(1101)), "it was lost");
-    let unconfirmed = "b: failed: lease_doubtful: the node's session lease could not be confirmed in time; the write was \
+    let unconfirmed = "b: failed: lease_doubtful: the node could not renew its session in time; the write was \
         abandoned before the sink responded";
     assert_eq!(s.after(1), ["writer 0: cancel 2", unconfirmed]);
     assert_eq!(s.machine.wake(s.now), None);

@@ -1,8 +1,10 @@
 //! An HTTP connection that stops sending as soon as the node's session is no longer valid.
 //!
-//! After a normal close, or while a process is frozen, the kernel keeps sending the data that it has buffered. To
-//! prevent that, this connection is reset when it is dropped, times out when its data stays unacknowledged, and accepts
-//! no bytes after the session's validity ends. It has no background task: only the task that sends a request drives it.
+//! The kernel normally keeps sending buffered data after a socket is closed, and while a process is frozen. To prevent
+//! that, this connection is reset when it is dropped, and times out when its data stays unacknowledged. It also accepts
+//! no more bytes once the session has expired.
+//!
+//! The connection has no background task. It is driven only by the task that sends a request.
 
 use std::{
     future::pending,
@@ -105,7 +107,7 @@ struct WhileValid {
 impl AsyncWrite for WhileValid {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         if self.world.now() >= self.until.get() {
-            return Poll::Ready(Err(io::Error::other("the node's session lease could not be confirmed in time")));
+            return Poll::Ready(Err(io::Error::other("the node could not renew its session in time")));
         }
         Pin::new(&mut self.stream).poll_write(cx, bytes)
     }

@@ -74,7 +74,7 @@ impl From<Reason> for NotAccepted {
     }
 }
 
-/// The `http` sink's handle for one attempt of a flow.
+/// The handle that a flow uses to write to an `http` sink. A new one is created each time the flow starts.
 pub struct PushSink(Arc<Push>);
 
 struct Push {
@@ -82,12 +82,12 @@ struct Push {
     about: Box<str>,
     /// Whether records that were not accepted can be read from the upstream again.
     resumes: bool,
-    /// Whether records that were not accepted will arrive again, because the flow resumes or their sender still has
-    /// them.
+    /// Whether records that the receiver did not accept will arrive again, either because the flow resumes from a
+    /// position or because their sender still has them.
     is_redelivered: bool,
     is_finite: bool,
-    /// Set when a finite feed had a record that cannot be sent. The checkpoint stays before that record, so that no
-    /// later attempt can complete the flow without reading it again.
+    /// Set when a finite feed had a record that cannot be sent. The checkpoint then stops advancing, so a restarted
+    /// flow has to read the record again and cannot finish by skipping it.
     has_gap: AtomicBool,
     receiver: Box<dyn Receiver>,
     checkpoints: Arc<dyn Checkpoints>,
@@ -123,8 +123,8 @@ impl PushSink {
 }
 
 impl FlowSink for PushSink {
-    /// Reads the checkpoint and writes nothing. No fence is needed, because a late checkpoint from a former holder is
-    /// still a position that the receiver has reached.
+    /// Reads the checkpoint and writes nothing. No fence is needed: even if a former holder writes a checkpoint late,
+    /// the receiver has accepted every record up to that checkpoint.
     fn claim(&self, grant: &Grant) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
         let (push, grant) = (Arc::clone(&self.0), grant.clone());
         Box::pin(async move {
@@ -135,7 +135,8 @@ impl FlowSink for PushSink {
         })
     }
 
-    /// Does nothing. A pipeline resets its connection when it exits, so there are no late writes to fence off.
+    /// Does nothing. A pipeline resets its connection when it exits, so no writes can arrive afterwards and there is
+    /// nothing for a fence to block.
     fn fence(&self, _: &Grant) -> BoxFuture<'static, Result<(), ClaimError>> {
         Box::pin(std::future::ready(Ok(())))
     }
@@ -146,8 +147,8 @@ impl FlowSink for PushSink {
             let delivered = tokio::select! {
                 biased;
                 () = validity_ended(&*push.world, Some(&grant.validity)) => {
-                    Err(Reason::new(Code::LeaseDoubtful, "the node's session lease could not be confirmed in time; \
-                                                          the request was abandoned before the receiver responded"))
+                    Err(Reason::new(Code::LeaseDoubtful, "the node could not renew its session in time; the request \
+                                                          was abandoned before the receiver responded"))
                 }
                 delivered = push.deliver(&grant, seq, lines(&batch)) => delivered,
             };
@@ -179,8 +180,8 @@ impl FlowSink for PushSink {
 }
 
 impl Push {
-    /// Sends the batch, with retries. If its records would not arrive again, the batch is retried even after the
-    /// receiver has rejected it.
+    /// Sends the batch, with retries. If the records cannot be obtained from the source again, the batch is retried
+    /// even after the receiver has rejected it.
     async fn deliver(&self, grant: &Grant, seq: u64, body: Bytes) -> Result<(), Reason> {
         let key = format!("{}:{}:{seq}", grant.flow, grant.token);
         let (mut rng, mut stops) = (Rng::from_seed(0).fork(&key), self.stops.subscribe());
@@ -196,7 +197,7 @@ impl Push {
             };
             let may_be_too_large = body.len() > MAX_SMALL_BODY_BYTES && (response.is_none() || failures >= 3);
             let Err(NotAccepted { reason, wait }) = response.unwrap_or_else(timed_out) else { break };
-            // Fail this attempt of the flow. The next attempt starts with batches of half the size.
+            // Fail the flow. When it restarts, it reads these records again and sends them in batches of half the size.
             if (reason.code == Code::SinkRefuses || may_be_too_large && wait.is_zero()) && self.is_redelivered {
                 return Err(reason);
             }

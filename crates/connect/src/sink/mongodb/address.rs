@@ -15,10 +15,11 @@ use tenure_core::flow::{
 
 use super::error::{ErrorClass, error_class, error_message};
 
-/// Time within which a healthy server is selected and responds to a small request.
+/// Timeout for selecting a server, and for small requests such as a ping.
 pub(super) const RESPONSE_TIMEOUT: Duration = Duration::from_millis(2500);
 
-/// The driver is built without compression, and would reject these options. The server never requires it.
+/// Compression options, which are removed from the connection string. The driver is built without compression and would
+/// reject them, and the server never requires compression.
 const IGNORED_OPTIONS: [&str; 3] = ["compressors", "zlibCompressionLevel", "zstdCompressionLevel"];
 /// The paths of the system's CA bundle on Debian and Alpine, Red Hat, SUSE, and macOS.
 const SYSTEM_BUNDLES: [&str; 4] = [
@@ -28,8 +29,8 @@ const SYSTEM_BUNDLES: [&str; 4] = [
     "/etc/ssl/cert.pem",
 ];
 
-const NO_DATABASE: &str = "no database is named; write mongodb://HOST/DATABASE, with any options after it, and add \
-                           authSource=admin if the user was created in admin";
+const NO_DATABASE: &str = "no database is named in the URL; write mongodb://HOST/DATABASE, with any options after it, \
+                           and add authSource=admin if the user was created in the admin database";
 const NO_IAM: &str = "authMechanism=MONGODB-AWS (IAM) is not supported; create a database user with a password, write \
     mongodb://USER:PASSWORD@HOST/DATABASE, and remove authMechanism and authSource=$external";
 
@@ -58,8 +59,9 @@ impl MongoDbClient {
         // The server limits the application name to 128 bytes.
         options.app_name = Some(application_name[..application_name.floor_char_boundary(128)].to_owned());
         options.server_selection_timeout.get_or_insert(RESPONSE_TIMEOUT);
-        // These override the connection string: a write that only a minority has can be rolled back, and retries are
-        // the committer's job.
+        // These settings override the connection string. Majority reads and writes are required, because a write that
+        // has reached only a minority of the replica set can be rolled back. The driver must not retry writes, because
+        // the committer does.
         options.write_concern = Some(WriteConcern::majority());
         options.read_concern = Some(ReadConcern::majority());
         options.selection_criteria = Some(ReadPreference::Primary.into());
@@ -94,7 +96,7 @@ pub(crate) async fn parse_url(url: &str) -> Result<ClientOptions, Reason> {
         Ok(options) => return Ok(with_system_authorities(options)),
         Err(error) => error,
     };
-    // The driver's error quotes the text that it cannot parse, which may be a misread part of the password.
+    // The driver's error quotes the text that it cannot parse, and that text may be part of the password.
     let user = rest.rsplit_once('@').map_or("", |(user, _)| user);
     let password = user.split_once(':').map_or("", |(_, password)| password);
     if user.contains(['/', '?', '#', '@', '[', ']']) || password.contains(':') {

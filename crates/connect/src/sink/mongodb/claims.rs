@@ -1,5 +1,5 @@
-//! Processes claims in batches. Each round reads the fences, responds to the claims that are complete, and writes the
-//! fences of the others.
+//! Processes claims in batches, in a loop. Each iteration (a round) reads the fences, responds to the claims that are
+//! complete, and writes the fences of the other claims.
 
 use std::{
     collections::{BTreeSet, HashSet},
@@ -30,11 +30,11 @@ use super::{
 };
 use crate::sink::{ClaimError, Claimed, committer::RETRY_TIMEOUT};
 
-/// Maximum number of claims in one round.
+/// Maximum number of claims that are processed together.
 const MAX_CLAIMS: usize = 200;
 /// Time in milliseconds that a claim waits for a locked fence before the holder's transaction is aborted.
 const LOCK_TIMEOUT_MS: i32 = 500;
-/// Delay after a round that made no progress.
+/// Delay before trying again when no claim in the batch made progress.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// A claim that is waiting for its result.
@@ -46,13 +46,14 @@ pub(super) struct Claim {
     pub(super) progress: Progress,
 }
 
-/// The state that a claim keeps between rounds.
+/// The state that a claim keeps between retries.
 #[derive(Default)]
 pub(super) struct Progress {
     /// The outcome of the claim's last write, or `None` before the first.
     last_write: Option<Outcome>,
-    /// The fence's sequence number when its holder's transaction was aborted. If the number has not changed since, an
-    /// external client holds the lock, so the holder is not interrupted again, which would disturb its other flows.
+    /// The fence's sequence number at the time when this claim aborted the holder's transaction. If the fence is still
+    /// locked and the number is unchanged, the lock must belong to an external client. The holder is then not
+    /// interrupted again, because that would only disturb its other flows.
     aborted_at_seq: Option<u64>,
     /// The time at which the claim first failed to make progress.
     failing_since: Option<Moment>,
@@ -106,13 +107,14 @@ async fn watched_round(shared: &Shared, claims: &mut Vec<Claim>) -> Result<(), R
     }
 }
 
-/// Runs one round. The claims that have no result yet remain in `claims`.
+/// Reads the fences once, and writes those that need to change. The claims that have no result yet remain in `claims`.
 async fn round(shared: &Shared, connected: &Connected, claims: &mut Vec<Claim>) -> Result<(), Error> {
     let client = &connected.client;
     make_collections(connected, claims).await?;
     let flows: Vec<FlowId> = claims.iter().map(|claim| claim.grant.flow.clone()).collect();
     let found = fence::read(&client.database, &flows).await?;
-    // The server stops at the first locked fence, so claims that are being retried go last, in rotating order.
+    // The server stops processing statements at the first locked fence. Claims that are being retried therefore go
+    // last, and their order is rotated so that one locked fence cannot block the rest forever.
     let (mut ahead, mut again) = (Vec::new(), Vec::new());
     let mut blocking_sessions: Vec<&Bson> = Vec::new();
     for mut claim in std::mem::take(claims) {
@@ -179,7 +181,8 @@ async fn make_collections(connected: &Connected, claims: &mut Vec<Claim>) -> Res
     Ok(())
 }
 
-/// Creates the collection if it is missing, and gives its unique indexes to the flows that have `on_conflict`.
+/// Creates the collection if it is missing. Also reads its unique indexes, for use by the flows that have
+/// `on_conflict`.
 async fn prepare_collection(connected: &Connected, name: &str, claims: &mut Vec<Claim>) -> Result<(), Error> {
     let client = &connected.client;
     collections::ensure(&client.database, name, None).await?;
@@ -206,7 +209,8 @@ async fn prepare_collection(connected: &Connected, name: &str, claims: &mut Vec<
     Ok(())
 }
 
-/// Writes the fences. The next round reads them back, so a statement that lost a race is not an error.
+/// Writes the fences. A statement that loses a race with another claim is not an error, because the fences are read
+/// again afterwards.
 async fn write(connected: &Connected, statements: Vec<Document>) -> Result<Outcome, Error> {
     let update = doc! {
         "update": FENCES, "updates": statements, "ordered": false,
@@ -223,8 +227,10 @@ async fn write(connected: &Connected, statements: Vec<Document>) -> Result<Outco
     }
 }
 
-/// Aborts the open transactions of these server sessions. A live holder retries its transaction. Our own session can
-/// block a claim too, if its commit never reached the server, but it is skipped while the writer is using it.
+/// Aborts the open transactions of these MongoDB sessions. A holder that is still running will retry its transaction.
+///
+/// Our own session can also block a claim, if its commit never reached the server. Its transaction is aborted too,
+/// unless our writer is currently using the session.
 async fn abort_transactions(connected: &Connected, mut sessions: Vec<&Bson>) {
     sessions.retain(|id| {
         matches!(id, Bson::Binary(_)) && (**id != connected.session_id || connected.session.try_lock().is_ok())

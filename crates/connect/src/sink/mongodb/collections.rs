@@ -1,5 +1,5 @@
-//! Creates collections before their first transaction, because some servers cannot create them within one, and reads
-//! their unique indexes.
+//! Creates collections and reads their unique indexes. A collection is created in advance, because some servers cannot
+//! create one inside a transaction.
 
 use mongodb::{
     Database,
@@ -16,8 +16,8 @@ pub(super) type UniqueKey = Vec<String>;
 /// transactions.
 pub(super) async fn ensure(database: &Database, name: &str, index: Option<Document>) -> Result<(), Error> {
     let listed = match database.run_command(doc! { "listCollections": 1, "filter": { "name": name } }).await {
-        // Assume that the collections of a user with limited privileges were created in advance. If not, the first
-        // write reports what is missing.
+        // If the database user has limited privileges, assume that the collection was created in advance. If it was
+        // not, the first write reports the problem.
         Err(error) if code(&error) == Some(UNAUTHORIZED) => return Ok(()),
         listed => listed?,
     };

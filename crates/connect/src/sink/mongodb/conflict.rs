@@ -15,8 +15,8 @@ pub(super) enum DocumentWrite {
     Insert(RawDocumentBuf),
     /// The document is written by this statement of an `update` command.
     Upsert(RawDocumentBuf),
-    /// A document with a field name that an update would read as a path or an operator. It is inserted after a query
-    /// for the document that it conflicts with.
+    /// The document has a field name that an update would interpret as a path or an operator, so it cannot be upserted.
+    /// Instead, the writer first queries for a conflicting document, and then applies `on_conflict` itself.
     AfterQuery { filter: RawDocumentBuf, document: RawDocumentBuf, on_conflict: OnConflict },
 }
 
@@ -71,9 +71,9 @@ impl ConflictRule<'_> {
     }
 }
 
-/// Returns the query that matches `document` on one unique key, or `None` unless the document has a single, non-null
-/// value for each field of the key. A query for null would also match documents without the field, and an index
-/// compares an array element by element.
+/// Returns the query that matches `document` on one unique key. Returns `None` if any field of the key is missing, null
+/// or an array. A query for null would also match documents without the field, and an index compares an array element
+/// by element.
 fn by_key(document: &RawDocument, paths: &UniqueKey) -> Option<RawDocumentBuf> {
     let mut filter = RawDocumentBuf::new();
     for path in paths {
@@ -85,7 +85,7 @@ fn by_key(document: &RawDocument, paths: &UniqueKey) -> Option<RawDocumentBuf> {
     Some(filter)
 }
 
-/// Without `$eq`, a value such as `{"$gt": 0}` would be read as an operator.
+/// Builds an `$eq` comparison. Without `$eq`, a value such as `{"$gt": 0}` would be interpreted as an operator.
 fn equal_to(value: RawBsonRef<'_>) -> RawDocumentBuf {
     rawdoc! { "$eq": value }
 }

@@ -38,7 +38,8 @@ impl CollectionWriter<'_> {
         Ok(())
     }
 
-    /// Sends the first write, and those after it that fit into the same command. Returns their number.
+    /// Sends as many writes from the start of `writes` as fit into one command, and at least one. Returns the number
+    /// sent.
     async fn write_some(&mut self, writes: &[&DocumentWrite]) -> Result<usize, Error> {
         match writes[0] {
             DocumentWrite::Insert(_) => {

@@ -43,8 +43,8 @@ impl Shape {
         *self.keys.lock().unwrap_or_else(PoisonError::into_inner) = keys.into();
     }
 
-    /// Returns whether the flow has `on_conflict: update` but its mapped fields cover neither `_id` nor any of these
-    /// keys.
+    /// Returns true if the flow has `on_conflict: update` but no key to find documents by: its mapped fields include
+    /// neither `_id` nor all fields of one of `keys`.
     pub(super) fn lacks_key(&self, keys: &[UniqueKey]) -> bool {
         let is_mapped = |path: &str| self.fields.iter().any(|field| path.split('.').next() == Some(&**field));
         let has_key = is_mapped("_id") || keys.iter().any(|paths| paths.iter().all(|path| is_mapped(path)));

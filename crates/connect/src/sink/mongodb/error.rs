@@ -124,7 +124,7 @@ pub(crate) fn error_message(error: &Error) -> String {
     }
 }
 
-/// The driver reports a server whose protocol version it does not support as a failure to select a server.
+/// Returns true if a server selection error means that the driver does not support the server's protocol version.
 fn is_incompatible(message: &str) -> bool {
     message.starts_with("Server at ") && message.contains("wire version")
 }

@@ -69,15 +69,17 @@ fn parsed(document: &Document) -> Option<(FlowId, Fence)> {
 
 /// The next step of a claim.
 pub(super) enum Step {
-    /// The claim is complete: the fence already has the claimed values, or a greater token.
+    /// The claim is complete: the fence already has the claimed values, or a higher token.
     Done(Result<Claimed, ClaimError>),
     /// Run this `update` statement, then read the fence again to see the outcome.
     Write(Document),
 }
 
 /// Decides the next step of a claim from the current fence. The caller repeats this until the claim is done, so lost
-/// responses and races need no special handling. The position is discarded if the grant has a greater origin, or if the
-/// claim's scope (`about`) differs from the stored one.
+/// responses and races need no special handling.
+///
+/// The stored position is discarded if the grant has a higher `origin`, as it does after `restart --from-start`. It is
+/// also discarded if `about`, which names the collection and the position's field, differs from the stored value.
 pub(super) fn claim(found: Option<&Fence>, grant: &Grant, about: Option<&str>, session: &Bson) -> Step {
     let mut set = held_by(grant.token, grant.holder);
     set.extend(doc! { "session": session, "origin": grant.origin as i64 });

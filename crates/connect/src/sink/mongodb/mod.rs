@@ -1,10 +1,12 @@
-//! The MongoDB sink. The flows of a node share one server session, and so run one transaction at a time.
+//! The MongoDB sink. The flows of a node share one MongoDB session, and so run one transaction at a time.
 //!
 //! A transaction first advances the fences, then inserts, then commits. In MongoDB the commit is a separate message, so
-//! a process can always freeze while it holds locks. Because the fences come first, a transaction that holds any lock
-//! also holds its fences, and each fence names the session. A claim that finds a locked fence kills that session.
-//! Starting a transaction aborts whatever the session's previous transaction left open, so an earlier attempt cannot
-//! commit after a later one.
+//! a process can freeze before it commits and keep its locks. Because the fences are written first, a transaction that
+//! holds any lock has also locked its fences. Each fence records the ID of the writer's session, so a claim that finds
+//! a locked fence can kill that session and release the locks.
+//!
+//! Starting a transaction aborts the session's previous transaction if it is still open. An earlier commit attempt
+//! therefore cannot succeed after a later one.
 
 mod address;
 mod rejected;
@@ -42,7 +44,7 @@ pub(crate) use self::{address::parse_url, error::error_message};
 use super::{FlowSink, Hub, committer_task::Group, rejections::RejectionStreaks};
 use crate::world::World;
 
-/// The hub for one database and user.
+/// The client and background tasks shared by all flows that write to one database as one user.
 pub(super) struct MongoDbHub {
     shared: Arc<Shared>,
     claims: mpsc::UnboundedSender<Claim>,

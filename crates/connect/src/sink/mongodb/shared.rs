@@ -15,7 +15,8 @@ use tokio::sync::OnceCell;
 use super::address::{MongoDbClient, RESPONSE_TIMEOUT};
 use crate::{sink::rejected::CleanupCounters, world::World};
 
-/// Time after which the watchdog pings the server about a pending operation. A batch normally takes milliseconds.
+/// If an operation has been pending for this long, the watchdog pings the server to check that it is alive. A batch
+/// normally takes milliseconds.
 const WATCHDOG_INTERVAL: Duration = Duration::from_secs(3);
 /// Maximum time to wait for an operation. The server aborts a transaction after a minute, so a response that takes
 /// longer has been lost.
@@ -24,7 +25,7 @@ const OPERATION_TIMEOUT: Duration = Duration::from_secs(70);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
 const STANDALONE: &str = "a standalone server does not support transactions. A replica set with one member is \
-                          enough: start it with `mongod --replSet rs0`, then run rs.initiate()";
+    enough: start it with `mongod --replSet rs0`, then run rs.initiate()";
 
 pub(super) struct Shared {
     url: Box<str>,
@@ -78,16 +79,17 @@ impl Shared {
         if !is_router && !server.contains_key("setName") && !server.contains_key("isreplicaset") {
             return Err(client.reason(Code::SinkRefuses, STANDALONE));
         }
-        // Amazon DocumentDB rejects causally consistent sessions. The fences order the transactions without it.
+        // Amazon DocumentDB rejects causally consistent sessions. They are not needed, because the fences already keep
+        // the transactions in order.
         let session = client.database.client().start_session().causal_consistency(false);
         let session = session.await.map_err(|error| client.error_reason(&error))?;
         let session_id = session.id().get("id").cloned().unwrap_or_default();
         Ok(Connected { client, session: session.into(), session_id })
     }
 
-    /// A watchdog to run in a `select!` next to an operation. It reports the sink as slow, and completes when the
-    /// server misses two pings in a row or the operation times out. A server that responds to pings gets more time,
-    /// because cancelling would only make it redo the same work.
+    /// A watchdog to run in a `select!` next to an operation. It reports the sink as slow, and completes when two pings
+    /// in a row fail or the operation times out. The operation gets more time while the server responds to pings,
+    /// because cancelling it would only make the server redo the same work.
     pub(super) async fn watch(&self, client: &MongoDbClient) -> Reason {
         let slow = Arc::new(
             client.reason(Code::SinkSlow, "the server is busy, or is waiting for a majority of the replica set"),

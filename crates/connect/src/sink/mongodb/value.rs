@@ -1,5 +1,5 @@
-//! Converts cells to BSON values. No digits are lost unless the flow asks for a double, and no field name is
-//! interpreted as an operator.
+//! Converts cells to BSON values. Numbers keep all their digits unless the flow specifies the type `double`. Field
+//! names are never interpreted as operators.
 
 use indexmap::IndexMap;
 use mongodb::bson::{DateTime, RawBson, RawDocumentBuf, raw::CStr};

@@ -58,7 +58,7 @@ async fn execute(shared: &Shared, work: Work<Encoded>, cancel: impl Future<Outpu
         result = writer.work_on(work) => result.unwrap_or_else(|error| error),
         () = cancel => WorkResult::Ambiguous(client.reason(
             Code::SinkUnreachable,
-            "the write was cancelled because the node's session lease could not be confirmed in time",
+            "the write was cancelled because the node could not renew its session in time",
         )),
         timeout_reason = shared.watch(client) => WorkResult::Ambiguous(timeout_reason),
     };
@@ -88,8 +88,8 @@ impl Writer<'_> {
             }
             Work::Commit { nonce, members, until } => self.commit(nonce, &members, &until).await?,
             Work::Probe(member) => {
-                // A probe is rolled back, but it must lock the fence before anything else too, so that a claim can find
-                // and abort it.
+                // A probe (trial insert) is always rolled back. It must still lock the fence first, as a real write
+                // does, so that a claim can find and abort it.
                 let members = [member];
                 let has_moved = self.begin(&members, Nonce(0)).await;
                 if !has_moved.map_err(|error| self.error_result(&error, Some(&members[0].submission.target)))? {
@@ -113,11 +113,12 @@ impl Writer<'_> {
             .await
             .map_err(|error| self.error_result(&error, None))?;
         if until.first().is_some_and(|end| self.shared.world.now() >= end) {
-            return Err(self.retry_result(
-                "the node's session lease could not be confirmed in time, so the transaction was not committed",
-            ));
+            return Err(
+                self.retry_result("the node could not renew its session in time, so the transaction was not committed")
+            );
         }
-        // The driver retries a commit automatically, so no error proves that it failed. The next attempt finds out.
+        // The driver retries a commit automatically, so the transaction may have committed even if an error is
+        // returned. The committer determines the outcome afterwards.
         self.session
             .commit_transaction()
             .await
@@ -146,9 +147,9 @@ impl Writer<'_> {
         }
     }
 
-    /// Finds the members whose fences did not advance. The fences are read outside the transaction, because a
-    /// transaction also sees writes that are not yet majority-committed, and those do not prove that an earlier attempt
-    /// committed.
+    /// Finds the flows in the batch whose fences did not advance. The fences are read outside the transaction. A read
+    /// inside it would also see writes that are not yet majority-committed, and those do not prove that an earlier
+    /// commit attempt succeeded.
     async fn fenced(&mut self, members: &[Member<Encoded>]) -> Step<WorkResult> {
         self.abort().await;
         let flows: Vec<FlowId> = members.iter().map(|member| member.submission.flow.clone()).collect();
@@ -169,8 +170,8 @@ impl Writer<'_> {
         })
     }
 
-    /// Finds the members whose fences another transaction has locked, by bisecting with transactions that are rolled
-    /// back.
+    /// Finds the flows in the batch whose fences are locked by another transaction. It bisects the batch, using
+    /// transactions that are rolled back.
     async fn find_locked(&mut self, members: &[Member<Encoded>]) -> Step<WorkResult> {
         let (mut flows, mut parts) = (Vec::new(), vec![members]);
         while let Some(part) = parts.pop() {
@@ -213,8 +214,8 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Converts an error that occurred before the commit, and was not caused by a flow's row, into the result of the
-    /// work.
+    /// Converts an error into a [`WorkResult`]. Use this only for errors that occurred before the commit and were not
+    /// caused by a row.
     fn error_result(&self, error: &Error, collection: Option<&Target>) -> WorkResult {
         let place = collection.map(|name| format!("collection {name}: ")).unwrap_or_default();
         let (target, reason) =

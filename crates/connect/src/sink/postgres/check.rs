@@ -21,7 +21,8 @@ const OBSTACLE: &str = "SELECT CASE
     WHEN NOT has_any_column_privilege(target, 'INSERT') THEN format('the role %s lacks INSERT on %s', current_user, target)
     END FROM (SELECT to_regclass('tenure_flow_fence') AS fence, to_regclass($1) AS target) AS tables";
 
-/// A request to run a check on the claimer's connection. It is dropped if that connection is not open.
+/// A request to run a check on the connection that is used for claims. The request is dropped if that connection is not
+/// open.
 pub(super) struct CheckRequest {
     /// The table's quoted name.
     pub(super) table: String,
@@ -29,9 +30,9 @@ pub(super) struct CheckRequest {
 }
 
 impl PostgresHub {
-    /// Checks that this node could write `table`. A node that is already logged in can run flows even while the server
-    /// accepts no new logins, for example after a password has been rotated. So if a new login fails, the check runs on
-    /// the claimer's connection instead.
+    /// Checks that this node could write `table`. If a new login fails, the check runs on the existing connection that
+    /// is used for claims. A node that is already logged in can run flows even while the server accepts no new logins,
+    /// for example after a password has been rotated.
     pub(super) async fn check(&self, table: &str) -> Result<(), Reason> {
         let no_login = match self.shared.check(table).await {
             Ok(checked) => return checked,

@@ -1,8 +1,8 @@
 //! The claimer task, which makes many claims in one statement.
 //!
 //! A claim may find its fence row locked by the previous holder, whose process is frozen in the middle of a
-//! transaction. Such a transaction cannot be relied on to end, so after waiting half a second the claim terminates the
-//! backends that block it.
+//! transaction. Such a transaction might never end. After waiting half a second, the claim therefore terminates the
+//! PostgreSQL backends that are blocking it.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -50,7 +50,8 @@ pub(super) struct Claim {
 }
 
 impl Claim {
-    /// Returns the scope of the flow's position. See [`Wanted::about`].
+    /// Returns the scope of the flow's position: its table and the field that it is read from. See
+    /// [`TableSpec::about`].
     fn about(&self) -> Option<&str> {
         self.wanted.as_ref().map(|wanted| &*wanted.about)
     }
@@ -104,7 +105,7 @@ impl Claims {
         }
     }
 
-    /// Runs one round, and returns the claims that must wait for the next.
+    /// Processes one batch of claims, and returns the claims that must wait for the next batch.
     async fn serve(&mut self, waiting: Vec<Claim>) -> Vec<Claim> {
         if let Err(reason) = self.connect().await {
             let left = self.fail_expired(waiting, &reason);
@@ -151,7 +152,7 @@ impl Claims {
     /// none) and those that must be retried because the connection failed. A claim whose table is unusable fails here.
     async fn with_tables(&mut self, waiting: Vec<Claim>) -> (Vec<Ready>, Vec<Claim>) {
         let (mut ready, mut left) = (Vec::new(), Vec::new());
-        // Remember each table's error for this round, so that the table is queried only once.
+        // Remember each table's error for the rest of this call, so that the table is queried only once.
         let mut table_errors: BTreeMap<Arc<str>, Reason> = BTreeMap::new();
         for claim in waiting {
             let Some(wanted) = &claim.wanted else {
@@ -186,8 +187,8 @@ impl Claims {
         (ready, left)
     }
 
-    /// Splits the claims into the next batch and the rest. A batch has each flow at most once. A slow flow is claimed
-    /// alone, and only when no other claim is ready.
+    /// Splits the claims into the next batch and the rest. A batch contains each flow at most once. A flow in `slow`
+    /// gets a batch of its own, and only when no other claim is ready.
     fn first_batch(&self, ready: Vec<Ready>) -> (Vec<Ready>, Vec<Claim>) {
         let mut taken = HashSet::new();
         let (mut batch, mut later) = (Vec::new(), Vec::new());
@@ -215,8 +216,8 @@ impl Claims {
         };
         let backend = session.backend.clone();
         let slow = batch.iter().any(|(claim, _)| self.slow.contains(&claim.grant.flow));
-        // Keep waiting while the server waits for its standby. A caller that gave up and retried would find the rows
-        // locked by this claim.
+        // Do not time out while the server is waiting for its standby to confirm the commit. A retry would only find
+        // the fence rows still locked by this claim.
         let outcome = tokio::select! {
             outcome = raise(session, &batch, slow) => Ok(outcome),
             () = shared.terminate_blockers(&backend) => Err(shared.reason(
@@ -261,8 +262,9 @@ impl Claims {
                 ));
                 let all: HashSet<FlowId> = batch.iter().map(|(claim, _)| claim.grant.flow.clone()).collect();
                 let left = self.fail_expired(claims(batch), &reason);
-                // One of these rows is locked. Retrying the claims one at a time delays only that flow. A flow whose
-                // claim has just failed will claim again automatically.
+                // One of these fence rows is locked. Retry the claims one at a time, so that only the flow with the
+                // locked row is delayed. Claims that have just timed out need no retry here, because their flows claim
+                // again automatically.
                 self.slow.retain(|flow| !all.contains(flow));
                 self.slow.extend(left.iter().map(|claim| claim.grant.flow.clone()));
                 left
@@ -281,7 +283,8 @@ impl Claims {
         }
     }
 
-    /// Fails the claims that have timed out with `reason`, drops those whose caller has gone, and returns the rest.
+    /// Fails the claims that have timed out with `reason`, drops those whose caller has stopped waiting, and returns
+    /// the rest.
     fn fail_expired(&self, waiting: Vec<Claim>, reason: &Reason) -> Vec<Claim> {
         let now = self.shared.world.now();
         let (finished, left): (Vec<Claim>, Vec<Claim>) =
@@ -302,8 +305,8 @@ struct Outcome {
 
 /// Runs the claim statement, then reads the fences of the flows that it could not claim.
 async fn raise(session: &Session, batch: &[Ready], slow: bool) -> Result<Outcome, tokio_postgres::Error> {
-    // A slow flow has already waited longer than all of our timeouts once. From now on it waits only briefly, between
-    // other claims.
+    // The fence row of a slow flow has already stayed locked for a full lock timeout. Use a short timeout from now on,
+    // so that its retries do not hold up other claims.
     let settings = if slow { SHORT_LOCK_TIMEOUT_SQL } else { "" };
     let arrays = fence::ClaimArrays::of(batch.iter().map(|(claim, _)| (&claim.grant, claim.about())));
     let fence::ClaimArrays { flows, lineages, epochs, attempts, holders, origins, abouts } = &arrays;

@@ -1,7 +1,8 @@
 //! Parses a connection string in either of libpq's formats (URL or key/value pairs), as it is typically found in files
 //! and environment variables.
 //!
-//! No error shows any part of the string, except a parameter name that cannot be part of a password.
+//! Errors never quote the string, because it may contain a password. They show a parameter name only when the name is
+//! certainly not part of a password.
 
 use std::collections::BTreeMap;
 
@@ -9,15 +10,15 @@ use percent_encoding::percent_decode_str;
 
 /// The error for URL delimiters that must be percent-encoded in a user name or password.
 const ESCAPES: &str = "the connection string contains an `@`, `/`, `?` or `#` that may be part of the password; \
-                       write `@` as %40, `/` as %2F, `?` as %3F, `#` as %23 and `%` as %25";
+    write `@` as %40, `/` as %2F, `?` as %3F, `#` as %23 and `%` as %25";
 const UNREADABLE: &str =
     "cannot parse the connection string; expected the form postgres://user@host:5432/database?sslmode=require";
 
 /// How a libpq parameter is handled.
 enum Handling {
     Used,
-    /// Accepted and ignored. A sink names its own connections, sends UTF-8, detects an unresponsive server with its own
-    /// timeouts, and needs the one host that accepts writes.
+    /// Accepted and ignored, because a sink makes these choices itself. It sets its own application name, always sends
+    /// UTF-8, uses its own timeouts to detect an unresponsive server, and connects to whichever host accepts writes.
     Ignored,
     /// Ignored if it has one of these values. Other values are not supported.
     IgnoredIf(&'static [&'static str]),
@@ -28,7 +29,7 @@ enum Handling {
 use Handling::{Ignored, IgnoredIf, Unsupported, Used};
 
 const NO_SERVICE_FILE: &str = "service files are not supported; put their settings in the connection string";
-const NOT_CHECKED: &str = "this check is not supported";
+const NOT_CHECKED: &str = "Tenure does not support the check that this parameter enables";
 const NO_OAUTH: &str = "OAuth is not supported";
 
 /// libpq's parameters, and our own `aws_iam` and `aws_region`.
@@ -183,7 +184,8 @@ fn of_url(rest: &str) -> Result<ConnectionParameters, String> {
     let (hosts, database) = place.split_once('/').unwrap_or((place, ""));
     let (hosts, ports): (Vec<&str>, Vec<&str>) = hosts.split(',').map(host_and_port).unzip();
     given.put("host", decoded(&hosts.join(",")), true)?;
-    // If there are only commas, no host has a port, and a `port` parameter may follow.
+    // If the joined list contains only commas, no host has a port. Leave the ports unset, because a `port` parameter
+    // may follow.
     let ports = ports.join(",");
     given.put("port", decoded(if ports.contains(|c| c != ',') { &ports } else { "" }), true)?;
     given.put("dbname", decoded(database), true)?;
@@ -199,8 +201,9 @@ fn of_url(rest: &str) -> Result<ConnectionParameters, String> {
     Ok(given)
 }
 
-/// Splits a URL at the `@` into the credentials and the rest. Only one `@` is allowed, because the end of a password
-/// that contains one would be shown as the host name. The `@` must also not belong to the path or a parameter.
+/// Splits a URL at the `@` into the credentials and the rest. Fails if there is more than one `@`, because part of the
+/// password could then be taken for the host name and appear in messages. Also fails if the `@` could belong to the
+/// path or to a parameter.
 fn credentials(rest: &str) -> Result<(Option<&str>, &str), String> {
     match rest.split_once('@') {
         None => Ok((None, rest)),
@@ -210,8 +213,8 @@ fn credentials(rest: &str) -> Result<(Option<&str>, &str), String> {
 }
 
 /// Returns whether the text before an `@` could be an address such as `host/database?user=me`, rather than credentials
-/// such as `user:pass/word`. It could if it contains `/`, `?` or `#`, and every host before that character has a
-/// numeric port or none.
+/// such as `user:pass/word`. This is the case if the text contains `/`, `?` or `#`, and the part before that character
+/// is a list of hosts with optional numeric ports.
 fn may_be_an_address(before: &str) -> bool {
     let Some(end) = before.find(['/', '?', '#']) else { return false };
     before[..end].split(',').all(|host| host_and_port(host).1.bytes().all(|byte| byte.is_ascii_digit()))
@@ -233,7 +236,8 @@ fn decoded(text: &str) -> Vec<u8> {
 fn of_pairs(text: &str) -> Result<ConnectionParameters, String> {
     let pairs = pairs(text).ok_or(UNREADABLE)?;
     let mut given = ConnectionParameters::default();
-    // If no parameter is known, the text may be something else, such as a bare password, so errors must not quote it.
+    // If the text contains no known parameter, it may not be a connection string at all. It could be a password, so
+    // errors must not quote it.
     let mut shown = pairs.iter().any(|(name, _)| KNOWN.iter().any(|(known, _)| known == name));
     for (name, value) in pairs {
         given.put(&name, value.into_bytes(), shown)?;

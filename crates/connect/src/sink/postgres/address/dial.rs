@@ -82,10 +82,11 @@ struct Target<'a> {
 
 impl Address {
     /// Connects and logs in as `application_name`. Returns the client and a handle to the task that drives the
-    /// connection; aborting the task closes the socket immediately.
+    /// connection. Aborting the task closes the socket immediately.
     ///
-    /// Takes at most twice the per-host timeout, however many hosts there are, and as long again if only a standby is
-    /// found. Fetching AWS credentials for an IAM token takes additional time.
+    /// The search for a server takes at most twice the per-host timeout, however many hosts there are. If only a
+    /// standby is found and `access` allows one, a second search of the same length follows. Fetching AWS credentials
+    /// for an IAM token takes additional time.
     pub(in crate::sink::postgres) async fn connect(
         &self,
         application_name: &str,
@@ -244,7 +245,7 @@ impl Login {
     /// Describes a failed login. If authentication failed, it adds where the password came from.
     fn failure(&self, error: &tokio_postgres::Error) -> String {
         let why = error_text(error);
-        // The driver has no code for a server that asks for a password when there is none.
+        // The driver has no error code for the case where the server asks for a password and none is configured.
         let is_authentication =
             error.code().map_or(why.contains("password missing"), |code| code.code().starts_with("28"));
         match is_authentication.then(|| self.passwords.rejected()).flatten() {
@@ -282,7 +283,7 @@ async fn check_server_kind((client, mut driver): LoggedIn, wanted: ServerKind) -
     };
     let messages = match response {
         Ok(messages) => messages,
-        // A server that does not support this query has no standbys of this kind.
+        // If the server does not support this query, it does not have PostgreSQL-style standbys, so accept it.
         Err(error) if error.as_db_error().is_some() => return Ok((client, driver)),
         Err(error) => return Err(HostError::new(error_text(&error))),
     };

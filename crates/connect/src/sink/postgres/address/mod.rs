@@ -115,7 +115,7 @@ impl Address {
         let connect_timeout = match given.get("connect_timeout").map(str::parse::<i64>) {
             None => None,
             Some(Ok(seconds)) => u64::try_from(seconds).ok().filter(|s| *s > 0).map(Duration::from_secs),
-            Some(Err(_)) => return Err("connect_timeout is not a number of seconds".to_owned()),
+            Some(Err(_)) => return Err("connect_timeout must be a number of seconds".to_owned()),
         };
         let servers = [("any", ServerKind::Any), ("read-write", ServerKind::Writes), ("primary", ServerKind::Primary)];
         let wanted = given.one_of("target_session_attrs", &servers);
@@ -183,7 +183,7 @@ fn hosts(given: &ConnectionParameters) -> Result<Vec<Host>, String> {
         return Err("the connection string names no host; for the local socket write host=/run/postgresql".to_owned());
     }
     if [&names, &addresses].iter().any(|list| !list.is_empty() && list.len() != count) {
-        return Err("host and hostaddr do not name the same number of servers".to_owned());
+        return Err("host and hostaddr must list the same number of servers".to_owned());
     }
     if ports.len() > 1 && ports.len() != count {
         return Err(

@@ -1,6 +1,7 @@
 //! libpq's password file: lines of `host:port:database:user:password`.
 
-/// The directories of libpq's default socket, which depend on how libpq was built. `localhost` also matches these.
+/// The directories in which libpq may look for its default socket, depending on how it was built. A `localhost` entry
+/// in the password file also matches sockets in these directories.
 const DEFAULT_SOCKET_DIRECTORIES: [&str; 3] = ["/tmp", "/run/postgresql", "/var/run/postgresql"];
 
 /// One field of a line.

@@ -18,8 +18,9 @@ use crate::{
 
 const VARIABLE: &str = "PGPASSWORD";
 
-/// The source of a login's password. Sinks and catalogs use only `ConnectionString` and `Iam`: their connection strings
-/// can come from a customer's row, which must not be able to send the store's password to a host of its choice.
+/// The source of a login's password. Sinks and catalogs use only `ConnectionString` and `Iam`. Their connection strings
+/// may be supplied by a customer through a catalog row. With the other sources, the customer could have the store's
+/// password sent to any host.
 pub(super) enum PasswordSource {
     /// The password in the connection string, if there is one.
     ConnectionString,
@@ -43,9 +44,9 @@ pub(super) struct Passwords {
 }
 
 impl PasswordSource {
-    /// Chooses the password source for the store: `file` if given, and otherwise the first match in libpq's order of
-    /// precedence. `self` is the source according to the connection string alone, and `variable` looks up environment
-    /// variables.
+    /// Chooses the password source for the store. This is `file` if given, and otherwise the first available source in
+    /// libpq's order of precedence. `self` is the source that the connection string specifies, and `variable` looks up
+    /// environment variables.
     pub(super) fn for_store(
         self,
         given: &ConnectionParameters,
@@ -55,7 +56,9 @@ impl PasswordSource {
         let is_in_url = given.password.is_some() || matches!(self, PasswordSource::Iam(_));
         if let Some(file) = file {
             if is_in_url {
-                return Err("with --store-password-file the URL must have neither a password nor aws_iam".to_owned());
+                return Err(
+                    "when --store-password-file is set, the URL must not contain a password or aws_iam".to_owned()
+                );
             }
             let file = file.to_str().ok_or("the path in --store-password-file is not UTF-8")?;
             return Ok(PasswordSource::File(file.to_owned()));
@@ -89,8 +92,8 @@ impl Address {
             PasswordSource::Iam(iam) => {
                 let tokens = iam.tokens(&self.hosts).await;
                 let (tokens, signer) = tokens.map_err(|why| format!("cannot sign an IAM token: {why}"))?;
-                let origin =
-                    "an IAM token was sent; the user needs the role rds_iam, and the node needs rds-db:connect";
+                let origin = "an IAM token was sent; the database user needs the role rds_iam, and the node needs the \
+                    IAM permission rds-db:connect";
                 (tokens.into_iter().map(Some).collect(), origin.to_owned(), Some(signer))
             }
             PasswordSource::Variable(value) => (for_all(bare(value)), format!("the password is from {VARIABLE}"), None),

@@ -68,7 +68,7 @@ fn what_cannot_be_kept_is_named_and_nothing_else() {
             "target_session_attrs must be one of: any, read-write, primary (a sink needs a server that \
              accepts writes)",
         ),
-        ("connect_timeout=soon", "connect_timeout is not a number"),
+        ("connect_timeout=soon", "connect_timeout must be a number"),
         ("port=http", "a port is not a number"),
         ("sslrootcert=system&sslmode=require", "sslmode=verify-full"),
         ("sslcert=/x", "sslcert and sslkey"),
@@ -101,7 +101,8 @@ fn a_character_that_a_url_uses_itself_is_refused_where_it_can_end_the_password()
     for text in ["postgres://u:p@ss@h/d", "postgres://u:12/34@h/d", "postgres://h/d?user=me@work&password=p"] {
         assert!(shown(text).contains("write `@` as %40"), "{text}: {}", shown(text));
     }
-    // Where there is no ambiguity, these characters are part of the password, as they always have been.
+    // If the URL is unambiguous, these characters are accepted unescaped as part of the password, as in earlier
+    // releases.
     assert_eq!(password("postgres://u:a/b?c#d@h/d"), Some(b"a/b?c#d".to_vec()));
 }
 

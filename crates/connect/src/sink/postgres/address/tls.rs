@@ -58,10 +58,10 @@ impl Tls {
     /// Parses the TLS parameters without reading any files.
     ///
     /// As in libpq, `require` and weaker modes do not verify the server's certificate unless `sslrootcert` is set.
-    /// Unlike libpq, this ignores files in the home directory: a node that runs as a service has none, or a different
-    /// one from the user who tested the connection string.
+    /// Unlike libpq, this ignores files in the home directory. A node that runs as a service has no home directory, or
+    /// not the same one as the user who tested the connection string.
     ///
-    /// With `sends_token`, encryption is required, because an IAM token is sent as a cleartext password.
+    /// If `sends_token` is true, encryption is required, because an IAM token is sent as a cleartext password.
     pub(super) fn configured(given: &ConnectionParameters, sends_token: bool) -> Result<Tls, String> {
         let modes = [
             ("disable", (Mode::Disable, Check::Nothing)),
@@ -174,14 +174,15 @@ impl Tls {
             _ if self.mode == Mode::Disable || self.check == Check::Nothing => return unverified(),
             None => Vec::new(),
             Some(file) => match pem::certificates(ROOT_CERT_PARAMETER, file) {
-                // A mode that allows unencrypted connections does not need this file.
+                // If the mode also allows unencrypted connections, an unreadable file is not an error. Skip
+                // verification instead.
                 Err(_) if self.mode != Mode::Require => return unverified(),
                 known => known?,
             },
         };
         let mut system = RootCertStore::empty();
-        // As in libpq, a root certificate file is the only source of trust if it is set. Unreadable system certificates
-        // are skipped.
+        // As in libpq, if a root certificate file is set, only its certificates are trusted. Otherwise use the system's
+        // certificates, skipping any that cannot be parsed.
         if self.root.is_none() {
             system.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
         }
