@@ -1,4 +1,5 @@
-//! Paces a node's new connections to one upstream, so that flows are not refused because of each other.
+//! Limits the rate at which a node opens connections to one upstream, so that many flows connecting at once do not
+//! exceed the upstream's rate limit.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -21,28 +22,31 @@ pub struct Limit {
     pub window: Duration,
 }
 
-/// The number of connections allowed in the first ramp-up step after an upstream has closed many at once, as it does
-/// when it restarts.
+/// The number of connections allowed in the first step of a ramp-up. A ramp-up starts when an upstream closes many
+/// connections at once, for example because it restarts.
 const INITIAL_RAMP_CONNECTIONS: u32 = 16;
-/// The length of a ramp-up step. The number of connections doubles with each step. The ramp is gradual because a
-/// refusal takes time to arrive, and all connections opened in the meantime are refused too.
+/// The length of one ramp-up step. The number of connections allowed doubles with each step. The increase is gradual
+/// because a refusal takes time to arrive, and the upstream also refuses every connection that is opened in the
+/// meantime.
 const RAMP_STEP_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the ramp-up lasts after an upstream has closed many connections at once.
 const RAMP_PERIOD: Duration = Duration::from_secs(10);
 /// The number of connections allowed per second just after an upstream has refused one.
 const INITIAL_LEARNED_RATE: u32 = 5;
-/// The learned rate doubles after each interval of this length without a refusal.
+/// The rate limit that was learned from the upstream's refusals doubles each time this interval passes without a
+/// refusal.
 const DOUBLING_INTERVAL: Duration = Duration::from_secs(5);
 /// The learned limit is dropped after this many doublings, because it then exceeds the rate at which a node starts
 /// flows.
 const MAX_DOUBLINGS: u64 = 8;
-/// The number of connections that must close within [`SECOND`] to implicate the upstream rather than a single feed. To
-/// count as refusals, they must also be most of the recently opened connections.
+/// If at least this many connections close within [`RATE_WINDOW`], the cause is assumed to be the upstream rather than
+/// a single feed. The closed connections count as refusals only if they are also the majority of the recently opened
+/// ones.
 const MIN_CLOSED_CONNECTIONS: usize = 3;
 const RATE_WINDOW: Duration = Duration::from_secs(1);
 
-/// Maximum time for which a rate limit aimed at one flow delays the others. The limit may apply to only one customer,
-/// so after this time the next flow tries again.
+/// Maximum time for which the other flows wait when the upstream rate-limits one flow. The upstream's limit may apply
+/// to only one customer, so after this time the other flows try to connect again.
 const MAX_SHARED_DELAY: Duration = Duration::from_secs(60);
 
 /// Decides when new connections to one upstream may be opened.
@@ -50,7 +54,7 @@ const MAX_SHARED_DELAY: Duration = Duration::from_secs(60);
 pub struct Pace {
     /// The limit configured by the operator.
     limit: Option<Limit>,
-    /// When recent connections were opened, going back as far as any limit's window.
+    /// The times at which recent connections were opened. They are kept for as long as the longest window of any limit.
     opened: VecDeque<Moment>,
     /// When recent connections were closed immediately after opening.
     closed: VecDeque<Moment>,
@@ -96,7 +100,7 @@ impl Pace {
             let last = self.opened.len().checked_sub(limit.connections as usize)?;
             Some(self.opened[last].after(limit.window))
         });
-        // Space connections evenly, because the response to one may show that the next would be too many.
+        // Space the connections evenly, so that a refusal can arrive before further connections are opened.
         let next = self
             .learned(now)
             .or_else(|| self.ramp_limit(now))
@@ -115,7 +119,8 @@ impl Pace {
         self.silent_until = self.silent_until.max(now.after(wait));
     }
 
-    /// Like `refused`, for a rate limit that may apply only to `flow`.
+    /// Records that the upstream rate-limited `flow` and asked it to wait for `wait`. The limit may apply to that flow
+    /// alone, so the other flows wait for at most [`MAX_SHARED_DELAY`].
     pub fn refused_one(&mut self, now: Moment, flow: &FlowId, wait: Duration) {
         self.flow_delays.retain(|_, until| *until > now);
         if wait > MAX_SHARED_DELAY {
@@ -142,8 +147,9 @@ impl Pace {
         }
     }
 
-    /// Records that the upstream closed a connection without giving a reason. Closing within a second of `opened` may
-    /// be a refusal. Pass `None` for `opened` if the connection received data, in which case it counts as lost.
+    /// Records that the upstream closed a connection without giving a reason. If the connection closed within a second
+    /// of `opened`, the upstream may have been refusing it. If the connection received data, pass `None` for `opened`;
+    /// it then counts as an established connection that was lost.
     pub fn closed(&mut self, opened: Option<Moment>, now: Moment) {
         if opened.is_none_or(|opened| now.since(opened) >= RATE_WINDOW) {
             return self.lost(now);
@@ -177,7 +183,7 @@ impl Pace {
     }
 }
 
-/// Appends `now` to a list of events, and drops those older than [`SECOND`].
+/// Appends `now` to a list of event times, and drops the times that are older than [`RATE_WINDOW`].
 fn note(latest: &mut VecDeque<Moment>, now: Moment) {
     latest.retain(|at| now.since(*at) < RATE_WINDOW);
     latest.push_back(now);
@@ -222,7 +228,8 @@ mod tests {
     use super::*;
     use crate::{flow::supervisor::backoff_span, moment::Rng};
 
-    /// A host with a token-bucket limit, as exchanges document theirs: a rate per second plus a burst.
+    /// A simulated host with a token-bucket limit: a rate per second plus a burst. Exchanges commonly describe their
+    /// limits this way.
     struct Host {
         per_second: f64,
         burst: f64,

@@ -39,7 +39,8 @@ impl fmt::Display for Balance {
     }
 }
 
-/// Checks rows off against the produced records. Uses one bit per record, so millions of records fit in memory.
+/// Matches database rows against the records that were produced. Uses one bit per record, so millions of records fit in
+/// memory.
 #[derive(Debug)]
 pub struct RowCounter {
     feeds: HashMap<String, SequenceSet>,

@@ -1,5 +1,5 @@
-//! A client of the public HTTP API for the demo and the process tests. It uses nothing that is not available to any
-//! other user.
+//! A client of the public HTTP API, for the demo and the process tests. It uses only features that are available to
+//! every user.
 
 use std::{collections::BTreeMap, fmt, net::SocketAddr, sync::Arc, time::Duration};
 

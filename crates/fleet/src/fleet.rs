@@ -217,8 +217,9 @@ impl Fleet {
         None
     }
 
-    /// Shuts down all nodes. Sends SIGTERM, then a second SIGTERM after half the timeout, because no node is left to
-    /// hand flows over to. Nodes that are still running after the full timeout get SIGKILL.
+    /// Shuts down all nodes. Sends SIGTERM first. The nodes may then wait to hand over flows that no node is left to
+    /// take, so a second SIGTERM follows after half the timeout. Nodes that are still running after the full timeout
+    /// get SIGKILL.
     pub async fn shut_down(&mut self, timeout: Duration) -> io::Result<()> {
         for node in self.all() {
             self.thaw(node)?;

@@ -59,7 +59,8 @@ impl NodePlan {
         self.start_with(self.arguments())
     }
 
-    /// Like `start`, but with the given arguments instead of `up`, for example to run a director.
+    /// Starts the `tenure` executable with the given arguments instead of `up`, for example to run a director. As with
+    /// `start`, the process is killed when the calling thread exits.
     pub fn start_with(&self, arguments: Vec<OsString>) -> io::Result<NodeProcess> {
         let log = File::options().create(true).append(true).open(&self.log)?;
         let mut command = Command::new(&self.program);
@@ -70,8 +71,8 @@ impl NodePlan {
             .stdin(Stdio::null())
             .stdout(log.try_clone()?)
             .stderr(log)
-            // Use a separate process group, so that Ctrl-C in the terminal reaches only this process, which then shuts
-            // the nodes down in its own order.
+            // Use a separate process group, so that Ctrl-C in the terminal does not reach the nodes. This process then
+            // shuts them down in the order that it chooses.
             .process_group(0);
         if let Some(dir) = &self.dir {
             command.current_dir(dir);
@@ -155,8 +156,8 @@ impl Drop for NodeProcess {
     }
 }
 
-/// The child's side of [`NodePlan::start`]. Arranges for this process to be killed when its parent dies, then executes
-/// `tenure` with the given arguments. Returns only on failure.
+/// Runs in the child process that [`NodePlan::start`] spawns. Arranges for the process to be killed when its parent
+/// dies, then executes `tenure` with the given arguments. Returns only on failure.
 pub fn become_child_of(parent: u32, arguments: &[OsString]) -> io::Result<ExitCode> {
     set_parent_process_death_signal(Some(Signal::KILL))?;
     // If the parent died before the call above, the signal would never be sent.

@@ -32,7 +32,7 @@ pub(crate) const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Advice appended to a join error when the cluster has no leader that could add this server.
 const NO_LEADER_ADVICE: &str =
-    "if a majority of the servers is permanently lost, start a surviving server with --force-new-cluster";
+    "if a majority of the servers are permanently lost, start a surviving server with --force-new-cluster";
 
 /// Returns the address that other servers use to reach this server.
 pub(crate) fn advertised(config: &EngineConfig, listener: &dyn Listener) -> Result<String, EngineError> {
@@ -41,8 +41,10 @@ pub(crate) fn advertised(config: &EngineConfig, listener: &dyn Listener) -> Resu
     }
     let addr = listener.addr().map_err(|e| EngineError::io(&config.bind, e))?;
     if addr.ip().is_unspecified() {
-        let why =
-            format!("{addr} is a wildcard address; set the address that other servers should use to reach this one");
+        let why = format!(
+            "cannot advertise {addr} to other servers because it is a wildcard address; set --advertise to \
+             the address at which they can reach this server"
+        );
         return Err(EngineError::Config { why });
     }
     Ok(addr.to_string())
@@ -85,11 +87,12 @@ pub(crate) async fn load_identity(
                     --force-new-cluster again";
                 Err(EngineError::Config { why: why.to_owned() })
             }
-            Some(_) => Err(EngineError::damaged(path, "the log belongs to another member or data directory")),
+            Some(_) => Err(EngineError::damaged(path, "the Raft log belongs to another member or data directory")),
             None => Err(log_lost_error(&path, &identity)),
         };
     }
-    // A log that contains only a stamp is fine: an earlier start exited before it wrote the identity file.
+    // It is fine if the log contains only its stamp (the IDs of its owner). That means that an earlier start exited
+    // before it wrote the identity file.
     if loaded.vote.is_some() || loaded.purged.is_some() || !loaded.entries.is_empty() {
         return Err(EngineError::damaged(path, "the log has entries, but the identity file next to it is missing"));
     }
@@ -102,7 +105,8 @@ pub(crate) async fn load_identity(
     }
     let identity = new_identity(config, addr, listener).await?;
     disk.stamp(&identity.stamp())?;
-    // An identity file without a log counts as corruption, so sync the log's directory entry first.
+    // Sync the log's directory entry before writing the identity file. Otherwise a crash could leave an identity file
+    // without a log, which counts as corruption.
     dir.sync_dir()?;
     dir.write_identity(&identity)?;
     Ok((identity, disk, loaded))
@@ -123,10 +127,13 @@ async fn resume_or_rejoin(
     if !rejoin::was_removed(&rpc_pool, identity.member, &others, &config.timing).await {
         return Ok((identity, disk, loaded));
     }
-    warn!("member {} was removed from the cluster; rejoining as a new member", identity.member);
+    warn!("this server (member {}) was removed from the cluster; rejoining as a new member", identity.member);
     let (cluster, member) = join(config, &others.iter().collect::<Vec<_>>(), addr).await?;
     if cluster != identity.cluster {
-        let why = format!("the known servers now belong to another cluster ({cluster:032x})");
+        let why = format!(
+            "this server was removed from its cluster and tried to rejoin, but the servers that it contacted now \
+             belong to another cluster ({cluster:032x})"
+        );
         return Err(EngineError::Join { why });
     }
     let another = Identity { member, bootstrapped: false, ..identity };
@@ -207,8 +214,8 @@ async fn join(config: &EngineConfig, others: &[&String], addr: &str) -> Result<(
     })
 }
 
-/// Resolves a name to all of its addresses, because any single one may be this server or a server that is down. Returns
-/// the name itself unless it has several addresses.
+/// Resolves a name to all of its addresses. The caller must try each one, because any of them may belong to this server
+/// or to a server that is down. If the name has only one address or cannot be resolved, returns the name itself.
 pub(crate) async fn resolve_all(config: &EngineConfig, name: &str) -> Vec<String> {
     match config.transport.resolve(name).await {
         Ok(found) if found.len() > 1 => found,
@@ -240,7 +247,7 @@ async fn request_join(
         Ok(Response::Joined { cluster, member }) => Ok((cluster, member)),
         Ok(Response::Refused(why)) => Err(JoinError::Permanent(why)),
         Ok(Response::NotLeader { .. }) => {
-            Err(JoinError::Temporary(format!("that server knows of no leader; {NO_LEADER_ADVICE}")))
+            Err(JoinError::Temporary(format!("the contacted server does not know of a leader; {NO_LEADER_ADVICE}")))
         }
         Ok(Response::Unavailable(why)) => Err(JoinError::Temporary(format!("{why}; {NO_LEADER_ADVICE}"))),
         Ok(other) => Err(JoinError::Temporary(other.unexpected())),

@@ -1,8 +1,9 @@
-//! Prevents a bootstrap while an address behind `--join` may belong to an existing cluster.
+//! Prevents this server from bootstrapping a new cluster while any `--join` address may belong to an existing one.
 //!
-//! [`crate::formation`] chooses which of the fresh servers bootstraps the cluster. This module decides whether any of
-//! them may: every address must respond as a newcomer, or have been silent without a break for the bootstrap timeout.
-//! An address that rejects this server is alive, so it blocks the bootstrap for as long as it does.
+//! [`crate::formation`] chooses which of the new servers bootstraps the cluster. This module decides whether a
+//! bootstrap is allowed at all. Every address must either respond that it has no cluster yet, or fail to respond for
+//! the entire bootstrap timeout. If an address rejects this server, something is running there, so the bootstrap is
+//! blocked for as long as the rejections continue.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,15 +14,15 @@ use tokio::time::Instant;
 
 use crate::probe::Probed;
 
-/// An address is still probed for this long after a name has stopped resolving to it. Service discovery drops
-/// servers that fail a health check, and those are the servers that must not be overlooked.
+/// How long an address is still probed after a `--join` name has stopped resolving to it. Service discovery drops
+/// servers that fail a health check, but such a server may still belong to an existing cluster.
 const DELISTED_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 /// Tracks the probe results for the `--join` addresses, to decide whether a bootstrap is safe.
 #[derive(Debug)]
 pub(crate) struct BootstrapGuard {
     timeout: Duration,
-    /// When each address was last listed, or last rejected this server.
+    /// For each address, the last time that `--join` resolved to it or that it rejected this server.
     listed: BTreeMap<String, Instant>,
     silent_since: BTreeMap<String, Instant>,
 }
@@ -44,14 +45,16 @@ impl BootstrapGuard {
         BootstrapGuard { timeout, listed: BTreeMap::new(), silent_since: BTreeMap::new() }
     }
 
-    /// The addresses to probe in this round, given those that `--join` resolves to now.
+    /// Returns the addresses to probe next: those that `--join` resolves to now (`resolved`), and those that are still
+    /// in their grace period.
     pub(crate) fn addresses(&mut self, resolved: BTreeSet<String>, now: Instant) -> BTreeSet<String> {
         self.listed.retain(|_, at| now.duration_since(*at) < DELISTED_GRACE_PERIOD);
         self.listed.extend(resolved.into_iter().map(|addr| (addr, now)));
         self.listed.keys().cloned().collect()
     }
 
-    /// Records the results of one round. A bootstrap is allowed in this round if there are no blockers.
+    /// Records the results of one round of probes, and returns the addresses that prevent a bootstrap. If there are
+    /// none, a bootstrap is allowed now.
     pub(crate) fn blockers(&mut self, round: BTreeMap<String, Probed>, now: Instant) -> Blockers {
         let before = std::mem::take(&mut self.silent_since);
         let mut blockers = Blockers::default();
@@ -77,7 +80,7 @@ impl BootstrapGuard {
         blockers
     }
 
-    /// The addresses that were silent in the last round.
+    /// Returns the addresses that did not respond in the last round of probes.
     pub(crate) fn silent(&self) -> Vec<&str> {
         self.silent_since.keys().map(String::as_str).collect()
     }
@@ -97,7 +100,8 @@ mod tests {
         Probed::Rejected("it has another secret".to_owned())
     }
 
-    /// Whether a bootstrap is allowed after each round. A round is its time in seconds and the result for one address.
+    /// Returns whether a bootstrap is allowed after each probe of a single address. Each probe is given as its time in
+    /// seconds and its result.
     fn allowed<const N: usize>(rounds: [(u64, Probed); N]) -> [bool; N] {
         let (start, mut guard) = (Instant::now(), BootstrapGuard::new(TIMEOUT));
         rounds.map(|(secs, probed)| {

@@ -7,7 +7,8 @@ use std::fmt;
 
 use serde::{Serialize, de::DeserializeOwned};
 
-/// The format version that this build writes. Older versions would remain readable, but there are none yet.
+/// The format version that this build writes. It is the first version. When the format changes, older versions must
+/// remain readable.
 pub(crate) const FORMAT: u8 = 1;
 const HEADER_LEN: usize = 5;
 

@@ -34,10 +34,10 @@ pub struct EngineConfig {
     /// Number of fresh servers, including this one, that must see each other before one of them bootstraps the cluster.
     /// All of them must use the same value, and `join` must list them all.
     pub expect: Option<usize>,
-    /// How long an address behind `join` must be silent before a cluster is bootstrapped without it. Default 10
-    /// minutes. An address that rejects this server blocks the bootstrap regardless.
+    /// How long a `join` address must fail to respond before a cluster is bootstrapped without it. Default 10 minutes.
+    /// An address that rejects this server blocks the bootstrap however long it has done so.
     pub bootstrap_timeout: Duration,
-    /// Hook that receives the reason while startup is waiting to bootstrap or join a cluster.
+    /// Hook that is called with the reason for the delay while startup is waiting to bootstrap or join a cluster.
     pub waiting: WaitHook,
     /// If set, bootstraps a new cluster from the data directory. Used when the old cluster has permanently lost quorum.
     pub recovery: Option<ForcedRecovery>,
@@ -45,7 +45,7 @@ pub struct EngineConfig {
     pub timing: RaftTiming,
     /// The network transport for incoming and outgoing connections.
     pub transport: Arc<dyn Transport>,
-    /// Hook that is called after an error that the process must not survive.
+    /// Hook that is called after an error that requires the process to exit.
     pub fatal: FatalHook,
     /// Destination for incoming application frames. If unset, connections that carry such frames are closed.
     pub app: Option<AppInlet>,

@@ -92,7 +92,8 @@ impl Core {
         self.raft.metrics().borrow_watched().clone()
     }
 
-    /// Returns this server's leadership, if it is the leader and has applied all entries from earlier terms.
+    /// Returns the ID (term and leader) of this server's current leadership. Returns `None` unless this server is the
+    /// leader and has applied all entries from earlier terms.
     pub(crate) fn leadership(&self) -> Option<Leadership> {
         let leader = self.raft.as_leader().ok()?;
         let leadership = leader.to_committed_leader_id();
@@ -169,24 +170,27 @@ impl Core {
         match self.propose(command.into()).await {
             Proposed::Applied(Outcome::Reply(reply)) => reply.into(),
             Proposed::Applied(Outcome::Stale | Outcome::Nothing) => {
-                Response::Unavailable("the command had no effect".to_owned())
+                Response::Unavailable("the store did not execute the command, so nothing was changed".to_owned())
             }
             Proposed::NotLeader(leader) => Response::NotLeader { leader },
             Proposed::Unknown(why) => Response::Unknown(why),
         }
     }
 
-    /// Renews a lease. Leadership is confirmed after the request arrives, because a deposed leader must not extend
-    /// leases.
+    /// Renews a lease. First asks a quorum to confirm that this server is still the leader, because a server that has
+    /// been replaced as leader must not extend leases.
     async fn renew(&self, lease: LeaseId) -> Response {
         let proof = match self.proofs.obtain().await {
             Ok(proof) => proof,
             Err(e) => return e.into(),
         };
         if !self.wait_applied(proof, self.timing.rpc).await {
-            return Response::Unavailable("this server has not caught up with the log".to_owned());
+            return Response::Unavailable(
+                "cannot renew the lease because the store's leader has not caught up with its Raft log yet".to_owned(),
+            );
         }
-        // The confirmation may be stale. A later leadership, even of this same server, tracks its own deadlines.
+        // The quorum's confirmation may be for an earlier term. It is then unusable even if this server has been
+        // re-elected, because lease deadlines are tracked separately for each term.
         if self.leadership() != Some(proof.leader_id) {
             return Response::NotLeader { leader: self.leader_addr() };
         }
@@ -196,7 +200,9 @@ impl Core {
         match renewed {
             Ok(renewal) => Response::Renewed(renewal),
             Err(NotRenewed::Deposed) => Response::NotLeader { leader: self.leader_addr() },
-            Err(NotRenewed::Expiring) => Response::Unavailable(format!("{lease} is already being expired")),
+            Err(NotRenewed::Expiring) => Response::Unavailable(format!(
+                "cannot renew {lease} because it has passed its deadline and is being revoked"
+            )),
         }
     }
 
@@ -233,7 +239,7 @@ impl Core {
     pub(crate) async fn catch_up(&self) -> Result<(), Unavailable> {
         let why = match self.execute_on_leader(Request::ReadIndex, false).await {
             Response::ReadIndex(index) if self.wait_applied(index, self.timing.retry_window).await => return Ok(()),
-            Response::ReadIndex(_) => "this server has not caught up with the leader".to_owned(),
+            Response::ReadIndex(_) => "this server's copy of the store has not caught up with the leader".to_owned(),
             other => other.unexpected(),
         };
         Err(Unavailable { why })
@@ -243,7 +249,7 @@ impl Core {
     pub(crate) async fn ready_to_watch(&self, from: Option<Revision>) -> Result<(), Unavailable> {
         match from {
             Some(seen) if self.has_history_since(seen) => Ok(()),
-            // The watch will start with a full listing, which must be as current as a read.
+            // The watch will start with a full listing, which must include every acknowledged commit, just like a read.
             _ => self.catch_up().await,
         }
     }

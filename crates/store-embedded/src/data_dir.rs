@@ -77,8 +77,8 @@ impl DataDir {
         self.filesystem.sync_dir(&self.path).map_err(|e| EngineError::io(self.path.display(), e))
     }
 
-    /// Writes the identity file. The log must already carry the matching stamp, because an identity without a log is
-    /// treated as a lost log.
+    /// Writes the identity file. Write the matching stamp (the owner's IDs) to the log first. If startup finds an
+    /// identity file but no stamped log, it treats the log as lost.
     pub(crate) fn write_identity(&self, identity: &Identity) -> Result<(), EngineError> {
         let path = self.identity_path();
         let tmp = path.with_extension("tmp");

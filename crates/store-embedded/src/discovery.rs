@@ -74,12 +74,14 @@ async fn probe_until_decided(
             if !guard.silent().is_empty() {
                 let (silent, timeout) = (guard.silent().join(", "), config.bootstrap_timeout);
                 warn!(
-                    "bootstrapping a new cluster without {silent}: no response for {timeout:?} (--bootstrap-timeout)"
+                    "bootstrapping a new cluster without waiting any longer for {silent}: no response for \
+                     {timeout:?} (--bootstrap-timeout)"
                 );
             }
             return StartAction::Bootstrap;
         }
-        // A blocked server withdraws its vote, because the chosen server may not know of the blocking address.
+        // If any address blocks the bootstrap, withdraw this server's vote. The server that was chosen to bootstrap may
+        // not know about that address, and would otherwise go ahead.
         let backs = formation.introduction().backs.filter(|_| blockers.is_empty());
         introduction.send_modify(|introduction| introduction.backs = backs);
 
@@ -102,7 +104,7 @@ async fn probe_until_decided(
 fn reason(here: usize, expect: usize, blockers: &Blockers, timeout: Duration) -> String {
     let mut sentences = vec![format!("waiting to bootstrap a cluster: {here} of {expect} servers are here")];
     if here < expect {
-        sentences.push("Start the others with the same --join and --bootstrap-expect".to_owned());
+        sentences.push("Start the remaining servers with the same --join and --bootstrap-expect".to_owned());
     }
     if !blockers.rejecting.is_empty() {
         sentences.push(format!(
@@ -113,15 +115,16 @@ fn reason(here: usize, expect: usize, blockers: &Blockers, timeout: Duration) ->
     }
     if !blockers.silent.is_empty() {
         sentences.push(format!(
-            "A cluster may already exist at addresses that do not respond ({}). Make them reachable or remove them \
-             from --join; they are ignored after {timeout:?} of silence (--bootstrap-timeout)",
+            "A cluster may already exist at addresses that do not respond ({}). Make them reachable or \
+             remove them from --join; they are ignored once they have failed to respond for {timeout:?} \
+             (--bootstrap-timeout)",
             format_errors(&blockers.silent)
         ));
     }
     sentences.join(". ")
 }
 
-/// The servers behind `--join`. A name may resolve to many addresses, and to different ones each time.
+/// The servers that `--join` names. A name may resolve to many addresses, and to different ones each time.
 struct JoinList<'a> {
     config: &'a EngineConfig,
     own_addr: &'a str,
@@ -129,8 +132,8 @@ struct JoinList<'a> {
 }
 
 impl JoinList<'_> {
-    /// Runs one round of probes. Returns the newcomers' introductions, and the result for each address or unresolved
-    /// name.
+    /// Probes every address once. Returns the introductions received from servers that have no cluster yet, and the
+    /// probe result for each address or unresolved name.
     async fn probe(&self, guard: &mut BootstrapGuard) -> (Vec<Introduction>, BTreeMap<String, Probed>) {
         let transport = &*self.config.transport;
         let names = self.config.join.iter().filter(|name| *name != self.own_addr);
@@ -144,7 +147,7 @@ impl JoinList<'_> {
                     optional.extend(other);
                     continue;
                 }
-                Ok(_) => "the name has no address".to_owned(),
+                Ok(_) => "the name does not resolve to any address".to_owned(),
                 Err(error) => format!("cannot resolve the name: {error}"),
             };
             results.insert(name.clone(), Probed::Silent(why));
@@ -169,8 +172,10 @@ impl JoinList<'_> {
     }
 }
 
-/// Splits the addresses of one name into those that must respond and those that need not. A name such as `localhost`
-/// has an IPv4 and an IPv6 address for each host, and servers that are started alike listen on the same family.
+/// Splits the addresses of one name into those that must respond and those that are optional. A name such as
+/// `localhost` has both an IPv4 and an IPv6 address for each host. Identically configured servers all listen on the
+/// same IP version, so only the addresses of this server's IP version must respond. If there are none, all addresses
+/// must respond.
 fn by_family(addrs: Vec<String>, ipv6: bool) -> (Vec<String>, Vec<String>) {
     let is_same = |addr: &String| addr.parse::<SocketAddr>().is_ok_and(|addr| addr.is_ipv6() == ipv6);
     let (same, other): (Vec<String>, Vec<String>) = addrs.into_iter().partition(is_same);

@@ -31,7 +31,9 @@ impl Default for FatalHook {
     /// Logs the error and aborts the process.
     fn default() -> FatalHook {
         FatalHook::new(|fatal| {
-            tracing::error!("{fatal}; aborting, and the server will recover from its disk when it is restarted");
+            tracing::error!(
+                "{fatal}; aborting the process; the server will recover from its data directory when it is restarted"
+            );
             std::process::abort()
         })
     }

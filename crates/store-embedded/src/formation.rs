@@ -11,12 +11,13 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
-/// Introductions older than this are ignored.
+/// An [`Introduction`] from another server is ignored once it is older than this.
 pub(crate) const MAX_INTRODUCTION_AGE: Duration = Duration::from_secs(1);
-/// A server that has not responded for this long is considered dead and is no longer backed.
+/// A server that has not responded for this long is considered dead, and this server stops voting for it to bootstrap
+/// the cluster.
 const DEAD_SERVER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The message with which a server that has no cluster yet describes itself.
+/// The message that a server without a cluster sends to identify itself and report its vote.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Introduction {
     /// A random ID, generated when the server starts.
@@ -25,7 +26,7 @@ pub(crate) struct Introduction {
     pub(crate) backs: Option<u128>,
 }
 
-/// One server's state in the choice of the server that bootstraps the cluster.
+/// This server's state in the vote on which server bootstraps the cluster.
 #[derive(Debug)]
 pub(crate) struct Formation {
     me: u128,
@@ -67,14 +68,14 @@ impl Formation {
         self.peers.get(&id).is_some_and(|(at, _)| now.duration_since(*at) <= DEAD_SERVER_TIMEOUT)
     }
 
-    /// Backs the server with the lowest ID once all expected servers are visible. The choice stands until the chosen
-    /// server backs another one or is considered dead.
+    /// Votes for the server with the lowest ID once all expected servers have responded. The vote does not change until
+    /// the chosen server votes for a different one or is considered dead.
     fn choose(&mut self, now: Instant) {
         if let Some(chosen) = self.backs.filter(|chosen| *chosen != self.me) {
             self.backs = match self.peers.get(&chosen) {
                 Some((at, _)) if now.duration_since(*at) > DEAD_SERVER_TIMEOUT => None,
-                // Follow the switch only to a server that has responded to us, because otherwise we could not detect
-                // its death.
+                // The chosen server now votes for a different one. Copy its vote only if the new candidate has
+                // responded to this server, because otherwise this server could not detect that the candidate has died.
                 Some((_, Some(another))) if *another != chosen && self.knows(*another, now) => Some(*another),
                 Some(_) | None => return,
             };
@@ -86,7 +87,8 @@ impl Formation {
         }
         let lowest = visible.first().copied();
         if lowest == Some(self.me) && self.backs != lowest {
-            // Discard older responses: a peer that backed this server before it backed itself may have switched since.
+            // This server is about to vote for itself. Discard the votes received so far, because the peers that cast
+            // them may have changed their votes since.
             self.peers.clear();
         }
         self.backs = lowest;
@@ -160,8 +162,8 @@ mod tests {
             seed in any::<u64>(),
             percent in 0_u64..60,
         ) {
-            // Use a seeded generator. Numbers drawn by proptest may all be equal, and a 1 % loss would then drop
-            // everything.
+            // Use a seeded generator. Numbers drawn by proptest may all be equal, and a loss rate of 1 % could then
+            // drop every response.
             let mut state = seed;
             let lost = || {
                 state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);

@@ -44,7 +44,8 @@ pub fn frame(bytes: &[u8]) -> io::Result<Vec<u8>> {
     frame::wrap(bytes)
 }
 
-/// Returns the reason, if any, why the given member of the given cluster would reject this first frame.
+/// Returns the reason why a server with the given cluster ID and member ID would reject the handshake in `first`, or
+/// `None` if it would accept it.
 ///
 /// # Errors
 /// Fails if the frame is not a handshake.

@@ -36,7 +36,8 @@ pub struct Gate {
     pub on_new_data: Box<dyn Fn() + Send + Sync>,
 }
 
-/// A gate that is accepting connections. Dropping it closes them all; [`OpenGate::close`] also waits for that.
+/// A [`Gate`] that is accepting connections. Dropping it closes all connections in the background. Use
+/// [`OpenGate::close`] to wait until they are closed.
 #[derive(Debug)]
 #[must_use = "dropping it closes the gate"]
 pub struct OpenGate {
@@ -75,7 +76,8 @@ impl Gate {
         let welcomed = handshake::welcome(&mut stream, cluster, Host::Gate);
         let channel = tokio::time::timeout(handshake::HANDSHAKE_TIMEOUT, welcomed).await??;
         tokio::select! {
-            // Check the cluster ID first, because a pending response may already contain the new cluster's data.
+            // Check for a change of cluster ID before serving the connection. After a change, a pending response may
+            // contain the new cluster's data, which must not reach a client of the old cluster.
             biased;
             () = self.cluster_changed(cluster) => Err(io::Error::other("the cluster was replaced by a new one")),
             ended = self.serve(channel, stream) => ended,
@@ -131,7 +133,8 @@ impl Gate {
         }
     }
 
-    /// Builds a status without a leader, in which all servers are equal, because an external store has no elections.
+    /// Builds the cluster status. It has no leader and treats all servers alike, because an external store has no
+    /// elections.
     fn status(&self) -> EngineStatus {
         let member = |(addr, name)| MemberStatus { id: 0, name, addr, voter: true, reachable: None };
         EngineStatus {

@@ -28,7 +28,7 @@ pub(crate) const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// The purpose of a connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum Channel {
-    /// Raft messages for member `to`. Another member that has taken over its address rejects them.
+    /// Raft messages for member `to`. If a different member now has that address, it rejects the connection.
     Raft { to: u64 },
     /// A snapshot for member `to`, sent in chunks.
     Snapshot { to: u64 },
@@ -101,7 +101,7 @@ pub(crate) struct Dialer {
 pub(crate) struct LastRejections {
     /// The latest rejection of any kind, as `address: reason`.
     pub(crate) any: Option<(Instant, String)>,
-    /// The address of the latest server that rejected this process because it belongs to another cluster.
+    /// The address of the server that most recently rejected this process for belonging to a different cluster.
     pub(crate) other_cluster: Option<(Instant, String)>,
 }
 

@@ -1,8 +1,9 @@
 //! Lease deadlines. They exist only in the leader's memory, so renewing a lease writes nothing.
 //!
-//! A lease must never expire early. The leader therefore uses the monotonic clock, gives every lease a full TTL when it
-//! is elected, and extends all deadlines by any time for which it was stalled. An expiry is proposed together with the
-//! leadership that measured it, and has no effect under any other leadership.
+//! A lease must never expire early. The leader therefore uses the monotonic clock, and gives every lease a full TTL
+//! when it is elected. If the leader stalls, it extends all deadlines by the length of the stall. The log entry that
+//! expires a lease names the leader and term in which the deadline passed. The entry has no effect if it is written in
+//! any other term.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -36,7 +37,8 @@ struct LeaseTable {
 pub(crate) enum NotRenewed {
     /// The lease's expiry has already been proposed.
     Expiring,
-    /// The confirmed leadership has since ended, even if this server has been elected again.
+    /// The term in which a quorum confirmed this server as leader has ended. This applies even if the server has since
+    /// been re-elected.
     Deposed,
 }
 
@@ -53,8 +55,8 @@ impl Lessor {
         }
     }
 
-    /// Renews a lease under a leadership that a quorum has just confirmed. `state` must be at least as recent as that
-    /// confirmation.
+    /// Renews a lease. Call this only after a quorum has confirmed that this server is the leader, and pass the
+    /// confirmed `leadership`. `state` must be at least as recent as the confirmation.
     pub(crate) fn renew(
         &self,
         lease: LeaseId,
@@ -92,7 +94,8 @@ impl Lessor {
         table.due(now).take(MAX_EXPIRIES_PER_SCAN).collect()
     }
 
-    /// Returns those of `leases` whose expiry may be proposed now, and rejects their renewals from now on.
+    /// Returns the leases in `leases` that are still past their deadline, so that the caller can propose their expiry.
+    /// From now on, renewals of those leases are rejected.
     pub(crate) fn begin_expiry(&self, leadership: Leadership, leases: &[LeaseId], now: Instant) -> Vec<LeaseId> {
         let mut table = self.table();
         if table.leadership != Some(leadership) {
@@ -113,8 +116,9 @@ impl Lessor {
 }
 
 impl LeaseTable {
-    /// Switches the table to `leadership`. A new leadership gives every lease a full TTL, because it cannot know the
-    /// old deadlines. Returns `false`, and changes nothing, if `leadership` is older than the table's.
+    /// Makes the table track deadlines for the term of `leadership`. In a new term every lease gets a full TTL, because
+    /// the deadlines from the previous term are unknown. Returns `false`, and changes nothing, if the table already
+    /// tracks a later term.
     fn adopt_leadership(&mut self, leadership: Leadership, state: &StoreState, now: Instant) -> bool {
         match self.leadership {
             Some(current) if current == leadership => return true,
@@ -134,8 +138,8 @@ impl LeaseTable {
         self.expiring.retain(|lease| state.ttl(*lease).is_some());
     }
 
-    /// Extends all deadlines by the time for which this process was stalled, because no holder could renew in that
-    /// time.
+    /// If this process was stalled, extends all deadlines by the length of the stall, because no lease could be renewed
+    /// during it.
     fn extend_after_stall(&mut self, now: Instant, stall_threshold: Duration) {
         let stall = self.scanned.map_or(Duration::ZERO, |then| now.saturating_duration_since(then));
         self.scanned = Some(now);
@@ -255,7 +259,7 @@ mod tests {
         let now = start + TTL;
         assert_eq!(lessor.scan(leadership(3), &state, now, STALL_THRESHOLD), [lease]);
         assert_eq!(lessor.begin_expiry(leadership(3), &[lease], now), [lease]);
-        // The older leadership also cannot renew a lease that is being expired.
+        // A renewal that was confirmed in the earlier term also fails while the lease is being expired.
         assert_eq!(lessor.renew(lease, leadership(1), &state, now), Err(NotRenewed::Deposed));
         assert_eq!(lessor.renew(lease, leadership(3), &state, now), Err(NotRenewed::Expiring));
     }

@@ -1,5 +1,5 @@
-//! Transfer profiles. A profile is the operator's half of a transfer's flow. The control plane's message supplies the
-//! other half, and the values for the profile's placeholders.
+//! Transfer profiles. Each data transfer runs as a flow. The operator configures one half of that flow in a profile.
+//! The message from the control plane supplies the other half, and the values for the profile's placeholders.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -47,7 +47,7 @@ pub struct ProfileFlow {
     supervision: Supervision,
 }
 
-/// The end of a transfer's flow that faces the other participant.
+/// The source or sink through which a transfer's flow connects to the other party of the transfer.
 #[derive(Debug)]
 pub enum OpenEnd {
     /// A provider's sink, which sends data to the consumer.
@@ -61,8 +61,8 @@ pub enum OpenEnd {
 pub struct PushAddress {
     /// The sink that sends to this address.
     pub sink: HttpSink,
-    /// Whether the URL uses https. This is stored separately because the URL is sealed before the transfer's profile is
-    /// known.
+    /// Whether the URL uses https. This is stored separately because the URL is already encrypted by the time that the
+    /// transfer's profile is known and can be checked.
     pub is_https: bool,
 }
 
@@ -73,7 +73,7 @@ impl PushAddress {
     /// Fails if the profile requires https and the address does not use it.
     pub fn sink_in(self, profile: &str) -> Result<HttpSink, String> {
         if profile == HTTPS_ONLY && !self.is_https {
-            return Err("dataAddress.endpoint must be https in this profile".to_owned());
+            return Err("dataAddress.endpoint must be https for this transfer profile".to_owned());
         }
         Ok(self.sink)
     }
@@ -88,16 +88,18 @@ impl Profile {
         let (half, side) =
             if matches!(end, OpenEnd::To(_)) { (&self.send, "send") } else { (&self.receive, "receive") };
         let ProfileFlow { labels, params, source, codec, sink, placement, supervision } =
-            half.clone().ok_or_else(|| format!("the profile has no `{side}`"))?;
+            half.clone().ok_or_else(|| format!("the transfer profile has no `{side}` section"))?;
         let (source, sink) = match (end, source, sink) {
             (OpenEnd::To(sink), Some(source), None) if source.ingest.is_none() => (source, Sink::Http(sink)),
             (OpenEnd::From(token), None, Some(sink)) => {
                 (Source { ingest: Some(Ingest { token }), ..Source::default() }, sink)
             }
             _ => {
-                return Err("`send` must have a source other than ingest and no sink; `receive` must have a sink and \
-                    no source"
-                    .to_owned());
+                return Err(
+                    "the transfer profile is invalid: `send` must have a source other than ingest and no sink, \
+                     and `receive` must have a sink and no source"
+                        .to_owned(),
+                );
             }
         };
         let mut flow = Document { id, labels, params, source, codec, sink, placement, supervision };
@@ -106,8 +108,8 @@ impl Profile {
             flow.source.url().and_then(|url| placeholders(server_of(url)).find(|name| open.contains(*name)))
         {
             return Err(format!(
-                "{{{name}}} would let a message choose the server that the source connects to; use it only \
-                 in the path or the query"
+                "the placeholder {{{name}}} in the source URL would let a transfer request choose the server \
+                 that the source connects to; use the placeholder only in the URL's path or query"
             ));
         }
         for name in open {
@@ -147,11 +149,15 @@ fn server_of(url: &str) -> &str {
 /// Validates a value from an external caller. A line break could inject a second command to the upstream, and `..`
 /// could select another path.
 fn external_value(name: &str, value: Option<String>) -> Result<String, String> {
-    let value =
-        value.ok_or_else(|| format!("metadata has no string or number under {name:?}, which the profile requires"))?;
+    let value = value.ok_or_else(|| {
+        format!(
+            "the transfer profile requires {name:?}, but the request's metadata has no string or number with that name"
+        )
+    })?;
     if value.contains(char::is_control) || value == ".." || value.len() > MAX_VALUE_BYTES {
         return Err(format!(
-            "the value of {name:?} has a control character, is `..`, or is longer than {MAX_VALUE_BYTES} bytes"
+            "the value of {name:?} is invalid: it must not contain a control character, be `..`, or be \
+             longer than {MAX_VALUE_BYTES} bytes"
         ));
     }
     Ok(value)

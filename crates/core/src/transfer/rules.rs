@@ -1,6 +1,8 @@
-//! The rules for handling a control plane's request. A server reads, decides and commits in a loop until it has a
-//! response. A race, an election and a lost response are all handled the same way: the request recognises its own
-//! earlier effect by its message ID.
+//! The rules for handling a request from a control plane. The server repeatedly reads the flow's records, decides what
+//! to do and commits, until it can respond.
+//!
+//! The message ID is stored with each change, so a retry can detect that the request has already taken effect. This one
+//! mechanism handles concurrent requests, leader elections and lost responses.
 
 use super::{
     FoundTransfer, Transfer,
@@ -30,8 +32,10 @@ pub struct Signal {
     pub verb: Verb,
 }
 
-/// The operation that a request asks for. A validation error is carried along and reported only if the request is not a
-/// retry, because settings and names may have changed since the original.
+/// The operation that a request asks for.
+///
+/// Some variants hold a validation error, which is reported only if the request is not a retry. A retry of a successful
+/// request must succeed, even if settings or names have since changed and made the request invalid.
 #[derive(Clone, Debug)]
 pub enum Verb {
     /// `prepare` or `start`, with the digest of the message's content.
@@ -66,9 +70,9 @@ pub struct NewTransfer {
 /// The next step in handling a request.
 #[derive(Clone, PartialEq, Debug)]
 pub enum SignalDecision {
-    /// Replace the record that was read with this one, and then decide again.
+    /// Replace the flow's store record with this one, and then decide again.
     Commit(Box<Flow>),
-    /// Wait, because a stop is in progress.
+    /// Wait, because the transfer's flow is still stopping.
     Wait,
     /// Respond with success and this state.
     Respond(TransferState),
@@ -123,8 +127,8 @@ pub fn decide(records: Option<Records<'_>>, signal: &Signal) -> Result<SignalDec
     })
 }
 
-/// Decides whether to respond now. A request to stop gets its response once the stop has taken effect, or once the
-/// control plane has withdrawn it.
+/// Decides whether to respond now or to wait. A request that stops the transfer waits until the transfer has stopped,
+/// or until a later request from the control plane cancels the stop.
 fn respond(found: FoundTransfer<'_>, state: TransferState) -> SignalDecision {
     let is_stop = !matches!(state, Prepared | Started);
     if is_stop && found.reached() != found.desired() { SignalDecision::Wait } else { SignalDecision::Respond(state) }
@@ -145,8 +149,8 @@ fn created(
     SignalDecision::Commit(Box::new(Flow { transfer: Some(Box::new(transfer)), ..Flow::new(document) }))
 }
 
-/// Returns the flow's record after the request. The message ID is recorded even if nothing else changes, because a
-/// delayed retry could otherwise change the state later.
+/// Returns the flow's store record with the request applied. The message ID is recorded even if nothing else changes.
+/// Otherwise a delayed retry would be treated as a new request, and could change the state later.
 fn changed(found: FoundTransfer<'_>, signal: &Signal, next: TransferState) -> Result<Flow, Denial> {
     let (mut flow, mut transfer) = (Flow { requested_node: None, ..found.flow.clone() }, found.transfer.clone());
     if next != found.desired() {

@@ -6,7 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{director::BaseUrl, id::Revision};
 
-/// The protocol states that apply to a synchronous data plane.
+/// The states of a transfer. These are the states of the signalling protocol that apply to a synchronous data plane.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
 pub enum TransferState {
@@ -34,14 +34,16 @@ pub struct Transfer {
     pub digest: String,
     /// The URL for notifications, from the message that created the transfer.
     pub callback: Option<BaseUrl>,
-    /// The state that had been reached when the desired state was requested. For a running transfer, this is its
-    /// current state.
+    /// The state that the transfer was in when the latest state change was requested. For a running transfer, this is
+    /// its current state.
     pub reached: TransferState,
-    /// Only a stop record with a later revision than this confirms the desired state.
+    /// The revision at which the latest state change was requested. Only a stop record with a later revision confirms
+    /// that change.
     pub since: Revision,
-    /// Whether the control plane knows that the transfer has ended, or notification has been given up.
+    /// True if the control plane knows that the transfer has ended, or if Tenure has given up trying to notify it.
     pub notified: bool,
-    /// The IDs of the first and the most recent messages, each with the state that was returned for it.
+    /// The IDs of the first message and of the few most recent ones, each with the state that was returned in the
+    /// response.
     #[serde(rename = "answered")]
     pub responses: Vec<(String, TransferState)>,
 }

@@ -18,7 +18,8 @@ fn run(transcript: &str, mut perform: impl FnMut(&str) -> Vec<String>) -> String
     out
 }
 
-/// Runs each transcript in a directory against a fresh world, and compares its output.
+/// Runs each transcript in a directory against a fresh simulation, and compares the actual output with the expected
+/// output.
 pub(crate) fn compare<W>(dir: &str, new: fn() -> W, perform: fn(&mut W, &str) -> Vec<String>) {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/quick").join(dir);
     let mut mismatches = Vec::new();

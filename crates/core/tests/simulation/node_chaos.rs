@@ -1,5 +1,5 @@
-//! Injects random faults and then lets the node recover. The node must keep the invariants in `rules.rs` throughout,
-//! and once the faults stop, every flow must end up in the state that its order requires.
+//! Injects random faults and then lets the node recover. The invariants in `rules.rs` must hold throughout. Once the
+//! faults stop, every flow must reach the state that the coordinator ordered.
 
 use proptest::{prelude::*, test_runner::RngSeed};
 use tenure_testbed::size::size;

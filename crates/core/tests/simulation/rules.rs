@@ -28,7 +28,7 @@ pub(crate) struct Rules {
     pub(crate) pipelines: BTreeMap<FlowId, Pipeline>,
     /// The latest token that each flow has used for a start or a fence update.
     used: BTreeMap<FlowId, Token>,
-    /// The session that the node believes it has, and the end of its validity.
+    /// The session that the node believes it has, and the time until which that session is valid.
     pub(crate) session: Option<(SessionId, Moment)>,
     /// The time since which the node has known that its session is not live.
     not_live_since: Option<Moment>,
@@ -47,7 +47,8 @@ impl Rules {
         self.now = now;
     }
 
-    /// invariant: live_starts. A flow only starts while the session is live, and only under an order for that session.
+    /// invariant: live_starts. A flow only starts while the node's session is live, and only if its inbox order was
+    /// issued for that session.
     ///
     /// invariant: one_pipeline. A flow only starts after its previous pipeline has exited.
     pub(crate) fn starts(&mut self, now: Moment, flow: &FlowId, token: Token, order: &std::sync::Arc<InboxOrder>) {
@@ -64,7 +65,8 @@ impl Rules {
         );
     }
 
-    /// invariant: fresh_tokens. Each start and each fence update of a flow uses a greater token than the previous one.
+    /// invariant: fresh_tokens. Each start and each fence update of a flow uses a higher fencing token than the
+    /// previous one.
     pub(crate) fn uses(&mut self, flow: &FlowId, token: Token) {
         let before = self.used.insert(flow.clone(), token);
         assert!(before < Some(token), "{flow}: {token} after {before:?}");
@@ -83,8 +85,9 @@ impl Rules {
         assert!(former.is_none_or(|former| self.may_be_given_up(&former)), "{flow} is released while it is running");
     }
 
-    /// Returns true if the pipeline may be abandoned: it is so overdue that it counts as stuck, and its sink fences it
-    /// off.
+    /// Returns true if the node may stop waiting for the pipeline to exit. The pipeline must be at least
+    /// `STUCK_TIMEOUT` past its deadline to stop, and its flow must not be strict, so that the sink's fence blocks any
+    /// late writes.
     fn may_be_given_up(&self, pipeline: &Pipeline) -> bool {
         let stuck = pipeline.halt_by.is_some_and(|by| by.after(STUCK_TIMEOUT) <= self.now);
         stuck && !is_strict(&pipeline.order)
@@ -114,7 +117,7 @@ impl Rules {
     /// Checks the invariant that must hold after each step.
     ///
     /// invariant: self_fencing. Once a node knows that its session is unconfirmed, it orders its strict flows to stop
-    /// within the stop budget. Once the session is lost, it does so for all flows.
+    /// within `stop_budget`. Once the session is lost, it orders all flows to stop within that time.
     pub(crate) fn hold(&self) {
         let budget = Timing::default().stop_budget;
         for (flow, pipeline) in &self.pipelines {

@@ -1,5 +1,5 @@
-//! A simulated environment for one node: a store that evaluates guards, sinks with fences, pipelines, a coordinator and
-//! other nodes. The test controls how they delay, lose and reorder messages.
+//! A simulated environment for one node. It has a store that checks the conditions of each commit, sinks with fences,
+//! pipelines, a coordinator and other nodes. The test controls how these delay, lose and reorder messages.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -40,7 +40,7 @@ pub(crate) enum ChaosEvent {
         which: u8,
         how: u8,
     },
-    /// The coordinator changes a flow's order.
+    /// The coordinator changes a flow's order in the node's inbox.
     Order {
         flow: u8,
         what: u8,
@@ -48,7 +48,8 @@ pub(crate) enum ChaosEvent {
     Expire,
     Store(bool),
     Sink(bool),
-    /// Requests a shutdown, with the value of `alone`. `None` does nothing.
+    /// Asks the node to shut down. The value is passed as `alone` in `Input::Leave`. If it is `None`, the event does
+    /// nothing.
     Leave(Option<bool>),
 }
 
@@ -173,7 +174,7 @@ impl World {
         assert!(!self.rules.has_left || effects.is_empty(), "effects after shutdown: {effects:?}");
         for effect in effects {
             if let Effect::Abort(flow) = effect {
-                return self.abort(&flow); // The process is gone, so the other effects are dropped.
+                return self.abort(&flow); // The simulated process has aborted, so its remaining effects are dropped.
             }
             self.perform(effect);
         }
@@ -397,12 +398,12 @@ impl World {
                 order.assignment.phase = Phase::Stopping;
                 order.flow.desired = if what < 170 { Desired::Suspended } else { Desired::Terminated };
             }),
-            // The coordinator cancels the move or stop.
+            // The coordinator cancels its request to move or stop the flow.
             0..100 if assignment.purpose == Purpose::Run => self.change(flow, |order| {
                 order.assignment.phase = Phase::Held;
                 order.flow.desired = Desired::Run;
             }),
-            // The node did not hand over in time, so the flow is reassigned. It may come straight back.
+            // The node did not hand the flow over in time, so the flow is reassigned, possibly to the same node.
             200.. => {
                 self.run_elsewhere(flow);
                 match what {
@@ -502,8 +503,9 @@ impl World {
         }
     }
 
-    /// invariant: healing. After recovery, every flow that should run is running, and every stop and handover has
-    /// completed. A node that was shutting down has exited, and an idle node only renews its session.
+    /// invariant: healing. After recovery, every flow that should run is running, and every flow that should stop or be
+    /// handed over has done so. A node that was shutting down has exited. An idle node does nothing except renew its
+    /// session.
     pub(crate) fn must_have_healed(&mut self) {
         if self.leaving {
             self.must_have_left();
@@ -575,7 +577,8 @@ impl World {
         }
     }
 
-    /// Lists the same orders again, and returns the number of effects that this causes.
+    /// Restarts the inbox watch so that it lists the unchanged orders again. Returns the number of effects that the
+    /// node produces in response.
     pub(crate) fn list_again(&mut self) -> u64 {
         self.recent_effects = 0;
         self.rules.session = self.session.map(|session| (session, self.now.after(Duration::from_secs(1))));

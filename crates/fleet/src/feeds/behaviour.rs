@@ -10,7 +10,7 @@ pub enum FeedBehaviour {
     /// Sends records normally.
     #[default]
     Normal,
-    /// Reads the hello and then resets the connection.
+    /// Reads the reader's `SUBSCRIBE` message and then resets the connection.
     Refuse,
     /// Produces records as fast as the reader accepts them, far ahead of the schedule.
     Flood,
@@ -18,7 +18,7 @@ pub enum FeedBehaviour {
     LongLine,
     /// Sends a line that ends in an incomplete UTF-8 character first, then continues normally.
     HalfUtf8,
-    /// Reads the hello and then sends nothing.
+    /// Reads the reader's `SUBSCRIBE` message and then sends nothing.
     Silent,
 }
 

@@ -52,7 +52,8 @@ pub(super) struct Cursor {
     framing: Framing,
     /// The sequence number of the record that is being sent.
     next: u64,
-    /// Number of bytes already sent of `extra` if that is set, or else of record `next`.
+    /// Number of bytes of the current item that have already been sent. The current item is `extra` if that is set, and
+    /// otherwise record `next`.
     taken: usize,
     /// Bytes that are not a record, such as a pong, to send before the next record.
     extra: Option<Arc<[u8]>>,
@@ -82,8 +83,8 @@ impl Cursor {
         self.extra.is_some()
     }
 
-    /// Queues non-record bytes before the next record. Returns `false` and does nothing if a record is partly sent or
-    /// other such bytes are waiting.
+    /// Queues bytes that are not a record, such as a pong, to be sent before the next record. Returns `false` and does
+    /// nothing if a record is partly sent or if such bytes are already queued.
     pub(super) fn queue_extra(&mut self, bytes: Vec<u8>) -> bool {
         let free = self.extra.is_none() && self.taken == 0;
         if free {
@@ -109,12 +110,13 @@ impl Cursor {
                 break;
             }
         }
-        // Records never disappear once produced, so a partly sent record is always generated again here.
+        // A partly sent record is always at the start of the buffer, because a record can be generated again at any
+        // time after it was produced. Skip the bytes that were already sent.
         &scratch.bytes[self.taken.min(scratch.bytes.len())..]
     }
 
-    /// Advances the cursor after the socket accepted `bytes` bytes of the data that [`Cursor::offer`] returned for the
-    /// same `scratch`.
+    /// Advances the cursor by the number of bytes that the socket accepted. Pass the same `scratch` as in the preceding
+    /// call to [`Cursor::offer`].
     pub(super) fn advance(&mut self, bytes: usize, scratch: &Scratch) {
         let reached = self.taken + bytes;
         if let Some(extra) = &self.extra {

@@ -92,8 +92,8 @@ async fn read_more(read: &OwnedReadHalf, bytes: &mut Vec<u8>) -> io::Result<()> 
     }
 }
 
-/// Parses the feed name and position from a hello. An empty position means the beginning, and `now` is returned as
-/// `None`.
+/// Parses the feed name and position from a `SUBSCRIBE` message. An empty position is returned as 0, the beginning of
+/// the feed. The position `now` is returned as `None`.
 fn parse(line: &str) -> Option<(String, Option<u64>)> {
     let (feed, position) = line.trim().strip_prefix("SUBSCRIBE ")?.split_once(" FROM")?;
     let position = position.trim();

@@ -35,8 +35,8 @@ use super::{
 
 /// Maximum time to wait for a new connection's `SUBSCRIBE` message.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of bytes sent to one reader in one turn, so that a reader that is catching up does not starve the
-/// others.
+/// Maximum number of bytes sent to one reader before the next reader is served, so that a reader that is catching up
+/// does not starve the others.
 const MAX_TURN_BYTES: usize = 512 * 1024;
 /// Number of records by which a flooding feed stays ahead of its reader.
 const FLOOD_RECORDS: u64 = 4_000;
@@ -333,8 +333,8 @@ fn advance(shared: &Shared, reader: &Reader, scratch: &mut Scratch) -> Option<Mo
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Some(soon),
             Err(_) => {
-                // The reading task also notices the failure and cleans up, but the ledger should have the earliest
-                // time.
+                // The task that reads from this socket will also notice the failure and clean up. Record the disconnect
+                // now, so that the ledger has the earliest time.
                 lock(&shared.ledger).closed(reader.feed, reader.connection, shared.now());
                 *line = None;
                 return None;

@@ -1,5 +1,5 @@
 //! The subset of WebSocket (RFC 6455) that the feed server needs: accepting the handshake, reading short frames, and
-//! writing frames whose bytes can be generated again from any position.
+//! writing frames. Writing is deterministic, so a partly sent frame can be generated again and resumed at any byte.
 
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 
@@ -96,7 +96,8 @@ pub(super) fn pong(body: &[u8]) -> Vec<u8> {
 
 fn frame(opcode: u8, out: &mut Vec<u8>, body: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
-    // Nearly every record fits the two-byte header. For a longer one, the extended length is inserted afterwards.
+    // Start with the two-byte header, which is enough for nearly every record. For a longer record, the extended length
+    // field is inserted afterwards.
     out.extend_from_slice(&[0x80 | opcode, 0]);
     body(out);
     let length = out.len() - start - 2;

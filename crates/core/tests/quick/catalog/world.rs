@@ -34,8 +34,8 @@ pub(crate) struct World {
 
 #[derive(Default)]
 struct RowSource {
-    /// The rows by number. A row is `DEFAULT_PORT`, `PORT+LABEL`, `PORT/KEY`, `PORT/PARAM=VALUE`, `bad`, `nameless`, or
-    /// `invalid` for a malformed ID.
+    /// The rows by number. A valid row is written as `PORT`, `PORT+LABEL`, `PORT/KEY` or `PORT/PARAM=VALUE`. An invalid
+    /// row is written as `bad`, `nameless` (no ID) or `invalid` (a malformed ID).
     rows: BTreeMap<u32, String>,
     /// How the source responds to a read: `answers`, `fails` or `stalls`.
     behaviour: String,

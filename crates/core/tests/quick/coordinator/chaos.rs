@@ -1,6 +1,6 @@
-//! A randomised test that injects faults and then lets the cluster recover. Whatever nodes, watches, commits and users
-//! do, no invalid write may happen (the simulated cluster checks every write). After recovery, every flow must soon be
-//! in the right place, and writes must cease.
+//! A randomised test that injects faults and then lets the cluster recover. The simulated cluster checks that every
+//! write is valid, whatever faults and user actions occur. Soon after recovery, every flow must be assigned correctly
+//! and the coordinator must stop writing.
 
 use std::collections::BTreeSet;
 
@@ -111,7 +111,8 @@ impl Episode {
             self.command(&format!("hear {node}"));
             self.command(&format!("uncordon {node}"));
         }
-        // Allow enough rounds for the remaining injected faults, plus one for each step that a flow may still need.
+        // Run enough iterations to use up the remaining injected faults, plus one for each step that a flow may still
+        // need.
         for _ in 0..12 {
             self.command("wait 1100");
             self.command("holders");
@@ -130,7 +131,8 @@ impl Episode {
             if let (Lifecycle::Running { node, .. }, Some(a)) = (lifecycle, records.assignment) {
                 assert_eq!((&a.value.phase, a.value.purpose), (&Phase::Held, Purpose::Run));
                 assert_eq!(store.session(&node), Some::<SessionId>(a.value.session));
-                // Pinned flows count too. They stay where they are, and the other flows compensate if they can.
+                // Pinned flows count towards a node's load too. They cannot move, so the other flows move to balance
+                // the load where possible.
                 let number: usize = node.as_str()[1..].parse().unwrap();
                 loads[number - 1] += 1;
             }

@@ -1,5 +1,6 @@
-//! A small simulated cluster for the transcripts. It has a store that evaluates guards, nodes that follow their orders
-//! unless they are frozen, and the real coordinator state machines.
+//! A small simulated cluster for the transcript tests. It runs the real coordinator state machines against a simulated
+//! store, which checks the conditions of each commit. Simulated nodes start and stop flows as the coordinator orders,
+//! unless they are frozen.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -222,7 +223,7 @@ impl World {
         );
     }
 
-    /// Invariant: a flow's epoch never decreases, and a new owner has a greater epoch.
+    /// Invariant: a flow's epoch never decreases, and it increases whenever the flow gets a new owner.
     fn check_epochs(&self, fact: &Fact) {
         let Fact::Assignment(id, now) = fact else { return };
         let now = &now.as_ref().expect("assignments outlive their flows").value;
@@ -232,8 +233,10 @@ impl World {
         assert!(same_owner || now.token.epoch == before.token.epoch + 1, "{id}: {before} then {now}");
     }
 
-    /// Invariant: a strict flow is never taken from a holder that may be reading it and whose session is live. A flow
-    /// is never recorded as stopped while a node may be running it, or before its fence has been raised.
+    /// Checks two invariants:
+    ///
+    /// - A strict flow is never reassigned while its holder has a live session and may still be reading the feed.
+    /// - A flow is never recorded as stopped while a node may be running it, or before its fence has been raised.
     fn check_write(&self, write: &Write) {
         let Some(before) = self.store.assignments.get(&write.flow).map(|before| &before.value) else { return };
         let held = before.is_active() && self.store.is_live(&before.node, before.session);
@@ -477,7 +480,7 @@ impl World {
         true
     }
 
-    /// Sets or clears the servers' suspicion of a node. A suspected node loses coordinator leadership.
+    /// Marks a node as suspected, or clears the mark. A suspected node loses coordinator leadership.
     fn suspect(&mut self, name: &NodeName, suspected: bool) -> bool {
         let record = Node { suspected, ..Node::clone(&self.store.nodes[name].value) };
         let mut facts = vec![Unstamped::Node(name.clone(), Some(record))];
@@ -527,7 +530,7 @@ impl World {
         false
     }
 
-    /// Makes every node that is not frozen carry out its orders, one flow at a time.
+    /// Makes every node that is not frozen carry out the coordinator's orders, one flow at a time.
     fn holders(&mut self) -> bool {
         let flows: Vec<FlowId> = self.store.assignments.keys().cloned().collect();
         for id in flows {

@@ -94,7 +94,7 @@ impl Harness {
             ["renewals", "by", "hand"] => self.renewals = Renewals::ByHand,
             ["renewals", "answered"] => self.renewals = Renewals::Acknowledged,
             ["renewals", "unanswered"] => self.renewals = Renewals::TimedOut,
-            // Commands that change orders.
+            // Commands that change the orders in the node's inbox.
             ["give", flows, how @ ..] => each(flows).for_each(|flow| self.give(&flow, how)),
             // Orders this node to raise the fence of a flow that another node ran.
             ["close", flow] => self.give(flow, &["closing", "epoch", "3"]),
@@ -361,7 +361,7 @@ impl Harness {
         self.send(Input::InboxHas(flow.clone(), Arc::new(order), at));
     }
 
-    /// Reopens the watch, which lists all current orders.
+    /// Reopens the inbox watch, which then lists all orders that are in the inbox.
     fn reopen_watch(&mut self) {
         self.stalled = false;
         self.send(Input::InboxBegin);
@@ -508,7 +508,8 @@ fn revert(order: &mut InboxOrder) {
     order.flow.document.source.tcp.as_mut().unwrap().address.pop();
 }
 
-/// Changes the flow's sink, as a user would. The former document is dated by the order's own generation.
+/// Changes the flow's sink, as a user would. The previous flow document is kept, and is marked as valid until the inbox
+/// order's current generation.
 fn re_sink(order: &mut InboxOrder) {
     let document = order.flow.document.clone();
     let until = order.assignment.generation;
