@@ -234,8 +234,9 @@ pub(crate) async fn receive_snapshot(
     frame::send(&mut to, &reply).await
 }
 
-/// Runs `work` while sending periodic heartbeats. The leader replicates nothing else to this member in the meantime, so
-/// it must be able to detect that the member has lost power.
+/// Runs `work` while sending periodic heartbeats to the leader. The leader replicates nothing else to this member until
+/// the snapshot is installed. Without heartbeats, it could not distinguish a slow installation from a member that has
+/// lost power.
 async fn with_heartbeats<T>(
     to: &mut (impl AsyncWrite + Unpin),
     work: impl Future<Output = io::Result<T>>,

@@ -73,7 +73,8 @@ impl Outbox for PendingNotification {
         Vec::new()
     }
 
-    /// Sends a notification on every new connection, because one may have been lost when the last connection broke.
+    /// Sends a notification on every new connection, because an earlier notification may have been lost when the
+    /// previous connection broke.
     fn opened(&self) {
         self.0.notify_one();
     }

@@ -19,7 +19,8 @@ pub(crate) type LogId = openraft::alias::LogIdOf<Types>;
 pub(crate) type Vote = openraft::alias::VoteOf<Types>;
 pub(crate) type Membership = openraft::alias::StoredMembershipOf<Types>;
 pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<Types>;
-/// Identifies one leadership by its term and leader. No two leaderships are equal.
+/// Identifies one period in which one server is the leader, by its term and the server's ID. A server that is
+/// re-elected gets a different value.
 pub(crate) type Leadership = openraft::alias::CommittedLeaderIdOf<Types>;
 pub(crate) type Metrics = openraft::RaftMetrics<Types>;
 pub(crate) type Raft = openraft::Raft<Types, crate::state_machine::StateMachine>;
@@ -37,8 +38,8 @@ pub(crate) struct Member {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Proposal {
     pub(crate) command: Command,
-    /// If set, the entry takes effect only if this leadership wrote it. Used for lease expiries, which are valid only
-    /// under the leader whose clock measured them.
+    /// If set, the entry takes effect only if it was written by this leader in this term. Used for lease expiries,
+    /// because only the leader that tracked a lease's deadline knows that the deadline has passed.
     pub(crate) measured_by: Option<Leadership>,
 }
 
@@ -47,7 +48,7 @@ pub(crate) struct Proposal {
 pub(crate) enum Outcome {
     /// The state machine's reply to the command.
     Reply(Reply),
-    /// The command was skipped, because `measured_by` names another leadership.
+    /// The command was skipped, because the entry was not written by the leader and term in `measured_by`.
     Stale,
     /// The entry had no command: it was a blank or membership entry.
     Nothing,

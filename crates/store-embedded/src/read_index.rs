@@ -1,5 +1,5 @@
-//! Raft's read index: a quorum's confirmation, obtained after a request arrived, that this server is still the leader.
-//! One confirmation serves all waiting requests.
+//! Raft's read index. After a request arrives, the leader asks a quorum to confirm that it is still the leader. One
+//! confirmation serves all requests that were waiting for it.
 
 use std::time::Duration;
 
@@ -17,7 +17,8 @@ const QUEUE_CAPACITY: usize = 4096;
 #[derive(Clone, Debug)]
 pub(crate) struct ReadIndexQueue(mpsc::Sender<oneshot::Sender<ReadIndex>>);
 
-/// The log ID that a server must have applied before it serves a read. The ID also names the confirmed leadership.
+/// The log ID that a server must have applied before it serves a read. The ID also identifies the leader and term that
+/// the quorum confirmed.
 pub(crate) type ReadIndex = Result<LogId, ReadIndexError>;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -36,7 +37,7 @@ impl ReadIndexQueue {
         ReadIndexQueue(requests)
     }
 
-    /// Returns a read index whose leadership was confirmed after this call started.
+    /// Returns a read index. The quorum's confirmation of the leader is always obtained after this call started.
     pub(crate) async fn obtain(&self) -> ReadIndex {
         let (reply, proof) = oneshot::channel();
         let ended = || ReadIndexError::NoQuorum("the server is shutting down".to_owned());
@@ -47,8 +48,8 @@ impl ReadIndexQueue {
 
 async fn serve_queue(raft: Raft, mut waiting: mpsc::Receiver<oneshot::Sender<ReadIndex>>, timeout: Duration) {
     while let Some(first) = waiting.recv().await {
-        // Requests that arrive after this batch wait for the next round, because this round may have started before
-        // them.
+        // Take only the requests that are already queued. Later requests must wait for the next quorum confirmation,
+        // because this one may start before they arrive.
         let mut waiters = vec![first];
         while let Ok(more) = waiting.try_recv() {
             waiters.push(more);

@@ -1,18 +1,21 @@
-//! The Raft part of a server's readiness: whether an old server can now be killed without losing quorum.
+//! Raft's part in deciding whether a server is ready. A new server is ready once an old server can be killed without
+//! losing quorum.
 //!
-//! A voter is ready once its promotion is committed. A learner is ready only if it is not due to be promoted. A
-//! promotion is due when a voter is unreachable or when the number of voters can grow ([`crate::votes`]).
+//! A voter is ready once its promotion is committed. A learner is ready only if the cluster does not need it as a
+//! voter. The cluster needs it if a voter is unreachable, or if the number of voters can grow ([`crate::votes`]).
 
 use crate::{core::Core, status::EngineStatus, votes};
 
 /// The facts that readiness depends on in addition to the [`EngineStatus`].
 #[derive(Clone, Copy, Debug)]
 struct VoteFacts {
-    /// This server is a voter in the committed membership and in the latest one, and in both halves of a joint one.
+    /// Whether this server is a voter in both the committed membership and the latest membership. During a
+    /// joint-consensus change, it must be in both the old and the new set of voters.
     is_voter: bool,
-    /// The latest membership is committed and is not joint.
+    /// Whether the latest membership is committed and no joint-consensus change is in progress.
     is_stable: bool,
-    /// The leader's report is recent enough to show a voter that was killed just before this server started.
+    /// Whether the leader's last status report arrived long enough after this server started. By then, the leader has
+    /// detected any voter that was killed just before the start.
     is_informed: bool,
 }
 
@@ -39,7 +42,7 @@ fn pending(status: &EngineStatus, facts: VoteFacts) -> Option<String> {
     if facts.is_voter {
         return None;
     }
-    let waiting = |what: &str| Some(format!("this server does not vote yet: {what}"));
+    let waiting = |what: &str| Some(format!("this server is not a voter yet: {what}"));
     if status.members.iter().all(|member| member.id != status.id) {
         return waiting("it is waiting for the leader to send it the cluster's state");
     }
@@ -55,7 +58,7 @@ fn pending(status: &EngineStatus, facts: VoteFacts) -> Option<String> {
         return waiting("no leader has reported whether all voters are reachable");
     }
     let voters = status.voters().count();
-    // A learner that the leader has not reported on has only just joined.
+    // Count a learner whose reachability is unknown as reachable, because it has only just joined.
     let learners = status.learners().filter(|learner| learner.reachable != Some(false)).count();
     if votes::target(voters + learners) > voters {
         return waiting("it is waiting for the leader to promote learners to voters");
@@ -75,7 +78,7 @@ mod tests {
     const UP: Option<bool> = Some(true);
     const DOWN: Option<bool> = Some(false);
 
-    /// Whether a server is ready beside these voters and these other learners.
+    /// Returns whether a server is ready, given the reachability of the voters and of the other learners.
     fn is_ready(voters: &[Option<bool>], learners: &[Option<bool>], facts: VoteFacts) -> bool {
         let others = voters.iter().map(|up| (true, *up)).chain(learners.iter().map(|up| (false, *up)));
         let member = |((voter, reachable), id): ((bool, Option<bool>), u64)| MemberStatus {

@@ -50,9 +50,9 @@ pub(crate) fn is_half_done(stamp: &Stamp, identity: &Identity) -> bool {
     (stamp.member, stamp.dir_id) == (identity.member, identity.dir_id) && stamp.cluster != identity.cluster
 }
 
-/// Bootstraps a new cluster from a data directory. Returns `None` if the server is already the only voter. A crash at
-/// any point leaves the directory either unchanged or [half done](is_half_done), in which case recovery can be run
-/// again.
+/// Bootstraps a new cluster from a data directory. Returns `None` if the server is already the only voter. After a
+/// crash at any point, the directory is either unchanged or [partly recovered](is_half_done), and the recovery can be
+/// run again.
 pub(crate) async fn recover(
     recovery: &ForcedRecovery,
     config: &EngineConfig,
@@ -85,7 +85,7 @@ pub(crate) async fn recover(
         }
     }
     let silence = applied.state.silence(recovery.silence);
-    warn!("bootstrapping a new cluster from this server's data in {silence:?}");
+    warn!("waiting {silence:?} before bootstrapping a new cluster from this server's data");
     tokio::time::sleep(silence).await;
 
     let before = applied.last.map_or((0, 0), |last| (last.leader_id.term, last.index));
@@ -99,7 +99,8 @@ pub(crate) async fn recover(
     let content = Content { last, membership: StoredMembership::new(Some(last), alone), state };
 
     let identity = Identity { cluster: random_id()?, bootstrapped: false, ..identity.clone() };
-    // From here until the identity is written, the stamp and identity disagree, so the directory belongs to no cluster.
+    // From here until the identity file is written, the log and the identity file name different clusters. After a
+    // crash, startup detects this and requires the recovery to be run again.
     disk.stamp(&identity.stamp())?;
     snapshots.write(&content).map_err(|e| EngineError::io(dir.path().display(), e))?;
     disk.reset(&identity.stamp(), Some((&vote, &last)))?;

@@ -33,8 +33,8 @@ pub(crate) fn others(loaded: &Loaded, of_snapshot: Option<Membership>, me: u64) 
     all.map(|(_, Member { addr, .. })| addr.clone()).collect()
 }
 
-/// Whether the cluster has removed `member`. An unreachable or lagging server proves nothing, so a removal counts only
-/// if it is seen in state that a leader has just confirmed as current.
+/// Whether the cluster has removed `member`. Another server's member list may be out of date. A removal therefore
+/// counts only if the server that reports it has caught up with the leader during this call.
 pub(crate) async fn was_removed(
     pool: &RpcPool<RequestEnvelope, Response>,
     member: u64,
@@ -58,7 +58,7 @@ async fn is_removed(rpc: &Rpc<RequestEnvelope, Response>, member: u64, timing: &
     let call = async |request| rpc.call(RequestEnvelope { relayed: false, request }, timing.rpc).await.ok();
     let Some(Response::Status(status)) = call(Request::Status).await else { return None };
     if status.id == member {
-        // The name may have resolved to this server itself.
+        // The response came from this server itself, which can happen if a `--join` name resolves to it. Ignore it.
         return None;
     }
     if status.members.iter().any(|known| known.id == member) {
@@ -81,8 +81,8 @@ pub(crate) fn is_half_done(stamp: &Stamp, identity: &Identity) -> bool {
     (stamp.cluster, stamp.dir_id) == (identity.cluster, identity.dir_id) && stamp.member > identity.member
 }
 
-/// Reassigns the data directory to a new member. A crash at any point leaves the old member, the new member, or a
-/// [half-done](is_half_done) state, in which case this function is run again.
+/// Reassigns the data directory to a new member. After a crash at any point, the directory belongs to the old member or
+/// the new member, or is [partly reassigned](is_half_done). In the last case, startup runs this function again.
 pub(crate) fn reset_as_new_member(
     dir: &DataDir,
     disk: &Disk,

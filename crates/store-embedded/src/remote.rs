@@ -25,11 +25,12 @@ use servers::Servers;
 
 /// Interval between refreshes of the server list.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
-/// Delay before the next round after every server has failed.
+/// Delay before trying the servers again after every one of them has failed.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// If a caller cancels a request after waiting this long, the server is assumed to hang and is tried last.
 const HANG_THRESHOLD: Duration = Duration::from_millis(250);
-/// A rejection is reported for this long. Trying every server in turn takes a few seconds if some are silent.
+/// How long a server's rejection of this client is still reported. It must outlast one pass through the server list,
+/// which takes a few seconds if some servers do not respond.
 const MAX_REJECTION_AGE: Duration = Duration::from_secs(15);
 /// Number of batches that the client buffers per watch. Further batches queue at the server, up to its own limit.
 const WATCH_QUEUE_CAPACITY: usize = 16;
@@ -59,7 +60,8 @@ impl Remote {
         Remote::connect_by(Arc::new(TcpTransport), addrs, RaftTiming::default())
     }
 
-    /// Like [`Remote::connect`], but with a custom transport and timing.
+    /// Creates a client that starts with these addresses and uses a custom transport and timing. See
+    /// [`Remote::connect`].
     pub fn connect_by(transport: Arc<dyn Transport>, addrs: Vec<String>, timing: RaftTiming) -> Remote {
         let dialer = Dialer::new(transport, timing.connect);
         let cluster = SharedClusterId::default();
@@ -82,15 +84,16 @@ impl Remote {
         self.0.servers().silent_for()
     }
 
-    /// The address of a server of another cluster, if that cluster has replaced this client's: none of its own servers
-    /// has responded for [`RaftTiming::relief`], and the other cluster has responded recently.
+    /// Detects that this client's cluster has been replaced by a new one, and returns the address of a server of the
+    /// new cluster. A cluster counts as replaced if none of its servers has responded for
+    /// [`RaftTiming::voter_timeout`], and a server of a different cluster has responded recently.
     pub fn replaced_by(&self) -> Option<String> {
         let other = self.0.dialer.rejections().other_cluster.clone();
         self.0.if_current(other).filter(|_| self.silent_for() >= self.0.timing.voter_timeout)
     }
 
-    /// Why the last request failed, or `None` if it succeeded. If no server responded, a rejection is reported in
-    /// preference to a timeout.
+    /// Returns the reason why the last request failed, or `None` if it succeeded. If some servers rejected the
+    /// connection and the others timed out, the rejection is reported.
     pub fn last_error(&self) -> Option<String> {
         self.0.last_error.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
@@ -194,7 +197,8 @@ impl Inner {
         response
     }
 
-    /// Tries each server in turn, for as long as the request is idempotent or has definitely not been executed.
+    /// Tries each server in turn. Moves on to the next server only if the request is idempotent or was definitely not
+    /// executed.
     async fn try_each_server(&self, request: Request) -> Response {
         let until = Instant::now() + self.timing.retry_window;
         let timeout = match request.is_idempotent() {
@@ -231,7 +235,7 @@ impl Inner {
         }
         let reason = match result {
             Ok(Response::Unavailable(why)) => why,
-            Ok(Response::NotLeader { .. }) => "the server knows of no leader".to_owned(),
+            Ok(Response::NotLeader { .. }) => "the server does not know of a leader".to_owned(),
             Ok(response) => return Ok(response),
             Err(RpcError::NotSent(why)) => why,
             Err(RpcError::Lost(why)) if repeatable => why,

@@ -167,8 +167,9 @@ where
         }
     }
 
-    /// Returns the open connection. Otherwise returns the attempt in progress, starting one if needed, or `Err(None)`
-    /// during the backoff after a failure.
+    /// Returns the connection if it is open. Otherwise starts connecting if necessary, and returns an error with a
+    /// receiver that signals when the connection attempt has finished. Returns `Err(None)` during the backoff after a
+    /// failure.
     fn connection_or_attempt(&self) -> Result<mpsc::Sender<QueuedRequest<Q, A>>, Option<watch::Receiver<bool>>> {
         let mut link = self.0.link();
         let pause = match &*link {
@@ -304,7 +305,7 @@ impl<A: DeserializeOwned + Body> Table<A> {
     fn expect(&self, number: u64, reply: oneshot::Sender<A>) {
         let mut pending = self.pending();
         if pending.is_empty() {
-            // The connection was idle, so start measuring the silence from this request.
+            // The connection was idle, so start the timeout for detecting a dead connection now.
             *self.last_received() = Instant::now();
         }
         pending.insert(number, PendingResponse { reply, pieces: Vec::new() });

@@ -152,7 +152,7 @@ impl Applied {
                 Outcome::Nothing
             }
             EntryPayload::Normal(Proposal { command, measured_by }) => match measured_by {
-                // The check is deterministic, because every replica sees the same log ID.
+                // Every replica sees the same log ID, so all replicas agree on whether to skip the command.
                 Some(leadership) if leadership != entry.log_id.leader_id => Outcome::Stale,
                 _ => Outcome::Reply(self.state.apply(command)),
             },
@@ -183,8 +183,9 @@ impl StateMachine {
         Arc::clone(&self.snapshots)
     }
 
-    /// Records the current snapshot, unless a newer one is already recorded. A newer one may have been installed while
-    /// this one was being built, and the log entries that follow the older one are then gone.
+    /// Records a snapshot as the current one, unless a newer snapshot is already recorded. A newer snapshot may have
+    /// been installed while this one was being built. The older snapshot is then unusable, because the log entries that
+    /// follow it have been purged.
     fn set_current(&self, meta: SnapshotMeta, file: SnapshotFile) {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         if current.as_ref().is_none_or(|(known, _)| known.last_log_id <= meta.last_log_id) {
@@ -200,7 +201,8 @@ impl StateMachine {
 
     fn copy(&self) -> io::Result<Content> {
         let Applied { last, membership, mut state } = self.shared.with_applied(Applied::clone);
-        // Omit the history. It can be many times larger than the state, and only saves watchers a full listing.
+        // Omit the change history. It can be many times larger than the state, and without it a watch merely has to
+        // start with a full listing.
         state.forget_history();
         let last = last.ok_or_else(|| io::Error::other("cannot take a snapshot before any entry has been applied"))?;
         Ok(Content { last, membership, state })

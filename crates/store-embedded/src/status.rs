@@ -27,7 +27,8 @@ pub struct EngineStatus {
     pub committed: Option<u64>,
     /// The last log index that this server has applied.
     pub applied: Option<u64>,
-    /// Whether a quorum has recently responded to the leader. On a follower: whether the leader recently reported that.
+    /// Whether a quorum has recently responded to the leader. A follower takes this from the leader's latest status
+    /// report, if that report is recent.
     pub has_quorum: bool,
 }
 
@@ -69,7 +70,8 @@ impl Core {
         let is_leader = metrics.state.is_leader();
         let fresh = self.timing.membership + self.timing.election_max * 2;
         let report = self.leader_status().filter(|(at, _)| at.elapsed() < fresh);
-        // A recent report from the previous leader still counts, because a quorum has just elected the new one.
+        // A recent status report counts even if it came from the previous leader. The election of a new leader shows
+        // that there is still a quorum.
         let reported = metrics.current_leader.is_some() && report.as_ref().is_some_and(|(_, s)| s.has_quorum);
         let has_quorum = if is_leader { self.has_quorum(&metrics) } else { reported };
         let report = report.filter(|(_, status)| Some(status.id) == metrics.current_leader);

@@ -27,8 +27,8 @@ use crate::{
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 const NO_QUORUM_PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// Another cluster is still reported for this long while its address is silent, so that one slow response does not
-/// clear the report.
+/// How long an address is still reported as belonging to another cluster after it stops responding. This prevents one
+/// slow response from clearing the report.
 const OTHER_CLUSTER_GRACE_PERIOD: Duration = Duration::from_secs(8);
 
 /// The results of a server's probes of its `--join` addresses and of the other members' addresses.
@@ -66,7 +66,7 @@ struct Moved {
 
 /// The result of probing one address.
 enum Sighting {
-    /// The member of this cluster with this ID.
+    /// A member of this cluster responded. Holds its member ID.
     Ours(u64),
     Other(Probed),
 }
@@ -76,7 +76,8 @@ impl Survey {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the address to connect to for a member: where the survey found it if it has moved, otherwise `recorded`.
+    /// Returns the address at which to connect to a member. This is `recorded`, unless a probe has found the member at
+    /// a new address.
     pub(crate) fn address(&self, member: u64, recorded: String) -> String {
         match self.state().moved.get(&member) {
             Some(moved) if moved.recorded == recorded => moved.found.clone(),
@@ -84,8 +85,8 @@ impl Survey {
         }
     }
 
-    /// Records that a member has requested a change of its address to `addr`. Without a leader that request fails, but
-    /// the address still lets a server without `--join` find the others.
+    /// Records that a member has asked to change its address to `addr`. The request fails if there is no leader.
+    /// Remembering the address still lets this server find the member, even if this server has no `--join` addresses.
     pub(crate) fn announced(&self, member: u64, addr: &str) {
         self.state().announced.insert(member, addr.to_owned());
     }
@@ -244,10 +245,10 @@ impl SurveyState {
 impl Sighting {
     fn why_not_the_member(&self) -> String {
         match self {
-            Sighting::Ours(id) => format!("member {id} has this address now"),
-            Sighting::Other(Probed::Member(_)) => "a server of another cluster has this address now".to_owned(),
+            Sighting::Ours(id) => format!("this address now belongs to a different server (member {id})"),
+            Sighting::Other(Probed::Member(_)) => "this address now belongs to a server of another cluster".to_owned(),
             Sighting::Other(Probed::Newcomer) => {
-                "a server with an empty data directory has this address now".to_owned()
+                "this address now belongs to a server with an empty data directory".to_owned()
             }
             Sighting::Other(Probed::Rejected(why) | Probed::Silent(why)) => why.clone(),
         }
@@ -258,7 +259,7 @@ impl Sighting {
 mod tests {
     use super::*;
 
-    /// Returns the survey after a round that probed for member 2, whose recorded address is `old`.
+    /// Returns the survey that results from these probe results for member 2, whose recorded address is `old`.
     fn after<const N: usize>(sightings: [(&str, Sighting); N]) -> Survey {
         let member = MemberStatus { id: 2, name: "b".to_owned(), addr: "old".to_owned(), voter: true, reachable: None };
         let sightings = sightings.into_iter().map(|(addr, sighting)| (addr.to_owned(), sighting)).collect();

@@ -21,8 +21,8 @@ use crate::{
     wire::{Request, RequestEnvelope, Response},
 };
 
-/// Size limit of the log. A snapshot is due after `bytes` of new entries, and the log is purged up to the snapshot when
-/// it holds more than twice that.
+/// The size limit of the log. A snapshot is taken after every `bytes` bytes of new entries. When the log grows beyond
+/// twice that size, the entries that the snapshot covers are purged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Compaction {
     pub(crate) bytes: u64,
@@ -62,8 +62,8 @@ async fn progress(core: Arc<Core>) {
     }
 }
 
-/// Expires leases. The leader scans for leases past their deadline, confirms its leadership with a quorum, and proposes
-/// each expiry under that leadership.
+/// Expires leases. The leader scans for leases past their deadline, asks a quorum to confirm that it is still the
+/// leader, and then proposes each expiry. An expiry takes effect only if it is written in the same term.
 async fn expire_leases(core: Arc<Core>) {
     let stall_threshold = core.timing.lease_scan * 5;
     let mut ticks = ticker(core.timing.lease_scan);
@@ -94,7 +94,7 @@ async fn propose_expiry(core: Arc<Core>, leadership: Leadership, lease: tenure_s
     match core.propose(proposal).await {
         Proposed::Applied(_) => tracing::info!("{lease} expired because it was not renewed in time"),
         Proposed::NotLeader(_) => core.lessor.cancel_expiry(leadership, lease),
-        // The expiry may still commit, so the lease stays unrenewable until it does or the leader changes.
+        // The expiry may still commit, so renewals of the lease are rejected until it does or the leader changes.
         Proposed::Unknown(why) => tracing::warn!(
             "cannot confirm that the expiry of {lease} was committed: {why}; this leader will not renew the lease"
         ),
@@ -169,8 +169,9 @@ async fn compact(core: Arc<Core>, compaction: Compaction) {
     }
 }
 
-/// Detects that this server was removed from the cluster while it was unreachable, because no notification is sent.
-/// Checks with the other servers unless the leader has recently listed this one as a member.
+/// Detects that this server was removed from the cluster while it was unreachable. A removed server is not notified, so
+/// this task periodically queries the other servers. It skips the query if the leader has recently listed this server
+/// as a member.
 async fn detect_removal(core: Arc<Core>, fatal: FatalHook) {
     loop {
         // Sleep first, because startup has just made the same check.
@@ -220,9 +221,11 @@ async fn announce_address(core: Arc<Core>) {
 }
 
 impl Core {
-    /// Sends an address change to every known server. The leader may be unable to reach the new address, so this server
-    /// may not know the leader while others do. The requests do not wait for an election, because this server may soon
-    /// be the leader itself.
+    /// Sends this server's address change to every known server.
+    ///
+    /// The leader may be unable to reach this server at its new address. This server then does not know who the leader
+    /// is, but the other servers may. The requests fail at once if there is no leader, instead of waiting for an
+    /// election, because this server may soon be elected itself.
     async fn announce(&self, request: Request) {
         if let Response::Done = self.execute_locally(request.clone()).await {
             return;

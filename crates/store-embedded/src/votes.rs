@@ -1,9 +1,9 @@
-//! Decides which members vote, as a pure function of the leader's view.
+//! Decides which members vote, as a pure function of what the leader knows about them.
 //!
 //! The number of voters is odd and at most five, so a second or fourth server stays a learner until the next one joins.
 //! A voter that is unreachable for too long loses its vote to a learner that has caught up. If there is no such
-//! learner, five voters shrink to three. Three voters never shrink: a server that is merely partitioned returns with
-//! its disk, and two of three are a quorum until then.
+//! learner, a cluster of five voters shrinks to three. A cluster of three voters never shrinks. The unreachable server
+//! may only be partitioned and may return with its data, and the other two form a quorum in the meantime.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -19,7 +19,7 @@ pub(crate) struct MemberView {
     pub(crate) voter: bool,
     /// Whether the member has responded recently and its log is nearly up to date.
     pub(crate) ready: bool,
-    /// Time since the member last responded to the leader. It never includes time before the current leadership.
+    /// Time since the member last responded to the leader. Time before the leader's current term is not counted.
     pub(crate) silent: Duration,
     /// Whether another, reachable member has the same name or address.
     pub(crate) replaced: bool,

@@ -172,7 +172,7 @@ impl Response {
             Response::NotLeader { .. } => return "the store has no known leader".to_owned(),
             Response::Unavailable(why) | Response::Refused(why) | Response::Unknown(why) => return why.clone(),
         };
-        format!("the response ({name}) does not match the request")
+        format!("received a response of the wrong type for the request ({name})")
     }
 }
 

@@ -59,8 +59,8 @@ pub(crate) struct Appender {
     requests: mpsc::Receiver<AppenderRequest>,
     /// A snapshot that is waiting to be saved.
     pending_snapshot: Option<Replica>,
-    /// Whether entries were skipped by loading a snapshot. If so, this server cannot tell whether its own entry was
-    /// among them.
+    /// Whether this server skipped entries by loading a snapshot. If so, it cannot tell whether the entry that it is
+    /// trying to append was among them.
     skipped: bool,
     /// The time at which the last entry was applied, if that entry is a large one.
     large_entry_since: Option<Instant>,
@@ -78,7 +78,7 @@ pub(crate) struct Draft {
     maybe_written: bool,
 }
 
-/// The outcome of trying to write a draft at one log position.
+/// The outcome of trying to write a [`Draft`] entry at one log position.
 pub(crate) enum Placed {
     Here(Vec<Reply>),
     /// Another entry occupies that position.
@@ -161,7 +161,8 @@ impl Appender {
             };
             let mut batch = Batch::default();
             held = batch.fill(first, &mut self.requests);
-            // This timer is only a fallback. Normally the lease observer requests a sync before it fires.
+            // This timer is only a fallback. Normally the task that polls the leases asks the appender to read the
+            // journal before the timer fires.
             next_poll = Instant::now() + self.shared.settings.poll_interval * 3 / 2;
             if let Err(unreadable) = self.serve(batch).await {
                 return (self.shared.settings.hooks.unreadable)(unreadable);
@@ -186,9 +187,9 @@ impl Appender {
             }
         }
         self.advance_recovery().await?;
-        // Append an empty entry after a large one, to keep polls cheap. Wait one poll interval first, because the
-        // writer is likely to append more anyway. Skip this during a recovery, because the recovering server must not
-        // find another entry after its own.
+        // Every poll reads the last entry again, so append an empty entry after a large one to keep polls cheap. Wait
+        // one poll interval first, because more entries are likely to follow anyway. Skip this during a recovery from
+        // lost commits, because the recovering server requires that no other entry follows its own.
         let (is_suspended, poll_interval) =
             (self.shared.applied().replica.suspended.is_some(), self.shared.settings.poll_interval);
         if self.large_entry_since.take_if(|since| !is_suspended && since.elapsed() >= poll_interval).is_some() {
@@ -255,8 +256,8 @@ impl Appender {
         }
     }
 
-    /// Tries to write an entry at the end of the log as this server knows it, and determines whether the write
-    /// succeeded.
+    /// Tries to write an entry directly after the last entry that this server has read, and determines whether the
+    /// write succeeded.
     pub(crate) async fn place(&mut self, mut draft: Draft, deadline: Instant) -> Result<Placed, CommandFailure> {
         let (mark, before) = self.end(draft.tag);
         loop {
@@ -270,14 +271,14 @@ impl Appender {
             match self.catch_up(deadline, Some(draft.tag)).await {
                 Ok(Some(replies)) => return Ok(Placed::Here(replies)),
                 Ok(None) if self.skipped && draft.maybe_written => {
-                    let why = "the database did not respond to the write, and the log has since been trimmed, so the \
-                        outcome is unknown";
+                    let why = "cannot determine whether a write to the journal succeeded: the database did not respond \
+                        to the write, and that part of the log has since been trimmed";
                     return Err(draft.failure(AppenderError::transient(why)));
                 }
                 Ok(None) => (),
                 Err(AppenderError::Transient(read)) => {
-                    // Prefer the write's error. The read may have timed out only because a rejected write used up the
-                    // time.
+                    // Report the write's error rather than the read's. The read may have timed out only because the
+                    // failed write left too little time before the deadline.
                     let write = self.shared.database.append_error().filter(|write| !write.is_timeout());
                     return Err(draft.failure(AppenderError::Transient(write.unwrap_or(read))));
                 }
@@ -354,8 +355,8 @@ impl Appender {
                     self.mark_caught_up();
                     return Ok(replies);
                 }
-                // A page is not always a consistent snapshot. A missing entry either shows up in the next read or was
-                // trimmed, in which case we load a snapshot.
+                // A page of rows is not always a consistent view of the table, so an entry may be missing from it
+                // temporarily. If the next read does not return the entry either, it was trimmed, so load a snapshot.
                 false if stuck || continuation == Continuation::Trimmed => self.load_snapshot().await?,
                 false => (),
             }
@@ -412,10 +413,11 @@ impl Appender {
         Ok(())
     }
 
-    /// Rolls back to what the database still has, because the last entry applied on this server is missing from it.
+    /// Rolls this server's state back to the newest usable snapshot. Called when the last entry that this server
+    /// applied is missing from the database.
     async fn roll_back(&mut self) -> Result<(), AppenderError> {
-        // If the read merely went to a lagging database replica, replaying from this snapshot finds the missing entry
-        // again.
+        // The entry may only appear to be missing because the read went to a lagging database replica. In that case,
+        // replaying the log from this snapshot finds the entry again.
         let last = self.shared.applied().replica.resume_from();
         let left = snapshot::newest(&self.shared, last).await?.unwrap_or_default();
         self.shared.applied().roll_back(left);
@@ -429,9 +431,9 @@ impl Appender {
         let (tag, body) = (random_u64(), encode(&Entry::Bootstrapped { cluster }));
         let database = &self.shared.database;
         let first = database.add(Space::Log, JournalRow { at: 0, tag, body }, deadline).await?;
-        // If this server stalled between its read and this write, position 0 may have been free only because the log
-        // was trimmed. In that case remove the entry again. Until then, the later entries show other servers that it is
-        // not a real first entry.
+        // If this server stalled between its read and this write, a cluster may already exist, and position 0 may have
+        // been free only because the log was trimmed. A snapshot shows that this happened, so remove the entry again.
+        // In the meantime, other servers can tell from the later entries that it is not the real first entry.
         if first && snapshot::newest(&self.shared, u64::MAX).await?.is_some() {
             database.remove(Space::Log, 0, tag, deadline).await?;
         }

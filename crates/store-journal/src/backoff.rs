@@ -20,8 +20,8 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(40);
 /// Maximum delay between retries. It is short enough for a session to survive a brief outage.
 const MAX_BACKOFF: Duration = Duration::from_millis(500);
 
-/// Returns the delay before a retry: `first`, doubled for each earlier retry up to `max`, then randomly reduced by up
-/// to half so that servers do not retry in lockstep.
+/// Returns the delay before a retry. The delay starts at `first` and doubles with each retry, up to `max`. It is then
+/// randomly reduced by up to half, so that servers do not retry in lockstep.
 pub(crate) fn jittered_backoff(first: Duration, max: Duration, retries: u32) -> Duration {
     let pause = first.saturating_mul(2u32.saturating_pow(retries)).min(max);
     pause * (500 + (random_u64() % 500) as u32) / 1_000
@@ -46,7 +46,8 @@ struct State {
 }
 
 impl State {
-    /// Returns how many times requests of this kind have been delayed, or `None` if they are not backing off.
+    /// Returns the number of failures of this kind of request since its backoff began, or `None` if it is not backing
+    /// off.
     fn retries(&self, kind: RequestKind) -> Option<u32> {
         self.failures.get(&kind)?.checked_sub(FAILURES_BEFORE_BACKOFF)
     }

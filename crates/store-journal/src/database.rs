@@ -48,8 +48,8 @@ impl Database {
         self.health().needs_probe(Instant::now())
     }
 
-    /// Returns the time since which lease renewals have been possible without interruption. Returns the current time if
-    /// this server does not know.
+    /// Returns the start of the current period in which the database has accepted lease renewals without interruption.
+    /// Returns the current time if this server has seen no recent renewal succeed.
     pub(crate) fn renewable_since(&self) -> Instant {
         self.health().renewable_since(Instant::now())
     }
@@ -110,7 +110,8 @@ impl Database {
         deadline: Instant,
         call: impl FnOnce() -> F,
     ) -> Result<T, DriverError> {
-        // A write that is sent at the last moment would turn a definite failure into an unknown outcome.
+        // Do not send a request just before the deadline. A write would time out with an unknown outcome, whereas a
+        // write that was never sent has definitely failed.
         if !self.backoff.wait(kind, deadline - MIN_RETRY_DELAY).await {
             return Err(DriverError::NotSent(self.cause(kind)));
         }

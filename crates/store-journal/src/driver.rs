@@ -87,8 +87,8 @@ impl DriverError {
         }
     }
 
-    /// Whether the error is only a timeout, and so does not name a cause. Logins and HTTP clients report their errors
-    /// as text, so this matches on the message. It only affects which error is shown.
+    /// Whether the error is only a timeout, and so does not name a cause. This checks the message text, because
+    /// database logins and HTTP clients report their errors only as text. The result only affects which error is shown.
     pub(crate) fn is_timeout(&self) -> bool {
         const PHRASES: [&str; 4] = ["not respond", "no response", "timed out", "deadline has elapsed"];
         PHRASES.iter().any(|phrase| self.why().contains(phrase))

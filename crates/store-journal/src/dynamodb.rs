@@ -82,7 +82,9 @@ impl DynamoDbTable {
         TimeoutScale::new(self.request_timeout).apply(OPEN_TIMEOUT)
     }
 
-    /// Rejects a global table that cannot hold a journal, and warns about one that is easy to misuse.
+    /// Checks whether the table is a DynamoDB global table. One with strong multi-region consistency is rejected,
+    /// because it does not support transactions. Any other causes a warning, because all servers must then use the same
+    /// region.
     fn check_replication(&self, description: &Value) -> Result<(), TableOpenError> {
         if description["MultiRegionConsistency"] == "STRONG" {
             return Err(self.unusable(
@@ -110,7 +112,8 @@ impl DynamoDbTable {
             // Another server may have created the table first.
             Ok(_) | Err(Error::Rejected(AwsRejection { kind: AwsRejectionKind::InUse, .. })) => Ok(()),
             Err(Error::Rejected(why)) => Err(self.unusable(&format!(
-                "does not exist and could not be created ({why}). Ask a user who may create tables to run:\n\n{}",
+                "does not exist and could not be created ({why}). Ask someone with permission to create \
+                 tables to run:\n\n{}",
                 schema(&self.name, Some(self.dynamodb.region()))
             ))),
             Err(error) => Err(open_error(error)),

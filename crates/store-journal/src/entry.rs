@@ -22,11 +22,12 @@ pub(crate) enum Entry {
     Piece { of: u64, bytes: Vec<u8> },
     /// Marks the end of the pieces, which total `length` bytes. Their commands take effect at this entry.
     PiecesComplete { of: u64, length: usize },
-    /// The database has lost acknowledged commits. No client is served until [`Entry::Resumed`]. The entry is written
-    /// by a server that knew the lost commits, and `clock` is the smallest restore clock that reissues no revision or
-    /// ID.
+    /// Records that the database has lost acknowledged commits. No client is served until [`Entry::Resumed`]. The entry
+    /// is written by a server that had applied the lost commits. The restore that follows must use a clock value of at
+    /// least `clock`, so that it does not reuse any revision or ID from those commits.
     Lost { clock: u64 },
-    /// Restores the surviving state with this clock, which ends all leases and skips revisions and IDs ahead.
+    /// Restores the store from the state that survived the loss. This ends all leases, and advances revisions and IDs
+    /// to values derived from `clock`, so that none is reused.
     Restored { clock: u64 },
     /// Recovery is complete, and clients are served again.
     Resumed,

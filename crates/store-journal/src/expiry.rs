@@ -1,8 +1,9 @@
 //! Decides when leases expire, as measured by one server's monotonic clock. The time is passed in as an argument.
 //!
-//! Every renewal gives the lease's row a new tag. A server that has seen the same tag for a full TTL marks the row as
-//! expired, on the condition that the row still has that tag. An earlier renewal is therefore never missed, and a later
-//! one finds the lease expired. Only then is the revocation appended to the log.
+//! Every renewal writes a new random tag to the lease's row. If a server sees the same tag for a full TTL, it marks the
+//! row as expired. That write succeeds only if the row still has the tag. A renewal before the write therefore prevents
+//! the expiry, and a renewal after it finds the lease expired. The lease's revocation is appended to the log only after
+//! the row has been marked.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -40,10 +41,10 @@ pub(crate) struct LeaseRow {
     pub(crate) status: Option<LeaseRowStatus>,
 }
 
-/// An action that a lease needs.
+/// An action that is due for a lease.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum LeaseAction {
-    /// Create the lease's row, because the server that granted the lease did not get that far.
+    /// Create the lease's row, because the server that granted the lease has not done so.
     CreateRow(LeaseId),
     /// The lease was not renewed in time. Mark it as expired if its row still has this tag.
     Expire(LeaseId, u64),
@@ -65,8 +66,9 @@ impl Expiry {
         Expiry { seen: BTreeMap::new(), scale }
     }
 
-    /// Returns the actions that are due. `rows` were read at `now`, and `leases` are the leases in the state at some
-    /// later time. Time before `renewable`, when renewals may have been impossible, does not count towards a TTL.
+    /// Returns the actions that are due. `rows` are the lease rows as read at `now`. `leases` are the leases in the
+    /// store's state, read after `rows`. Time before `renewable` does not count towards a TTL, because renewals may
+    /// have been impossible then.
     pub(crate) fn poll(
         &mut self,
         now: Instant,

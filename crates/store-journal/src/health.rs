@@ -16,8 +16,8 @@ const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 // The next three constants are defaults. They are scaled with the RPC timeout.
 
-/// If two successful renewals are at most this far apart, renewals count as possible for the whole time between them. A
-/// server renews its own lease once a second.
+/// If two successful lease renewals are at most this far apart, the database is assumed to have accepted renewals for
+/// the whole time between them. A server renews its own lease once a second.
 const MAX_RENEWAL_GAP: Duration = Duration::from_millis(1_500);
 /// After this long without a renewal, the server tests whether one would succeed.
 const PROBE_DELAY: Duration = Duration::from_millis(1_100);
@@ -27,7 +27,8 @@ const MAX_FAILURE_AGE: Duration = Duration::from_secs(4);
 /// The health of the database, as seen by one server.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DatabaseHealth {
-    /// Latency of the last successful request, or of the last attempt of a failing request if that took longer.
+    /// The latency of the last successful request. If requests are failing and their last attempt took longer, this is
+    /// the duration of that attempt instead.
     pub took: Duration,
     /// True if reads or writes have been failing for more than two seconds.
     pub silent: bool,
@@ -86,8 +87,8 @@ impl Health {
     pub(crate) fn succeeded(&mut self, kind: RequestKind, took: Duration, now: Instant) {
         self.took = took;
         if self.failing.remove(&kind).is_some_and(|streak| streak.is_long()) {
-            // An outage has ended. Rare requests, such as commits, may not be retried for a long time, and their errors
-            // are out of date.
+            // An outage has ended, so clear the errors of all kinds of request. Infrequent requests, such as commits,
+            // might otherwise keep an outdated error for a long time.
             self.failing.clear();
         }
         if kind == RENEWAL {
@@ -136,8 +137,8 @@ impl Health {
             (Some(error), Some((logged, at))) if error == *logged || now - *at < LOG_INTERVAL => (),
             (Some(error), _) => {
                 warn!(
-                    "requests to the store's database are failing: {error}; retrying; the cluster cannot be \
-                     changed until they succeed"
+                    "requests to the store's database are failing: {error}; retrying; the cluster's state \
+                     cannot be changed until they succeed"
                 );
                 self.logged = Some((error, now));
             }

@@ -80,9 +80,10 @@ impl Journal {
         self.shared.applied().open().is_ok()
     }
 
-    /// Returns the complete state that this server held before the database lost commits. The state is returned only
-    /// once, after the journal has reopened. Returns `None` if this server knew none of the lost commits. A read from a
-    /// lagging replica does not count as a loss.
+    /// After the database has lost commits, returns the complete state that this server held before the loss. The state
+    /// is returned only once, after the journal has reopened. Returns `None` if this server had applied none of the
+    /// lost commits. Commits that only appeared to be missing because of a lagging database replica do not count as
+    /// lost.
     pub fn take_lost(&self) -> Option<Snapshot> {
         self.shared.applied().open().ok()?.lost.take()
     }

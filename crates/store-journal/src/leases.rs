@@ -55,8 +55,8 @@ pub async fn servers(driver: Arc<dyn Driver>, scale: TimeoutScale) -> Result<BTr
     Ok(lease_tags(driver, scale).await?.into_keys().collect())
 }
 
-/// Returns the servers named in the lease rows, each with the tags of those rows. Every renewal gives a row a new tag,
-/// so a server is alive if it has a tag that it did not have in an earlier call.
+/// Returns the servers named in the lease rows, each with the tags of those rows. Every renewal gives a row a new tag.
+/// To find out whether a server is alive, call this twice and check whether the server has a new tag.
 ///
 /// # Errors
 /// Fails if the database does not respond in time.
@@ -90,8 +90,8 @@ impl Journal {
         let lease = reply
             .granted()
             .ok_or_else(|| Unavailable { why: "the store's reply to a lease request contains no lease".to_owned() })?;
-        // A failure is harmless: the lease just lives longer, because its TTL only starts once some server creates the
-        // row.
+        // A failure here is harmless. The lease only lasts longer, because its TTL does not start until some server
+        // creates the row.
         if let Err(failed) = self.mark_alive(lease, If::Absent).await {
             debug!("cannot create the row for {lease}: {failed}; a later poll or renewal will create it");
         }

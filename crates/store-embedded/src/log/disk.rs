@@ -1,8 +1,8 @@
 //! The log file: a redb database with two tables, in which every value has a checksum.
 //!
-//! redb commits are atomic, so a write that is torn by a crash (and was therefore never acknowledged) is rolled back
-//! and needs no repair. Anything that a crash cannot explain is corruption: a wrong checksum, a gap in the log, or a
-//! missing vote. A corrupt file is rejected.
+//! redb commits are atomic. If a crash interrupts a write, the write was never acknowledged, and redb rolls it back
+//! without any need for repair. A crash cannot cause a wrong checksum, a gap in the log or a missing vote. These count
+//! as corruption, and the file is rejected.
 
 use std::{
     fmt,
@@ -56,8 +56,9 @@ impl LogBackend {
         LogBackend { open: Arc::new(open), delay: None, is_file: false }
     }
 
-    /// Adds a simulated delay to every batch of writes. It applies only in
-    /// [`WriterMode::Task`](super::WriterMode::Task), and is hidden because that mode is for simulators only.
+    /// Adds a simulated delay to every batch of writes. The delay applies only in
+    /// [`WriterMode::Task`](super::WriterMode::Task). This method is hidden from the documentation because that mode is
+    /// for simulators only.
     #[doc(hidden)]
     #[must_use]
     pub fn with_delay(self, delay: impl Fn() -> Duration + Send + Sync + 'static) -> LogBackend {
@@ -153,8 +154,8 @@ impl Disk {
         let opened = catch_unwind(AssertUnwindSafe(|| {
             let refuse = |e: DatabaseError| classify_error(path, e.into());
             let mut database = Database::builder().create_with_backend(backend).map_err(refuse)?;
-            // Check all pages now. Otherwise a page that was corrupted while the file was closed would be noticed only
-            // when it is read, and an index page perhaps never.
+            // Check all pages now. Otherwise, corruption that occurred while the file was closed would go unnoticed
+            // until the page is read. A corrupt index page might never be noticed.
             match database.check_integrity() {
                 Ok(true) => Ok(database),
                 Ok(false) => Err(EngineError::damaged(path, "some pages of the database are corrupt")),
@@ -178,14 +179,15 @@ impl Disk {
         self.delay.clone()
     }
 
-    /// Durably writes the stamp. The caller is responsible for syncing the file's directory entry.
+    /// Durably writes the [`Stamp`], which identifies the log's owner. The caller is responsible for syncing the file's
+    /// directory entry.
     pub(crate) fn stamp(&self, stamp: &Stamp) -> Result<(), EngineError> {
         let record = seal_meta(STAMP, stamp);
         self.try_write([LogOp::Meta(STAMP, &record)]).map_err(|e| classify_error(&self.path, e))
     }
 
-    /// Atomically and durably clears the log and gives it a new stamp. If `after` is given, the log keeps that vote and
-    /// continues after that log ID.
+    /// Atomically and durably clears the log and writes a new [`Stamp`]. If `after` is given, its vote is stored and
+    /// the log continues after its log ID.
     pub(crate) fn reset(&self, stamp: &Stamp, after: Option<(&Vote, &LogId)>) -> Result<(), EngineError> {
         let mut records = vec![(STAMP, seal_meta(STAMP, stamp))];
         if let Some((vote, last)) = after {
@@ -277,7 +279,9 @@ fn read_meta<T: serde::de::DeserializeOwned>(
     key: &'static str,
 ) -> Result<Option<T>, String> {
     let Some(record) = meta.get(key).map_err(|e| e.to_string())? else { return Ok(None) };
-    checksum::unseal(key.as_bytes(), record.value()).map(Some).map_err(|e| format!("the {key} is unreadable: {e}"))
+    checksum::unseal(key.as_bytes(), record.value())
+        .map(Some)
+        .map_err(|e| format!("the log's {key} record is unreadable: {e}"))
 }
 
 /// Wraps a boxed backend, because redb takes its backend by value.
@@ -285,8 +289,9 @@ fn read_meta<T: serde::de::DeserializeOwned>(
 struct Boxed(Box<dyn StorageBackend>);
 
 impl Boxed {
-    /// Whether redb was interrupted while creating the file. redb writes the magic number last, after everything else
-    /// is durable. Corruption of a single byte cannot turn the whole magic number into zeros.
+    /// Whether redb was interrupted while creating the file, which is the case if the magic number is all zeros. redb
+    /// writes the magic number last, after everything else is durable. A single corrupt byte cannot zero the whole
+    /// magic number, so it is not mistaken for an interrupted creation.
     fn is_unfinished(&self) -> Result<bool, std::io::Error> {
         let mut magic = [0; MAGIC_LEN];
         match self.0.len()? {

@@ -71,7 +71,7 @@ impl Writer {
                         }
                         task.write(Vec::new());
                     })
-                    .expect("the Raft log writer thread can be spawned"),
+                    .expect("spawning the Raft log writer thread should succeed"),
             ),
             WriterMode::Task => {
                 let delay = task.disk.as_ref().and_then(Disk::delay);

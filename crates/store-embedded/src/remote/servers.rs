@@ -7,7 +7,8 @@ use tokio::time::Instant;
 
 use crate::{status::MemberStatus, wire::WatchRequest};
 
-/// Maximum number of watched prefix sets for which the client remembers the last server used.
+/// Maximum number of watches for which the client remembers which server it last used. A watch is identified by its set
+/// of prefixes.
 const MAX_REMEMBERED_WATCHES: usize = 64;
 
 /// A client's list of servers.
@@ -80,9 +81,9 @@ impl Servers {
         }
     }
 
-    /// Returns the order in which to try servers for a watch. A reader that resumes from a revision has abandoned its
-    /// previous watch. That watch's server is tried last, because it may be stalled: it may respond and forward
-    /// requests but receive no new entries.
+    /// Returns the order in which to try servers for a watch. If the reader is resuming from a revision, the server of
+    /// its previous watch is tried last. The reader may have abandoned that watch because the server is stalled. A
+    /// stalled server can still respond and forward requests, but receives no new log entries.
     pub(super) fn order_to_watch(&self, request: &WatchRequest) -> Vec<String> {
         let mut order = self.order.clone();
         let last = self.watched.iter().find(|(prefixes, _)| *prefixes == request.prefixes).map(|(_, addr)| addr);
@@ -142,12 +143,12 @@ mod tests {
     fn a_watch_that_was_given_up_is_opened_again_at_every_other_server_first() {
         let mut servers = servers(&["a", "b", "c"]);
         assert_eq!(open(&mut servers, &request("x", None)), "a");
-        // Opening another watch in between does not reset this watch's rotation.
+        // Opening another watch in between does not affect which server this watch tries next.
         assert_eq!(open(&mut servers, &request("y", None)), "a");
         assert_eq!(open(&mut servers, &request("x", Some(1))), "b");
         assert_eq!(open(&mut servers, &request("y", Some(1))), "b");
         assert_eq!(open(&mut servers, &request("x", Some(1))), "c");
-        // Changing the order for ordinary requests does not reset the rotation either.
+        // Reordering the servers for ordinary requests does not affect which server the watch tries next either.
         servers.order.rotate_left(2);
         assert_eq!(open(&mut servers, &request("x", Some(1))), "a");
     }

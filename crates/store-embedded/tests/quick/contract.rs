@@ -1,5 +1,5 @@
-//! Runs the store contract suite against the embedded engine: with one server and with three, directly and through a
-//! client. Also runs it against a memory store behind a gate.
+//! Runs the store contract tests against the embedded engine: with one server and with three, directly and through a
+//! client. Also runs them against an in-memory store that is served through a `Gate`.
 
 use std::{sync::Arc, time::Duration};
 
@@ -73,7 +73,8 @@ impl Bench for ClusterBench {
     fn compact(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             for server in &self.cluster.servers {
-                // Read first to bring the server up to date, or entries applied later would remain in its history.
+                // Read first to bring the server up to date. Otherwise it could apply more entries after its history is
+                // discarded, and those would remain in the history.
                 server.store().read(vec![]).await.expect("a read");
                 server.forget_history();
             }
@@ -85,7 +86,7 @@ impl Bench for ClusterBench {
     }
 }
 
-/// A memory store behind a single gate, accessed through a remote client.
+/// An in-memory store that is served through a single `Gate` and accessed by a remote client.
 struct GateBench {
     gated: Gated,
     _gate: OpenGate,

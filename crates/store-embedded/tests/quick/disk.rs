@@ -17,7 +17,8 @@ fn alone(dir: &Path) -> EngineConfig {
     EngineConfig::new(dir.join("data"), "alone", "127.0.0.1:0")
 }
 
-/// Like [`alone`], but records fatal errors instead of aborting.
+/// Returns the configuration of a single server that records fatal errors instead of aborting, and the recorder for
+/// those errors.
 fn recording_fatals(dir: &Path) -> (EngineConfig, FatalRecorder) {
     let noted = FatalRecorder::default();
     (EngineConfig { fatal: noted.hook(), ..alone(dir) }, noted)
@@ -276,8 +277,8 @@ async fn the_disk_stays_bounded_however_much_is_committed() {
         sizes.push(used(&config.data_dir));
     }
     server.shutdown().await;
-    // The test commits 24 MB. The server must keep a window of 2 x 300 entries and two snapshots, and the file may be
-    // several times larger than its contents.
+    // The test commits 24 MB, but the server only needs to keep the last 2 x 300 log entries and two snapshots. The
+    // limit allows for the log file being several times larger than its contents.
     assert!(sizes.iter().all(|bytes| *bytes < 8 * 1024 * 1024), "the data directory grows: {sizes:?}");
     assert!(snapshots(&config).len() <= 2);
 }
@@ -327,7 +328,7 @@ async fn a_flipped_bit_is_refused_or_harmless_but_never_loses_a_commit() {
             }
         }
     }
-    // Most flips are harmless, because much of the file is unused pages left by earlier transactions.
+    // Most bit flips are harmless, because much of the file consists of unused pages left by earlier transactions.
     assert!(refused >= 5, "only {refused} flips were refused");
     let mut bad = original.clone();
     let copies: Vec<usize> = original.windows(4).enumerate().filter(|(_, w)| w == b"k/37").map(|(at, _)| at).collect();

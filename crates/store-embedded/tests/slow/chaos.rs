@@ -66,7 +66,7 @@ async fn every_answer_given_in_a_storm_turns_out_to_be_true() {
         let (who, long) = ((rng >> 33) as usize % 3, 100 + (rng >> 40) % 1_500);
         cluster.network.isolate(&addrs[who]);
         if (rng >> 60).is_multiple_of(4) {
-            // Lose quorum for longer than a commit is retried.
+            // Keep the cluster without a quorum for long enough that commits give up retrying.
             cluster.network.isolate(&addrs[(who + 1) % 3]);
             tokio::time::sleep(RaftTiming::default().retry_window).await;
         }

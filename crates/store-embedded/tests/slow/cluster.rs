@@ -166,7 +166,8 @@ async fn a_server_that_leads_at_another_address_is_found_there_at_once() {
     for server in cluster.servers.drain(..) {
         server.shutdown().await;
     }
-    // Only the third server starts an election, and it does so after a request's retry window has passed.
+    // Set the timeouts so that only the third server starts an election, and only after requests have given up
+    // retrying.
     let offer = RaftTiming::default().retry_window;
     for (config, election) in cluster.configs.iter_mut().zip([20, 20, 3].map(Duration::from_secs)) {
         config.timing = RaftTiming { election_min: election, election_max: election + offer / 10, ..config.timing };
@@ -316,7 +317,8 @@ async fn a_follower_that_was_away_for_long_gets_a_snapshot() {
     let digest = cluster.servers[leader].digest();
     cluster.network.heal();
     wait_for("it has caught up", || async { (cluster.servers[away].digest() == digest).then_some(()) }).await;
-    // A watch that spans the snapshot must either deliver every change or close. It must not skip changes.
+    // The server caught up by installing a snapshot. A watch that was open at the time must either deliver every change
+    // or close. It must not skip changes.
     let mut delivered = 0;
     let across = async {
         while let Some(batch) = watch.next().await {

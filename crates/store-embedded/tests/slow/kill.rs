@@ -78,7 +78,8 @@ fn acknowledged_commits_are_never_lost() {
         let enough = (pause >> 33) % 40;
         let (kill, killed) = std::sync::mpsc::channel::<()>();
         let killer = std::thread::spawn(move || {
-            // Wake up on the signal, or when the victim has exited by itself, which the next round would detect.
+            // Wait until the main thread asks for the kill. The wait also ends if the victim exits unexpectedly, which
+            // the next iteration of the test would detect.
             let _either = killed.recv();
             std::thread::sleep(Duration::from_micros((pause >> 40) % 5_000));
             victim.kill().expect("killed");

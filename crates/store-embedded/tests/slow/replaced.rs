@@ -201,8 +201,8 @@ async fn a_removed_server_that_hears_of_it_only_later_ends_and_joins_when_it_is_
     check_and_shut_down(cluster).await;
 }
 
-/// Starts three servers that remove an unreachable learner after three seconds. Also returns that setting, for adding a
-/// fourth server.
+/// Starts three servers that remove an unreachable learner after three seconds. Also returns a function that applies
+/// the same timeouts to the configuration of a fourth server.
 async fn with_short_learner_timeout() -> (Cluster, fn(EngineConfig) -> EngineConfig) {
     let brief = |config| {
         let config = quick(config);

@@ -1,4 +1,4 @@
-//! Test servers that are gates in front of one shared memory store.
+//! Test servers that each serve the same in-memory store through a `Gate`.
 
 use std::{
     collections::BTreeMap,

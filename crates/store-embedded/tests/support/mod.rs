@@ -123,8 +123,9 @@ struct Cuttable {
     doomed: Option<tokio::time::Instant>,
 }
 
-/// Delay before a doomed connection breaks, so that its requests have time to execute. Breaking it at the first
-/// response could lose the commit itself, because other responses may arrive first.
+/// Delay before breaking a connection whose responses are being dropped, so that its requests have time to execute. The
+/// connection cannot simply break at the first response. That response may be for another request, and the commit might
+/// then never execute.
 const BREAK_DELAY: Duration = Duration::from_secs(1);
 
 impl Cuttable {
@@ -145,7 +146,8 @@ impl AsyncRead for Cuttable {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let polled = Pin::new(&mut self.inner).poll_read(cx, buf);
         if self.is_severed() {
-            // Drop any data that arrived. The socket keeps the waker, and the caller's timeout ends the connection.
+            // Drop any data that arrived. The read stays pending, with its waker registered on the socket, until the
+            // caller times out and closes the connection.
             buf.clear();
             if polled.is_ready() {
                 let waker = cx.waker().clone();
@@ -239,7 +241,7 @@ impl Cluster {
         Cluster::with(count, |config| config).await
     }
 
-    /// Like [`Cluster::of`], but passes each server's configuration through `adjust`.
+    /// Starts a cluster of `count` servers, passing each server's configuration through `adjust`.
     pub(crate) async fn with(count: usize, adjust: impl Fn(EngineConfig) -> EngineConfig) -> Cluster {
         let dir = tempfile::tempdir().expect("a directory");
         let network = Network::default();
@@ -262,7 +264,7 @@ impl Cluster {
         self.grow_with(|config| config).await;
     }
 
-    /// Like [`Cluster::grow`], but passes the server's configuration through `adjust`.
+    /// Adds one server to the cluster, passing its configuration through `adjust`.
     pub(crate) async fn grow_with(&mut self, adjust: impl Fn(EngineConfig) -> EngineConfig) {
         let config = adjust(self.next());
         self.add(config).await;

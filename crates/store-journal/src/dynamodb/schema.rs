@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 /// The default table name.
 pub const TABLE: &str = "tenure";
 
-/// The partitions of AWS by the prefix of a region's name. All other regions are in the partition `aws`.
+/// Maps the prefix of a region's name to its AWS partition. All other regions are in the partition `aws`.
 const PARTITIONS: [(&str, &str); 7] = [
     ("cn-", "aws-cn"),
     ("us-gov-", "aws-us-gov"),
