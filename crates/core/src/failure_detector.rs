@@ -1,14 +1,16 @@
 //! Detects dead processes without waiting for their leases to expire. A server that finds a node's process dead reports
-//! that to all other servers.
+//! this to all other servers.
 //!
 //! When a process dies, its kernel immediately closes its connections and refuses new ones. Neither happens for a node
 //! that is frozen, slow, paused or partitioned: its kernel keeps accepting connections, or does not respond at all. A
-//! server therefore *finds* a node dead when the node's connection was closed and its host, which accepted a connection
-//! before, refuses a new one. Response times are never measured, so load cannot make a node appear dead.
+//! server therefore *finds* a node dead when three things are true: the node's host has accepted a connection before,
+//! the node's connection was closed, and the host now refuses a new one. Response times are never measured, so load
+//! cannot make a node appear dead.
 //!
-//! A proxy or firewall between two hosts can also close and refuse connections. For that reason every server counts the
-//! findings itself, a single server that still reaches the node overrules them, and the result is only a *suspicion*. A
-//! suspicion moves the flows that a fence protects, but never ends a session.
+//! A proxy or firewall between two hosts can also close and refuse connections, so a finding can be wrong. There are
+//! three safeguards. Every server counts the findings itself. A single server that can still reach the node overrules
+//! all findings. Finally, the node is only marked as *suspected*: its flows move if a fence protects them, but its
+//! session is not ended.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -24,16 +26,19 @@ use crate::{
     token::Holder,
 };
 
-/// Interval at which unfinished steps are repeated, because a message may be lost and a store without a leader accepts
-/// no writes.
+/// Interval at which connection attempts, reports and store writes are repeated. They need repeating because a message
+/// may be lost, and because a store without a leader accepts no writes.
 pub const RETRY_INTERVAL: Duration = Duration::from_millis(250);
-/// Interval between dials to a connected node whose own address has not accepted a connection yet.
+/// Interval between attempts to connect back to a node that is connected to this server. The attempts continue until
+/// the node's address has accepted a connection once.
 const UNVERIFIED_DIAL_INTERVAL: Duration = Duration::from_secs(5);
-/// Interval between dials to a node that has disconnected but that no server has found dead.
+/// Interval between attempts to connect to a node that has disconnected, while no server has found it dead.
 const DISCONNECTED_DIAL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a finding stays valid. A server that still finds the node dead repeats its report.
+/// How long a server's report that a node is dead stays valid. The server repeats the report for as long as the node
+/// appears dead.
 const FINDING_TTL: Duration = Duration::from_secs(2);
-/// Delay between successive servers' attempts to write a suspicion, so that they do not all write it at once.
+/// Delay between one server's attempt to mark a node as suspected and the next server's, so that they do not all write
+/// to the store at once.
 const WRITE_STAGGER_DELAY: Duration = Duration::from_millis(50);
 
 /// A node together with one of its sessions.
@@ -45,7 +50,7 @@ pub struct Incarnation {
     pub session: SessionId,
 }
 
-/// The message in which a server reports to the other servers that it has found a node dead.
+/// The message that a server sends to the other servers when it finds that a node is dead.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct FailureReport {
     /// The node whose connection was closed and whose host refuses new connections.
@@ -62,10 +67,10 @@ pub enum Effect {
     Dial(Incarnation),
     /// Send this report to every other server.
     Broadcast(FailureReport),
-    /// Enough servers agree that the node is dead. Write the suspicion after this delay, unless another server has
+    /// Enough servers agree that the node is dead. Mark it as suspected after this delay, unless another server has
     /// already done so. If the node was the store's leader, a new leader must be elected.
     Suspect(Incarnation, Duration),
-    /// Clear the node's suspicion in the store, because the node is responding.
+    /// The node is responding, so clear the mark in the store that shows it as suspected.
     ClearSuspicion(Incarnation),
 }
 
@@ -90,13 +95,13 @@ pub struct FailureDetector {
     connections: HashMap<u64, Incarnation>,
     /// Connected nodes whose own address has not accepted a connection yet, with the time of the last attempt.
     unverified: BTreeMap<Incarnation, Option<Moment>>,
-    /// The nodes whose address has accepted a connection, with the session in which it did. A refusal from any other
-    /// address proves nothing, because that address may be wrong or firewalled.
+    /// The nodes whose address has accepted a connection, each with its session at that time. For any other node, a
+    /// refused connection proves nothing, because the address may be wrong or firewalled.
     verified: BTreeMap<NodeName, SessionId>,
     cases: BTreeMap<Incarnation, Suspect>,
 }
 
-/// The evidence that one incarnation of a node is dead.
+/// The evidence that a node's process is dead, collected for one session of the node.
 #[derive(Debug, Default)]
 struct Suspect {
     /// Whether the node's connection to this server was closed, with no message from the node since.
@@ -179,7 +184,8 @@ impl FailureDetector {
     pub fn due(&mut self, now: Moment, cluster_state: &ClusterState) -> Vec<Effect> {
         let is_due = |last: Option<Moment>, interval| last.is_none_or(|last| now.since(last) >= interval);
         let mut effects = Vec::new();
-        // Clear our own suspicion, because there may be no other server to notice that we are alive.
+        // If this node is marked as suspected, clear the mark. There may be no other server to notice that this node is
+        // alive.
         if let Some(mine) = cluster_state.nodes.get(&self.me)
             && mine.value.suspected
             && mine.value.holder == self.holder
@@ -206,15 +212,15 @@ impl FailureDetector {
             self.cases.keys().filter(|incarnation| self.is_agreed_dead(incarnation, cluster_state)).cloned().collect();
         let connected: BTreeSet<&Incarnation> = self.connections.values().collect();
         for (incarnation, case) in &mut self.cases {
-            // An earlier incarnation of this node is never dialled, because its address is now ours.
+            // Never try to connect to an earlier process of this node, because its address now belongs to this process.
             let interval = if case.findings.is_empty() { DISCONNECTED_DIAL_INTERVAL } else { RETRY_INTERVAL };
             if !connected.contains(incarnation) && incarnation.node != self.me && is_due(case.dialed, interval) {
                 case.dialed = Some(now);
                 effects.push(Effect::Dial(incarnation.clone()));
             }
             let rank = case.findings.keys().position(|name| *name == self.me);
-            // A node that was already suspected may have become coordinator just before it died. The suspicion must
-            // then be written again to remove its leadership.
+            // A node that was already suspected may have become coordinator just before it died. In that case, mark it
+            // as suspected again, because the same write also removes it as coordinator.
             let is_recorded = cluster_state.is_suspected(&incarnation.node, incarnation.session)
                 && !cluster_state.is_coordinator(&incarnation.node);
             if let Some(rank) =
@@ -227,8 +233,8 @@ impl FailureDetector {
         effects
     }
 
-    /// Returns true if the servers agree that the node is dead. At least half of them must have reported it, and every
-    /// server that has not must itself have been reported dead by at least half.
+    /// Returns true if the servers agree that the node is dead. At least half of the servers must have reported it
+    /// dead. Each of the remaining servers must itself have been reported dead by at least half of the servers.
     fn is_agreed_dead(&self, gone: &Incarnation, cluster_state: &ClusterState) -> bool {
         let servers: Vec<Incarnation> = cluster_state
             .nodes

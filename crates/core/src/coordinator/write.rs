@@ -7,14 +7,15 @@ use crate::{
     record::{Assignment, Flow, Phase, StopRecord},
 };
 
-/// Maximum number of store operations for one write: put the assignment, put the order in the holder's inbox, and
-/// delete the order from the former holder's inbox.
+/// Maximum number of store operations in one write. A write can put the assignment, put an order in the holder's inbox,
+/// and delete the order from the former holder's inbox.
 pub const MAX_OPS_PER_WRITE: usize = 3;
 /// Maximum number of preconditions of one write.
 pub const MAX_PRECONDITIONS_PER_WRITE: usize = 4;
 
-/// One change to the records of one flow. A write is only valid for the state that it was derived from, so it carries
-/// that state as preconditions. It is therefore safe to apply any prefix of a plan.
+/// One change to the store records of one flow. A write is only valid for the cluster state that it was derived from,
+/// so it carries that state as preconditions. Each write is checked separately, which makes it safe to apply only the
+/// first writes of a plan.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Write {
     /// The affected flow.
@@ -30,7 +31,8 @@ pub struct Write {
 /// The purpose of a write. The variants are ordered from most to least urgent.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Action {
-    /// Deletes the flow and its stop record. The assignment is kept as the high-water mark of the epoch.
+    /// Deletes the flow and its stop record. The assignment is kept, so that a new flow with the same ID continues with
+    /// a higher epoch.
     Forget,
     /// Writes the stop record of a flow that can no longer be running anywhere.
     RecordStop,
@@ -46,7 +48,7 @@ pub enum Action {
     Leave,
 }
 
-/// A condition that must hold for a write to be applied. Each becomes one guard of the commit.
+/// A condition that must hold for a write to be applied. The store checks each one as part of the commit.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Precondition {
     /// The flow record was last modified at this revision.
@@ -64,11 +66,11 @@ pub enum Precondition {
 /// The records that a write changes.
 #[derive(Clone, PartialEq, Debug)]
 pub enum RecordChange {
-    /// Writes the assignment, and puts the matching order into the assigned node's inbox.
+    /// Writes the assignment, and puts an order in the assigned node's inbox that tells the node to carry it out.
     Assign {
         /// The assignment.
         assignment: Assignment,
-        /// The flow record to include in the order.
+        /// The flow record to include in the inbox order.
         flow: Arc<Flow>,
         /// The previous holder, if it is a different node. Its inbox may still contain an order for this flow.
         former: Option<NodeName>,
@@ -77,8 +79,8 @@ pub enum RecordChange {
     RecordStop {
         /// The stop record to write.
         stop_record: StopRecord,
-        /// The released assignment to write, if the flow was still assigned. The order is then also deleted from that
-        /// node's inbox.
+        /// If the flow was still assigned, the assignment to write, marked as released. The flow's order is then also
+        /// deleted from the former holder's inbox.
         released: Option<Assignment>,
     },
     /// Deletes the flow record and its stop record.

@@ -1,4 +1,4 @@
-//! Advertisements (ads), with which a service announces itself to directors.
+//! Advertisements (ads). A service sends them to announce itself to directors.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 use super::Prefix;
 use crate::{flow::spec::Span, id::FlowId, moment::Rng, token::Token};
 
-/// Interval at which a service advertises, regardless of its `ttl`. If all directors have restarted, they wait for one
-/// such interval.
+/// Interval at which a service advertises, regardless of its `ttl`. If all directors have restarted, they need one such
+/// interval to learn of every service again.
 pub const ADVERTISE_INTERVAL: Duration = Duration::from_secs(10);
 const TTL_RANGE: RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(600);
 const MAX_PREFIXES: usize = 1000;
@@ -28,7 +28,7 @@ pub struct Ad {
     /// Identifies the advertising process. If it is empty, the URL identifies the process.
     #[serde(default)]
     pub instance: String,
-    /// Increases with each change of the ad. If the service omits it, the director keeps the count.
+    /// A counter that increases with each change of the ad. If the service omits it, the director counts the changes.
     #[serde(default)]
     pub generation: u64,
     /// The base URL that clients are redirected to. The requested path is appended to it.
@@ -48,8 +48,8 @@ fn default_ttl() -> Span {
 }
 
 impl Ad {
-    /// The fields that a service may send. Unknown fields are ignored between directors, so that they can run different
-    /// releases.
+    /// The fields that a service may send in an ad. In an ad from another director, unknown fields are ignored, so that
+    /// directors can run different releases.
     pub const FIELDS: [&str; 7] = ["url", "serves", "ttl", "instance", "started", "generation", "flows"];
 
     /// Creates an ad with only the required fields.
@@ -80,18 +80,23 @@ impl Ad {
         }
         if self.serves.len() > MAX_PREFIXES || self.instance.len() > MAX_TEXT_BYTES {
             return Err(format!(
-                "serves may have at most {MAX_PREFIXES} paths, and instance at most {MAX_TEXT_BYTES} bytes"
+                "`serves` may have at most {MAX_PREFIXES} paths, and `instance` may be at most \
+                 {MAX_TEXT_BYTES} bytes long"
             ));
         }
-        // Without an instance, a restarted service would count from 1 again and its new ads would look older than its
-        // previous ones.
+        // A restarted service counts generations from 1 again. Without `instance`, the director could not detect the
+        // restart, and the new ads would look older than the previous ones.
         if self.generation > 0 && self.instance.is_empty() {
-            return Err("generation counts within one process, so it requires instance; set both or neither".to_owned());
+            return Err(
+                "`generation` requires `instance`, because generations are counted separately for each process; \
+                 set both or neither"
+                    .to_owned(),
+            );
         }
         Ok(())
     }
 
-    /// Whether the ad offers anything. False if the service has withdrawn.
+    /// Whether the ad offers any path or flow. A service withdraws by sending an ad that offers nothing.
     pub fn offers(&self) -> bool {
         !self.serves.is_empty() || !self.flows.is_empty()
     }
@@ -100,7 +105,7 @@ impl Ad {
         self.instance == other.instance && (!self.instance.is_empty() || self.url == other.url)
     }
 
-    /// Returns a hash that directors exchange in place of an ad that both already have.
+    /// Returns a hash of the ad. If two directors both have the ad already, they exchange only this hash.
     pub(super) fn digest(&self) -> u64 {
         Rng::from_seed(0)
             .fork(&format!("{} {} {} {}", self.started, self.generation, self.url, self.instance))
@@ -108,8 +113,8 @@ impl Ad {
     }
 }
 
-/// An `http://` or `https://` URL with a host and an optional path. A further path can be appended to it, and it is
-/// valid in a header.
+/// An `http://` or `https://` URL with a host and an optional path. It is safe to append a path to the URL, and to use
+/// the URL in an HTTP header.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(try_from = "String")]
 pub struct BaseUrl(String);

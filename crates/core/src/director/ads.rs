@@ -1,4 +1,5 @@
-//! The table of advertisements. For each service name it holds the newest ad and when that was last received.
+//! The table of advertisements. For each service name, it holds the newest ad and the time at which the ad was last
+//! received.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,13 +11,13 @@ use crate::{id::ServiceName, moment::Moment};
 pub struct AdRecord {
     /// The advertisement.
     pub ad: Ad,
-    /// A lower bound on when any director last received this ad from its service.
+    /// The latest time at which any director is known to have received this ad from its service.
     pub last_seen: Moment,
     digest: u64,
     /// The table's sequence number when the ad was last replaced.
     changed: u64,
-    /// The table's sequence number when this record last had an update for peers, and the value of `heard` at that
-    /// time.
+    /// The table's sequence number and this record's `last_seen`, as they were when the record last had an update for
+    /// other directors.
     published: (u64, Moment),
 }
 
@@ -31,7 +32,7 @@ impl AdRecord {
 pub enum AdRejection {
     /// The same process has already sent a newer ad, with this generation.
     Older(u64),
-    /// Another process, at this URL, is using the name.
+    /// The service name is in use by another process, which has this URL.
     NameTaken(BaseUrl),
     /// The ad's URL points to a director, which would cause a redirect loop.
     RedirectLoop,
@@ -44,7 +45,7 @@ pub(super) struct Ads {
     pub(super) by_prefix: BTreeMap<Prefix, BTreeSet<ServiceName>>,
     /// The services that hold flows, that is, Tenure nodes.
     pub(super) nodes: BTreeSet<ServiceName>,
-    /// The table's sequence number, which increases whenever there is an update for peers.
+    /// The table's sequence number. It increases with every update that other directors need to receive.
     pub(super) number: u64,
 }
 
@@ -58,11 +59,13 @@ impl Ads {
                     ad.generation = ad.generation.saturating_add(u64::from(ad != held.ad));
                 }
             } else if ad.started <= held.ad.started {
-                // Also reject the ad if both have withdrawn, or the two would keep replacing each other.
+                // If both processes have withdrawn, the new ad is rejected too. Otherwise their ads would keep
+                // replacing each other.
                 if held.is_live(now) && (held.ad.offers() || !ad.offers()) {
                     return Err(AdRejection::NameTaken(held.ad.url.clone()));
                 }
-                // An expired ad does not block a new process, so a wrong clock causes a delay of at most one `ttl`.
+                // The stored ad has expired or was withdrawn, so let the new process replace it even though its start
+                // time is not later. A process with a wrong clock is therefore delayed by at most one `ttl`.
                 ad.started = held.ad.started.saturating_add(1);
             }
             if ad != held.ad && (ad.started, ad.generation) <= (held.ad.started, held.ad.generation) {
@@ -81,8 +84,9 @@ impl Ads {
             (Some(ad), _) => self.replace(name, ad, last_seen),
             (None, Some(held)) if held.digest == digest => {
                 held.last_seen = held.last_seen.max(last_seen);
-                // Pass a refresh on to peers once per sixth of the `ttl`. A smaller step would circulate endlessly, and
-                // a larger one could let a live service expire on other directors.
+                // Send the new `last_seen` to other directors only when it has advanced by a sixth of the `ttl`. With a
+                // smaller threshold, directors would pass updates back and forth endlessly. With a larger one, a live
+                // service could expire on other directors.
                 if held.last_seen.since(held.published.1) >= held.ad.ttl.0 / 6 {
                     self.number += 1;
                     held.published = (self.number, held.last_seen);

@@ -11,9 +11,9 @@ use crate::{
 /// The result of looking up a path or a flow.
 #[derive(PartialEq, Eq, Debug)]
 pub enum Choice<'d> {
-    /// The services that offer it, best first. Never empty.
+    /// The services that offer the path or flow, best first. Never empty.
     Found(Vec<(&'d ServiceName, &'d Ad)>),
-    /// This service has it, but is not currently offered to clients.
+    /// This service has the path or flow, but clients are not being redirected to it at present.
     Withheld(&'d ServiceName, Withheld<'d>),
     /// The director does not have enough information to decide.
     Unknown,
@@ -31,15 +31,16 @@ pub enum Withheld<'d> {
 }
 
 impl Director {
-    /// Chooses the services for a path by longest matching prefix. Several services with that prefix are ranked by a
-    /// hash of name and path (rendezvous hashing), so that a path stays with its service while others come and go.
+    /// Returns the services with the longest prefix that matches the path. If there are several, they are ranked by a
+    /// hash of the service name and the path (rendezvous hashing). A path therefore stays with the same service when
+    /// other services are added or removed.
     pub fn choose(&self, now: Moment, path: &str) -> Choice<'_> {
         let path = normalized(path);
         for prefix in std::iter::successors(Some(&*path), |path| Some(path.rsplit_once('/')?.0)) {
             let mut names: Vec<&ServiceName> = self.ads.by_prefix.get(prefix).into_iter().flatten().collect();
             names.sort_by_cached_key(|name| Reverse(Rng::from_seed(0).fork(&path).fork(name.as_str()).next_u64()));
-            // Do not fall back to a shorter prefix. That service would respond with 404 for data that is only
-            // temporarily unavailable, and would accept uploads meant for the other service.
+            // Do not fall back to a service with a shorter matching prefix. It would return 404 for data that is only
+            // temporarily unavailable, and would accept uploads that are not meant for it.
             if let Some(choice) = self.offered(now, &names) {
                 return choice;
             }
@@ -47,8 +48,8 @@ impl Director {
         if self.is_warm(now) { Choice::Nowhere } else { Choice::Unknown }
     }
 
-    /// Chooses the live node that advertises the flow with the highest fencing token. Never returns
-    /// [`Choice::Nowhere`], because a flow that no node advertises may be suspended or moving.
+    /// Among the live nodes that advertise the flow, chooses the one with the highest fencing token. Never returns
+    /// [`Choice::Nowhere`]: a flow that no node advertises may still exist, and be suspended or moving.
     pub fn holder(&self, now: Moment, flow: &FlowId) -> Choice<'_> {
         let token = |name: &ServiceName| self.ads.records[name].ad.flows.get(flow);
         let mut names: Vec<&ServiceName> = self.ads.nodes.iter().filter(|name| token(name).is_some()).collect();

@@ -1,6 +1,7 @@
-//! Downtimes, with which an operator takes a service out of rotation. Unlike an advertisement, a downtime is sent only
-//! once. A downtime that is ended early is therefore remembered until its original end, or a director that was offline
-//! would bring it back.
+//! Downtimes. An operator sets a downtime to take a service out of rotation.
+//!
+//! Unlike an advertisement, a downtime is not resent periodically. If it is ended early, directors remember that until
+//! the original end time. Otherwise a director that was offline in the meantime would reinstate the downtime.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -12,12 +13,14 @@ use crate::{id::ServiceName, moment::Moment};
 /// Maximum length of a downtime: one year.
 pub const MAX_DOWNTIME_PERIOD: Duration = Duration::from_secs(8760 * 3600);
 
-/// A downtime, with its durations relative to the moment at which it was sent or stored.
+/// A downtime in the form in which it is sent or stored. Its durations are counted from the moment of sending or
+/// storing.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Downtime {
     /// The service that is in downtime.
     pub service: ServiceName,
-    /// A sequence number and the ID of the director that assigned it. The higher rank wins a conflict.
+    /// A sequence number, and the ID of the director that assigned it. If two downtimes for one service conflict, the
+    /// one with the higher rank wins.
     pub rank: (u64, u64),
     /// Time until the downtime ends, in milliseconds.
     pub left_ms: u64,

@@ -1,9 +1,11 @@
-//! The director. It receives advertisements from services, polls the other directors for updates, and looks up which
-//! service has a path or a flow.
+//! The director. It receives advertisements (ads) from services, polls the other directors for updates, and looks up
+//! which service has a path or a flow.
 //!
-//! Directors do not use consensus. Ads are totally ordered, the greater one wins every merge, and state is re-sent
-//! until all directors converge. Times are exchanged as ages, so clocks are never compared. An age is subtracted from
-//! `now`, so the clock passed in must not start near zero.
+//! Directors do not use consensus. Instead, ads have a total order, and a merge always keeps the higher of two ads.
+//! Directors resend their state until they all converge.
+//!
+//! Directors exchange ages instead of timestamps, so their clocks are never compared. A received age is subtracted from
+//! `now`, so the clock that the caller passes in must not start near zero.
 
 mod ad;
 mod ads;
@@ -26,8 +28,8 @@ pub use prefix::Prefix;
 use self::{ads::Ads, downtimes::Downtimes};
 use crate::{id::ServiceName, moment::Moment};
 
-/// An ad or a director that has not been seen for this long is forgotten. All directors do so at about the same time,
-/// so no tombstones are needed.
+/// An ad or a director that has not been seen for this long is forgotten. All directors forget it at about the same
+/// time, so no tombstones are needed.
 pub const RETENTION_PERIOD: Duration = Duration::from_secs(3600);
 /// After running for this long, a director has received an advertisement from every live service.
 pub const WARM_UP_PERIOD: Duration = Duration::from_secs(15);
@@ -42,7 +44,7 @@ pub struct Director {
     ads: Ads,
     downtimes: Downtimes,
     peers: DirectorSet,
-    /// The end of the warm-up. From then on, a path that this director does not know does not exist.
+    /// The time at which the warm-up ends. From then on, this director assumes that it knows every path that exists.
     warm_at: Moment,
     ticked: Moment,
     swept: Moment,
@@ -71,8 +73,9 @@ impl Director {
         self.ads.receive(now, name, ad)
     }
 
-    /// Starts a downtime of length `span` for a service; a zero `span` ends its downtime. `hint` is the wall-clock
-    /// time, which ranks this change above earlier ones that this director has not seen.
+    /// Starts a downtime of length `span` for a service, or ends its downtime if `span` is zero. `hint` is the
+    /// wall-clock time. It is used as the sequence number, so that this change overrides earlier changes that this
+    /// director has not seen yet.
     pub fn set_downtime(&mut self, now: Moment, name: ServiceName, span: Duration, reason: String, hint: u64) {
         self.downtimes.set(now, name, span, reason, (hint, self.id));
     }
@@ -92,8 +95,8 @@ impl Director {
         self.downtimes.merge(written, downtimes);
     }
 
-    /// Advances time and returns the sync requests to send now. The caller must finish each with [`Director::merge`] or
-    /// [`Director::failed`].
+    /// Advances time and returns the sync requests to send now. The caller must report the result of each request to
+    /// [`Director::merge`] or [`Director::failed`].
     pub fn tick(&mut self, now: Moment) -> Vec<(BaseUrl, DirectorSyncRequest)> {
         if now.since(self.ticked) > SUSPEND_THRESHOLD {
             self.warm_at = now.after(WARM_UP_PERIOD);
@@ -108,8 +111,8 @@ impl Director {
         due.map(|(url, after)| (url, DirectorSyncRequest { who: self.id, url: self.url.clone(), after })).collect()
     }
 
-    /// Responds to a sync request with the updates that the caller lacks. Returns `None` if the caller is a different
-    /// director with this one's URL, because the two could never synchronise.
+    /// Responds to a sync request with the updates that the requesting director lacks. Returns `None` if the request
+    /// comes from another director that claims this director's URL, because the two could never synchronise.
     pub fn page(&mut self, now: Moment, request: DirectorSyncRequest) -> Option<SyncPage> {
         let upto = Bookmark { of: self.id, ads: self.ads.number, downtimes: self.downtimes.version };
         let after = if request.who == self.id {
@@ -131,8 +134,9 @@ impl Director {
         })
     }
 
-    /// Merges the response to a sync request sent to `from`. Its ages are counted from when the request was sent, or
-    /// every slow hop would make a dead service look more recently seen.
+    /// Merges the response to a sync request that was sent to `from`. The ages in the response are counted back from
+    /// the time at which the request was sent. If they were counted from its arrival, each slow exchange would make a
+    /// dead service appear to have been seen more recently.
     pub fn merge(&mut self, now: Moment, from: &BaseUrl, page: SyncPage) {
         let Some(sent_at) = self.peers.sent_at(from) else { return };
         if page.upto.of == self.id {
@@ -155,7 +159,7 @@ impl Director {
         }
     }
 
-    /// Records that the sync request to `url` failed. Returns true for the first failure in a row.
+    /// Records that the sync request to `url` failed. Returns true unless the previous request also failed.
     pub fn failed(&mut self, now: Moment, url: &BaseUrl) -> bool {
         self.peers.failed(now, url)
     }

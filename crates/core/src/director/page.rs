@@ -1,4 +1,4 @@
-//! The messages with which directors synchronise.
+//! The messages that directors exchange to synchronise their state.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,7 +12,7 @@ pub struct DirectorSyncRequest {
     pub who: u64,
     /// The URL at which the caller can be reached.
     pub url: BaseUrl,
-    /// The bookmark of the changes that the caller already has.
+    /// A bookmark that shows which changes the caller already has.
     pub after: Option<Bookmark>,
 }
 
@@ -38,14 +38,14 @@ pub struct SyncPage {
     pub is_settled: bool,
     /// The ads that changed or were refreshed.
     pub ads: Vec<PageEntry>,
-    /// All downtimes if any has changed, and otherwise none.
+    /// The complete list of downtimes if any downtime has changed. Otherwise empty.
     pub downtimes: Vec<Downtime>,
     /// The directors known to the responder, each with the time since it was last seen, in milliseconds.
     pub directors: Vec<(BaseUrl, u64)>,
 }
 
-/// A service's name, its ad's digest, the time since the ad was last received in milliseconds, and the ad itself if it
-/// has changed. This is a tuple without field names, because these entries make up nearly all traffic between
-/// directors.
+/// One ad in a sync response: the service's name, the ad's digest, the milliseconds since the ad was last received, and
+/// the ad itself if it has changed. These entries make up nearly all traffic between directors, so they are sent as
+/// tuples, without field names.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct PageEntry(pub ServiceName, pub u64, pub u64, pub Option<Ad>);

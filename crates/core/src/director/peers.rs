@@ -1,5 +1,5 @@
-//! The set of known directors. A director that fails is polled less often but is never removed for that, because a set
-//! that shrinks on failures would eventually cause an outage.
+//! The set of known directors. If requests to a director fail, it is polled less often, but the failures never remove
+//! it from the set. A set that shrank with each failure would eventually cause an outage.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -8,7 +8,8 @@ use crate::moment::Moment;
 
 /// Interval at which a director polls each of its peers.
 pub const SYNC_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval for polling an alias of a known director. The alias may later resolve to a different director.
+/// Interval for polling an alias, which is a second URL of a known director. It is still polled because it may later
+/// resolve to a different director.
 const ALIAS_SYNC_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum backoff after failed requests. The delay doubles up to this.
 const MAX_SYNC_BACKOFF: Duration = Duration::from_secs(8);
@@ -21,7 +22,8 @@ pub struct DirectorSet(BTreeMap<BaseUrl, Peer>);
 #[derive(Debug, Default)]
 struct Peer {
     is_configured: bool,
-    /// When a director with this as its own URL was last seen, directly or through a peer.
+    /// When the director was last seen, directly or through a peer. Only set if this entry is the director's own URL
+    /// rather than an alias.
     last_seen: Option<Moment>,
     /// When the request in flight was sent, if there is one.
     sent_at: Option<Moment>,
@@ -84,14 +86,15 @@ impl DirectorSet {
         self.0.get(url)?.sent_at
     }
 
-    /// Records a response from `url`. An alias is polled less often while its director responds under its `own` URL.
+    /// Records a response from `url`. `own` is the URL that the responding director gives as its own. If the two
+    /// differ, `url` is an alias, and is polled less often for as long as `own` responds.
     pub(super) fn responded(&mut self, url: &BaseUrl, own: &BaseUrl, bookmark: Option<Bookmark>) {
         let is_spare = url != own && self.0.get(own).is_some_and(|peer| peer.failures == 0 && peer.bookmark.is_some());
         self.schedule_next(url, if is_spare { ALIAS_SYNC_INTERVAL } else { SYNC_INTERVAL }, bookmark);
     }
 
-    /// Records that `url` resolved to this director. It is still polled, because it may be a name shared by all
-    /// directors and the only way to find the others.
+    /// Records that `url` resolved to this director itself. The URL is still polled, because it may be a host name that
+    /// all directors share, and the only way to find the others.
     pub(super) fn resolved_to_self(&mut self, url: &BaseUrl) {
         let is_alone = self.0.values().all(|peer| peer.last_seen.is_none());
         self.schedule_next(url, if is_alone { MAX_SYNC_BACKOFF } else { ALIAS_SYNC_INTERVAL }, None);
@@ -105,7 +108,7 @@ impl DirectorSet {
         }
     }
 
-    /// Records a failed request and backs off. Returns true for the first failure in a row.
+    /// Records a failed request and backs off. Returns true unless the previous request also failed.
     pub(super) fn failed(&mut self, now: Moment, url: &BaseUrl) -> bool {
         let Some(peer) = self.0.get_mut(url) else { return false };
         (peer.sent_at, peer.due) = (None, now.after(MAX_SYNC_BACKOFF.min(SYNC_INTERVAL * (1 << peer.failures.min(8)))));

@@ -15,11 +15,11 @@ struct Scenario {
     servers: BTreeMap<NodeName, FailureDetector>,
     /// The nodes whose process has died.
     dead: BTreeSet<NodeName>,
-    /// Pairs `(from, to)` between which a firewall refuses connections on behalf of `to`.
+    /// Pairs `(from, to)` for which a firewall refuses the connections that `from` makes to `to`.
     firewalls: BTreeSet<(NodeName, NodeName)>,
     /// The servers that receive no reports from other servers.
     deaf: BTreeSet<NodeName>,
-    /// The suspicions that were to be written, as (suspected node, writing server, delay in milliseconds).
+    /// The `Suspect` effects returned so far, as (suspected node, server that returned it, delay in milliseconds).
     suspicions: Vec<(String, String, u64)>,
 }
 

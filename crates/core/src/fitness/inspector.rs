@@ -1,5 +1,5 @@
-//! Runs one node's share of the fitness checks: chooses the checks for each round and draws conclusions from their
-//! results.
+//! Manages the fitness checks of one node. It chooses which checks to run in each round, and decides from their results
+//! whether the node is at fault.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,25 +15,27 @@ use crate::{
     placement::input::Labels,
 };
 
-/// Number of consecutive checks that must fail on this node while a witness gets further, before the node is at fault.
-/// A single failure could come from the last moments of an outage that affected all nodes.
+/// Number of consecutive failed checks after which this node is considered at fault. A failure only counts if a witness
+/// (another node that repeats the check) reached a later stage. One failure is not enough, because it could come from
+/// the last moments of an outage that affected all nodes.
 const MIN_CONFIRMATIONS: u32 = 2;
-/// A witness that has not published a result within this time is assumed to fail the check too.
+/// If a witness (another node that repeats the check) has not published a result within this time, the check is assumed
+/// to fail there too.
 const WITNESS_TIMEOUT: Duration = Duration::from_secs(20);
-/// Delay before the same needs are checked again after a failure that all nodes share. It limits the writes to the
-/// store during a long outage.
+/// Delay before a check is repeated if it failed on the other nodes too. It limits the writes to the store during a
+/// long outage.
 const SHARED_FAILURE_RECHECK_DELAY: Duration = Duration::from_secs(20);
-/// Delay before the same needs are checked again after a check that passed even though flows are failing.
+/// Delay before a check is repeated if it passed even though flows are failing.
 const PASSED_RECHECK_DELAY: Duration = Duration::from_secs(3);
-/// Maximum number of checks that a node repeats for other nodes at a time.
+/// Maximum number of checks that a node runs at one time as a witness for other nodes.
 const MAX_TESTIMONIES: usize = 4 * MAX_FAILURES;
 
-/// The flow and needs that a check examines.
+/// The subject of a check: a flow, and what that flow needs from its node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Subject {
     /// The flow whose document is used.
     pub flow: FlowId,
-    /// The needs that the document is expected to have.
+    /// The expected hash of what the flow needs from its node.
     pub needs: Needs,
 }
 
@@ -44,7 +46,8 @@ pub enum CheckResult {
     Passed,
     /// The node lacks something that the flow needs.
     Failed(Reason),
-    /// The flow was deleted or stopped, or its needs have changed.
+    /// The check no longer applies, because the flow was deleted or stopped, or now needs different things from its
+    /// node.
     Obsolete,
 }
 
@@ -66,7 +69,7 @@ struct Case {
     error: Option<Reason>,
     since: Moment,
     witnesses: Vec<NodeName>,
-    /// Whether a witness had got further than this node when the current round began.
+    /// Whether a witness had reached a later stage of the check than this node when the current round of checks began.
     is_contradicted: bool,
     confirmations: u32,
     is_from_start: bool,
@@ -78,8 +81,8 @@ impl Inspector {
         Inspector { me, cases: BTreeMap::new(), paused: BTreeMap::new(), testimonies: BTreeMap::new() }
     }
 
-    /// Starts checking a flow, unless the limit is reached or its needs are already being checked or paused. Returns
-    /// true if the check was added.
+    /// Starts checking a flow, and returns true. Returns false instead if [`MAX_FAILURES`] checks are already in
+    /// progress, or if a check with the same [`Needs`] is in progress or was completed too recently.
     pub fn examine(&mut self, now: Moment, needs: Needs, document: &Document, is_from_start: bool) -> bool {
         self.paused.retain(|_, until| now < *until);
         if self.cases.len() >= MAX_FAILURES || self.cases.contains_key(&needs) || self.paused.contains_key(&needs) {
@@ -99,12 +102,13 @@ impl Inspector {
         true
     }
 
-    /// Continues a check with another flow that has the same needs.
+    /// Switches a check to another flow that has the same [`Needs`].
     pub fn substitute(&mut self, needs: Needs, flow: FlowId) {
         self.cases.entry(needs).and_modify(|case| case.flow = flow);
     }
 
-    /// Begins a round and returns the checks to run: this node's own, and those that other nodes have requested.
+    /// Begins a round of checks and returns the checks to run: this node's own, and those that other nodes have
+    /// requested.
     pub fn begin_round(&mut self, cluster: &ClusterState) -> Vec<Subject> {
         for (needs, case) in &mut self.cases {
             case.is_contradicted = case.is_contradicted_by(*needs, cluster);
@@ -114,8 +118,8 @@ impl Inspector {
         due.into_iter().map(|(needs, flow)| Subject { flow: flow.clone(), needs }).collect()
     }
 
-    /// Ends a round and records its results. A check that has no result, because its document could not be read, is
-    /// left unchanged.
+    /// Ends a round of checks and records the results. A check has no result if its flow document could not be read,
+    /// and is then left unchanged.
     pub fn end_round(&mut self, now: Moment, cluster: &ClusterState, results: Vec<(Needs, CheckResult)>) {
         let requested: BTreeSet<Needs> = self.requests(cluster).into_keys().collect();
         for (needs, result) in results {
@@ -161,7 +165,7 @@ impl Inspector {
         }
     }
 
-    /// Returns the checks that other nodes have requested this node to repeat.
+    /// Returns the checks that other nodes have asked this node to repeat as a witness.
     fn requests<'c>(&self, cluster: &'c ClusterState) -> BTreeMap<Needs, &'c FlowId> {
         let failures = cluster.nodes.values().flat_map(|node| &node.value.self_check).flat_map(|it| &it.failures);
         let requested = failures.filter(|failure| failure.witnesses.contains(&self.me));
@@ -174,15 +178,15 @@ impl Case {
         self.confirmations >= MIN_CONFIRMATIONS
     }
 
-    /// Records a failed check. Returns false if the failure turns out to be shared with other nodes.
+    /// Records a failed check. Returns false if the check turns out to fail on other nodes too.
     fn stays_open(&mut self, now: Moment, needs: Needs, error: Reason, cluster: &ClusterState, me: &NodeName) -> bool {
         // Keep the first error message. The text of a timeout or rejection varies, and each change costs a write to the
         // store.
         if self.error.as_ref().is_none_or(|before| CheckStage::of(before) != CheckStage::of(&error)) {
             (self.error, self.since, self.confirmations, self.is_contradicted) = (Some(error), now, 0, false);
         }
-        // Once the node is at fault, the witnesses no longer matter. Otherwise a rolling deployment would clear the
-        // fault by replacing them.
+        // Once this node is known to be at fault, stop consulting the witnesses. Otherwise a rolling deployment that
+        // replaced the witnesses would clear the fault.
         if self.is_own_fault() {
             return true;
         }
@@ -196,8 +200,8 @@ impl Case {
             return true;
         }
         self.witnesses = witnesses(cluster, me, &self.require);
-        // Restart the timeout until the failure appears in this node's record, because witnesses cannot respond before
-        // that. At startup this can take a long time.
+        // Witnesses cannot respond until the failure appears in this node's store record, so keep restarting their
+        // timeout until then. At startup, publishing the record can take a long time.
         let published = cluster.nodes.get(me).and_then(|node| node.value.self_check.as_ref());
         if !published.is_some_and(|it| it.failures.iter().any(|failure| failure.needs == needs)) {
             self.since = now;
@@ -219,8 +223,9 @@ impl Case {
     }
 }
 
-/// Chooses witnesses among the nodes that could run the flow: the two oldest and the newest, so that both sides of a
-/// rolling deployment are represented. Fit nodes are preferred.
+/// Chooses the witnesses that will repeat a check, from among the nodes that could run the flow. It takes the two
+/// oldest nodes and the newest, so that a rolling deployment is represented by both old and new nodes. Fit nodes are
+/// preferred.
 fn witnesses(cluster: &ClusterState, me: &NodeName, require: &Labels) -> Vec<NodeName> {
     let mut able: Vec<_> = (cluster.nodes.iter())
         .filter(|(name, node)| *name != me && node.value.can_witness() && node.value.has_labels(require))

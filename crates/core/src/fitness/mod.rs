@@ -1,17 +1,18 @@
-//! Decides whether flows fail because of their node, or for a reason that all nodes share.
+//! Decides whether flows fail because of their node, or for a reason that affects all nodes.
 //!
-//! A *check* of a flow reads its secrets and queries its sink. It writes nothing and does not connect to the upstream. A
-//! node checks a sample of the cluster's flows before it opens its first session, and later those of its own flows that
-//! fail.
+//! A *check* of a flow reads its secrets and queries its sink. It writes nothing and does not connect to the upstream.
+//! A node checks a sample of the cluster's flows before it opens its first session. After that, it checks any of its
+//! own flows that fail. A *witness* is another node that repeats a failed check for comparison.
 //!
 //! ```text
-//!   a check fails here --> published in the node's record, with up to three witnesses
+//!   a check fails here --> published in the node's record, naming up to three witnesses
 //!                            |  the witnesses repeat the check, and publish their results
-//!                            |-- one gets further, and the check keeps failing here --> the node is unfit
-//!                            '-- none gets further --> a shared failure: nothing moves
+//!                            |-- one reaches a later stage, and the check keeps failing here --> the node is unfit
+//!                            '-- none reaches a later stage --> a shared failure: no flows move
 //! ```
 //!
-//! An unfit node is not ready, takes no more flows and gives back those that fail, until the check passes.
+//! Until the check passes, an unfit node reports that it is not ready, accepts no new flows, and gives up its failing
+//! flows so that they can run elsewhere.
 
 mod inspector;
 #[cfg(test)]
@@ -32,8 +33,8 @@ use crate::{
     moment::Rng,
 };
 
-/// Maximum number of its own checks that a node tracks at a time. A node that is at fault for this many gives back
-/// every flow, because checking the rest would take too long.
+/// Maximum number of checks that a node tracks for itself at a time. If the node is at fault in this many checks, it
+/// gives up all of its flows, because checking the remaining ones would take too long.
 pub const MAX_FAILURES: usize = 16;
 
 /// A hash of everything that a flow needs from its node: environment variables, files, a command and a database. One
@@ -65,7 +66,7 @@ pub struct SelfCheck {
 pub struct Failure {
     /// The flow that was checked.
     pub flow: FlowId,
-    /// The hash of the flow's needs.
+    /// The hash of what the flow needs from its node.
     pub needs: Needs,
     /// The error with which the check failed.
     pub reason: Reason,
@@ -73,21 +74,21 @@ pub struct Failure {
     pub witnesses: Vec<NodeName>,
     /// Whether the check has been failing ever since the node started.
     pub is_from_start: bool,
-    /// Whether this node is at fault, because a witness got further with the same check.
+    /// Whether this node is at fault, because another node reached a later stage of the same check.
     pub is_own_fault: bool,
 }
 
 /// The result of a check that this node repeated as a witness for another node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Testimony {
-    /// The needs that were checked.
+    /// Identifies the check, by the hash of what the checked flow needs from its node.
     pub needs: Needs,
     /// How far the check got.
     pub progress: CheckStage,
 }
 
-/// How far a check got. Comparing stages shows that a missing secret is a node's own fault, even while the database is
-/// down for all nodes.
+/// The stage that a check reached. Nodes compare stages rather than just success or failure. A node that lacks a secret
+/// can then be found at fault even while the database is down for all nodes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CheckStage {
@@ -114,9 +115,10 @@ pub fn may_be_local(code: Code) -> bool {
 }
 
 impl Needs {
-    /// Computes the needs of a flow.
+    /// Computes the hash of what a flow needs from its node.
     pub fn of(document: &Document) -> Needs {
-        // All sealed secrets need the same keys, but each may point to a different database.
+        // Include the sealed URL itself in the hash. All sealed secrets are decrypted with the same keys, but each URL
+        // may point to a different database.
         let database = match document.sink.database() {
             Some(Database::Sqlite(path)) => path,
             Some(Database::Postgres(url) | Database::MongoDb(url)) => match url {
@@ -139,8 +141,8 @@ impl SelfCheck {
         self.failures.iter().find(|failure| failure.is_own_fault)
     }
 
-    /// Returns true if the node may be assigned flows. It may not while it is at fault, or while a failure from its
-    /// startup is still being investigated.
+    /// Returns true if the node may be assigned flows. Returns false while the node is at fault, or while a check that
+    /// failed at startup is still being investigated.
     pub fn takes_flows(&self) -> bool {
         !self.failures.iter().any(|failure| failure.is_own_fault || failure.is_from_start)
     }
@@ -152,13 +154,14 @@ impl SelfCheck {
     }
 }
 
-/// Groups the flows by their needs and returns one flow per group, largest group first.
+/// Groups the flows by their [`Needs`] and returns one flow per group, largest group first.
 pub fn representatives<'d>(documents: impl Iterator<Item = &'d Document>) -> Vec<(Needs, &'d Document)> {
     let mut groups: BTreeMap<Needs, (usize, &Document)> = BTreeMap::new();
     for document in documents {
         let (count, chosen) = groups.entry(Needs::of(document)).or_insert((0, document));
         *count += 1;
-        // Prefer a long ID: the store is read by prefix, and a long ID is a prefix of fewer other keys.
+        // Prefer a flow with a long ID. Its document is fetched with a prefix query, and a longer prefix matches fewer
+        // other keys in the store.
         if document.id.as_str().len() > chosen.id.as_str().len() {
             *chosen = document;
         }

@@ -26,7 +26,7 @@ fn failed(code: Code) -> CheckResult {
     CheckResult::Failed(Reason::new(code, "no"))
 }
 
-/// A cluster whose nodes run one round per second and see each other's records immediately.
+/// A cluster whose nodes run one round of checks per second and see each other's store records immediately.
 struct Cluster {
     state: ClusterState,
     inspectors: Vec<Inspector>,

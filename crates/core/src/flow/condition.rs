@@ -82,8 +82,8 @@ impl FlowCondition {
         FlowCondition::ALL.into_iter().find(|condition| condition.as_str() == name)
     }
 
-    /// Returns the flag to show next to the flow's state, if any. Text for people names the state and this flag, and
-    /// never the condition itself.
+    /// Returns the flag to show next to the flow's state, if any. Human-readable output shows the state and this flag,
+    /// never the name of the condition.
     pub fn flag(self) -> Option<&'static str> {
         match self {
             FlowCondition::NeedsYou => Some("needs attention"),

@@ -1,5 +1,5 @@
-//! The guarantees of a flow's connectors, as values. The planner, `tenure explain`, the API and the documentation all
-//! derive them from here.
+//! The guarantees that a flow's source and sink provide. The planner, `tenure explain`, the API and the documentation
+//! all take them from this module.
 
 use std::fmt;
 
@@ -14,9 +14,9 @@ use super::spec::{Document, Hello, Readers, Sink, placeholders};
 pub enum Replay {
     /// Exactly once. The feed has positions and resumes from the one stored with the data.
     Resumes,
-    /// Depends on the feed. It has positions, but the flow does not send `{position}` to the upstream, so the upstream
-    /// decides where a new connection starts. Records that it skips are lost. Records that it repeats are stored again,
-    /// unless the flow has `order: increasing`.
+    /// The guarantee depends on the upstream. The feed has positions, but the flow does not send `{position}`, so the
+    /// upstream decides where a new connection starts. Records that the upstream skips are lost. Records that it
+    /// repeats are stored again, unless the flow has `order: increasing`.
     Depends,
     /// At least once. The feed resumes from a position that is stored outside the sink and may lag behind it.
     Repeats,
@@ -38,8 +38,8 @@ pub enum Fencing {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum OnLeaseLoss {
-    /// Keep the flow running. Each commit still proves to the sink that the node holds the flow. Requires a database
-    /// sink.
+    /// Keep the flow running. This is safe because the sink checks the fencing token in each commit. Requires a
+    /// database sink.
     RideThrough,
     /// Stop the flow before the session can have expired, so that it never has two readers (a strict flow). Failover
     /// takes longer.
@@ -99,7 +99,8 @@ impl fmt::Display for Replay {
         f.write_str(match self {
             Replay::Resumes => "exactly once: the feed resumes from the position stored with the data",
             Replay::Repeats => {
-                "at least once: about the last second is repeated when a node is lost, and nothing in a planned move"
+                "at least once: roughly the last second of records is repeated when a node is lost, and none \
+                 in a planned move"
             }
             Replay::Depends => {
                 "depends on the feed: the flow does not send its position, so records that the upstream \

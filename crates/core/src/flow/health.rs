@@ -1,5 +1,6 @@
-//! Tracks a flow's health across retries and holders: how long it has been failing, and which changes are worth an
-//! event. A flow that fails, is retried and fails again counts as one outage, however often its state changes.
+//! Tracks a flow's health across retries and holders: how long it has been failing, and which changes should be
+//! published as events. If a flow fails, is retried and fails again, that counts as one outage, however often its state
+//! changes.
 
 use std::time::Duration;
 
@@ -36,8 +37,8 @@ impl Health {
         }
     }
 
-    /// Returns whether the condition last observed deserves an event, and if so remembers it as reported. Call this
-    /// only when the event will be published.
+    /// Returns true if an event should be published for the last observed condition, and marks the condition as
+    /// reported. Call this only if you will publish the event.
     pub fn should_report(&mut self, condition: FlowCondition, code: Option<Code>) -> bool {
         let was_down = self.last_reported.is_some_and(|(last_reported, _)| last_reported.is_failing());
         let is_retry = match condition {
@@ -62,8 +63,8 @@ mod tests {
     const STARTING: (FlowCondition, Option<Code>) = (FlowCondition::Starting, Some(Code::Starting));
     const RUNNING: (FlowCondition, Option<Code>) = (FlowCondition::Running, None);
 
-    /// Observes the conditions one second apart. Returns the indices of those that deserve an event, and the final
-    /// health.
+    /// Feeds the conditions to a `Health`, one per second. Returns the indices of those that cause an event, and the
+    /// final `Health`.
     fn reported_changes(course: &[(FlowCondition, Option<Code>)]) -> (Vec<usize>, Health) {
         let mut health = Health::default();
         let should_report = |(second, (condition, code)): (usize, &(FlowCondition, Option<Code>))| {

@@ -55,8 +55,8 @@ macro_rules! codes {
 }
 
 codes! {
-    /// The machine-readable reason codes. Nodes exchange them only inside a [`Reason`], whose encoding ensures that
-    /// every release can read them.
+    /// The machine-readable reason codes. Nodes only exchange a code as part of a [`Reason`], which is encoded so that
+    /// older releases can read it.
     Code {
         SourceUnreachable "source_unreachable" "Upstream is unreachable"
             "The upstream refused the connection or did not respond, or its host name could not be resolved."
@@ -217,7 +217,7 @@ impl Code {
         }
     }
 
-    /// Returns this code if release 0.1.0 knows it, and otherwise the closest code that 0.1.0 knows.
+    /// Returns this code if it exists in release 0.1.0, and otherwise the most similar code that does.
     fn nearest_in_first_release(self) -> Code {
         match self {
             Code::SourceEnded | Code::Completed => Code::SourceClosed,
@@ -229,8 +229,8 @@ impl Code {
     }
 }
 
-/// The reason why a flow that should be running is not, or a warning about a running flow. The code is stable across
-/// releases; the detail is free text.
+/// Explains why a flow is not running when it should be, or gives a warning about a running flow. The code is stable
+/// across releases; the detail is free text.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(from = "WireReason", into = "WireReason")]
 pub struct Reason {
@@ -241,8 +241,8 @@ pub struct Reason {
 }
 
 /// The wire format of a [`Reason`]. Release 0.1.0 drops an entire status report if it contains an unknown code. A newer
-/// code is therefore sent as the closest code that 0.1.0 knows, with its real name in `exact`, where unknown names are
-/// ignored.
+/// code is therefore sent as the most similar code in 0.1.0. Its real name goes in the `exact` field, which a receiver
+/// ignores if it does not know the name.
 #[derive(Serialize, Deserialize)]
 struct WireReason {
     code: Code,

@@ -20,45 +20,48 @@ pub const INITIAL_URGENT_BACKOFF: Duration = Duration::from_millis(300);
 pub const MAX_URGENT_BACKOFF: Duration = Duration::from_secs(3);
 /// If a pipeline ran for at least this long before it failed, its backoff is reset to [`INITIAL_BACKOFF`].
 pub const HEALTHY_THRESHOLD: Duration = Duration::from_secs(10);
-/// How long a node that may have been replaced waits to learn of its successor, before it reports that the store has
-/// lost data.
+/// How long a node waits to learn of a new holder after it finds a higher fencing token in the sink. If the node is
+/// still the holder after this time, it reports that the store has lost data.
 pub const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How a pipeline ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Exit {
-    /// The pipeline was asked to stop. Everything that it had read is committed, or was dropped if the stop requested
-    /// that.
+    /// The pipeline was asked to stop. The records that it had read were committed, or were discarded if the stop
+    /// request specified that.
     Stopped,
     /// A finite feed has ended, and all of its records are committed.
     Finished,
     /// The pipeline failed with an error that a retry may resolve.
     Failed(Reason),
-    /// The sink holds a higher fencing token. This is not a failure, and is never retried under this epoch.
+    /// The sink rejected a write because it holds a different fencing token. If that token is higher, another holder
+    /// has taken over: this is not a failure, and the flow is not retried under the same epoch.
     Fenced {
         /// The token that the sink holds.
         by: Token,
     },
-    /// At the claim, the sink held a fencing token higher than any that the store has issued to this holder. The store
-    /// has lost data (`COORD_STORE_REGRESSED`), and the flow is parked.
+    /// When the pipeline tried to claim the fence, the sink held a token higher than any that the store has issued to
+    /// this holder. This means that the store has lost data (`COORD_STORE_REGRESSED`). The flow does not run again
+    /// until an operator restarts it.
     Regressed {
         /// The token that the sink holds.
         stored: Token,
     },
-    /// The flow was running without a confirmed session, and a fence check found a newer token or timed out.
+    /// The flow was running while its node's session was unconfirmed. It was stopped because a poll of its fence found
+    /// a higher token or timed out.
     OrphanEnded,
 }
 
 impl Exit {
-    /// Returns the exit for a source that has ended, once all its records are committed. For a command, `SourceClosed`
-    /// means that it exited successfully.
+    /// Returns the `Exit` for a pipeline whose source has ended and whose records are all committed. For an `exec`
+    /// source, `SourceClosed` means that the command exited successfully.
     pub fn of_source(flow: &Document, end: Reason) -> Exit {
         let is_sure = end.code == Code::SourceEnded || end.code == Code::SourceClosed && flow.source.exec.is_some();
         if flow.source.finite && is_sure { Exit::Finished } else { Exit::Failed(end) }
     }
 }
 
-/// The node's context for a flow whose pipeline has ended.
+/// The facts that the node needs in order to decide what to do after a pipeline has ended.
 #[derive(Clone, Copy, Debug)]
 pub struct Circumstances {
     /// The fencing token that the pipeline ran under.
@@ -74,17 +77,18 @@ pub struct Circumstances {
 /// The action to take after a pipeline has ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Next {
-    /// Restart the flow as a new attempt, after [`backoff`].
+    /// Restart the flow after a [`backoff`], with the next attempt number in its fencing token.
     Retry(Reason),
-    /// Do not restart under this grant, because another holder has claimed the sink or the feed has ended.
+    /// Do not restart the flow under the current assignment, because another holder has claimed the sink or the feed
+    /// has ended.
     Park(Reason),
-    /// Do not restart yet. If no successor appears within [`SUCCESSOR_TIMEOUT`], the store has lost data; see
-    /// [`regressed`].
+    /// Do not restart yet, because another node may have taken over. If no new holder appears within
+    /// [`SUCCESSOR_TIMEOUT`], the store has lost data; see [`regressed`].
     AwaitSuccessor {
         /// The token that the sink holds.
         stored: Token,
     },
-    /// The store has lost data; see [`regressed`]. The flow is parked until an operator restarts it.
+    /// The store has lost data; see [`regressed`]. The flow does not run again until an operator restarts it.
     Regressed {
         /// The token that the sink holds.
         stored: Token,
@@ -101,11 +105,12 @@ pub enum Next {
 pub fn after(exit: Exit, of: &Circumstances) -> Next {
     let ours = of.token;
     match exit {
-        // The sink's token is not above ours, so this is not a takeover: the sink has lost data. The next claim reads
-        // its current state.
+        // The sink's token is not higher than ours, so no other node has taken over. Instead, the sink has lost recent
+        // commits. The retry claims the fence again and reads the position that the sink has now.
         Exit::Fenced { by } if by <= ours => Next::Retry(went_back(by, ours)),
         Exit::Fenced { by } => Next::Park(fenced(by, ours)),
-        // The stored token may belong to a legitimate successor: it has the same lineage and a later epoch.
+        // The sink's token has the same lineage as ours and a higher epoch, so it may belong to a legitimate new
+        // holder.
         Exit::Regressed { stored }
             if of.may_have_successor && stored.lineage == ours.lineage && stored.epoch > ours.epoch =>
         {
@@ -125,9 +130,12 @@ pub fn after(exit: Exit, of: &Circumstances) -> Next {
     }
 }
 
-/// Returns the delay before the next HTTP request of the same attempt, after a response has ended normally. Load
-/// balancers end streams, so that alone is not a failure. Returns `None`, meaning a failure, if the response was short,
-/// the next request would be identical, and no delay was specified. `retry` is the delay that the upstream requested.
+/// Returns the delay before an `http` source sends its next request, after a response has ended normally. `retry` is
+/// the delay that the upstream requested.
+///
+/// Load balancers routinely close long streams, so the end of a response is not a failure in itself. It only counts as
+/// one if the response was short-lived, the next request would be identical, and no delay was specified. In that case,
+/// this returns `None`.
 pub fn next_request(flow: &Document, retry: Duration, has_advanced: bool, lasted: Duration) -> Option<Duration> {
     match flow.source.http.as_ref()?.every {
         Some(every) => Some(every.0.max(retry)),
@@ -136,8 +144,9 @@ pub fn next_request(flow: &Document, retry: Duration, has_advanced: bool, lasted
     }
 }
 
-/// True if an attempt made progress, so that the backoff from earlier failures is reset. Without positions, a few rows
-/// or a short connection do not count: the rows may be an error message, or the same snapshot sent on every connection.
+/// True if a run of the pipeline made progress, in which case the backoff from earlier failures is reset. For a flow
+/// without positions, a few rows or a short connection do not count as progress. The rows may be just an error message,
+/// or a snapshot that the upstream sends on every connection.
 pub fn made_progress(flow: &Document, position_moved: bool, stored: u64, lasted: Duration) -> bool {
     match flow.codec.position() {
         Some(_) => position_moved,
@@ -145,8 +154,8 @@ pub fn made_progress(flow: &Document, position_moved: bool, stored: u64, lasted:
     }
 }
 
-/// Exponential backoff with full jitter. The delay is random between zero and the doubled bound, so that a thousand
-/// flows that lost the same upstream do not all reconnect at once.
+/// Returns a retry delay using exponential backoff with full jitter. The delay is random, between zero and
+/// [`backoff_span`], so that a thousand flows that lost the same upstream do not all reconnect at once.
 pub fn backoff(failures: u32, rng: &mut Rng) -> Duration {
     rng.jitter(backoff_span(failures))
 }
@@ -157,8 +166,9 @@ pub fn backoff_span(failures: u32) -> Duration {
     INITIAL_BACKOFF.saturating_mul(1 << doublings).min(MAX_BACKOFF)
 }
 
-/// Returns the delay before retrying a failed fence operation or commit: between half and all of a bound that doubles.
-/// It is short because a user is waiting, and jittered so that ten thousand flows do not retry at once.
+/// Returns the delay before retrying a failed fence operation or commit. The upper bound doubles with each failure, and
+/// the delay is random between half of that bound and the bound itself. The delay is short because a user is waiting,
+/// and random so that ten thousand flows do not retry at once.
 pub fn urgent_backoff(before: u32, rng: &mut Rng) -> Duration {
     let span = INITIAL_URGENT_BACKOFF.saturating_mul(1 << before.min(8)).min(MAX_URGENT_BACKOFF);
     span / 2 + rng.jitter(span / 2)
@@ -166,11 +176,14 @@ pub fn urgent_backoff(before: u32, rng: &mut Rng) -> Duration {
 
 /// Returns the reason for a flow whose sink has been claimed by another holder.
 pub fn fenced(by: Token, ours: Token) -> Reason {
-    Reason::new(Code::Fenced, format!("the sink holds fencing token {by}, and this node's was {ours}"))
+    Reason::new(
+        Code::Fenced,
+        format!("the sink holds fencing token {by} from another holder, and this node's token is {ours}"),
+    )
 }
 
-/// Returns the reason for a flow whose node, while its session was unconfirmed, found another holder's token in the
-/// fence.
+/// Returns the reason for a flow that was taken over while its node's session was unconfirmed. The node detects this by
+/// finding another holder's token in the fence.
 pub fn taken_over(by: Token, ours: Token) -> Reason {
     Reason::new(Code::Fenced, format!("{}: another node has taken over", fenced(by, ours).detail))
 }
@@ -179,8 +192,8 @@ fn went_back(by: Token, ours: Token) -> Reason {
     Reason::new(
         Code::SinkRefuses,
         format!(
-            "the sink refuses fencing token {ours} although it holds {by}, which is not higher: it has gone \
-             back in time (a database failover that lost its last commits, or a restore); the flow resumes \
+            "the sink has lost recent commits, probably in a database failover or restore: it rejected \
+             fencing token {ours} even though the token that it holds, {by}, is not higher; the flow resumes \
              from the position that the sink has now"
         ),
     )
@@ -191,10 +204,10 @@ pub fn regressed(stored: Token, ours: Token) -> Reason {
     Reason::new(
         Code::CoordStoreRegressed,
         format!(
-            "the sink holds fencing token {stored}{}, but the latest that the store issued to this node is \
-             {ours}: either the store has gone back in time, or another cluster runs this flow into the same \
-             sink; the flow is parked until you restart it",
-            if stored == ours { " of another holder" } else { "" }
+            "the sink holds fencing token {stored}{}, but the latest token that the store issued to this \
+             node is {ours}: either the store was rolled back, or another cluster is running this flow into \
+             the same sink; the flow will not run until you restart it",
+            if stored == ours { " (written by another holder)" } else { "" }
         ),
     )
 }

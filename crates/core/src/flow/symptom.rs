@@ -6,10 +6,10 @@ use super::{Reason, reason::Code, vitals::STALL_REPORT_DELAY};
 
 /// This many records at the start of a feed may be a greeting or an error rather than data.
 pub const MAX_GREETING_RECORDS: u64 = 3;
-/// A flow that has had no good record shows its notice immediately after this many bad messages.
+/// If a flow has not had a good record yet, it shows a warning as soon as it has received this many bad messages.
 const IMMEDIATE_NOTICE_COUNT: u64 = 100;
-/// A flow that has had good records shows a notice only after this many consecutive bad ones, because feeds mix in a
-/// few status messages.
+/// If a flow has had good records, it shows a warning only after this many consecutive bad ones, because many feeds
+/// include occasional status messages.
 const MIN_CONSECUTIVE_BAD_RECORDS: u64 = 10;
 
 /// The kind of problem with a message.
@@ -32,16 +32,16 @@ pub struct Symptom {
     pub kind: SymptomKind,
     /// The number of such messages.
     pub count: u64,
-    /// The start of a recent such message.
+    /// The beginning of a recent message that had this problem.
     pub sample: String,
-    /// Whether the flow had a good record before them.
+    /// Whether the flow had a good record before the bad messages began.
     pub follows_good_records: bool,
 }
 
 impl Symptom {
-    /// Returns the notice for this symptom if one is due after it has `lasted` this long. The rules differ for a polled
-    /// API, which responds to each request with data or an error, and for a stream, which may send only heartbeats for
-    /// hours.
+    /// Returns a warning about this symptom, or `None` if it is too early for one. `lasted` is how long the symptom has
+    /// persisted. A polled API and a stream have different thresholds: the API responds to each request with data or an
+    /// error, whereas a stream may send only heartbeats for hours.
     pub fn notice(&self, lasted: Duration, is_polled: bool) -> Option<Reason> {
         let Symptom { kind, count, sample, follows_good_records } = self;
         let (is_long, is_many) = (lasted >= STALL_REPORT_DELAY, *count >= IMMEDIATE_NOTICE_COUNT);

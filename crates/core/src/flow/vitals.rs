@@ -20,13 +20,15 @@ pub struct Vitals {
     pub writing: Option<Duration>,
     /// How long the feed has waited for a slow sink.
     pub slow: Option<Duration>,
-    /// How long the feed has sent no record above the highest position, measured up to the last record received.
+    /// How long the feed has sent only records at or below the highest position seen so far. This is measured up to the
+    /// last record received.
     pub repeating: Option<Duration>,
-    /// Whether those repeated records are below a position already seen on the same connection.
+    /// Whether the repeated records are below a position that was already seen on the same connection.
     pub went_back: bool,
-    /// Whether records were stored whose position was not above every earlier one.
+    /// Whether any stored record had a position at or below that of an earlier record.
     pub is_out_of_order: bool,
-    /// How long the feed has been sending a single record without its terminator.
+    /// How long the current record has been incomplete, that is, without the line break or end of message that
+    /// terminates it.
     pub unended: Option<Duration>,
     /// The problem with the messages since the last good record, and how long it has lasted.
     pub symptom: Option<(Symptom, Duration)>,
@@ -81,13 +83,13 @@ impl Vitals {
         if let Some(seconds) = long(self.unended) {
             let detail = format!(
                 "the current record has been incomplete for {seconds} s; a record must end with a line break \
-                 or with its message"
+                 or at the end of a message"
             );
             return Some(Reason::new(Code::Quiet, detail));
         }
         let expected = self.freshness.filter(|expected| self.silent >= *expected)?;
         let then = self.reconnects_after.map_or(String::new(), |after| {
-            format!("; it is reopened after {} s without a record", after.as_secs_f64())
+            format!("; it will be reopened after {} s without a record", after.as_secs_f64())
         });
         let sent = self.symptom.as_ref().map_or(String::new(), |(it, _)| format!("; the upstream sent: {}", it.sample));
         let detail = format!(
@@ -110,9 +112,9 @@ impl Vitals {
     /// Returns a notice for the user about a flow that is otherwise working.
     pub fn notice(&self) -> Option<Reason> {
         let order = || {
-            let detail = "records arrived late or shared a position, and were stored; a reconnect can miss such \
-                          records, so use a position that differs for each record and always increases, if the feed \
-                          has one";
+            let detail = "records arrived late or shared a position with another record; they were stored, but a \
+                reconnect can miss such records, so use a position that differs for each record and always \
+                increases, if the feed has one";
             self.is_out_of_order.then(|| Reason::new(Code::Notice, detail))
         };
         let column = || {

@@ -35,8 +35,9 @@ impl Document {
         if problems.0.is_empty() { Ok(Spec { document: self, on_lease_loss }) } else { Err(problems.0) }
     }
 
-    /// Creates a spec that may be used only to read or raise the flow's fence. It is not validated, so that a stored
-    /// document which breaks a newer limit can still be stopped, replaced and removed.
+    /// Creates a spec without validating the document. The spec may be used only to read or raise the flow's fence.
+    /// Skipping validation means that a flow can still be stopped, replaced and removed if its stored document exceeds
+    /// a limit that was added later.
     pub fn into_fence_spec(self) -> Spec {
         let on_lease_loss = if stops_on_lease_loss(&self) { OnLeaseLoss::Stop } else { OnLeaseLoss::RideThrough };
         Spec { document: self, on_lease_loss }
@@ -67,7 +68,8 @@ impl Document {
         }
     }
 
-    /// Checks a pointer into a record or, with `^`, into the enclosing message.
+    /// Validates a JSON pointer. It points into the record or, if it starts with `^`, into the message that contains
+    /// the record.
     fn check_place(&self, path: &str, place: &str, problems: &mut ProblemList) {
         let has_messages = matches!(&self.codec, Codec::Ndjson(Ndjson { each: Some(_), .. }));
         if envelope_pointer(place).is_some() && !has_messages {
@@ -79,8 +81,13 @@ impl Document {
             );
         } else if matches!(self.codec, Codec::Lines(_)) && place.starts_with('/') {
             let fix = "use the codec ndjson, or \"\" for the whole line";
-            problems
-                .add(path, format!("{place:?} would always be NULL, because the codec lines reads plain text; {fix}"));
+            problems.add(
+                path,
+                format!(
+                    "{place:?} would always be NULL, because the `lines` codec reads plain text, which has no \
+                     fields; {fix}"
+                ),
+            );
         } else {
             check_pointer(path, envelope_pointer(place).unwrap_or(place), problems);
         }
@@ -146,7 +153,11 @@ fn check_pointer(path: &str, pointer: &str, problems: &mut ProblemList) {
     } else if let parts = pointer.matches('/').count()
         && parts > MAX_POINTER_PARTS
     {
-        problems
-            .add(path, format!("the pointer has {parts} parts; a record is nested at most {MAX_POINTER_PARTS} deep"));
+        problems.add(
+            path,
+            format!(
+                "the pointer has {parts} parts, but a record can be nested at most {MAX_POINTER_PARTS} levels deep"
+            ),
+        );
     }
 }

@@ -60,15 +60,16 @@ pub struct Ndjson {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub position: Option<Position>,
     /// A JSON pointer to an array within each message, for example `/items`. Each element of the array is a separate
-    /// record. Use `""` if the message itself is the array. A value there that is not an array is one record, and a
-    /// message with no value there has no records. In `where` and in a sink's columns, a pointer that starts with `^`,
-    /// such as `^/symbol`, refers to the enclosing message. Default: each message is one record.
+    /// record. Use `""` if the message itself is the array. If the pointer finds a value that is not an array, that
+    /// value is one record. If it finds nothing, the message has no records. In `where` and in a sink's columns, a
+    /// pointer that starts with `^`, such as `^/symbol`, refers to the enclosing message. Default: each message is one
+    /// record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub each: Option<String>,
-    /// Stores only the records that have these values, by JSON pointer: `{ /type: trade }`, or `{ /type: [trade, quote]
-    /// }` to accept any of several. A record must meet all conditions, of which there can be at most 64. `null` matches
-    /// a missing or null value. Other records are counted as filtered, and still advance the position. Default: all
-    /// records are stored.
+    /// Stores only the records that match these conditions. Each condition maps a JSON pointer to a value, as in `{
+    /// /type: trade }`, or to a list of accepted values, as in `{ /type: [trade, quote] }`. `null` matches a missing or
+    /// null value. A record must meet all conditions, and there can be at most 64. Other records are counted as
+    /// filtered, and still advance the position. Default: all records are stored.
     #[serde(rename = "where", default, skip_serializing_if = "BTreeMap::is_empty")]
     pub only: BTreeMap<String, Values>,
     /// Maximum size of a record, in bytes, from 1 to 67108864 (64 MiB). A longer record is rejected. With `each`, the

@@ -28,7 +28,7 @@ pub enum Hello {
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Step {
     /// Send this message, which may contain `{position}` and parameters. If the message is JSON, the inserted values
-    /// are escaped. Over TCP and to a command, a line break is appended if the message has none.
+    /// are escaped. For `tcp` and `exec` sources, a line break is appended if the message has none.
     Send(String),
     /// Wait for a message that meets this condition. Messages that arrive before it are treated as data.
     Expect(Condition),
@@ -46,7 +46,8 @@ pub struct Condition {
     pub is: Option<Values>,
 }
 
-/// Deserialises a present `is` field. `is: null` requires a missing or null value, which differs from omitting `is`.
+/// Deserialises the `is` field when it is present. This distinguishes `is: null`, which matches a missing or null
+/// value, from an omitted `is`.
 fn given<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Values>, D::Error> {
     Values::deserialize(deserializer).map(Some)
 }
@@ -69,8 +70,8 @@ pub struct Keepalive {
 pub struct AnswerRule {
     /// The condition that selects the messages to reply to.
     pub to: Condition,
-    /// The reply. `{/POINTER}` inserts the value at that JSON pointer in the received message, as in `{"pong":
-    /// {/ping}}`; at most 8 such pointers. Default: no reply is sent, and the message is only dropped from the data.
+    /// The reply to send. `{/POINTER}` inserts the value at that JSON pointer in the received message, as in `{"pong":
+    /// {/ping}}`. A reply may have at most 8 such pointers. Default: the matching message is discarded without a reply.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub send: Option<String>,
 }

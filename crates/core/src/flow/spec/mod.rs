@@ -44,7 +44,7 @@ pub const MIN_REPEAT_INTERVAL: Duration = Duration::from_secs(1);
 pub const MAX_WHERE_CONDITIONS: usize = 64;
 /// Maximum number of parts in a JSON pointer, which is also the maximum nesting depth of a record.
 pub const MAX_POINTER_PARTS: usize = 127;
-/// Maximum number of columns or fields in a sink. SQLite allows this many, and PostgreSQL 1,600.
+/// Maximum number of columns or fields in a sink. This is SQLite's limit; PostgreSQL allows only 1,600.
 pub const MAX_COLUMNS: usize = 2_000;
 /// Maximum for `placement.weight`.
 pub const MAX_WEIGHT: i64 = 1_000_000;
@@ -141,7 +141,7 @@ pub struct Supervision {
 impl Document {
     /// True if both documents result in the same pipeline, so that a change between them needs no restart.
     pub fn same_pipeline(&self, other: &Document) -> bool {
-        // Destructure every field, so that adding a field forces a decision here.
+        // Destructure every field, so that a new field does not compile until it is handled here.
         let Document { id, labels: _, params, source, codec, sink, placement: _, supervision: _ } = self;
         (id, params, source, codec, sink) == (&other.id, &other.params, &other.source, &other.codec, &other.sink)
     }
@@ -153,9 +153,9 @@ impl Document {
             && matches!(&self.codec, Codec::Ndjson(Ndjson { each: None, position: Some(position), .. }) if is_id(position))
     }
 
-    /// Returns the idle timeout after which the connection is reopened, if there is one. A flow without positions has
-    /// no default, because it would store whatever the feed repeats on each connection. A polled response times out
-    /// after at least a minute.
+    /// Returns the idle timeout after which the connection is reopened, if there is one. A streaming flow without
+    /// positions has no default timeout, because each reconnect would store any records that the feed sends again. For
+    /// a polled source, the default is at least a minute.
     pub fn reconnects_after(&self) -> Option<Duration> {
         let Supervision { freshness, reconnect, .. } = self.supervision;
         let usual = || self.codec.position().and(freshness).map(|span| (span.0 * 4).max(Duration::from_secs(60)));

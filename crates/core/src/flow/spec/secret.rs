@@ -27,12 +27,13 @@ pub enum Secret {
     /// The secret itself. The server that receives the document seals (encrypts) it before storing it.
     Value(String),
     /// The encrypted form in which the cluster stores a `value`. You do not write this yourself. API responses show it
-    /// as `***`, which cannot be applied back.
+    /// as `***`, and a document that contains this mask cannot be applied.
     Sealed(#[schemars(with = "String")] Sealed),
 }
 
-/// An encrypted secret in the form `KEY.NONCE.CIPHERTEXT`. The nonce is derived from the secret alone and is the only
-/// part that is compared, so re-encrypting a secret with another key does not change its flow.
+/// An encrypted secret in the form `KEY.NONCE.CIPHERTEXT`. Two sealed secrets are equal if their nonces are equal, and
+/// the nonce depends only on the plain text. Re-encrypting a secret with another key therefore does not count as a
+/// change to its flow.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Sealed(pub String);

@@ -146,8 +146,8 @@ impl FieldType {
     }
 }
 
-/// Identifies a database as it is written in a document. A secret is compared by its reference, because only the nodes
-/// know its value.
+/// Identifies a database as it is written in a flow document. Secret URLs are compared by their variable name or file
+/// path, because only the node that runs the flow knows their value.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Database {
     /// A database file, relative to the working directory.

@@ -28,7 +28,7 @@ pub struct Source {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub exec: Option<Exec>,
     /// How many connections the upstream allows per feed. With `one`, the flow is strict by default: the next node
-    /// connects only after the previous one has let go. Default: `many`.
+    /// connects only after the previous node has disconnected. Default: `many`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub readers: Option<Readers>,
     /// Whether the flow completes when its feed ends, that is, when the command exits with status 0 or the WebSocket
@@ -38,8 +38,8 @@ pub struct Source {
     pub finite: bool,
 }
 
-/// A reference to one source and its settings. [`Source`] is the document's form, which also has `readers` and
-/// `finite`.
+/// A reference to the settings of one kind of source. In a flow document, the source is a [`Source`], which also has
+/// `readers` and `finite`.
 #[derive(Clone, Copy, Debug)]
 pub enum SourceKind<'s> {
     /// The `tcp` source.

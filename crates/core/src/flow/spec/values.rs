@@ -1,4 +1,4 @@
-//! The values that conditions compare records with.
+//! The expected values in a condition, which are compared with a field of a record or message.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};

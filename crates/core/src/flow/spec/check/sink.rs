@@ -26,7 +26,8 @@ impl Document {
         if parts.len() > parts_max || !parts.iter().all(|p| is_sql_name(p)) {
             problems.add(format!("sink.{name}.table"), format!("{table:?} is not a table name: use at most 63 letters, digits and '_', and do not start with a digit"));
         }
-        // SQLite ignores the case of names. PostgreSQL does not, because Tenure quotes them.
+        // Table names are case-insensitive in SQLite. In PostgreSQL they are case-sensitive, because Tenure quotes
+        // them.
         let folded = if name == "sqlite" { table.to_ascii_lowercase() } else { table.clone() };
         if folded.rsplit('.').next().is_some_and(|table| table.starts_with("tenure_")) {
             problems.add(

@@ -8,9 +8,11 @@ use crate::flow::spec::{
     Subprotocols, Text, leading, placeholders,
 };
 
-/// Maximum number of placeholders in a flow. Each copies a possibly long parameter into an outgoing message.
+/// Maximum number of placeholders in a flow. This limits the size of outgoing messages, because each placeholder can
+/// expand to a long parameter.
 const MAX_PLACEHOLDERS: usize = 500;
-/// Maximum number of `{/pointer}` placeholders in one reply. Each copies a part of the upstream's message.
+/// Maximum number of `{/pointer}` placeholders in one reply. This limits the size of the reply, because each
+/// placeholder copies a part of the upstream's message.
 const MAX_ANSWER_POINTERS: usize = 8;
 
 impl Document {
@@ -89,8 +91,9 @@ impl Document {
         }
     }
 
-    /// Checks a URL's scheme and port. If the URL starts with a `{ text: }` parameter, that parameter is checked
-    /// instead. If it starts with a secret, it is checked only when connecting.
+    /// Validates a URL's scheme and port. If the URL starts with a placeholder for a `{ text: }` parameter, the
+    /// parameter's value is validated instead. If it starts with a placeholder for a secret, the URL is not validated
+    /// until the flow connects.
     pub(super) fn check_url(&self, path: &str, scheme: &str, url: &str, problems: &mut ProblemList) {
         let (path, url) = match leading(url).and_then(|(name, _)| self.params.get_key_value(name)) {
             Some((_, Text::Secret(_))) => return,

@@ -1,5 +1,5 @@
-//! Validates a column's `type`. The type is inserted into `CREATE TABLE`, so it must not be able to end its column
-//! definition.
+//! Validates a column's `type`. The type is inserted into a `CREATE TABLE` statement as written, so it must not be able
+//! to inject SQL beyond the column definition.
 
 /// Maximum length of a type, in bytes. Nodes of release 0.2.0 reject anything longer.
 const MAX_LENGTH: usize = 63;
@@ -7,8 +7,9 @@ const MAX_LENGTH: usize = 63;
 /// Words that start an expression, that refer to another table, or that make SQLite drop rows (`on conflict`).
 const FORBIDDEN_WORDS: [&str; 7] = ["as", "check", "conflict", "default", "generated", "references", "select"];
 
-/// True if `text` consists of words, such as `double precision` or `bigint primary key`. It may also have a schema
-/// before the first word, one list of modifiers such as `(10,2)` or `(Point,4326)`, and array brackets.
+/// True if `text` is an acceptable SQL type. A type consists of words, such as `double precision` or `bigint primary
+/// key`. It may also have a schema before the first word, one list of modifiers such as `(10,2)` or `(Point,4326)`, and
+/// array brackets.
 pub(super) fn is_valid(text: &str) -> bool {
     let (name, modifiers, rest) = match text.split_once('(') {
         None => (text, None, ""),
