@@ -19,17 +19,17 @@ use crate::{
 pub struct Validity(Arc<AtomicU64>);
 
 impl Validity {
-    /// Creates a validity that ends at `until`.
+    /// Creates a `Validity` that expires at `until`.
     pub fn until(until: Moment) -> Validity {
         Validity(Arc::new(AtomicU64::new(until.0)))
     }
 
-    /// Sets the end of the validity. It must never be extended beyond what an acknowledged renewal guarantees.
+    /// Sets the expiry time. Never set it later than an acknowledged renewal of the session guarantees.
     pub fn set(&self, until: Moment) {
         self.0.store(until.0, Ordering::Release);
     }
 
-    /// Returns the current end of the validity.
+    /// Returns the current expiry time.
     pub fn get(&self) -> Moment {
         Moment(self.0.load(Ordering::Acquire))
     }
@@ -53,12 +53,13 @@ pub struct Grant {
     pub origin: u64,
     /// Determines whether a write needs a live session, or is protected by the fence alone.
     pub on_lease_loss: OnLeaseLoss,
-    /// The session's validity.
+    /// The time until which the holder's session is known to be valid.
     pub validity: Validity,
 }
 
-/// Proof that a grant may be used for a write. A strict flow's permit expires with the session's validity, and a write
-/// in progress is aborted at that point. A fenced flow's permit never expires, because the sink rejects stale writes.
+/// Proof that a grant may be used for a write. A strict flow's permit expires when the session is no longer known to be
+/// valid, and any write in progress is then aborted. A fenced flow's permit never expires, because the sink rejects
+/// writes from a former holder.
 #[derive(Clone, Copy, Debug)]
 pub struct Permit<'g> {
     /// The grant that issued this permit.
@@ -69,7 +70,7 @@ pub struct Permit<'g> {
 }
 
 impl Grant {
-    /// Returns a permit, unless the flow is strict and the session's validity has ended.
+    /// Returns a permit, or `None` if the flow is strict and the session is no longer known to be valid.
     pub fn permit(&self, now: Moment) -> Option<Permit<'_>> {
         match self.on_lease_loss {
             OnLeaseLoss::RideThrough => Some(Permit { grant: self, until: None }),

@@ -25,13 +25,13 @@ pub struct CatalogName(Arc<str>);
 #[serde(try_from = "String", into = "String")]
 pub struct ServiceName(Arc<str>);
 
-/// Identifies one session of a node, which lasts as long as one store lease. The value is the revision that created the
-/// node's record, so later sessions always compare greater.
+/// Identifies one session of a node. A session lasts as long as its lease in the store. The value is the store revision
+/// that created the node's record, so a later session always has a higher ID.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct SessionId(pub u64);
 
-/// The number that the store assigns to a commit, in the form that the state machines use.
+/// A store revision: the sequence number that the store assigns to a commit. The state machines use this type for it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Revision(pub u64);

@@ -1,5 +1,5 @@
-//! Combines a flow's records into a single [`Lifecycle`] value. Both the planner's input and the coordinator's
-//! decisions are derived from it, so they cannot disagree.
+//! Combines a flow's store records into a single [`Lifecycle`] value. Both the planner's input and the coordinator's
+//! decisions are derived from this value, so they cannot disagree.
 //!
 //! In this table, the rows are the desired state and the columns are the state of the assignment.
 //!
@@ -11,9 +11,10 @@
 //!  stop, stop recorded   Stopped, or ToForget if the flow is to be deleted
 //! ```
 //!
-//! If the sink has a fence, only raising the fence proves a stop. A holder that was frozen, or that released the flow
-//! without a response from its sink, may still have a commit in flight. A stop record with the same owner as the
-//! released assignment shows that the fence was raised.
+//! If the sink has a fence, the only proof that a flow has stopped writing is that its fence was raised. Until then, a
+//! commit may still be in flight from a holder that was frozen, or that released the flow without a response from its
+//! sink. The fence is known to have been raised if the stop record's token has the same lineage and epoch as the
+//! released assignment.
 
 use std::sync::Arc;
 
@@ -64,7 +65,7 @@ pub enum Lifecycle {
         from: NodeName,
         /// The next holder.
         to: NodeName,
-        /// Whether the next holder's intended session still exists.
+        /// Whether the session that the next holder had when the move was planned still exists.
         to_live: bool,
         /// The reason for the move.
         why: Why,
@@ -88,8 +89,8 @@ pub enum Lifecycle {
     },
     /// No node holds the flow any more, but its fence must still be raised.
     ToClose {
-        /// A session that must have ended first, or `None` if there is no need to wait, as when the holder released the
-        /// flow.
+        /// A session that must end before the fence is raised. `None` if there is no need to wait, for example because
+        /// the holder released the flow.
         after: Option<(NodeName, SessionId)>,
     },
     /// The flow can no longer be running anywhere. Only the stop record remains to be written.
@@ -129,9 +130,10 @@ impl<'p> Records<'p> {
         }
     }
 
-    /// Returns true if the flow is strict: it stops itself when its session is unconfirmed, and guarantees that there
-    /// is no second reader. No other node may then run it while the holder's session is live. Former documents count
-    /// too, because the holder may not have seen the latest change.
+    /// Returns true if the flow is strict, which means that it must never have two readers. Its holder stops it
+    /// whenever the holder's session is unconfirmed, and no other node may run it until that session has ended. The
+    /// flow is also strict if a former version of its document was, because the holder may not have seen the latest
+    /// change.
     pub fn stops_on_lease_loss(&self) -> bool {
         self.documents().any(stops_on_lease_loss)
     }
@@ -142,8 +144,9 @@ impl<'p> Records<'p> {
         self.documents().all(has_fence)
     }
 
-    /// Returns true if any sink that a holder may be writing to has a fence. If so, only raising the fence proves a
-    /// stop. If not, the end of the holder's session has to suffice.
+    /// Returns true if any sink that a holder may be writing to has a fence. If there is a fence, a stop is only
+    /// complete once the fence is raised. Otherwise, the end of the holder's session is accepted as proof that the flow
+    /// has stopped.
     fn has_a_fence(&self) -> bool {
         self.documents().any(has_fence)
     }
@@ -160,8 +163,10 @@ impl<'p> Records<'p> {
         self.assignment.is_some_and(|holder| cluster_state.is_suspected(&holder.value.node, holder.value.session))
     }
 
-    /// Returns true if the holder is suspected and a false suspicion would be harmless, because the next holder's claim
-    /// fences it off. A flow that has no fence, or must not have a second reader, waits until the session has ended.
+    /// Returns true if the holder is suspected to be dead and the flow can be reassigned immediately. This requires
+    /// that a false suspicion is harmless, because the sink will reject the old holder once the next holder claims the
+    /// fence. A flow that has no fence, or must never have two readers, has to wait until the holder's session has
+    /// ended.
     fn can_fail_over_on_suspicion(&self, cluster_state: &ClusterState, holder: &Assignment) -> bool {
         let reads = holder.purpose == Purpose::Run;
         self.is_holder_suspected(cluster_state) && self.can_be_fenced() && !(reads && self.stops_on_lease_loss())
@@ -180,7 +185,7 @@ impl<'p> Records<'p> {
         self.assignment.is_some_and(|assignment| self.flow.modified > assignment.value.generation)
     }
 
-    /// Returns true if neither this owner nor any earlier one can write to the sink any more.
+    /// Returns true if the holder in this assignment, and every earlier holder, can no longer write to the sink.
     fn is_fenced_off(&self, owner: &Assignment) -> bool {
         self.stop_record
             .is_some_and(|stop_record| stop_record.value.token.same_owner(owner.token) && !stop_record.value.forced)
@@ -198,7 +203,7 @@ impl<'p> Records<'p> {
             let why = match (self.is_fenced_off(assignment), stale) {
                 (true, _) if is_of_deleted_flow => Why::New,
                 (true, _) => Why::Resumed,
-                // A flow that was released before its latest change is treated as new.
+                // If the flow record has changed since the flow was released, treat the flow as new.
                 (false, true) => Why::New,
                 (false, false) => Why::Released,
             };
@@ -219,8 +224,8 @@ impl<'p> Records<'p> {
                 Lifecycle::Moving { from: node, to: to.clone(), to_live, why: why.clone() }
             }
             (Phase::Stopping, Purpose::Run) => Lifecycle::ToKeep { node },
-            // A node that is only raising the fence reads nothing and may not be eligible to run the flow, so the flow
-            // is placed again.
+            // This node was assigned only to raise the fence. It is not reading the feed and may not be eligible to run
+            // the flow, so place the flow again.
             (Phase::Held | Phase::Leaving { .. } | Phase::Stopping, Purpose::Close) => {
                 Lifecycle::Unassigned { why: Why::Resumed, after: None }
             }

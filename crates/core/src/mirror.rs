@@ -1,7 +1,7 @@
 //! A local copy of the store's records, kept up to date by a watch.
 //!
-//! Readers never see a partly loaded list. While the records are being listed again, the last complete state stays
-//! visible, and it is then replaced in one step.
+//! Readers never see a partly loaded copy. While the records are being reloaded, the last complete copy stays visible.
+//! The new copy then replaces it in one step.
 
 use crate::id::Revision;
 
@@ -10,7 +10,7 @@ pub trait Absorb: Default {
     /// The current value of one record.
     type Fact;
 
-    /// Applies one fact. Applying the same fact again has no effect.
+    /// Applies the current value of one record. Applying the same value again has no effect.
     fn absorb(&mut self, fact: Self::Fact);
 }
 
@@ -52,7 +52,7 @@ impl<P: Absorb> Mirror<P> {
                 self.live = self.loading.take().unwrap_or_default();
                 self.at = Some(at);
             }
-            // Between `Begin` and `Ready` a change belongs to the list that is being read.
+            // Between `Begin` and `Ready`, apply the change to the copy that is being loaded.
             WatchEvent::Changed(fact) => self.loading.as_mut().unwrap_or(&mut self.live).absorb(fact),
             WatchEvent::At(at) if self.loading.is_none() => self.at = self.at.max(Some(at)),
             WatchEvent::At(_) => (),
@@ -79,8 +79,8 @@ impl<P: Absorb> Mirror<P> {
         self.at
     }
 
-    /// Returns true if the state is following the store. It is not before the first listing is complete, or while the
-    /// records are being listed again.
+    /// Returns true if the copy is being kept up to date. Returns false until the first listing is complete, and while
+    /// the records are being reloaded.
     pub fn is_current(&self) -> bool {
         self.at.is_some() && self.loading.is_none()
     }

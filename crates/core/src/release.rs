@@ -1,8 +1,8 @@
 //! Tracks which parts of a flow document each release of Tenure can read.
 //!
-//! The schema rejects unknown fields, and a node skips any record that it cannot read. A field that an older node does
-//! not know would therefore stop the flow on that node, so such a document is refused while that node is in the
-//! cluster.
+//! The schema rejects unknown fields, and a node skips any store record that it cannot read. If a document used a field
+//! that an older node does not know, the flow would stop on that node. Such a document is therefore rejected while the
+//! older node is in the cluster.
 
 use std::fmt;
 
@@ -124,8 +124,9 @@ pub fn unread_catalogs<'n>(nodes: impl Iterator<Item = (&'n NodeName, &'n str)>)
     unread_since("catalogs", Release(0, 2, 0), nodes)
 }
 
-/// Returns the first part of a catalog that any of `nodes` cannot read. Any server may become the catalog's reader.
-/// Sealed values in the template are not inspected, so pass the document with its secrets decrypted where possible.
+/// Returns the first part of a catalog that any of `nodes` cannot read. Every server must be able to read the catalog,
+/// because any of them may have to process it. Sealed values in the template are not inspected, so pass the document
+/// with its secrets decrypted where possible.
 pub fn unread_catalog<'n>(
     document: &CatalogDocument,
     nodes: impl Iterator<Item = (&'n NodeName, &'n str)>,
@@ -156,7 +157,8 @@ fn unread_since<'n>(
     (!nodes.is_empty()).then_some(Unread { place, since, nodes })
 }
 
-/// Returns the earliest release that can read the entire document, or the default if the release `known` already can.
+/// Returns the oldest release that can read the entire document. Returns `Release::default()` if the release `known`
+/// can already read it.
 pub fn needed(document: &Document, known: Release) -> Release {
     used(document, known).into_iter().map(|(_, since)| since).max().unwrap_or_default()
 }

@@ -35,9 +35,10 @@ pub struct Timing {
     pub rpc_timeout: Duration,
     /// How long a node considers its session live after sending the last acknowledged renewal (V).
     pub valid: Duration,
-    /// Maximum time that a node may take to stop a strict flow (sigma).
+    /// Maximum time that a node may take to stop a strict flow (called sigma in the protocol's inequalities).
     pub stop_budget: Duration,
-    /// The tolerated difference in rate between any two clocks, in thousandths (rho).
+    /// The tolerated difference in speed between any two clocks, in thousandths (called rho in the protocol's
+    /// inequalities).
     pub rate_error_permille: u32,
     /// The interval between heartbeats from the store's leader.
     pub heartbeat: Duration,
@@ -68,8 +69,8 @@ impl Default for Timing {
 /// election timeout.
 const VOTE_ROUND_PERIOD: Duration = Duration::from_millis(200);
 
-/// The part of the stop budget that is reserved for a strict flow whose pipeline does not exit when aborted. Within
-/// this time the node must detect that and exit the process.
+/// The part of `stop_budget` that is reserved in case a strict flow's pipeline does not exit when it is aborted. Within
+/// this time, the node must detect the stuck pipeline and exit the process.
 pub const ABORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Timing {
@@ -79,16 +80,17 @@ impl Timing {
         self.election_max * 2 + VOTE_ROUND_PERIOD
     }
 
-    /// Returns the value of `valid` to use if none is configured. With a `ttl` above the default, it grows to 0.7 times
-    /// the `ttl`, as far as inequality T1 allows. It is never less than the standard value.
+    /// Returns the value of `valid` to use if none is configured. If `ttl` is above its default, the result is 0.7
+    /// times `ttl`, capped so that rule T1 of [`Timing::check`] still holds. It is never less than the value for the
+    /// default `ttl`.
     pub fn default_valid(&self) -> Duration {
         let limit = self.earliest_expiry().saturating_sub(self.stop_budget);
         self.scaled(Timing::default().valid, limit)
     }
 
-    /// Returns the value of `rpc_timeout` to use if none is configured. With a `ttl` above the default, it grows to
-    /// 0.16 times the `ttl`, as far as inequalities T2 and T3 allow for this `valid`. It is never less than the
-    /// standard value.
+    /// Returns the value of `rpc_timeout` to use if none is configured. If `ttl` is above its default, the result is
+    /// 0.16 times `ttl`, capped so that rules T2 and T3 of [`Timing::check`] still hold. It is never less than the
+    /// value for the default `ttl`.
     pub fn default_rpc_timeout(&self) -> Duration {
         let spare = self.valid.saturating_sub(self.renew);
         self.scaled(Timing::default().rpc_timeout, (spare / 2).min(spare.saturating_sub(self.failover_max())))
@@ -101,8 +103,8 @@ impl Timing {
         Duration::from_millis(u64::try_from(millis.min(limit.as_millis())).unwrap_or(u64::MAX)).max(standard)
     }
 
-    /// Returns the earliest time at which the session can expire, as measured on the node's clock. This assumes that
-    /// the node's clock is as slow, and the store's clock as fast, as is tolerated.
+    /// Returns the earliest time at which the session can expire, as measured on the node's clock. This assumes the
+    /// worst tolerated case, in which the node's clock runs slow and the store's clock runs fast.
     fn earliest_expiry(&self) -> Duration {
         self.ttl * 1000u32.saturating_sub(self.rate_error_permille) / (1000 + self.rate_error_permille)
     }
@@ -164,8 +166,8 @@ impl Timing {
 pub enum Standing {
     /// The session was renewed recently, so the node may act.
     Live,
-    /// The session has not been renewed in time and may have expired. The node starts no flows. Strict flows stop, and
-    /// fenced flows keep running as orphans.
+    /// The session has not been renewed in time and may have expired. The node starts no flows. Strict flows stop,
+    /// while fenced flows keep running and poll their fences to detect a takeover.
     #[serde(rename = "doubtful")]
     Unconfirmed,
     /// The store reported that the session has ended. This state is final.
@@ -220,7 +222,8 @@ impl Session {
     }
 }
 
-/// How long a watch may lag behind a revision reported in a renewal response before it counts as stalled.
+/// How long a watch may lag behind the store before it counts as stalled. The store's current revision is known from
+/// the responses to session renewals.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Detects a stalled watch. Each renewal response proves that a revision was committed, and the watch is stalled if it
@@ -250,8 +253,8 @@ impl StallDetector {
         }
     }
 
-    /// Records that the watch has delivered an event, even if it is only part of a long listing. The watch may be
-    /// lagging, but reopening it would discard its progress.
+    /// Records that the watch has delivered an event, even if the event is only part of a long listing. An active watch
+    /// is not reopened even if it is lagging, because reopening would discard its progress.
     pub fn on_activity(&mut self, now: Moment) {
         if let Some(awaited) = &mut self.awaited {
             awaited.last_activity = now;
@@ -265,8 +268,8 @@ impl StallDetector {
         }
     }
 
-    /// Returns true if the watch should be reopened now. That happens when it is stalled and delivers no events, and
-    /// again after each [`STALL_TIMEOUT`] until it does.
+    /// Returns true if the watch should be reopened now, because it is stalled and is delivering no events. Returns
+    /// true again after each [`STALL_TIMEOUT`] until an event arrives.
     pub fn must_reopen(&mut self, now: Moment) -> bool {
         let Some(awaited) = self.awaited.as_mut().filter(|a| now >= a.since.after(STALL_TIMEOUT)) else { return false };
         self.stalled = true;
@@ -372,9 +375,9 @@ mod tests {
         assert_eq!(defaults_for(with_ttl(3)), (3500, 800));
         assert_eq!(defaults_for(with_ttl(5)), (3500, 800));
         assert_eq!(defaults_for(with_ttl(30)), (21_000, 4800));
-        // T1 leaves 29.405 s for validity and the stop budget.
+        // Rule T1 limits the sum of `valid` and `stop_budget` to 29.405 s.
         assert_eq!(defaults_for(Timing { stop_budget: Duration::from_secs(20), ..with_ttl(30) }), (9405, 4202));
-        // With a configured validity of 3.5 s, T3 leaves 1.1 s.
+        // With `valid` configured as 3.5 s, rule T3 limits `rpc_timeout` to 1.1 s.
         assert_eq!(with_ttl(30).default_rpc_timeout(), Duration::from_millis(1100));
     }
 

@@ -19,7 +19,8 @@ pub fn printable(text: &str) -> Cow<'_, str> {
     escaped.into()
 }
 
-/// Like [`printable`], but keeps line feeds and tabs, for text with several lines.
+/// Replaces unprintable characters with escapes, as [`printable`] does, but keeps line feeds and tabs. Use this for
+/// multi-line text.
 pub fn printable_lines(text: &str) -> String {
     let part = |part: &str| {
         let (line, end) = part.split_at(part.len() - usize::from(part.ends_with(['\n', '\t'])));
@@ -28,7 +29,7 @@ pub fn printable_lines(text: &str) -> String {
     text.split_inclusive(['\n', '\t']).map(part).collect()
 }
 
-/// Escapes the unprintable characters that JSON permits unescaped. The result parses to the same value.
+/// Escapes the unprintable characters that JSON does not require to be escaped. The result parses to the same value.
 pub fn printable_json(json: &str) -> Cow<'_, str> {
     let is_raw = |c: char| c >= ' ' && is_unprintable(c);
     if !json.contains(is_raw) {

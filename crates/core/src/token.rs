@@ -4,25 +4,27 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-/// A fencing token: `(lineage, epoch, attempt)`, compared in that order. A sink only accepts writes under the greatest
+/// A fencing token: `(lineage, epoch, attempt)`, compared in that order. A sink only accepts writes under the highest
 /// token that it has seen for a flow.
 ///
-/// - `lineage` increases when the store is restored or its quorum is forced (it is then a time in Unix seconds), and
-///   when an operator lets the cluster take over a sink from another store's history.
-/// - `epoch` increases exactly when the owning session changes.
-/// - `attempt` increases with each local restart within one session.
+/// - `lineage` is set to the current Unix time in seconds when the store is restored or its quorum is forced. It also
+///   increases when an operator lets the cluster take over a sink that holds a higher token from a different or
+///   rolled-back store.
+/// - `epoch` increases whenever the flow gets a new owner. An owner is the node session to which the flow is assigned.
+/// - `attempt` increases each time that the same owner restarts the flow.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
 pub struct Token {
-    /// Identifies the history of the store that issued the token.
+    /// Identifies the history of the store that issued the token. It increases when that history is interrupted, for
+    /// example by a restore.
     pub lineage: u64,
-    /// Counts the flow's owners, starting at 1.
+    /// Counts the node sessions (owners) to which the flow has been assigned, starting at 1.
     pub epoch: u64,
-    /// Counts the local starts of the flow under this owner, starting at 0.
+    /// Counts how often the current owner has restarted the flow, starting at 0.
     pub attempt: u32,
 }
 
 impl Token {
-    /// Returns the first token of an owner.
+    /// Returns the first token of an epoch, which has attempt number 0.
     pub fn first(lineage: u64, epoch: u64) -> Token {
         Token { lineage, epoch, attempt: 0 }
     }
@@ -32,7 +34,7 @@ impl Token {
         Token { attempt: self.attempt.saturating_add(1), ..self }
     }
 
-    /// Returns true if both tokens belong to the same owner, regardless of the attempt number.
+    /// Returns true if both tokens have the same lineage and epoch, and therefore belong to the same holder.
     pub fn same_owner(self, other: Token) -> bool {
         (self.lineage, self.epoch) == (other.lineage, other.epoch)
     }

@@ -16,13 +16,13 @@ pub enum Effect {
     OpenSession,
     /// Renew the session, and record the time at which the request was sent.
     Renew(SessionId),
-    /// Restart the watch on the inbox, using a different server.
+    /// Restart the watch on the node's inbox in the store, using a different server.
     ReopenInbox,
     /// The session is now valid until this time.
     Validity(Moment),
     /// Start the flow's pipeline under this fencing token. The result is an [`Input::Exited`](super::Input::Exited).
-    /// While the pipeline runs, also raise the fences in the flow's former sinks that are not yet known to be fenced
-    /// off.
+    /// While the pipeline runs, also raise the fence in each of the flow's former sinks that an earlier holder may
+    /// still be writing to.
     Start(FlowId, Token, Arc<InboxOrder>, FencedBefore),
     /// Stop a pipeline, either committing or discarding the records that it has read.
     Halt {
@@ -38,22 +38,22 @@ pub enum Effect {
     /// Exit the process immediately. This flow's pipeline is blocking its thread and cannot be stopped, and the flow
     /// must not have two readers.
     Abort(FlowId),
-    /// Raise the fence to this token without running the flow. This covers the current sink and every former sink that
-    /// is not yet known to be fenced off.
+    /// Raise the fence to this token without running the flow. Do this in the current sink, and in each former sink
+    /// that an earlier holder may still be writing to.
     CloseFence(FlowId, Token, Arc<InboxOrder>, FencedBefore),
-    /// Assign the flow to the node named in its order, in one commit that is conditional on the order's revision. The
-    /// commit also records which earlier writers are fenced off.
+    /// Assign the flow to the next holder, which the inbox order names. This is a single commit, which only succeeds if
+    /// the order is still at this revision. The commit also records which earlier writers can no longer write.
     HandOver(FlowId, Arc<InboxOrder>, Revision, FencedBefore),
     /// Release the flow. No node runs it until the coordinator assigns it again.
     Release(FlowId, Arc<InboxOrder>, Revision, FencedBefore),
-    /// Release the flow so that its next owner can claim a token above this one. The sink holds this token, which no
-    /// owner in this cluster could otherwise reach, and an operator has confirmed that nothing runs under it any more.
-    /// The result is reported as for a release.
+    /// Release the flow so that its next assignment can have a higher fencing token than the given one. The sink holds
+    /// the given token, which is higher than this cluster would otherwise issue, and an operator has confirmed that
+    /// nothing runs under it any more. The result is reported in the same way as for [`Effect::Release`].
     ReleaseAbove(FlowId, Arc<InboxOrder>, Revision, FencedBefore, Token),
-    /// Record in the assignment which earlier writers are fenced off, which only this node knows. The node does not
-    /// wait for the result.
+    /// Record in the assignment which earlier writers can no longer write, because only this node knows that. The node
+    /// does not wait for the result.
     RecordFenced(FlowId, Arc<InboxOrder>, Revision, FencedBefore),
-    /// Mark the feed as complete in the flow record, which leads to an ordinary stop. The result is an
+    /// Mark the feed as complete in the flow record. The flow is then stopped in the usual way. The result is an
     /// `Input::Committed`.
     Complete(FlowId, Arc<InboxOrder>, Revision),
     /// Release the flow and write its stop record.
@@ -66,9 +66,9 @@ pub enum Effect {
         token: Token,
         /// Whether the stop was forced without the sink's confirmation.
         forced: bool,
-        /// The order that requested the stop.
+        /// The inbox order that requested the stop.
         order: Arc<InboxOrder>,
-        /// The revision of that order.
+        /// The revision of the inbox order.
         revision: Revision,
     },
     /// Read the fences of these flows, with one query per sink.

@@ -1,5 +1,6 @@
-//! Tracks which writes may still be in flight to a flow's sinks, from earlier owners or from this node's own pipelines.
-//! Once no write to a former sink can be in flight, a stop no longer has to raise the fence there.
+//! Tracks which writes may still be in flight to a flow's sinks, from earlier holders or from this node's own
+//! pipelines. Stopping a flow requires raising the fence in each former sink, unless no write to that sink can still be
+//! in flight.
 
 use std::sync::Arc;
 
@@ -9,13 +10,14 @@ use crate::{
     token::Token,
 };
 
-/// The current owner's knowledge of the writes that may be in flight for one flow.
+/// What the current holder knows about the writes that may still be in flight for one flow.
 #[derive(Clone, Debug, Default)]
 pub(super) struct InFlightWrites {
     fenced_before: FencedBefore,
-    /// The order under which the latest pipeline ran.
+    /// The inbox order under which the latest pipeline ran.
     ran: Option<Arc<InboxOrder>>,
-    /// Whether a pipeline for that order has claimed the fence, so that the sink rejects every earlier holder.
+    /// Whether a pipeline for the inbox order in `ran` has claimed the fence. If so, the sink rejects every earlier
+    /// holder.
     claimed: bool,
     last: LastWriter,
 }
@@ -23,7 +25,7 @@ pub(super) struct InFlightWrites {
 /// The state of the latest pipeline that got far enough to write.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
 enum LastWriter {
-    /// There was no such pipeline, or it exited with no write in flight.
+    /// No pipeline got far enough to write, or the latest one exited with no write in flight.
     #[default]
     Over,
     /// The pipeline with this token is still running, or has not reported how it exited.
@@ -33,59 +35,62 @@ enum LastWriter {
 }
 
 impl InFlightWrites {
-    /// Returns the initial state for a new owner of the flow.
+    /// Returns the initial state for a new assignment of the flow.
     pub(super) fn of(assignment: &Assignment) -> InFlightWrites {
         InFlightWrites { fenced_before: assignment.fenced_before, ..InFlightWrites::default() }
     }
 
-    /// Records that a pipeline is starting under this order. Returns the earlier writers that are already fenced off.
+    /// Records that a pipeline is starting under this inbox order. Returns a description of the earlier writers that
+    /// can no longer write.
     pub(super) fn starts(&mut self, order: &Arc<InboxOrder>) -> FencedBefore {
         self.switch_to(order);
         self.ran = Some(Arc::clone(order));
         self.fenced_before
     }
 
-    /// Records that this attempt has claimed the fence and opened its source, so it may write from now on.
+    /// Records that the pipeline with this token has claimed the fence and opened its source, so it may write from now
+    /// on.
     pub(super) fn opened(&mut self, attempt: Token) {
         (self.claimed, self.last) = (true, LastWriter::Open(attempt));
     }
 
-    /// Records that this attempt has exited. `clean` means that no write was in flight.
+    /// Records that the pipeline with this token has exited. `clean` means that no write was in flight.
     pub(super) fn ended(&mut self, attempt: Token, clean: bool) {
         if self.last == LastWriter::Open(attempt) {
             self.last = if clean { LastWriter::Over } else { LastWriter::Unsure };
         }
     }
 
-    /// Records that all of the flow's former sinks now reject any token older than the attempt that runs under this
-    /// order.
+    /// Records that the pipeline for this inbox order has raised the fence in all of the flow's former sinks. Those
+    /// sinks now reject every lower token.
     pub(super) fn fenced_off(&mut self, order: &InboxOrder) {
         self.fenced_before =
             FencedBefore { before: order.assignment.generation, alone: self.fenced_before.alone || self.claimed };
     }
 
-    /// Returns this owner's knowledge of fenced-off writers if it is worth storing, that is, if it rules out a former
-    /// document that the stored assignment does not.
+    /// Returns which earlier writers can no longer write, if the stored assignment should be updated with that
+    /// information. An update is only useful if it shows that one more former flow document is no longer in use.
     pub(super) fn unrecorded(&self, order: &InboxOrder) -> Option<FencedBefore> {
         let matters = order.flow.active_documents(order.assignment.fenced_before).count()
             > order.flow.active_documents(self.fenced_before).count();
         matters.then_some(self.fenced_before)
     }
 
-    /// Returns the earlier writers that are fenced off when the holder starts to act on this order.
+    /// Returns which earlier writers can no longer write at the time when this node starts to act on the inbox order.
     pub(super) fn before(&mut self, order: &Arc<InboxOrder>) -> FencedBefore {
         self.switch_to(order);
         self.fenced_before
     }
 
-    /// Returns the writers that are fenced off once this owner releases the flow.
+    /// Returns which writers can no longer write once this node has released the flow.
     pub(super) fn after(&mut self, order: &Arc<InboxOrder>) -> FencedBefore {
         self.switch_to(order);
         self.past(order, order)
     }
 
-    /// Switches to `order`. If the previous pipeline ran with different content, works out whether its writes can still
-    /// be in flight. Versions of the flow between the two orders were never run, so they can be ignored.
+    /// Switches to the inbox order `order`. If the previous pipeline had a different configuration, determines whether
+    /// its writes can still be in flight. Any versions of the flow between the previous order and this one were never
+    /// run, so they can be ignored.
     fn switch_to(&mut self, order: &Arc<InboxOrder>) {
         let Some(ran) = self.ran.take() else { return };
         if !same_content(&ran, order) {
@@ -99,7 +104,8 @@ impl InFlightWrites {
         self.ran = Some(Arc::clone(order));
     }
 
-    /// Returns the writers that are fenced off after the pipeline for `ran` has exited and before `next` starts.
+    /// Returns which writers can no longer write at the point between two pipelines: after the one for the inbox order
+    /// `ran` has exited, and before the one for `next` starts.
     fn past(&self, ran: &InboxOrder, next: &InboxOrder) -> FencedBefore {
         if self.is_only_writer(ran) && self.last == LastWriter::Over {
             FencedBefore { before: next.assignment.generation, alone: true }
@@ -108,7 +114,7 @@ impl InFlightWrites {
         }
     }
 
-    /// Returns true if the only writes that can be in flight are this node's own, under the order `ran`.
+    /// Returns true if only this node's own writes under the inbox order `ran` can be in flight.
     fn is_only_writer(&self, ran: &InboxOrder) -> bool {
         (self.fenced_before.alone || self.claimed) && ran.flow.active_documents(self.fenced_before).count() == 1
     }

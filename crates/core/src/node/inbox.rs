@@ -1,4 +1,5 @@
-//! The node's copy of its inbox: the orders that the watch has delivered so far.
+//! The node's local copy of its inbox in the store. The inbox has one order per flow, which tells the node to run, hand
+//! over or stop that flow. A watch keeps the copy up to date.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,15 +13,15 @@ use crate::{
     record::InboxOrder,
 };
 
-/// The orders addressed to this node, for any of its sessions.
+/// The inbox orders addressed to this node, for any of its sessions.
 #[derive(Debug, Default)]
 pub(super) struct Inbox {
     orders: BTreeMap<FlowId, (Arc<InboxOrder>, Revision)>,
-    /// The orders received so far from a listing that is in progress.
+    /// While the inbox is being reloaded, the orders received so far.
     listing: Option<BTreeMap<FlowId, (Arc<InboxOrder>, Revision)>>,
-    /// The revision up to which all changes have been received. Stale events and listings are ignored: accepting a
-    /// listing older than the orders already acted on would stop flows and then restart them under tokens that were
-    /// already used.
+    /// The revision up to which all changes have been received. Events and listings from before this revision are
+    /// ignored. An outdated listing would make the node stop flows, and then restart them under fencing tokens that it
+    /// has already used.
     horizon: Revision,
 }
 
@@ -29,7 +30,7 @@ impl Inbox {
         self.orders.get(flow).map(|(order, at)| (order, *at))
     }
 
-    /// Returns the number of times that the user has restarted the flow, according to its order.
+    /// Returns the number of times that the user has restarted the flow, according to its inbox order.
     pub(super) fn restarts(&self, flow: &FlowId) -> u64 {
         self.orders.get(flow).map_or(0, |(order, _)| order.flow.restarts)
     }
@@ -48,7 +49,8 @@ impl Inbox {
         }
     }
 
-    /// Completes a listing. Returns true if it replaced the orders, and false if it was stale.
+    /// Finishes reloading the inbox. Returns true if the reloaded orders replaced the current ones, and false if they
+    /// were out of date.
     fn listed(&mut self, at: Revision) -> bool {
         let listing = self.listing.take().filter(|_| at >= self.horizon);
         self.horizon = self.horizon.max(at);
@@ -57,7 +59,7 @@ impl Inbox {
         counts
     }
 
-    /// Stores an order. Returns false if the event was stale.
+    /// Stores an inbox order. Returns false if the event was stale.
     fn put(&mut self, flow: FlowId, order: Arc<InboxOrder>, at: Revision) -> bool {
         let new = at > self.horizon;
         if new {
@@ -66,7 +68,7 @@ impl Inbox {
         new
     }
 
-    /// Removes an order. Returns false if the event was stale or there was no such order.
+    /// Removes an inbox order. Returns false if the event was stale or there was no such order.
     fn gone(&mut self, flow: &FlowId, at: Revision) -> bool {
         at > self.horizon && self.orders.remove(flow).is_some()
     }

@@ -35,13 +35,13 @@ pub enum Input {
     SessionGone,
     /// A full listing of the inbox begins.
     InboxBegin,
-    /// One order from the listing, with the revision at which it was written.
+    /// One order from the listing of the inbox, with the revision at which it was written.
     InboxHas(FlowId, Arc<InboxOrder>, Revision),
     /// The listing is complete as of this revision.
     InboxReady(Revision),
-    /// An order was written.
+    /// An order was written to the inbox.
     InboxPut(FlowId, Arc<InboxOrder>, Revision),
-    /// An order was deleted.
+    /// An order was deleted from the inbox.
     InboxGone(FlowId, Revision),
     /// The watch has delivered all changes up to this revision.
     InboxAt(Revision),
@@ -51,7 +51,7 @@ pub enum Input {
     Progressed(FlowId, Token),
     /// A pipeline has exited. Each [`Effect::Start`](super::Effect::Start) leads to exactly one such event.
     Exited(FlowId, Token, Exit),
-    /// The fences in the flow's former sinks have been raised to the token of this running attempt.
+    /// The fences in the flow's former sinks have been raised to the token of this running pipeline.
     FormerSinksFenced(FlowId, Token),
     /// The result of [`Effect::CloseFence`](super::Effect::CloseFence).
     FenceClosed(FlowId, Token, Closed),
@@ -74,15 +74,14 @@ pub enum Input {
 pub enum Closed {
     /// The sink now holds the token.
     Done,
-    /// The sink already holds this greater token.
+    /// The sink already holds this higher token.
     Higher(Token),
     /// The request failed, although the fence may still have been raised.
     Failed(Reason),
 }
 
 impl Closed {
-    /// Treats a greater token as success. Use this when all that matters is that the sink rejects our tokens from now
-    /// on.
+    /// Converts `Higher` to `Done`. Use this if you only need the sink to reject this node's tokens from now on.
     #[must_use]
     pub fn or_above(self) -> Closed {
         match self {
@@ -99,10 +98,10 @@ pub enum CommitResult {
     Done,
     /// The next holder's session has ended. Nothing was written.
     TargetGone,
-    /// Another guard failed: the order has changed, or our session has ended. Nothing was written.
+    /// The inbox order has changed, or this node's session has ended. Nothing was written.
     Refused,
-    /// The commit failed, or its outcome is unknown. A retry is safe because the commit is conditional on the order's
-    /// revision.
+    /// The commit failed, or its outcome is unknown. A retry is safe, because the commit only succeeds if the inbox
+    /// order is still at the same revision.
     NotNow,
 }
 

@@ -1,4 +1,5 @@
-//! Graceful shutdown. Each flow is handed over, released, or as a last resort stopped when the session ends.
+//! Graceful shutdown. The node hands each flow over to another node, or else releases it. As a last resort, it just
+//! stops the flow and closes its session.
 
 use super::{DRAIN_TIMEOUT, Effect, NodeMachine, RELEASE_TIMEOUT, UNCONFIRMED_RELEASE_TIMEOUT, session::SessionState};
 use crate::{moment::Moment, session::Standing};
@@ -86,7 +87,8 @@ impl NodeMachine {
                     self.leaving == Leaving::Ending || !self.inbox.has_any_of(session.id())
                 }
                 SessionState::Closed { .. } => true,
-                // Wait for a session that is being opened, or it would outlive the process.
+                // If a session is being opened, wait for the result so that it can be closed. Otherwise the session
+                // would outlive the process.
                 SessionState::Opening | SessionState::Left => false,
             }
     }

@@ -1,9 +1,12 @@
 //! The node state machine, which manages one node's session and the flows that the node holds.
 //!
-//! It takes the current time and an [`Input`], and returns [`Effect`]s. The runtime performs the effects and feeds
-//! their results back. What a flow should be doing is always *derived* from the inbox and the session's standing (see
-//! `desired`), so a lost notification can cause a delay but never incorrect behaviour. What a flow is actually doing is
-//! its [`Stage`].
+//! The machine takes the current time and an [`Input`], and returns [`Effect`]s. The runtime performs the effects and
+//! feeds their results back.
+//!
+//! The node has an *inbox* in the store, with one *order* per flow that tells the node to run, hand over or stop the
+//! flow. What a flow should be doing is always derived from the inbox and from the session's *standing*: live,
+//! unconfirmed or lost (see `desired`). A lost notification can therefore cause a delay, but never incorrect behaviour.
+//! What a flow is actually doing is its [`Stage`].
 //!
 //! ```text
 //!   inbox (orders) ---.                       .--> Start, Halt                   (pipelines)
@@ -14,7 +17,7 @@
 //! The submodules are:
 //!
 //! - `session`: opens and renews the session, and reacts when it is unconfirmed or lost.
-//! - `inbox`, `desired`: the node's orders, and the desired stage that follows for each flow.
+//! - `inbox`, `desired`: keep a copy of the node's inbox, and derive each flow's desired stage from it.
 //! - `reconcile`: moves a flow one step towards its desired stage, with a rate limit on starts.
 //! - `in_flight_writes`: tracks which writes may still be in flight to a sink.
 //! - `results`: handles the results of pipelines, fence updates and commits.
@@ -56,14 +59,14 @@ use crate::{
 
 /// Maximum time for a stopping pipeline to commit the records that it has read, before it is aborted.
 pub const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time after its abort at which a pipeline that has still not exited is abandoned as stuck. An abort only takes effect
-/// at an `await`, which a pipeline that blocks its thread never reaches.
+/// How long an aborted pipeline has to exit before it is abandoned as stuck. An abort only takes effect at an `await`,
+/// so it cannot stop a pipeline that is blocking its thread.
 pub const STUCK_TIMEOUT: Duration = Duration::from_secs(1);
-/// The shorter [`STUCK_TIMEOUT`] for a strict flow whose session is not live, because another node may start reading
-/// soon. It is part of [`ABORT_TIMEOUT`](crate::session::ABORT_TIMEOUT); the remainder allows for the runtime checking
-/// the time only periodically.
+/// How long an aborted pipeline has to exit if its flow is strict and the node's session is not live. This is shorter
+/// than [`STUCK_TIMEOUT`], because another node may start reading soon. It must also be shorter than
+/// [`ABORT_TIMEOUT`](crate::session::ABORT_TIMEOUT), because the runtime only checks for timeouts periodically.
 pub const STRICT_STUCK_TIMEOUT: Duration = Duration::from_millis(250);
-/// Time after its abort at which a pipeline that has not exited is first suspected of being stuck.
+/// Delay between aborting a pipeline and first checking whether it is stuck.
 pub const STUCK_CHECK_DELAY: Duration = Duration::from_millis(150);
 /// Interval at which the fences of running flows are read while the session is unconfirmed.
 pub const FENCE_POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -79,8 +82,8 @@ pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time that a node which is shutting down spends releasing the flows that no other node took. After that, it
 /// stops them and closes its session.
 pub const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
-/// The shorter [`RELEASE_TIMEOUT`] that applies while the store is not responding. When all nodes of a cluster shut
-/// down together, the last ones have no quorum and will never regain it.
+/// Replaces [`RELEASE_TIMEOUT`] while the store is not responding. It is shorter because waiting may be pointless: when
+/// a whole cluster shuts down, the last nodes have no quorum and will never regain it.
 pub const UNCONFIRMED_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The configuration of a node state machine.
@@ -101,7 +104,7 @@ pub struct Setup {
 pub struct NodeMachine {
     setup: Setup,
     session_state: SessionState,
-    /// The session's standing when it was last evaluated.
+    /// Whether the session was live, unconfirmed or lost when it was last evaluated.
     standing: Standing,
     stall_detector: StallDetector,
     leaving: Leaving,
@@ -183,7 +186,8 @@ impl NodeMachine {
         self.session_state.session()
     }
 
-    /// Returns the session's standing as of the last step, which determines whether the node may act.
+    /// Returns whether the session was live, unconfirmed or lost at the last call of `step`. This determines whether
+    /// the node may run flows.
     pub fn standing(&self) -> Standing {
         self.standing
     }

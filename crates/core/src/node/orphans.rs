@@ -45,7 +45,7 @@ impl NodeMachine {
         })
     }
 
-    /// Stops the orphans whose sink has not responded to a fence poll within the timeout.
+    /// Stops each flow that is running on an unconfirmed session if its sink has not responded to a fence poll in time.
     fn stop_timed_out_orphans(&mut self, now: Moment) {
         let silent = self.orphans().filter(|(_, _, local)| now.since(local.last_fence_response) >= FENCE_POLL_TIMEOUT);
         let silent: Vec<FlowId> = silent.map(|(flow, ..)| flow.clone()).collect();

@@ -1,17 +1,18 @@
-//! Limits the rate at which a node starts flows. This is a token bucket, counted in thousandths so that no start is
-//! lost to rounding.
+//! Limits the rate at which a node starts flows, using a token bucket. Tokens are counted in thousandths, so that
+//! rounding does not lower the rate.
 
 use std::collections::{BTreeSet, VecDeque};
 
 use crate::{id::FlowId, moment::Moment};
 
-/// The rate limiter for flow starts, with a FIFO queue of the flows that are waiting for their turn.
+/// The rate limiter for flow starts, with a FIFO queue of the flows that are waiting to start.
 #[derive(Clone, Debug)]
 pub struct StartLimit {
     per_second: u32,
     milli_tokens: u64,
-    /// A second bucket that limits the actual starts. An updated flow uses its turn to stop, and starts again once its
-    /// pipeline has exited. Behind a slow sink, many such pipelines exit at the same time.
+    /// A second token bucket, which limits the actual starts. When an updated flow leaves the queue, it first stops its
+    /// old pipeline, and starts the new one once the old one has exited. If the sink is slow, many old pipelines exit
+    /// together, and without this bucket their flows would all start at once.
     milli_starts: u64,
     filled: Moment,
     queue: VecDeque<FlowId>,
@@ -19,7 +20,7 @@ pub struct StartLimit {
     waiting: BTreeSet<FlowId>,
 }
 
-/// The capacity of a bucket, in milliseconds' worth of starts.
+/// The capacity of each bucket, expressed as the time that it takes to fill, in milliseconds.
 const BURST_MS: u64 = 100;
 /// The cost of one start, in thousandths of a token.
 const START_COST: u64 = 1000;
@@ -50,7 +51,7 @@ impl StartLimit {
         Some(flow)
     }
 
-    /// Returns true if a flow that has already had its turn may start now.
+    /// Returns true if a flow that left the queue earlier, to stop its old pipeline, may start now.
     pub fn allows_start(&mut self, now: Moment) -> bool {
         self.fill(now);
         self.milli_starts >= START_COST
@@ -61,7 +62,7 @@ impl StartLimit {
         self.milli_starts = self.milli_starts.saturating_sub(START_COST);
     }
 
-    /// Records that the flow last returned by `take` has used its turn.
+    /// Uses up a token for the flow that `take` last returned.
     pub fn spend(&mut self) {
         self.milli_tokens = self.milli_tokens.saturating_sub(START_COST);
     }

@@ -35,7 +35,8 @@ impl NodeMachine {
         }
     }
 
-    /// Takes the next step towards `want`. Returns false once a flow that should not be here can be forgotten.
+    /// Takes the next step towards the stage `want`. Returns false if the flow no longer belongs on this node and has
+    /// no pipeline left, so that its local state can be removed.
     fn steer(&mut self, now: Moment, flow: &FlowId, local: &mut Local, want: DesiredStage) -> bool {
         self.expedite_stop(now, flow, local);
         match want {
@@ -56,8 +57,8 @@ impl NodeMachine {
                 }
             }
             DesiredStage::Conclude(order, revision, outcome) => {
-                // If the stop has since been forced, do not keep waiting for the sink's response to the earlier
-                // request.
+                // If an operator has forced the stop while the fence was being raised, do not keep waiting for the sink
+                // to respond.
                 let hurried = matches!(local.stage, Stage::Closing { at, .. } if at != revision && order.flow.force);
                 if hurried || self.ensure_idle(now, flow, local, revision) {
                     match local.closed.filter(|closed| closed.at == revision) {
@@ -81,7 +82,8 @@ impl NodeMachine {
             Stage::Running { .. } => self.halt(now, flow, local, flush),
             Stage::Halting { flush: true, .. } if !flush => self.halt(now, flow, local, false),
             Stage::Halting { .. } => (),
-            // A fence update or commit in flight is protected by its preconditions, so its result is not needed.
+            // A fence update or a commit may still be in flight. Its preconditions make it safe, so there is no need to
+            // wait for the result.
             Stage::Idle
             | Stage::Queued
             | Stage::Backoff { .. }
@@ -92,11 +94,12 @@ impl NodeMachine {
         true
     }
 
-    /// Handles a flow that should run: starts it, leaves it running, or restarts it with its new content.
+    /// Handles a flow that should run: starts it, leaves it running, or restarts it with its new configuration.
     fn ensure_running(&mut self, now: Moment, flow: &FlowId, local: &mut Local, order: Arc<InboxOrder>, at: Revision) {
         local.adopt(&order.assignment);
         if let Some(stored) = local.token_to_exceed(&order) {
-            // No attempt under the current epoch can exceed the sink's token, so the flow has to be released.
+            // Incrementing the attempt number cannot produce a token higher than the sink's. The flow needs a new
+            // assignment, so release it.
             if self.ensure_idle(now, flow, local, at) {
                 self.begin_commit(now, flow, local, at);
                 let fenced_before = local.fenced_at_end(&order);
@@ -141,28 +144,29 @@ impl NodeMachine {
         } else if is_strict(runs) && self.standing != Standing::Live {
             local.reason = Some(Reason::new(
                 Code::LeaseDoubtful,
-                "the store has not confirmed this node's session recently, and the flow must stop when the \
-                 lease may have been lost",
+                "the store has not confirmed this node's session recently, so the session may have expired; \
+                 the flow is strict, and is stopped until the session is confirmed",
             ));
             self.halt(now, flow, local, true);
         } else if same_content(runs, &order) {
             *runs = order;
         } else {
-            // Keep the old pipeline running until the flow may start again. Otherwise an update of ten thousand flows
-            // would stop them all while they wait for the rate limit, or stop flows that cannot be restarted right now.
+            // Keep the old pipeline running until the rate limit allows the new one to start. Otherwise an update of
+            // ten thousand flows would stop them all while they wait in the queue. It could also stop flows at a time
+            // when the node cannot start any.
             self.rate_limit.enqueue(flow.clone());
         }
     }
 
-    /// Returns true if a flow that should be handed over keeps running until the store responds again. The handover
-    /// cannot be written now, so stopping would leave the feed without a reader.
+    /// Returns true if a handover should be postponed until the store responds again. The handover cannot be committed
+    /// now, so stopping the flow would leave the feed without a reader.
     fn defers_handover(&self, local: &Local, order: &InboxOrder) -> bool {
         let Stage::Running { token, order: runs, .. } = &local.stage else { return false };
         self.standing == Standing::Unconfirmed && !is_strict(runs) && token.same_owner(order.assignment.token)
     }
 
-    /// Returns true if the flow is idle and the order at revision `at` can be carried out. If its pipeline is running,
-    /// begins to stop it.
+    /// Returns true if the flow is idle and the inbox order at revision `at` can be carried out. If the flow's pipeline
+    /// is running, this begins to stop it.
     fn ensure_idle(&mut self, now: Moment, flow: &FlowId, local: &mut Local, at: Revision) -> bool {
         local.has_turn = false;
         match &local.stage {
@@ -225,7 +229,8 @@ impl NodeMachine {
         self.out.push(Effect::Halt { flow: flow.clone(), token, flush, by });
     }
 
-    /// Returns the time allowed for an urgent stop: the stop budget, less the time that an abort may take.
+    /// Returns the time that a pipeline has to stop when the stop is urgent. This is `stop_budget` minus the time that
+    /// an abort may take.
     fn urgent_span(&self) -> Duration {
         self.setup.timing.stop_budget.saturating_sub(ABORT_TIMEOUT)
     }
@@ -235,14 +240,15 @@ impl NodeMachine {
         self.standing != Standing::Live && is_strict(order)
     }
 
-    /// Handles a pipeline that was aborted but has not exited. A fenced flow continues without it, because the sink
-    /// rejects anything that it still writes. For a strict flow, only exiting the process can stop the reading.
+    /// Handles a pipeline that was aborted but has not exited. For a fenced flow, the pipeline is abandoned, because
+    /// the sink rejects anything that it still writes. For a strict flow, the only way to stop the pipeline from
+    /// reading the feed is to exit the process.
     pub(super) fn check_stuck(&mut self, now: Moment, flow: &FlowId) {
         let Some(local) = self.flows.get_mut(flow) else { return };
         let Stage::Halting { token, order, by, .. } = &local.stage else { return };
         let (token, order, by) = (*token, Arc::clone(order), *by);
-        // After the process was frozen, every deadline has passed. Allow a grace period so that a healthy pipeline can
-        // report its exit.
+        // If the process was frozen, the deadline may have passed without the pipeline getting a chance to run. Allow a
+        // grace period so that a healthy pipeline can report its exit.
         let suspected = *local.suspected.get_or_insert(now);
         let grace = STRICT_STUCK_TIMEOUT - STUCK_CHECK_DELAY;
         let given_up = by.after(STUCK_TIMEOUT).max(suspected.after(grace));
@@ -268,8 +274,8 @@ impl NodeMachine {
         }
     }
 
-    /// Shortens the deadline of a strict flow that began flushing while the session was live. Once the session is not
-    /// live, the flow must stop within the stop budget.
+    /// Brings forward the stop deadline of a strict flow if the session stops being live while the flow is flushing.
+    /// From that moment, the flow must stop within `stop_budget`.
     fn expedite_stop(&mut self, now: Moment, flow: &FlowId, local: &mut Local) {
         let Stage::Halting { flush, by, order, .. } = &local.stage else { return };
         if !self.is_urgent(order) {
@@ -301,8 +307,8 @@ impl NodeMachine {
         }
     }
 
-    /// Starts a flow, or stops it so that it restarts with its new content. Returns false if neither is needed any
-    /// more.
+    /// Handles a flow that has reached the front of the start queue: starts it, or stops it so that it restarts with
+    /// its new configuration. Returns false if neither is needed any more.
     fn use_turn(&mut self, now: Moment, flow: &FlowId) -> bool {
         let DesiredStage::Run(order, _) = self.desired_stage(flow) else { return false };
         let Some(mut local) = self.flows.remove(flow) else { return false };

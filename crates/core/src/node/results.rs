@@ -49,7 +49,7 @@ impl NodeMachine {
         }
     }
 
-    /// Records that the fences in all of the flow's former sinks have been raised to this attempt's token.
+    /// Records that the fences in all of the flow's former sinks have been raised to this token.
     pub(super) fn former_sinks_fenced(&mut self, flow: FlowId, token: Token) {
         let Some(local) = self.flows.get_mut(&flow) else { return };
         if let Stage::Running { token: runs, order, .. } = &local.stage
@@ -60,8 +60,9 @@ impl NodeMachine {
         }
     }
 
-    /// Stores which earlier writers are fenced off, because that knowledge would be lost with this node. The write is
-    /// best effort: if it never succeeds, a later stop only raises the fence in more sinks than necessary.
+    /// Writes to the store which earlier writers can no longer write, because only this node knows that. The write is
+    /// best effort. If it never succeeds, the only cost is that a later stop raises the fence in more sinks than
+    /// necessary.
     fn record_fenced_writers(&mut self, flow: &FlowId) {
         let Some(Local { stage: Stage::Running { order, .. }, in_flight, .. }) = self.flows.get(flow) else { return };
         let (Some(fenced_before), Some((latest, at))) = (in_flight.unrecorded(order), self.inbox.order(flow)) else {
@@ -75,7 +76,7 @@ impl NodeMachine {
     pub(super) fn exited(&mut self, now: Moment, flow: FlowId, token: Token, exit: Exit) {
         let (live, may_have_successor) = (self.standing == Standing::Live, self.may_have_a_successor(&flow, token));
         let Some(local) = self.flows.get_mut(&flow) else { return };
-        let Some(ended) = local.end(token) else { return }; // A stale event from an earlier attempt.
+        let Some(ended) = local.end(token) else { return }; // A stale event from an earlier pipeline.
         local.in_flight.ended(token, is_clean(now, &ended, &exit));
         if ended.open_since.is_some_and(|since| now.since(since) >= HEALTHY_THRESHOLD) {
             local.failures = 0;
@@ -97,7 +98,7 @@ impl NodeMachine {
             }
             Next::Complete => local.finished = Some(ended.order),
             Next::AwaitSession(reason) => local.reason = Some(reason),
-            // The flow's order determines what happens next.
+            // The flow's inbox order determines what happens next.
             Next::Over(error) => local.last_error = error.or(local.last_error.take()),
         }
         self.out.push(Effect::Report(flow.clone()));
@@ -113,8 +114,9 @@ impl NodeMachine {
         matches!(self.desired_stage(flow), DesiredStage::Run(order, _) if order.assignment.token.same_owner(ours))
     }
 
-    /// Handles the end of the wait for a successor after the flow was fenced off. If we would have seen a reassignment
-    /// by now and still hold the flow, reports that the store has gone back. Otherwise keeps waiting.
+    /// Handles the timeout of a flow that found a higher token in its sink and is waiting to learn of a new holder. If
+    /// this node's inbox is up to date and still assigns the flow to this node, reports that the store was rolled back.
+    /// If the inbox may be out of date, keeps waiting.
     fn check_successor_wait(&mut self, now: Moment, flow: &FlowId) {
         let (is_up_to_date, is_ours) = match self.flows.get(flow).and_then(|local| local.awaiting_successor) {
             Some((until, _, ours)) if until <= now => {
@@ -154,8 +156,8 @@ impl NodeMachine {
         }
     }
 
-    /// Fires the timers that are due. Timers are never cancelled; a stale one finds its flow in another stage and does
-    /// nothing.
+    /// Fires the timers that are due. Timers are never cancelled. If a flow has moved on to another stage, its timer
+    /// has no effect.
     pub(super) fn fire_timers(&mut self, now: Moment) {
         while self.timers.first().is_some_and(|(at, _)| *at <= now) {
             let Some((_, flow)) = self.timers.pop_first() else { return };
@@ -208,9 +210,10 @@ impl NodeMachine {
             // Another cluster owns the sink, so our writes are already rejected there, which is all that a stop
             // requires.
             Closed::Higher(stored) if stored.lineage > token.lineage => local.fenced(token, at, false),
-            // A greater epoch in our own lineage usually belongs to a newer owner that we are about to learn of. But
-            // the store may also have gone back, and then the holder of that epoch can keep writing until a still
-            // greater one is claimed. So this only counts as a stop if it is forced.
+            // A higher epoch in the same lineage usually belongs to a new holder that this node has not learned of yet.
+            // But it can also mean that the store was rolled back, in which case the node with that epoch can keep
+            // writing until an even higher one is claimed. The stop is therefore only treated as complete if it was
+            // forced.
             Closed::Higher(_) if order.flow.force => local.fenced(token, at, true),
             Closed::Higher(stored) => {
                 local.reason = Some(fenced(stored, token));
@@ -233,7 +236,7 @@ impl NodeMachine {
             return; // A stale result.
         }
         match result {
-            // The inbox will deliver the new state. Nothing is retried for this revision of the order.
+            // The inbox watch will deliver the new state. Do not retry the commit for this revision of the inbox order.
             CommitResult::Done | CommitResult::Refused => {
                 local.retries = 0;
                 local.stage = Stage::Resting { at: revision, parked: None };
@@ -286,9 +289,9 @@ impl Local {
     }
 }
 
-/// Returns true if the pipeline cannot have had a write in flight when it exited. A pipeline that exits because of its
-/// source has committed everything that it sent. So has a pipeline that was ordered to flush and stop, unless it was
-/// aborted.
+/// Returns true if the pipeline is known to have exited with no write in flight. This is the case if it exited because
+/// its source ended or failed, because it commits all of its writes first. It is also the case if it was asked to flush
+/// and stop, and did so before being aborted.
 fn is_clean(now: Moment, ended: &Ended, exit: &Exit) -> bool {
     match exit {
         Exit::Finished => true,

@@ -79,12 +79,13 @@ impl NodeMachine {
         let SessionState::Open { .. } = &self.session_state else { return };
         self.session_state = SessionState::Closed { retry_at: now };
         self.out.push(Effect::Validity(Moment(0)));
-        // A store that was rolled back ends every session, so accept lower revisions from now on.
+        // The session may have ended because the store was rolled back, so accept inbox events with lower revisions
+        // from now on.
         self.inbox.forget_horizon();
         self.stall_detector.reset();
     }
 
-    /// Evaluates the session's standing, and reconciles every flow if it has changed.
+    /// Evaluates whether the session is live, unconfirmed or lost. If that has changed, reconciles every flow.
     pub(super) fn update_standing(&mut self, now: Moment) {
         let standing = self.session_state.standing(now);
         if standing == self.standing {
@@ -116,8 +117,7 @@ impl NodeMachine {
         }
     }
 
-    /// Returns true if flows may be started. They may not while the session is unconfirmed or the inbox watch is
-    /// stalled.
+    /// Returns true if flows may be started, which requires a live session and an inbox watch that is not stalled.
     pub(super) fn may_start(&self) -> bool {
         self.standing == Standing::Live && !self.stall_detector.is_stalled()
     }

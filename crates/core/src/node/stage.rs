@@ -24,13 +24,13 @@ pub enum Stage {
     /// The flow is doing nothing, and is about to be reconciled.
     #[default]
     Idle,
-    /// The flow is waiting for its turn under the start rate limit.
+    /// The flow is queued, waiting for the rate limit to allow it to start.
     Queued,
     /// The flow's pipeline is running.
     Running {
         /// The pipeline's fencing token.
         token: Token,
-        /// The order that the pipeline is running.
+        /// The inbox order that the pipeline is carrying out.
         order: Arc<InboxOrder>,
         /// The time at which the pipeline opened its source, if it has.
         open_since: Option<Moment>,
@@ -43,38 +43,39 @@ pub enum Stage {
         flush: bool,
         /// The deadline at which the pipeline is aborted.
         by: Moment,
-        /// The order that the pipeline is running.
+        /// The inbox order that the pipeline was carrying out.
         order: Arc<InboxOrder>,
     },
     /// The flow is waiting to retry after a failure.
     Backoff {
         /// The time of the retry.
         until: Moment,
-        /// The order under which the attempt failed.
+        /// The inbox order under which the failure occurred.
         order: Arc<InboxOrder>,
-        /// The order's revision, if the operation to retry is a commit or a fence update rather than a start.
+        /// The revision of the inbox order, if the operation to retry is a commit or a fence update rather than a
+        /// start.
         retry_of: Option<Revision>,
     },
     /// The fence is being raised.
     Closing {
         /// The token to which the fence is being raised.
         token: Token,
-        /// The order that requested the stop.
+        /// The inbox order that requested the stop.
         order: Arc<InboxOrder>,
-        /// The revision of that order.
+        /// The revision of the inbox order.
         at: Revision,
     },
-    /// A commit for the flow's order is in flight.
+    /// A commit to the store is in flight, to carry out the flow's inbox order.
     Committing {
-        /// The revision of the order.
+        /// The revision of the inbox order.
         at: Revision,
     },
-    /// There is nothing more to do until the flow's order changes.
+    /// There is nothing more to do until the flow's inbox order changes.
     Resting {
-        /// The revision of the order that has been dealt with.
+        /// The revision of the inbox order that has been handled.
         at: Revision,
-        /// Set if the flow ran under this order and cannot continue, for example because the sink rejected its token.
-        /// It only runs again with different content or under a new owner.
+        /// Set if the flow ran under this inbox order and cannot continue, for example because the sink rejected its
+        /// token. The flow only runs again once its configuration changes, or it is restarted or reassigned.
         parked: Option<Arc<InboxOrder>>,
     },
 }
@@ -88,28 +89,29 @@ pub struct Local {
     pub failures: u32,
     /// The reason why the flow is not running, or why its last attempt failed.
     pub reason: Option<Reason>,
-    /// The latest failure under this owner. It is kept even after the flow is running again.
+    /// The latest failure since the flow was assigned to this node. It is kept even after the flow is running again.
     pub last_error: Option<Reason>,
     /// The time at which the sink last responded to a fence poll, or at which polling began.
     pub last_fence_response: Moment,
-    /// Whether the flow used its turn under the start rate limit to stop, and so may restart without queueing again.
+    /// Whether the flow may restart without queueing for the rate limit. This is set if it already queued before it
+    /// stopped its old pipeline.
     pub(super) has_turn: bool,
-    /// The fence that was raised for a stop, provided that no pipeline has started since.
+    /// The fence that was raised to stop the flow. Cleared when a pipeline starts.
     pub(super) closed: Option<Fenced>,
     pub(super) in_flight: InFlightWrites,
     /// The time at which an aborted pipeline was first found to be still running.
     pub(super) suspected: Option<Moment>,
     /// The time of the last request for a fence update or a commit.
     pub(super) requested_at: Moment,
-    /// Set when the sink holds a greater token than ours, as (deadline, the sink's token, our token). The token most
-    /// likely belongs to a newer holder that we have not learned of yet. If we are still the holder at the deadline,
-    /// the store has gone back.
+    /// Set when the sink holds a higher token than this node, as (deadline, the sink's token, this node's token). The
+    /// sink's token most likely belongs to a new holder that this node has not learned of yet. If this node is still
+    /// the holder at the deadline, the store was rolled back.
     pub(super) awaiting_successor: Option<(Moment, Token, Token)>,
-    /// Set when the flow is parked because the sink holds a token above any that the store knows of. Holds that token
-    /// and the flow's restart count at the time. A higher count means that an operator has since restarted the flow to
-    /// override the token.
+    /// Set when the flow cannot run because the sink holds a higher token than any that the store has issued. Contains
+    /// the sink's token, and the flow's restart count at that time. If the count has increased since, an operator has
+    /// restarted the flow to override the token.
     pub(super) blocking_token: Option<(Token, u64)>,
-    /// The order under which the flow's feed reached its end, if it has.
+    /// If the feed has reached its end, the inbox order under which it did.
     pub(super) finished: Option<Arc<InboxOrder>>,
     /// The number of consecutive failed attempts at a commit or a fence update.
     pub(super) retries: u32,
@@ -121,7 +123,7 @@ pub struct Local {
 pub(super) struct Fenced {
     /// The token to which the fence was raised.
     pub(super) token: Token,
-    /// The revision of the order that requested it.
+    /// The revision of the inbox order that requested the stop.
     pub(super) at: Revision,
     /// Whether the stop was forced without the sink's confirmation.
     pub(super) forced: bool,
@@ -138,7 +140,7 @@ pub(super) struct Ended {
 }
 
 impl Local {
-    /// Takes this owner's next fencing token. Every start and every fence update gets its own.
+    /// Returns the next unused fencing token of this assignment. Every start and every fence update uses a new token.
     pub(super) fn claim(&mut self, order: &InboxOrder) -> Token {
         self.adopt(&order.assignment);
         let token = self.next.unwrap_or(order.assignment.token);
@@ -149,12 +151,14 @@ impl Local {
         token
     }
 
-    /// Returns the sink's greater token if an operator has since restarted the flow in order to override it.
+    /// If a higher token in the sink is blocking the flow and an operator has restarted the flow to override it,
+    /// returns that token.
     pub(super) fn token_to_exceed(&self, order: &InboxOrder) -> Option<Token> {
         self.blocking_token.filter(|(_, restarts)| order.flow.restarts > *restarts).map(|(stored, _)| stored)
     }
 
-    /// Resets the per-owner state, such as attempt and failure counts, if the assignment has a new owner (epoch).
+    /// If the assignment has a new epoch, resets the state that belongs to the previous one, such as the attempt number
+    /// and the failure count.
     pub(super) fn adopt(&mut self, assignment: &Assignment) {
         let owner = assignment.token;
         if self.next.is_none_or(|next| !next.same_owner(owner)) {
@@ -169,13 +173,14 @@ impl Local {
         }
     }
 
-    /// Returns the writers that are fenced off once the flow is released under this order.
+    /// Returns which writers can no longer write once the flow has been released under this inbox order.
     pub(super) fn fenced_at_end(&mut self, order: &Arc<InboxOrder>) -> FencedBefore {
         self.adopt(&order.assignment);
         self.in_flight.after(order)
     }
 
-    /// Returns true if this attempt belongs to the current owner, has been ordered to stop, and has not exited yet.
+    /// Returns true if the pipeline with this token belongs to the current assignment, has been asked to stop, and has
+    /// not exited yet.
     pub(super) fn is_ending(&self, attempt: Token) -> bool {
         let own = self.next.is_some_and(|next| next.same_owner(attempt));
         own && matches!(self.stage, Stage::Halting { token, .. } if token == attempt)
@@ -210,7 +215,8 @@ impl Local {
         Some(ended)
     }
 
-    /// The token it acts under now, if it acts.
+    /// Returns the fencing token of the pipeline or fence update in progress. If there is none, returns the token that
+    /// will be used next, if known.
     pub fn token(&self) -> Option<Token> {
         match &self.stage {
             Stage::Running { token, .. } | Stage::Halting { token, .. } | Stage::Closing { token, .. } => Some(*token),

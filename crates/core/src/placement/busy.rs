@@ -1,9 +1,9 @@
-//! Rebalancing by measured CPU load. Some flows carry a thousand times the traffic of others, and that changes by the
-//! hour. A node that is busy even though weights are balanced swaps one of its high-traffic flows for a low-traffic
-//! flow of a less busy node.
+//! Rebalancing by measured CPU load. Some flows carry a thousand times the traffic of others, and traffic changes by
+//! the hour, so a node can be busy even though weights are balanced. Such a node swaps one of its high-traffic flows
+//! for a low-traffic flow on a less busy node.
 //!
-//! A swap is only made if the planner has no moves to make afterwards. Weights and capacities therefore keep their
-//! meaning, no state has to be stored, and the planner never undoes a swap.
+//! A swap is only made if the planner would make no moves afterwards. As a result, weights and capacities are still
+//! respected, no state has to be stored, and the planner never undoes a swap.
 
 use std::cmp::Reverse;
 
@@ -14,18 +14,19 @@ use crate::record::Why;
 const BUSY_THRESHOLD: u64 = 700;
 /// Minimum difference in load between two nodes for a swap, in thousandths.
 const MIN_LOAD_GAP: u64 = 200;
-/// Upper bound on the minimum gain that a swap must bring, in thousandths of a processor. A flow is a single task, so
-/// moving a quarter of a processor is worthwhile even on the largest node.
+/// A swap that moves more than this much CPU load is always large enough to be worthwhile, in thousandths of a
+/// processor. The minimum gain otherwise grows with the size of the node. It is capped because a flow is a single task,
+/// for which a quarter of a processor is a lot on any node.
 const WORTHWHILE_GAIN_THRESHOLD: u64 = 250;
 /// Maximum number of swap partners considered for each busy node. Up to `MAX_TRIES_PER_PARTNER` swaps with each of them
 /// are tested with the planner.
 const MAX_PARTNERS: usize = 8;
 const MAX_TRIES_PER_PARTNER: usize = 16;
-/// Maximum number of flows, summed over all planner runs, that one round may process. The coordinator does nothing else
-/// in the meantime.
+/// Limits the work in one round of swaps: the number of planner runs multiplied by the number of flows. The limit is
+/// needed because the coordinator does nothing else while it plans.
 const MAX_PLANNED_FLOWS: usize = 1_000_000;
 
-/// Returns the moves for this round's swaps: two moves per swap, and at most one swap per node. Only call this when the
+/// Returns the moves for one round of swaps: two moves per swap, and at most one swap per node. Only call this when the
 /// cluster is in a steady state.
 pub fn plan_swaps(input: &PlacementInput, measured: &Measured, policy: &Policy) -> Vec<Move> {
     plan_swaps_with_budget(1 + MAX_PLANNED_FLOWS / input.flows.len().max(1), input, measured, policy)
@@ -68,7 +69,8 @@ fn may_run(input: &PlacementInput, flow: usize, node: usize) -> bool {
     input.nodes[node].has(&input.requires[input.flows[flow].require as usize])
 }
 
-/// Swaps two flows in `input` and returns true, unless the planner would then make further moves.
+/// Swaps two flows in `input` and returns true. If the planner would then move any flow, undoes the swap and returns
+/// false.
 fn try_swap(input: &mut PlacementInput, flows: [usize; 2], policy: &Policy) -> bool {
     let swap = |input: &mut PlacementInput| {
         let [one, other] = input
@@ -106,16 +108,17 @@ impl SwapNode {
         self.processors.busy()
     }
 
-    /// Returns the pairs of flows (ours, theirs) whose swap would narrow the load gap to `helper` without reversing it,
-    /// starting with our highest-traffic flow.
+    /// Returns the possible swaps with the node `helper`, as (this node's flow, the helper's flow), starting with this
+    /// node's highest-traffic flow. Each swap narrows the difference in load without making `helper` the busier node.
     fn swaps(&self, helper: &SwapNode, input: &PlacementInput) -> impl Iterator<Item = [usize; 2]> {
         let (mine, theirs) = (self.processors.allowed, helper.processors.allowed);
         let most = (self.busy() - helper.busy()) * mine * theirs / (1000 * (mine + theirs).max(1));
         let least = (most / 4).min(mine / 40).min(WORTHWHILE_GAIN_THRESHOLD);
         let offered = self.flows.iter().rev().filter(move |gives| may_run(input, gives.flow, helper.node));
         offered.filter_map(move |gives| {
-            // A small gain is not worth interrupting two flows. The traffic must differ too: on an overloaded host
-            // every flow appears to need a lot of CPU, so equal flows would be swapped forever.
+            // A small gain is not worth interrupting two flows. The two flows must also differ in traffic. On an
+            // overloaded host every flow appears to need a lot of CPU, so comparing CPU alone would swap equal flows
+            // forever.
             let is_worth_it =
                 |takes: &&Share| gives.cpu > takes.cpu + least && gives.work > takes.work + takes.work / 2;
             let given = &input.flows[gives.flow];
@@ -124,7 +127,8 @@ impl SwapNode {
                     && input.flows[takes.flow].weight == given.weight
                     && may_run(input, takes.flow, self.node)
             });
-            // Prefer a flow with the same spread value, because that leaves the spread counts unchanged.
+            // Prefer a flow with the same value for its `placement.spread` label, so that the swap keeps such flows
+            // evenly spread.
             Some([gives.flow, fitting.min_by_key(|takes| input.flows[takes.flow].spread != given.spread)?.flow])
         })
     }

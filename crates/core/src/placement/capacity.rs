@@ -1,5 +1,6 @@
-//! Checks a plan against the capacity that is free right now. The planner counts a moving flow only on its target node.
-//! Here it also counts on its current node, so a full node is assigned nothing until a flow has actually left it.
+//! Checks a plan against the capacity that is free right now. The planner counts a moving flow only against its target
+//! node. This module also counts it against its current node, so that a full node receives no new flow until an old one
+//! has actually left.
 
 use std::collections::{HashMap, HashSet};
 
@@ -14,7 +15,8 @@ use crate::{
 /// The moves of a plan, split by whether their target has capacity now. Both lists keep the plan's order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Fitting<'m> {
-    /// The moves that all fit even while every flow is still on its current node.
+    /// The moves that can be made now, because their targets have capacity even before any flow has left its current
+    /// node.
     pub now: Vec<&'m Move>,
     /// The moves that must wait for another flow to leave their target node.
     pub later: Vec<&'m Move>,

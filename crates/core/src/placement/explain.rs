@@ -15,7 +15,7 @@ use crate::{
 /// The reason why a flow cannot be placed.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum NoPlace {
-    /// No live node runs flows.
+    /// The cluster has no live node with a role that runs flows.
     NoNodes,
     /// No node has all of the required labels.
     Labels {

@@ -34,9 +34,10 @@ pub struct Compared {
     pub weights: Vec<u64>,
     /// The total measured load of the flows on each node, in order of node name.
     pub loads: Vec<u64>,
-    /// The number of flows that move when one node leaves, and the unavoidable minimum: that node's own flows.
+    /// The number of flows that move when one node leaves, and the minimum possible, which is the number of flows on
+    /// that node.
     pub on_leave: (usize, usize),
-    /// The number of flows that move when one node joins, and the unavoidable minimum: an even share.
+    /// The number of flows that move when one node joins, and the minimum possible, which is the new node's fair share.
     pub on_join: (usize, usize),
     /// The number of flows on nodes that lack their required labels.
     pub misplaced: usize,
@@ -50,7 +51,7 @@ pub struct Compared {
 pub fn compare(input: &PlacementInput, load: impl Fn(usize) -> u64) -> Vec<Compared> {
     let methods =
         [PlacementMethod::Planner, PlacementMethod::Consistent, PlacementMethod::Bounded, PlacementMethod::Modulo];
-    // Hashing ignores cordons, so open every node to make the comparison fair.
+    // Hashing ignores cordons, so treat every node as accepting flows to make the comparison fair.
     let mut input = input.clone();
     input.nodes.iter_mut().for_each(|node| node.state = SlotState::Open);
     methods.into_iter().map(|method| compared(&input, method, &load)).collect()

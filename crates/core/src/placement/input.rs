@@ -31,7 +31,8 @@ pub struct PlacementInput {
     pub flows: Vec<FlowSlot>,
     /// The distinct requirements, indexed by [`FlowSlot::require`]. The first entry always exists and requires nothing.
     pub requires: Vec<Require>,
-    /// The number of distinct spread values. Every [`FlowSlot::spread`] is less than this.
+    /// The number of distinct spread values (values of the label that `placement.spread` names). Every
+    /// [`FlowSlot::spread`] is less than this.
     pub spreads: u32,
     /// The flows that fail because of a problem on their current node, and should therefore move.
     pub given_back: BTreeSet<FlowId>,
@@ -83,8 +84,8 @@ pub struct FlowSlot {
     pub spread: Option<u32>,
     /// The node to which an operator has asked to move the flow, until that request has been handled.
     pub requested: Option<u32>,
-    /// The flow's epoch, which counts its changes of owner. Other things being equal, the flows that have moved least
-    /// often are moved first.
+    /// The flow's epoch, which counts how often it has been reassigned. Other things being equal, the planner moves the
+    /// flows with the lowest epoch first.
     pub epoch: u64,
     /// The flow's current location.
     pub location: Location,
@@ -112,8 +113,8 @@ impl PlacementInput {
         PlacementInput::with(cluster_state, |_| Override::AsRecorded)
     }
 
-    /// Builds the planner's view with overrides for some flows. The coordinator overrides a flow if it has a write that
-    /// the cluster state does not show yet, or if its holder has timed out.
+    /// Builds the planner's view, with overrides for some flows. The coordinator overrides a flow if the cluster state
+    /// does not show the coordinator's latest write for it yet, or if the flow's holder has timed out.
     pub(crate) fn with<'p>(
         cluster_state: &'p ClusterState,
         override_for: impl Fn(&FlowId) -> Override<'p>,
@@ -153,8 +154,8 @@ impl PlacementInput {
 pub(crate) enum Override<'p> {
     /// Use the flow's records as they are.
     AsRecorded,
-    /// Use the flow's records, but do not count on its holder to release it. The capacity that the flow uses there is
-    /// not offered to other flows.
+    /// Use the flow's records, but assume that its holder may never release it. The capacity that the flow uses on the
+    /// holder is not offered to other flows.
     Stuck,
     /// Treat the flow as if this assignment were already stored.
     Given(&'p Assignment),
@@ -211,8 +212,8 @@ impl<'p> Builder<'p> {
                 self.nodes.get(&node).map(|node| Location::On { node: *node, pinned })
             }
             Lifecycle::Moving { from, to, to_live, .. } => {
-                // If the target is gone, the holder releases the flow on its own. Until then, the flow counts against
-                // the holder.
+                // If the target node is gone, the holder will release the flow without being asked. Until then, the
+                // flow uses the holder's capacity.
                 let at = if to_live { to } else { from };
                 self.nodes.get(&at).map(|node| Location::MovingTo(*node))
             }

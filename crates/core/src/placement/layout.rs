@@ -1,5 +1,5 @@
-//! The planner's working data structure. It gives each flow's node, each node's load and the best node for a flow, each
-//! in logarithmic time.
+//! The planner's working data structure. It looks up a flow's node, a node's load, or the best node for a flow in
+//! logarithmic time.
 
 use std::collections::{BTreeSet, HashMap};
 
@@ -8,16 +8,16 @@ use super::{
     score::Score,
 };
 
-/// A tentative placement of flows on nodes. Only open nodes are offered for new flows, but a closed node can still hold
-/// flows.
+/// A tentative placement of flows on nodes. Flows are only placed on open nodes, which are those that accept new flows.
+/// Other nodes can still hold the flows that they already have.
 pub(crate) struct Layout<'v> {
     view: &'v PlacementInput,
     /// The total weight on each node.
     load: Vec<u64>,
     /// The node of each flow.
     at: Vec<Option<u32>>,
-    /// For each class, its open nodes that are not full, lightest first. A class is a set of eligible nodes;
-    /// requirements that are met by the same nodes share one class.
+    /// For each class, the nodes that accept new flows and are not full, lightest first. A class is the set of nodes
+    /// that meet a flow's requirements. Different requirements share a class if the same nodes meet them.
     lightest: Vec<BTreeSet<(u64, u32)>>,
     /// For each class, all of its nodes in ascending order.
     nodes: Vec<Vec<u32>>,
@@ -29,11 +29,12 @@ pub(crate) struct Layout<'v> {
     group: Vec<Option<u32>>,
     /// The number of flows for each pair of spread group and node.
     group_size: HashMap<(u32, u32), u32>,
-    /// For each spread group, an era and a lower bound on the group's flow count on any available node. The bound is
-    /// raised whenever a search proves it, so that most searches can end early. It is only valid in the era in which it
-    /// was proved.
+    /// For each spread group, the value of `era` and a lower bound on how many of the group's flows any available node
+    /// holds. A search for the best node can stop as soon as it finds a node at this bound. A complete search raises
+    /// the bound. The bound is only valid until `era` changes.
     floor: Vec<(u64, u32)>,
-    /// Incremented whenever a node with a capacity limit loses weight, because that node may become available again.
+    /// A counter that invalidates the bounds in `floor`. It is incremented whenever a flow leaves a node that has a
+    /// capacity limit, because that node may become available again.
     era: u64,
 }
 
@@ -115,12 +116,13 @@ impl<'v> Layout<'v> {
         self.class[self.flow(flow).require as usize]
     }
 
-    /// Returns all open nodes of a class, including full ones.
+    /// Returns all nodes of a class that accept new flows, including nodes that are full.
     pub(crate) fn nodes_of(&self, class: u32) -> &[u32] {
         &self.nodes[class as usize]
     }
 
-    /// Returns the open nodes of a class that are not full, lightest first. Class 0 has no requirements.
+    /// Returns the nodes of a class that accept new flows and are not full, lightest first. Class 0 is for flows
+    /// without requirements.
     pub(crate) fn lightest(&self, class: u32) -> impl Iterator<Item = (u64, u32)> + '_ {
         self.lightest[class as usize].iter().copied()
     }
@@ -134,7 +136,7 @@ impl<'v> Layout<'v> {
         self.group_size.get(&(group, node)).copied().unwrap_or(0)
     }
 
-    /// Returns true if the node is open, is eligible for the flow, and has capacity for it.
+    /// Returns true if the node accepts new flows, meets this flow's requirements, and has capacity for it.
     pub(crate) fn may_have(&self, flow: u32, node: u32) -> bool {
         self.nodes_of(self.class_of(flow)).binary_search(&node).is_ok() && self.has_space(flow, node)
     }
@@ -169,7 +171,8 @@ impl<'v> Layout<'v> {
                 return best; // No node has fewer flows of this group, and the remaining nodes are heavier.
             }
         }
-        // A search of all nodes proves a new lower bound, unless some were skipped for lack of capacity.
+        // All nodes were searched, so the best node's count is the group's new lower bound. This does not hold if any
+        // node was skipped for lack of capacity.
         if let (Some(group), Some(best), false) = (group, best, full) {
             self.floor[group as usize] = (self.era, best.group);
         }

@@ -10,8 +10,8 @@ use crate::{
     token::Token,
 };
 
-/// The cost of processing one record, expressed as a number of bytes. A rough estimate is enough, because the next
-/// round measures the actual effect of a swap.
+/// The cost of processing one record, expressed as an equivalent number of bytes. A rough estimate is enough, because
+/// the actual effect of a swap is measured before the next swap.
 const RECORD_COST_BYTES: u64 = 100;
 /// Minimum time between two samples for a meaningful measurement, in milliseconds.
 const MIN_SAMPLE_SPAN_MS: u64 = 500;
@@ -62,14 +62,14 @@ pub struct CounterSample {
     pub flows: BTreeMap<FlowId, (Token, u64, u64)>,
 }
 
-/// The load measured over one round. It is never stored.
+/// The load measured between two consecutive samples. It is never stored.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Measured {
-    /// The CPU load of each node that was present for the whole round, including nodes that run no flows.
+    /// The CPU load of each node that was present for the whole measurement period, including nodes that run no flows.
     pub nodes: BTreeMap<NodeName, Processors>,
     /// The work done by each flow: its bytes, plus a fixed cost per record.
     pub flows: BTreeMap<FlowId, u64>,
-    /// The flows that started during the round. They are not swapped.
+    /// The flows that started during the measurement period. They are not swapped.
     pub started: BTreeSet<FlowId>,
 }
 

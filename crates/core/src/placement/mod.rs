@@ -1,13 +1,14 @@
 //! Decides which node runs each flow, and records why.
 //!
-//! [`plan()`] is pure, total and deterministic. It turns a [`PlacementInput`] and a [`Policy`] into a [`Plan`], with
+//! [`plan()`] is a pure, deterministic function. It turns a [`PlacementInput`] and a [`Policy`] into a [`Plan`], with
 //! the same result on every machine. It cannot fail: a flow that cannot be placed is listed in the plan, with the
 //! reason.
 //!
 //! The goals, in order of priority:
 //!
-//! 1. Meet the hard constraints: required labels, capacity, closed nodes and moves requested by an operator.
-//! 2. Spread flows with the same spread value evenly over their eligible nodes.
+//! 1. Meet the hard constraints: required labels, capacity, nodes that accept no new flows, and moves requested by an
+//!    operator.
+//! 2. Spread flows that have the same value for their `placement.spread` label evenly over their eligible nodes.
 //! 3. Balance weight across the nodes. With equal weights, the fullest and the emptiest node differ by at most one
 //!    flow, wherever the constraints allow.
 //! 4. Move as few flows as possible.

@@ -23,8 +23,8 @@ use crate::{
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Plan {
     /// The moves, most important first: unassigned flows, then flows that must leave their node, then rebalancing.
-    /// However, a move comes after any moves that free capacity for it. Every prefix is therefore a valid plan, except
-    /// where flows swap places between full nodes.
+    /// However, a move comes after any moves that free capacity for it. It is therefore valid to stop after any move in
+    /// the list, except where flows swap places between full nodes.
     pub moves: Vec<Move>,
     /// The flows that need a node, or a different node, but cannot get one. Sorted by ID.
     pub unplaced: Vec<Unplaced>,
@@ -78,8 +78,8 @@ pub fn preview(cluster_state: &ClusterState, policy: &Policy) -> Plan {
 ///
 /// # Errors
 ///
-/// Returns the reason why the node cannot take the flow. A flow that should not be running cannot be moved anywhere,
-/// but this function gives no specific reason for that case.
+/// Returns the reason why the node cannot take the flow. If the flow is not supposed to be running, the error is the
+/// generic [`NoPlace::NoNodes`].
 pub fn can_have(cluster_state: &ClusterState, flow: &FlowId, node: &NodeName) -> Result<(), NoPlace> {
     let view = PlacementInput::build(cluster_state);
     match (view.node(node), view.flows.binary_search_by(|slot| slot.id.cmp(flow))) {
@@ -136,7 +136,7 @@ pub(super) fn plan_on_open_nodes(view: &PlacementInput, policy: &Policy) -> Plan
 struct Planner<'v> {
     view: &'v PlacementInput,
     layout: Layout<'v>,
-    /// For each flow, the reason for its move, unless the reason is rebalancing.
+    /// For each flow, the reason for its move. `None` for a flow that is only moved for rebalancing, or not at all.
     why: Vec<Option<Why>>,
     /// For each flow, whether it may be moved for rebalancing.
     free: Vec<bool>,
@@ -214,7 +214,8 @@ impl<'v> Planner<'v> {
         let mut moved = false;
         for (node, mut flows) in flows_by_node {
             while let excess @ 1.. = self.excess(node) {
-                // Pick the lightest flow that removes the whole excess, or else the heaviest flow.
+                // Pick the lightest flow whose removal brings the node within its capacity. If there is none, pick the
+                // heaviest flow.
                 let enough = flows.range((excess, Reverse(u32::MAX))..).next().copied();
                 let Some(first) = enough.or_else(|| flows.last().copied()) else { break };
                 flows.remove(&first);
@@ -321,9 +322,9 @@ impl<'v> Planner<'v> {
         matches!(self.view.flows[flow as usize].location, Location::On { .. })
     }
 
-    /// Moves flows from the heaviest nodes to the lightest, heavy flows first, as long as a move narrows the gap
-    /// without reversing it. The target never ends up heavier than the source, so the sum of squared loads falls with
-    /// each move and the loop terminates.
+    /// Moves flows from the heaviest nodes to the lightest, heavy flows first. A move is only made if it narrows the
+    /// gap between the two nodes and does not leave the target heavier than the source. Each move therefore lowers the
+    /// sum of the squared loads, which guarantees that the loop terminates.
     fn even_out(&mut self, slack: u64) -> bool {
         let mut candidates = Candidates::gather(self);
         let open = (0..self.view.nodes.len() as u32).filter(|node| self.view.nodes[*node as usize].state.takes());
@@ -354,7 +355,7 @@ impl<'v> Planner<'v> {
     /// candidates.
     fn best_move_from(&self, from: u32, slack: u64, candidates: &mut Candidates) -> Option<(u32, u32)> {
         let heavy = self.layout.load(from);
-        // Most nodes have nothing to give up, and this check finds that out without sorting their flows.
+        // Most nodes have no flow that is worth moving. This check detects that without sorting their flows.
         let widest = heavy.saturating_sub(self.layout.lightest(0).next()?.0);
         if widest < 2 || widest <= slack {
             return None;
@@ -419,8 +420,8 @@ impl<'v> Planner<'v> {
         plan
     }
 
-    /// Orders the moves so that each comes after those that free capacity for it. No prefix of the plan then relies on
-    /// capacity that no earlier move frees. A flow stops counting against its node as soon as its move is listed.
+    /// Sorts the moves so that each comes after the moves that free capacity for it. No move then depends on a later
+    /// one. A flow's weight is subtracted from its current node as soon as its move is added to the list.
     fn order_by_capacity(&self, moves: Vec<Move>) -> Vec<Move> {
         let mut loads = self.before.clone();
         let (mut ordered, mut waiting) = (Vec::with_capacity(moves.len()), moves);
@@ -441,7 +442,7 @@ impl<'v> Planner<'v> {
         }
     }
 
-    /// Applies a move to `loads` and returns true, if its target node has capacity for the flow.
+    /// If the move's target node has capacity for the flow, applies the move to `loads` and returns true.
     fn carry_out(&self, m: &Move, loads: &mut [u64]) -> bool {
         let node = |name: &NodeName| self.view.node(name).map(|node| node as usize);
         let flow = self.view.flows.binary_search_by(|flow| flow.id.cmp(&m.flow));
@@ -476,12 +477,12 @@ impl<'v> Planner<'v> {
     }
 }
 
-/// A flow that could be moved: its weight, whether moving it is free (because it is not running anywhere yet), its
-/// epoch, and its index.
+/// A flow that could be moved: its weight, whether it can move without interruption (because it is not running yet),
+/// its epoch, and its index.
 type Candidate = (u64, bool, Reverse<u64>, Reverse<u32>);
 
-/// The flows that each node could give up, by class and weight. A node's flows are only sorted when it first has to
-/// give one up.
+/// The flows that could be moved off each node, by class and weight. A node's flows are not sorted until one of them
+/// has to move.
 struct Candidates {
     unsorted: Vec<Vec<u32>>,
     sorted: BTreeMap<u32, BTreeMap<u32, Vec<Candidate>>>,

@@ -18,7 +18,7 @@ impl Score {
     /// Returns true if a flow may move from this node to `other` just to balance weight. The move must not worsen any
     /// criterion that ranks above weight.
     pub(crate) fn may_go_to(self, other: Score) -> bool {
-        // Destructure every field, so that adding a criterion forces a decision here.
+        // Destructure every field, so that a new criterion does not compile until it is handled here.
         let Score { group, load: _, node: _ } = self;
         // For a flow without a spread group both counts are 0, and the move is always allowed.
         other.group < group.max(1)

@@ -1,8 +1,8 @@
 //! Data Plane Signaling transfers: flows that a control plane starts, suspends and terminates.
 //!
-//! A transfer is stored inside its flow's record, so neither exists without the other. Its desired state is the flow's
-//! desired state, and requests are validated against that. The state that it has *reached* is derived from the flow's
-//! stop record.
+//! A transfer is stored inside its flow's record, so neither exists without the other. The transfer's desired state is
+//! the flow's desired state, and the control plane's requests are validated against it. The state that the transfer has
+//! actually *reached* is derived from the flow's stop record.
 
 pub mod notifications;
 pub mod profile;
@@ -74,7 +74,8 @@ impl<'r> FoundTransfer<'r> {
     }
 }
 
-/// Returns the ended transfers that can be deleted: those with no work left, except for the latest `kept`.
+/// Returns the transfers that can be deleted because they have stopped and their control plane has been notified. The
+/// `kept` most recent ones are left out.
 pub fn retired(state: &ClusterState, kept: usize) -> Vec<Records<'_>> {
     let ended = FoundTransfer::all(state)
         .filter(|(records, it)| it.transfer.notified && records.lifecycle(state) == Lifecycle::Stopped);

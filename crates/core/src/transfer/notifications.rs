@@ -1,5 +1,6 @@
-//! Notifies a control plane that a transfer is complete. There is no queue: every completed transfer that is not marked
-//! as notified is due, so the next coordinator continues with the same messages.
+//! Notifies a control plane that a transfer is complete. There is no queue. Instead, a notification is sent for every
+//! completed transfer that is not yet marked as notified, so a new coordinator continues where the previous one left
+//! off.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -8,8 +9,8 @@ use crate::{
     cluster_state::ClusterState, director::BaseUrl, flow::supervisor::backoff_span, id::FlowId, moment::Moment,
 };
 
-/// How long a rejected notification is retried. A notification can overtake the response to `start`, and is then
-/// rejected temporarily.
+/// How long a rejected notification is retried. A rejection can be temporary, because the notification may reach the
+/// control plane before the response to its `start` request does.
 const REJECTION_RETRY_PERIOD: Duration = Duration::from_secs(60);
 const MAX_IN_FLIGHT: usize = 32;
 
@@ -70,8 +71,8 @@ impl NotificationSchedule {
         due
     }
 
-    /// Records the outcome of an attempt, and returns true if the transfer should be marked as notified. If that mark
-    /// is lost, the notification is sent again.
+    /// Records the outcome of a delivery attempt, and returns true if the transfer should be marked as notified. If the
+    /// caller fails to store the mark, the notification is sent again.
     pub fn record_attempt(&mut self, now: Moment, flow: &FlowId, delivery: Delivery) -> bool {
         let tries = self.0.entry(flow.clone()).or_default();
         (tries.count, tries.is_under_way) = (tries.count + 1, false);

@@ -188,7 +188,10 @@ fn a_request_is_granted_and_not_undone() {
     let mut view = world(2, [on(0), on(1)]);
     view.flows[0].requested = Some(1);
     let plan = planned(&view);
-    assert_eq!(lines(&plan), ["f000000: n000 -> n001 (asked)", "f000001: n001 -> n000 (balance, n001 had more)"]);
+    assert_eq!(
+        lines(&plan),
+        ["f000000: n000 -> n001 (asked)", "f000001: n001 -> n000 (balance, n001 had more than its share)"]
+    );
     let after = carried_out(&view, &plan);
     assert_eq!(planned(&after).moves, []);
     // An operator's request takes priority over balance, even if only pinned flows could be moved.
@@ -211,7 +214,7 @@ fn a_node_over_its_capacity_lets_go_of_as_little_as_will_do() {
     view.nodes[1].state = SlotState::Open;
     view.flows.iter_mut().zip([1, 2, 4]).for_each(|(flow, weight)| flow.weight = weight);
     let plan = plan(&view, &Policy { rebalance: false, slack: 0 });
-    assert_eq!(lines(&plan), ["f000001: n000 -> n001 (n000 no longer fits)"]);
+    assert_eq!(lines(&plan), ["f000001: n000 -> n001 (n000 is no longer eligible)"]);
 }
 
 #[test]
@@ -222,7 +225,7 @@ fn a_flow_is_given_only_when_there_is_room_for_it() {
     view.nodes[0].capacity = Some(4);
     view.requires.push(labelled(view.nodes[0].labels.clone()));
     (view.flows[0].weight, view.flows[0].require) = (3, 1);
-    let away = |flow: &str| format!("{flow}: n000 -> n001 (balance, n000 had more)");
+    let away = |flow: &str| format!("{flow}: n000 -> n001 (balance, n000 had more than its share)");
     assert_eq!(lines(&planned(&view)), [away("f000001"), away("f000002"), "f000000: -> n000 (new)".to_owned()]);
 }
 
@@ -445,7 +448,7 @@ proptest! {
                 ref place => place.clone(),
             };
         }
-        // Rebalancing might move more flows, but with it disabled only the lost node's flows move.
+        // Disable rebalancing, which might move other flows too. Only the lost node's flows should then move.
         let plan = plan(&view, &Policy { rebalance: false, slack: 0 });
         prop_assert!(plan.moves.iter().all(|m| m.from.is_none()));
         prop_assert_eq!(plan.moves.len(), view.flows.iter().filter(|s| matches!(s.location, Location::Nowhere(_))).count());
@@ -500,7 +503,7 @@ proptest! {
         let view = world(nodes, at.iter().map(|at| at.map_or(Location::Nowhere(Why::New), |at| on(at % nodes as u32))));
         let plan = planned(&view);
         prop_assert!(differ(&loads(&carried_out(&view, &plan))) <= 1);
-        // The number of moves equals the total surplus on all nodes.
+        // The number of moves equals the number of flows that nodes hold above their fair share.
         let moved = plan.moves.iter().filter(|m| m.from.is_some()).count() as u64;
         prop_assert_eq!(moved, fewest_moves(&view));
     }
