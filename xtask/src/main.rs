@@ -30,9 +30,9 @@ Development tasks. Plain `cargo test` runs the quick tests; CONTRIBUTING.md desc
   cargo xtask lint     check formatting, clippy and documentation; changes nothing
   cargo xtask ci       test and lint, check the deployment files and that the deliberate bugs still apply, and test
                        the packages; takes the same options
-      --long           as above, and then 2,000 seeds, release packages, chaos and the deliberate bugs (hours)
-  cargo xtask sim      run the simulator: determinism, the regression seeds, 500 others, 200 with a catalog and 200
-                       with transfers; `cargo xtask sim 2000..4000` replaces the 500
+      --long           as above, and then 2,600 seeds, release packages, chaos and the deliberate bugs (hours)
+  cargo xtask sim      run the simulator: determinism, the regression seeds, 500 others, and 200 each with a
+                       catalog, faulty nodes and transfers; `cargo xtask sim 2000..4000` replaces the 500
   cargo xtask bugs     apply each deliberate bug to a copy of the tree and check that a simulator finds it (hours);
                        pass names to select bugs, or `--check` to check only that the patches apply
   cargo xtask browser  run the dashboard's tests in Chromium; a prefix of a test's name selects it

@@ -1,4 +1,4 @@
-//! The HTTP client for all outgoing requests. It resolves the host, checks that the address is allowed, connects to
+//! The HTTP client that the connectors use. It resolves the host, checks that the address is allowed, connects to
 //! exactly that address, sets up TLS and sends one request.
 //!
 //! It follows no redirects and uses no proxy, because either would lead to an address that has not been checked.

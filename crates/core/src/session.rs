@@ -300,7 +300,7 @@ impl fmt::Display for Standing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Standing::Live => "live",
-            Standing::Unconfirmed => "doubtful",
+            Standing::Unconfirmed => "unconfirmed",
             Standing::Lost => "lost",
         })
     }

@@ -35,6 +35,6 @@ impl Leadership {
 
 impl fmt::Display for Leadership {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "office {}", self.created)
+        write!(f, "leadership {}", self.created)
     }
 }

@@ -345,7 +345,7 @@ impl Coordinator {
 impl fmt::Display for Effect {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Effect::Campaign(session) => write!(f, "ask for the office as {session}"),
+            Effect::Campaign(session) => write!(f, "campaign for leadership as {session}"),
             Effect::Resign(leadership) => write!(f, "resign {leadership}"),
             Effect::Commit { batch, leadership, writes } => match writes.as_slice() {
                 [only] => write!(f, "commit #{batch} by {leadership}: {only}"),

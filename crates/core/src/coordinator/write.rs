@@ -123,10 +123,10 @@ impl fmt::Display for Action {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Action::Forget => "forget",
-            Action::RecordStop => "judge",
+            Action::RecordStop => "record the stop of",
             Action::Stop => "stop",
             Action::Close => "close",
-            Action::Give => "give",
+            Action::Give => "assign",
             Action::Update => "update",
             Action::Leave => "leave",
         })

@@ -90,40 +90,44 @@ impl fmt::Display for Effect {
         match self {
             Effect::OpenSession => write!(f, "open a session"),
             Effect::Renew(session) => write!(f, "renew {session}"),
-            Effect::ReopenInbox => write!(f, "reopen the inbox"),
-            Effect::Validity(until) => write!(f, "valid until {until}"),
+            Effect::ReopenInbox => write!(f, "reopen the watch on the inbox"),
+            Effect::Validity(until) => write!(f, "session valid until {until}"),
             Effect::Start(flow, token, ..) => write!(f, "start {flow} {token}"),
             Effect::Halt { flow, token, flush, by } => {
                 write!(f, "halt {flow} {token} {} by {by}", if *flush { "flush" } else { "drop" })
             }
-            Effect::Abort(flow) => write!(f, "abort: {flow} does not end"),
+            Effect::Abort(flow) => write!(f, "abort the process: the pipeline of strict flow {flow} is stuck"),
             Effect::CloseFence(flow, token, order, fenced_before) => {
-                write!(f, "close the fence of {flow} at {token}")?;
+                write!(f, "raise the fence of {flow} to {token}")?;
                 match order.flow.active_documents(*fenced_before).count() {
                     1 => Ok(()),
                     sinks => write!(f, " in {sinks} sinks"),
                 }
             }
             Effect::HandOver(flow, order, at, _) => match &order.assignment.phase {
-                Phase::Leaving { to, .. } => write!(f, "hand {flow} over to {to}, standing on {at}"),
+                Phase::Leaving { to, .. } => write!(f, "hand {flow} over to {to}, if still at revision {at}"),
                 phase @ (Phase::Held | Phase::Stopping | Phase::Released) => {
-                    write!(f, "hand {flow} over ({phase}), standing on {at}")
+                    write!(f, "hand {flow} over ({phase}), if still at revision {at}")
                 }
             },
             Effect::Complete(flow, ..) => write!(f, "complete {flow}"),
             Effect::RecordFenced(flow, _, at, fenced_before) => {
-                write!(f, "note what was over of {flow} before {}, standing on {at}", fenced_before.before)
+                write!(
+                    f,
+                    "record that versions of {flow} before {} can no longer write, if still at revision {at}",
+                    fenced_before.before
+                )
             }
-            Effect::Release(flow, _, at, _) => write!(f, "release {flow}, standing on {at}"),
+            Effect::Release(flow, _, at, _) => write!(f, "release {flow}, if still at revision {at}"),
             Effect::ReleaseAbove(flow, _, at, _, token) => {
-                write!(f, "release {flow} to outgrow {token}, standing on {at}")
+                write!(f, "release {flow} to get a token higher than {token}, if still at revision {at}")
             }
             Effect::Conclude { flow, outcome, token, forced, revision, .. } => {
                 let suffix = if *forced { " by force" } else { "" };
-                write!(f, "conclude {flow} {outcome:?}{suffix} at {token}, standing on {revision}")
+                write!(f, "record {flow} as {outcome:?}{suffix} with token {token}, if still at revision {revision}")
             }
             Effect::ReadFences(flows) => {
-                write!(f, "look at the fences of")?;
+                write!(f, "read the fences of")?;
                 flows.iter().take(MAX_NAMED_FLOWS).try_for_each(|(flow, _)| write!(f, " {flow}"))?;
                 match flows.len().saturating_sub(MAX_NAMED_FLOWS) {
                     0 => Ok(()),
@@ -132,8 +136,8 @@ impl fmt::Display for Effect {
             }
             Effect::MarkLeaving(session) => write!(f, "mark {session} as leaving"),
             Effect::CloseSession(Some(session)) => write!(f, "close {session}"),
-            Effect::CloseSession(None) => write!(f, "end without a session"),
-            Effect::Report(flow) => write!(f, "report of {flow}"),
+            Effect::CloseSession(None) => write!(f, "shut down; there is no session to close"),
+            Effect::Report(flow) => write!(f, "report the status of {flow}"),
         }
     }
 }

@@ -543,7 +543,7 @@ impl fmt::Display for Plan {
         }
         let given = self.moves.iter().filter(|m| m.from.is_none()).count();
         let (moved, unplaced) = (self.moves.len() - given, self.unplaced.len());
-        write!(f, "{given} to give, {moved} to move, {unplaced} without a better place")
+        write!(f, "flows: {given} to assign, {moved} to move, {unplaced} without a suitable node")
     }
 }
 

@@ -162,9 +162,12 @@ fn what_is_wrong_in_the_file_has_its_place() {
         ("capacity = \"big\"", "tenure.toml:1:12: expected a whole number, found string \"big\""),
         ("role = \"boss\"", "tenure.toml:1:8: unknown name `boss`; known here: all, server, worker"),
         ("[exec.x]\ncomand = []", "tenure.toml:2:1: unknown key `comand`; did you mean `command`?"),
-        ("renew = \"soon\"", "tenure.toml:1:9: \"soon\" is not a span of time"),
+        ("renew = \"soon\"", "tenure.toml:1:9: \"soon\" is not a duration"),
         ("name = \n", "tenure.toml:1:8: malformed TOML:"),
-        ("[connection-limits]\nh = \"8\"", "tenure.toml:2:5: \"8\" is no limit; write one such as 8/s or 300/5m"),
+        (
+            "[connection-limits]\nh = \"8\"",
+            "tenure.toml:2:5: \"8\" is not a connection limit; write one such as 8/s or 300/5m",
+        ),
         ("label = 3", "tenure.toml:1:9: labels must be a table"),
     ];
     for (text, start) in table {

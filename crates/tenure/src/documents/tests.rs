@@ -98,7 +98,7 @@ fn every_mistake_has_its_place_and_its_remedy() {
         (("freshness: 30s", "freshness: 30"), "f.yaml:10:27: 30 has no unit; write 30s for seconds, or 30ms, 30m, 30h"),
         (
             ("freshness: 30s", "freshness: 30 s"),
-            "f.yaml:10:27: \"30 s\" is not a span of time; write one such as 500ms, 30s, 5m or 2h",
+            "f.yaml:10:27: \"30 s\" is not a duration; write one such as 500ms, 30s, 5m or 2h",
         ),
         (("channel: BTC-USD", "channel: 7"), "f.yaml:3:20: expected a string, found integer `7`; write it in quotes"),
         (

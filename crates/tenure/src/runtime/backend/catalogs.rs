@@ -165,7 +165,7 @@ fn changed(snapshot: &ClusterSnapshot, name: &CatalogName, change: CatalogChange
         CatalogChange::Approve(digest) => {
             if !sync.approve_wave(digest) {
                 let why = format!(
-                    "{digest} does not match the changes that {name} is waiting to have approved; see `tenure \
+                    "{digest} does not match the changes of {name} that are waiting for approval; see `tenure \
                      catalog show {name}`"
                 );
                 return Err(BackendError::WrongState(why));

@@ -166,7 +166,7 @@ async fn an_empty_table(bed: &mut Bed, all: usize) {
         bed,
         "catalog approve customers 7f3a91c2",
         4,
-        "does not match the changes that customers is waiting to have approved",
+        "does not match the changes of customers that are waiting for approval",
     );
     says(bed, &approve, 0, "approved");
     kill_coordinator(bed).await;
