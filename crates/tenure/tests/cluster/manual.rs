@@ -1,7 +1,7 @@
 //! Runs the commands of the README and the tutorial, and compares their output with what the pages show.
 //!
 //! All `sh` blocks of a page run in order in one shell. If a `text` block follows, it is the expected output. A block
-//! that follows a comment `<!-- not run by the test: ... -->` is skipped. Only the port numbers are changed.
+//! is skipped if a comment that starts with `<!-- not` precedes it and says why. Only the port numbers are changed.
 
 use std::{
     collections::BTreeSet,
@@ -39,11 +39,16 @@ fn steps(page: &str) -> Vec<Step> {
     let text = fs::read_to_string(repository().join(page)).unwrap();
     // Prose and code blocks alternate.
     let parts: Vec<&str> = text.split("```").collect();
+    let is_excluded =
+        |index: usize| parts[index - 1].trim_end().lines().last().is_some_and(|it| it.starts_with("<!-- not "));
     let step = |index: usize| {
         let commands = parts[index].strip_prefix("sh\n")?;
-        let is_skipped = parts[index - 1].trim_end().lines().last()?.starts_with("<!-- not run by the test: ");
-        let expected = parts.get(index + 2).and_then(|block| block.strip_prefix("text\n")).unwrap_or_default();
-        (!is_skipped).then(|| Step { commands: commands.to_owned(), expected: expected.to_owned() })
+        let expected = parts
+            .get(index + 2)
+            .and_then(|block| block.strip_prefix("text\n"))
+            .filter(|_| !is_excluded(index + 2))
+            .unwrap_or_default();
+        (!is_excluded(index)).then(|| Step { commands: commands.to_owned(), expected: expected.to_owned() })
     };
     (1..parts.len()).step_by(2).filter_map(step).collect()
 }
