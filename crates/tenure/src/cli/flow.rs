@@ -55,11 +55,11 @@ pub(super) enum Flow {
         /// The ID of the flow.
         id: String,
     },
-    /// Suspend flows until they are resumed. Once the command returns, no more rows are written.
+    /// Suspend flows until they are resumed. Once the command succeeds, no more rows are written.
     Suspend(Stop),
     /// Resume suspended flows from their stored positions.
     Resume(Ids),
-    /// Terminate flows, but keep them listed. Once the command returns, no more rows are written.
+    /// Terminate flows, but keep them listed. Once the command succeeds, no more rows are written.
     Terminate(Stop),
     /// Restart flows on the same node.
     Restart {
