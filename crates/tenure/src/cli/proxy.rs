@@ -41,7 +41,8 @@ impl Proxy {
         if there.contains(&here) {
             return Err(Failure::Usage(format!("{server} is this proxy's own address; specify a node with --server")));
         }
-        show::line(format!("forwarding http://{here} to {server}; press Ctrl-C to stop"))?;
+        // Scripts read the proxy's address from the start of this line.
+        show::line(format!("http://{here} is forwarded to {server}; press Ctrl-C to stop"))?;
         Ok(axum::serve(port, api::proxy::router(server, client)).await?)
     }
 }
