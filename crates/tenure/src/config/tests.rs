@@ -160,7 +160,7 @@ fn what_is_wrong_in_the_file_has_its_place() {
             "tenure.toml:2:1: unknown key `nmae`; did you mean `name`? Valid names: data, name,",
         ),
         ("capacity = \"big\"", "tenure.toml:1:12: expected a whole number, found string \"big\""),
-        ("role = \"boss\"", "tenure.toml:1:8: unknown name `boss`; known here: all, server, worker"),
+        ("role = \"boss\"", "tenure.toml:1:8: unknown name `boss`; valid names: all, server, worker"),
         ("[exec.x]\ncomand = []", "tenure.toml:2:1: unknown key `comand`; did you mean `command`?"),
         ("renew = \"soon\"", "tenure.toml:1:9: \"soon\" is not a duration"),
         ("name = \n", "tenure.toml:1:8: malformed TOML:"),

@@ -93,7 +93,7 @@ fn every_mistake_has_its_place_and_its_remedy() {
         ),
         (
             ("table: trades", "table: 1st"),
-            "f.yaml:8:44: sink.postgres.table: \"1st\" is not a table name: letters, digits and '_', not starting with a digit, at most 63 characters",
+            "f.yaml:8:44: sink.postgres.table: \"1st\" is not a table name: use at most 63 letters, digits and '_', and do not start with a digit",
         ),
         (("freshness: 30s", "freshness: 30"), "f.yaml:10:27: 30 has no unit; write 30s for seconds, or 30ms, 30m, 30h"),
         (

@@ -211,7 +211,7 @@ async fn a_refusal_is_shown_in_the_servers_words_and_without_the_urls_parameters
     });
     let ws = json!({ "websocket": { "url": format!("ws://{address}/feed?key=geheim") } });
     let reason = open(&sources(), &ws.to_string(), None).await.err().unwrap();
-    assert!(reason.detail.contains("/feed answered 401 Unauthorized (api key expired)"), "{reason}");
+    assert!(reason.detail.contains("/feed responded with 401 Unauthorized (api key expired)"), "{reason}");
     assert!(!reason.detail.contains("geheim"), "{reason}");
 }
 

@@ -357,7 +357,7 @@ mod tests {
             );
             let found = problems(&codec, "t", &format!(r#"{{"c": "{pointer}"}}"#));
             assert_eq!(found.len(), if is_refused { 4 } else { 0 }, "{parts}");
-            assert!(found.iter().all(|problem| problem.ends_with("at most 127 deep")));
+            assert!(found.iter().all(|problem| problem.ends_with("at most 127 levels deep")));
         }
     }
 

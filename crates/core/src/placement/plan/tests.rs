@@ -190,7 +190,10 @@ fn a_request_is_granted_and_not_undone() {
     let plan = planned(&view);
     assert_eq!(
         lines(&plan),
-        ["f000000: n000 -> n001 (asked)", "f000001: n001 -> n000 (balance, n001 had more than its share)"]
+        [
+            "f000000: n000 -> n001 (requested by an operator)",
+            "f000001: n001 -> n000 (balance, n001 had more than its share)"
+        ]
     );
     let after = carried_out(&view, &plan);
     assert_eq!(planned(&after).moves, []);
