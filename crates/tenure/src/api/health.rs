@@ -86,7 +86,11 @@ pub(super) async fn metrics(State(app): State<Shared>, headers: HeaderMap) -> Re
     let cluster = super::cluster::view(&app).await;
     let problems: Gauge = Gauge::default();
     problems.set(cluster.complaints.len() as i64);
-    own.register("cluster_complaints", "Number of problems that `tenure cluster status` reports on this server", problems);
+    own.register(
+        "cluster_complaints",
+        "Number of problems that `tenure cluster status` reports on this server",
+        problems,
+    );
     exposition(&headers, &[app.backend.registry(), &own])
 }
 

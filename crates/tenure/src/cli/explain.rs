@@ -55,6 +55,12 @@ impl Explain {
         if !all.errors.is_empty() {
             return Err(Failure::Documents(all.errors));
         }
+        if all.flows.is_empty() && !all.catalogs.is_empty() {
+            return Err(Failure::failed(
+                "explain takes flow documents, not catalogs; `tenure catalog check FILE` prints some of a catalog's \
+                 flows, which you can save and explain",
+            ));
+        }
         if all.flows.is_empty() {
             return Err(Failure::no_document(&self.files.all()));
         }

@@ -311,7 +311,11 @@ fn explanation(flow: &FlowView) -> String {
 fn headline(flow: &FlowView) -> String {
     let FlowLine { id, state, node, desired, .. } = &flow.line;
     let since = flow.state_for_ms.map(|ms| format!(" (for at least {})", ms_span(ms))).unwrap_or_default();
+    let is_forced = flow.line.reason.as_ref().is_some_and(|reason| reason.code == "forced");
     match (state, node) {
+        (StateView::Suspended | StateView::Terminated, _) if is_forced => {
+            format!("{id} is {state}, but its former node may still be able to write to the sink")
+        }
         (StateView::Running, Some(node)) => format!("{id} is running on {node}{since}"),
         (StateView::Suspended, _) => {
             format!("{id} is suspended and writes nothing to its sink; run `tenure flow resume {id}` to resume it")

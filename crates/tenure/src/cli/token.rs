@@ -24,8 +24,9 @@ Examples:
     tenure token --ca > tenure.pem
     curl --cacert tenure.pem -H \"Authorization: Bearer $TENURE_TOKEN\" https://10.0.1.7:7070/v1/flows
 
-Tokens are signed with the cluster's secret and are not stored anywhere, so run this command where the
-secret is available, such as on a node. To revoke all tokens, change the secret.";
+Tokens are signed with the cluster's secret, which this command reads from TENURE_SECRET, from the
+file in TENURE_SECRET_FILE, or as tenure.toml specifies. Tokens are not stored anywhere. To revoke
+all tokens, change the secret.";
 
 /// The arguments of `tenure token`.
 #[derive(Args)]
@@ -53,7 +54,7 @@ impl Token {
     pub(super) fn run(&self) -> Result<(), Failure> {
         let secrets = LocalNode::read().map_err(Failure::Usage)?.secrets.ok_or_else(|| {
             Failure::Usage(
-                "no cluster secret found; run this command with the same TENURE_SECRET as the cluster's nodes"
+                "no cluster secret found; set TENURE_SECRET or TENURE_SECRET_FILE to the same value as on the cluster's nodes"
                     .to_owned(),
             )
         })?;

@@ -151,6 +151,12 @@ impl Verify {
         if !all.errors.is_empty() {
             return Err(Failure::Documents(all.errors));
         }
+        if all.flows.is_empty() && !all.catalogs.is_empty() {
+            return Err(Failure::failed(
+                "-f takes flow documents, not catalogs; to check a catalog's table, use --url-env or --sqlite with \
+                 --table, --sequence and --per",
+            ));
+        }
         if all.flows.is_empty() {
             return Err(Failure::no_document(&self.files));
         }

@@ -155,7 +155,8 @@ impl Template {
         }
         bad.invalid_id = id.normalised(&row).map(|id| shortened(&id));
         if let Some(column) = id.column_with_capitals(&row) {
-            bad.why = format!("{}; to accept capital letters, write ${{lower({column})}} in flow.id", bad.why);
+            bad.why =
+                format!("{}; if the only problem is capital letters, write ${{lower({column})}} in flow.id", bad.why);
         }
         bad
     }

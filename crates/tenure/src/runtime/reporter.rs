@@ -265,9 +265,10 @@ impl Reporter {
             count if count > MAX_REJECTED_PER_FLOW as u64 => {
                 format!("{count} bad records were rejected; the newest {MAX_REJECTED_PER_FLOW} are kept")
             }
+            1 => "1 bad record was rejected and is kept".to_owned(),
             count => format!("{count} bad records were rejected and are kept"),
         };
-        let detail = format!("{kept} with their errors in the sink's table tenure_rejected{latest}");
+        let detail = format!("{kept} in the sink's table tenure_rejected{latest}");
         Some(Reason::new(Code::BadRecords, detail))
     }
 

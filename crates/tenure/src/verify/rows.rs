@@ -123,8 +123,8 @@ impl<'a> CheckedRows<'a> {
                 format!("{} flows share the table, so its rows were counted but not checked for each flow", flows.len())
             }
             1 if self.has_other_writers => {
-                "other flows may also have written to this table, so its rows were counted but not checked \
-                 for each flow"
+                "this database has flows whose documents were not given with -f, and they may also have written \
+                 to this table, so its rows were counted but not checked for each flow"
                     .to_owned()
             }
             _ => return None,

@@ -216,3 +216,24 @@ async fn a_deeply_nested_document_is_rejected_and_does_not_overflow_the_nodes_st
         assert_eq!(response.await.unwrap_err().status(), Some(422), "{}", fleet.plan_of(node).last_words(5));
     }
 }
+
+#[test]
+fn check_and_explain_take_files_with_or_without_f() {
+    for command in ["check", "explain"] {
+        let plain = run(&[command, "-"], GOOD);
+        assert_eq!(plain.0, 0, "{}", plain.1);
+        assert_eq!(run(&[command, "-f", "-"], GOOD), plain);
+        assert_eq!(run(&[command], "").0, 2);
+    }
+    assert_eq!(run(&["explain", "--reasons", "-f", "-"], "").0, 2);
+}
+
+#[test]
+fn commands_that_take_only_flows_say_what_to_do_with_a_catalog() {
+    let flow = r#"{ id: "c.${id}", source: { exec: { name: x } }, codec: { lines: {} }, sink: { stdout: {} } }"#;
+    let catalog = format!("catalog: c\nfrom: {{ file: {{ path: c.csv }} }}\nflow: {flow}\n");
+    for (command, remedy) in [("verify", "--url-env"), ("explain", "tenure catalog check")] {
+        let (code, output) = run(&[command, "-f", "-"], &catalog);
+        assert!(code == 1 && output.contains("not catalogs") && output.contains(remedy), "{output}");
+    }
+}

@@ -39,7 +39,7 @@ pub(super) fn one(view: &CatalogView) -> Result<(), Failure> {
         ("running", line.running.to_string()),
     ];
     facts.extend(
-        line.error.iter().map(|why| ("error", format!("{}\nexisting flows keep running unchanged", printable(why)))),
+        line.error.iter().map(|why| ("error", format!("{}\nexisting flows are left unchanged", printable(why)))),
     );
     facts.extend(view.notices.iter().map(|notice| ("notice", notice.clone())));
     facts.extend(bad(&view.bad, MAX_LISTED));
