@@ -74,8 +74,8 @@ async fn probe_until_decided(
             if !guard.silent().is_empty() {
                 let (silent, timeout) = (guard.silent().join(", "), config.bootstrap_timeout);
                 warn!(
-                    "bootstrapping a new cluster without waiting any longer for {silent}: no response for \
-                     {timeout:?} (--bootstrap-timeout)"
+                    "no response from {silent} within {timeout:?} (--bootstrap-timeout); bootstrapping a new \
+                     cluster anyway"
                 );
             }
             return StartAction::Bootstrap;

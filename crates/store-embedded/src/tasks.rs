@@ -96,7 +96,8 @@ async fn propose_expiry(core: Arc<Core>, leadership: Leadership, lease: tenure_s
         Proposed::NotLeader(_) => core.lessor.cancel_expiry(leadership, lease),
         // The expiry may still commit, so renewals of the lease are rejected until it does or the leader changes.
         Proposed::Unknown(why) => tracing::warn!(
-            "cannot confirm that the expiry of {lease} was committed: {why}; this leader will not renew the lease"
+            "{lease} has expired, but the expiry may not have been committed: {why}; this leader treats the \
+             lease as expired and will not renew it"
         ),
     }
 }

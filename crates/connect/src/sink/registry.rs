@@ -232,8 +232,8 @@ impl Registry {
                 let checkpoints = checkpoints.ok_or_else(|| {
                     Reason::new(
                         Code::SinkRefuses,
-                        "an http sink can run only on a node, because the flow's position has to be stored in \
-                         the cluster",
+                        "an http sink stores its position in the cluster, so this flow cannot run outside a \
+                         cluster",
                     )
                 })?;
                 let receiver = HttpReceiver::new(sink, &spec.codec, self.trust.clone(), Arc::clone(&self.world))?;

@@ -216,7 +216,7 @@ impl<L: DuplexSource> Conversation<L> {
                     format!("last message received: {}", String::from_utf8_lossy(words).trim())
                 },
             );
-            return Err(Reason::new(error.code, format!("{}; waited for {test}; {last}", error.detail)));
+            return Err(Reason::new(error.code, format!("{}; the flow was waiting for {test}; {last}", error.detail)));
         }
     }
 

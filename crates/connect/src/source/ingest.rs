@@ -120,7 +120,7 @@ impl Source for Feed {
         if ready!(self.waiting.poll_recv_many(cx, &mut self.taken, MAX_QUEUED_BODIES)) == 0 {
             return Poll::Ready(Err(Reason::new(
                 Code::SourceClosed,
-                "the flow was started again on this node, and the new run now receives the posted records",
+                "this pipeline ended because the flow was restarted; incoming records now go to the new pipeline",
             )));
         }
         self.taken.iter_mut().for_each(|post| take(Chunk { bytes: &std::mem::take(&mut post.body), end: End::Record }));

@@ -101,7 +101,7 @@ codes! {
             "No node can take the flow: none has the required labels or spare capacity, or the matching nodes are not accepting flows."
             "Run `tenure node ls` to see each node's labels, cordon and flow count, and `tenure plan` to see where flows would be placed."
         LeaseDoubtful "lease_doubtful" "Node lost contact with the store"
-            "The store has not confirmed the node's lease recently. The flow is strict (it must never have two readers), so the node has stopped it."
+            "The store has not confirmed the node's session recently. The flow is strict (it must never have two readers), so the node has stopped it."
             "Run `tenure cluster status` to check the store. The flow restarts automatically once the store responds."
         CoordStoreRegressed "COORD_STORE_REGRESSED" "Another cluster may be running the flow"
             "The sink holds a newer fencing token than the cluster does. Either the store was rolled back, or another cluster is running the flow."
@@ -132,7 +132,7 @@ codes! {
             "If the upstream is replaying old records, wait for it to catch up. If the feed has restarted its numbering, run `tenure flow restart ID --from-start`."
         CountsAnew "counts_anew" "Feed restarted its numbering"
             "The feed restarted its numbering on the same connection, so its records look like duplicates and are rejected."
-            "Set `session` in the codec's `position` to the field that identifies the feed session, or run `tenure flow restart ID --from-start`."
+            "If the records have a field that changes when the numbering restarts, set the codec's `position.session` to that field. Otherwise, run `tenure flow restart ID --from-start`."
         Notice "notice" "Possible misconfiguration"
             "The flow is running, but may be misconfigured: for example, records lack their position, a column is always empty, a table is unlogged, or a `where` filter never matches."
             "Read the reason's detail. If the behaviour is not intended, change the flow document or the table."
@@ -172,8 +172,8 @@ codes! {
         Asked "asked" "Moved on request"
             "The flow moved because an operator chose this node with `tenure flow move`."
             "No action is needed."
-        Close "close" "Assigned only to complete a stop"
-            "The previous node did not confirm a stop, so this node raises the fence in the sink to block further writes. It does not run the flow."
+        Close "close" "Assigned only to finish stopping the flow"
+            "The previous node did not confirm that the flow stopped. This node raises the fence in the sink to block further writes, but does not run the flow."
             "No action is needed."
     }
 }

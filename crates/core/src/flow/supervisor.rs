@@ -192,9 +192,8 @@ fn went_back(by: Token, ours: Token) -> Reason {
     Reason::new(
         Code::SinkRefuses,
         format!(
-            "the sink has lost recent commits, probably in a database failover or restore: it rejected \
-             fencing token {ours} even though the token that it holds, {by}, is not higher; the flow resumes \
-             from the position that the sink has now"
+            "the sink has lost recent commits, probably in a database failover or restore; the flow resumes \
+             from the sink's current position (this node's fencing token: {ours}; the sink's: {by})"
         ),
     )
 }
@@ -207,7 +206,7 @@ pub fn regressed(stored: Token, ours: Token) -> Reason {
             "the sink holds fencing token {stored}{}, but the latest token that the store issued to this \
              node is {ours}: either the store was rolled back, or another cluster is running this flow into \
              the same sink; the flow will not run until you restart it",
-            if stored == ours { " (written by another holder)" } else { "" }
+            if stored == ours { ", written by another holder" } else { "" }
         ),
     )
 }

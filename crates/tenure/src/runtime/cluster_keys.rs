@@ -109,7 +109,7 @@ impl ClusterKeys {
         let record = wrapping.added_to(&existing.value, &open(wrapping, &existing.value)?);
         if record != existing.value {
             calls::commit(&*self.world, &*self.store, sealing::put(Some(existing.modified), &record)).await?;
-            info!("the keys that protect stored secrets can now also be decrypted with this node's cluster secret");
+            info!("this node's cluster secret can now also decrypt the stored secrets");
         }
         Ok(())
     }

@@ -190,8 +190,8 @@ impl Rounds {
         match (before.as_ref().and_then(SelfCheck::own_fault), fault) {
             (None, Some(failure)) => error!(
                 flow = %failure.flow, reason = %failure.reason,
-                "this node cannot run a flow that other nodes can run; marking it not ready and releasing \
-                 the affected flows"
+                "this node cannot run a flow that other nodes can run; marking the node as not ready, and \
+                 releasing every flow that it cannot run"
             ),
             (Some(_), None) => info!("this node passes its self-checks again and is accepting flows"),
             _ => (),

@@ -50,8 +50,8 @@ pub(super) async fn handle(backups: &Backups, before: Arc<Snapshot>) -> Result<(
     for conflict in written.conflicts.iter().take(MAX_LOGGED_CONFLICTS) {
         let (kind, name, difference) = (&conflict.kind, &conflict.name, &conflict.difference);
         warn!(
-            "the lost {kind} {name} was not written back to the store, because a {kind} with that name and a \
-             different {difference} was created after the loss"
+            "did not restore the {kind} {name}, because it was created again after the data loss, with a \
+             different {difference}"
         );
     }
     let finish = |now: &Snapshot| losses::finish(&before, now, written.conflicts.is_empty());

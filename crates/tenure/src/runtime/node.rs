@@ -313,7 +313,7 @@ impl Shell {
         let beat = self.watchdog.check(self.world.now());
         if beat == Beat::Stopped {
             error!(
-                "pipelines have blocked all data threads for {} s; no longer renewing this node's session so \
+                "pipelines have blocked all data threads for {} s; letting this node's session expire, so \
                  that other nodes take over its flows",
                 HEARTBEAT_TIMEOUT.as_secs()
             );
@@ -438,8 +438,8 @@ impl Shell {
             match raised.unwrap_or_else(|| Err(Unavailable { why: "timed out waiting for the store".to_owned() })) {
                 Ok(()) => drop(writes.send(write)),
                 Err(Unavailable { why }) => {
-                    warn!(flow = %write.flow, %stored, why, "cannot advance the cluster's fencing tokens past the token in the sink, so the flow \
-                        cannot write yet; retrying");
+                    warn!(flow = %write.flow, %stored, why, "the flow needs a higher fencing token than the one in its sink, and the store could not \
+                        issue one; retrying");
                     drop(to_node.send(Input::Committed(write.flow, write.revision, CommitResult::NotNow)));
                 }
             }

@@ -50,8 +50,7 @@ pub async fn notify(server: Arc<ServerBackend>, send: impl Fn(Notification) -> B
 
 fn mark_notified(server: &ServerBackend, flow: &FlowId, delivery: Delivery) {
     if delivery != Delivery::Accepted {
-        warn!(%flow, "the control plane has been rejecting the notification that this transfer has ended for a minute; \
-            the notification will not be sent again");
+        warn!(%flow, "giving up on notifying the control plane that a transfer has ended, after one minute of rejections");
     }
     let known = server.read_model.snapshot();
     let found = Records::find(known.records(), flow).and_then(FoundTransfer::of);

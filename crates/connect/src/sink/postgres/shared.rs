@@ -211,10 +211,9 @@ impl Shared {
             if let Err(error) = cleared
                 && !self.warned_about_privileges.swap(true, Ordering::Relaxed)
             {
-                warn!(sink = %self.address, %error, "cannot terminate blocking transactions of other Tenure nodes; \
-                                                     waiting for the server to time them out after 2 s instead; to \
-                                                     avoid this delay, use the same role on all nodes, or roles that \
-                                                     are members of pg_signal_backend");
+                warn!(sink = %self.address, %error, "cannot terminate another node's blocking transaction, so waiting 2 s for PostgreSQL to time \
+                    it out. To avoid this delay, use one role on all nodes, or grant pg_signal_backend to each \
+                    role");
             }
         }
     }
@@ -227,7 +226,7 @@ impl Shared {
         for row in &ended {
             let (whose, pid): (String, i32) = (row.get(1), row.get(0));
             info!(sink = %self.address, whose, pid, "terminated another Tenure process's stalled transaction, because \
-                                                     it was blocking a fence claim or a write");
+                it was blocking a fence claim or a write");
         }
         Ok(())
     }

@@ -143,10 +143,9 @@ impl File {
                 self.warn_on_cleanup_error(fs::remove_file(self.beside(WAL_SUFFIXES[0])));
             } else {
                 let kept = self.beside("-wal.former");
-                warn!(log = %kept.display(), "cannot checkpoint the previous SQLite file because other processes are \
-                                              reading it; its last rows are only in this write-ahead log; to recover \
-                                              them, move the log next to the previous file and rename it to that \
-                                              file's name followed by -wal");
+                warn!(log = %kept.display(), "the previous SQLite file lacks its newest rows, because other processes blocked the \
+                    checkpoint. To recover the rows, move this write-ahead log to the path of the previous file \
+                    plus -wal");
                 self.warn_on_cleanup_error(fs::rename(self.beside(WAL_SUFFIXES[0]), kept));
             }
         }
@@ -189,8 +188,8 @@ fn set_journal_mode(db: &Connection, mode: &str) -> rusqlite::Result<()> {
 
 fn wal_in_use_error() -> rusqlite::Error {
     let message = "the file is on a network file system and uses a write-ahead log, which does not work there; the \
-                   journal mode cannot be changed while other processes have the file open; stop those processes \
-                   briefly so that Tenure can change it, or move the file to a local disk";
+        journal mode cannot be changed while other processes have the file open; stop those processes \
+        briefly so that Tenure can change it, or move the file to a local disk";
     sqlite_error(ffi::SQLITE_CANTOPEN, message.to_owned())
 }
 

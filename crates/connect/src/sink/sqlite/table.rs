@@ -92,8 +92,8 @@ impl Table {
         {
             warn!(
                 table = %self.name, %column,
-                "SQLite treats this column's type as numeric, so text such as 0012 is stored as 12, as in \
-                 earlier releases; to preserve text, recreate the table with the type text"
+                "this column has a numeric type, so SQLite stores text such as 0012 as 12; to keep the text, \
+                 recreate the table and declare the column as TEXT"
             );
         }
         Ok(layout)

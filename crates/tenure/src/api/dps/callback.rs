@@ -40,8 +40,8 @@ pub fn sender(config: &DpsConfig) -> impl Fn(Notification) -> BoxFuture<'static,
             info!(
                 transfer,
                 why,
-                "cannot notify the control plane that a transfer is complete; retrying, unless it has been \
-                 rejecting the notification for a minute"
+                "cannot notify the control plane that a transfer is complete; retrying (retries stop after \
+                 one minute of rejections)"
             );
             delivery
         })
