@@ -25,28 +25,30 @@ pub struct Limit {
 /// The number of connections allowed in the first step of a ramp-up. A ramp-up starts when an upstream closes many
 /// connections at once, for example because it restarts.
 const INITIAL_RAMP_CONNECTIONS: u32 = 16;
-/// The length of one ramp-up step. The number of connections allowed doubles with each step. The increase is gradual
-/// because a refusal takes time to arrive, and the upstream also refuses every connection that is opened in the
-/// meantime.
+/// The length of one step of the ramp-up, during which flows gradually reconnect to an upstream. The number of
+/// connections allowed doubles with each step.
+///
+/// The increase is gradual because a refusal takes time to arrive. Any connection opened during that time would be
+/// refused too.
 const RAMP_STEP_INTERVAL: Duration = Duration::from_millis(250);
-/// How long the ramp-up lasts after an upstream has closed many connections at once.
+/// How long new connections are throttled after an upstream has closed many connections at once. The allowed rate ramps
+/// up during this period.
 const RAMP_PERIOD: Duration = Duration::from_secs(10);
 /// The number of connections allowed per second just after an upstream has refused one.
 const INITIAL_LEARNED_RATE: u32 = 5;
 /// The rate limit that was learned from the upstream's refusals doubles each time this interval passes without a
 /// refusal.
 const DOUBLING_INTERVAL: Duration = Duration::from_secs(5);
-/// The learned limit is dropped after this many doublings, because it then exceeds the rate at which a node starts
-/// flows.
+/// Number of doublings after which the rate limit learned from an upstream's refusals is dropped. By then the limit
+/// allows connections faster than a node can start flows.
 const MAX_DOUBLINGS: u64 = 8;
-/// If at least this many connections close within [`RATE_WINDOW`], the cause is assumed to be the upstream rather than
-/// a single feed. The closed connections count as refusals only if they are also the majority of the recently opened
-/// ones.
+/// Minimum number of connections that must close within [`RATE_WINDOW`] before the upstream is blamed rather than a
+/// single feed. The closures count as refusals only if most of the recently opened connections were closed.
 const MIN_CLOSED_CONNECTIONS: usize = 3;
 const RATE_WINDOW: Duration = Duration::from_secs(1);
 
-/// Maximum time for which the other flows wait when the upstream rate-limits one flow. The upstream's limit may apply
-/// to only one customer, so after this time the other flows try to connect again.
+/// Maximum time that an upstream's other flows wait after the upstream has rate-limited one flow. The wait is capped
+/// because the limit may apply only to that flow's customer.
 const MAX_SHARED_DELAY: Duration = Duration::from_secs(60);
 
 /// Decides when new connections to one upstream may be opened.
@@ -54,7 +56,8 @@ const MAX_SHARED_DELAY: Duration = Duration::from_secs(60);
 pub struct Pace {
     /// The limit configured by the operator.
     limit: Option<Limit>,
-    /// The times at which recent connections were opened. They are kept for as long as the longest window of any limit.
+    /// The times at which recent connections were opened. Each time is kept until it falls outside the longest rate
+    /// limit window.
     opened: VecDeque<Moment>,
     /// When recent connections were closed immediately after opening.
     closed: VecDeque<Moment>,
@@ -134,7 +137,7 @@ impl Pace {
         self.flow_delays.get(flow).map(|until| until.since(now)).filter(|wait| !wait.is_zero())
     }
 
-    /// True if this state holds nothing that would affect the next connection, so that it can be dropped.
+    /// Returns true if this state can be dropped, because it no longer affects when the next connection may be opened.
     pub fn is_forgettable(&self, now: Moment) -> bool {
         self.throttle(now).is_none() && self.flow_delays.values().all(|until| *until <= now)
     }
@@ -147,9 +150,11 @@ impl Pace {
         }
     }
 
-    /// Records that the upstream closed a connection without giving a reason. If the connection closed within a second
-    /// of `opened`, the upstream may have been refusing it. If the connection received data, pass `None` for `opened`;
-    /// it then counts as an established connection that was lost.
+    /// Records that the upstream closed a connection without giving a reason. `opened` is when the connection was
+    /// opened, or `None` if the connection received data.
+    ///
+    /// A connection that closed within a second without receiving data may have been refused. Any other counts as an
+    /// established connection that was lost.
     pub fn closed(&mut self, opened: Option<Moment>, now: Moment) {
         if opened.is_none_or(|opened| now.since(opened) >= RATE_WINDOW) {
             return self.lost(now);

@@ -74,8 +74,8 @@ impl Formation {
         if let Some(chosen) = self.backs.filter(|chosen| *chosen != self.me) {
             self.backs = match self.peers.get(&chosen) {
                 Some((at, _)) if now.duration_since(*at) > DEAD_SERVER_TIMEOUT => None,
-                // The chosen server now votes for a different one. Copy its vote only if the new candidate has
-                // responded to this server, because otherwise this server could not detect that the candidate has died.
+                // The server that this one voted for now votes for another candidate. Switch to that candidate only if
+                // it has responded to this server. Otherwise this server could not detect the candidate's death.
                 Some((_, Some(another))) if *another != chosen && self.knows(*another, now) => Some(*another),
                 Some(_) | None => return,
             };
@@ -104,8 +104,11 @@ mod tests {
     /// Interval between rounds of probes.
     const PROBE_INTERVAL: Duration = Duration::from_millis(200);
 
-    /// Simulates servers that start in the given rounds. A response is dropped whenever `lost` returns `true`. Returns
-    /// the servers that bootstrapped a cluster within `rounds` rounds. No server learns that another has bootstrapped.
+    /// Simulates the vote on which server bootstraps the cluster, for `rounds` rounds of probes. Returns the IDs of the
+    /// servers that decided to bootstrap.
+    ///
+    /// `starts` gives the round in which each server starts. A probe's response is dropped whenever `lost` returns
+    /// `true`. In this simulation, servers are never told that another server has already bootstrapped.
     fn bootstrappers(starts: &[u64], expect: usize, rounds: u64, mut lost: impl FnMut() -> bool) -> Vec<u128> {
         let begin = Instant::now();
         let mut servers: Vec<Formation> = (0..starts.len()).map(|id| Formation::new(id as u128 + 1, expect)).collect();
@@ -162,8 +165,8 @@ mod tests {
             seed in any::<u64>(),
             percent in 0_u64..60,
         ) {
-            // Use a seeded generator. Numbers drawn by proptest may all be equal, and a loss rate of 1 % could then
-            // drop every response.
+            // Use a seeded random number generator to decide which responses to drop. If proptest supplied the numbers,
+            // they could all be equal, and even a loss rate of 1 % could drop every response.
             let mut state = seed;
             let lost = || {
                 state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);

@@ -82,9 +82,9 @@ impl Statements {
                  WHERE before < {MAX_PAGE_BYTES} ORDER BY at"
             ),
             put_absent: format!("{insert} SELECT $1, $2, $3, $4 WHERE {DURABLE_CONDITION} ON CONFLICT DO NOTHING"),
-            // `FOR KEY SHARE` makes the insert wait for a concurrent trim that is deleting both the preceding row and
-            // the row at the new position. Without it, the insert could still see the preceding row, find the new
-            // position free, and write into the trimmed part of the log.
+            // `FOR KEY SHARE` makes the insert wait for any trim that is deleting the preceding row. A concurrent trim
+            // may delete both that row and the row at the new position. Without the lock, the insert could still see
+            // the preceding row, find the new position free, and write into the trimmed part of the log.
             put_after: format!(
                 "{insert} SELECT $1, $2, $3, $4 WHERE {DURABLE_CONDITION} AND EXISTS \
                  (SELECT FROM {t} WHERE space = $1 AND at = $2 - 1 AND tag = $5 FOR KEY SHARE) ON CONFLICT DO NOTHING"
@@ -216,8 +216,8 @@ impl Driver for Postgres {
         Box::pin(async move {
             let (number, below) = (space as i16, signed(below));
             let params: [Param<'_>; 2] = [(&number, Type::INT2), (&below, Type::INT8)];
-            // Trim every kind of row through the connection that leases use. On the log's connection, a trim would
-            // delay commits.
+            // Send all trims through the lease connection, whatever kind of row they delete. A trim on the log's
+            // connection would delay commits.
             while self.execute(Space::Lease, &self.statements.trim, &params).await? > 0 {}
             Ok(())
         })

@@ -148,7 +148,8 @@ pub fn catalog_from_json(name: &str, text: &str) -> Result<CatalogDocument, Vec<
     only(name, 1, text, catalog, "expected a catalog, found a flow")
 }
 
-/// Reads a text that must contain exactly one document, of the kind that `wanted` extracts.
+/// Reads a text that must contain exactly one document. `wanted` extracts the document, and returns `None` if it is of
+/// the wrong kind.
 fn only<T>(
     name: &str,
     line: usize,
@@ -332,7 +333,8 @@ fn check_size(document: &impl Serialize) -> Result<(), SpecProblem> {
 /// Rejects the secrets that no flow or catalog may use.
 fn check_secrets(document: &impl HasSecrets) -> Result<(), SpecProblem> {
     let message = if document.has_secret(Secret::is_sealed) {
-        // Otherwise a caller could copy a sealed secret that they cannot read, and have it sent to their own server.
+        // Reject encrypted (`sealed`) values. Otherwise a caller could copy an encrypted secret into a new flow, which
+        // would decrypt the secret and send it to the caller's own server.
         "a `sealed` secret cannot be applied; give the secret itself as { value: SECRET }".to_owned()
     } else if document.has_secret(|secret| matches!(secret, Secret::Env(name) if name == CLUSTER_VARIABLE)) {
         format!("{CLUSTER_VARIABLE} is the cluster's secret, which flows and catalogs may not read")

@@ -15,7 +15,8 @@ use tenure_core::{
 use super::Parts;
 use crate::{codec::Repeats, sink::Claimed};
 
-/// How long the state is kept. A flow that has not restarted by then has been removed or runs on another node.
+/// How long a stopped flow's state is kept for reuse. A flow that has not restarted by then is assumed to have been
+/// removed or moved to another node.
 const CARRY_OVER_TTL: Duration = Duration::from_secs(2 * 3600);
 
 /// Information from an HTTP source's responses that applies to its next request.
@@ -23,9 +24,9 @@ const CARRY_OVER_TTL: Duration = Duration::from_secs(2 * 3600);
 pub(super) struct NextRequest {
     /// Minimum delay between a response and the next request.
     pub(super) retry: Duration,
-    /// The `ETag` of the previous response, if the next request is the same.
+    /// The `ETag` of the previous response. Set only if the next request repeats the previous request.
     pub(super) etag: Option<Box<str>>,
-    /// Whether the previous response had records. If so, an unchanged response counts as activity of the feed.
+    /// Whether the previous response had records. If it did, a `304 Not Modified` response counts as feed activity.
     pub(super) had_records: bool,
 }
 
@@ -35,13 +36,14 @@ pub(super) struct CarryOver {
     pub(super) spec: Arc<Spec>,
     pub(super) origin: u64,
     pub(super) ended: Moment,
-    /// The sink's state when the flow stopped, or `None` if some records were read but not stored.
+    /// The result that a claim should return if the sink has not changed since the flow stopped. `None` if the flow had
+    /// read records that it did not store.
     pub(super) stored: Option<Claimed>,
     pub(super) request: NextRequest,
     pub(super) repeats: Option<Box<Repeats>>,
 }
 
-/// The carried-over state of all flows on a node.
+/// The state that is kept between a flow's stop and its restart, for all flows on a node.
 #[derive(Debug, Default)]
 pub(crate) struct CarryOvers(Mutex<HashMap<FlowId, CarryOver>>);
 
@@ -54,8 +56,8 @@ impl CarryOvers {
         all.insert(left.spec.id.clone(), left);
     }
 
-    /// Discards any saved state that does not match what the claim found in the sink. Returns the parameters of the
-    /// next request and the earliest time to send it.
+    /// Checks the state saved from the flow's previous run, and discards whatever no longer matches the flow or its
+    /// sink. Returns the parameters of the source's next HTTP request, and the earliest time to send that request.
     pub(super) fn check(&self, parts: &Parts, claimed: &Claimed) -> Option<(NextRequest, Moment)> {
         let mut all = self.all();
         let left = all.get_mut(&parts.spec.id)?;
@@ -66,13 +68,13 @@ impl CarryOvers {
         if left.stored.as_ref() != Some(claimed) {
             (left.repeats, left.request.etag) = (None, None);
         }
-        // Cap the delay at the maximum backoff, because the flow's status does not explain this wait and restarting the
-        // flow does not cut it short.
+        // Cap the retry delay at `MAX_BACKOFF`. A longer wait would leave users stuck: the flow's status does not show
+        // why it is waiting, and a restart does not end the wait.
         Some((left.request.clone(), left.ended.after(left.request.retry.min(MAX_BACKOFF))))
     }
 
-    /// Removes the flow's entry and returns its duplicate-detection state. Call this only once the source is open, so
-    /// that the state survives a failure to open it.
+    /// Removes the flow's entry and returns its duplicate-detection state. Call this only after the source has been
+    /// opened. Otherwise the state would be lost if opening the source failed.
     pub(super) fn take_repeats(&self, flow: &FlowId) -> Option<Box<Repeats>> {
         self.all().remove(flow)?.repeats
     }

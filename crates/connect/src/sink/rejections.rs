@@ -28,8 +28,8 @@ impl RejectionStreaks {
         self.counts().get(flow).copied().unwrap_or(0)
     }
 
-    /// Updates the count with the result of a batch. `unreadable` is the number of records in the batch that were
-    /// rejected before they reached the table. Those records are not counted.
+    /// Updates the flow's count of consecutive rejected rows after a batch. `unreadable` is the number of the batch's
+    /// records that were rejected before they reached the table. Those records are not counted.
     pub(crate) fn note(&self, flow: &FlowId, written: &Written, unreadable: u64) {
         let Written::Committed { rows, rejected } = written else { return };
         let refused = rejected.saturating_sub(unreadable);

@@ -17,8 +17,11 @@ use crate::percent;
 const FORBIDDEN: &AsciiSet =
     &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'\\').add(b'^').add(b'`').add(b'{').add(b'|').add(b'}');
 
-/// Fills in the placeholders of a URL. Values are percent-encoded, with two exceptions that may contain URL syntax such
-/// as `/`: a parameter that is not a secret, and a placeholder at the very start of the URL.
+/// Fills in the placeholders of a URL. Values are percent-encoded, except in two cases where they may contain URL
+/// syntax such as `/`:
+///
+/// - The value is a parameter that is not a secret.
+/// - The placeholder is at the very start of the URL.
 pub(super) fn uri(document: &Document, url: &str, value: impl Fn(&str) -> Option<String>) -> Result<Uri, InvalidUri> {
     let encode_value = |name: &str| {
         let is_part =

@@ -1,4 +1,5 @@
-//! The coordinator's writes as plain data: one [`Write`] per flow, with its preconditions.
+//! Describes the coordinator's writes to the store as plain data. Each [`Write`] changes one flow and has its own
+//! preconditions.
 
 use std::{fmt, sync::Arc};
 
@@ -7,15 +8,15 @@ use crate::{
     record::{Assignment, Flow, Phase, StopRecord},
 };
 
-/// Maximum number of store operations in one write. A write can put the assignment, put an order in the holder's inbox,
-/// and delete the order from the former holder's inbox.
+/// Maximum number of store operations in one write. The three operations are: writing the assignment, adding an entry
+/// to the holder's inbox, and deleting the entry from the former holder's inbox.
 pub const MAX_OPS_PER_WRITE: usize = 3;
 /// Maximum number of preconditions of one write.
 pub const MAX_PRECONDITIONS_PER_WRITE: usize = 4;
 
-/// One change to the store records of one flow. A write is only valid for the cluster state that it was derived from,
-/// so it carries that state as preconditions. Each write is checked separately, which makes it safe to apply only the
-/// first writes of a plan.
+/// One change to the store entries of one flow. The write's preconditions check that the cluster state has not changed
+/// since the write was planned. Each write has its own preconditions, so it is safe to stop partway through a list of
+/// planned writes.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Write {
     /// The affected flow.
@@ -34,7 +35,7 @@ pub enum Action {
     /// Deletes the flow and its stop record. The assignment is kept, so that a new flow with the same ID continues with
     /// a higher epoch.
     Forget,
-    /// Writes the stop record of a flow that can no longer be running anywhere.
+    /// Records in the store that the flow has stopped. Used once the flow can no longer be running on any node.
     RecordStop,
     /// Orders the holder to stop the flow.
     Stop,
@@ -66,24 +67,24 @@ pub enum Precondition {
 /// The records that a write changes.
 #[derive(Clone, PartialEq, Debug)]
 pub enum RecordChange {
-    /// Writes the assignment, and puts an order in the assigned node's inbox that tells the node to carry it out.
+    /// Writes the assignment, and notifies the assigned node by adding an entry to its inbox.
     Assign {
         /// The assignment.
         assignment: Assignment,
-        /// The flow record to include in the inbox order.
+        /// The flow's store entry, which is copied to the assigned node's inbox.
         flow: Arc<Flow>,
-        /// The previous holder, if it is a different node. Its inbox may still contain an order for this flow.
+        /// The previous holder, if it differs from the new holder. Its inbox may still contain an entry for this flow.
         former: Option<NodeName>,
     },
     /// Writes the stop record.
     RecordStop {
         /// The stop record to write.
         stop_record: StopRecord,
-        /// If the flow was still assigned, the assignment to write, marked as released. The flow's order is then also
-        /// deleted from the former holder's inbox.
+        /// The assignment to write, marked as released, or `None` if the flow was no longer assigned. If this is set,
+        /// the write also deletes the flow's entry from the former holder's inbox.
         released: Option<Assignment>,
     },
-    /// Deletes the flow record and its stop record.
+    /// Deletes the flow's entry in the store, and the stop record that says how the flow stopped.
     Forget,
 }
 

@@ -82,8 +82,8 @@ impl NodeMachine {
             Stage::Running { .. } => self.halt(now, flow, local, flush),
             Stage::Halting { flush: true, .. } if !flush => self.halt(now, flow, local, false),
             Stage::Halting { .. } => (),
-            // A fence update or a commit may still be in flight. Its preconditions make it safe, so there is no need to
-            // wait for the result.
+            // There is no pipeline to stop. A fence update or a store commit may still be in flight, but there is no
+            // need to wait for it: either one takes effect only if its preconditions still hold.
             Stage::Idle
             | Stage::Queued
             | Stage::Backoff { .. }
@@ -98,8 +98,8 @@ impl NodeMachine {
     fn ensure_running(&mut self, now: Moment, flow: &FlowId, local: &mut Local, order: Arc<InboxOrder>, at: Revision) {
         local.adopt(&order.assignment);
         if let Some(stored) = local.token_to_exceed(&order) {
-            // Incrementing the attempt number cannot produce a token higher than the sink's. The flow needs a new
-            // assignment, so release it.
+            // The sink holds a higher fencing token than this assignment can produce, even with a higher attempt
+            // number. Release the flow, so that it gets a new assignment.
             if self.ensure_idle(now, flow, local, at) {
                 self.begin_commit(now, flow, local, at);
                 let fenced_before = local.fenced_at_end(&order);
@@ -127,7 +127,8 @@ impl NodeMachine {
                 self.enqueue(flow, local);
             }
             Stage::Running { .. } => self.ensure_up_to_date(now, flow, local, order),
-            // These stages end with a result or a timer, which triggers another reconciliation.
+            // Nothing to do yet. Each of these stages ends when a result arrives or a timer fires, and the flow is then
+            // reconciled again.
             Stage::Queued
             | Stage::Resting { .. }
             | Stage::Backoff { .. }
@@ -151,9 +152,9 @@ impl NodeMachine {
         } else if same_content(runs, &order) {
             *runs = order;
         } else {
-            // Keep the old pipeline running until the rate limit allows the new one to start. Otherwise an update of
-            // ten thousand flows would stop them all while they wait in the queue. It could also stop flows at a time
-            // when the node cannot start any.
+            // Keep the old pipeline running until the start rate limit allows the new one to start. Otherwise, updating
+            // ten thousand flows would leave them all stopped while they wait to restart. Flows could also be stopped
+            // while the node is unable to start any.
             self.rate_limit.enqueue(flow.clone());
         }
     }
@@ -165,8 +166,8 @@ impl NodeMachine {
         self.standing == Standing::Unconfirmed && !is_strict(runs) && token.same_owner(order.assignment.token)
     }
 
-    /// Returns true if the flow is idle and the inbox order at revision `at` can be carried out. If the flow's pipeline
-    /// is running, this begins to stop it.
+    /// Returns true if the flow is idle and the node can act on the inbox entry at revision `at`. If the flow's
+    /// pipeline is running, tells it to stop and returns false.
     fn ensure_idle(&mut self, now: Moment, flow: &FlowId, local: &mut Local, at: Revision) -> bool {
         local.has_turn = false;
         match &local.stage {
@@ -200,7 +201,7 @@ impl NodeMachine {
         self.out.push(Effect::CloseFence(flow.clone(), token, order, fenced_before));
     }
 
-    /// Orders the pipeline to stop, or brings forward the deadline of a stop in progress.
+    /// Tells the flow's pipeline to stop. If the pipeline is already stopping, this may move its deadline earlier.
     pub(super) fn halt(&mut self, now: Moment, flow: &FlowId, local: &mut Local, flush: bool) {
         let (token, order, latest) = match &local.stage {
             Stage::Running { token, order, open_since } => {
@@ -229,13 +230,14 @@ impl NodeMachine {
         self.out.push(Effect::Halt { flow: flow.clone(), token, flush, by });
     }
 
-    /// Returns the time that a pipeline has to stop when the stop is urgent. This is `stop_budget` minus the time that
-    /// an abort may take.
+    /// Returns the time allowed for a pipeline to stop when the stop is urgent. This is `stop_budget` minus the time
+    /// reserved for aborting the pipeline.
     fn urgent_span(&self) -> Duration {
         self.setup.timing.stop_budget.saturating_sub(ABORT_TIMEOUT)
     }
 
-    /// Returns true if the flow must stop quickly, because it is strict and another node may start reading it soon.
+    /// Returns true if the flow must stop quickly, because it is strict and another node may soon start reading its
+    /// feed.
     fn is_urgent(&self, order: &InboxOrder) -> bool {
         self.standing != Standing::Live && is_strict(order)
     }
@@ -274,8 +276,8 @@ impl NodeMachine {
         }
     }
 
-    /// Brings forward the stop deadline of a strict flow if the session stops being live while the flow is flushing.
-    /// From that moment, the flow must stop within `stop_budget`.
+    /// Moves a strict flow's stop deadline earlier if the node's session is no longer live. A flow that is still
+    /// flushing its records must then stop within `stop_budget`.
     fn expedite_stop(&mut self, now: Moment, flow: &FlowId, local: &mut Local) {
         let Stage::Halting { flush, by, order, .. } = &local.stage else { return };
         if !self.is_urgent(order) {
@@ -285,8 +287,8 @@ impl NodeMachine {
         if by > now.after(self.urgent_span()) {
             self.halt(now, flow, local, flush);
         } else {
-            // The deadline is early enough, but the stop has only now become urgent, so schedule another check for a
-            // stuck pipeline.
+            // The existing deadline is early enough, so keep it. A stuck pipeline is handled sooner now that the stop
+            // is urgent, so schedule another check for shortly after the deadline.
             self.timers.insert((by.after(STUCK_CHECK_DELAY), flow.clone()));
         }
     }
@@ -307,8 +309,9 @@ impl NodeMachine {
         }
     }
 
-    /// Handles a flow that has reached the front of the start queue: starts it, or stops it so that it restarts with
-    /// its new configuration. Returns false if neither is needed any more.
+    /// Handles a flow that has reached the front of the start queue. An idle flow is started. A running flow is
+    /// stopped, so that it restarts with its new configuration. Returns false if the flow no longer needs to start or
+    /// restart.
     fn use_turn(&mut self, now: Moment, flow: &FlowId) -> bool {
         let DesiredStage::Run(order, _) = self.desired_stage(flow) else { return false };
         let Some(mut local) = self.flows.remove(flow) else { return false };

@@ -41,7 +41,7 @@ impl SessionState {
 impl NodeMachine {
     pub(super) fn opened(&mut self, session: SessionId, sent: Moment) {
         if !matches!(self.session_state, SessionState::Opening) {
-            return; // This session was not requested; its lease will expire.
+            return; // The node is not waiting for a session, so ignore this one. Its lease will expire.
         }
         let session = Session::open(session, &self.setup.timing, sent);
         self.out.push(Effect::Validity(session.valid_until()));
@@ -59,8 +59,9 @@ impl NodeMachine {
     }
 
     pub(super) fn renewed(&mut self, now: Moment, sent: Moment, committed: Revision) {
-        // A late response for a lost session is harmless. Either there is no session now, or there is a later one whose
-        // validity starts after this renewal was sent.
+        // This response may be a late one for a session that has since been lost, which is harmless. If there is no
+        // session now, the response is ignored. If there is a newer session, it was opened after this renewal was sent,
+        // so the response cannot extend its validity.
         let SessionState::Open { session, renewing, renew_at } = &mut self.session_state else { return };
         session.acked(sent);
         *renewing = false;
@@ -79,8 +80,8 @@ impl NodeMachine {
         let SessionState::Open { .. } = &self.session_state else { return };
         self.session_state = SessionState::Closed { retry_at: now };
         self.out.push(Effect::Validity(Moment(0)));
-        // The session may have ended because the store was rolled back, so accept inbox events with lower revisions
-        // from now on.
+        // The session may have ended because the store was rolled back to an earlier revision. Forget the latest
+        // revision seen, so that new inbox events are not ignored as outdated.
         self.inbox.forget_horizon();
         self.stall_detector.reset();
     }
@@ -102,7 +103,8 @@ impl NodeMachine {
 
     pub(super) fn maintain_session(&mut self, now: Moment) {
         match &mut self.session_state {
-            // Nothing from the old session is reused, so the next one is only opened after the last flow has stopped.
+            // Open a new session only after all flows of the old session have stopped, so that no flow carries over
+            // into the new one.
             SessionState::Closed { retry_at }
                 if *retry_at <= now && self.flows.is_empty() && self.leaving == Leaving::No =>
             {

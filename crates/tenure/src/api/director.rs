@@ -1,4 +1,5 @@
-//! The HTTP API of a director. Requests for any other path are redirected to the service that advertises it.
+//! The HTTP API of a director. A request for a path outside this API is redirected to the service that advertises that
+//! path.
 
 mod redirect;
 
@@ -122,7 +123,8 @@ async fn advertise(
     body: Body,
 ) -> Result<Json<DirectorsView>, Problem> {
     let scope = caller.as_ref().and_then(|caller| caller.advertises());
-    // A node's advertisement lists all of its flows, so it gets the larger body limit.
+    // A Tenure node's advertisement lists all of its flows, so it may be as large as a bulk request. Callers whose API
+    // token is restricted to one service get the normal size limit.
     let body = request::body_up_to(body, if scope.is_some() { MAX_BODY_BYTES } else { MAX_BULK_BYTES }).await?;
     let fields: BTreeMap<String, IgnoredAny> = parse_json(&body)?;
     if let Some(unknown_field) = fields.keys().find(|field| !Ad::FIELDS.contains(&field.as_str())) {
@@ -197,8 +199,8 @@ async fn sync(State(live): Live, body: Body) -> Result<Response, Problem> {
     Ok(([(header::CONTENT_TYPE, "application/json")], page).into_response())
 }
 
-/// Reports ready even before the director knows all services. Otherwise a load balancer would send it no requests,
-/// including the advertisements from which it learns about them.
+/// Always reports that the director is ready, even before it knows all services. The director learns about services
+/// from their advertisements, and a load balancer would not forward those to a director that is not ready.
 async fn ready(State(live): Live) -> Json<Value> {
     Json(json!({ "ready": true, "settled": live.table().is_warm(now()) }))
 }

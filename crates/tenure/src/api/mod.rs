@@ -79,8 +79,8 @@ struct App {
     settings: ApiSettings,
     request_counters: RequestCounters,
     response_cache: ResponseCache,
-    /// The prefix of the `mark` values that this process returns in flow listings. It distinguishes them from the
-    /// values that other processes return.
+    /// A prefix that identifies this process in the `mark` of a flow listing. A client sends the mark back to get only
+    /// later changes. Marks from other processes are ignored.
     mark_prefix: String,
 }
 
@@ -92,8 +92,9 @@ type Shared = Arc<App>;
 /// # Errors
 /// Returns the listener's I/O error.
 pub async fn serve(listener: TcpListener, front: impl Future<Output = Front>, settings: ApiSettings) -> io::Result<()> {
-    // On loopback the API serves only plain HTTP. To detect TLS, the listener would have to wait for each connection's
-    // first byte, and a client that connects in advance may send nothing for a long time.
+    // On loopback the API serves only plain HTTP. Supporting TLS too would mean waiting for each connection's first
+    // byte to detect the protocol. That wait could be long, because some clients open a connection well before they use
+    // it.
     let identity = settings.identity.clone().filter(|_| !settings.loopback_only);
     let listener = Listener::on(listener, settings.stop_timeout, identity)?;
     let inner_router = Arc::new(OnceLock::new());

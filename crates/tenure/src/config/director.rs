@@ -20,7 +20,7 @@ pub struct RawDirector {
     /// that several directors share [default: the listen address].
     #[arg(long, env = "TENURE_ADVERTISE", value_name = "HOST|URL")]
     advertise: Option<String>,
-    /// The directory in which downtimes are stored, in a file named after the port.
+    /// The directory in which downtimes are stored. The file in this directory is named after the director's port.
     #[arg(long, env = "TENURE_DATA", value_name = "DIR", default_value = "./tenure-director")]
     data: PathBuf,
     /// A file that contains the secret shared by all directors. Alternatively, set TENURE_SECRET.

@@ -85,7 +85,8 @@ impl fmt::Display for DocumentError {
     }
 }
 
-/// Longer lines are not shown, because an underline below a wrapped line would not help.
+/// Maximum length of a line that is quoted in an error. A longer line would wrap, and the underline would no longer
+/// point to the error.
 const MAX_SHOWN_LINE: usize = 160;
 
 impl DocumentError {

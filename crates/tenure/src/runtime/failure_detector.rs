@@ -152,8 +152,8 @@ impl StatusListener {
         let this = self.clone();
         self.world.spawn(Box::pin(async move {
             this.world.sleep(after).await;
-            // Check that the change is still needed, but commit the transaction that was built before the delay. Its
-            // guard fails if the suspicion was cleared in the meantime, which a newly built transaction would miss.
+            // Build a new transaction only to check that the change is still needed. Commit the original transaction,
+            // because only its precondition detects that the suspicion was cleared during the delay.
             if sessions::suspect(&incarnation, suspected, this.read_model.snapshot().records()).is_none() {
                 return;
             }

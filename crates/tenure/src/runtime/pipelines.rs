@@ -105,14 +105,16 @@ impl Pipelines {
         let running = Running { token, stop, gauge, abort };
         {
             let mut table = self.table();
-            // An existing entry is a pipeline that was abandoned because it blocks its thread.
+            // If the flow already has an entry, that pipeline was abandoned because it was blocking its thread. Keep
+            // its counters in the totals.
             if let Some(stuck) = table.running.insert(flow.clone(), running) {
                 table.ended.add(&stuck.gauge);
             }
         }
         let this = self.clone();
         self.data.spawn(Box::pin(async move {
-            // The pipeline's future is dropped here, so nothing of the attempt remains when the node is notified.
+            // This statement also drops the pipeline's future, so its resources are released before the node is told
+            // that the pipeline has ended.
             let ended = Abortable::new(AssertUnwindSafe(body).catch_unwind(), aborted).await;
             let exit = match ended {
                 Ok(Ok(exit)) => exit,
@@ -131,7 +133,7 @@ impl Pipelines {
     pub fn halt(&self, flow: FlowId, token: Token, flush: bool, by: Moment) {
         let table = self.table();
         let Some(running) = table.running.get(&flow).filter(|r| r.token == token) else {
-            return; // The attempt has just ended, and the node is about to be notified.
+            return; // The pipeline has just ended, so there is nothing to stop. The node is about to be notified.
         };
         running.stop.raise(if flush { Stop::Flush } else { Stop::Drop });
         let abort = running.abort.clone();

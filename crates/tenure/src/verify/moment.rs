@@ -17,18 +17,18 @@ use super::{
 pub struct SinkFacts {
     /// The fence rows, or `None` if the fence table does not exist.
     pub fences: Option<Fences>,
-    /// For each flow, the table and field that its position refers to, in the format of
-    /// [`tenure_connect::sink::about`]. A flow has no entry until a holder has claimed the table.
+    /// For each flow, the table and the record field that its stored position applies to. See
+    /// [`tenure_connect::sink::about`] for the format. A flow has no entry until a holder has claimed the table.
     pub about: BTreeMap<String, String>,
     /// Seconds since each fence row was last changed, by the database's clock.
     pub idle: BTreeMap<String, i64>,
     /// The rejected records, by flow.
     pub rejected: BTreeMap<String, RejectedRecords>,
-    /// The row tallies for each of the target's tables, in the same order. An entry is `None` if that table does not
-    /// exist.
+    /// The row statistics for each checked table, in the order of `CheckedSink::tables`. An entry is `None` if that
+    /// table does not exist.
     pub tables: Vec<Option<Tallies>>,
     /// The flows whose fence changed while the rows were being read, or `None` if everything was read in one snapshot.
-    /// The rows of such a flow may end at any position that its fence held during the read.
+    /// The last row of such a flow may not match the position that was read from its fence.
     pub moved: Option<BTreeSet<String>>,
 }
 
@@ -60,7 +60,7 @@ pub struct Line {
 /// The result of a check.
 #[derive(Clone, PartialEq, Debug, Default, Serialize)]
 pub struct Report {
-    /// One line for each flow or group of rows that was checked.
+    /// The lines of the report: one for each flow, and one for each group of rows that belongs to no flow.
     pub flows: Vec<Line>,
     /// The violations and notes.
     pub findings: Vec<Finding>,
@@ -73,7 +73,8 @@ pub fn judge(target: &CheckedSink, facts: &SinkFacts, cluster: Option<&KnownClus
     let documented: BTreeSet<&str> = target.flows().collect();
     let mut findings: Vec<Finding> = fences.values().flat_map(Fence::check).collect();
     let mut lines = Lines { facts, fences, done: BTreeSet::new(), lines: Vec::new() };
-    // Assume that the flows in unchecked tables have started, because their rows were not read.
+    // Collect the flows that have started writing. Flows that write to unchecked tables are assumed to have started,
+    // because their rows were not read.
     let mut begun: BTreeSet<&str> = target.elsewhere.iter().map(String::as_str).collect();
     for (table, tallies) in target.tables.iter().zip(&facts.tables) {
         if tallies.is_none() {
@@ -112,8 +113,8 @@ pub fn judge(target: &CheckedSink, facts: &SinkFacts, cluster: Option<&KnownClus
     Report { flows: lines.lines, findings }
 }
 
-/// Adjusts the findings of a check that ran without a snapshot. Removes the findings that compare rows with a fence
-/// that changed during the check, and adds a note that says so.
+/// Adjusts the findings when the sink was read without a snapshot. If a flow's fence changed during the check,
+/// mismatches between that fence and the flow's last row are discarded. Also adds a note that no snapshot was used.
 fn allow_for_writes(moved: &BTreeSet<String>, findings: &mut Vec<Finding>) {
     findings.retain(|finding| {
         let is_about_the_end = matches!(finding.code, "past_the_fence" | "short_of_the_fence");
@@ -136,7 +137,8 @@ fn allow_for_writes(moved: &BTreeSet<String>, findings: &mut Vec<Finding>) {
     ));
 }
 
-/// Returns the flows whose rejected records must be read for [`judge`], each with its table.
+/// Returns the flows whose rejected records the caller must read before calling [`judge`]. Each flow is paired with the
+/// table that it writes to.
 pub fn rejected_to_read<'t>(target: &'t CheckedSink, facts: &SinkFacts) -> Vec<(&'t CheckedTable, String)> {
     let (none, no_rows) = (Fences::new(), Tallies::new());
     let fences = facts.fences.as_ref().unwrap_or(&none);
@@ -156,8 +158,9 @@ fn rows<'a>(
     tallies: &'a Tallies,
 ) -> CheckedRows<'a> {
     let documented: BTreeSet<&str> = target.flows().collect();
-    // A flow may have written to this table before it switched to another one, and its old rows stay here. After such a
-    // switch, its fence either still names this table or, from the next claim on, has an origin above 0.
+    // A flow that switches to another table leaves its old rows in this one. Its fence row shows that this may have
+    // happened. Until the next claim, the fence row still names this table. After that claim, its `origin` (the count
+    // of restarts from scratch) is above 0.
     let was_here = |flow: &str| facts.about.get(flow).is_some_and(|about| about.split(' ').next() == Some(&table.name));
     let may_have_written =
         |fence: &Fence| fence.origin > 0 || was_here(&fence.flow) || !documented.contains(fence.flow.as_str());
@@ -230,8 +233,8 @@ mod tests {
         *,
     };
 
-    /// Checks a sink in which flow `a` writes to table `t1` and flow `b` to `t2`. Each tuple gives the flow's row
-    /// numbers, fence position and origin.
+    /// Checks a sink in which flow `a` writes to table `t1` and flow `b` to `t2`. For each flow, `flows` gives the
+    /// sequence numbers in its rows, then the `position` and `origin` values of its fence row.
     fn judged(claims: &Claims, flows: [(&[i64], i64, i64); 2]) -> Vec<(&'static str, Option<String>, bool)> {
         let document = |id: &str, table: &str| {
             format!(

@@ -1,5 +1,5 @@
-//! Compares two consecutive polls of the fence rows, and reports differences that no sequence of claims and batches
-//! could produce. A change that is undone between two polls goes unnoticed; only the audit trail detects it.
+//! Compares two consecutive polls of the fence rows, and reports changes that normal claims and batch writes could not
+//! have made. A change that is undone between two polls goes unnoticed here. Only the audit trail detects it.
 
 use std::ops::AddAssign;
 
@@ -74,7 +74,7 @@ pub(super) fn went_back(old: &Fence, new: &Fence) -> Vec<Finding> {
     found
 }
 
-/// Reports changes that no sequence of claims and batches can produce.
+/// Reports changes to a fence row that normal claims and batch writes could not have made.
 pub(super) fn impossible(old: &Fence, new: &Fence) -> Vec<Finding> {
     let mut found = Vec::new();
     if new.token == old.token && new.holder != old.holder {
@@ -88,7 +88,8 @@ pub(super) fn impossible(old: &Fence, new: &Fence) -> Vec<Finding> {
             directory, ran the flow";
         found.push(Finding::violation("two_holders", TABLE, what, remedy));
     }
-    // Every batch increases the batch number, so the nonce cannot change while the number stays the same.
+    // A new batch changes both the batch number (`seq`) and the nonce. A new nonce with an unchanged batch number is
+    // therefore a violation.
     if new.seq == old.seq && new.nonce != old.nonce {
         let what = format!("batch {} was replaced by another with the same number", new.seq);
         found.push(Finding::violation("batch_replaced", TABLE, what, "the fence row was edited manually"));

@@ -21,8 +21,8 @@ const OBSTACLE: &str = "SELECT CASE
     WHEN NOT has_any_column_privilege(target, 'INSERT') THEN format('the role %s lacks INSERT on %s', current_user, target)
     END FROM (SELECT to_regclass('tenure_flow_fence') AS fence, to_regclass($1) AS target) AS tables";
 
-/// A request to run a check on the connection that is used for claims. The request is dropped if that connection is not
-/// open.
+/// A request to check that a table can be written, using the existing database connection that handles claims. The
+/// request is dropped if that connection is not open.
 pub(super) struct CheckRequest {
     /// The table's quoted name.
     pub(super) table: String,
@@ -30,9 +30,11 @@ pub(super) struct CheckRequest {
 }
 
 impl PostgresHub {
-    /// Checks that this node could write `table`. If a new login fails, the check runs on the existing connection that
-    /// is used for claims. A node that is already logged in can run flows even while the server accepts no new logins,
-    /// for example after a password has been rotated.
+    /// Checks that this node could write `table`. Tries a new login first. If that fails, the check uses the existing
+    /// connection that handles claims.
+    ///
+    /// The fallback is valid because a node that is already logged in can still run flows when new logins fail, for
+    /// example after a password rotation.
     pub(super) async fn check(&self, table: &str) -> Result<(), Reason> {
         let no_login = match self.shared.check(table).await {
             Ok(checked) => return checked,

@@ -1,4 +1,4 @@
-//! Tests complete runs of a flow through `Connectors`, with real sockets and a model of the fence.
+//! Tests complete runs of a flow through `Connectors`, with real sockets and a simulated fence.
 
 use std::{
     collections::BTreeMap,
@@ -31,7 +31,7 @@ use super::{
 };
 use crate::support::{eventually, grant, spec, world};
 
-/// Gives every flow the same model sink.
+/// A test stub that gives every flow the same `ModelSink`.
 struct OneModel(ModelSink);
 
 impl SinkOpener for OneModel {
@@ -86,7 +86,8 @@ fn flow(address: &str, codec: &str) -> Arc<Spec> {
     ))
 }
 
-/// Accepts a connection, and returns it with the position that its hello asks to resume from.
+/// Accepts a connection and reads the client's first message. Returns the connection, and the resume position requested
+/// in that message.
 async fn accept_hello(listener: &TcpListener) -> (TcpStream, String) {
     let (mut stream, _) = listener.accept().await.unwrap();
     let hello = line(&mut stream).await;

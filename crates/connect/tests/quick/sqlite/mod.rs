@@ -122,7 +122,8 @@ async fn of_a_flows_bad_records_only_the_newest_stay() {
     let kept = |rest: &str| file.one(&format!("SELECT count(*) FROM tenure_rejected WHERE {rest}"));
     assert_eq!(write(&sink, &g, 1, unreadable(1)).await, committed(0, 1));
     assert_eq!(kept("flow = 'f'"), format!("Integer({MAX_REJECTED_PER_FLOW})"));
-    // Finding the oldest records is slow, so pruning is not done on every write and the limit may be exceeded slightly.
+    // The limit on stored rejected records may be exceeded slightly. Finding the oldest records is slow, so they are
+    // not deleted on every write.
     assert_eq!(write(&sink, &g, 2, unreadable(1)).await, committed(0, 1));
     assert_eq!(kept("flow = 'f'"), format!("Integer({})", MAX_REJECTED_PER_FLOW + 1));
     let many = MAX_REJECTED_PER_FLOW + 7;
