@@ -1,5 +1,5 @@
-//! A snapshot of the store's records at one revision, as plain maps. The coordinator plans from this state, and the API
-//! serves requests from it.
+//! A snapshot of the store's contents at one revision, as plain maps. The coordinator plans from this state, and the
+//! API serves requests from it.
 
 use std::{collections::BTreeMap, fmt, sync::Arc};
 
@@ -12,15 +12,15 @@ use crate::{
     record::{Assignment, ClusterRecord, Cordon, Flow, Node, SealingRecord, StopRecord},
 };
 
-/// A record, with the revisions at which it was created and last modified.
+/// A value from the store, with the revisions at which it was created and last modified.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Stored<T> {
-    /// The record.
+    /// The stored value.
     pub value: T,
     /// The revision at which the key was created. If the key was deleted and created again, this is the latest
     /// creation.
     pub created: Revision,
-    /// The revision at which the record was last written.
+    /// The store revision at which the value was last written.
     pub modified: Revision,
 }
 
@@ -33,7 +33,7 @@ pub struct CoordinatorRecord {
     pub session: SessionId,
 }
 
-/// The current value of one record. `None` means that the record was deleted.
+/// The current value of one store entry. `None` means that the entry was deleted.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Fact {
     /// A flow's document and desired state.
@@ -44,21 +44,21 @@ pub enum Fact {
     Cordon(NodeName, Option<Stored<Cordon>>),
     /// The assignment of a flow to a node.
     Assignment(FlowId, Option<Stored<Arc<Assignment>>>),
-    /// The record that a flow has stopped.
+    /// The store entry that confirms that a flow has stopped.
     StopRecord(FlowId, Option<Stored<StopRecord>>),
     /// The current coordinator.
     Leadership(Option<Stored<CoordinatorRecord>>),
-    /// The cluster's ID and lineage. The lineage is the most significant part of every fencing token.
+    /// The cluster's ID and lineage number. Fencing tokens are compared by lineage first.
     Cluster(Option<Stored<ClusterRecord>>),
     /// A catalog, which describes a list of feeds.
     Catalog(CatalogName, Option<Stored<Arc<Catalog>>>),
-    /// The state that a catalog's reconciler persists.
+    /// The progress of syncing a catalog's flows, saved so that the next coordinator can continue.
     Sync(CatalogName, Option<Stored<CatalogSync>>),
     /// The keys that encrypt sealed secrets.
     Sealing(Option<Stored<SealingRecord>>),
 }
 
-/// All records that placement, lifecycle and the API need.
+/// All store entries needed for placing flows, managing their lifecycle and serving the API.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct ClusterState {
     /// The document and desired state of each flow.
@@ -67,13 +67,13 @@ pub struct ClusterState {
     pub nodes: BTreeMap<NodeName, Stored<Arc<Node>>>,
     /// The cordons and drains that operators have set, by node. The node need not have a session.
     pub cordons: BTreeMap<NodeName, Stored<Cordon>>,
-    /// The assignment of each flow. An assignment is kept after its flow is deleted.
+    /// The assignment of each flow. An assignment is kept even after its flow is deleted.
     pub assignments: BTreeMap<FlowId, Stored<Arc<Assignment>>>,
     /// The stop record of each flow that has one.
     pub stop_records: BTreeMap<FlowId, Stored<StopRecord>>,
     /// The current coordinator, if there is one.
     pub leadership: Option<Stored<CoordinatorRecord>>,
-    /// The cluster's ID and lineage. The lineage is the most significant part of every fencing token.
+    /// The cluster's ID and lineage number. Fencing tokens are compared by lineage first.
     pub cluster: Option<Stored<ClusterRecord>>,
     /// The catalogs, each of which describes a list of feeds.
     pub catalogs: BTreeMap<CatalogName, Stored<Arc<Catalog>>>,
@@ -109,7 +109,7 @@ impl ClusterState {
         self.leadership.as_ref().is_some_and(|leadership| leadership.value.node == *node)
     }
 
-    /// Returns the node's record, if `session` is still its current session.
+    /// Returns the node's store entry, if `session` is still the node's current session.
     pub fn incarnation(&self, node: &NodeName, session: SessionId) -> Option<&Stored<Arc<Node>>> {
         self.nodes.get(node).filter(|node| node.session() == session)
     }
@@ -155,21 +155,21 @@ fn insert_or_remove<K: Ord, V>(map: &mut BTreeMap<K, V>, key: K, now: Option<V>)
 }
 
 impl Stored<Arc<Node>> {
-    /// The session that the record belongs to.
+    /// Returns the ID of the node session that created this store entry.
     pub fn session(&self) -> SessionId {
         SessionId(self.created.0)
     }
 }
 
 impl Stored<Arc<Catalog>> {
-    /// Returns the owner reference that is stored in this catalog's flows.
+    /// Returns the value that a flow stores to show that it belongs to this catalog.
     pub fn owner(&self) -> Owner {
         Owner { catalog: self.value.document.catalog.clone(), created: self.created }
     }
 }
 
 impl<T> Stored<T> {
-    /// Wraps a record that was created at revision `at` and has not been modified since.
+    /// Wraps a value that was created at revision `at` and has not been modified since.
     pub fn fresh(value: T, at: Revision) -> Stored<T> {
         Stored { value, created: at, modified: at }
     }

@@ -34,11 +34,11 @@ pub(crate) enum Channel {
     Snapshot { to: u64 },
     /// Store requests and responses.
     Store,
-    /// A single watch.
+    /// Carries the events of one watch on the store.
     Watch,
     /// Application datagrams.
     App,
-    /// Empty frames, each of which signals new data in the external store that the servers share.
+    /// Notifies another server that the shared external store has new data. Each notification is an empty frame.
     NewData,
 }
 
@@ -101,11 +101,11 @@ pub(crate) struct Dialer {
 pub(crate) struct LastRejections {
     /// The latest rejection of any kind, as `address: reason`.
     pub(crate) any: Option<(Instant, String)>,
-    /// The address of the server that most recently rejected this process for belonging to a different cluster.
+    /// The address of the last server that rejected this process because the two belong to different clusters.
     pub(crate) other_cluster: Option<(Instant, String)>,
 }
 
-/// The addresses that reject this process for a permanent reason, each with the time of the last warning about it.
+/// The time of the last logged warning for each address that permanently rejects this process.
 type LastWarnings = Arc<Mutex<BTreeMap<String, Instant>>>;
 
 /// Minimum interval between warnings about the same address.

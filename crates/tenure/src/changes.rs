@@ -13,7 +13,7 @@ pub struct Changes {
     latest: u64,
     flows: HashMap<FlowId, u64>,
     gone: VecDeque<(u64, FlowId)>,
-    /// The oldest sequence number from which changes are known. A reader that is further behind must fetch everything.
+    /// The oldest sequence number from which changes are known. A client with an older number must fetch all flows.
     oldest_known: u64,
 }
 
@@ -27,7 +27,7 @@ pub struct Changed<'a> {
 }
 
 impl Changes {
-    /// Returns the sequence number of the latest change, which a reader passes to `since` on its next poll.
+    /// Returns the sequence number of the latest change. A client passes it to `since` on its next poll.
     pub fn latest(&self) -> u64 {
         self.latest
     }
@@ -51,7 +51,7 @@ impl Changes {
         self.gone.push_back((self.latest, flow.clone()));
     }
 
-    /// Records that any flow may have changed, which makes all readers fetch everything.
+    /// Records that any flow may have changed. Every client must then fetch all flows on its next poll.
     pub fn all(&mut self) {
         self.latest += 1;
         *self = Changes { latest: self.latest, oldest_known: self.latest, ..Changes::default() };

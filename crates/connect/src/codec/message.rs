@@ -1,4 +1,5 @@
-//! Messages that contain several records: locates the records, and extracts the values that they share.
+//! Splits a message that contains several records, and extracts the message's values that apply to all of those
+//! records.
 
 use tenure_core::flow::spec::{self, Values, envelope_pointer};
 
@@ -12,12 +13,13 @@ pub(super) struct Message {
     conditions: Box<[Values]>,
     /// The number of columns in a row, or 0 if no column takes its value from the enclosing message (`^/`).
     width: usize,
-    /// The values that the last message contributes to the rows of its records. Holds at most one row.
+    /// Column values taken from the last message itself, which are shared by all of its records. Holds at most one row.
     envelope: Rows,
 }
 
 impl Message {
-    /// Returns `None` if the codec has no `each`, so that every message is a single record.
+    /// Creates the splitter, or returns `None` if the codec has no `each` setting. Without `each`, every message is a
+    /// single record.
     pub(super) fn new(codec: &spec::Ndjson, columns: &[Option<Box<str>>]) -> Option<Message> {
         let mut places = PointerTree::of(codec.each.as_ref()?, ValueTarget::Position);
         let shared =

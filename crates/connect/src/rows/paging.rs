@@ -20,7 +20,7 @@ const MAX_DEPTH: usize = 3;
 /// Maximum number of elements of a `links` array that are inspected.
 const MAX_LINKS: usize = 100;
 
-/// The meaning of a field or header for paging.
+/// What a response field or header says about paging.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum Meaning {
     /// An object that may hold further paging fields.
@@ -35,8 +35,7 @@ enum Meaning {
     Cursor,
     /// A flag that is true if there are more rows.
     HasMore,
-    /// A flag that is true if there are more rows. Unlike with `HasMore`, false does not prove that this is the last
-    /// page.
+    /// A flag that is true if there are more rows. Unlike `HasMore`, it can be false on a page that is not the last.
     IsTruncated,
     /// A flag that is false if there are more rows.
     IsLast,
@@ -44,7 +43,8 @@ enum Meaning {
     PageCount,
 }
 
-/// The field and header names for each meaning, in lower case and without separators.
+/// The field and header names that each [`Meaning`] is recognised by. Names are in lower case, with characters such as
+/// `_` and `-` removed.
 const NAMES: [(Meaning, &str); 10] = [
     (
         Meaning::Container,
@@ -96,17 +96,18 @@ struct StatedCount {
     place: String,
 }
 
-/// The paging fields of one response. Each `String` describes a field, such as "the field meta.has_more".
+/// The paging fields found in one response. Each `String` names a field for use in error messages, such as "the field
+/// meta.has_more".
 #[derive(Default, Debug)]
 pub(super) struct PagingInfo {
-    /// The description of the field that links to the next page, and the URL as written.
+    /// The link to the next page, as a pair: a description of the field that contained the link, and the unparsed URL.
     next_url: Option<(String, String)>,
     more: Option<String>,
     token: Option<String>,
     cursor: Option<String>,
     /// Whether a flag such as `has_more` marks this as the last page.
     is_flagged_last: bool,
-    /// Whether a field for the next page is present but empty.
+    /// Whether the response has a next-page field whose value is empty.
     has_empty_next: bool,
     rows: Option<StatedCount>,
     pages: Option<StatedCount>,
@@ -161,14 +162,15 @@ impl PagingInfo {
         Ok(Some(next))
     }
 
-    /// Keeps the highest row and page totals that any page has reported. If the list shrinks during the read, a row may
-    /// be skipped. Comparing with the earlier, higher total then makes the read fail.
+    /// Keeps the highest row and page totals that any page has reported. This detects a list that shrinks while it is
+    /// being read, which can cause a row to be skipped. The read then falls short of the earlier total and fails.
     pub(super) fn keep_totals_of(&mut self, earlier: PagingInfo) {
         self.rows = self.rows.take().max(earlier.rows);
         self.pages = self.pages.take().max(earlier.pages);
     }
 
-    /// Checks that a response without a next URL is the end of the list, given the number of rows and pages read.
+    /// Checks that a response without a next-page URL is really the last page. `rows` and `pages` are the numbers read
+    /// so far.
     ///
     /// # Errors
     /// Fails if a field or header indicates that there are more rows.

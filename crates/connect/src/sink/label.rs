@@ -4,8 +4,8 @@ use std::fmt;
 
 use tenure_core::flow::{Reason, spec::Sink};
 
-/// Describes a sink for users from the flow document alone: its file or table, and where its address comes from. It
-/// never shows the value of a secret. Once a sink is open, its reasons show the actual address.
+/// Describes a sink for users: its file or table, and where its address comes from. The description uses only the flow
+/// document, and never shows the value of a secret. Errors from an open sink show the actual address instead.
 #[derive(Clone, Copy, Debug)]
 pub struct SinkLabel<'s>(pub &'s Sink);
 

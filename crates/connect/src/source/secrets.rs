@@ -19,7 +19,7 @@ use tenure_core::flow::{
 use super::{Chunk, Ending, Source};
 use crate::{percent, record::Rejected, secret};
 
-/// A prefix of a secret is redacted if it has at least this many bytes.
+/// Minimum length at which a prefix of a secret is redacted, in bytes.
 const MIN_SECRET_PREFIX_BYTES: usize = 8;
 
 /// The values of a source's secrets at the time it was opened.
@@ -69,13 +69,15 @@ impl SourceSecrets {
         }
     }
 
-    /// Redacts secrets from a reason. Upstreams may echo what they were sent, and any API user can read reasons.
+    /// Redacts secrets from a flow's error reason. An upstream may echo a secret in its error message, and any API user
+    /// can read the reason.
     pub(super) fn redact_reason(&self, reason: Reason) -> Reason {
         Reason::new(reason.code, self.redact(reason.detail))
     }
 
-    /// Redacts secrets from a rejected record, which may be an error message from the upstream. The host and path of a
-    /// secret URL are not redacted, because the record may instead be the only copy of a customer's data.
+    /// Redacts secrets from a rejected record, because the record may be an error message in which the upstream echoes
+    /// a secret. The record may also be the only copy of real data, so the host and path of a secret URL are left
+    /// intact.
     pub(crate) fn redact_rejected(&self, rejected: &mut Rejected) {
         let mut raw = Vec::with_capacity(rejected.raw.len());
         for chunk in rejected.raw.utf8_chunks() {
@@ -93,12 +95,12 @@ impl SourceSecrets {
     }
 
     /// Replaces each secret in `text`. `pieces` selects the sensitive parts of a secret, such as a URL's credentials
-    /// and query. Those parts are split into components, which are also replaced wherever they appear alone.
+    /// and query. Each part is split at separators such as `/` and `&`, and the resulting strings are replaced too.
     fn without(&self, mut text: String, pieces: fn(&str) -> [&str; 2]) -> String {
         // Skip very short values. They are not real secrets, and would match inside ordinary words.
         for Known { name, value, .. } in self.0.iter().filter(|known| known.value.len() >= 4) {
             let in_json = serde_json::Value::from(value.as_str()).to_string();
-            // An upstream may echo only one component of a URL or of `Bearer KEY`.
+            // An upstream may echo only part of a secret, such as one segment of a URL or the `KEY` in `Bearer KEY`.
             let parts = pieces(value).into_iter().flat_map(|piece| piece.split([' ', '/', '?', '&', '=', ':', '@']));
             let parts = parts.filter(|part| part.len() >= MIN_SECRET_PREFIX_BYTES);
             for value in [&percent::component(value), &in_json[1..in_json.len() - 1], value] {
@@ -118,7 +120,8 @@ impl SourceSecrets {
     }
 }
 
-/// Returns the credentials and the query string of a URL, or the entire value of any other secret.
+/// Returns the sensitive parts of a secret. For a URL, these are the credentials and the query string. For any other
+/// secret, the entire value is sensitive.
 fn credentials(secret: &str) -> [&str; 2] {
     let Some((_, rest)) = secret.split_once("://") else { return [secret, ""] };
     [rest.split_once('@').map_or("", |(login, _)| login), rest.split_once('?').map_or("", |(_, query)| query)]
@@ -136,7 +139,8 @@ fn without_prefixes(mut text: &str, secret: &str, by: &str) -> String {
     clean + text
 }
 
-/// Replaces each run of Base64 that encodes the secret or its prefix, as in a basic authorization header.
+/// Replaces Base64 text that contains the encoded secret or the start of it. A basic authorization header is one
+/// example.
 fn without_base64(text: &str, secret: &str, by: &str) -> String {
     const LENIENT: GeneralPurpose = GeneralPurpose::new(
         &alphabet::STANDARD,
@@ -144,12 +148,14 @@ fn without_base64(text: &str, secret: &str, by: &str) -> String {
             .with_decode_allow_trailing_bits(true)
             .with_decode_padding_mode(DecodePaddingMode::RequireNone),
     );
-    // Search for the secret's last long component, because the start of a URL or of `Bearer KEY` is not secret.
+    // Search only for the last long segment of the secret. Earlier segments, such as a URL's scheme or the word
+    // `Bearer`, are not sensitive.
     let key =
         secret.rsplit([' ', '/', '=']).find(|part| part.len() >= MIN_SECRET_PREFIX_BYTES).unwrap_or(secret).as_bytes();
     let key = &key[..key.len().min(MIN_SECRET_PREFIX_BYTES)];
     let holds_secret = |run: &str| {
-        // Try all four alignments, because other letters may be adjacent to the encoded text.
+        // Base64 is decoded in groups of four characters. Try all four starting offsets, because unrelated letters may
+        // precede the encoded text.
         (0..4).filter_map(|skipped| run.get(skipped..)).any(|run| {
             let decoded = LENIENT.decode(&run[..run.len() - usize::from(run.len() % 4 == 1)]);
             decoded.is_ok_and(|decoded| memchr::memmem::find(&decoded, key).is_some())
@@ -165,7 +171,7 @@ fn without_base64(text: &str, secret: &str, by: &str) -> String {
     clean
 }
 
-/// A source that was opened with secrets.
+/// Wraps a source and redacts secrets from its errors.
 struct Guarded {
     source: Box<dyn Source>,
     secrets: SourceSecrets,

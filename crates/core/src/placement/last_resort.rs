@@ -1,6 +1,6 @@
-//! Places a flow on an unfit node if no fit node can take it. The flow may work there, because the node might only lack
-//! something that other flows need. This also ensures that a failed check never leaves a cluster with nowhere to run
-//! its flows.
+//! Places a flow on an unfit node if no fit node can take it. The flow may still work there, because the node might
+//! only lack something that other flows need. Without this fallback, a failed check could leave a cluster with nowhere
+//! to run its flows.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +18,7 @@ pub(super) fn complete(view: &PlacementInput, mut plan: Plan, policy: &Policy) -
     }
     let mut rest = view.clone();
     rest.nodes.iter_mut().filter(|node| node.state == SlotState::Unfit).for_each(|node| node.state = SlotState::Open);
-    // Pin the flows that the plan has placed to their planned nodes, so that only unassigned flows are affected.
+    // Pin every flow that already has a node, so that the second planning pass only places unassigned flows.
     let targets: BTreeMap<_, _> = plan.moves.iter().map(|it| (&it.flow, view.node(&it.to))).collect();
     for flow in &mut rest.flows {
         let holder = if let Location::On { node, .. } = flow.location { Some(node) } else { None };

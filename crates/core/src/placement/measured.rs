@@ -10,8 +10,8 @@ use crate::{
     token::Token,
 };
 
-/// The cost of processing one record, expressed as an equivalent number of bytes. A rough estimate is enough, because
-/// the actual effect of a swap is measured before the next swap.
+/// The cost of processing one record, expressed as an equivalent number of bytes. It is used to choose flows to swap
+/// between nodes. A rough estimate is enough, because the real load is measured again after each swap.
 const RECORD_COST_BYTES: u64 = 100;
 /// Minimum time between two samples for a meaningful measurement, in milliseconds.
 const MIN_SAMPLE_SPAN_MS: u64 = 500;
@@ -42,12 +42,13 @@ impl ProcessorTime {
 pub struct Processors {
     /// The CPU that the node may use.
     pub allowed: u64,
-    /// The CPU that the node used or waited for.
+    /// The CPU demand: the time that the node's threads spent running or waiting for a processor.
     pub wanted: u64,
 }
 
 impl Processors {
-    /// Returns the node's load in thousandths of its limit. Above 1000, its threads are queueing for a processor.
+    /// Returns the node's CPU demand in thousandths of its CPU limit. A value above 1000 means that threads are waiting
+    /// for a processor.
     pub fn busy(self) -> u64 {
         self.wanted.saturating_mul(1000) / self.allowed.max(1)
     }
@@ -69,7 +70,7 @@ pub struct Measured {
     pub nodes: BTreeMap<NodeName, Processors>,
     /// The work done by each flow: its bytes, plus a fixed cost per record.
     pub flows: BTreeMap<FlowId, u64>,
-    /// The flows that started during the measurement period. They are not swapped.
+    /// The flows that started during the measurement period. Load balancing does not swap these flows between nodes.
     pub started: BTreeSet<FlowId>,
 }
 

@@ -9,8 +9,8 @@ use crate::{
     cluster_state::ClusterState, director::BaseUrl, flow::supervisor::backoff_span, id::FlowId, moment::Moment,
 };
 
-/// How long a rejected notification is retried. A rejection can be temporary, because the notification may reach the
-/// control plane before the response to its `start` request does.
+/// How long to keep retrying a notification that the control plane rejects. A rejection can be temporary: the control
+/// plane may receive the notification before it receives the response to its own `start` request.
 const REJECTION_RETRY_PERIOD: Duration = Duration::from_secs(60);
 const MAX_IN_FLIGHT: usize = 32;
 
@@ -19,7 +19,7 @@ const MAX_IN_FLIGHT: usize = 32;
 pub struct Notification {
     /// The transfer's ID as given by its control plane.
     pub transfer: String,
-    /// The text from which the message ID is derived. It is the same for every attempt.
+    /// The text from which the notification's message ID is derived. Every delivery attempt uses the same text.
     pub message: String,
     /// The callback URL from the request that created the transfer, if it had one.
     pub callback: Option<BaseUrl>,
@@ -71,8 +71,8 @@ impl NotificationSchedule {
         due
     }
 
-    /// Records the outcome of a delivery attempt, and returns true if the transfer should be marked as notified. If the
-    /// caller fails to store the mark, the notification is sent again.
+    /// Records the outcome of a delivery attempt. Returns true if the caller should mark the transfer as notified in
+    /// the store. If that write fails, the notification is sent again.
     pub fn record_attempt(&mut self, now: Moment, flow: &FlowId, delivery: Delivery) -> bool {
         let tries = self.0.entry(flow.clone()).or_default();
         (tries.count, tries.is_under_way) = (tries.count + 1, false);

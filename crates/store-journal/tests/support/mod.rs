@@ -47,10 +47,10 @@ pub(crate) async fn keys(store: &Journal, prefix: &str) -> Vec<String> {
     read.entries.iter().map(|entry| entry.key.to_string()).collect()
 }
 
-/// A link to a database that tests can cut.
+/// A connection to a database. Tests can cut the connection to simulate an outage.
 pub(crate) struct DatabaseLink {
     to: Arc<dyn Driver>,
-    /// Whether to lose the response to the next log write and then cut the link for a while.
+    /// If true, the response to the next log write is dropped, and a simulated outage begins.
     lose_next: AtomicBool,
     cut_until: Mutex<Option<Instant>>,
 }
@@ -66,7 +66,7 @@ impl DatabaseLink {
         *self.cut_until.lock().unwrap() = Some(Instant::now() + time);
     }
 
-    /// Lets the next log write succeed but loses its response, and then cuts the link for a while.
+    /// Lets the next write to the log succeed, but drops its response. All requests then fail for `OUTAGE_PERIOD`.
     pub(crate) fn lose_next_response(&self) {
         self.lose_next.store(true, Ordering::SeqCst);
     }
@@ -157,17 +157,16 @@ impl Bench for Pair {
     fn compact(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             for server in [&self.here, &self.there] {
-                // Apply all outstanding entries before discarding the history. Otherwise they would be added to it
-                // afterwards.
+                // Apply all outstanding log entries first. Otherwise they would be applied later and refill the
+                // discarded history.
                 server.read(vec![]).await.expect("a read");
                 server.forget_history();
             }
         })
     }
 
-    /// Drops the next response and starts an outage. If only the response were lost, the journal would find out the
-    /// commit's outcome by reading the log. The outcome stays unknown only if the outage lasts longer than the request
-    /// timeout.
+    /// Drops the next response and starts an outage, so that the outcome of a commit is unknown. The outage must last
+    /// longer than the request timeout. Otherwise the journal would learn the outcome by reading the log.
     fn lose_next_response(&self) {
         self.link.lose_next_response();
     }

@@ -95,8 +95,8 @@ pub(super) struct Ids {
 pub(super) struct Stop {
     #[command(flatten)]
     ids: Ids,
-    /// Stop the flow even if its sink does not confirm the stop. The fence may then not be raised, so a node that is
-    /// cut off from the cluster may still write buffered records later.
+    /// Stop the flow even if its sink does not confirm the stop. In that case the fence might not be raised, and a node
+    /// that is cut off from the cluster could still write buffered records later.
     #[arg(long)]
     force: bool,
 }
@@ -182,8 +182,8 @@ struct Listed<'a> {
 
 async fn ls(client: &Client, filter: &[(&str, String)], wide: bool) -> Result<(), Failure> {
     let (revision, mut flows) = client.flows(filter).await?;
-    // The cluster keeps thousands of terminated transfers so that control planes can still query them. Hide them
-    // unless a filter is given.
+    // Hide terminated transfers unless a filter is given. The cluster keeps thousands of them so that control planes
+    // can still query them.
     flows.retain(|flow| !filter.is_empty() || flow.transfer.is_none() || flow.state != StateView::Terminated);
     if client.format != Format::Table {
         return show::list(client.format, &Listed { revision, flows: &flows }, &flows);

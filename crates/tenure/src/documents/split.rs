@@ -23,7 +23,8 @@ pub(crate) fn split(text: &str) -> (Vec<Piece<'_>>, Option<SplitError>) {
     if is_json(text) { split_json(text) } else { (split_yaml(text), None) }
 }
 
-/// A text is JSON if it starts with a brace or bracket and the first item inside is quoted. `{ id: a }` is YAML.
+/// Returns true if `text` starts with a brace or bracket and the first item inside is quoted. For example, `{ "id": "a"
+/// }` is JSON, but `{ id: a }` is YAML.
 fn is_json(text: &str) -> bool {
     let inner = text.trim_start_matches(|c: char| c.is_whitespace() || c == '{' || c == '[');
     inner.len() < text.trim_start().len() && inner.starts_with(['"', '}', ']'])
@@ -103,7 +104,8 @@ impl<'t> Cursor<'t> {
         Cursor { text, offset: 0, line: 1, column: 1 }
     }
 
-    /// Returns `part` with its location. `part` must be a slice of the text that starts after all previous parts.
+    /// Returns `part` with its line and column. `part` must be a slice of the cursor's text, and must come after the
+    /// parts passed in earlier calls.
     fn piece(&mut self, part: &'t str) -> Piece<'t> {
         let offset = part.as_ptr() as usize - self.text.as_ptr() as usize;
         for c in self.text[self.offset..offset].chars() {

@@ -51,8 +51,10 @@ pub fn root_cause(error: &reqwest::Error) -> String {
 }
 
 /// Returns the URL schemes to try for the node API at `addr` (`host:port`), in order of preference. A loopback address
-/// uses plain HTTP. While a secret is being introduced to a cluster, both HTTPS and HTTP are tried, because the other
-/// node may already require TLS or may not have the secret yet.
+/// uses plain HTTP.
+///
+/// While a cluster is switching to a shared secret, both HTTPS and HTTP are tried. A node that has the secret may
+/// already require TLS, but a node without it only accepts HTTP.
 pub fn schemes(identity: Option<&Identity>, addr: &str) -> &'static [&'static str] {
     let is_here = addr.parse::<SocketAddr>().is_ok_and(|addr| addr.ip().is_loopback());
     match identity.filter(|_| !is_here) {
@@ -67,7 +69,8 @@ pub fn schemes(identity: Option<&Identity>, addr: &str) -> &'static [&'static st
 pub struct NeighbourClients {
     node: String,
     identity: Option<Arc<Identity>>,
-    /// The cached TLS client and the keys that it was built from. It is rebuilt when the secret changes.
+    /// The cached TLS client and the keys that it was built from. The client is rebuilt when the cluster secret
+    /// changes.
     client: Mutex<Option<(Arc<DerivedKeys>, Client)>>,
     plain: Client,
 }
@@ -104,8 +107,8 @@ impl NeighbourClients {
             return Ok(self.plain.request(method, url));
         };
         let known = identity.now();
-        // This node signs the token itself. It is valid until tomorrow, because two nodes' clocks may disagree about
-        // the date.
+        // This node signs the API token itself. The token is valid until tomorrow, because two nodes' clocks may
+        // disagree about the date.
         let own = || Access { role: AccessRole::Admin, name: self.node.replace('.', "-"), until: String::new() };
         let access = Access { until: access::day(1), ..caller.cloned().unwrap_or_else(own) };
         let tokens = access.tokens(&known.secrets)?;
@@ -118,7 +121,8 @@ impl NeighbourClients {
             return Ok(client.clone());
         }
         let tls = authority::client_of_members(&known.secrets)?;
-        // Redirects, such as those of `locate`, are passed back to the original client.
+        // Do not follow redirects. When a request such as `locate` is forwarded, its redirect must reach the original
+        // caller.
         let client = client(tls).connect_timeout(CONNECT_TIMEOUT).redirect(Policy::none()).build()?;
         *made = Some((known, client.clone()));
         Ok(client)

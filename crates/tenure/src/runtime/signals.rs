@@ -23,10 +23,11 @@ pub struct Signals {
 
 /// How SIGHUP is handled, which depends on how the process was started.
 enum HangUp {
-    /// The process has a terminal, so SIGHUP means that it was closed. This is treated like SIGTERM.
+    /// The process has a terminal, so SIGHUP means that the terminal was closed. The process shuts down as it does on
+    /// SIGTERM.
     ShutsDown(Signal),
-    /// The process never had a terminal, so SIGHUP is probably a request to reload the settings. It only logs a
-    /// warning.
+    /// The process never had a terminal, so SIGHUP is probably a request to reload the settings. Reloading is not
+    /// supported, so the process only logs a warning.
     Warns(Signal),
     /// The process is meant to outlive its terminal (`nohup`).
     Ignored,
@@ -62,8 +63,9 @@ impl Signals {
         }
     }
 
-    /// Waits for a second SIGTERM or SIGINT, which requests an immediate exit. SIGHUP does not count, because the shell
-    /// and the kernel each send one, and service managers send one after SIGTERM.
+    /// Waits for a second SIGTERM or SIGINT, which requests an immediate exit. SIGHUP does not count, because it often
+    /// accompanies a single shutdown request. The shell and the kernel each send a SIGHUP, and service managers send
+    /// one after SIGTERM.
     pub async fn immediate_exit_requested(&mut self) {
         tokio::select! {
             _ = self.term.recv() => (),
@@ -90,13 +92,13 @@ impl HangUp {
 
 fn has_terminal() -> bool {
     let standard: [&dyn io::IsTerminal; 3] = [&io::stdin(), &io::stdout(), &io::stderr()];
-    // Opening `/dev/tty` succeeds exactly if the process has a controlling terminal, even when its standard streams are
-    // redirected.
+    // Opening `/dev/tty` succeeds if and only if the process has a controlling terminal. This works even when the
+    // standard streams are redirected.
     standard.iter().any(|file| file.is_terminal()) || fs::File::open("/dev/tty").is_ok()
 }
 
-/// Returns whether the parent process set SIGHUP to be ignored. Unlike a handler, that setting survives `exec`. The
-/// lowest bit of the mask is signal 1, SIGHUP.
+/// Returns whether the parent process set SIGHUP to be ignored, as `nohup` does. That setting is inherited across
+/// `exec`. It is read from the `SigIgn` mask, whose lowest bit stands for SIGHUP.
 fn is_hang_up_ignored() -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));

@@ -122,8 +122,8 @@ pub fn hide_driver_cancellations() {
 }
 
 fn is_driver_cancellation(panic: &PanicHookInfo<'_>) -> bool {
-    /// The known panics. Each entry names a source file of the driver and the error that the driver unwraps in that
-    /// file.
+    /// The MongoDB driver's known panics at shutdown, as pairs of a source file and the error named in the panic
+    /// message.
     const KNOWN_PANICS: [(&str, &str); 3] = [
         ("src/runtime/join_handle.rs", "JoinError::Cancelled"),
         ("src/cmap/connection_requester.rs", "SendError"),

@@ -34,13 +34,13 @@ pub(crate) trait Bed {
     fn address(&self) -> Vec<&str>;
     /// Runs SQL directly against the sink, as an operator would.
     fn run(&self, sql: &str);
-    /// Returns SQL that restores a flow's fence row to its current contents.
+    /// Returns SQL that can be run later to reset a flow's fence row to the contents that it has now.
     fn fence_of(&self, flow: &str) -> String;
     /// Returns SQL that disables the audit trigger, so that the audit trail misses further changes.
     fn audit_off(&self) -> &'static str;
 
-    /// Writes a file with a document for each of `flows`. Each flow writes to this sink, has increasing positions, and
-    /// resumes from the stored position.
+    /// Writes a file with a flow document for each of `flows`. Each document uses this sink, declares that positions
+    /// increase, and resumes from the stored position.
     fn documents(&self, flows: &[&str]) -> NamedTempFile {
         let all: Vec<(&str, Value)> = flows.iter().map(|flow| (*flow, self.sink())).collect();
         documents_of(&all)
@@ -91,7 +91,8 @@ impl Db {
         Db { url, secret }
     }
 
-    /// Returns the same database behind a pooler whose clients all share one server connection.
+    /// Starts PgBouncer in front of this database, with one server connection for all clients. Returns the pooler and a
+    /// `Db` that connects through it.
     pub(crate) fn pooled(&self) -> (PgBouncer, Db) {
         let pooler = PgBouncer::start(server(), 1);
         let url = pooler.url(&self.url);
@@ -193,13 +194,13 @@ impl Bed for File {
     }
 }
 
-/// A claimed flow, through which a test writes to the sink as the flow's holder.
+/// A test's handle for writing to the sink as the holder of a flow. The flow's fence is already claimed.
 pub(crate) struct Held {
     flow: String,
     grant: Grant,
     sink: Arc<dyn FlowSink>,
-    // Keeps the sink registry alive for the whole test. The hub (the part of a sink that flows share) does not depend
-    // on this field, because it lives as long as any handle to it.
+    // Keeps the sink registry alive for the whole test. The shared database connection stays open even without this
+    // field, for as long as `sink` exists.
     _sinks: Sinks,
 }
 
@@ -227,8 +228,7 @@ impl Held {
         self.store(seq, numbers, None).await;
     }
 
-    /// Stores the records with the given numbers as one batch, in which the record with the number `refused` is stored
-    /// as a rejected record.
+    /// Stores the records with the given numbers as one batch. Record number `refused` is stored as a rejected record.
     pub(crate) async fn write_with_one_refused(&self, seq: u64, numbers: RangeInclusive<i64>, refused: i64) {
         self.store(seq, numbers, Some(refused)).await;
     }

@@ -70,7 +70,8 @@ pub(crate) async fn assert_same_flows(api: &Api, dir: &Path) {
         for field in ["desired", "generation", "labels", "spec", "catalog", "transfer"] {
             assert_eq!(now[field], then[field], "{field} of {id}");
         }
-        // The times of moves are kept in memory only.
+        // Leave timestamps out of the comparison. The times of a flow's moves are kept only in memory, so a restart
+        // loses them.
         let stored = |one: &Value| ["epoch", "node", "why"].map(|field| one[field].clone());
         let past = |flow: &Value| Vec::from_iter(flow["past"].as_array().expect("a history").iter().map(stored));
         assert!(past(&now).starts_with(&past(then)), "{id} lost its history: {now}");
@@ -84,7 +85,7 @@ pub(crate) fn rows(dir: &Path, table: &str) -> (i64, i64, i64) {
     sink(dir).query_row(&sql, [], |row| Ok((row.get(0)?, row.get(1)?, row.get(2)?))).unwrap_or_default()
 }
 
-/// Waits for record [`NOW`] in a table, and checks that every record is there once.
+/// Waits until a table contains the last record, number [`NOW`]. Then checks that every record is stored exactly once.
 pub(crate) async fn assert_complete(dir: &Path, table: &str) {
     until(&format!("{table} has record {NOW}"), TIMEOUT, async || rows(dir, table).2 == NOW).await;
     assert_eq!(rows(dir, table), (NOW, NOW, NOW), "{table} has each record once");
@@ -98,7 +99,7 @@ pub(crate) async fn get(api: &Api, path: &str) -> Value {
     serde_json::from_str(&api.call(Method::GET, path, None).await.expect("a response")).expect("JSON")
 }
 
-/// A node started on an earlier release's data, and the receiver for its HTTP sinks.
+/// A node that was started on data from an earlier release, and the HTTP server that its HTTP sinks post to.
 pub(crate) struct Upgraded {
     pub(crate) fleet: Fleet,
     receiver: Partner,
@@ -107,11 +108,11 @@ pub(crate) struct Upgraded {
 }
 
 impl Upgraded {
-    /// Starts the node in a directory from [`unpack`]. The catalog's file is missing there, so the flows and their
-    /// secrets can only come from the store.
+    /// Starts the node in a directory created by [`unpack`]. That directory lacks the file that the catalog reads, so
+    /// the flows and their secrets can only come from the store.
     pub(crate) async fn start(dir: tempfile::TempDir, env: &[(String, String)]) -> Upgraded {
-        // The fixtures use fixed addresses, so only one test can use them at a time. Binding the receiver's address
-        // first acts as a lock on all of them.
+        // The fixtures use fixed network addresses, so only one test can use them at a time. Every test binds
+        // `RECEIVER` first, which acts as a lock on all of the addresses.
         let start = Instant::now();
         let listener = loop {
             match TcpListener::bind(RECEIVER).await {
@@ -164,7 +165,8 @@ impl Upgraded {
         assert_eq!(status.json::<Value>().await.expect("JSON")["state"], "TERMINATED");
         assert_eq!(self.receiver.numbers("terminated"), [0; 0]);
 
-        // The provider still has the token that 0.2.0 issued, and sends its last ten records again.
+        // Act as the data provider: post records with the bearer token that release 0.2.0 issued. Include the last ten
+        // records from before the upgrade, which must not be stored twice.
         let address = self.recorded("prepared.json")["dataAddress"].take();
         let text = |value: &Value| value.as_str().expect("a string").to_owned();
         let records: String = (THEN - 9..=NOW).map(|seq| format!("{{\"seq\":{seq}}}\n")).collect();
@@ -174,7 +176,8 @@ impl Upgraded {
         assert_complete(self.dir.path(), "received").await;
     }
 
-    /// Checks that a table is complete, and that the flow passed its sealed key to the feed.
+    /// Checks that a table has every record exactly once, and that the flow decrypted its secret key and passed it to
+    /// the feed.
     async fn assert_stored_with_key(&self, table: &str) {
         assert_complete(self.dir.path(), table).await;
         let sql = format!("SELECT group_concat(DISTINCT key) FROM {table}");
@@ -190,7 +193,7 @@ impl Upgraded {
         assert_eq!(self.receiver.posts(path)[0].0["authorization"], authorization);
     }
 
-    /// Sends a control plane's request, and returns the state in the response.
+    /// Sends a signalling request as a control plane would, and returns the `state` field of the response.
     async fn signal(&self, path: &str, message: &Value) -> Value {
         let response = self.http.post(format!("{SIGNALING}/{path}")).json(message).send().await.expect("a response");
         let (status, mut body) = (response.status(), response.json::<Value>().await.expect("JSON"));

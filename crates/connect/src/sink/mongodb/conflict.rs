@@ -1,8 +1,8 @@
-//! `on_conflict`: how to write a document whose key may already be in the collection.
+//! Implements `on_conflict`, which decides how to write a document whose key may already be in the collection.
 //!
-//! A duplicate key aborts the whole transaction, so the conflict has to be avoided rather than handled: a document with
-//! a key is written by an upsert. The statements of a transaction see each other's writes, which also covers duplicates
-//! within one batch.
+//! A duplicate key error aborts the whole transaction, so it must be avoided. A document with a key is therefore
+//! written by an upsert. This also handles duplicates within one batch, because the statements of a transaction see
+//! each other's writes.
 
 use mongodb::bson::{RawArrayBuf, RawBsonRef, RawDocument, RawDocumentBuf, rawdoc};
 use tenure_core::flow::spec::OnConflict;
@@ -31,10 +31,10 @@ impl DocumentWrite {
     }
 }
 
-/// A flow's `on_conflict`, with the unique indexes of its collection.
+/// A flow's `on_conflict` setting, together with the unique indexes of the collection that the flow writes to.
 pub(super) struct ConflictRule<'k> {
     pub(super) on_conflict: OnConflict,
-    /// True if the record is the document, false if the flow maps fields.
+    /// True if each feed record is stored whole as a MongoDB document. False if the flow maps individual fields.
     pub(super) is_whole_record: bool,
     pub(super) keys: &'k [UniqueKey],
 }
@@ -54,8 +54,11 @@ impl ConflictRule<'_> {
         DocumentWrite::Upsert(rawdoc! { "q": filter, "u": update, "upsert": true })
     }
 
-    /// Returns the query for the stored documents that `document` conflicts with, or `None` if it has no key. `skip`
-    /// considers every key. `update` must match a single document, so it uses only the first key.
+    /// Returns the query for the stored documents that `document` conflicts with, or `None` if `document` has no unique
+    /// key.
+    ///
+    /// With `on_conflict: skip`, the query covers every unique key. With `update`, it covers only the first key,
+    /// because an update must match a single document.
     fn filter(&self, document: &RawDocument) -> Option<RawDocumentBuf> {
         let id = document.get("_id").ok().flatten().filter(|id| !matches!(id, RawBsonRef::Array(_)));
         let by_id = id.map(|id| rawdoc! { "_id": equal_to(id) });
@@ -71,9 +74,11 @@ impl ConflictRule<'_> {
     }
 }
 
-/// Returns the query that matches `document` on one unique key. Returns `None` if any field of the key is missing, null
-/// or an array. A query for null would also match documents without the field, and an index compares an array element
-/// by element.
+/// Returns the query that matches `document` on one unique key, or `None` if any field of the key is missing, null or
+/// an array.
+///
+/// An equality query cannot find conflicts for such values. A query for null also matches documents without the field,
+/// and a unique index compares each element of an array separately.
 fn by_key(document: &RawDocument, paths: &UniqueKey) -> Option<RawDocumentBuf> {
     let mut filter = RawDocumentBuf::new();
     for path in paths {

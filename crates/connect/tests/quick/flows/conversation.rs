@@ -1,4 +1,4 @@
-//! Tests the messages that flows send to their upstreams: multi-step hellos, keepalives and replies.
+//! Tests the messages that flows send to their upstreams: opening messages in several steps, keepalives and replies.
 
 use std::{sync::Arc, time::Duration};
 
@@ -230,8 +230,8 @@ async fn a_secret_that_an_upstream_repeats_with_its_last_words_is_not_shown() {
     assert!(reason.detail.ends_with("(1008 {Authorization} is used elsewhere)"), "{reason}");
 }
 
-/// Creates a self-signed certificate and its key, and writes both to files. The server's certificate is also a CA
-/// certificate, as `openssl req -x509` would create it.
+/// Creates a self-signed certificate and its key, and writes both to files. Unless `name` is `client`, the certificate
+/// is marked as a CA, which is what `openssl req -x509` does.
 fn self_signed(
     directory: &std::path::Path,
     name: &str,

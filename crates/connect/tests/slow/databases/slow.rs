@@ -58,8 +58,8 @@ async fn a_batch_that_is_too_much_for_one_transaction_is_made_smaller() {
     until(&url, "SELECT count(*), count(DISTINCT seq) FROM t", "2048|2048", Duration::from_secs(60)).await;
 }
 
-/// Starts a proxy that acts like a load balancer in front of a hung server. It always accepts connections, but only
-/// forwards those accepted after `works` is set. Returns its port.
+/// Starts a proxy that acts like a load balancer in front of a hung server, and returns the proxy's port. The proxy
+/// accepts every connection, but only forwards those that it accepts after `works` is set.
 async fn balancer(port: u16, works: Arc<AtomicBool>) -> u16 {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let own = listener.local_addr().unwrap().port();

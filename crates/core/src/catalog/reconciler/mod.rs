@@ -25,7 +25,7 @@ use crate::{
 /// What the server knows about the cluster when it calls the reconciler.
 #[derive(Clone, Copy)]
 pub struct Knowledge<'a> {
-    /// The store's records.
+    /// The current contents of the store.
     pub state: &'a ClusterState,
     /// The store revision that `state` reflects.
     pub at: Revision,
@@ -35,8 +35,9 @@ pub struct Knowledge<'a> {
     pub activity: &'a dyn Fn(&FlowId) -> Activity,
 }
 
-/// Identifies the reader that an input belongs to. A catalog gets a new reader whenever it is changed and whenever a
-/// new coordinator is elected.
+/// Identifies a `Reader`, which holds the in-memory reconciliation state of one catalog. Inputs carry this ID so that
+/// they reach the right `Reader`. A catalog gets a new one whenever the catalog changes or a new coordinator is
+/// elected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReaderId(u64);
 
@@ -45,7 +46,7 @@ pub struct ReaderId(u64);
 pub enum Input {
     /// Time has passed, or the cluster state has changed.
     Tick,
-    /// A read has finished, with all rows or with an error.
+    /// A read of the catalog's list has finished. Contains either all rows or an error.
     Read(ReaderId, Result<Listing, String>),
     /// A commit has finished.
     CommitFinished(ReaderId, BatchResult),
@@ -56,7 +57,7 @@ pub enum Input {
 /// An action that the reconciler requests from the runtime.
 #[derive(Clone, PartialEq, Debug)]
 pub enum Effect {
-    /// Read the complete list, and respond with [`Input::Read`].
+    /// Read the catalog's complete list, and respond with [`Input::Read`].
     Read(ReaderId, Arc<Catalog>),
     /// Make the commit, and respond with [`Input::CommitFinished`] or [`Input::Unwritable`].
     Commit(ReaderId, CatalogCommit),
@@ -64,11 +65,11 @@ pub enum Effect {
     Report(CatalogStatus),
 }
 
-/// Changes that are committed atomically. The commit succeeds only if this server is still the coordinator, and the
-/// store records of the catalog and of these flows have not changed since the commit was decided.
+/// Changes to a catalog's flows that are committed atomically. The commit succeeds only if this server is still the
+/// coordinator. It fails if the catalog or an affected flow has changed in the store since the commit was prepared.
 #[derive(Clone, PartialEq, Debug)]
 pub struct CatalogCommit {
-    /// The coordinator leadership that guards the commit.
+    /// Identifies this server's term as coordinator. The commit fails if that term has ended.
     pub leadership: Leadership,
     /// The catalog that makes the commit.
     pub owner: Owner,
@@ -76,7 +77,7 @@ pub struct CatalogCommit {
     pub put: Vec<Document>,
     /// Flows to remove.
     pub remove: Vec<FlowId>,
-    /// The catalog's sync record after the commit, or `None` if the catalog itself is removed.
+    /// The sync progress to store for the catalog, or `None` if the commit removes the catalog.
     pub sync: Option<CatalogSync>,
 }
 
@@ -86,18 +87,18 @@ pub struct Reconciler {
     me: NodeName,
     readers: BTreeMap<CatalogName, Reader>,
     begun: u64,
-    /// The revision at which the cluster's sealing keys last changed.
+    /// The store revision at which the keys that encrypt secrets last changed.
     keys: Option<Revision>,
 }
 
-/// The data that the reconciler needs to process one catalog once.
+/// The inputs for one reconciliation step of one catalog.
 #[derive(Clone, Copy)]
 struct CatalogCase<'a> {
     now: Moment,
     known: Knowledge<'a>,
     catalog: &'a Stored<Arc<Catalog>>,
     sync: &'a CatalogSync,
-    /// The readers of all other catalogs.
+    /// The in-memory reconciliation state of every other catalog.
     others: &'a BTreeMap<CatalogName, Reader>,
 }
 
@@ -117,8 +118,8 @@ impl Reconciler {
         };
         let keys = known.state.sealing.as_ref().map(|keys| keys.modified);
         if std::mem::replace(&mut self.keys, keys).is_some_and(|former| Some(former) != keys) {
-            // Discard all readers, because the documents that they have not written yet are sealed with the previous
-            // key.
+            // Restart the reconciliation of all catalogs. Their pending flow documents contain secrets that were
+            // encrypted with the previous key.
             self.readers.clear();
         }
         let catalogs = &known.state.catalogs;
@@ -135,7 +136,8 @@ impl Reconciler {
         }
         let mut effects = Vec::new();
         for (name, catalog, sync) in synced() {
-            // Remove the reader from the map during its step, so that it can borrow the other readers.
+            // Take this catalog's `Reader` out of the map, so that it can be mutated while the rest of the map is
+            // borrowed.
             let Some(mut reader) = self.readers.remove(name) else { continue };
             reader.step(CatalogCase { now, known, catalog, sync: &sync.value, others: &self.readers }, &mut effects);
             self.readers.insert(name.clone(), reader);

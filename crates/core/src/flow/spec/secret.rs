@@ -31,9 +31,10 @@ pub enum Secret {
     Sealed(#[schemars(with = "String")] Sealed),
 }
 
-/// An encrypted secret in the form `KEY.NONCE.CIPHERTEXT`. Two sealed secrets are equal if their nonces are equal, and
-/// the nonce depends only on the plain text. Re-encrypting a secret with another key therefore does not count as a
-/// change to its flow.
+/// An encrypted secret in the form `KEY.NONCE.CIPHERTEXT`.
+///
+/// Equality compares only the nonce, which depends only on the plain text. Re-encrypting a secret with another key
+/// therefore does not count as a change to the flow that uses it.
 #[derive(Clone, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Sealed(pub String);

@@ -29,12 +29,12 @@ pub struct CatalogLine {
     pub name: String,
     /// The kind of source that the list is read from: `postgres`, `dynamodb`, `mongodb`, `http`, `file` or `exec`.
     pub source: String,
-    /// The revision at which the catalog's record was last changed.
+    /// The store revision at which the catalog was last changed.
     pub generation: u64,
     /// True while the catalog and its flows are being removed.
     pub removing: bool,
-    /// True if the list has not been read since the catalog was last applied or a read was last requested. A read that
-    /// was already in progress at that time does not count.
+    /// True if the catalog is waiting for a new read of its list. This is the case after the catalog is applied or a
+    /// read is requested. Only a read that starts afterwards clears the flag.
     pub awaits_read: bool,
     /// Milliseconds since the last successful read of the list; null if this server knows of none.
     pub read_age_ms: Option<u64>,
@@ -52,11 +52,12 @@ pub struct CatalogLine {
     pub to_create: usize,
     /// The number of flows that have not been updated to match their rows yet.
     pub to_change: usize,
-    /// The number of flows that no longer have a row.
+    /// The number of flows whose rows are no longer in the catalog's list.
     pub missing: usize,
     /// The number of flow removals that are held until an operator approves them.
     pub held_removals: usize,
-    /// The number of flow changes that are held because an earlier wave (batch of changes) to the same fields failed.
+    /// The number of flow changes that are waiting for approval. They are held because an earlier wave (batch of
+    /// changes) modified the same fields and failed.
     pub held_changes: usize,
 }
 
@@ -75,10 +76,10 @@ pub struct CatalogView {
     pub notices: Vec<String>,
     /// The flows whose removal is held until an operator approves it.
     pub removals: Option<HeldView>,
-    /// The newest failed wave (batch of changes) that is holding back further changes. Lists the wave's flows that are
-    /// not running.
+    /// The newest failed wave (batch of changes) that is holding back further changes. Lists the flows in that wave
+    /// that are not running.
     pub failed_wave: Option<HeldView>,
-    /// Older failed waves that are also holding back changes. Each must be approved separately.
+    /// Older failed waves (batches of changes) that are also holding back changes. Each must be approved separately.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub earlier_failed_waves: Vec<HeldView>,
 }
@@ -86,9 +87,11 @@ pub struct CatalogView {
 /// A catalog row that cannot be turned into a flow.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct BadRowView {
-    /// The ID of the row's flow; null if the ID is missing or invalid. While any row has no ID, removals need approval.
+    /// The ID of the row's flow; null if the ID is missing or invalid. While any row lacks an ID, the catalog removes
+    /// flows only with an operator's approval.
     pub flow: Option<String>,
-    /// True if the row has an ID but it is invalid. Such a row does not cause removals to be held.
+    /// True if the row has an invalid ID. Unlike a missing ID, an invalid ID does not make flow removals wait for
+    /// approval.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub invalid_id: bool,
     /// A description of the error in the row.
@@ -98,14 +101,14 @@ pub struct BadRowView {
 /// A set of flows that an operator must review before the catalog continues.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct HeldView {
-    /// The total number of flows in the set.
+    /// The total number of flows that need review.
     pub count: usize,
     /// The IDs of the first 1,000 flows.
     pub flows: Vec<String>,
     /// A digest that identifies exactly this set. Pass it to `approve`.
     pub digest: String,
-    /// For a failed wave, the fields whose changes are held, such as `source.tcp.address`. Absent if all changes are
-    /// held.
+    /// For a failed wave (batch of changes), the document fields that may not be changed until approval, such as
+    /// `source.tcp.address`. Absent if changes to all fields are held.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub fields: Vec<String>,
 }
@@ -129,11 +132,11 @@ pub struct CatalogOutcomeView {
 pub struct PreviewView {
     /// The number of rows in the list.
     pub rows: usize,
-    /// The reason why this read of the list would be ignored; null if it would be used.
+    /// The reason why the catalog would ignore the list that was read; null if it would use the list.
     pub error: Option<String>,
     /// The IDs of the flows that would be created.
     pub create: Vec<String>,
-    /// The IDs of the flows that would be changed, or adopted by the catalog.
+    /// The IDs of the existing flows that the catalog would change or take ownership of.
     pub change: Vec<String>,
     /// The IDs of the catalog's flows that have no row, and so would be removed.
     pub remove: Vec<String>,

@@ -28,8 +28,8 @@ async fn flows_are_found_without_a_quorum_and_without_any_server() {
         .await;
     }
 
-    // Also kill the only director that the nodes were configured with. Freeze both servers before killing them, so that
-    // neither sees the other die.
+    // Kill the only director that the nodes were configured with, and two of the three servers. Freeze both servers
+    // before killing them, so that neither sees the other die.
     all.processes[0] = None;
     (0..2).for_each(|node| bed.fleet.freeze(node).unwrap());
     (0..2).for_each(|node| _ = bed.kill(node));
