@@ -57,8 +57,8 @@ impl Mock {
     }
 }
 
-/// Returns an environment that has only `variables` and inherits nothing from this process. Every AWS address points to
-/// the mock. If `mock` is empty, no address is reachable.
+/// Returns an environment that contains `variables` and inherits nothing from this process. Every AWS endpoint is set
+/// to the address `mock`. If `mock` is empty, the endpoints are set to an unreachable address.
 pub(crate) fn environment(mock: &str, variables: &[(&str, &str)]) -> Environment {
     let mock = if mock.is_empty() { "nowhere://" } else { mock };
     let mut all = vec![("AWS_ENDPOINT_URL".to_owned(), mock.to_owned())];

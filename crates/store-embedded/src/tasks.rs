@@ -21,8 +21,8 @@ use crate::{
     wire::{Request, RequestEnvelope, Response},
 };
 
-/// The size limit of the log. A snapshot is taken after every `bytes` bytes of new entries. When the log grows beyond
-/// twice that size, the entries that the snapshot covers are purged.
+/// The size limit of the Raft log. A snapshot is taken whenever the size of the new entries reaches `bytes`. When the
+/// log grows beyond twice that size, the entries that the snapshot covers are purged.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Compaction {
     pub(crate) bytes: u64,
@@ -62,8 +62,8 @@ async fn progress(core: Arc<Core>) {
     }
 }
 
-/// Expires leases. The leader scans for leases past their deadline, asks a quorum to confirm that it is still the
-/// leader, and then proposes each expiry. An expiry takes effect only if it is written in the same term.
+/// Expires leases. The leader scans for leases that are past their deadline. It then confirms its leadership with a
+/// quorum and proposes each expiry. An expiry takes effect only if it is written in the same Raft term as the scan.
 async fn expire_leases(core: Arc<Core>) {
     let stall_threshold = core.timing.lease_scan * 5;
     let mut ticks = ticker(core.timing.lease_scan);
@@ -94,7 +94,8 @@ async fn propose_expiry(core: Arc<Core>, leadership: Leadership, lease: tenure_s
     match core.propose(proposal).await {
         Proposed::Applied(_) => tracing::info!("{lease} expired because it was not renewed in time"),
         Proposed::NotLeader(_) => core.lessor.cancel_expiry(leadership, lease),
-        // The expiry may still commit, so renewals of the lease are rejected until it does or the leader changes.
+        // The lease's expiry may still be committed. Renewals of this lease are therefore rejected until the expiry is
+        // committed or the leader changes.
         Proposed::Unknown(why) => tracing::warn!(
             "{lease} has expired, but the expiry may not have been committed: {why}; this leader treats the \
              lease as expired and will not renew it"
@@ -102,8 +103,8 @@ async fn propose_expiry(core: Arc<Core>, leadership: Leadership, lease: tenure_s
     }
 }
 
-/// Maintains the membership. The leader keeps the number of voters odd; the other servers poll it for the members'
-/// status.
+/// Maintains the Raft membership. The leader keeps the number of voters odd. The other servers poll the leader for the
+/// status of each member.
 async fn maintain_membership(core: Arc<Core>) {
     let mut ticks = ticker(core.timing.membership);
     loop {
@@ -129,7 +130,8 @@ async fn poll_leader_status(core: &Core) {
 }
 
 impl Core {
-    /// Returns the other members' addresses: the recorded ones, or newer ones that the survey has found.
+    /// Returns the other members' addresses from the Raft membership. If probing has found a member at a new address,
+    /// returns the new address instead.
     fn addresses_of_others(&self) -> Vec<String> {
         let recorded: Vec<(u64, String)> = self.shared.with_applied(|applied| {
             let nodes = applied.membership.nodes().filter(|(id, _)| **id != self.me);
@@ -171,11 +173,11 @@ async fn compact(core: Arc<Core>, compaction: Compaction) {
 }
 
 /// Detects that this server was removed from the cluster while it was unreachable. A removed server is not notified, so
-/// this task periodically queries the other servers. It skips the query if the leader has recently listed this server
+/// this task periodically queries the other servers. The query is skipped if the leader has recently listed this server
 /// as a member.
 async fn detect_removal(core: Arc<Core>, fatal: FatalHook) {
     loop {
-        // Sleep first, because startup has just made the same check.
+        // Sleep before the first check, because the server has just checked its membership during startup.
         tokio::time::sleep(core.timing.election_max).await;
         if core.is_confirmed_member() || core.members.is_leaving.load(Ordering::Relaxed) {
             continue;
@@ -194,7 +196,7 @@ impl Core {
         self.leadership().is_some() || self.leader_status().is_some_and(lately)
     }
 
-    /// Whether the other servers report that this server is no longer a member.
+    /// Returns whether the other servers report that this server is no longer a member.
     pub(crate) async fn was_removed(&self) -> bool {
         // Include the `--join` addresses, because a server that has never reached a leader knows no members.
         let others: BTreeSet<String> =
@@ -207,7 +209,8 @@ impl Core {
 /// Sends this server's new name or address to the cluster, if either changed across a restart.
 async fn announce_address(core: Arc<Core>) {
     loop {
-        // Check the membership in the log too, because entries may not be applied until a leader is elected.
+        // Check both the applied membership and the latest one in the Raft log. The applied membership can be out of
+        // date until a leader is elected.
         let applied = core.shared.with_applied(|applied| applied.membership.get_node(&core.me).cloned());
         let latest = core.metrics().membership_config.get_node(&core.me).cloned();
         let is_outdated = |node: &Member| node.addr != core.addr || node.name != core.name;
@@ -222,11 +225,11 @@ async fn announce_address(core: Arc<Core>) {
 }
 
 impl Core {
-    /// Sends this server's address change to every known server.
+    /// Sends this server's new address to every known server.
     ///
-    /// The leader may be unable to reach this server at its new address. This server then does not know who the leader
-    /// is, but the other servers may. The requests fail at once if there is no leader, instead of waiting for an
-    /// election, because this server may soon be elected itself.
+    /// All servers are contacted because this server may not know the leader: the leader may be unable to reach it at
+    /// the new address. If there is no leader, the requests fail at once. They do not wait for an election, because
+    /// this server may be about to win that election.
     async fn announce(&self, request: Request) {
         if let Response::Done = self.execute_locally(request.clone()).await {
             return;

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fs, process::Command};
 
 use crate::sources::root;
 
-/// Returns each library with its features, as cargo resolves them for these options.
+/// Runs `cargo tree` with `options`, and returns each third-party library with its enabled features.
 fn libraries(options: &[&str]) -> BTreeSet<String> {
     let mut cargo = Command::new(env!("CARGO"));
     cargo.args(["tree", "--locked", "--prefix=none", "--no-dedupe", "--format={p} [{f}]"]).args(options);

@@ -1,9 +1,10 @@
 //! Parses CSV. The first line names the columns, and an empty cell is a missing value.
 //!
-//! This module splits the fields itself, because CSV libraries do not report three things that matter here: whether a
-//! field was quoted, whether a space precedes a quote, and the line on which an unclosed quote starts. After an
-//! unclosed quote, a lenient parser reads the rest of the file as one value. The remaining rows would then appear to be
-//! deleted, and the catalog would remove their flows.
+//! This module splits the fields itself. It needs three facts that CSV libraries do not report: whether a field was
+//! quoted, whether a space precedes a quote, and the line on which an unclosed quote starts.
+//!
+//! Unclosed quotes must be detected. A lenient parser would read the rest of the file as one value, so the remaining
+//! rows would appear to be deleted. The catalog would then remove those rows' flows.
 
 use std::{
     borrow::Cow,
@@ -61,8 +62,8 @@ fn separator(text: &str) -> Result<char, String> {
         ));
     }
     let wider = SEPARATORS.into_iter().filter_map(|it| record(it, 1)).find(|second| second.filled() > 1);
-    // Detect a title above the header. A first line such as `id,` is not a title: it may be one named column followed
-    // by an unnamed column for notes.
+    // Detect a title line above the header. A first line such as `id,` is not treated as a title, because it can be a
+    // valid header whose second column has no name.
     let is_title =
         |first: &Record<'_>| first.filled() == 1 && (first.fields.len() == 1 || first.fields[0].text.contains(' '));
     match (record(best, 0), wider) {
@@ -137,8 +138,8 @@ impl<'t> Records<'t> {
         if let Some(opened) = self.rest.trim_start_matches(is_padding).strip_prefix('"') {
             let closed =
                 closing_quote(opened).map(|at| (&opened[..at], opened[at + 1..].trim_start_matches(is_padding)));
-            // CSV writers never put a space before an opening quote, so such a quote was typed by hand. If the quoted
-            // text would span several lines, treat the quote as unclosed.
+            // A space before an opening quote means that the field was typed by hand, because CSV writers never put one
+            // there. If that field would span several lines, assume that its closing quote is missing.
             let is_stray = |inner: &str| !self.rest.starts_with('"') && inner.contains(['\r', '\n']);
             match closed {
                 Some((inner, rest)) if rest.chars().next().is_none_or(ends) && !is_stray(inner) => {

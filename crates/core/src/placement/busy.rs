@@ -1,9 +1,9 @@
-//! Rebalancing by measured CPU load. Some flows carry a thousand times the traffic of others, and traffic changes by
-//! the hour, so a node can be busy even though weights are balanced. Such a node swaps one of its high-traffic flows
-//! for a low-traffic flow on a less busy node.
+//! Rebalances flows by measured CPU load. Some flows carry a thousand times the traffic of others, and traffic changes
+//! by the hour. A node can therefore be busy even though the flows' weights are balanced. A busy node swaps one of its
+//! high-traffic flows for a low-traffic flow on a less busy node.
 //!
-//! A swap is only made if the planner would make no moves afterwards. As a result, weights and capacities are still
-//! respected, no state has to be stored, and the planner never undoes a swap.
+//! A swap is made only if the placement planner would move no flows afterwards. As a result, weights and capacities are
+//! still respected, no state has to be stored, and the planner never undoes a swap.
 
 use std::cmp::Reverse;
 
@@ -12,28 +12,30 @@ use crate::record::Why;
 
 /// CPU load at or above which a node tries to swap flows, in thousandths of its available CPU.
 const BUSY_THRESHOLD: u64 = 700;
-/// Minimum difference in load between two nodes for a swap, in thousandths.
+/// Minimum difference between two nodes' CPU loads for them to swap flows. Each load is in thousandths of the node's
+/// available CPU.
 const MIN_LOAD_GAP: u64 = 200;
-/// A swap that moves more than this much CPU load is always large enough to be worthwhile, in thousandths of a
-/// processor. The minimum gain otherwise grows with the size of the node. It is capped because a flow is a single task,
-/// for which a quarter of a processor is a lot on any node.
+/// A swap that moves more than this much CPU load is always worthwhile. The unit is thousandths of a processor.
+///
+/// A swap must move a minimum load, which grows with the node's CPU capacity. This constant caps that minimum. Each
+/// flow runs as a single task, so a quarter of a processor is a large load for one flow, even on a large node.
 const WORTHWHILE_GAIN_THRESHOLD: u64 = 250;
-/// Maximum number of swap partners considered for each busy node. Up to `MAX_TRIES_PER_PARTNER` swaps with each of them
-/// are tested with the planner.
+/// Maximum number of other nodes that a busy node considers swapping flows with. For each of those nodes, the planner
+/// tests up to `MAX_TRIES_PER_PARTNER` swaps.
 const MAX_PARTNERS: usize = 8;
 const MAX_TRIES_PER_PARTNER: usize = 16;
-/// Limits the work in one round of swaps: the number of planner runs multiplied by the number of flows. The limit is
+/// Limits the work done by one call to `plan_swaps`. The work is measured as planner runs times flows. The limit is
 /// needed because the coordinator does nothing else while it plans.
 const MAX_PLANNED_FLOWS: usize = 1_000_000;
 
-/// Returns the moves for one round of swaps: two moves per swap, and at most one swap per node. Only call this when the
-/// cluster is in a steady state.
+/// Plans swaps of flows between busy and less busy nodes. Returns two moves per swap. Each node takes part in at most
+/// one swap. Only call this when the cluster is in a steady state.
 pub fn plan_swaps(input: &PlacementInput, measured: &Measured, policy: &Policy) -> Vec<Move> {
     plan_swaps_with_budget(1 + MAX_PLANNED_FLOWS / input.flows.len().max(1), input, measured, policy)
 }
 
-/// Finds swaps using at most `plans` runs of the planner. The busy nodes share this budget, and runs that one node does
-/// not use pass to the next.
+/// Finds swaps, running the placement planner at most `plans` times. This budget is divided between the busy nodes. Any
+/// part that one node does not use is available to the remaining nodes.
 fn plan_swaps_with_budget(mut plans: usize, input: &PlacementInput, measured: &Measured, policy: &Policy) -> Vec<Move> {
     let Some(mut swap_nodes) = swap_nodes(input, measured).filter(|_| policy.rebalance) else { return Vec::new() };
     swap_nodes.sort_by_key(|candidate| (candidate.busy(), Reverse(candidate.node)));
@@ -108,17 +110,18 @@ impl SwapNode {
         self.processors.busy()
     }
 
-    /// Returns the possible swaps with the node `helper`, as (this node's flow, the helper's flow), starting with this
-    /// node's highest-traffic flow. Each swap narrows the difference in load without making `helper` the busier node.
+    /// Returns the pairs of flows that this node could swap with the less busy node `helper`. Each pair has this node's
+    /// flow first. The pairs are ordered by that flow's traffic, highest first. Each swap narrows the difference in
+    /// load without making `helper` the busier node.
     fn swaps(&self, helper: &SwapNode, input: &PlacementInput) -> impl Iterator<Item = [usize; 2]> {
         let (mine, theirs) = (self.processors.allowed, helper.processors.allowed);
         let most = (self.busy() - helper.busy()) * mine * theirs / (1000 * (mine + theirs).max(1));
         let least = (most / 4).min(mine / 40).min(WORTHWHILE_GAIN_THRESHOLD);
         let offered = self.flows.iter().rev().filter(move |gives| may_run(input, gives.flow, helper.node));
         offered.filter_map(move |gives| {
-            // A small gain is not worth interrupting two flows. The two flows must also differ in traffic. On an
-            // overloaded host every flow appears to need a lot of CPU, so comparing CPU alone would swap equal flows
-            // forever.
+            // Require a minimum gain in CPU load, because a swap interrupts two flows. Also require the flows to differ
+            // in traffic. On an overloaded host every flow appears to need a lot of CPU, so comparing CPU alone would
+            // swap equal flows forever.
             let is_worth_it =
                 |takes: &&Share| gives.cpu > takes.cpu + least && gives.work > takes.work + takes.work / 2;
             let given = &input.flows[gives.flow];
@@ -127,8 +130,8 @@ impl SwapNode {
                     && input.flows[takes.flow].weight == given.weight
                     && may_run(input, takes.flow, self.node)
             });
-            // Prefer a flow with the same value for its `placement.spread` label, so that the swap keeps such flows
-            // evenly spread.
+            // Prefer to swap two flows that have the same value for their `placement.spread` label. Flows with that
+            // value then stay evenly spread over the nodes.
             Some([gives.flow, fitting.min_by_key(|takes| input.flows[takes.flow].spread != given.spread)?.flow])
         })
     }
@@ -148,7 +151,7 @@ fn swap_nodes(input: &PlacementInput, measured: &Measured) -> Option<Vec<SwapNod
     for (node, (slot, held)) in input.nodes.iter().zip(held).enumerate() {
         let processors = *measured.nodes.get(&slot.name)?;
         let all: u64 = held.iter().filter_map(|(_, flow, _)| measured.flows.get(&flow.id)).sum();
-        // The incoming flow arrives before the outgoing one has left, so the node needs spare capacity for it.
+        // During a swap, the node briefly holds both flows, so it needs spare capacity for the incoming flow.
         let room = slot.capacity.unwrap_or(u64::MAX).saturating_sub(held.iter().map(|(_, flow, _)| flow.weight).sum());
         let free = held.iter().filter(|(_, flow, pinned)| !pinned && flow.requested.is_none() && flow.weight <= room);
         let mut flows = Vec::from_iter(free.filter_map(|(number, flow, _)| {

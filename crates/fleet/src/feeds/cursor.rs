@@ -1,5 +1,5 @@
-//! Tracks one reader's position in its feed. Nothing is queued for a slow reader: the records that it has not received
-//! yet are generated again when its socket accepts more data.
+//! Tracks one client's position in its feed. Records are not queued for a slow client. Instead, the unsent records are
+//! generated again when the client's socket accepts more data.
 
 use std::sync::Arc;
 
@@ -10,7 +10,7 @@ use super::{
     websocket,
 };
 
-/// Approximate number of bytes generated at a time for one reader.
+/// Approximate number of bytes generated at a time for one client.
 const CHUNK_BYTES: usize = 64 * 1024;
 
 /// The way that records are delimited on the wire.
@@ -46,7 +46,7 @@ pub(super) struct Content<'a> {
     pub(super) wall: u64,
 }
 
-/// A position in the byte stream that is sent to one reader.
+/// A position in the byte stream that is sent to one client.
 #[derive(Clone, Debug)]
 pub(super) struct Cursor {
     framing: Framing,
@@ -68,17 +68,18 @@ pub(super) struct Scratch {
 }
 
 impl Cursor {
-    /// Creates a cursor for a reader that already has all records up to and including `after`.
+    /// Creates a cursor for a client that already has all records up to and including `after`.
     pub(super) fn new(framing: Framing, after: u64, extra: Option<Arc<[u8]>>) -> Cursor {
         Cursor { framing, next: after.saturating_add(1), taken: 0, extra }
     }
 
-    /// Returns the sequence number of the next record that the reader needs.
+    /// Returns the sequence number of the next record that the client needs.
     pub(super) fn next(&self) -> u64 {
         self.next
     }
 
-    /// Whether non-record bytes are waiting, in which case there is something to send regardless of the schedule.
+    /// Returns whether bytes other than records, such as a pong, are waiting to be sent. They can be sent even if no
+    /// record is due.
     pub(super) fn has_extra(&self) -> bool {
         self.extra.is_some()
     }
@@ -93,8 +94,8 @@ impl Cursor {
         free
     }
 
-    /// Returns the next bytes to send: about 64 KiB at most, ending no later than record `upto`. The result is empty if
-    /// the reader is up to date.
+    /// Returns the next bytes to send, up to about 64 KiB. No record after number `upto` is included. The result is
+    /// empty if the client is up to date.
     pub(super) fn offer<'s>(&'s self, content: Content<'_>, upto: u64, scratch: &'s mut Scratch) -> &'s [u8] {
         if let Some(extra) = &self.extra {
             let rest = &extra[self.taken..];
@@ -110,8 +111,8 @@ impl Cursor {
                 break;
             }
         }
-        // A partly sent record is always at the start of the buffer, because a record can be generated again at any
-        // time after it was produced. Skip the bytes that were already sent.
+        // If a record was only partly sent, the loop above has generated it again at the start of the buffer. Skip the
+        // bytes that were already sent.
         &scratch.bytes[self.taken.min(scratch.bytes.len())..]
     }
 
@@ -133,7 +134,7 @@ impl Cursor {
         self.taken = reached - start;
     }
 
-    /// Returns the time at which there will be more to send, assuming that the reader is up to date.
+    /// Returns the time at which there will be more to send, assuming that the client is up to date.
     pub(super) fn due(&self, schedule: Schedule) -> Moment {
         if self.has_extra() { Moment(0) } else { schedule.produced_at(self.next) }
     }
@@ -149,7 +150,7 @@ mod tests {
         Content { name: "f001", schedule: Schedule::new(5.0, &mut Rng::from_seed(1)), wall: 0 }
     }
 
-    /// Returns all the bytes received by a reader that accepts at most `bite` bytes at a time.
+    /// Returns all the bytes received by a client that accepts at most `bite` bytes at a time.
     fn read(cursor: &mut Cursor, upto: u64, bite: usize) -> Vec<u8> {
         let mut scratch = Scratch::default();
         let mut got = Vec::new();

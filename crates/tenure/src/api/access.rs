@@ -28,7 +28,8 @@ const PUBLIC_PATHS: [&str; 2] = ["/healthz", "/readyz"];
 const CHALLENGE: HeaderValue = HeaderValue::from_static("Basic realm=\"tenure: any name, and a token as password\"");
 
 /// Middleware that rejects requests which the caller is not permitted to make. No API token is needed if the API
-/// listens only on loopback, or for plain HTTP requests to a node that is configured to accept unprotected connections.
+/// listens only on loopback. Plain HTTP requests also need none if the node is configured to accept unprotected
+/// connections.
 pub(super) async fn require_token(State(settings): State<ApiSettings>, mut request: Request, next: Next) -> Response {
     let Some(identity) = settings.identity.as_deref().filter(|_| !settings.loopback_only) else {
         return next.run(request).await;
@@ -40,8 +41,8 @@ pub(super) async fn require_token(State(settings): State<ApiSettings>, mut reque
     }
     match authorize(identity, protected, &request) {
         Ok(access) => {
-            // Do not log advertisements, director syncs and ingested records: they arrive constantly and change no
-            // setting.
+            // Log requests that make changes, except for advertisements, director syncs and ingested records. Those
+            // arrive constantly and change no setting.
             let is_routine =
                 [SYNC_PATH, ADS_PATH, INLETS_PATH].iter().any(|path| request.uri().path().starts_with(path));
             if is_mutating(request.method()) && !is_routine {

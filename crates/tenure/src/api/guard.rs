@@ -10,9 +10,8 @@ use axum::{
 
 use super::{MAX_BODY_BYTES, MAX_BULK_BYTES, problem::Problem, request};
 
-/// Reads a small HTTP/2 request body completely before handling the request, even if the request is then rejected or
-/// redirected. Responding before the body has arrived resets the stream, and some versions of curl then show the reset
-/// instead of the response.
+/// Reads a small HTTP/2 request body completely, even if the request will be rejected or redirected. Responding before
+/// the body has arrived would reset the stream. Some versions of curl then show the reset instead of the response.
 pub(super) async fn buffer_small_body(request: Request, next: Next) -> Response {
     const MAX_BUFFERED_BYTES: u64 = 64 * 1024;
     if request.version() != Version::HTTP_2

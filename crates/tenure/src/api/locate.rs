@@ -31,7 +31,8 @@ pub(super) async fn locate(
     let snapshot = app.backend.read_model().snapshot();
     let flow = snapshot.flow(now, &id).ok_or_else(|| not_found(&id))?;
     let view = FlowView::of(&flow, now, app.backend.read_model().events());
-    // Sessions cannot expire without a quorum, so the store may still name a dead node as the holder.
+    // Check whether the holder has stopped sending status reports. If the store has lost its quorum, sessions cannot
+    // expire, so the store may still name a dead node as the holder.
     let is_silent = flow.held().is_some_and(|held| snapshot.statuses().is_silent(&held.node, held.session, now));
     let holder = flow.holder.filter(|node| !node.suspected && !is_silent);
     let location_of_holder = view.line.node.clone().zip(holder.map(|node| node.api.clone()));
@@ -40,8 +41,8 @@ pub(super) async fn locate(
         let detail = format!("no live node holds flow {id} at the moment; it is {}{why}", view.line.state);
         return Err(Problem::retry_later("no_home", detail));
     };
-    // Keep the request's scheme if possible. A client that used plain HTTP needed no API token here, and could not
-    // follow a redirect to HTTPS, which requires one.
+    // Redirect with the same scheme as the request, if possible. A client that used plain HTTP may have no API token,
+    // and a request over HTTPS would require one.
     let request_scheme = if connection.is_some_and(|Extension(ConnectInfo(connection))| connection.protected) {
         "https"
     } else {

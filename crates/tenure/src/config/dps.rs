@@ -40,13 +40,13 @@ pub struct DpsConfig {
     pub listen: Option<SocketAddr>,
     /// The secret that control planes must use as the first segment of their request paths.
     pub path: Option<String>,
-    /// The listen address for data that other participants send.
+    /// The listen address for data that other dataspace participants send.
     pub data: Option<SocketAddr>,
-    /// The URL at which other participants reach the `data` listener.
+    /// The URL at which other dataspace participants reach the `data` listener.
     pub url: Option<BaseUrl>,
-    /// Whether both listeners use TLS.
+    /// Whether the `listen` and `data` listeners use TLS.
     pub is_encrypted: bool,
-    /// The private networks that addresses in control plane messages may point to.
+    /// The private networks that the data plane may connect to when a control plane's message supplies the address.
     pub reach: Vec<String>,
     /// Additional certificate authorities to trust for receivers and control planes.
     pub tls_ca: Option<String>,

@@ -103,8 +103,8 @@ pub struct RawConfig {
     /// The private key (PEM) for --tls-cert.
     #[arg(long, env = "TENURE_TLS_KEY", value_name = "FILE")]
     pub tls_key: Option<PathBuf>,
-    /// A CA certificate (PEM) for traffic between nodes. If it is set, nodes also present --tls-cert to each other, and
-    /// accept certificates that this CA signed for the name peer.tenure.
+    /// A CA certificate (PEM) for traffic between nodes. If set, nodes also present --tls-cert to each other. They
+    /// accept any certificate that this CA has signed for the name peer.tenure.
     #[arg(long, env = "TENURE_TLS_CA", value_name = "FILE")]
     pub tls_ca: Option<PathBuf>,
     /// Allow listen addresses that other machines can reach, without TLS or authentication. Use this only on a
@@ -128,18 +128,20 @@ pub struct RawConfig {
     /// testing [default: 5m].
     #[arg(long, env = "TENURE_TRADE_EVERY", value_name = "SPAN", help_heading = "Timing")]
     pub trade_every: Option<Span>,
-    /// How long a node considers its lease valid, counted from when it sent the last renewal that was acknowledged.
-    /// After this time, it stops its strict flows [default: 3500ms, or up to 0.7 times a longer --session-ttl].
+    /// How long a node considers its lease valid. The time starts when the node sent its last successful renewal. When
+    /// it runs out, the node stops its strict flows. A --session-ttl above 5s raises the default, to at most 70% of
+    /// that TTL [default: 3500ms].
     #[arg(long, env = "TENURE_SESSION_VALID", value_name = "SPAN", help_heading = "Timing")]
     pub session_valid: Option<Span>,
     /// The interval at which a node renews its lease [default: 1s].
     #[arg(long, env = "TENURE_RENEW", value_name = "SPAN", help_heading = "Timing")]
     pub renew: Option<Span>,
-    /// The timeout for one request to the store [default: 800ms, or up to 0.16 times a longer --session-ttl].
+    /// The timeout for one request to the store. A --session-ttl above 5s raises the default, to at most 16% of that
+    /// TTL [default: 800ms].
     #[arg(long, env = "TENURE_RPC_TIMEOUT", value_name = "SPAN", help_heading = "Timing")]
     pub rpc_timeout: Option<Span>,
-    /// The time that a node is allowed for stopping a strict flow, which must not outlive the node's lease [default:
-    /// 1s].
+    /// The time that a node is allowed for stopping a strict flow. A strict flow must stop before the node's lease
+    /// expires [default: 1s].
     #[arg(long, env = "TENURE_STOP_BUDGET", value_name = "SPAN", help_heading = "Timing")]
     pub stop_budget: Option<Span>,
     /// The interval between Raft heartbeats from the embedded store's leader [default: 60ms].

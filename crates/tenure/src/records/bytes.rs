@@ -56,7 +56,8 @@ mod tests {
         assert!(decode::<Cordon>(b"").is_err());
     }
 
-    /// These fields have defaults, so renaming one would silently discard its stored value.
+    /// The fields checked here have defaults. If one were renamed, decoding would silently use the default instead of
+    /// the stored value.
     #[test]
     fn fields_are_stored_under_the_names_of_the_first_release() {
         fn rewritten<T: Serialize + DeserializeOwned>(stored: &Value) -> Value {

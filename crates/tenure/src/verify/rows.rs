@@ -25,17 +25,18 @@ pub struct CheckedRows<'a> {
     pub fences: &'a Fences,
     /// The rejected records, by flow.
     pub rejected: &'a BTreeMap<String, RejectedRecords>,
-    /// The table and field that each flow's position refers to. See [`super::moment::SinkFacts::about`].
+    /// For each flow, the table and the record field that its position applies to. See
+    /// [`super::moment::SinkFacts::about`].
     pub about: &'a BTreeMap<String, String>,
-    /// Whether the table may contain rows from other flows. These are flows that have a fence row in this sink, but no
-    /// given document that names this table.
+    /// Whether the table may contain rows from unknown flows. A flow is unknown if it has a fence row in this sink, but
+    /// the user gave no document for it that names this table.
     pub has_other_writers: bool,
 }
 
 impl<'a> CheckedRows<'a> {
-    /// Returns the flow that a group of rows belongs to. `group` is the rows' value in the `--per` column. It is
-    /// matched against flow IDs, and then against parameter values that are unique to one flow. Without a `--per`
-    /// column, the rows belong to the table's only flow, provided that no other flow can have written to the table.
+    /// Returns the flow that a group of rows belongs to. `group` is the rows' value in the `--per` column. This value
+    /// is matched against flow IDs, and then against parameter values that are unique to one flow. Without a `--per`
+    /// column, a flow is returned only if it is the only flow that can have written to the table.
     pub fn flow_of(&self, group: Option<&str>) -> Option<&'a str> {
         let CheckedRows { table, fences, .. } = self;
         match (&table.per, group) {
@@ -114,7 +115,7 @@ impl<'a> CheckedRows<'a> {
         })
     }
 
-    /// Reports a table that several flows share when no column distinguishes their rows.
+    /// Reports that several flows share the table, if no `--per` column identifies the flow of each row.
     fn shared(&self) -> Option<Finding> {
         let CheckedTable { per, flows, name, .. } = self.table;
         let what = match flows.len() {
@@ -144,8 +145,9 @@ impl<'a> CheckedRows<'a> {
         })
     }
 
-    /// Reports holes, duplicates and rows without a sequence number. Their severity depends on the guarantees of the
-    /// flow's document. Without any document, the user's `--sequence` is taken to mean that the rows count up by one.
+    /// Reports gaps in the sequence, duplicate rows, and rows without a sequence number. The severity depends on what
+    /// the flow document guarantees. If the user gave no documents, the `--sequence` column is expected to increase by
+    /// one per row.
     fn numbers(
         &self,
         known: Option<&DocumentedFlow>,
@@ -171,7 +173,8 @@ impl<'a> CheckedRows<'a> {
              `order: increasing` in the flow document"
         });
         let mut found = Vec::new();
-        // Positions need not be numbers, but if some are, all of them should be.
+        // A column of non-numeric positions is valid. Report rows without a number only if other rows have one, or if
+        // the sequence is declared gapless.
         if tally.unnumbered > 0 && (sequence.gapless || tally.span.is_some()) {
             let what = format!("{} without an integer value", count(tally.unnumbered, "row"));
             found.push(

@@ -95,8 +95,9 @@ impl Node {
     pub(crate) async fn limited(options: &str) -> Node {
         let mut node = Node::start().await;
         node.write("script", format!("#!/bin/sh\nexec prlimit --core=0 {options} '{}' \"$@\"\n", program().display()));
-        // Let another process write the executable. If this process wrote it, a child process of another test could
-        // inherit the open file, and a file that is open for writing cannot be executed.
+        // Write the executable from a separate process. If this process wrote it, another test's child process could
+        // inherit the open file descriptor. Running the executable would then fail, because it would still be open for
+        // writing.
         let installed = Command::new("install").args(["script", "limited"]).current_dir(&node.dir).status();
         assert!(installed.expect("install runs").success());
         node.restart_as(node.path("limited")).await;
@@ -128,7 +129,8 @@ impl Node {
         fs::read_to_string(&self.plan.log).expect("the log")
     }
 
-    /// Runs a command, under the node's limits. Returns its exit code and all of its output.
+    /// Runs a `tenure` command with the same resource limits as the node. Returns the command's exit code and all of
+    /// its output.
     pub(crate) fn cli(&self, line: &str) -> (i32, String) {
         let mut command = Command::new(&self.plan.program);
         command.args(line.split_whitespace()).env("TENURE_SERVER", self.plan.api.to_string()).current_dir(&self.dir);
@@ -154,7 +156,8 @@ impl Node {
         self.api.flow("f").await.unwrap_or_default()
     }
 
-    /// Waits until the detail of the flow's reason or last error contains `expected`, and returns that reason.
+    /// Waits until the flow's reason or its last error has a detail text that contains `expected`. Returns the one that
+    /// matched.
     pub(crate) async fn reports(&self, expected: &str) -> Value {
         let mut found = None;
         self.until(&format!("the flow reports {expected:?}"), async || {

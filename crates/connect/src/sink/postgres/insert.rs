@@ -71,7 +71,7 @@ pub(super) fn statement(wanted: &TableSpec, columns: &[&Column], key: Option<&Ke
     let exact = |(at, column): (usize, &&Column)| format!("r.c{at}::{}", column.exact);
     let exact: Vec<String> = columns.iter().enumerate().map(exact).collect();
     let target = of_key(&names);
-    // Rows with a NULL in the key never conflict, so each of them is distinct.
+    // Keep every row that has a NULL in its key, because such rows never conflict with each other.
     let distinct_on = format!("{}, CASE WHEN num_nulls({}) > 0 THEN r.at END", of_key(&exact), of_key(&exact));
     let others = wanted.columns.iter().filter(|name| !is_key(name)).map(|name| quoted(name));
     let set: Vec<String> = others.map(|name| format!("{name} = EXCLUDED.{name}")).collect();

@@ -23,20 +23,22 @@ pub(super) enum ErrorClass {
     Lost,
 }
 
-/// Maps SQLSTATEs and their prefixes to error classes. The first match wins. An unlisted code fails the flow, because
-/// rejecting a record that was not at fault would lose it.
+/// Maps SQLSTATEs and their prefixes to error classes. The first match wins. An unlisted code fails the flow instead of
+/// rejecting a record. The record may be valid, and rejecting it would lose data.
 const ERROR_CLASSES: &[(&str, ErrorClass)] = &[
     (FENCED, ErrorClass::Fenced),
-    // Proxies and PostgreSQL-compatible databases return these when the transaction may have committed.
+    // A proxy or a PostgreSQL-compatible database returns these two codes when it does not know whether the transaction
+    // committed.
     ("08007", ErrorClass::Lost),
     ("40003", ErrorClass::Lost),
-    // A missing prepared statement or transaction means that a pooler has switched us to another backend.
+    // A missing prepared statement or transaction means that a connection pooler has switched this client to another
+    // PostgreSQL backend.
     ("26", ErrorClass::Lost),
     ("42P05", ErrorClass::Lost),
     ("25P", ErrorClass::Lost),
-    // The number of columns does not match the table. An invalid binary value (22P03) is not listed here and counts as
-    // a row error, because a changed table has been ruled out by then. An example is an infinite `numeric`, which
-    // PostgreSQL 13 does not support.
+    // The number of columns does not match the table. The related code 22P03 (invalid binary value) counts as a row
+    // error instead. By the time that code is handled, the sink has checked that the table is unchanged. For example,
+    // PostgreSQL 13 returns 22P03 for an infinite `numeric`.
     ("08P01", ErrorClass::Table),
     ("22P04", ErrorClass::Table),
     // A value that the column's type cannot hold.
@@ -91,13 +93,14 @@ pub(super) fn error_class(error: &tokio_postgres::Error) -> ErrorClass {
     }
 }
 
-/// Returns whether the table has no partition for a row. The SQLSTATE alone is not enough, because check constraints
-/// and triggers raise the same one.
+/// Returns whether the error means that the table has no partition for a row. The SQLSTATE does not show this, because
+/// check constraints and triggers raise the same code.
 fn has_no_partition(db: &DbError) -> bool {
     db.routine() == Some("ExecFindPartition")
 }
 
-/// Returns whether the flow writes directly to a partition and a row belongs in another one.
+/// Returns whether the error means that a row belongs in a different partition. This happens when the flow writes
+/// directly to one partition of a table.
 fn is_of_another_partition(db: &DbError) -> bool {
     db.routine() == Some("ExecPartitionCheckEmitError")
 }

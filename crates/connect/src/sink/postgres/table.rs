@@ -31,7 +31,7 @@ pub(super) struct TableSpec {
     /// The table, its columns and the write options. Used in messages and as a cache key.
     pub(super) key: Arc<str>,
     pub(super) name: Box<str>,
-    /// Identifies what the flow's position refers to. See [`crate::sink::position_scope`].
+    /// The table and the record field that the flow's position applies to. See [`crate::sink::position_scope`].
     pub(super) about: Box<str>,
     pub(super) quoted: String,
     pub(super) columns: Vec<Box<str>>,
@@ -88,8 +88,9 @@ pub(super) enum LoadMethod {
 /// A table's definition as it was read from the server, and how to write rows to it.
 #[derive(Debug)]
 pub(super) struct Layout {
-    /// The name by which the group committer identifies this layout. It changes each time the table's definition is
-    /// read, so that rows encoded for different versions of a table are never sent in the same statement.
+    /// Identifies this layout when rows from several flows are combined into one commit. Each read of the table's
+    /// definition produces a new value. As a result, one statement never mixes rows that were encoded for different
+    /// versions of the table.
     pub(super) target: Target,
     key: Arc<str>,
     pub(super) name: Box<str>,
@@ -102,10 +103,11 @@ pub(super) struct Layout {
     pub(super) method: LoadMethod,
     /// The COPY statement.
     pub(super) copy: String,
-    /// A text-format layout of the same table. It is used for batches that contain a timestamp that only the server can
-    /// parse. Set only with [`LoadMethod::Binary`].
+    /// A layout of the same table that uses the text format of `COPY`. It is used when a batch contains a timestamp
+    /// that only PostgreSQL can parse. Set only with [`LoadMethod::Binary`].
     pub(super) text_fallback: Option<Arc<Layout>>,
-    /// Whether the server parses times in these rows. If so, they are sent with the time zone set to UTC.
+    /// Whether PostgreSQL has to parse timestamps in these rows. If so, the time zone is set to UTC when the rows are
+    /// sent.
     pub(super) in_utc: bool,
     /// Whether an empty string becomes NULL in columns that do not hold text.
     pub(super) empty_as_null: bool,
@@ -127,12 +129,13 @@ impl Layout {
 pub(super) struct Layouts {
     known: Mutex<HashMap<Arc<str>, Arc<Layout>>>,
     reads: AtomicU64,
-    /// The tables that have been looked up before.
+    /// The tables that have been looked up before. If one of them is missing, it is recreated only after
+    /// `RECREATE_DELAY`.
     seen: Mutex<HashSet<String>>,
 }
 
-/// How long to wait before recreating a table that has disappeared. The user may be replacing it with `ALTER TABLE t
-/// RENAME` followed by `CREATE TABLE`.
+/// How long to wait before recreating a table that has disappeared. The user may have just renamed the table and be
+/// about to create its replacement.
 const RECREATE_DELAY: Duration = Duration::from_secs(1);
 
 impl Layouts {
@@ -145,7 +148,8 @@ impl Layouts {
         self.evict(layout);
     }
 
-    /// Removes the layout from the cache, so that the next claim reads the table again in case it has been fixed.
+    /// Removes the layout from the cache. The next flow to claim its fence then reads the table's definition again, and
+    /// sees any fix that the user has made.
     pub(super) fn evict(&self, layout: &Layout) {
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         if known.get(&layout.key).is_some_and(|newest| newest.target == layout.target) {
@@ -153,8 +157,8 @@ impl Layouts {
         }
     }
 
-    /// Reads the table's layout, creating the table if it is missing. `Err(None)` means that the connection failed, and
-    /// the table is not at fault.
+    /// Reads the table's layout, creating the table if it is missing. Returns `Err(None)` if the connection failed,
+    /// which says nothing about the table.
     pub(super) async fn read(
         &self,
         session: &Session,
@@ -185,7 +189,7 @@ impl Layouts {
 
 pub(super) struct Column {
     name: String,
-    /// The column's type as written in a cast. `cast` has no length or precision, and `exact` includes them.
+    /// The column's type, for use in SQL casts. `cast` omits the length and precision, and `exact` includes them.
     pub(super) cast: String,
     pub(super) exact: String,
     of: SqlType,
@@ -193,19 +197,20 @@ pub(super) struct Column {
 
 /// A snapshot of a table's definition in the system catalog.
 struct TableInfo {
-    /// The table's columns. Empty if the table does not exist; a table without columns could not store anything either.
+    /// The table's columns. An empty list means that the table does not exist. A table without columns is treated the
+    /// same way, because it cannot store anything.
     columns: Vec<Column>,
     shape: String,
-    /// If the table is unlogged, its name. Otherwise the name of its first unlogged partition, if any. A server crash
-    /// empties unlogged tables.
+    /// The name of the table if it is `UNLOGGED`, or else the name of its first unlogged partition, if any. PostgreSQL
+    /// empties unlogged tables after a crash.
     unlogged: Option<String>,
     is_foreign: bool,
 }
 
 impl TableInfo {
     async fn read(session: &Session, wanted: &TableSpec) -> Result<TableInfo, Option<Reason>> {
-        // A domain is resolved to its base type, one level deep. Values of nested domains are left for the server to
-        // parse.
+        // If a column's type is a PostgreSQL domain, use the domain's base type. This resolves only one level, so the
+        // server has to parse the values of nested domains.
         let sql = format!(
             "SELECT a.attname::text, format_type(a.atttypid, -1), format_type(a.atttypid, a.atttypmod), b.oid,
                     CASE WHEN t.typtype = 'd' THEN t.typtypmod ELSE a.atttypmod END, coalesce(r.proname::text, ''),

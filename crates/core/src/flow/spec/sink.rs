@@ -89,9 +89,9 @@ pub struct HttpSink {
     /// Path of a PEM file with certificate authorities to trust in addition to the system's.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_ca: Option<String>,
-    /// Restricts the addresses that the sink may connect to, for a URL supplied by an external party. If set, the sink
-    /// connects only to public addresses over https, and to the listed networks (such as `10.0.0.0/8`) over http or
-    /// https. Default: no restriction.
+    /// Restricts the addresses that the sink may connect to. Use this if the URL comes from an external party. If set,
+    /// the sink may connect only to public addresses and to the listed networks, such as `10.0.0.0/8`. Public addresses
+    /// require https, and the listed networks also allow http. Default: no restriction.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reach: Option<Vec<String>>,
 }
@@ -146,8 +146,8 @@ impl FieldType {
     }
 }
 
-/// Identifies a database as it is written in a flow document. Secret URLs are compared by their variable name or file
-/// path, because only the node that runs the flow knows their value.
+/// Identifies a database as it is written in a flow document. A secret URL is identified by the name of its environment
+/// variable or the path of its file. The URL itself is known only to the node that runs the flow.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
 pub enum Database {
     /// A database file, relative to the working directory.

@@ -18,7 +18,7 @@ const TICK_INTERVAL: Duration = Duration::from_millis(50);
 /// Determines how the harness responds to the node's session renewals.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Renewals {
-    /// The transcript supplies each response.
+    /// The test script supplies the response to each renewal.
     ByHand,
     /// Each renewal is acknowledged immediately. Neither the request nor the response is printed.
     Acknowledged,
@@ -31,14 +31,15 @@ pub(crate) struct Harness {
     now: Moment,
     machine: NodeMachine,
     revision: u64,
-    /// The contents of the node's inbox in the store.
+    /// The node's inbox in the store: one instruction per flow, such as to run it or to stop it.
     inbox: BTreeMap<FlowId, (InboxOrder, Revision)>,
     /// Whether the inbox watch is stalled and delivers no events.
     stalled: bool,
     renewals: Renewals,
     requested_at: Moment,
     renewal_fails_at: Option<Moment>,
-    /// Whether pipelines, fence updates and commits succeed immediately, without a command.
+    /// Whether the harness automatically reports success when the node starts a pipeline, updates a fence or commits.
+    /// If false, the test script must supply each result.
     auto_respond: bool,
     /// The node's latest requests for each flow.
     requests: BTreeMap<FlowId, Requests>,
@@ -77,7 +78,7 @@ impl Harness {
         shortened(std::mem::take(&mut self.output))
     }
 
-    /// Executes one transcript command. This function lists all available commands.
+    /// Executes one command of a test script. All available commands are listed in this function.
     pub(crate) fn execute(&mut self, command: &str) {
         match command.split_whitespace().collect::<Vec<_>>().as_slice() {
             // Commands that advance the clock.
@@ -94,9 +95,9 @@ impl Harness {
             ["renewals", "by", "hand"] => self.renewals = Renewals::ByHand,
             ["renewals", "answered"] => self.renewals = Renewals::Acknowledged,
             ["renewals", "unanswered"] => self.renewals = Renewals::TimedOut,
-            // Commands that change the orders in the node's inbox.
+            // Commands that change the entries in the node's inbox.
             ["give", flows, how @ ..] => each(flows).for_each(|flow| self.give(&flow, how)),
-            // Orders this node to raise the fence of a flow that another node ran.
+            // Tells this node to raise the fence of a flow that ran on another node.
             ["close", flow] => self.give(flow, &["closing", "epoch", "3"]),
             ["move", flow, "to", to] => self.change(flow, |order| order.assignment.phase = leaving_to(to)),
             ["keep", flow] => self.change(flow, |order| order.assignment.phase = Phase::Held),
@@ -151,7 +152,7 @@ impl Harness {
         }
     }
 
-    // --- the machine ---------------------------------------------------------------------------
+    // --- the state machine ---------------------------------------------------------------------
 
     fn send(&mut self, input: Input) {
         for effect in self.machine.step(self.now, input) {
@@ -289,7 +290,7 @@ impl Harness {
         self.send(Input::Renewed { sent, committed: Revision(self.revision) });
     }
 
-    // --- orders --------------------------------------------------------------------------------
+    // --- inbox entries -------------------------------------------------------------------------
 
     fn deliver(&mut self, input: Input) {
         if !self.stalled {
@@ -361,7 +362,7 @@ impl Harness {
         self.send(Input::InboxHas(flow.clone(), Arc::new(order), at));
     }
 
-    /// Reopens the inbox watch, which then lists all orders that are in the inbox.
+    /// Reopens the node's watch on its inbox. The watch then delivers every entry that is in the inbox.
     fn reopen_watch(&mut self) {
         self.stalled = false;
         self.send(Input::InboxBegin);
@@ -403,13 +404,14 @@ impl Harness {
         self.send(Input::Committed(flow.clone(), at, result));
     }
 
-    /// Completes the flow's commit, which removes its order from the inbox.
+    /// Completes the node's commit for this flow, and removes the flow's entry from the node's inbox.
     fn done(&mut self, flow: &FlowId) {
         self.committed(flow, CommitResult::Done);
         self.take(flow.as_str());
     }
 
-    /// Applies the flow's commit but loses the response, so the node only learns of it from its watch.
+    /// Applies the node's commit for this flow, but simulates a lost response. The node learns of the commit only by
+    /// watching its inbox.
     fn done_without_response(&mut self, flow: &FlowId) {
         self.committed(flow, CommitResult::NotNow);
         self.take(flow.as_str());
@@ -490,7 +492,8 @@ fn each(flows: &str) -> impl Iterator<Item = String> + use<> {
     alone.into_iter().chain(numbers.into_iter().map(move |nr: u32| format!("{name}{nr}")))
 }
 
-/// Builds a flow that writes to a database or, if `strict`, to standard output, which has no fence.
+/// Builds a flow that writes to a database. If `strict` is true, the flow writes to standard output instead, which has
+/// no fence.
 fn record(flow: &str, strict: bool) -> Flow {
     let sink = if strict { r#"{"stdout": {}}"# } else { r#"{"sqlite": {"path": "x.db", "table": "t"}}"# };
     let text = format!(
@@ -508,8 +511,8 @@ fn revert(order: &mut InboxOrder) {
     order.flow.document.source.tcp.as_mut().unwrap().address.pop();
 }
 
-/// Changes the flow's sink, as a user would. The previous flow document is kept, and is marked as valid until the inbox
-/// order's current generation.
+/// Changes the flow's sink, as a user would. The previous flow document is added to `former_documents`, with the
+/// assignment's current generation as its last revision.
 fn re_sink(order: &mut InboxOrder) {
     let document = order.flow.document.clone();
     let until = order.assignment.generation;

@@ -105,8 +105,8 @@ impl CatalogBackend for ServerBackend {
 }
 
 impl ServerBackend {
-    /// Rejects a catalog if any live node runs a release that is too old to read it. Call this before sealing the
-    /// catalog's secrets, because they may contain placeholders that must be checked too.
+    /// Rejects a catalog if any live node runs a release that is too old to read the catalog. Call this before sealing
+    /// the catalog's secrets. The check must be able to read any placeholders in those secrets.
     pub(in crate::runtime) fn check_nodes_can_read(&self, document: &CatalogDocument) -> Result<(), BackendError> {
         let unread = unread_catalog(document, self.read_model.snapshot().records().versions());
         unread.map_or(Ok(()), |unread| Err(BackendError::OlderNode(unread)))
@@ -148,8 +148,8 @@ fn changed(snapshot: &ClusterSnapshot, name: &CatalogName, change: CatalogChange
         CatalogChange::Remove { with_flows: false } => return Ok(catalogs::put_sync(state, name, None)),
         CatalogChange::Remove { with_flows: true } => {
             let mut txn = catalogs::put_catalog(state, &Catalog { forget: true, ..Catalog::clone(&catalog.value) });
-            // Create the sync record if it is missing. The reconciler carries out the removal, and it skips catalogs
-            // that have no sync record.
+            // Create the catalog's sync record if it is missing. Otherwise the reconciler would skip this catalog and
+            // never remove it.
             if stored.is_none() {
                 join(&mut txn, &catalogs::put_sync(state, name, Some(&sync)));
             }
@@ -175,8 +175,9 @@ fn changed(snapshot: &ClusterSnapshot, name: &CatalogName, change: CatalogChange
     Ok(catalogs::put_sync(state, name, Some(&sync)))
 }
 
-/// Builds a transaction that re-seals the next records that still use an old key: either one catalog, or a batch of
-/// flows whose IDs follow `after`. Also returns the ID of the last flow in the batch.
+/// Builds a transaction that re-encrypts some of the secrets that still use an old key. The transaction covers either
+/// one catalog or one batch of flows. The batch starts after the flow ID `after`. Also returns the ID of the last flow
+/// in the batch.
 fn resealed_records(state: &ClusterState, after: Option<&FlowId>, keyring: &Keyring) -> (Option<FlowId>, Txn) {
     for existing in state.catalogs.values() {
         if let Some(document) = resealed(&existing.value.document, keyring) {

@@ -50,7 +50,7 @@ async fn status_shows(bed: &Bed, node: usize, text: &str) {
     }
 }
 
-/// Applies the flow of a feed, with retries.
+/// Applies the flow document that reads test feed number `feed`. Retries until the request succeeds.
 async fn apply(bed: &mut Bed, feed: usize) {
     let (api, document) = (bed.api(), bed.document(feed));
     until("the flow is applied", TIMEOUT, || async { api.put(&document).await.is_ok() }).await;
@@ -210,7 +210,8 @@ async fn a_server_with_another_secret_waits_while_the_old_servers_run() {
     bed.kill(first);
     bed.fleet.ready(changed, TIMEOUT).await.expect("all running servers accept the new secret");
 
-    // Lease rows left behind by killed servers do not block a server with a different secret.
+    // Killed servers leave their lease rows in the database. Those rows must not prevent a server with a different
+    // secret from starting.
     bed.kill(both);
     bed.kill(changed);
     let last = plan(&mut bed, &third);
@@ -295,15 +296,15 @@ impl DynamoDbProxy {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_failing_dynamodb_table_gets_no_more_requests_than_at_rest() {
-    /// Requests per second from an idle node: five polls of the leases, five polls of the log, and one lease renewal
-    /// with its read. A busy machine sends fewer.
+    /// Requests per second from an idle node: five polls of the leases, five polls of the log, and two requests to
+    /// renew its lease (a write and a read). The rate is lower if the test machine is busy.
     const IDLE_REQUEST_RATE: f64 = 12.0;
     let local = DynamoDbLocal::start();
     let (proxy, mut bed, node) = DynamoDbProxy::with_cluster(&local).await;
     bed.start(node).await;
     for (mode, error) in [(Mode::Throttle, "ThrottlingException"), (Mode::InternalError, "InternalServerError")] {
         proxy.set(mode);
-        // The first retries are quick by design, so only the second measurement is checked.
+        // The node deliberately retries quickly at first, so check only the second measurement of the request rate.
         let (first, later) = (proxy.requests_per_second().await, proxy.requests_per_second().await);
         figure(format!(
             "{mode:?}: {first:.1} requests a second at first, then {later:.1}; {IDLE_REQUEST_RATE} at rest"
@@ -325,7 +326,7 @@ async fn a_missing_dynamodb_permission_is_named_in_the_log_and_the_status() {
     let (api, document) = (bed.api(), bed.document(0));
     let is_named = || async { api.put(&document).await.is_err_and(|error| error.to_string().contains("AccessDenied")) };
     until("the response to a change names the error", TIMEOUT, is_named).await;
-    // The error is only reported while writes are being attempted, so keep trying in the background.
+    // The node reports the error only while it is trying to write, so keep sending writes in the background.
     tokio::spawn(async move {
         while api.put(&document).await.is_err() {
             sleep(Duration::from_millis(100)).await;

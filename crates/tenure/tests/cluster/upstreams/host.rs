@@ -31,7 +31,7 @@ const READ_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The reason that a connection ended early.
 pub(crate) enum Disconnect {
-    /// The client broke the given rule, and is banned.
+    /// The client broke the given rule of the mock upstream, which now drops all new connections.
     Rule(String),
     /// The client disconnected.
     Gone,
@@ -58,7 +58,8 @@ pub(crate) struct UpstreamLog {
 }
 
 impl UpstreamLog {
-    /// Returns the number of the next record, counting from 1, or `None` once `of` records have been sent.
+    /// Returns the number of the next record, counting from 1. Returns `None` once the number of records sent has
+    /// reached the limit `of`.
     pub(crate) fn next(&self, of: u64) -> Option<u64> {
         let next = self.sent.load(Ordering::Relaxed) + 1;
         (next <= of).then(|| self.sent.fetch_add(1, Ordering::Relaxed) + 1)
@@ -75,8 +76,8 @@ impl UpstreamLog {
     }
 }
 
-/// Listens on a free port and runs `serve` for each connection. Once a rule has been broken, new connections are
-/// dropped. The listener runs until the runtime shuts down.
+/// Listens on a free port and runs `serve` for each connection. After any client has broken one of the mock upstream's
+/// rules, new connections are dropped. The listener runs until the runtime shuts down.
 pub(crate) async fn open<F, V>(serve: F) -> (u16, Arc<UpstreamLog>)
 where
     F: Fn(TcpStream, Arc<UpstreamLog>) -> V + Send + 'static,
@@ -109,7 +110,7 @@ where
 pub(crate) struct Peer(pub(crate) WebSocketStream<TcpStream>);
 
 impl Peer {
-    /// Accepts the WebSocket handshake. Requesting any path other than `path` breaks a rule.
+    /// Accepts the WebSocket handshake. Returns a rule violation if the client requests any path other than `path`.
     pub(crate) async fn accept(stream: TcpStream, path: &str) -> Result<Peer, Disconnect> {
         let mut requested = String::new();
         #[allow(clippy::result_large_err, reason = "the library requires this error type")]
