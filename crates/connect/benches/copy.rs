@@ -45,8 +45,8 @@ use tokio::task::JoinSet;
 
 type Outcome<T> = Result<T, Box<dyn Error>>;
 
-/// How long the flows' permissions to run (their grants) stay valid. It is longer than any run, so no session expires
-/// during the benchmark.
+/// How long the flows are permitted to run. It is longer than any benchmark run, so no node session expires during the
+/// benchmark.
 const SESSION_TTL: Duration = Duration::from_secs(24 * 3600);
 
 fn main() -> Outcome<()> {
@@ -240,8 +240,8 @@ fn cpu_time_of(parent: &str) -> Outcome<Duration> {
         let before = own()?;
         let processes = fs::read_dir("/proc")?.flatten().filter_map(|process| times(&process.path()));
         let children: u64 = processes.filter(|(of, ..)| of == parent).map(|(_, own, _)| own).sum();
-        // If a child exits while the processes are being scanned, its CPU time may be missed. The parent's total for
-        // exited children then changes, so scan again in that case.
+        // If a child exits during the scan, its CPU time may be missed. Its exit changes the CPU time reported for the
+        // parent, so repeat the scan if that value has changed.
         if own()? == before {
             return Ok(Duration::from_secs_f64((before + children) as f64 / clock_ticks_per_second() as f64));
         }

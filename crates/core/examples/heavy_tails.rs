@@ -1,9 +1,12 @@
-//! Compares placement strategies over one simulated week of a cluster whose feeds differ a thousandfold in cost and
-//! change by the hour.
+//! Compares placement strategies over one simulated week. The CPU costs of the simulated feeds differ a thousandfold
+//! and change every hour.
 //!
 //! Run it with `cargo run --release -p tenure-core --example heavy_tails -- [NODES FLOWS MEAN SEED ERROR NEIGHBOUR]`.
-//! `ERROR` is the error in a flow's measured share of its node's CPU time (the sigma of a log-normal factor).
-//! `NEIGHBOUR` is the fraction of CPU that other processes on the host take from every third node, every other hour.
+//!
+//! - `ERROR` sets how inaccurately each flow's CPU usage is measured. The real usage is multiplied by a log-normal
+//!   factor, and `ERROR` is that factor's sigma.
+//! - `NEIGHBOUR` is the fraction of a node's CPU that other processes use. They run on every third node, during every
+//!   other hour.
 
 use std::collections::HashMap;
 
@@ -21,7 +24,7 @@ use tenure_core::{
 
 const ROUND_MINUTES: usize = 5;
 const ROUNDS_PER_DAY: usize = 24 * 60 / ROUND_MINUTES;
-/// Number of load measurement rounds in an hour.
+/// Number of simulation steps in an hour. The load is measured once per step.
 const ROUNDS_PER_HOUR: usize = 60 / ROUND_MINUTES;
 const RUNS: u64 = 12;
 const DAYS: usize = 7;
@@ -80,7 +83,12 @@ fn main() {
     }
 }
 
-/// Simulates one week and returns the four figures of a table row.
+/// Simulates one week and returns these figures:
+///
+/// - the CPU usage of the busiest node in the worst hour
+/// - the node-hours spent above 90% CPU usage
+/// - the moves per hour after the first day
+/// - the number of times that a flow moved back to a node within a day
 fn week(strategy: Strategy, model: Model) -> [f64; 4] {
     let mut rng = Rng::from_seed(model.seed).fork("errors");
     let errors = (0..model.flows).map(|_| (model.error * normal(&mut rng)).exp()).collect();
@@ -121,9 +129,9 @@ struct Cluster {
     input: PlacementInput,
     /// For each flow, the factor by which its measured load differs from its real load.
     errors: Vec<f64>,
-    /// The moves made in the previous load measurement round.
+    /// The flow moves made in the previous simulation step.
     moved: Vec<Move>,
-    /// For each node, the load measurement round in which its capacity limit is lifted.
+    /// For each node, the simulation step at which the limit on its number of flows expires.
     limited_until: Vec<usize>,
 }
 

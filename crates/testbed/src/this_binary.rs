@@ -23,7 +23,7 @@ pub fn alone(body: impl FnOnce()) {
     if env::var_os(IS_CHILD).is_some() {
         return body();
     }
-    // The test harness names each test's thread after the test.
+    // The thread's name is the current test's name, because the test harness names each thread after its test.
     let thread = thread::current();
     let output = named(thread.name().expect("a test's thread")).env(IS_CHILD, "1").output().expect("the test starts");
     let (stdout, stderr) = (String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
@@ -45,8 +45,8 @@ mod tests {
     #[should_panic(expected = "raised in the child")]
     fn a_failure_in_the_child_fails_the_test() {
         alone(|| {
-            // `should_panic` applies in the child process too, so a panic would make the child pass. Exit with an error
-            // instead.
+            // Exit with an error instead of panicking. `should_panic` also applies in the child process, so a panic
+            // would make the test pass there.
             eprintln!("raised in the child");
             std::process::exit(1);
         });

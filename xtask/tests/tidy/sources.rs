@@ -56,7 +56,7 @@ pub(crate) fn imports(text: &str) -> Vec<(usize, String)> {
         }
         let last = index + lines[index..].iter().position(|line| line.contains(';')).unwrap_or(0);
         let statement = lines[index..=last].join(" ");
-        // Track the prefix of each open group, and the path that is being parsed.
+        // `groups` holds the path prefix of each `{` that has not been closed yet. `path` is the path being parsed.
         let (mut groups, mut path) = (vec![String::new()], String::new());
         for character in statement[visibility.len() + "use ".len()..].chars() {
             let full = || format!("{}{}", groups.last().map_or("", String::as_str), path.trim());

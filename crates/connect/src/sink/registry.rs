@@ -1,5 +1,5 @@
-//! The registry of a node's sinks. Flows with the same sink address share one hub, which owns the connections. A hub
-//! lives as long as any flow holds a handle to it.
+//! The registry of a node's sinks. A *hub* owns the connections to one sink address, and all flows with that address
+//! share it. A hub stays open as long as any flow holds a handle to it.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -41,8 +41,8 @@ use crate::{
     world::World,
 };
 
-/// Timeout for reading the files that hold a sink's address during a fence query. It is short because a flow queries
-/// its fence every second while its node's session is unconfirmed.
+/// Timeout for reading the files that hold a sink's address, when a flow queries its fence. It is short because the
+/// query is repeated every second while the node cannot confirm that its session is still live.
 const RESOLVE_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// The sinks of one node.
@@ -58,13 +58,14 @@ struct Registry {
     checkpoints: OnceLock<Arc<dyn Checkpoints>>,
     rejected_dir: OnceLock<PathBuf>,
     access: OnceLock<FlowAccess>,
-    /// Held while a hub starts, which may read files, so that two hubs never start for the same address.
+    /// Held while the shared connections for a sink are set up, so that this never happens twice for one address. The
+    /// setup may read files.
     starting: Mutex<()>,
-    /// The open hubs. Hold this lock only briefly, because async tasks take it too.
+    /// The open sink connections that flows share. Hold this lock only briefly, because async tasks take it too.
     open: Mutex<Open>,
 }
 
-/// The hubs that are in use, by address.
+/// The open sink connections that flows share, keyed by database address.
 #[derive(Default)]
 struct Open {
     sqlite: HashMap<PathBuf, Weak<SqliteHub>>,
@@ -72,19 +73,19 @@ struct Open {
     #[cfg(feature = "mongodb")]
     mongodb: HashMap<String, Weak<MongoDbHub>>,
     stdout: Weak<StdoutHub>,
-    /// Maps each address as written in a flow document to the hub that it last resolved to. The keys are the addresses
-    /// before secrets and symbolic links are resolved.
+    /// Caches the shared sink connections by the address as written in a flow document, before secrets and symbolic
+    /// links are resolved. Each entry points to the connections that the address last resolved to.
     by_spec_address: HashMap<Database, Weak<dyn Hub>>,
 }
 
 impl Sinks {
     /// Creates the registry. No sink is accessed before a flow claims its fence.
     ///
-    /// `application_name` labels this process's PostgreSQL connections. Database operators see it, and a blocked claim
-    /// uses it to recognise a frozen Tenure process. It must start with `tenure/` and be different in every process,
-    /// such as `tenure/node-1/5f3a9c01`.
+    /// `application_name` labels this process's PostgreSQL connections, and is visible to database operators. When
+    /// another connection blocks a claim, Tenure uses that connection's label to recognise a frozen Tenure process. The
+    /// name must start with `tenure/` and be different in every process, such as `tenure/node-1/5f3a9c01`.
     ///
-    /// Must be called inside a Tokio runtime, on which the hubs' tasks will run.
+    /// Must be called inside a Tokio runtime. The sinks' background tasks will run on that runtime.
     pub fn new(application_name: &str, world: Arc<dyn World>) -> Sinks {
         Sinks(Arc::new(Registry {
             application_name: application_name.into(),
@@ -163,8 +164,8 @@ impl Registry {
         Ok(hub)
     }
 
-    /// Returns the hub for `address`, starting one if none is in use. Starting a hub also removes the entries of
-    /// dropped hubs.
+    /// Returns the hub (the shared sink connections) for `address`, and starts one if none is open. When it starts a
+    /// hub, it also removes the map entries of hubs that have been dropped.
     fn shared<A: Clone + Eq + Hash, H>(
         &self,
         of: impl Fn(&mut Open) -> &mut HashMap<A, Weak<H>>,
@@ -260,14 +261,15 @@ impl Registry {
             Sink::MongoDb(it) => self.mongodb(&it.url).map_err(|reason| SinkLabel(sink).annotate(&reason))?,
             #[cfg(not(feature = "mongodb"))]
             Sink::MongoDb(_) => return Err(super::without_mongodb()),
-            // Neither of these sinks has fences. The stdout hub reports no fences, so it serves for both.
+            // Neither stdout nor HTTP sinks have fences. The stdout implementation responds to a fence query with "no
+            // fences", so it can be used for HTTP sinks too.
             Sink::Stdout(_) | Sink::Http(_) => self.stdout(),
             Sink::Postgres(postgres) => self.postgres(postgres).map_err(|reason| SinkLabel(sink).annotate(&reason))?,
         })
     }
 
-    /// Finds the hub for these flows. A hub that is already open is looked up by the address in the flow document, so
-    /// no file has to be read.
+    /// Finds the shared sink connections that these flows use. Connections that are already open are looked up by the
+    /// address in the flow document, so no file has to be read.
     async fn find(
         self: &Arc<Self>,
         database: Option<Database>,
@@ -296,8 +298,8 @@ impl SinkOpener for Sinks {
         Box::pin(self.0.blocking.clone().run(move || registry.handle(&spec)))
     }
 
-    /// Reads the fencing tokens of these flows. A sink that does not respond produces errors only for its own flows. No
-    /// file is read for a hub that is already open.
+    /// Reads the fencing tokens of these flows from their sinks. If a sink does not respond, only the flows that use
+    /// that sink get an error. If a sink is already open, the files that hold its address are not read again.
     fn read_fences(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, FenceTokens> {
         let registry = Arc::clone(&self.0);
         Box::pin(async move {

@@ -20,7 +20,8 @@ use crate::secret::{self, is_same};
 /// Maximum number of request bodies queued for one flow.
 const MAX_QUEUED_BODIES: usize = 16;
 
-/// Limits concurrent body checks. Each check occupies a CPU core and uses up to five times the body's size in memory.
+/// Limits how many request bodies are validated at once. Validating a body occupies a CPU core and uses up to five
+/// times the body's size in memory.
 static ADMISSIONS: Semaphore = Semaphore::const_new(2);
 
 /// The ingest flows on this node that currently accept records. Clones share the same state.
@@ -52,8 +53,8 @@ pub enum Ingested {
     WrongToken,
     /// Nothing was stored, because too many requests are queued.
     Busy,
-    /// Nothing was stored, because the body has records that the flow could store neither as rows nor as complete
-    /// rejected records.
+    /// Nothing was stored, because part of the body would have been lost. Some of its records can neither be stored as
+    /// rows nor be kept in full as rejected records.
     Refused(BodyRejection),
     /// The flow ended while processing the body. Some of its records may be stored.
     Unknown,
@@ -66,7 +67,8 @@ impl Inlets {
         match secret::resolve_async(&inlet.token).await {
             Ok(expected) if is_same(token, &expected) => (),
             Ok(_) => return Ingested::WrongToken,
-            // The token file may be in the middle of being replaced, so let the sender retry.
+            // The token could not be read, perhaps because its file is being replaced. Return `NotHere` so that the
+            // sender retries.
             Err(_) => return Ingested::NotHere,
         }
         if admission::is_needed(&inlet.spec, &body) {
@@ -103,8 +105,8 @@ impl std::fmt::Debug for Inlets {
     }
 }
 
-/// The source of an ingest flow. It delivers all queued request bodies, and then delivers nothing more until those are
-/// committed. The pipeline polls it again after the commit.
+/// The source of an ingest flow. It delivers all queued request bodies, then pauses until their records are committed.
+/// The flow's pipeline polls this source again after the commit.
 struct Feed {
     flow: FlowId,
     inlets: Inlets,

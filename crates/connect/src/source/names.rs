@@ -14,13 +14,13 @@ use futures_util::{
 };
 use tokio::sync::Semaphore;
 
-/// Maximum number of concurrent lookups. Each lookup blocks a thread until the system resolver gives up, even if no
-/// flow is waiting any more. The limit leaves blocking threads free for files and databases.
+/// Maximum number of concurrent DNS lookups. A lookup can block a thread until the system resolver times out, even if
+/// no flow is waiting any more. The limit keeps some threads of the blocking pool free for file and database I/O.
 const MAX_LOOKUPS: usize = 256;
-/// Maximum number of concurrent lookups of names that failed last time. The remaining slots are reserved for other
-/// names.
+/// Maximum number of concurrent lookups of names that failed last time. It is lower than `MAX_LOOKUPS`, so that failing
+/// names cannot block the lookups of other names.
 const MAX_FAILING_LOOKUPS: usize = 192;
-/// How long a late result is kept for the next caller. A result is late if it arrives after all callers have given up.
+/// How long to keep a DNS result that arrived after all callers had given up. The next caller can then use it.
 const LATE_RESULT_TTL: Duration = Duration::from_secs(30);
 
 type LookupResult = Result<Arc<[SocketAddr]>, Arc<str>>;
@@ -110,8 +110,9 @@ fn look_up(place: &str, is_failing: bool) -> Shared<BoxFuture<'static, LookupRes
     };
     // Run the lookup in its own task, because the first caller may give up before the others.
     //
-    // Spawn the task when the future is first polled, because the resolver is locked here and spawning could deadlock.
-    // A runtime that is shutting down drops a new task immediately, and dropping the task's guard takes the same lock.
+    // Do not spawn the task until the future is first polled. The resolver's lock is held here, so spawning now could
+    // deadlock. During shutdown, the runtime drops a new task immediately, and dropping the task's `LookupGuard` takes
+    // the same lock.
     async move { convert(tokio::spawn(look_up).await) }.boxed().shared()
 }
 

@@ -193,8 +193,9 @@ pub struct RemovalPolicy {
     /// How long a row must be missing before its flow is removed. It must also be missing from three consecutive
     /// complete reads. Default: `10m`.
     pub after: Span,
-    /// The largest share of the catalog's flows that may be removed within 24 hours without approval. If more would be
-    /// removed, and more than 3, all pending removals are held until you run `tenure catalog approve`. Default: `5%`.
+    /// The largest share of the catalog's flows that may be removed within 24 hours without approval. Up to 3 removals
+    /// are always allowed. If the limit would be exceeded, all pending removals are held until you run `tenure catalog
+    /// approve`. Default: `5%`.
     pub most: Percent,
 }
 

@@ -33,8 +33,8 @@ use crate::{
     moment::Rng,
 };
 
-/// Maximum number of checks that a node tracks for itself at a time. If the node is at fault in this many checks, it
-/// gives up all of its flows, because checking the remaining ones would take too long.
+/// Maximum number of its own failed checks that a node tracks at a time. A node that reaches this number of checks in
+/// which it is at fault gives up all of its flows. Checking the remaining flows would take too long.
 pub const MAX_FAILURES: usize = 16;
 
 /// A hash of everything that a flow needs from its node: environment variables, files, a command and a database. One
@@ -50,7 +50,7 @@ pub struct SelfCheck {
     /// The checks that fail on this node.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub failures: Vec<Failure>,
-    /// The results of the checks that this node has repeated as a witness for other nodes.
+    /// The results of checks that failed on other nodes and that this node repeated for comparison.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub testimonies: Vec<Testimony>,
     /// An address from the node's `--join` option that belongs to a different cluster.
@@ -61,12 +61,12 @@ pub struct SelfCheck {
     pub certificate_expires: Option<u64>,
 }
 
-/// A check that fails on a node.
+/// A health check that is failing on a node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Failure {
     /// The flow that was checked.
     pub flow: FlowId,
-    /// The hash of what the flow needs from its node.
+    /// A hash of the secrets, files, command and database that the flow needs on its node.
     pub needs: Needs,
     /// The error with which the check failed.
     pub reason: Reason,
@@ -74,21 +74,21 @@ pub struct Failure {
     pub witnesses: Vec<NodeName>,
     /// Whether the check has been failing ever since the node started.
     pub is_from_start: bool,
-    /// Whether this node is at fault, because another node reached a later stage of the same check.
+    /// Whether the failure is this node's fault. It is if another node ran the same check and got further.
     pub is_own_fault: bool,
 }
 
-/// The result of a check that this node repeated as a witness for another node.
+/// The result of a check that failed on another node and that this node repeated for comparison.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Testimony {
-    /// Identifies the check, by the hash of what the checked flow needs from its node.
+    /// Identifies the check. It is a hash of the secrets, files, command and database that the checked flow needs.
     pub needs: Needs,
     /// How far the check got.
     pub progress: CheckStage,
 }
 
-/// The stage that a check reached. Nodes compare stages rather than just success or failure. A node that lacks a secret
-/// can then be found at fault even while the database is down for all nodes.
+/// The stage that a health check reached. Nodes compare stages rather than just success or failure. This way, a node
+/// that lacks a secret is found to be at fault even while the database is down for all nodes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CheckStage {
@@ -109,16 +109,17 @@ impl CheckStage {
     }
 }
 
-/// Returns true if a failure with this code might be specific to the node, and is therefore worth a check.
+/// Returns true if an error with this code might be specific to one node. Such an error is worth a health check of the
+/// node.
 pub fn may_be_local(code: Code) -> bool {
     matches!(code, Code::SecretMissing | Code::ExecNotListed | Code::SinkUnreachable | Code::SinkRefuses)
 }
 
 impl Needs {
-    /// Computes the hash of what a flow needs from its node.
+    /// Hashes the secrets, files, command and database that a flow needs on its node.
     pub fn of(document: &Document) -> Needs {
-        // Include the sealed URL itself in the hash. All sealed secrets are decrypted with the same keys, but each URL
-        // may point to a different database.
+        // For a sealed URL, hash the ciphertext. All sealed secrets need the same decryption keys, but different sealed
+        // URLs may point to different databases.
         let database = match document.sink.database() {
             Some(Database::Sqlite(path)) => path,
             Some(Database::Postgres(url) | Database::MongoDb(url)) => match url {
@@ -141,8 +142,8 @@ impl SelfCheck {
         self.failures.iter().find(|failure| failure.is_own_fault)
     }
 
-    /// Returns true if the node may be assigned flows. Returns false while the node is at fault, or while a check that
-    /// failed at startup is still being investigated.
+    /// Returns true if the node may be assigned flows. Returns false while a health check fails through the node's own
+    /// fault. Also returns false while the cause of a check that failed at startup is still being investigated.
     pub fn takes_flows(&self) -> bool {
         !self.failures.iter().any(|failure| failure.is_own_fault || failure.is_from_start)
     }
@@ -160,8 +161,8 @@ pub fn representatives<'d>(documents: impl Iterator<Item = &'d Document>) -> Vec
     for document in documents {
         let (count, chosen) = groups.entry(Needs::of(document)).or_insert((0, document));
         *count += 1;
-        // Prefer a flow with a long ID. Its document is fetched with a prefix query, and a longer prefix matches fewer
-        // other keys in the store.
+        // Prefer a flow with a long ID. The flow's document is later fetched by a prefix query on that ID, and a longer
+        // prefix matches fewer unrelated keys.
         if document.id.as_str().len() > chosen.id.as_str().len() {
             *chosen = document;
         }

@@ -120,7 +120,7 @@ impl FeedServer {
         self.shared.set_behaviour(feed, behaviour);
     }
 
-    /// Disconnects every reader at once, to simulate a restart of the upstream.
+    /// Disconnects every client at once, to simulate a restart of the upstream.
     pub fn hang_up_all(&self) {
         self.shared.hang_up(|_| true);
     }
@@ -141,7 +141,7 @@ impl FeedServer {
         (0..self.shared.feeds.len()).map(|feed| self.shared.produced(feed)).sum()
     }
 
-    /// Returns a copy of the log of reader connections.
+    /// Returns a copy of the log of client connections to this feed server.
     pub fn ledger(&self) -> Ledger {
         lock(&self.shared.ledger).clone()
     }
@@ -196,19 +196,22 @@ pub struct FeedReport {
     pub read_now: usize,
     /// Number of feeds that have never had a reader.
     pub never_read: usize,
-    /// Every period in which a feed had no reader, after its first reader connected.
+    /// Every period in which no client was reading a feed. The time before a feed's first client connected is not
+    /// included.
     pub gaps: Vec<Gap>,
-    /// Every period in which a feed had two readers.
+    /// Every period in which two clients were reading the same feed.
     pub overlaps: Vec<Overlap>,
 }
 
 impl FeedReport {
-    /// Returns the longest time that any feed had no reader, after its first reader connected.
+    /// Returns the longest time for which no client was reading one of the feeds. The time before a feed's first client
+    /// connected does not count.
     pub fn longest_gap(&self) -> Duration {
         self.gaps.iter().map(|gap| gap.length).max().unwrap_or_default()
     }
 
-    /// Returns statistics on the gaps that began during `from..until`.
+    /// Returns statistics on the periods in which no client was reading a feed. Only periods that began during
+    /// `from..until` are counted.
     pub fn gaps_between(&self, from: Moment, until: Moment) -> GapStats {
         let in_range = self.gaps.iter().filter(|gap| from <= gap.from && gap.from < until);
         GapStats::of(in_range.map(|gap| gap.length).collect())

@@ -56,7 +56,7 @@ async fn an_id_is_never_used_twice_even_by_a_server_that_lost_its_disk() {
     let back = Embedded::start(EngineConfig { join, ..config }).await.expect("it joins as somebody else");
     assert!(back.status().id > 3, "id {} was used before", back.status().id);
     cluster.servers.push(back);
-    // An operator can remove the old member without waiting for it to lose its vote.
+    // An operator can remove the old member right away, while it is still a Raft voter.
     let leader = cluster.leader().await;
     cluster.servers[leader].remove_member(old).await.expect("removed");
     cluster.wait_for_voters(3).await;
@@ -133,8 +133,8 @@ async fn all_servers_stop_and_start_and_know_everything() {
     for server in cluster.servers.drain(..) {
         server.shutdown().await;
     }
-    // Restart one server on a new port, which it must announce. Only one moves, because enough of the old addresses
-    // must remain valid to form a quorum.
+    // Restart one server on a new port, which it must announce to the others. The other servers keep their addresses,
+    // because they must be able to find each other to form a quorum.
     for (n, config) in cluster.configs.iter_mut().enumerate() {
         config.join.clear();
         if n == 2 {
@@ -166,8 +166,8 @@ async fn a_server_that_leads_at_another_address_is_found_there_at_once() {
     for server in cluster.servers.drain(..) {
         server.shutdown().await;
     }
-    // Set the timeouts so that only the third server starts an election, and only after requests have given up
-    // retrying.
+    // Set the election timeouts so that only the third server starts an election. Its timeout is longer than the retry
+    // window, so requests stop retrying before the election starts.
     let offer = RaftTiming::default().retry_window;
     for (config, election) in cluster.configs.iter_mut().zip([20, 20, 3].map(Duration::from_secs)) {
         config.timing = RaftTiming { election_min: election, election_max: election + offer / 10, ..config.timing };
@@ -205,7 +205,8 @@ async fn a_lease_has_its_full_time_under_a_new_leader() {
     tokio::time::sleep(TTL * 2 / 3).await;
     let before = Instant::now();
     cluster.servers[leader].transfer_leadership().await.expect("handed over");
-    // Under the old leader, the lease would have expired after another third of its TTL.
+    // The lease must last a full TTL from the change of leader. Under the old leader, it had only a third of its TTL
+    // left.
     loop {
         let there = get(&store, "a").await.is_some();
         if !there {
@@ -228,7 +229,7 @@ async fn a_deposed_leader_renews_no_lease_and_ends_none() {
     let lease = old.grant(TTL).await.expect("a lease");
     done(old.commit(Txn::new().put_leased("a", *b"1", lease)).await);
     cluster.network.isolate(cluster.servers[leader].addr());
-    // The renewal must fail even right after the partition, because each one needs a fresh quorum confirmation.
+    // The renewal must fail even right after the partition, because a leader must contact a quorum for every renewal.
     let response = tokio::time::timeout(LONG_TIMEOUT, old.keep_alive(lease)).await.expect("an answer");
     assert!(response.is_err(), "{response:?}");
     let other = cluster.store((leader + 1) % 3);
@@ -240,7 +241,7 @@ async fn a_deposed_leader_renews_no_lease_and_ends_none() {
         new.filter(|new| *new != leader)
     })
     .await;
-    // Renew through the other servers for longer than the old leader's deadline for the lease.
+    // Keep renewing the lease through another server, until well after the old leader would have expired it.
     let until = Instant::now() + TTL * 2;
     while Instant::now() < until {
         let renewed = other.keep_alive(lease).await;
@@ -394,7 +395,8 @@ async fn news_arrive_in_order_and_the_oldest_are_dropped_while_nobody_listens() 
         let Some(Incoming::Frame { frame, .. }) = next else { panic!("{next:?} is no frame") };
         received.extend(frame);
     }
-    // The sender may have dequeued one older frame before the others were dropped.
+    // The oldest frames are dropped when the queue is full. One of them may still arrive, if the sender took it from
+    // the queue first.
     assert!(received.ends_with(&[6, 7, 8, 9]) && received.len() <= 5, "{received:?}");
     assert_eq!(sender.dropped() as usize + received.len(), 10);
     server.shutdown().await;

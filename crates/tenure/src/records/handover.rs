@@ -10,19 +10,19 @@ use tenure_store::{Guard, Key, Txn};
 
 use super::{as_seen, encode, keys, store_revision};
 
-/// Starts a transaction with the two guards that every write by a flow's holder needs: the holder's session is still
-/// live, and the assignment has not changed.
+/// Starts a transaction for a write by a flow's holder. The transaction commits only if the holder's session is still
+/// live and the flow's assignment has not changed.
 ///
-/// `order` is the revision of the inbox order that told the node to run the flow. The order and the assignment are
-/// written in one commit, so this is also the assignment's revision.
+/// `order` is the revision of the [`InboxOrder`], the store entry that instructed the node to run the flow. That entry
+/// is written in the same commit as the assignment, so `order` is also the assignment's revision.
 fn holder_txn(flow: &FlowId, node: &NodeName, session: SessionId, order: Revision) -> Txn {
     Txn::new()
         .guard(Guard::Unchanged(keys::assignment(flow), store_revision(order)))
         .guard(Guard::CreatedAt(keys::node(node), tenure_store::Revision(session.0)))
 }
 
-/// Hands the flow over to the node named in its inbox order, with the next epoch, in a single commit. Returns `None` if
-/// the order does not name a target node.
+/// Hands the flow over to the target node named in `order`, in a single commit. The target gets a fencing token with
+/// the next epoch. Returns `None` if `order` does not name a target node.
 pub fn hand_over(flow: &FlowId, order: &InboxOrder, revision: Revision, fenced_before: FencedBefore) -> Option<Txn> {
     let mine = order.assignment.released(fenced_before);
     let Phase::Leaving { to, to_session, why } = &order.assignment.phase else { return None };
@@ -37,7 +37,8 @@ pub fn hand_over(flow: &FlowId, order: &InboxOrder, revision: Revision, fenced_b
     )
 }
 
-/// Returns the key of the handover target's node record. The guard on this key fails if the target's session has ended.
+/// Returns the store key of the node that the flow is being handed over to. If that node's session has ended, the
+/// handover transaction fails its guard on this key.
 pub fn target_key(order: &InboxOrder) -> Option<Key> {
     match &order.assignment.phase {
         Phase::Leaving { to, .. } => Some(keys::node(to)),
@@ -45,7 +46,8 @@ pub fn target_key(order: &InboxOrder) -> Option<Key> {
     }
 }
 
-/// Releases the flow, and records in `fenced_before` which earlier writers are known to be fenced.
+/// Gives up this node's assignment of the flow. Also stores `fenced_before`, which states which earlier writers can no
+/// longer write to the sink.
 pub fn release(flow: &FlowId, order: &InboxOrder, revision: Revision, fenced_before: FencedBefore) -> Txn {
     let mine = &order.assignment;
     holder_txn(flow, &mine.node, mine.session, revision)
@@ -53,8 +55,8 @@ pub fn release(flow: &FlowId, order: &InboxOrder, revision: Revision, fenced_bef
         .delete(keys::order(&mine.node, flow))
 }
 
-/// Terminates the flow because its feed is complete. The transaction commits only if the flow record is still the
-/// version that the holder was running.
+/// Terminates the flow because its feed is complete. The transaction commits only if the stored flow is still at the
+/// revision that the holder was running.
 pub fn complete(flow: &FlowId, order: &InboxOrder, revision: Revision) -> Txn {
     let mine = &order.assignment;
     holder_txn(flow, &mine.node, mine.session, revision)
@@ -62,12 +64,13 @@ pub fn complete(flow: &FlowId, order: &InboxOrder, revision: Revision) -> Txn {
         .put(keys::flow(flow), encode(&order.flow.completed()))
 }
 
-/// Writes a checkpoint, provided that the stored one is still at revision `seen`.
+/// Writes a flow's checkpoint, provided that the stored checkpoint is still at revision `seen`.
 pub fn checkpoint(flow: &FlowId, seen: Option<Revision>, checkpoint: &Checkpoint) -> Txn {
     Txn::new().guard(as_seen(keys::checkpoint(flow), seen)).put(keys::checkpoint(flow), encode(checkpoint))
 }
 
-/// Records in the assignment which of the flow's earlier writers are known to be fenced.
+/// Updates the flow's assignment with `fenced_before`, which states which earlier writers can no longer write to the
+/// sink.
 pub fn put_fenced_before(flow: &FlowId, order: &InboxOrder, revision: Revision, fenced_before: FencedBefore) -> Txn {
     let assignment = Assignment { fenced_before, ..order.assignment.clone() };
     let order = InboxOrder { assignment, flow: order.flow.clone() };
@@ -77,8 +80,8 @@ pub fn put_fenced_before(flow: &FlowId, order: &InboxOrder, revision: Revision, 
         .put(keys::order(&mine.node, flow), encode(&order))
 }
 
-/// Releases the flow and writes its stop record. From then on the sink accepts no write with a fencing token at or
-/// below `token`, unless the stop was `forced`.
+/// Releases the flow and records in the store that it has stopped. Unless the stop was `forced`, the sink then accepts
+/// no write with a fencing token at or below `token`.
 pub fn record_stop(
     flow: &FlowId,
     order: &InboxOrder,
@@ -89,8 +92,8 @@ pub fn record_stop(
 ) -> Txn {
     let stop_record = StopRecord { outcome, generation: order.assignment.generation, token, forced };
     let mine = &order.assignment;
-    // A normal stop has raised the fence in the flow's current sink and in all its former sinks, so no earlier writer
-    // can write to them. A forced stop gives no such guarantee.
+    // After a normal stop, no earlier writer can write, because the stop raised the fence in the flow's current sink
+    // and in all its former sinks. A forced stop does not guarantee this.
     let fenced_before =
         if forced { mine.lost().fenced_before } else { FencedBefore { before: mine.generation, alone: true } };
     release(flow, order, revision, fenced_before).put(keys::stop_record(flow), encode(&stop_record))

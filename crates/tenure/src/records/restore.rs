@@ -1,12 +1,13 @@
 //! The writes that prepare a store for use after it was restored from a backup.
 //!
-//! Decisions made after the backup was taken are lost, but nodes may still be acting on them: a holder that the backup
-//! does not know about may be writing. The backup's assignments and stop records are therefore not trusted. Every flow
-//! is treated as having lost its holder, and every stop is carried out again.
+//! Decisions made after the backup was taken are lost, but nodes may still be acting on them. For example, a holder
+//! that the backup does not know about may be writing. The backup's assignments and stop records (the confirmations
+//! that flows have stopped) are therefore not trusted. Every flow is treated as having lost its holder, and every stop
+//! is carried out again.
 //!
-//! Flow records are rewritten for the same reason. A server that has not seen the restore yet may still have a stop
-//! record for the old revision of a flow, and must not use it to confirm a stop. Rewriting a record does not repeat a
-//! requested move that has already happened.
+//! Each flow's store entry is also rewritten, to give it a new revision. A server that has not seen the restore yet may
+//! still have a stop record for the old revision, and must not use it to confirm a stop. If a user asked to move a flow
+//! and the move has already happened, the rewrite does not trigger it again.
 
 use std::collections::BTreeMap;
 
@@ -21,12 +22,13 @@ use super::{KeyKind, Undecodable, core_revision, decode, encode, join, keys};
 
 /// Returns the transactions that prepare a restored store. They must be committed in order, before any node connects.
 ///
-/// `all` is the entire contents of the store, and `clock` is the wall clock in Unix seconds. New fencing tokens must be
-/// higher than every token ever issued, so their first component, the lineage, is raised. It is set to `clock`, unless
-/// the old lineage is already at least that high.
+/// `all` is the entire contents of the store, and `clock` is the wall clock in Unix seconds.
+///
+/// New fencing tokens must be higher than every token ever issued. The transactions therefore raise the lineage, which
+/// is the first component of a token. The new lineage is `clock` or the old lineage plus one, whichever is higher.
 ///
 /// # Errors
-/// A record cannot be read.
+/// A store entry cannot be decoded.
 pub fn prepare_restored_store(all: &Snapshot, clock: u64) -> Result<Vec<Txn>, Undecodable> {
     let assigned_generation: BTreeMap<FlowId, Revision> =
         all.entries.iter().filter_map(|entry| assigned_generation(entry).transpose()).collect::<Result<_, _>>()?;
@@ -45,7 +47,8 @@ pub fn prepare_restored_store(all: &Snapshot, clock: u64) -> Result<Vec<Txn>, Un
     Ok(pack_commits(parts))
 }
 
-/// If the entry is an assignment, returns its flow ID and the revision of the flow record that it is based on.
+/// If the store entry is an assignment, returns the flow's ID and the revision of the flow for which the assignment was
+/// made.
 fn assigned_generation(entry: &Entry) -> Result<Option<(FlowId, Revision)>, Undecodable> {
     let Some(KeyKind::Assignment(flow)) = keys::parse(&entry.key) else { return Ok(None) };
     let assignment: Assignment = decode(&entry.value)?;
@@ -67,8 +70,8 @@ fn lost(entry: &Entry) -> Result<Txn, Undecodable> {
 
 fn rewrite_flow(entry: &Entry, id: &FlowId, assigned_generation: Option<Revision>) -> Result<Txn, Undecodable> {
     let flow: Flow = decode(&entry.value)?;
-    // Keep a move request only if it has not been handled yet, which means that the assignment is based on an older
-    // revision of the flow record.
+    // Keep a request to move the flow only if the request is still pending. It is pending if the flow has no
+    // assignment, or if the flow was modified after the revision that its assignment is based on.
     let requested_node = flow
         .requested_node
         .filter(|_| assigned_generation.is_none_or(|generation| generation < core_revision(entry.modified)));
@@ -77,8 +80,8 @@ fn rewrite_flow(entry: &Entry, id: &FlowId, assigned_generation: Option<Revision
     Ok(txn.put(entry.key.clone(), encode(&Flow { requested_node, ..flow })))
 }
 
-/// Creates a placeholder assignment, marked as released, for a flow that has no assignment in the backup. It stands for
-/// any holder that the flow may have been given after the backup was taken.
+/// Creates a placeholder assignment, marked as released, for a flow that has no assignment in the backup. The flow may
+/// have been assigned to a node after the backup was taken, and the placeholder represents that unknown holder.
 fn placeholder_assignment(flow: &FlowId) -> Txn {
     let key = keys::assignment(flow);
     let nobody = Assignment {
@@ -195,7 +198,7 @@ mod tests {
         let requested_node =
             |id: &FlowId| decode::<Flow>(&state.get(&keys::flow(id)).unwrap().value).unwrap().requested_node;
         assert_eq!(ids.map(requested_node), [None, Some(node.clone()), Some(node.clone())]);
-        // The rest of the record is preserved.
+        // The restore leaves the flow's other fields unchanged.
         assert_eq!(
             decode::<Flow>(&state.get(&keys::flow(&requested)).unwrap().value),
             Ok(flow(&requested, Some(&node)))

@@ -1,4 +1,4 @@
-//! A server's implementation of the API's `Backend`, on top of the read model and the store.
+//! Implements the API's `Backend` trait for a server, using the store and the server's in-memory view of the cluster.
 
 mod backup;
 mod catalogs;
@@ -46,11 +46,12 @@ use crate::{
 
 /// Maximum number of flows in one commit when many are applied at once.
 const MAX_FLOWS_PER_COMMIT: usize = 64;
-/// Generous estimate of the bytes that a flow's record and guard add to the size of its document.
+/// Generous estimate of the bytes that one flow adds to a commit on top of its document. It covers the other fields of
+/// the flow's store entry, and the transaction guard.
 const RECORD_OVERHEAD_BYTES: usize = 1024;
 /// Maximum number of concurrent commits for one apply request.
 const MAX_CONCURRENT_COMMITS: usize = 4;
-/// Maximum time that a response waits for the read model to catch up with the request's commit.
+/// Maximum time that a response is delayed until this server's view of the cluster includes the request's commit.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The components that a server uses to handle API requests.
@@ -73,8 +74,8 @@ pub struct ServerBackend {
     pub keys: Arc<ClusterKeys>,
     /// Reads the rows of catalogs.
     pub lister: Lister,
-    /// Whether this server acts as a data plane. If so, flow IDs with the transfer prefix are reserved for control
-    /// planes.
+    /// Whether this server acts as a data plane, which runs transfers for external control planes. If so, users cannot
+    /// create flows whose IDs start with `dps.`, because those IDs are reserved for transfers.
     pub is_data_plane: bool,
 }
 
@@ -199,8 +200,8 @@ impl ServerBackend {
         Ok(())
     }
 
-    /// Waits until the read model has caught up with revision `at`. A timeout is ignored, because the commit has
-    /// succeeded either way.
+    /// Waits until this server's view of the cluster has caught up with revision `at`. A timeout is ignored, because
+    /// the commit that created the revision has already succeeded.
     async fn wait_for_revision(&self, at: Revision) {
         let mut revisions = self.read_model.revisions();
         drop(self.world.timeout(CATCH_UP_TIMEOUT, revisions.wait_for(|now| *now >= at)).await);
@@ -219,7 +220,8 @@ impl ServerBackend {
         };
         let mut txn = Txn::new();
         planned.iter().flatten().for_each(|planned| join(&mut txn, &planned.txn));
-        // The commit may still be too large, because a record also contains the flow's earlier documents.
+        // The chunks were sized by their new documents, but each flow's store entry also contains its earlier
+        // documents. The commit may therefore still be too large.
         let shared = match txn.validation_error() {
             Some(_) => None,
             None if txn.guards.is_empty() => Some(Ok(Revision(0))),
@@ -237,7 +239,8 @@ impl ServerBackend {
         outcomes
     }
 
-    /// Applies one flow on top of its current record in the store, bypassing the possibly stale read model.
+    /// Creates or updates one flow. Reads the existing flow directly from the store, because this server's cached copy
+    /// may be stale.
     async fn apply_one(&self, spec: &Spec, only_if: &IfMatch) -> ApplyOutcome {
         for _ in 0..MAX_ATTEMPTS {
             let existing = match self.read_flow(&spec.id).await {
@@ -271,8 +274,8 @@ impl ServerBackend {
             }
             let changed = {
                 let snapshot = self.read_model.snapshot();
-                // Users may not remove a catalog's flow, but they may need to force a removal that the catalog has
-                // started.
+                // Only a catalog may start the removal of a flow that it manages. Once the removal has started, allow
+                // the request, because a user may need to force the removal.
                 if let (FlowChange::Forget { .. }, Some(catalog)) = (change, snapshot.owner_of(&existing.value))
                     && !existing.value.forget
                 {
@@ -311,7 +314,7 @@ impl ServerBackend {
 struct Planned {
     effect: ApplyEffect,
     txn: Txn,
-    /// The revision of the existing record, if the apply leaves it unchanged.
+    /// The revision of the stored flow, if applying the document changes nothing.
     unchanged: Option<Revision>,
 }
 
@@ -368,8 +371,8 @@ fn plan_apply(
     let seen = existing.map(|existing| requests::FlowAsRead::from_state(cluster_state, &spec.id, existing));
     match requests::applied(seen, spec.document()) {
         Err(error) => finished(Err(error)),
-        // The read model may be stale, so the flow may only appear to be unchanged. Add a guard to the batch's commit
-        // that checks the revision of the stored record.
+        // The flow looks unchanged, but this server's cached copy may be stale. Make the commit check that the stored
+        // flow is still at the cached revision.
         Ok(None) => {
             let unchanged = existing.map(|s| s.modified);
             Ok(Planned { effect: ApplyEffect::Unchanged, txn: requests::as_seen(&spec.id, unchanged), unchanged })

@@ -38,8 +38,10 @@ pub struct Watcher {
 }
 
 impl Watcher {
-    /// Watches the given key prefixes. `what` names the watch in the log. `committed` is the latest committed revision,
-    /// which the node learns from its lease renewals. A watch that does not reach that revision soon counts as stalled.
+    /// Creates a watcher for the given key prefixes. `what` names the watch in the log.
+    ///
+    /// `committed` is the store's latest committed revision, which the node learns when it renews its lease. If the
+    /// watch stays behind this revision for too long, it is considered stalled and is reopened.
     pub fn new(
         what: &'static str,
         world: Arc<dyn World>,
@@ -74,7 +76,8 @@ impl Watcher {
         }
     }
 
-    /// Keeps the read model current until the process exits, and forwards the same events to the coordinator task.
+    /// Applies watch events to the read model, which is this server's in-memory view of the cluster. Also forwards each
+    /// event to the coordinator task. Runs until the process exits.
     pub async fn keep_current(
         mut self,
         read_model: ReadModel,
@@ -110,7 +113,8 @@ impl Watcher {
 
     fn reopen_if_stalled(&mut self) {
         let now = self.world.now();
-        // With a slow store, the server that serves the watch learns of commits later, so allow extra time.
+        // When the store is slow, commits take longer to reach the server that this watch reads from. Allow extra time
+        // before treating the watch as stalled.
         let allowance = self.store.scale_timeout(STALL_TIMEOUT).saturating_sub(STALL_TIMEOUT);
         self.stall_detector.expect(now.after(allowance), *self.committed.borrow());
         if self.stall_detector.must_reopen(now) {

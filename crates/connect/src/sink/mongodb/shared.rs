@@ -1,4 +1,5 @@
-//! State shared by a hub's tasks: the client, its single session, and a watchdog for slow operations.
+//! State shared by the tasks that use one MongoDB connection: the client, its single session, and a watchdog for slow
+//! operations.
 
 use std::{
     sync::{Arc, Mutex, PoisonError, Weak},
@@ -15,8 +16,8 @@ use tokio::sync::OnceCell;
 use super::address::{MongoDbClient, RESPONSE_TIMEOUT};
 use crate::{sink::rejected::CleanupCounters, world::World};
 
-/// If an operation has been pending for this long, the watchdog pings the server to check that it is alive. A batch
-/// normally takes milliseconds.
+/// How long an operation may be pending before the watchdog pings MongoDB to check that it is alive. A batch normally
+/// takes milliseconds.
 const WATCHDOG_INTERVAL: Duration = Duration::from_secs(3);
 /// Maximum time to wait for an operation. The server aborts a transaction after a minute, so a response that takes
 /// longer has been lost.
@@ -37,12 +38,13 @@ pub(super) struct Shared {
     slow_reason: Mutex<Weak<Reason>>,
 }
 
-/// The client and its session. They are created once, because the driver reconnects automatically.
+/// The MongoDB client and its driver session. They are created only once, because the driver reconnects automatically.
 pub(super) struct Connected {
     pub(super) client: MongoDbClient,
-    /// The hub's only session. The writer holds the lock while it works.
+    /// The only MongoDB session, shared by all flows that use this connection. The writer task holds the lock while it
+    /// uses the session.
     pub(super) session: tokio::sync::Mutex<ClientSession>,
-    /// The session's ID, which is stored in every fence that this hub has claimed.
+    /// The ID of the MongoDB session. It is stored in every fence that is claimed through this connection.
     pub(super) session_id: Bson,
 }
 
@@ -79,17 +81,19 @@ impl Shared {
         if !is_router && !server.contains_key("setName") && !server.contains_key("isreplicaset") {
             return Err(client.reason(Code::SinkRefuses, STANDALONE));
         }
-        // Amazon DocumentDB rejects causally consistent sessions. They are not needed, because the fences already keep
-        // the transactions in order.
+        // Amazon DocumentDB rejects causally consistent sessions. Tenure does not need causal consistency, because the
+        // fences already keep the transactions in order.
         let session = client.database.client().start_session().causal_consistency(false);
         let session = session.await.map_err(|error| client.error_reason(&error))?;
         let session_id = session.id().get("id").cloned().unwrap_or_default();
         Ok(Connected { client, session: session.into(), session_id })
     }
 
-    /// A watchdog to run in a `select!` next to an operation. It reports the sink as slow, and completes when two pings
-    /// in a row fail or the operation times out. The operation gets more time while the server responds to pings,
-    /// because cancelling it would only make the server redo the same work.
+    /// Monitors a pending operation by pinging MongoDB, and reports the sink as slow in the meantime. Run it in a
+    /// `select!` with the operation. It returns when two pings in a row fail or the operation times out.
+    ///
+    /// A slow operation is allowed to continue while MongoDB responds to pings. Cancelling the operation would only
+    /// make MongoDB redo the same work.
     pub(super) async fn watch(&self, client: &MongoDbClient) -> Reason {
         let slow = Arc::new(
             client.reason(Code::SinkSlow, "the server is busy, or is waiting for a majority of the replica set"),

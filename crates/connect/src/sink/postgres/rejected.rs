@@ -55,7 +55,8 @@ pub(super) async fn store(
         (&lengths as _, number),
     ];
     session.client.execute_typed(INSERT_REJECTED, &values).await?;
-    // Counting a flow's rejected records costs more than storing them, so old ones are deleted only occasionally.
+    // Delete a flow's old rejected records only occasionally. Deleting requires counting them, which costs more than
+    // storing new ones.
     flows.retain(|flow| shared.rejected_counts.count_and_check(flow));
     flows.dedup();
     if flows.is_empty() {
@@ -65,8 +66,8 @@ pub(super) async fn store(
     session.client.execute_typed(DELETE_OLDEST, &[(&flows, text), (&most, Type::INT8)]).await.map(drop)
 }
 
-/// Escapes the characters in an error message that the database cannot store. The message may quote the very value that
-/// was rejected for such a character.
+/// Escapes any characters that the database cannot store. An error message can contain them, because it may quote a
+/// value that was rejected for containing them.
 fn storable(error: &str, holds_unicode: bool) -> String {
     let keeps = |c: &char| *c != '\0' && (holds_unicode || c.is_ascii());
     error.chars().map(|c| if keeps(&c) { c.to_string() } else { c.escape_unicode().to_string() }).collect()

@@ -41,8 +41,8 @@ pub(super) struct Tables {
     rejected_counts: RejectedCounts,
 }
 
-/// Returns an error if the batch stores no row and too many consecutive rows have been rejected. Committing it would
-/// only advance the position past rows that are not stored.
+/// Returns an error if all rows of the batch were rejected and the flow has exceeded its limit of consecutive
+/// rejections. Committing the batch would only advance the position past rows that are not stored.
 fn check_rejected_limit(member: &Member<Rows>, refused: &[RejectedRow]) -> Option<InsertError> {
     let load = &member.submission.load;
     let all = member.rejected_rows.len() + refused.len();
@@ -156,7 +156,8 @@ impl Tables {
     /// Tests whether these rows of one flow would abort a transaction. The caller must always roll back.
     pub(super) fn probe(&mut self, db: &Connection, member: &Member<Rows>) -> rusqlite::Result<WorkResult> {
         match self.insert(db, member) {
-            // Rows that fail without aborting the transaction are found again at the commit, and rejected there.
+            // Ignore rows that fail without aborting the transaction. They will fail again when the batch is committed,
+            // and be rejected then.
             Ok(_) => Ok(WorkResult::Done { rejected_rows: Vec::new() }),
             Err(halt) => self.error_result(halt, member, true),
         }

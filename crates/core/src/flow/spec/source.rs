@@ -38,8 +38,8 @@ pub struct Source {
     pub finite: bool,
 }
 
-/// A reference to the settings of one kind of source. In a flow document, the source is a [`Source`], which also has
-/// `readers` and `finite`.
+/// A reference to the settings of one kind of source. The whole `source` section of a flow document is a [`Source`],
+/// which adds the `readers` and `finite` settings.
 #[derive(Clone, Copy, Debug)]
 pub enum SourceKind<'s> {
     /// The `tcp` source.
@@ -264,7 +264,7 @@ pub struct HttpSource {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub response_timeout: Option<Span>,
     /// Request headers, such as `Authorization`. Each value is a secret, or a string that may contain `{position}` and
-    /// parameters. They are not sent to another server after a redirect. Default: none.
+    /// parameters. The headers are not sent if a redirect leads to another server. Default: none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub headers: BTreeMap<String, Text>,
     /// Path of a PEM file with additional certificate authorities to trust, or with the server's own certificate.
@@ -303,7 +303,8 @@ pub struct Exec {
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Readers {
-    /// Only one. A second connection would be refused or would take over the feed.
+    /// Only one connection per feed. The upstream would refuse a second connection, or would switch the feed over to
+    /// it.
     One,
     /// Any number of connections.
     Many,

@@ -30,7 +30,7 @@ pub enum Value {
 }
 
 impl Values {
-    /// True if the values include `true` or `false`, and nothing else except `null`.
+    /// True if at least one value is a boolean, and every value is a boolean or `null`.
     pub fn are_booleans(&self) -> bool {
         let all = match self {
             Values::One(value) => std::slice::from_ref(value),
