@@ -4,17 +4,18 @@ use serde::{Deserialize, Serialize};
 
 use crate::{grant::Grant, token::Token};
 
-/// The position up to which a receiver has accepted a feed. A checkpoint may lag behind the receiver but is never ahead
-/// of it, so records in flight when a node fails are sent again.
+/// The position up to which the sink has accepted a feed's records. A checkpoint may lag behind the sink but is never
+/// ahead of it. Records that are in flight when a node fails are therefore sent again.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Checkpoint {
     /// The fencing token of the holder that wrote the checkpoint.
     pub token: Token,
     /// The sequence number of the last accepted batch.
     pub seq: u64,
-    /// A counter that is incremented to discard the stored position. See [`crate::record::Flow::origin`].
+    /// A copy of [`crate::record::Flow::origin`], the counter that `restart --from-start` increments to discard the
+    /// stored position.
     pub origin: u64,
-    /// Identifies the field of the records that the position is taken from.
+    /// Identifies the record field that contains the position.
     pub about: String,
     /// The position at which the feed resumes.
     pub position: String,

@@ -44,8 +44,8 @@ pub fn frame(bytes: &[u8]) -> io::Result<Vec<u8>> {
     frame::wrap(bytes)
 }
 
-/// Returns the reason why a server with the given cluster ID and member ID would reject the handshake in `first`, or
-/// `None` if it would accept it.
+/// Returns the reason why a server would reject the handshake frame `first`, or `None` if the server would accept it.
+/// `cluster` and `member` are the server's cluster ID and member ID.
 ///
 /// # Errors
 /// Fails if the frame is not a handshake.
@@ -140,7 +140,8 @@ pub fn log_record(index: u64, record: &[u8]) -> Result<Vec<u8>, String> {
     unseal::<Entry>(&index.to_le_bytes(), record).map(|entry| seal(&index.to_le_bytes(), &entry)).map_err(error_text)
 }
 
-/// Decodes a metadata record stored under one of the four keys in [`META_KEYS`], and encodes it again.
+/// Decodes a record from the log's metadata table, and encodes it again. `key_index` selects the record's key from
+/// [`META_KEYS`].
 ///
 /// # Errors
 /// Fails if the record is corrupt or cannot be decoded.
@@ -163,8 +164,8 @@ pub fn sealed(index: u64, command: Command) -> Vec<u8> {
     seal_entry(&entry_of(index, command))
 }
 
-/// Wraps an arbitrary payload with a valid checksum for `place`, so that fuzzed input gets past the checksum and
-/// reaches the decoder.
+/// Adds a valid checksum to an arbitrary payload, so that fuzzed input passes the checksum test and reaches the
+/// decoder. `place` identifies where the record will be stored.
 pub fn with_valid_checksum(place: &[u8], payload: &[u8]) -> Vec<u8> {
     seal_payload(place, payload)
 }

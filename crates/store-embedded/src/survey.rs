@@ -1,8 +1,8 @@
-//! Probes the `--join` addresses and the members that are not known to be reachable.
+//! Probes the `--join` addresses, and every member that is not known to be reachable.
 //!
-//! The survey needs no leader and no quorum. It finds members that have returned at a new address, so that Raft can
-//! connect to them before the address change is committed. It also reports other clusters, and why a member is
-//! unreachable.
+//! Probing needs no leader and no quorum. It finds members that have returned at a new address, so that Raft can
+//! connect to them before the address change is committed. It also finds addresses that belong to other clusters, and
+//! reports why a member is unreachable.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,8 +27,8 @@ use crate::{
 
 const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 const NO_QUORUM_PROBE_INTERVAL: Duration = Duration::from_secs(1);
-/// How long an address is still reported as belonging to another cluster after it stops responding. This prevents one
-/// slow response from clearing the report.
+/// How long to keep reporting that an address belongs to another cluster after the address stops responding. Without
+/// this delay, one slow response would clear the report.
 const OTHER_CLUSTER_GRACE_PERIOD: Duration = Duration::from_secs(8);
 
 /// The results of a server's probes of its `--join` addresses and of the other members' addresses.
@@ -85,8 +85,8 @@ impl Survey {
         }
     }
 
-    /// Records that a member has asked to change its address to `addr`. The request fails if there is no leader.
-    /// Remembering the address still lets this server find the member, even if this server has no `--join` addresses.
+    /// Remembers `addr` as the new address that a member has requested. The address change itself fails if there is no
+    /// leader. This server can then still find the member by probing `addr`, even without any `--join` addresses.
     pub(crate) fn announced(&self, member: u64, addr: &str) {
         self.state().announced.insert(member, addr.to_owned());
     }
@@ -131,7 +131,8 @@ impl Core {
         let others = status.members.iter().filter(|member| member.id != self.me);
         let (reachable, missing): (Vec<&MemberStatus>, Vec<&MemberStatus>) =
             others.partition(|member| member.reachable == Some(true) && !moved.contains(&member.id));
-        // Raft connects to the address in the applied state, which lags behind the log until a leader is elected.
+        // Also probe each member's address from the applied state, because Raft connects to that address. Until a
+        // leader is elected, the log may contain a newer address that has not been applied.
         let missing: Vec<(&MemberStatus, String)> =
             missing.into_iter().map(|member| (member, self.applied_address(member))).collect();
 
@@ -259,7 +260,8 @@ impl Sighting {
 mod tests {
     use super::*;
 
-    /// Returns the survey that results from these probe results for member 2, whose recorded address is `old`.
+    /// Builds a `Survey` from the given probe results. The survey covers one member, with ID 2 and the recorded address
+    /// `old`.
     fn after<const N: usize>(sightings: [(&str, Sighting); N]) -> Survey {
         let member = MemberStatus { id: 2, name: "b".to_owned(), addr: "old".to_owned(), voter: true, reachable: None };
         let sightings = sightings.into_iter().map(|(addr, sighting)| (addr.to_owned(), sighting)).collect();

@@ -8,7 +8,7 @@ use super::Mark;
 use crate::record::{Cell, Position, Row, Rows};
 
 /// Maximum number of records remembered from one request body or polled response. The limit is high because the entire
-/// body may be sent again, so all of its records should be remembered.
+/// body may be sent again, and every record in it must then be recognised as a duplicate.
 pub(super) const MAX_BODY_HISTORY: usize = 65_536;
 
 /// The hashes of a record's position and of its bytes.
@@ -30,7 +30,7 @@ impl Fingerprint {
     }
 }
 
-/// Hashes the values that rows take from the enclosing message, such as a ticker symbol. Objects and arrays are
+/// Hashes the fields that rows inherit from the enclosing message, such as a ticker symbol. Objects and arrays are
 /// skipped, because they may contain the message's other records.
 pub(super) fn context_of(around: &Rows) -> u64 {
     around.iter().flat_map(Row::iter).fold(0, |hash, cell| match cell {
@@ -63,10 +63,10 @@ pub(super) struct History {
 
 #[derive(Debug, Default)]
 struct Generation {
-    /// The highest position that was kept before this generation began.
+    /// The highest position of any record kept before this generation of fingerprints was started.
     floor: Option<Position>,
-    /// Fingerprints not yet in `indexed`. The index is built on the first search, so a feed whose positions always
-    /// increase never pays for it.
+    /// Fingerprints not yet in `indexed`. They are indexed only when the history is searched. A feed whose positions
+    /// always increase needs no searches, so it avoids the cost of indexing.
     unindexed: Vec<Fingerprint>,
     indexed: BTreeSet<Fingerprint>,
     /// The number of added fingerprints that were not already in the history.
@@ -81,7 +81,7 @@ impl History {
         History { current: generation(), previous: generation(), message: Vec::new() }
     }
 
-    /// True if the history still has the fingerprints of all kept records that have this position.
+    /// True if every record that was kept at the position `mark` still has its fingerprint in the history.
     pub(super) fn covers(&self, mark: &Mark<'_>) -> bool {
         self.previous.floor.as_ref().is_none_or(|floor| mark.is_above(floor))
     }
@@ -105,8 +105,9 @@ impl History {
         self.message.shrink_to(16);
     }
 
-    /// Starts a new generation if the current one is full, or has at least `size` fingerprints that were new to the
-    /// history. Returns true if a new generation was started. `highest` is the highest position kept so far.
+    /// Starts a new generation of fingerprints if one is due, and returns true if it did. One is due when the current
+    /// generation is full, or has received at least `size` previously unseen fingerprints. `highest` is the highest
+    /// position kept so far.
     pub(super) fn rotate_at(&mut self, size: usize, highest: Option<&Position>) -> bool {
         let Generation { unindexed, indexed, unknown, .. } = &self.current;
         let is_due = *unknown >= size || unindexed.len() + indexed.len() >= MAX_BODY_HISTORY;

@@ -34,7 +34,7 @@ pub trait RowReader: Send + Sync {
     fn read<'a>(&'a self, from: &'a RowSource) -> BoxFuture<'a, Result<RowList, String>>;
 }
 
-/// The [`RowReader`] for all real sources that this build supports.
+/// The production [`RowReader`]. It reads catalog rows from every kind of source that this build supports.
 pub struct RowSources {
     exec: ExecList,
     access: FlowAccess,
@@ -43,8 +43,8 @@ pub struct RowSources {
 }
 
 impl RowSources {
-    /// Creates a reader from the commands that the operator has allowed, the allowed variables and files, and this
-    /// node's AWS credentials.
+    /// Creates a reader of catalog rows. `exec` lists the commands that the operator allows, and `access` lists the
+    /// allowed environment variables and files. `aws` provides this node's AWS credentials.
     pub fn new(exec: ExecList, access: FlowAccess, aws: Provider) -> RowSources {
         RowSources { exec, access, aws, http: HttpClient::new(Reach::Anywhere) }
     }
@@ -97,8 +97,8 @@ fn unquoted_value(text: &str) -> String {
     if is_integer { text.to_owned() } else { serde_json::Value::from(text).to_string() }
 }
 
-/// Runs `work` on the blocking thread pool, so that slow file access or parsing up to 64 MiB does not stall the threads
-/// that run flows.
+/// Runs `work` on the blocking thread pool. File access can be slow, and so can parsing up to 64 MiB of rows. Neither
+/// may stall the threads that run flows.
 async fn blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T, String> + Send + 'static) -> Result<T, String> {
     tokio::task::spawn_blocking(work).await.map_err(|error| error.to_string())?
 }

@@ -38,10 +38,11 @@ pub(super) enum Outgoing {
 /// The values for the placeholders in a flow's message templates.
 pub(super) struct PlaceholderValues {
     pub(super) position: String,
-    /// The feed session of the position, if the flow uses `position.session`.
+    /// The upstream's session ID that `position` belongs to. Set only if the flow uses `position.session`.
     pub(super) session: Option<String>,
     pub(super) params: BTreeMap<String, String>,
-    /// The names of the parameters whose values may come from a catalog's row.
+    /// The names of the parameters whose values may come from a catalog's row. These values are untrusted, so they are
+    /// escaped inside double quotes or JSON.
     pub(super) opaque: Vec<String>,
 }
 
@@ -81,8 +82,8 @@ struct Reply {
 }
 
 impl Script {
-    /// Builds the script of a flow. `ending` is appended to each message that does not already end with it. The
-    /// exception is a `hello` that is a single string, which is sent as written.
+    /// Prepares the messages that a flow sends and expects. `ending` is appended to each outgoing message that lacks
+    /// it. However, if `hello` is a single string, nothing is appended to that string.
     pub(super) fn of(document: &Document, names: PlaceholderValues, ending: &'static str, deadline: Instant) -> Script {
         let ControlMessages { hello, keepalive, answers } = document.source.control_messages();
         let fill =
@@ -125,7 +126,8 @@ fn ended(mut text: String, ending: &str) -> String {
     text
 }
 
-/// Runs the `hello` steps. Returns the unwrapped connection if the flow has nothing more to send afterwards.
+/// Runs the `hello` steps and returns the source to read from. The source is `line` itself, unless a wrapper is needed
+/// for keepalives, automatic replies or buffered data.
 pub(super) async fn begin<L: DuplexSource + 'static>(line: L, script: Script) -> Result<Box<dyn Source>, Reason> {
     let Script { steps, keepalive, replies, names, ending, read_ahead, deadline } = script;
     let mut talk =
@@ -143,7 +145,8 @@ pub(super) async fn begin<L: DuplexSource + 'static>(line: L, script: Script) ->
         }
     }
     if talk.replies.is_empty() {
-        // No more messages need to be matched, so pass on the buffered partial line as ordinary data.
+        // The flow has no automatic replies, so there is no need to wait for complete messages. Pass on the buffered
+        // partial line as ordinary data.
         talk.early.extend(talk.read_ahead.rest().map(|rest| (rest, End::Open)));
     }
     if keepalive.is_none() && talk.replies.is_empty() && talk.early.is_empty() {
@@ -156,10 +159,11 @@ pub(super) async fn begin<L: DuplexSource + 'static>(line: L, script: Script) ->
 
 /// Maximum number of bytes quoted from an unexpected response.
 const MAX_QUOTED_BYTES: usize = 300;
-/// Maximum number of bytes that may arrive before an expected response.
+/// Maximum number of bytes to buffer while waiting for an expected response.
 const MAX_EARLY_BYTES: usize = 8 * 1024 * 1024;
 
-/// A connection that sends keepalives or replies, or that holds data received during the `hello` steps.
+/// Wraps a connection to send keepalives and automatic replies. It also buffers any data that arrived during the
+/// `hello` steps.
 struct Conversation<L> {
     line: L,
     /// Data that arrived during the `hello` steps.
@@ -270,7 +274,8 @@ impl<L: DuplexSource> Source for Conversation<L> {
         if let Poll::Ready(Err(_)) = read {
             read_ahead.rest().into_iter().for_each(|rest| take(Chunk { bytes: &rest, end: End::Open }));
         }
-        // The replies are sent on the next poll, which follows immediately because more data may be ready.
+        // This only queues the replies, and the next poll sends them. The caller polls again immediately, because more
+        // data may be ready.
         answers.into_iter().for_each(|auto_reply| line.send(Outgoing::Text(auto_reply)));
         read
     }
@@ -287,7 +292,8 @@ impl<L: DuplexSource> Source for Conversation<L> {
 /// The automatic reply to a message.
 struct AutoReply {
     text: Option<String>,
-    /// False if the message that triggered the reply arrived in a JSON array that also contains data.
+    /// Whether the triggering message arrived on its own, and can therefore be dropped. False if it arrived in a JSON
+    /// array that also contains feed data.
     is_alone: bool,
 }
 

@@ -12,13 +12,15 @@ use super::spec::{Document, Hello, Readers, Sink, placeholders};
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Replay {
-    /// Exactly once. The feed has positions and resumes from the one stored with the data.
+    /// Exactly once. The sink stores the feed's position together with the data, and the feed resumes from that
+    /// position.
     Resumes,
     /// The guarantee depends on the upstream. The feed has positions, but the flow does not send `{position}`, so the
     /// upstream decides where a new connection starts. Records that the upstream skips are lost. Records that it
     /// repeats are stored again, unless the flow has `order: increasing`.
     Depends,
-    /// At least once. The feed resumes from a position that is stored outside the sink and may lag behind it.
+    /// At least once. The position is stored outside the sink and may lag behind the sink's data, so some records may
+    /// be sent again when the feed resumes.
     Repeats,
     /// At most once. Records that the upstream sends while no node is reading are lost.
     FireAndForget,
@@ -30,7 +32,7 @@ pub enum Replay {
 pub enum Fencing {
     /// The sink checks the fencing token in the same transaction that writes the data.
     Enforced,
-    /// Only the lease protects the sink: the holder stops itself before its session can have expired.
+    /// Only the lease protects the sink. The holder stops the flow before the holder's session could expire.
     LeaseOnly,
 }
 
@@ -41,8 +43,8 @@ pub enum OnLeaseLoss {
     /// Keep the flow running. This is safe because the sink checks the fencing token in each commit. Requires a
     /// database sink.
     RideThrough,
-    /// Stop the flow before the session can have expired, so that it never has two readers (a strict flow). Failover
-    /// takes longer.
+    /// Stop the flow before the node's session could expire, so that two nodes never read the feed at once. This makes
+    /// it a strict flow. Failover takes longer.
     Stop,
 }
 

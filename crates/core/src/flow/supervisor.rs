@@ -27,28 +27,28 @@ pub const SUCCESSOR_TIMEOUT: Duration = Duration::from_secs(5);
 /// How a pipeline ended.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Exit {
-    /// The pipeline was asked to stop. The records that it had read were committed, or were discarded if the stop
-    /// request specified that.
+    /// The pipeline stopped on request. The request determined whether the records already read were committed or
+    /// discarded.
     Stopped,
     /// A finite feed has ended, and all of its records are committed.
     Finished,
     /// The pipeline failed with an error that a retry may resolve.
     Failed(Reason),
-    /// The sink rejected a write because it holds a different fencing token. If that token is higher, another holder
-    /// has taken over: this is not a failure, and the flow is not retried under the same epoch.
+    /// The sink rejected a write because its fencing token differs from the pipeline's. If the sink's token is higher,
+    /// another holder has taken over. A takeover is not a failure, and the flow is not retried under the same epoch.
     Fenced {
         /// The token that the sink holds.
         by: Token,
     },
-    /// When the pipeline tried to claim the fence, the sink held a token higher than any that the store has issued to
-    /// this holder. This means that the store has lost data (`COORD_STORE_REGRESSED`). The flow does not run again
-    /// until an operator restarts it.
+    /// The store has lost data (`COORD_STORE_REGRESSED`). When the pipeline tried to claim the fence, the sink's token
+    /// was higher than any token that the store has issued to this holder. The flow does not run again until an
+    /// operator restarts it.
     Regressed {
         /// The token that the sink holds.
         stored: Token,
     },
-    /// The flow was running while its node's session was unconfirmed. It was stopped because a poll of its fence found
-    /// a higher token or timed out.
+    /// The flow was stopped because a poll of its fence found a higher token or timed out. A node polls the fences of
+    /// the flows that keep running while its session is unconfirmed.
     OrphanEnded,
 }
 
@@ -83,7 +83,7 @@ pub enum Next {
     /// has ended.
     Park(Reason),
     /// Do not restart yet, because another node may have taken over. If no new holder appears within
-    /// [`SUCCESSOR_TIMEOUT`], the store has lost data; see [`regressed`].
+    /// [`SUCCESSOR_TIMEOUT`], the node concludes that the store has lost data; see [`regressed`].
     AwaitSuccessor {
         /// The token that the sink holds.
         stored: Token,
@@ -105,12 +105,12 @@ pub enum Next {
 pub fn after(exit: Exit, of: &Circumstances) -> Next {
     let ours = of.token;
     match exit {
-        // The sink's token is not higher than ours, so no other node has taken over. Instead, the sink has lost recent
-        // commits. The retry claims the fence again and reads the position that the sink has now.
+        // The sink's token is not higher than ours, so no other node has taken over. The write was rejected because the
+        // sink has lost recent commits. The retry claims the fence again and resumes from the sink's current position.
         Exit::Fenced { by } if by <= ours => Next::Retry(went_back(by, ours)),
         Exit::Fenced { by } => Next::Park(fenced(by, ours)),
-        // The sink's token has the same lineage as ours and a higher epoch, so it may belong to a legitimate new
-        // holder.
+        // The sink's token has a higher epoch than ours but the same lineage (its first component). It may therefore
+        // belong to a legitimate new holder.
         Exit::Regressed { stored }
             if of.may_have_successor && stored.lineage == ours.lineage && stored.epoch > ours.epoch =>
         {
@@ -119,7 +119,7 @@ pub fn after(exit: Exit, of: &Circumstances) -> Next {
         Exit::Regressed { stored } => Next::Regressed { stored },
         Exit::Finished => Next::Complete,
         Exit::Failed(reason) if of.stop_requested => Next::Over(Some(reason)),
-        // The pipeline noticed the unconfirmed session before the node did.
+        // The node's session is unconfirmed. The pipeline noticed this before the node's state machine did.
         Exit::Failed(reason) if reason.code == Code::LeaseDoubtful => Next::AwaitSession(reason),
         Exit::Failed(reason) if matches!(reason.code, Code::SourceEnded | Code::Incomplete) => Next::Park(reason),
         Exit::Failed(reason) => Next::Retry(reason),
@@ -133,9 +133,11 @@ pub fn after(exit: Exit, of: &Circumstances) -> Next {
 /// Returns the delay before an `http` source sends its next request, after a response has ended normally. `retry` is
 /// the delay that the upstream requested.
 ///
-/// Load balancers routinely close long streams, so the end of a response is not a failure in itself. It only counts as
-/// one if the response was short-lived, the next request would be identical, and no delay was specified. In that case,
-/// this returns `None`.
+/// Load balancers routinely close long streams, so the end of a response is usually not a failure. Returns `None`,
+/// which means a failure, only if all of these are true:
+/// - The response was short-lived.
+/// - The next request would be identical.
+/// - Neither the flow nor the upstream specified a delay.
 pub fn next_request(flow: &Document, retry: Duration, has_advanced: bool, lasted: Duration) -> Option<Duration> {
     match flow.source.http.as_ref()?.every {
         Some(every) => Some(every.0.max(retry)),
@@ -144,9 +146,11 @@ pub fn next_request(flow: &Document, retry: Duration, has_advanced: bool, lasted
     }
 }
 
-/// True if a run of the pipeline made progress, in which case the backoff from earlier failures is reset. For a flow
-/// without positions, a few rows or a short connection do not count as progress. The rows may be just an error message,
-/// or a snapshot that the upstream sends on every connection.
+/// True if a run of the pipeline made progress. Progress resets the backoff from earlier failures.
+///
+/// A flow with positions made progress if its position moved. Any other flow must have stored more than a few rows and
+/// stayed connected for a minimum time. A few rows may be just an error message, or a snapshot that the upstream sends
+/// on every connection.
 pub fn made_progress(flow: &Document, position_moved: bool, stored: u64, lasted: Duration) -> bool {
     match flow.codec.position() {
         Some(_) => position_moved,
@@ -166,15 +170,15 @@ pub fn backoff_span(failures: u32) -> Duration {
     INITIAL_BACKOFF.saturating_mul(1 << doublings).min(MAX_BACKOFF)
 }
 
-/// Returns the delay before retrying a failed fence operation or commit. The upper bound doubles with each failure, and
-/// the delay is random between half of that bound and the bound itself. The delay is short because a user is waiting,
-/// and random so that ten thousand flows do not retry at once.
+/// Returns the delay before retrying a failed fence operation or commit. The delay is a random 50–100% of a limit that
+/// doubles with each failure. It is short because a user is waiting. It is random so that ten thousand flows do not
+/// retry at once.
 pub fn urgent_backoff(before: u32, rng: &mut Rng) -> Duration {
     let span = INITIAL_URGENT_BACKOFF.saturating_mul(1 << before.min(8)).min(MAX_URGENT_BACKOFF);
     span / 2 + rng.jitter(span / 2)
 }
 
-/// Returns the reason for a flow whose sink has been claimed by another holder.
+/// Returns the reason to report when another holder has claimed a flow's sink.
 pub fn fenced(by: Token, ours: Token) -> Reason {
     Reason::new(
         Code::Fenced,
@@ -182,8 +186,8 @@ pub fn fenced(by: Token, ours: Token) -> Reason {
     )
 }
 
-/// Returns the reason for a flow that was taken over while its node's session was unconfirmed. The node detects this by
-/// finding another holder's token in the fence.
+/// Returns the reason to report when another node took over a flow while this node's session was unconfirmed. This node
+/// detects the takeover by finding the new holder's token in the fence.
 pub fn taken_over(by: Token, ours: Token) -> Reason {
     Reason::new(Code::Fenced, format!("{}: another node has taken over", fenced(by, ours).detail))
 }
@@ -198,7 +202,7 @@ fn went_back(by: Token, ours: Token) -> Reason {
     )
 }
 
-/// Returns the reason for a flow whose sink holds a fencing token that the store never issued.
+/// Returns the reason to report when a flow's sink holds a fencing token that the store never issued.
 pub fn regressed(stored: Token, ours: Token) -> Reason {
     Reason::new(
         Code::CoordStoreRegressed,

@@ -12,7 +12,7 @@ use crate::{
 /// An action that the runtime must perform for the node. The state machine itself performs no I/O.
 #[derive(Clone, Debug)]
 pub enum Effect {
-    /// Open a session, taking over this node's previous session if its process is provably dead.
+    /// Open a session. If this node's previous process is known to be dead, take over that process's session.
     OpenSession,
     /// Renew the session, and record the time at which the request was sent.
     Renew(SessionId),
@@ -20,9 +20,11 @@ pub enum Effect {
     ReopenInbox,
     /// The session is now valid until this time.
     Validity(Moment),
-    /// Start the flow's pipeline under this fencing token. The result is an [`Input::Exited`](super::Input::Exited).
-    /// While the pipeline runs, also raise the fence in each of the flow's former sinks that an earlier holder may
-    /// still be writing to.
+    /// Start the flow's pipeline under this fencing token. When the pipeline ends, the runtime reports an
+    /// [`Input::Exited`](super::Input::Exited).
+    ///
+    /// An earlier holder may still be writing to a sink that the flow used before. While the pipeline runs, raise the
+    /// fence in those sinks too.
     Start(FlowId, Token, Arc<InboxOrder>, FencedBefore),
     /// Stop a pipeline, either committing or discarding the records that it has read.
     Halt {
@@ -30,7 +32,7 @@ pub enum Effect {
         flow: FlowId,
         /// The fencing token under which the pipeline runs.
         token: Token,
-        /// Whether to commit the records that were already read before stopping.
+        /// Whether the pipeline commits the records that it has already read, and only then stops.
         flush: bool,
         /// The deadline at which the pipeline is aborted.
         by: Moment,
@@ -38,23 +40,24 @@ pub enum Effect {
     /// Exit the process immediately. This flow's pipeline is blocking its thread and cannot be stopped, and the flow
     /// must not have two readers.
     Abort(FlowId),
-    /// Raise the fence to this token without running the flow. Do this in the current sink, and in each former sink
-    /// that an earlier holder may still be writing to.
+    /// Raise the fence in the flow's sink to this token, without running the flow. If an earlier holder may still be
+    /// writing to a sink that the flow used before, raise the fence there too.
     CloseFence(FlowId, Token, Arc<InboxOrder>, FencedBefore),
-    /// Assign the flow to the next holder, which the inbox order names. This is a single commit, which only succeeds if
-    /// the order is still at this revision. The commit also records which earlier writers can no longer write.
+    /// Assign the flow to the next holder, who is named in the [`InboxOrder`]. This takes a single commit, which
+    /// succeeds only if the `InboxOrder` is still at the given revision. The commit also records which earlier holders
+    /// can no longer write to a sink.
     HandOver(FlowId, Arc<InboxOrder>, Revision, FencedBefore),
     /// Release the flow. No node runs it until the coordinator assigns it again.
     Release(FlowId, Arc<InboxOrder>, Revision, FencedBefore),
-    /// Release the flow so that its next assignment can have a higher fencing token than the given one. The sink holds
-    /// the given token, which is higher than this cluster would otherwise issue, and an operator has confirmed that
-    /// nothing runs under it any more. The result is reported in the same way as for [`Effect::Release`].
+    /// Release the flow so that its next assignment gets a fencing token above the given one. The given token was found
+    /// in the sink, and is higher than the token that this cluster would normally issue. An operator has confirmed that
+    /// no node uses the given token any more. The result is reported in the same way as for [`Effect::Release`].
     ReleaseAbove(FlowId, Arc<InboxOrder>, Revision, FencedBefore, Token),
-    /// Record in the assignment which earlier writers can no longer write, because only this node knows that. The node
-    /// does not wait for the result.
+    /// Update the assignment to show which of the flow's earlier holders can no longer write to a sink. Only this node
+    /// has that information. The node does not wait for the result.
     RecordFenced(FlowId, Arc<InboxOrder>, Revision, FencedBefore),
-    /// Mark the feed as complete in the flow record. The flow is then stopped in the usual way. The result is an
-    /// `Input::Committed`.
+    /// Mark the feed as complete in the flow record. The runtime reports the result as an `Input::Committed`. The flow
+    /// is then stopped in the usual way.
     Complete(FlowId, Arc<InboxOrder>, Revision),
     /// Release the flow and write its stop record.
     Conclude {
@@ -62,18 +65,19 @@ pub enum Effect {
         flow: FlowId,
         /// Whether the flow is now suspended or terminated.
         outcome: Outcome,
-        /// No write under this token or a lower one can reach the sink any more.
+        /// The fencing token that has been fenced off. The sink can no longer receive writes under this token or a
+        /// lower one.
         token: Token,
         /// Whether the stop was forced without the sink's confirmation.
         forced: bool,
-        /// The inbox order that requested the stop.
+        /// The entry in the node's inbox that requested the stop.
         order: Arc<InboxOrder>,
-        /// The revision of the inbox order.
+        /// The store revision of `order`.
         revision: Revision,
     },
     /// Read the fences of these flows, with one query per sink.
     ReadFences(Vec<(FlowId, Arc<InboxOrder>)>),
-    /// Mark the node as leaving in its record.
+    /// Update the node's record in the store to show that the node is leaving.
     MarkLeaving(SessionId),
     /// Close the session now, because the node has no flows left.
     CloseSession(Option<SessionId>),

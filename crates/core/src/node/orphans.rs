@@ -1,7 +1,7 @@
-//! Polls the fences of orphans, which are flows that keep running while the node's session is unconfirmed.
+//! Polls the fences of orphans. An orphan is a flow that keeps running while the node's session is unconfirmed.
 //!
-//! Without polling, a low-traffic feed could keep two readers: a pipeline that has no records never commits, so it
-//! would never learn that it has been fenced off.
+//! Without polling, two nodes could keep reading the same low-traffic feed. A pipeline that receives no records never
+//! commits, so it would never find out that it has been fenced off.
 
 use std::sync::Arc;
 
@@ -45,7 +45,8 @@ impl NodeMachine {
         })
     }
 
-    /// Stops each flow that is running on an unconfirmed session if its sink has not responded to a fence poll in time.
+    /// Stops each flow whose sink has not responded to a fence poll in time. This applies only to flows that keep
+    /// running while the node's session is unconfirmed.
     fn stop_timed_out_orphans(&mut self, now: Moment) {
         let silent = self.orphans().filter(|(_, _, local)| now.since(local.last_fence_response) >= FENCE_POLL_TIMEOUT);
         let silent: Vec<FlowId> = silent.map(|(flow, ..)| flow.clone()).collect();

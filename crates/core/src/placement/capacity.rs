@@ -1,6 +1,6 @@
 //! Checks a plan against the capacity that is free right now. The planner counts a moving flow only against its target
-//! node. This module also counts it against its current node, so that a full node receives no new flow until an old one
-//! has actually left.
+//! node. This module also counts the flow against its current node. As a result, a full node receives no new flow until
+//! one of its flows has actually left.
 
 use std::collections::{HashMap, HashSet};
 
@@ -15,8 +15,7 @@ use crate::{
 /// The moves of a plan, split by whether their target has capacity now. Both lists keep the plan's order.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Fitting<'m> {
-    /// The moves that can be made now, because their targets have capacity even before any flow has left its current
-    /// node.
+    /// The moves that can be made now. Their target nodes have enough capacity without waiting for any flow to leave.
     pub now: Vec<&'m Move>,
     /// The moves that must wait for another flow to leave their target node.
     pub later: Vec<&'m Move>,
@@ -30,8 +29,8 @@ impl<'m> Fitting<'m> {
     }
 }
 
-/// Splits `moves` into those that fit now and those that must wait. `written` returns a flow's assignment if one has
-/// been sent to the store but is not in the cluster state yet.
+/// Splits `moves` into those whose target node has capacity now and those that must wait. `written` looks up a flow's
+/// pending assignment: one that was sent to the store but is not in `cluster_state` yet.
 pub fn fitting<'p, 'm>(
     cluster_state: &'p ClusterState,
     written: impl Fn(&FlowId) -> Option<&'p Assignment>,
@@ -86,8 +85,8 @@ impl<'p> Capacity<'p> {
     }
 }
 
-/// Returns the live nodes on which an assignment uses capacity: the holder, even if it is stopping or handing over, and
-/// the target of a handover.
+/// Returns the live nodes whose capacity an assignment uses. The holder counts, even while it stops or hands over the
+/// flow. During a handover, the target node counts too.
 fn weighs_on<'p>(cluster_state: &ClusterState, assignment: &'p Assignment) -> impl Iterator<Item = &'p NodeName> {
     let reads = assignment.is_active() && assignment.purpose == Purpose::Run;
     let next = match &assignment.phase {

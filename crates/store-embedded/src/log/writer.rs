@@ -18,8 +18,8 @@ pub enum WriterMode {
     /// Disk I/O runs on threads. The log has a dedicated thread, which writes one transaction per batch.
     #[default]
     Thread,
-    /// For simulators only, where threads would break determinism but writes must still take time. The log is written
-    /// by an async task, which sleeps before each batch for the time set by
+    /// The log is written by an async task. This mode is for simulators only, where threads would break determinism. To
+    /// simulate disk latency, the task sleeps before each batch for the time set by
     /// [`LogBackend::with_delay`](super::disk::LogBackend::with_delay). Other I/O runs inline in the caller. A real
     /// server in this mode would block during disk I/O.
     Task,
@@ -111,7 +111,7 @@ fn drain(first: Write, queue: &mut mpsc::Receiver<Write>) -> Vec<Write> {
 struct WriterTask {
     disk: Option<Disk>,
     dir: Option<DataDir>,
-    /// The encoded latest commit index, if it has not been written yet.
+    /// The latest Raft commit index in encoded form, or `None` if it is already on disk.
     committed: Option<Vec<u8>>,
     fatal: FatalHook,
 }
@@ -127,7 +127,7 @@ impl WriterTask {
         let must_write = stops || batch.iter().any(|write| !matches!(write, Write::Committed { .. }));
         let result = if must_write { self.commit(&batch) } else { Ok(()) };
         if stops {
-            // Close the file before responding, because the caller may reopen it immediately.
+            // Close the log file before confirming the stop, because the caller may reopen the file immediately.
             self.disk = None;
             self.dir = None;
         }

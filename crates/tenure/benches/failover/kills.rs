@@ -10,11 +10,11 @@ use crate::{
     support::cluster::{NodeKind, TIMEOUT},
 };
 
-/// If a feed has no reader for longer than this, the failover must have waited for the session to expire (5 s) instead
-/// of being triggered by failure detection.
+/// The threshold for detecting a slow failover. If a feed has no reader for longer, the failure was not detected
+/// directly, and the failover must have waited for the session to expire (5 s).
 const LEASE_WAIT_THRESHOLD: Duration = Duration::from_secs(2);
-/// The longest time that a feed may have no reader, as a multiple of the time measured with the baseline reconnect
-/// loop. A node needs this margin because it does other work while it reconnects.
+/// Maximum ratio of a feed's time without a reader to the baseline time. The baseline is measured with a client that
+/// does nothing but reconnect. A node is allowed longer because it has other work to do.
 const MAX_GAP_FACTOR: f64 = 1.3;
 /// Additional time allowed for detecting the failure, planning, and committing the new assignments.
 const MAX_EXTRA_DELAY: Duration = Duration::from_millis(20);

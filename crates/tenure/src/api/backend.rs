@@ -1,8 +1,9 @@
-//! The only boundary between the API and the rest of the node: everything that the API can read or change. The API does
-//! not depend on a store engine or on the runtime; an implementation of [`Backend`] depends on both.
+//! The only boundary between the API and the rest of the node. It defines everything that the API can read or change.
+//! The API does not depend on a store engine or on the runtime; an implementation of [`Backend`] depends on both.
 //!
-//! Reads never wait, because [`Backend::read_model`] is local to this node. A change commits to the store and returns
-//! only once the read model has reached that commit, so a client always reads its own writes.
+//! Reads never wait, because they use [`Backend::read_model`], this node's local view of the cluster. A change is
+//! committed to the store, and the call returns only when the local view includes that commit. A client therefore
+//! always reads its own writes.
 
 use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
@@ -96,19 +97,20 @@ pub trait CatalogBackend: Send + Sync {
     fn change_catalog(&self, name: CatalogName, change: CatalogChange)
     -> BoxFuture<'_, Result<Revision, BackendError>>;
 
-    /// Seals the secrets of these flows as an apply would, so that a dry run can compare them with the stored flows. If
-    /// the keys are unavailable, the specs are left unchanged.
+    /// Seals the secrets in `specs` in the same way as applying the flows would. A dry run can then compare `specs`
+    /// with the stored flows. If the sealing keys are unavailable, `specs` is left unchanged.
     fn seal_for_comparing<'a>(&'a self, specs: &'a mut [Spec]) -> BoxFuture<'a, ()>;
 
     /// Generates a new sealing key and encrypts the secrets of every flow and catalog with it. Returns the number of
-    /// flows and catalogs. With `force`, discards any old key that this node's cluster secrets cannot decrypt.
+    /// flows and catalogs. With `force`, discards any old sealing key that this node cannot decrypt with its cluster
+    /// secrets.
     fn rekey(&self, force: bool) -> BoxFuture<'_, Result<usize, BackendError>>;
 }
 
 /// The operations that the dataspace data plane needs from a server.
 pub trait TransferBackend: Backend {
-    /// Executes a control plane's request for the transfer that runs as `flow`. If the request stops the transfer,
-    /// waits up to `stop_timeout` for the stop to be confirmed.
+    /// Executes a request from a dataspace control plane. `flow` is the flow that runs the transfer. If the request
+    /// stops the transfer, waits up to `stop_timeout` for the stop to be confirmed.
     fn signal(
         &self,
         flow: FlowId,
@@ -122,10 +124,10 @@ pub trait TransferBackend: Backend {
 pub struct SignalOutcome {
     /// The state of the transfer after the request.
     pub state: TransferState,
-    /// The transfer's profile.
+    /// The name of the transfer's profile.
     pub profile: String,
-    /// The token that a provider must present when it sends data to this consumer. Set only if the response must
-    /// include the consumer's data address.
+    /// The access token that the transfer's provider must present when it sends data to this cluster, the consumer. Set
+    /// only if the response to the control plane must include the consumer's data address.
     pub token: Option<String>,
 }
 
@@ -139,7 +141,7 @@ pub enum SignalError {
     /// The request to stop the transfer is committed to the store, but the transfer is not yet confirmed to have
     /// stopped.
     StopPending,
-    /// The store is not responding. Retrying the request reveals whether it took effect.
+    /// The store is not responding, so the request may or may not have taken effect. Retry the request to find out.
     Unavailable,
 }
 
@@ -148,8 +150,8 @@ pub enum SignalError {
 pub enum CatalogChange {
     /// Read the catalog's rows now.
     Read,
-    /// Approve changes that the catalog is holding back: either flow removals, or the updates after a failed wave. The
-    /// digest identifies exactly which ones.
+    /// Approve changes that the catalog is holding back. These are either flow removals, or the updates that remain
+    /// after a failed wave. The digest identifies the exact list of changes to approve.
     Approve(ListDigest),
     /// Remove the catalog.
     Remove {
@@ -254,7 +256,7 @@ pub enum BackendError {
     OlderNode(Unread),
     /// The flow is managed by this catalog. Nothing was changed.
     Owned(CatalogName),
-    /// The flow, or its ID, belongs to a dataspace control plane. Nothing was changed.
+    /// The flow is managed by a dataspace control plane, or its ID is reserved for such flows. Nothing was changed.
     Transfer,
     /// A catalog's source did not return a complete list. Nothing was changed.
     Unreadable(String),
@@ -374,8 +376,8 @@ pub struct PlannedMove {
     pub to: Option<NodeName>,
     /// A human-readable explanation of the move, for example that it evens out the load.
     pub why: String,
-    /// Whether the move must wait for other flows to leave the target node. If full nodes are waiting for each other,
-    /// the coordinator starts one of the moves anyway.
+    /// Whether the move must wait for other flows to leave the target node. If the moves between full nodes all block
+    /// each other, the coordinator breaks the deadlock by starting one of them anyway.
     pub waits_for_room: bool,
 }
 
@@ -390,10 +392,10 @@ pub struct ApiSettings {
     /// The identity derived from the cluster secret, if there is one. Unless the API is bound to loopback, callers must
     /// present an API token signed with that secret.
     pub identity: Option<Arc<Identity>>,
-    /// The directors that a node advertises to.
+    /// The directors to which this node sends its advertisements.
     pub directors: watch::Sender<DirectorsView>,
     /// The `ingest` flows that run on this node.
     pub inlets: Inlets,
-    /// The health information that the readiness check uses in addition to the state of the node's session.
+    /// This node's health. The readiness check uses it together with the state of the node's session.
     pub health: NodeHealth,
 }

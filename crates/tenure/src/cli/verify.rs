@@ -75,15 +75,15 @@ pub(super) struct Verify {
     /// Check the PostgreSQL or MongoDB database whose connection string is in this file.
     #[arg(long, value_name = "PATH", help_heading = "Selecting sinks")]
     url_file: Option<String>,
-    /// Check only this table. Without flow documents, this names the table whose rows are checked.
+    /// Check only this table. If no flow documents are given, use this option to name the table whose rows are checked.
     #[arg(long, value_name = "TABLE", help_heading = "Selecting rows")]
     table: Option<String>,
-    /// The column that numbers each feed's records consecutively. A gap or a duplicate in it is a violation, unless the
-    /// flow document explains it.
+    /// The column that numbers each feed's records consecutively. A missing or duplicate number is a violation, unless
+    /// the flow document's settings account for it.
     #[arg(long, value_name = "COLUMN", conflicts_with = "mode", help_heading = "Selecting rows")]
     sequence: Option<String>,
-    /// The column that identifies each row's flow, if several flows share a table. It must contain the flow's ID or one
-    /// of its params.
+    /// The column that shows which flow wrote each row, if several flows share a table. The column must contain the
+    /// flow's ID or the value of one of the flow's params.
     #[arg(long, value_name = "COLUMN", conflicts_with = "mode", help_heading = "Selecting rows")]
     per: Option<String>,
     /// Also compare each fence with the flow's current holder, as reported by the cluster (see --server).
@@ -197,15 +197,16 @@ impl Verify {
     }
 }
 
-/// Maximum number of times to query the cluster again if the server's view may be behind the sink.
+/// Maximum number of times to repeat the cluster query when its result seems older than the data in the sink.
 const MAX_CLUSTER_RETRIES: usize = 3;
 const CLUSTER_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Compares a snapshot of a sink with the cluster's state, which is queried both before and after the snapshot.
+/// Compares a snapshot of a sink with the cluster's state. The cluster is queried before and after the snapshot is
+/// taken.
 ///
-/// A flow that was running in the first query must have claimed its fence in the snapshot. Every claim in the snapshot
-/// must appear in the second query. A server may lag slightly behind the sink, so the second query is retried if a
-/// claim is missing.
+/// If the first query shows a flow as running, the snapshot must show that the flow has claimed its fence. Every claim
+/// in the snapshot must also appear in the second query's result. The queried server may lag slightly behind the sink,
+/// so the second query is retried if a claim is missing.
 async fn compare_with_cluster(
     client: &Client,
     sink: &OpenSink,
@@ -262,7 +263,7 @@ fn summarise<'f>(findings: impl IntoIterator<Item = &'f Finding>) -> String {
     }
 }
 
-/// Describes a sink without connecting to it, so that printing a script needs no connection.
+/// Describes a sink without connecting to it, so that SQL scripts can be printed without a database connection.
 fn about(database: &Database) -> String {
     let (kind, url) = match database {
         Database::Sqlite(path) => return format!("sqlite {path}"),

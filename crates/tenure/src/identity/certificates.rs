@@ -69,8 +69,8 @@ impl CertificateFiles {
         hasher.finish()
     }
 
-    /// Returns when the files stop being usable, in Unix seconds. That is when any certificate in the node's chain has
-    /// expired, or when all trusted authorities have expired, whichever comes first.
+    /// Returns the time at which the certificate files stop being usable, in Unix seconds. This happens as soon as one
+    /// certificate in the node's chain has expired, or all trusted CA certificates have expired.
     pub(super) fn expires(&self) -> Option<u64> {
         let ends = |file: &PathBuf| {
             let all = pem::certificates("", &file.display().to_string()).unwrap_or_default().into_iter();
@@ -98,8 +98,8 @@ impl CertificateFiles {
             roots.add(certificate)?;
         }
         let roots = Arc::new(roots);
-        // Verify this node's own certificate now. If it is invalid, other nodes will reject it, and without this check
-        // the reason would appear only in their logs.
+        // Verify this node's own certificate now. Other nodes would reject an invalid certificate, and without this
+        // check the error would appear only in their logs.
         let own = pem::certificates("tls-cert", &cert)?;
         let verifier =
             WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider)).build()?;
@@ -122,8 +122,8 @@ impl CertificateFiles {
     }
 }
 
-/// Selects the API certificate: the one derived from the secret for nodes and the `tenure` command, and the operator's
-/// for all other clients.
+/// Selects which certificate the API presents to a client. Nodes and the `tenure` command get the certificate derived
+/// from the cluster secret. All other clients get the operator's certificate.
 #[derive(Debug)]
 struct ApiCertResolver {
     to_members: Arc<dyn ResolvesServerCert>,
@@ -137,8 +137,8 @@ impl ResolvesServerCert for ApiCertResolver {
     }
 }
 
-/// Accepts only client certificates that are valid for `peer.tenure`, because a company's authority also signs
-/// certificates for many other purposes.
+/// Accepts only client certificates that are valid for the name `peer.tenure`. A trusted signature is not enough,
+/// because a company's certificate authority also signs certificates for many other purposes.
 #[derive(Debug)]
 struct PeerVerifier(Arc<dyn ClientCertVerifier>);
 

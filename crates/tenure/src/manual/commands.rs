@@ -4,7 +4,8 @@ use clap::{Arg, Command};
 
 use super::{anchor, prose, table};
 
-/// Renders the global options, a list of all commands, and a section for each. `root` must have been built.
+/// Renders the global options, a list of all commands, and a section for each command. Call clap's `Command::build` on
+/// `root` first.
 pub(crate) fn commands(root: &Command) -> String {
     let all = descendants(root);
     let entry = |command: &&Command| {

@@ -17,7 +17,7 @@ const MAX_STATEMENTS: usize = 20_000;
 
 /// A command that failed.
 pub(super) struct FailedCommand {
-    /// The index of the command's first write.
+    /// The index in `writes` of the first write that the failed command contained.
     pub(super) offset: usize,
     pub(super) error: Error,
 }

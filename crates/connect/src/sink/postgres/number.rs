@@ -24,8 +24,8 @@ pub(super) fn whole(text: &str) -> Option<i64> {
     })
 }
 
-/// Parses a `double precision` value. Like the server, this rejects a number that is out of range, where Rust's parser
-/// would return infinity or zero. Infinity is accepted only if it is spelled out.
+/// Parses a `double precision` value. A number that is out of range is rejected, as in PostgreSQL. (Rust's parser would
+/// return infinity or zero.) Infinity is accepted only if it is spelled out.
 pub(super) fn double(text: &str) -> Option<f64> {
     let number: f64 = text.parse().ok()?;
     if number.is_normal() {
@@ -44,8 +44,13 @@ pub(super) fn single(number: f64) -> Option<f32> {
     kept.then_some(short)
 }
 
-/// Appends a decimal number in the binary format of `numeric`: the number of four-digit groups, the weight of the first
-/// group as a power of 10,000, the sign, the number of digits shown after the point, and then the groups.
+/// Appends a decimal number to `out` in the binary format of PostgreSQL's `numeric`. The format has these parts, in
+/// order:
+/// - the number of four-digit groups
+/// - the weight of the first group, as a power of 10,000
+/// - the sign
+/// - the number of digits shown after the decimal point
+/// - the groups
 pub(super) fn numeric(text: &str, out: &mut Vec<u8>) -> Option<()> {
     let (negative, size) = match text.as_bytes() {
         [b'-', ..] => (true, &text[1..]),
@@ -73,7 +78,8 @@ pub(super) fn numeric(text: &str, out: &mut Vec<u8>) -> Option<()> {
     };
     let point = mantissa.bytes().position(|b| b == b'.');
     let (whole, fraction) = point.map_or((mantissa, ""), |at| (&mantissa[..at], &mantissa[at + 1..]));
-    // `first` is the power of ten of the first digit. Its group is padded with leading zeros.
+    // `first` is the power of ten of the first digit. Digits are encoded in groups of four, and the first group is
+    // padded with leading zeros.
     let first = i32::try_from(whole.len()).ok()?.checked_add(power)?.checked_sub(1)?;
     let scale = i32::try_from(fraction.len()).ok()?.checked_sub(power)?.max(0);
     let weight = i16::try_from(first.div_euclid(4)).ok()?;
@@ -103,8 +109,8 @@ pub(super) fn numeric(text: &str, out: &mut Vec<u8>) -> Option<()> {
     Some(())
 }
 
-/// Maximum total number of digits in a `numeric`. This is far fewer than the server allows, but more than any feed
-/// sends. `MAX_NUMERIC_SCALE` is the server's limit on digits after the decimal point.
+/// Maximum total number of digits in a `numeric`. PostgreSQL allows far more, but no feed sends numbers this long. The
+/// next constant, `MAX_NUMERIC_SCALE`, is PostgreSQL's limit on digits after the decimal point.
 const MAX_NUMERIC_DIGITS: usize = 16_000;
 const MAX_NUMERIC_SCALE: i32 = 16_383;
 

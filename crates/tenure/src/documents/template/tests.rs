@@ -3,7 +3,7 @@ use serde_json::{Value, json};
 use super::*;
 use crate::documents::LoadedDocuments;
 
-/// Returns a catalog whose template has these keys in addition to, or instead of, the default ones.
+/// Returns a test catalog. `keys` are added to its default template, and replace any default keys with the same names.
 fn catalog(keys: Value) -> Value {
     let mut flow = json!({
         "id": "c.${id}", "params": { "key": "${key|none}" }, "source": { "tcp": { "address": "${host|h}:${port|9001}" } },
