@@ -309,9 +309,9 @@ impl NodeMachine {
         }
     }
 
-    /// Handles a flow that has reached the front of the start queue. An idle flow is started. A running flow is
-    /// stopped, so that it restarts with its new configuration. Returns false if the flow no longer needs to start or
-    /// restart.
+    /// Handles a flow that has reached the front of the start queue. A flow that is waiting to start is started. A
+    /// running flow is stopped, so that it restarts with its new configuration. Returns false if the flow no longer
+    /// needs to start or restart.
     fn use_turn(&mut self, now: Moment, flow: &FlowId) -> bool {
         let DesiredStage::Run(order, _) = self.desired_stage(flow) else { return false };
         let Some(mut local) = self.flows.remove(flow) else { return false };
