@@ -41,8 +41,8 @@ pub fn raise_limit() {
     let _best_effort = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
 }
 
-/// Returns the open file limit from before it was raised, for use in child processes. Some programs fail with
-/// descriptors above 1,024 (`select`), and others close every descriptor number up to the limit.
+/// Returns the original open file limit, which child processes should use. A raised limit harms some programs: `select`
+/// fails with descriptors above 1,024, and some programs close every descriptor number up to the limit.
 pub(crate) fn inherited_limit() -> Option<Rlimit> {
     INHERITED.get().copied()
 }
@@ -79,8 +79,8 @@ pub(crate) fn room_for(files: u64) -> Result<DescriptorReservation, Reason> {
     let room = DescriptorReservation(files);
     let Some(limit) = getrlimit(Resource::Nofile).current else { return Ok(room) };
     let reserve = reserve(limit);
-    // One free descriptor number does not prove that the following numbers are free, so open one test socket for each
-    // file.
+    // Open one temporary socket for each file that is needed. One socket would not be enough, because the descriptor
+    // numbers after it may be in use.
     let probes: io::Result<Vec<UnixDatagram>> = (0..files).map(|_| UnixDatagram::unbound()).collect();
     let is_free = match probes {
         Ok(probes) => probes.iter().map(number).max().unwrap_or(0) + kept < limit - reserve,

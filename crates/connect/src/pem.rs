@@ -39,7 +39,8 @@ pub fn own(
         Err(rustls::Error::InconsistentKeys(InconsistentKeys::KeyMismatch)) => {
             Err(format!("{key_name} {key} is not the key of {cert_name} {certificate}"))
         }
-        // rustls cannot compare a key with a version 1 certificate, so that check is left to the server.
+        // Accept any other result. rustls cannot check whether a key matches an X.509 version 1 certificate, so the
+        // server has to detect such a mismatch.
         _ => Ok(own.into()),
     }
 }

@@ -23,9 +23,9 @@ use crate::{
 /// This server's cached knowledge of the lease rows.
 #[derive(Default)]
 pub(crate) struct LeaseCache {
-    /// The tag that this server last wrote to each lease's row.
+    /// For each lease, the tag (version marker) that this server last wrote to the lease's row.
     tags: Mutex<BTreeMap<LeaseId, u64>>,
-    /// The servers through which leases were renewed, as of the last poll.
+    /// The servers that were renewing leases when the lease rows were last polled.
     servers: Mutex<BTreeSet<ServerLease>>,
 }
 
@@ -55,8 +55,8 @@ pub async fn servers(driver: Arc<dyn Driver>, scale: TimeoutScale) -> Result<BTr
     Ok(lease_tags(driver, scale).await?.into_keys().collect())
 }
 
-/// Returns the servers named in the lease rows, each with the tags of those rows. Every renewal gives a row a new tag.
-/// To find out whether a server is alive, call this twice and check whether the server has a new tag.
+/// Returns the tags of the lease rows, grouped by the server that each row names. A tag is a value that changes with
+/// every renewal. To find out whether a server is alive, call this twice and check whether the server has a new tag.
 ///
 /// # Errors
 /// Fails if the database does not respond in time.
@@ -90,8 +90,8 @@ impl Journal {
         let lease = reply
             .granted()
             .ok_or_else(|| Unavailable { why: "the store's reply to a lease request contains no lease".to_owned() })?;
-        // A failure here is harmless. The lease only lasts longer, because its TTL does not start until some server
-        // creates the row.
+        // Failing to create the lease's row is harmless, because a later poll or renewal creates it. The lease then
+        // lasts slightly longer, because its TTL starts only once the row exists.
         if let Err(failed) = self.mark_alive(lease, If::Absent).await {
             debug!("cannot create the row for {lease}: {failed}; a later poll or renewal will create it");
         }
@@ -116,15 +116,15 @@ impl Journal {
             if self.mark_alive(lease, condition).await.map_err(unavailable)? {
                 break;
             }
-            // The condition failed, so the lease was renewed through another server or has expired.
+            // The conditional write failed. Either another server has renewed the lease, or the lease has expired.
             if Instant::now() >= deadline {
                 return Err(Unavailable {
                     why: format!("cannot renew {lease}: other servers are renewing it at the same time"),
                 });
             }
         }
-        // Check the log too, because the lease may have been revoked. A successful renewal must also return a revision
-        // that covers every previously acknowledged commit.
+        // Also catch up with the log, for two reasons. The lease may have been revoked there. A successful renewal must
+        // also return a revision that includes every commit acknowledged so far.
         Ok(self.revision_if_alive(lease).await?.map_or(Renewal::Gone, |committed| Renewal::Alive { committed }))
     }
 

@@ -7,10 +7,11 @@ use tenure_store::state::{Command, Reply, StoreState};
 
 use crate::entry::{Entry, decode};
 
-/// Number of recent entries whose tags are remembered. A read from a lagging database replica can be told apart from a
-/// real loss only while the tag of the missing entry is remembered.
+/// Number of recent log entries whose tags (unique IDs) are remembered. When an entry seems to be missing, the tags
+/// show whether the database lost it or a database replica is merely lagging.
 const MAX_RECENT_TAGS: usize = 1_000;
-/// Number of entries after which an incomplete set of pieces is discarded, because its writer is not going to finish.
+/// Maximum number of log entries to wait for the remaining parts of a command that was split across entries. After
+/// that, the writer is assumed to have given up, and the parts are discarded.
 const MAX_PIECE_AGE_ENTRIES: u64 = 10_000;
 
 /// Identifies an entry by its position in the log and its tag. The tag distinguishes it from any other entry that was
@@ -27,13 +28,13 @@ pub(crate) struct Replica {
     pub(crate) cluster: u128,
     /// The last applied entry, or `None` if no entry has been applied.
     pub(crate) last: Option<Mark>,
-    /// Set during recovery from lost commits. The value is the earliest time, in Unix seconds, that may be passed to
-    /// `StoreState::restore`. No client is served while this is set.
+    /// Set while the store is recovering from lost commits. No client is served during that time. The value is the
+    /// minimum clock value to pass to `StoreState::restore`, in Unix seconds.
     pub(crate) suspended: Option<u64>,
     /// The tags of the most recent entries, oldest first.
     recent: VecDeque<u64>,
-    /// The pieces of split commands whose final entry has not been applied yet, by ID. Each value is the log position
-    /// of the first piece and the bytes received so far.
+    /// Partly received commands that were split across several log entries, keyed by ID. Each value holds the log
+    /// position of the first part, and the bytes received so far.
     pieces: BTreeMap<u64, (u64, Vec<u8>)>,
     pub(crate) state: StoreState,
 }
@@ -45,7 +46,7 @@ pub(crate) enum Continuation {
     Follows,
     /// The last applied entry is gone but later entries exist. Other servers have advanced and trimmed the log.
     Trimmed,
-    /// The last applied entry is missing, and trimming cannot explain that.
+    /// The last applied entry is missing from the log, and was not removed by trimming. The database has lost it.
     Lost,
 }
 
@@ -55,13 +56,14 @@ impl Replica {
         self.last.map_or(0, |last| last.at + 1)
     }
 
-    /// Returns the position to read from. This is the last applied entry, so that the read verifies that the entry
-    /// still exists.
+    /// Returns the log position to read from. The read starts at the last applied entry, rather than after it, to
+    /// verify that this entry still exists.
     pub(crate) fn resume_from(&self) -> u64 {
         self.last.map_or(0, |last| last.at)
     }
 
-    /// Classifies rows read from [`Replica::resume_from`], given the first of them.
+    /// Determines whether the rows read from the log continue from this replica's last applied entry. `first` is the
+    /// first row found at or after [`Replica::resume_from`].
     pub(crate) fn continuation(&self, first: Option<Mark>) -> Continuation {
         match (self.last, first) {
             (None, None) => Continuation::Follows,
@@ -92,7 +94,8 @@ impl Replica {
             }
             Entry::PiecesComplete { of, length } => {
                 let joined = self.pieces.remove(&of).filter(|(_, bytes)| bytes.len() == length);
-                // If the pieces cannot be reassembled, every server skips these commands.
+                // These commands were split across several log entries. If the parts cannot be reassembled, every
+                // server skips the commands, so the replicas stay identical.
                 if let Some(Ok(Entry::Commands(commands))) = joined.map(|(_, bytes)| decode(&bytes)) {
                     return commands.into_iter().map(|command| self.state.apply(command)).collect();
                 }
@@ -110,8 +113,8 @@ impl Replica {
         back.and_then(|back| self.recent.iter().rev().nth(back)) == Some(&mark.tag)
     }
 
-    /// Whether this replica's revision or ID counters have advanced beyond everything that another state issued.
-    /// `clock` is the other state's `StoreState::min_restore_clock`.
+    /// Whether this replica's revision or ID counters are ahead of every value that another copy of the store has
+    /// issued. `clock` is the result of `StoreState::min_restore_clock` for that copy.
     pub(crate) fn is_beyond(&self, clock: u64) -> bool {
         self.state.min_restore_clock() > clock
     }

@@ -5,35 +5,38 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{BadRow, ChangedFields, Listing, MIN_TOLERATED, Owner, waves::interrupts};
 use crate::{cluster_state::ClusterState, flow::Document, id::FlowId, record::Flow};
 
-/// If more than one row in this many is bad, the template or the source is probably at fault rather than the rows.
+/// Threshold for the share of bad rows in a catalog: one in five. Above it, the catalog's template or source is
+/// probably at fault, rather than individual rows.
 const BAD_ONE_IN: usize = 5;
-/// The template and the source are considered correct as long as nearly all existing flows still have a good row. At
-/// most one flow in this many may lack one.
+/// Threshold for the share of existing flows that have no valid catalog row: one in ten. Up to this share, the
+/// catalog's template and source are assumed to be correct.
 const LOST_ONE_IN: usize = 10;
 
-/// The changes that are needed as a result of one read. Rows whose flows are already up to date are only counted.
+/// The changes needed to make the flows match one read of a catalog. Rows whose flows are already up to date are
+/// counted but not listed.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Survey {
     /// How many rows there are, bad ones included.
     pub rows: usize,
-    /// Rows without a flow, or whose flow is being removed.
+    /// The rows that need a new flow, because their flow does not exist or is being removed.
     pub new: BTreeMap<FlowId, Box<Document>>,
-    /// Rows whose flow has a different document, or is to be adopted.
+    /// The rows whose existing flow must be updated. Either the flow's document has changed, or the catalog is taking
+    /// ownership of the flow.
     pub changed: BTreeMap<FlowId, Box<Document>>,
-    /// Bad rows, which leave their flows unchanged.
+    /// The catalog's invalid rows. Their flows are left unchanged.
     pub bad: Vec<BadRow>,
-    /// Flows of the catalog without a row.
+    /// The catalog's flows that no longer have a row in the catalog.
     pub missing: Vec<FlowId>,
     /// How many flows the catalog has.
     pub owned: usize,
-    /// Notices for the user about the list as a whole.
+    /// Notices for the user that concern the whole catalog rather than one row.
     pub notices: Vec<String>,
     /// For each change that would interrupt a running flow, the document fields that it changes.
     pub(super) fields: BTreeMap<FlowId, ChangedFields>,
-    /// Rows whose flows belong to another catalog, with the document if the row is otherwise good. They count as bad
-    /// rows until the flow is handed over.
+    /// The rows whose flows belong to another catalog. These rows count as bad until the flow is handed over. The value
+    /// is the row's flow document, or `None` if the row is also invalid.
     pub(super) claimed: BTreeMap<FlowId, Option<Box<Document>>>,
-    /// How many of the catalog's flows have a good row.
+    /// The number of the catalog's existing flows that still have a valid row.
     intact: usize,
 }
 
@@ -73,8 +76,8 @@ impl Survey {
         survey
     }
 
-    /// Returns an error message if the whole read must be rejected. This guards against a wrong template or a wrong
-    /// list of rows, not against errors in individual rows.
+    /// Returns an error message if so many catalog rows are bad that none should be applied. This detects a wrong
+    /// template or a wrong list of rows. A few bad rows do not trigger it.
     pub fn rejection(&self) -> Option<String> {
         let is_claimed = |row: &BadRow| row.flow.as_ref().is_some_and(|id| self.claimed.contains_key(id));
         let (bad, rows) = (self.bad.iter().filter(|row| !is_claimed(row)).count(), self.rows);
@@ -84,8 +87,8 @@ impl Survey {
         (are_too_many && !are_flows_intact).then(|| format!("{bad} of {rows} rows are bad, more than a fifth"))
     }
 
-    /// Handles the rows in `claimed` whose flows have now been handed over to `owner`. They stop counting as bad rows
-    /// and are treated like any other.
+    /// Processes the catalog rows whose flows belonged to another catalog and have now been handed over to `owner`.
+    /// These rows move out of `claimed` and no longer count as bad.
     pub(super) fn accept_handed_over(&mut self, owner: &Owner, state: &ClusterState) {
         let is_own = |id: &FlowId| state.flows.get(id).is_some_and(|flow| is_kept_by(&flow.value, owner));
         let good = self.claimed.iter().filter(|(id, document)| document.is_some() && is_own(id));
@@ -101,7 +104,7 @@ impl Survey {
         }
     }
 
-    /// The changes that would interrupt a running flow, with their fields.
+    /// Returns the flows whose update would interrupt them, each with the document fields that change.
     pub(super) fn interruptions(&self) -> impl Iterator<Item = (&FlowId, &ChangedFields)> {
         self.changed.keys().filter_map(|id| self.fields.get_key_value(id))
     }
@@ -117,7 +120,7 @@ pub(super) fn is_kept_by(flow: &Flow, owner: &Owner) -> bool {
     flow.owner.as_ref() == Some(owner) && !flow.forget
 }
 
-/// Returns why the catalog may not write this flow, or `None` if it may.
+/// Returns the reason why the catalog is not allowed to modify this flow, or `None` if it is allowed.
 pub(super) fn ownership_conflict(flow: &Flow, owner: &Owner, adopt: bool, state: &ClusterState) -> Option<String> {
     match state.owner_of(flow) {
         Some(other) if other != owner => Some(format!(

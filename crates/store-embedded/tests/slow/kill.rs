@@ -22,7 +22,8 @@ fn config(dir: &Path) -> EngineConfig {
     EngineConfig { snapshot_entries: 150, ..EngineConfig::new(dir, "victim", "127.0.0.1:0") }
 }
 
-/// The victim process: commits increasing numbers and prints each one once it is acknowledged, until it is killed.
+/// The child process that the test kills. It keeps committing increasing numbers, and prints each number once its
+/// commit is acknowledged.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn victim() {
     let Ok(dir) = std::env::var(DIR) else { return };
@@ -74,12 +75,13 @@ fn acknowledged_commits_are_never_lost() {
         assert!(found >= acknowledged, "round {round}: {acknowledged} acknowledged, {found} found");
         assert_eq!(sound, "true", "round {round}");
         pause = pause.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        // Kill after a random number of commits, partway through the next one, regardless of the machine's speed.
+        // Kill the child process after a random number of commits, partway through the next commit. Counting commits
+        // instead of time makes the test independent of the machine's speed.
         let enough = (pause >> 33) % 40;
         let (kill, killed) = std::sync::mpsc::channel::<()>();
         let killer = std::thread::spawn(move || {
-            // Wait until the main thread asks for the kill. The wait also ends if the victim exits unexpectedly, which
-            // the next iteration of the test would detect.
+            // Wait until the main thread drops the sender, which is the signal to kill the child process. The sender is
+            // also dropped if the child exits unexpectedly. The next iteration of the test would detect that.
             let _either = killed.recv();
             std::thread::sleep(Duration::from_micros((pause >> 40) % 5_000));
             victim.kill().expect("killed");

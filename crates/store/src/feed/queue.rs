@@ -1,5 +1,5 @@
-//! The queue of batches for one watch. A reader can resume from the end of any batch, except in the middle of a full
-//! listing.
+//! The queue of change batches for one watch. A reader can resume from the end of any batch, unless a full listing of
+//! the store is still in progress.
 
 use std::{
     collections::VecDeque,
@@ -11,13 +11,14 @@ use tokio::sync::Notify;
 
 use crate::{Change, Revision, Watch, prefixes::Prefixes, state::StoreState};
 
-/// Maximum weight of the changes queued for a slow reader before its watch is closed. The weight is the bytes of keys
-/// and values, plus [`CHANGE_WEIGHT`] per change. The initial listing or replay does not count.
+/// Maximum size of the changes queued for a slow reader, in bytes. Above this size, the reader's watch is closed. Each
+/// change counts as its key and value plus [`CHANGE_WEIGHT`]. The full listing or replayed changes at the start of the
+/// watch are not counted.
 pub const MAX_QUEUE_WEIGHT: usize = 32 * 1024 * 1024;
 /// The overhead counted for each queued change, in bytes, in addition to its key and value.
 pub const CHANGE_WEIGHT: usize = 64;
-/// Approximate maximum weight of a batch, so that it fits into one network frame. The changes of a single revision are
-/// never split, so they may exceed it.
+/// Approximate maximum size of a batch in bytes, chosen so that a batch fits into one network frame. A batch may be
+/// larger, because the changes of one revision are never split.
 pub const BATCH_WEIGHT: usize = 512 * 1024;
 
 /// The batches that are waiting for one reader.
@@ -30,7 +31,8 @@ pub(super) struct Queue {
 #[derive(Default)]
 struct Waiting {
     batches: VecDeque<Batch>,
-    /// Total weight of the queued batches, excluding the initial listing or replay.
+    /// Approximate total size of the queued batches, in bytes. The batches that the watch started with (a full listing
+    /// or replayed changes) are not counted.
     backlog: usize,
     closed: bool,
 }
@@ -77,7 +79,8 @@ impl Queue {
 impl Waiting {
     fn push(&mut self, batch: Batch) {
         match (self.batches.back_mut().and_then(|last| last.changes.last_mut()), &batch.changes[..]) {
-            // Replace the previous progress marker, so that markers cannot fill an idle reader's queue.
+            // `Change::At` only reports the revision reached. If the queue already ends with one, update it instead of
+            // adding another, so that these markers cannot fill an idle reader's queue.
             (Some(Change::At(previous)), [Change::At(now)]) => *previous = *now,
             _ => {
                 self.backlog += batch.weight;
@@ -123,8 +126,8 @@ impl Watch for Reader {
     }
 }
 
-/// Splits the changes up to revision `at` into batches of complete revisions. Each batch ends with `At`, from which a
-/// reader can resume.
+/// Splits the changes up to revision `at` into batches, without splitting any revision. Each batch ends with a
+/// `Change::At` marker, which gives the revision from which a reader can resume.
 pub(super) fn batch_by_revision(changes: Vec<Change>, at: Revision) -> Vec<Vec<Change>> {
     let (mut batches, mut batch, mut filled) = (Vec::new(), Vec::new(), 0);
     for change in changes {

@@ -132,7 +132,8 @@ async fn forward(State(relay): State<Arc<Relay>>, request: Request) -> Response 
         return Problem::unavailable(detail).into_response();
     }
     let path = Some(request.uri().path().to_owned()).filter(|_| request.method() == Method::GET);
-    // Frozen servers take a long time to time out, so fall back to the local view after a delay.
+    // A request to a frozen server takes a long time to time out. If no server has responded after a short delay, try
+    // to respond from this node's own state.
     let meanwhile = async {
         tokio::time::sleep(LOCAL_FALLBACK_DELAY).await;
         relay.local_response(path.clone()).await

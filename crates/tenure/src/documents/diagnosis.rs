@@ -30,7 +30,8 @@ pub(super) fn attempt<T: DeserializeOwned>(node: &Node) -> Result<T, ReadFailure
 /// The first error in a tree.
 pub(super) struct ReadFailure {
     pub(super) fault: Fault,
-    /// The indices of the entries and items that lead from the root to the node with the error.
+    /// The path from the root of the document tree to the value with the error. Each step is an index into a mapping or
+    /// a list.
     pub(super) path: Vec<usize>,
     pub(super) cause: ErrorCause,
 }
@@ -45,8 +46,7 @@ pub(super) enum ErrorCause {
     InvalidValue,
 }
 
-/// A deserialisation error. As it propagates up the tree, the first deserialiser that it passes through sets its
-/// location.
+/// A deserialisation error. Its location is set by the innermost deserialiser that it propagates through.
 #[derive(Debug)]
 struct ReadError {
     spot: Option<LineColumn>,

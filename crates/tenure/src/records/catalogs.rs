@@ -47,8 +47,8 @@ pub fn put_catalog(state: &ClusterState, catalog: &Catalog) -> Txn {
     guarded_txn(state, name).put(keys::catalog(name), encode(catalog))
 }
 
-/// Writes a catalog's sync record, which holds the reconciler's state. The transaction commits only if the stored
-/// records still match `state`. Passing `None` removes the catalog.
+/// Writes the catalog reconciler's state (`sync`) to the store. Passing `None` removes the catalog. The transaction
+/// commits only if the catalog's store entries still match `state`.
 pub fn put_sync(state: &ClusterState, name: &CatalogName, sync: Option<&CatalogSync>) -> Txn {
     let seen = state.syncs.get(name);
     let txn = guarded_txn(state, name).guard(as_seen(keys::sync(name), seen.map(|seen| seen.modified)));
@@ -84,8 +84,8 @@ pub fn commit(state: &ClusterState, commit: &CatalogCommit) -> Result<Txn, BadRo
     Ok(txn)
 }
 
-/// Returns the flow record with `document` applied, just as a user's `apply` would leave it. Anything else that users
-/// have set on the flow, such as its desired state, is kept.
+/// Returns the flow's store entry with `document` applied, exactly as if a user had run `apply`. Other settings that
+/// users have made, such as the flow's desired state, are kept.
 fn with_document(
     state: &ClusterState,
     seen: Option<FlowAsRead<'_>>,

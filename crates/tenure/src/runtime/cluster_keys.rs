@@ -53,8 +53,8 @@ impl ClusterKeys {
         })
     }
 
-    /// Returns the keys for sealing, and creates them if necessary. They are read from the store every time, because a
-    /// store that has lost recent commits may no longer have the cached keys.
+    /// Returns the keys that encrypt secrets, and creates the keys if necessary. Always reads the store instead of the
+    /// cache, because the store may have lost recent commits, including the cached keys.
     pub(super) async fn for_sealing(&self) -> Result<Keyring, BackendError> {
         self.update(|wrapping, existing| match existing {
             Some(record) => Ok((open(wrapping, record)?, record.clone())),
@@ -68,13 +68,15 @@ impl ClusterKeys {
         Ok(self.stored().await?.unwrap_or_else(Keyring::random))
     }
 
-    /// Decrypts the keys of an export, or of an earlier state of the store, with this node's cluster secrets.
+    /// Decrypts a keyring with this node's cluster secrets. The keyring comes from an export or from an earlier state
+    /// of the store.
     pub(super) fn open_foreign(&self, record: &SealingRecord) -> Option<Keyring> {
         (self.wrapping)().open(record)
     }
 
-    /// Adds a new key, which seals all secrets from now on. Also drops the copies of the keyring that only previous
-    /// cluster secrets can decrypt. With `force`, a keyring that this node cannot decrypt is discarded.
+    /// Adds a new key to the keyring, and uses that key to encrypt all secrets from now on. Also deletes the copies of
+    /// the keyring that were encrypted with previous cluster secrets. If this node cannot decrypt the existing keyring,
+    /// `force` discards that keyring.
     pub(super) async fn renew(&self, force: bool) -> Result<Keyring, BackendError> {
         self.update(|wrapping, existing| match existing.map(|record| open(wrapping, record)) {
             Some(Ok(keyring)) => Ok(wrapped(wrapping, keyring.with_new_key())),
@@ -84,8 +86,8 @@ impl ClusterKeys {
         .await
     }
 
-    /// Watches this node's cluster secrets, and makes sure that the store has a copy of the keyring that each of them
-    /// can decrypt. This allows the previous secret to be retired after a rotation.
+    /// Watches for changes to this node's cluster secrets. For each secret, ensures that the store has a copy of the
+    /// keyring encrypted with that secret. After a rotation, the previous secret can then be retired.
     pub async fn follow(self: Arc<Self>) {
         let mut done = WrappingKeys::NONE;
         loop {

@@ -36,7 +36,8 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(1);
 const CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before retrying the first read from the store at startup.
 const START_RETRY_INTERVAL: Duration = Duration::from_millis(50);
-/// A flow's record is read again after this time, in case it was changed or removed.
+/// Maximum age of a cached flow document. An older one is read from the store again, in case the flow was changed or
+/// removed.
 const DOCUMENT_MAX_AGE: Duration = Duration::from_secs(5);
 /// Number of other nodes whose flows a new node checks at startup.
 const SAMPLED_NODES: usize = 3;
@@ -55,7 +56,7 @@ pub struct FitnessChecks {
     pub connectors: Connectors,
     /// Handle to the local node.
     pub node: NodeHandle,
-    /// Adds health information about the process that is unrelated to flows.
+    /// A function that adds process health information, such as certificate expiry, to the self-check results.
     pub complete: Box<dyn Fn(SelfCheck) -> SelfCheck + Send + Sync>,
     /// The latest results, or `None` until the startup checks have finished.
     pub results: watch::Sender<Option<SelfCheck>>,
@@ -112,7 +113,8 @@ impl Rounds {
         }
     }
 
-    /// Selects the flows to check at startup, and returns the node records.
+    /// Selects the flows that this node tests itself against at startup. Returns a cluster state that contains only the
+    /// nodes.
     async fn sample_the_cluster(&mut self) -> Result<ClusterState, BackendError> {
         let FitnessChecks { record, world, store, .. } = &self.parts;
         let mut cluster = ClusterState::default();
@@ -126,7 +128,8 @@ impl Rounds {
         Ok(cluster)
     }
 
-    /// Returns the flows that run on the oldest nodes and could also be assigned to this node.
+    /// Returns a sample of flows for this node's self-checks. The flows come from a few other nodes, preferably
+    /// long-running ones. Only flows that could also be assigned to this node are included.
     async fn sample(&self, cluster: &ClusterState) -> Result<Vec<Arc<InboxOrder>>, BackendError> {
         let FitnessChecks { me, record, world, store, .. } = &self.parts;
         let mut peers: Vec<_> =
@@ -143,9 +146,9 @@ impl Rounds {
         Ok(orders.filter(|order| could_get(&order.flow)).map(Arc::new).collect())
     }
 
-    /// Finds another flow for each failed check whose flow has been stopped or changed, because losing the flow does
-    /// not prove that the node is fit. The check continues with a flow that needs the same things from the node, and
-    /// ends only if there is no such flow.
+    /// Picks a replacement flow for each failed self-check whose flow has been stopped or changed. The node's problem
+    /// may still exist, so the check continues with another flow that has the same requirements. The check is dropped
+    /// only if there is no such flow.
     async fn replace_obsolete(&mut self, results: &mut Vec<(Needs, CheckResult)>, cluster: &ClusterState) {
         let mut failures = self.inspector.report().failures;
         failures
@@ -233,7 +236,8 @@ impl Rounds {
         ))
     }
 
-    /// Writes the results to the node's record if they have changed. A failed write is retried in the next round.
+    /// Writes the self-check results to the node's store entry if they have changed. A failed write is retried after
+    /// the next round of checks.
     async fn publish(&self, cluster: &ClusterState) {
         let FitnessChecks { me, record, world, store, results, .. } = &self.parts;
         let self_check = results.borrow().clone();

@@ -31,7 +31,7 @@ use super::{
 };
 use crate::{read_model::ReadModel, status::NodeReport};
 
-/// Capacity of the queue of outgoing pushes. A full report on ten thousand flows takes ten pushes.
+/// Maximum number of queued outgoing status messages. A full report on ten thousand flows takes ten messages.
 const PUSH_QUEUE_CAPACITY: usize = 64;
 /// How often to refresh the list of servers. The interval is short because a server can only detect that a node's
 /// process has died if that node had already connected to the server.
@@ -51,9 +51,12 @@ const DIAL_RETRY_DELAY: Duration = Duration::from_millis(5);
 /// The one-way channels to the other servers, by address.
 type Senders = Arc<Mutex<HashMap<String, StatusSender>>>;
 
-/// Starts sending this node's status reports. Returns the function that pushes a report, the flag that signals a newly
-/// connected server, and a handle for reaching other nodes. `read_model` is this node's own read model, if it is a
-/// server.
+/// Starts sending this node's status reports. `read_model` is this node's view of the cluster, which only a server has.
+/// Returns:
+///
+/// - A function that sends a report.
+/// - A flag that is set when another server has connected.
+/// - A handle for reaching other nodes.
 pub fn start_sending(
     engine: Engine,
     world: Arc<dyn World>,

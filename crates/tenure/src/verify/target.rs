@@ -43,7 +43,7 @@ pub struct Sequence {
     pub column: String,
     /// The JSON pointer to the sequence number in a record.
     pub pointer: Option<String>,
-    /// Whether the user has declared that the numbers count up by one.
+    /// Whether the user has declared that the sequence numbers increase by exactly one.
     pub gapless: bool,
 }
 
@@ -54,9 +54,10 @@ pub struct DocumentedFlow {
     pub id: String,
     /// The values of the flow's parameters.
     pub params: Vec<String>,
-    /// The column that holds the same position as the fence row, if there is one.
+    /// The column in which each row stores its position, if there is one. The fence row stores the same kind of
+    /// position.
     pub position: Option<String>,
-    /// The table and field that the position refers to. See [`about`].
+    /// The table and the record field that the flow's position applies to. See [`about`].
     pub about: String,
     /// Whether the feed's positions increase. If they do, the flow drops any record that the feed resends.
     pub rises: bool,
@@ -64,15 +65,15 @@ pub struct DocumentedFlow {
     pub resumes: bool,
     /// Whether the flow's codec defines a position.
     pub has_position: bool,
-    /// Whether the position can advance without a row, as it does for filtered records and for the IDs of events
-    /// without data.
+    /// Whether the flow's position can advance without a row being stored. This happens when a record is filtered out,
+    /// or when an event has an ID but no data.
     pub skips: bool,
 }
 
 /// Facts about the rows that the user declares on the command line.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Claims {
-    /// The column that counts up by one.
+    /// The column whose value increases by exactly one from row to row.
     pub sequence: Option<String>,
     /// The column that identifies which flow wrote a row.
     pub per: Option<String>,
@@ -152,8 +153,8 @@ impl DocumentedFlow {
     }
 }
 
-/// Returns the sequence column: the one that the user specified, or else the one in which all documents store the
-/// position.
+/// Returns the column that holds the sequence numbers. This is the column that the user specified, if any. Otherwise it
+/// is the position column, provided that all flow documents use the same one.
 fn sequence(specs: &[&Spec], claims: &Claims) -> Option<Sequence> {
     let derived = || {
         let mut columns = specs.iter().map(|spec| position_column(spec));
@@ -175,7 +176,8 @@ fn pointer_of<'s>(spec: &'s Spec, column: &str) -> Option<&'s str> {
     spec.sink.table()?.columns.get(column).and_then(Column::pointer)
 }
 
-/// Returns the column that holds the position. There is none if the numbering restarts with each feed session.
+/// Returns the column that holds the position. Returns `None` if the feed restarts its numbering with each feed
+/// session.
 fn position_column(spec: &Spec) -> Option<&str> {
     let at = spec.codec.position().filter(|position| position.session().is_none())?.pointer();
     if matches!(&spec.sink, Sink::MongoDb(sink) if sink.fields.is_empty()) {

@@ -268,8 +268,8 @@ impl Bed {
         Some((node, Some(node) == leader))
     }
 
-    /// Freezes the Raft leader until another node is elected. That happens before the frozen node's session expires, so
-    /// the node keeps its flows and remains the coordinator.
+    /// Freezes the Raft leader until another node is elected. The election finishes before the frozen node's session
+    /// expires. The frozen node therefore keeps its flows and remains the coordinator.
     async fn move_raft_leadership(&mut self, leader: usize) {
         let name = self.fleet.name(leader).to_owned();
         self.fleet.freeze(leader).expect("the process is stopped");

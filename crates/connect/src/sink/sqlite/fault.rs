@@ -39,7 +39,7 @@ impl ErrorClass {
             ffi::SQLITE_TOOBIG => ErrorClass::Row,
             // This covers missing tables and columns, and values that an expression cannot handle (see `of_row`).
             ffi::SQLITE_ERROR | ffi::SQLITE_ERROR_MISSING_COLLSEQ | ffi::SQLITE_AUTH => ErrorClass::Table,
-            // With a rollback journal, SQLite itself detects that the file was replaced.
+            // The database file was moved or replaced. SQLite reports this when it uses a rollback journal.
             ffi::SQLITE_READONLY_DBMOVED => ErrorClass::Transient,
             _ => match code & 0xff {
                 ffi::SQLITE_BUSY

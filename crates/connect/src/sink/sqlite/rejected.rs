@@ -17,11 +17,12 @@ use crate::{
     },
 };
 
-/// Number of records by which a flow may exceed [`MAX_REJECTED_PER_FLOW`] before its oldest are deleted. To find the
-/// cut-off, SQLite scans all the records that are kept, which is too slow to do for every batch.
+/// Number of rejected records that a flow may store beyond [`MAX_REJECTED_PER_FLOW`] before the oldest records are
+/// deleted. Finding the oldest records requires a scan of all the flow's rejected records, which is too slow to do for
+/// every batch.
 const MAX_EXCESS: usize = MAX_REJECTED_PER_FLOW / 10;
 
-/// The number of records rejected per flow since its oldest ones were last deleted.
+/// For each flow, the number of records rejected since the last cleanup of that flow's old rejected records.
 #[derive(Default)]
 pub(super) struct RejectedCounts(HashMap<FlowId, usize>);
 
@@ -55,7 +56,8 @@ impl RejectedCounts {
             let raw = Raw(&rejected.raw);
             insert.execute(params![flow, lineage as i64, epoch as i64, attempt, seq, rejected.error, raw, length])?;
         }
-        // The number of records already stored is unknown at first, so start with a cleanup.
+        // For a flow's first batch, the number of rejected records already stored is unknown. Start the counter at
+        // `MAX_EXCESS` to force a cleanup.
         let since = self.0.entry(member.submission.flow.clone()).or_insert(MAX_EXCESS);
         *since += all.len();
         if *since >= MAX_EXCESS {

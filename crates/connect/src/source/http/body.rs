@@ -14,7 +14,7 @@ use crate::{
 pub(super) struct ResponseBody {
     pub(super) body: HttpBody,
     pub(super) framing: Framing,
-    /// How to treat a last line without a line break when the body ends normally.
+    /// How to treat the last line if the body ends normally but has no final line break.
     pub(super) end: End,
     /// The URL as shown in messages, without credentials or query.
     pub(super) place: String,
@@ -32,8 +32,8 @@ pub(super) struct ResponseBody {
 pub(super) enum Framing {
     Lines,
     Events(Events),
-    /// The body is buffered, because it may be one JSON value that spans several lines. A body above the size limit
-    /// must consist of JSON lines.
+    /// The body is buffered, because it may be a single JSON value that spans several lines. If the body exceeds
+    /// `max_bytes`, it must have one JSON value per line.
     Message {
         gathered: Vec<u8>,
         max_bytes: usize,

@@ -74,7 +74,7 @@ async fn a_value_is_what_the_database_makes_of_the_same_text() {
         ),
     );
     let (node, mut running, mut wrong) = (Node::new("values"), Vec::new(), Vec::new());
-    // Test each type alone, and next to a column whose type only the server can parse.
+    // Test each type twice: alone, and in a table with a second column whose values only PostgreSQL can parse.
     for (number, (sql_type, value, _)) in VALUES.iter().enumerate() {
         for beside in ["", ", ip inet"] {
             let table = format!("t{number}{}", if beside.is_empty() { "a" } else { "b" });

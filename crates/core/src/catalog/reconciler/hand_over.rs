@@ -1,12 +1,12 @@
-//! Hands flows over between catalogs. A row that moves to another catalog keeps its flow. The new catalog records
-//! itself as the flow's owner, and the previous one does not remove the flow in the meantime.
+//! Hands flows over between catalogs. When a row moves to another catalog, its flow is kept. The new catalog records
+//! itself as the flow's owner. The previous catalog does not remove the flow while that handover is pending.
 
 use super::{CatalogCase, reader::Reader};
 use crate::{catalog::survey::is_kept_by, flow::Document, id::FlowId};
 
 impl Reader {
-    /// Updates which flows are missing from this catalog, and which are listed by one catalog but owned by another. It
-    /// uses the flows' current owners and the rows of the other catalogs.
+    /// Updates the state of handovers between catalogs. Accepts the flows that have been handed over to this catalog.
+    /// Among the flows that this catalog owns but no longer lists, marks those that another catalog now lists.
     pub(super) fn track_owners(&mut self, CatalogCase { known, others, .. }: CatalogCase<'_>) {
         let state = known.state;
         self.survey.accept_handed_over(&self.owner, state);
@@ -15,7 +15,8 @@ impl Reader {
         self.removals.mark_claimed(|id| others.values().any(|other| claims(other, id)));
     }
 
-    /// Returns the stored documents of the flows that this catalog lists and that their current owners have released.
+    /// Returns the stored documents of the flows that this catalog can take over. This catalog lists these flows, and
+    /// the catalogs that own them have released them.
     pub(super) fn released<'a>(&'a self, case: CatalogCase<'a>) -> impl Iterator<Item = &'a Document> {
         let CatalogCase { known, others, .. } = case;
         self.survey.claimed.iter().filter(|(_, document)| document.is_some()).filter_map(move |(id, _)| {
@@ -27,8 +28,8 @@ impl Reader {
     }
 }
 
-/// True while another catalog's first read is in progress. That catalog may turn out to list any of the flows that are
-/// missing from this one. Reads have a timeout, so this state does not last indefinitely.
+/// Returns true while another catalog is being read for the first time. Until that read ends, it is unknown whether
+/// flows missing from this catalog have moved to the other catalog. Reads have a timeout, so the wait is limited.
 pub(super) fn are_claims_unknown(CatalogCase { others, .. }: CatalogCase<'_>) -> bool {
     others.values().any(Reader::is_in_first_read)
 }

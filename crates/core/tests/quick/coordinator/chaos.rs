@@ -111,8 +111,8 @@ impl Episode {
             self.command(&format!("hear {node}"));
             self.command(&format!("uncordon {node}"));
         }
-        // Run enough iterations to use up the remaining injected faults, plus one for each step that a flow may still
-        // need.
+        // Twelve iterations are enough to use up the remaining injected faults and then let every flow finish its
+        // pending steps, at one step per iteration.
         for _ in 0..12 {
             self.command("wait 1100");
             self.command("holders");
@@ -138,7 +138,8 @@ impl Episode {
             }
         }
         let has_pinned_flows = store.assignments.values().any(|a| a.value.why == Why::Requested);
-        // Ignore the last node if it is full, because the other nodes then have to hold more.
+        // Leave the last node out of the balance check if it has reached its small capacity. The other nodes then have
+        // to hold more flows than it does.
         let small = loads.pop().filter(|small| *small < SMALL_NODE_CAPACITY);
         loads.extend(small);
         let differ = loads.iter().max().unwrap() - loads.iter().min().unwrap();
