@@ -41,7 +41,7 @@ pub(super) struct Tables {
     rejected_counts: RejectedCounts,
 }
 
-/// Returns an error if all rows of the batch were rejected and the flow has exceeded its limit of consecutive
+/// Returns an error if all rows of the batch were rejected and the flow has reached its limit of consecutive
 /// rejections. Committing the batch would only advance the position past rows that are not stored.
 fn check_rejected_limit(member: &Member<Rows>, refused: &[RejectedRow]) -> Option<InsertError> {
     let load = &member.submission.load;
