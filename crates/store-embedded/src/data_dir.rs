@@ -77,8 +77,8 @@ impl DataDir {
         self.filesystem.sync_dir(&self.path).map_err(|e| EngineError::io(self.path.display(), e))
     }
 
-    /// Writes the identity file. Write the matching stamp (the owner's IDs) to the log first. If startup finds an
-    /// identity file but no stamped log, it treats the log as lost.
+    /// Writes the identity file. The caller must first write the same IDs to the log (see [`Identity::stamp`]). If
+    /// startup finds an identity file but no log with those IDs, it treats the log as lost.
     pub(crate) fn write_identity(&self, identity: &Identity) -> Result<(), EngineError> {
         let path = self.identity_path();
         let tmp = path.with_extension("tmp");

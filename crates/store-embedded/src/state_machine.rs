@@ -60,7 +60,8 @@ struct Inner {
     hub: WatchHub,
 }
 
-/// Maximum number of entries applied before the watches are notified. The change history holds many more than this.
+/// Maximum number of entries to apply before the watches are notified. The watches miss nothing, because the change
+/// history holds many more entries.
 const MAX_UNPUBLISHED_ENTRIES: usize = 64;
 
 /// Delay before retrying a snapshot that ran out of disk space or file descriptors. Each attempt copies the whole
@@ -115,7 +116,8 @@ impl Shared {
         self.write().hub.close_all();
     }
 
-    /// Subscribes to this server's progress. The value is only a hint; read the state itself under its lock.
+    /// Subscribes to this server's progress in applying the log. Use the value only as a notification, and take the
+    /// lock to read the actual state.
     pub(crate) fn subscribe(&self) -> watch::Receiver<Progress> {
         self.progress.subscribe()
     }
@@ -152,7 +154,8 @@ impl Applied {
                 Outcome::Nothing
             }
             EntryPayload::Normal(Proposal { command, measured_by }) => match measured_by {
-                // Every replica sees the same log ID, so all replicas agree on whether to skip the command.
+                // Skip a command that is valid only under a different leader or term. Every replica sees the same log
+                // ID, so all replicas make the same decision.
                 Some(leadership) if leadership != entry.log_id.leader_id => Outcome::Stale,
                 _ => Outcome::Reply(self.state.apply(command)),
             },
@@ -183,9 +186,9 @@ impl StateMachine {
         Arc::clone(&self.snapshots)
     }
 
-    /// Records a snapshot as the current one, unless a newer snapshot is already recorded. A newer snapshot may have
-    /// been installed while this one was being built. The older snapshot is then unusable, because the log entries that
-    /// follow it have been purged.
+    /// Makes this snapshot the current one, unless the current one is newer. That happens if a newer snapshot was
+    /// installed while this one was being built. This snapshot is then unusable, because the log entries that follow it
+    /// have been purged.
     fn set_current(&self, meta: SnapshotMeta, file: SnapshotFile) {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         if current.as_ref().is_none_or(|(known, _)| known.last_log_id <= meta.last_log_id) {
@@ -201,8 +204,8 @@ impl StateMachine {
 
     fn copy(&self) -> io::Result<Content> {
         let Applied { last, membership, mut state } = self.shared.with_applied(Applied::clone);
-        // Omit the change history. It can be many times larger than the state, and without it a watch merely has to
-        // start with a full listing.
+        // Leave the change history out of the snapshot, because it can be many times larger than the state. The only
+        // cost is that a watch cannot resume from an older revision, and must start with a full listing.
         state.forget_history();
         let last = last.ok_or_else(|| io::Error::other("cannot take a snapshot before any entry has been applied"))?;
         Ok(Content { last, membership, state })

@@ -22,7 +22,7 @@ pub enum LinkPurpose {
     Snapshot,
     /// Store requests, from clients or other servers.
     Store,
-    /// A single watch.
+    /// A connection that carries one store watch.
     Watch,
     /// Application datagrams.
     App,

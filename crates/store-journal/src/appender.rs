@@ -24,8 +24,8 @@ use crate::{
 
 /// Maximum size of the commands batched into one entry. A larger command gets an entry of its own.
 const MAX_BATCH_BYTES: usize = 256 * 1024;
-/// Size in bytes above which an entry counts as large. Every poll reads the last entry again, so an empty entry is
-/// appended after a large one to keep polls cheap.
+/// Size in bytes above which a log entry counts as large. Every poll of the log reads the last entry again. To keep
+/// polls cheap, a large entry is followed by an empty one.
 const LARGE_ENTRY_BYTES: usize = 4 * 1024;
 /// Delay before retrying an append at the same log position.
 const RETRY_DELAY: std::time::Duration = std::time::Duration::from_millis(10);
@@ -34,7 +34,7 @@ const RETRY_DELAY: std::time::Duration = std::time::Duration::from_millis(10);
 pub(crate) enum AppenderRequest {
     /// Append this command to the log and reply with its result.
     Append(Command, oneshot::Sender<Result<Reply, CommandFailure>>),
-    /// Reply once every previously acknowledged commit has been applied on this server.
+    /// A request that is completed once this server has applied every commit that was acknowledged before the request.
     Sync(oneshot::Sender<Result<(), Unavailable>>),
 }
 
@@ -59,8 +59,8 @@ pub(crate) struct Appender {
     requests: mpsc::Receiver<AppenderRequest>,
     /// A snapshot that is waiting to be saved.
     pending_snapshot: Option<Replica>,
-    /// Whether this server skipped entries by loading a snapshot. If so, it cannot tell whether the entry that it is
-    /// trying to append was among them.
+    /// Whether this server skipped log entries by loading a snapshot. If so, it cannot tell whether its own pending
+    /// entry was one of the skipped entries.
     skipped: bool,
     /// The time at which the last entry was applied, if that entry is a large one.
     large_entry_since: Option<Instant>,
@@ -81,7 +81,7 @@ pub(crate) struct Draft {
 /// The outcome of trying to write a [`Draft`] entry at one log position.
 pub(crate) enum Placed {
     Here(Vec<Reply>),
-    /// Another entry occupies that position.
+    /// Another entry already occupies the log position.
     Taken(Draft),
 }
 
@@ -187,9 +187,11 @@ impl Appender {
             }
         }
         self.advance_recovery().await?;
-        // Every poll reads the last entry again, so append an empty entry after a large one to keep polls cheap. Wait
-        // one poll interval first, because more entries are likely to follow anyway. Skip this during a recovery from
-        // lost commits, because the recovering server requires that no other entry follows its own.
+        // Append an empty entry after a large one. This keeps polls cheap, because every poll reads the last entry
+        // again. Wait one poll interval first, because more entries are likely to follow anyway.
+        //
+        // Do not append while a server is recovering from lost commits. The recovery requires that server's entry to
+        // remain the last one in the log.
         let (is_suspended, poll_interval) =
             (self.shared.applied().replica.suspended.is_some(), self.shared.settings.poll_interval);
         if self.large_entry_since.take_if(|since| !is_suspended && since.elapsed() >= poll_interval).is_some() {
@@ -224,7 +226,8 @@ impl Appender {
         }
         let (pieces, last) = pieces::entries(commands);
         for piece in pieces {
-            // The commands only take effect with the last entry, so a failure here means that they were not applied.
+            // Large commands are split across several entries, and take effect only when the last entry is appended. A
+            // failure on an earlier entry therefore means that they were not applied.
             self.append_entry(piece, deadline).await.map_err(|failure| CommandFailure::not_applied(failure.why))?;
         }
         let replies = self.append_entry(last, deadline).await?;
@@ -291,8 +294,8 @@ impl Appender {
         }
     }
 
-    /// Makes one attempt to append an entry, and gives up if the position is taken. If the response is lost, the next
-    /// poll finds the entry.
+    /// Makes one attempt to append an entry, and gives up if another entry has taken its log position. If the write
+    /// succeeds but the response is lost, the next poll of the log finds the entry.
     pub(crate) async fn put_once(&mut self, entry: Entry) {
         let draft = Draft::of(entry);
         let (mark, before) = self.end(draft.tag);
@@ -303,7 +306,8 @@ impl Appender {
         }
     }
 
-    /// Returns the position of the next entry and the tag of the entry before it.
+    /// Returns the [`Mark`] that the next log entry will have, and the tag of the last applied entry. A tag is an
+    /// entry's random ID.
     fn end(&self, tag: u64) -> (Mark, u64) {
         let replica = &self.shared.applied().replica;
         (Mark { at: replica.next(), tag }, replica.last.map_or(0, |last| last.tag))
@@ -321,8 +325,8 @@ impl Appender {
         replies
     }
 
-    /// Applies every entry that was in the log when this call began, and possibly later ones. If one of them has the
-    /// tag `mine`, returns the replies to its commands.
+    /// Applies every entry that was in the log when this call began, and possibly later ones. `mine` is the tag (random
+    /// ID) of an entry that the caller tried to append. If that entry is found, returns the replies to its commands.
     pub(crate) async fn catch_up(
         &mut self,
         deadline: Instant,
@@ -341,7 +345,8 @@ impl Appender {
                 Continuation::Follows => self.apply_rows(page.rows, mine, &mut replies)?,
                 Continuation::Trimmed => false,
                 Continuation::Lost => {
-                    // Discard the replies, because the entries that were just read may have been lost too.
+                    // The database has lost entries, possibly including the ones that this call has applied. Discard
+                    // their replies.
                     replies = None;
                     self.roll_back().await?;
                     continue;
@@ -355,8 +360,9 @@ impl Appender {
                     self.mark_caught_up();
                     return Ok(replies);
                 }
-                // A page of rows is not always a consistent view of the table, so an entry may be missing from it
-                // temporarily. If the next read does not return the entry either, it was trimmed, so load a snapshot.
+                // An entry is missing. That may be temporary, because a read does not always see a consistent view of
+                // the table. If the entry was trimmed from the log, or is still missing on the next read, load a
+                // snapshot.
                 false if stuck || continuation == Continuation::Trimmed => self.load_snapshot().await?,
                 false => (),
             }
@@ -416,8 +422,8 @@ impl Appender {
     /// Rolls this server's state back to the newest usable snapshot. Called when the last entry that this server
     /// applied is missing from the database.
     async fn roll_back(&mut self) -> Result<(), AppenderError> {
-        // The entry may only appear to be missing because the read went to a lagging database replica. In that case,
-        // replaying the log from this snapshot finds the entry again.
+        // The missing entry may still exist, if the read went to a lagging database replica. Rolling back is safe in
+        // that case too, because replaying the log from the snapshot applies the entry again.
         let last = self.shared.applied().replica.resume_from();
         let left = snapshot::newest(&self.shared, last).await?.unwrap_or_default();
         self.shared.applied().roll_back(left);
@@ -431,9 +437,12 @@ impl Appender {
         let (tag, body) = (random_u64(), encode(&Entry::Bootstrapped { cluster }));
         let database = &self.shared.database;
         let first = database.add(Space::Log, JournalRow { at: 0, tag, body }, deadline).await?;
-        // If this server stalled between its read and this write, a cluster may already exist, and position 0 may have
-        // been free only because the log was trimmed. A snapshot shows that this happened, so remove the entry again.
-        // In the meantime, other servers can tell from the later entries that it is not the real first entry.
+        // Remove the entry again if a snapshot exists, because the cluster then already exists. This can happen if this
+        // server stalled after reading an empty log. Meanwhile, another server bootstrapped the cluster and trimmed the
+        // log, which freed position 0 again.
+        //
+        // Until the entry is removed, other servers can tell from the later entries that it is not the real first
+        // entry.
         if first && snapshot::newest(&self.shared, u64::MAX).await?.is_some() {
             database.remove(Space::Log, 0, tag, deadline).await?;
         }

@@ -71,7 +71,7 @@ impl DynamoDbLocal {
 
 impl Drop for DynamoDbLocal {
     fn drop(&mut self) {
-        // Closing the guard script's standard input makes it stop the server.
+        // The wrapper script stops the server when its standard input is closed.
         drop(self.guard.stdin.take());
         let _ended = self.guard.wait();
         // Wake the forwarding thread. It then notices that the server is gone, and exits.

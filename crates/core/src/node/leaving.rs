@@ -22,7 +22,8 @@ pub(super) enum Leaving {
     Releasing {
         by: Moment,
     },
-    /// The release could not be written to the store. The remaining flows are stopped, and the session is closed.
+    /// The node could not record in the store that it releases its flows. It stops the remaining flows and closes its
+    /// session.
     Ending,
 }
 
@@ -58,7 +59,8 @@ impl NodeMachine {
                 self.enter(now, Leaving::Releasing { by: now.after(RELEASE_TIMEOUT) });
             }
             Leaving::HandingOver { by } | Leaving::Releasing { by } if by <= now => self.enter(now, Leaving::Ending),
-            // Give up early: no other node can take the flows, and the release cannot be written to the store.
+            // Stop waiting before the normal timeout. No other node can take the flows, and the store is not
+            // responding, so the flows cannot be released either.
             Leaving::Releasing { by }
                 if self.standing == Standing::Unconfirmed
                     && by <= now.after(RELEASE_TIMEOUT - UNCONFIRMED_RELEASE_TIMEOUT) =>

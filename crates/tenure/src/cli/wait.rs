@@ -64,7 +64,7 @@ impl Wait {
     /// Checks the cluster once. The inner error describes what is not ready yet.
     async fn poll(&self, client: &Client) -> Result<Result<ReadyCluster, String>, Failure> {
         let cluster: ClusterView = client.get(&["v1", "cluster"], &[]).await?;
-        // Servers of release 0.2.0 do not report `stable`, so fall back to their health.
+        // Also accept a `health` of `ok`, because servers of release 0.2.0 do not report `stable`.
         if !cluster.stable && cluster.health != "ok" {
             return Ok(Err(cluster.complaints.join("; ")));
         }

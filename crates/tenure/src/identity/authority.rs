@@ -26,8 +26,9 @@ use super::secret::Secrets;
 pub const PEER_NAME: &str = "peer.tenure";
 /// The DNS name in every node's API certificate.
 const API_NAME: &str = "api.tenure";
-/// An ALPN protocol name that nodes and the `tenure` command offer to identify themselves. The server then presents the
-/// API certificate derived from the secret, instead of the operator's. The protocol itself is never selected.
+/// An ALPN protocol name that nodes and the `tenure` command offer to identify themselves. The server presents such
+/// clients with the API certificate that is derived from the cluster secret, instead of the certificate that the
+/// operator configured. The server never selects this protocol.
 pub(super) const MEMBER_ALPN: &[u8] = b"tenure";
 /// The PKCS#8 encoding of an Ed25519 private key, without the final 32 key bytes (RFC 8410).
 const ED25519_PKCS8_PREFIX: [u8; 16] = *b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
@@ -99,9 +100,11 @@ pub fn tls_configs(node: &str, names: &[String], secrets: &Secrets) -> Result<Tl
     })
 }
 
-/// Generates a certificate signed by the first secret's authority. Its chain also contains that authority's
-/// certificate, cross-signed by the authority of each other secret. A node that knows any one of the secrets can
-/// therefore verify it, so a new secret can be rolled out to the nodes in any order.
+/// Generates a certificate that is trusted by every node that knows at least one of the cluster secrets. A new secret
+/// can therefore be rolled out to the nodes in any order.
+///
+/// Each secret has its own certificate authority (CA). The first CA signs the certificate. The chain also contains the
+/// first CA's certificate, cross-signed by each of the other CAs.
 fn certificate(
     authorities: &[(CertificateParams, KeyPair)],
     node: &str,
@@ -118,7 +121,8 @@ fn certificate(
     Ok((chain, PrivatePkcs8KeyDer::from(key.serialize_der()).into()))
 }
 
-/// Returns the public key of the first secret's authority. These 32 bytes identify the cluster.
+/// Returns the public key of the certificate authority that is derived from the first cluster secret. These 32 bytes
+/// identify the cluster.
 ///
 /// # Errors
 /// Fails only if key derivation fails, which is not expected.
@@ -204,8 +208,8 @@ fn roots(authorities: &[(CertificateParams, KeyPair)]) -> Result<RootCertStore, 
     Ok(roots)
 }
 
-/// A verifier that accepts a cluster certificate under any host name, because node addresses change. Other certificates
-/// are verified normally against the system's roots, if there are any.
+/// A certificate verifier that skips the host name check for the cluster's own certificates, because node addresses
+/// change. Other certificates are verified normally against the system's root certificates, if there are any.
 #[derive(Debug)]
 struct ClusterVerifier {
     cluster: Arc<WebPkiServerVerifier>,

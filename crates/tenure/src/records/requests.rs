@@ -1,5 +1,5 @@
-//! Turns user requests into changes to flow and cordon records. Each function computes the new record from the existing
-//! record and the request. The caller commits the result with the appropriate guards.
+//! Turns user requests into changes to the store entries of flows and cordons. Each function computes the new entry
+//! from the existing entry and the request. The caller commits the result, with guards against concurrent changes.
 
 use std::sync::Arc;
 
@@ -14,8 +14,8 @@ use tenure_store::{MAX_VALUE_BYTES, Txn, state::MAX_IDS_PER_SECOND};
 use super::{encode, keys};
 use crate::api::backend::{ApplyEffect, BackendError, FlowChange};
 
-/// Maximum size of a flow record, in bytes. It is below the store's limit for a value, because an inbox order contains
-/// both the flow record and its assignment, and must also fit in one value.
+/// Maximum size of a flow's store entry, in bytes. It is below the store's limit for a value, to leave room for the
+/// flow's assignment. Both are copied into a single value that instructs a node to run the flow.
 const MAX_RECORD_BYTES: usize = MAX_VALUE_BYTES - 16 * 1024;
 
 /// A flow record as read from the store, together with whether and how the flow has been stopped.
@@ -25,12 +25,12 @@ pub struct FlowAsRead<'a> {
     pub flow: &'a Flow,
     /// The revision at which the record was last written.
     pub at: Revision,
-    /// Whether the flow can no longer write to any sink. This is true if the flow was asked to stop, and its stop
-    /// record shows that it stopped without being forced.
+    /// Whether the flow can no longer write to any sink. This is true once the store confirms that a requested stop has
+    /// completed without being forced.
     pub is_stopped: bool,
     /// Whether the requested stop was completed by force, without the sink's confirmation.
     pub forced: bool,
-    /// The earlier writers of the flow that are known to be fenced, according to its assignment.
+    /// Which of the flow's earlier writers can no longer write to the sink, according to the flow's assignment.
     pub fenced_before: FencedBefore,
 }
 
@@ -54,8 +54,8 @@ impl<'a> FlowAsRead<'a> {
         }
     }
 
-    /// Combines a flow record with the stop record and assignment from a cluster state. The state may be too old to
-    /// contain the stop record. That is safe, because the flow is then assumed not to have stopped.
+    /// Combines a stored flow with its stop confirmation and its assignment, both taken from `state`. If `state` is
+    /// stale, the stop confirmation may be missing. That is safe, because the flow is then assumed not to have stopped.
     pub fn from_state(state: &ClusterState, id: &FlowId, existing: &'a Stored<Arc<Flow>>) -> FlowAsRead<'a> {
         let stop_record = state.stop_records.get(id).map(|stop_record| &stop_record.value);
         FlowAsRead::new(&existing.value, existing.modified, stop_record, state.assignments.get(id).map(|a| &*a.value))
@@ -91,7 +91,8 @@ pub fn applied(seen: Option<FlowAsRead<'_>>, document: &Document) -> Result<Opti
     Ok(Some((ApplyEffect::Updated, flow)))
 }
 
-/// Returns the earlier documents that a holder may still be running once the flow's document changes to `next`.
+/// Returns the flow's earlier documents that must be remembered when its document changes to `next`. A holder may still
+/// be running one of them.
 fn former_documents(seen: FlowAsRead<'_>, next: &Document) -> Result<Vec<FormerDocument>, BackendError> {
     let FlowAsRead { flow: existing, at, fenced_before, .. } = seen;
     let mut former_documents = existing.former_documents.clone();
@@ -115,19 +116,22 @@ fn acts_alike(a: &Document, b: &Document) -> bool {
     a.sink.database() == b.sink.database() && stops_on_lease_loss(a) == stops_on_lease_loss(b)
 }
 
-/// Returns a new `origin` for a restart from the start. A sink discards the flow's position when it sees a higher
-/// origin, so the result must be higher than any origin used before.
+/// Returns a new `origin`, the number that makes a flow restart from the start of its feed. A sink discards the flow's
+/// position when it sees a higher origin, so the result must be higher than any origin used before.
 ///
-/// The store's revision alone is not enough, because a replacement store counts from zero again while the sinks keep
-/// their old origins. The result therefore also includes the cluster's lineage, which comes from the wall clock.
+/// The store's revision alone is not enough. A replacement store counts revisions from zero again, while the sinks keep
+/// their old origins. The result therefore also includes `lineage`, the first component of the cluster's fencing
+/// tokens, which comes from the wall clock.
 fn fresh_origin(existing: &Flow, lineage: u64, now: Revision) -> u64 {
     let bootstrap = lineage.saturating_mul(MAX_IDS_PER_SECOND);
     let now = if now.0 < bootstrap { bootstrap + now.0 } else { now.0 };
     now.max(existing.origin + 1)
 }
 
-/// Returns the flow record to write for a requested change, or `None` if the change is already in effect. `lineage` is
-/// the cluster's lineage and `now` is a revision of the cluster state.
+/// Returns the flow's new store entry for a requested change, or `None` if the change is already in effect.
+///
+/// `lineage` is the first component of the cluster's fencing tokens, and `now` is a revision of the cluster state. Both
+/// are needed only to restart a flow from the start of its feed.
 pub fn changed(
     id: &FlowId,
     seen: FlowAsRead<'_>,
@@ -168,17 +172,16 @@ pub fn changed(
             let origin = if *from_start { fresh_origin(existing, lineage, now) } else { existing.origin };
             Ok(Some(Flow { restarts: existing.restarts + 1, origin, requested_node: None, ..existing.clone() }))
         }
-        // A move request applies to only one revision of the flow record: once the move has been made or skipped, it is
-        // not tried again. So always write a new revision, even if the same move was requested before. The caller
-        // checks whether the flow is already on the target node.
+        // Always write a new revision of the flow, even if the same move was requested before. Each revision triggers
+        // at most one attempt to move the flow. The caller checks whether the flow is already on the target node.
         FlowChange::Move { to } => Ok(Some(Flow { requested_node: Some(to.clone()), ..existing.clone() })),
         FlowChange::Forget { force } if existing.forget => Ok(stopped(seen, Desired::Terminated, *force)),
         FlowChange::Forget { force } => Ok(Some(forgotten(existing, *force))),
     }
 }
 
-/// Returns whether users may make this change to a transfer's flow. They may move it, restart it, and force a stop that
-/// is already in progress.
+/// Returns whether users may make this change to a flow that belongs to a transfer. They may move the flow, restart it,
+/// and force a stop that is already in progress.
 fn is_allowed_on_transfer(existing: &Flow, change: &FlowChange) -> bool {
     matches!(
         (change, existing.desired),
@@ -188,9 +191,8 @@ fn is_allowed_on_transfer(existing: &Flow, change: &FlowChange) -> bool {
     )
 }
 
-/// Returns the flow's record, marked for removal. The removal is forced only if this request sets `force`, even if an
-/// earlier stop was forced. Once the flow is gone, a forced stop can no longer be followed by a normal one that fences
-/// the sink.
+/// Returns the flow's store entry, marked for removal. The removal is forced only if this request sets `force`, even if
+/// an earlier stop was forced. A forced stop does not fence the sink, and the removal is the last chance to do so.
 pub fn forgotten(existing: &Flow, force: bool) -> Flow {
     Flow { desired: Desired::Terminated, forget: true, force, requested_node: None, ..existing.clone() }
 }
@@ -200,8 +202,10 @@ fn is_being_forced(seen: FlowAsRead<'_>) -> bool {
     seen.flow.force && seen.flow.desired != Desired::Run && !seen.forced
 }
 
-/// Returns the record to write for a stop request, or `None` if nothing changes. A forced stop that is still in
-/// progress stays forced. A stop that was completed by force does not satisfy a later request without `force`.
+/// Returns the flow's new store entry for a stop request, or `None` if nothing changes.
+///
+/// If a forced stop is still in progress, it stays forced. If a forced stop has completed, a request without `force`
+/// starts a new, normal stop.
 fn stopped(seen: FlowAsRead<'_>, desired: Desired, force: bool) -> Option<Flow> {
     let existing = seen.flow;
     let force = force || is_being_forced(seen);
@@ -381,8 +385,8 @@ mod tests {
         let restarted = |lineage, now| fresh_origin(&flow(ONE), lineage, Revision(now));
         let [lost, rebuilt] = [restarted(1_000, 90_000), restarted(1_001, 3)];
         assert!(rebuilt > lost, "a new store counts revisions from zero");
-        // A restored store does not count from zero. Both its revisions and its lineage are derived from the wall clock
-        // at the time of the restore.
+        // Unlike a new store, a restored store does not count revisions from zero. Its revisions and its `lineage` are
+        // both derived from the wall clock at the time of the restore.
         let restored = restarted(2_000, 2_000 * MAX_IDS_PER_SECOND + 7);
         assert!(rebuilt < restored && restored < restarted(2_001, 3));
     }

@@ -33,9 +33,9 @@ use crate::{
     },
 };
 
-/// Maximum lineage (the first component of fencing tokens) accepted from an export. The lineage is multiplied by
-/// [`MAX_IDS_PER_SECOND`] to compute a flow's `origin`, and the result must fit in the signed 64-bit integer that sinks
-/// store.
+/// Maximum lineage (the first component of fencing tokens) accepted from an export. To restart a flow from the start,
+/// Tenure multiplies the lineage by [`MAX_IDS_PER_SECOND`] and stores the result in the sink. The result must fit in a
+/// signed 64-bit integer.
 const MAX_LINEAGE: u64 = i64::MAX as u64 / MAX_IDS_PER_SECOND / 2;
 const MISSING_SECRET: &str = "the export contains sealed secrets that this server's TENURE_SECRET cannot decrypt; pass the exporting \
     cluster's secret with --old-secret-file FILE, or append it to TENURE_SECRET on this cluster's servers, \
@@ -136,8 +136,8 @@ impl Backups {
                 TENURE_SECRET that the cluster had when it was exported";
             BackendError::Invalid(if old_keys.is_empty() { MISSING_SECRET } else { wrong }.to_owned())
         })?;
-        // This caller does not have the keys, so check the signatures. Otherwise the caller could edit a flow to send
-        // its secret to a server that the caller controls.
+        // The caller does not have the export's keys, so check the signatures to detect edits. Otherwise the caller
+        // could steal a flow's secret by editing the flow to send it to the caller's own server.
         match import::first_unsigned(export, &keyring) {
             None => Ok(keyring),
             Some(name) => Err(BackendError::Invalid(format!(
@@ -155,8 +155,8 @@ impl Backups {
     }
 
     async fn write(&self, lineage: u64, records: &ImportRecords) -> Result<ImportView, BackendError> {
-        // Raise the lineage first, so that the imported flows get higher fencing tokens than any that the exporting
-        // cluster issued.
+        // Raise the lineage (the first component of fencing tokens) first. The imported flows then get higher tokens
+        // than any that the exporting cluster issued.
         let timeout = self.store.scale_timeout(STORE_TIMEOUT);
         let raised = self.world.timeout(timeout, lineage::raise_above(&*self.store, lineage)).await;
         let raised = raised.ok_or_else(|| {
@@ -172,7 +172,8 @@ impl Backups {
         Ok(ImportView { catalogs, flows, conflicts })
     }
 
-    /// Creates the missing records of one kind, and plans again whenever a concurrent write conflicts.
+    /// Creates the missing store entries of one kind. If a concurrent write conflicts, reads the store again and
+    /// retries with the entries that are still missing.
     async fn write_stage(
         &self,
         records: &ImportRecords,
@@ -197,8 +198,8 @@ impl Backups {
                     }
                 }
             }
-            // Losing a race against another import also counts as progress, because fewer records are missing
-            // afterwards.
+            // Count an attempt as stalled only if the number of missing entries did not fall. Entries created by a
+            // concurrent import also count as progress.
             stalls = if missing.len() < fewest_missing { 0 } else { stalls + 1 };
             fewest_missing = fewest_missing.min(missing.len());
             match self.create(missing, &mut created).await {
@@ -272,8 +273,8 @@ pub(super) async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send 
 fn check_documents(records: &ImportRecords) -> Result<(), BackendError> {
     fn text(document: &(impl HasSecrets + serde::Serialize)) -> String {
         let mut document = document.clone();
-        // A secret that is still sealed could not be decrypted in the exporting cluster either. Replace it with a
-        // placeholder, so that it does not fail validation.
+        // If a secret is still sealed at this point, even the exporting cluster could not decrypt it. Replace it with a
+        // placeholder, so that the document does not fail validation.
         document.change_secrets(&mut |secret| {
             if secret.is_sealed() {
                 *secret = Secret::Value("lost".to_owned());

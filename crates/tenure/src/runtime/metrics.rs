@@ -27,7 +27,7 @@ pub struct Metrics {
     pub flows: Gauge<i64, AtomicI64>,
     /// Held flows that are running.
     pub running: Gauge<i64, AtomicI64>,
-    /// Pipelines started.
+    /// Number of times that a flow's pipeline was started on this node.
     pub starts: Counter<u64, AtomicU64>,
     /// Pipelines that failed.
     pub failures: Counter<u64, AtomicU64>,

@@ -11,8 +11,8 @@ use tenure_fleet::{documents::TABLE, feeds::FeedPlan};
 
 use crate::support::cluster::{Bed, TIMEOUT, figure, until};
 
-/// Number of rows to wait for. It is large enough that wrongly resuming from the old position would leave a visible gap
-/// at the start.
+/// Number of rows to wait for. It is large enough to expose a flow that wrongly resumes from its old position: the
+/// first records would be missing from the new table.
 const MIN_ROWS: i64 = 10;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -25,14 +25,15 @@ pub(super) enum Affinity {
     /// SQLite converts text that looks like a number to a number, although the column's type name (such as `uuid`) does
     /// not describe a number.
     NumbersByAccident,
-    /// SQLite treats the column as numeric, although its type name does not describe a number. An earlier release of
-    /// Tenure created and filled the column, so the conversion is still allowed.
+    /// SQLite treats the column as numeric, although its type name does not describe a number. Tenure accepts the
+    /// conversion of text to numbers here, because an earlier release created and filled the column that way.
     LegacyNumbers,
 }
 
-/// Names of numeric types that SQLite does not recognise. SQLite treats every unrecognised name as numeric, which is
-/// correct for these. Tenure takes any other unrecognised name, such as `uuid`, `date` or the name of an enum, to mean
-/// text.
+/// Type names that Tenure treats as numeric although SQLite does not recognise them.
+///
+/// SQLite treats every unrecognised type as numeric, which is correct for the names in this list. Tenure treats all
+/// other unrecognised types as text, for example `uuid`, `date` or the name of an enum.
 const NUMBERS: [&str; 14] = [
     "numeric",
     "decimal",
@@ -115,8 +116,9 @@ impl Affinity {
     }
 }
 
-/// Returns the type to declare for a new column, which is normally the requested type. If the requested type means text
-/// but SQLite would treat it as numeric, the word `text` is added. The original name stays visible to users.
+/// Returns the type to declare for a new column, which is normally the requested type. SQLite would wrongly treat some
+/// text types as numeric, so `text` is added to those. For example, `uuid` becomes `uuid text`, which still shows users
+/// the requested name.
 pub(super) fn declared(requested: &str) -> Cow<'_, str> {
     let name = type_name(requested);
     if Affinity::of(name) != Affinity::NumbersByAccident {
@@ -124,9 +126,10 @@ pub(super) fn declared(requested: &str) -> Cow<'_, str> {
     }
     let (word, rest) = requested.split_at(requested.find(|c: char| !is_word_char(c)).unwrap_or(requested.len()));
     match word.to_ascii_lowercase().as_str() {
-        // Only a type that contains "blob" stores every value unchanged.
+        // Add `blob`, because SQLite stores values unchanged only if the type name contains "blob".
         "any" => format!("{word} blob{rest}"),
-        // These names contain "int", which takes precedence over "text", so the name is replaced.
+        // Replace the name instead of adding `text` to it. SQLite treats any type that contains "int" as an integer,
+        // even if it also contains "text".
         known if NOT_INTEGERS.contains(&known) => format!("text{rest}"),
         _ => format!("{word} text{rest}"),
     }
@@ -150,8 +153,8 @@ fn is_word_char(c: char) -> bool {
     c.is_alphanumeric() || c == '_'
 }
 
-/// Converts a number for a column that has no affinity: to an SQLite integer or real if that preserves every digit, and
-/// otherwise to text.
+/// Converts a number for a column that stores values unchanged. Returns an SQLite integer or real if that preserves
+/// every digit, and text otherwise.
 fn exactly(number: &str) -> ValueRef<'_> {
     let text = ValueRef::Text(number.as_bytes());
     if let Ok(whole) = number.parse() {

@@ -114,8 +114,10 @@ pub(super) fn hashed(text: &str) -> String {
     hex::encode(&digest(&SHA256, text.as_bytes()).as_ref()[..16])
 }
 
-/// Returns the flow ID for a transfer. The transfer ID is replaced by its hash if it is not valid in a flow ID. It is
-/// also hashed if it already looks like a hash, so that it cannot collide with the hash of another ID.
+/// Returns the flow ID for a transfer. It normally contains the transfer ID, but uses a hash of that ID in two cases:
+///
+/// - The transfer ID is not valid in a flow ID.
+/// - The transfer ID already looks like a hash, and so could collide with the hash of another transfer ID.
 pub(super) fn flow_id(transfer: &str) -> FlowId {
     let own = FlowId::new(&format!("{ID_PREFIX}{transfer}"))
         .ok()

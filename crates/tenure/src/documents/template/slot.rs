@@ -1,4 +1,5 @@
-//! A template value that contains columns, and the rules for filling it from a row.
+//! Slots: the values in a catalog's template that contain `${column}` placeholders, and the rules for filling them from
+//! a row.
 
 use tenure_connect::percent;
 use tenure_core::catalog::TemplatePiece as Piece;
@@ -8,25 +9,27 @@ use super::{
     row::{Cell, Row},
 };
 
-/// A template value that is filled from each row.
+/// A value in a catalog's template that contains `${column}` placeholders. It is filled in from each row.
 #[derive(Debug)]
 pub(super) struct Slot {
     pub(super) pieces: Vec<Piece>,
     pub(super) place: FieldKind,
-    /// Whether one of the slot's columns is listed in the catalog's `secrets`.
+    /// Whether this template value uses a column that is listed in the catalog's `secrets`.
     pub(super) is_secret: bool,
-    /// A valid sample value for the slot's field.
+    /// A sample value that is valid for this field of the flow document.
     pub(super) sample: &'static str,
 }
 
-/// Returns the names of the columns that these pieces use.
+/// Returns the names of the columns that these parts of a template value refer to.
 pub(super) fn columns(pieces: &[Piece]) -> impl Iterator<Item = &str> {
     pieces.iter().filter_map(|piece| if let Piece::Column { name, .. } = piece { Some(name.as_str()) } else { None })
 }
 
-/// Returns the literal column name `lower(key)` for the column `key`. Some databases give that name to the result of
-/// the SQL expression, and in release 0.2.0 `${lower(key)}` referred to such a column. It is still used if the row has
-/// no `key` column.
+/// Returns the column name `lower(key)` for the column `key`. `${lower(key)}` falls back to a column with this literal
+/// name if the row has no `key` column.
+///
+/// The fallback keeps templates from release 0.2.0 working. Some databases name a result column after its SQL
+/// expression, and in that release `${lower(key)}` referred to such a column.
 pub(super) fn column_named_lower(name: &str) -> String {
     format!("lower({name})")
 }
@@ -40,10 +43,11 @@ fn cell_of(row: &Row<'_>, name: &str, is_lowered: bool) -> Result<Option<Cell>, 
 }
 
 impl Slot {
-    /// Returns the slot's text for the row, or `None` if the key is to be omitted. Without a row, each column gets its
-    /// default or a sample value.
+    /// Fills in this template value from the row. Returns `None` if the field must be left out of the flow document. If
+    /// `row` is `None`, each placeholder gets its default or a sample value.
     pub(super) fn fill(&self, row: Option<&Row<'_>>) -> Result<Option<String>, String> {
-        // A secret is not a number, so its trailing `.0` must be kept.
+        // Parsing removes a trailing `.0` from an integer. Put it back for a secret, which must be used exactly as
+        // written.
         let text_of = |cell: Cell| if self.is_secret && cell.had_point_zero { cell.text + ".0" } else { cell.text };
         let (mut filled, is_whole) = (String::new(), self.pieces.len() == 1);
         for piece in &self.pieces {
@@ -77,8 +81,8 @@ impl Slot {
         Ok(Some(filled))
     }
 
-    /// Returns the ID that the row would have if its values were trimmed and in lower case. Returns `None` if a value
-    /// is missing or blank, or is a number with an exponent, which may have lost digits.
+    /// Returns the flow ID that the row would produce if its values were trimmed and in lower case. Returns `None` if a
+    /// value is missing or blank. Also returns `None` for a number with an exponent, because it may have lost digits.
     pub(super) fn normalised(&self, row: &Row<'_>) -> Option<String> {
         let text_of = |piece: &Piece| match piece {
             Piece::Text(text) => Some(text.clone()),
@@ -90,7 +94,8 @@ impl Slot {
         self.pieces.iter().map(text_of).collect()
     }
 
-    /// Returns a column whose value in this row adds capital letters to the slot's text.
+    /// Returns the name of a column that would put capital letters into this template value when it is filled from
+    /// `row`.
     pub(super) fn column_with_capitals(&self, row: &Row<'_>) -> Option<&str> {
         self.pieces.iter().find_map(|piece| {
             let Piece::Column { name, is_lowered: false, .. } = piece else { return None };

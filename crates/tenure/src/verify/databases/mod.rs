@@ -100,8 +100,8 @@ impl OpenSink {
         }
     }
 
-    /// Checks that a table exists if it is named only on the command line. A table that is named in a flow document is
-    /// allowed to be missing, because it is created when the flow first claims the sink.
+    /// Checks that the tables named on the command line exist. Tables taken from a flow document are not checked,
+    /// because they are only created when the flow first claims the sink.
     ///
     /// # Errors
     /// A table does not exist, or the sink does not respond.

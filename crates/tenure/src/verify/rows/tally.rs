@@ -1,11 +1,14 @@
-//! Tallies of rows: their sequence numbers, duplicates and holes.
+//! Per-flow statistics on the rows in a sink: the range of their sequence numbers, duplicates and gaps.
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use tenure_connect::sink::MAX_REJECTED_PER_FLOW;
 
-/// Maximum number of holes that are tracked individually. Further holes are only counted. The limit is one more than
-/// the number of rejected records that a sink keeps per flow, so the kept records could never explain this many holes.
+/// Maximum number of holes (gaps in the sequence numbers) that are tracked individually. Further holes are only
+/// counted.
+///
+/// A hole is acceptable if its records were rejected. A sink keeps at most `MAX_REJECTED_PER_FLOW` rejected records per
+/// flow, so with more holes than that, at least one cannot be accounted for.
 const MAX_TRACKED_HOLES: usize = MAX_REJECTED_PER_FLOW + 1;
 
 /// A run of consecutive sequence numbers in one flow's rows, or that flow's rows without a number.
@@ -39,12 +42,12 @@ pub struct Tally {
     pub(super) missing: i64,
 }
 
-/// The tallies of a table, keyed by the value of the column that identifies the flow.
+/// The row statistics of each flow in a table, keyed by the value of the column that identifies the flow.
 pub type Tallies = BTreeMap<Option<String>, Tally>;
 
 impl Tally {
-    /// Adds a run to the tally. Runs must be added in ascending order. If the sequence is `gapless`, the gaps between
-    /// runs count as holes.
+    /// Adds a run of consecutive sequence numbers to the tally. Runs must be added in ascending order. If `gapless` is
+    /// true, any numbers between two runs count as missing.
     pub fn add(&mut self, run: &Run, gapless: bool) {
         self.rows += run.rows;
         let Some((first, last)) = run.span else {
@@ -68,7 +71,8 @@ impl Tally {
         }
     }
 
-    /// Returns the tally with the sequence numbers of rejected records removed from its holes.
+    /// Returns a copy of this tally in which `numbers` no longer count as missing. They are the sequence numbers of
+    /// rejected records.
     pub(super) fn explained_by(&self, numbers: &[i64]) -> Tally {
         let mut left = Tally { holes: Vec::new(), missing: 0, ..self.clone() };
         let mut numbers: Vec<i64> = numbers.to_vec();
@@ -86,7 +90,8 @@ impl Tally {
                 left.hole(start..=*hole.end());
             }
         }
-        // Holes that were only counted, and not tracked individually, remain unexplained.
+        // Gaps beyond `MAX_TRACKED_HOLES` were only counted, so they cannot be matched with rejected records. They
+        // still count as missing.
         left.missing =
             left.missing.saturating_add(self.missing - self.holes.iter().map(size).fold(0, i64::saturating_add));
         left

@@ -172,7 +172,8 @@ async fn a_failed_wave_holds_no_change_to_other_fields() {
     catalog["flow"]["source"] = json!({ "tcp": { "address": "127.0.0.1:${port}", "hello": "AUTH {token}\n" } });
     write_rows(&node, (0..6).map(|key| row(key, good_port, "old")));
     apply(&node, &catalog);
-    // A rollout wave only includes flows that have been running for five seconds.
+    // Wait until all flows have been running for more than five seconds. Only such flows are updated in waves when the
+    // catalog changes.
     for key in 0..6 {
         node.until("the flow has run for a while", async || {
             let flow = get(&node, &format!("flows/c.{key}")).await;
@@ -189,7 +190,7 @@ async fn a_failed_wave_holds_no_change_to_other_fields() {
     node.until("the new token is sent", async || feed.requests().iter().any(|hello| hello == "AUTH new\n")).await;
     shows(&node, "catalogs/c", json!({ "running": 2, "to_change": 1 })).await;
 
-    // Once the flows of the failed wave are removed, that wave no longer holds back any change.
+    // Remove the flows whose update failed. Their wave of the rollout then no longer blocks the remaining changes.
     write_rows(&node, others());
     shows(&node, "catalogs/c", json!({ "flows": 2, "to_change": 0 })).await;
 }

@@ -85,8 +85,8 @@ async fn pgpassword_is_used_for_the_store_and_for_nothing_else() {
     assert_unreadable(&node, &query(&json!({ "env": "TENURE_STORE" })), "password missing");
     assert_unreadable(&node, &query(&json!({ "env": "PGPASSWORD" })), PROTECTED_ERROR);
     assert_unreadable(&node, &query(&json!({ "file": "/proc/self/environ" })), PROTECTED_ERROR);
-    // A catalog is only forbidden to read the variable that holds the store's password. It may read another variable,
-    // even if that contains the same password.
+    // The protection applies to the variable, not to the password in it. A catalog may read another variable that
+    // contains the store's password.
     let (code, output) = check_catalog(&node, &query(&json!({ "env": "PG_URL" })));
     assert_eq!(code, 0, "{output}");
 }

@@ -103,8 +103,8 @@ impl Address {
         Ok((client, tokio::spawn(driver).abort_handle()))
     }
 
-    /// Returns whether the most recently used host still accepts logins. A connection pooler accepts them even if no
-    /// server is behind it.
+    /// Returns whether the most recently used host still accepts logins. This does not prove that the database is up: a
+    /// connection pooler accepts logins even if no server is behind it.
     pub(in crate::sink::postgres) async fn accepts_logins(&self) -> bool {
         let Ok(login) = self.login("tenure-looks").await else { return false };
         let login = Login { wanted: ServerKind::Any, ..login };
@@ -283,7 +283,7 @@ async fn check_server_kind((client, mut driver): LoggedIn, wanted: ServerKind) -
     };
     let messages = match response {
         Ok(messages) => messages,
-        // If the server does not support this query, it does not have PostgreSQL-style standbys, so accept it.
+        // Accept a server that rejects this query. Such a server has no PostgreSQL-style standbys, so it cannot be one.
         Err(error) if error.as_db_error().is_some() => return Ok((client, driver)),
         Err(error) => return Err(HostError::new(error_text(&error))),
     };
@@ -307,10 +307,11 @@ fn configure_socket(stream: &TcpStream) -> std::io::Result<()> {
     Ok(())
 }
 
-/// Returns whether the login might succeed with the other TLS mode. This is false for a wrong password, because a retry
-/// would send the password again, unencrypted.
+/// Returns whether a failed login might succeed with TLS switched on or off. Returns false for a wrong password,
+/// because a retry would send the password again, unencrypted.
 fn is_about_encryption(error: &tokio_postgres::Error) -> bool {
-    // 28000 means that no entry in `pg_hba.conf` matches. Connection poolers report class 08.
+    // These errors may depend on whether TLS is used. SQLSTATE 28000 means that no entry in `pg_hba.conf` matches the
+    // connection. Connection poolers report a code of class 08 instead.
     error.code().is_none_or(|code| code.code() == "28000" || code.code().starts_with("08"))
 }
 

@@ -101,8 +101,8 @@ fn a_character_that_a_url_uses_itself_is_refused_where_it_can_end_the_password()
     for text in ["postgres://u:p@ss@h/d", "postgres://u:12/34@h/d", "postgres://h/d?user=me@work&password=p"] {
         assert!(shown(text).contains("write `@` as %40"), "{text}: {}", shown(text));
     }
-    // If the URL is unambiguous, these characters are accepted unescaped as part of the password, as in earlier
-    // releases.
+    // A password may contain unescaped `/`, `?` and `#` if the URL is still unambiguous. Earlier releases accepted such
+    // URLs too.
     assert_eq!(password("postgres://u:a/b?c#d@h/d"), Some(b"a/b?c#d".to_vec()));
 }
 
