@@ -34,6 +34,7 @@ use tenure_core::{
 
 pub use catalog::LoadedCatalog;
 pub use location::{DocumentError, TextLocation, suggest_name};
+use recovery::Search;
 use split::Piece;
 pub use template::Template;
 use tree::Node;
@@ -92,7 +93,7 @@ impl LoadedDocuments {
         let (pieces, broken) = split::split(text);
         let mut all = LoadedDocuments::default();
         for piece in &pieces {
-            match read_piece(&name, piece) {
+            match read_piece(&name, piece, Search::AllErrors) {
                 Ok(flows) => all.add(flows),
                 Err(errors) => all.errors.extend(errors),
             }
@@ -128,7 +129,7 @@ impl LoadedDocuments {
 /// Reads a single JSON flow document, such as a request body.
 ///
 /// # Errors
-/// Returns all errors in the document. Line numbers start at `line`.
+/// Returns the first error that prevents deserialisation, or else all validation errors. Line numbers start at `line`.
 pub fn from_json(name: &str, line: usize, text: &str) -> Result<Spec, Vec<DocumentError>> {
     let flow = |mut all: LoadedDocuments| all.flows.pop().map(|found| found.spec);
     only(name, line, text, flow, "expected a flow, found a catalog; send catalogs with PUT /v1/catalogs/NAME")
@@ -142,7 +143,7 @@ pub fn valid_json(text: &str) -> Option<Spec> {
 /// Reads a single JSON catalog document.
 ///
 /// # Errors
-/// Returns all errors in the document.
+/// Returns the first error that prevents deserialisation, or else all validation errors.
 pub fn catalog_from_json(name: &str, text: &str) -> Result<CatalogDocument, Vec<DocumentError>> {
     let catalog = |mut all: LoadedDocuments| all.catalogs.pop().map(|found| found.document);
     only(name, 1, text, catalog, "expected a catalog, found a flow")
@@ -158,7 +159,7 @@ fn only<T>(
     other_kind: &str,
 ) -> Result<T, Vec<DocumentError>> {
     let piece = Piece { text, line, column: 1, json: true };
-    let all = read_piece(&name.into(), &piece)?;
+    let all = read_piece(&name.into(), &piece, Search::FirstError)?;
     let found = match all.flows.len() + all.catalogs.len() {
         0 => Err("expected a document, found nothing"),
         1 if !text.trim_start().starts_with(['[', '-']) => wanted(all).ok_or(other_kind),
@@ -241,7 +242,7 @@ fn named(name: &str, error: &io::Error) -> io::Error {
     io::Error::new(error.kind(), format!("{name}: {why}"))
 }
 
-fn read_piece(name: &Arc<str>, piece: &Piece<'_>) -> Result<LoadedDocuments, Vec<DocumentError>> {
+fn read_piece(name: &Arc<str>, piece: &Piece<'_>, search: Search) -> Result<LoadedDocuments, Vec<DocumentError>> {
     if let Some(spec) = piece.json.then(|| valid_json(piece.text)).flatten() {
         let place = TextLocation { file: name.clone(), line: piece.line, column: piece.column };
         return Ok(LoadedDocuments { flows: vec![LoadedFlow { spec, location: place }], ..LoadedDocuments::default() });
@@ -257,8 +258,8 @@ fn read_piece(name: &Arc<str>, piece: &Piece<'_>) -> Result<LoadedDocuments, Vec
     let mut errors = Vec::new();
     for node in tree.documents() {
         let read = match catalog::is_catalog(node) {
-            true => catalog::read_node(name, node).map(|one| all.catalogs.push(one)),
-            false => read_node(name, node).map(|one| all.flows.push(one)),
+            true => catalog::read_node(name, node, search).map(|one| all.catalogs.push(one)),
+            false => read_node(name, node, search).map(|one| all.flows.push(one)),
         };
         errors.extend(read.err().into_iter().flatten());
     }
@@ -289,17 +290,18 @@ fn json_errors(name: &Arc<str>, piece: &Piece<'_>) -> Option<Vec<DocumentError>>
     }
 }
 
-fn read_node(name: &Arc<str>, node: &Node) -> Result<LoadedFlow, Vec<DocumentError>> {
-    Ok(LoadedFlow { spec: read_checked(name, node, checked)?, location: node.find("id").place(name) })
+fn read_node(name: &Arc<str>, node: &Node, search: Search) -> Result<LoadedFlow, Vec<DocumentError>> {
+    Ok(LoadedFlow { spec: read_checked(name, node, search, checked)?, location: node.find("id").place(name) })
 }
 
 /// Deserialises a document and validates it with `check`. Reports the errors of both steps together.
 fn read_checked<D: DeserializeOwned, T>(
     name: &Arc<str>,
     node: &Node,
+    search: Search,
     check: impl FnOnce(D) -> Result<T, Vec<SpecProblem>>,
 ) -> Result<T, Vec<DocumentError>> {
-    let recovery::Recovered { value, mut faults, repairs } = recovery::read(node);
+    let recovery::Recovered { value, mut faults, repairs } = recovery::read(node, search);
     let was_repaired = !faults.is_empty();
     let problems = match value.map(check) {
         Some(Ok(valid)) if !was_repaired => return Ok(valid),

@@ -283,10 +283,7 @@ async fn many_flows_are_applied_in_one_call_as_array_or_lines() {
         .map(|o| (o["id"].as_str().unwrap(), o["outcome"].as_str().unwrap()))
         .collect();
     assert_eq!(actual, [("f1", "unchanged"), ("x", "failed"), ("y", "created"), ("y", "failed")]);
-    assert_eq!(
-        all["outcomes"][1]["error"]["detail"],
-        ["source", "codec", "sink"].map(|key| format!("body:2:1: the key `{key}` is missing")).join("\n")
-    );
+    assert_eq!(all["outcomes"][1]["error"]["detail"], "body:2:1: the key `source` is missing");
     assert_eq!(all["outcomes"][3]["error"]["code"], "given_twice");
 }
 

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use tenure_core::catalog::CatalogDocument;
 
 use super::{
-    DocumentError, TextLocation, check_secrets, check_size, read_checked,
+    DocumentError, Search, TextLocation, check_secrets, check_size, read_checked,
     template::Template,
     tree::{Node, Value},
 };
@@ -23,11 +23,11 @@ pub(super) fn is_catalog(node: &Node) -> bool {
     matches!(&node.value, Value::Map(entries) if entries.iter().any(|(key, _)| key.name == "catalog"))
 }
 
-pub(super) fn read_node(name: &Arc<str>, node: &Node) -> Result<LoadedCatalog, Vec<DocumentError>> {
-    let document = read_checked(name, node, |document: CatalogDocument| {
+pub(super) fn read_node(name: &Arc<str>, node: &Node, search: Search) -> Result<LoadedCatalog, Vec<DocumentError>> {
+    let document = read_checked(name, node, search, |document: CatalogDocument| {
         let mut problems = document.problems();
         problems.extend([check_size(&document), check_secrets(&document)].into_iter().filter_map(Result::err));
-        problems.extend(Template::problems_of(&document));
+        problems.extend(Template::problems_of(&document, search));
         if problems.is_empty() { Ok(document) } else { Err(problems) }
     })?;
     Ok(LoadedCatalog { document, location: node.find("catalog").place(name) })

@@ -27,6 +27,15 @@ static PLACEHOLDERS: LazyLock<Node> = LazyLock::new(|| {
     tree::parse(&Piece { text, line: 1, column: 1, json: false }).expect("the placeholders are valid YAML")
 });
 
+/// How much work to spend on a document that cannot be deserialised.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Search {
+    /// Stop at the first error. The API uses this, because it must reject an invalid request cheaply.
+    FirstError,
+    /// Look for all errors.
+    AllErrors,
+}
+
 /// The result of reading a tree that may contain errors.
 pub(super) struct Recovered<'t, T> {
     /// The value, if the tree could be repaired. It is what the author wrote only if `faults` is empty.
@@ -40,6 +49,8 @@ pub(super) struct Repairs<'t> {
     pub(super) tree: Cow<'t, Node>,
     /// The key paths of the values that were removed or invented.
     changed: Vec<Vec<String>>,
+    /// The error for each unknown key, and the path of that key.
+    pub(super) unknown_keys: Vec<(Fault, Vec<String>)>,
     /// The path of the latest placeholder, and its index in [`PLACEHOLDERS`].
     placeholder: Option<(Vec<usize>, usize)>,
     /// The path of the mapping or list that the latest removal left empty.
@@ -47,8 +58,14 @@ pub(super) struct Repairs<'t> {
 }
 
 /// Reads the value in the tree, and collects all errors on the way.
-pub(super) fn read<T: DeserializeOwned>(node: &Node) -> Recovered<'_, T> {
-    let mut repairs = Repairs { tree: Cow::Borrowed(node), changed: Vec::new(), placeholder: None, emptied: None };
+pub(super) fn read<T: DeserializeOwned>(node: &Node, search: Search) -> Recovered<'_, T> {
+    let mut repairs = Repairs {
+        tree: Cow::Borrowed(node),
+        changed: Vec::new(),
+        unknown_keys: Vec::new(),
+        placeholder: None,
+        emptied: None,
+    };
     let (mut faults, mut attempts) = (Vec::new(), 0);
     let value = loop {
         let failure = match diagnosis::attempt(&repairs.tree) {
@@ -59,7 +76,15 @@ pub(super) fn read<T: DeserializeOwned>(node: &Node) -> Recovered<'_, T> {
             faults.push(failure.fault.clone());
         }
         attempts += 1;
-        if attempts == MAX_ATTEMPTS || attempts * size(node) > MAX_VISITED_NODES || repairs.repair(&failure).is_none() {
+        if search == Search::FirstError {
+            break None;
+        }
+        if attempts == MAX_ATTEMPTS || attempts * size(node) > MAX_VISITED_NODES {
+            let message = "stopped checking this document here; fix the errors above, and check it again".to_owned();
+            faults.push(Fault { message, ..faults.last().cloned().unwrap_or(failure.fault) });
+            break None;
+        }
+        if repairs.repair(&failure).is_none() {
             break None;
         }
     };
@@ -67,15 +92,23 @@ pub(super) fn read<T: DeserializeOwned>(node: &Node) -> Recovered<'_, T> {
 }
 
 impl Repairs<'_> {
-    /// Returns whether a validation problem may have been caused by a repair rather than by the document's author. This
-    /// is the case if the problem's path is that of a changed value, or of one of its parents or children. It is also
-    /// the case if the message mentions the changed value's key or top-level section.
+    /// Returns whether a validation problem may have been caused by a repair rather than by the document's author.
+    ///
+    /// That is so if the problem is at, above or below a changed value. A problem elsewhere can also depend on the
+    /// changed value. Its message then names that value's field or top-level section.
     pub(super) fn may_explain(&self, problem: &SpecProblem) -> bool {
-        let mentions =
-            |key: &String| problem.message.split(|c: char| !c.is_alphanumeric() && c != '_').any(|w| w == key);
-        self.changed.iter().any(|keys| {
-            are_nested(&keys.join("."), &problem.path) || keys.first().into_iter().chain(keys.last()).any(mentions)
-        })
+        // Braces count as part of a word, because `{position}` is a placeholder and not the field `position`.
+        let words = || problem.message.split(|c: char| !c.is_alphanumeric() && !"_{}".contains(c));
+        let is_named = |keys: &[String]| match keys {
+            // The keys inside these sections are the author's own words, which any message might contain.
+            [section, ..] if section == "labels" || section == "params" => words().any(|word| word == section),
+            _ => words().any(|word| keys.first().into_iter().chain(keys.last()).any(|key| key == word)),
+        };
+        // No field depends on an unknown key.
+        let is_unknown = |keys: &Vec<String>| self.unknown_keys.iter().any(|(_, unknown)| unknown == keys);
+        self.changed
+            .iter()
+            .any(|keys| are_nested(&keys.join("."), &problem.path) || !is_unknown(keys) && is_named(keys))
     }
 
     /// Returns whether this error was caused by an earlier repair rather than by the document's author.
@@ -96,6 +129,9 @@ impl Repairs<'_> {
             return self.try_placeholder(path, index + 1);
         }
         let path = failure.path.as_slice();
+        if matches!(failure.cause, ErrorCause::UnknownKey(_)) {
+            self.unknown_keys.push((failure.fault.clone(), self.keys(path)));
+        }
         match failure.cause {
             ErrorCause::MissingKey(key) => self.insert(path, key),
             ErrorCause::UnknownKey(Some(similar)) => self.rename(path, similar),

@@ -26,7 +26,7 @@ use self::{
 use super::{
     checked, diagnosis,
     location::{Fault, LineColumn},
-    recovery::{self, Recovered},
+    recovery::{self, Recovered, Search, are_nested},
     tree::{Key, Node, Value},
 };
 
@@ -89,29 +89,37 @@ impl Template {
     }
 
     /// Returns all errors in a catalog's template that do not depend on the rows.
-    pub(super) fn problems_of(catalog: &CatalogDocument) -> Vec<SpecProblem> {
+    pub(super) fn problems_of(catalog: &CatalogDocument, search: Search) -> Vec<SpecProblem> {
         let (template, mut problems) = Template::parse(catalog);
-        let mut further = template.problems_with_samples();
-        further.retain(|new| problems.iter().all(|known| !recovery::are_nested(&known.path, &new.path)));
-        problems.append(&mut further);
+        let (mut unknown_keys, mut others) = template.problems_with_samples(search);
+        let overlap = |one: &SpecProblem, all: &[SpecProblem]| all.iter().any(|it| are_nested(&it.path, &one.path));
+        others.retain(|other| !overlap(other, &problems));
+        // A misspelt key accepts no column, but the misspelling is the error to report.
+        problems.retain(|problem| !overlap(problem, &unknown_keys));
+        problems.append(&mut unknown_keys);
+        problems.append(&mut others);
         problems
     }
 
-    /// Returns the errors in the flow that results from filling the template with sample values.
-    fn problems_with_samples(&self) -> Vec<SpecProblem> {
+    /// Fills the template with sample values, and returns the errors in the resulting flow: first those about unknown
+    /// keys, and then all others.
+    fn problems_with_samples(&self, search: Search) -> (Vec<SpecProblem>, Vec<SpecProblem>) {
         let located = |fault: &Fault| problem(&self.parts[fault.spot.line].path, &fault.message);
         let tree = match self.tree(None) {
             Ok(tree) => tree,
-            Err(fault) => return vec![located(&fault)],
+            Err(fault) => return (Vec::new(), vec![located(&fault)]),
         };
-        let Recovered { value, faults, repairs } = recovery::read(&tree);
+        let Recovered { value, faults, repairs } = recovery::read(&tree, search);
+        let (unknown_keys, faults): (Vec<_>, Vec<_>) =
+            faults.iter().partition(|fault| repairs.unknown_keys.iter().any(|(it, _)| it == *fault));
         let is_of_rows = |path: &str| {
             let within = |own: &str| own == path || own.strip_suffix(".at") == Some(path);
             self.slots().any(|(own, slot)| slot.place != FieldKind::Id && within(own))
         };
         let problems = value.and_then(|document| checked(document).err()).unwrap_or_default();
         let problems = problems.iter().filter(|it| !is_of_rows(&it.path) && !repairs.may_explain(it));
-        faults.iter().map(located).chain(problems.map(|it| problem(&it.path, &it.message))).collect()
+        let others = faults.into_iter().map(located).chain(problems.map(|it| problem(&it.path, &it.message)));
+        (unknown_keys.into_iter().map(located).collect(), others.collect())
     }
 
     /// Returns a column that `where` requires but that none of these rows has. Without this check, `where` would

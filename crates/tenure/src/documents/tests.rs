@@ -327,4 +327,26 @@ fn the_search_for_errors_in_an_oversized_document_ends_early() {
     let labels: String = (0..60_000).map(|n| format!("l{n}: [], ")).collect();
     let errors = errors(&GOOD.replace("zone: eu }\nparams", &format!("{labels} }}\nparams")));
     assert!((2..10).contains(&errors.len()), "{} errors", errors.len());
+    assert!(errors.last().unwrap().contains("stopped checking this document"), "{errors:?}");
+}
+
+#[test]
+fn an_error_does_not_hide_an_unrelated_one_whose_message_contains_its_key() {
+    for changes in [
+        [("127.0.0.1:9001", "nohost"), ("params:", "port: 5\nparams:")],
+        [("table: trades", "table: 1st"), ("url:", "name: z, url:")],
+        [("table: trades", "table: 1st"), ("zone: eu }\nparams", "a: [] }\nparams")],
+        [("{channel}", "{nope}"), ("position: /seq", "position: { at: /seq, order: rising }")],
+    ] {
+        let found = errors(&changes.iter().fold(GOOD.to_owned(), |text, (from, to)| text.replace(from, to)));
+        assert_eq!(found.len(), 2, "{found:?}");
+    }
+}
+
+#[test]
+fn a_misspelt_key_with_a_column_is_reported_as_misspelt() {
+    let source = r#"source: { tcp: { adress: "${address}" } }"#;
+    let flow = format!("{{ id: \"c.${{id}}\", {source}, codec: {{ lines: {{}} }}, sink: {{ stdout: {{}} }} }}");
+    let error = only(&format!("catalog: c\nfrom: {{ file: {{ path: f.csv }} }}\nflow: {flow}\n"));
+    assert!(error.contains("did you mean `address`?"), "{error}");
 }

@@ -7,7 +7,7 @@ use serde_json::Number;
 /// One value, or a list of accepted values. Values are compared as text, so `7` and `"7"` are equal. A number also
 /// matches other spellings of itself, so `5` matches `5.0`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
-#[serde(untagged, expecting = "a string, a number, true, false, null, or a list of such values")]
+#[serde(untagged, expecting = "expected a string, a number, true, false, null, or a list of such values")]
 pub enum Values {
     /// A single accepted value.
     One(Value),
