@@ -35,7 +35,7 @@ async fn main() {
     for _ in 0..ROUNDS {
         let without = percent_busy(pid).await;
         let mut page = Page::open(&format!("http://{}/", bed.fleet.api(0).address())).await;
-        page.shows("headline", &["flows are running"], TIMEOUT).await;
+        page.shows("headline", &["flows running"], TIMEOUT).await;
         let with = percent_busy(pid).await;
         page.shows("freshness", &["Live"], TIMEOUT).await;
         let cost = with - without;

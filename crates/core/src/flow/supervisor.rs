@@ -207,9 +207,9 @@ pub fn regressed(stored: Token, ours: Token) -> Reason {
     Reason::new(
         Code::CoordStoreRegressed,
         format!(
-            "the sink holds fencing token {stored}{}, but the latest token that the store issued to this \
-             node is {ours}: either the store was rolled back, or another cluster is running this flow into \
-             the same sink; the flow will not run until you restart it",
+            "the flow will not run until you restart it. Either the store was rolled back, or another \
+             cluster writes this flow to the same sink (this node's fencing token: {ours}; the sink's: \
+             {stored}{})",
             if stored == ours { ", written by another holder" } else { "" }
         ),
     )

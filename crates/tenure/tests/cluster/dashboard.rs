@@ -24,7 +24,7 @@ async fn killed_or_not_whether_everything_runs_is_one_sentence_and_a_dead_nodes_
     let mut bed = Bed::new(3, 0, &FeedPlan::new(300)).await;
     bed.run_feeds(0..300).await;
     let mut page = page_of(&bed, 0).await;
-    page.shows("headline", &["All 300 flows are running", "3 of 3 nodes live"], TIMEOUT).await;
+    page.shows("headline", &["All 300 flows running", "3 of 3 nodes live"], TIMEOUT).await;
     page.shows("groups", &["n1 100", "n2 100", "n3 100"], TIMEOUT).await;
     figure(page.text("headline").await);
     assert_no_browser_errors(&page);
@@ -32,7 +32,7 @@ async fn killed_or_not_whether_everything_runs_is_one_sentence_and_a_dead_nodes_
     bed.kill(1);
     let took = page.shows("activity", &["100 flows moved", "holder n2 gone"], TIMEOUT).await;
     figure(format!("{took:.1?} after SIGKILL: {}", page.text("activity").await));
-    page.shows("headline", &["All 300 flows are running", "2 of 3 nodes live", "voter n2 is gone"], TIMEOUT).await;
+    page.shows("headline", &["All 300 flows running", "2 of 3 nodes live", "voter n2 is gone"], TIMEOUT).await;
     page.shows("groups", &["n2 0 gone"], TIMEOUT).await;
     assert_no_browser_errors(&page);
 }
@@ -45,7 +45,7 @@ async fn markup_in_a_label_is_shown_as_it_was_typed() {
     document["labels"] = json!({ "customer": TYPED, "<b>": "x" });
     bed.api().put(&document).await.expect("it is applied");
     let mut page = page_of(&bed, 0).await;
-    page.shows("headline", &["1 flow is running"], TIMEOUT).await;
+    page.shows("headline", &["1 flow running"], TIMEOUT).await;
     let id = bed.server.name(0).to_owned();
     page.eval(&format!("location.hash = 'by=customer&flow={id}'")).await;
     for place in ["panel", "groups"] {
@@ -73,7 +73,7 @@ async fn a_flow_is_found_opened_and_suspended_by_keyboard_alone() {
     let mut bed = Bed::new(1, 0, &FeedPlan::new(12)).await;
     bed.run_feeds(0..12).await;
     let mut page = page_of(&bed, 0).await;
-    page.shows("headline", &["All 12 flows are running"], TIMEOUT).await;
+    page.shows("headline", &["All 12 flows running"], TIMEOUT).await;
     let id = bed.server.name(7).to_owned();
     page.press("/").await;
     for key in id.chars() {
@@ -110,7 +110,7 @@ async fn a_page_whose_server_is_frozen_turns_grey_and_leads_to_others() {
     let mut bed = Bed::new(3, 0, &FeedPlan::new(30)).await;
     bed.run_feeds(0..30).await;
     let mut page = page_of(&bed, 0).await;
-    page.shows("headline", &["All 30 flows are running"], TIMEOUT).await;
+    page.shows("headline", &["All 30 flows running"], TIMEOUT).await;
     bed.fleet.freeze(0).expect("it is frozen");
     let took = page.shows("freshness", &["n1 has not responded since", "Try another node: n2 n3"], TIMEOUT).await;
     figure(format!("{took:.1?} after SIGSTOP: {}", page.text("freshness").await));
@@ -151,7 +151,7 @@ async fn on_a_phone_what_a_search_finds_is_suspended_together_and_top_says_the_s
     }
     let mut page = page_of(&bed, 1).await;
     page.screen(390, 844, "dark").await;
-    page.shows("headline", &["All 4 flows are running"], TIMEOUT).await;
+    page.shows("headline", &["All 4 flows running"], TIMEOUT).await;
     assert_eq!(page.eval("document.documentElement.scrollWidth").await, 390);
     page.eval("location.hash = 'q=customer%3Dother'").await;
     page.shows("list", &["0 flows found"], TIMEOUT).await;

@@ -31,8 +31,8 @@ function problemSentence({ key, flows }) {
 function healthySentence() {
   if (!cluster.flows.length) return "No flows yet";
   const running = cluster.flows.filter((flow) => flow.desired === "run").length;
-  if (running <= 1) return running ? "1 flow is running" : "No flows are running";
-  return `${running === cluster.flows.length ? "All " : ""}${count(running, "flow")} are running`;
+  if (running <= 1) return running ? "1 flow running" : "No flows running";
+  return `${running === cluster.flows.length ? "All " : ""}${count(running, "flow")} running`;
 }
 
 /** Colours the browser tab's icon by the worst condition. */

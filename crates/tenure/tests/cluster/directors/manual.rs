@@ -1,4 +1,4 @@
-//! Runs the example scripts in docs/directors.md that advertise a service in a loop, as they are written there.
+//! Runs the example scripts in the manual that advertise a service in a loop, as they are written there.
 
 use std::{os::unix::process::CommandExt, process::Command};
 

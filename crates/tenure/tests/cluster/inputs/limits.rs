@@ -15,7 +15,7 @@ use crate::support::cluster::{TIMEOUT, released};
 
 #[tokio::test]
 async fn a_pointer_deeper_than_any_record_is_refused() {
-    assert_refused(&flow(ingest(), json!({}), json!({ "a": "/a".repeat(30_000) })), "at most 127 deep").await;
+    assert_refused(&flow(ingest(), json!({}), json!({ "a": "/a".repeat(30_000) })), "at most 127 levels deep").await;
 }
 
 #[tokio::test]
@@ -25,7 +25,7 @@ async fn a_document_of_release_0_2_0_that_breaks_a_new_limit_fails_only_its_own_
     node.apply(&flow(ingest(), json!({}), json!({ "a": "/a".repeat(200) }))).await;
 
     node.restart_as(program()).await;
-    node.reports("at most 127 deep").await;
+    node.reports("at most 127 levels deep").await;
     node.apply(&flow(ingest(), json!({}), json!({ "a": "/seq" }))).await;
     assert_eq!((node.post(records([7])).await.0, node.select("a", "t")), (204, vec!["7".to_owned()]));
 }
