@@ -221,7 +221,7 @@ pub struct WebSocket {
 
 /// The subprotocols to offer in the WebSocket handshake, in order of preference.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
-#[serde(untagged, expecting = "a name, or a list of names")]
+#[serde(untagged, expecting = "expected a name, or a list of names")]
 #[schemars(inline)]
 pub enum Subprotocols {
     /// One name, or several names separated by commas.
