@@ -40,8 +40,8 @@ pub struct Setup {
 pub trait SinkOpener: Send + Sync {
     /// Returns the flow's handle to its sink, without connecting yet.
     ///
-    /// Files such as secrets and certificates may be read, but not on the thread that awaits the future, because other
-    /// tasks share that thread. No work happens until the future is polled.
+    /// This may read files such as secrets and certificates. They are read on another thread, so that other async tasks
+    /// are not blocked. No work happens until the future is polled.
     ///
     /// # Errors
     /// Fails if a secret is not set or an address cannot be parsed.
@@ -82,7 +82,8 @@ impl Connectors {
         on_phase: OnPhase,
     ) -> BoxFuture<'static, Exit> {
         let (opener, world, memory) = (self.opener.clone(), self.world.clone(), self.memory.clone());
-        // An async block would keep a second copy of all these values in memory while the flow runs.
+        // Use `then` to save memory. An async block would keep a second copy of the captured values for as long as the
+        // flow runs.
         let flow = self.sinks.open(Arc::clone(&spec)).then(move |sink| match opener.room().and(sink) {
             Ok(sink) => {
                 Either::Left(pipeline::run(Parts { grant, spec, sink, opener, world, memory, stop, gauge, on_phase }))
@@ -92,14 +93,14 @@ impl Connectors {
         Box::pin(flow)
     }
 
-    /// Returns the reason why a flow's source cannot be opened yet. Returns `None` if the flow is only waiting for the
-    /// upstream to respond.
+    /// Returns the reason why a flow's source cannot be opened yet. Returns `None` if nothing blocks it and the flow is
+    /// just waiting for the upstream to respond.
     pub fn blocker(&self, document: &Document) -> Option<Reason> {
         self.opener.blocker(document)
     }
 
-    /// Raises the flow's fence to the grant's token without running the flow. Afterwards the sink rejects every write
-    /// with a lower token. This works even if the user's table is missing or does not match the flow.
+    /// Raises the flow's fence to the fencing token in `grant`, without running the flow. Afterwards the sink rejects
+    /// every write with a lower token. This works even if the user's table is missing or does not match the flow.
     ///
     /// # Errors
     /// See [`ClaimError`].

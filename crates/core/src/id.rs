@@ -31,7 +31,7 @@ pub struct ServiceName(Arc<str>);
 #[serde(transparent)]
 pub struct SessionId(pub u64);
 
-/// A store revision: the sequence number that the store assigns to a commit. The state machines use this type for it.
+/// A store revision: the sequence number that the store assigns to a commit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Revision(pub u64);

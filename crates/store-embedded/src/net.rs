@@ -33,7 +33,8 @@ type RpcResult<T> = Result<T, RPCError<Types>>;
 type Snapshot = openraft::alias::SnapshotOf<Types, SnapshotFile>;
 
 const SNAPSHOT_CHUNK_BYTES: usize = 256 * 1024;
-/// Maximum time for a follower to install a snapshot: to read, verify and rename the file, and replace its state.
+/// Maximum time for a follower to install a snapshot. This covers reading, verifying and renaming the file, and
+/// replacing the follower's state.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The network factory. openraft uses it to create a [`Peer`] for each member and purpose.
@@ -44,7 +45,7 @@ pub(crate) struct Peers {
     pub(crate) shared: Arc<Shared>,
     pub(crate) survey: Arc<Survey>,
     pub(crate) timing: RaftTiming,
-    /// Selects where snapshot files are read before they are sent.
+    /// Whether snapshot files are read on a separate thread or, in simulations, inline.
     pub(crate) mode: WriterMode,
 }
 
@@ -143,7 +144,8 @@ impl RaftNetworkV2<Types> for Peer {
         rpc: AppendEntriesRequest<Types>,
         option: RPCOption,
     ) -> RpcResult<AppendEntriesResponse<Types>> {
-        // openraft applies its own timeout to heartbeats. Entries need a longer one, because they wait for the disk.
+        // openraft applies its own timeout to heartbeats. Requests with log entries need a longer timeout, because the
+        // follower writes them to disk before it responds.
         let timeout = option.hard_ttl().max(self.peers.timing.rpc);
         match self.request(RaftRequest::Append(rpc), timeout).await? {
             RaftResponse::Append(reply) => Ok(reply),
@@ -234,9 +236,9 @@ pub(crate) async fn receive_snapshot(
     frame::send(&mut to, &reply).await
 }
 
-/// Runs `work` while sending periodic heartbeats to the leader. The leader replicates nothing else to this member until
-/// the snapshot is installed. Without heartbeats, it could not distinguish a slow installation from a member that has
-/// lost power.
+/// Runs `work`, the installation of a snapshot, while sending periodic heartbeats to the leader. The leader sends this
+/// member no log entries until the snapshot is installed. Without heartbeats, the leader could not tell a slow
+/// installation from a member that has lost power.
 async fn with_heartbeats<T>(
     to: &mut (impl AsyncWrite + Unpin),
     work: impl Future<Output = io::Result<T>>,

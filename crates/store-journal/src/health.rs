@@ -1,5 +1,5 @@
-//! Tracks the health of the database as one server sees it: which requests are failing, why, and since when lease
-//! renewals have been possible.
+//! Tracks the health of the database as one server sees it. Records which requests are failing and why, and for how
+//! long the database has been accepting lease renewals.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -16,10 +16,10 @@ const LOG_INTERVAL: Duration = Duration::from_secs(5);
 
 // The next three constants are defaults. They are scaled with the RPC timeout.
 
-/// If two successful lease renewals are at most this far apart, the database is assumed to have accepted renewals for
-/// the whole time between them. A server renews its own lease once a second.
+/// Maximum gap between two successful lease renewals for which the database counts as continuously available. A server
+/// renews its own lease once a second.
 const MAX_RENEWAL_GAP: Duration = Duration::from_millis(1_500);
-/// After this long without a renewal, the server tests whether one would succeed.
+/// After this long without a successful lease renewal, the server checks whether the database would accept one.
 const PROBE_DELAY: Duration = Duration::from_millis(1_100);
 /// A failure that has not recurred for this long is no longer reported.
 const MAX_FAILURE_AGE: Duration = Duration::from_secs(4);
@@ -27,12 +27,13 @@ const MAX_FAILURE_AGE: Duration = Duration::from_secs(4);
 /// The health of the database, as seen by one server.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DatabaseHealth {
-    /// The latency of the last successful request. If requests are failing and their last attempt took longer, this is
-    /// the duration of that attempt instead.
+    /// The latency of the last successful request. While requests are failing, this is the duration of the last failed
+    /// attempt if that is longer.
     pub took: Duration,
     /// True if reads or writes have been failing for more than two seconds.
     pub silent: bool,
-    /// The database's last error, while `silent` is true. A timeout does not replace an earlier error that names a cause.
+    /// The database's last error, set only while `silent` is true. If a specific error is followed by timeouts, the
+    /// specific error is kept.
     pub error: Option<String>,
 }
 
@@ -61,8 +62,8 @@ struct Streak {
 }
 
 impl Streak {
-    /// Whether the failures have lasted long enough to be reported. A single attempt never counts, however long its
-    /// timeout is.
+    /// Whether the failures have lasted long enough to be reported. A single failed attempt is never reported, however
+    /// long it took.
     fn is_long(&self) -> bool {
         self.attempts > 1 && self.last - self.since > REPORT_THRESHOLD
     }
@@ -73,7 +74,7 @@ pub(crate) struct Health {
     scale: TimeoutScale,
     took: Duration,
     failing: BTreeMap<RequestKind, Streak>,
-    /// The times of the first and last renewal in the current unbroken run of successful renewals.
+    /// The times of the first and last lease renewal in the current unbroken series of successful renewals.
     renewable: Option<(Instant, Instant)>,
     /// The last error that was logged, and the time of that log line. Cleared when the recovery is logged.
     logged: Option<(String, Instant)>,
@@ -87,8 +88,8 @@ impl Health {
     pub(crate) fn succeeded(&mut self, kind: RequestKind, took: Duration, now: Instant) {
         self.took = took;
         if self.failing.remove(&kind).is_some_and(|streak| streak.is_long()) {
-            // An outage has ended, so clear the errors of all kinds of request. Infrequent requests, such as commits,
-            // might otherwise keep an outdated error for a long time.
+            // An outage has ended, so clear the errors for every kind of request. Otherwise an infrequent kind, such as
+            // commits, could show an outdated error for a long time.
             self.failing.clear();
         }
         if kind == RENEWAL {
@@ -163,8 +164,8 @@ mod tests {
         DriverError::NotSent("permission denied".to_owned())
     }
 
-    /// Simulates `seconds` of five polls and one renewal per second. Polls always succeed, and a renewal succeeds if
-    /// `is_writing` is true for its second.
+    /// Simulates `seconds` seconds of database requests, with five polls and one lease renewal per second. Polls always
+    /// succeed. A renewal succeeds if `is_writing` returns true for that second.
     fn after(seconds: u64, is_writing: impl Fn(u64) -> bool) -> (Instant, Health) {
         let (begin, mut health) = (Instant::now(), Health::default());
         for poll in 0..=seconds * 5 {

@@ -75,7 +75,7 @@ pub struct Config {
     pub join: Vec<String>,
     /// The number of new servers that must find each other before they bootstrap a cluster.
     pub bootstrap_expect: Option<usize>,
-    /// How long an address in `join` must be unresponsive before a new cluster is bootstrapped without it.
+    /// How long to wait for an unresponsive address in `join` before bootstrapping a new cluster without that server.
     pub bootstrap_timeout: Duration,
     /// Whether the node's disk is deleted when the node shuts down.
     pub ephemeral: bool,
@@ -113,9 +113,9 @@ pub struct Config {
     pub connection_limits: BTreeMap<String, Limit>,
     /// The environment variables and directories that flows and catalogs may read.
     pub flow_access: FlowAccess,
-    /// How long load is measured before flows are swapped off busy nodes; see [`Settings::swap_interval`].
+    /// How long load is measured before busy nodes swap flows with less busy nodes. See [`Settings::swap_interval`].
     pub swap_interval: Duration,
-    /// The dataspace data plane's settings. Workers ignore them.
+    /// The settings for acting as a data plane in a dataspace (Data Plane Signaling). Workers ignore them.
     pub dps: DpsConfig,
     /// Problems that do not prevent startup, to be logged as warnings.
     pub warnings: Vec<String>,
@@ -230,7 +230,8 @@ impl RawConfig {
         }
         if store.discovers_servers() {
             let given = [
-                // A worker may use --join, so that it does not have to look the servers up in the database.
+                // Only servers must omit `--join` here. A worker may use it to avoid looking up the servers in the
+                // database.
                 ("join", role != Role::Worker && !join.is_empty()),
                 ("bootstrap-expect", self.bootstrap_expect.is_some()),
                 ("force-new-cluster", self.force_new_cluster),
@@ -369,7 +370,7 @@ impl RawConfig {
             election_max: or(self.election_max, known.election_max),
             ..known
         };
-        // Set `valid` first, because the default RPC timeout depends on it.
+        // Set the session validity period (`valid`) first, because the default RPC timeout depends on it.
         timing.valid = or(self.session_valid, timing.default_valid());
         timing.rpc_timeout = or(self.rpc_timeout, timing.default_rpc_timeout());
         timing
@@ -425,8 +426,8 @@ fn or_record_problem<T>(value: Result<T, String>, fallback: T, problems: &mut Ve
 
 fn address(setting: &str, given: Option<&str>, default: SocketAddr, problems: &mut Vec<String>) -> SocketAddr {
     let Some(given) = given else { return default };
-    // Accept `localhost` for convenience, but no other host name, so that DNS cannot decide which machines can reach
-    // this node.
+    // Accept `localhost` for convenience, but no other host name. Otherwise a DNS record would determine the listen
+    // address, and with it which machines can reach this node.
     let Ok(address) = given.replace("localhost:", "127.0.0.1:").parse::<SocketAddr>() else {
         problems.push(format!("{setting}: {given:?} is not an address such as {default}"));
         return default;
@@ -478,8 +479,8 @@ fn expand_tilde(path: &Path) -> PathBuf {
     }
 }
 
-/// Replaces the level `warning` with `warn` in a log filter. Otherwise it would be taken for a module name, and nothing
-/// would be logged.
+/// Replaces the level `warning` with `warn` in a log filter. The filter parser would otherwise treat `warning` as a
+/// module name, and nothing would be logged.
 fn levels(filter: &str) -> String {
     let directive = |text: &str| {
         let (target, level) = text.split_at(text.rfind('=').map_or(0, |at| at + 1));

@@ -157,7 +157,7 @@ fn only_wanted_records_are_rows_and_the_others_move_the_position_too() {
 
 #[test]
 fn filtered_records_with_their_own_numbering_do_not_capture_the_position() {
-    // A record with `-` is filtered out.
+    // In the test cases, a leading `-` marks a record that the codec filters out.
     let position_after = |order: &str, records: &str| {
         let codec = format!(
             r#"{{"ndjson": {{"position": {{"at": "/seq", "order": "{order}"}}, "where": {{"/skip": false}}}}}}"#
@@ -254,8 +254,11 @@ fn a_text_line_is_a_record_of_its_own() {
     assert_eq!(batch.rows, rows([Cell::Text("grüß dich"), Cell::Text("half ")]));
 }
 
-/// Returns the outcome of each record as a letter: `n` for a new row, `l` for a late row, `r` for a repeat and `x` for
-/// a rejected record. In `records`, a record is written as its position and an optional letter, and `|` is a reconnect.
+/// Decodes `records` and returns one letter per record: `n` for a new row, `l` for a late row, `r` for a duplicate and
+/// `x` for a rejected record.
+///
+/// `records` is a space-separated list of positions. A letter after a position distinguishes records with the same
+/// position, and `|` stands for a reconnect.
 fn outcomes(stored: Option<&str>, records: &str) -> String {
     let mut decoder = Decoder::new(&spec(INCREASING), stored.map(|text| Position(text.into())));
     let outcome = |record: &str| {
@@ -295,8 +298,8 @@ fn a_record_that_an_earlier_holder_may_have_stored_is_rejected() {
     assert_eq!(outcomes(Some("5"), "5a 5b 6"), "rxn");
 }
 
-/// Decodes responses or request bodies with an `each` codec, and returns the stored records and the number of rejected
-/// ones. Records are written as for [`outcomes`].
+/// Decodes responses or request bodies with a codec that sets `each`. Returns the stored records and the number of
+/// rejected records. `messages` uses the same notation for records as [`outcomes`].
 fn kept_of(source: &str, stored: Option<&str>, messages: &[&str]) -> (String, usize) {
     let json = format!(
         r#"{{"id": "a", "source": {source},

@@ -14,8 +14,8 @@ use super::{
 
 /// Maximum nesting depth. It is needed because collections are parsed recursively.
 const MAX_DEPTH: usize = 64;
-/// Base allowance for the bytes that anchors and aliases may copy. Each byte of the text adds [`COPIED_PER_BYTE`] to
-/// it.
+/// The fixed part of the limit on bytes that YAML anchors and aliases may copy. The limit grows by [`COPIED_PER_BYTE`]
+/// for each byte of input.
 const MIN_COPIED_BYTES: usize = 4 * 1024 * 1024;
 const COPIED_PER_BYTE: usize = 64;
 
@@ -46,8 +46,7 @@ pub(super) fn to_json(text: &str) -> Result<Box<RawValue>, String> {
 pub fn cause_of_error(text: &str, line: usize) -> Option<&'static str> {
     let near: Vec<&str> = text.lines().take(line).skip(line.saturating_sub(3)).collect();
     let is_comment = |line: &str| line.trim_start().starts_with("//") || line.trim_start().starts_with("/*");
-    // The parser reports the error for a tab at the preceding value, so the line after the reported one must be checked
-    // too.
+    // The parser may report a misplaced tab at the value before it, so also check the line after the reported line.
     let is_tabbed = |line: &str| line.trim_start_matches([' ', '-']).starts_with('\t');
     if near.iter().any(|line| line.contains('\u{a0}')) {
         Some("there is a no-break space (U+00A0) where YAML needs an ordinary space")
@@ -66,8 +65,8 @@ struct Reader<'t> {
     /// The line of the latest parser event.
     line: usize,
     anchors: HashMap<usize, String>,
-    /// Number of bytes copied by anchors and aliases so far. It is limited, because otherwise a short text could
-    /// exhaust memory.
+    /// Number of bytes that YAML anchors and aliases have copied so far. The total is limited, because a short text
+    /// with many aliases could otherwise exhaust memory.
     copied: usize,
 }
 

@@ -1,5 +1,6 @@
-//! Transfer profiles. Each data transfer runs as a flow. The operator configures one half of that flow in a profile.
-//! The message from the control plane supplies the other half, and the values for the profile's placeholders.
+//! Transfer profiles, which are templates for the flows that run data transfers. The operator configures either the
+//! source or the sink in a profile. The control plane's message supplies the other one, and the values for the
+//! profile's placeholders.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,7 +17,7 @@ use crate::{
 /// The labels that every transfer's flow gets.
 const LABELS: [&str; 3] = ["dataset", "agreement", "counterparty"];
 const MAX_VALUE_BYTES: usize = 1024;
-/// The only profile whose specification requires https.
+/// The ID of the only standard transfer profile that requires https.
 const HTTPS_ONLY: &str = "https://w3id.org/dspace-sig/profile/http-push";
 
 /// The configuration for one kind of transfer.
@@ -35,7 +36,7 @@ pub struct Profile {
 pub struct ProfileFlow {
     #[serde(default)]
     labels: BTreeMap<String, String>,
-    /// The operator's own parameters, which a message cannot override.
+    /// Parameters set by the operator. A control plane's message cannot override them.
     #[serde(default)]
     params: BTreeMap<String, Text>,
     source: Option<Source>,
@@ -47,22 +48,22 @@ pub struct ProfileFlow {
     supervision: Supervision,
 }
 
-/// The source or sink through which a transfer's flow connects to the other party of the transfer.
+/// The side of a transfer's flow that connects to the other party: a sink when sending, or a source when receiving.
 #[derive(Debug)]
 pub enum OpenEnd {
     /// A provider's sink, which sends data to the consumer.
     To(HttpSink),
-    /// A consumer's source, which accepts POST requests with this token.
+    /// The source of a flow that receives data. It accepts POST requests that carry this token.
     From(Secret),
 }
 
-/// The destination that a message specifies for the data.
+/// The destination to which a transfer's data is sent, as given in the control plane's message.
 #[derive(Clone, Debug)]
 pub struct PushAddress {
     /// The sink that sends to this address.
     pub sink: HttpSink,
-    /// Whether the URL uses https. This is stored separately because the URL is already encrypted by the time that the
-    /// transfer's profile is known and can be checked.
+    /// Whether the URL uses https. Some transfer profiles require https, but the URL is encrypted before the profile is
+    /// known. The scheme is therefore recorded here for that later check.
     pub is_https: bool,
 }
 
@@ -123,7 +124,7 @@ impl Profile {
     }
 }
 
-/// Returns the placeholders and parameter columns that the flow uses but has no value for.
+/// Returns the names of the parameters that the flow uses in placeholders or columns but does not define.
 fn open_names(flow: &Document) -> BTreeSet<String> {
     let talk = flow.source.control_messages();
     let sent = talk
@@ -146,8 +147,8 @@ fn server_of(url: &str) -> &str {
     &url[..url[host..].find(['/', '?']).map_or(url.len(), |at| host + at)]
 }
 
-/// Validates a value from an external caller. A line break could inject a second command to the upstream, and `..`
-/// could select another path.
+/// Validates a value that an external caller supplied for a placeholder. The value is sent to the upstream, where a
+/// line break could inject a second command and `..` could change a URL's path.
 fn external_value(name: &str, value: Option<String>) -> Result<String, String> {
     let value = value.ok_or_else(|| {
         format!(

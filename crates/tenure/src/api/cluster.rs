@@ -36,7 +36,7 @@ pub(super) async fn remove(
     let name = node_name(&name)?;
     let known = app.backend.cluster().await.raft.is_some_and(|raft| raft.has(&name));
     if known && app.backend.read_model().snapshot().records().nodes.contains_key(&name) {
-        // A server that is still running would just ask to join again.
+        // Refuse to remove a server that is still running, because it would immediately ask to join again.
         let why = format!(
             "cannot remove {name}, because it has a live session; stop it first (`tenure up` shuts down on \
              SIGTERM), or, if it is already dead, wait for its session to expire"
@@ -51,8 +51,8 @@ pub(super) async fn remove(
 #[derive(Default, Deserialize, ToSchema)]
 #[serde(default, deny_unknown_fields)]
 pub(super) struct RekeyOptions {
-    /// Discard keys that none of this server's cluster secrets can decrypt. Documents whose secrets were sealed with
-    /// those keys must be applied again.
+    /// Discard encryption keys that this server cannot decrypt with any of its cluster secrets. You must then apply
+    /// again every document whose secrets were encrypted with a discarded key.
     force: bool,
 }
 

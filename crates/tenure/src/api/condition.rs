@@ -1,12 +1,12 @@
-//! Request preconditions: `If-Match` and `If-None-Match`. A record's entity tag is the revision at which it was last
-//! changed.
+//! Request preconditions: `If-Match` and `If-None-Match`. The `ETag` of a store entry is the revision at which the
+//! entry was last changed.
 
 use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use tenure_core::id::Revision;
 
 use super::problem::Problem;
 
-/// The precondition for a change. A record that does not exist has revision 0.
+/// The precondition of a request that changes a store entry. A missing entry counts as revision 0.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct IfMatch {
     any_of: Option<Tags>,
@@ -15,7 +15,7 @@ pub struct IfMatch {
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 enum Tags {
-    /// `*`: matches any record that exists.
+    /// `*`: matches any store entry that exists.
     Any,
     These(Vec<Revision>),
 }
@@ -28,12 +28,12 @@ impl IfMatch {
         })
     }
 
-    /// Returns a precondition that requires the record to be at revision `at`.
+    /// Returns a precondition that requires the store entry to be at revision `at`.
     pub fn revision(at: Revision) -> IfMatch {
         IfMatch { any_of: Some(Tags::These(vec![at])), none_of: None }
     }
 
-    /// Returns whether a record at this revision may be changed.
+    /// Returns whether the precondition holds for a store entry at revision `now`.
     pub fn allows(&self, now: Revision) -> bool {
         self.any_of.as_ref().is_none_or(|tags| tags.include(now))
             && !self.none_of.as_ref().is_some_and(|tags| tags.include(now))
@@ -49,7 +49,7 @@ impl Tags {
     }
 }
 
-/// The entity tag of a record at this revision.
+/// Returns the `ETag` value for a store entry at revision `at`.
 pub(super) fn entity_tag(at: Revision) -> String {
     format!("\"{}\"", at.0)
 }

@@ -32,8 +32,8 @@ use crate::identity::http::NeighbourClients;
 
 /// The path prefix at which a node receives the bodies that servers forward to it.
 pub(super) const INLETS_PATH: &str = "/internal/inlets/";
-/// The header that carries the sender's ingest token, because `Authorization` carries the forwarding server's API
-/// token.
+/// The header that carries the sender's ingest token in a forwarded request. `Authorization` cannot be used, because it
+/// carries the forwarding server's API token.
 const INGEST_TOKEN_HEADER: &str = "tenure-ingest-token";
 /// Maximum size of a body that is read before its ingest token is checked. Before reading a larger body, the server
 /// checks the token by sending an empty body to the flow's holder.

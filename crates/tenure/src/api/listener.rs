@@ -1,5 +1,5 @@
-//! Accepts API connections, and limits their number and idle time. Connections must neither use up the process's file
-//! descriptors nor hold any of them forever.
+//! Accepts API connections, and limits their number and idle time. The limits keep clients from using up the process's
+//! file descriptors or holding one forever.
 
 use std::{
     io,
@@ -24,7 +24,8 @@ use crate::identity::{
     transport::{self, starts_with_tls},
 };
 
-/// Minimum time without traffic before a connection is closed. Clients drop their idle pooled connections sooner.
+/// Minimum time that a connection may be idle before it is closed. It is longer than the time for which clients keep
+/// idle connections in their pools.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Maximum time for the headers of a connection's first request to arrive. `MAX_HEAD_BYTES` limits their size.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
@@ -52,9 +53,10 @@ impl Connected<serve::IncomingStream<'_, Listener>> for ConnectionInfo {
 }
 
 impl Listener {
-    /// Creates a listener on `port`. `longest` is the maximum time that a handler may take to respond; the idle timeout
-    /// must allow for it, because the connection carries no traffic in the meantime. If `identity` is given, clients
-    /// may use TLS.
+    /// Creates a listener on `port`. If `identity` is given, clients may use TLS.
+    ///
+    /// `longest` is the maximum time that a handler may take to respond. The idle timeout allows for this time, because
+    /// a connection carries no traffic while its handler runs.
     pub(super) fn on(port: TcpListener, longest: Duration, identity: Option<Arc<Identity>>) -> io::Result<Listener> {
         let gate = TlsGate::start(port, move |stream| handshake(stream, identity.clone()))?;
         let connections = Connections::up_to(descriptors::connections_per_port());
@@ -86,7 +88,7 @@ impl serve::Listener for Listener {
                 return (HttpConnection::new(stream, slot, self.idle_timeout), ConnectionInfo { from, protected });
             }
         }
-        // `self.gate` stops yielding connections only when the runtime is shutting down.
+        // The loop ends only when the runtime is shutting down. This method cannot return an error, so wait forever.
         std::future::pending().await
     }
 

@@ -19,7 +19,8 @@ use super::{MAX_BODY_BYTES, MAX_BULK_BYTES, problem::Problem};
 
 /// Maximum time for a request body to arrive.
 pub(super) const BODY_TIMEOUT: Duration = Duration::from_secs(60);
-/// Number of bytes of each body that can be read without reserving memory, however busy the server is.
+/// Number of bytes of each body that are exempt from the memory budget. Small requests can therefore be read even when
+/// the budget is exhausted.
 const UNRESERVED_BYTES: usize = 16 * 1024;
 
 /// The memory budget that all request bodies in this process share. The first `UNRESERVED_BYTES` of each body do not

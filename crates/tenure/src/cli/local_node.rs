@@ -1,5 +1,5 @@
-//! The settings of the node on this machine. Commands read them in the same way as the node does, so that they work
-//! inside its container without any options.
+//! The settings of the node on this machine. CLI commands read these settings in the same way as the node does. The
+//! commands therefore need no options when run inside the node's container.
 
 use clap::{Args as _, FromArgMatches as _};
 
@@ -42,9 +42,9 @@ impl LocalNode {
         format!("{}://{api}", if protected { "https" } else { "http" })
     }
 
-    /// Creates short-lived API tokens for one command. There is one token for each secret, because the node may not
-    /// have loaded a new secret yet. The tokens are valid until the end of tomorrow, in case the node's clock shows a
-    /// different day.
+    /// Creates short-lived API tokens for one command. There is one token for each cluster secret, because the node may
+    /// not have loaded the newest secret yet. The tokens are valid until the end of tomorrow, in case the node's clock
+    /// shows a different day.
     pub(super) fn token(&self) -> Option<String> {
         let access = Access { role: AccessRole::Admin, name: "command-line".to_owned(), until: day(1) };
         access.tokens(self.secrets.as_ref()?).ok()

@@ -34,9 +34,9 @@ pub enum Opened {
 
 /// Opens a session for `node`.
 ///
-/// If a session with the same node name exists, it is replaced immediately only if it has the same boot ID and data
-/// directory. The caller holds the lock on that directory, which proves that the previous process is gone. In all other
-/// cases, the existing session must expire first.
+/// An existing session with the same node name normally has to expire first. It is replaced immediately if it has the
+/// same boot ID and data directory. This is safe because the caller holds the lock on that directory, so the previous
+/// process must have exited.
 pub async fn open(store: &dyn Store, name: &NodeName, node: &Node, ttl: Duration) -> Opened {
     match try_open(store, name, node, ttl).await {
         Ok(opened) => opened,
@@ -52,12 +52,13 @@ async fn try_open(store: &dyn Store, name: &NodeName, node: &Node, ttl: Duration
     {
         return Ok(Opened::InUse { by: Box::new(theirs.clone()) });
     }
-    // Get the new lease first to keep the gap between the two sessions short. During that gap the node does not exist,
-    // and its flows may be reassigned.
+    // Get the new lease before ending the old session, to keep the gap between the two sessions short. During that gap
+    // the node is not a cluster member, and its flows may be reassigned.
     let lease = store.grant(ttl).await?;
     if let Some((_, theirs)) = &former {
-        // Revoking the old lease deletes the node record, and any coordinator leadership, in one commit. Overwriting
-        // the record instead would keep its creation revision, which is the old session's ID.
+        // Revoke the old lease. This deletes the node's store entry and any coordinator leadership in one commit. The
+        // entry must be created again, because a session's ID is the entry's creation revision, and overwriting would
+        // not change it.
         match store.revoke(LeaseId(theirs.lease)).await {
             Committed::Done(_) => (),
             Committed::Refused(guard) => {
@@ -77,14 +78,17 @@ async fn try_open(store: &dyn Store, name: &NodeName, node: &Node, ttl: Duration
             Ok(Opened::Unavailable("another process has just registered the same node name".to_owned()))
         }
         Committed::Unavailable(u) => Err(u),
-        // If the record was written, it either expires with the lease or is taken over by our next attempt.
+        // It is safe to retry even if the node's entry was written. The entry either expires with its lease or is
+        // replaced by the next attempt.
         Committed::Unknown(why) => Ok(Opened::Unavailable(why)),
     }
 }
 
-/// Returns whether the record was left by an earlier session of this same node. This is true if this process wrote the
-/// record. It is also true if another process wrote it since the machine last booted, using the data directory that the
-/// caller has now locked.
+/// Returns whether the store entry `theirs` was left by an earlier session of this node. That is true in two cases:
+///
+/// - This process wrote the entry.
+/// - Another process wrote it since the machine last booted, and used the data directory that the caller has now
+///   locked.
 fn is_former_self(theirs: &Node, node: &Node) -> bool {
     theirs.holder == node.holder
         || (!node.boot.is_empty() && theirs.boot == node.boot && theirs.data_dir_id == node.data_dir_id)
@@ -118,19 +122,19 @@ pub async fn mark_leaving(
     store.commit(txn).await
 }
 
-/// Writes the results of a node's self-checks to its record, provided that the record has not changed since it was
-/// read.
+/// Builds the transaction that stores a node's self-check results. It succeeds only if the node's store entry has not
+/// changed since `seen` was read.
 pub fn put_self_check(name: &NodeName, seen: &Stored<Arc<Node>>, self_check: Option<SelfCheck>) -> Txn {
     let (key, record) = (keys::node(name), Node { self_check, ..Node::clone(&seen.value) });
     let unchanged = Guard::Unchanged(key.clone(), store_revision(seen.modified));
     Txn::new().guard(unchanged).put_leased(key, encode(&record), LeaseId(record.lease))
 }
 
-/// Sets or clears the `suspected` flag in a node's record. Returns `None` if there is nothing to change or the session
-/// has ended.
+/// Builds the transaction that sets or clears a node's `suspected` flag. Returns `None` if there is nothing to change
+/// or the session has ended.
 ///
-/// The node keeps its lease, so its strict flows still do not move until the lease expires. If the suspected node is
-/// the coordinator, it loses its leadership in the same commit and can no longer write as coordinator.
+/// A suspected node keeps its lease, so its strict flows do not move until the lease expires. If the node is the
+/// coordinator, it loses its leadership in the same commit and can no longer write as coordinator.
 pub fn suspect(incarnation: &Incarnation, suspected: bool, cluster_state: &ClusterState) -> Option<Txn> {
     let is_coordinator = suspected && cluster_state.is_coordinator(&incarnation.node);
     let node = cluster_state.incarnation(&incarnation.node, incarnation.session)?;
@@ -142,8 +146,8 @@ pub fn suspect(incarnation: &Incarnation, suspected: bool, cluster_state: &Clust
     let unchanged = Guard::Unchanged(key.clone(), store_revision(node.modified));
     let txn = Txn::new().guard(unchanged).put_leased(key, encode(&record), lease);
     Some(match cluster_state.leadership.as_ref().filter(|_| is_coordinator) {
-        // Delete the leadership record. Overwriting it would keep the creation revision, which the old coordinator uses
-        // as proof of its leadership.
+        // Delete the coordinator's leadership entry. The coordinator's writes are conditional on that entry's creation
+        // revision. Overwriting the entry would keep the revision, so those writes would still succeed.
         Some(leadership) => txn
             .guard(Guard::CreatedAt(keys::LEADERSHIP.into(), store_revision(leadership.created)))
             .delete(keys::LEADERSHIP),

@@ -1,7 +1,7 @@
 //! Writes a node's checkpoints to the store. Changed checkpoints are written once a second, with many flows in each
 //! commit.
 //!
-//! A checkpoint is written only if it is newer than the stored one, which is read first. It is therefore safe to retry
+//! The writer first reads the stored checkpoint, and replaces it only with a newer one. It is therefore safe to retry
 //! after a lost response, and a newer holder's checkpoint is never overwritten.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -26,11 +26,11 @@ use crate::{
 
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-/// Maximum time to wait for a flow's final checkpoint to be written. It is below the five seconds that a pipeline has
-/// to shut down. After a timeout, the last second of records may be sent again.
+/// Maximum time to wait for a flow's final checkpoint to be written. It is shorter than the five seconds that a
+/// pipeline is given to shut down. If the wait times out, the records from the last second may be sent again.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(4);
-/// Number of checkpoints that fit in one commit, even if every position has the maximum length and every byte is
-/// escaped.
+/// Maximum number of checkpoints in one commit. They fit within the commit size limit even if every position has the
+/// maximum length and every byte needs escaping.
 const MAX_CHECKPOINTS_PER_COMMIT: usize = 40;
 const MAX_CONCURRENT_COMMITS: usize = 8;
 
@@ -73,8 +73,8 @@ impl CheckpointWriter {
         }
     }
 
-    /// Returns the checkpoints to write now. Checkpoints taken under a session that has since been lost are dropped,
-    /// because the flow and all its records may have been removed in the meantime.
+    /// Returns the checkpoints to write now. Drops checkpoints that were taken under a node session that has since been
+    /// lost. The flow may have been deleted from the store in the meantime.
     fn due(&self, now: Moment, all: bool) -> Vec<(FlowId, Checkpoint)> {
         self.unwritten.send_modify(|pending| pending.retain(|_, it| it.session.get() > Moment(0)));
         let pending = self.unwritten.borrow();

@@ -1,5 +1,6 @@
-//! Identifies the machine's current boot and the node's data directory. Together they prove that a previous process of
-//! this node is gone.
+//! Identifies the machine's current boot and the node's data directory. A restarted node uses both IDs to detect that
+//! its previous process has exited. If the IDs match and the directory can be locked, that process cannot still be
+//! running.
 
 use std::{
     fs::{self, File, OpenOptions},

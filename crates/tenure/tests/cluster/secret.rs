@@ -14,7 +14,7 @@ use tenure_fleet::feeds::FeedPlan;
 use crate::support::cluster::{Bed, TIMEOUT, figure, until};
 
 const FEEDS: usize = 100;
-/// Maximum time that a feed may be without a reader.
+/// Maximum time for which a feed may go unread by any node.
 const GAP_THRESHOLD: Duration = Duration::from_secs(2);
 const OLD: &str = "0123456789abcdef0123456789abcdef";
 const NEW: &str = "fedcba9876543210fedcba9876543210";
@@ -109,7 +109,8 @@ async fn a_plain_cluster_gets_a_secret_and_another_one_and_strangers_stay_outsid
         let file = file.display().to_string();
         bed.fleet.plan_mut(node).env.push(("TENURE_SECRET_FILE".to_owned(), file));
     }
-    // First every node accepts both plain and TLS connections. Then every node requires TLS.
+    // Switch to TLS in two rolling restarts. After the first, every node accepts both plain and TLS connections. After
+    // the second, every node requires TLS.
     restart_each(&mut bed, |extra| extra.push("--insecure".to_owned())).await;
     restart_each(&mut bed, |extra| extra.retain(|argument| argument != "--insecure")).await;
     assert_join_rejected(&mut bed, None, "the peer requires TLS: its cluster has a secret").await;

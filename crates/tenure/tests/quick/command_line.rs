@@ -21,7 +21,7 @@ fn tenure(args: &[&str], input: &str) -> Output {
         .stderr(Stdio::piped())
         .spawn()
         .unwrap();
-    // A command that does not read its input may already have exited.
+    // Ignore a write error, because a command that does not read its input may already have exited.
     drop(child.stdin.take().unwrap().write_all(input.as_bytes()));
     child.wait_with_output().unwrap()
 }

@@ -1,4 +1,4 @@
-//! The MongoDB writer, which runs one transaction at a time on the hub's session.
+//! The MongoDB writer. It runs one transaction at a time, on a MongoDB session that is shared by several flows.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -25,14 +25,14 @@ use crate::sink::{
     committer_task::{ResultSender, WriterCommand, cancelled},
 };
 
-/// Maximum time to wait for an abort. A transaction that is still open afterwards is aborted by the session's next
-/// transaction or by the next claim.
+/// Maximum time to wait for a transaction to abort. If it is still open after that, it is aborted when the MongoDB
+/// session starts its next transaction, or when a node next claims the fence.
 const ABORT_TIMEOUT: Duration = Duration::from_millis(200);
 
 const ADD_ON_CONFLICT: &str = "; if the feed repeats stored records, set `on_conflict: skip` or `update` in the sink";
 const OTHER_KEY: &str = "; `on_conflict` does not apply to this key (see docs/reference/mongodb.md)";
 
-/// Runs the committer's commands until the hub is dropped.
+/// Executes each command from `commands` and sends its result to `results`, until the channel is closed.
 pub(super) async fn run(
     shared: Arc<Shared>,
     mut commands: mpsc::UnboundedReceiver<WriterCommand<Encoded>>,
@@ -72,7 +72,7 @@ struct Writer<'w> {
     session: &'w mut ClientSession,
 }
 
-/// The result of one step of the work. `Err` holds the final result of work that ended early.
+/// The result of one step of a database operation. `Err` ends the operation early and holds its final result.
 type Step<T = ()> = Result<T, WorkResult>;
 
 impl Writer<'_> {
@@ -88,8 +88,8 @@ impl Writer<'_> {
             }
             Work::Commit { nonce, members, until } => self.commit(nonce, &members, &until).await?,
             Work::Probe(member) => {
-                // A probe (trial insert) is always rolled back. It must still lock the fence first, as a real write
-                // does, so that a claim can find and abort it.
+                // A probe is a trial insert that is always rolled back. Like a real write, it must lock the fence
+                // first. That lock lets a node that claims the fence find the transaction and abort it.
                 let members = [member];
                 let has_moved = self.begin(&members, Nonce(0)).await;
                 if !has_moved.map_err(|error| self.error_result(&error, Some(&members[0].submission.target)))? {
@@ -118,7 +118,7 @@ impl Writer<'_> {
             );
         }
         // The driver retries a commit automatically, so the transaction may have committed even if an error is
-        // returned. The committer determines the outcome afterwards.
+        // returned. Report the outcome as ambiguous, so that the caller checks it afterwards.
         self.session
             .commit_transaction()
             .await
@@ -127,7 +127,7 @@ impl Writer<'_> {
         Ok(())
     }
 
-    /// Starts a transaction and advances the members' fences. Returns whether all of them advanced.
+    /// Starts a transaction and updates the fence of each flow in the batch. Returns true if every fence was updated.
     async fn begin(&mut self, members: &[Member<Encoded>], nonce: Nonce) -> Result<bool, Error> {
         self.session.start_transaction().await?;
         let statements: Vec<Document> =
@@ -147,9 +147,10 @@ impl Writer<'_> {
         }
     }
 
-    /// Finds the flows in the batch whose fences did not advance. The fences are read outside the transaction. A read
-    /// inside it would also see writes that are not yet majority-committed, and those do not prove that an earlier
-    /// commit attempt succeeded.
+    /// Finds the flows in the batch whose fences could not be updated.
+    ///
+    /// Aborts the transaction before reading the fences. A read inside the transaction would also see writes that are
+    /// not yet majority-committed. Such a write could be mistaken for proof that an earlier commit attempt succeeded.
     async fn fenced(&mut self, members: &[Member<Encoded>]) -> Step<WorkResult> {
         self.abort().await;
         let flows: Vec<FlowId> = members.iter().map(|member| member.submission.flow.clone()).collect();
@@ -190,7 +191,8 @@ impl Writer<'_> {
     }
 
     async fn insert(&mut self, members: &[Member<Encoded>]) -> Step {
-        // Flows with `on_conflict` are grouped apart from the others, because they need another command.
+        // Group the writes by collection and by whether the flow sets `on_conflict`, which needs a different MongoDB
+        // command.
         let mut groups: BTreeMap<(&Target, bool), (Vec<_>, Vec<&DocumentWrite>)> = BTreeMap::new();
         for Member { submission, rows, .. } in members.iter().filter(|member| !member.rows.is_empty()) {
             let rows =

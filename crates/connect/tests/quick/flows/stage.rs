@@ -67,7 +67,7 @@ pub(crate) enum FeedAction {
     Panics,
 }
 
-/// A feed that performs the actions that the test queues, as they are queued.
+/// A fake feed that performs each action as soon as the test queues it.
 #[derive(Clone, Default)]
 pub(crate) struct Script(Arc<Mutex<ScriptState>>);
 

@@ -61,8 +61,8 @@ fn sample_feed() -> Container {
     }
 }
 
-/// Waits until `symbols` feeds have each stored a row with a higher sequence number than any row had before the call.
-/// Then checks that no row is lost or duplicated.
+/// Waits until each feed has stored a new row, and then checks that no row is lost or duplicated. `symbols` is the
+/// number of feeds. A row is new if its sequence number exceeds the highest one stored before the call.
 async fn await_new_rows(postgres: &Postgres, url: &str, symbols: usize) {
     // The table does not exist until the first flow has started.
     let before = postgres.psql(url, "SELECT coalesce(max(seq), 0) FROM trades").unwrap_or_else(|_| "0".to_owned());
@@ -73,7 +73,8 @@ async fn await_new_rows(postgres: &Postgres, url: &str, symbols: usize) {
     assert_eq!(postgres.sql(url, broken), "");
 }
 
-/// Waits until a node lists exactly these nodes. With the embedded store, they must all vote.
+/// Waits until the node at `host` lists exactly the nodes in `names`. With the embedded store, also waits until all of
+/// them are Raft voters.
 async fn await_cluster(deployment: &Deployment, host: &str, names: &[impl AsRef<str>]) {
     let api = deployment.api(host);
     let names: BTreeSet<&str> = names.iter().map(AsRef::as_ref).collect();
@@ -164,7 +165,7 @@ async fn with_deploy_tools_the_compose_file_stores_the_rows_of_its_sample_catalo
     await_cluster(&deployment, "tenure1", &nodes).await;
     await_new_rows(&postgres, &url, 6).await;
 
-    // The flows of a stopped node resume elsewhere, from their positions.
+    // When a node stops, its flows resume on other nodes from their stored positions.
     deployment.stop("tenure2").await;
     await_new_rows(&postgres, &url, 6).await;
     let readme = read("deploy/compose/README.md");
@@ -382,11 +383,12 @@ async fn the_ecs_task_definition_forms_a_cluster_on_dynamodb_and_stores_rows() {
 
 #[tokio::test]
 async fn an_ecs_server_whose_volume_is_deleted_with_its_task_leaves_the_cluster_when_it_is_stopped() {
-    // Avoid /tmp, which is on an overlay file system if the tests run in a container. The node treats a directory on an
-    // overlay file system as ephemeral, so the test would not show whether the node used the ECS metadata.
+    // This test checks that the node uses ECS metadata to decide whether its disk is ephemeral. Avoid /tmp, which is on
+    // an overlay file system inside a container. The node treats such a file system as ephemeral regardless of the
+    // metadata.
     let dir = tempfile::tempdir_in("/dev/shm").expect("a directory");
     let data = image_list("VOLUME");
-    // The node's data directory is below `dir`, so the mount point must be too.
+    // Report `dir` as the volume's mount point, so that the node's data directory appears to be on the volume.
     let volume = |name: &str| json!([{ "DockerName": name, "Destination": dir.path() }]);
     let tasks = [
         ("fargate", task_metadata("fargate", "FARGATE", &json!([]))),

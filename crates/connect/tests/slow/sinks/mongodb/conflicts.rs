@@ -46,7 +46,8 @@ impl Mongo {
 
 #[tokio::test]
 async fn skip_keeps_the_first_record_of_a_key_and_update_the_last() {
-    // The sink writes field names that contain a dot or a dollar sign differently from other names.
+    // Test field names that are empty or contain a dot or a dollar sign, because the sink uses a separate code path for
+    // them.
     for extra in [r#""x": {"$inc": 1, "a.b": 2}"#, r#""a.b": 1"#, r#""$set": {"v": "operator"}"#, r#""": 1"#] {
         for (on_conflict, wanted) in [("skip", "old first old first a b"), ("update", "new last new last a b")] {
             let db = Mongo::on(&SERVER);
@@ -69,8 +70,8 @@ async fn skip_keeps_the_first_record_of_a_key_and_update_the_last() {
                 committed(8, 0),
                 "{extra}"
             );
-            // The last two records may sort in either order, because the driver generates the `_id` of one and the
-            // server generates the other.
+            // The last two records may sort in either order, because the driver generates one `_id` and MongoDB
+            // generates the other.
             assert_eq!(db.values().replace("b a", "a b"), wanted, "{extra}");
             let stored = db.documents("t");
             assert_eq!(
