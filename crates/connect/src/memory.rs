@@ -12,9 +12,9 @@ use tenure_core::id::FlowId;
 
 use crate::pipeline::CarryOvers;
 
-/// Maximum bytes of records that all flows of a node may buffer together. The encoded copies of the records use the
-/// same amount of memory again. Each flow also has a much smaller limit of its own, so this limit only matters when
-/// many flows wait for one database.
+/// Maximum total bytes of records that the flows of a node may buffer. Encoded copies of the records double the real
+/// memory use. Each flow also has a much smaller limit of its own, so this total only matters when many flows wait for
+/// one database.
 pub const MAX_BUFFERED_BYTES: usize = 256 * 1024 * 1024;
 
 /// Tracks the memory used by a node's buffered records. Clones share the same budget.
@@ -49,19 +49,20 @@ impl MemoryBudget {
         self.held.load(Ordering::Relaxed)
     }
 
-    /// Returns true if the budget is exhausted, in which case flows that already have buffered records must not read
-    /// more. A flow with an empty buffer may still read, so that every flow keeps making some progress.
+    /// Returns true if the budget is exhausted. Flows that have buffered records must then stop reading. A flow with an
+    /// empty buffer may still read, so that every flow keeps making some progress.
     pub fn is_exhausted(&self) -> bool {
         self.held() >= self.limit
     }
 
-    /// Sets the batch size that the flow uses when it next starts. Retrying with the size that just failed might fail
-    /// forever.
+    /// Sets the batch size that the flow uses when it next starts. This is called after a batch has failed, because a
+    /// batch of the same size might fail on every retry.
     pub fn narrow(&self, flow: &FlowId, records: usize) {
         self.between_attempts.narrowed.lock().unwrap_or_else(PoisonError::into_inner).insert(flow.clone(), records);
     }
 
-    /// Returns the initial batch size set by [`MemoryBudget::narrow`], and clears it.
+    /// Returns the batch size that the flow must start with, if [`MemoryBudget::narrow`] has set one. This call clears
+    /// the saved size.
     pub fn window(&self, flow: &FlowId) -> Option<usize> {
         self.between_attempts.narrowed.lock().unwrap_or_else(PoisonError::into_inner).remove(flow)
     }
@@ -91,8 +92,8 @@ impl Share {
         self.held = bytes;
     }
 
-    /// Returns true if there is enough free memory to read ahead. Reading ahead stops at a quarter of the budget, so
-    /// that flows whose sink is unavailable leave enough memory for other flows.
+    /// Returns true if there is enough free memory to read ahead. Reading ahead stops once a quarter of the budget is
+    /// in use. This keeps flows with an unavailable sink from using up the memory that other flows need.
     pub fn may_read_ahead(&self) -> bool {
         self.memory.held() < self.memory.limit / 4
     }

@@ -14,15 +14,15 @@ pub struct RaftTiming {
     /// Minimum election timeout: the time without a heartbeat after which a voter may start an election. Default 300
     /// ms.
     pub election_min: Duration,
-    /// Maximum election timeout. It is also the leader lease: a leader that has had no response from a quorum for this
-    /// long stops accepting writes. Default 600 ms.
+    /// Maximum election timeout. It is also the duration of the leader's lease: the leader stops accepting writes if no
+    /// quorum has responded for this long. Default 600 ms.
     pub election_max: Duration,
     /// Timeout for a request to another server, after which the connection is dropped. Default 800 ms.
     pub rpc: Duration,
     /// Timeout for opening a connection. Default 400 ms.
     pub connect: Duration,
-    /// How long to retry a commit that was definitely not proposed, for example during an election, before failing it
-    /// as unavailable. Default 2 s.
+    /// How long to keep retrying a commit that never reached the Raft log, for example during an election. After this
+    /// time the commit fails as unavailable. Default 2 s.
     pub retry_window: Duration,
     /// Timeout for a proposed commit, after which its outcome is reported as unknown. Default 5 s.
     pub commit: Duration,

@@ -32,7 +32,8 @@ impl Postgres {
         self.sql(&self.url(), &format!("ALTER SYSTEM SET synchronous_standby_names = '{names}'"));
         self.sql(&self.url(), "SELECT pg_reload_conf()");
         self.wait("the setting to be read", || self.sql(&self.url(), "SHOW synchronous_standby_names") == names);
-        // The setting only affects commits once the checkpointer has read it, which it does before a new checkpoint.
+        // The setting takes effect only once PostgreSQL's checkpointer process has read it. Force a checkpoint, because
+        // the checkpointer reloads its settings before each one.
         self.sql(&self.url(), "CHECKPOINT");
     }
 

@@ -7,7 +7,7 @@ use crate::{
     sources::{product, sources},
 };
 
-/// Public type names that several modules may define, and what each name means.
+/// Public type names that may be defined in more than one module. Each name is paired with its meaning.
 const SHARED: [(&str, &str); 9] = [
     ("Effect", "an action that a state machine asks its caller to perform"),
     ("Input", "an event passed to a state machine"),
@@ -32,7 +32,7 @@ fn defined(line: &str) -> Option<(bool, &str)> {
         .then_some((is_public, name))
 }
 
-/// Returns the type names that are defined in more than one product file, with those files.
+/// Finds the type names that are defined in more than one non-test source file. Returns the files for each name.
 fn defined_twice(counts: impl Fn(bool, &str) -> bool) -> BTreeMap<String, BTreeSet<String>> {
     let mut found: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for (path, text) in sources().iter().filter(|(path, _)| path.starts_with("crates/") && path.contains("/src/")) {

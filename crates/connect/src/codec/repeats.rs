@@ -1,12 +1,12 @@
 //! Detects duplicate records (repeats) in flows with `order: increasing`.
 //!
-//! A record whose position is higher than all earlier positions is new. Any other record may be a repeat, may be late,
-//! or may share its position with another record. The position alone cannot distinguish these cases, so the
-//! fingerprints of recent records are remembered.
+//! A record is new if its position is higher than all earlier positions. Any other record may be a repeat, may be late,
+//! or may share its position with another record. To distinguish these cases, this module remembers the fingerprints of
+//! recent records.
 //!
-//! If the fingerprints do not show whether a record is new or already stored, the record is rejected. The exception is
-//! the start of a connection: there such a record counts as a repeat, because feeds replay records that a previous
-//! holder has stored.
+//! Sometimes the fingerprints do not show whether a record has been stored. Such a record is normally rejected. At the
+//! start of a connection it counts as a repeat instead, because feeds begin by replaying records that a previous holder
+//! has stored.
 
 use std::cmp::Ordering;
 
@@ -21,10 +21,10 @@ use super::{
 };
 use crate::record::Position;
 
-/// The number of fingerprints in one generation of the [`History`] of a streaming source. It is small because thousands
-/// of flows each keep two generations, at 16 bytes per record.
+/// Number of record fingerprints at which a streaming source's [`History`] starts a new set. A history keeps two sets,
+/// at 16 bytes per fingerprint. The number is small because a node may run thousands of flows.
 const STREAM_HISTORY_SIZE: usize = 64;
-/// The number of fingerprints in one generation of the [`History`] of an `ingest` source. It is larger than for a
+/// Number of record fingerprints at which an `ingest` source's [`History`] starts a new set. It is larger than for a
 /// stream, because senders retry after several seconds and their requests can arrive out of order.
 const INGEST_HISTORY_SIZE: usize = 1024;
 
@@ -46,61 +46,63 @@ pub(super) enum Novelty {
 pub struct Repeats {
     /// The highest position among the records that were kept.
     kept: Highest,
-    /// The highest position among all records, including filtered ones. It is `None` until a record has been filtered
-    /// out. Filtered records may be numbered separately, so their positions are used only for resuming, and not for
-    /// detecting duplicates.
+    /// The highest position among all records, including those that were filtered out. It is `None` until a record has
+    /// been filtered out. It is used only for resuming. Duplicate detection ignores it, because filtered-out records
+    /// may use a different numbering.
     passed: Option<Highest>,
-    /// Set when a new record passes the filter but has a lower position than an earlier filtered record. Holds the
-    /// position of the filtered record.
+    /// The position of a filtered-out record that seems to use a different numbering from the kept records.
     ///
-    /// This suggests that filtered records are numbered separately. They therefore stop advancing the resume position
-    /// until a record that passes the filter has a position higher than this one.
+    /// It is set when a new record passes the filter with a lower position than an earlier filtered-out record. While
+    /// it is set, filtered-out records do not advance the resume position. It is cleared when a record with a higher
+    /// position passes the filter.
     foreign: Option<Position>,
     history: History,
     connection: Connection,
     /// The value of `connection` before the current message, for rollback.
     before_message: Connection,
-    /// Whether two different records with the same position have arrived consecutively. Until then, positions are
-    /// assumed to be unique IDs.
+    /// Whether two consecutive records have ever had the same position but different contents. While this is false,
+    /// each position is assumed to identify one record.
     shares_positions: bool,
-    /// For a polled source, the lowest position in the current response and the lowest in the previous response. Both
-    /// are cleared when the history starts a new generation.
+    /// For a polled source, the lowest positions in the current response and in the previous response. Both are cleared
+    /// when `history` starts a new set of fingerprints.
     lowest: [Option<Position>; 2],
     is_ingest: bool,
     is_polled: bool,
-    /// Whether the resume position is sent to the upstream. If it is, the upstream is not expected to replay much older
-    /// records.
+    /// Whether the flow sends its resume position to the upstream. If so, the upstream is not expected to replay
+    /// records from long before that position.
     sends_position: bool,
 }
 
 /// A summary of the records received on the current connection or response.
 #[derive(Clone, Copy, Debug, Default)]
 struct Connection {
-    /// Whether a fully decoded message had a position higher than all earlier ones, which shows that the upstream is no
-    /// longer replaying old records.
+    /// Whether a fully decoded message had a position higher than all earlier ones. If so, the upstream has finished
+    /// replaying old records.
     has_moved_on: bool,
     /// Whether a fully decoded message contained the position that the connection resumed from.
     has_caught_up: bool,
     /// Whether any message, including the one being decoded, contained the position that the connection resumed from.
     has_met_start: bool,
     latest: Option<Fingerprint>,
-    /// The fingerprint of the latest record that was identical to a stored record. If a different record with the same
-    /// position follows, it must be a separate record, because the stored record has just arrived unmodified.
+    /// The fingerprint of the latest record that was an exact replay of a stored record. If a different record with the
+    /// same position follows, it is treated as a separate record. It cannot be an edited copy, because the original has
+    /// just arrived unchanged.
     replayed: Option<Fingerprint>,
-    /// Whether a record of the current message was treated as an edited copy of a stored record, because it has the
-    /// same position and positions were assumed to be unique.
+    /// Whether any record in the current message was dropped on the assumption that positions are unique. Such a record
+    /// has the same position as a stored record, so it was taken for an edited copy.
     has_assumed_ids: bool,
     has_positions: bool,
-    /// The latest record was below the highest position, although the connection had already delivered new records.
+    /// Whether the latest record's position was lower than the highest one, after the connection had already delivered
+    /// new records.
     is_going_back: bool,
 }
 
-/// Tracks the highest position, both as of the last finished message and within the current one.
+/// Tracks two values: the highest position in the finished messages, and the highest position in the current message.
 #[derive(Debug, Default)]
 struct Highest {
     committed: Option<Position>,
-    /// The highest position in the current message. It is valid only while `has_risen` is true. The old value is kept
-    /// at other times so that its allocation can be reused.
+    /// The highest position in the current message. It is valid only while `has_risen` is true. Otherwise it holds a
+    /// stale value, whose allocation will be reused.
     next: Position,
     has_risen: bool,
 }
@@ -114,8 +116,8 @@ impl Highest {
         self.committed.as_ref().and_then(|committed| mark.compare(committed)).unwrap_or(Ordering::Greater)
     }
 
-    /// Notes a position that is higher than `committed`. Only the highest one is kept, because the records of a message
-    /// may be in any order.
+    /// Records a position that is higher than `committed`. A message's records may be in any order, so `next` is
+    /// updated only if this position is the highest so far.
     fn rise(&mut self, mark: &Mark<'_>) {
         if !self.has_risen || mark.is_above(&self.next) {
             self.next.set(&mark.text);
@@ -132,8 +134,8 @@ impl Highest {
 }
 
 impl Repeats {
-    /// Creates the state for a flow whose sink holds the position `stored`. Returns `None` if the flow's positions have
-    /// no declared order.
+    /// Creates the duplicate-detection state for a flow. `stored` is the position in the flow's sink. Returns `None`
+    /// unless the flow document declares `order: increasing`.
     pub(super) fn above(spec: &Spec, stored: Option<Position>) -> Option<Box<Repeats>> {
         spec.codec.position().filter(|position| position.order() == PositionOrder::Increasing)?;
         Some(Box::new(Repeats {
@@ -186,8 +188,8 @@ impl Repeats {
             return Novelty::Rising;
         }
         let (found, is_highest) = (self.history.find(print), order == Ordering::Equal);
-        // Polling returns the same records many times. Do not count those repeats as new entries, or they would evict
-        // other records from the history.
+        // Polling returns the same records many times. Do not count these duplicates towards the history's size limit,
+        // or they would evict other records.
         self.history.add(print, self.is_polled && found == Match::Record);
         let novelty = match found {
             Match::Record => Novelty::Repeat,
@@ -211,7 +213,8 @@ impl Repeats {
         is_live: bool,
     ) -> Novelty {
         let follows_the_other = self.connection.replayed.is_some_and(|other| other.has_position_of(print));
-        // A retried webhook request may differ from the original.
+        // A webhook sender may change the body when it retries, so different contents do not prove that the record is
+        // new.
         let may_be_retry = self.is_ingest && !self.shares_positions;
         if self.history.covers(mark) && (follows_the_other || is_live && is_highest) && !may_be_retry {
             return Novelty::Late;
@@ -219,7 +222,8 @@ impl Repeats {
         if is_live || self.connection.has_caught_up {
             return Novelty::Unknown;
         }
-        // An item of a polled list can change between polls, for example when its view count increases.
+        // Decide whether this is an edited copy of a stored record. An item in a polled list can change between polls,
+        // for example when its view count increases.
         let is_copy = if self.is_polled { !self.shares_positions } else { !is_highest && !self.sends_position };
         self.connection.has_assumed_ids |= is_copy && self.is_polled;
         if is_copy { Novelty::Repeat } else { Novelty::Unknown }
@@ -227,8 +231,8 @@ impl Repeats {
 
     /// Classifies a record whose position matches no remembered record.
     fn classify_unknown_position(&self, mark: &Mark<'_>, is_highest: bool, is_live: bool) -> Novelty {
-        // The sink's position proves only that one record with that position was stored. If a second record with the
-        // same position arrives, it cannot be assumed to be a replay.
+        // The position in the sink proves that one record with that position was stored, but no more. A second record
+        // with the same position may therefore be new.
         let is_past_replay = is_live || self.connection.has_caught_up || is_highest && self.connection.has_met_start;
         let was_missing_before = || self.lowest[1].as_ref().is_some_and(|lowest| mark.is_above(lowest));
         if self.history.covers(mark) {
@@ -240,7 +244,8 @@ impl Repeats {
         }
     }
 
-    /// True if a later record of the current message has shown that an earlier one was misclassified.
+    /// True if the current message must be decoded again. This happens when one of its records shows that an earlier
+    /// record was wrongly dropped as a duplicate.
     pub(super) fn must_read_again(&self) -> bool {
         self.connection.has_assumed_ids && self.shares_positions
     }
@@ -288,19 +293,19 @@ impl Repeats {
         self.passed.iter_mut().for_each(|passed| passed.has_risen = false);
     }
 
-    /// Ends a request or response body.
+    /// Updates the duplicate-detection state at the end of an HTTP request or response body.
     pub(super) fn end_body(&mut self) {
         let size = if self.is_ingest { INGEST_HISTORY_SIZE } else { STREAM_HISTORY_SIZE };
         self.history.rotate_at(size, self.kept.committed.as_ref());
         (self.connection.latest, self.connection.replayed) = (None, None);
     }
 
-    /// True if the latest record was below a position already seen on the same connection.
+    /// True if the latest record's position was lower than an earlier position on the same connection.
     pub(super) fn is_going_back(&self) -> bool {
         self.connection.is_going_back
     }
 
-    /// True if the connection has sent records, and all were below the stored position.
+    /// True if the connection has delivered records, and all their positions were lower than the stored position.
     pub(super) fn is_behind(&self) -> bool {
         let Connection { has_positions, has_met_start, has_moved_on, .. } = self.connection;
         has_positions && !has_met_start && !has_moved_on

@@ -1,5 +1,5 @@
-//! Waves of changes. Running flows are changed a few at a time, so that a wrong template stops four feeds rather than
-//! all of them.
+//! Applies a catalog's changes to running flows in small groups, called waves. A mistake in a template then stops only
+//! the first four flows instead of all of them.
 
 use std::time::Duration;
 
@@ -12,11 +12,11 @@ use crate::{
 
 pub(super) const FIRST_WAVE_SIZE: usize = 4;
 const MAX_WAVE_SIZE: usize = 256;
-/// Maximum number of failed waves that can be parked, which lets changes to other fields continue. If another wave
-/// fails beyond this limit, it holds back all changes.
+/// Maximum number of failed waves that can be parked. A parked wave blocks only changes to the fields that it changed.
+/// Once the limit is reached, the next wave that fails blocks all changes.
 pub(super) const MAX_PARKED: usize = 8;
-/// Delay between a wave's last change and its evaluation. Without the delay, a flow might be reported as running only
-/// because its status report is older than the change.
+/// How long to wait after a wave's last change before checking whether its flows are running. An earlier check might
+/// use a status report from before the change.
 pub(super) const EVALUATION_DELAY: Duration = Duration::from_secs(10);
 /// A wave that is still failing after this long is reported to the user.
 pub(super) const FAILURE_REPORT_DELAY: Duration = Duration::from_secs(60);
@@ -24,7 +24,7 @@ pub(super) const FAILURE_REPORT_DELAY: Duration = Duration::from_secs(60);
 /// How active a flow is, which determines whether changing it would interrupt anything.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum Activity {
-    /// A change interrupts nothing, because the flow is not meant to run, is failing, stores none of its records, or
+    /// Changing the flow interrupts nothing. The flow is not meant to run, is failing, stores none of its records, or
     /// has no node.
     Idle,
     /// The activity is not known yet, because the flow is starting or moving, or its node is not reporting.
@@ -34,8 +34,8 @@ pub enum Activity {
 }
 
 impl Activity {
-    /// Classifies a flow. `lasted` is the time spent in its current stage, and `stores` is whether it has stored
-    /// records recently.
+    /// Determines a flow's activity. `lasted` is how long the flow has been in its current stage. `stores` is true if
+    /// the flow has stored records recently.
     pub fn of(
         desired: Desired,
         condition: FlowCondition,
@@ -45,13 +45,15 @@ impl Activity {
     ) -> Activity {
         match (condition, code) {
             _ if desired != Desired::Run => Activity::Idle,
-            // These reasons describe the cluster rather than the flow, and affect all flows at once.
+            // These reason codes say nothing about this flow's health. They describe a cluster problem that affects all
+            // flows at once.
             (_, Some(Code::NoNews | Code::LeaseDoubtful)) => Activity::Unsettled,
             (FlowCondition::NeedsYou | FlowCondition::Retrying, _) => Activity::Idle,
-            // An upstream may have requested a delay of hours, so do not wait for such a flow.
+            // The upstream may have asked the flow to back off for hours. Treat the flow as idle, so that the wave does
+            // not wait for it.
             (_, Some(Code::Paced)) if lasted >= FAILURE_REPORT_DELAY => Activity::Idle,
             _ if lasted < RECOVERY_PERIOD => Activity::Unsettled,
-            // A flow with a wrong codec still connects, so also check that it stores records.
+            // A flow with a misconfigured codec still connects. Treat it as idle if it stores no records.
             (_, Some(Code::BadRecords | Code::RepeatsOnly)) if !stores => Activity::Idle,
             (FlowCondition::Running | FlowCondition::Notable, _) => Activity::Steady,
             (FlowCondition::Starting | FlowCondition::Stopping | FlowCondition::Stopped, _) => Activity::Unsettled,
@@ -70,22 +72,23 @@ pub(super) fn interrupts(old: &Document, new: &Document) -> bool {
 pub(super) enum WaveOutcome {
     /// Enough of the wave's flows are running.
     Succeeded,
-    /// Too many of the wave's flows are not running. Contains those that the catalog still owns.
+    /// Too many of the wave's flows are not running. Lists the failing flows that are still in the catalog.
     Failed(Vec<FlowId>),
-    /// Some of the wave's flows were removed. The wave holds back no changes, but does not count as a success.
+    /// Some of the wave's flows were removed. The wave does not block later changes, but does not count as a success
+    /// either.
     Ended,
 }
 
 impl Wave {
-    /// Returns the digest that identifies the wave in an approval.
+    /// Returns a digest of the wave's flow IDs. An approval uses this digest to identify the wave.
     pub(super) fn digest(&self) -> ListDigest {
         ListDigest::of(&self.flows)
     }
 
     /// Decides whether the wave has succeeded.
     ///
-    /// A flow that was stopped or removed counts as not running. Otherwise, stopping one broken flow would allow the
-    /// next wave to start. A failed wave ends once all of its failing flows have been removed.
+    /// A flow that was stopped or removed counts as not running. This prevents the next wave from starting just because
+    /// a broken flow was stopped. A failed wave ends once all of its failing flows have been removed.
     pub(super) fn outcome(
         &self,
         activity: &dyn Fn(&FlowId) -> Activity,
@@ -105,8 +108,8 @@ impl Wave {
     }
 }
 
-/// Returns the size of the wave that follows `last`. The size is reset if the catalog has changed since `last` was
-/// planned.
+/// Returns the number of flows in the wave after `last`. It goes back to `FIRST_WAVE_SIZE` if the catalog has changed
+/// since `last` was planned.
 pub(super) fn size_after(last: &Wave, catalog: Revision) -> usize {
     if last.since >= catalog { (last.flows.len() * 2).clamp(FIRST_WAVE_SIZE, MAX_WAVE_SIZE) } else { FIRST_WAVE_SIZE }
 }

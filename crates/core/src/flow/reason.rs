@@ -20,7 +20,8 @@ pub struct CodeDescription {
     pub remedy: &'static str,
 }
 
-/// Returns the descriptions of all reason codes and move causes, in the order of the manual.
+/// Returns the descriptions of all reason codes, and of all causes for moving a flow. They are in the same order as in
+/// the manual.
 pub fn all() -> impl Iterator<Item = CodeDescription> {
     Code::ALL.iter().map(|code| code.about()).chain(Cause::ALL.iter().map(|cause| cause.about()))
 }
@@ -36,7 +37,7 @@ macro_rules! codes {
         }
 
         impl $kind {
-            /// All variants, in the order of the manual.
+            /// All variants, in the order in which the manual lists them.
             pub const ALL: &[$kind] = &[$($kind::$code),+];
 
             /// Returns the title, meaning and remedy of this code.
@@ -55,8 +56,8 @@ macro_rules! codes {
 }
 
 codes! {
-    /// The machine-readable reason codes. Nodes only exchange a code as part of a [`Reason`], which is encoded so that
-    /// older releases can read it.
+    /// The machine-readable reason codes. Nodes always send a code inside a [`Reason`], because the encoding of
+    /// `Reason` is compatible with older releases.
     Code {
         SourceUnreachable "source_unreachable" "Upstream is unreachable"
             "The upstream refused the connection or did not respond, or its host name could not be resolved."
@@ -240,9 +241,11 @@ pub struct Reason {
     pub detail: String,
 }
 
-/// The wire format of a [`Reason`]. Release 0.1.0 drops an entire status report if it contains an unknown code. A newer
-/// code is therefore sent as the most similar code in 0.1.0. Its real name goes in the `exact` field, which a receiver
-/// ignores if it does not know the name.
+/// The wire format of a [`Reason`].
+///
+/// Release 0.1.0 drops an entire status report if the report contains an unknown reason code. A newer code is therefore
+/// replaced by the most similar code that 0.1.0 knows. The real code is sent in the `exact` field. A receiver that does
+/// not know the real code ignores that field.
 #[derive(Serialize, Deserialize)]
 struct WireReason {
     code: Code,
@@ -265,7 +268,7 @@ impl From<WireReason> for Reason {
 }
 
 impl Reason {
-    /// Creates a reason. The detail may quote an upstream, so its control characters are escaped.
+    /// Creates a reason. Control characters in `detail` are escaped, because it may contain text from an upstream.
     pub fn new(code: Code, detail: impl Into<String>) -> Reason {
         Reason { code, detail: printable(&detail.into()).into_owned() }
     }

@@ -17,11 +17,11 @@ pub enum PlacementMethod {
     Planner,
     /// The hash of the flow ID, modulo the number of nodes.
     Modulo,
-    /// Consistent (rendezvous) hashing: the node whose name, hashed together with the flow ID, gives the greatest
-    /// value.
+    /// Consistent (rendezvous) hashing. Each node's name is hashed together with the flow ID, and the node with the
+    /// highest hash gets the flow.
     Consistent,
-    /// Consistent hashing with bounded loads. A node takes at most 1.1 times the mean weight, and further flows go to
-    /// the node with the next greatest hash.
+    /// Consistent hashing with bounded loads. A node takes at most 1.1 times the mean weight. If a flow's first choice
+    /// is full, the flow goes to the node with the next highest hash.
     Bounded,
 }
 
@@ -34,10 +34,11 @@ pub struct Compared {
     pub weights: Vec<u64>,
     /// The total measured load of the flows on each node, in order of node name.
     pub loads: Vec<u64>,
-    /// The number of flows that move when one node leaves, and the minimum possible, which is the number of flows on
-    /// that node.
+    /// The effect of one node leaving, as (flows moved, minimum possible). The minimum is the number of flows on the
+    /// node that leaves.
     pub on_leave: (usize, usize),
-    /// The number of flows that move when one node joins, and the minimum possible, which is the new node's fair share.
+    /// The effect of one node joining, as (flows moved, minimum possible). The minimum is the number of flows that the
+    /// new node would get in an even split.
     pub on_join: (usize, usize),
     /// The number of flows on nodes that lack their required labels.
     pub misplaced: usize,
@@ -88,7 +89,8 @@ fn compared(input: &PlacementInput, method: PlacementMethod, load: &impl Fn(usiz
     }
 }
 
-/// Removes the last node. Returns the number of flows that move, and the number that were on that node.
+/// Simulates removing the last node. Returns the number of flows that move, and the number of flows that were on the
+/// removed node.
 fn on_leave(now: &PlacementInput, method: PlacementMethod) -> (usize, usize) {
     let Some(last) = now.nodes.len().checked_sub(1).filter(|last| *last > 0) else { return (0, 0) };
     let mut after = now.clone();
@@ -102,7 +104,8 @@ fn on_leave(now: &PlacementInput, method: PlacementMethod) -> (usize, usize) {
     (moved(now, &method.owners(&after)), orphans)
 }
 
-/// Adds a copy of the last node. Returns the number of flows that move, and the new node's fair share.
+/// Simulates adding a node that is a copy of the last one. Returns the number of flows that move, and the number that
+/// the new node would get in an even split.
 fn on_join(now: &PlacementInput, method: PlacementMethod) -> (usize, usize) {
     let Some(last) = now.nodes.last() else { return (0, 0) };
     let mut after = now.clone();

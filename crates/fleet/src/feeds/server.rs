@@ -1,5 +1,5 @@
-//! The feed server's socket handling. Each reader is sent the records after its position and is monitored until it
-//! disconnects. All readers, even ten thousand, share one timer and one buffer.
+//! The feed server's socket handling. The server sends each client the records after the client's position, and watches
+//! for it to disconnect. All clients share one timer and one buffer, even if there are ten thousand.
 
 use std::{
     collections::HashMap,
@@ -35,10 +35,10 @@ use super::{
 
 /// Maximum time to wait for a new connection's `SUBSCRIBE` message.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum number of bytes sent to one reader before the next reader is served, so that a reader that is catching up
-/// does not starve the others.
+/// Maximum number of bytes sent to one client before the next client is served. The limit keeps a client with a large
+/// backlog from starving the others.
 const MAX_TURN_BYTES: usize = 512 * 1024;
-/// Number of records by which a flooding feed stays ahead of its reader.
+/// In `Flood` mode, the number of records that a feed produces ahead of what its client has read.
 const FLOOD_RECORDS: u64 = 4_000;
 /// Number of slots in the timer wheel. With the default tick of 50 ms, the wheel covers 25 s.
 const WHEEL_SLOTS: usize = 512;
@@ -54,9 +54,9 @@ pub(super) struct Feed {
 #[derive(Clone, Copy, Debug, Default)]
 struct FeedState {
     behaviour: FeedBehaviour,
-    /// The highest sequence number that flooding has produced, ahead of the schedule.
+    /// The highest sequence number that the feed has produced in `Flood` mode, which runs ahead of the normal schedule.
     flooded: u64,
-    /// The last sequence number, set when production stops.
+    /// The feed's final sequence number. It is set when the feed stops producing records.
     last: Option<u64>,
 }
 
@@ -116,7 +116,7 @@ impl Shared {
         Moment(self.start.elapsed().as_millis() as u64)
     }
 
-    /// Stops production by fixing the last sequence number of every feed.
+    /// Stops all feeds from producing records. Each feed's current sequence number becomes its final one.
     pub(super) fn stop_production(&self) -> Moment {
         let mut stopped = lock(&self.stopped);
         *stopped.get_or_insert_with(|| {
@@ -136,8 +136,8 @@ impl Shared {
         state.last.unwrap_or_else(|| feed.schedule.produced(self.now()).max(state.flooded))
     }
 
-    /// Returns the highest sequence number to send to a reader whose next record is `next`. A flooding feed produces
-    /// more records on demand.
+    /// Returns the highest sequence number to send to a client whose next record is `next`. In `Flood` mode, this also
+    /// makes the feed produce more records.
     fn served(&self, feed: usize, next: u64) -> u64 {
         let feed = &self.feeds[feed];
         let mut state = lock(&feed.state);
@@ -176,12 +176,12 @@ impl Shared {
     }
 }
 
-/// One connected reader.
+/// A client that is connected to a feed.
 #[derive(Debug)]
 pub(super) struct Reader {
     connection: u64,
     feed: usize,
-    /// The reader's position in the feed and its socket, or `None` once it has disconnected.
+    /// The client's position in the feed, and the client's socket. It is `None` once the client has disconnected.
     line: Mutex<Option<(Cursor, OwnedWriteHalf)>>,
     /// Notified when the server wants to close this connection.
     gone: Notify,
@@ -214,7 +214,7 @@ async fn handle_connection(shared: Arc<Shared>, stream: TcpStream, peer: SocketA
     // measured against this server.
     let _best_effort = stream.set_nodelay(true);
     let (read, mut write) = stream.into_split();
-    // The future is boxed so that its state does not take up memory for the rest of the connection's life.
+    // Box the future, so that its memory is freed once the handshake is over instead of when the connection closes.
     let hello = match timeout(HELLO_TIMEOUT, Box::pin(hello::receive(&read, &mut write))).await {
         Ok(Ok(hello)) => hello,
         Ok(Err(error)) => {
@@ -280,8 +280,8 @@ async fn watch(shared: &Shared, reader: &Reader, read: &OwnedReadHalf, mut frame
     }
 }
 
-/// Handles data from the reader, and returns false if it has disconnected. The buffer is on the stack, so idle readers
-/// do not hold one.
+/// Handles data from a client. Returns false if the client has disconnected. The read buffer is on the stack, so that
+/// idle clients use no buffer memory.
 fn read_from_reader(shared: &Shared, reader: &Reader, read: &OwnedReadHalf, frames: &mut Option<Frames>) -> bool {
     let mut bytes = [0; 1024];
     match read.try_read(&mut bytes) {
@@ -300,7 +300,8 @@ fn handle_message(shared: &Shared, reader: &Reader, message: ReaderMessage) -> b
         ReaderMessage::Text(_) => true,
         ReaderMessage::Close => false,
         ReaderMessage::Ping(body) => {
-            // A pong cannot be sent in the middle of a record, so skip it. The reader will ping again.
+            // Skip the pong if a record is partly sent, or if other extra bytes are already queued. The client will
+            // ping again.
             if let Some((cursor, _)) = lock(&reader.line).as_mut()
                 && !cursor.queue_extra(websocket::pong(&body))
             {
@@ -333,8 +334,8 @@ fn advance(shared: &Shared, reader: &Reader, scratch: &mut Scratch) -> Option<Mo
             }
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Some(soon),
             Err(_) => {
-                // The task that reads from this socket will also notice the failure and clean up. Record the disconnect
-                // now, so that the ledger has the earliest time.
+                // The task that reads from this socket will also notice the failure, and will clean up. Record the
+                // disconnect now anyway, so that the connection history has the earliest time.
                 lock(&shared.ledger).closed(reader.feed, reader.connection, shared.now());
                 *line = None;
                 return None;
@@ -344,7 +345,7 @@ fn advance(shared: &Shared, reader: &Reader, scratch: &mut Scratch) -> Option<Mo
     Some(soon)
 }
 
-/// Runs the timer wheel forever. On each tick, sends records to every reader that is due.
+/// Runs the timer wheel forever. On each tick, sends records to the clients that are scheduled for that tick.
 async fn turn(shared: &Shared) {
     let mut wheel: Wheel<Arc<Reader>> = Wheel::new(WHEEL_SLOTS);
     let mut ticks = interval(shared.tick);
@@ -359,7 +360,7 @@ async fn turn(shared: &Shared) {
             if let Some(moment) = advance(shared, &reader, &mut scratch) {
                 wheel.put(shared.tick_of(moment), reader);
             }
-            // Yield regularly, so that a tick with many readers does not delay noticing a disconnect.
+            // Yield regularly. Otherwise a tick that serves many clients would delay the tasks that detect disconnects.
             if count % 128 == 127 {
                 tokio::task::yield_now().await;
             }

@@ -112,7 +112,7 @@ impl Transport for Wire {
     }
 }
 
-/// The client end of a connection. Cutting only this end is enough to block both directions.
+/// The client end of a connection that a test can cut. Cutting this end blocks traffic in both directions.
 struct Cuttable {
     inner: Box<dyn Stream>,
     network: Network,
@@ -123,9 +123,9 @@ struct Cuttable {
     doomed: Option<tokio::time::Instant>,
 }
 
-/// Delay before breaking a connection whose responses are being dropped, so that its requests have time to execute. The
-/// connection cannot simply break at the first response. That response may be for another request, and the commit might
-/// then never execute.
+/// How long a connection stays open after it starts to drop responses. The delay gives the commit request time to
+/// execute. Breaking the connection at the first response would be too early, because that response may belong to
+/// another request.
 const BREAK_DELAY: Duration = Duration::from_secs(1);
 
 impl Cuttable {
@@ -134,8 +134,8 @@ impl Cuttable {
         self.severed
     }
 
-    /// Whether a frame is a commit request. The layout is length, request number, `relayed` flag and kind; a commit is
-    /// kind 1.
+    /// Whether a frame is a commit request. A frame starts with its length, the request number, the `relayed` flag and
+    /// the request kind. Kind 1 is a commit.
     fn carries_a_commit(&self, bytes: &[u8]) -> bool {
         let after_number = bytes.iter().skip(4).skip_while(|byte| **byte >= 0x80).skip(1).collect::<Vec<_>>();
         self.purpose == LinkPurpose::Store && after_number.get(1) == Some(&&1)

@@ -1,5 +1,6 @@
-//! Tracks the open connections of one port. At the limit, a new connection evicts the one that has been idle the
-//! longest, so that idle connections cannot lock clients out.
+//! Tracks the open connections of one port, so that idle connections cannot lock clients out. When the limit is
+//! reached, a new connection evicts the one that has been idle the longest. Connections that have not sent a request
+//! are evicted first.
 
 use std::{
     sync::{
@@ -36,8 +37,8 @@ impl Connections {
         Connections { limit, started: Instant::now(), open: Mutex::default() }
     }
 
-    /// Returns a slot for a new connection. If the process is short of file descriptors, another connection must be
-    /// evicted first; returns `None` if there is none to evict.
+    /// Returns a slot for a new connection. First evicts another connection if the port is at its limit or the process
+    /// is short of file descriptors. Returns `None` if there is then no connection to evict.
     pub(super) fn admit(&self, is_short_of_files: bool) -> Option<Arc<Slot>> {
         let mut open = self.open.lock().unwrap_or_else(PoisonError::into_inner);
         if open.len() >= self.limit || open.len() == open.capacity() {

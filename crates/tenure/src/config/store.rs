@@ -87,11 +87,11 @@ pub struct PostgresStore {
 }
 
 impl PostgresStore {
-    /// Returns the connection settings of the database server. A host is skipped if logging in to it takes longer than
-    /// `host_timeout`, or than the URL's `connect_timeout` if that is set.
+    /// Returns the settings for connecting to the database server. A host is skipped if the login takes longer than
+    /// `host_timeout`. A `connect_timeout` in the URL overrides `host_timeout`.
     ///
     /// # Errors
-    /// Fails if the connection string, or a file that it refers to, is invalid.
+    /// Fails if the connection string is invalid, or refers to an invalid file.
     pub fn server(&self, host_timeout: Duration) -> Result<Server, String> {
         Server::parse(&self.url, self.password_file.as_deref(), host_timeout)
     }
@@ -162,8 +162,8 @@ fn postgres(url: &str, password_file: Option<PathBuf>) -> Result<StoreKind, Stri
         return Err("the `table` parameter is not a valid table name".to_owned());
     }
     let store = PostgresStore { url, password_file, table };
-    // This call validates the settings without connecting. It also marks the password as one that flows may not read,
-    // which is needed on workers too.
+    // This call validates the settings without connecting. It also forbids flows to read the store's password, so
+    // workers must make the call too.
     store.server(Duration::ZERO)?;
     Ok(StoreKind::Database(JournalDatabase::Postgres(store)))
 }

@@ -14,7 +14,8 @@ use crate::{
 };
 
 const REFRESH_INTERVAL: Duration = Duration::from_secs(60);
-/// The interval between retries, which applies until every discovery document has been read successfully at least once.
+/// Delay between attempts to read the discovery documents. It applies until each document has been read successfully
+/// once.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
 

@@ -51,8 +51,8 @@ pub struct ExpiryReminder(Mutex<BTreeSet<(String, String)>>);
 const EXPIRY_WARNING_DAYS: u64 = 14;
 
 impl ExpiryReminder {
-    /// Returns whether to warn now that this token expires soon. Tokens that expire by tomorrow are ignored, because
-    /// nodes and commands generate one-day tokens that need no renewal.
+    /// Returns whether to warn now that this API token expires soon. There is no warning for a token that expires today
+    /// or tomorrow. Nodes and commands generate such short-lived tokens automatically, and nobody needs to renew them.
     pub fn is_due(&self, access: &Access) -> bool {
         if access.until <= day(1) || access.until > day(EXPIRY_WARNING_DAYS) {
             return false;
@@ -70,7 +70,7 @@ pub enum InvalidToken {
     Malformed,
     /// The token was not signed with any of this cluster's secrets.
     Foreign,
-    /// The token has expired; this was its last valid day.
+    /// The token has expired. Holds the last day on which it was valid.
     Expired(String),
 }
 
@@ -99,8 +99,8 @@ impl AccessRole {
 }
 
 impl Access {
-    /// Returns the permission to advertise `service` for `paths` and all paths below them. The service and paths are
-    /// encoded in the token's name, as in `files:/a:/b`, with `+` in place of each dot.
+    /// Returns the permission to advertise `service` for `paths` and all paths below them. The service and the paths
+    /// are encoded in the API token's name, for example `files:/a:/b`. Each dot is replaced by `+`.
     pub fn to_advertise(service: &ServiceName, paths: &[Prefix], until: String) -> Access {
         let name = paths.iter().fold(service.to_string(), |name, path| format!("{name}:{path}"));
         Access { role: AccessRole::Advertise, name: name.replace('.', "+"), until }
@@ -117,7 +117,7 @@ impl Access {
         format!("{TOKEN_PREFIX}.{}.{}.{}", self.role.as_str(), self.name, self.until)
     }
 
-    /// Creates a token for this access, signed with the first secret.
+    /// Creates an API token that grants these permissions. It is signed with the first of `secrets`.
     ///
     /// # Errors
     /// Fails only if key derivation fails, which is not expected.
@@ -128,8 +128,8 @@ impl Access {
         Ok(format!("{payload}.{}.{}", hex::encode(signature), hex::encode(authority)))
     }
 
-    /// Creates one token per secret, separated by commas. Nodes send these to each other, because during a secret
-    /// rotation the receiver may know only one of the secrets.
+    /// Creates one API token per secret, and joins them with commas. Nodes send the whole list to each other, because
+    /// during a secret rotation the receiver may know only one of the secrets.
     ///
     /// # Errors
     /// Fails only if key derivation fails, which is not expected.
@@ -138,11 +138,11 @@ impl Access {
         Ok(all?.join(","))
     }
 
-    /// Verifies a comma-separated list of tokens, and returns the access granted by the first one that is valid on
+    /// Verifies a comma-separated list of API tokens. Returns the access granted by the first token that is valid on
     /// `today`.
     ///
     /// # Errors
-    /// If no token is valid, returns the reason why the first one is not.
+    /// If all tokens are invalid, returns the error for the first token.
     pub fn check(tokens: &str, secrets: &Secrets, today: &str) -> Result<Access, InvalidToken> {
         let mut checked = tokens.split(',').map(|token| Access::check_one(token, secrets, today));
         let first = checked.next().unwrap_or(Err(InvalidToken::Malformed));
@@ -168,8 +168,8 @@ impl Access {
     }
 }
 
-/// Returns the public key of the cluster's certificate authority, which is embedded in the token so that clients can
-/// verify the server.
+/// Extracts the public key of the cluster's certificate authority from an API token. Clients use the key to verify the
+/// server.
 pub fn cluster_of(token: &str) -> Option<[u8; 32]> {
     let (_, authority) = token.trim().strip_prefix(TOKEN_PREFIX)?.rsplit_once('.')?;
     hex::decode(authority).ok()?.try_into().ok()

@@ -1,6 +1,7 @@
 //! Exports a store's flows and catalogs in a form that another store can import.
 //!
-//! Revisions and node names are meaningless in another store, so the *portable* form of a record omits them.
+//! Revisions and node names are meaningless in another store, so the export omits them. A record without them is called
+//! *portable*.
 
 use std::collections::BTreeMap;
 
@@ -39,10 +40,11 @@ pub(super) fn decoded<T: DeserializeOwned>(entry: &Entry) -> Result<T, Undecodab
     decode(&entry.value).map_err(|error| Undecodable { why: format!("cannot read the record {}: {error}", entry.key) })
 }
 
-/// Exports a snapshot of [`prefixes`]. `keyring` signs the records that have sealed secrets.
+/// Builds an export from a snapshot of the keys under [`prefixes`]. Records that contain sealed secrets are signed with
+/// `keyring`.
 ///
 /// # Errors
-/// A record cannot be read, or the cluster has not been bootstrapped.
+/// Fails if a record cannot be read, or if the cluster has not been bootstrapped.
 pub fn export(snapshot: &Snapshot, keyring: Option<&Keyring>) -> Result<ExportView, Undecodable> {
     let cluster: ClusterRecord = record(snapshot, keys::CLUSTER)?
         .ok_or_else(|| Undecodable { why: "the cluster has not been bootstrapped yet".to_owned() })?;
@@ -53,8 +55,8 @@ pub fn export(snapshot: &Snapshot, keyring: Option<&Keyring>) -> Result<ExportVi
                 let catalog: Catalog = decoded(entry)?;
                 let signer = keyring.filter(|_| catalog.document.has_secret(Secret::is_sealed));
                 catalogs.push(exported(name.as_str(), &catalog, signer));
-                // The sync record is missing during an unfinished import. Export a default one, because a catalog
-                // without a sync record is never read.
+                // A catalog has no sync record while its import is unfinished. Export a default sync record in that
+                // case. Without one, the catalog would never be read after it is imported.
                 let sync = record(snapshot, &keys::sync(&name))?.unwrap_or_default();
                 syncs.push(exported(name.as_str(), &portable_sync(sync), None));
             }
@@ -92,14 +94,15 @@ fn raw<T: Serialize>(record: &T) -> Box<RawValue> {
     to_raw_value(record).expect("records are plain data with string keys")
 }
 
-/// Returns the bytes of a record that its signature covers. Reformatting the export file does not change them.
+/// Returns the bytes that an exported record's signature covers. These bytes stay the same if the export file is
+/// reformatted.
 pub(super) fn signed_bytes(record: &RawValue) -> Option<Vec<u8>> {
     let members: BTreeMap<String, serde_json::Value> = serde_json::from_str(record.get()).ok()?;
     serde_json::to_vec(&members).ok()
 }
 
-/// Returns the portable form of a stored flow. Its `owner` is cleared unless the catalog that created the flow is in
-/// the snapshot. A later catalog with the same name does not count.
+/// Returns a stored flow in the form that is exported. The flow's `owner` field is kept only if the snapshot contains
+/// the catalog that created the flow. A later catalog with the same name does not count.
 pub(super) fn stored_flow(snapshot: &Snapshot, stored: &Entry) -> Result<Flow, Undecodable> {
     let mut flow: Flow = decoded(stored)?;
     flow.owner = flow.owner.filter(|owner| {
@@ -119,8 +122,8 @@ pub(super) fn portable_sync(mut sync: CatalogSync) -> CatalogSync {
     sync
 }
 
-/// Names the first difference between two portable flows. Ignores restarts, `--force`, and the messages that a transfer
-/// has exchanged.
+/// Compares two flows in their exported form, and returns the name of the first part that differs. Ignores the
+/// `restarts` counter, the `force` flag and the progress of a transfer.
 pub(super) fn flow_difference(a: &Flow, b: &Flow) -> Option<&'static str> {
     let transfer = |flow: &Flow| flow.transfer.as_ref().map(|it| (it.id.clone(), it.digest.clone()));
     let differences = [
@@ -133,7 +136,7 @@ pub(super) fn flow_difference(a: &Flow, b: &Flow) -> Option<&'static str> {
     differences.into_iter().find_map(|(differs, what)| differs.then_some(what))
 }
 
-/// Names the first difference between two catalogs.
+/// Compares two catalogs, and returns the name of the first part that differs.
 pub(super) fn catalog_difference(a: &Catalog, b: &Catalog) -> Option<&'static str> {
     if a.document != b.document { Some("document") } else { (a.forget != b.forget).then_some("desired state") }
 }

@@ -18,7 +18,8 @@ pub const ASSIGNMENTS: &str = "assign/";
 pub const STOP_RECORDS: &str = "verdict/";
 /// Key of the record that names the current coordinator.
 pub const LEADERSHIP: &str = "office";
-/// Key of the cluster record, which holds the cluster's ID and its lineage (the first component of its fencing tokens).
+/// Key of the cluster record, which holds the cluster's ID and lineage. The lineage is the first component of the
+/// cluster's fencing tokens.
 pub const CLUSTER: &str = "cluster";
 /// Key prefix of catalog records.
 pub const CATALOGS: &str = "catalog/";
@@ -28,7 +29,7 @@ pub const SYNCS: &str = "sync/";
 pub const SEALING: &str = "sealing";
 /// Key prefix of checkpoints.
 pub const CHECKPOINTS: &str = "checkpoint/";
-/// Key prefix of the markers that record data loss in the store's database.
+/// Key prefix of the entries that mark each time the store's database lost data.
 pub const LOSSES: &str = "loss/";
 
 /// The key of a flow's record.
@@ -56,13 +57,13 @@ pub fn stop_record(id: &FlowId) -> Key {
     format!("{STOP_RECORDS}{id}").into()
 }
 
-/// The key prefix of a node's inbox. The inbox holds one order for each flow assigned to the node, which tells the node
-/// what to do with that flow.
+/// The key prefix of a node's inbox. The inbox has one entry for each flow that is assigned to the node. The entry,
+/// called an order, specifies what the node must do with the flow.
 pub fn inbox(node: &NodeName) -> Key {
     format!("inbox/{node}/").into()
 }
 
-/// The key of the order for one flow in a node's inbox.
+/// The key of the inbox entry that specifies what `node` must do with one flow.
 pub fn order(node: &NodeName, id: &FlowId) -> Key {
     format!("inbox/{node}/{id}").into()
 }
@@ -77,13 +78,13 @@ pub fn sync(name: &CatalogName) -> Key {
     format!("{SYNCS}{name}").into()
 }
 
-/// The key of a flow's checkpoint. The trailing slash keeps it from being a prefix of another flow's checkpoint key.
+/// The key of a flow's checkpoint. It ends with a slash, so that it is never a prefix of another flow's checkpoint key.
 pub fn checkpoint(id: &FlowId) -> Key {
     format!("{CHECKPOINTS}{id}/").into()
 }
 
-/// The key of the marker for a data loss, given the cluster record from before the loss. The key contains the cluster's
-/// lineage, which every recovery increases, so each loss has its own key.
+/// The key of the entry that marks a data loss. `before` is the cluster record from before the loss. The key contains
+/// the cluster's lineage, a number that every recovery increases. Each loss therefore has its own key.
 pub fn loss(before: &ClusterRecord) -> Key {
     format!("{LOSSES}{}/{}", before.id, before.lineage).into()
 }
@@ -101,7 +102,7 @@ pub enum KeyKind {
     Assignment(FlowId),
     /// A flow's stop record.
     StopRecord(FlowId),
-    /// An order in a node's inbox.
+    /// An entry in a node's inbox, which specifies what the node must do with one flow.
     Order(NodeName, FlowId),
     /// The record that names the current coordinator.
     Leadership,

@@ -22,7 +22,8 @@ pub(crate) const TENURE: &str = env!("CARGO_BIN_EXE_tenure");
 
 pub(crate) struct Federation {
     pub(crate) processes: Vec<Option<NodeProcess>>,
-    /// Used only for the directors' ports, logs and launch settings. The processes are in `processes`.
+    /// Provides the directors' ports, logs and launch settings. It does not own their processes, which are in
+    /// `processes`.
     pub(crate) fleet: Fleet,
     pub(crate) urls: Vec<String>,
     pub(crate) http: Client,

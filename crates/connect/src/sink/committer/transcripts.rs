@@ -46,8 +46,8 @@ impl Scenario {
         }
     }
 
-    /// Builds a scenario in which `loads` (target, flow, rows) were queued while the only writer was busy, and have
-    /// just been sent together as batch 2.
+    /// Builds a scenario in which `loads` have just been sent together as batch 2. They were queued while the only
+    /// writer was busy. Each load is a tuple of (target, flow, rows).
     fn gathered(loads: &[(&str, &str, usize)]) -> Scenario {
         let mut s = Scenario::new(1);
         s.submit("x", 1);
@@ -230,7 +230,8 @@ fn a_clone_with_the_same_token_and_a_stale_sequence_is_fenced() {
 fn a_commit_without_an_answer_is_looked_for_and_found() {
     let mut s = Scenario::gathered(&[("t", "a", 2), ("t", "b", 1)]);
     assert_eq!(s.result(2, WorkResult::Ambiguous(lost())), ["writer 0: 3 reads fences of a b"]);
-    // The fence row of `a` has the attempt's nonce. The row of `b` has changed since.
+    // The fence row of `a` has this attempt's nonce, which proves that the shared transaction committed. The fence row
+    // of `b` has since been overwritten.
     let seen = fences_read(&[("a", stored(token(), 5, s.nonce(2))), ("b", stored(Token::first(1, 4), 9, Nonce(3)))]);
     assert_eq!(s.result(3, seen), ["a: 2 committed", "b: 1 committed"]);
 }
@@ -242,7 +243,7 @@ fn a_commit_that_did_not_happen_is_repeated_and_its_zombie_is_recognised() {
     assert_eq!(s.result(1, WorkResult::Ambiguous(lost())), ["writer 0: 2 reads fences of a"]);
     let before = stored(token(), 4, Nonce(3));
     assert_eq!(s.result(2, fences_read(&[("a", before)])), ["writer 0: 3 commits a[0..2] as n2"]);
-    // The first attempt's transaction committed after all, between the fence query and the retry.
+    // The first attempt's transaction committed late: after the fence was read, but before the retry.
     let fenced = WorkResult::Fenced(vec![(flow("a"), Some(stored(token(), 5, s.nonce(1))))]);
     assert_eq!(s.result(3, fenced), ["a: 2 committed"]);
 }

@@ -20,8 +20,8 @@ use crate::{
     sink::{ClaimError, Claimed, FlowSink, Written, committer::Payload, rejections::RejectionStreaks},
 };
 
-/// Maximum number of times that a batch is encoded and written again because its table has changed. A migration alters
-/// a table once or twice, not indefinitely.
+/// Maximum number of times that a batch is retried because its table was altered. A small limit is enough, because a
+/// migration alters a table only once or twice.
 const MAX_SCHEMA_CHANGES: usize = 4;
 
 /// One flow's handle to its PostgreSQL table. Clones share their state.
@@ -32,7 +32,7 @@ pub(super) struct PostgresSink {
     /// The table's layout as it was last read.
     pub(super) layout: Arc<Mutex<Option<Arc<Layout>>>>,
     pub(super) rejections: RejectionStreaks,
-    /// The first notice for the user about this flow's values, such as an ambiguous date.
+    /// The first warning about the values that this flow writes, for example that a date is ambiguous.
     pub(super) notice: Arc<OnceLock<Reason>>,
 }
 
@@ -92,11 +92,11 @@ impl PostgresSink {
                 return written;
             }
             changes += 1;
-            // The table has changed. Claiming again with the same token leaves the fence as it is and reads the new
-            // layout.
+            // The table has changed, so claim the fence again to read the table's new layout. The claim uses the same
+            // token, so it does not change the fence.
             match self.raise(permit.grant, Some(Arc::clone(&self.wanted))).await {
-                // Write the batch again only if the fence row still shows the previous sequence number. Otherwise the
-                // batch was committed and only the response was lost, which the flow will detect when it next starts.
+                // Retry the batch only if the fence row still has the previous batch's sequence number. Otherwise, this
+                // batch was committed and its response was lost. The flow detects that when it next starts.
                 Ok((claimed, Some(layout))) if claimed.seq + 1 == seq => {
                     self.set_layout(Some(Arc::clone(&layout)));
                     load = Arc::new(load.reencode(layout));

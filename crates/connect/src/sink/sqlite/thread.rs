@@ -44,24 +44,25 @@ pub(super) enum Job {
 
 pub(super) struct Claim {
     pub(super) grant: Grant,
-    /// The flow's table, or `None` if only the fence is raised and nothing will be written.
+    /// The flow's table, or `None` if this claim just raises the fence and will not write rows.
     pub(super) table: Option<Arc<Table>>,
     pub(super) reply: oneshot::Sender<Result<Claimed, ClaimError>>,
 }
 
-/// Number of file descriptors that a database needs: the file, its write-ahead log, the log's index, and temporary ones
-/// for a directory or a batch that spills to disk.
+/// Number of file descriptors that one SQLite database needs. It covers the database file, the write-ahead log and the
+/// log's index. It also covers short-lived descriptors, for a directory or for a batch that spills to disk.
 const FILE_DESCRIPTORS: u64 = 5;
 /// How long the file must be locked before a warning is logged.
 const BUSY_WARNING_THRESHOLD: Duration = Duration::from_secs(5);
-/// How often the idle thread checks whether the file has moved.
+/// How often the writer thread checks whether the database file has moved, while the thread is idle.
 const MOVE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// How long to wait before opening the path again after the file has moved. The delay lets every process close the old
-/// file. It also lets a process that is deleting the file delete the write-ahead log too. Without it, one file could
-/// end up with two logs, which would overwrite each other.
+/// How long to wait before reopening the database after its file has moved. The delay lets every process close the old
+/// file. If a process is deleting the database, the delay also lets it delete the write-ahead log. Without the delay,
+/// one database file could end up with two logs that overwrite each other.
 const REOPEN_DELAY: Duration = Duration::from_millis(500);
-/// Maximum time that a commit waits for readers in rollback journal mode. New readers are blocked during that wait, so
-/// after this time the transaction is rolled back to let them in, and then retried.
+/// Maximum time that a commit waits for other connections to finish reading, when SQLite is in rollback journal mode.
+/// The wait blocks new reads. When the time is up, the transaction is rolled back so that those reads can run, and is
+/// then retried.
 const READER_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to wait before retrying the transaction, so that blocked readers can finish.
 const READER_YIELD_DELAY: Duration = Duration::from_millis(100);
@@ -85,7 +86,7 @@ pub(super) fn start(
 /// The error for a transaction that did not complete.
 enum TransactionError {
     Sqlite(rusqlite::Error),
-    /// The permit to write expired, or the sink was closed, while another connection had the file locked.
+    /// The write's deadline passed, or the sink was closed, while another connection had the file locked.
     GaveUp,
 }
 
@@ -123,7 +124,8 @@ impl FileWriter {
             };
             let mut claims = Vec::new();
             let mut commands = Vec::new();
-            // Claims that arrive together share a transaction, because a starting node sends hundreds.
+            // Collect all queued claims so that they share one transaction. A node sends hundreds of claims when it
+            // starts.
             for job in std::iter::once(job).chain(jobs.try_iter()) {
                 match job {
                     Job::Claim(claim) => claims.push(claim),
@@ -139,7 +141,8 @@ impl FileWriter {
                         let result = self.work(work);
                         drop(self.results.send((batch, result)));
                     }
-                    // There is nothing to cancel, because the thread checks the permit's deadline itself.
+                    // Cancelling is unnecessary, because this thread already abandons a write whose deadline has
+                    // passed.
                     WriterCommand::Cancel(_) => {}
                 }
             }
@@ -149,8 +152,8 @@ impl FileWriter {
     fn claim(&mut self, mut claims: Vec<Claim>) {
         let room = if self.file.is_none() { descriptors::room_for(FILE_DESCRIPTORS).map(Some) } else { Ok(None) };
         if let Err(reason) = &room {
-            // A claim that only raises the fence is exempt from the file descriptor limit, because a flow cannot be
-            // stopped without it.
+            // Reject only the claims that will write rows. A claim that just raises the fence is exempt from the file
+            // descriptor limit, because stopping a flow requires such a claim.
             for claim in claims.extract_if(.., |claim| claim.table.is_some()) {
                 drop(claim.reply.send(Err(ClaimError::Failed(reason.clone()))));
             }
@@ -203,10 +206,10 @@ impl FileWriter {
 
     // ---- transactions ----
 
-    /// Runs `work` in one transaction on the file that is currently at the path.
+    /// Runs `work` in one transaction on the file that is currently at the database's path.
     ///
-    /// The work is repeated from scratch if the file is replaced in the meantime, or if the transaction is rolled back
-    /// to let readers in. Each repetition reads the fence rows again.
+    /// `work` runs again from scratch if the file is replaced in the meantime. It also runs again if the transaction is
+    /// rolled back to unblock other connections' reads. Each run reads the fence rows again.
     fn transaction<T>(
         &mut self,
         until: &Deadlines,
@@ -257,8 +260,8 @@ impl FileWriter {
         }
     }
 
-    /// Commits the transaction. Returns false if the changes did not reach the file that is currently at the path, in
-    /// which case they must be repeated.
+    /// Commits the transaction. Returns false if the database file was moved or replaced in the meantime. The caller
+    /// must then repeat the transaction on the new file.
     fn commit(&mut self, until: &Deadlines) -> Result<bool, TransactionError> {
         let since = self.world.now();
         loop {
@@ -294,8 +297,8 @@ impl FileWriter {
         }
     }
 
-    /// Returns an error if the thread must stop waiting for a busy file, because a permit has expired or the hub is
-    /// closing.
+    /// Returns an error if the thread must stop waiting for a locked database file. That is the case once a write's
+    /// deadline has passed or the sink is closing.
     fn check_deadline(&self, until: &Deadlines) -> Result<(), TransactionError> {
         if self.is_expired(until) || self.closing.load(Ordering::Acquire) {
             Err(TransactionError::GaveUp)

@@ -1,5 +1,5 @@
-//! Tests PostgreSQL with a standby: a synchronous standby that is absent, and a failover with both servers in the
-//! connection string.
+//! Tests PostgreSQL with a standby server. In one case, a synchronous standby is missing. In the other, the connection
+//! string lists both servers and the primary fails over.
 
 use std::{
     sync::{
@@ -36,8 +36,8 @@ async fn flows_that_start_while_the_standby_is_away_wait_for_it_and_leave_nothin
         running.push(node.run(&feed.flow(&id, &url, "t", json!({"flow": "/flow"}))));
     }
     let waiting = "SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
-    // Wait 12 s, which is longer than the claim timeout. If the node had timed out and retried, two claims would now be
-    // waiting on the server.
+    // Wait 12 s, which is longer than the claim timeout. Exactly one claim must then be waiting on the database server.
+    // A second one would show that the node timed out and retried.
     let has_waited = format!("{waiting} AND now() - query_start > '12 s'");
     until(&url, &has_waited, "1", Duration::from_secs(90)).await;
     assert_eq!(sql(waiting).await, "1", "all flows share one claim statement");

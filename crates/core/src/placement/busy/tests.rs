@@ -123,7 +123,7 @@ fn equal_flows_are_not_traded_however_crowded_a_host_is() {
 #[test]
 fn a_node_that_has_helped_is_not_helped_in_the_same_round() {
     let (mut input, measured) = world(&[&[400; 4], &[100, 200, 250, 250], &[0; 4]]);
-    // The weights allow the third node to swap only with the second.
+    // Choose the flows' weights so that n2 can swap flows only with n1.
     [0, 1, 2, 3, 4].into_iter().for_each(|flow| input.flows[flow].weight = 2);
     input.flows[5].weight = 4;
     input.flows[8].weight = 5;
@@ -157,7 +157,7 @@ fn many_loud_flows_go_one_by_one_and_a_newcomer_is_neither_traded_nor_blamed_on_
 fn a_helper_whose_trades_are_all_refused_does_not_hide_the_next() {
     let (mut input, measured) = world(&[&[45; 20], &[1; 20], &[2; 20]]);
     input.spreads = 20;
-    // Each high-traffic flow shares its spread value with a flow that is pinned to n1.
+    // Each high-traffic flow is in the same `placement.spread` group as a flow that is pinned to n1.
     for n in 1..20 {
         (input.flows[n].spread, input.flows[20 + n].spread) = (Some(n as u32), Some(n as u32));
         input.flows[20 + n].location = Location::On { node: 1, pinned: true };
@@ -172,7 +172,7 @@ fn a_helper_whose_trades_are_all_refused_does_not_hide_the_next() {
 fn a_node_whose_trades_are_all_refused_leaves_the_next_busy_one_its_share_of_the_round() {
     let (mut input, measured) = world(&[&[45; 20], &[1; 20], &[2; 20], &[40; 20]]);
     input.spreads = 20;
-    // The high-traffic flows of n0 share their spread values with flows that are pinned to n1 and n2.
+    // The high-traffic flows on n0 are in the same `placement.spread` groups as flows that are pinned to n1 and n2.
     for flow in (0..60).filter(|flow| flow % 20 > 0) {
         input.flows[flow].spread = Some(flow as u32 % 20);
         input.flows[flow].location = Location::On { node: flow as u32 / 20, pinned: flow >= 20 };
@@ -186,7 +186,8 @@ fn a_node_whose_trades_are_all_refused_leaves_the_next_busy_one_its_share_of_the
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(300) })]
 
-    /// Swapping terminates, the highest load never increases, and the planner never has moves to make afterwards.
+    /// Checks that repeated swapping ends and never increases the highest load. Also checks that the regular planner
+    /// has no moves to make after any swap.
     #[test]
     fn trades_end_and_never_come_back(nodes in proptest::collection::vec(proptest::collection::vec(0u64..400, 4), 2..8)) {
         let (mut input, mut measured) = world(&nodes.iter().map(Vec::as_slice).collect::<Vec<_>>());

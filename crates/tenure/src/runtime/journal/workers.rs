@@ -13,10 +13,11 @@ use crate::{config, runtime::error::StartError};
 
 /// Delay between two queries for the list of servers.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// If no server has responded for this long, they may all have been replaced, so the worker queries the database again.
+/// If no server has responded for this long, the worker reads the list of servers from the database again. All the
+/// servers that it knows may have been replaced.
 const UNRESPONSIVE_THRESHOLD: Duration = Duration::from_secs(3);
-/// Maximum delay between queries while none of the listed servers responds. It limits the load from a hundred workers
-/// polling at once.
+/// Maximum delay between database queries while none of the listed servers responds. Backing off limits the database
+/// load when a hundred workers poll at once.
 const MAX_RETRY_BACKOFF: Duration = Duration::from_secs(30);
 
 /// Connects a worker to the store through the servers listed in the database. If the start is delayed, `waiting` is
@@ -59,12 +60,13 @@ async fn find(
     }
 }
 
-/// Looks up the servers again whenever none responds, because they may all be replaced while a worker keeps running.
+/// Reads the list of servers from the database again whenever no server responds. All servers may be replaced while a
+/// worker keeps running.
 async fn find_again(remote: Remote, options: config::Config, database: config::JournalDatabase) {
     let mut pause = RETRY_INTERVAL;
     loop {
-        // Query as soon as the threshold is reached. The worker keeps its session if it finds new servers before the
-        // session expires.
+        // Query the database as soon as `UNRESPONSIVE_THRESHOLD` has passed. The worker can keep its session only if it
+        // finds new servers before the session expires.
         let left = UNRESPONSIVE_THRESHOLD.saturating_sub(remote.silent_for());
         if !left.is_zero() {
             pause = RETRY_INTERVAL;

@@ -8,8 +8,8 @@ use super::{
 };
 use serde_json::Value;
 
-/// Once a flow has this many records in `tenure_rejected`, older ones may have been deleted. Release 0.1.0 kept no more
-/// than this, and its nodes may still be writing to the sink.
+/// If a flow has at least this number of records in `tenure_rejected`, its older records may have been deleted. The
+/// number is the retention limit of release 0.1.0, because nodes of that release may still be writing to the sink.
 const PRUNING_THRESHOLD: i64 = 1_000;
 
 /// A flow's records in `tenure_rejected`.
@@ -24,31 +24,30 @@ pub struct RejectedRecords {
 }
 
 impl RejectedRecords {
-    /// Returns whether the record at `position`, a position stored in the fence, may be among the rejected records.
+    /// Returns whether the record at `position` may have been rejected. `position` comes from the flow's fence row.
     ///
-    /// A record that cannot be parsed never advances the position. So if this record was rejected, it was parsed and
-    /// the table then rejected its row. The sequence number of such a record is in `numbers`, unless the record was
-    /// truncated.
+    /// Only a record that was parsed can advance the position. This record can therefore only have been rejected by the
+    /// table. In that case `numbers` contains its sequence number, unless the saved copy of the record was truncated.
     pub(super) fn may_hold(&self, position: i64) -> bool {
         self.cut > 0 || self.numbers.contains(&position)
     }
 
-    /// Returns whether there are enough rejected records for all of the flow's `batches` batches to have contained
-    /// nothing else. Each batch holds at least one record.
+    /// Returns whether every record that the flow committed may have been rejected. `batches` is the number of
+    /// committed batches, and each batch holds at least one record.
     pub(super) fn may_be_all(&self, batches: i64) -> bool {
         self.count > 0 && self.count >= batches.min(PRUNING_THRESHOLD)
     }
 
-    /// Returns whether the rejected records can account for the missing numbers. Each missing number needs one record
-    /// whose number is unknown.
+    /// Returns whether the rejected records can account for the missing sequence numbers. Each missing number must be
+    /// matched by one rejected record whose own number could not be read.
     pub(super) fn may_explain(&self, left: &[&Tally]) -> bool {
         let needed = left.iter().map(|left| self.needed(left)).fold(0, i64::saturating_add);
         needed <= self.count - self.numbers.len() as i64
     }
 
-    /// Returns how many missing numbers need a rejected record to explain them. If old rejected records may have been
-    /// deleted, only the missing numbers above the oldest remaining record count. Lower numbers may belong to the
-    /// deleted records.
+    /// Returns how many of the missing sequence numbers must be explained by a rejected record. If old rejected records
+    /// may have been deleted, numbers below the oldest remaining record are not counted. They may belong to the deleted
+    /// records.
     fn needed(&self, left: &Tally) -> i64 {
         if self.count < PRUNING_THRESHOLD {
             return left.missing;
