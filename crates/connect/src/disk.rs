@@ -1,5 +1,5 @@
-//! Detects the kind of file system that a path is on. Some are shared with other machines, and some are lost when their
-//! container stops.
+//! Detects the kind of file system that a path is on. This matters because some file systems are shared with other
+//! machines, and some are lost when their container stops.
 
 use std::path::Path;
 

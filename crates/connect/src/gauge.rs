@@ -29,7 +29,8 @@ pub struct Gauge {
     pub repeated: AtomicU64,
     /// Records dropped by the codec's `where` filter.
     pub filtered: AtomicU64,
-    /// Bytes of records that were incomplete when their connection closed. The feed will send those records again.
+    /// Total bytes of partial records that were cut off when a connection closed. The feed will send those records
+    /// again.
     pub unfinished: AtomicU64,
     /// When the last record arrived, in milliseconds on the node's clock, or 0 before the first record. Filtered
     /// records do not count.
@@ -38,25 +39,26 @@ pub struct Gauge {
     pub writing: ConditionTimer,
     /// How long the feed has been throttled because the sink is slow.
     pub slow: ConditionTimer,
-    /// How long the feed has sent only records at or below the highest position seen.
+    /// How long the feed has gone on sending records without exceeding the highest position seen so far.
     pub repeating: ConditionTimer,
-    /// Whether the latest repeated record was below a position already seen on the same connection.
+    /// Whether the latest duplicate record had a lower position than an earlier record on the same connection.
     pub went_back: AtomicBool,
-    /// Whether any record was stored out of order, with a position no higher than that of an earlier record.
+    /// Whether any record was stored out of order. A record is out of order if an earlier record had the same or a
+    /// higher position.
     pub is_out_of_order: AtomicBool,
     /// Whether this run of the flow made progress in the feed. It is set when the run ends.
     pub made_progress: AtomicBool,
-    /// How long the received data has consisted only of the start of one incomplete record.
+    /// How long the flow has been waiting for the rest of a partly received record.
     pub incomplete_record: ConditionTimer,
-    /// The first column (1-based) that has been empty in every record so far. It is 0 if there is no such column, or if
-    /// too few records have arrived to judge.
+    /// The number of the first column that has been empty in every record so far, counting from 1. The value is 0 if
+    /// there is no such column, or if too few records have arrived to decide.
     pub empty_column: AtomicU64,
     sink: OnceLock<Arc<dyn FlowSink>>,
     position: Mutex<Option<Position>>,
     excerpts: Mutex<Option<Box<Excerpts>>>,
 }
 
-/// Excerpts of what the upstream sent, with secrets removed. Most flows have none.
+/// Excerpts of what the upstream sent, with secrets removed. Most flows have no excerpts.
 #[derive(Default)]
 struct Excerpts {
     symptom: Option<(Symptom, Moment)>,
@@ -129,8 +131,8 @@ impl Gauge {
         *self.position.lock().unwrap_or_else(PoisonError::into_inner) = Some(position);
     }
 
-    /// Returns the problem that the upstream's messages have shown since the last valid record, and how long it has
-    /// lasted.
+    /// Returns the problem seen in the upstream's messages since the last valid record, if any. Also returns how long
+    /// the problem has lasted.
     pub fn symptom(&self, now: Moment) -> Option<(Symptom, Duration)> {
         self.excerpts().as_ref()?.symptom.clone().map(|(symptom, since)| (symptom, now.since(since)))
     }

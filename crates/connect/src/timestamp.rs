@@ -7,7 +7,7 @@ use time::{Date, Month};
 const EPOCH_DAYS: i64 = 10_957;
 /// The Julian day number of 2000-01-01.
 const EPOCH_JULIAN_DAY: i32 = 2_451_545;
-/// The calendar repeats every 400 years, which have this many days.
+/// Number of days in 400 years, the period after which the calendar repeats.
 const CYCLE_DAYS: i64 = 146_097;
 const DAY_MICROS: i64 = 86_400_000_000;
 
@@ -52,7 +52,8 @@ pub(crate) fn format_timestamp(micros: i64) -> String {
         i64::MIN => return "-infinity".to_owned(),
         _ => {}
     }
-    // Applying a UTC offset can move a time into the year 10000, which `Date` cannot represent.
+    // A UTC offset can move a time into the year 10000, which `Date` cannot represent. So compute the date within one
+    // 400-year calendar cycle, and add the whole cycles to the year afterwards.
     let days = micros.div_euclid(DAY_MICROS);
     let date = Date::from_julian_day(EPOCH_JULIAN_DAY + days.rem_euclid(CYCLE_DAYS) as i32);
     let date = date.expect("the years 2000 to 2399 are in range");
@@ -65,8 +66,8 @@ pub(crate) fn format_timestamp(micros: i64) -> String {
     format!("{year:04}-{month:02}-{day:02} {h:02}:{m:02}:{s:02}{fraction}")
 }
 
-/// Returns true if PostgreSQL might parse `text` as a timestamp, since it accepts many more formats than this module.
-/// Returns false for an ISO date that does not exist in the calendar, and for a plain number of seconds.
+/// Returns true if PostgreSQL might parse `text` as a timestamp. PostgreSQL accepts many more formats than this module
+/// does. Returns false for an ISO date that does not exist in the calendar, and for a plain number of seconds.
 pub(crate) fn may_be_timestamp(text: &str) -> bool {
     let is_iso = |day: &&str| matches!(day.as_bytes(), [_, _, _, _, b'-', _, _, b'-', ..]);
     let is_a_day = text.get(..10).filter(is_iso).is_none_or(|day| date(day).is_some());
@@ -228,7 +229,7 @@ mod tests {
             prop_assert_eq!(timestamp(&at(seconds), false).unwrap() - micros, offset * 3_600_000_000);
             prop_assert_eq!(timestamp(&format_timestamp(micros), true), Some(micros));
             let next = format!("{year:04}-{month:02}-{:02}", day + 1);
-            // 29 February only exists in leap years.
+            // Skip the check if the next day does not exist, as with 29 February outside leap years.
             if let Some(next) = date(&next) {
                 prop_assert_eq!(next, date(&at(0)[..10]).unwrap() + 1);
             }

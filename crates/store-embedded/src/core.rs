@@ -44,7 +44,7 @@ pub(crate) struct Core {
     pub(crate) name: String,
     pub(crate) addr: String,
     pub(crate) transport: Arc<dyn Transport>,
-    /// Fallback addresses to try if all known members have changed their addresses.
+    /// Addresses to try if no known cluster member is still at its recorded address.
     pub(crate) fallback_addrs: Vec<String>,
     pub(crate) raft: Raft,
     pub(crate) shared: Arc<Shared>,
@@ -100,8 +100,9 @@ impl Core {
         (self.shared.progress().leadership() == Some(leadership)).then_some(leadership)
     }
 
-    /// Executes a request locally if this server is the leader, and forwards it to the leader otherwise. A request that
-    /// definitely had no effect is retried for a while. A request that may have had an effect is never retried.
+    /// Executes a request locally if this server is the leader, and forwards it to the leader otherwise. A failed
+    /// request is retried for a while if it definitely had no effect, or if it is idempotent. Other requests are never
+    /// retried.
     pub(crate) async fn execute_on_leader(&self, request: Request, relayed: bool) -> Response {
         let until = Instant::now() + self.timing.retry_window;
         loop {
@@ -124,8 +125,8 @@ impl Core {
         }
     }
 
-    /// Forwards a request to the leader. Returns `None` if it is safe to retry, because the request was definitely not
-    /// executed or is idempotent.
+    /// Forwards a request to the leader. Returns `None` if the request failed but is safe to retry. A retry is safe if
+    /// the request was definitely not executed, or is idempotent.
     async fn relay(&self, leader: Option<String>, request: &Request) -> Option<Response> {
         let addr = leader.or_else(|| self.leader_addr()).filter(|addr| *addr != self.addr)?;
         let timeout = if request.is_idempotent() { self.timing.rpc } else { self.timing.commit + self.timing.rpc };
@@ -189,8 +190,8 @@ impl Core {
                 "cannot renew the lease because the store's leader has not caught up with its Raft log yet".to_owned(),
             );
         }
-        // The quorum's confirmation may be for an earlier term. It is then unusable even if this server has been
-        // re-elected, because lease deadlines are tracked separately for each term.
+        // The quorum may have confirmed this server's leadership for an earlier Raft term. Do not use such a
+        // confirmation, even if this server has been re-elected. Lease deadlines are tracked separately for each term.
         if self.leadership() != Some(proof.leader_id) {
             return Response::NotLeader { leader: self.leader_addr() };
         }
@@ -245,11 +246,13 @@ impl Core {
         Err(Unavailable { why })
     }
 
-    /// Ensures that a watch opened now does not report older state than its reader has already seen.
+    /// Waits until this server is up to date enough to open a watch. Otherwise the watch could report older state than
+    /// its caller has already seen.
     pub(crate) async fn ready_to_watch(&self, from: Option<Revision>) -> Result<(), Unavailable> {
         match from {
             Some(seen) if self.has_history_since(seen) => Ok(()),
-            // The watch will start with a full listing, which must include every acknowledged commit, just like a read.
+            // The watch will start with a full listing. Catch up first, because the listing must include every
+            // acknowledged commit.
             _ => self.catch_up().await,
         }
     }

@@ -1,27 +1,29 @@
-//! Raft's part in deciding whether a server is ready. A new server is ready once an old server can be killed without
-//! losing quorum.
+//! The Raft conditions for a server's readiness. A new server is ready once an old server can be killed without losing
+//! quorum.
 //!
-//! A voter is ready once its promotion is committed. A learner is ready only if the cluster does not need it as a
-//! voter. The cluster needs it if a voter is unreachable, or if the number of voters can grow ([`crate::votes`]).
+//! A voter is ready once its promotion is committed. A learner is ready only if it does not need to become a voter. It
+//! needs to become one if a voter is unreachable, or if the number of voters can grow ([`crate::votes`]).
 
 use crate::{core::Core, status::EngineStatus, votes};
 
-/// The facts that readiness depends on in addition to the [`EngineStatus`].
+/// The inputs to a server's readiness check that are not part of [`EngineStatus`].
 #[derive(Clone, Copy, Debug)]
 struct VoteFacts {
-    /// Whether this server is a voter in both the committed membership and the latest membership. During a
-    /// joint-consensus change, it must be in both the old and the new set of voters.
+    /// Whether this server is a voter in both the committed Raft membership and the latest one. During a
+    /// joint-consensus change, the server must be in both the old and the new set of voters.
     is_voter: bool,
     /// Whether the latest membership is committed and no joint-consensus change is in progress.
     is_stable: bool,
-    /// Whether the leader's last status report arrived long enough after this server started. By then, the leader has
-    /// detected any voter that was killed just before the start.
+    /// Whether the leader's last status report is recent enough to trust. The report must have arrived some time after
+    /// this server started. That gives the leader time to detect a voter that was killed just before this server
+    /// started.
     is_informed: bool,
 }
 
 impl Core {
     pub(crate) fn vote_pending(&self) -> Option<String> {
-        // Read the values in this order, so that a concurrent change can only delay readiness.
+        // Keep these reads in this order. A concurrent membership change can then make the server ready late, but never
+        // too early.
         let committed = self.shared.with_applied(|applied| applied.membership.clone());
         let reported_at = self.leader_status().map(|(at, _)| at);
         let status = self.status();
@@ -58,7 +60,7 @@ fn pending(status: &EngineStatus, facts: VoteFacts) -> Option<String> {
         return waiting("no leader has reported whether all voters are reachable");
     }
     let voters = status.voters().count();
-    // Count a learner whose reachability is unknown as reachable, because it has only just joined.
+    // A learner whose reachability is still unknown has only just joined, so count it as reachable.
     let learners = status.learners().filter(|learner| learner.reachable != Some(false)).count();
     if votes::target(voters + learners) > voters {
         return waiting("it is waiting for the leader to promote learners to voters");

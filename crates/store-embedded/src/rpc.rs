@@ -39,7 +39,7 @@ const MAX_BACKOFF: Duration = Duration::from_millis(400);
 
 /// The body of a response, which may be too large for a single message.
 pub(crate) trait Body: Sized {
-    /// Splits the body into messages. [`Body::is_piece`] is true for all but the last.
+    /// Splits the body into messages. [`Body::is_piece`] returns true for every message except the last.
     fn split(self) -> Vec<Self> {
         vec![self]
     }
@@ -156,7 +156,7 @@ where
                 Err(Some(dialling)) => dialling,
                 Err(None) => return Err(self.why()),
             };
-            // The wait ends when the attempt finishes or when its task is dropped.
+            // An error means that the task that was connecting has been dropped, so try again.
             if dialling.wait_for(|over| *over).await.is_err() {
                 continue;
             }
@@ -167,9 +167,9 @@ where
         }
     }
 
-    /// Returns the connection if it is open. Otherwise starts connecting if necessary, and returns an error with a
-    /// receiver that signals when the connection attempt has finished. Returns `Err(None)` during the backoff after a
-    /// failure.
+    /// Returns the connection if it is open. Otherwise starts a connection attempt, unless one is already running, and
+    /// returns `Err(Some(receiver))`. The receiver signals when the attempt has finished. Returns `Err(None)` during
+    /// the backoff after a failed attempt.
     fn connection_or_attempt(&self) -> Result<mpsc::Sender<QueuedRequest<Q, A>>, Option<watch::Receiver<bool>>> {
         let mut link = self.0.link();
         let pause = match &*link {
@@ -328,7 +328,8 @@ impl<A: DeserializeOwned + Body> Table<A> {
     }
 }
 
-/// Counts the requests in progress on a server connection, so that heartbeats are sent only while there are some.
+/// Counts the requests that the server is handling on one connection. Heartbeats are sent only while the count is above
+/// zero.
 #[derive(Default)]
 struct InFlight {
     under_way: AtomicUsize,

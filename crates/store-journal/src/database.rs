@@ -48,8 +48,8 @@ impl Database {
         self.health().needs_probe(Instant::now())
     }
 
-    /// Returns the start of the current period in which the database has accepted lease renewals without interruption.
-    /// Returns the current time if this server has seen no recent renewal succeed.
+    /// Returns the time since which the database has been accepting lease renewals without interruption. Returns the
+    /// current time if this server has not seen a renewal succeed recently.
     pub(crate) fn renewable_since(&self) -> Instant {
         self.health().renewable_since(Instant::now())
     }
@@ -76,8 +76,8 @@ impl Database {
         self.send_once((space, ReadOrWrite::Write), deadline, || self.driver.put(space, row, condition)).await
     }
 
-    /// Inserts a row if its position is free, retrying until the deadline. After a lost response, reads the position
-    /// back to check. Returns whether this row is the one stored.
+    /// Inserts a row unless its position is already taken, retrying until the deadline. Returns true if the position
+    /// now holds this row. If a response was lost, reads the stored row to find out.
     pub(crate) async fn add(&self, space: Space, row: JournalRow, deadline: Instant) -> Result<bool, DriverError> {
         let mut maybe_written = false;
         loop {
@@ -110,8 +110,8 @@ impl Database {
         deadline: Instant,
         call: impl FnOnce() -> F,
     ) -> Result<T, DriverError> {
-        // Do not send a request just before the deadline. A write would time out with an unknown outcome, whereas a
-        // write that was never sent has definitely failed.
+        // Do not send a request just before the deadline. A write sent so late would time out with an unknown outcome.
+        // If it is not sent, the caller knows for certain that it failed.
         if !self.backoff.wait(kind, deadline - MIN_RETRY_DELAY).await {
             return Err(DriverError::NotSent(self.cause(kind)));
         }

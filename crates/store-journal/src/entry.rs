@@ -5,9 +5,10 @@ use std::fmt;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use tenure_store::state::Command;
 
-/// The format version that this release writes. It can read all versions up to this one. A release must write a format
-/// that the previous release can read. Changing how [`StoreState::apply`](tenure_store::state::StoreState::apply)
-/// treats a recorded command also counts as a new format.
+/// The format version that this release writes. This release can also read all earlier versions.
+///
+/// Each release must write a format that the previous release can read. A change to how
+/// [`StoreState::apply`](tenure_store::state::StoreState::apply) executes a logged command also requires a new version.
 pub(crate) const FORMAT_VERSION: u8 = 1;
 
 /// An entry of the log.
@@ -17,17 +18,20 @@ pub(crate) enum Entry {
     Bootstrapped { cluster: u128 },
     /// Commands to apply, in order.
     Commands(Vec<Command>),
-    /// One piece of a batch of commands that is too large for a row. Other servers' entries may come between the
-    /// pieces.
+    /// One part of a batch of commands that is too large for a single row. Entries from other servers may come between
+    /// the parts.
     Piece { of: u64, bytes: Vec<u8> },
-    /// Marks the end of the pieces, which total `length` bytes. Their commands take effect at this entry.
+    /// Ends a batch of commands that was split into `Piece` entries. `length` is the batch's total size in bytes. The
+    /// commands take effect at this entry.
     PiecesComplete { of: u64, length: usize },
-    /// Records that the database has lost acknowledged commits. No client is served until [`Entry::Resumed`]. The entry
-    /// is written by a server that had applied the lost commits. The restore that follows must use a clock value of at
-    /// least `clock`, so that it does not reuse any revision or ID from those commits.
+    /// Records that the database has lost acknowledged commits. A server that had applied those commits writes this
+    /// entry. Clients are not served again until [`Entry::Resumed`].
+    ///
+    /// The store must then be restored with a clock value of at least `clock`. This prevents the reuse of revisions and
+    /// IDs from the lost commits.
     Lost { clock: u64 },
-    /// Restores the store from the state that survived the loss. This ends all leases, and advances revisions and IDs
-    /// to values derived from `clock`, so that none is reused.
+    /// Restores the store from the state that survived a data loss. This ends all leases. It also advances the revision
+    /// and ID counters to values derived from `clock`, so that no revision or ID is reused.
     Restored { clock: u64 },
     /// Recovery is complete, and clients are served again.
     Resumed,

@@ -1,9 +1,9 @@
 //! Decides when leases expire, as measured by one server's monotonic clock. The time is passed in as an argument.
 //!
 //! Every renewal writes a new random tag to the lease's row. If a server sees the same tag for a full TTL, it marks the
-//! row as expired. That write succeeds only if the row still has the tag. A renewal before the write therefore prevents
-//! the expiry, and a renewal after it finds the lease expired. The lease's revocation is appended to the log only after
-//! the row has been marked.
+//! row as expired. That write is conditional on the tag being unchanged. So a renewal that arrives first prevents the
+//! expiry, and a renewal that arrives later fails. The lease's revocation is appended to the log only after the row has
+//! been marked.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -11,20 +11,20 @@ use serde::{Deserialize, Serialize};
 use tenure_store::{LeaseId, TimeoutScale};
 use tokio::time::Instant;
 
-/// If a server starts to open or revoke a lease and does not finish within this time, another server finishes the job.
-/// Scaled with the RPC timeout.
+/// How long a server has to finish opening or revoking a lease before another server takes over the job. The delay is
+/// scaled in proportion to the RPC timeout.
 const TAKEOVER_DELAY: Duration = Duration::from_secs(1);
 
 /// The content of a lease's row.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum LeaseRowStatus {
-    /// The lease was last renewed through this server.
+    /// The lease has not expired. Holds the server that handled its latest renewal.
     Alive(ServerLease),
     /// The lease has expired and can no longer be renewed. Its revocation is being appended to the log.
     Expired,
 }
 
-/// A server of the cluster, as recorded in the rows of the leases that it renews.
+/// The name and address of a server. A server writes them to the row of each lease that it renews.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct ServerLease {
     /// The address at which other nodes reach the server.
@@ -48,7 +48,7 @@ pub(crate) enum LeaseAction {
     CreateRow(LeaseId),
     /// The lease was not renewed in time. Mark it as expired if its row still has this tag.
     Expire(LeaseId, u64),
-    /// Append the revocation to the log, because so far only the row says that the lease has expired.
+    /// Append the lease's revocation to the log. So far, the expiry is recorded only in the lease's row.
     Revoke(LeaseId),
     /// Delete the leftover row of a lease that has been revoked.
     RemoveRow(LeaseId, u64),
@@ -66,9 +66,11 @@ impl Expiry {
         Expiry { seen: BTreeMap::new(), scale }
     }
 
-    /// Returns the actions that are due. `rows` are the lease rows as read at `now`. `leases` are the leases in the
-    /// store's state, read after `rows`. Time before `renewable` does not count towards a TTL, because renewals may
-    /// have been impossible then.
+    /// Returns the lease actions that are due.
+    ///
+    /// `rows` are the lease rows, read from the database at `now`. `leases` are the leases in the store's state, and
+    /// must be read after `rows`. Time before `renewable` does not count towards a lease's TTL, because the database
+    /// may not have accepted renewals then.
     pub(crate) fn poll(
         &mut self,
         now: Instant,

@@ -33,10 +33,11 @@ use tenure_core::{
 pub use self::rejected::MAX_REJECTED_PER_FLOW;
 use crate::record::{Batch, Position};
 
-/// Returns the scope of a flow's position: the table, and the record field that the position is read from.
+/// Returns the scope of a flow's position. The scope names the flow's table and the record field that positions are
+/// read from.
 ///
-/// A position is meaningless for a different table or field, so the scope is stored next to it in the sink. Both remain
-/// there after the flow is removed.
+/// A position is meaningless for a different table or field, so the sink stores the scope next to the position. The
+/// sink keeps both after the flow is removed.
 pub fn position_scope(spec: &Spec) -> Box<str> {
     let table = spec.sink.table().map_or("", |table| table.name);
     let pointer = spec.codec.position().map_or("", |position| position.pointer());
@@ -48,8 +49,8 @@ pub fn position_scope(spec: &Spec) -> Box<str> {
     format!("{table} {each}{session}{pointer}").trim_end().into()
 }
 
-/// Determines the type of database from the scheme of a connection string. A string that cannot be read is treated as
-/// PostgreSQL, and the error is reported when the database is opened.
+/// Determines the type of database from the scheme of a connection string. If the secret that holds the string cannot
+/// be read, assumes PostgreSQL. The read error is then reported when the database is opened.
 pub fn database_at(url: Secret) -> Database {
     let is_mongodb = crate::secret::resolve(&url).is_ok_and(|url| url.starts_with("mongodb"));
     if is_mongodb { Database::MongoDb(url) } else { Database::Postgres(url) }
@@ -58,18 +59,18 @@ pub fn database_at(url: Secret) -> Database {
 /// Returns the error for using MongoDB in a binary that was built without the driver.
 pub fn without_mongodb() -> Reason {
     let detail = "this program was built without MongoDB support; install a Tenure release package, or build Tenure \
-                  with `--features mongodb`";
+        with `--features mongodb`";
     Reason::new(Code::SinkRefuses, detail)
 }
 
 /// Returns a randomly seeded RNG for generating commit nonces. Panics if the operating system provides no random
-/// numbers, but in that case the node could not have started.
+/// numbers. That is not expected, because the node needs random numbers to start.
 fn nonce_rng() -> Rng {
     Rng::from_seed(getrandom::u64().expect("the operating system provides random numbers"))
 }
 
-/// The result of a successful claim: the point from which the flow resumes. This is the only source of a resume
-/// position.
+/// The result of a successful claim: the point from which the flow resumes. A flow never takes its resume position from
+/// anywhere else.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Claimed {
     /// The sequence number of the last durable batch. The next batch has `seq + 1`.
@@ -94,17 +95,18 @@ pub enum Written {
     Committed {
         /// The number of rows stored in the user's table.
         rows: u64,
-        /// The number of rejected records: those that the batch already contained, plus the rows that the table
-        /// rejected.
+        /// The number of rejected records. It includes records that were rejected before the write, and rows that the
+        /// table rejected.
         rejected: u64,
     },
-    /// The fence no longer matches this write. No part of the batch is in the sink, or ever will be.
+    /// The write was rejected because the fence has changed. No part of the batch is in the sink, or ever will be.
     Fenced {
         /// The token that the sink holds.
         by: Token,
     },
-    /// The sink returned an error that is not caused by the batch (a missing table, revoked privileges), or did not
-    /// respond before the permit to write expired. The batch may have been stored; the next claim shows whether it was.
+    /// The write failed for a reason other than the batch's contents. Either the sink returned an error such as a
+    /// missing table or revoked privileges, or it did not respond before the write's deadline. The batch may still have
+    /// been stored, which the next claim will show.
     Failed(Reason),
 }
 
@@ -113,38 +115,38 @@ pub trait FlowSink: Send + Sync {
     /// Raises the fence to the grant's token and returns the point to resume from. Idempotent for the same token and
     /// holder.
     ///
-    /// The stored position is discarded if the grant's `origin` is higher than the stored one, as it is after `restart
-    /// --from-start`. It is also discarded if it belongs to another table or was read from another field of the
-    /// records.
+    /// The stored position is discarded after `restart --from-start`, which makes the grant's `origin` counter higher
+    /// than the stored one. The position is also discarded if the flow now uses a different table, or reads positions
+    /// from a different record field.
     fn claim(&self, grant: &Grant) -> BoxFuture<'static, Result<Claimed, ClaimError>>;
 
-    /// Raises the fence to the grant's token, for a node that will not run the flow. The user's table is neither read
-    /// nor created, so a problem with the table cannot make this fail. Idempotent, like a claim.
+    /// Raises the fence to the grant's token, for a node that will not run the flow. This does not read or create the
+    /// user's table, so it succeeds even if that table is broken. Idempotent, like a claim.
     ///
     /// # Errors
-    /// The same as for a claim, except for errors about the user's table.
+    /// Returns the same errors as a claim, except those about the user's table.
     fn fence(&self, grant: &Grant) -> BoxFuture<'static, Result<(), ClaimError>>;
 
-    /// Commits a batch in one transaction with the fence and the position. `seq` is the batch's sequence number, which
-    /// must be one more than that of the last claim or commit. If the outcome of the commit is unknown, the sink
-    /// resolves it automatically by repeating the write, which the fence makes safe.
+    /// Commits a batch in one transaction with the fence and the position. `seq` is the batch's sequence number. It
+    /// must be one higher than the number from the last claim or commit. If the outcome of the commit is unknown, the
+    /// sink automatically repeats the write. The fence prevents the batch from being stored twice.
     ///
-    /// A flow has at most one write in flight. Dropping the future does not cancel the write. To make sure that it is
-    /// not committed later, raise the fence with a claim.
+    /// A flow has at most one write in flight. Dropping the future does not cancel the write. To make sure that the
+    /// write is not committed later, raise the fence with a claim.
     fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written>;
 
-    /// Checks, without writing, that this node could write the flow's rows. Returns `None` if the sink has no check
-    /// other than reading the fence. See [`tenure_core::fitness`].
+    /// Checks, without writing, that this node could write the flow's rows. Returns `None` if this kind of sink can
+    /// only be checked by reading the fence. See [`tenure_core::fitness`].
     fn check(&self) -> Option<BoxFuture<'static, Result<(), Reason>>> {
         None
     }
 
-    /// Prepares a batch that is queued behind the write in flight, so that the sink does not have to wait for this work
-    /// later. More records may be added to the batch afterwards.
+    /// Lets the sink prepare a queued batch while the previous write is still in flight, which saves time when the
+    /// batch is written. More records may be added to the batch afterwards.
     fn prepare(&self, _batch: &mut Batch) {}
 
-    /// Notifies the sink that the flow is stopping, so writes are no longer retried. Returns true if the queued records
-    /// need not be written, because the next holder will read them again.
+    /// Notifies the sink that the flow is stopping, so that the sink stops retrying writes. Returns true if the caller
+    /// may discard the queued records, because the next holder will read them again.
     fn begin_stop(&self) -> bool {
         false
     }
@@ -160,14 +162,14 @@ pub trait FlowSink: Send + Sync {
         None
     }
 
-    /// Returns a warning about the sink to show while the flow runs, such as why it is slow or which guarantee it
-    /// cannot give. Must not block.
+    /// Returns a warning to show while the flow runs. For example, it may say why the sink is slow, or which guarantee
+    /// the sink cannot give. Must not block.
     fn warning(&self) -> Option<Reason> {
         None
     }
 }
 
-/// The part of a sink that flows share. There is one hub per distinct address.
+/// The state, such as connections, that is shared by all flows whose sinks have the same address.
 pub trait Hub: Send + Sync {
     /// Reads the fencing tokens of these flows in one statement. Flows that have no fence row are omitted.
     fn read_fences(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, Token>, Reason>>;

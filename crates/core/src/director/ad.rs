@@ -12,14 +12,14 @@ use serde::{Deserialize, Serialize};
 use super::Prefix;
 use crate::{flow::spec::Span, id::FlowId, moment::Rng, token::Token};
 
-/// Interval at which a service advertises, regardless of its `ttl`. If all directors have restarted, they need one such
-/// interval to learn of every service again.
+/// Interval at which a service advertises, regardless of its `ttl`. If all directors restart, they know every service
+/// again after one interval.
 pub const ADVERTISE_INTERVAL: Duration = Duration::from_secs(10);
 const TTL_RANGE: RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(600);
 const MAX_PREFIXES: usize = 1000;
 const MAX_TEXT_BYTES: usize = 1024;
 
-/// An advertisement. Ads are compared field by field, so the order of the fields matters.
+/// An advertisement. Do not reorder the fields, because the derived `Ord` compares them in the order of declaration.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct Ad {
     /// When the advertising process started, by its own clock.
@@ -28,7 +28,8 @@ pub struct Ad {
     /// Identifies the advertising process. If it is empty, the URL identifies the process.
     #[serde(default)]
     pub instance: String,
-    /// A counter that increases with each change of the ad. If the service omits it, the director counts the changes.
+    /// A counter that increases each time the advertisement changes. If the service omits the counter, the director
+    /// counts the changes instead.
     #[serde(default)]
     pub generation: u64,
     /// The base URL that clients are redirected to. The requested path is appended to it.
@@ -48,8 +49,8 @@ fn default_ttl() -> Span {
 }
 
 impl Ad {
-    /// The fields that a service may send in an ad. In an ad from another director, unknown fields are ignored, so that
-    /// directors can run different releases.
+    /// The fields that a service may send in an advertisement. Unknown fields are ignored only if the advertisement
+    /// comes from another director, because directors may run different releases.
     pub const FIELDS: [&str; 7] = ["url", "serves", "ttl", "instance", "started", "generation", "flows"];
 
     /// Creates an ad with only the required fields.
@@ -84,8 +85,8 @@ impl Ad {
                  {MAX_TEXT_BYTES} bytes long"
             ));
         }
-        // A restarted service counts generations from 1 again. Without `instance`, the director could not detect the
-        // restart, and the new ads would look older than the previous ones.
+        // A restarted service restarts `generation` at 1, so its new advertisements would look older than its previous
+        // ones. The director needs `instance` to detect the restart.
         if self.generation > 0 && self.instance.is_empty() {
             return Err(
                 "`generation` requires `instance`, because generations are counted separately for each process; \
@@ -105,7 +106,8 @@ impl Ad {
         self.instance == other.instance && (!self.instance.is_empty() || self.url == other.url)
     }
 
-    /// Returns a hash of the ad. If two directors both have the ad already, they exchange only this hash.
+    /// Returns a hash that identifies this version of the advertisement. Two directors that both have this version
+    /// exchange only the hash.
     pub(super) fn digest(&self) -> u64 {
         Rng::from_seed(0)
             .fork(&format!("{} {} {} {}", self.started, self.generation, self.url, self.instance))

@@ -21,7 +21,8 @@ use super::rules::Rules;
 
 const FLOWS: u8 = 4;
 const STEP_MS: u64 = 100;
-/// The length of the recovery phase, in milliseconds. It covers the longest backoff and the timeouts of a shutdown.
+/// The length of the recovery phase, in milliseconds. It is long enough for the longest backoff and for a shutdown's
+/// timeouts to pass.
 const RECOVERY_MS: u64 = 60_000;
 
 /// An event that the test can inflict on the node.
@@ -29,7 +30,7 @@ const RECOVERY_MS: u64 = 60_000;
 pub(crate) enum ChaosEvent {
     Pass(u64),
     Freeze(u64),
-    /// The watch delivers this many events.
+    /// The store watch delivers the given number of events to the node.
     Deliver(u8),
     BreakWatch,
     Respond {
@@ -48,8 +49,7 @@ pub(crate) enum ChaosEvent {
     Expire,
     Store(bool),
     Sink(bool),
-    /// Asks the node to shut down. The value is passed as `alone` in `Input::Leave`. If it is `None`, the event does
-    /// nothing.
+    /// Asks the node to shut down. `Some(alone)` sends `Input::Leave { alone }`. `None` does nothing.
     Leave(Option<bool>),
 }
 
@@ -492,7 +492,7 @@ impl World {
         panic!("the node does not become idle: {:?}", self.requests);
     }
 
-    /// Simulates the coordinator assigning the old session's flows to the new session.
+    /// Simulates the coordinator reassigning the node's flows after the node has opened a new session.
     fn renew_orders(&mut self) {
         let Some(session) = self.session.filter(|_| !self.leaving) else { return };
         let old = self.orders.iter().filter(|(_, (order, _))| order.assignment.session != session);
@@ -560,7 +560,8 @@ impl World {
         assert_eq!(self.rules.pipelines.len(), count);
     }
 
-    /// Sends `ticks` ticks to a live, idle node, bypassing the simulation's own bookkeeping.
+    /// Sends `ticks` ticks directly to the state machine of a live, idle node. The simulation does not track the
+    /// resulting effects.
     pub(crate) fn rest(&mut self, ticks: usize) {
         for _ in 0..ticks {
             self.now = self.now.after(Duration::from_millis(50));
@@ -577,8 +578,8 @@ impl World {
         }
     }
 
-    /// Restarts the inbox watch so that it lists the unchanged orders again. Returns the number of effects that the
-    /// node produces in response.
+    /// Restarts the watch on the node's inbox, so that the node receives the same entries again. Returns the number of
+    /// effects that the node produces in response.
     pub(crate) fn list_again(&mut self) -> u64 {
         self.recent_effects = 0;
         self.rules.session = self.session.map(|session| (session, self.now.after(Duration::from_secs(1))));

@@ -97,8 +97,8 @@ pub async fn a_lease_lives_its_time_after_each_renewal(bench: &dyn Bench) {
     );
 }
 
-/// A renewal returns a revision that is no older than any commit acknowledged before it, and no newer than a later
-/// read.
+/// A renewal returns a current revision. The revision is at least that of every commit acknowledged before the renewal,
+/// and at most that of any later read.
 pub async fn a_renewal_carries_the_committed_revision(bench: &dyn Bench) {
     let lease = grant(bench, LONG_TTL).await;
     for value in ["1", "2", "3"] {
@@ -162,8 +162,9 @@ async fn wait_until_gone(bench: &dyn Bench, name: &str) -> Revision {
 }
 
 /// Checks that a lease survives several renewals. Returns `false` if the test ran too slowly for a conclusive result.
-/// The store measures the TTL from when it receives a renewal, but the test only knows when it *sent* the renewal. A
-/// missing key is therefore an error only within one TTL of sending.
+///
+/// The store measures the TTL from when it receives a renewal, but the test only knows when it *sent* the renewal. The
+/// test therefore fails only if the leased key disappears less than one TTL after a renewal was sent.
 async fn lives_through_renewals(bench: &dyn Bench) -> bool {
     let mut sent = bench.now();
     let lease = grant(bench, bench.ttl()).await;

@@ -14,9 +14,9 @@ use crate::{
 
 /// The measurements for one move.
 struct Moved {
-    /// Time from the move request until the new reader connected.
+    /// Time from the move request until the flow's new holder connected to the feed.
     took: Duration,
-    /// Time for which the feed had no reader.
+    /// How long no node was connected to the feed.
     gap: Duration,
 }
 
@@ -49,7 +49,7 @@ pub(crate) async fn move_by_turns(sides: &mut [Side], moves: usize) {
     }
 }
 
-/// Moves the flow of a feed to the next node.
+/// Moves the flow that reads the given feed to the next node.
 async fn move_one(bed: &mut Bed, feed: usize) -> Moved {
     let name = bed.server.name(feed).to_owned();
     let holder = bed.flows().await[&name].node.as_deref().and_then(|node| bed.fleet.number(node)).expect("a holder");

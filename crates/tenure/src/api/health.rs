@@ -56,8 +56,8 @@ pub(super) async fn ready(State(app): State<Shared>, uri: Uri) -> Result<Json<Va
     Ok(Json(json!({ "ready": true, "node": app.backend.me().as_str() })))
 }
 
-/// Counts each request under its route pattern, so that IDs do not become label values. For the same reason,
-/// non-standard methods are counted as `other`.
+/// Counts each request under its route pattern instead of its path, to keep the number of metric label values small.
+/// For the same reason, non-standard methods are counted as `other`.
 pub(super) async fn count(State(app): State<Shared>, request: Request, next: Next) -> Response {
     let method = known(request.method());
     let path = request.extensions().get::<MatchedPath>().map_or("other", |p| p.as_str()).to_owned();
@@ -94,8 +94,8 @@ pub(super) async fn metrics(State(app): State<Shared>, headers: HeaderMap) -> Re
     exposition(&headers, &[app.backend.registry(), &own])
 }
 
-/// Registers cluster-wide gauges from this node's cluster state. Every server reports the same totals, so they must not
-/// be summed across servers.
+/// Registers cluster-wide gauges, computed from this node's copy of the cluster state. Every server reports the same
+/// totals, so do not sum the gauges across servers.
 fn cluster_state(app: &Shared, registry: &mut Registry) {
     let now = app.backend.now();
     let snapshot = app.backend.read_model().snapshot();

@@ -80,7 +80,7 @@ impl Failure {
     }
 
     fn about(self, what: &str) -> Failure {
-        // Many messages already begin with their subject, so do not repeat it.
+        // Add the object's name only if the message does not already start with it.
         let prefixed = |message: String| if message.starts_with(what) { message } else { format!("{what}: {message}") };
         match self {
             Failure::Failed(m) => Failure::Failed(prefixed(m)),
@@ -118,11 +118,11 @@ impl Failures {
         Failures { format, worst: None }
     }
 
-    /// Prints and records a failure, so that the command can continue. The message is prefixed with `what`, the name of
-    /// the object that it concerns.
+    /// Prints and records a failure, so that the command can continue. `what` names the object that failed, and is put
+    /// in front of the message.
     ///
     /// # Errors
-    /// Returns the failure itself if standard output is closed, because there is then no point in continuing.
+    /// Returns `failure` if it means that standard output is closed, because the command should then stop.
     pub(super) fn note(&mut self, what: &str, failure: Failure) -> Result<(), Failure> {
         if let Failure::BrokenPipe = failure {
             return Err(failure);

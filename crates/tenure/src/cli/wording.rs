@@ -5,7 +5,8 @@ use tenure_core::flow::Spec;
 use super::failure::note;
 use crate::documents::LoadedFlow;
 
-/// Warns if a message to an upstream ends with a literal backslash and `n`. YAML interprets `\n` only in double quotes.
+/// Warns if a message to an upstream ends with the two characters `\n` instead of a newline. YAML converts `\n` to a
+/// newline only inside double quotes.
 pub(super) fn warn(found: &[LoadedFlow]) {
     let mut all = found.iter().filter_map(|found| Some((found, unquoted(&found.spec)?)));
     if let Some((LoadedFlow { spec, location: place }, text)) = all.next() {

@@ -19,8 +19,8 @@ use tenure_core::flow::{
 
 use super::*;
 
-/// Generates mostly plain words, and sometimes arbitrary text. This strategy and those built on it are boxed, because
-/// an unboxed strategy for a whole document overflows the stack.
+/// Generates mostly plain words, and sometimes arbitrary text. The text strategy and the strategies that use it are
+/// boxed, because an unboxed strategy for a whole document overflows the stack.
 fn a_text() -> BoxedStrategy<String> {
     prop_oneof![
         4 => select(vec!["", "a", "eu", "h:1", "/seq", "{position}", "{a}", "x.db", "-", "null", "~", "1e3", "0x1f", "yes", "- a: b", "#", "%", "'\"", "ü"])
@@ -277,8 +277,8 @@ proptest! {
         match document.check() {
             Ok(spec) => {
                 prop_assert_eq!(as_json, Ok(spec.clone()), "{}", json);
-                // YAML may reject a document with a character that it forbids, but must never read it as a different
-                // document.
+                // The YAML parser may reject a document that contains a character that YAML forbids. It must never
+                // parse the document differently from the JSON parser.
                 prop_assert!(as_yaml.errors.is_empty() || !yaml_holds(&json), "{json}: {:?}", as_yaml.errors);
                 prop_assert!(as_yaml.flows.iter().all(|found| found.spec == spec), "{json}");
                 prop_assert_eq!(as_yaml.flows.len() + as_yaml.errors.len(), 1);

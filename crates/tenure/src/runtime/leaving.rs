@@ -29,8 +29,8 @@ pub struct Leaving {
 }
 
 impl Leaving {
-    /// Hands over the store's leadership (by awaiting `transfer`), then coordinator leadership, and then the flows.
-    /// Returns once the session has ended.
+    /// Hands over this node's work in three steps: the store's leadership, coordinator leadership, and the flows.
+    /// Awaiting `transfer` performs the first step. Returns once the node's session has ended.
     pub async fn hand_over(self, transfer: impl Future<Output = ()>) {
         let successors = self.successors().await;
         if successors.server {
@@ -41,9 +41,9 @@ impl Leaving {
         }
         self.node.leave(!successors.holder);
         let mut status = self.node.status();
-        // Keep checking while the handover runs, because other nodes may also leave and the store may become
-        // unavailable. If no node can take the flows any more, or the store does not respond, release the flows instead
-        // of handing them over.
+        // Keep checking for successors during the handover, because other nodes may also leave and the store may become
+        // unavailable. In either case the flows may have nowhere to go. If so, release them instead of handing them
+        // over.
         while self.world().timeout(SUCCESSOR_POLL_INTERVAL, status.wait_for(|status| status.left)).await.is_none() {
             if !self.successors().await.holder {
                 self.node.leave(true);

@@ -1,5 +1,5 @@
-//! Notifies the control plane when a transfer has finished, and removes old finished transfers. Only the server that is
-//! the coordinator does this work.
+//! Notifies the external control plane that requested a transfer when the transfer has finished. Also removes old
+//! finished transfers. Only the coordinator does this work.
 
 use std::{sync::Arc, time::Duration};
 
@@ -57,8 +57,8 @@ fn mark_notified(server: &ServerBackend, flow: &FlowId, delivery: Delivery) {
     commit(server, found.map(|found| requests::put_flow(flow, Some(found.at), &found.notified())));
 }
 
-/// Commits a transaction in the background. A failure is ignored, because a later tick finds the same work still to be
-/// done and retries it.
+/// Commits a transaction in the background. Errors are ignored, because the work then remains pending and is retried on
+/// a later tick.
 fn commit(server: &ServerBackend, txn: Option<Txn>) {
     let Some(txn) = txn else { return };
     let (world, store) = (Arc::clone(&server.world), Arc::clone(&server.store));

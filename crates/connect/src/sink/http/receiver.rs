@@ -32,7 +32,7 @@ pub(in crate::sink) struct HttpReceiver {
     client: HttpClient,
     files: Files,
     world: Arc<dyn World>,
-    /// The connection that is kept open between batches. A cancelled request drops it.
+    /// The connection that is kept open between batches. It is closed if a request is cancelled.
     idle: tokio::sync::Mutex<Option<(Uri, Connection)>>,
 }
 
@@ -127,8 +127,8 @@ impl HttpReceiver {
 }
 
 impl Receiver for HttpReceiver {
-    /// Posts one batch. Errors show only the URL's host and the response's status, because the rest may contain
-    /// credentials.
+    /// Posts one batch. Error messages include only the URL's host and the response's status, because other parts of
+    /// the URL or the response may contain credentials.
     fn post<'a>(&'a self, key: &'a str, body: Bytes, until: &'a Validity) -> BoxFuture<'a, Result<(), NotAccepted>> {
         Box::pin(async move {
             let target = self.target().await?;

@@ -1,8 +1,8 @@
 //! Checks that every record is accounted for: received = stored + rejected + filtered + true duplicates + in flight.
 //!
-//! Each seed generates a flow, a feed and the boundaries of the feed's chunks. It also generates a series of attempts
-//! to run the flow, which end with a broken connection, a failed write or a node crash. The real pipeline runs these
-//! attempts against a model of the sink.
+//! Each seed generates a flow, a feed, and the points at which the feed's data is split into chunks. It also generates
+//! a series of attempts to run the flow. Each attempt ends with a broken connection, a failed write or a node crash.
+//! The attempts use the real pipeline and a model of the sink.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -44,11 +44,11 @@ struct Case {
     feed: Feed,
     sink: ModelSink,
     node: MemoryBudget,
-    /// Index of the first message that is not known to be stored. Each earlier message was sent during an attempt that
-    /// wrote everything it had read.
+    /// Index of the first message that is not known to be stored. A message is known to be stored if it was sent during
+    /// an attempt that wrote everything it read.
     confirmed: usize,
-    /// Index of a message that is counted as received but withheld from the pipeline, to prove that the checks detect a
-    /// loss.
+    /// Index of a message that the test drops on purpose, to prove that the checks detect a loss. The message is
+    /// counted as received, but never reaches the pipeline.
     withheld: Option<usize>,
     totals: Totals,
 }
@@ -89,8 +89,8 @@ impl Case {
         let (spec, grant) = (Arc::clone(&self.spec), grant(RideThrough, number));
         let position = self.sink.position(&grant.flow);
         let mut stage = Stage::on_node(spec, grant, Log::default(), self.sink.clone(), self.node.clone());
-        // Each `Stage` starts a new clock, but the node remembers times from the previous attempt. Advance the clock
-        // past those times.
+        // Each attempt starts a new fake clock, but the node still holds timestamps from the previous attempt. Advance
+        // the clock past those timestamps.
         stage.clock.step(number * 100_000);
         let start = self.feed.resumes_at(position.as_ref().map(|it| &*it.0), self.confirmed, &mut self.rng);
         let mut end = self.feed.messages.len();
@@ -178,7 +178,8 @@ impl Case {
         true
     }
 
-    /// Checks each record individually, because errors could cancel each other out in the counters.
+    /// Checks what happened to each record. Comparing totals is not enough, because two errors could cancel each other
+    /// out.
     fn audit(&self, received: &[&Record], before: &BTreeSet<u64>, rows: usize, filtered: u64) -> Result<(), String> {
         let (kept, stored) = (self.kept(), self.sink.rows());
         if let Some(lost) = received.iter().find(|it| it.kind != Kind::Filtered && !kept.contains(&it.id)) {
@@ -223,7 +224,7 @@ fn every_record_is_accounted_for() {
 fn a_dropped_record_is_noticed() {
     let mut specs = HashMap::new();
     let noticed = (0..100).filter(|seed| Case::run(*seed, &mut specs, true, Totals::default()).is_err()).count();
-    // The checks cannot notice every dropped record. They miss it if it was in flight when an attempt ended and the
-    // upstream never sent it again.
+    // The checks cannot detect every dropped record. They miss a record that was in flight when an attempt ended, if
+    // the upstream never sent it again.
     assert!(noticed >= 70, "noticed in {noticed} of 100 cases");
 }

@@ -65,7 +65,8 @@ impl Feed {
     }
 }
 
-/// Serves one reader. The record at the requested position is sent again, as in feeds that resume inclusively.
+/// Serves one client. The feed resumes inclusively: it starts with the record at the requested position, which the
+/// client already has.
 async fn serve(mut stream: TcpStream, last: u64, pause: Duration) -> std::io::Result<()> {
     let hello = line(&mut stream).await;
     let from = hello.trim_end_matches('\n').strip_prefix("FROM ").unwrap().parse().unwrap_or(1);

@@ -1,4 +1,5 @@
-//! Tests rows that SQLite cannot store: whether the row or the table is at fault, and which flows are affected.
+//! Tests what happens when SQLite cannot store a row. The tests check whether the error is attributed to the row or to
+//! the table, and which flows are affected.
 
 use serde_json::json;
 use tenure_connect::{
@@ -50,7 +51,7 @@ async fn a_row_that_breaks_a_rule_is_kept_aside_whatever_the_rule_is() {
         let sinks = sinks("a");
         let handles = first_claims(&file, &sinks, 3).await;
         let all = handles.iter().zip([rows(12..15), rows([12]), rows([14])]);
-        // With a unique column the other flows write no rows, because their values would be duplicates too.
+        // If the column is unique, give the other flows empty batches. Their rows would be rejected as duplicates too.
         let unique = create.contains("UNIQUE");
         let all = all.map(|((sink, g), batch)| {
             write(sink, g, 1, if unique && batch.rows.len() == 1 { rows([]) } else { batch })

@@ -1,5 +1,5 @@
-//! Tests PgBouncer in transaction mode, where each transaction may run on a different server process and other clients
-//! share the same processes.
+//! Tests the sink through PgBouncer in transaction mode. In that mode, each transaction may run on a different
+//! PostgreSQL process, and other clients share those processes.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Raises and queries fences in sinks. The work runs on the data path's threads, and the results are sent to the node
-//! state machine.
+//! Raises and queries fences in sinks. The work runs on the threads that run the pipelines, and the results are sent to
+//! the node's state machine.
 
 use std::{sync::Arc, time::Duration};
 
@@ -23,14 +23,16 @@ const FENCE_QUERY_TIMEOUT: Duration = Duration::from_millis(900);
 const RAISE_FENCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for raising a fence when a flow is stopped with `--force`.
 const FORCED_RAISE_FENCE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Initial delay before retrying to raise the fence in a flow's former sink. It doubles after each failure.
+/// Delay before the first retry of raising the fence in a sink that the flow used earlier. The delay doubles after each
+/// failure.
 const FORMER_SINK_MIN_BACKOFF: Duration = Duration::from_secs(1);
 const FORMER_SINK_MAX_BACKOFF: Duration = Duration::from_secs(60);
 
 impl Shell {
-    /// Raises the fences in the sinks that the flow used before, so that those sinks reject any earlier holder that is
-    /// still writing. The work runs in the background, and is retried for as long as this pipeline attempt runs.
-    /// Nothing has to wait for it, because stopping the flow raises these fences again and waits for the result.
+    /// Raises the fences in the sinks that the flow used before, so that an earlier holder can no longer write to them.
+    /// The work runs in the background, and is retried until the current run of the flow ends.
+    ///
+    /// Callers need not wait for the result. Stopping the flow raises the same fences again, and does wait.
     pub(super) fn fence_off_former_sinks(
         &self,
         flow: &FlowId,
@@ -51,8 +53,8 @@ impl Shell {
         }));
     }
 
-    /// Raises the fence in the flow's current sink and in all of its former sinks, concurrently. Former sinks are
-    /// included because a holder that has not seen the change of sink may still be writing to one.
+    /// Raises the fence in the flow's current sink and in all the sinks that it used before, concurrently. A holder
+    /// that has not seen the change of sink may still be writing to an old sink.
     pub(super) fn close_fence(&self, flow: FlowId, token: Token, order: &InboxOrder, fenced_before: FencedBefore) {
         let timeout = if order.flow.force { FORCED_RAISE_FENCE_TIMEOUT } else { RAISE_FENCE_TIMEOUT };
         let documents: Vec<Document> = order.flow.active_documents(fenced_before).cloned().collect();
@@ -61,8 +63,8 @@ impl Shell {
             let closings = documents.iter().map(|document| this.close(&flow, token, document, timeout));
             let mut closed = join_all(closings).await.into_iter();
             let present = closed.next().unwrap_or(Closed::Done);
-            // If a former sink holds a higher token, it already rejects writes with our token, so that counts as
-            // success.
+            // A higher token in one of the flow's former sinks counts as success, because that sink already rejects
+            // writes with our token.
             let closed = closed.map(Closed::or_above).fold(present, worse);
             drop(to_node.send(Input::FenceClosed(flow, token, closed)));
         }));
@@ -96,14 +98,15 @@ impl Shell {
 struct Closer {
     pipelines: Pipelines,
     holder: Holder,
-    /// The flow's origin, a counter that `restart --from-start` increments. It is written to the fence so that the
-    /// restart takes effect even if the flow is removed before any holder claims the sink.
+    /// A counter that `restart --from-start` increments. Raising the fence also writes this counter to the fence row.
+    /// The restart therefore takes effect even if the flow is removed before its next holder claims the fence.
     origin: u64,
     validity: Validity,
 }
 
 impl Closer {
-    /// Raises the fence, retrying for as long as the pipeline attempt runs. Returns false if the attempt ended first.
+    /// Raises the fence, retrying until the current run of the flow ends. Returns false if the run ended before the
+    /// fence was raised.
     async fn close_while_running(&self, flow: &FlowId, token: Token, document: &Document) -> bool {
         let mut wait = FORMER_SINK_MIN_BACKOFF;
         while let Closed::Failed(reason) = self.close(flow, token, document, RAISE_FENCE_TIMEOUT).await {
@@ -138,8 +141,9 @@ impl Closer {
     }
 }
 
-/// Returns the worse of two results. `Failed` is the worst, because the sink may still accept the old writer. `Higher`
-/// comes next, because a sink with a higher token at least rejects writes with our token.
+/// Returns the worse of two results of raising a fence. `Failed` is the worst, because the sink may still accept writes
+/// from the old holder. `Higher` is the second worst: the sink has a higher token, so it does reject writes with our
+/// token.
 fn worse(a: Closed, b: Closed) -> Closed {
     match (a, b) {
         (Closed::Failed(reason), _) | (_, Closed::Failed(reason)) => Closed::Failed(reason),

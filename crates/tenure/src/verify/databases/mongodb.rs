@@ -1,8 +1,8 @@
-//! Reads facts from MongoDB. They all come from one snapshot session, which takes no locks.
+//! Reads the data that `tenure verify` checks from MongoDB. All reads use one snapshot session, which takes no locks.
 //!
-//! Amazon DocumentDB has no snapshot sessions, so each query sees a different point in time. There, the fences are read
-//! both before and after the rows. An unchanged fence shows that its flow committed nothing in between. The queries
-//! only use operators that DocumentDB 5.0 supports.
+//! Amazon DocumentDB has no snapshot sessions, so each query sees a different point in time. On DocumentDB, the fences
+//! are therefore read both before and after the rows. If a fence is unchanged, its flow committed nothing in between.
+//! The queries only use operators that DocumentDB 5.0 supports.
 
 use std::time::Duration;
 
@@ -25,8 +25,8 @@ use super::{
     VerifyError, queries,
 };
 
-/// Error codes from a server that supports snapshot reads but could not serve this one: `SnapshotTooOld` and
-/// `SnapshotUnavailable`.
+/// The MongoDB error codes `SnapshotTooOld` and `SnapshotUnavailable`. They mean that the server supports snapshot
+/// reads, although the attempted read failed.
 const SNAPSHOT_ERROR_CODES: [i32; 2] = [239, 246];
 
 /// A MongoDB client together with the timeout for its queries.
@@ -76,8 +76,8 @@ impl OpenMongoDb {
             facts.moved = Some(moved.map(|(flow, _)| flow.clone()).collect());
         }
         facts.tables = tables;
-        // Read the rejected records last. Any record that is missing from the rows because it was rejected is then sure
-        // to be among them.
+        // Read the rejected records after the rows. If a row is missing because its record was rejected, this later
+        // read is sure to find that record.
         reader.rejected(target, &mut facts).await?;
         Ok(facts)
     }
@@ -92,9 +92,9 @@ impl OpenMongoDb {
         Ok(SessionReader { of: self, session, is_snapshot })
     }
 
-    /// Tests whether the server supports snapshot reads. A server without that support either rejects the read or
-    /// returns no snapshot time. If the read is rejected for another reason, such as a missing privilege, the next read
-    /// reports the error.
+    /// Tests whether the MongoDB server supports snapshot reads, by attempting one. A server without support rejects
+    /// the read or returns no snapshot time. An unrelated error, such as a missing privilege, is left for the next read
+    /// to report.
     async fn takes_snapshot(&self, session: &mut ClientSession) -> Result<bool, Error> {
         let fences = self.client.database.collection::<Document>(TABLE);
         match fences.find_one(doc! {}).read_concern(ReadConcern::snapshot()).session(&mut *session).await {
@@ -140,8 +140,8 @@ impl SessionReader<'_> {
         Ok(())
     }
 
-    /// Reads the fence rows. For each row, also reads how long ago it changed, and which table and field its position
-    /// refers to.
+    /// Reads the fence rows. Also reads each row's age, and the table and record field that the row's position applies
+    /// to.
     async fn read_fences(&mut self) -> Result<SinkFacts, VerifyError> {
         let (mut facts, mut fences) = (SinkFacts::default(), Fences::new());
         let server = self.of.with_timeout(self.of.client.database.run_command(doc! { "isMaster": 1 })).await?;
@@ -174,7 +174,8 @@ impl SessionReader<'_> {
             let Some(sequence) = &table.sequence else { continue };
             let of_flow = doc! { "$match": { "flow": &flow } };
             let records = facts.rejected.entry(flow).or_default();
-            // Count again, because without a snapshot there may be more records by now.
+            // Recount the rejected records while reading them. Without a snapshot, more may have been added since the
+            // first count.
             (records.count, records.cut) = (0, 0);
             let read = |it: Document| {
                 let raw =
@@ -189,8 +190,8 @@ impl SessionReader<'_> {
         Ok(())
     }
 
-    /// Tallies a collection's documents. The server counts and sorts the sequence numbers, and this function merges
-    /// consecutive numbers into runs.
+    /// Summarises the sequence numbers in a collection's documents. The MongoDB server counts and sorts the numbers,
+    /// and this function merges consecutive numbers into ranges.
     async fn tallies(&mut self, table: &CheckedTable) -> Result<Option<Tallies>, VerifyError> {
         if !self.of.has(&table.name).await? {
             return Ok(None);
@@ -217,7 +218,8 @@ impl SessionReader<'_> {
             tally.add(&run, gapless && !follows);
         };
         self.each(&table.name, stages, count).await?;
-        // A collection has no schema, so a field name counts as wrong if no document has that field.
+        // A collection has no schema to check the field name against. Treat the name as wrong if no document has that
+        // field.
         let no_group = table.per.as_ref().filter(|_| tallies.keys().all(Option::is_none));
         let no_number = sequence.filter(|_| gapless && tallies.values().all(|tally| tally.span.is_none()));
         match no_group.or(no_number.map(|it| &it.column)).filter(|_| !tallies.is_empty()) {

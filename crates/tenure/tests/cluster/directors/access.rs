@@ -16,7 +16,8 @@ fn protected() -> (Federation, Vec<String>) {
     let mut all = Federation::planned(2);
     let secure = Vec::from_iter(all.urls.iter().map(|url| url.replace("http:", "https:")));
     for n in 0..2 {
-        // This IPv4-mapped address is on loopback, but Tenure treats it as reachable from other machines.
+        // Tenure treats this IPv4-mapped address as reachable from other machines, although it is a loopback address.
+        // The test can therefore cover public listeners while staying local.
         all.set(n, "TENURE_LISTEN", format!("[::ffff:127.0.0.1]:{}", all.fleet.plan_of(n).api.port()));
         all.set(n, "TENURE_ADVERTISE", "127.0.0.1");
         all.set(n, "TENURE_SECRET", SECRET);

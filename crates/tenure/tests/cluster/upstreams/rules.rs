@@ -134,8 +134,8 @@ pub(crate) async fn massive(stream: TcpStream, log: Arc<UpstreamLog>) -> Result<
     Ok(())
 }
 
-/// A mock of Binance. The real feed pings every 20 seconds and requires a pong within a minute, limits other messages
-/// from the client, and closes every connection after 24 hours (one second here).
+/// A mock of Binance. The real feed pings every 20 seconds and requires a pong within a minute. It limits the client's
+/// other messages. It also closes every connection after 24 hours, which the mock shortens to one second.
 pub(crate) async fn binance(stream: TcpStream, log: Arc<UpstreamLog>) -> Result<(), Disconnect> {
     rule(log.connections.load(Ordering::Relaxed) <= 300, "300 connections within five minutes")?;
     let mut peer = Peer::accept(stream, "/ws/btcusdt@trade").await?;
