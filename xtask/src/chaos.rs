@@ -9,8 +9,8 @@ use crate::{
     tiers,
 };
 
-/// The options of the chaos harness: name, value placeholder (if any) and help text. They are validated before anything
-/// is installed or built, so that a typo does not waste minutes.
+/// The options of the chaos harness: name, value placeholder (if any) and help text. Arguments are checked against this
+/// list before anything is installed or built, so that a typo does not waste minutes.
 const OPTIONS: [(&str, Option<&str>, &str); 14] = [
     ("--minutes", Some("N"), "how long to inject faults, from 0.05 to 1440 [default: 30]"),
     ("--seed", Some("S"), "seed for the choice and timing of faults; the same seed gives the same faults [default: 1]"),

@@ -36,8 +36,8 @@ impl fmt::Display for Moment {
     }
 }
 
-/// A seeded random number generator. It is forked for each purpose, so that drawing more numbers in one place never
-/// changes the sequence in another. The algorithm is SplitMix64 (Steele, Lea, Flood, OOPSLA 2014).
+/// A seeded random number generator. Each use gets its own fork of the generator, so that drawing more numbers in one
+/// place never changes the sequence in another. The algorithm is SplitMix64 (Steele, Lea, Flood, OOPSLA 2014).
 #[derive(Clone, Debug)]
 pub struct Rng(u64);
 

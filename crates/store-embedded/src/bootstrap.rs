@@ -91,8 +91,8 @@ pub(crate) async fn load_identity(
             None => Err(log_lost_error(&path, &identity)),
         };
     }
-    // It is fine if the log contains only its stamp (the IDs of its owner). That means that an earlier start exited
-    // before it wrote the identity file.
+    // The identity file is missing, so the log must be unused. The log may already contain the IDs of the server that
+    // owns it, if an earlier start exited just before writing the identity file.
     if loaded.vote.is_some() || loaded.purged.is_some() || !loaded.entries.is_empty() {
         return Err(EngineError::damaged(path, "the log has entries, but the identity file next to it is missing"));
     }
@@ -214,8 +214,9 @@ async fn join(config: &EngineConfig, others: &[&String], addr: &str) -> Result<(
     })
 }
 
-/// Resolves a name to all of its addresses. The caller must try each one, because any of them may belong to this server
-/// or to a server that is down. If the name has only one address or cannot be resolved, returns the name itself.
+/// Resolves a name to all of its addresses. The caller must try each address, because any of them may belong to this
+/// server or to a server that is down. If the name has only one address or cannot be resolved, returns the name
+/// unchanged.
 pub(crate) async fn resolve_all(config: &EngineConfig, name: &str) -> Vec<String> {
     match config.transport.resolve(name).await {
         Ok(found) if found.len() > 1 => found,

@@ -14,15 +14,16 @@ use tokio::time::Instant;
 
 use crate::probe::Probed;
 
-/// How long an address is still probed after a `--join` name has stopped resolving to it. Service discovery drops
-/// servers that fail a health check, but such a server may still belong to an existing cluster.
+/// How long to keep probing an address after the `--join` host name stops resolving to it. Service discovery drops
+/// servers that fail a health check, but a dropped server may still belong to an existing cluster.
 const DELISTED_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
 /// Tracks the probe results for the `--join` addresses, to decide whether a bootstrap is safe.
 #[derive(Debug)]
 pub(crate) struct BootstrapGuard {
     timeout: Duration,
-    /// For each address, the last time that `--join` resolved to it or that it rejected this server.
+    /// The time at which each address was last seen. An address counts as seen when a `--join` name resolves to it, or
+    /// when it rejects this server.
     listed: BTreeMap<String, Instant>,
     silent_since: BTreeMap<String, Instant>,
 }
@@ -45,8 +46,8 @@ impl BootstrapGuard {
         BootstrapGuard { timeout, listed: BTreeMap::new(), silent_since: BTreeMap::new() }
     }
 
-    /// Returns the addresses to probe next: those that `--join` resolves to now (`resolved`), and those that are still
-    /// in their grace period.
+    /// Returns the addresses to probe next. They are `resolved`, which `--join` resolves to now, and the earlier
+    /// addresses that are still within `DELISTED_GRACE_PERIOD`.
     pub(crate) fn addresses(&mut self, resolved: BTreeSet<String>, now: Instant) -> BTreeSet<String> {
         self.listed.retain(|_, at| now.duration_since(*at) < DELISTED_GRACE_PERIOD);
         self.listed.extend(resolved.into_iter().map(|addr| (addr, now)));

@@ -80,8 +80,8 @@ async fn deliver<O: Outbox>(outbox: Arc<O>, dialer: Dialer, addr: String) {
 async fn write(outbox: &impl Outbox, stream: Box<dyn Stream>) {
     let (mut from, mut to) = tokio::io::split(stream);
     loop {
-        // The server never sends data, so a completed read means that the connection closed. Detecting that here avoids
-        // losing a frame to a dead connection.
+        // The server never sends data, so a read completes only when the connection has closed. Watch for that here, so
+        // that the next frame is not written to a dead connection and lost.
         let frame = tokio::select! {
             frame = outbox.next() => frame,
             _ended = from.read_u8() => return,

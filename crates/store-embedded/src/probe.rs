@@ -65,7 +65,8 @@ pub(crate) async fn greet(transport: &dyn Transport, addr: &str, timeout: Durati
 /// Whether a failed handshake shows that a process is listening at the other end.
 pub(crate) fn is_rejection(error: &io::Error) -> bool {
     match error.kind() {
-        // A permission error from the operating system comes from the local firewall, not from the peer.
+        // If the operating system reports a permission error, the local firewall blocked the connection. That is not a
+        // rejection by the peer.
         io::ErrorKind::PermissionDenied => error.raw_os_error().is_none(),
         io::ErrorKind::InvalidData => true,
         kind => is_closed(kind),

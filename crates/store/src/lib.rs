@@ -91,8 +91,10 @@ pub use txn::{
 };
 
 /// Maximum interval at which an engine reports the latest revision to an idle watch. Each engine sets its timer from
-/// this value. A lease renewal also returns a revision. If a watch has not reached that revision after several
-/// intervals, the reader may treat the watch as stalled.
+/// this value.
+///
+/// A client can use this interval to detect a stalled watch. Each lease renewal returns a revision. If the watch has
+/// not reached that revision after several intervals, the client may treat the watch as stalled.
 pub const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The interface of a store engine. It is object-safe, and is normally used as `Arc<dyn Store>`.
@@ -116,17 +118,17 @@ pub trait Store: Send + Sync + 'static {
     /// Creates a lease. After an error the lease may exist anyway, but it has no keys and will expire.
     fn grant(&self, ttl: Duration) -> BoxFuture<'_, Result<LeaseId, Unavailable>>;
 
-    /// Renews a lease. The caller must record the time *before* calling, and measure the TTL from then. The store
-    /// measures it from when the request arrives, so the caller's deadline is never later than the store's. After an
-    /// error the lease may have been renewed, but the caller must assume that it was not.
+    /// Renews a lease. The caller must note the time *before* calling, and measure the TTL from then. The store
+    /// measures the TTL from when the request arrives, so the caller's deadline is never later than the store's. After
+    /// an error the lease may have been renewed, but the caller must assume that it was not.
     fn keep_alive(&self, lease: LeaseId) -> BoxFuture<'_, Result<Renewal, Unavailable>>;
 
     /// Ends a lease immediately and deletes its keys, in one commit. Revoking a lease that has already ended succeeds
     /// and returns the current revision.
     fn revoke(&self, lease: LeaseId) -> BoxFuture<'_, Committed>;
 
-    /// Adjusts a request's `default` timeout to the configured settings. Engines do not override this method; a node
-    /// wraps its store and overrides it to apply the node's settings (see [`TimeoutScale`]).
+    /// Scales a request's `default` timeout according to the node's settings (see [`TimeoutScale`]). Engines do not
+    /// override this method. Instead, a node puts a wrapper around its store, and the wrapper overrides the method.
     fn scale_timeout(&self, default: Duration) -> Duration {
         default
     }

@@ -1,9 +1,11 @@
 //! The store as a deterministic state machine: the same commands in the same order produce the same state and replies
 //! on every replica. It uses no clock or RNG, and never waits.
 //!
-//! The memory engine drives it under a lock. A replicated engine drives one copy per replica with the commands from its
-//! log. The state records only which leases exist and which keys are attached to them. Lease *deadlines* belong to the
-//! engine, which measures them and proposes [`Command::Revoke`].
+//! The memory engine applies commands to a single state machine under a lock. A replicated engine has one state machine
+//! per replica, and applies the commands from its log to each.
+//!
+//! The state records which leases exist and which keys are attached to them, but not their deadlines. The engine tracks
+//! the deadlines, and proposes [`Command::Revoke`] when a lease expires.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,9 +20,9 @@ use crate::{
     prefixes::Prefixes,
 };
 
-/// An upper bound on the number of revisions, lease IDs or allocated IDs that any store issues per second. After a
-/// restore, these counters continue from at least this value multiplied by the Unix time in seconds. Even so, revisions
-/// will remain small enough to be exact as JSON numbers for centuries.
+/// An upper bound on the number of revisions, lease IDs or allocated IDs that any store issues per second. A restore
+/// raises each of these counters to at least `MAX_IDS_PER_SECOND * unix_seconds`. The resulting revisions are large,
+/// but JSON numbers will represent them exactly for centuries.
 pub const MAX_IDS_PER_SECOND: u64 = 1_000_000;
 
 /// A command that changes the state.
@@ -112,23 +114,25 @@ impl StoreState {
         Snapshot { at: self.revision, entries: prefixes.select(&self.entries).cloned().collect() }
     }
 
-    /// Returns every change ([`Change::Put`] and [`Change::Gone`] only) after `since` under the prefixes, in order.
-    /// Returns `None` if that history has been discarded, or if this state has not reached `since`.
+    /// Returns, in order, all changes after revision `since` to keys under the prefixes. The result contains only
+    /// [`Change::Put`] and [`Change::Gone`]. Returns `None` if those changes have been discarded from the history, or
+    /// if this state has not reached `since`.
     pub fn changes_since(&self, since: Revision, prefixes: &Prefixes) -> Option<Vec<Change>> {
         if since > self.revision { None } else { self.history.since(since, prefixes) }
     }
 
-    /// Discards the change history, so that watches from earlier revisions start with a full listing. This affects no
-    /// other result, so replicas may do it independently.
+    /// Discards the change history. A watch from an earlier revision then starts with a full listing. Nothing else
+    /// depends on the history, so each replica may discard its own at any time.
     pub fn forget_history(&mut self) {
         self.history.forget(self.revision);
     }
 
-    /// Prepares a backup for use. Clients may still remember changes made after the backup was taken. This method
-    /// therefore ends every lease, and skips past all revisions, lease IDs and allocated IDs that may have been issued
-    /// since, including after an earlier restore of the same backup. Watches start with a full listing.
+    /// Prepares a restored backup for use. Clients may still remember changes made after the backup was taken. This
+    /// method therefore ends every lease, and advances the counters for revisions, lease IDs and allocated IDs. The
+    /// counters skip every number that may have been issued since the backup, even after an earlier restore of it.
+    /// Watches start with a full listing.
     ///
-    /// `clock` is the wall-clock time of the restore, in Unix seconds. The counters are derived from it, because
+    /// `clock` is the wall-clock time of the restore, in Unix seconds. The counters are derived from `clock`, because
     /// otherwise two restores of the same backup would issue the same numbers.
     pub fn restore(&mut self, clock: u64) {
         let beyond = |last: u64| clock.saturating_mul(MAX_IDS_PER_SECOND).max(last + MAX_IDS_PER_SECOND);
@@ -142,8 +146,9 @@ impl StoreState {
         self.forget_history();
     }
 
-    /// Returns the smallest `clock` that is safe to pass to [`StoreState::restore`] on an older copy of this state.
-    /// With a smaller value, the restored copy could reuse a revision or ID that this state has already issued.
+    /// Returns the smallest `clock` that is safe to pass to [`StoreState::restore`] when restoring an older backup of
+    /// this state. With a smaller value, the restored store could reuse a revision or ID that this state has already
+    /// issued.
     pub fn min_restore_clock(&self) -> u64 {
         self.revision.0.max(self.last_lease).max(self.last_id) / MAX_IDS_PER_SECOND + 1
     }
@@ -158,8 +163,9 @@ impl StoreState {
         self.leases.iter().map(|(id, lease)| (*id, lease))
     }
 
-    /// Returns how long to wait until no client can still be relying on a lease. This is `usual`, unless some lease has
-    /// a longer TTL. In that case it is the longest TTL plus 2 %, to allow for a client with a slow clock.
+    /// Returns how long to wait before it is certain that no client still relies on a lease. The result is `usual` if
+    /// no lease has a longer TTL than that. Otherwise it is the longest TTL plus 2 %, to allow for a client with a slow
+    /// clock.
     pub fn silence(&self, usual: Duration) -> Duration {
         let longest = self.leases.values().map(|lease| Duration::from_millis(lease.ttl_ms)).max();
         longest.filter(|ttl| *ttl > usual).map_or(usual, |ttl| ttl + ttl / 50)
@@ -175,7 +181,7 @@ impl StoreState {
             digest.bytes(&entry.value);
             digest.numbers([entry.created.0, entry.modified.0, entry.lease.map_or(0, |lease| lease.0)]);
         }
-        // A lease's keys need not be hashed, because the entries determine them.
+        // The keys attached to a lease need not be hashed, because each entry's lease ID was already hashed above.
         for (id, lease) in &self.leases {
             digest.numbers([id.0, lease.ttl_ms]);
         }
@@ -275,8 +281,8 @@ impl StoreState {
 }
 
 impl Reply {
-    /// Interprets this as the reply to a commit. Any other kind of reply belongs to a different command, so the
-    /// commit's outcome is unknown.
+    /// Converts this reply into the result of a commit. If this is the reply to another kind of command, the result is
+    /// `Committed::Unknown`.
     pub fn committed(self) -> Committed {
         match self {
             Reply::Committed(committed) => committed,

@@ -28,7 +28,7 @@ async fn main() {
         return;
     }
     let flows = setting("TENURE_BENCH_FLOWS", 10_000);
-    // The server runs no flows, because their CPU use would hide that of the dashboard.
+    // The server runs no flows, because their CPU use would mask the dashboard's.
     let mut bed = Bed::with_roles(&["server", "worker"], &FeedPlan { rate: 0.05, ..FeedPlan::new(flows) }).await;
     bed.run_feeds(0..flows).await;
     let pid = bed.fleet.process(0).expect("a process").id();

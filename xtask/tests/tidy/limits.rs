@@ -1,7 +1,8 @@
 //! Checks the limits in the manual against the constants that enforce them.
 //!
-//! Each value on the page is followed by a comment such as `<!-- connect/src/pem.rs MAX_FILE_BYTES -->`, with a path
-//! below `crates/` and a constant or a product of constants. The few other values have `<!-- not a constant -->`.
+//! In the manual, each limit is followed by a comment such as `<!-- connect/src/pem.rs MAX_FILE_BYTES -->`. The comment
+//! gives a path relative to `crates/`, and then a constant or a product of constants. The few limits that have no
+//! constant are marked `<!-- not a constant -->`.
 
 use std::fs;
 

@@ -18,7 +18,7 @@ pub type Labels = BTreeMap<String, String>;
 pub struct Require {
     /// The labels that the node must have.
     pub labels: Labels,
-    /// The minimum release. An older node cannot read the flow's record.
+    /// The oldest release that a node may run, because older releases cannot read the flow's record.
     pub release: Release,
 }
 
@@ -29,10 +29,11 @@ pub struct PlacementInput {
     pub nodes: Vec<NodeSlot>,
     /// The flows that should run, sorted by ID.
     pub flows: Vec<FlowSlot>,
-    /// The distinct requirements, indexed by [`FlowSlot::require`]. The first entry always exists and requires nothing.
+    /// The distinct sets of node requirements that flows have, indexed by [`FlowSlot::require`]. The first set always
+    /// exists and is empty.
     pub requires: Vec<Require>,
-    /// The number of distinct spread values (values of the label that `placement.spread` names). Every
-    /// [`FlowSlot::spread`] is less than this.
+    /// The number of distinct values among the labels that flows name in `placement.spread`. Every [`FlowSlot::spread`]
+    /// is less than this number.
     pub spreads: u32,
     /// The flows that fail because of a problem on their current node, and should therefore move.
     pub given_back: BTreeSet<FlowId>,
@@ -62,8 +63,8 @@ pub enum SlotState {
     Open,
     /// The node keeps its current flows but accepts no new ones.
     Cordoned,
-    /// The node is failing its own checks. It is treated as cordoned, except that it accepts flows that no other node
-    /// can take.
+    /// The node is failing its own health checks. It is treated as cordoned, with one exception: it accepts flows that
+    /// no other node can take.
     Unfit,
     /// The node hands over its flows because an operator is draining it.
     Draining,
@@ -80,7 +81,8 @@ pub struct FlowSlot {
     pub weight: u64,
     /// Index into [`PlacementInput::requires`].
     pub require: u32,
-    /// The index of the flow's spread value. Flows with the same value are spread evenly over the nodes.
+    /// The index of the flow's value for the label that `placement.spread` names. Flows with the same value are spread
+    /// evenly over the nodes.
     pub spread: Option<u32>,
     /// The node to which an operator has asked to move the flow, until that request has been handled.
     pub requested: Option<u32>,
@@ -113,8 +115,9 @@ impl PlacementInput {
         PlacementInput::with(cluster_state, |_| Override::AsRecorded)
     }
 
-    /// Builds the planner's view, with overrides for some flows. The coordinator overrides a flow if the cluster state
-    /// does not show the coordinator's latest write for it yet, or if the flow's holder has timed out.
+    /// Builds the planner's view, with overrides for some flows. The coordinator overrides a flow in two cases:
+    /// - The cluster state does not yet show the coordinator's latest write for the flow.
+    /// - The flow's holder has timed out.
     pub(crate) fn with<'p>(
         cluster_state: &'p ClusterState,
         override_for: impl Fn(&FlowId) -> Override<'p>,
@@ -154,8 +157,8 @@ impl PlacementInput {
 pub(crate) enum Override<'p> {
     /// Use the flow's records as they are.
     AsRecorded,
-    /// Use the flow's records, but assume that its holder may never release it. The capacity that the flow uses on the
-    /// holder is not offered to other flows.
+    /// Use the flow's records, but assume that the holder may never release the flow. The flow's share of the holder's
+    /// capacity is not offered to other flows.
     Stuck,
     /// Treat the flow as if this assignment were already stored.
     Given(&'p Assignment),
@@ -167,7 +170,7 @@ pub(crate) enum Override<'p> {
 
 struct Builder<'p> {
     view: PlacementInput,
-    /// The oldest release that any node in the view runs.
+    /// The oldest release among the nodes that the planner considers.
     oldest: Release,
     nodes: HashMap<&'p NodeName, u32>,
     requires: HashMap<(&'p Labels, Release), u32>,

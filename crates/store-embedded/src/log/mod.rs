@@ -41,7 +41,7 @@ pub(crate) struct Log {
 /// The in-memory copy of everything that is on disk or queued for writing.
 #[derive(Debug, Default)]
 struct Memory {
-    /// Consecutive entries with their encoded sizes; the first follows `purged`.
+    /// Consecutive log entries, each with its encoded size. The first entry comes directly after `purged`.
     entries: VecDeque<(Entry, usize)>,
     bytes: usize,
     /// Total bytes ever appended. Used to decide when to compact the log.
@@ -183,8 +183,8 @@ impl RaftLogStorage<Types> for Log {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         self.memory().committed = committed;
-        // The commit index is only a hint that speeds up a restart. It is saved with the next durable write, so that an
-        // idle store writes nothing.
+        // The saved commit index is only a hint that speeds up a restart. It is not written until the next durable
+        // write, so that an idle store does not write to disk.
         self.writer.submit(Write::Committed { record: disk::seal_meta(disk::COMMITTED, &committed) }).await
     }
 
@@ -213,7 +213,8 @@ impl RaftLogStorage<Types> for Log {
     async fn truncate_after(&mut self, last: Option<LogId>) -> Result<(), io::Error> {
         let from = last.map_or(0, |id| id.index + 1);
         self.memory().drop_from(from);
-        // There is no need to wait: the queue is ordered, so no later write can become durable before this one.
+        // There is no need to wait until the truncation is durable. The queue is ordered, so no later write can reach
+        // the disk first.
         self.writer.submit(Write::Truncate { from }).await
     }
 

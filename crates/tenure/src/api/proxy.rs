@@ -45,7 +45,8 @@ async fn forward(State(remote): State<Arc<RemoteCluster>>, request: Request) -> 
         Err(lost) if lost.sent => return Err(lost.problem(remote.server.as_str())),
         Err(lost) => return Err(Problem::unavailable(format!("cannot reach {}: {}", remote.server, lost.why))),
     };
-    // Rewrite redirects to point at this proxy, because the caller would need an API token at the other node.
+    // Rewrite redirects to point at this proxy. The caller has no API token, so it could not follow a redirect directly
+    // to another node.
     let location = response.headers().get(header::LOCATION).and_then(|location| location.to_str().ok()?.parse().ok());
     let here = location.as_ref().and_then(Uri::path_and_query).map(|path| HeaderValue::from_str(path.as_str()));
     if let Some(Ok(here)) = here {

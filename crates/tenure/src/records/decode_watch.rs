@@ -15,9 +15,9 @@ use tracing::error;
 
 use super::{KeyKind, Undecodable, core_revision, decode, keys};
 
-/// Converts a change in a node's inbox into an input for the node state machine. Returns `None` if the key is not that
-/// of an inbox order (an instruction to the node about one flow), or if the order cannot be decoded. Decoding errors
-/// are logged here.
+/// Converts a change in a node's inbox into an input for the node state machine. The inbox contains orders, each of
+/// which instructs the node about one flow. Returns `None` if the changed entry is not an order or cannot be decoded.
+/// Decoding errors are logged here.
 pub fn inbox_input(change: Change) -> Option<Input> {
     Some(match change {
         Change::Begin => Input::InboxBegin,

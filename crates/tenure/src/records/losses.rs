@@ -1,11 +1,12 @@
-//! Records which flows and catalogs the store's database has lost.
+//! Tracks which flows and catalogs the store's database has lost.
 //!
-//! After a loss, every server that was running compares its own copy of the records with what is left in the store. The
-//! total number of lost records, which operators see, is kept in the cluster record.
+//! After a data loss, every server that was running compares its own copy of the records with what is left in the
+//! store. The total number of lost records is kept in the cluster record, and is shown to operators.
 //!
-//! Each loss also has a *marker* record. It holds the counts so far, and whether the lost records are being written
-//! back. The marker is kept after an operator acknowledges the loss. Otherwise a slow server could report the same loss
-//! again, or write back flows that have since been removed.
+//! Each loss also has its own store entry, called a *marker*. The marker counts the lost flows and catalogs found so
+//! far, and shows whether they are being written back to the store. The marker is kept after an operator acknowledges
+//! the loss. Otherwise a slow server could report the same loss again, or write back flows that have since been
+//! removed.
 
 use serde::{Deserialize, Serialize};
 use tenure_core::record::{ClusterRecord, Loss};
@@ -20,15 +21,16 @@ use super::{
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Marker {
-    /// The highest revision of any flow or catalog that the servers have compared with the store so far. A server whose
-    /// copy is no newer than this has nothing to add.
+    /// The highest flow or catalog revision in any server's copy that has been compared with the store so far. A server
+    /// whose copy is no newer than this revision has no further losses to report.
     revision: u64,
     flows: u64,
     catalogs: u64,
     /// Whether the store lost all of its data.
     is_emptied: bool,
     is_restoring: bool,
-    /// Whether the total in the cluster record includes an earlier loss that has not been restored or acknowledged.
+    /// Whether an earlier data loss was still neither restored nor acknowledged when this loss occurred. If so, the
+    /// total in the cluster record includes both losses.
     follows_unrestored: bool,
 }
 
@@ -49,11 +51,11 @@ pub fn prefixes() -> Vec<Key> {
     [keys::CLUSTER, keys::LOSSES, keys::CATALOGS, keys::FLOWS].map(Into::into).into()
 }
 
-/// Compares a server's copy of the records from before a loss with the store's current contents, and returns what the
-/// server must do.
+/// Determines what a server must do after the store has lost data. Compares `before`, the server's copy of the records
+/// from before the loss, with `now`, the store's current contents.
 ///
 /// # Errors
-/// A cluster record or the marker is missing or unreadable.
+/// A cluster record or the loss marker is missing or unreadable.
 pub fn plan(before: &Snapshot, now: &Snapshot) -> Result<LossPlan, Undecodable> {
     let ((_, former), (stored, cluster)) = (cluster_of(before)?, cluster_of(now)?);
     let key = keys::loss(&former);
@@ -68,19 +70,20 @@ pub fn plan(before: &Snapshot, now: &Snapshot) -> Result<LossPlan, Undecodable> 
         });
     }
     let is_same_cluster = cluster.id == former.id;
-    // If the old cluster record was lost too, carry over any unacknowledged loss that it held.
+    // The old cluster record may have listed an earlier data loss that no operator has acknowledged. If that record is
+    // gone too, carry the earlier loss over to the new record.
     let total = cluster.loss.or(former.loss.filter(|_| !is_same_cluster && seen.is_none()));
     let seen = seen.unwrap_or_else(|| Marker {
-        // A different cluster ID means that the old cluster record was lost and recovery created a new one, at a
-        // revision above all earlier ones. The store then counts as emptied even if it contains flows, because they
-        // must have been applied after the loss.
+        // A different cluster ID means that the old cluster record was lost and recovery created a new one. If the new
+        // record is at a later revision than this server's copy, any flows in the store were applied after the loss.
+        // The store then counts as emptied even though it contains flows.
         is_emptied: !is_same_cluster && (stored.created > before.at || documents(now).next().is_none()),
         follows_unrestored: total.is_some_and(|loss| !loss.is_restored),
         ..Marker::default()
     });
     let count = |prefix: &str| {
         let lost = under(before, prefix).filter(|it| seen.is_emptied || !survives(it, before, now));
-        // These records have reappeared because their deletion was lost.
+        // These records had been deleted, but have reappeared because the store lost the deletion.
         let revived = under(now, prefix).filter(|it| it.created <= before.at && entry(before, &it.key).is_none());
         (lost.count() + revived.filter(|_| is_same_cluster).count()) as u64
     };
@@ -99,19 +102,20 @@ pub fn plan(before: &Snapshot, now: &Snapshot) -> Result<LossPlan, Undecodable> 
     Ok(LossPlan { txn: Some(txn), flows, catalogs, needs_write_back: is_restoring })
 }
 
-/// Returns the transactions that write back the cordons and the sealing record, which an import does not restore. The
-/// sealing record is written unchanged, so every cluster secret that could decrypt it still can. Each transaction is
-/// rejected if its record already exists.
+/// Returns the transactions that write the cordons and the sealing record back to the store, because an import does not
+/// restore them. The sealing record holds the keys for sealed secrets. It is written unchanged, so the same cluster
+/// secrets can still decrypt it. Each transaction is rejected if its record already exists.
 pub fn put_back(before: &Snapshot) -> Vec<Txn> {
     let put = |it: &Entry| Txn::new().guard(Guard::Absent(it.key.clone())).put(it.key.clone(), it.value.clone());
     under(before, keys::CORDONS).chain(entry(before, keys::SEALING)).map(put).collect()
 }
 
-/// Returns the transaction that marks a write-back as finished, or `None` if another server has already done so. `now`
-/// must contain the cluster record and the markers.
+/// Returns the transaction to commit after the lost records have been written back to the store. It marks the
+/// write-back as finished. Returns `None` if another server has already marked it. `now` must contain the cluster
+/// record and the loss markers (the entries under `loss/`).
 ///
 /// # Errors
-/// A cluster record or the marker is unreadable.
+/// A cluster record or the loss marker is unreadable.
 pub fn finish(before: &Snapshot, now: &Snapshot, is_complete: bool) -> Result<Option<Txn>, Undecodable> {
     let key = keys::loss(&cluster_of(before)?.1);
     let Some(marker) = export::record::<Marker>(now, &key)?.filter(|it| it.is_restoring) else { return Ok(None) };
@@ -121,7 +125,8 @@ pub fn finish(before: &Snapshot, now: &Snapshot, is_complete: bool) -> Result<Op
     Ok(Some(put_loss(put_marker(now, key, &Marker { is_restoring: false, ..marker }), stored, cluster, loss)))
 }
 
-/// Returns the transaction that clears the loss from the cluster record, or `None` if no loss is recorded.
+/// Returns the transaction that acknowledges a data loss by clearing it from the cluster record. Returns `None` if no
+/// data loss is recorded.
 ///
 /// # Errors
 /// The cluster record is missing or unreadable.
@@ -144,8 +149,8 @@ fn documents(snapshot: &Snapshot) -> impl Iterator<Item = &Entry> {
     under(snapshot, keys::CATALOGS).chain(under(snapshot, keys::FLOWS))
 }
 
-/// Returns whether a flow or catalog is unchanged after the loss. Comparing bytes is not enough, because recovery
-/// rewrites flow records.
+/// Returns whether a flow or catalog survived the store's data loss unchanged. Different bytes do not prove a change,
+/// because recovery rewrites flow records.
 fn survives(former: &Entry, before: &Snapshot, now: &Snapshot) -> bool {
     let Some(current) = entry(now, &former.key) else { return false };
     let is_same = || {

@@ -97,8 +97,8 @@ fn cause_the_drivers_panics() {
         other.block_on(command).expect_err("the driver no longer panics; update `hide_driver_cancellations`");
     };
     panics(connecting);
-    // Start a new command before finishing the queued command. The driver only finds the server while the queued
-    // command still holds a reference to it.
+    // Start a new command before finishing the queued command. The driver can find the database server for the new
+    // command only while the queued command still holds a reference to that server.
     panics(other.spawn(ping()));
     panics(other.spawn(queued));
 }

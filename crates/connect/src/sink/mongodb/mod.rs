@@ -1,9 +1,10 @@
-//! The MongoDB sink. The flows of a node share one MongoDB session, and so run one transaction at a time.
+//! The MongoDB sink. The flows of a node share one MongoDB session, so they run one transaction at a time.
 //!
-//! A transaction first advances the fences, then inserts, then commits. In MongoDB the commit is a separate message, so
-//! a process can freeze before it commits and keep its locks. Because the fences are written first, a transaction that
-//! holds any lock has also locked its fences. Each fence records the ID of the writer's session, so a claim that finds
-//! a locked fence can kill that session and release the locks.
+//! A transaction updates the fences, inserts the documents, and then commits. In MongoDB the commit is a separate
+//! message, so a process that freezes before committing keeps its locks. A new holder can release these locks. The
+//! fences are written first, so a transaction that holds any lock has also locked its fences. Each fence contains the
+//! ID of the writer's MongoDB session. A claim that finds a locked fence kills that session, which releases all of its
+//! locks.
 //!
 //! Starting a transaction aborts the session's previous transaction if it is still open. An earlier commit attempt
 //! therefore cannot succeed after a later one.
@@ -52,7 +53,8 @@ pub(super) struct MongoDbHub {
 }
 
 impl MongoDbHub {
-    /// Starts the hub's tasks, which exit when the hub is dropped. No connection is opened before the first claim.
+    /// Creates the client that flows share and starts its background tasks. The tasks exit when the `MongoDbHub` is
+    /// dropped. No connection is opened before the first claim.
     pub(super) fn start(url: &str, application_name: &str, world: Arc<dyn World>) -> MongoDbHub {
         let shared = Arc::new(Shared::new(url, application_name, Arc::clone(&world)));
         let (result_sender, results) = mpsc::unbounded_channel();

@@ -1,8 +1,8 @@
-//! The claimer task, which makes many claims in one statement.
+//! The background task that claims fences. It combines many claims into one SQL statement.
 //!
 //! A claim may find its fence row locked by the previous holder, whose process is frozen in the middle of a
-//! transaction. Such a transaction might never end. After waiting half a second, the claim therefore terminates the
-//! PostgreSQL backends that are blocking it.
+//! transaction. That transaction might never end. After waiting half a second, the task therefore terminates the
+//! PostgreSQL backends that block the claim.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -43,15 +43,15 @@ type Ready = (Claim, Option<Arc<Layout>>);
 /// A claim that is waiting for its result.
 pub(super) struct Claim {
     pub(super) grant: Grant,
-    /// The flow's table, or `None` if only the fence is raised and nothing will be written.
+    /// The flow's table. `None` if this claim just raises the fence and will not write rows.
     pub(super) wanted: Option<Arc<TableSpec>>,
     pub(super) since: Moment,
     pub(super) reply: oneshot::Sender<ClaimResult>,
 }
 
 impl Claim {
-    /// Returns the scope of the flow's position: its table and the field that it is read from. See
-    /// [`TableSpec::about`].
+    /// Returns the text that identifies what the flow's position refers to: the target table, and the record field that
+    /// contains the position. See [`TableSpec::about`].
     fn about(&self) -> Option<&str> {
         self.wanted.as_ref().map(|wanted| &*wanted.about)
     }
@@ -73,7 +73,7 @@ pub(super) struct Claims {
 }
 
 impl Claims {
-    /// Processes claims and checks until the hub is dropped.
+    /// Processes claim requests and check requests until the sender of the claims is dropped.
     pub(super) async fn run(mut self) {
         let mut waiting = Vec::new();
         loop {
@@ -148,8 +148,9 @@ impl Claims {
         Ok(())
     }
 
-    /// Looks up or creates the claims' tables. Returns the claims that are ready (their table exists, or they need
-    /// none) and those that must be retried because the connection failed. A claim whose table is unusable fails here.
+    /// Looks up or creates the table for each claim. Returns two lists: the claims that are ready, and those to retry
+    /// because the connection failed. A claim is ready if its table exists or it needs no table. A claim whose table is
+    /// unusable fails here.
     async fn with_tables(&mut self, waiting: Vec<Claim>) -> (Vec<Ready>, Vec<Claim>) {
         let (mut ready, mut left) = (Vec::new(), Vec::new());
         // Remember each table's error for the rest of this call, so that the table is queried only once.
@@ -187,8 +188,8 @@ impl Claims {
         (ready, left)
     }
 
-    /// Splits the claims into the next batch and the rest. A batch contains each flow at most once. A flow in `slow`
-    /// gets a batch of its own, and only when no other claim is ready.
+    /// Splits the claims into the next batch and the rest. A batch contains each flow at most once. The claim of a flow
+    /// in `slow` waits until no other claim is ready, and then gets a batch of its own.
     fn first_batch(&self, ready: Vec<Ready>) -> (Vec<Ready>, Vec<Claim>) {
         let mut taken = HashSet::new();
         let (mut batch, mut later) = (Vec::new(), Vec::new());
@@ -216,8 +217,8 @@ impl Claims {
         };
         let backend = session.backend.clone();
         let slow = batch.iter().any(|(claim, _)| self.slow.contains(&claim.grant.flow));
-        // Do not time out while the server is waiting for its standby to confirm the commit. A retry would only find
-        // the fence rows still locked by this claim.
+        // Do not time out while the database server is waiting for its standby to confirm the commit. A retry would not
+        // help, because this claim would still hold the locks on the fence rows.
         let outcome = tokio::select! {
             outcome = raise(session, &batch, slow) => Ok(outcome),
             () = shared.terminate_blockers(&backend) => Err(shared.reason(
@@ -283,8 +284,8 @@ impl Claims {
         }
     }
 
-    /// Fails the claims that have timed out with `reason`, drops those whose caller has stopped waiting, and returns
-    /// the rest.
+    /// Returns the claims that are still waiting. Claims that have timed out fail with `reason`. Claims whose caller
+    /// has stopped waiting are dropped.
     fn fail_expired(&self, waiting: Vec<Claim>, reason: &Reason) -> Vec<Claim> {
         let now = self.shared.world.now();
         let (finished, left): (Vec<Claim>, Vec<Claim>) =
@@ -305,8 +306,8 @@ struct Outcome {
 
 /// Runs the claim statement, then reads the fences of the flows that it could not claim.
 async fn raise(session: &Session, batch: &[Ready], slow: bool) -> Result<Outcome, tokio_postgres::Error> {
-    // The fence row of a slow flow has already stayed locked for a full lock timeout. Use a short timeout from now on,
-    // so that its retries do not hold up other claims.
+    // `slow` means that a claim in this batch has already waited a full lock timeout for its fence row. Use a short
+    // timeout for its retries, so that they do not hold up other claims.
     let settings = if slow { SHORT_LOCK_TIMEOUT_SQL } else { "" };
     let arrays = fence::ClaimArrays::of(batch.iter().map(|(claim, _)| (&claim.grant, claim.about())));
     let fence::ClaimArrays { flows, lineages, epochs, attempts, holders, origins, abouts } = &arrays;

@@ -31,7 +31,7 @@ async fn a_process_that_counts() {
     let (handle, g) = (open(&sinks(&flow), &spec(&flow, sink)), grant(&flow, 1, 1));
     let mut committed = 0;
     loop {
-        // After any failure, claim again to learn where to resume, as a node does.
+        // After any failure, claim the fence again to get the position to resume from, as a real node does.
         let Ok(claimed) = handle.claim(&g).await else {
             tokio::time::sleep(Duration::from_millis(10)).await;
             continue;

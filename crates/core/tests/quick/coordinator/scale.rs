@@ -1,4 +1,5 @@
-//! Checks the number of commits and moves for large numbers of flows, using the same simulated cluster.
+//! Checks how many commits and moves the coordinator needs for large numbers of flows. The tests use the simulated
+//! cluster in `world.rs`.
 
 use super::world::World;
 

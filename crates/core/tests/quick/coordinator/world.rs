@@ -44,7 +44,7 @@ pub(crate) struct World {
     inputs: VecDeque<(NodeName, Input)>,
     /// The faults to inject into the next commits.
     faults: VecDeque<CommitFault>,
-    /// Whether flows swap places in this test, which allows a node to exceed its capacity.
+    /// Whether this test lets two nodes swap flows. A node may exceed its capacity during a swap.
     allows_swaps: bool,
     output: Vec<String>,
 }
@@ -59,7 +59,7 @@ struct Watcher {
 enum CommitFault {
     /// The commit is applied, but its response is lost.
     ResponseLost,
-    /// The commit is not applied, and the coordinator cannot tell.
+    /// The commit is not applied, and the coordinator is not told whether it was.
     CommitLost,
     /// The store responds that it is not accepting writes.
     Unavailable,
@@ -701,8 +701,8 @@ fn each(names: &str) -> Vec<FlowId> {
     names.iter().map(|name| FlowId::new(name).unwrap()).collect()
 }
 
-/// Builds a flow with a fenced sink. The option `strict` selects a sink without a fence, and `one-reader` makes the
-/// flow strict despite its fence.
+/// Builds a flow whose sink has a fence by default. The option `strict` selects a sink without a fence. The option
+/// `one-reader` keeps the fence but makes the flow strict.
 fn document(id: &FlowId, options: &[&str]) -> Flow {
     let mut json = serde_json::json!({
         "id": id.as_str(),

@@ -1,24 +1,24 @@
-//! Decides which fields of a flow document may be filled from a catalog row. Only the fields listed here may contain a
-//! column, so rows cannot set a new field until it is deliberately added here.
+//! Decides which fields of a flow document may be filled from a catalog row. This is an allowlist: if flow documents
+//! gain a new field, rows cannot set it until it is added here.
 
 /// The kind of field that a row's value is substituted into.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum FieldKind {
     /// The flow's ID.
     Id,
-    /// A parameter. It becomes `{ text: }`, which is fully percent-encoded in a URL, or `{ value: }` if it uses a
-    /// secret column.
+    /// A flow parameter. It is written as `{ text: ... }`, so that its value is fully percent-encoded when used in a
+    /// URL. If the value comes from a secret column, it is written as the secret `{ value: ... }` instead.
     Param,
-    /// The text of a `{ value: }` secret.
+    /// The text of a secret that is written inline as `{ value: ... }`.
     Secret,
-    /// The text of a `{ value: }` secret that is a connection string.
+    /// The text of a connection string that is written inline as a secret, `{ value: ... }`.
     Connection,
     /// Ordinary text, or a number if the field requires one.
     Plain,
 }
 
 impl FieldKind {
-    /// Returns the kind of the field at `path`, or the reason why that field may not contain a column.
+    /// Returns the kind of the field at `path`, or the reason why that field may not be filled from a catalog row.
     pub(super) fn of(path: &[&str]) -> Result<FieldKind, &'static str> {
         match path {
             ["id"] => Ok(FieldKind::Id),
@@ -58,9 +58,11 @@ pub(super) fn sample(path: &[&str]) -> &'static str {
     }
 }
 
-/// Checks a connection string that contains values from a row. It must name a host, so that it cannot point to a socket
-/// on the node. Options can refer to the node's files, so only harmless options are allowed if the row supplies the
-/// entire string (`is_whole`). Otherwise the options come from the template, and are trusted.
+/// Checks a connection string that contains values from a catalog row. The string must name a host, so that it cannot
+/// point to a local socket on the node.
+///
+/// `is_whole` means that the row supplies the entire string. In that case only harmless connection options are allowed,
+/// because some options can refer to the node's files. Otherwise the options come from the template, and are trusted.
 pub(super) fn check_connection(url: &str, is_whole: bool) -> Result<(), &'static str> {
     let (allowed, error, rest): (&[&str], _, _) = match url.split_once("://") {
         Some(("postgres" | "postgresql", rest)) => {

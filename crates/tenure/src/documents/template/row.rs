@@ -9,7 +9,8 @@ use tenure_core::flow::spec::MAX_DOCUMENT_BYTES;
 /// The columns of a row, as unparsed JSON.
 pub(super) struct Row<'r> {
     columns: BTreeMap<String, &'r RawValue>,
-    /// Total bytes of the values read so far. This is limited, because a template may use one long value many times.
+    /// Total bytes of the values read so far. The total is limited, because a template that repeats one long value
+    /// could otherwise produce a huge document.
     used: cell::Cell<usize>,
 }
 
@@ -64,8 +65,9 @@ impl<'r> Row<'r> {
             }
             Some(b't' | b'f') => plain(json.to_owned()),
             Some(_) => {
-                // Remove a trailing `.0`, because exported data often has integers such as a port written as 9001.0. Do
-                // this only up to fifteen digits, because a longer floating-point number may have been rounded.
+                // Remove a trailing `.0`, because exported data often writes integers that way, such as 9001.0 for a
+                // port. Keep the `.0` if the number has more than fifteen digits, because it may be a rounded
+                // floating-point value.
                 let number = json.strip_suffix(".0").filter(|whole| whole.len() <= 15).unwrap_or(json);
                 Cell {
                     text: number.to_owned(),

@@ -53,11 +53,12 @@ fn definitions(prefix: &str, number: &str, text: &str) -> String {
     FENCE_COLUMNS.map(|column| format!("{prefix}{column} {}", kind(column))).join(", ")
 }
 
-/// Returns the SQL that records the fence rows that exist when the trail starts.
+/// Returns the SQL that copies the existing fence rows into a new audit trail. The SQL first inserts a `began` entry,
+/// which marks the start of the trail.
 ///
-/// In PostgreSQL, the savepoint gives the `began` entry its own transaction ID, which is allocated while the fence
-/// table is locked. A transaction with a higher ID can only update a fence after that lock is released. The trigger is
-/// installed by then, so it records the update.
+/// In PostgreSQL, every transaction with a higher ID than the `began` entry is certain to be audited. The savepoint
+/// gives the entry its own transaction ID, which is allocated while the fence table is locked. A transaction with a
+/// higher ID cannot update a fence until that lock is released. By then, the audit trigger is installed.
 fn baseline() -> String {
     let state = columns("");
     format!(

@@ -1,5 +1,5 @@
-//! Checks that each flow's last row matches the position in its fence. They must agree, because one transaction writes
-//! both.
+//! Checks that each flow's last row matches the position in its fence. The row and the position must agree, because one
+//! transaction writes both.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -17,8 +17,8 @@ const LOST_ROWS_REMEDY: &str = "rows were deleted, or the table was restored wit
 const REJECTED_EXPLANATION: &str = "the missing rows may be records that the flow rejected; see tenure_rejected";
 
 impl<'a> CheckedRows<'a> {
-    /// Returns the position in a flow's fence. Returns `None` if there is no position, or if it refers to a different
-    /// table or field than the flow's document does.
+    /// Returns the position in a flow's fence. Returns `None` if there is no position, or if the position was stored
+    /// for a table or field other than the one in the flow's document.
     fn position(&self, known: &DocumentedFlow) -> Option<&'a str> {
         let means_this = self.about.get(&known.id).is_none_or(|about| *about == known.about);
         self.fences.get(&known.id)?.position.as_deref().filter(|it| means_this && !it.is_empty())
@@ -33,7 +33,8 @@ impl<'a> CheckedRows<'a> {
             let has_rows =
                 !self.tallies.is_empty() && !self.rejected.get(&known.id).is_some_and(|it| it.may_be_all(fence.seq));
             // A node writes an empty position if it stores rows without finding a position. Release 0.2.0 writes no
-            // position at all in that case, which is hard to tell from a flow that has only just started.
+            // position at all in that case. A flow that has only just started has no position either, so an absent
+            // position counts only after several batches.
             let is_missing = fence
                 .position
                 .as_deref()
@@ -62,14 +63,15 @@ impl<'a> CheckedRows<'a> {
         })
     }
 
-    /// Returns whether the flow's rows end before its position. Rejected records may explain that.
+    /// Returns whether the flow's last row has a lower sequence number than the position in its fence. This is not
+    /// always data loss, because the later records may have been rejected.
     pub(super) fn is_short(&self, flow: &str, tally: &Tally) -> bool {
         let end = self.table.known(flow).and_then(|known| self.end(known)?.ok());
         end.zip(tally.span).is_some_and(|((_, end), (_, last))| last < end)
     }
 
-    /// Checks that the sequence number of the flow's last row equals the position in the flow's fence. Flows without a
-    /// document for this table are skipped, because their position may refer to another table.
+    /// Checks that the sequence number of the flow's last row equals the position in the flow's fence. A flow is
+    /// skipped if no flow document shows that it writes to this table, because its position may refer to another table.
     pub(super) fn compare_with_fence(&self, flow: &str, tally: &Tally, rejected: &RejectedRecords) -> Option<Finding> {
         let known = self.table.known(flow)?;
         let ((sequence, end), (_, last)) = self.end(known)?.ok().zip(tally.span)?;
@@ -92,7 +94,8 @@ impl<'a> CheckedRows<'a> {
             return None;
         }
         let mut tail = Tally::default();
-        // If the sequence may have gaps, the only record known to have existed is the one at the fence's position.
+        // Count the records after the last row as missing. If the sequence may have gaps, count only the record at the
+        // fence's position, because the others may never have existed.
         tail.hole(if sequence.gapless && known.resumes { last + 1 } else { end }..=end);
         let tail = tail.explained_by(&rejected.numbers);
         let what = format!("the rows end at {last}, but the fence's position is {end}");
@@ -103,8 +106,8 @@ impl<'a> CheckedRows<'a> {
         })
     }
 
-    /// Returns the flows that have a position for this table but no rows in it. Returns no flows if the table has rows
-    /// but no `--per` column, because those rows could belong to any flow.
+    /// Returns the flows that have a position for this table but no rows in the table. The result is empty if the table
+    /// has rows and no `--per` column is given, because those rows could belong to any flow.
     pub(super) fn gone(&self) -> Vec<&'a DocumentedFlow> {
         if self.table.per.is_none() && !self.tallies.is_empty() {
             return Vec::new();
@@ -116,8 +119,8 @@ impl<'a> CheckedRows<'a> {
         self.table.flows.iter().filter(gone).collect()
     }
 
-    /// Reports flows that have a position but no rows. A position is written together with a row, so rows must have
-    /// been lost.
+    /// Reports flows that have a position but no rows. A position is always written together with a row, so these flows
+    /// must have lost rows.
     pub(super) fn lost(&self) -> Vec<Finding> {
         let gone = self.gone();
         let has_unattributed_rows = self.tallies.keys().any(|group| self.flow_of(group.as_deref()).is_none());
@@ -130,9 +133,9 @@ impl<'a> CheckedRows<'a> {
             let what = format!("the flow has no rows, but the fence's position is {}", self.position(known)?);
             let fence = self.fences.get(&known.id)?;
             let excused = self.rejected.get(&known.id).is_some_and(|rejected| {
-                // A flow can have no rows because all of its records were rejected. That requires at least one rejected
-                // record per batch. The count is not checked if the origin is above 0, because some batches may then
-                // have gone to another table.
+                // A flow has no rows if all of its records were rejected. There must then be at least one rejected
+                // record per batch. Skip that check if the flow has been restarted from the start (`origin` is above
+                // 0), because some batches may have gone to another table.
                 let ever_refused = fence.origin > 0 || rejected.may_be_all(fence.seq);
                 ever_refused && self.end(known).is_none_or(|end| end.map_or(true, |(_, end)| rejected.may_hold(end)))
             });

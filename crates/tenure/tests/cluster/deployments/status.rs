@@ -94,8 +94,8 @@ async fn a_first_document_is_applied_when_the_last_node_of_release_0_2_0_has_lef
         .await;
 }
 
-/// Checks that a document from `--flows` is postponed until the last node of `release` has left. `use_later_field`
-/// changes a PostgreSQL sink so that `release` cannot read it.
+/// Checks that a document from `--flows` is not applied until the last node that runs `release` has left.
+/// `use_later_field` edits a PostgreSQL sink to use a field that `release` cannot read.
 async fn first_document_waits_for(release: &str, use_later_field: fn(&mut Value)) {
     let mut bed = Bed::new(1, 0, &FeedPlan::new(2)).await;
     let old = bed.plan("worker");

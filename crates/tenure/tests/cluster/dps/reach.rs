@@ -45,8 +45,7 @@ async fn no_address_out_of_a_message_is_called_outside_reach() {
     assert!(plane.partner.posts("elsewhere").is_empty());
     assert_eq!(plane.call(0, "t/resume", &json!({ "dataAddress": { "endpoint": unlisted.url } })).await.0, 400);
 
-    // The sink checks the address again when it connects, in case a host name has since come to resolve to a forbidden
-    // address.
+    // The sink checks the address again when it connects, because the host name may now resolve to a forbidden address.
     let mut flow = bed.document(0);
     flow["sink"] = json!({ "http": { "url": unlisted.url, "reach": ["127.0.0.1/32"] } });
     api.put(&flow).await.unwrap();

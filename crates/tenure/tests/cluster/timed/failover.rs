@@ -23,7 +23,7 @@ async fn feeds_of_a_killed_node_are_read_again_in_time_and_nothing_is_lost_or_do
     bed.close(&all).await;
 }
 
-/// The session TTL is so long here that the test times out if failover waits for a session to expire.
+/// This test uses a very long session TTL, so it times out if failover waits for a session to expire.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_dead_process_is_not_waited_for_but_by_feeds_that_must_have_one_reader() {
     const FEEDS: usize = 40;
