@@ -23,8 +23,8 @@ use crate::{
 
 /// Credentials are refreshed this long before they expire. AWS has already made new credentials available by then.
 const REFRESH_WINDOW: Duration = Duration::from_secs(5 * 60);
-/// Minimum time between two searches for credentials, whether or not the first succeeded. The credential services limit
-/// the request rate.
+/// Minimum time between two searches for credentials, even if the first search failed. The limit is needed because
+/// AWS's credential services throttle requests.
 const MIN_SEARCH_INTERVAL: Duration = Duration::from_secs(2);
 /// The connect timeout of [`Provider::shared`].
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -135,11 +135,12 @@ impl Provider {
         cache.is_rejected |= cache.found.as_ref().is_some_and(|found| found.credentials == *credentials);
     }
 
-    /// Returns the search for credentials that is in progress or has just finished, or else starts a new one.
+    /// Starts a search for credentials. If a search is in progress or began less than `MIN_SEARCH_INTERVAL` ago,
+    /// returns that search instead.
     fn search(&self, cache: &mut CredentialCache, now: SystemTime) -> Search {
         if let Some((began, search)) = &cache.search {
-            // If the clock was set back, `duration_since` fails and a new search starts. A clock change therefore
-            // cannot block searches.
+            // If the clock was set back, `duration_since` fails and a new search starts. Setting the clock back
+            // therefore does not delay the next search.
             if search.peek().is_none() || now.duration_since(*began).is_ok_and(|since| since < MIN_SEARCH_INTERVAL) {
                 return search.clone();
             }

@@ -60,7 +60,8 @@ impl CertificateVerifier {
         provider: &Arc<CryptoProvider>,
         file: &'static str,
     ) -> CertificateVerifier {
-        // Building the verifier only fails if the system has no CA certificates.
+        // Building the verifier fails only if the system has no CA certificates. In that case, continue without this
+        // verifier.
         let usual = WebPkiServerVerifier::builder_with_provider(system.into(), Arc::clone(provider)).build().ok();
         CertificateVerifier { check, trusted, usual, provider: Arc::clone(provider), file }
     }
@@ -108,8 +109,7 @@ impl CertificateVerifier {
     /// Returns true if `presented` is a version 1 certificate signed by a trusted CA.
     ///
     /// rustls cannot parse version 1 certificates. They contain only names, dates and a key, and have no extensions
-    /// that could restrict their use. Apart from the names and dates, only the CA's signature therefore needs to be
-    /// checked.
+    /// that could restrict their use. It is therefore enough to check the names, the dates and the CA's signature.
     fn is_v1_from_trusted_ca(&self, presented: &CertificateDer<'_>, now: UnixTime) -> bool {
         let Some(certificate) = read(presented).filter(|c| c.tbs_certificate.version == Version::V1) else {
             return false;
@@ -265,8 +265,8 @@ fn is_authority(certificate: &TbsCertificate) -> Option<bool> {
     certificate.get::<BasicConstraints>().ok()?.map(|(_, constraints)| constraints.ca)
 }
 
-/// Returns true if a trusted certificate may issue other certificates, which requires its CA flag to be set. Version 1
-/// certificates have no CA flag, so they count as CAs if they are self-signed.
+/// Returns true if a trusted certificate may issue other certificates. This requires the certificate's CA flag to be
+/// set. Version 1 certificates have no CA flag, so they count as CAs if they are self-signed.
 fn may_issue(certificate: &Certificate) -> bool {
     let certificate = &certificate.tbs_certificate;
     let is_root = certificate.version == Version::V1 && certificate.issuer == certificate.subject;

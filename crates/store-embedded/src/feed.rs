@@ -12,7 +12,7 @@ use crate::{
     wire::{WatchRequest, WatchResponse},
 };
 
-/// A watch is closed if a write to its reader blocks for this long.
+/// A remote watch is closed if a write to its connection blocks for this long.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Target size of the changes in one message, in bytes.
 const CHUNK_BYTES: usize = 1024 * 1024;

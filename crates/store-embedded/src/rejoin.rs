@@ -1,6 +1,6 @@
-//! Rejoining after a server was removed from the cluster while it was down. The server is not notified and its own log
-//! still lists it as a member, so it would run in isolation. It therefore checks with the other servers at startup, and
-//! rejoins as a new member if it was removed.
+//! Lets a server rejoin the cluster if it was removed while it was down. A removed server is not notified, and its own
+//! log still lists it as a member, so it would run in isolation. Each server therefore checks with the other servers at
+//! startup, and rejoins as a new member if it was removed.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -19,7 +19,7 @@ use crate::{
     wire::{Request, RequestEnvelope, Response},
 };
 
-/// Interval between polls of a server that has not yet applied the read index.
+/// Interval between status requests to another server, while waiting for that server to catch up with the Raft leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Returns the addresses of all other members that appear in the snapshot or the log.
@@ -33,8 +33,8 @@ pub(crate) fn others(loaded: &Loaded, of_snapshot: Option<Membership>, me: u64) 
     all.map(|(_, Member { addr, .. })| addr.clone()).collect()
 }
 
-/// Whether the cluster has removed `member`. Another server's member list may be out of date. A removal therefore
-/// counts only if the server that reports it has caught up with the leader during this call.
+/// Returns whether the cluster has removed `member`, by querying the other servers. A server's member list may be out
+/// of date. Its report of a removal is therefore trusted only after it has caught up with the leader during this call.
 pub(crate) async fn was_removed(
     pool: &RpcPool<RequestEnvelope, Response>,
     member: u64,
@@ -76,13 +76,15 @@ async fn is_removed(rpc: &Rpc<RequestEnvelope, Response>, member: u64, timing: &
     None
 }
 
-/// Whether a crash interrupted the reassignment of a data directory to a new member of the same cluster.
+/// Returns whether the data directory is only partly reset. This happens if the server crashes while it resets the
+/// directory to rejoin its cluster as a new member.
 pub(crate) fn is_half_done(stamp: &Stamp, identity: &Identity) -> bool {
     (stamp.cluster, stamp.dir_id) == (identity.cluster, identity.dir_id) && stamp.member > identity.member
 }
 
-/// Reassigns the data directory to a new member. After a crash at any point, the directory belongs to the old member or
-/// the new member, or is [partly reassigned](is_half_done). In the last case, startup runs this function again.
+/// Resets the data directory so that this server can rejoin as a new member. After a crash at any point, the directory
+/// belongs to the old member or the new member, or is [partly reset](is_half_done). If it is partly reset, startup runs
+/// this function again.
 pub(crate) fn reset_as_new_member(
     dir: &DataDir,
     disk: &Disk,

@@ -21,11 +21,12 @@ use crate::{
     shared::Shared,
 };
 
-/// Maximum number of requests queued for the appender. Further callers wait for space in the queue.
+/// Maximum number of requests queued for the task that appends to the journal. Further callers wait for space in the
+/// queue.
 const MAX_QUEUED_REQUESTS: usize = 1024;
 
-/// A server's handle to the journal store. Clones share the same store, and its tasks stop when the last clone is
-/// dropped.
+/// A server's handle to the journal store. Clones share the same store. The store's background tasks stop when the last
+/// clone is dropped.
 #[derive(Clone)]
 pub struct Journal {
     pub(crate) shared: Arc<Shared>,
@@ -57,8 +58,8 @@ impl Journal {
         Ok(Journal { shared, requests })
     }
 
-    /// Watches the cluster ID, which is chosen at random at bootstrap. The ID changes if the table is replaced with
-    /// another one.
+    /// Watches the cluster ID, which is chosen at random at bootstrap. The ID changes if the journal's database table
+    /// is replaced with another one.
     pub fn cluster(&self) -> watch::Receiver<u128> {
         self.shared.applied().cluster.subscribe()
     }
@@ -68,7 +69,7 @@ impl Journal {
         ServerLease { addr: self.shared.settings.addr.clone(), name: self.shared.settings.name.clone() }
     }
 
-    /// Returns this server and all servers through which leases were recently renewed.
+    /// Returns this server, and every other server that has recently handled a lease renewal.
     pub fn servers(&self) -> BTreeSet<ServerLease> {
         let mut servers = self.shared.lease_cache.servers().clone();
         servers.insert(self.server());
@@ -80,10 +81,11 @@ impl Journal {
         self.shared.applied().open().is_ok()
     }
 
-    /// After the database has lost commits, returns the complete state that this server held before the loss. The state
-    /// is returned only once, after the journal has reopened. Returns `None` if this server had applied none of the
-    /// lost commits. Commits that only appeared to be missing because of a lagging database replica do not count as
-    /// lost.
+    /// Returns the complete state that this server held before the database lost commits. The state becomes available
+    /// when the journal serves clients again, and is returned only once.
+    ///
+    /// Returns `None` if this server had applied none of the lost commits. A commit does not count as lost if it was
+    /// only missing from a lagging database replica.
     pub fn take_lost(&self) -> Option<Snapshot> {
         self.shared.applied().open().ok()?.lost.take()
     }
@@ -106,16 +108,17 @@ impl Journal {
         (replica.next(), replica.state.digest())
     }
 
-    /// Returns the revision of this server's copy of the state, and the number and tag of its last entry, even while
-    /// clients are not being served. Only for tests, which use it to tell histories apart after a database rollback.
+    /// Returns the revision of this server's copy of the state, and the row number and random tag of the last applied
+    /// log entry. Works even while the store is not serving clients. Only for tests, which use it to tell histories
+    /// apart after a database rollback.
     #[doc(hidden)]
     pub fn reached(&self) -> (Revision, Option<(u64, u64)>) {
         let replica = &self.shared.applied().replica;
         (replica.state.revision(), replica.last.map(|last| (last.at, last.tag)))
     }
 
-    /// Discards this server's change history, so that a watch from an earlier revision starts with a full list. Only
-    /// for tests of how readers handle a short history.
+    /// Discards this server's change history, so that a watch from an earlier revision starts with a full listing. Used
+    /// only to test how the consumers of watches handle missing history.
     #[doc(hidden)]
     pub fn forget_history(&self) {
         self.shared.applied().replica.state.forget_history();

@@ -12,15 +12,17 @@ use crate::{
     shared::random_u64,
 };
 
-/// Size of one piece, in bytes. It fits in a DynamoDB item with room to spare for the attribute names.
+/// Number of bytes stored in each row when data is split across rows. This fits in a DynamoDB item, with room to spare
+/// for the attribute names.
 const PIECE_BYTES: usize = 256 * 1024;
 
-/// In a snapshot row's number, this many low bits give the row's index within the snapshot. This limits the number of
-/// pieces in a snapshot.
+/// Number of low bits in a row number that hold the row's index within its snapshot. This limits the number of rows in
+/// one snapshot.
 const SNAPSHOT_BITS: u32 = 16;
 
-/// Encodes `commands` as log entries. Returns the entries that hold the pieces, and a final entry that makes the
-/// commands take effect. If the commands fit in one row, there are no pieces and the final entry holds the commands.
+/// Encodes `commands` as log entries. Commands that are too large for one row are split into pieces. Returns one entry
+/// per piece, and a final entry that makes the commands take effect. If the commands fit in one row, only the final
+/// entry is needed, and it holds the commands.
 ///
 /// A database rollback loses later entries first, so the final entry never survives without its pieces.
 pub(crate) fn entries(commands: Vec<Command>) -> (Vec<Entry>, Entry) {
@@ -34,33 +36,34 @@ pub(crate) fn entries(commands: Vec<Command>) -> (Vec<Entry>, Entry) {
     (pieces.collect(), Entry::PiecesComplete { of, length: bytes.len() })
 }
 
-/// Returns the number of the first row of the snapshot that covers all entries before `next`.
+/// Returns the first row number of a snapshot. The snapshot covers all log entries before entry `next`.
 pub(crate) fn first_snapshot_row(next: u64) -> u64 {
     next << SNAPSHOT_BITS
 }
 
-/// Returns the number of the first log entry after the snapshot that `row` belongs to.
+/// Returns the number of the first log entry that a snapshot does not cover. `row` is any row of that snapshot.
 pub(crate) fn entry_after(row: u64) -> u64 {
     row >> SNAPSHOT_BITS
 }
 
-/// Returns the first row number after the range that is reserved for the snapshot containing `row`.
+/// Returns the row number just past the end of a snapshot's reserved range of rows. `row` is any row of that snapshot.
 pub(crate) fn after_snapshot(row: u64) -> u64 {
     first_snapshot_row(entry_after(row) + 1)
 }
 
-/// Whether `row` is the first row of a snapshot, which holds its manifest.
+/// Returns whether `row` is the first row of a snapshot. The first row holds the snapshot's manifest.
 pub(crate) fn is_head(row: u64) -> bool {
     row.trailing_zeros() >= SNAPSHOT_BITS
 }
 
-/// The location of a snapshot's pieces.
+/// Describes which database rows hold a snapshot. Each row holds one piece of the snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct SnapshotManifest {
-    /// Row number of the first piece. The other pieces follow consecutively.
+    /// The number of the row that holds the first piece of the snapshot. The other pieces are in the rows that follow.
     first: u64,
     count: u64,
-    /// The tag that all pieces share.
+    /// A random number that the writer stores in every row of this snapshot. It distinguishes these rows from another
+    /// writer's rows.
     tag: u64,
 }
 
@@ -69,7 +72,8 @@ impl SnapshotManifest {
         SnapshotManifest { first, count: bytes.len().div_ceil(PIECE_BYTES) as u64, tag }
     }
 
-    /// Writes the pieces. Returns false if another server's pieces are already there.
+    /// Splits the snapshot `bytes` into pieces and writes one row per piece. Returns false if another server has
+    /// already written any of those rows.
     pub(crate) async fn write(
         self,
         bytes: &[u8],
@@ -85,7 +89,7 @@ impl SnapshotManifest {
         Ok(true)
     }
 
-    /// Reads and joins the pieces. Returns `None` if any piece is missing.
+    /// Reads the snapshot's rows and joins their contents. Returns `None` if any row is missing.
     pub(crate) async fn read(
         self,
         database: &Database,

@@ -1,9 +1,9 @@
-//! Distributes the changes of one state to many watches. Shared by all engines.
+//! Distributes changes in the store's state to many watches. All store engines use this module.
 //!
-//! An engine keeps a [`WatchHub`] under the same lock as its [`StoreState`]. It calls [`WatchHub::publish`] after
-//! applying commands, [`WatchHub::open`] for every new watch, and [`WatchHub::tick`] a few times per second. The hub
-//! never waits for a reader. If a reader falls too far behind, its watch is closed, and it opens a new one from the
-//! last revision that it saw.
+//! An engine keeps a [`WatchHub`] under the same lock as its [`StoreState`]. The engine calls [`WatchHub::publish`]
+//! after applying commands, [`WatchHub::open`] for every new watch, and [`WatchHub::tick`] a few times per second. None
+//! of these calls waits for a watch's consumer. If a consumer falls too far behind, its watch is closed. The consumer
+//! then opens a new watch from the last revision that it saw.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -29,11 +29,11 @@ pub struct WatchHub {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct SubscriptionId(u64);
 
-/// The hub's side of one watch. Dropping it closes the watch.
+/// The sending end of one watch, kept by the `WatchHub`. Dropping it closes the watch.
 struct Subscription {
     queue: Weak<Queue>,
     prefixes: Prefixes,
-    /// The revision up to which all changes have been queued for the reader.
+    /// The revision up to which all changes have been queued for this watch.
     delivered: Revision,
     stalled: bool,
 }
@@ -47,13 +47,13 @@ struct PrefixIndex {
 }
 
 impl WatchHub {
-    /// Creates a hub with no watches.
+    /// Creates a `WatchHub` with no watches.
     pub fn new() -> WatchHub {
         WatchHub::default()
     }
 
-    /// Delivers all changes since the last call. If they are no longer in the history, for example because a snapshot
-    /// was installed, closes every watch.
+    /// Delivers all changes since the last call. Closes every watch if those changes are no longer in the history, for
+    /// example because a snapshot was installed.
     pub fn publish(&mut self, state: &StoreState) {
         let since = std::mem::replace(&mut self.published, state.revision());
         if since == self.published || self.subscriptions.is_empty() {
@@ -65,9 +65,11 @@ impl WatchHub {
         }
     }
 
-    /// Opens a watch that starts with the changes after `from`. If `from` is `None` or is not in the history, the watch
-    /// starts with a full listing instead. If an engine's copy of the state can lag, the engine must catch up before
-    /// calling this, so that `state` includes `from` and every acknowledged commit.
+    /// Opens a watch that starts with the changes after revision `from`. If `from` is `None` or is not in the change
+    /// history, the watch starts with a full listing instead.
+    ///
+    /// `state` must include `from` and every acknowledged commit. A store engine whose copy of the state can lag must
+    /// therefore catch up before calling this.
     pub fn open(&mut self, state: &StoreState, prefixes: Vec<Key>, from: Option<Revision>) -> Box<dyn Watch> {
         self.publish(state);
         let prefixes = Prefixes::new(prefixes);
@@ -87,7 +89,8 @@ impl WatchHub {
     }
 
     /// Sends the latest revision to every watch that has not received it. Call this every
-    /// [`PROGRESS_INTERVAL`](crate::PROGRESS_INTERVAL), so that an idle reader can tell that its watch is not stalled.
+    /// [`PROGRESS_INTERVAL`](crate::PROGRESS_INTERVAL), so that consumers can distinguish an idle watch from a stalled
+    /// one.
     pub fn tick(&mut self) {
         let behind: Vec<SubscriptionId> =
             self.subscriptions.iter().filter(|(_, feed)| feed.is_behind(self.published)).map(|(id, _)| *id).collect();
@@ -96,13 +99,14 @@ impl WatchHub {
         }
     }
 
-    /// Closes every watch. Readers still receive the changes that are already queued.
+    /// Closes every watch. Consumers still receive the changes that are already queued.
     pub fn close_all(&mut self) {
         self.subscriptions.clear();
         self.index = PrefixIndex::default();
     }
 
-    /// Stalls every open watch: it stays open but receives nothing more. For testing readers.
+    /// Stalls every open watch: the watch stays open but receives nothing more. Used to test how consumers handle a
+    /// stalled watch.
     pub fn stall(&mut self) {
         self.subscriptions.values_mut().for_each(|feed| feed.stalled = true);
     }
@@ -151,7 +155,7 @@ impl Subscription {
         self.delivered < published || self.queue.strong_count() == 0
     }
 
-    /// Queues batches for the reader. Returns whether the watch is still open.
+    /// Queues batches of changes for the watch's consumer. Returns whether the watch is still open.
     fn push(&self, batches: Vec<Vec<Change>>) -> bool {
         self.queue.upgrade().is_some_and(|queue| self.stalled || queue.push(batches))
     }

@@ -1,8 +1,8 @@
 //! Cluster membership and authentication. A node belongs to the cluster if it knows the cluster secret.
 //!
-//! Every node derives two things from the secret: a certificate authority, which signs the certificate that the node
-//! generates at startup, and the key that signs API tokens. No other service is involved, the derived certificates
-//! never expire, and nothing is written to disk.
+//! Every node derives two things from the secret: a certificate authority, and the key that signs API tokens. At
+//! startup, the node generates a certificate and signs it with that authority. No other service is involved, the
+//! derived certificates never expire, and nothing is written to disk.
 
 pub mod access;
 pub mod authority;
@@ -37,12 +37,12 @@ pub struct Identity {
     node: String,
     /// The host names at which clients reach this node's API.
     names: Vec<String>,
-    /// The operator's own certificate files, used instead of the certificates derived from the secret.
+    /// Certificate files supplied by the operator. They replace the certificates derived from the secret.
     own: Option<CertificateFiles>,
     /// Whether peers and clients without the secret are accepted too.
     open: bool,
     now: RwLock<Arc<DerivedKeys>>,
-    /// Tracks which expiring API tokens have been warned about today.
+    /// Tracks today's warnings about API tokens that will soon expire.
     pub reminder: ExpiryReminder,
 }
 
@@ -53,7 +53,7 @@ pub struct DerivedKeys {
     pub secrets: Secrets,
     /// The TLS configurations for outgoing and incoming connections.
     pub tls: TlsConfigs,
-    /// When the operator's own certificate expires, in Unix seconds.
+    /// The expiry time of the certificate that the operator supplied, in Unix seconds.
     pub certificate_expires: Option<u64>,
     /// A hash of the operator's certificate files, used to detect changes.
     files_hash: u64,
@@ -81,7 +81,7 @@ impl Identity {
         Ok(Arc::new(Identity { node, names, own, open, now, reminder: ExpiryReminder::default() }))
     }
 
-    /// Returns whether nodes authenticate each other with the operator's own certificate authority.
+    /// Returns whether nodes authenticate each other with a certificate authority that the operator supplied.
     pub fn has_own_authority(&self) -> bool {
         self.own.as_ref().is_some_and(|own| own.ca.is_some())
     }
@@ -91,8 +91,8 @@ impl Identity {
         self.open
     }
 
-    /// Returns one key for each cluster secret. Each is used to encrypt the keyring, which holds the keys for sealed
-    /// secrets.
+    /// Returns one key for each cluster secret. These keys encrypt the keyring. The keyring in turn holds the keys that
+    /// encrypt sealed secrets.
     pub fn sealing_keys(&self) -> Vec<[u8; 32]> {
         self.now().secrets.sealing_keys()
     }

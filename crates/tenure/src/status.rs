@@ -31,7 +31,8 @@ pub struct NodeReport {
     pub session: SessionId,
     /// A sequence number within the session, used to detect reports that arrive out of order.
     pub number: u64,
-    /// Whether `flows` lists all of the node's flows. If so, the receiver forgets the node's other flows.
+    /// Whether `flows` lists all of the node's flows. If so, the receiving server discards this node's earlier reports
+    /// about any flows that are not listed.
     pub complete: bool,
     /// The node's CPU time. It is sent with full reports, if the operating system provides it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -49,9 +50,9 @@ pub struct FlowReport {
     pub token: Token,
     /// The stage of the flow's pipeline.
     pub stage: HolderStage,
-    /// The reason why the flow is not running, or a warning such as `quiet` if it is.
+    /// The reason why the flow is not running. For a running flow, this may hold a warning such as `quiet`.
     pub reason: Option<Reason>,
-    /// The most recent failure since the flow was granted to this node, even if the flow has recovered.
+    /// The most recent failure since the flow was assigned to this node, even if the flow has recovered.
     pub last_error: Option<Reason>,
     /// The flow's throughput and counters.
     pub rates: Rates,
@@ -77,7 +78,7 @@ pub struct Rates {
     pub committed: u64,
     /// Number of records rejected as invalid.
     pub rejected: u64,
-    /// Number of records dropped as duplicates, because their position was not above the committed one.
+    /// Number of records dropped as duplicates, because their position was not higher than the last committed position.
     pub repeated: u64,
     /// Number of records filtered out by the codec's `where`.
     #[serde(default, rename = "unwanted")]
@@ -95,7 +96,8 @@ pub struct FlowStatus {
     pub session: SessionId,
     /// When the report was received, by the receiver's clock.
     pub received_at: Moment,
-    /// When the current stage was first reported under the current token, by the receiver's clock.
+    /// The time at which the flow first reported its current stage with its current fencing token. Measured on the
+    /// receiving server's clock.
     pub since: Moment,
 }
 
@@ -119,8 +121,8 @@ struct LastNodeReport {
 }
 
 impl Statuses {
-    /// Records a node's report, and returns the flows whose stage, reason or token changed. A report that arrives out
-    /// of order is ignored. An entry for a flow is ignored if its token is lower than the token already known for that
+    /// Stores a node's status report, and returns the flows whose stage, reason or fencing token changed. A report that
+    /// arrives out of order is ignored. A flow's entry is ignored if a higher fencing token is already known for that
     /// flow.
     pub fn receive(&mut self, now: Moment, push: NodeReport) -> Vec<FlowId> {
         let NodeReport { node, session, number, complete, time, flows } = push;
@@ -153,8 +155,8 @@ impl Statuses {
         (!same).then_some(id)
     }
 
-    /// Whether a node has sent a report in this session, but none recently. A node that has never sent a report does
-    /// not count as silent, because this server may have only just started.
+    /// Returns whether a node has stopped sending status reports in this session. Returns false if no report has ever
+    /// arrived from the node, because this server may have only just started.
     pub fn is_silent(&self, node: &NodeName, session: SessionId, now: Moment) -> bool {
         self.nodes.get(node).is_some_and(|last| last.session == session && now.since(last.at) > MAX_REPORT_AGE)
     }

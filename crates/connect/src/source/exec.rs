@@ -88,8 +88,9 @@ impl ExecList {
     }
 }
 
-/// Starts a configured command without a shell, and writes the flow's `hello` to its standard input. Standard input
-/// stays open until the flow ends, so the command and its descendants can exit when they see it close.
+/// Starts a configured command without a shell, and writes the flow's `hello` message to the command's standard input.
+/// Standard input stays open until the flow ends. The command and its descendants can therefore treat the end of input
+/// as a signal to exit.
 pub(super) async fn open(
     list: Arc<ExecList>,
     name: &str,
@@ -101,7 +102,7 @@ pub(super) async fn open(
     begin(Feed::Running(Box::new(running)), script).await
 }
 
-/// A command as a source.
+/// A source that reads the output of a command.
 enum Feed {
     Running(Box<Running>),
     /// The command's output has ended, and its exit status is being collected.
@@ -173,8 +174,8 @@ impl Feed {
 
 struct Running {
     name: Box<str>,
-    /// The command's process group. It is declared before `child` so that it is killed first, before the child is
-    /// reaped and its process ID can be reused.
+    /// The command's process group. This field is declared before `child` so that it is dropped first. The group is
+    /// then killed before the child is reaped, while the child's process ID cannot yet be reused.
     group: Group,
     child: Child,
     stdin: Option<ChildStdin>,
@@ -206,8 +207,8 @@ impl Running {
         .map(|read| read.unwrap_or(false))
     }
 
-    /// Flushes the queued input. A write error is ignored: the command has closed its input, and its output or exit
-    /// status will explain more.
+    /// Flushes the input that is queued for the command. A write error means that the command has closed its standard
+    /// input. The error is ignored, because the command's output or exit status is more informative.
     fn poll_said(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if let (Some(stdin), false) = (&mut self.stdin, self.out.is_empty())
             && ready!(poll_send(stdin, cx, &mut self.out)).is_err()
@@ -217,8 +218,8 @@ impl Running {
         Poll::Ready(())
     }
 
-    /// Drains standard error so that it never blocks the command. Logs each line, and keeps the last bytes for the
-    /// reason.
+    /// Drains the command's standard error, so that the command never blocks on writing to it. Logs each line, and
+    /// keeps the last bytes to quote if the command ends.
     fn drain_stderr(&mut self, cx: &mut Context<'_>) {
         while let Some(stderr) = &mut self.stderr {
             let (stderr_text, name, secrets) = (&mut self.stderr_tail, &self.name, &self.secrets);
@@ -238,8 +239,8 @@ impl Running {
         }
     }
 
-    /// Sends SIGTERM and gives the command and its descendants time to clean up, for example to remove a lock file.
-    /// They count as finished once no process holds the output pipes open.
+    /// Sends SIGTERM and gives the command and its descendants time to clean up, for example to remove a lock file. The
+    /// wait ends early once the command has exited and no descendant holds the output pipes open.
     async fn terminate(mut self: Box<Self>) {
         drop(self.stdin.take());
         self.group.signal(Signal::TERM);
@@ -269,7 +270,8 @@ impl Running {
                 if self.stderr.is_some() { Poll::Pending } else { Poll::Ready(()) }
             }),
         );
-        // A descendant may keep the pipe open, so use whatever has arrived by the timeout.
+        // Ignore a timeout here, and use the error output that has arrived so far. A descendant of the command may keep
+        // the pipe open.
         let _late = drained.await;
         let exit = timeout(EXIT_TIMEOUT, self.child.wait()).await;
         self.group.kill();
@@ -298,7 +300,7 @@ struct Group(Option<Pid>);
 impl Group {
     fn signal(&self, signal: Signal) {
         if let Some(group) = self.0 {
-            // An error means that the group has no processes left.
+            // The error can be ignored, because it means that the group has no processes left to signal.
             let _gone = kill_process_group(group, signal);
         }
     }

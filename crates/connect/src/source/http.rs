@@ -119,8 +119,9 @@ impl<'d> Get<'d> {
                 )));
             }
         };
-        // A proxy may end a stream cleanly in the middle of a line, so a clean end alone does not prove that the last
-        // line is complete.
+        // Treat the last line as complete only if the body has a `Content-Length`, or is a polled response with a
+        // `Transfer-Encoding`. A clean end of stream is not enough, because a proxy may end a stream cleanly in the
+        // middle of a line.
         let is_complete = header(CONTENT_LENGTH).is_some() || is_polled && header(TRANSFER_ENCODING).is_some();
         let (end, place) = (if is_complete { End::Record } else { End::Closed }, request::shown(&self.http.url));
         let is_unchanged = head.status == StatusCode::NOT_MODIFIED;

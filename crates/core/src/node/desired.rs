@@ -1,5 +1,5 @@
-//! Derives what a node should be doing with a flow. This depends only on the node's session and on the flow's inbox
-//! order, which tells the node to run, hand over or stop the flow.
+//! Derives what a node should be doing with a flow. This depends only on the node's session and on the flow's
+//! `InboxOrder`. An `InboxOrder` is a store entry that tells the node to run, hand over or stop the flow.
 
 use std::sync::Arc;
 
@@ -10,8 +10,8 @@ use crate::{
     record::{InboxOrder, Outcome, Phase, Purpose},
 };
 
-/// The stage that a flow should be in on this node. Most variants carry the inbox order that requires the stage, and
-/// the order's revision.
+/// The stage that a flow should be in on this node. Most variants carry the inbox entry that requested the stage, and
+/// that entry's revision.
 pub(super) enum DesiredStage {
     /// The flow is not, or no longer, assigned to this node.
     Nothing {
@@ -25,7 +25,7 @@ pub(super) enum DesiredStage {
 }
 
 impl NodeMachine {
-    /// Returns the flow's inbox order, if this node is supposed to run the flow or hand it over.
+    /// Returns the flow's entry in this node's inbox, if this node is supposed to run the flow or hand it over.
     pub fn held(&self, flow: &FlowId) -> Option<Arc<InboxOrder>> {
         match self.desired_stage(flow) {
             DesiredStage::Run(order, _) | DesiredStage::HandOver(order, _) => Some(order),
@@ -56,21 +56,22 @@ impl NodeMachine {
     }
 }
 
-/// Returns true if both inbox orders would run the same pipeline, so that no restart is needed. Fields that affect only
-/// placement and monitoring are ignored.
+/// Returns true if the inbox entries `a` and `b` describe the same pipeline, so that no restart is needed. Fields that
+/// affect only placement and monitoring are ignored.
 pub(super) fn same_content(a: &InboxOrder, b: &InboxOrder) -> bool {
     (a.flow.restarts, a.flow.origin) == (b.flow.restarts, b.flow.origin)
         && is_strict(a) == is_strict(b)
         && a.flow.document.same_pipeline(&b.flow.document)
 }
 
-/// Returns true if a flow that could not continue under the inbox order `then` should be retried under the order `now`.
-/// This is the case if the pipeline's configuration or the assignment's epoch has changed.
+/// Returns true if a flow that could not continue should be retried. `then` is the flow's inbox entry at the time of
+/// the failure, and `now` is the current entry. A retry is allowed if the pipeline's configuration or the assignment's
+/// epoch differs between the two.
 pub(super) fn allows_retry(then: &InboxOrder, now: &InboxOrder) -> bool {
     !same_content(then, now) || !then.assignment.token.same_owner(now.assignment.token)
 }
 
-/// Returns true if the flow must stop while its node's session is unconfirmed.
+/// Returns true if the flow must stop when its node cannot confirm that its session is still valid.
 pub(super) fn is_strict(order: &InboxOrder) -> bool {
     stops_on_lease_loss(&order.flow.document)
 }

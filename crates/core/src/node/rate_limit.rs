@@ -10,9 +10,11 @@ use crate::{id::FlowId, moment::Moment};
 pub struct StartLimit {
     per_second: u32,
     milli_tokens: u64,
-    /// A second token bucket, which limits the actual starts. When an updated flow leaves the queue, it first stops its
-    /// old pipeline, and starts the new one once the old one has exited. If the sink is slow, many old pipelines exit
-    /// together, and without this bucket their flows would all start at once.
+    /// A second token bucket, which limits the rate at which pipelines actually start. The first bucket only limits the
+    /// rate at which flows leave the queue.
+    ///
+    /// An updated flow leaves the queue, stops its old pipeline, and then starts a new one. If the sink is slow, many
+    /// old pipelines exit together. Without this bucket, their replacements would all start at once.
     milli_starts: u64,
     filled: Moment,
     queue: VecDeque<FlowId>,
@@ -20,9 +22,9 @@ pub struct StartLimit {
     waiting: BTreeSet<FlowId>,
 }
 
-/// The capacity of each bucket, expressed as the time that it takes to fill, in milliseconds.
+/// The capacity of each token bucket, given as the number of milliseconds needed to fill it.
 const BURST_MS: u64 = 100;
-/// The cost of one start, in thousandths of a token.
+/// The cost of starting one flow: one token from the rate limiter's bucket, counted in thousandths.
 const START_COST: u64 = 1000;
 
 impl StartLimit {
@@ -40,8 +42,8 @@ impl StartLimit {
         }
     }
 
-    /// Dequeues the next flow if the rate limit allows a start now. No token is used until `spend` is called, so a flow
-    /// that no longer needs to start does not delay the others.
+    /// Dequeues the next flow if the rate limit allows a start now. The flow counts against the limit only when `spend`
+    /// is called. A flow that no longer needs to start therefore does not delay the others.
     pub fn take(&mut self, now: Moment) -> Option<FlowId> {
         if !self.allows_start(now) || self.milli_tokens < START_COST {
             return None;
@@ -51,7 +53,8 @@ impl StartLimit {
         Some(flow)
     }
 
-    /// Returns true if a flow that left the queue earlier, to stop its old pipeline, may start now.
+    /// Returns true if the rate limit allows an updated flow to start its new pipeline now. An updated flow has already
+    /// left the queue, but had to wait for its old pipeline to stop.
     pub fn allows_start(&mut self, now: Moment) -> bool {
         self.fill(now);
         self.milli_starts >= START_COST
@@ -62,7 +65,7 @@ impl StartLimit {
         self.milli_starts = self.milli_starts.saturating_sub(START_COST);
     }
 
-    /// Uses up a token for the flow that `take` last returned.
+    /// Takes one token from the rate limiter's bucket, for the flow that `take` last returned.
     pub fn spend(&mut self) {
         self.milli_tokens = self.milli_tokens.saturating_sub(START_COST);
     }

@@ -22,7 +22,7 @@ impl ClusterBench {
         ClusterBench { cluster, store, other, start: tokio::time::Instant::now() }
     }
 
-    /// One server. The first handle is a remote client, and the second is the server's own.
+    /// Starts one server. The first store handle is a remote client, and the second is the server's local handle.
     async fn single() -> ClusterBench {
         let cluster = Cluster::of(1).await;
         let addrs = vec![cluster.servers[0].addr().to_owned()];
@@ -31,7 +31,8 @@ impl ClusterBench {
         ClusterBench::new(cluster, Arc::new(remote), own)
     }
 
-    /// Three servers. The first handle is a follower, which forwards requests, and the second is the leader.
+    /// Starts three servers. The first store handle belongs to a follower, which forwards requests. The second belongs
+    /// to the leader.
     async fn three() -> ClusterBench {
         let cluster = Cluster::of(3).await;
         let leader = cluster.leader().await;
@@ -39,7 +40,8 @@ impl ClusterBench {
         ClusterBench::new(cluster, store, other)
     }
 
-    /// Three servers. The first handle is a remote client of all three, and the second is a follower.
+    /// Starts three servers. The first store handle is a remote client of all three, and the second belongs to a
+    /// follower.
     async fn remote() -> ClusterBench {
         let cluster = Cluster::of(3).await;
         let addrs = cluster.servers.iter().map(|server| server.addr().to_owned()).collect();
@@ -73,8 +75,8 @@ impl Bench for ClusterBench {
     fn compact(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             for server in &self.cluster.servers {
-                // Read first to bring the server up to date. Otherwise it could apply more entries after its history is
-                // discarded, and those would remain in the history.
+                // Read first, so that the server applies all pending log entries. Entries applied after
+                // `forget_history` would stay in the history.
                 server.store().read(vec![]).await.expect("a read");
                 server.forget_history();
             }
@@ -116,7 +118,8 @@ impl Bench for GateBench {
         Duration::from_millis(200)
     }
 
-    /// Sleeps and then advances the memory store's clock, which otherwise stands still while requests are in flight.
+    /// Sleeps and then advances the in-memory store's clock. That clock is manual, so it does not advance during
+    /// requests.
     fn pass(&self, time: Duration) -> BoxFuture<'_, ()> {
         Box::pin(async move {
             tokio::time::sleep(time).await;

@@ -11,11 +11,11 @@ use tokio::sync::watch;
 
 use super::{WAIT_TIMEOUT, free_addr};
 
-/// The state that the test gates share.
+/// The state shared by the test servers. Each server is a `Gate` that serves the same in-memory store.
 pub(crate) struct Gated {
     pub(crate) memory: Memory,
     pub(crate) cluster: watch::Sender<u128>,
-    /// Total number of new-data notifications that the gates have received.
+    /// Total number of times that the test servers were notified of new data in the store.
     notifications: watch::Sender<usize>,
     names: Arc<Mutex<BTreeMap<String, String>>>,
 }
@@ -32,7 +32,7 @@ impl Default for Gated {
 }
 
 impl Gated {
-    /// Opens another gate on a free address.
+    /// Starts another test server on a free address.
     pub(crate) async fn open(&self) -> (String, OpenGate) {
         let addr = free_addr();
         let gate = self.open_at(&addr).await;
@@ -52,13 +52,13 @@ impl Gated {
         gate.open(TcpTransport.listen(addr).await.expect("the address is free"))
     }
 
-    /// Closes a gate and removes it from the server list.
+    /// Shuts down a test server and removes it from the server list.
     pub(crate) async fn close(&self, (addr, gate): (String, OpenGate)) {
         gate.close().await;
         self.names(|names| names.remove(&addr));
     }
 
-    /// Waits until the gates have received `count` notifications in total.
+    /// Waits until the test servers have received a total of `count` notifications that the store has new data.
     pub(crate) async fn wait_for_notifications(&self, count: usize) {
         let mut notifications = self.notifications.subscribe();
         let notifications =

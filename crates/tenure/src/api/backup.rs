@@ -26,7 +26,7 @@ pub trait BackupBackend: Send + Sync {
     /// Creates the records that do not exist yet. Safe to retry after any error.
     fn import(&self, request: ImportRequest) -> BoxFuture<'_, Result<ImportView, BackendError>>;
 
-    /// Clears the record of a data loss in the store. Returns false if there was no such record.
+    /// Clears the marker which says that the store has lost data. Returns false if the marker was not set.
     fn acknowledge_loss(&self) -> BoxFuture<'_, Result<bool, BackendError>>;
 }
 

@@ -32,7 +32,7 @@ Run `tenure schema catalog` for the schema of a catalog document.";
 
 /// Maximum time to wait for a catalog read. A read takes at most a minute, and may be queued behind another one.
 const READ_TIMEOUT: Duration = Duration::from_secs(150);
-/// Stop waiting for a catalog's new flows if none is created for this long.
+/// How long to wait for a catalog to create its next flow before giving up.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 

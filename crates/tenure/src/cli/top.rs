@@ -22,8 +22,8 @@ use crate::api::views::{ClusterView, FlowLine, FlowPage, NodePage};
 
 /// The width and height to assume if the terminal does not report its size.
 const DEFAULT_TERMINAL_SIZE: (usize, usize) = (80, 24);
-/// Interval between full reloads of all flows, which are needed because incremental updates do not include rates and
-/// ages. On a slow connection, the interval grows to `FULL_RELOAD_FACTOR` times the duration of the last reload.
+/// Interval between full reloads of all flows. Full reloads are needed because incremental updates do not include rates
+/// and ages. On a slow connection, the interval grows to `FULL_RELOAD_FACTOR` times the duration of the last reload.
 const FULL_RELOAD_INTERVAL: Duration = Duration::from_secs(10);
 const FULL_RELOAD_FACTOR: u32 = 60;
 /// If a response takes longer than this, the screen is marked as stale.
@@ -106,8 +106,8 @@ impl Top {
     }
 }
 
-/// Draws the lines. If colour is off, the colour codes are removed from each line. Filtering the whole output stream
-/// would also remove the escape codes that move the cursor.
+/// Draws the lines. If colour is off, the colour codes are removed from each line. They cannot be filtered from the
+/// whole output stream, because that would also remove the escape codes that move the cursor.
 fn draw(mut lines: Vec<String>, painter: &mut Painter, size: (usize, usize)) -> io::Result<()> {
     let mut out = io::stdout();
     if AutoStream::choice(&out) == ColorChoice::Never {

@@ -16,7 +16,8 @@ const MIN_SECRET_LENGTH: usize = 32;
 /// Advice on generating a strong secret, appended to errors.
 const REMEDY: &str = "generate one with `openssl rand -hex 32`";
 
-/// The cluster secret, or several during a rotation. A node signs with the first and accepts all of them.
+/// The cluster secrets. There is normally one, and several during a rotation. A node signs with the first secret and
+/// accepts all of them.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Secrets(Vec<String>);
 
@@ -44,8 +45,8 @@ impl Secrets {
         self.0.iter().map(String::as_bytes)
     }
 
-    /// Returns one key for each cluster secret. Each is used to encrypt the keyring, which holds the keys for sealed
-    /// secrets.
+    /// Returns one key for each cluster secret. These keys encrypt the keyring. The keyring in turn holds the keys that
+    /// encrypt sealed secrets.
     pub fn sealing_keys(&self) -> Vec<[u8; 32]> {
         self.iter().filter_map(|secret| super::authority::derive(secret, "sealing").ok()).collect()
     }
@@ -65,7 +66,7 @@ impl fmt::Debug for Secrets {
 /// The source of the cluster secret.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum SecretSource {
-    /// The environment variable, which cannot change while the process runs.
+    /// The secrets from the environment variable. They cannot change while the process runs.
     Variable(Secrets),
     /// A file, which may change while the process runs.
     File(PathBuf),

@@ -11,7 +11,7 @@ use super::{
 /// A flow's state as reported by the cluster.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct ReportedFlowState {
-    /// The first two parts (lineage and epoch) of the holder's fencing token, or `None` if the flow never had a holder.
+    /// The first two parts of the holder's fencing token, `(lineage, epoch)`. `None` if the flow never had a holder.
     pub owner: Option<(i64, i64)>,
     /// Whether the flow is running, which means that its holder has claimed the fence.
     pub running: bool,
@@ -20,11 +20,11 @@ pub struct ReportedFlowState {
 /// The flow states that the cluster reported before and after the sink was read.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct KnownCluster {
-    /// The states before the sink was read. A flow that is running in these states had claimed its fence before the
-    /// read.
+    /// The flow states from before the sink was read. If a flow is running here, its holder claimed the fence before
+    /// the read.
     pub before: BTreeMap<String, ReportedFlowState>,
-    /// The states after the sink was read. These states reflect the assignment of every holder that claimed a fence
-    /// during the read.
+    /// The flow states from after the sink was read. If a node claimed a fence during the read, its assignment is
+    /// already included here.
     pub after: BTreeMap<String, ReportedFlowState>,
 }
 
@@ -60,8 +60,8 @@ fn them(number: usize) -> &'static str {
     if number == 1 { "it" } else { "them" }
 }
 
-/// Compares the fence rows with the flow states reported by the cluster. The `documented` flows are known to write to
-/// this sink.
+/// Compares the fence rows with the flow states reported by the cluster. `documented` lists the flows whose documents
+/// show that they write to this sink.
 pub fn compare_with_cluster(cluster: &KnownCluster, documented: &BTreeSet<&str>, fences: &Fences) -> Vec<Finding> {
     let mut found = Vec::new();
     for (flow, fence) in fences {

@@ -1,6 +1,6 @@
-//! Tests a newly bootstrapped cluster whose sinks hold higher fencing tokens than the cluster issues. A token starts
-//! with the cluster's bootstrap time (its lineage), so this happens if the new cluster's clock is behind or the old
-//! cluster's clock was ahead.
+//! Tests a new cluster that writes to sinks which hold higher fencing tokens from an old cluster. The first part of a
+//! token is the time at which its cluster was bootstrapped. The old tokens can therefore be higher if the new cluster's
+//! clock is behind, or if the old cluster's clock was ahead.
 
 use std::{
     path::Path,

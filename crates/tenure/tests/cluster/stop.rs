@@ -19,7 +19,8 @@ use crate::support::cluster::{Bed, OBSERVATION_PERIOD, TIMEOUT, figure, until};
 
 /// The URL of an unreachable database.
 const UNREACHABLE_URL: &str = "postgres://nobody@127.0.0.1:1/nothing";
-/// Time for which the sink is watched after the response. It is far longer than any write could remain in flight.
+/// How long the test checks the sink for new rows after a stop request has succeeded. This is far longer than any write
+/// could remain in flight.
 const SINK_WATCH_PERIOD: Duration = Duration::from_secs(8);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -108,8 +109,8 @@ fn document_into(bed: &Bed, flow: &FlowInfo, secret: &Path) -> Value {
     document
 }
 
-/// After a wrong sink address has been fixed, stopping the flow must not require reaching the wrong address. This holds
-/// for the holder that saw the change and for any node that takes over from it.
+/// The user corrects a flow's wrong sink address. Stopping the flow must then succeed without a connection to the wrong
+/// address. The test checks this on the original holder, and again after a failover.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_flow_whose_sink_was_wrong_at_first_is_stopped_like_any_other() {
     let mut bed = Bed::new(3, 0, &FeedPlan::new(2)).await;
@@ -125,7 +126,7 @@ async fn a_flow_whose_sink_was_wrong_at_first_is_stopped_like_any_other() {
     }
     bed.even().await;
     is_stopped(&mut bed, 0).await;
-    // Give the holder time to record that the old sink no longer needs fencing, which it does in the background.
+    // Wait for the holder to record that the old sink no longer needs fencing. The holder does this in the background.
     sleep(OBSERVATION_PERIOD).await;
     let flow = bed.flows().await.remove(bed.server.name(1)).expect("the flow");
     let holder = flow.node.as_deref().and_then(|name| bed.fleet.number(name)).expect("a holder");
@@ -183,8 +184,8 @@ async fn running(bed: &mut Bed) -> Vec<FlowInfo> {
     bed.flows().await.into_values().filter(|flow| flow.desired == "run" && flow.state == "running").collect()
 }
 
-/// Stops a flow through a node that is not its holder, records its row count in `stopped`, and returns how long the
-/// request took.
+/// Stops a flow by sending the request to a node other than the holder. Records the flow's row count in `stopped`, and
+/// returns how long the request took.
 async fn stop(
     bed: &mut Bed,
     flow: &FlowInfo,

@@ -20,11 +20,12 @@ use crate::support::{
     partner::Partner,
 };
 
-/// Number of feeds that the catalog lists. The transfer sends one more feed.
+/// Number of feeds that the catalog lists. The test has one additional feed, which the dataspace transfer sends.
 const LISTED: usize = 11;
 const TRANSFER: &str = "dps.transfer";
 
-/// Starts three servers that advertise to the director. Returns them with their signaling URLs.
+/// Starts three servers that advertise to the director. Returns the servers, and the URLs at which they accept requests
+/// from a dataspace control plane.
 async fn start_nodes(dir: &Path, feeds: &FeedServer, director: &str) -> (Fleet, Vec<String>) {
     let (mut fleet, mut ports) = (Fleet::new(Path::new(TENURE), dir).unwrap(), Ports::new().unwrap());
     let mut signaling = Vec::new();
@@ -59,8 +60,8 @@ async fn apply_catalog(api: &Api, dir: &Path, feeds: &FeedServer) {
     api.call(Method::PUT, "/v1/catalogs/feeds", Some(("application/json", catalog.to_string()))).await.unwrap();
 }
 
-/// Waits until all flows run on exactly these nodes. Returns the node that holds the transfer, and all of that node's
-/// flows.
+/// Waits until all flows are running, and `nodes` is exactly the set of their holders. Returns the node that holds the
+/// transfer's flow, and the IDs of all flows on that node.
 async fn running_on(fleet: &Fleet, nodes: &[usize]) -> (usize, Vec<String>) {
     let names = BTreeSet::from_iter(nodes.iter().map(|node| fleet.name(*node).to_owned()));
     let found = std::cell::OnceCell::new();
@@ -116,7 +117,7 @@ async fn a_killed_node_costs_a_catalog_and_a_transfer_no_record_and_the_director
     until("every record is stored", TIMEOUT, async || balance().lost == 0).await;
     assert!(balance().is_even(), "each record is stored once: {}", balance());
     until("the last record is posted", TIMEOUT, async || receiver.numbers("data").contains(&last)).await;
-    // A transfer delivers at least once.
+    // Compare as sets, because a transfer delivers at least once and may send duplicates.
     assert_eq!(BTreeSet::from_iter(receiver.numbers("data")), BTreeSet::from_iter(1..=last));
     assert_eq!(signal(survivors[0], "transfer/terminate", json!({ "messageId": "2" })).await, "TERMINATED");
 }

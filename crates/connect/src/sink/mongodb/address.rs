@@ -30,7 +30,7 @@ const SYSTEM_BUNDLES: [&str; 4] = [
 ];
 
 const NO_DATABASE: &str = "no database is named in the URL; write mongodb://HOST/DATABASE, with any options after it, \
-                           and add authSource=admin if the user was created in the admin database";
+    and add authSource=admin if the user was created in the admin database";
 const NO_IAM: &str = "authMechanism=MONGODB-AWS (IAM) is not supported; create a database user with a password, write \
     mongodb://USER:PASSWORD@HOST/DATABASE, and remove authMechanism and authSource=$external";
 
@@ -60,8 +60,8 @@ impl MongoDbClient {
         options.app_name = Some(application_name[..application_name.floor_char_boundary(128)].to_owned());
         options.server_selection_timeout.get_or_insert(RESPONSE_TIMEOUT);
         // These settings override the connection string. Majority reads and writes are required, because a write that
-        // has reached only a minority of the replica set can be rolled back. The driver must not retry writes, because
-        // the committer does.
+        // has reached only a minority of the replica set can be rolled back. The driver's write retries are disabled,
+        // because Tenure retries failed commits itself.
         options.write_concern = Some(WriteConcern::majority());
         options.read_concern = Some(ReadConcern::majority());
         options.selection_criteria = Some(ReadPreference::Primary.into());
@@ -96,7 +96,8 @@ pub(crate) async fn parse_url(url: &str) -> Result<ClientOptions, Reason> {
         Ok(options) => return Ok(with_system_authorities(options)),
         Err(error) => error,
     };
-    // The driver's error quotes the text that it cannot parse, and that text may be part of the password.
+    // Extract the credentials so that they can be kept out of error messages. The driver's error quotes the text that
+    // it cannot parse, which may be part of the password.
     let user = rest.rsplit_once('@').map_or("", |(user, _)| user);
     let password = user.split_once(':').map_or("", |(_, password)| password);
     if user.contains(['/', '?', '#', '@', '[', ']']) || password.contains(':') {
@@ -111,7 +112,7 @@ pub(crate) async fn parse_url(url: &str) -> Result<ClientOptions, Reason> {
     Err(Reason { code, ..unusable(message) })
 }
 
-/// Returns the connection string without the ignored options.
+/// Returns the connection string without the options listed in `IGNORED_OPTIONS`.
 fn supported_options(url: &str) -> Result<String, Reason> {
     let Some((address, options)) = url.split_once('?') else { return Ok(url.to_owned()) };
     let mut kept = Vec::new();
@@ -127,8 +128,9 @@ fn supported_options(url: &str) -> Result<String, Reason> {
     Ok(format!("{address}?{}", kept.join("&")))
 }
 
-/// Sets the system's CA bundle as the CA file, unless the URL names one. The driver accepts certificate authorities
-/// only as a single file. On a system without a bundle, it uses its built-in copy of Mozilla's list.
+/// Sets the system's CA bundle as the CA file, unless the URL already names a CA file. The MongoDB driver accepts
+/// certificate authorities only as a single file. If the system has no bundle, the driver uses its built-in copy of
+/// Mozilla's list.
 fn with_system_authorities(mut options: ClientOptions) -> ClientOptions {
     if let Some(Tls::Enabled(tls)) = &mut options.tls
         && tls.ca_file_path.is_none()

@@ -34,10 +34,12 @@ fn stored(row: &Row<'_>) -> rusqlite::Result<StoredFence> {
     })
 }
 
-/// Raises the fence to the grant's token.
+/// Raises the fence to the fencing token in `grant`.
 ///
-/// The stored position is discarded if the grant has a higher origin, which means that the flow was restarted from the
-/// beginning. It is also discarded, and the origin is incremented, if the position scope (`about`) has changed.
+/// The fence row's `origin` counts how often the flow's position was reset. The stored position is discarded in two
+/// cases:
+/// - `grant` has a higher `origin`, which means that the flow was restarted from the beginning.
+/// - The position now applies to a different table or record field (`about`). This also increments `origin`.
 pub(super) fn claim(
     db: &Connection,
     grant: &Grant,

@@ -1,5 +1,5 @@
-//! Decides a catalog's next commit. The order of priority is new flows, flows handed over from other catalogs, changes,
-//! and removals.
+//! Decides what to write to the store next for a catalog. New flows come first, then flows taken over from other
+//! catalogs, then changed flows, and finally removals.
 
 use serde::Serialize;
 
@@ -16,8 +16,8 @@ use crate::{
     id::FlowId,
 };
 
-/// Maximum number of flows in one commit. A commit also takes no more flows once it has reached `MAX_COMMIT_BYTES`, so
-/// that it still fits into a transaction even if its last record has the maximum size.
+/// Maximum number of flows in one commit. A commit is also full once its size reaches `MAX_COMMIT_BYTES`. That limit is
+/// low enough for the commit to fit into a transaction, even if the last flow added has the maximum size.
 const MAX_COMMIT_FLOWS: usize = 64;
 const MAX_COMMIT_BYTES: usize = 256 * 1024;
 
@@ -27,7 +27,8 @@ impl Reader {
         if case.catalog.value.forget {
             return Some(self.tear_down(case));
         }
-        // The latest read failed, so the changes from an earlier read may be out of date.
+        // Write nothing unless the latest read of the catalog succeeded. Changes computed from an earlier read may be
+        // out of date.
         if !self.is_current() {
             return None;
         }
@@ -65,8 +66,8 @@ impl Reader {
         let mut there = Vec::new();
         let absent = self.survey.new.values().filter(|document| match state.flows.get(&document.id) {
             Some(flow) => {
-                // A flow that is being removed stays in `survey.new`, so that it is created again once the removal is
-                // complete.
+                // If the existing flow is being removed, keep it in the list of flows to create (`survey.new`). It is
+                // then created again once the removal is complete.
                 there.extend((!flow.value.forget).then(|| document.id.clone()));
                 false
             }
@@ -90,11 +91,13 @@ impl Reader {
         writable(state, due)
     }
 
-    /// Returns the document to write now for a changed row, or `None` if the change has to wait.
+    /// Returns the flow document to write now for a catalog row that has changed. Returns `None` if the change has to
+    /// wait.
     fn due<'a>(&self, case: CatalogCase<'a>, wave: Option<&Wave>, new: &'a Document) -> Option<&'a Document> {
         let flow = &case.known.state.flows[&new.id].value;
         if !is_kept_by(flow, &self.owner) {
-            // Adopt the flow unchanged first. The change is then applied like any other.
+            // This catalog does not own the flow yet. First take ownership without changing the flow's document. The
+            // row's change is applied in a later commit.
             return Some(&flow.document);
         }
         let is_due = !interrupts(&flow.document, new)
@@ -105,8 +108,9 @@ impl Reader {
 
     fn shift_hours(&mut self, CatalogCase { now, catalog, .. }: CatalogCase<'_>, sync: &mut CatalogSync) {
         if sync.removed.is_empty() || now.since(self.hour_at) >= BUCKET_PERIOD {
-            // While removals are waiting for approval, do not let earlier removals expire from the 24-hour count.
-            // Otherwise the waiting removals would eventually go ahead without approval.
+            // Flow removals are counted over 24 hours, and need approval if there are too many. Do not let old removals
+            // expire from that count while new ones await approval. Otherwise the count would fall, and the new
+            // removals would go ahead unapproved.
             if self.removals.held(sync, catalog.value.document.removals).is_none() {
                 removals::shift(&mut sync.removed);
             }

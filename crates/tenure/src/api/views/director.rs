@@ -42,7 +42,7 @@ pub struct AdsView {
 pub struct AdView {
     /// The service's name.
     pub name: String,
-    /// The URL that clients are redirected to, or `None` if only a downtime is known for the service.
+    /// The URL that clients are redirected to. `None` if the director knows the service only from a declared downtime.
     pub url: Option<BaseUrl>,
     /// The path prefixes that the service serves.
     pub serves: Vec<String>,

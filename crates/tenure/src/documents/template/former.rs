@@ -1,6 +1,9 @@
-//! Computes the flow that release 0.2.0 built from a row. That release read `007` in YAML as 7, and left `101.0` in CSV
-//! unchanged, so the same row may now produce a different flow ID or table name. A position is tied to both, so a flow
-//! that already runs under the old ID and table name keeps them.
+//! Computes the flow that release 0.2.0 built from a catalog row. That release parsed some values differently: it read
+//! `007` in YAML as 7, and left `101.0` in CSV unchanged. The same row may therefore now produce a different flow ID or
+//! table name.
+//!
+//! A flow's stored position is tied to its ID and its table name. An existing flow therefore keeps its old ID and table
+//! name.
 
 use serde_json::{Value, value::RawValue};
 use tenure_core::{catalog::RowFormat, flow::Document};

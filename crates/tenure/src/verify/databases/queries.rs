@@ -6,8 +6,8 @@ use super::super::{rows::Run, target::CheckedTable};
 pub(super) const FENCE_COLUMNS: [&str; 8] =
     ["lineage", "epoch", "attempt", "holder", "seq", "nonce", "position", "origin"];
 
-/// Returns the query for all fence rows, including the table and field that each row's position refers to. `age` is the
-/// database-specific expression for the seconds since a row last changed.
+/// Returns the query for all fence rows. The result includes the table and the record field that each flow's position
+/// applies to. `age` is the database-specific SQL expression for the seconds since a row last changed.
 pub(super) fn fences(age: &str) -> String {
     format!("SELECT flow, {}, {age}, about FROM tenure_flow_fence", FENCE_COLUMNS.join(", "))
 }
@@ -16,8 +16,8 @@ pub(super) fn fences(age: &str) -> String {
 pub(super) const COUNT_REJECTED: &str =
     "SELECT flow, count(*), count(*) FILTER (WHERE length > length(raw)) FROM tenure_rejected GROUP BY flow";
 
-/// Returns the query for the entire audit trail. In each result row, the column `flow` is followed by the old values of
-/// the fence row and then by the new values.
+/// Returns the query for the entire audit trail of fence changes. Each result row has the column `flow`, then the fence
+/// row's old values, then its new values.
 pub(super) fn trail() -> String {
     let was = FENCE_COLUMNS.map(|column| format!("was_{column}"));
     format!("SELECT id, op, flow, {}, {} FROM tenure_fence_audit ORDER BY id", was.join(", "), FENCE_COLUMNS.join(", "))
@@ -28,10 +28,11 @@ pub(super) fn quoted(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\""))
 }
 
-/// Returns the query that summarises a table's rows as runs of consecutive sequence numbers. `group` is an expression
-/// for the text that identifies a flow, and `number` is an expression for the sequence number or NULL.
+/// Returns the query that summarises a table's rows as runs of consecutive sequence numbers. `group` is the SQL
+/// expression that identifies a row's flow, as text. `number` is the SQL expression for the row's sequence number,
+/// which may be NULL.
 ///
-/// Consecutive numbers all differ from their row number by the same amount, so grouping by that difference yields the
+/// Within a run, the sequence number minus the row number is constant. Grouping by that difference therefore yields the
 /// runs. If the sequence is not declared gapless, all of a flow's numbers form one run. The database does the sorting,
 /// and the size of the result depends only on the number of gaps.
 pub(super) fn runs(table: &CheckedTable, from: &str, group: &str, number: &str) -> String {
