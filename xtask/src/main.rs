@@ -130,8 +130,8 @@ fn test(tier: Tier, left_out: &mut Vec<String>) -> Result<(), Failed> {
     selection.run(|| Ok(()))
 }
 
-/// Runs everything that CI checks. Only the long run makes a release build; the short run tests the packages with the
-/// binary that the tests built.
+/// Runs everything that CI checks. Only the long run makes a release build. The short run checks the packages with the
+/// binary that was already built for the tests.
 fn ci(tier: Tier, left_out: &mut Vec<String>) -> Result<(), Failed> {
     bank::check()?;
     let selection = Selection::prepare(tier)?;
@@ -171,7 +171,8 @@ fn lint(niceness: u8) -> Result<(), Failed> {
     };
     cargo("format", &[&["fmt", "--all", "--check"]])?;
     cargo("clippy", &[&["clippy"], EVERYTHING, &["--all-targets", "--", "-D", "warnings"]])?;
-    // `--all-targets` omits the binaries that have `test = false`, and makes cargo ignore `--test`.
+    // The slow tests need a separate run. They have `test = false`, so `--all-targets` omits them, and cargo ignores
+    // `--test` when `--all-targets` is given.
     cargo("clippy on the slow tests", &[&["clippy"], EVERYTHING, &["--test", "*", "--", "-D", "warnings"]])?;
     cargo("documentation", &[&["doc", "--no-deps"], EVERYTHING])
 }
@@ -180,7 +181,7 @@ fn lint(niceness: u8) -> Result<(), Failed> {
 fn sim(seeds: &str) -> Result<(), Failed> {
     let sim = ["run", "--quiet", "--release", "--locked", "-p", "tenure-sim", "--"];
     let run_it = |step, args: &[&str]| run(step, "cargo", &[&sim[..], args].concat());
-    // Build the simulator together with the product, so that both use the same build of each library.
+    // Build the simulator and `tenure` in one command, so that both use the same build of each library.
     run("simulator", "cargo", &["build", "--release", "--locked", "-p", "tenure", "-p", "tenure-sim"])?;
     run_it("determinism", &["twice", "--seeds", "0..10"])?;
     run_it("faults and recovery", &["run", "--file", "sim/seeds.txt", "--seeds", seeds])?;

@@ -116,7 +116,7 @@ impl HttpClient {
 /// Timeouts for the steps of a request.
 #[derive(Clone, Copy)]
 pub(crate) struct Timeouts {
-    /// Timeout for connecting. It applies again to the TLS handshake.
+    /// Timeout for connecting. The TLS handshake has a separate timeout of the same length.
     pub(crate) connect: Duration,
     /// Maximum time from the end of the handshake until the response headers have arrived.
     pub(crate) response: Duration,
@@ -170,7 +170,8 @@ pub fn charset(content_type: &str) -> Option<&'static Encoding> {
 pub(crate) fn content_coding(headers: &HeaderMap) -> Option<String> {
     let values = headers.get_all(CONTENT_ENCODING).into_iter().filter_map(|value| value.to_str().ok());
     let mut codings = values.flat_map(|value| value.split(',')).map(|coding| coding.trim().to_ascii_lowercase());
-    // Some servers use this header to say that there is no encoding, or put their character set in it.
+    // Ignore values that do not mean compression. Some servers use this header to say that there is no encoding, and
+    // others put a character set in it.
     codings.find(|coding| !["", "identity", "none", "utf-8", "utf8"].contains(&coding.as_str()))
 }
 

@@ -32,8 +32,8 @@ const SPECIAL_PURPOSE_NETWORKS: [&str; 17] = [
 pub enum Reach {
     /// Any address. This is used for URLs that an operator configured.
     Anywhere,
-    /// Public addresses over HTTPS, and the listed networks with or without TLS. This is used for URLs received in a
-    /// message.
+    /// Allows public addresses over HTTPS only, and the listed networks with or without TLS. This is used for URLs that
+    /// were received in a message.
     PublicAnd(Vec<IpNet>),
 }
 

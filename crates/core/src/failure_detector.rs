@@ -3,14 +3,20 @@
 //!
 //! When a process dies, its kernel immediately closes its connections and refuses new ones. Neither happens for a node
 //! that is frozen, slow, paused or partitioned: its kernel keeps accepting connections, or does not respond at all. A
-//! server therefore *finds* a node dead when three things are true: the node's host has accepted a connection before,
-//! the node's connection was closed, and the host now refuses a new one. Response times are never measured, so load
-//! cannot make a node appear dead.
+//! server therefore reports a node as dead when all of these are true:
 //!
-//! A proxy or firewall between two hosts can also close and refuse connections, so a finding can be wrong. There are
-//! three safeguards. Every server counts the findings itself. A single server that can still reach the node overrules
-//! all findings. Finally, the node is only marked as *suspected*: its flows move if a fence protects them, but its
-//! session is not ended.
+//! - The node's host has accepted a connection before.
+//! - The node's connection was closed.
+//! - The host now refuses a new connection.
+//!
+//! Response times are never measured, so load cannot make a node appear dead.
+//!
+//! A report (also called a *finding*) can be wrong, because a proxy or firewall between two hosts can also close and
+//! refuse connections. There are three safeguards:
+//!
+//! - Each server counts the reports independently.
+//! - A single server that can still reach the node overrules all reports.
+//! - The node is only marked as *suspected*. Its fenced flows move to other nodes, but its session is not ended.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -32,7 +38,8 @@ pub const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval between attempts to connect back to a node that is connected to this server. The attempts continue until
 /// the node's address has accepted a connection once.
 const UNVERIFIED_DIAL_INTERVAL: Duration = Duration::from_secs(5);
-/// Interval between attempts to connect to a node that has disconnected, while no server has found it dead.
+/// Interval between attempts to connect to a node that has disconnected. It applies until a server reports the node as
+/// dead.
 const DISCONNECTED_DIAL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a server's report that a node is dead stays valid. The server repeats the report for as long as the node
 /// appears dead.
@@ -67,8 +74,9 @@ pub enum Effect {
     Dial(Incarnation),
     /// Send this report to every other server.
     Broadcast(FailureReport),
-    /// Enough servers agree that the node is dead. Mark it as suspected after this delay, unless another server has
-    /// already done so. If the node was the store's leader, a new leader must be elected.
+    /// Mark the node as suspected after the given delay, unless another server has already done so. This effect is
+    /// returned once enough servers agree that the node is dead. If the node was the store's leader, a new leader must
+    /// be elected.
     Suspect(Incarnation, Duration),
     /// The node is responding, so clear the mark in the store that shows it as suspected.
     ClearSuspicion(Incarnation),
@@ -89,14 +97,16 @@ pub enum Dialed {
 #[derive(Debug)]
 pub struct FailureDetector {
     me: NodeName,
-    /// Identifies this process, as opposed to an earlier process of the same node.
+    /// Identifies the current process, to distinguish it from earlier processes of the same node.
     holder: Holder,
     /// The node at the other end of each open connection, by connection ID.
     connections: HashMap<u64, Incarnation>,
-    /// Connected nodes whose own address has not accepted a connection yet, with the time of the last attempt.
+    /// Nodes that have connected to this server, but that this server has not yet managed to connect back to. Each
+    /// value is the time of the last attempt.
     unverified: BTreeMap<Incarnation, Option<Moment>>,
-    /// The nodes whose address has accepted a connection, each with its session at that time. For any other node, a
-    /// refused connection proves nothing, because the address may be wrong or firewalled.
+    /// The nodes that this server has successfully connected to, each with the session that the node had then. A
+    /// refused connection is evidence of death only for these nodes. Any other node's address may simply be wrong or
+    /// firewalled.
     verified: BTreeMap<NodeName, SessionId>,
     cases: BTreeMap<Incarnation, Suspect>,
 }
@@ -212,15 +222,16 @@ impl FailureDetector {
             self.cases.keys().filter(|incarnation| self.is_agreed_dead(incarnation, cluster_state)).cloned().collect();
         let connected: BTreeSet<&Incarnation> = self.connections.values().collect();
         for (incarnation, case) in &mut self.cases {
-            // Never try to connect to an earlier process of this node, because its address now belongs to this process.
+            // The condition below skips earlier processes of this node, because their address now belongs to the
+            // current process.
             let interval = if case.findings.is_empty() { DISCONNECTED_DIAL_INTERVAL } else { RETRY_INTERVAL };
             if !connected.contains(incarnation) && incarnation.node != self.me && is_due(case.dialed, interval) {
                 case.dialed = Some(now);
                 effects.push(Effect::Dial(incarnation.clone()));
             }
             let rank = case.findings.keys().position(|name| *name == self.me);
-            // A node that was already suspected may have become coordinator just before it died. In that case, mark it
-            // as suspected again, because the same write also removes it as coordinator.
+            // A suspected node may have become coordinator just before it died. In that case, mark the node as
+            // suspected again, because the store write that marks a node also takes away its coordinator role.
             let is_recorded = cluster_state.is_suspected(&incarnation.node, incarnation.session)
                 && !cluster_state.is_coordinator(&incarnation.node);
             if let Some(rank) =
@@ -233,8 +244,10 @@ impl FailureDetector {
         effects
     }
 
-    /// Returns true if the servers agree that the node is dead. At least half of the servers must have reported it
-    /// dead. Each of the remaining servers must itself have been reported dead by at least half of the servers.
+    /// Returns true if the servers agree that the node is dead. Two conditions must hold:
+    ///
+    /// - At least half of the servers have reported the node as dead.
+    /// - Every server that has not done so is itself dead, according to at least half of the servers.
     fn is_agreed_dead(&self, gone: &Incarnation, cluster_state: &ClusterState) -> bool {
         let servers: Vec<Incarnation> = cluster_state
             .nodes

@@ -31,7 +31,8 @@ impl Balance {
     }
 }
 
-/// Prints the first four lines of the demo's five-line summary.
+/// Formats the counts of sent, stored, lost and duplicated records, one per line. The demo's summary starts with these
+/// lines.
 impl fmt::Display for Balance {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Balance { sent, stored, lost, duplicated, .. } = self;

@@ -38,8 +38,8 @@ pub(crate) struct Member {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Proposal {
     pub(crate) command: Command,
-    /// If set, the entry takes effect only if it was written by this leader in this term. Used for lease expiries,
-    /// because only the leader that tracked a lease's deadline knows that the deadline has passed.
+    /// If set, the entry takes effect only if it was written by the given leader in the given term. Entries that expire
+    /// a lease set this, because only the leader that tracked the lease's deadline knows that the deadline has passed.
     pub(crate) measured_by: Option<Leadership>,
 }
 
@@ -48,7 +48,8 @@ pub(crate) struct Proposal {
 pub(crate) enum Outcome {
     /// The state machine's reply to the command.
     Reply(Reply),
-    /// The command was skipped, because the entry was not written by the leader and term in `measured_by`.
+    /// The command was skipped, because the entry's leader or term differs from the one in the proposal's
+    /// `measured_by`.
     Stale,
     /// The entry had no command: it was a blank or membership entry.
     Nothing,

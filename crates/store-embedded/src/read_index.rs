@@ -37,7 +37,8 @@ impl ReadIndexQueue {
         ReadIndexQueue(requests)
     }
 
-    /// Returns a read index. The quorum's confirmation of the leader is always obtained after this call started.
+    /// Returns a read index. A quorum always confirms the leader after this call has started, so an earlier
+    /// confirmation is never reused.
     pub(crate) async fn obtain(&self) -> ReadIndex {
         let (reply, proof) = oneshot::channel();
         let ended = || ReadIndexError::NoQuorum("the server is shutting down".to_owned());
@@ -48,8 +49,8 @@ impl ReadIndexQueue {
 
 async fn serve_queue(raft: Raft, mut waiting: mpsc::Receiver<oneshot::Sender<ReadIndex>>, timeout: Duration) {
     while let Some(first) = waiting.recv().await {
-        // Take only the requests that are already queued. Later requests must wait for the next quorum confirmation,
-        // because this one may start before they arrive.
+        // Take only the requests that are already queued. A request needs a quorum confirmation that starts after the
+        // request arrived, so later requests must wait for the next confirmation.
         let mut waiters = vec![first];
         while let Ok(more) = waiting.try_recv() {
             waiters.push(more);

@@ -6,12 +6,17 @@ use crate::{Entry, Key, Revision};
 
 /// An event delivered by a watch. A reconnect appears as [`Change::Begin`], not as an error.
 ///
-/// A watch delivers full listings, `Begin Has* Ready`, and incremental changes, `(Put | Gone)* At`. A listing may occur
-/// at any point between changes. A reader keeps the last complete listing and applies the changes to it.
+/// A watch delivers two kinds of sequence:
+///
+/// - A full listing is `Begin`, one `Has` for each entry, and then `Ready`.
+/// - Incremental changes are any number of `Put` and `Gone` events, followed by `At`.
+///
+/// A listing may occur at any point between changes. The client keeps the last complete listing and applies the changes
+/// to it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Change {
-    /// Starts a full listing, which replaces the reader's state once `Ready` arrives. If the watch closes before then,
-    /// the partial listing must be discarded.
+    /// Starts a full listing of the watched entries. When `Ready` arrives, the listing replaces the client's copy of
+    /// those entries. If the watch closes before `Ready`, the client must discard the partial listing.
     Begin,
     /// One entry of a listing.
     Has(Entry),
@@ -21,8 +26,8 @@ pub enum Change {
     Put(Entry),
     /// A key was deleted at this revision.
     Gone(Key, Revision),
-    /// All changes up to this revision have been delivered, so a new watch can resume from it. Sent after changes, and
-    /// also to idle watches.
+    /// All changes up to this revision have been delivered, so a new watch can resume from this revision. This event is
+    /// sent after changes. It is also sent to watches that have had no changes.
     At(Revision),
 }
 
@@ -45,7 +50,8 @@ impl Change {
         }
     }
 
-    /// Returns the size of the key and value in bytes, as counted by watch queues and the history.
+    /// Returns the combined size of the key and the value, in bytes. Watch queues and the change history use this to
+    /// measure their size.
     pub fn size(&self) -> usize {
         match self {
             Change::Has(entry) | Change::Put(entry) => entry.key.len() + entry.value.len(),

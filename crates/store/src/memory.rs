@@ -76,7 +76,7 @@ impl Memory {
         self.inner().outage(down);
     }
 
-    /// Replaces the state with a backup, prepared by [`StoreState::restore`], and closes all watches.
+    /// Replaces the state with `backup` and closes all watches. [`StoreState::restore`] is called on the backup first.
     pub fn restore(&self, mut backup: StoreState, clock: u64) {
         backup.restore(clock);
         self.inner().restore(backup);
@@ -238,7 +238,8 @@ mod tests {
 
     const TTL: Duration = Duration::from_secs(5);
 
-    /// Polls a future once. The memory engine never waits, except in a watch.
+    /// Polls a future once and returns its result. One poll is enough, because only the memory engine's watches ever
+    /// wait.
     fn now<T>(future: BoxFuture<'_, T>) -> T {
         future.now_or_never().expect("the memory engine responds immediately")
     }

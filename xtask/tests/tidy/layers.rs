@@ -139,15 +139,15 @@ fn only_one_place_reads_the_clock_for_decisions() {
 #[test]
 fn the_time_of_day_is_read_only_where_the_architecture_says() {
     let allowed = [
-        "crates/aws/",                                 // Signatures and credentials contain dates.
-        "crates/fleet/",                               // This crate is not part of a node.
-        "crates/connect/src/sink/rejected_file.rs",    // Rejected records are timestamped for users.
-        "crates/connect/src/source/error_response.rs", // `Retry-After` may contain a date.
-        "crates/tenure/src/calendar.rs",               // Times shown to users, and downtime timestamps.
-        "crates/tenure/src/cli/",                      // Times shown to users.
-        "crates/tenure/src/identity.rs",               // Certificates have an expiry date.
-        "crates/tenure/src/identity/access.rs",        // API tokens have an expiry date.
-        "crates/tenure/src/runtime/engine.rs",         // A restore derives new revisions from the time.
+        "crates/aws/",                                 // Reads the clock for signatures and credential expiry.
+        "crates/fleet/",                               // May read the clock, because it never runs inside a node.
+        "crates/connect/src/sink/rejected_file.rs",    // Reads the clock to timestamp rejected records.
+        "crates/connect/src/source/error_response.rs", // Reads the clock to convert a `Retry-After` date.
+        "crates/tenure/src/calendar.rs",               // Reads the clock to show times and record downtime.
+        "crates/tenure/src/cli/",                      // Reads the clock to show times to users.
+        "crates/tenure/src/identity.rs",               // Reads the clock to check when certificates expire.
+        "crates/tenure/src/identity/access.rs",        // Reads the clock to check when API tokens expire.
+        "crates/tenure/src/runtime/engine.rs",         // Reads the clock so a restore never reuses a revision.
     ];
     Rule::within(&["crates/"])
         .without_tests()

@@ -17,8 +17,10 @@ use super::{
 use crate::record::{Batch, Position, Rejected, Rows};
 
 /// Base memory limit for the rows of one message. The limit grows by [`ROW_BYTES_PER_BYTE`] for each byte of the
-/// message. Columns copy values, and a `^/` column copies a value into every row, so a small message could otherwise
-/// fill a node's memory.
+/// message.
+///
+/// Without a limit, a small message could fill a node's memory, because each column holds its own copy of a value. In
+/// particular, a column whose pointer starts with `^/` copies one value of the message into every row.
 const MAX_MESSAGE_ROW_BYTES: usize = 32 * 1024 * 1024;
 const ROW_BYTES_PER_BYTE: usize = 3;
 
@@ -26,18 +28,19 @@ const ROW_BYTES_PER_BYTE: usize = 3;
 #[derive(Debug)]
 pub(super) struct Records {
     pub(super) rows: RowReader,
-    /// The reader for messages that contain several records. Set if the codec has `each`.
+    /// Splits a message into several records. Present only if the codec has the `each` setting.
     each: Option<Box<Message>>,
-    /// Duplicate detection. `None` if the flow's positions have no declared order.
+    /// Detects duplicate records. `None` if the flow document does not declare how positions are ordered.
     pub(super) repeats: Option<Box<Repeats>>,
-    /// The latest position, tracked only for a flow that has `where` and unordered positions. Empty before the first
-    /// one.
+    /// The latest position, or an empty position if none has been seen yet. It is only tracked if the codec has a
+    /// `where` filter and the positions have no declared order.
     latest: Option<Box<Position>>,
     pub(super) observer: Observer,
-    /// Maximum size of one element of a message, in bytes.
+    /// Maximum size in bytes of one record in a message that contains an array of records.
     max_record: u32,
-    /// Whether the source is `ingest`. A successful response to an ingest request tells the sender that the entire body
-    /// was kept. A message without records is therefore stored as rejected, instead of being filtered out.
+    /// Whether the source is `ingest`. If so, a message that contains no records is stored as a rejected record instead
+    /// of being filtered out. This is because a successful ingest response tells the sender that the entire body was
+    /// kept.
     is_ingest: bool,
     /// Whether the sink is at-least-once. Such a sink also receives records that might be duplicates.
     takes_repeats: bool,
@@ -47,12 +50,14 @@ pub(super) struct Records {
 struct Reading<'b, 't> {
     batch: &'b mut Batch,
     decoded: Decoded,
-    /// Memory limit for the batch's rows in bytes, reduced by the size of this message's rejected records.
+    /// Maximum bytes of memory that the batch's rows may use. Each rejected record of this message lowers the limit by
+    /// its size.
     max_weight: usize,
     is_too_heavy: bool,
-    /// The position of the last record in the message that has one.
+    /// The last position found in the message's records.
     last_mark: Option<Mark<'t>>,
-    /// A hash of the message's shared values, which distinguishes its records from identical ones in other messages.
+    /// A hash of the values that all records of this message share. It lets duplicate detection tell apart identical
+    /// records from different messages.
     context: u64,
 }
 
@@ -118,8 +123,8 @@ impl Records {
         }
         decoded.has_moved = self.advance(last_mark.as_ref(), batch);
         decoded.lacks_position = decoded.rows > 0 && last_mark.is_none() && self.rows.has_positions();
-        // If no column maps to a field, every line becomes a row, even an error message from the upstream. In such a
-        // flow, a stored row does not prove that the record was valid.
+        // A stored row shows that a message was valid only if some column reads a field of the record. Otherwise every
+        // line becomes a row, even an error message from the upstream.
         let is_good =
             decoded.rows + decoded.repeated > 0 && self.observer.symptom().is_none() && self.rows.has_fields();
         self.observer.message(text.as_bytes(), last_mark.is_some(), is_good);
@@ -139,7 +144,7 @@ impl Records {
         Decoded { has_moved: self.advance(Some(mark), batch), ..Decoded::default() }
     }
 
-    /// Ends a message and updates the batch's position. Returns true if there was a new position.
+    /// Updates the batch's position at the end of a message. Returns true if the message had a new position.
     fn advance(&mut self, last: Option<&Mark<'_>>, batch: &mut Batch) -> bool {
         let position = match &mut self.repeats {
             Some(repeats) => repeats.end_message().map(|position| &*position.0),
@@ -181,7 +186,8 @@ impl Records {
         }
     }
 
-    /// Decodes one record. `is_wanted` is false if `where` filters out the entire message that contains it.
+    /// Decodes one record. `is_wanted` is false if the codec's `where` filter excludes the entire message that contains
+    /// the record.
     fn record<'t>(&mut self, text: &'t str, around: Option<&Rows>, is_wanted: bool, reading: &mut Reading<'_, 't>) {
         let Record { mark, content } = self.rows.read(text, around, &mut reading.batch.rows, reading.max_weight);
         if reading.batch.rows.weight() > reading.max_weight {

@@ -1,4 +1,4 @@
-//! The `websocket` source. The end of a message also ends a record.
+//! The `websocket` source. A record never spans two WebSocket messages.
 
 use std::{
     collections::VecDeque,
@@ -51,8 +51,8 @@ pub(super) struct WebSocketTarget {
     uri: Uri,
     /// The server's address as `host:port`.
     pub(super) address: String,
-    /// The URL as shown in messages. Its placeholders are not filled in and its query is removed, because they may
-    /// contain secrets and any API user can read the messages.
+    /// The URL as shown in error messages. It omits the query and leaves the placeholders unfilled. Both may contain
+    /// secrets, and any API user can read the error messages.
     place: Arc<str>,
     headers: Vec<(String, String)>,
     subprotocols: Vec<String>,
@@ -229,8 +229,8 @@ impl<S> Socket<S> {
             Some(CloseCode::Normal) if self.is_finite => return Reason::new(Code::SourceEnded, "the feed has ended"),
             Some(CloseCode::Restart | CloseCode::Again) => self.call.was_refused(RESTART_DELAY),
             Some(CloseCode::Policy) => self.call.was_rejected(),
-            // A server that is shutting down closes all connections, including new ones. This does not mean that we are
-            // connecting too often.
+            // Treat this as a lost connection, not as a sign that the flow connects too often. A server that is
+            // shutting down closes all connections, including new ones.
             Some(CloseCode::Away) => self.call.was_lost(),
             Some(_) | None => self.call.was_closed(),
         }

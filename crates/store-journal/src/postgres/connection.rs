@@ -24,15 +24,15 @@ use crate::{backoff::jittered_backoff, driver::DriverError};
 
 /// Delay after the first failed login. It doubles with each further failure.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(125);
-/// Maximum delay between logins when the login itself fails.
+/// Maximum delay before retrying after a failed login.
 const MAX_REJECTED_BACKOFF: Duration = Duration::from_secs(1);
 /// Maximum delay between logins when the database accepts the login and then stops responding. This is longer than
-/// `MAX_REJECTED_BACKOFF`, because each abandoned statement may still be waiting in the database and occupying a
+/// `MAX_REJECTED_BACKOFF`, because each statement that timed out may still be waiting in the database and occupying a
 /// connection slot.
 const MAX_UNRESPONSIVE_BACKOFF: Duration = Duration::from_secs(4);
-/// Makes PostgreSQL check regularly whether the client is still connected, so that a statement that is waiting for a
-/// lock is cancelled soon after a disconnect. Older versions do not have this setting. Behind a pooler another client
-/// may inherit the setting, which is harmless.
+/// Makes PostgreSQL check regularly whether the client is still connected. A statement that is waiting for a lock is
+/// then cancelled soon after a disconnect. Older PostgreSQL versions do not have this setting. Behind a connection
+/// pooler, another client may inherit the setting, which is harmless.
 const SET_CONNECTION_CHECK: &str = "SET client_connection_check_interval = '1s'";
 
 /// A logged-in client and the task that drives its connection. Aborting the task closes the connection immediately.
@@ -41,8 +41,8 @@ pub type LoggedIn = (Client, AbortHandle);
 /// A function that logs in to the primary server within a bounded time. On failure it returns a message for the user.
 pub type Login = Arc<dyn Fn() -> BoxFuture<'static, Result<LoggedIn, String>> + Send + Sync>;
 
-/// A login in progress, or its result. The login continues even if the caller that started it gives up. A login tries
-/// several hosts in turn, and must have time to reach the last one.
+/// A database login in progress, or its result. The login continues even if the caller that started it gives up.
+/// Otherwise a login that tries several hosts in turn might never reach the last host.
 type LoginAttempt = Shared<BoxFuture<'static, Result<Arc<OpenConnection>, String>>>;
 
 /// A connection that is re-established, with backoff, whenever it breaks.
@@ -72,8 +72,8 @@ struct Progress {
     has_responded: bool,
     /// Whether a request has been sent since the last response.
     awaits_response: bool,
-    /// The time from which the response timeout is measured: when the last response arrived or, if requests have been
-    /// sent since then, when the first of them was sent.
+    /// The time from which the response timeout is measured. It is reset when a response arrives, and again when the
+    /// first request after that response is sent.
     since: Instant,
 }
 
@@ -144,8 +144,9 @@ impl OpenConnection {
         self.client.batch_execute(statements).await
     }
 
-    /// Sends a request and waits for its response. Closes the connection if no request on it gets a response within the
-    /// timeout. Even if a different request is the one that is stuck, all later requests would queue behind it.
+    /// Sends a request and waits for its response. Closes the connection if the database responds to no request at all
+    /// within the timeout. It does not matter which request is stuck, because all later requests would queue behind the
+    /// stuck one.
     pub(super) async fn response<'a, T, F: Future<Output = Result<T, Error>>>(
         &'a self,
         send: impl FnOnce(&'a Client) -> F,
@@ -179,8 +180,8 @@ impl OpenConnection {
     /// unknown.
     fn failed(&self, error: &Error) -> DriverError {
         if error.code() == Some(&SqlState::READ_ONLY_SQL_TRANSACTION) {
-            // Another server has become the primary. Close the connection, because only a new login can find that
-            // server.
+            // Another database server has become the primary. Close the connection, because only a new login can find
+            // the new primary.
             self.io_task.abort();
         }
         let refused = error.as_db_error().is_some_and(|error| error.parsed_severity() == Some(Severity::Error));

@@ -1,4 +1,5 @@
-//! Tests that a server which has fallen far behind cannot write to a part of the log that is being trimmed.
+//! Tests that a server which has fallen far behind cannot write to the old part of the journal while that part is being
+//! deleted.
 
 use std::{sync::Arc, time::Duration};
 

@@ -12,15 +12,16 @@ use crate::{
     documents::LoadedFlow,
 };
 
-/// Prints the warning if any document has a file sink. Used when there is no cluster to query.
+/// Warns that each machine would write its own file, if any document has a file sink. This is used when there is no
+/// cluster to query for its nodes.
 pub(super) fn warn_of_files(found: &[LoadedFlow]) {
     if found.iter().any(|found| writes_file(&found.spec)) {
         note(ONE_MACHINE);
     }
 }
 
-/// Prints the warning for applied flows that could actually run on more than one machine. The apply has already
-/// succeeded, so an error while listing the nodes is ignored.
+/// Warns about applied flows that write a file and could run on more than one machine. An error while listing the nodes
+/// is ignored, because the flows have already been applied.
 pub(super) async fn warn_of_nodes(client: &Client, found: &[LoadedFlow]) {
     if !found.iter().any(|found| writes_file(&found.spec)) {
         return;
@@ -44,8 +45,8 @@ fn writes_file(spec: &Spec) -> bool {
     matches!(spec.sink, Sink::Sqlite(_))
 }
 
-/// Whether the flow writes a file and could run on more than one machine. If the servers use a loopback address, all
-/// nodes must be on the same machine.
+/// Whether the flow writes a file and could run on more than one machine. Returns false if any server has a loopback
+/// address, because all nodes must then be on the same machine.
 fn may_span_machines(spec: &Spec, nodes: &[NodeView]) -> bool {
     let is_loopback = |peer: &String| peer.parse().is_ok_and(|address: SocketAddr| address.ip().is_loopback());
     let may_hold = |node: &&NodeView| {

@@ -60,20 +60,23 @@ struct Network {
 }
 
 impl Task {
-    /// Whether the directory `data`, which is on a disk of this kind, is deleted when the task stops.
+    /// Whether the directory `data` is deleted when the task stops. `disk` is the kind of disk that the directory is
+    /// on.
     fn is_ephemeral(&self, data: &Path, disk: Disk) -> bool {
         match disk {
             Disk::Overlay => true,
             Disk::Network => false,
-            // A replacement task on Fargate never gets its predecessor's local volumes.
+            // On Fargate, every local disk counts as ephemeral, because a replacement task never gets its predecessor's
+            // local volumes.
             Disk::Local | Disk::Fuse => self.launch_type == "FARGATE" || self.is_on_task_volume(data),
         }
     }
 
     /// Whether `data` is on a volume that is deleted with the task.
     ///
-    /// The metadata does not say which of the task's containers this process runs in. So this finds the innermost mount
-    /// point that contains `data`, and checks the volumes of all containers at that mount point.
+    /// This finds the innermost mount point that contains `data`, and checks every volume that any of the task's
+    /// containers mounts there. All containers are checked, because the metadata does not say which one this process
+    /// runs in.
     fn is_on_task_volume(&self, data: &Path) -> bool {
         let volumes = self.containers.iter().flat_map(|container| &container.volumes);
         let above = volumes.filter(|volume| data.starts_with(&volume.destination));
@@ -83,9 +86,10 @@ impl Task {
         })
     }
 
-    /// Whether a volume is deleted with this task, judging by its name. Docker names an anonymous volume, such as the
-    /// image's `VOLUME`, with 64 hexadecimal digits. The ECS agent names a task-scoped volume after the task
-    /// definition.
+    /// Whether a volume is deleted with this task, judging by the volume's name. Two kinds of volume are deleted:
+    ///
+    /// - An anonymous Docker volume, such as the image's `VOLUME`. Its name is 64 hexadecimal digits.
+    /// - A task-scoped volume. The ECS agent names it after the task definition.
     fn owns(&self, volume: &Volume) -> bool {
         let name = &volume.docker_name;
         let is_anonymous = name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
@@ -96,7 +100,7 @@ impl Task {
 /// Fills in missing settings from the task metadata, if the process runs on ECS.
 ///
 /// # Errors
-/// Fails if the metadata cannot be fetched. The settings are then unchanged, so the host name is used.
+/// Fails if the metadata cannot be fetched. The settings are then unchanged, so the node falls back on its host name.
 pub(super) fn complete(raw: &mut RawConfig) -> Result<(), String> {
     let Some(url) = std::env::var(METADATA_URL_VARIABLE).ok().filter(|url| !url.is_empty()) else { return Ok(()) };
     raw.complete_for(&fetch_task(&format!("{url}/task"))?);

@@ -31,12 +31,12 @@ use super::{
 };
 use crate::records::{core_revision, handover, lineage, sessions};
 
-/// How often the node checks its timers. The shorter interval applies while flows are queued to start.
+/// How often the node checks its timers. `STARTING_TICK_INTERVAL` applies instead while flows are queued to start.
 const TICK_INTERVAL: Duration = Duration::from_millis(50);
 const STARTING_TICK_INTERVAL: Duration = Duration::from_millis(10);
-/// Detecting a strict flow that fails to stop takes three ticks: one to see that the session is unconfirmed, one to see
-/// that the pipeline is still running, and one to declare it stuck. Those ticks and the final log flush must fit in the
-/// stop budget.
+/// Checks that a node with a stuck strict flow can exit within `ABORT_TIMEOUT`. That time must cover
+/// `STRICT_STUCK_TIMEOUT`, the final log flush and three ticks. The first tick sees that the session is unconfirmed,
+/// the second sees that the pipeline is still running, and the third declares the pipeline stuck.
 const _: () = assert!(
     STRICT_STUCK_TIMEOUT.as_millis() + 3 * TICK_INTERVAL.as_millis() + stderr::FLUSH_TIMEOUT.as_millis()
         <= ABORT_TIMEOUT.as_millis()
@@ -51,7 +51,7 @@ const RAISE_LINEAGE_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct NodeStatus {
     /// The node's session, if it has one.
     pub session: Option<SessionId>,
-    /// Whether the session is live, unconfirmed or lost, which decides whether the node may act.
+    /// Whether the session is live, unconfirmed or lost. This decides whether the node may act.
     pub standing: Standing,
     /// Whether the node has handed everything over and closed its session.
     pub left: bool,
@@ -64,7 +64,7 @@ pub struct NodeParts {
     pub world: Arc<dyn Process>,
     /// The node's name.
     pub name: NodeName,
-    /// The record that the node publishes in the store.
+    /// The entry that describes this node in the store.
     pub record: Node,
     /// The timing parameters of the session protocol.
     pub timing: Timing,
@@ -74,7 +74,8 @@ pub struct NodeParts {
     pub store: Arc<dyn Store>,
     /// Runs the node's pipelines.
     pub pipelines: Pipelines,
-    /// Receives inputs for the state machine. `pipelines` already has a sender for this channel.
+    /// The channel on which the node's state machine receives its inputs. `pipelines` already has a sender for this
+    /// channel.
     pub inputs: mpsc::UnboundedReceiver<Input>,
     /// The sending half of `inputs`.
     pub to_node: mpsc::UnboundedSender<Input>,
@@ -108,7 +109,7 @@ impl NodeHandle {
 
     /// Makes the node hand over its flows and shut down. Set `alone` if no other node can take them.
     pub fn leave(&self, alone: bool) {
-        // The send only fails if the node has already shut down.
+        // The send only fails if the node has already shut down, so the error can be ignored.
         drop(self.to_node.send(Input::Leave { alone }));
     }
 
@@ -426,9 +427,9 @@ impl Shell {
 
     // --- flows ---------------------------------------------------------------------------------
 
-    /// Raises the cluster's lineage so that new fencing tokens are higher than `stored`, the token found in the sink,
-    /// and then releases the flow. The lineage must be raised first, because the next holder gets its token as soon as
-    /// the flow is released.
+    /// Releases a flow whose sink holds the fencing token `stored`, after making sure that new tokens will be higher.
+    /// To do so, it raises the cluster's lineage, which is the first component of every token. The lineage must be
+    /// raised first, because the next holder gets its token as soon as the flow is released.
     fn raise_lineage_and_release(&self, write: FlowWrite, stored: Token) {
         let (store, writes, to_node) = (Arc::clone(&self.store), self.writes.clone(), self.to_node.clone());
         let world: Arc<dyn World> = self.world.clone();

@@ -12,8 +12,8 @@ use tokio::time::{Instant, sleep};
 
 use crate::support::cluster::{Bed, NodeKind, OBSERVATION_PERIOD, TIMEOUT, figure, until};
 
-/// Number of flows that run from the start. `MORE` further flows are applied after each step, to check that writes
-/// work.
+/// Number of flows that run from the start. After each step, the test adds another `MORE` flows to check that the store
+/// accepts writes.
 const FEEDS: usize = 60;
 const MORE: usize = 5;
 /// Length of an outage, either of all nodes or of the database.
@@ -131,7 +131,8 @@ async fn a_worker_knows_only_the_store_leaves_it_alone_and_finds_servers_at_othe
     }
     let new = start(&mut bed, &["server", "server"]).await;
     let served = since.elapsed();
-    // Only the worker can run these flows, so this checks that it finds the new servers and reports to them.
+    // Apply more flows. Only the worker can run them, so they start only if the worker finds the new servers and
+    // reports to them.
     let more: Vec<Value> = (FEEDS..FEEDS + MORE).map(|feed| bed.document(feed)).collect();
     assert_eq!(bed.fleet.api(new[0]).apply(&more).await.expect("applied").failed, 0);
     bed.even().await;
@@ -214,7 +215,8 @@ async fn a_failover_that_forgets_moves_stops_and_new_flows_loses_no_row() {
     bed.close(&all).await;
 }
 
-/// The session TTL is so long here that the test times out if failover waits for a session to expire.
+/// Checks that failover does not wait for the killed node's session to expire. The session TTL is so long that such a
+/// wait would make the test time out.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn feeds_of_a_killed_process_are_read_elsewhere_at_once() {
     let store = Postgres::start();
@@ -222,7 +224,8 @@ async fn feeds_of_a_killed_process_are_read_elsewhere_at_once() {
     let worker = start(&mut bed, &["all", "all", "all", "worker"]).await[3];
     bed.run_feeds(0..FEEDS).await;
     for what in ["the worker", "the coordinator"] {
-        // A server can only detect a node's failure after it has exchanged messages with that node in both directions.
+        // Give the nodes time to communicate. A server can only detect a node's failure after it has exchanged messages
+        // with that node in both directions.
         sleep(OBSERVATION_PERIOD).await;
         let node = if what == "the worker" { worker } else { bed.pick(NodeKind::Coordinator).await.0 };
         let flows = bed.flows().await;
@@ -307,7 +310,8 @@ async fn a_database_that_was_emptied_is_a_cluster_again_and_its_sinks_know_the_r
         until("the flows are written back", TIMEOUT, || is_written_back(&api)).await;
     }
     figure(format!("{:.1?} after its database was emptied the cluster serves again", since.elapsed()));
-    // A flow only shows as running once its node's status report reaches the servers, so this tests that path too.
+    // This also tests that the nodes' status reports reach the servers, because a flow only shows as running once its
+    // node has reported it.
     bed.even().await;
     let all = bed.all_feeds();
     bed.close(&all).await;
@@ -340,7 +344,8 @@ async fn servers_whose_database_is_another_clusters_hear_each_other_there() {
     store.sql(&url, &format!("TRUNCATE tenure_journal; INSERT INTO tenure_journal VALUES (0, 0, {tag}, '{body}')"));
     wait_for_new_lineage(&bed, nodes[0], before).await;
     until("the flows are written back", TIMEOUT, || is_written_back(bed.fleet.api(nodes[0]))).await;
-    // A flow only shows as running once its node's status report reaches the servers, so this tests that path too.
+    // This also tests that the nodes' status reports reach the servers, because a flow only shows as running once its
+    // node has reported it.
     bed.even().await;
     let all = bed.all_feeds();
     bed.close(&all).await;

@@ -1,8 +1,8 @@
 //! A proxy in front of `mongod` that rejects what Amazon DocumentDB 5.0 does not support.
 //!
-//! The rules are those of AWS's developer guide: "Transactions in Amazon DocumentDB", "Functional differences" and
-//! "Supported MongoDB APIs, operations, and data types". Where the guide does not list a feature, the proxy rejects it.
-//! It does not imitate DocumentDB's locking, limits or performance.
+//! The rules come from these sections of AWS's developer guide: "Transactions in Amazon DocumentDB", "Functional
+//! differences" and "Supported MongoDB APIs, operations, and data types". The proxy rejects any feature that the guide
+//! does not list. The proxy does not imitate DocumentDB's locking, limits or performance.
 
 use std::{
     io::{self, Write},
@@ -25,8 +25,8 @@ use crate::port::free_port;
 const WIRE_VERSION: u8 = 13;
 const FEATURE_NOT_SUPPORTED: i32 = 303;
 
-// Each list below holds only a subset of what DocumentDB 5.0 supports. Consult AWS's developer guide before adding to
-// one.
+// Each list below holds only a subset of what DocumentDB 5.0 supports. Consult AWS's developer guide before adding an
+// item to a list.
 const COMMANDS: &str = "abortTransaction aggregate commitTransaction create createIndexes delete endSessions find \
     getMore hello insert isMaster killCursors killSessions listCollections listIndexes ping update";
 const STAGES: &str = "$addFields $count $group $limit $match $project $skip $sort";
@@ -93,8 +93,8 @@ impl DocumentDb {
         self.0.rejected.lock().expect("no thread has panicked").clone()
     }
 
-    /// While this is on, each `aggregate` waits until a transaction has committed, so that no two queries see the same
-    /// data.
+    /// Turns query delays on or off. While they are on, the proxy holds each `aggregate` command until another
+    /// transaction has committed, so that no two queries see the same data.
     pub fn commit_between_queries(&self, is_on: bool) {
         self.0.delays_queries.store(is_on, Ordering::SeqCst);
     }

@@ -1,5 +1,5 @@
-//! Property test of the committer against a small model of a sink that loses responses, leaves transactions open,
-//! rejects rows, and is claimed by other holders. The results reported to the flows must always match the sink's
+//! Property test of the committer against a small model of a sink. The model loses responses, leaves transactions open
+//! and rejects rows, and other holders claim its fences. The results reported to the flows must always match the sink's
 //! contents.
 
 use std::{
@@ -15,7 +15,7 @@ use super::{transcripts::Rows, *};
 const US: Holder = Holder(1);
 const THEM: Holder = Holder(2);
 
-/// The fault, if any, that is injected into one piece of work.
+/// The fault, if any, that is injected into one request to the model sink.
 #[derive(Clone, Copy, Debug)]
 enum InjectedFault {
     NoFault {
@@ -48,7 +48,8 @@ struct Sink {
     zombies: Vec<(Nonce, Vec<Part>)>,
 }
 
-/// An owned copy of a `Member`, which can outlive its entry in the committer.
+/// One flow's share of a transaction. It is an owned copy of a `Member`, so it remains valid after the committer has
+/// dropped that `Member`.
 #[derive(Clone, Debug)]
 struct Part {
     key: Key,
@@ -72,7 +73,8 @@ impl Part {
     }
 }
 
-/// Returns whether the table rejects this row. The result is the same for every writer.
+/// Returns whether the model's table rejects this row. The result depends only on the arguments, so a row is rejected
+/// no matter who writes it.
 fn is_bad(key: &Key, row: usize) -> bool {
     let seed = key.0.as_str().bytes().map(u64::from).sum::<u64>() * 31 + key.1 * 7 + row as u64;
     seed.is_multiple_of(11)
@@ -84,7 +86,8 @@ impl Sink {
         self.fences.get(flow).copied().unwrap_or(fresh)
     }
 
-    /// Returns the first row that the table rejects, ignoring fences. The key (flow, seq, row) is unique.
+    /// Returns the first row that the table rejects, without checking fences. A row is rejected if `is_bad` returns
+    /// true for it, or if the table already has a row with the same flow, sequence number and row index.
     fn first_rejected(&self, parts: &[Part]) -> Option<(Ticket, usize)> {
         let bad = |part: &Part, row: &usize| {
             is_bad(&part.key, *row) || self.rows.get(&part.key).is_some_and(|there| there.contains(row))
@@ -111,8 +114,9 @@ impl Sink {
         Ok(())
     }
 
-    /// Ends the open (zombie) transactions of these flows. In a real database, a transaction that needs the same rows
-    /// or fences waits until the zombie commits or rolls back.
+    /// Ends the zombie transactions of the flows in `parts`. A zombie is a transaction that got no response and was
+    /// left open. In a real database, a new transaction that needs the same rows or fences would wait until the zombie
+    /// commits or rolls back.
     fn end_zombies_of(&mut self, parts: &[Part], commits: bool) {
         let flows: BTreeSet<&FlowId> = parts.iter().map(|part| &part.key.0).collect();
         let (mine, others): (Vec<_>, Vec<_>) = std::mem::take(&mut self.zombies)
@@ -121,7 +125,8 @@ impl Sink {
         self.zombies = others;
         for (nonce, held) in mine {
             if commits {
-                // The zombie's fences may have advanced, in which case it fails like any other transaction.
+                // The fences may have advanced while this transaction was left open. The commit then fails, which is a
+                // valid outcome, so the result is ignored.
                 let _fenced = self.commit(nonce, &held);
             }
         }
@@ -181,8 +186,8 @@ fn rejection(row: (Ticket, usize), fault: InjectedFault) -> WorkResult {
     })
 }
 
-/// The committer, the model sink and the flows. Each flow has at most one write in flight, and claims again after every
-/// failure.
+/// The state of one test run: the committer, the model sink and the flows. Each flow has at most one write in flight,
+/// and claims its fence again after every failure.
 struct World {
     machine: Committer<Rows>,
     sink: Sink,
@@ -236,7 +241,8 @@ impl World {
             return;
         }
         let token = *self.tokens.entry(flow.clone()).or_insert(Token::first(1, 1));
-        // A real flow knows this sequence number from its last claim or write.
+        // The model reads the batch's sequence number from the sink. A real flow would remember it from its last claim
+        // or write.
         let seq = self.sink.stored(&flow).seq + 1;
         let ticket = Ticket(self.tickets);
         self.tickets += 1;

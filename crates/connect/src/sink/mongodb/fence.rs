@@ -1,11 +1,13 @@
-//! Fence documents. The collection `tenure_flow_fence` has one for each flow.
+//! Fence documents. The collection `tenure_flow_fence` has one for each flow, with these fields:
 //!
-//! ```text
-//! { _id: "acme.trades", lineage, epoch, attempt, holder,      the writer that holds the fence
-//!   seq, nonce, position,                                     the last durable batch
-//!   origin, about, at,                                        the position's scope; time of the last update
-//!   session }                                                 the session whose transaction a claim may abort
-//! ```
+//! - `_id`: the flow's ID, such as `acme.trades`.
+//! - `lineage`, `epoch`, `attempt`: the fencing token of the writer that holds the fence.
+//! - `holder`: the ID of that writer.
+//! - `seq`, `nonce`, `position`: the sequence number, nonce and position of the last durable batch.
+//! - `origin`: a counter that increases when the stored position is discarded.
+//! - `about`: the collection and the field that the position refers to.
+//! - `at`: the time of the last update.
+//! - `session`: the writer's MongoDB session. A later claim may abort this session's transaction.
 
 use std::collections::BTreeMap;
 
@@ -50,8 +52,8 @@ pub(super) async fn read(database: &Database, flows: &[FlowId]) -> Result<BTreeM
 }
 
 fn parsed(document: &Document) -> Option<(FlowId, Fence)> {
-    // MongoDB has no unsigned integers, so the bits are stored as an `i64`. An export and import may narrow small
-    // values to `i32`.
+    // MongoDB has no unsigned integers, so each `u64` is stored as an `i64` with the same bits. Accept an `i32` too,
+    // because exporting and importing the database may convert small values to that type.
     let number =
         |name| document.get_i64(name).or_else(|_| document.get_i32(name).map(i64::from)).ok().map(|n| n as u64);
     let text = |name| document.get_str(name).ok().map(str::to_owned);
@@ -69,17 +71,21 @@ fn parsed(document: &Document) -> Option<(FlowId, Fence)> {
 
 /// The next step of a claim.
 pub(super) enum Step {
-    /// The claim is complete: the fence already has the claimed values, or a higher token.
+    /// The claim is complete. Either the fence already has the claimed values, or the claim failed because the fence
+    /// has a higher token.
     Done(Result<Claimed, ClaimError>),
-    /// Run this `update` statement, then read the fence again to see the outcome.
+    /// The caller must run this `update` statement, then read the fence again to see the outcome.
     Write(Document),
 }
 
 /// Decides the next step of a claim from the current fence. The caller repeats this until the claim is done, so lost
 /// responses and races need no special handling.
 ///
-/// The stored position is discarded if the grant has a higher `origin`, as it does after `restart --from-start`. It is
-/// also discarded if `about`, which names the collection and the position's field, differs from the stored value.
+/// The stored position is discarded in two cases:
+///
+/// - `grant.origin` is higher than the fence's `origin` counter. This happens after `restart --from-start`.
+/// - `about` differs from the value in the fence. `about` names the collection and the field that the position refers
+///   to.
 pub(super) fn claim(found: Option<&Fence>, grant: &Grant, about: Option<&str>, session: &Bson) -> Step {
     let mut set = held_by(grant.token, grant.holder);
     set.extend(doc! { "session": session, "origin": grant.origin as i64 });

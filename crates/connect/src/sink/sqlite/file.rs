@@ -4,8 +4,8 @@
 //! | file | journal mode |
 //! | --- | --- |
 //! | new | write-ahead log (WAL), so readers and the writer do not block each other |
-//! | existing | unchanged, because its users may need that mode, such as for readers without write permission |
-//! | on a network file system | never WAL, which needs memory that all processes share |
+//! | existing | unchanged, because other programs may need the current mode, for example for read-only access |
+//! | on a network file system | never WAL, because WAL requires all processes to share memory |
 
 use std::{
     collections::BTreeMap,
@@ -28,11 +28,11 @@ use tracing::warn;
 use super::{fault::sqlite_error, fence};
 use crate::disk::Disk;
 
-/// Number of times that the busy handler sleeps for a few milliseconds before it returns, so that the caller can check
-/// whether to keep waiting.
+/// Maximum number of times that the busy handler sleeps, for a few milliseconds each. The handler then gives up, so
+/// that the caller can decide whether to keep waiting.
 const MAX_BUSY_RETRIES: i32 = 25;
 /// Number of attempts, 10 ms apart, to change the journal mode. The change briefly needs exclusive access to the file,
-/// and another process may be trying the same.
+/// and another process may be changing the mode at the same time.
 const MAX_JOURNAL_ATTEMPTS: u32 = 100;
 /// Number of attempts to checkpoint the write-ahead log of a file that has moved. Each attempt takes about 125 ms.
 /// Several may be needed, because readers of the file can block the checkpoint.
@@ -45,7 +45,7 @@ pub(super) struct File {
     /// The path with symbolic links resolved. The write-ahead log is next to this path.
     real: PathBuf,
     device: u64,
-    /// The identities of the write-ahead log and of its index, if they exist.
+    /// The device and inode numbers of the write-ahead log and of its index file, if those files exist.
     log: [Option<Identity>; 2],
 }
 
@@ -75,7 +75,7 @@ impl File {
         } else if pages == 0 && disk != Disk::Fuse {
             set_journal_mode(&db, "WAL")?;
         }
-        // Sync every commit to disk. Without a WAL, that requires syncing the directory too.
+        // Sync every commit to disk. Without a write-ahead log, the directory must be synced too, which `EXTRA` does.
         db.execute_batch("PRAGMA synchronous = EXTRA")?;
         // The first read opens the write-ahead log.
         db.query_row("SELECT count(*) FROM sqlite_schema", [], |_| Ok(()))?;
@@ -84,9 +84,9 @@ impl File {
         let file = File { db, device, log: [None; 2], path: path.to_owned(), real };
         let log = file.current_log();
         if matches!(log, [Some(_), None]) {
-            // The write-ahead log's index file has been deleted, but another connection of this process still has it
-            // open. This connection would share the deleted file. SQLite keeps its locks in that file, so other
-            // processes would not see this connection's locks.
+            // Wait, because the write-ahead log's index file has been deleted but another connection of this process
+            // still has it open. The new connection would share the deleted file. SQLite keeps its locks in the index
+            // file, so other processes would not see the new connection's locks.
             thread::sleep(Duration::from_millis(10));
             return Err(sqlite_error(
                 ffi::SQLITE_BUSY,
@@ -99,17 +99,19 @@ impl File {
     /// Begins a write transaction.
     pub(super) fn begin(&mut self) -> rusqlite::Result<()> {
         self.db.execute_batch("BEGIN IMMEDIATE")?;
-        // Another client may have switched the file to WAL mode since it was opened.
+        // Look for a write-ahead log again, because another client may have switched the file to WAL mode since this
+        // connection opened it.
         if self.log[0].is_none() {
             self.log = self.current_log();
         }
         Ok(())
     }
 
-    /// Returns whether writes no longer reach the file at the configured path, because the file was replaced or
-    /// deleted, or its log is gone.
+    /// Returns true if writes no longer reach the file at the configured path. This happens when the file is replaced
+    /// or deleted, or when its write-ahead log disappears.
     pub(super) fn has_moved(&self) -> bool {
-        // A symbolic link may point to a different file by now.
+        // Check the configured path as well as the resolved path, because a symbolic link may now point to a different
+        // file.
         self.is_replaced()
             || identity(&self.path) != identity(&self.real)
             || (self.log[0].is_some() && self.log != self.current_log())
@@ -117,7 +119,8 @@ impl File {
 
     fn is_replaced(&self) -> bool {
         let mut moved: c_int = 0;
-        // SQLite compares the inode with that of the open file, but not the device.
+        // SQLite's check compares only the inode number with that of the open file, so the device is compared
+        // separately below.
         let result = self.db.file_control(DEFAULT_NAME, FileControl::HasMoved(&mut moved));
         result.is_err() || moved != 0 || identity(&self.real).is_none_or(|(device, _)| device != self.device)
     }
@@ -127,15 +130,15 @@ impl File {
     /// file and then removed.
     pub(super) fn close_moved(self) {
         let there = self.current_log();
-        // There is nothing to clean up if the log is still next to the database file that it belongs to. The next
-        // connection will read it.
+        // There is nothing to clean up if the write-ahead log is still next to its own database file. The next
+        // connection will read the log.
         if self.log[0].is_none() || (self.log[0] == there[0] && !self.is_replaced()) {
             return;
         }
         let busy = || self.db.query_row("PRAGMA wal_checkpoint(TRUNCATE)", [], |row| row.get::<_, i64>(0));
         let empty = (0..MAX_CHECKPOINT_ATTEMPTS).any(|_| matches!(busy(), Ok(0)));
-        // Take the write lock. Any other process that is closing this file then waits until we have removed the old
-        // log.
+        // Take the write lock, so that any other process that is closing this file waits until the old write-ahead log
+        // has been removed.
         let locked = (0..MAX_CHECKPOINT_ATTEMPTS).any(|_| self.db.execute_batch("BEGIN IMMEDIATE").is_ok());
         let there = self.current_log();
         if there[0].is_some() && there[0] == self.log[0] {
@@ -240,7 +243,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x.db");
         assert_eq!(mode(&File::open_on(&path, Disk::Network).unwrap().db), "delete");
-        // Another client, or an earlier release of Tenure, has enabled WAL mode.
+        // Simulate another client, or an earlier release of Tenure, that has enabled WAL mode.
         let other = Connection::open(&path).unwrap();
         other.execute_batch("PRAGMA journal_mode = WAL; CREATE TABLE t (n)").unwrap();
         let Err(error) = File::open_on(&path, Disk::Network) else {

@@ -1,4 +1,5 @@
-//! A flow's secret is sent to its upstream and is exposed nowhere else, even when the cluster secret changes.
+//! Tests that a flow's secret is sent to the flow's upstream and is never exposed anywhere else, even when the cluster
+//! secret changes.
 
 use rustix::process::Signal;
 use serde_json::json;
@@ -52,7 +53,8 @@ async fn a_rows_values_arrive_encoded_whole_and_an_upstream_that_repeats_them_sh
     assert_eq!(api.put(&shown).await.unwrap_err().status(), Some(422));
 }
 
-/// Restarts every node with these cluster secrets, so that each node has to decrypt the sealing keys again.
+/// Restarts every node with the given cluster secrets. The restart forces each node to decrypt the keys that encrypt
+/// the flows' secrets.
 async fn restart_with(bed: &mut Bed, secrets: &str) {
     for node in bed.fleet.awake() {
         bed.end(node, Signal::KILL).await;

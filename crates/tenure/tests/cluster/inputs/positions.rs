@@ -79,8 +79,8 @@ async fn a_connection_that_delivered_records_resets_the_backoff() {
         sleep(Duration::from_millis(1200));
     });
     let node = Node::running(&flow(upstream.tcp(), increasing(), json!({ "seq": "/seq" }))).await;
-    // This takes twenty connections. If the backoff were not reset, it would grow to 30 seconds and the test would take
-    // several minutes.
+    // Receiving 400 rows takes twenty connections, so this also checks that the reconnect backoff is reset. Without the
+    // reset, the backoff would grow to 30 seconds and the test would take several minutes.
     assert_eq!(node.rows("seq", 400).await[399], "400");
 }
 

@@ -12,7 +12,7 @@ pub(super) struct Iam {
     region: Option<String>,
 }
 
-/// The credentials that signed the tokens of a login.
+/// The AWS credentials that were used to sign the IAM tokens for one database login.
 pub(super) struct Signer {
     provider: Provider,
     credentials: Credentials,
@@ -58,7 +58,8 @@ impl Iam {
 }
 
 impl Signer {
-    /// Reports that the server rejected a token. The AWS keys may have been rotated, so the provider loads them again.
+    /// Reports that the database rejected an IAM token. This makes the provider reload the AWS keys, in case they have
+    /// been rotated.
     pub(super) fn rejected(&self) {
         self.provider.mark_rejected(&self.credentials);
     }
