@@ -39,8 +39,8 @@ impl Release {
         format!("TENURE_{}", self.module().to_uppercase())
     }
 
-    /// Whether [`Release::program`] can provide the binary, because either the binary or the commit to build it from is
-    /// available.
+    /// Whether [`Release::program`] can provide the binary. It can if the binary already exists, or if the release's
+    /// git commit is available to build from.
     pub(crate) fn is_available(&self) -> bool {
         let mut git = steps::command("git");
         git.args(["cat-file", "-e", &format!("{}^{{commit}}", self.commit)]).current_dir(root()).stderr(Stdio::null());

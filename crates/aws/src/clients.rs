@@ -16,8 +16,8 @@ use crate::environment::{Environment, Misconfigured};
 pub(crate) struct Clients {
     /// Client for DynamoDB and STS. Uses the proxy for `https` URLs.
     pub(crate) services: Client,
-    /// Client for the container and instance metadata services. It never uses a proxy, because the proxy would either
-    /// return the credentials of the proxy's own host or be able to read ours.
+    /// Client for the container and instance metadata services. It never uses a proxy. A proxy would either return the
+    /// credentials of its own host, or be able to read this node's credentials.
     pub(crate) metadata: Client,
 }
 

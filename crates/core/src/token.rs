@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 /// A fencing token: `(lineage, epoch, attempt)`, compared in that order. A sink only accepts writes under the highest
 /// token that it has seen for a flow.
 ///
-/// - `lineage` is set to the current Unix time in seconds when the store is restored or its quorum is forced. It also
-///   increases when an operator lets the cluster take over a sink that holds a higher token from a different or
-///   rolled-back store.
+/// - `lineage` is set to the current Unix time in seconds when the store is restored, or when an operator forces a new
+///   quorum. It also increases when an operator overrides a higher token in a sink. Such a token comes from another
+///   cluster's store, or from before a rollback of this store.
 /// - `epoch` increases whenever the flow gets a new owner. An owner is the node session to which the flow is assigned.
 /// - `attempt` increases each time that the same owner restarts the flow.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
@@ -17,9 +17,10 @@ pub struct Token {
     /// Identifies the history of the store that issued the token. It increases when that history is interrupted, for
     /// example by a restore.
     pub lineage: u64,
-    /// Counts the node sessions (owners) to which the flow has been assigned, starting at 1.
+    /// Starts at 1, and increases each time that the flow is assigned to a different node or to a new session of the
+    /// same node.
     pub epoch: u64,
-    /// Counts how often the current owner has restarted the flow, starting at 0.
+    /// Counts how often the flow has been restarted in the current epoch, starting at 0.
     pub attempt: u32,
 }
 
@@ -46,8 +47,9 @@ impl fmt::Display for Token {
     }
 }
 
-/// Identifies a process to the sinks: 128 random bits that the runtime generates at startup. No two processes share
-/// one, so a sink can tell them apart even if the same token was issued twice.
+/// Identifies a process to the sinks. It consists of 128 random bits that the runtime generates at startup. Each
+/// process has a different value, so a sink can tell two processes apart even if both were given the same fencing
+/// token.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct Holder(pub u128);

@@ -21,7 +21,7 @@ pub(crate) enum Unreadable {
     Payload(String),
 }
 
-/// Encodes a value as a checksummed record that will be stored at `place`.
+/// Encodes a value as a checksummed record. `place` identifies the table and key under which the record will be stored.
 pub(crate) fn seal<T: Serialize>(place: &[u8], value: &T) -> Vec<u8> {
     write_checksum(
         place,
@@ -29,7 +29,8 @@ pub(crate) fn seal<T: Serialize>(place: &[u8], value: &T) -> Vec<u8> {
     )
 }
 
-/// Wraps an arbitrary payload in a checksummed record that will be stored at `place`.
+/// Wraps an arbitrary payload in a checksummed record. `place` identifies the table and key under which the record will
+/// be stored.
 pub(crate) fn seal_payload(place: &[u8], payload: &[u8]) -> Vec<u8> {
     write_checksum(place, [&[FORMAT, 0, 0, 0, 0], payload].concat())
 }
@@ -41,7 +42,7 @@ fn write_checksum(place: &[u8], mut record: Vec<u8>) -> Vec<u8> {
     record
 }
 
-/// Verifies and decodes a record that was read from `place`.
+/// Verifies and decodes a record. `place` identifies the table and key from which the record was read.
 pub(crate) fn unseal<T: DeserializeOwned>(place: &[u8], record: &[u8]) -> Result<T, Unreadable> {
     if record.len() < HEADER_LEN {
         return Err(Unreadable::Short(record.len()));

@@ -63,7 +63,8 @@ impl Notifier {
 impl Outbox for PendingNotification {
     const CHANNEL: Channel = Channel::NewData;
 
-    /// Accepts any cluster. The cluster ID may change, and a notification is harmless to a server of another cluster.
+    /// Returns an unset cluster ID, so that connections to servers of any cluster are accepted. The cluster ID may
+    /// change, and a notification does no harm if it reaches a server of another cluster.
     fn cluster(&self) -> SharedClusterId {
         SharedClusterId::default()
     }

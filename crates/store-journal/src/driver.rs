@@ -4,8 +4,8 @@ use std::fmt;
 
 use futures_util::future::BoxFuture;
 
-/// Maximum size of a row's body, in bytes. This is what fits in a DynamoDB item alongside the attribute names and
-/// numbers.
+/// Maximum size of a row's body, in bytes. A body of this size fits in a DynamoDB item together with the item's
+/// attribute names and numeric attributes.
 pub const MAX_BODY_BYTES: usize = 390 * 1024;
 
 /// A section of the table. Each space holds one kind of row and is numbered separately.
@@ -43,11 +43,11 @@ pub struct Page {
 /// The condition under which a row is written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum If {
-    /// No row with this number exists.
+    /// No row has the new row's number yet.
     Absent,
-    /// No row with this number exists, and the preceding row has the given tag.
+    /// No row has the new row's number yet, and the preceding row has the given tag.
     After(u64),
-    /// A row with this number exists and has the given tag. The write replaces it.
+    /// A row with the new row's number exists and has the given tag. The write replaces that row.
     Tagged(u64),
 }
 
@@ -74,8 +74,8 @@ pub trait Driver: Send + Sync + 'static {
     fn remove(&self, space: Space, at: u64, tag: u64) -> BoxFuture<'_, Result<bool, DriverError>>;
 
     /// Removes all rows numbered below `below`. This need not be atomic, but log entries must be removed in ascending
-    /// order. If an entry were removed before its predecessor, a writer that is far behind could write its own entry
-    /// into the gap.
+    /// order. Otherwise a writer that is far behind could find an entry whose successor is missing, and write its own
+    /// entry into the gap.
     fn trim(&self, space: Space, below: u64) -> BoxFuture<'_, Result<(), DriverError>>;
 }
 
@@ -87,8 +87,9 @@ impl DriverError {
         }
     }
 
-    /// Whether the error is only a timeout, and so does not name a cause. This checks the message text, because
-    /// database logins and HTTP clients report their errors only as text. The result only affects which error is shown.
+    /// Whether the error is just a timeout, which says nothing about the cause. This checks the message text, because
+    /// database logins and HTTP clients report their errors only as text. The result is only used to choose which error
+    /// to show.
     pub(crate) fn is_timeout(&self) -> bool {
         const PHRASES: [&str; 4] = ["not respond", "no response", "timed out", "deadline has elapsed"];
         PHRASES.iter().any(|phrase| self.why().contains(phrase))

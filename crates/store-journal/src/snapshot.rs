@@ -15,23 +15,25 @@ use crate::{
     shared::{Shared, random_u64},
 };
 
-/// Saves a snapshot and trims the log. Every server calls this at the same entry with the same state, but only the
-/// first server writes the snapshot. The entries after the previous snapshot are kept, because a server that has just
-/// loaded the previous snapshot still needs them.
+/// Saves a snapshot and trims the log. Every server calls this at the same log entry and with the same state, but only
+/// the first to do so writes the snapshot. The entries after the previous snapshot are kept, because a server that has
+/// just loaded the previous snapshot still needs them.
 pub(crate) async fn save(shared: Arc<Shared>, mut replica: Replica) {
-    // The history is not needed, because watches start with a full list after a snapshot is loaded.
+    // Leave the change history out of the snapshot. It is not needed, because watches start with a full listing after a
+    // snapshot is loaded.
     replica.state.forget_history();
     match write(&shared, &replica).await {
         Ok(true) => debug!(entry = replica.next(), "saved a snapshot of the journal"),
-        // Either another server saved the snapshot, or the database was rolled back in the meantime. After a rollback
-        // the log may end before the trim position, so do not trim.
+        // Do not trim the log. Either another server saved the snapshot, or the database was rolled back in the
+        // meantime. After a rollback, the log may end before the point up to which it would be trimmed.
         Ok(false) => return,
         Err(failed) => return debug!("cannot save a snapshot of the journal: {failed}; skipping this snapshot"),
     }
     let interval = shared.settings.entries_per_snapshot;
     let previous = replica.next().saturating_sub(interval);
     let trims = [
-        // Keep the last entry of the previous snapshot, which proves that the snapshot belongs to this log.
+        // Keep the last log entry that the previous snapshot covers. That entry is needed to verify that the snapshot
+        // was taken from this log.
         (Space::Log, previous.saturating_sub(1)),
         (Space::Snapshot, pieces::first_snapshot_row(previous)),
     ];
@@ -42,7 +44,7 @@ pub(crate) async fn save(shared: Arc<Shared>, mut replica: Replica) {
     }
 }
 
-/// Writes a snapshot. Returns whether this server wrote all of it and it still matches the log.
+/// Writes a snapshot. Returns true if this server wrote the entire snapshot and the snapshot still matches the log.
 async fn write(shared: &Shared, replica: &Replica) -> Result<bool, DriverError> {
     let deadline = || Instant::now() + shared.settings.request_timeout;
     let (at, tag) = (pieces::first_snapshot_row(replica.next()), random_u64());
@@ -58,16 +60,18 @@ async fn write(shared: &Shared, replica: &Replica) -> Result<bool, DriverError> 
         && is_of_this_log(shared, replica).await?)
 }
 
-/// Whether the log contains the last entry of `replica`, which proves that the snapshot was taken from this log.
-/// Trimming does not remove that entry, because the log is kept from the previous snapshot onwards.
+/// Whether the log contains the last entry that `replica` has applied. If it does, the snapshot of `replica` was taken
+/// from this log. Trimming does not remove that entry, because the log is kept from the previous snapshot onwards.
 async fn is_of_this_log(shared: &Shared, replica: &Replica) -> Result<bool, DriverError> {
     let Some(last) = replica.last else { return Ok(false) };
     let page = shared.database.read(Space::Log, last.at, Instant::now() + shared.settings.request_timeout).await?;
     Ok(page.rows.first().is_some_and(|row| (row.at, row.tag) == (last.at, last.tag)))
 }
 
-/// Loads the newest complete snapshot that ends before the entry `before`. Skips snapshots that do not match the log.
-/// These can exist because a delayed write may store a snapshot after the database has lost the commits in it.
+/// Loads the newest complete snapshot that ends before the log entry numbered `before`.
+///
+/// Snapshots that do not match the log are skipped. A mismatch arises if the database loses some commits, and a delayed
+/// write then stores a snapshot that includes those commits.
 pub(crate) async fn newest(shared: &Shared, before: u64) -> Result<Option<Replica>, AppenderError> {
     let deadline = || Instant::now() + shared.settings.request_timeout;
     let (mut heads, mut from) = (Vec::new(), 0);

@@ -33,7 +33,8 @@ impl BlockingPool {
             Ok(done) => done,
             Err(error) => match error.try_into_panic() {
                 Ok(panic) => std::panic::resume_unwind(panic),
-                // The task is cancelled only when the runtime shuts down, and then no caller needs a result.
+                // Never return. The task is cancelled only when the runtime shuts down, and then no caller needs a
+                // result.
                 Err(_) => std::future::pending().await,
             },
         }

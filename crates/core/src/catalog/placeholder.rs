@@ -18,10 +18,10 @@ pub enum TemplatePiece {
 }
 
 impl TemplatePiece {
-    /// Splits a value into its pieces. Adjacent literal texts become one piece.
+    /// Splits a template value into literal text and placeholders. Adjacent literal texts are merged.
     ///
     /// # Errors
-    /// A placeholder is not closed, or names no column.
+    /// Fails if a placeholder is not closed, or names no column.
     pub fn parse(mut rest: &str) -> Result<Vec<TemplatePiece>, &'static str> {
         let (mut pieces, mut text) = (Vec::new(), String::new());
         while let Some((before, after)) = rest.split_once("${") {

@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use super::{Reason, reason::Code, vitals::STALL_REPORT_DELAY};
 
-/// This many records at the start of a feed may be a greeting or an error rather than data.
+/// Maximum number of records at the start of a feed that may be a greeting or an error message rather than data.
 pub const MAX_GREETING_RECORDS: u64 = 3;
-/// If a flow has not had a good record yet, it shows a warning as soon as it has received this many bad messages.
+/// Number of bad messages that triggers an immediate warning for a flow that has not had a good record yet.
 const IMMEDIATE_NOTICE_COUNT: u64 = 100;
-/// If a flow has had good records, it shows a warning only after this many consecutive bad ones, because many feeds
-/// include occasional status messages.
+/// Minimum number of consecutive bad records that triggers a warning for a flow that has had good records. Fewer are
+/// tolerated, because many feeds include occasional status messages.
 const MIN_CONSECUTIVE_BAD_RECORDS: u64 = 10;
 
 /// The kind of problem with a message.
@@ -30,7 +30,7 @@ pub enum SymptomKind {
 pub struct Symptom {
     /// The problem with the messages.
     pub kind: SymptomKind,
-    /// The number of such messages.
+    /// The number of messages that had this problem.
     pub count: u64,
     /// The beginning of a recent message that had this problem.
     pub sample: String,
@@ -39,9 +39,11 @@ pub struct Symptom {
 }
 
 impl Symptom {
-    /// Returns a warning about this symptom, or `None` if it is too early for one. `lasted` is how long the symptom has
-    /// persisted. A polled API and a stream have different thresholds: the API responds to each request with data or an
-    /// error, whereas a stream may send only heartbeats for hours.
+    /// Returns a warning about this symptom, or `None` if it is too early to warn. `lasted` is how long the symptom has
+    /// persisted.
+    ///
+    /// A polled API and a stream have different thresholds for warning. An API responds to each request with data or an
+    /// error, whereas a healthy stream may send only heartbeats for hours.
     pub fn notice(&self, lasted: Duration, is_polled: bool) -> Option<Reason> {
         let Symptom { kind, count, sample, follows_good_records } = self;
         let (is_long, is_many) = (lasted >= STALL_REPORT_DELAY, *count >= IMMEDIATE_NOTICE_COUNT);

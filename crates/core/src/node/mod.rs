@@ -62,15 +62,18 @@ pub const FLUSH_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long an aborted pipeline has to exit before it is abandoned as stuck. An abort only takes effect at an `await`,
 /// so it cannot stop a pipeline that is blocking its thread.
 pub const STUCK_TIMEOUT: Duration = Duration::from_secs(1);
-/// How long an aborted pipeline has to exit if its flow is strict and the node's session is not live. This is shorter
-/// than [`STUCK_TIMEOUT`], because another node may start reading soon. It must also be shorter than
-/// [`ABORT_TIMEOUT`](crate::session::ABORT_TIMEOUT), because the runtime only checks for timeouts periodically.
+/// How long an aborted pipeline has to exit if its flow is strict and the node's session is not live.
+///
+/// This timeout is shorter than [`STUCK_TIMEOUT`], because another node may start reading the feed soon. It must also
+/// be shorter than [`ABORT_TIMEOUT`](crate::session::ABORT_TIMEOUT). The difference allows for the runtime noticing the
+/// timeout late, since it only checks periodically.
 pub const STRICT_STUCK_TIMEOUT: Duration = Duration::from_millis(250);
 /// Delay between aborting a pipeline and first checking whether it is stuck.
 pub const STUCK_CHECK_DELAY: Duration = Duration::from_millis(150);
-/// Interval at which the fences of running flows are read while the session is unconfirmed.
+/// How often the node reads the fences of its running flows while it cannot confirm that its session is still valid.
 pub const FENCE_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum time that a flow keeps reading while the session is unconfirmed and its sink does not respond.
+/// Maximum time that a flow keeps reading when its node cannot confirm that the session is valid and the sink does not
+/// respond either.
 pub const FENCE_POLL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum time to wait for the result of a commit or a fence update. After that, the request is treated as failed and
 /// retried.
@@ -82,8 +85,8 @@ pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time that a node which is shutting down spends releasing the flows that no other node took. After that, it
 /// stops them and closes its session.
 pub const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Replaces [`RELEASE_TIMEOUT`] while the store is not responding. It is shorter because waiting may be pointless: when
-/// a whole cluster shuts down, the last nodes have no quorum and will never regain it.
+/// Replaces [`RELEASE_TIMEOUT`] while the store is not responding. This timeout is shorter, because waiting may be
+/// pointless. When a whole cluster shuts down, the last nodes have no quorum and will never regain it.
 pub const UNCONFIRMED_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The configuration of a node state machine.
@@ -111,15 +114,15 @@ pub struct NodeMachine {
     inbox: Inbox,
     flows: BTreeMap<FlowId, Local>,
     rate_limit: StartLimit,
-    /// Timers for backoffs and timeouts, by due time and flow. A timer that is no longer relevant to its flow is
-    /// harmless.
+    /// Timers for backoffs and timeouts, ordered by due time and flow. Timers need not be cancelled, because an
+    /// outdated timer is harmless.
     timers: BTreeSet<(Moment, FlowId)>,
     next_fence_poll: Moment,
     out: Vec<Effect>,
 }
 
 impl NodeMachine {
-    /// Creates a node without a session. The first tick requests one.
+    /// Creates a node without a session. The node requests a session on its first tick.
     pub fn new(setup: Setup) -> NodeMachine {
         let rate_limit = StartLimit::new(setup.starts_per_second);
         NodeMachine {
@@ -168,7 +171,7 @@ impl NodeMachine {
         std::mem::take(&mut self.out)
     }
 
-    /// Does all work that is due. In a steady state, the cost does not depend on the number of flows.
+    /// Does all work that is due. In a steady state, the time that this takes does not depend on the number of flows.
     fn pass_time(&mut self, now: Moment) {
         if self.stall_detector.must_reopen(now) {
             self.out.push(Effect::ReopenInbox);
@@ -192,7 +195,8 @@ impl NodeMachine {
         self.standing
     }
 
-    /// Returns true if the inbox watch is known to lag behind the store.
+    /// Returns true if the node's watch on its inbox is known to lag behind the store. The inbox holds the node's
+    /// instructions for its flows.
     pub fn is_stalled(&self) -> bool {
         self.stall_detector.is_stalled()
     }

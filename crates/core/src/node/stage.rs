@@ -21,7 +21,8 @@ use crate::{
 /// ```
 #[derive(Clone, Debug, Default)]
 pub enum Stage {
-    /// The flow is doing nothing, and is about to be reconciled.
+    /// The flow is doing nothing. The node is about to compare this stage with the desired one and decide the next
+    /// step.
     #[default]
     Idle,
     /// The flow is queued, waiting for the rate limit to allow it to start.
@@ -30,7 +31,7 @@ pub enum Stage {
     Running {
         /// The pipeline's fencing token.
         token: Token,
-        /// The inbox order that the pipeline is carrying out.
+        /// The instruction from the node's inbox that the pipeline is carrying out.
         order: Arc<InboxOrder>,
         /// The time at which the pipeline opened its source, if it has.
         open_since: Option<Moment>,
@@ -43,39 +44,40 @@ pub enum Stage {
         flush: bool,
         /// The deadline at which the pipeline is aborted.
         by: Moment,
-        /// The inbox order that the pipeline was carrying out.
+        /// The instruction from the node's inbox that the pipeline was carrying out.
         order: Arc<InboxOrder>,
     },
     /// The flow is waiting to retry after a failure.
     Backoff {
         /// The time of the retry.
         until: Moment,
-        /// The inbox order under which the failure occurred.
+        /// The instruction that the node was carrying out when the failure occurred.
         order: Arc<InboxOrder>,
-        /// The revision of the inbox order, if the operation to retry is a commit or a fence update rather than a
-        /// start.
+        /// The store revision of the instruction that is being carried out, if a commit or a fence update must be
+        /// retried. `None` if a start must be retried.
         retry_of: Option<Revision>,
     },
-    /// The fence is being raised.
+    /// The node is raising the fence in the sink to a new token, so that earlier writers can no longer write.
     Closing {
         /// The token to which the fence is being raised.
         token: Token,
-        /// The inbox order that requested the stop.
+        /// The instruction from the node's inbox that requested the stop.
         order: Arc<InboxOrder>,
-        /// The revision of the inbox order.
+        /// The store revision of the instruction that requested the stop.
         at: Revision,
     },
-    /// A commit to the store is in flight, to carry out the flow's inbox order.
+    /// The node is waiting for the result of a store commit, such as one that hands over or releases the flow.
     Committing {
-        /// The revision of the inbox order.
+        /// The store revision of the instruction that the commit carries out.
         at: Revision,
     },
-    /// There is nothing more to do until the flow's inbox order changes.
+    /// There is nothing more to do until the node receives a new instruction for the flow.
     Resting {
-        /// The revision of the inbox order that has been handled.
+        /// The store revision of the instruction that was last handled.
         at: Revision,
-        /// Set if the flow ran under this inbox order and cannot continue, for example because the sink rejected its
-        /// token. The flow only runs again once its configuration changes, or it is restarted or reassigned.
+        /// The instruction that the flow was running, if the flow failed and cannot continue. This happens, for
+        /// example, when the sink rejects the flow's token. The flow only runs again once its configuration changes, or
+        /// it is restarted or reassigned.
         parked: Option<Arc<InboxOrder>>,
     },
 }
@@ -91,27 +93,31 @@ pub struct Local {
     pub reason: Option<Reason>,
     /// The latest failure since the flow was assigned to this node. It is kept even after the flow is running again.
     pub last_error: Option<Reason>,
-    /// The time at which the sink last responded to a fence poll, or at which polling began.
+    /// The time at which the sink last responded to a periodic read of the fence. Before the first response, it is the
+    /// time at which those reads began.
     pub last_fence_response: Moment,
-    /// Whether the flow may restart without queueing for the rate limit. This is set if it already queued before it
-    /// stopped its old pipeline.
+    /// Whether the flow may restart without queueing for the start rate limit. This is set if the flow already waited
+    /// in that queue before its old pipeline was stopped.
     pub(super) has_turn: bool,
-    /// The fence that was raised to stop the flow. Cleared when a pipeline starts.
+    /// The fence update that was made to stop the flow. Cleared when a pipeline starts.
     pub(super) closed: Option<Fenced>,
     pub(super) in_flight: InFlightWrites,
     /// The time at which an aborted pipeline was first found to be still running.
     pub(super) suspected: Option<Moment>,
     /// The time of the last request for a fence update or a commit.
     pub(super) requested_at: Moment,
-    /// Set when the sink holds a higher token than this node, as (deadline, the sink's token, this node's token). The
-    /// sink's token most likely belongs to a new holder that this node has not learned of yet. If this node is still
-    /// the holder at the deadline, the store was rolled back.
+    /// Set when the sink holds a higher token than this node. The tuple is (deadline, the sink's token, this node's
+    /// token).
+    ///
+    /// The sink's token most likely belongs to a new holder that this node has not learned of yet, so the node waits
+    /// until the deadline. If the flow is still assigned to this node then, the node concludes that the store was
+    /// rolled back.
     pub(super) awaiting_successor: Option<(Moment, Token, Token)>,
-    /// Set when the flow cannot run because the sink holds a higher token than any that the store has issued. Contains
-    /// the sink's token, and the flow's restart count at that time. If the count has increased since, an operator has
-    /// restarted the flow to override the token.
+    /// Set when the flow cannot run because the sink holds a higher token than any that the store has issued. The tuple
+    /// holds the sink's token, and the flow's restart count when that token was found. A later increase in the restart
+    /// count means that an operator has restarted the flow to override the token.
     pub(super) blocking_token: Option<(Token, u64)>,
-    /// If the feed has reached its end, the inbox order under which it did.
+    /// The instruction that the flow was running when its feed reached the end. `None` if the feed has not ended.
     pub(super) finished: Option<Arc<InboxOrder>>,
     /// The number of consecutive failed attempts at a commit or a fence update.
     pub(super) retries: u32,
@@ -123,9 +129,9 @@ pub struct Local {
 pub(super) struct Fenced {
     /// The token to which the fence was raised.
     pub(super) token: Token,
-    /// The revision of the inbox order that requested the stop.
+    /// The store revision of the instruction that requested the stop.
     pub(super) at: Revision,
-    /// Whether the stop was forced without the sink's confirmation.
+    /// Whether an operator forced the stop, so that it completed without the sink confirming the new fence.
     pub(super) forced: bool,
 }
 
@@ -151,14 +157,14 @@ impl Local {
         token
     }
 
-    /// If a higher token in the sink is blocking the flow and an operator has restarted the flow to override it,
-    /// returns that token.
+    /// Returns the higher token in the sink that is blocking the flow, but only if an operator has restarted the flow
+    /// to override that token.
     pub(super) fn token_to_exceed(&self, order: &InboxOrder) -> Option<Token> {
         self.blocking_token.filter(|(_, restarts)| order.flow.restarts > *restarts).map(|(stored, _)| stored)
     }
 
-    /// If the assignment has a new epoch, resets the state that belongs to the previous one, such as the attempt number
-    /// and the failure count.
+    /// Resets the flow's local state, such as the attempt number and the failure count, if `assignment` has a new
+    /// epoch.
     pub(super) fn adopt(&mut self, assignment: &Assignment) {
         let owner = assignment.token;
         if self.next.is_none_or(|next| !next.same_owner(owner)) {
@@ -173,7 +179,8 @@ impl Local {
         }
     }
 
-    /// Returns which writers can no longer write once the flow has been released under this inbox order.
+    /// Returns which of the flow's earlier writers will be unable to write once this node has released the flow.
+    /// `order` is the flow's current instruction from the node's inbox.
     pub(super) fn fenced_at_end(&mut self, order: &Arc<InboxOrder>) -> FencedBefore {
         self.adopt(&order.assignment);
         self.in_flight.after(order)

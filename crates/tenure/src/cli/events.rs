@@ -49,8 +49,8 @@ impl Events {
     }
 }
 
-/// Streams events to `on_event` indefinitely. After the first successful connection, it reconnects whenever the server
-/// becomes unavailable, and passes the error to `lost`.
+/// Streams events to `on_event` indefinitely. Once the first connection has succeeded, this function reconnects
+/// whenever the server becomes unavailable. It passes each such error to `lost`.
 pub(super) async fn follow(
     client: &Client,
     query: &[(&str, String)],

@@ -1,5 +1,5 @@
-//! A catalog's template, which turns a row into a flow document. Values are substituted into a tree and never into
-//! text, so a row cannot add a key and nothing needs quoting.
+//! A catalog's template, which turns a row into a flow document. Values are inserted into the parsed document, not into
+//! its text. A row therefore cannot add a key, and values need no quoting.
 
 mod former;
 mod place;
@@ -32,14 +32,15 @@ use super::{
 
 /// Maximum length of the error message for a row, in bytes. The message may quote a long value.
 const MAX_ROW_ERROR_BYTES: usize = 400;
-/// Maximum number of missing columns that are reported.
+/// Maximum number of warnings about columns that the template uses but no row has.
 const MAX_NOTICES: usize = 20;
 
 /// A parsed template, ready to be filled with rows.
 #[derive(Debug)]
 pub struct Template {
-    /// The nodes of the template; the first is the root. A tree built from them uses each part's index as its line
-    /// number, so that an error can be traced back to the part's path.
+    /// The values in the template's tree, starting with the root. A document built from the template reports each
+    /// value's index in this list as its line number. An error in the document can thus be traced back to a path in the
+    /// template.
     parts: Vec<Part>,
     only: BTreeMap<String, Values>,
 }
@@ -77,8 +78,8 @@ impl Template {
             problems.push(problem("id", "must contain a column that identifies the row, as in \"c.${feed_id}\""));
         }
         if is_parsed {
-            // Reject a name in `secrets` that the template does not use. It may be misspelt, and the intended column
-            // would then be stored unencrypted.
+            // Reject a column name in `secrets` if the template does not use that column. The name may be misspelt, and
+            // the intended column would then be stored unencrypted.
             let used = || template.slots().flat_map(|(_, slot)| slot::columns(&slot.pieces));
             for unused in catalog.secrets.iter().filter(|secret| !used().any(|column| is_within(column, secret))) {
                 let message = format!("the template does not use a column named {unused}");
@@ -122,15 +123,15 @@ impl Template {
         (unknown_keys.into_iter().map(located).collect(), others.collect())
     }
 
-    /// Returns a column that `where` requires but that none of these rows has. Without this check, `where` would
-    /// silently exclude every row.
+    /// Returns a column that the catalog's `where` filter requires but that none of these rows has. Without this check,
+    /// the filter would silently exclude every row.
     pub fn unknown_column(&self, rows: &[Box<RawValue>]) -> Option<&str> {
         let needed = self.only.iter().filter(|(_, values)| !values.include(None));
         absent(needed.map(|(column, _)| column.as_str()).collect(), rows).pop_first()
     }
 
-    /// Returns a warning for each template column that no row has. Otherwise a misspelt column would silently get its
-    /// default.
+    /// Returns a warning for each column that the template uses but no row has. Without the warning, a placeholder with
+    /// a misspelt column name would silently use its default value.
     pub fn notices(&self, rows: &[Box<RawValue>]) -> Vec<String> {
         let columns = self.slots().flat_map(|(_, slot)| slot::columns(&slot.pieces)).collect();
         let notice = |column| {
@@ -206,7 +207,8 @@ impl Template {
         Ok(self.node(0, row)?.unwrap_or(Node { spot: spot(0), value: Value::Null }))
     }
 
-    /// Builds the tree for one part, or returns `None` if its key is to be omitted.
+    /// Builds the document tree for the template value at index `part`. Returns `None` if the value and its key must be
+    /// left out of the document.
     fn node(&self, part: usize, row: Option<&Row<'_>>) -> Result<Option<Node>, Fault> {
         let here = spot(part);
         let entry = |name: &str, node: Node| (Key { name: name.to_owned(), spot: node.spot }, node);
@@ -251,7 +253,7 @@ impl Template {
         self.slots().map(|(_, slot)| slot).find(|slot| slot.place == FieldKind::Id)
     }
 
-    /// Adds the value at `path` and all of its children to `parts`, and returns its index.
+    /// Adds the value at `path` and all of its children to `parts`. Returns the index of the value in `parts`.
     fn add(&mut self, value: &TemplateValue, path: &[&str], secrets: &[String], wrong: &mut Vec<SpecProblem>) -> usize {
         let (number, name) = (self.parts.len(), path.join("."));
         if path.last().is_some_and(|key| key.contains("${")) {

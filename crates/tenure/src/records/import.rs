@@ -1,8 +1,9 @@
 //! Builds the commits that import an export's records into a store.
 //!
-//! Catalogs are written first, but their sync records (the reconciler's state) are written last. The reconciler skips a
-//! catalog that has no sync record. Otherwise it could create and start a flow before the import writes it, even though
-//! the flow is suspended in the export.
+//! Catalogs are written first, then flows, and then each catalog's sync record. A sync record holds the state of the
+//! reconciler, which creates flows from the catalog's rows. The reconciler skips a catalog that has no sync record.
+//! Writing that record last therefore stops the reconciler from creating and starting a flow that is suspended in the
+//! export.
 
 use std::collections::BTreeMap;
 
@@ -28,7 +29,7 @@ use crate::api::views::{ExportView, ExportedRecord};
 /// Placeholder for a secret that the export's keys cannot decrypt. No key can decrypt the placeholder either.
 const LOST_SECRET: &str = "lost";
 
-/// The decoded records of an export, in their portable form.
+/// The decoded records of an export. Values that only apply to the exporting cluster, such as revisions, are cleared.
 pub struct ImportRecords {
     /// The exported catalogs, by name.
     pub catalogs: BTreeMap<CatalogName, Catalog>,
@@ -41,11 +42,11 @@ pub struct ImportRecords {
 /// The kinds of records, in the order in which they are written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum ImportStage {
-    /// Catalogs, without their sync records.
+    /// Catalogs, without the sync records that hold their reconcilers' state.
     Catalogs,
     /// Flows, each with its checkpoint.
     Flows,
-    /// Sync records.
+    /// Sync records, which hold the state of each catalog's reconciler.
     Syncs,
 }
 
@@ -60,10 +61,10 @@ pub enum ImportAction {
 }
 
 impl ImportRecords {
-    /// Decodes the records.
+    /// Decodes the export's records.
     ///
     /// # Errors
-    /// A record cannot be read, or occurs twice.
+    /// Fails if a record cannot be read, or occurs twice.
     pub fn decode(export: &ExportView) -> Result<ImportRecords, String> {
         let (mut catalogs, mut flows, mut checkpoints, mut syncs) = Default::default();
         for it in &export.catalogs {
@@ -91,9 +92,10 @@ impl ImportRecords {
             || self.flows.values().any(|it| it.has_secret(&predicate))
     }
 
-    /// Decrypts the secrets with the export's keys, and discards any secret that these keys cannot decrypt. If such a
-    /// secret were kept, the target cluster's own keys might decrypt it later, and it would be used in a document whose
-    /// signature was never checked.
+    /// Decrypts the secrets with the export's keys, and discards any secret that these keys cannot decrypt.
+    ///
+    /// Keeping an undecryptable secret would be unsafe. The target cluster's own keys might decrypt it later, and the
+    /// secret would then be used in a document whose signature was never checked.
     pub fn open(&mut self, keyring: Option<&Keyring>) {
         fn open(document: &mut impl HasSecrets, keyring: Option<&Keyring>) {
             keyring.iter().for_each(|keyring| keyring.open(document));
@@ -113,7 +115,8 @@ impl ImportRecords {
         self.flows.values_mut().for_each(|it| keyring.seal(it));
     }
 
-    /// Returns the key prefixes to read before planning a stage, or `None` if the stage has no records.
+    /// Returns the store key prefixes that must be read to plan one stage of the import. Returns `None` if the export
+    /// has no records for that stage.
     pub fn prefixes(&self, stage: ImportStage) -> Option<Vec<Key>> {
         let mut prefixes: Vec<Key> = match stage {
             ImportStage::Catalogs => self.catalogs.keys().map(keys::catalog).collect(),
@@ -126,10 +129,11 @@ impl ImportRecords {
         })
     }
 
-    /// Returns the name and action for each record of a stage, given a snapshot of [`ImportRecords::prefixes`].
+    /// Returns the name and the action for each record in one stage of the import. `target` is a snapshot of the keys
+    /// under [`ImportRecords::prefixes`].
     ///
     /// # Errors
-    /// A record in the store cannot be read.
+    /// Fails if a record in the store cannot be read.
     pub fn plan(&self, stage: ImportStage, target: &Snapshot) -> Result<Vec<(&str, ImportAction)>, Undecodable> {
         match stage {
             ImportStage::Catalogs => {
@@ -213,8 +217,8 @@ fn plan_flow(
     Ok(ImportAction::Create(txn))
 }
 
-/// Plans the import of a sync record. An existing one is kept and is never a conflict, because the reconciler changes
-/// it constantly.
+/// Plans the import of a catalog's sync record, which holds the state of the catalog's reconciler. An existing sync
+/// record is kept. It is never reported as a conflict, because the reconciler changes it constantly.
 fn plan_sync(target: &Snapshot, name: &CatalogName, sync: &CatalogSync) -> ImportAction {
     let key = keys::sync(name);
     match (entry(target, &keys::catalog(name)), entry(target, &key)) {

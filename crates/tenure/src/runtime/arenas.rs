@@ -10,8 +10,8 @@ use rustix::process::{Resource, getrlimit};
 /// Environment variable that limits the number of arenas. The C library reads it at program start.
 const ARENA_MAX_ENV: &str = "MALLOC_ARENA_MAX";
 
-/// If the address space is limited, re-executes this process with a limit of two arenas. Call this before anything
-/// else.
+/// If the address space is limited, re-executes this process with the memory allocator restricted to two arenas. Call
+/// this before anything else.
 pub fn limit() {
     let is_needed = cfg!(target_env = "gnu") && getrlimit(Resource::As).current.is_some();
     if is_needed

@@ -10,11 +10,12 @@ use super::finding::Finding;
 /// The name of the fence table.
 pub const TABLE: &str = "tenure_flow_fence";
 
-/// A fencing token as stored: lineage, epoch and attempt, compared in that order. This is not
-/// [`tenure_core::token::Token`], because a damaged row may hold values that are invalid for a token.
+/// A fencing token as it is stored in the sink. Its three parts (lineage, epoch and attempt) are compared in that
+/// order. [`tenure_core::token::Token`] is not used here, because a damaged row may hold values that are invalid for a
+/// token.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub struct Rank(
-    /// The token's first and most significant part, the lineage.
+    /// The token's first and most significant part, the lineage. It increases when the store is restored, for example.
     pub i64,
     /// The token's second part, the epoch.
     pub i64,
@@ -49,8 +50,8 @@ pub struct Fence {
     pub nonce: i64,
     /// The position at which the feed resumes.
     pub position: Option<String>,
-    /// A counter that increases when the flow starts again from scratch, either on request or because its table or
-    /// position field changed. It is 0 if that never happened.
+    /// Counts how often the flow has started again from scratch. That happens on request, or when the flow's table or
+    /// position field changes. It is 0 if the flow has never started again.
     pub origin: i64,
 }
 

@@ -1,6 +1,9 @@
-//! The `http` sink, which sends each batch until the receiver accepts it. Receivers do not check fencing tokens, so
-//! these flows are strict, and their positions are kept in checkpoints. This module needs no runtime, so it also runs
-//! in the simulator.
+//! The `http` sink, which sends each batch until the receiver accepts it.
+//!
+//! Receivers do not check fencing tokens, so flows with this sink are strict: they stop when their node cannot renew
+//! its session in time. Their positions are kept in checkpoints in the cluster's store.
+//!
+//! This module does not depend on an async runtime, so it also runs in the simulator.
 
 mod connection;
 mod receiver;
@@ -38,10 +41,11 @@ use crate::{
 
 /// Maximum time to wait for the receiver's response before the batch is sent again.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// A request body of up to this many bytes is assumed never to be too large for a receiver.
+/// Maximum size of a request body, in bytes, that every receiver is assumed to accept. If a larger body fails, its size
+/// may be the cause.
 const MAX_SMALL_BODY_BYTES: usize = 4096;
 
-/// Storage for the flows' checkpoints. It is a trait because `connect` has no access to the store.
+/// Storage for the flows' checkpoints. It is a trait because this crate has no access to the cluster's store.
 pub trait Checkpoints: Send + Sync {
     /// Returns the flow's latest checkpoint.
     fn latest(&self, flow: FlowId) -> BoxFuture<'static, Result<Option<Checkpoint>, Reason>>;
@@ -49,13 +53,14 @@ pub trait Checkpoints: Send + Sync {
     /// Queues a checkpoint to be written soon.
     fn committed(&self, grant: &Grant, checkpoint: Checkpoint);
 
-    /// Completes when the flow's queued checkpoint has been written, or cannot be written now.
+    /// Completes when the flow's queued checkpoint has been written, or when it is clear that the checkpoint cannot be
+    /// written at the moment.
     fn flush(&self, flow: FlowId) -> BoxFuture<'static, ()>;
 }
 
 /// The endpoint that batches are sent to.
 pub trait Receiver: Send + Sync {
-    /// Makes one attempt to deliver `body`. No bytes are sent after `until` or after the future is dropped.
+    /// Makes one attempt to deliver `body`. No bytes are sent once `until` has expired or the future has been dropped.
     fn post<'a>(&'a self, key: &'a str, body: Bytes, until: &'a Validity) -> BoxFuture<'a, Result<(), NotAccepted>>;
 }
 
@@ -82,12 +87,12 @@ struct Push {
     about: Box<str>,
     /// Whether records that were not accepted can be read from the upstream again.
     resumes: bool,
-    /// Whether records that the receiver did not accept will arrive again, either because the flow resumes from a
-    /// position or because their sender still has them.
+    /// Whether records that the receiver did not accept will arrive again. They will if the flow resumes from a stored
+    /// position, or if the source is `ingest` and the sender still has them.
     is_redelivered: bool,
     is_finite: bool,
-    /// Set when a finite feed had a record that cannot be sent. The checkpoint then stops advancing, so a restarted
-    /// flow has to read the record again and cannot finish by skipping it.
+    /// Set when a finite feed contained a record that cannot be sent. The checkpoint then stops advancing. A restarted
+    /// flow therefore reads that record again, instead of skipping it and finishing as if the feed were complete.
     has_gap: AtomicBool,
     receiver: Box<dyn Receiver>,
     checkpoints: Arc<dyn Checkpoints>,
@@ -123,8 +128,8 @@ impl PushSink {
 }
 
 impl FlowSink for PushSink {
-    /// Reads the checkpoint and writes nothing. No fence is needed: even if a former holder writes a checkpoint late,
-    /// the receiver has accepted every record up to that checkpoint.
+    /// Reads the checkpoint and writes nothing. No fence is needed, because a late checkpoint from a former holder is
+    /// still correct. The receiver has accepted every record up to that checkpoint.
     fn claim(&self, grant: &Grant) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
         let (push, grant) = (Arc::clone(&self.0), grant.clone());
         Box::pin(async move {
@@ -135,8 +140,8 @@ impl FlowSink for PushSink {
         })
     }
 
-    /// Does nothing. A pipeline resets its connection when it exits, so no writes can arrive afterwards and there is
-    /// nothing for a fence to block.
+    /// Does nothing, because there are no late writes for a fence to block. A pipeline resets its connection when it
+    /// exits, so no writes can arrive afterwards.
     fn fence(&self, _: &Grant) -> BoxFuture<'static, Result<(), ClaimError>> {
         Box::pin(std::future::ready(Ok(())))
     }
@@ -148,7 +153,7 @@ impl FlowSink for PushSink {
                 biased;
                 () = validity_ended(&*push.world, Some(&grant.validity)) => {
                     Err(Reason::new(Code::LeaseDoubtful, "the node could not renew its session in time; the request \
-                                                          was abandoned before the receiver responded"))
+                        was abandoned before the receiver responded"))
                 }
                 delivered = push.deliver(&grant, seq, lines(&batch)) => delivered,
             };
@@ -180,8 +185,8 @@ impl FlowSink for PushSink {
 }
 
 impl Push {
-    /// Sends the batch, with retries. If the records cannot be obtained from the source again, the batch is retried
-    /// even after the receiver has rejected it.
+    /// Sends the batch, with retries. A batch that the receiver has rejected is retried only if the source cannot
+    /// supply its records again.
     async fn deliver(&self, grant: &Grant, seq: u64, body: Bytes) -> Result<(), Reason> {
         let key = format!("{}:{}:{seq}", grant.flow, grant.token);
         let (mut rng, mut stops) = (Rng::from_seed(0).fork(&key), self.stops.subscribe());
@@ -197,7 +202,8 @@ impl Push {
             };
             let may_be_too_large = body.len() > MAX_SMALL_BODY_BYTES && (response.is_none() || failures >= 3);
             let Err(NotAccepted { reason, wait }) = response.unwrap_or_else(timed_out) else { break };
-            // Fail the flow. When it restarts, it reads these records again and sends them in batches of half the size.
+            // The batch was rejected or may be too large, so fail the flow. When the flow restarts, it reads these
+            // records again and sends them in batches of half the size.
             if (reason.code == Code::SinkRefuses || may_be_too_large && wait.is_zero()) && self.is_redelivered {
                 return Err(reason);
             }

@@ -35,7 +35,7 @@ struct Encoding {
     ends: Vec<usize>,
     /// The rows whose values do not fit the table's columns.
     invalid_rows: Vec<RejectedRow>,
-    /// A notice for the user about the first date in which the day and the month could be confused.
+    /// A notice for the user about the batch's first ambiguous date, in which the day and the month could be confused.
     notice: Option<Reason>,
 }
 
@@ -82,7 +82,7 @@ impl Encoded {
         &self.encoding.layout
     }
 
-    /// Returns a row's cells, with `empty_as_null` applied.
+    /// Returns a row's cells. If `empty_as_null` is set, empty strings become NULL in all columns except text columns.
     pub(super) fn cells(&self, row: usize) -> impl ExactSizeIterator<Item = Cell<'_>> {
         fitted(&self.encoding.layout, self.rows.row(row))
     }
@@ -151,7 +151,7 @@ fn ambiguous_date_notice(layout: &Layout, row: Row<'_>) -> Option<Reason> {
     Some(Reason::new(Code::Notice, detail))
 }
 
-/// Returns a row's cells, with empty strings replaced by NULL where `empty_as_null` applies.
+/// Returns a row's cells. If `empty_as_null` is set, empty strings become NULL in all columns except text columns.
 fn fitted<'r>(layout: &'r Layout, row: Row<'r>) -> impl ExactSizeIterator<Item = Cell<'r>> {
     let Layout { empty_as_null, takes, .. } = layout;
     row.iter().enumerate().map(move |(column, cell)| {

@@ -11,8 +11,8 @@ pub(super) enum Kind {
     Float8,
     /// `numeric`. All digits are sent, and the server applies the precision and scale.
     Numeric,
-    /// `text`, `varchar(n)` and `char(n)`, where `max` is n, and other types that are sent as text: enum labels and
-    /// `citext`.
+    /// A text type: `text`, `varchar(n)` or `char(n)`. `max` is the length limit n. Enums and `citext` also use this
+    /// variant, because they are sent as text.
     Text {
         max: Option<usize>,
     },
@@ -31,7 +31,8 @@ pub(super) enum ColumnKind {
     One(Kind),
     /// An array. `None` means that only the server can parse its elements.
     Array(Option<Kind>),
-    /// A range or multirange of dates or times. The server parses it, but Tenure resolves the order of day and month.
+    /// A range or multirange of dates or times. The server parses the value, but Tenure first decides which number is
+    /// the day and which is the month.
     TimeRange,
     /// A type that only the server can parse. The value is sent as text, and the server validates it.
     Any,
@@ -70,8 +71,8 @@ impl SqlType {
 }
 
 impl Kind {
-    /// Returns the kind of a type. Built-in types are identified by their OID, which is the same in every database, and
-    /// other types by their binary input function.
+    /// Returns the `Kind` for a PostgreSQL type. A built-in type is identified by its OID, which is the same in every
+    /// database. Any other type is identified by its binary input function.
     pub(super) fn of(oid: u32, modifier: i32, reader: &str) -> Option<Kind> {
         // The modifier of a text type is its maximum length plus 4, or -1 if it has no limit.
         let max = usize::try_from(modifier - 4).ok();

@@ -1,8 +1,8 @@
 //! One connection to the server, and the transactions on it.
 //!
-//! The connection may go through a pooler that runs each transaction on a different backend process. Therefore no
-//! setting, prepared statement or lock outlives a transaction, and each transaction queries the process ID of its
-//! backend.
+//! The connection may go through a pooler that runs each transaction on a different backend process. This module
+//! therefore keeps no setting, prepared statement or lock beyond the end of a transaction. Each transaction also
+//! queries the process ID of its backend.
 
 use std::{
     collections::BTreeMap,
@@ -30,7 +30,7 @@ use super::{
 /// The purpose of a connection, which determines its timeouts and its application name.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum Purpose {
-    /// Writes batches. If this connection blocks another process's claim, that process may terminate it.
+    /// Writes batches. If this connection blocks a claim by another process, that process may terminate the connection.
     Write,
     /// Claims fences.
     Claim,
@@ -38,20 +38,22 @@ pub(super) enum Purpose {
     Auxiliary,
 }
 
-/// Timeouts for writers. If a client freezes inside a transaction, the server terminates it after two seconds. The
-/// server also detects a client that has disappeared. The statement timeout is long, because a slow server may spend
-/// minutes on a batch.
+/// Timeouts for the connections that write batches. If a client freezes inside a transaction, the server terminates the
+/// connection after two seconds. The server also detects a client that has disappeared. The statement timeout is long,
+/// because a slow server may spend minutes on a batch.
 const WRITER_TIMEOUTS_SQL: &str =
     "SET LOCAL idle_in_transaction_session_timeout = '2s'; SET LOCAL statement_timeout = '10min';
     SET LOCAL lock_timeout = '4s';";
-/// Timeouts for the connection that claims fences. We may lack the privilege to terminate a frozen writer that holds a
-/// lock. The server terminates such a writer after two seconds, so the lock timeout is longer than that.
+/// Timeouts for the connection that claims fences. The lock timeout is longer than two seconds, which is how long the
+/// server takes to terminate a frozen writer that holds a lock. A claim may have to wait for that, because its database
+/// role may lack the privilege to terminate the writer.
 const CLAIMER_TIMEOUTS_SQL: &str = "SET LOCAL lock_timeout = '2500ms'; SET LOCAL statement_timeout = '10s';";
 const AUXILIARY_TIMEOUTS_SQL: &str = "SET LOCAL statement_timeout = '2s';";
-/// Begins a transaction at `READ COMMITTED`, where a changed fence row is visible. At stricter levels it would cause a
-/// serialisation failure.
+/// Begins a transaction at `READ COMMITTED`, so that the transaction sees concurrent changes to a fence row. At
+/// stricter isolation levels, such a change would cause a serialisation failure.
 const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE;";
-/// Makes commits durable, whatever the role's default for `synchronous_commit` is. A stronger default is kept.
+/// Makes commits durable by setting `synchronous_commit` to `on`. If the database role's default is already stronger
+/// than `on`, that default is kept.
 const DURABLE: &str = "SELECT set_config('synchronous_commit', 'on', true)
     WHERE current_setting('synchronous_commit') IN ('off', 'local', 'remote_write');";
 /// Settings that some server versions and platforms do not support.
@@ -77,8 +79,8 @@ pub(super) struct Backend {
     own: Arc<OwnPids>,
 }
 
-/// The process IDs of the backends that are currently running this process's transactions. They are tracked so that
-/// this process never terminates one of its own backends.
+/// The process IDs of the PostgreSQL backends that are running this node's transactions. They are tracked so that the
+/// node never terminates one of its own backends.
 #[derive(Default)]
 pub(super) struct OwnPids(Mutex<BTreeMap<i32, usize>>);
 
@@ -96,8 +98,9 @@ impl Backend {
 
     fn set_pid(&self, pid: i32) {
         let mut own = self.own.0.lock().unwrap_or_else(PoisonError::into_inner);
-        // Process IDs are reference-counted, because a pooler may give a backend to another of our sessions before this
-        // one has recorded the end of its transaction.
+        // Process IDs are reference-counted, because two of this node's connections can briefly have the same ID. A
+        // pooler may give the backend to another connection before this connection has recorded the end of its
+        // transaction.
         if let Some(count) = own.get_mut(&self.pid.swap(pid, Ordering::AcqRel)) {
             *count -= 1;
         }
@@ -121,7 +124,8 @@ impl Session {
         own: &Arc<OwnPids>,
     ) -> Result<Session, Reason> {
         let (client, driver) = address.connect(&name_for(application_name, purpose), Access::Write).await?;
-        // Once the `Session` exists, an early return drops it and closes the socket.
+        // Create the `Session` before running any query. An early return then drops the `Session`, which closes the
+        // socket.
         let backend = Backend { pid: Arc::default(), own: Arc::clone(own) };
         let (broken, begin) = (AtomicBool::new(false), BEGIN.to_owned());
         let mut session = Session { client, backend, driver, broken, holds_unicode: true, begin };
@@ -152,7 +156,8 @@ impl Session {
         self.client.is_closed() || self.broken.load(Ordering::Acquire)
     }
 
-    /// Marks the connection as broken. It may still be open, but the server's end is not in the expected state.
+    /// Marks the connection as broken, so that it is not used again. The socket may still be open, but the server is
+    /// not in the expected state.
     pub(super) fn mark_broken(&self) {
         self.broken.store(true, Ordering::Release);
     }
@@ -173,7 +178,8 @@ impl Session {
         Ok(())
     }
 
-    /// Rolls back the transaction. If that fails, the connection is gone, and the next attempt will notice.
+    /// Rolls back the transaction. A failure is ignored, because it means that the connection is closed, which the next
+    /// use of the connection will detect.
     pub(super) async fn roll_back(&self) {
         let _closed = self.client.batch_execute("ROLLBACK").await;
         self.backend.clear();
@@ -210,8 +216,8 @@ impl Drop for Session {
     }
 }
 
-/// Returns the application name for a connection, truncated to the server's limit of 63 bytes. Only writers get the
-/// prefix `tenure/`, because a blocked claim terminates only backends whose name has that prefix.
+/// Returns the application name for a connection, truncated to the server's limit of 63 bytes. Only writer connections
+/// get the prefix `tenure/`. The prefix marks the backends that may be terminated if they block a claim.
 fn name_for(application_name: &str, purpose: Purpose) -> String {
     let name = match purpose {
         Purpose::Write => application_name.to_owned(),

@@ -10,7 +10,8 @@ use super::fence::literal;
 /// that quotes the text.
 const CHANGED: &str = "tenure: a table has changed, number ";
 
-/// Returns an SQL expression that computes a table's shape. `table` is an SQL expression for the table's name.
+/// Returns an SQL expression that describes a table's shape, which is the names and types of its columns. `table` is an
+/// SQL expression for the table's name.
 pub(super) fn of(table: &str) -> String {
     format!(
         "(SELECT string_agg(concat_ws(' ', a.attname, a.atttypid, a.atttypmod, c.relpersistence), ',' ORDER BY a.attnum)
@@ -19,8 +20,9 @@ pub(super) fn of(table: &str) -> String {
     )
 }
 
-/// Builds a statement that raises an error if any of these tables, given as (name, shape), has changed. Copying rows
-/// has already locked each table, so it cannot change between this check and the commit.
+/// Builds a statement that raises an error if the columns of any table in `tables` have changed. Each item is a table's
+/// name and its expected shape. A table cannot change between this check and the commit, because the transaction locked
+/// it when it copied rows into it.
 pub(super) fn unchanged<'t>(tables: impl Iterator<Item = (&'t str, &'t str)>) -> String {
     let (mut names, mut shapes) = (String::new(), String::new());
     for (name, shape) in tables {

@@ -57,7 +57,7 @@ async fn after_a_file_was_deleted_its_flows_go_on_in_a_new_one() {
 async fn after_a_backup_was_moved_into_place_its_flows_go_on_from_there() {
     let file = File::new();
     let two = sinks("b");
-    // A second process writes to the same file.
+    // Simulate a second process that writes to the same file.
     let (beside, h) = (file.handle(&two, "g"), grant("g", 1, 1));
     beside.claim(&h).await.unwrap();
     let (sink, g) = first_claim(file.handle(&sinks("a"), "f")).await;

@@ -32,17 +32,21 @@ pub fn fill(template: &str, value: impl Fn(&str) -> Option<String>) -> String {
 /// The kind of an outgoing message, which determines how inserted values are escaped.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum MessageKind {
-    /// A `hello` that is a single string. Values that were written in the flow document are inserted without escaping.
+    /// A greeting to the upstream (`hello`) that is configured as a single string. Values from the flow document are
+    /// inserted without escaping.
     Hello,
-    /// A `hello` step or a keepalive. If the template is JSON, values are escaped so that the result is JSON too.
+    /// One step of a multi-step greeting (`hello`), or a keepalive message. If the template is JSON, values are escaped
+    /// so that the result is JSON too.
     Step,
-    /// An automatic reply. It is escaped like a step, and its placeholders may also be JSON pointers.
+    /// An automatic reply to a message from the upstream. If the template is JSON, values are escaped so that the
+    /// result is JSON too. Its placeholders may also be JSON pointers.
     Reply,
 }
 
-/// Fills in the template of an outgoing message, escaping the inserted values as `kind` requires. `is_opaque` returns
-/// true for a placeholder whose value may come from an external party. Whatever the `kind`, such a value is escaped if
-/// it appears inside double quotes or inside JSON, so that it cannot inject other content.
+/// Fills in the template of an outgoing message, escaping the inserted values as `kind` requires.
+///
+/// `is_opaque` returns true for a placeholder whose value may come from an external party. To prevent injection, an
+/// external value is always escaped inside double quotes or JSON, regardless of `kind`.
 pub fn fill_message(
     template: &str,
     kind: MessageKind,
@@ -100,7 +104,7 @@ fn is_json(text: &str) -> bool {
     serde_json::from_str::<IgnoredAny>(text).is_ok()
 }
 
-/// Returns true if `text` ends inside a JSON string. `before` is true if `text` starts inside one.
+/// Returns true if `text` ends inside a JSON string. `before` is true if `text` starts inside a JSON string.
 fn is_quoted_after(text: &str, before: bool) -> bool {
     let (mut quoted, mut escaped) = (before, false);
     for byte in text.bytes() {
@@ -155,8 +159,8 @@ fn pieces(template: &str, pointers: bool) -> impl Iterator<Item = Piece<'_>> {
 fn name(text: &str, pointers: bool) -> Option<Piece<'_>> {
     let inner = &text.strip_prefix('{')?[..text.find('}')? - 1];
     let raw = &text[..inner.len() + 2];
-    // Only `position` can have a default, because it is the only value that can be empty on the first connection.
-    // Allowing defaults for other names would also misread literal text that users send, such as `{A|B}`.
+    // Only `position` can have a default, because it is the only value that can be empty on the first connection. Also,
+    // if any name could have a default, literal text such as `{A|B}` would be mistaken for a placeholder.
     let (name, default) = match inner.strip_prefix("position|") {
         Some(default) if !default.contains(['{', '"']) => ("position", Some(default)),
         _ => (inner, None),

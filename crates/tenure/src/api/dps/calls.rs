@@ -60,7 +60,8 @@ pub(super) async fn reply(
     let (flow, signal) = (flow_id(&id), Signal { message: message_key.as_deref().map(hashed), verb: wanted });
     let done =
         plane.backend.signal(flow.clone(), signal, plane.stop_timeout).await.map_err(|not| failure(not, &id, verb));
-    // Log the failure here, because control planes usually give little detail about why they terminated a transfer.
+    // Log the failure here, because the control plane's own report usually gives little detail about why it terminated
+    // a transfer.
     let done = done
         .inspect_err(|problem| info!(%flow, verb, why = problem.detail, "a request from the control plane failed"))?;
     let mut reply = status(&message_key.unwrap_or_else(|| format!("{verb} {id}")), &id, done.state);
@@ -71,8 +72,8 @@ pub(super) async fn reply(
 }
 
 impl DataPlane {
-    /// Parses a path into the transfer ID, if there is one, and the verb. Some control planes append a second
-    /// `/dataflows` to the registered endpoint.
+    /// Parses a path into the transfer ID, if there is one, and the verb. The path may contain `/dataflows` twice,
+    /// because some control planes append that segment to an endpoint that already ends with it.
     fn route<'p>(&self, path: &'p str) -> Option<(Option<String>, &'p str)> {
         let mut segments = path.split('/').filter(|segment| !segment.is_empty());
         if self.config.path.as_ref().is_some_and(|secret| !is_same(segments.next().unwrap_or_default(), secret)) {
@@ -87,8 +88,8 @@ impl DataPlane {
         }
     }
 
-    /// Waits until the cluster state is loaded. A server that has just started does not yet know the other nodes' ports
-    /// or releases.
+    /// Waits until the cluster state is loaded. Until then, a server that has just started does not know which ports
+    /// the other nodes use or which Tenure release they run.
     async fn wait_for_cluster_state(&self) -> Result<(), Problem> {
         let mut revisions = self.backend.read_model().revisions();
         let known = tokio::time::timeout(READY_TIMEOUT, revisions.wait_for(|at| at.0 > 0)).await;
@@ -166,8 +167,8 @@ impl DataPlane {
     }
 }
 
-/// Converts a failed control plane request into an error response. If the status is 5xx, the listener closes the
-/// connection instead of sending the response.
+/// Converts the error from handling a control plane's request into an error response. If the status is 5xx, the
+/// listener closes the connection instead of sending the response.
 fn failure(not: SignalError, id: &str, verb: &str) -> Problem {
     let conflict = |code, detail: String| Problem::new(StatusCode::CONFLICT, code, detail);
     match not {
@@ -182,8 +183,8 @@ fn failure(not: SignalError, id: &str, verb: &str) -> Problem {
         }
         SignalError::Denied(Denial::Invalid(why)) => bad_message(why),
         SignalError::Refused(failure) => failure.into(),
-        // The control plane treats the transfer as terminated regardless of the response, so respond now rather than
-        // keep its thread waiting.
+        // Respond now instead of keeping the control plane waiting, because it treats the transfer as terminated
+        // regardless of the response.
         SignalError::StopPending if verb == "terminate" => conflict(
             "stop_pending",
             format!("the sink of transfer {id:?} has not confirmed that the transfer has stopped"),

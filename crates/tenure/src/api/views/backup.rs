@@ -8,14 +8,14 @@ use utoipa::ToSchema;
 pub const EXPORT_FORMAT: &str = "tenure-export";
 /// The export format version that this release writes, which is also the newest that it can read.
 pub const EXPORT_VERSION: u64 = 1;
-/// The error shown for a catalog that has no sync record. An import writes that record last, so its absence means that
-/// the import has not finished.
+/// The error shown for a catalog whose import has not finished. An import writes the catalog's sync record last, so a
+/// missing sync record identifies this case.
 pub const IMPORT_UNFINISHED: &str =
     "the import of this catalog has not finished; if it was interrupted, run `tenure cluster import` again";
 /// Maximum number of records in one part of an import.
 const MAX_PART_RECORDS: usize = 1_000;
-/// Maximum total size of the records in one part, in bytes. The other half of the request body is left for the export's
-/// other fields.
+/// Maximum total size of the records in one import request, in bytes. This is half of the request size limit, which
+/// leaves room for the export's other fields.
 const MAX_PART_BYTES: usize = crate::api::MAX_BODY_BYTES / 2;
 
 /// An export: a cluster's flows and catalogs at one revision. An export that contains only some of the records is also
@@ -30,8 +30,8 @@ pub struct ExportView {
     pub release: String,
     /// The ID of the exported cluster.
     pub cluster_id: String,
-    /// The lineage of the exported cluster, which is the first part of its fencing tokens. An import raises the target
-    /// cluster's lineage above this number.
+    /// The exported cluster's lineage, which is the first and most significant part of its fencing tokens. An import
+    /// raises the target cluster's lineage above this number, so that the target cluster issues higher tokens.
     pub lineage: u64,
     /// The revision at which the store was read.
     pub revision: u64,
@@ -48,9 +48,10 @@ pub struct ExportView {
 /// The keys that seal (encrypt) a cluster's secrets.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct ExportedKeys {
-    /// The keys, encrypted once for each `TENURE_SECRET`.
+    /// The encrypted keys. There is one copy for each `TENURE_SECRET` of the cluster.
     pub wrapped: Vec<String>,
-    /// The unencrypted keys, if the cluster has no `TENURE_SECRET`. Anyone who has them can read the secrets.
+    /// The unencrypted keys. Present only if the cluster has no `TENURE_SECRET`. Anyone who has these keys can read the
+    /// secrets.
     pub clear: Option<String>,
 }
 
@@ -66,7 +67,7 @@ pub struct ExportedRecord {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     #[schema(value_type = Option<Object>)]
     pub checkpoint: Option<Box<RawValue>>,
-    /// A signature that proves that a record with sealed secrets has not been edited.
+    /// A signature for a record that contains encrypted secrets. It proves that the record has not been edited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub signature: Option<String>,
 }
@@ -77,7 +78,8 @@ pub struct ExportedRecord {
 pub struct ImportRequest {
     /// The records to import.
     pub export: ExportView,
-    /// Keys derived from the exporting cluster's `TENURE_SECRET`, in hexadecimal. Not needed if this cluster has that secret.
+    /// Keys derived from the exporting cluster's `TENURE_SECRET`, in hexadecimal. Not needed if the importing cluster
+    /// has the same `TENURE_SECRET`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub old_keys: Vec<String>,
     /// Only check that the records can be imported, without writing or counting them.

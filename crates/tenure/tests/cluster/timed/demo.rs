@@ -21,7 +21,8 @@ fn the_demo_loses_nothing_doubles_nothing_and_says_so_in_its_last_lines() {
     let killed = lines.iter().find(|line| line.contains("SIGKILL")).expect("a node is killed");
     let gap = gap.strip_prefix("longest gap ").and_then(|gap| gap.strip_suffix(" s")).expect("longest gap");
     let gap = Duration::from_secs_f64(gap.parse().expect("seconds"));
-    // Allow the session TTL plus two seconds. Allow one more second if the killed node was the Raft leader.
+    // The longest gap in the data may be the session TTL plus two seconds. Allow one more second if the killed node was
+    // the Raft leader.
     let led = killed.contains("raft leader") && !killed.contains("neither");
     let bound = Duration::from_secs(if led { 8 } else { 7 });
     assert!(gap <= bound, "{gap:?} is more than {bound:?}: {killed}");

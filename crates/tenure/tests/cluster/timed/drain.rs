@@ -1,5 +1,6 @@
 //! Sends SIGTERM to one of three nodes that run up to 1,000 feeds. The node must hand over all its flows and exit with
-//! 0, and each moved feed may only briefly have no reader. The test runs for an ordinary node and for the Raft leader.
+//! status 0. Each moved feed must be read again after only a brief gap. The test runs for an ordinary node and for the
+//! Raft leader.
 
 use std::time::{Duration, Instant};
 

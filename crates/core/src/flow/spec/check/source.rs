@@ -91,9 +91,10 @@ impl Document {
         }
     }
 
-    /// Validates a URL's scheme and port. If the URL starts with a placeholder for a `{ text: }` parameter, the
-    /// parameter's value is validated instead. If it starts with a placeholder for a secret, the URL is not validated
-    /// until the flow connects.
+    /// Validates a URL's scheme and port. A URL that starts with a placeholder is a special case:
+    ///
+    /// - If the placeholder names a `{ text: }` parameter, the parameter's value is validated instead.
+    /// - If the placeholder names a secret, the URL is not validated until the flow connects.
     pub(super) fn check_url(&self, path: &str, scheme: &str, url: &str, problems: &mut ProblemList) {
         let (path, url) = match leading(url).and_then(|(name, _)| self.params.get_key_value(name)) {
             Some((_, Text::Secret(_))) => return,
