@@ -16,8 +16,8 @@ pub const MAX_FILE_BYTES: usize = 64 * 1024;
 /// The environment variable that holds the cluster's secret.
 pub const CLUSTER_VARIABLE: &str = "TENURE_SECRET";
 
-/// The cluster's secret, which no flow or catalog may read. It is a global because the environment is also shared by
-/// the whole process.
+/// The cluster's secret, which no flow or catalog may read. This is a global because the secret can be read from the
+/// environment, which the whole process shares.
 static CLUSTER: RwLock<ClusterSecret> = RwLock::new(ClusterSecret { values: Vec::new(), file: None });
 
 struct ClusterSecret {
@@ -55,12 +55,14 @@ pub fn protect(value: &[u8]) {
     }
 }
 
-/// Stops flows and catalogs from reading the cluster's secret file, even just after a new value has been written to it.
+/// Stops flows and catalogs from reading the cluster's secret file. The file itself is protected, so this also covers a
+/// new secret that has just been written to the file.
 pub fn protect_file(path: &Path) {
     CLUSTER.write().unwrap_or_else(PoisonError::into_inner).file = Some(path.to_owned());
 }
 
-/// Fails if `file` or its `content` holds the cluster's secret or the store's password.
+/// Fails if flows and catalogs may not read `file` or `content`, because that would reveal the cluster's secret or the
+/// store's password.
 pub(crate) fn check_not_protected(file: Option<&str>, content: &[u8]) -> Result<(), String> {
     let cluster = CLUSTER.read().unwrap_or_else(PoisonError::into_inner);
     let identity = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));

@@ -105,7 +105,7 @@ impl Gate {
             Channel::Watch => feed::serve(&*self.store, stream).await,
             Channel::App => self.app.clone().receive_from(stream).await,
             Channel::NewData => notifier::receive(stream, &self.on_new_data).await,
-            // Unreachable in practice: the handshake rejects these channels.
+            // Unreachable in practice, because the handshake rejects Raft and snapshot channels.
             Channel::Raft { .. } | Channel::Snapshot { .. } => Ok(()),
         }
     }

@@ -53,7 +53,8 @@ pub(crate) enum Request {
     Grant(Duration),
     KeepAlive(LeaseId),
     Revoke(LeaseId),
-    /// Requests the log ID that a reader must have applied to see every commit acknowledged before this request.
+    /// Requests the Raft read index. Once a server has applied the log up to this log ID, it sees every commit that was
+    /// acknowledged before this request.
     ReadIndex,
     Join {
         name: String,

@@ -18,8 +18,8 @@ use crate::{
     shared::Shared,
 };
 
-/// The number of the probe row, which is stored among the lease rows but is not a real lease. A server that is not
-/// handling any renewals writes this row to check that the database would accept one.
+/// The ID of the probe row. This row is stored with the lease rows, but is not a real lease. If a server has not
+/// recently seen a lease renewal succeed, it writes this row to check that the database would accept a renewal.
 const PROBE_ROW: LeaseId = LeaseId(i64::MAX as u64);
 
 /// Revokes leases that are not renewed in time. Runs on every server until the store is dropped.
@@ -39,7 +39,7 @@ pub(crate) async fn observe(shared: Weak<Shared>, requests: mpsc::WeakSender<App
 }
 
 /// Reports the latest revision to idle watches. This task has its own timer and never waits for the database. Otherwise
-/// a slow database would delay the reports, and readers would conclude that their watches had stalled.
+/// a slow database would delay the reports, and clients would conclude that their watches had stalled.
 pub(crate) async fn report_progress(shared: Weak<Shared>) {
     while let Some(shared) = shared.upgrade() {
         shared.applied().hub.tick();

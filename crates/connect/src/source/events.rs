@@ -15,8 +15,8 @@ pub(super) struct Events {
     /// Maximum number of bytes kept for a line or an event. An event that reaches this size is later rejected as too
     /// long.
     max_bytes: usize,
-    /// Whether an event without an ID inherits the previous one. False with `order: increasing`, where such an event
-    /// would be dropped as a repeat.
+    /// Whether an event without an ID inherits the previous event's ID. False with `order: increasing`, because the
+    /// inherited ID would cause the event to be dropped as a duplicate.
     inherits_id: bool,
     line: Vec<u8>,
     has_begun: bool,
@@ -26,7 +26,8 @@ pub(super) struct Events {
     data: Vec<u8>,
     /// Whether the current event has an `id` field, which may be empty.
     has_id: bool,
-    /// Whether the flow's position is the event ID. If so, an ID without data also moves the position.
+    /// Whether the flow uses the event ID as its position. If so, an event that has an ID but no data also advances the
+    /// position.
     pub(super) resumes_by_id: bool,
     /// The delay that the server asked clients to wait before each reconnect.
     pub(super) retry: Option<Duration>,
@@ -99,8 +100,8 @@ impl Events {
             record.extend(b"}\n");
             take(Chunk { bytes: &record, end: End::Open });
         }
-        // Report the ID as a separate position in two cases: the event has no data, or the ID is empty, which clears
-        // the position. With `order: increasing`, an empty ID is ignored instead.
+        // Report the event's ID as a position, without a record, in two cases. Either the event has no data, or its ID
+        // is empty. An empty ID clears the position, except with `order: increasing`, where it is ignored.
         let is_position = if self.id.is_empty() { self.inherits_id } else { !has_data };
         if std::mem::take(&mut self.has_id) && self.resumes_by_id && is_position {
             take(Chunk { bytes: &self.id, end: End::Position });

@@ -6,7 +6,8 @@
 //!                                       (differences)   (removals, waves)
 //! ```
 //!
-//! A source may return wrong data, so its changes are never applied to all flows at once.
+//! The external system may return wrong data. Changes are therefore applied in groups of flows, called waves, and never
+//! to all flows at once.
 
 mod document;
 mod fields;

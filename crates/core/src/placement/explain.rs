@@ -29,7 +29,7 @@ pub enum NoPlace {
         /// The oldest release that can read the record.
         needs: Release,
     },
-    /// The eligible nodes are not accepting flows.
+    /// The nodes that meet the flow's requirements are not accepting flows.
     Closed {
         /// The first few eligible nodes, with their states.
         nodes: Vec<(NodeName, SlotState)>,
@@ -58,7 +58,7 @@ impl NoPlace {
         Reason { code: Code::NoNode, detail: self.to_string() }
     }
 
-    /// Works out why the layout found no node for this flow.
+    /// Works out why no node can take this flow, given the planned placement in `layout`.
     pub(crate) fn find(view: &PlacementInput, layout: &Layout<'_>, flow: u32) -> NoPlace {
         let require = &view.requires[layout.flow(flow).require as usize];
         if view.nodes.is_empty() {

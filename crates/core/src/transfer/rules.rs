@@ -38,7 +38,8 @@ pub struct Signal {
 /// request must succeed, even if settings or names have since changed and made the request invalid.
 #[derive(Clone, Debug)]
 pub enum Verb {
-    /// `prepare` or `start`, with the digest of the message's content.
+    /// Create the transfer, in response to a `prepare` or `start` message. The first field is the digest of the
+    /// message's content.
     Create(String, Result<Box<NewTransfer>, String>),
     /// The provider has started sending.
     Started,
@@ -48,7 +49,7 @@ pub enum Verb {
     Resume(Option<Result<PushAddress, String>>),
     /// Stop the transfer permanently.
     Terminate,
-    /// The other side has sent everything.
+    /// The other party in the transfer has sent all of its data.
     Completed,
     /// Report the transfer's state without changing it.
     Status,
@@ -67,7 +68,7 @@ pub struct NewTransfer {
     pub document: Document,
 }
 
-/// The next step in handling a request.
+/// The next step in handling a request from a control plane.
 #[derive(Clone, PartialEq, Debug)]
 pub enum SignalDecision {
     /// Replace the flow's store record with this one, and then decide again.
@@ -127,8 +128,8 @@ pub fn decide(records: Option<Records<'_>>, signal: &Signal) -> Result<SignalDec
     })
 }
 
-/// Decides whether to respond now or to wait. A request that stops the transfer waits until the transfer has stopped,
-/// or until a later request from the control plane cancels the stop.
+/// Decides whether to respond now or to wait. The response to a stop request is delayed until the transfer has stopped,
+/// or until the control plane cancels the stop with a later request.
 fn respond(found: FoundTransfer<'_>, state: TransferState) -> SignalDecision {
     let is_stop = !matches!(state, Prepared | Started);
     if is_stop && found.reached() != found.desired() { SignalDecision::Wait } else { SignalDecision::Respond(state) }
@@ -150,7 +151,7 @@ fn created(
 }
 
 /// Returns the flow's store record with the request applied. The message ID is recorded even if nothing else changes.
-/// Otherwise a delayed retry would be treated as a new request, and could change the state later.
+/// Without the ID, a delayed retry would look like a new request and could change the transfer's state.
 fn changed(found: FoundTransfer<'_>, signal: &Signal, next: TransferState) -> Result<Flow, Denial> {
     let (mut flow, mut transfer) = (Flow { requested_node: None, ..found.flow.clone() }, found.transfer.clone());
     if next != found.desired() {
@@ -162,7 +163,8 @@ fn changed(found: FoundTransfer<'_>, signal: &Signal, next: TransferState) -> Re
         (flow.completed, flow.force) = (next == Completed, false);
         (transfer.since, transfer.notified) = (found.at, next.is_final());
     }
-    // Only a provider's address can change. A consumer's sink is defined by its operator.
+    // The sink's address can change only if Tenure is the transfer's provider. If Tenure is the consumer, the operator
+    // defines the sink.
     if let (Verb::Resume(Some(address)), Started) = (&signal.verb, first_state(&flow.document)) {
         let sink = address.clone().and_then(|address| address.sink_in(&transfer.profile));
         flow.document.sink = Sink::Http(sink.map_err(Denial::Invalid)?);

@@ -147,7 +147,7 @@ pub async fn an_unanswered_commit_is_unknown_and_never_repeated(bench: &dyn Benc
     assert!(matches!(committed, Committed::Unknown(_)), "{committed}");
     let after = get(bench, "a").await.expect("the key should still exist");
     assert_eq!((&*after.value, after.created), (b"2".as_slice(), before));
-    // This guard would fail if anything had repeated the commit.
+    // This guard would fail if the store had retried the commit whose response was lost.
     let since = Guard::Unchanged(key("a"), after.modified);
     let next = done(bench.store().commit(Txn::new().guard(since).put("a", *b"3")).await);
     assert!(next > after.modified);

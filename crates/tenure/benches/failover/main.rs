@@ -1,16 +1,17 @@
-//! Benchmarks failover. Kills a node with SIGKILL and measures the time until its feeds have readers again, compared
-//! with a bare reconnect loop on the same machine at the same time. Then moves flows one at a time. Both measurements
-//! alternate between a cluster with the embedded store and a cluster whose store is in a durable PostgreSQL database.
+//! Benchmarks failover. Kills a node with SIGKILL and measures the time until other nodes have reconnected to its
+//! feeds. As a baseline, a bare reconnect loop runs on the same machine at the same time. The benchmark then moves
+//! flows one at a time. Both measurements alternate between two clusters: one uses the embedded store, and the other
+//! keeps its store in a durable PostgreSQL database.
 //!
 //! ```console
 //! $ cargo bench -p tenure --bench failover
 //! ```
 //!
-//! `TENURE_BENCH_FLOWS`, `TENURE_BENCH_KILLS` and `TENURE_BENCH_MOVES` change the size.
+//! `TENURE_BENCH_FLOWS`, `TENURE_BENCH_KILLS` and `TENURE_BENCH_MOVES` set the number of flows, kills and moves.
 //!
 //! With `TENURE_BENCH_DISTURB=1`, no node is killed. Instead, the benchmark causes disturbances that can look like a
-//! failure, and checks that no feed changes its reader. `TENURE_BENCH_STORM` sets the number of seconds for which the
-//! machine is overloaded. The last step resets connections with `ss -K`, which requires root.
+//! failure, and checks that every feed is still read by the same node. `TENURE_BENCH_STORM` sets the number of seconds
+//! for which the machine is overloaded. The last step resets connections with `ss -K`, which requires root.
 
 mod bare;
 #[path = "../../tests/support/mod.rs"]

@@ -32,7 +32,8 @@ use crate::documents::{self, MAX_DOCUMENTS};
 const MAX_CHUNK_FLOWS: usize = 512;
 /// Maximum length of an NDJSON line in bytes: the largest allowed document, plus room for white space.
 const MAX_LINE_BYTES: usize = 2 * MAX_DOCUMENT_BYTES;
-/// A chunk is passed to the backend early once its documents total this many bytes.
+/// Maximum total size of the documents in a chunk of flows. A chunk that reaches this size is passed to the backend,
+/// even if it has fewer than `MAX_CHUNK_FLOWS` flows.
 const MAX_CHUNK_BYTES: usize = 4 * 1024 * 1024;
 /// Maximum number of invalid documents that are reported individually, each with up to `MAX_DETAIL_BYTES` of error
 /// text. Further invalid documents are only counted.

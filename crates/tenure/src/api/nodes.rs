@@ -83,7 +83,7 @@ async fn page(app: &Shared) -> NodePage {
     for (name, node) in &mut nodes {
         node.coordinator = records.is_coordinator(name);
         node.raft_leader = raft.leader.as_deref() == Some(name.as_str());
-        // Sessions cannot expire without a quorum, so a dead node may still have one.
+        // Ignore suspected nodes. Sessions cannot expire without a quorum, so a dead node may still have a session.
         let live_node = records.nodes.get(*name).filter(|node| !node.value.suspected);
         let processors = live_node.and_then(|live_node| snapshot.statuses().processors(name, live_node.session(), now));
         node.busy_percent = processors.map(|processors| processors.busy() / 10);
@@ -92,7 +92,7 @@ async fn page(app: &Shared) -> NodePage {
         }
     }
     let mut dead = DeadNodeView::all(&cluster, &snapshot, app.backend.me(), now);
-    // Without a quorum a dead voter keeps its session, so it is listed under `nodes` rather than `dead`.
+    // Without a quorum, the session of a dead voter cannot expire. List such a voter under `nodes` rather than `dead`.
     for node in nodes.values_mut().filter(|node| node.session.is_some()) {
         if let Some(at) = dead.iter().position(|dead| dead.name == node.name) {
             dead.remove(at);

@@ -13,9 +13,9 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 /// The arguments of `tenure health`.
 #[derive(Args)]
 pub(super) struct Health {
-    /// Check readiness instead of liveness. The check fails until the node has become ready once, and while it cannot
-    /// run flows that other nodes can. A later outage of the store does not fail it. Intended for platforms with only
-    /// one health check, such as Amazon ECS.
+    /// Check readiness instead of liveness. The check fails until the node first becomes ready. It also fails while the
+    /// node cannot run flows that other nodes can run. Once the node has been ready, an outage of the store does not
+    /// fail the check. Intended for platforms with only one health check, such as Amazon ECS.
     #[arg(long)]
     ready: bool,
 }

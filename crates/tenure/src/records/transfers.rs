@@ -1,13 +1,15 @@
-//! Cleanup of finished transfers, performed by the coordinator's server.
+//! Cleanup of finished transfers. It runs on the server that is currently the coordinator.
 
 use tenure_core::{cluster_state::ClusterState, transfer::retired};
 use tenure_store::{Guard, MAX_TXN_OPS, Txn};
 
 use super::{as_seen, keys, store_revision};
 
-/// Deletes a batch of finished transfers and all their records, but keeps the `kept` most recent transfers. The
-/// assignment and stop record of an ordinary flow are kept after its removal, in case its ID is reused. A transfer's ID
-/// is never reused, so these records are deleted too.
+/// Builds a transaction that deletes a batch of finished transfers with all their store records. The `kept` most recent
+/// transfers are not deleted.
+///
+/// An ordinary flow keeps its assignment and stop record after removal, in case its ID is reused. A transfer's ID is
+/// never reused, so its assignment and stop record are deleted too.
 pub fn retire(state: &ClusterState, kept: usize) -> Option<Txn> {
     let mut txn =
         Txn::new().guard(Guard::CreatedAt(keys::LEADERSHIP.into(), store_revision(state.leadership.as_ref()?.created)));

@@ -110,8 +110,8 @@ async fn cut_streams_and_a_killed_holder_leave_every_id_once() {
     })
     .await;
     let mut bed = Bed::new(1, 2, &FeedPlan::new(1)).await;
-    // The flow cannot compare these positions, so it cannot drop duplicates. It only avoids duplicate rows if it
-    // resumes with the correct request.
+    // These flows do not declare an order for their positions, so they cannot detect and drop duplicates. They avoid
+    // duplicate rows only by resuming with the correct request.
     let events = |id| flow(id, json!({ "url": upstream.url, "events": true }), json!({ "position": "/id" }), "/data/n");
     let lines = |id| {
         flow(id, json!({ "url": format!("{}?after={{position|0}}", upstream.url) }), json!({ "position": "/n" }), "/n")

@@ -46,7 +46,7 @@ pub(super) async fn unique_keys(database: &Database, name: &str) -> Result<Vec<U
     // A collection has at most 64 indexes, so the first batch has all of them.
     let listed = database.run_command(doc! { "listIndexes": name }).await?;
     let indexes: Vec<_> = first_batch(&listed).filter_map(|it| Some((it, it.get_document("key").ok()?))).collect();
-    // The index of `_id` always has the collection's collation.
+    // Read the collection's collation from the `_id` index, which always uses that collation.
     let of_id = indexes.iter().find(|(_, fields)| fields.keys().eq(["_id"]));
     let collation = of_id.and_then(|(index, _)| index.get("collation"));
     let mut keys = Vec::new();

@@ -14,8 +14,8 @@ use super::{
 /// A flow's table, as its document describes it.
 #[derive(Debug)]
 pub(super) struct Table {
-    /// The name by which the group committer identifies the table. It is the same for flows with the same table,
-    /// columns and `on_conflict`.
+    /// The key that identifies the table when batches from several flows are combined into one transaction. Flows with
+    /// the same table, columns and `on_conflict` have the same key.
     pub(super) target: Arc<str>,
     /// Identifies what the flow's position refers to. See [`crate::sink::position_scope`].
     pub(super) about: Box<str>,
@@ -133,8 +133,8 @@ impl Table {
         Ok(found.optional()?.unwrap_or(Affinity::Anything))
     }
 
-    /// Returns whether an earlier release of Tenure created this column, with the type exactly as written in the flow
-    /// document.
+    /// Returns whether an earlier release of Tenure created this column. Earlier releases copied the column's type
+    /// verbatim from the flow document.
     fn is_legacy_column(&self, made_by: Option<String>, column: &str, declared: &str) -> bool {
         let ours = format!("create table {} (", quoted(&self.name)).to_lowercase();
         let column = format!("{} {declared}", quoted(column)).to_lowercase();
@@ -146,7 +146,7 @@ impl Table {
     fn key(&self, db: &Connection) -> rusqlite::Result<Vec<String>> {
         let names = |sql: &str, of: &str| -> rusqlite::Result<Option<Vec<String>>> {
             let mut query = db.prepare(sql)?;
-            // The columns of an expression index have no name.
+            // The columns of an expression index have no name, so `found` is `None` for such an index.
             let found: Option<Vec<String>> =
                 query.query_map([of], |row| row.get(0))?.collect::<rusqlite::Result<_>>()?;
             let is_filled = |name: &String| self.columns.iter().any(|column| column.eq_ignore_ascii_case(name));
@@ -273,7 +273,7 @@ mod tests {
         };
         assert_eq!(affinity("CREATE TABLE T (v string, K varchar(9))"), [Affinity::Text, Affinity::NumbersByAccident]);
         assert_eq!(affinity("CREATE TABLE t (k ANY, v INT) STRICT"), [Affinity::Anything, Affinity::Numbers]);
-        // This is the table that release 0.1 created for `type: string`, after a user has added a column.
+        // Release 0.1 created this table for a column with `type: string`. A user then added the column `more`.
         let legacy = r#"CREATE TABLE "t" ("k" bigint, "V" string); ALTER TABLE t ADD COLUMN more"#;
         assert_eq!(affinity(legacy), [Affinity::Numbers, Affinity::LegacyNumbers]);
     }

@@ -42,8 +42,9 @@ pub(crate) fn self_signed(name: &str, further: &str) -> ServerCertificate {
     files.made("server.crt")
 }
 
-/// Follows the manual's second recipe, "a server certificate whose identity can be validated by clients". `further`
-/// holds extra options for the server's certificate. Without any, OpenSSL 3.0 creates a version 1 certificate.
+/// Creates a certificate with the PostgreSQL manual's second recipe, "a server certificate whose identity can be
+/// validated by clients". `further` holds extra `openssl` options for the server's certificate. If `further` is empty,
+/// OpenSSL 3.0 creates an X.509 version 1 certificate.
 pub(crate) fn issued(name: &str, further: &str) -> ServerCertificate {
     let files = Files::new();
     fs::write(files.0.path().join("openssl.cnf"), "[v3_ca]\nbasicConstraints = critical,CA:true\n").unwrap();

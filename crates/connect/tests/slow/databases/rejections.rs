@@ -26,7 +26,8 @@ async fn a_table_that_refuses_record_after_record_stops_its_flow() {
     server().sql(&url, "ALTER TABLE t DROP CONSTRAINT never");
     let all = "SELECT (SELECT count(*) FROM t) + (SELECT count(*) FROM tenure_rejected)";
     until(&url, all, "400", TIMEOUT).await;
-    // The rows of the last batch may have been rejected just before the constraint was dropped.
+    // Allow 100 more rejected rows, because one more batch may have been rejected just before the constraint was
+    // dropped.
     assert!(rejected() <= 200, "{}", rejected());
     running.stop().await;
 }
@@ -41,7 +42,8 @@ async fn one_row_in_ten_that_is_refused_keeps_no_backlog_waiting() {
     );
     let feed = Feed::new().await;
     (0..1000).for_each(|_| feed.send(json!({})));
-    // The error for a check constraint identifies the offending row, but the error for a foreign key does not.
+    // Test both kinds of constraint. PostgreSQL's error identifies the offending row for a check constraint, but not
+    // for a foreign key.
     let running = ["checked", "child"].map(|table| node.run(&feed.flow(table, &url, table, json!({}))));
     for table in ["checked", "child"] {
         until(&url, &format!("SELECT count(*) FROM {table}"), "900", Duration::from_secs(60)).await;
@@ -122,8 +124,8 @@ async fn a_key_that_is_there_is_left_out_or_takes_the_new_values() {
         );
         let columns = json!({"key": "/key", "v": "/v"});
         let sink = json!({"table": "t", "columns": columns, "on_conflict": on_conflict});
-        // Among rows of one batch with the same key, `update` keeps the last and `skip` keeps the first. Keys are
-        // compared after conversion to the column's type, and rows without a key never conflict.
+        // If several rows in one batch have the same key, `update` keeps the last row and `skip` keeps the first. Keys
+        // are compared after conversion to the column's type. Rows with a null key never conflict.
         let keys = [json!(1), json!(2), json!(3), json!(4.01), json!(4.02), json!(null), json!(null)];
         let values = ["new", "new", "new", "first", "last", "none", "none"];
         for (key, v) in keys.into_iter().zip(values) {

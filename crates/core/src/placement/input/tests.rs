@@ -15,7 +15,7 @@ use crate::{
     token::Holder,
 };
 
-/// The ID of every node's current session. `ENDED` is the ID of an earlier one.
+/// The ID of every node's current session. `ENDED` is the ID of an earlier session.
 const NOW: u64 = 20;
 const ENDED: u64 = 10;
 
@@ -64,8 +64,8 @@ fn any_flow() -> impl Strategy<Value = AnyFlow> {
 }
 
 prop_compose! {
-    /// Generates nodes 0 to 5, some of which are absent, and flows that are assigned to their current or ended
-    /// sessions.
+    /// Generates a cluster state with up to six nodes, numbered 0 to 5, and some flows. A flow may be assigned to a
+    /// node's current session or to a session that has ended.
     fn any_cluster_state()(nodes in vec(any_node(), 6), flows in vec(any_flow(), 0..40)) -> ClusterState {
         let mut cluster_state = ClusterState::default();
         for (number, (there, runs_flows, leaving, cordon)) in nodes.into_iter().enumerate() {
@@ -116,7 +116,7 @@ proptest! {
             let held = cluster_state.assignments.get(&m.flow).map(|a| &a.value);
             let holder = held.filter(|a| a.is_active() && cluster_state.is_live(&a.node, a.session)).map(|a| &a.node);
             prop_assert_eq!(m.from.as_ref(), holder, "{}", m);
-            // A flow that is moving or stopping is never moved.
+            // The plan must not move a flow that is already being handed over or stopped.
             prop_assert!(m.from.is_none() || held.is_some_and(|a| a.phase == Phase::Held), "{}", m);
         }
     }
@@ -133,7 +133,8 @@ proptest! {
     }
 }
 
-/// A flow's record includes its former documents, and a node must be able to read all of them.
+/// A flow's store record includes the earlier versions of its document. A node can run the flow only if it can read all
+/// of those versions.
 #[test]
 fn a_flow_whose_record_an_older_node_cannot_read_goes_to_a_later_one() {
     let mut cluster_state = ClusterState::default();

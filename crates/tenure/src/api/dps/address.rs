@@ -10,7 +10,7 @@ use tokio::{net::lookup_host, time::timeout};
 
 use super::calls::DataPlane;
 
-/// Maximum time to resolve a host name. A name that takes longer is checked only on connecting.
+/// Timeout for resolving a host name. After a timeout, the host is checked only when the data plane connects to it.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
 
 impl DataPlane {

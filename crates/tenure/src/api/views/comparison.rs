@@ -53,7 +53,8 @@ pub struct MethodView {
 pub struct ChurnView {
     /// The number of flows that move.
     pub moved: usize,
-    /// The minimum number that must move: the flows of the removed node, or an even share for the added node.
+    /// The minimum number of flows that must move. When a node is removed, this is the number of flows on it. When a
+    /// node is added, this is the new node's even share of all flows.
     pub needed: usize,
 }
 

@@ -139,7 +139,8 @@ struct RetryingServer {
 }
 
 impl RetryingServer {
-    /// Starts the server. `parameters` are appended to the store's URL, which names a region that does not exist.
+    /// Starts the server, with `parameters` appended to the store's URL. The URL names an AWS region that does not
+    /// exist.
     fn start(parameters: &str, variables: &[(&str, &str)]) -> RetryingServer {
         let (dir, mut ports) = (tempfile::tempdir().unwrap(), Ports::new().unwrap());
         let plan = NodePlan {

@@ -66,8 +66,8 @@ async fn an_embedded_cluster_moves_to_postgresql_under_load_with_its_suspensions
         bed.start(node).await;
     }
     let suspended = populate(&mut bed).await;
-    // Include a transfer, because its `http` sink gives the export a checkpoint to carry. Suspend the transfer before
-    // the export, because an `http` sink has no fence that would stop the old cluster from writing.
+    // Add a transfer, so that the export contains a checkpoint from the transfer's `http` sink. Suspend the transfer
+    // before the export, because an `http` sink has no fence to stop the old cluster from writing.
     let topic = bed.server.name(FEEDS).to_owned();
     plane.ok(0, "start", &plane.start_message("t", &topic)).await;
     plane.partner.gets("t", 1).await;
@@ -100,8 +100,8 @@ async fn an_embedded_cluster_moves_to_postgresql_under_load_with_its_suspensions
     );
     figure(format!("{} flows have the same states after the import, 3 of them suspended", before.len()));
 
-    // The data plane is configured with the old server's ports. To reuse them, delete that server's data and let it
-    // join the new cluster.
+    // The data plane is configured with the old server's ports. To reuse those ports, delete the old server's data and
+    // restart it as a member of the new cluster.
     for node in [worker, server] {
         bed.end(node, Signal::KILL).await;
     }

@@ -18,9 +18,11 @@ use crate::{
 
 const VARIABLE: &str = "PGPASSWORD";
 
-/// The source of a login's password. Sinks and catalogs use only `ConnectionString` and `Iam`. Their connection strings
-/// may be supplied by a customer through a catalog row. With the other sources, the customer could have the store's
-/// password sent to any host.
+/// The source of a login's password.
+///
+/// Sinks and catalogs may use only `ConnectionString` and `Iam`, because a customer may supply their connection strings
+/// through a catalog row. If the other variants were allowed, that customer could make Tenure send the store's password
+/// to any host.
 pub(super) enum PasswordSource {
     /// The password in the connection string, if there is one.
     ConnectionString,
@@ -36,7 +38,8 @@ pub(super) enum PasswordSource {
 /// The passwords of one login.
 #[derive(Default)]
 pub(super) struct Passwords {
-    /// One password per host, in order. A host without one uses the password in the connection string, if any.
+    /// One optional password per host, in the order of the hosts. `None` means that the connection string's password is
+    /// used, if there is one.
     of_hosts: Vec<Option<String>>,
     /// A description of where the passwords came from, which is added to authentication errors.
     origin: Option<String>,
@@ -133,7 +136,8 @@ impl Passwords {
         self.of_hosts.get(index)?.as_deref()
     }
 
-    /// Reports that authentication failed. Returns the passwords' origin, to be added to the error.
+    /// Notifies the IAM token signer, if any, that authentication failed. Returns a description of where the passwords
+    /// came from, to be added to the error.
     pub(super) fn rejected(&self) -> Option<&str> {
         if let Some(signer) = &self.signer {
             signer.rejected();
