@@ -8,7 +8,8 @@ use crate::{
     steps::{Failed, run},
 };
 
-/// Installs `packages` into `prefix`. `variable` is the environment variable that names an existing installation.
+/// Installs `packages` into `prefix`. If no installer is found, the error suggests setting the environment variable
+/// `variable` to point to an existing installation.
 pub(crate) fn install(what: &str, packages: &[&str], prefix: &Path, variable: &str) -> Result<(), Failed> {
     let installer = ["micromamba", "mamba", "conda"].into_iter().find(|program| debian::on_path(program));
     let installer = installer.ok_or_else(|| {

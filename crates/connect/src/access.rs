@@ -1,5 +1,5 @@
-//! Restricts which environment variables and files of a node its flows and catalogs may use. This is the
-//! `[flow-access]` section of `tenure.toml`.
+//! The `[flow-access]` section of `tenure.toml`. It restricts the environment variables and files that flows and
+//! catalogs may use on a node.
 
 use std::path::{Component, Path, PathBuf};
 

@@ -19,8 +19,8 @@ pub(crate) enum Reading {
 
 /// Interprets the date in a text. Returns `None` if the text has no date that starts with a day or month.
 ///
-/// A date with dots is always read day first. Other dates are read in `order` or, if that is `None`, in the only order
-/// that gives a valid date. An array or a range may contain several dates.
+/// A date with dots is always read day first. Other dates are read in `order`. If `order` is `None`, they are read in
+/// the only order that gives a valid date. An array or a range may contain several dates.
 pub(crate) fn read(text: &str, order: Option<DateOrder>) -> Option<Reading> {
     if !text.trim_start().starts_with(['{', '[', '(']) {
         return read_one(text, order);

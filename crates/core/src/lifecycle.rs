@@ -49,7 +49,7 @@ pub enum Lifecycle {
     Unassigned {
         /// The reason why the flow needs a node.
         why: Why,
-        /// A session that must have ended before the flow is assigned.
+        /// The previous holder and its session. The flow must not be assigned until that session has ended.
         after: Option<(NodeName, SessionId)>,
     },
     /// A live node holds the flow.
@@ -65,7 +65,7 @@ pub enum Lifecycle {
         from: NodeName,
         /// The next holder.
         to: NodeName,
-        /// Whether the session that the next holder had when the move was planned still exists.
+        /// Whether the next holder still has the same session as when the move was planned.
         to_live: bool,
         /// The reason for the move.
         why: Why,
@@ -89,15 +89,15 @@ pub enum Lifecycle {
     },
     /// No node holds the flow any more, but its fence must still be raised.
     ToClose {
-        /// A session that must end before the fence is raised. `None` if there is no need to wait, for example because
-        /// the holder released the flow.
+        /// The previous holder and its session. The fence must not be raised until that session has ended. `None` if
+        /// there is no need to wait, for example because the holder released the flow.
         after: Option<(NodeName, SessionId)>,
     },
     /// The flow can no longer be running anywhere. Only the stop record remains to be written.
     ToRecordStop {
         /// The outcome to record.
         outcome: Outcome,
-        /// A session that must have ended before the stop is recorded.
+        /// The previous holder and its session. The stop must not be recorded until that session has ended.
         after: Option<(NodeName, SessionId)>,
     },
     /// The flow has terminated and its deletion was requested.
@@ -130,10 +130,10 @@ impl<'p> Records<'p> {
         }
     }
 
-    /// Returns true if the flow is strict, which means that it must never have two readers. Its holder stops it
-    /// whenever the holder's session is unconfirmed, and no other node may run it until that session has ended. The
-    /// flow is also strict if a former version of its document was, because the holder may not have seen the latest
-    /// change.
+    /// Returns true if the flow is strict, which means that two nodes must never read its feed at once. The holder
+    /// stops a strict flow whenever it cannot confirm that its session is still alive. No other node may run the flow
+    /// until that session has ended. A flow also counts as strict if a former version of its document was strict,
+    /// because the holder may not have seen the latest change.
     pub fn stops_on_lease_loss(&self) -> bool {
         self.documents().any(stops_on_lease_loss)
     }
@@ -144,14 +144,13 @@ impl<'p> Records<'p> {
         self.documents().all(has_fence)
     }
 
-    /// Returns true if any sink that a holder may be writing to has a fence. If there is a fence, a stop is only
-    /// complete once the fence is raised. Otherwise, the end of the holder's session is accepted as proof that the flow
-    /// has stopped.
+    /// Returns true if any sink that a holder may be writing to has a fence. With a fence, a stop is only complete once
+    /// the fence is raised. Without one, the flow counts as stopped once the holder's session has ended.
     fn has_a_fence(&self) -> bool {
         self.documents().any(has_fence)
     }
 
-    /// Returns true if the holder has found that the flow fails because of a problem on the holder's own node.
+    /// Returns true if the holder's health checks show that the flow fails because of a problem on that node.
     pub fn is_given_back(&self, cluster_state: &ClusterState) -> bool {
         let holder = self.assignment.and_then(|holder| cluster_state.nodes.get(&holder.value.node));
         let self_check = holder.and_then(|node| node.value.self_check.as_ref());
@@ -163,9 +162,9 @@ impl<'p> Records<'p> {
         self.assignment.is_some_and(|holder| cluster_state.is_suspected(&holder.value.node, holder.value.session))
     }
 
-    /// Returns true if the holder is suspected to be dead and the flow can be reassigned immediately. This requires
-    /// that a false suspicion is harmless, because the sink will reject the old holder once the next holder claims the
-    /// fence. A flow that has no fence, or must never have two readers, has to wait until the holder's session has
+    /// Returns true if the holder is suspected to be dead and the flow can be reassigned immediately. That is only safe
+    /// if a wrong suspicion does no harm: the sink must reject the old holder once the next holder claims the fence. If
+    /// the flow has no fence, or must never be read by two nodes at once, it has to wait until the holder's session has
     /// ended.
     fn can_fail_over_on_suspicion(&self, cluster_state: &ClusterState, holder: &Assignment) -> bool {
         let reads = holder.purpose == Purpose::Run;
@@ -225,7 +224,7 @@ impl<'p> Records<'p> {
             }
             (Phase::Stopping, Purpose::Run) => Lifecycle::ToKeep { node },
             // This node was assigned only to raise the fence. It is not reading the feed and may not be eligible to run
-            // the flow, so place the flow again.
+            // the flow, so treat the flow as unassigned.
             (Phase::Held | Phase::Leaving { .. } | Phase::Stopping, Purpose::Close) => {
                 Lifecycle::Unassigned { why: Why::Resumed, after: None }
             }

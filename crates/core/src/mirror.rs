@@ -14,14 +14,15 @@ pub trait Absorb: Default {
     fn absorb(&mut self, fact: Self::Fact);
 }
 
-/// An event from a watch. A reconnect appears to the reader as [`WatchEvent::Begin`], not as an error.
+/// An event from a watch on the store. After a reconnect, the watch delivers [`WatchEvent::Begin`] rather than an
+/// error.
 #[derive(Clone, PartialEq, Debug)]
 pub enum WatchEvent<F> {
     /// A full listing of the records begins. It replaces the previous state when `Ready` arrives.
     Begin,
-    /// One record of the listing.
+    /// One record in the full listing that started with `Begin`.
     Has(F),
-    /// The listing is complete as of this revision.
+    /// The full listing of records, which started with `Begin`, is complete. It reflects this revision.
     Ready(Revision),
     /// A record was written or deleted.
     Changed(F),

@@ -156,11 +156,12 @@ impl Drop for NodeProcess {
     }
 }
 
-/// Runs in the child process that [`NodePlan::start`] spawns. Arranges for the process to be killed when its parent
-/// dies, then executes `tenure` with the given arguments. Returns only on failure.
+/// Arranges for this process to be killed when its parent dies, then executes `tenure` with the given arguments.
+/// Returns only on failure. This function runs in the child process that [`NodePlan::start`] spawns.
 pub fn become_child_of(parent: u32, arguments: &[OsString]) -> io::Result<ExitCode> {
     set_parent_process_death_signal(Some(Signal::KILL))?;
-    // If the parent died before the call above, the signal would never be sent.
+    // Check that the parent is still alive. If it died before the parent-death signal was set above, this process would
+    // never receive the signal.
     if getppid().map(|pid| pid.as_raw_nonzero().get() as u32) != Some(parent) {
         return Ok(ExitCode::FAILURE);
     }

@@ -80,15 +80,16 @@ async fn probe_until_decided(
             }
             return StartAction::Bootstrap;
         }
-        // If any address blocks the bootstrap, withdraw this server's vote. The server that was chosen to bootstrap may
-        // not know about that address, and would otherwise go ahead.
+        // If any probed address blocks the bootstrap, withdraw this server's vote for the server that was chosen to
+        // bootstrap. The chosen server may not know about the blocking address, and would otherwise go ahead.
         let backs = formation.introduction().backs.filter(|_| blockers.is_empty());
         introduction.send_modify(|introduction| introduction.backs = backs);
 
         let here = formation.visible(now);
         let reason = reason(here, expect, &blockers, config.bootstrap_timeout);
         config.waiting.report(&reason, &mut reported);
-        // The errors may differ in every round, so rate-limit the log line unless the number of servers changes.
+        // The error text may change with every probe, so rate-limit this log line. Log immediately if the number of
+        // visible servers has changed.
         let is_new = |(then, text, at): &(usize, String, Instant)| {
             *then != here || *text != reason && now.duration_since(*at) >= WAIT_LOG_INTERVAL
         };
@@ -132,8 +133,9 @@ struct JoinList<'a> {
 }
 
 impl JoinList<'_> {
-    /// Probes every address once. Returns the introductions received from servers that have no cluster yet, and the
-    /// probe result for each address or unresolved name.
+    /// Probes every address once, and returns two results. The first lists the [`Introduction`] messages from servers
+    /// that have no cluster yet. The second has the probe result for each address, and for each name that could not be
+    /// resolved.
     async fn probe(&self, guard: &mut BootstrapGuard) -> (Vec<Introduction>, BTreeMap<String, Probed>) {
         let transport = &*self.config.transport;
         let names = self.config.join.iter().filter(|name| *name != self.own_addr);
@@ -172,10 +174,10 @@ impl JoinList<'_> {
     }
 }
 
-/// Splits the addresses of one name into those that must respond and those that are optional. A name such as
-/// `localhost` has both an IPv4 and an IPv6 address for each host. Identically configured servers all listen on the
-/// same IP version, so only the addresses of this server's IP version must respond. If there are none, all addresses
-/// must respond.
+/// Splits the addresses that one host name resolves to into required and optional addresses. Required addresses must
+/// respond to a probe. A name such as `localhost` has both an IPv4 and an IPv6 address, but identically configured
+/// servers all listen on the same IP version. So only the addresses with this server's IP version are required. If the
+/// name has no address with that version, all its addresses are required.
 fn by_family(addrs: Vec<String>, ipv6: bool) -> (Vec<String>, Vec<String>) {
     let is_same = |addr: &String| addr.parse::<SocketAddr>().is_ok_and(|addr| addr.is_ipv6() == ipv6);
     let (same, other): (Vec<String>, Vec<String>) = addrs.into_iter().partition(is_same);
@@ -195,8 +197,8 @@ async fn serve_introductions(listener: &mut dyn Listener, introduction: &watch::
     }
 }
 
-/// Rejects the handshake because there is no cluster yet, then sends this server's introduction. Only callers that are
-/// also waiting to bootstrap read the introduction.
+/// Rejects a peer's handshake because this server has no cluster yet, then sends this server's [`Introduction`]
+/// message. The peer reads that message only if it is also waiting to bootstrap.
 async fn send_introduction(mut stream: Box<dyn Stream>, introduction: Introduction) -> io::Result<()> {
     let _hello: Handshake = frame::receive(&mut stream, MAX_HANDSHAKE_BYTES).await?;
     let refused = Some("it has no cluster yet".to_owned());

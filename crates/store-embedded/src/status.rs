@@ -15,7 +15,8 @@ use crate::{
 pub struct EngineStatus {
     /// The cluster's random ID, generated when it was bootstrapped.
     pub cluster: u128,
-    /// This server's member ID, or 0 if it is not a Raft member (see [`Gate`](crate::Gate)).
+    /// This server's Raft member ID. It is 0 if the server uses an external store through [`Gate`](crate::Gate), and so
+    /// is not a Raft member.
     pub id: u64,
     /// The member ID of the leader, as far as this server knows.
     pub leader: Option<u64>,
@@ -27,8 +28,8 @@ pub struct EngineStatus {
     pub committed: Option<u64>,
     /// The last log index that this server has applied.
     pub applied: Option<u64>,
-    /// Whether a quorum has recently responded to the leader. A follower takes this from the leader's latest status
-    /// report, if that report is recent.
+    /// Whether a quorum has recently responded to the leader. A follower copies this value from the leader's latest
+    /// status report, provided that the report is recent.
     pub has_quorum: bool,
 }
 
@@ -70,8 +71,8 @@ impl Core {
         let is_leader = metrics.state.is_leader();
         let fresh = self.timing.membership + self.timing.election_max * 2;
         let report = self.leader_status().filter(|(at, _)| at.elapsed() < fresh);
-        // A recent status report counts even if it came from the previous leader. The election of a new leader shows
-        // that there is still a quorum.
+        // Accept a recent status report even if it came from the previous leader. A new leader can only have been
+        // elected if there is still a quorum.
         let reported = metrics.current_leader.is_some() && report.as_ref().is_some_and(|(_, s)| s.has_quorum);
         let has_quorum = if is_leader { self.has_quorum(&metrics) } else { reported };
         let report = report.filter(|(_, status)| Some(status.id) == metrics.current_leader);

@@ -9,7 +9,7 @@ use super::{
 };
 use crate::record::{Cell, Row, Rows};
 
-/// After this many rows without a value in a column, the column's JSON pointer is probably wrong.
+/// Number of rows for which a column must stay empty before its JSON pointer is suspected to be wrong.
 const EMPTY_COLUMN_THRESHOLD: u32 = 1_000;
 
 /// Builds the rows of one flow.
@@ -20,10 +20,10 @@ pub(super) struct RowReader {
     /// The JSON pointer of each column. An empty pointer selects the entire record. `None` marks a parameter column.
     pub(super) columns: Box<[Option<Box<str>>]>,
     dates: DateColumns,
-    /// The index and value of each column that stores a parameter.
+    /// The columns that store a flow parameter, as pairs of column index and parameter value.
     params: Box<[(usize, Box<str>)]>,
-    /// A bit set of the columns that have been empty in every row so far. Only the first 64 columns are tracked. `rows`
-    /// is the number of rows checked.
+    /// A bit set of the columns that have been empty in every row so far. Only the first 64 columns are tracked. The
+    /// field `rows` counts the rows checked so far.
     empty: u64,
     rows: u32,
 }
@@ -81,8 +81,8 @@ impl RowReader {
         self.json.as_ref().is_some_and(|json| json.position.is_some())
     }
 
-    /// Parses a record and appends a row, even if the record is filtered or invalid. `around` holds the values that
-    /// come from the enclosing message.
+    /// Parses a record and appends a row to `rows`. A row is appended even if the record is filtered or invalid.
+    /// `around` holds the column values taken from the message that contains the record.
     pub(super) fn read<'t>(
         &mut self,
         text: &'t str,
@@ -129,7 +129,7 @@ impl RowReader {
         }
     }
 
-    /// Returns the first column that has been empty for so long that its JSON pointer may be wrong.
+    /// Returns the first column that has been empty in so many rows that its JSON pointer may be wrong.
     pub(super) fn empty_column(&self) -> Option<usize> {
         (self.empty != 0 && self.rows >= EMPTY_COLUMN_THRESHOLD).then(|| self.empty.trailing_zeros() as usize)
     }
@@ -184,9 +184,8 @@ impl Json {
                  elements are the records, set `each: \"\"` in the codec"
                     .to_owned(),
             ),
-            // The record has none of the mapped fields, but one column stores the entire record, so keep it. The
-            // exception is a record that also lacks the flow's position, which is probably an error message rather than
-            // data.
+            // Keep a record that has none of the mapped fields if a column stores the entire record. However, if the
+            // flow uses positions and the record has none, reject it: it is probably an error message rather than data.
             Fields::Missing if self.has_record_column && (mark.is_some() || self.position.is_none()) => {
                 Content::NullRow
             }

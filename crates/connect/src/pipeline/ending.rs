@@ -15,8 +15,8 @@ use super::{Parts, RunningPipeline, Start, carry_over::CarryOver, unless_stopped
 use crate::sink::Claimed;
 
 impl RunningPipeline {
-    /// Ends this run of the flow and returns its result. Returns `None` if the flow continues with another HTTP request
-    /// instead.
+    /// Ends this run of the flow and returns the run's result. Returns `None` if the flow continues with another HTTP
+    /// request instead.
     pub(super) async fn finish(&mut self, exit: Exit) -> Option<Exit> {
         let exit = self.send_next_request(exit).await.err()?;
         self.leave_for_next_attempt();
@@ -27,8 +27,8 @@ impl RunningPipeline {
         Some(exit)
     }
 
-    /// Completes the pipeline's result. If the flow failed, the upstream's last message is added to the reason. If the
-    /// feed finished but some records were not delivered to an HTTP sink, the result becomes a failure.
+    /// Adds context to the pipeline's result. If the flow failed, appends the upstream's last message to the reason. If
+    /// the feed finished but some records were not delivered to an HTTP sink, turns the result into a failure.
     pub(super) fn explained(&self, exit: Exit) -> Exit {
         let Parts { spec, gauge, .. } = &self.parts;
         let rejected = gauge.rejected.load(Ordering::Relaxed);

@@ -46,7 +46,7 @@ pub(super) async fn read(from: &HttpRows, client: &HttpClient) -> Result<RowList
     for number in 1..=MAX_PAGES {
         let place = if number == 1 { first.to_owned() } else { format!("page {number} of {first}") };
         let placed = |why: String| format!("{place}: {why}");
-        // The first URL is sent as it was written.
+        // For the first page, send the URL exactly as the user wrote it rather than its parsed form.
         let (rows, mut signs) = read.page(if number == 1 { &from.url } else { url.as_str() }, &url, &place).await?;
         all.append(rows).map_err(placed)?;
         if from.paged == Some(false) {
@@ -68,7 +68,8 @@ pub(super) async fn read(from: &HttpRows, client: &HttpClient) -> Result<RowList
 }
 
 impl PagedRead<'_> {
-    /// Fetches `target`, which is `url` as text. `place` names the page in errors.
+    /// Fetches one page. `target` is the text form of `url` and is what gets requested. `place` describes the page in
+    /// error messages.
     async fn page(&mut self, target: &str, url: &Url, place: &str) -> Result<(RowList, PagingInfo), String> {
         let HttpRows { tls_ca, format, items, item, .. } = self.from.clone();
         let mut request = Request::get(target).header(ACCEPT, "application/json, */*;q=0.5");

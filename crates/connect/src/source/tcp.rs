@@ -37,8 +37,8 @@ pub(super) async fn open(
 struct Connection<S> {
     stream: S,
     call: ConnectionAttempt,
-    /// How to treat the end of the stream. With TLS, the end is always clean: if the peer had not sent `close_notify`,
-    /// the read would have failed instead.
+    /// How to treat the end of the stream. With TLS, the end always counts as a clean close, because the read fails if
+    /// the peer disconnects without sending `close_notify`.
     close: End,
     /// Bytes queued for sending.
     out: Vec<u8>,
@@ -84,7 +84,8 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> DuplexSource for Connection<S> {
     }
 }
 
-/// Sends the buffer's contents and then frees it, because most flows send only a single `hello`.
+/// Sends the contents of `out`, then frees its memory. Most flows send only one `hello` message and never need the
+/// buffer again.
 pub(super) fn poll_send<S: AsyncWrite + Unpin>(
     stream: &mut S,
     cx: &mut Context<'_>,

@@ -1,11 +1,11 @@
-//! The status that a catalog's reader sends to the servers. It is never stored.
+//! The status of a catalog, which the coordinator sends to the servers. The status is never stored.
 
 use serde::{Deserialize, Serialize};
 
 use super::{BadRow, ChangedFields, ListDigest};
 use crate::id::{CatalogName, FlowId, Revision};
 
-/// Maximum number of bad rows or held flows listed in a status.
+/// Maximum number of items that a status includes in a list of invalid rows or of flows awaiting approval.
 pub(super) const MAX_LISTED: usize = 1000;
 
 /// The current status of a catalog.
@@ -13,42 +13,44 @@ pub(super) const MAX_LISTED: usize = 1000;
 pub struct CatalogStatus {
     /// The catalog's name.
     pub catalog: CatalogName,
-    /// The revision at which the reporting coordinator was elected. A status from a later coordinator takes precedence.
+    /// The revision at which the coordinator that sent this status was elected. A status from a later coordinator takes
+    /// precedence.
     #[serde(rename = "office")]
     pub leadership: Revision,
-    /// The revision of the catalog record that the reader uses.
+    /// The revision of the catalog record that this status is based on.
     pub generation: Revision,
-    /// The number of the latest requested read that has finished, or `None` until the first read finishes.
+    /// The number of reads that users had requested when the last finished read began. `None` until the first read
+    /// finishes.
     #[serde(rename = "answered")]
     pub reads_completed: Option<u64>,
     /// Time since the last accepted read finished, in milliseconds.
     pub read_age_ms: Option<u64>,
-    /// Why the last read was not accepted, if it was not.
+    /// The reason why the last read of the catalog's rows was not accepted, or `None` if it was accepted.
     pub error: Option<String>,
     /// The number of rows in the last accepted read.
     pub rows: usize,
     /// The number of bad rows in the last complete read.
     pub bad_rows: usize,
-    /// The first bad rows, up to a limit.
+    /// The first invalid rows, up to `MAX_LISTED`.
     pub bad: Vec<BadRow>,
-    /// Notices for the user about the list as a whole.
+    /// Notices for the user that concern the catalog's whole list of rows rather than one row.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notices: Vec<String>,
-    /// Rows whose flows are still to be created.
+    /// The number of rows for which the catalog has yet to create a flow.
     pub to_create: usize,
-    /// Flows that are still to be changed.
+    /// The number of flows that the catalog has yet to update.
     pub to_change: usize,
-    /// The number of flows whose rows are missing.
+    /// The number of the catalog's flows that no longer have a row in its source.
     pub missing: usize,
-    /// Removals that are waiting for approval.
+    /// The flows that the catalog will remove once an operator approves.
     pub held_removals: Option<HeldFlows>,
-    /// The flows that are not running in the newest wave that holds back changes.
+    /// The flows that failed to run in the most recent failed wave. A failed wave puts further catalog changes on hold.
     pub failed_wave: Option<HeldFlows>,
-    /// The flows that are not running in each older wave that holds back changes.
+    /// For each earlier failed wave that still puts catalog changes on hold, the flows that failed to run.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub earlier_failed_waves: Vec<HeldFlows>,
-    /// The number of changes that failed waves hold back. Release 0.2.0 does not report this, because there a failed
-    /// wave holds back all changes.
+    /// The number of flow updates that are on hold because a wave failed. `None` if the status comes from release
+    /// 0.2.0, in which a failed wave puts all updates on hold.
     #[serde(default)]
     pub held_changes: Option<usize>,
 }
@@ -58,11 +60,12 @@ pub struct CatalogStatus {
 pub struct HeldFlows {
     /// The number of flows in the set.
     pub count: usize,
-    /// The first flows of the set, up to a limit.
+    /// The IDs of the first flows in the set, up to `MAX_LISTED`.
     pub flows: Vec<FlowId>,
-    /// The digest that the operator passes to `tenure catalog approve`.
+    /// A hash that identifies this set of flows. The operator passes it to `tenure catalog approve`.
     pub digest: ListDigest,
-    /// For a failed wave, the fields whose changes it holds back.
+    /// The flow document fields whose changes are on hold. Only set if these flows belong to a failed wave of catalog
+    /// changes.
     #[serde(default, skip_serializing_if = "ChangedFields::is_unknown")]
     pub fields: ChangedFields,
 }

@@ -37,7 +37,7 @@ impl NodeMachine {
             self.record_fenced_writers(&flow);
             self.out.push(Effect::Report(flow));
         } else if local.is_ending(token) {
-            // The pipeline opened its source before it received the order to stop, so it may have written.
+            // The pipeline opened its source before it received the order to stop, so it may have written to the sink.
             local.in_flight.opened(token);
         }
     }
@@ -49,7 +49,7 @@ impl NodeMachine {
         }
     }
 
-    /// Records that the fences in all of the flow's former sinks have been raised to this token.
+    /// Notes that the fence has been raised to `token` in every sink that the flow used to write to.
     pub(super) fn former_sinks_fenced(&mut self, flow: FlowId, token: Token) {
         let Some(local) = self.flows.get_mut(&flow) else { return };
         if let Stage::Running { token: runs, order, .. } = &local.stage
@@ -60,8 +60,8 @@ impl NodeMachine {
         }
     }
 
-    /// Writes to the store which earlier writers can no longer write, because only this node knows that. The write is
-    /// best effort. If it never succeeds, the only cost is that a later stop raises the fence in more sinks than
+    /// Saves to the store which of the flow's earlier writers have been fenced off. Only this node has that
+    /// information. Saving is best effort: if it never succeeds, a later stop just raises the fence in more sinks than
     /// necessary.
     fn record_fenced_writers(&mut self, flow: &FlowId) {
         let Some(Local { stage: Stage::Running { order, .. }, in_flight, .. }) = self.flows.get(flow) else { return };
@@ -98,7 +98,7 @@ impl NodeMachine {
             }
             Next::Complete => local.finished = Some(ended.order),
             Next::AwaitSession(reason) => local.reason = Some(reason),
-            // The flow's inbox order determines what happens next.
+            // Only record the error. The coordinator's current instruction for the flow determines what happens next.
             Next::Over(error) => local.last_error = error.or(local.last_error.take()),
         }
         self.out.push(Effect::Report(flow.clone()));
@@ -114,9 +114,9 @@ impl NodeMachine {
         matches!(self.desired_stage(flow), DesiredStage::Run(order, _) if order.assignment.token.same_owner(ours))
     }
 
-    /// Handles the timeout of a flow that found a higher token in its sink and is waiting to learn of a new holder. If
-    /// this node's inbox is up to date and still assigns the flow to this node, reports that the store was rolled back.
-    /// If the inbox may be out of date, keeps waiting.
+    /// Handles a flow that found a higher token in its sink and has timed out waiting to learn of a new holder. If this
+    /// node's copy of its assignments may be out of date, the flow keeps waiting. If the copy is current and the flow
+    /// is still assigned here, reports that the store was rolled back.
     fn check_successor_wait(&mut self, now: Moment, flow: &FlowId) {
         let (is_up_to_date, is_ours) = match self.flows.get(flow).and_then(|local| local.awaiting_successor) {
             Some((until, _, ours)) if until <= now => {
@@ -207,13 +207,12 @@ impl NodeMachine {
         };
         match closed {
             Closed::Done => local.fenced(token, at, false),
-            // Another cluster owns the sink, so our writes are already rejected there, which is all that a stop
-            // requires.
+            // Another cluster has claimed the fence, so the sink already rejects this cluster's writes. The stop is
+            // therefore complete.
             Closed::Higher(stored) if stored.lineage > token.lineage => local.fenced(token, at, false),
-            // A higher epoch in the same lineage usually belongs to a new holder that this node has not learned of yet.
-            // But it can also mean that the store was rolled back, in which case the node with that epoch can keep
-            // writing until an even higher one is claimed. The stop is therefore only treated as complete if it was
-            // forced.
+            // The fence has a higher epoch from this cluster. Usually it belongs to a new holder that this node has not
+            // learned of yet. But the store may instead have been rolled back. The node that claimed that epoch could
+            // then keep writing until a higher epoch is claimed. So treat the stop as complete only if it was forced.
             Closed::Higher(_) if order.flow.force => local.fenced(token, at, true),
             Closed::Higher(stored) => {
                 local.reason = Some(fenced(stored, token));
@@ -236,7 +235,8 @@ impl NodeMachine {
             return; // A stale result.
         }
         match result {
-            // The inbox watch will deliver the new state. Do not retry the commit for this revision of the inbox order.
+            // Do not retry the commit for this revision of the coordinator's instruction. The watch on this node's
+            // inbox will deliver the flow's new state.
             CommitResult::Done | CommitResult::Refused => {
                 local.retries = 0;
                 local.stage = Stage::Resting { at: revision, parked: None };
@@ -289,9 +289,10 @@ impl Local {
     }
 }
 
-/// Returns true if the pipeline is known to have exited with no write in flight. This is the case if it exited because
-/// its source ended or failed, because it commits all of its writes first. It is also the case if it was asked to flush
-/// and stop, and did so before being aborted.
+/// Returns true if the pipeline is known to have exited with no write in flight. There are two such cases:
+///
+/// - The source ended or failed. The pipeline then commits all of its writes before it exits.
+/// - The pipeline was asked to flush and stop, and finished before the flush deadline.
 fn is_clean(now: Moment, ended: &Ended, exit: &Exit) -> bool {
     match exit {
         Exit::Finished => true,

@@ -88,7 +88,8 @@ impl Model {
     }
 }
 
-/// Picks from a few keys. Lease IDs and revisions are kept small too, so that random commands collide.
+/// Generates a key from a small set, so that random commands often use the same key. Lease IDs and revisions come from
+/// small ranges for the same reason.
 fn a_key() -> impl Strategy<Value = Key> {
     select(vec!["", "a", "a/", "a/1", "a/10", "a/2", "ab", "b", "b/1", "c"]).prop_map(Key::from)
 }

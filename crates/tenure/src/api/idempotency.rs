@@ -48,7 +48,7 @@ struct Entry {
     request_hash: u64,
     /// The response, or `None` while the request is in progress.
     response: Option<StoredResponse>,
-    /// The hash of the body, for a bulk apply.
+    /// The hash of the request body if the request is a bulk apply, or `None` for other requests.
     bulk: Option<u64>,
 }
 
@@ -157,8 +157,8 @@ impl Digest {
     }
 }
 
-/// Hashes the request's method, URI and body. A bulk body is left out, because it is applied while it is still being
-/// streamed.
+/// Hashes the request's method, URI and body. The body of a bulk apply is left out, because it is applied while it is
+/// still being streamed.
 async fn fingerprint(request: Request) -> Result<(u64, Request), Problem> {
     let mut hasher = DefaultHasher::new();
     request.method().as_str().hash(&mut hasher);

@@ -38,7 +38,7 @@ pub struct ProblemView {
     /// A suggestion for fixing the error.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hint: Option<String>,
-    /// The record's current revision, if the request failed an `If-Match` or `If-None-Match` precondition.
+    /// The current revision of the resource, if the request failed an `If-Match` or `If-None-Match` precondition.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub revision: Option<u64>,
     /// All errors found in the submitted document, each with its location.

@@ -1,4 +1,4 @@
-//! `tenure proxy`: gives browsers and other programs without an API token access to a protected cluster.
+//! `tenure proxy`: lets a client that has no API token, such as a browser, access a cluster that requires one.
 
 use std::{io, net::SocketAddr};
 

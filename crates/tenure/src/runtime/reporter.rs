@@ -65,7 +65,7 @@ pub struct Reporter {
 /// How long a flow keeps showing the reason `bad_records` after it last rejected a record.
 const REJECTED_REASON_TTL: Duration = Duration::from_secs(60);
 
-/// The number of records that a flow's current attempt has rejected, and when that number last changed.
+/// Counts the records that a flow has rejected in its current attempt, and stores the time when the count last changed.
 struct RejectedTally {
     count: u64,
     last: Moment,
@@ -104,15 +104,15 @@ impl Reporter {
     }
 
     /// Makes the reporter include the node's CPU load. `round` is the interval at which the coordinator considers
-    /// swapping flows between nodes, and a full report is sent at least twice in that interval.
+    /// swapping flows between nodes. The reporter sends a full report at least twice per `round`.
     #[must_use]
     pub fn with_meter(self, meter: ProcessorMeter, round: Duration) -> Reporter {
         Reporter { meter, full_report_interval: FULL_REPORT_INTERVAL.min(round / 2), ..self }
     }
 
     /// Pushes any reports that are due. Changes are sent after a short batching delay. A full report is sent every
-    /// [`FULL_REPORT_INTERVAL`] and when a new server connects. One is also sent at the start of each session, so that
-    /// the servers know which session this node's connection belongs to.
+    /// [`FULL_REPORT_INTERVAL`], and when a new server connects. A full report is also sent when this node starts a
+    /// session, so that the servers can match the node's connection to that session.
     pub fn push_due(&mut self, now: Moment, machine: &NodeMachine, pipelines: &Pipelines, changed: BTreeSet<FlowId>) {
         self.dirty.extend(changed);
         if now >= self.swept_at.after(SWEEP_INTERVAL) {
@@ -146,7 +146,7 @@ impl Reporter {
     fn send(&mut self, machine: &NodeMachine, complete: bool, reports: Vec<Option<FlowReport>>) {
         let Some(session) = machine.session() else { return };
         let mut flows: Vec<FlowReport> = reports.into_iter().flatten().collect();
-        // A report can only be marked complete if it fits in a single push.
+        // Mark a report as covering all of the node's flows only if it fits in a single push.
         let complete = complete && flows.len() <= MAX_FLOWS_PER_PUSH;
         loop {
             let rest = flows.split_off(flows.len().min(MAX_FLOWS_PER_PUSH));
@@ -166,7 +166,8 @@ impl Reporter {
         }
     }
 
-    /// Finds flows whose problems have appeared or cleared without raising an event.
+    /// Checks every flow for changes that raise no event: a problem that has appeared or cleared, or newly rejected
+    /// records. Marks the changed flows for the next report.
     fn sweep(&mut self, now: Moment, machine: &NodeMachine, pipelines: &Pipelines) {
         for (flow, local) in machine.flows() {
             let gauge = pipelines.gauge(flow).map(|(_, gauge)| gauge);
@@ -226,8 +227,8 @@ impl Reporter {
             HolderStage::Running => {
                 let problem = vitals.as_ref().and_then(Vitals::problem);
                 let notice = vitals.as_ref().and_then(Vitals::notice);
-                // If there is a symptom that the accepted records are useless, report that symptom instead of the
-                // rejected records, which are the smaller problem.
+                // If the upstream is sending unusable messages, report that instead of the rejected records, which are
+                // the smaller problem.
                 let is_symptom = vitals.as_ref().is_some_and(Vitals::has_symptom);
                 let bad_records = || self.bad_records(now, &flow, local, gauge.as_deref()).filter(|_| !is_symptom);
                 problem.or_else(bad_records).or(notice)
@@ -303,7 +304,7 @@ fn queued_reason(machine: &NodeMachine, local: &Local) -> Reason {
     local.reason.clone().unwrap_or_else(unconfirmed)
 }
 
-/// Returns whatever is blocking a flow that is claiming its fence or opening its source.
+/// Returns the reason why a starting flow is blocked while it claims its fence or opens its source.
 fn blocker(local: &Local, gauge: Option<&Gauge>, pipelines: &Pipelines) -> Option<Reason> {
     let Stage::Running { order, open_since: None, .. } = &local.stage else { return None };
     match gauge?.phase() {
@@ -336,8 +337,8 @@ fn vitals(now: Moment, local: &Local, gauge: Option<&Gauge>) -> Option<Vitals> {
         reconnects_after: document.reconnects_after(),
         writing: gauge.writing.elapsed(now),
         slow: gauge.slow.elapsed(now),
-        // Measure up to the last record, so that one duplicate followed by silence does not count as a stream of
-        // duplicates.
+        // Measure up to the arrival of the last record instead of up to now. Otherwise, one duplicate followed by
+        // silence would look like a long stream of duplicates.
         repeating: gauge.repeating.elapsed(last),
         went_back: gauge.went_back.load(Ordering::Relaxed),
         unended: gauge.incomplete_record.elapsed(now),

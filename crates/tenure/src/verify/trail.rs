@@ -19,7 +19,8 @@ pub const AUDIT_TABLE: &str = "tenure_fence_audit";
 pub struct TrailEntry {
     /// The entry's ID.
     pub id: i64,
-    /// The fence row before the change. `None` if the change created the row, or if this is a baseline entry.
+    /// The fence row before the change. `None` if the change created the row, or if the entry records a row that
+    /// existed before auditing started.
     pub old: Option<Fence>,
     /// The fence row after the change, or `None` if it was deleted.
     pub new: Option<Fence>,
@@ -34,7 +35,7 @@ pub struct TrailSummary {
     pub changes: usize,
     /// The number of changes that were claims.
     pub claims: usize,
-    /// The number of changes that were batches.
+    /// The number of fence row changes that committed a batch of records.
     pub batches: usize,
     /// The number of flows in the trail.
     pub flows: usize,
@@ -44,8 +45,8 @@ pub struct TrailSummary {
 #[derive(Debug, Default)]
 pub struct Trail {
     summary: TrailSummary,
-    /// For each flow, the ID of its latest entry and its fence row after that entry. The row is `None` if it was
-    /// deleted.
+    /// Maps each flow to the ID of its latest trail entry and to the fence row that this entry left. The row is `None`
+    /// if it was deleted.
     last: BTreeMap<String, (i64, Option<Fence>)>,
     findings: Vec<Finding>,
 }
@@ -81,7 +82,8 @@ impl Trail {
         (self.summary, self.findings)
     }
 
-    /// Reports a gap in the trail. Each change must start from the row that the previous change left.
+    /// Returns a finding if the audit trail has a gap. There is a gap if `old` differs from the fence row that the
+    /// flow's previous entry left.
     fn broken(&self, flow: &str, old: Option<&Fence>) -> Option<Finding> {
         let last = self.last.get(flow).and_then(|(_, last)| last.as_ref());
         (last != old).then(|| unseen("", last, old))
@@ -102,8 +104,9 @@ impl Trail {
         }
     }
 
-    /// Checks an update to a fence row. A batch is written by the current holder and increases the batch number by one.
-    /// Any other update is a claim, which changes the token but not the batch number.
+    /// Checks an update to a fence row. There are two kinds of update. When the current holder commits a batch, the
+    /// batch number increases by one. When a node claims the fence, the token changes and the batch number stays the
+    /// same.
     fn update(&mut self, old: &Fence, new: &Fence) -> Vec<Finding> {
         let mut found = went_back(old, new);
         found.extend(impossible(old, new));

@@ -70,8 +70,8 @@ fn document(bed: &Bed, feed: usize) -> Value {
     document
 }
 
-/// Waits until the flow's reason has one of `codes`. The last error also counts, because the flow may be running again
-/// when it is polled.
+/// Waits until the flow's `reason` or `last_error` has one of `codes`. `last_error` is checked because the flow may
+/// already have recovered when it is polled.
 async fn wait_for_reason(bed: &mut Bed, feed: usize, codes: &[&str]) {
     let (api, name) = (bed.api(), bed.server.name(feed).to_owned());
     until(&format!("{name} reports one of {codes:?}"), TIMEOUT, || async {

@@ -19,7 +19,7 @@ use crate::support::cluster::{self, Bed, figure, until};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn what_was_acknowledged_is_there_after_all_nodes_were_killed_at_once() {
     let feeds = 300;
-    // The last tenth of the feeds is being applied when the nodes are killed.
+    // Leave a tenth of the feeds for later, so that their flows are still being applied when the nodes are killed.
     let early = feeds - feeds / 10;
     let mut bed = Bed::new(3, 0, &FeedPlan::new(feeds)).await;
     bed.run_feeds(0..early).await;

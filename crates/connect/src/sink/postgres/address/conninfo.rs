@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use percent_encoding::percent_decode_str;
 
-/// The error for URL delimiters that must be percent-encoded in a user name or password.
+/// The error message for a URL whose user name or password may contain a delimiter that is not percent-encoded.
 const ESCAPES: &str = "the connection string contains an `@`, `/`, `?` or `#` that may be part of the password; \
     write `@` as %40, `/` as %2F, `?` as %3F, `#` as %23 and `%` as %25";
 const UNREADABLE: &str =
@@ -17,10 +17,11 @@ const UNREADABLE: &str =
 /// How a libpq parameter is handled.
 enum Handling {
     Used,
-    /// Accepted and ignored, because a sink makes these choices itself. It sets its own application name, always sends
-    /// UTF-8, uses its own timeouts to detect an unresponsive server, and connects to whichever host accepts writes.
+    /// The parameter is accepted but ignored, because the sink controls this behaviour. The sink sets its own
+    /// application name, always sends UTF-8, uses its own timeouts to detect an unresponsive server, and connects to
+    /// whichever host accepts writes.
     Ignored,
-    /// Ignored if it has one of these values. Other values are not supported.
+    /// The parameter is ignored if it has one of these values. Other values are not supported.
     IgnoredIf(&'static [&'static str]),
     /// Not supported. Contains the explanation for the user.
     Unsupported(&'static str),
@@ -184,14 +185,14 @@ fn of_url(rest: &str) -> Result<ConnectionParameters, String> {
     let (hosts, database) = place.split_once('/').unwrap_or((place, ""));
     let (hosts, ports): (Vec<&str>, Vec<&str>) = hosts.split(',').map(host_and_port).unzip();
     given.put("host", decoded(&hosts.join(",")), true)?;
-    // If the joined list contains only commas, no host has a port. Leave the ports unset, because a `port` parameter
-    // may follow.
+    // If no host has a port, the joined list contains only commas. In that case, leave `port` unset, because the query
+    // string may set it.
     let ports = ports.join(",");
     given.put("port", decoded(if ports.contains(|c| c != ',') { &ports } else { "" }), true)?;
     given.put("dbname", decoded(database), true)?;
     let mut shown = true;
     for parameter in parameters.split('&').filter(|parameter| !parameter.is_empty()) {
-        // JDBC URLs use `ssl=true` for this.
+        // JDBC URLs write `ssl=true` where libpq uses `sslmode=require`.
         let parameter = if parameter == "ssl=true" { "sslmode=require" } else { parameter };
         let (name, value) = parameter.split_once('=').ok_or(UNREADABLE)?;
         let name = String::from_utf8_lossy(&decoded(name)).into_owned();
@@ -212,9 +213,9 @@ fn credentials(rest: &str) -> Result<(Option<&str>, &str), String> {
     }
 }
 
-/// Returns whether the text before an `@` could be an address such as `host/database?user=me`, rather than credentials
-/// such as `user:pass/word`. This is the case if the text contains `/`, `?` or `#`, and the part before that character
-/// is a list of hosts with optional numeric ports.
+/// Returns true if the text before an `@` could be an address (`host/database?user=me`) rather than credentials
+/// (`user:pass/word`). To count as an address, the text must contain `/`, `?` or `#`. The part before that character
+/// must be a list of hosts with optional numeric ports.
 fn may_be_an_address(before: &str) -> bool {
     let Some(end) = before.find(['/', '?', '#']) else { return false };
     before[..end].split(',').all(|host| host_and_port(host).1.bytes().all(|byte| byte.is_ascii_digit()))
@@ -241,7 +242,8 @@ fn of_pairs(text: &str) -> Result<ConnectionParameters, String> {
     let mut shown = pairs.iter().any(|(name, _)| KNOWN.iter().any(|(known, _)| known == name));
     for (name, value) in pairs {
         given.put(&name, value.into_bytes(), shown)?;
-        // The text after an unquoted password may be the rest of that password.
+        // An unquoted password that contains a space is parsed as several parameters. So do not show any later
+        // parameter name in an error.
         shown &= name != "password";
     }
     Ok(given)

@@ -97,7 +97,8 @@ pub(super) struct Feed {
 impl Feed {
     pub(super) fn draw(shape: Shape, rng: &mut Rng) -> Feed {
         let (is_in_order, spelling) = (rng.below(3) == 0, rng.below(3));
-        // Make a few feeds longer than the history of fingerprints that is used to detect duplicates.
+        // Make a few feeds long, so that they overflow the history of record fingerprints that duplicate detection
+        // keeps.
         let length = if rng.below(50) == 0 { 200 } else { 1 + rng.below(20) };
         let (mut id, mut highest) = (0, 5);
         let mut record = |rng: &mut Rng| {
@@ -136,8 +137,8 @@ impl Feed {
         Feed { shape, messages, is_in_order, line_end: ["\n", "\r\n"][rng.below(2) as usize] }
     }
 
-    /// Returns the index of the message at which a new connection starts. A feed with positions replays from the first
-    /// message that has the stored position, or from an earlier one. A feed without positions starts at `confirmed`,
+    /// Returns the index of the first message that the feed sends on a new connection. If the feed has positions, this
+    /// is the first message with the stored position, or an earlier message. Otherwise it is `confirmed`, the index of
     /// the first message that is not known to be stored.
     pub(super) fn resumes_at(&self, position: Option<&str>, confirmed: usize, rng: &mut Rng) -> usize {
         let has_it = |record: &Record| Some(record.position.trim_matches('"')) == position;
