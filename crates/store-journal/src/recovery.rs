@@ -1,10 +1,11 @@
 //! Recovery after the database has lost acknowledged commits.
 //!
-//! A server that had applied one of the lost commits appends [`Entry::Lost`], and from then on no server serves
-//! clients. The servers wait until no lease holder can still be relying on a response that was based on the lost
-//! commits. One server then restores the surviving state, by appending [`Entry::Restored`] and the commits that follow
-//! it, and reopens the store with [`Entry::Resumed`]. If that server does not finish, another one starts the restore
-//! again.
+//! A server that had applied one of the lost commits appends [`Entry::Lost`]. From then on, no server serves clients.
+//! Lease holders may still rely on responses that were based on the lost commits, so the servers wait until that is no
+//! longer possible.
+//!
+//! One server then restores the remaining state by appending [`Entry::Restored`], followed by the restoring commits. It
+//! reopens the store with [`Entry::Resumed`]. If that server does not finish, another server starts the restore again.
 
 use std::time::Duration;
 
@@ -19,8 +20,8 @@ use crate::{
     replica::Mark,
 };
 
-/// Maximum age of a server's last read of the journal when it performs a restore. With an older read, the server cannot
-/// know whether other servers have resumed and served clients in the meantime.
+/// Maximum time between a server's last read of the journal and its restore of the state. After a longer time, other
+/// servers may have resumed serving clients without this server's knowledge.
 pub(crate) const MAX_VIEW_AGE: Duration = Duration::from_millis(1_500);
 
 /// The waiting period before a restore, during which no client is served.
@@ -41,11 +42,11 @@ impl Appender {
             (seen.missing, seen.replica.suspended, seen.replica.last)
         };
         if let Some(missing) = missing.filter(|missing| suspended < Some(missing.clock)) {
-            // The waiting period for this loss has not started yet, so time spent waiting for an earlier loss does not
-            // count.
+            // This is a new loss of commits, so restart the waiting period. Time spent waiting after an earlier loss
+            // does not count.
             self.pause = None;
-            // If nothing was lost and this server only read from a lagging replica, the log already has an entry at
-            // this position, so the conditional write has no effect.
+            // This write is harmless if no commits were lost and this server merely read from a lagging replica. In
+            // that case the log already has an entry at this position, so the conditional write has no effect.
             self.put_once(Entry::Lost { clock: missing.clock }).await;
             return Ok(());
         }
@@ -85,8 +86,8 @@ impl Appender {
         self.shared.settings.scale.apply(MAX_VIEW_AGE)
     }
 
-    /// Restores the surviving state and reopens the store. Returns false if the restore was interrupted, for example
-    /// because another server appended an entry.
+    /// Restores the state that remains after the database lost commits, and reopens the store. Returns false if the
+    /// restore was interrupted, for example because another server appended an entry.
     async fn restore(&mut self, min_clock: u64) -> Result<bool, AppenderError> {
         let recovery = self.shared.settings.recovery;
         let clock = min_clock.max((recovery.clock)());
@@ -106,9 +107,9 @@ impl Appender {
         self.append_exclusively(Entry::Resumed).await
     }
 
-    /// Appends an entry directly after the last one that this server knows. Returns false if another entry is at or
-    /// after that position, or if the write took so long that other servers may have resumed. The waiting period then
-    /// starts again.
+    /// Appends an entry directly after the last entry that this server has seen. Returns false if another entry exists
+    /// at or after that position. Also returns false if the write took so long that other servers may have resumed
+    /// serving clients. In both cases, the wait before the restore starts again.
     async fn append_exclusively(&mut self, entry: Entry) -> Result<bool, AppenderError> {
         let deadline = self.deadline();
         let (began, at) = (Instant::now(), self.shared.applied().replica.next());

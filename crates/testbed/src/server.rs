@@ -135,7 +135,8 @@ impl Postgres {
     ///
     /// If the server is not running, or no longer accepts connections.
     pub fn reload(&self) {
-        // The postmaster finishes reloading before it accepts the next connection.
+        // Poll the load time over new connections. The postmaster accepts no connection while it is reloading, so a
+        // changed load time means that the reload has finished.
         let loaded = || self.sql(&self.url(), "SELECT pg_conf_load_time()");
         let before = loaded();
         self.sql(&self.url(), "SELECT pg_reload_conf()");
@@ -179,7 +180,8 @@ impl Postgres {
     ///
     /// If the server is not running.
     pub fn database(&self) -> String {
-        // The name includes the port, because a promoted standby already has its former primary's databases.
+        // Include the port to keep the name unique. A promoted standby already has the databases that were created on
+        // its former primary.
         let name = format!("test{}_{}", self.port, self.databases.fetch_add(1, Ordering::Relaxed));
         self.sql(&self.url(), &format!("CREATE DATABASE {name}"));
         self.url_of(&name)
@@ -349,12 +351,12 @@ impl Postgres {
         self.wait("the server to go down", || processes.iter().all(|pid| is_gone(*pid)));
         let Some(mut guard) = self.guard.lock().unwrap_or_else(PoisonError::into_inner).take() else { return };
         if let Some(mut input) = guard.stdin.take() {
-            // The write fails if the guard script has already exited. That is harmless, because the script can then no
-            // longer remove the directory.
+            // Ignore a failed write. It means that the guard script has already exited, and so can no longer remove the
+            // server's directory.
             let _gone = input.write_all(b"keep\n");
         }
         let _status = guard.wait();
-        // After a SIGKILL the PID file stays behind, and would be mistaken for that of the next server.
+        // Remove the PID file. It stays behind after a SIGKILL, and would be mistaken for the next server's PID file.
         let _absent = fs::remove_file(self.data_dir().join("postmaster.pid"));
     }
 

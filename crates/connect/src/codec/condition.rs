@@ -12,7 +12,7 @@ use super::{
 /// The part of a message that matches a condition.
 pub(crate) struct Found<'m> {
     pub(crate) text: &'m str,
-    /// False if the match is one of several elements of an array.
+    /// Whether the match is the message's only content. False if the message is an array that also has other elements.
     pub(crate) is_alone: bool,
 }
 
@@ -38,7 +38,8 @@ impl ConditionMatcher {
 
     /// Returns the message if it matches, or else its first array element that matches.
     pub(crate) fn find<'m>(&mut self, message: &'m [u8]) -> Option<Found<'m>> {
-        // A message may end with a NUL or a record separator. JSON does not treat either as white space.
+        // Trim NULs and record separators, which may terminate a message. The JSON parser would not skip them as white
+        // space.
         let text = std::str::from_utf8(message).ok()?.trim_matches(['\0', '\x1e']);
         if self.is_in(text) {
             return Some(Found { text, is_alone: true });

@@ -33,7 +33,7 @@ impl Line<'_> {
 pub(super) struct Framer {
     /// The start of a line whose terminator has not arrived yet.
     head: Vec<u8>,
-    /// The length so far of a line that already exceeds the limit, or 0 if the current line does not.
+    /// The number of bytes received for the current line if it is already too long. Otherwise 0.
     skipped: u64,
     max: usize,
     /// The byte that terminates lines, or `None` until it has been detected.
@@ -62,12 +62,12 @@ impl Framer {
         *self = Framer { is_json: self.is_json, ..Framer::new(self.max as u32) };
     }
 
-    /// Starts a message or a request body. The line terminator is detected again for each, because each may come from a
-    /// different sender.
+    /// Starts a message or a request body. The line terminator is detected again every time, because the sender may be
+    /// different.
     pub(super) fn start_message(&mut self, bytes: &[u8]) {
         if self.unfinished() == 0 {
-            // A text record may contain carriage returns, as in HL7. They are therefore treated as line terminators
-            // only if the message ends with a carriage return.
+            // A text record may contain carriage returns, as in HL7. A carriage return therefore terminates a line only
+            // in a message that also ends with one.
             self.end = (!self.is_json && !bytes.ends_with(b"\r")).then_some(b'\n');
             self.look_ahead(bytes);
         }
@@ -134,8 +134,8 @@ impl Framer {
     }
 
     fn find_end(&self, input: &[u8], may_end: impl Fn(&u8) -> bool) -> Option<u8> {
-        // The buffered bytes may contain carriage returns, NULs or record separators that were not accepted as the
-        // terminator. The current record starts after the last such byte.
+        // The buffer may contain carriage returns, NULs or record separators that turned out not to be the line
+        // terminator. The current record starts after the last of these bytes.
         let (head, ended) = match self.head.split_last() {
             Some((b'\r', head)) => (head, input.first().is_some_and(|b| *b != b'\n')),
             _ => (&*self.head, false),

@@ -136,8 +136,8 @@ impl Sources {
     ) -> Result<Box<dyn Source>, Reason> {
         let document = spec.document();
         let names = names(document, secrets, position);
-        // The `hello` steps must finish shortly before the overall timeout, so that their more specific error is
-        // reported.
+        // Make the `hello` steps time out shortly before the overall timeout for opening the source. The user then sees
+        // the more specific `hello` error.
         let script = |names, ending| Script::of(document, names, ending, Instant::now() + self.timeout_after * 9 / 10);
         match document.source.given().next() {
             Some(SourceKind::Tcp(tcp)) => {

@@ -1,5 +1,5 @@
-//! Tracks which fields of a flow document a change affects. When a wave of changes fails, it holds back only other
-//! changes to the same fields.
+//! Tracks which fields of a flow document a change affects. A catalog applies changes to groups of flows, called waves.
+//! If a wave fails, later changes are blocked only if they affect the same fields.
 
 use std::collections::BTreeSet;
 
@@ -71,7 +71,8 @@ impl ChangedFields {
         }
     }
 
-    /// Records the paths that differ. Paths have at most three parts, so all columns of a sink count as one field.
+    /// Records the paths of the fields that differ. A path has at most three segments, as in `sink.postgres.columns`,
+    /// so all columns of a sink count as one field.
     fn descend(&mut self, path: String, old: &Value, new: &Value) {
         match (old.as_object(), new.as_object()) {
             (Some(before), Some(after)) if old != new && path.matches('.').count() < 2 => {

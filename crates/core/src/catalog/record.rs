@@ -30,27 +30,30 @@ pub struct Owner {
     pub created: Revision,
 }
 
-/// The reconciliation state that the next coordinator needs after a failover. Created and removed with its catalog.
+/// The part of a catalog's reconciliation state that is stored, so that the next coordinator can continue after a
+/// failover. This record is created and removed together with the catalog.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CatalogSync {
-    /// The number of flows removed without approval in each recent hour, starting with the current hour.
+    /// Hourly counts of the flows that were removed without approval. The current hour comes first, followed by earlier
+    /// hours.
     pub removed: Vec<usize>,
     /// A digest of the flows whose removal has been approved but not carried out yet.
     pub approved: Option<ListDigest>,
     /// The current wave of changes. It is kept until it has succeeded.
     pub wave: Option<Wave>,
-    /// A counter that is incremented whenever a user requests a read.
+    /// The number of times that a user has requested a read of the catalog.
     #[serde(rename = "asked")]
     pub reads_requested: u64,
-    /// Earlier waves that failed, oldest first. Each holds back the changes that touch one of its fields.
+    /// Earlier waves that failed, oldest first. A failed wave blocks further changes to any document field that the
+    /// wave changed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub parked: Vec<Wave>,
 }
 
 impl CatalogSync {
-    /// Ends the wave with the given digest, which releases the changes that it holds back. Returns false if there is no
-    /// such wave.
+    /// Ends the wave with the given digest, so that the changes that the wave was blocking can be applied. Returns
+    /// false if no wave has that digest.
     pub fn approve_wave(&mut self, digest: ListDigest) -> bool {
         let before = self.parked.len();
         self.parked.retain(|wave| wave.digest() != digest);
@@ -58,13 +61,13 @@ impl CatalogSync {
     }
 }
 
-/// Running flows that are changed together.
+/// A group of running flows to which a catalog applies its changes at the same time.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Wave {
     /// The flows in the wave, ordered by ID.
     pub flows: Vec<FlowId>,
-    /// The revision at which the wave was planned. A wave can take several commits, and a flow whose record is not
-    /// newer than this has yet to be changed.
+    /// The revision at which the wave was planned. A wave can take several commits. A flow in the wave still needs the
+    /// change if its store record has not been modified after this revision.
     pub since: Revision,
     /// The document fields that the wave changes.
     #[serde(default, skip_serializing_if = "ChangedFields::is_unknown")]

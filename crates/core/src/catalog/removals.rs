@@ -5,24 +5,28 @@ use std::{collections::BTreeMap, time::Duration};
 use super::{BadRow, CatalogSync, HeldFlows, ListDigest, MIN_TOLERATED, RemovalPolicy, Survey};
 use crate::{id::FlowId, moment::Moment};
 
-/// Number of consecutive complete reads in which a row must be missing. One is not enough, because a scan is not a
-/// snapshot and a source may be empty just after it starts.
+/// Number of consecutive complete reads in which a row must be missing before its flow is removed. One read is not
+/// enough, because a scan is not a snapshot, and a source may be empty just after it starts.
 const MIN_MISSING_READS: u32 = 3;
-/// The period covered by each count of removals (a bucket), measured on the reader's monotonic clock.
+/// Removals are counted in buckets of this duration. It is measured on the monotonic clock of the node that reads the
+/// catalog.
 pub(super) const BUCKET_PERIOD: Duration = Duration::from_secs(3600);
 /// The number of hourly removal counts that are kept: one for the current hour, and 24 for the previous day.
 const MAX_BUCKETS: usize = 25;
-/// Another catalog may take a flow over once its row has been missing in this many consecutive reads.
+/// Another catalog may take over a flow once the flow's row has been missing from its current catalog in this many
+/// consecutive reads.
 const MIN_HANDOVER_READS: u32 = 2;
 
-/// Tracks the flows whose rows are missing. A new reader starts counting from zero, which can only delay removals.
+/// Tracks the flows whose catalog rows are missing, and for how many reads. The counts restart from zero when another
+/// node starts reading the catalog. This is safe, because it can only delay removals.
 #[derive(Debug, Default)]
 pub(super) struct Removals {
     missing: BTreeMap<FlowId, Absence>,
     /// How many flows have a row.
     present: usize,
     is_list_empty: bool,
-    /// Whether a row of the last read has no ID, and so could be the row of any missing flow.
+    /// Whether the last read of the catalog returned a row without an ID. That row could belong to any flow whose row
+    /// appears to be missing.
     has_row_without_id: bool,
 }
 
@@ -43,13 +47,14 @@ enum RemovalDecision {
 }
 
 impl Removals {
-    /// Processes an accepted read. A removal becomes due only after a read, never just because time has passed. While
-    /// the source is unreachable, there is no evidence that the row is gone.
+    /// Processes an accepted read of the catalog. A flow becomes due for removal only after a read, never just because
+    /// time has passed. An unreachable source is no evidence that the flow's row is gone.
     pub(super) fn read(&mut self, now: Moment, survey: &Survey, policy: RemovalPolicy) {
         let has_row_without_id = survey.bad.iter().any(BadRow::lacks_id);
         if std::mem::replace(&mut self.has_row_without_id, has_row_without_id) && !has_row_without_id {
-            // Start counting again. The earlier reads had a row without an ID, which could have been the row of any
-            // missing flow. Those reads must not count towards a removal without approval.
+            // Reset the counts of reads in which each flow's row was missing. The earlier reads had a row without an
+            // ID, which could have belonged to any of those flows. Such reads must not lead to a removal without
+            // approval.
             self.missing.clear();
         }
         let absence = |id: &FlowId| {
@@ -85,7 +90,8 @@ impl Removals {
         self.missing.len()
     }
 
-    /// Returns the flows to remove now, and updates `sync`. `fitting` returns how many of them fit into one commit.
+    /// Returns the flows to remove now, and updates `sync`. The `fitting` callback receives the flows that are due for
+    /// removal, and returns how many fit into one commit.
     pub(super) fn next(
         &self,
         sync: &mut CatalogSync,
@@ -97,8 +103,8 @@ impl Removals {
         let rest = due.split_off(fitting(&due));
         match ruling {
             RemovalDecision::Approved => sync.approved = (!rest.is_empty()).then(|| ListDigest::of(&rest)),
-            // The set of missing flows has changed since the approval. Discard the approval, so that it cannot apply if
-            // the same set of flows goes missing again later.
+            // The operator approved the removal of a different set of flows than the set that is missing now. Discard
+            // the approval. Otherwise it could take effect if the approved flows go missing again later.
             _ if sync
                 .approved
                 .is_some_and(|approved| approved != ListDigest::of(self.unclaimed().map(|(id, _)| id))) =>

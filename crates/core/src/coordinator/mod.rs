@@ -38,8 +38,7 @@ use crate::{
     placement::Measured,
 };
 
-/// After the coordinator has resigned, the interval at which it repeats the resignation while the cluster state still
-/// shows it as the leader.
+/// Interval at which a coordinator repeats its resignation, until the cluster state no longer shows it as the leader.
 const RESIGN_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Matches a commit with its result. The numbers increase, and one state machine never reuses them.
@@ -55,8 +54,8 @@ pub enum Input {
     Watched(WatchEvent<Fact>),
     /// The result of an [`Effect::Commit`]. Every commit gets exactly one result.
     CommitResult(BatchNumber, BatchResult),
-    /// The load measured during the last `swap_interval`. It is used for one plan only, and only if the cluster is in a
-    /// steady state.
+    /// The load measured during the last `swap_interval`. The measurement is used in one placement plan at most, and
+    /// only if the cluster is in a steady state.
     Measured(Measured),
     /// Give up leadership and never campaign again, because this process is about to shut down.
     Resign,
@@ -128,8 +127,9 @@ enum Term {
     Deposed {
         leadership: Leadership,
     },
-    /// Resigned permanently. The session is kept because an earlier campaign may still succeed, or the resignation may
-    /// have failed. `requested_at` is the time of the last resignation.
+    /// Resigned permanently. This server may still become or remain the leader, because an earlier campaign may succeed
+    /// or the resignation may have failed. `session` is kept to detect that case. `requested_at` is the time of the
+    /// last resignation.
     Retired {
         session: Option<SessionId>,
         requested_at: Option<Moment>,
@@ -260,7 +260,7 @@ impl Coordinator {
     fn observed_leader(&self) -> ObservedLeader {
         let Some(cluster_state) = self.mirror.cluster_state() else { return ObservedLeader::NoClusterState };
         let Some(record) = &cluster_state.leadership else { return ObservedLeader::Vacant };
-        // While our session is unconfirmed, we keep any leadership that we already have but do not accept a new one.
+        // While this node's session is unconfirmed, the node stays leader if it already is, but does not become leader.
         let session = match (&self.role, self.session) {
             (_, Some(session)) => session,
             (Term::Leader(workload), None) => workload.leadership().session(),

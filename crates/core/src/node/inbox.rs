@@ -13,15 +13,16 @@ use crate::{
     record::InboxOrder,
 };
 
-/// The inbox orders addressed to this node, for any of its sessions.
+/// The inbox orders for this node, across all of its sessions. An order tells the node to run, hand over or stop one
+/// flow.
 #[derive(Debug, Default)]
 pub(super) struct Inbox {
     orders: BTreeMap<FlowId, (Arc<InboxOrder>, Revision)>,
-    /// While the inbox is being reloaded, the orders received so far.
+    /// The inbox orders received so far in the current reload of the inbox, or `None` if no reload is in progress.
     listing: Option<BTreeMap<FlowId, (Arc<InboxOrder>, Revision)>>,
-    /// The revision up to which all changes have been received. Events and listings from before this revision are
-    /// ignored. An outdated listing would make the node stop flows, and then restart them under fencing tokens that it
-    /// has already used.
+    /// The revision up to which all changes to the inbox have been received. Watch events and inbox reloads from before
+    /// this revision are ignored. An outdated reload would make the node stop flows, and then restart them with fencing
+    /// tokens that it has already used.
     horizon: Revision,
 }
 

@@ -81,9 +81,9 @@ impl Servers {
         }
     }
 
-    /// Returns the order in which to try servers for a watch. If the reader is resuming from a revision, the server of
-    /// its previous watch is tried last. The reader may have abandoned that watch because the server is stalled. A
-    /// stalled server can still respond and forward requests, but receives no new log entries.
+    /// Returns the order in which to try servers for a watch. If the watch resumes from a revision, the server that it
+    /// used before is tried last. The client may have left that server because it is stalled. A stalled server can
+    /// still respond and forward requests, but receives no new log entries.
     pub(super) fn order_to_watch(&self, request: &WatchRequest) -> Vec<String> {
         let mut order = self.order.clone();
         let last = self.watched.iter().find(|(prefixes, _)| *prefixes == request.prefixes).map(|(_, addr)| addr);
@@ -143,12 +143,12 @@ mod tests {
     fn a_watch_that_was_given_up_is_opened_again_at_every_other_server_first() {
         let mut servers = servers(&["a", "b", "c"]);
         assert_eq!(open(&mut servers, &request("x", None)), "a");
-        // Opening another watch in between does not affect which server this watch tries next.
+        // Opening watch `y` does not affect which server watch `x` tries next.
         assert_eq!(open(&mut servers, &request("y", None)), "a");
         assert_eq!(open(&mut servers, &request("x", Some(1))), "b");
         assert_eq!(open(&mut servers, &request("y", Some(1))), "b");
         assert_eq!(open(&mut servers, &request("x", Some(1))), "c");
-        // Reordering the servers for ordinary requests does not affect which server the watch tries next either.
+        // Reordering the servers for ordinary requests does not affect which server watch `x` tries next.
         servers.order.rotate_left(2);
         assert_eq!(open(&mut servers, &request("x", Some(1))), "a");
     }

@@ -12,7 +12,8 @@ use crate::documents::Template;
 
 /// Timeout for reading all rows from a catalog's source.
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
-/// Number of rows to process before yielding the thread to the feeds. A hundred thousand rows take seconds.
+/// Number of rows to process before yielding, so that flows on the same thread can run. Processing a hundred thousand
+/// rows takes seconds.
 const ROWS_PER_YIELD: usize = 500;
 /// Maximum total size of one catalog's flow documents, as JSON. With a large template, even a few rows can exceed it.
 const MAX_FLOW_BYTES: usize = 160 * 1024 * 1024;

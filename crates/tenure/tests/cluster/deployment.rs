@@ -1,5 +1,5 @@
-//! Tests of servers without a persistent disk or name. The expected number of servers bootstraps one cluster, and any
-//! server can be replaced at any time while feeds are being read.
+//! Tests of servers without a persistent disk or name. The servers bootstrap one cluster once the expected number of
+//! them has started. Any server can be replaced at any time while feeds are being read.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -51,7 +51,7 @@ async fn servers_started_alike_found_one_cluster_and_each_is_replaced_under_load
     for node in &initial[..2] {
         bed.fleet.start(*node).expect("the process starts");
     }
-    // Two of the three expected servers must not bootstrap a cluster, however long they wait.
+    // Only two of the three expected servers have started. They must not bootstrap a cluster, however long they wait.
     sleep(Duration::from_secs(3)).await;
     for node in &initial[..2] {
         assert!(

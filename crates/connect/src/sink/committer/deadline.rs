@@ -1,5 +1,5 @@
-//! Removes submitted batches (entries) from the committer, either because they have a result or because their permit to
-//! write has expired.
+//! Removes submitted batches from the committer when they have a result or their deadline has passed. A batch of a
+//! strict flow has a deadline: the time at which the node's session expires.
 
 use std::collections::{BTreeSet, VecDeque};
 
@@ -50,7 +50,8 @@ impl<P: Payload> Committer<P> {
         out.extend(waiting.into_iter().map(|ticket| Effect::Reply(ticket, Written::Failed(reason.clone()))));
     }
 
-    /// Removes and returns the entries that match `which` from every queue in which they wait for a writer.
+    /// Removes and returns the submitted batches that match `which` and are still waiting for a writer. All queues are
+    /// searched.
     pub(super) fn take_waiting(&mut self, which: impl Fn(&Entry<P>) -> bool) -> Group<P> {
         let mut taken = Vec::new();
         let (gone, left): (VecDeque<_>, VecDeque<_>) = std::mem::take(&mut self.ready).into_iter().partition(&which);
@@ -99,8 +100,9 @@ impl<P: Payload> Committer<P> {
     }
 }
 
-/// The deadlines of a transaction: for each strict flow in it, the time at which the node's session expires. They are
-/// read again on every check, because a session can be renewed or lost while the transaction runs.
+/// The deadlines of a transaction. Each strict flow in the transaction has one deadline: the time at which the node's
+/// session expires. Deadlines are read again on every check, because a session can be renewed or lost while the
+/// transaction runs.
 #[derive(Clone, Debug, Default)]
 pub struct Deadlines(Vec<Validity>);
 

@@ -1,5 +1,5 @@
-//! Processes claims in batches, in a loop. Each iteration (a round) reads the fences, responds to the claims that are
-//! complete, and writes the fences of the other claims.
+//! Processes claims in batches, in a loop. Each iteration is called a round. A round reads the fences, responds to the
+//! claims that are complete, and writes the fences for the remaining claims.
 
 use std::{
     collections::{BTreeSet, HashSet},
@@ -40,7 +40,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// A claim that is waiting for its result.
 pub(super) struct Claim {
     pub(super) grant: Grant,
-    /// The flow's collection and fields, or `None` if only the fence is raised and nothing will be written.
+    /// The flow's collection and fields. `None` if this claim just raises the fence and will not write documents.
     pub(super) shape: Option<Arc<Shape>>,
     pub(super) reply: oneshot::Sender<Result<Claimed, ClaimError>>,
     pub(super) progress: Progress,
@@ -51,9 +51,9 @@ pub(super) struct Claim {
 pub(super) struct Progress {
     /// The outcome of the claim's last write, or `None` before the first.
     last_write: Option<Outcome>,
-    /// The fence's sequence number at the time when this claim aborted the holder's transaction. If the fence is still
-    /// locked and the number is unchanged, the lock must belong to an external client. The holder is then not
-    /// interrupted again, because that would only disturb its other flows.
+    /// The fence's sequence number when this claim aborted the holder's transaction. If the fence is still locked and
+    /// the number is unchanged, an external client must hold the lock. The claim then does not abort the holder's
+    /// transactions again, because that would only disturb the holder's other flows.
     aborted_at_seq: Option<u64>,
     /// The time at which the claim first failed to make progress.
     failing_since: Option<Moment>,
@@ -66,7 +66,7 @@ enum Outcome {
 }
 
 impl Claim {
-    /// Sends the result to the caller. It is discarded if the caller has dropped its future.
+    /// Sends the result to the caller. The result is discarded if the caller has dropped its future.
     fn reply(self, reply: Result<Claimed, ClaimError>) {
         drop(self.reply.send(reply));
     }
@@ -76,7 +76,7 @@ impl Claim {
     }
 }
 
-/// Processes claims until the hub is dropped.
+/// Processes claims until the `incoming` channel is closed.
 pub(super) async fn run(shared: Arc<Shared>, mut incoming: mpsc::UnboundedReceiver<Claim>) {
     let mut waiting: Vec<Claim> = Vec::new();
     while !waiting.is_empty() || incoming.recv_many(&mut waiting, MAX_CLAIMS).await > 0 {
@@ -113,8 +113,8 @@ async fn round(shared: &Shared, connected: &Connected, claims: &mut Vec<Claim>) 
     make_collections(connected, claims).await?;
     let flows: Vec<FlowId> = claims.iter().map(|claim| claim.grant.flow.clone()).collect();
     let found = fence::read(&client.database, &flows).await?;
-    // The server stops processing statements at the first locked fence. Claims that are being retried therefore go
-    // last, and their order is rotated so that one locked fence cannot block the rest forever.
+    // MongoDB stops processing a batch of statements at the first locked fence, so claims that are being retried go
+    // last. Their order is rotated, so that one locked fence cannot block the other retried claims forever.
     let (mut ahead, mut again) = (Vec::new(), Vec::new());
     let mut blocking_sessions: Vec<&Bson> = Vec::new();
     for mut claim in std::mem::take(claims) {
@@ -229,8 +229,8 @@ async fn write(connected: &Connected, statements: Vec<Document>) -> Result<Outco
 
 /// Aborts the open transactions of these MongoDB sessions. A holder that is still running will retry its transaction.
 ///
-/// Our own session can also block a claim, if its commit never reached the server. Its transaction is aborted too,
-/// unless our writer is currently using the session.
+/// This node's own MongoDB session can also block a claim, if a commit never reached the database server. That
+/// session's transaction is aborted too, unless this node is currently using the session to write.
 async fn abort_transactions(connected: &Connected, mut sessions: Vec<&Bson>) {
     sessions.retain(|id| {
         matches!(id, Bson::Binary(_)) && (**id != connected.session_id || connected.session.try_lock().is_ok())

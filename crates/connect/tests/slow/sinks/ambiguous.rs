@@ -14,7 +14,7 @@ async fn through_a_proxy() -> (Db, Db, Proxy) {
     let proxy = Proxy::start(server().port()).await;
     let own = format!("127.0.0.1:{}", server().port());
     let cut = Db::at(&direct.url.replace(&own, &proxy.address.to_string()));
-    // With a primary key, a blind retry of a committed batch would be rejected.
+    // The primary key exposes a wrong retry: if a committed batch were written again, its rows would be rejected.
     direct.sql("CREATE TABLE t (n bigint PRIMARY KEY)");
     (direct, cut, proxy)
 }

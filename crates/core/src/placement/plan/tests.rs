@@ -197,7 +197,8 @@ fn a_request_is_granted_and_not_undone() {
     );
     let after = carried_out(&view, &plan);
     assert_eq!(planned(&after).moves, []);
-    // An operator's request takes priority over balance, even if only pinned flows could be moved.
+    // Flows that an operator has moved are pinned to their node. They stay there even if moving them is the only way to
+    // balance the nodes.
     let group_size = world(2, [Location::On { node: 1, pinned: true }, Location::On { node: 1, pinned: true }]);
     assert_eq!(planned(&group_size).moves, []);
 }
@@ -313,7 +314,8 @@ prop_compose! {
             node.capacity = capacity;
             node.state = state;
         }
-        // Every other node runs an older release, which cannot read the flows that require the last zone.
+        // Upgrade every second node. Flows that require the last zone also need the newer release, so the remaining
+        // nodes cannot run them.
         view.nodes.iter_mut().step_by(2).for_each(|node| node.release = Release(0, 2, 0));
         view.requires.extend((0..ZONES.len()).map(zone).map(labelled));
         view.requires[ZONES.len()].release = Release(0, 2, 0);
@@ -355,7 +357,8 @@ proptest! {
             view.nodes[to].capacity.is_none_or(|most| so_far[to] + weight <= most)
         };
         for (done, m) in plan.moves.iter().enumerate() {
-            // Flows that swap places between full nodes have no valid order, so they come last.
+            // If flows swap places between full nodes, no order of moves stays within capacity. The plan lists those
+            // moves last.
             let stuck = !plan.moves[done..].iter().any(|m| fits(m, &so_far));
             prop_assert!(fits(m, &so_far) || stuck, "{m} before there is room");
             so_far[view.node(&m.to).unwrap() as usize] += weight_of(&view, m);
@@ -562,8 +565,9 @@ proptest! {
     }
 }
 
-/// Returns the minimum number of moves that balances flows of equal weight. Each node gets an equal share, the fullest
-/// nodes keep the remainder, and every flow above a node's share must move.
+/// Returns the minimum number of moves needed to balance flows of equal weight. Each node's share is the number of
+/// flows divided by the number of nodes. If there is a remainder, the fullest nodes each get one more flow. All flows
+/// beyond a node's share must move.
 fn fewest_moves(view: &PlacementInput) -> u64 {
     let (nodes, flows) = (view.nodes.len(), view.flows.len());
     let mut held = loads(view);

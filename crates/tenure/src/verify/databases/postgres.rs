@@ -1,6 +1,6 @@
-//! Reads facts from PostgreSQL in read-only transactions. They all come from one repeatable-read snapshot, which locks
-//! no rows. No setting or prepared statement outlives its transaction, because a pooler may give the connection to
-//! other clients.
+//! Reads the data to verify from PostgreSQL, in read-only transactions. All of the data comes from one repeatable-read
+//! snapshot, which locks no rows. No setting or prepared statement outlives its transaction, because a connection
+//! pooler may give the connection to other clients.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -181,8 +181,9 @@ impl OpenServer {
         Ok((summary, findings))
     }
 
-    /// Finds rows written by a transaction that updated no fence. Audit entries and data rows from the same transaction
-    /// have the same `xmin`. Only transactions newer than the trail's `began` entry are checked.
+    /// Finds rows that were written by a transaction that did not update a fence. A fence update adds an entry to the
+    /// audit trail, with the same `xmin` as the transaction's data rows. Only transactions after the audit trail's
+    /// `began` entry are checked.
     async fn strays(&self, table: &CheckedTable) -> Result<Option<Finding>, VerifyError> {
         let from = quoted_table(&table.name);
         // Only ordinary and partitioned tables have an `xmin`, so skip views and the like.

@@ -68,8 +68,8 @@ async fn documentdb_is_a_sink_and_is_verified_while_it_is_written() {
     t.insert_one(doc! { "seq": 7 }).await.unwrap();
     prints(&node, "verify -f flow.json --watch 2s", 0, "no violations");
 
-    // When a flow is not writing, `verify` also detects missing rows at the end, as it does on a server with snapshot
-    // reads.
+    // If the flow is not writing, `verify` can detect that the last rows are missing, even though this database server
+    // has no snapshot reads.
     prints(&node, "flow suspend f", 0, "");
     prints(&node, verify, 0, "no fence changed during the check");
     t.delete_many(doc! { "seq": { "$gt": 20 } }).await.unwrap();
@@ -165,13 +165,14 @@ async fn on_conflict_lets_a_flow_pass_known_keys() {
     assert_eq!(collection(&server, "tenure_rejected").await.count_documents(doc! {}).await.unwrap(), 0);
 }
 
-/// The driver's panic depends on a race, so the test repeats the command many times. `sink_mongodb.rs` has a test that
-/// always triggers the panic.
+/// The MongoDB driver can panic at shutdown, depending on a race, so this test repeats the command many times.
+/// `sink_mongodb.rs` has a test that always triggers the panic.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_driver_prints_no_panic_at_shutdown() {
     let server = MongoDb::replica_set();
     let node = Node::start_with(&[("TOKIO_WORKER_THREADS", "2")], "").await;
-    // With such a short idle time, the driver has to open a new connection in the background for its last command.
+    // An idle timeout of 1 ms forces the MongoDB driver to open a new connection in the background for its last
+    // command.
     node.write("url", format!("{}/feeds?maxIdleTimeMS=1", server.url()));
     for _ in 0..100 {
         let output = prints(&node, "verify --url-file url", 0, "no violations");

@@ -69,8 +69,8 @@ async fn a_new_node_without_the_sinks_variable_takes_no_feed_and_is_named() {
     let (code, output) = run(&bed, 0, "cluster wait --timeout 0s");
     assert!(code == 1 && output.contains("node n3 cannot run"), "exit code {code}: {output}");
 
-    // The node found that it is unfit by checking one flow. Suspending that flow must not make the node fit, because
-    // the node then checks another flow.
+    // The node found that it is unfit by checking one flow. Suspend that flow. The node must then check another flow
+    // and stay unfit.
     let checked = bed
         .all_feeds()
         .into_iter()
@@ -79,7 +79,8 @@ async fn a_new_node_without_the_sinks_variable_takes_no_feed_and_is_named() {
     bed.api().tell(&checked, "suspend").await.expect("the flow is suspended");
     let names_another = || async { !stalls(&bed, new, "although other nodes can").await.contains(&checked) };
     until("another flow is checked", TIMEOUT, names_another).await;
-    // Allow for one flow that moves between the old nodes to balance them.
+    // Up to two feeds may have been disconnected: the suspended flow's feed, and the feed of one flow that moved to
+    // balance the old nodes.
     let flows = bed.flows().await;
     assert_eq!(bed.of(&flows, new), BTreeSet::new());
     assert!(bed.left_since(since).len() <= 2, "{:?} lost their reader", bed.left_since(since));
@@ -107,7 +108,8 @@ async fn a_new_node_that_cannot_log_in_or_write_is_not_ready_while_the_old_ones_
         ("reader", "CREATE ROLE reader LOGIN IN ROLE pg_read_all_data", "lacks SELECT, INSERT or UPDATE"),
         ("reader", "GRANT ALL ON tenure_flow_fence TO reader", "lacks INSERT on trades"),
         ("reader", "ALTER ROLE reader SET default_transaction_read_only = on", "read-only"),
-        // The old node's connections stay open, as they do after a password is rotated.
+        // `NOLOGIN` blocks only new logins. The old node's connections stay open, as they would after a password
+        // rotation.
         ("app", "ALTER ROLE app NOLOGIN", "not permitted to log in"),
     ] {
         bed.postgres.sql(&bed.url, sql);
@@ -158,7 +160,7 @@ async fn a_database_or_upstream_that_fails_for_all_nodes_moves_nothing() {
 
     bed.postgres.stop();
     shows(&bed, 0, "flow ls", "sink_unreachable").await;
-    // Keep checking for longer than a node needs to detect a fault of its own.
+    // Keep checking for longer than a node would need to declare itself unfit.
     let start = Instant::now();
     while start.elapsed() < 3 * OBSERVATION_PERIOD {
         for node in bed.fleet.all() {
