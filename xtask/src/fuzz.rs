@@ -97,15 +97,15 @@ fn build() -> Result<PathBuf, Failed> {
     let dir = build_dir();
     let dir_name = dir.to_string_lossy();
     sync_lock_file()?;
-    // With an explicit `--target`, the flags do not apply to build scripts and procedural macros, which would fail with
-    // them.
+    // Pass `--target` explicitly so that cargo does not apply the instrumentation flags to build scripts and procedural
+    // macros. Those would fail with the flags.
     let args = ["build", "--release", "--manifest-path", "fuzz/libfuzzer/Cargo.toml", "--target", &host];
     run_with("fuzzer", "cargo", &args, &[("RUSTFLAGS", FLAGS), ("CARGO_TARGET_DIR", &dir_name)])?;
     Ok(dir.join(host).join("release/tenure-libfuzzer"))
 }
 
-/// Copies the workspace's lock file to the fuzzer, which is outside the workspace, so that it uses the library versions
-/// that we ship. Cargo then adds the dependencies of libFuzzer.
+/// Copies the workspace's lock file to the fuzzer crate, which is outside the workspace. This makes the fuzzer use the
+/// library versions that we ship. Cargo then adds libFuzzer's dependencies to the copy.
 fn sync_lock_file() -> Result<(), Failed> {
     let (shipped, fuzzed) = (Path::new(root()).join("Cargo.lock"), Path::new(root()).join("fuzz/libfuzzer/Cargo.lock"));
     let changed = |path: &Path| fs::metadata(path).and_then(|about| about.modified());
@@ -172,8 +172,8 @@ impl Run<'_> {
 
     /// Runs the fuzzer until the time is up or it has a finding.
     fn once(&self, seconds: u64, from: &[&PathBuf], result: &mut TargetReport) -> Result<(), Failed> {
-        // Start with an empty directory. A finding's file is named after its content, so a repeated finding would
-        // otherwise overwrite the earlier file and go unnoticed.
+        // Start with an empty directory, so that every file in it is a finding from this run. Files are named after
+        // their content, so a repeated finding would otherwise overwrite its earlier file and go unnoticed.
         let artifacts = emptied(self.work("artifacts"))?;
         let mut command = self.command();
         command.arg(format!("-max_total_time={seconds}")).arg(format!("-max_len={MAX_INPUT_BYTES}"));
@@ -195,8 +195,8 @@ impl Run<'_> {
         Ok(())
     }
 
-    /// Whether a finding is real. Slow inputs are rerun, because they may only have been slow while the machine was
-    /// busy.
+    /// Returns true if an input that the fuzzer reported is a real failure. An input reported as slow is run again,
+    /// because it may have been slow only while the machine was busy.
     fn is_confirmed(&self, file: &Path) -> Result<bool, Failed> {
         let name = file.file_name().unwrap_or_default().to_string_lossy();
         let timed = name.starts_with("timeout-") || name.starts_with("slow-unit-");
@@ -231,8 +231,8 @@ impl Run<'_> {
         self.kept.join(what).join(self.target)
     }
 
-    /// Replaces the checked-in corpus with a small selection of the known inputs. It selects those that add the most
-    /// coverage to what the seeds already cover.
+    /// Replaces the checked-in corpus with a small selection of the known inputs. Selects the inputs that add the most
+    /// coverage beyond that of the seed inputs.
     fn keep(&self, from: &[&PathBuf]) -> Result<(), Failed> {
         let seeds = self.work("seeds");
         let (seeds, inputs): (Vec<_>, Vec<_>) =
@@ -343,8 +343,8 @@ mod tests {
         fs::create_dir_all(&dir).unwrap();
         let finds = "for word; do case $word in -artifact_prefix=*) echo bad >${word#*=}crash-1;; esac; done; exit 77";
         fs::write(&script, format!("#!/bin/sh\n{finds}\n")).unwrap();
-        // Let another process create the executable. A file that this process has just written may still be busy when
-        // it is executed.
+        // Use the `install` command to create the executable. If this process wrote the file itself, running it could
+        // fail with "text file busy".
         output(Command::new("install").args([&script, &fuzzer])).unwrap();
         let run = Run { fuzzer: &fuzzer, target: "t", work: &dir.join("work"), kept: &kept };
         for _ in 0..2 {

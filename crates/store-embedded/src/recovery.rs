@@ -39,7 +39,7 @@ use crate::{
 pub struct ForcedRecovery {
     /// The wall-clock time in Unix seconds. Used to start the new cluster's revisions and IDs above the old cluster's.
     pub clock: u64,
-    /// Time to wait before recovering, so that no node still relies on a response from the old cluster.
+    /// Time to wait before recovering, so that every node session that the old cluster granted has expired.
     pub silence: Duration,
     /// Computes the new cluster's first transactions from the store's full contents and the wall-clock time.
     pub begin: fn(&Snapshot, u64) -> Result<Vec<Txn>, String>,
@@ -99,8 +99,8 @@ pub(crate) async fn recover(
     let content = Content { last, membership: StoredMembership::new(Some(last), alone), state };
 
     let identity = Identity { cluster: random_id()?, bootstrapped: false, ..identity.clone() };
-    // From here until the identity file is written, the log and the identity file name different clusters. After a
-    // crash, startup detects this and requires the recovery to be run again.
+    // From here until the identity file is written, the log and the identity file name different clusters. If the
+    // process crashes in between, the next start detects the mismatch and requires the recovery to be run again.
     disk.stamp(&identity.stamp())?;
     snapshots.write(&content).map_err(|e| EngineError::io(dir.path().display(), e))?;
     disk.reset(&identity.stamp(), Some((&vote, &last)))?;

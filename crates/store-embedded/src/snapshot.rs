@@ -96,7 +96,7 @@ impl Snapshots {
         Ok(snapshots)
     }
 
-    /// Returns the mode that selects where snapshot I/O runs.
+    /// Returns the `WriterMode`, which determines where snapshot I/O runs.
     pub(crate) fn mode(&self) -> WriterMode {
         self.mode
     }
@@ -180,8 +180,8 @@ impl Snapshots {
         Ok((received.clone(), content))
     }
 
-    /// Renames a snapshot to its final name and removes old snapshots. If newer ones already exist, this one may be
-    /// removed immediately, but open handles to it remain readable.
+    /// Renames a snapshot to its final name and removes old snapshots. If newer snapshots already exist, the renamed
+    /// snapshot may be removed immediately. Handles that are already open can still read it.
     fn name(&self, tmp: &Path, last: LogId) -> io::Result<PathBuf> {
         // The numbers have a fixed width, so that sorting by name sorts the snapshots by age.
         let path = self.dir.join(format!("snapshot-{:020}-{:020}", last.leader_id.term, last.index));

@@ -15,7 +15,7 @@ struct Scenario {
     servers: BTreeMap<NodeName, FailureDetector>,
     /// The nodes whose process has died.
     dead: BTreeSet<NodeName>,
-    /// Pairs `(from, to)` for which a firewall refuses the connections that `from` makes to `to`.
+    /// Pairs of nodes `(from, to)`. A firewall refuses connections from `from` to `to`.
     firewalls: BTreeSet<(NodeName, NodeName)>,
     /// The servers that receive no reports from other servers.
     deaf: BTreeSet<NodeName>,
@@ -27,7 +27,8 @@ fn name(text: &str) -> NodeName {
     NodeName::new(text).unwrap()
 }
 
-/// Returns the node's only incarnation in these tests. Its session number also serves as its connection ID.
+/// Returns the node's name and session. In these tests each node has only one session, and the session number is also
+/// used as the node's connection ID.
 fn incarnation(node: &str) -> Incarnation {
     Incarnation { node: name(node), session: SessionId(u64::from(node.as_bytes()[1])) }
 }
@@ -90,7 +91,7 @@ impl Scenario {
         self.servers.values_mut().for_each(|detector| detector.closed(incarnation(node).session.0));
     }
 
-    /// Advances the clock by `time`, performing each server's due effects every 20 ms.
+    /// Advances the clock by `time` in steps of 20 ms. At each step, performs the effects that are due on each server.
     fn advance(&mut self, time: Duration) {
         let end = self.now.after(time);
         while self.now < end {

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use super::{Reason, reason::Code, symptom::Symptom};
 
-/// A flow reports a reason once its sink or its feed has made no progress for this long.
+/// How long a flow's sink or feed may make no progress before the flow reports a problem.
 pub const STALL_REPORT_DELAY: Duration = Duration::from_secs(10);
 
 /// The holder's observations of a flow whose source is open. All durations are measured up to now.
@@ -20,17 +20,16 @@ pub struct Vitals {
     pub writing: Option<Duration>,
     /// How long the feed has waited for a slow sink.
     pub slow: Option<Duration>,
-    /// How long the feed has sent only records at or below the highest position seen so far. This is measured up to the
-    /// last record received.
+    /// How long the feed has been sending only duplicates, measured up to the last record received. A duplicate is a
+    /// record whose position is at or below the highest position seen so far.
     pub repeating: Option<Duration>,
-    /// Whether the repeated records are below a position that was already seen on the same connection.
+    /// Whether the latest duplicate record had a lower position than an earlier record on the same connection.
     pub went_back: bool,
     /// Whether any stored record had a position at or below that of an earlier record.
     pub is_out_of_order: bool,
-    /// How long the current record has been incomplete, that is, without the line break or end of message that
-    /// terminates it.
+    /// How long the current record has been waiting for the line break or end of message that completes it.
     pub unended: Option<Duration>,
-    /// The problem with the messages since the last good record, and how long it has lasted.
+    /// What has been wrong with the upstream's messages since the last good record, and for how long.
     pub symptom: Option<(Symptom, Duration)>,
     /// Whether the source is a polled API.
     pub is_polled: bool,
@@ -43,8 +42,8 @@ pub struct Vitals {
 }
 
 impl Vitals {
-    /// Returns why nothing is being stored, or why storing is slow. Problems of the sink take precedence, because the
-    /// feed is not read while the sink is blocked.
+    /// Returns the reason why the flow is storing nothing or is storing slowly. Sink problems take precedence over feed
+    /// problems, because the feed is not read while the sink is blocked.
     pub fn problem(&self) -> Option<Reason> {
         if self.blocked.is_some() {
             return self.blocked.clone();
@@ -53,7 +52,8 @@ impl Vitals {
         let because = || self.remark.as_ref().map_or(String::new(), |remark| format!(": {}", remark.detail));
         if let Some(seconds) = long(self.writing) {
             let detail = format!("the sink has been writing one batch for {seconds} s{}", because());
-            // An `http` sink retries inside a single write, so report its underlying error if it has one.
+            // An `http` sink retries within a single write, so a failing sink looks slow. If the sink has reported an
+            // error, return that error instead.
             let failure = self.remark.clone().filter(|remark| {
                 matches!(remark.code, Code::SinkUnreachable | Code::SinkRefuses | Code::SecretMissing)
             });
@@ -100,7 +100,7 @@ impl Vitals {
         Some(Reason::new(Code::Quiet, detail))
     }
 
-    /// True if the flow's notice is about unusable messages from the upstream.
+    /// Returns true if the flow has a warning that the upstream is sending unusable messages.
     pub fn has_symptom(&self) -> bool {
         self.symptom_notice().is_some()
     }

@@ -1,5 +1,5 @@
-//! The file in which a director saves downtimes. They are a director's only persistent state. Advertisements need no
-//! saving because they are sent repeatedly, but a downtime is sent only once.
+//! The file in which a director saves downtimes, which are its only persistent state. A downtime must be saved because
+//! it is sent to the director only once. Advertisements are sent repeatedly, so they are not saved.
 
 use std::{
     fs::{self, File},
@@ -17,14 +17,16 @@ const FORMAT_VERSION: u32 = 1;
 
 pub(super) struct DowntimeFile {
     path: PathBuf,
-    /// The [`Director::downtimes_version`] that the file holds, or `None` until this process has written it.
+    /// The value of [`Director::downtimes_version`] when the file was last written, or `None` until this process has
+    /// written the file.
     pub(super) version: Option<u64>,
 }
 
 #[derive(Serialize, Deserialize)]
 struct Content {
     format: u32,
-    /// The wall-clock time of the write in Unix milliseconds. No other clock survives a reboot.
+    /// The wall-clock time at which the file was written, in Unix milliseconds. The wall clock is used because it is
+    /// the only clock that survives a reboot.
     written_ms: u64,
     downtimes: Vec<Downtime>,
 }

@@ -27,9 +27,9 @@ use crate::{
 };
 
 const TICK_INTERVAL: Duration = Duration::from_millis(50);
-/// Maximum time for which a starting director refuses connections while it waits for the list of services from another
-/// director. Refusing is better than responding with 503, because a client tries the next address only if its
-/// connection is refused.
+/// Maximum time that a director waits at startup to receive the list of services from another director. It refuses
+/// connections while it waits. Refusing is better than responding with 503, because a client tries the next address
+/// only if its connection is refused.
 const FIRST_TABLE_TIMEOUT: Duration = Duration::from_secs(2);
 const LISTEN_BACKLOG: u32 = 4096;
 

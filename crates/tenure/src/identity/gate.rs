@@ -82,7 +82,8 @@ where
         let Ok(Ok(slot)) = timeout_at(oldest + OVERLOAD_HANDSHAKE_TIMEOUT, Arc::clone(&slots).acquire_owned()).await
         else {
             handshakes.pop_front().into_iter().for_each(|(_, attempt)| attempt.abort());
-            // Wait for the aborted handshake's slot to become free, which happens only when its task has been dropped.
+            // Wait until the aborted handshake frees its slot. The slot is not freed until the handshake's task has
+            // been dropped.
             drop(timeout(ACCEPT_BACKOFF, slots.acquire()).await);
             continue;
         };
@@ -99,7 +100,8 @@ where
         let task = tokio::spawn(async move {
             let _slot = slot;
             match timeout(HANDSHAKE_TIMEOUT, attempt).await {
-                // Sending fails only if the listener has been closed.
+                // Passing the connection to the listener fails only if the listener is closed, so the error can be
+                // ignored.
                 Ok(Ok((stream, protected))) => {
                     drop(sender.send(AcceptedConnection { stream, from, protected, is_short_of_files }).await)
                 }

@@ -1,5 +1,5 @@
-//! The reader of one catalog, which exists only while this server remains the coordinator. It schedules reads, decides
-//! whether to accept each result, and reports the catalog's status.
+//! Reads one catalog on the coordinator. The reader schedules reads of the catalog's rows, decides whether to accept
+//! each result, and reports the catalog's status. It is dropped when this server stops being the coordinator.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -29,27 +29,29 @@ pub(super) struct Reader {
     pub(super) leadership: Leadership,
     pub(super) generation: Revision,
     pub(super) owner: Owner,
-    /// The work that remains from the last accepted read.
+    /// The changes to flows that the last accepted read of the catalog requires and that have not been made yet.
     pub(super) survey: Survey,
     pub(super) removals: Removals,
     /// When the last accepted read finished.
     pub(super) read_at: Option<Moment>,
-    /// When this reader first saw that all flows of the current wave had been written.
+    /// When this reader first saw that the changes to all flows in the current wave had been written to the store. A
+    /// wave is a group of flows that the catalog changes together.
     pub(super) wave_at: Option<Moment>,
-    /// When this reader first saw that all flows of each parked wave had been written. A parked wave is an earlier wave
-    /// that failed. The key is the revision at which the wave was planned.
+    /// For each parked wave, when this reader first saw that the changes to all of the wave's flows had been written. A
+    /// wave is a group of flows that the catalog changes together. A failed wave is parked so that a new wave can
+    /// start. The key is the revision at which the wave was planned.
     pub(super) parked_at: BTreeMap<Revision, Moment>,
-    /// When the current hour began, for the purpose of counting removals per hour.
+    /// The start of the current one-hour window in which flow removals are counted.
     pub(super) hour_at: Moment,
     /// Whether the catalog is being removed together with its flows. It is then no longer read.
     is_tearing_down: bool,
     reading: Reading,
     writing: Writing,
-    /// The number of reads that users had requested when the latest read began. `reads_completed` is the same number
-    /// for the latest read that has finished.
+    /// The number of reads that users had requested when the latest read began. When that read finishes, this value is
+    /// copied to `reads_completed`.
     reads_requested: u64,
     reads_completed: Option<u64>,
-    /// When the last read finished. `error` says why it was not accepted, if it was not.
+    /// When the last read of the catalog's rows finished. If the read was not accepted, `error` holds the reason.
     ended_at: Moment,
     pub(super) error: Option<String>,
     report_at: Moment,
@@ -59,7 +61,8 @@ pub(super) struct Reader {
 enum Reading {
     Next(Moment),
     UnderWay,
-    /// The read has finished. Its result is compared with the flows once no commit is in flight.
+    /// The read of the catalog's rows has finished. The rows are compared with the existing flows once no commit is in
+    /// flight.
     Ended(Result<Listing, String>),
 }
 
@@ -113,7 +116,8 @@ impl Reader {
             Input::Tick => (),
             Input::Read(_, read) => self.reading = Reading::Ended(read),
             Input::CommitFinished(_, BatchResult::Done(at)) => self.writing = Writing::Done(at),
-            // Retrying the same changes is safe, because the commit fails if any of its records has changed.
+            // Retrying the same changes is safe, because the commit fails if any store entry that it updates has
+            // changed in the meantime.
             Input::CommitFinished(..) => self.writing = Writing::Next(now.after(COMMIT_RETRY_DELAY)),
             Input::Unwritable(_, row) => {
                 self.reject_row(row);
@@ -130,8 +134,9 @@ impl Reader {
         if let Writing::Next(at) = self.writing {
             self.take_read(case);
             self.track_owners(case);
-            // Do not write while any node runs a release that is too old for this catalog. Such a node would drop the
-            // owner of any flow that it rewrites, and could not decrypt sealed secrets.
+            // Do not write while any node runs a release that is too old for this catalog. If such a node rewrote a
+            // flow, it would drop the `owner` field that links the flow to its catalog. It also could not decrypt
+            // sealed secrets.
             let may_write = at <= now && unread_catalog(&catalog.value.document, known.state.versions()).is_none();
             if may_write && let Some(commit) = self.decide(case) {
                 self.writing = Writing::UnderWay;
@@ -140,8 +145,8 @@ impl Reader {
         }
         let is_requested =
             sync.reads_requested != self.reads_requested && now.since(self.ended_at) >= MIN_READ_INTERVAL.0;
-        // Do not read while flows are being created. Reading a long list again would delay them and hold two copies in
-        // memory.
+        // Do not read the catalog's rows while flows are being created. Reading a long list again would delay the
+        // creation and keep two copies of the list in memory.
         let is_creating = !self.survey.new.is_empty() && !matches!(self.writing, Writing::Next(_));
         if !catalog.value.forget
             && !is_creating

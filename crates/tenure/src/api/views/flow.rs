@@ -60,8 +60,8 @@ pub struct FlowLine {
     /// warning), `starting`, `stopping`, `stopped` or `running`.
     #[serde(default)]
     pub condition: String,
-    /// Milliseconds since the flow last ran normally, across retries and moves, as far as this server knows; null if it
-    /// is running.
+    /// Milliseconds since the flow last ran normally, as far as this server knows. Retries and moves do not reset this
+    /// time. Null if the flow is running.
     #[serde(default)]
     pub down_for_ms: Option<u64>,
     /// Milliseconds since the last record arrived; null before the first record, or if the flow's node has not reported
@@ -105,9 +105,10 @@ pub enum StateView {
 pub struct ReasonView {
     /// A stable, machine-readable code, such as `source_unreachable`.
     pub code: String,
-    /// A human-readable description of this occurrence.
+    /// A human-readable description of this particular problem.
     pub detail: String,
-    /// A short title for the code. Absent if the code is an API error rather than a reason for a flow's state.
+    /// A short title for the code. Absent if the code identifies an API error, because only the codes that explain a
+    /// flow's state have titles.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub title: Option<String>,
     /// The action that an operator can take.
@@ -158,8 +159,8 @@ pub struct HolderView {
     pub session: u64,
     /// The phase of the assignment: `held`, `leaving` (being handed over) or `stopping`.
     pub phase: String,
-    /// The purpose of the assignment: `run`, or `close` if the flow is being stopped and the node only has to raise the
-    /// fence in the sink, which blocks writes from earlier holders.
+    /// The purpose of the assignment: `run` or `close`. With `close`, the flow is being stopped, and the node only
+    /// raises the fence in the sink to block writes from earlier holders.
     pub purpose: String,
     /// The node that the flow is being handed over to.
     pub leaving_to: Option<String>,
@@ -181,7 +182,7 @@ pub struct WhyView {
 /// One assignment of a flow to a node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct PastView {
-    /// The epoch that began with this assignment. It is the middle part of the fencing token.
+    /// The epoch of this assignment. The epoch is the middle part of the fencing token.
     pub epoch: u64,
     /// The node that the flow was assigned to.
     pub node: String,
@@ -303,8 +304,8 @@ fn holder(assignment: &Assignment, node: Option<&Node>) -> HolderView {
     }
 }
 
-/// Returns the history stored in an assignment. The record has no timestamps, so the times come from this server's
-/// events.
+/// Returns the history of holders that an assignment stores. The history has no timestamps, so the times come from the
+/// events that this server has recorded.
 pub(in crate::api) fn past(flow: &FlowId, assignment: &Assignment, now: Moment, events: &Events) -> Vec<PastView> {
     let calendar = Calendar::new(now);
     let view = |past: &record::Past| PastView {

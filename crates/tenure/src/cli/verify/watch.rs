@@ -30,8 +30,8 @@ struct Watched<'t> {
     target: &'t CheckedSink,
     sink: Option<OpenSink>,
     last: Option<Fences>,
-    /// The error from the last failed poll. It is cleared when a later poll succeeds and is compared with an earlier
-    /// sample.
+    /// The error from the last failed poll. It is cleared once a later poll succeeds and its fence rows have been
+    /// compared with those from an earlier poll.
     last_error: Option<String>,
 }
 
@@ -122,8 +122,8 @@ async fn poll(args: &Verify, all: &mut [Watched<'_>], start: Instant) -> Sample 
 }
 
 impl Watched<'_> {
-    /// Polls the sink and compares it with the previous sample. An outage is not a finding: the previous sample is
-    /// kept, and the next poll is compared with it.
+    /// Polls the sink's fence rows and compares them with the previous sample. A sink outage is not reported as a
+    /// finding. Instead, the previous sample is kept for comparison with the next poll.
     async fn poll(&mut self, args: &Verify) -> Result<(Progress, Vec<Finding>), String> {
         let sink = match self.sink.take() {
             Some(sink) => sink,

@@ -8,7 +8,7 @@ use tracing::Level;
 
 use crate::runtime::{clock, stderr};
 
-/// A reason that has not changed is logged again at this interval.
+/// Interval at which the reason for the delay is logged again if it has not changed.
 const LOG_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Reports the reason for a delayed startup to `/readyz` and to the log.
