@@ -123,7 +123,7 @@ impl Pace {
     }
 
     /// Records that the upstream rate-limited `flow` and asked it to wait for `wait`. The limit may apply to that flow
-    /// alone, so the other flows wait for at most [`MAX_SHARED_DELAY`].
+    /// alone, so the other flows wait for at most `MAX_SHARED_DELAY`.
     pub fn refused_one(&mut self, now: Moment, flow: &FlowId, wait: Duration) {
         self.flow_delays.retain(|_, until| *until > now);
         if wait > MAX_SHARED_DELAY {

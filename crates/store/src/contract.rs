@@ -73,7 +73,7 @@ pub struct ContractTest {
 pub const CONTRACT_TESTS: &[ContractTest] = crate::contract!(table);
 
 /// Generates one test per guarantee: `contract! { #[tokio::test] fresh_bench().await }`. The expression is evaluated
-/// once in each test's async body, and must produce a [`Bench`](crate::contract::Bench).
+/// once in each test's async body, and must produce a [`Bench`].
 #[macro_export]
 macro_rules! contract {
     (table) => { $crate::contract!(@each table) };

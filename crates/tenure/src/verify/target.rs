@@ -57,7 +57,7 @@ pub struct DocumentedFlow {
     /// The column in which each row stores its position, if there is one. The fence row stores the same kind of
     /// position.
     pub position: Option<String>,
-    /// The table and the record field that the flow's position applies to. See [`about`].
+    /// The table and the record field that the flow's position applies to. See [`position_scope`].
     pub about: String,
     /// Whether the feed's positions increase. If they do, the flow drops any record that the feed resends.
     pub rises: bool,
