@@ -1,8 +1,8 @@
 //! The bug bank: deliberate bugs, each a small patch, used to measure how quickly the simulators find them.
 //!
-//! Each patch is applied to a scratch copy of the tree. The simulator is built there and run until an invariant is
-//! violated, and the unmodified code must pass with the same seed. Finding all of these bugs says more about a
-//! simulator than any number of passing seeds.
+//! Each patch is applied to a scratch copy of the source tree. The simulator is built there and run until an invariant
+//! is violated. The unmodified code must pass with the same seed. Passing runs alone do not show that a simulator can
+//! detect bugs, but finding these bugs does.
 
 use std::{
     collections::BTreeSet,
@@ -18,7 +18,8 @@ use crate::{
     tiers::PROFILE,
 };
 
-/// A directory of bug patches, and the simulator that must find them.
+/// A bug bank: a directory of patches that each introduce a deliberate bug, and the simulator that must find those
+/// bugs.
 struct Bank {
     dir: &'static str,
     package: &'static str,
@@ -28,11 +29,11 @@ struct Bank {
     first: u64,
 }
 
-/// The first seed at which the main simulator includes a catalog.
+/// Runs of the main simulator (`tenure-sim`) include a catalog from this seed onwards.
 pub(crate) const CATALOG_SEED: u64 = 1_000_000;
-/// The first seed at which the main simulator includes transfers.
+/// Runs of the main simulator (`tenure-sim`) include transfers from this seed onwards.
 pub(crate) const TRANSFER_SEED: u64 = 2_000_000;
-/// The first seed at which the nodes of the main simulator check whether they are fit to run flows.
+/// From this seed onwards, the nodes in the main simulator (`tenure-sim`) check whether they are fit to run flows.
 pub(crate) const FITNESS_SEED: u64 = 3_000_000;
 
 const BANKS: &[Bank] = &[
@@ -55,15 +56,16 @@ const BANKS: &[Bank] = &[
     },
 ];
 
-/// Packages that are built without optimisation. Optimising them takes over a minute per bug, whereas running a bug's
-/// known seed takes only seconds even without optimisation.
+/// Packages that are built without optimisation. An optimised build would take over a minute for each bug. It would
+/// save little, because running the seed that is known to find a bug takes only seconds anyway.
 const UNOPTIMISED: [&str; 4] =
     ["tenure-store-embedded", "tenure-store-journal", "tenure-sim-embedded", "tenure-sim-journal"];
 
 /// Every bug must be found within this many seeds.
 const MAX_SEEDS: u64 = 1_000;
 
-/// Minimum number of bugs in all banks together, so that a lost patch is noticed.
+/// Minimum total number of bug patches for all simulators. Checking this number detects a patch that was deleted by
+/// accident.
 const MIN_BUGS: usize = 148;
 
 struct Bug {
@@ -276,8 +278,8 @@ fn run(bank: &Bank, program: &Path, seeds: Range<u64>) -> Result<Output, Failed>
     Command::new(program).args(bank.run).args(["--seeds", &seeds]).output().map_err(failed)
 }
 
-/// Builds and runs the patched simulator. The bug's known seed is tried first, which saves hundreds of runs as long as
-/// the simulator's random choices have not changed.
+/// Builds and runs the patched simulator. The seed that last found the bug is tried first, which can save hundreds of
+/// runs. That seed keeps working as long as the simulator's random choices do not change.
 fn build_and_run(bank: &Bank, tree: &Path, scratch: &Path, bug: &Bug) -> Result<HuntResult, Failed> {
     let program = match build(bank, tree, scratch)? {
         Ok(program) => program,
@@ -291,8 +293,8 @@ fn build_and_run(bank: &Bank, tree: &Path, scratch: &Path, bug: &Bug) -> Result<
     Ok(parse_result(bank, &run(bank, &program, 0..MAX_SEEDS)?))
 }
 
-/// Parses a simulator's output. Violations are reported as `seed 7: rule: what is wrong`, and the main simulator adds
-/// the time.
+/// Parses a simulator's output. A simulator reports a violated invariant as `seed 7: rule: what is wrong`. The main
+/// simulator (`tenure-sim`) also includes the time of the violation.
 fn parse_result(bank: &Bank, run: &Output) -> HuntResult {
     if run.status.success() {
         return HuntResult::Missed;
@@ -310,8 +312,8 @@ fn parse_result(bank: &Bank, run: &Output) -> HuntResult {
     HuntResult::Caught { seeds: seed.saturating_sub(bank.first) + 1, by }
 }
 
-/// Runs `git apply` on the copy of the tree. `GIT_DIR` is set so that git does not find the enclosing repository. If
-/// git found it, git would skip paths outside the current directory.
+/// Runs `git apply` on the copy of the source tree. `GIT_DIR` is set to hide the enclosing repository from git. Inside
+/// a repository, `git apply` skips paths outside the current directory.
 fn apply(tree: &Path, bug: &Bug, more: &[&str]) -> Result<Output, Failed> {
     git(tree).env("GIT_DIR", "/dev/null").arg("apply").args(more).arg(&bug.patch).output().map_err(failed)
 }

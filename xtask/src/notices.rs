@@ -43,8 +43,8 @@ pub(crate) fn text() -> Result<String, Failed> {
     let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
     let mut libraries = Vec::new();
     for package in metadata["packages"].as_array().into_iter().flatten() {
-        // `cargo tree` prints a path after the version of our own crates, so they never match this title and are left
-        // out.
+        // This title is used to match the package with a line of `cargo tree` output. Tenure's own crates never match,
+        // because their lines also contain a path. They are therefore left out of the notices.
         let title = format!("{} v{}", text(&package["name"]), text(&package["version"]));
         if linked.contains(title.as_str()) {
             let texts = licence_files(&Path::new(&text(&package["manifest_path"])).with_file_name(""))?;

@@ -1,7 +1,7 @@
-//! The test tiers above plain `cargo test`. CONTRIBUTING.md describes them.
+//! The test suites (tiers) that run more than plain `cargo test` does. CONTRIBUTING.md describes them.
 //!
-//! Tests are chosen by the name of their binary and module, not with `-p`. Cargo derives the features of libraries from
-//! the selected packages, so a narrow selection would rebuild most of them.
+//! Tests are chosen by the name of their binary and module, not with `-p`. Cargo derives each library's features from
+//! the selected packages, so selecting only a few packages would rebuild most libraries.
 
 use std::thread;
 
@@ -24,12 +24,12 @@ const TIMED: &str = "timed::";
 /// The modules of `sim/model` that explore millions of states. Only a change to the model or the protocol affects them.
 const EXHAUSTIVE: &[&str] = &["untimed::", "mutations::"];
 
-/// The niceness of work that does not depend on real time. At an even lower priority, a simulator run could be starved
-/// of CPU until it is reported as hung.
+/// The `nice` value for work that does not depend on real time. A higher value could starve a simulator run of CPU
+/// until it is reported as hung.
 pub(crate) const BACKGROUND_NICENESS: u8 = 10;
 
-/// The default workspace members whose unit tests are all run by plain `cargo test`, because none of those tests needs
-/// a cargo feature.
+/// The default workspace members whose unit tests need no cargo features. Plain `cargo test` therefore already runs all
+/// of those tests.
 const ALREADY_TESTED: &[&str] = &[
     "tenure",
     "tenure-aws",
@@ -48,16 +48,17 @@ pub(crate) const PROFILE: &str = "optimised";
 /// Options that determine how much is tested.
 #[derive(Clone, Copy)]
 pub(crate) struct Tier {
-    /// Use the full sizes, and test against every release rather than only the latest one.
+    /// Run the largest tests at their full size, and test against every earlier release rather than only the latest
+    /// one.
     pub(crate) is_long: bool,
-    /// Fetch MongoDB, DynamoDB Local, the deployment tools and earlier releases, and fail if that is impossible,
-    /// instead of skipping their tests.
+    /// Download MongoDB, DynamoDB Local, the deployment tools and earlier releases, instead of skipping the tests that
+    /// need them. Fail if a download fails.
     pub(crate) is_complete: bool,
     /// Skip the tests that plain `cargo test` runs.
     pub(crate) skips_quick: bool,
 }
 
-/// The tests of a tier that can run on this machine.
+/// The tests that were requested and that can run on this machine.
 pub(crate) struct Selection {
     tier: Tier,
     env: Vec<(String, String)>,
@@ -85,7 +86,8 @@ impl Selection {
             selection.left_out.push("the exploration of the untimed model: add --long".to_owned());
         }
 
-        // Neither database is free software or packaged by Debian, so each developer decides whether to install them.
+        // DynamoDB Local and MongoDB are not free software and Debian does not package them, so they are downloaded
+        // only on request.
         if tier.is_complete {
             dynamodb::program()?;
             mongodb::program()?;
@@ -132,8 +134,8 @@ impl Selection {
         self.left_out.push(explanation.to_owned());
     }
 
-    /// Builds and runs the tests. `meanwhile` runs in parallel with all but the timed tests. A failing step does not
-    /// stop the others.
+    /// Builds and runs the tests, and calls `meanwhile` on another thread. The timing-sensitive tests start only after
+    /// `meanwhile` has returned. A failing step does not stop the other steps.
     pub(crate) fn run(&self, meanwhile: impl FnOnce() -> Result<(), Failed> + Send) -> Result<(), Failed> {
         let (untimed, meanwhile) = thread::scope(|scope| {
             let meanwhile = scope.spawn(meanwhile);
@@ -164,8 +166,8 @@ impl Selection {
         let mut options = vec!["--lib", "--bins"];
         if self.tier.skips_quick {
             options.extend(ALREADY_TESTED.iter().flat_map(|name| ["--exclude", name]));
-            // `--all-features` does not apply to an excluded package. Enable this feature explicitly, or `tenure` would
-            // be rebuilt without it.
+            // `--all-features` does not apply to the excluded `tenure` package. Enable its `mongodb` feature
+            // explicitly, or cargo would rebuild the package without that feature.
             options.extend(["--features", "tenure/mongodb"]);
         } else {
             options.extend(binaries(QUICK));
@@ -240,7 +242,7 @@ mod tests {
 
     #[test]
     fn a_package_whose_unit_tests_are_not_repeated_has_none_behind_a_feature() {
-        // Split the patterns so that this file does not match them itself.
+        // Build the search strings from two halves, so that the search below does not find them in this source file.
         let (gate, test) = (concat!("feature", " = \""), concat!("cfg(", "test)"));
         for name in ALREADY_TESTED {
             let dir = match *name {

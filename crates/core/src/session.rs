@@ -33,7 +33,8 @@ pub struct Timing {
     pub renew: Duration,
     /// The timeout for one request to the store.
     pub rpc_timeout: Duration,
-    /// How long a node considers its session live after sending the last acknowledged renewal (V).
+    /// How long a node considers its session live, measured from when it sent the last acknowledged renewal. The
+    /// protocol's inequalities call this V.
     pub valid: Duration,
     /// Maximum time that a node may take to stop a strict flow (called sigma in the protocol's inequalities).
     pub stop_budget: Duration,
@@ -65,12 +66,12 @@ impl Default for Timing {
     }
 }
 
-/// The time allowed for one round of voting when the store changes leader, on top of the leader's lease and the
-/// election timeout.
+/// The time allowed for one round of voting when the store elects a new leader. Voting starts after the old leader's
+/// lease and the election timeout have both expired.
 const VOTE_ROUND_PERIOD: Duration = Duration::from_millis(200);
 
-/// The part of `stop_budget` that is reserved in case a strict flow's pipeline does not exit when it is aborted. Within
-/// this time, the node must detect the stuck pipeline and exit the process.
+/// Maximum time for a node to detect that an aborted strict flow is still running, and to exit the process. This time
+/// is part of `stop_budget`.
 pub const ABORT_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Timing {
@@ -80,31 +81,31 @@ impl Timing {
         self.election_max * 2 + VOTE_ROUND_PERIOD
     }
 
-    /// Returns the value of `valid` to use if none is configured. If `ttl` is above its default, the result is 0.7
-    /// times `ttl`, capped so that rule T1 of [`Timing::check`] still holds. It is never less than the value for the
-    /// default `ttl`.
+    /// Returns the default for `valid`, which is 0.7 times `ttl`. The result is capped so that a node can stop its
+    /// strict flows before its session expires (rule T1 of [`Timing::check`]). It is never less than the `valid` of
+    /// `Timing::default()`.
     pub fn default_valid(&self) -> Duration {
         let limit = self.earliest_expiry().saturating_sub(self.stop_budget);
         self.scaled(Timing::default().valid, limit)
     }
 
-    /// Returns the value of `rpc_timeout` to use if none is configured. If `ttl` is above its default, the result is
-    /// 0.16 times `ttl`, capped so that rules T2 and T3 of [`Timing::check`] still hold. It is never less than the
-    /// value for the default `ttl`.
+    /// Returns the default for `rpc_timeout`, which is 0.16 times `ttl`. The result is capped so that a session
+    /// survives one lost renewal or a change of the store's leader (rules T2 and T3 of [`Timing::check`]). It is never
+    /// less than the `rpc_timeout` of `Timing::default()`.
     pub fn default_rpc_timeout(&self) -> Duration {
         let spare = self.valid.saturating_sub(self.renew);
         self.scaled(Timing::default().rpc_timeout, (spare / 2).min(spare.saturating_sub(self.failover_max())))
     }
 
-    /// Scales `standard` in proportion to `ttl`, in whole milliseconds. The result is capped at `limit`, but is never
-    /// less than `standard`.
+    /// Multiplies `standard` by the ratio of `ttl` to the default `ttl`, rounding down to whole milliseconds. The
+    /// result is capped at `limit`, but is never less than `standard`.
     fn scaled(&self, standard: Duration, limit: Duration) -> Duration {
         let millis = standard.as_millis() * self.ttl.as_millis() / Timing::default().ttl.as_millis();
         Duration::from_millis(u64::try_from(millis.min(limit.as_millis())).unwrap_or(u64::MAX)).max(standard)
     }
 
-    /// Returns the earliest time at which the session can expire, as measured on the node's clock. This assumes the
-    /// worst tolerated case, in which the node's clock runs slow and the store's clock runs fast.
+    /// Returns the shortest time after a renewal in which the session can expire, as measured on the node's clock. This
+    /// assumes the worst tolerated case, in which the node's clock runs slow and the store's clock runs fast.
     fn earliest_expiry(&self) -> Duration {
         self.ttl * 1000u32.saturating_sub(self.rate_error_permille) / (1000 + self.rate_error_permille)
     }
@@ -226,8 +227,8 @@ impl Session {
 /// the responses to session renewals.
 pub const STALL_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Detects a stalled watch. Each renewal response proves that a revision was committed, and the watch is stalled if it
-/// does not reach that revision in time.
+/// Detects when a node's watch on the store has stalled. The response to each session renewal contains a committed
+/// revision. The watch is stalled if it does not reach that revision in time.
 #[derive(Clone, Debug, Default)]
 pub struct StallDetector {
     at: Revision,
@@ -261,15 +262,16 @@ impl StallDetector {
         }
     }
 
-    /// Records a committed revision from a renewal response, which the watch is expected to reach.
+    /// Records that the watch must catch up to revision `committed`, which the store reported in its response to a
+    /// session renewal.
     pub fn expect(&mut self, now: Moment, committed: Revision) {
         if committed > self.at && self.awaited.is_none() {
             self.awaited = Some(Awaited { revision: committed, since: now, last_activity: now });
         }
     }
 
-    /// Returns true if the watch should be reopened now, because it is stalled and is delivering no events. Returns
-    /// true again after each [`STALL_TIMEOUT`] until an event arrives.
+    /// Returns true if the watch should be reopened now, because it is stalled and is delivering no events. While no
+    /// event arrives, this returns true once per [`STALL_TIMEOUT`].
     pub fn must_reopen(&mut self, now: Moment) -> bool {
         let Some(awaited) = self.awaited.as_mut().filter(|a| now >= a.since.after(STALL_TIMEOUT)) else { return false };
         self.stalled = true;
@@ -363,7 +365,7 @@ mod tests {
         assert!(slow.check().is_err());
     }
 
-    /// Returns `valid` and `rpc_timeout` in milliseconds, for the case that neither is configured.
+    /// Returns the default values of `valid` and `rpc_timeout` for `timing`, in milliseconds.
     fn defaults_for(mut timing: Timing) -> (u128, u128) {
         timing.valid = timing.default_valid();
         (timing.valid.as_millis(), timing.default_rpc_timeout().as_millis())
@@ -375,9 +377,11 @@ mod tests {
         assert_eq!(defaults_for(with_ttl(3)), (3500, 800));
         assert_eq!(defaults_for(with_ttl(5)), (3500, 800));
         assert_eq!(defaults_for(with_ttl(30)), (21_000, 4800));
-        // Rule T1 limits the sum of `valid` and `stop_budget` to 29.405 s.
+        // A node must stop its strict flows before its session can expire (rule T1). Here that limits `valid` plus
+        // `stop_budget` to 29.405 s.
         assert_eq!(defaults_for(Timing { stop_budget: Duration::from_secs(20), ..with_ttl(30) }), (9405, 4202));
-        // With `valid` configured as 3.5 s, rule T3 limits `rpc_timeout` to 1.1 s.
+        // `valid` is 3.5 s here. A renewal must fit into that time even if the store changes leader (rule T3), which
+        // limits `rpc_timeout` to 1.1 s.
         assert_eq!(with_ttl(30).default_rpc_timeout(), Duration::from_millis(1100));
     }
 

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 /// Maximum total size of the checked-in inputs of one target, in bytes.
 const MAX_BYTES: usize = 8 * 1024;
 const MAX_FILES: usize = 32;
-/// A fixed cost that is added to the length of each input. It is chosen so that `MAX_BYTES` and `MAX_FILES` are reached
-/// at about the same time.
+/// A fixed cost, in bytes, that is added to the length of each input when inputs are ranked. With this value, the
+/// chosen inputs reach the limits `MAX_BYTES` and `MAX_FILES` at about the same time.
 const FILE_COST: usize = MAX_BYTES / MAX_FILES;
 
 /// A fuzz input and its coverage.
@@ -14,8 +14,8 @@ const FILE_COST: usize = MAX_BYTES / MAX_FILES;
 pub(super) struct Input {
     pub(super) path: PathBuf,
     length: usize,
-    /// The covered edges, sorted and without duplicates. A vector saves memory, as there are thousands of edges for
-    /// each of thousands of inputs.
+    /// The control-flow edges that the input covers, sorted and without duplicates. A vector uses less memory than a
+    /// set, which matters because there are thousands of inputs with thousands of edges each.
     edges: Vec<u32>,
 }
 
@@ -38,7 +38,8 @@ pub(super) fn read(control: &str) -> Vec<Input> {
         let mut numbers = words.filter_map(|word| word.parse::<u32>().ok());
         match (kind, number.and_then(|number| names.get(number))) {
             (Some("STARTED"), _) => length = numbers.next().unwrap_or(0) as usize,
-            // Each edge has eight features, one for each range of hit counts. The features are sorted.
+            // This line lists the input's libFuzzer features in sorted order. Each control-flow edge has eight feature
+            // numbers, one for each range of hit counts, so dividing by 8 gives the edge.
             (Some("FT"), Some(name)) => {
                 let mut edges: Vec<u32> = numbers.map(|feature| feature / 8).collect();
                 edges.dedup();

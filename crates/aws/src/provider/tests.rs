@@ -41,7 +41,8 @@ async fn temporary_credentials_are_replaced_before_they_end_and_nobody_waits_for
     for _ in 0..3 {
         assert_eq!(id(&provider, early).await, "K1");
     }
-    // The runtime has one thread, so the refresh that this call starts cannot finish before the call returns.
+    // The next call starts a refresh but still returns the old key. The runtime has only one thread, so the refresh
+    // cannot finish first.
     let late = before_expiry(REFRESH_WINDOW);
     assert_eq!(id(&provider, late).await, "K1");
     let search = provider.lock().search.clone().unwrap().1;

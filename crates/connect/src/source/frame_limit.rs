@@ -25,7 +25,7 @@ const MAX_HEADER_BYTES: usize = 14;
 pub(super) struct FrameLimit<S> {
     stream: S,
     filter: Filter,
-    /// Filtered bytes that have not been read yet.
+    /// Bytes that have passed the filter, but that the WebSocket library has not read yet.
     ready: VecDeque<u8>,
 }
 
@@ -40,7 +40,8 @@ struct Filter {
     dropping: u64,
     /// The length of the current message so far.
     length: u64,
-    /// The number of messages that have passed this filter. `delivered` counts those that the library has returned.
+    /// `ended` is the number of messages that have passed this filter. `delivered` is the number of messages that the
+    /// WebSocket library has returned to its caller.
     ended: u64,
     delivered: u64,
     /// The sequence number and original length of each truncated message that has not been delivered yet.
@@ -55,7 +56,8 @@ impl<S> FrameLimit<S> {
         Ok(FrameLimit { stream, filter, ready })
     }
 
-    /// Must be called once for each data message. Returns the message's original length if it was truncated.
+    /// Counts a data message that the WebSocket library has returned. Must be called once for each such message.
+    /// Returns the message's original length if it was truncated.
     pub(super) fn delivered(&mut self) -> Option<u64> {
         let Filter { delivered, shortened, .. } = &mut self.filter;
         *delivered += 1;
@@ -92,8 +94,9 @@ impl Filter {
         self.header.clear();
         self.passing = length;
         if let OpCode::Data(kind) = header.opcode {
-            // Relabel text messages as binary, because the library closes the connection if text is truncated or
-            // invalid UTF-8. The codec handles invalid text by rejecting only the affected record.
+            // Relabel text messages as binary, because the WebSocket library closes the connection if a text message is
+            // not valid UTF-8. Truncation can also make a message invalid. The codec rejects only the affected record
+            // instead.
             header.opcode = OpCode::Data(if kind == Data::Text { Data::Binary } else { kind });
             let before = std::mem::take(&mut self.length);
             let total = before.saturating_add(length);
@@ -138,7 +141,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for FrameLimit<S> {
         buf.put_slice(&ready.make_contiguous()[..length]);
         ready.drain(..length);
         if ready.is_empty() {
-            // Free the buffer, because a node has many feeds and most are idle.
+            // Free the buffer to save memory. A node has a buffer for each of its many connections, and most
+            // connections are idle.
             *ready = VecDeque::new();
         }
         Poll::Ready(Ok(()))

@@ -9,7 +9,8 @@ use super::{Chunk, End};
 pub(super) struct ReadAhead {
     /// The start of a line whose terminator has not arrived yet.
     head: Vec<u8>,
-    /// True while reading a line that is too long to be a control message.
+    /// True while the current line is longer than `max` bytes. Such a line is passed on in pieces instead of being
+    /// buffered.
     passing: bool,
     max: usize,
 }

@@ -1,4 +1,5 @@
-//! Helpers shared by all tests of this crate: a real clock, a validated flow, a grant, and polling with a timeout.
+//! Helpers shared by all tests of this crate. They provide a real clock, build validated flows and `Grant` values, and
+//! poll with a timeout.
 
 #![allow(dead_code, reason = "each binary uses a part of it")]
 
@@ -42,7 +43,8 @@ impl World for RealWorld {
     }
 }
 
-/// Returns a real `World`. All of them in this process share the same start time.
+/// Returns a `World` that uses the real clock. Every `World` that this function returns measures time from the same
+/// instant.
 pub(crate) fn world() -> Arc<RealWorld> {
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);
     Arc::new(RealWorld(*START))
@@ -53,7 +55,7 @@ pub(crate) fn spec(json: &str) -> Arc<Spec> {
     Arc::new(serde_json::from_str::<Document>(json).unwrap().check().unwrap())
 }
 
-/// Returns a grant for the flow `f` that is valid until the clock reaches 1000 ms.
+/// Returns a `Grant` (a node's right to run a flow) for the flow `f`. It is valid until the clock reaches 1000 ms.
 pub(crate) fn grant(on_lease_loss: OnLeaseLoss, epoch: u64) -> Grant {
     Grant {
         flow: FlowId::new("f").unwrap(),

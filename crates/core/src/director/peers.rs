@@ -1,5 +1,5 @@
-//! The set of known directors. If requests to a director fail, it is polled less often, but the failures never remove
-//! it from the set. A set that shrank with each failure would eventually cause an outage.
+//! The set of known directors. If requests to a director fail, that director is polled less often but stays in the set.
+//! If failures removed directors, the set would keep shrinking and eventually cause an outage.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -14,16 +14,16 @@ const ALIAS_SYNC_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum backoff after failed requests. The delay doubles up to this.
 const MAX_SYNC_BACKOFF: Duration = Duration::from_secs(8);
 
-/// The directors known to a director or to a service. Configured ones are always kept; discovered ones are kept for an
-/// hour after they were last seen.
+/// The set of directors that one director or service knows about. Configured directors are always kept. Discovered
+/// directors are kept for an hour after they were last seen.
 #[derive(Debug, Default)]
 pub struct DirectorSet(BTreeMap<BaseUrl, Peer>);
 
 #[derive(Debug, Default)]
 struct Peer {
     is_configured: bool,
-    /// When the director was last seen, directly or through a peer. Only set if this entry is the director's own URL
-    /// rather than an alias.
+    /// When the director was last seen, by this process or by another director. `None` if this entry's URL is only an
+    /// alias for the director.
     last_seen: Option<Moment>,
     /// When the request in flight was sent, if there is one.
     sent_at: Option<Moment>,
@@ -58,7 +58,7 @@ impl DirectorSet {
         self.0.keys()
     }
 
-    /// Returns each director's own URL and the time since it was last seen.
+    /// Returns the URL that each director reports for itself, and the time since that director was last seen.
     pub fn last_seen(&self, now: Moment) -> impl Iterator<Item = (&BaseUrl, Duration)> {
         self.0.iter().filter_map(move |(url, peer)| Some((url, now.since(peer.last_seen?))))
     }
@@ -86,15 +86,15 @@ impl DirectorSet {
         self.0.get(url)?.sent_at
     }
 
-    /// Records a response from `url`. `own` is the URL that the responding director gives as its own. If the two
-    /// differ, `url` is an alias, and is polled less often for as long as `own` responds.
+    /// Records a response from `url`. `own` is the URL that the responding director reports for itself. If the two URLs
+    /// differ, `url` is an alias. An alias is polled less often while requests to `own` succeed.
     pub(super) fn responded(&mut self, url: &BaseUrl, own: &BaseUrl, bookmark: Option<Bookmark>) {
         let is_spare = url != own && self.0.get(own).is_some_and(|peer| peer.failures == 0 && peer.bookmark.is_some());
         self.schedule_next(url, if is_spare { ALIAS_SYNC_INTERVAL } else { SYNC_INTERVAL }, bookmark);
     }
 
     /// Records that `url` resolved to this director itself. The URL is still polled, because it may be a host name that
-    /// all directors share, and the only way to find the others.
+    /// all directors share. Polling it may then be the only way to find the other directors.
     pub(super) fn resolved_to_self(&mut self, url: &BaseUrl) {
         let is_alone = self.0.values().all(|peer| peer.last_seen.is_none());
         self.schedule_next(url, if is_alone { MAX_SYNC_BACKOFF } else { ALIAS_SYNC_INTERVAL }, None);

@@ -23,8 +23,8 @@ use crate::{
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Plan {
     /// The moves, most important first: unassigned flows, then flows that must leave their node, then rebalancing.
-    /// However, a move comes after any moves that free capacity for it. It is therefore valid to stop after any move in
-    /// the list, except where flows swap places between full nodes.
+    /// However, a move comes after any moves that free capacity for it. Applying only the first part of the list
+    /// therefore overloads no node, unless flows swap places between full nodes.
     pub moves: Vec<Move>,
     /// The flows that need a node, or a different node, but cannot get one. Sorted by ID.
     pub unplaced: Vec<Unplaced>,
@@ -52,7 +52,7 @@ pub struct Move {
 pub struct Unplaced {
     /// The flow's ID.
     pub flow: FlowId,
-    /// The node that keeps running the flow even though it should move, or `None` if the flow is not running.
+    /// The node on which the flow keeps running because it cannot be moved. `None` if the flow is not running.
     pub stays: Option<NodeName>,
     /// The reason why no node was found.
     pub why: NoPlace,
@@ -90,7 +90,7 @@ pub fn can_have(cluster_state: &ClusterState, flow: &FlowId, node: &NodeName) ->
 
 fn has_room(mut view: PlacementInput, node: u32, flow: usize) -> Result<(), NoPlace> {
     let id = &view.flows[flow].id;
-    // Plan with only this node, so that the explanation refers to no other node.
+    // Run the planner with only this node and this flow, so that the error cannot mention any other node.
     let own = |place: &Location| matches!(place, Location::On { node: at, .. } | Location::MovingTo(at) if *at == node);
     let load: u64 = view.flows.iter().filter(|s| own(&s.location) && s.id != *id).map(|s| s.weight).sum();
     let mut only = view.nodes.swap_remove(node as usize);
@@ -118,7 +118,8 @@ pub(super) fn plan_on_open_nodes(view: &PlacementInput, policy: &Policy) -> Plan
         let waiting = planner.unplaced.len();
         planner.place_the_unplaced();
         let mut moved = planner.unplaced.len() < waiting;
-        // This loop terminates, because each pass only improves its own goal and never worsens a higher-priority one.
+        // The three steps below are in order of priority. The loop terminates because each step only makes moves that
+        // improve its own goal, and never undoes the progress of a higher-priority step.
         while planner.evict_from_overloaded()
             || policy.rebalance && planner.spread_out()
             || policy.rebalance && planner.even_out(policy.slack)
@@ -142,7 +143,7 @@ struct Planner<'v> {
     free: Vec<bool>,
     /// The flows that need a node, or a different node.
     unplaced: Vec<u32>,
-    /// For each node that is over capacity, a flow that should leave it but has nowhere to go.
+    /// Maps each overloaded node to a flow that should be moved off it, but that no other node can take.
     stuck: BTreeMap<u32, u32>,
     before: Vec<u64>,
 }
@@ -281,7 +282,9 @@ impl<'v> Planner<'v> {
         }
     }
 
-    /// Moves flows until, within each spread group, the fullest and the emptiest node differ by at most one flow.
+    /// Moves flows until every spread group is evenly distributed, so that its flow counts on any two nodes differ by
+    /// at most one. The flows of a spread group have the same value for their `placement.spread` label and can run on
+    /// the same nodes.
     fn spread_out(&mut self) -> bool {
         let mut moved = false;
         let mut groups: BTreeMap<u32, BTreeMap<u32, Vec<u32>>> = BTreeMap::new();
@@ -301,7 +304,8 @@ impl<'v> Planner<'v> {
         moved
     }
 
-    /// Finds a flow to move from the spread group's fullest node to its emptiest. Returns (flow, from, to).
+    /// Finds a flow to move from the node with the most flows of spread group `group` to the node with the fewest.
+    /// Returns (flow, from, to).
     fn unevenness(&mut self, group: u32, nodes: &BTreeMap<u32, Vec<u32>>) -> Option<(u32, u32, u32)> {
         let layout = &mut self.layout;
         let givers = nodes.iter().filter(|(_, flows)| !flows.is_empty());
@@ -322,9 +326,9 @@ impl<'v> Planner<'v> {
         matches!(self.view.flows[flow as usize].location, Location::On { .. })
     }
 
-    /// Moves flows from the heaviest nodes to the lightest, heavy flows first. A move is only made if it narrows the
-    /// gap between the two nodes and does not leave the target heavier than the source. Each move therefore lowers the
-    /// sum of the squared loads, which guarantees that the loop terminates.
+    /// Moves flows from the most loaded nodes to the least loaded, heavy flows first. A move must reduce the difference
+    /// in load between its two nodes, and must not leave the new node with more load than the old one. Each move
+    /// therefore lowers the sum of the squared loads, so the loop terminates.
     fn even_out(&mut self, slack: u64) -> bool {
         let mut candidates = Candidates::gather(self);
         let open = (0..self.view.nodes.len() as u32).filter(|node| self.view.nodes[*node as usize].state.takes());
@@ -351,11 +355,12 @@ impl<'v> Planner<'v> {
         }
     }
 
-    /// Chooses the best flow to move off node `from`, and its target node. The flow is removed from the node's
-    /// candidates.
+    /// Chooses the best flow to move off node `from`, and removes that flow from `candidates`. Returns the flow and its
+    /// target node.
     fn best_move_from(&self, from: u32, slack: u64, candidates: &mut Candidates) -> Option<(u32, u32)> {
         let heavy = self.layout.load(from);
-        // Most nodes have no flow that is worth moving. This check detects that without sorting their flows.
+        // Return early if even the lightest node's load is too close to this node's load for a move to help. This is
+        // true of most nodes, and avoids sorting their flows.
         let widest = heavy.saturating_sub(self.layout.lightest(0).next()?.0);
         if widest < 2 || widest <= slack {
             return None;
@@ -420,8 +425,8 @@ impl<'v> Planner<'v> {
         plan
     }
 
-    /// Sorts the moves so that each comes after the moves that free capacity for it. No move then depends on a later
-    /// one. A flow's weight is subtracted from its current node as soon as its move is added to the list.
+    /// Sorts the moves so that each one comes after any moves that free the capacity it needs. A flow's capacity on its
+    /// old node counts as free as soon as the flow's move is in the sorted list.
     fn order_by_capacity(&self, moves: Vec<Move>) -> Vec<Move> {
         let mut loads = self.before.clone();
         let (mut ordered, mut waiting) = (Vec::with_capacity(moves.len()), moves);
@@ -434,7 +439,8 @@ impl<'v> Planner<'v> {
                 }
                 !fits
             });
-            // Flows that swap places between full nodes wait for each other, so no valid order exists.
+            // Stop when all moves are sorted or no further move fits. The latter happens when flows swap places between
+            // full nodes. Each move then needs the other to happen first, so they are appended unsorted.
             if waiting.is_empty() || waiting.len() == before {
                 ordered.append(&mut waiting);
                 return ordered;
@@ -477,12 +483,12 @@ impl<'v> Planner<'v> {
     }
 }
 
-/// A flow that could be moved: its weight, whether it can move without interruption (because it is not running yet),
-/// its epoch, and its index.
+/// A flow that could be moved, as (weight, is not running yet, epoch, index). A flow that is not running yet can be
+/// moved without interruption.
 type Candidate = (u64, bool, Reverse<u64>, Reverse<u32>);
 
-/// The flows that could be moved off each node, by class and weight. A node's flows are not sorted until one of them
-/// has to move.
+/// For each node, the flows that could be moved off it. Flows that can run on the same set of nodes are grouped
+/// together and sorted by weight. A node's flows are not sorted until one of them has to move.
 struct Candidates {
     unsorted: Vec<Vec<u32>>,
     sorted: BTreeMap<u32, BTreeMap<u32, Vec<Candidate>>>,

@@ -8,7 +8,7 @@ use tenure_store_embedded::{Embedded, EngineConfig, RaftTiming};
 
 use crate::support::{Cluster, FatalRecorder, get, put, wait_for};
 
-/// Shortens the time after which a dead voter loses its vote to two seconds.
+/// Changes the configuration so that a dead voter loses its vote after only two seconds.
 fn quick(config: EngineConfig) -> EngineConfig {
     EngineConfig { timing: RaftTiming { voter_timeout: Duration::from_secs(2), ..RaftTiming::default() }, ..config }
 }
@@ -162,7 +162,8 @@ async fn five_become_three_as_they_die_and_three_stay_three() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_removed_server_that_starts_with_its_old_disk_joins_anew() {
     let mut cluster = three().await;
-    // The server that bootstrapped the cluster has no `--join`, so it must find the others from its log.
+    // The server that bootstrapped the cluster has no `--join` addresses, so it must find the other servers in its Raft
+    // log.
     let (old, config) = (cluster.servers.remove(0), cluster.configs.remove(0));
     let id = old.status().id;
     old.leave().await.expect("it gives its vote back");
@@ -172,7 +173,7 @@ async fn a_removed_server_that_starts_with_its_old_disk_joins_anew() {
     assert_eq!(again.status().cluster, cluster.servers[0].status().cluster);
     cluster.servers.push(again);
     living_voters(&cluster, 3).await;
-    // Restart the server once more. It must resume as the new member.
+    // Restart the server once more. It must keep the new membership that it received when it rejoined.
     let again = cluster.servers.pop().expect("the last one");
     again.shutdown().await;
     cluster.servers.push(Embedded::start(config).await.expect("it goes on"));

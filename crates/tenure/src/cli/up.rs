@@ -91,16 +91,16 @@ fn finish(log: LogFormat, ended: Result<(), StartError>, format: Format) -> Exit
     }
 }
 
-/// Prints the failure, but gives up after a timeout. Otherwise, if nothing reads standard error, the write could block
-/// forever, and the process would never exit and be restarted by its supervisor.
+/// Prints the failure, but gives up after a timeout. The write could block forever if nothing reads standard error. The
+/// process would then never exit, so its supervisor could not restart it.
 fn report(failure: Failure, format: Format) -> ExitCode {
     let (sender, code) = mpsc::channel();
     thread::spawn(move || sender.send(failure.report(format)));
     code.recv_timeout(LOG_FLUSH_TIMEOUT).unwrap_or(ExitCode::FAILURE)
 }
 
-/// Sets up logging. Logs go to standard error, because standard output is reserved for `stdout` sinks. If the program
-/// that reads the log stalls, logging must not block lease renewals or a panicking thread.
+/// Sets up logging. Logs go to standard error, because standard output is reserved for `stdout` sinks. Logging must not
+/// block when standard error is not being read, because that could stall lease renewals or a panicking thread.
 fn log(config: &Config) {
     stderr::install_panic_hook();
     let filter = tracing_subscriber::EnvFilter::new(&config.log);

@@ -82,8 +82,8 @@ impl Advertiser {
             self.directors.configure(&configured.borrow());
             self.directors.forget(now());
             published.send_replace(self.directors.last_seen(now()).collect());
-            // Advertise only once the node has opened a session. A second process with the same node name cannot open
-            // one, so it never advertises.
+            // Advertise only after the node has opened a session. This keeps a second process with the same node name
+            // from advertising, because that process cannot open a session.
             let started = node.status().borrow().session.map_or(self.ad.started, |session| session.0);
             let flows = node.held_flows().await;
             if (started, &flows) != (self.ad.started, &self.ad.flows) {

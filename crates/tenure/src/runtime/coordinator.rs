@@ -24,7 +24,8 @@ use super::{
 };
 use crate::{read_model::ReadModel, records::plans};
 
-/// Timeout for a commit, after which its outcome counts as unknown. Scaled with the RPC timeout.
+/// Timeout for a commit. If it expires, the commit's outcome counts as unknown. This base value is scaled in proportion
+/// to the configured RPC timeout.
 const COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Lower and upper bounds on how long the coordinator loop sleeps between timer checks.
 const MIN_TICK_INTERVAL: Duration = Duration::from_millis(5);
@@ -143,8 +144,9 @@ impl Shell {
         }
     }
 
-    /// Passes load measurements to the state machine once per `swap_interval`. The first interval starts when this
-    /// server becomes the coordinator, so an election never makes flows swap nodes sooner.
+    /// Passes load measurements to the state machine once per `swap_interval`. The state machine uses them to swap
+    /// flows between nodes. The first interval starts when this server becomes the coordinator, so an election cannot
+    /// cause an early swap.
     fn measure(&mut self) {
         let now = self.world.now();
         if self.machine.role() != CoordinatorRole::Active {
@@ -183,7 +185,8 @@ impl Shell {
             Effect::Resign(leadership) => {
                 let role = self.role.clone();
                 self.commit(vec![plans::resign(&leadership)], move |committed| {
-                    // On any other outcome, the state machine retries until this server is no longer the coordinator.
+                    // Publish `Retired` only if the resignation was committed or rejected. Otherwise the state machine
+                    // retries until this server is no longer the coordinator.
                     if let Committed::Done(_) | Committed::Refused(_) = committed {
                         role.send_replace(CoordinatorRole::Retired);
                     }

@@ -107,8 +107,8 @@ impl Shell {
         (code.trim() == "0", fs::read_to_string(self.directory.path().join("step.out")).unwrap())
     }
 
-    /// Runs a step. If the step has an expected output, it is repeated until that output appears, as a reader would
-    /// repeat a query.
+    /// Runs the commands of one `sh` block. If the page shows their output, the commands are repeated until that output
+    /// appears, just as a user would repeat a query.
     fn follow(&mut self, step: &Step) {
         let start = Instant::now();
         loop {

@@ -77,7 +77,7 @@ pub(crate) async fn becomes(bed: &mut Bed, path: &str, fields: Value) -> Value {
             figure(format!("{path} has {fields} after {:.1?}", start.elapsed()));
             return view;
         }
-        // Allow extra time, because a failed wave is only reported after a minute.
+        // Allow extra time, because a catalog takes a minute to report that a wave of its rollout has failed.
         assert!(start.elapsed() < TIMEOUT * 2, "{path} never had {fields}: {text}");
         tokio::time::sleep(Duration::from_millis(250)).await;
     }
@@ -96,8 +96,8 @@ pub(crate) fn assert_sealed(bed: &Bed) {
     figure(format!("grep -r {MARKER} over data directories and logs: nothing"));
 }
 
-/// Applies a catalog of `count` rows from a file and waits until its flows run. Other row sources can then be compared
-/// with it.
+/// Applies a catalog that reads `count` rows from a file, and waits until its flows run. Tests use this catalog as the
+/// baseline for other row sources.
 pub(crate) async fn run_from_a_file(bed: &mut Bed, count: usize) {
     let path = write(bed, "rows.json", json!(rows(bed, count)));
     write(bed, "customers.json", customers(bed, json!({ "file": { "path": path } })));
@@ -105,7 +105,7 @@ pub(crate) async fn run_from_a_file(bed: &mut Bed, count: usize) {
     shows(bed, json!({ "running": count })).await;
 }
 
-/// Asserts that reading the rows from `from` would change nothing: it yields the same flows, including their secrets.
+/// Asserts that switching the `customers` catalog to the row source `from` would not change any flow or secret.
 pub(crate) fn assert_same_rows(bed: &mut Bed, from: Value) {
     write(bed, "other.json", customers(bed, from));
     says(bed, "apply --dry-run -f other.json", 0, " 0 flows to create, 0 to change, 0 to remove, 0 bad rows");

@@ -45,14 +45,15 @@ codec.ndjson.position = "/seq"
 command = ["/bin/sh", "-c", 'read at last; seq $((at + 1)) $last | sed "s/.*/{\"seq\":&}/"']
 "#;
 
-/// Starts a data plane with the given node roles. If `is_registered`, notifications go to the configured control plane;
-/// otherwise they go to the address given in each message.
+/// Starts a data plane with the given node roles. If `is_registered`, the nodes are configured with the control plane's
+/// URL and send notifications there. Otherwise they use the callback address in the message that created the transfer.
 pub(crate) async fn data_plane(roles: &[&str], feeds: &FeedPlan, is_registered: bool) -> (Bed, ControlPlane) {
     let nodes = Vec::from_iter(roles.iter().map(|role| (*role, env!("CARGO_BIN_EXE_tenure").into())));
     data_plane_of(&nodes, feeds, is_registered).await
 }
 
-/// Starts a data plane with the given role and binary for each node. See `data_plane` for `is_registered`.
+/// Starts a data plane with the given role and binary for each node. If `is_registered`, the nodes are configured with
+/// the control plane's URL.
 pub(crate) async fn data_plane_of(
     nodes: &[(&str, PathBuf)],
     feeds: &FeedPlan,
@@ -83,8 +84,8 @@ pub(crate) async fn data_plane_of(
 }
 
 impl ControlPlane {
-    /// Returns a start message in the format of RC4 of the signaling specification. The data is sent to the mock
-    /// partner, with the transfer's ID as the path.
+    /// Returns a start message as defined in release candidate 4 of the Data Plane Signaling specification. The message
+    /// requests that data be sent to the mock partner server, with the transfer's ID as the URL path.
     pub(crate) fn start_message(&self, id: &str, topic: &str) -> Value {
         let properties = json!([
             { "@type": "EndpointProperty", "name": "https://w3id.org/edc/v0.0.1/ns/authorization", "value": "MARKER" },
@@ -99,8 +100,8 @@ impl ControlPlane {
         })
     }
 
-    /// Sends a request to server `first`, moving on to the next server whenever there is no response. Any response is
-    /// final, whatever its status.
+    /// Sends a request to the server with index `first`. If a server does not respond, tries the next one. Returns the
+    /// first response, even if it has an error status.
     pub(crate) async fn call(&self, first: usize, path: &str, message: &Value) -> (u16, Value) {
         let start = Instant::now();
         for (url, _) in self.urls.iter().cycle().skip(first % self.urls.len()).take_while(|_| start.elapsed() < TIMEOUT)

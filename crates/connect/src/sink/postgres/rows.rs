@@ -38,8 +38,8 @@ pub(super) async fn send(
     if !layout.in_utc {
         return rows.await;
     }
-    // Use UTC only for these rows, so that the rest of the transaction keeps the time zone that users expect. The three
-    // statements are pipelined.
+    // Switch to UTC only while these rows are sent, so that the rest of the transaction keeps the time zone that users
+    // expect. Both `SET` statements are pipelined with the rows.
     let set = |zone| session.client.batch_execute(zone);
     let (before, sent, after) =
         join3(set("SET LOCAL TimeZone TO 'UTC'"), rows, set("SET LOCAL TimeZone TO DEFAULT")).await;
@@ -99,7 +99,8 @@ async fn insert(
         let load = &member.submission.load;
         for row in member.rows.iter().cloned().flat_map(Range::into_iter) {
             for (at, (cell, takes)) in load.cells(row).zip(&layout.takes).enumerate() {
-                // This cannot fail, because rows that do not fit have already been excluded.
+                // `text_cell` cannot fail here, because rows with values that do not suit their columns have already
+                // been excluded.
                 columns.add(at, text_cell(cell, *takes).unwrap_or_default());
             }
         }

@@ -88,7 +88,8 @@ impl Payload for Rows {
 }
 
 impl SqliteHub {
-    /// Returns the canonical path of a database file, so that different paths to the same file share a hub.
+    /// Returns the canonical path of a database file, so that flows that use different paths to the same file share one
+    /// writer thread.
     ///
     /// # Errors
     /// Fails if the directory does not exist or cannot be read.
@@ -98,7 +99,7 @@ impl SqliteHub {
         let name = path.file_name().ok_or_else(|| unreadable(path, "the path has no file name"))?;
         let directory = directory.canonicalize().map_err(|error| unreadable(path, &error.to_string()))?;
         let path = directory.join(name);
-        // Resolve a symbolic link to the file too, if the file exists.
+        // The file may itself be a symbolic link, so resolve the full path too. This works only if the file exists.
         Ok(path.canonicalize().unwrap_or(path))
     }
 
@@ -110,7 +111,8 @@ impl SqliteHub {
         thread::start(path.clone(), Arc::clone(&world), job_receiver, result_sender, Arc::clone(&closing));
         let to_thread = jobs.clone();
         let writer = Box::new(move |command: WriterCommand<Rows>| {
-            // The send cannot fail, because the thread runs for as long as the group committer holds this sender.
+            // The result can be ignored. Sending fails only if the writer thread has exited, and the thread runs for as
+            // long as this sender exists.
             drop(to_thread.send(Job::Command(command)));
         });
         let group = Group::start(world, super::nonce_rng(), vec![writer], results);
@@ -125,14 +127,14 @@ impl SqliteHub {
 
 impl Drop for SqliteHub {
     fn drop(&mut self) {
-        // This makes the thread stop waiting for a busy file.
+        // Tell the writer thread to stop waiting if the database file is locked.
         self.closing.store(true, Ordering::Release);
     }
 }
 
 impl Hub for SqliteHub {
-    /// Reads the fences on a separate connection, because the writer thread may be waiting for the write lock, which
-    /// readers do not need.
+    /// Reads the fences on a separate connection. The writer thread is not used, because it may be waiting for the
+    /// write lock. Reading does not need that lock.
     fn read_fences(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, Token>, Reason>> {
         let path = self.path.clone();
         Box::pin(async move {
@@ -159,7 +161,8 @@ impl SqliteSink {
     ) -> impl Future<Output = Result<Claimed, ClaimError>> + use<> {
         let (reply, receiver) = oneshot::channel();
         let sent = self.hub.jobs.send(Job::Claim(Claim { grant: grant.clone(), table, reply }));
-        // Keep the hub alive until the claim has completed.
+        // Hold a reference to the shared `SqliteHub`, so that its writer thread keeps running until the claim has
+        // completed.
         let hub = Arc::clone(&self.hub);
         async move {
             let gone = || {

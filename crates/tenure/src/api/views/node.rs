@@ -120,7 +120,7 @@ impl DeadNodeView {
 }
 
 impl NodeView {
-    /// Returns the view of a node that has no session, but is still named by a cordon or an assignment.
+    /// Returns the API view of a node that has no session, but is still cordoned or still has flows assigned to it.
     pub(in crate::api) fn gone(name: &NodeName) -> NodeView {
         NodeView {
             name: name.to_string(),

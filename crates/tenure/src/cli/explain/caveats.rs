@@ -11,7 +11,8 @@ use crate::{api::views::FlowView, documents::LoadedFlow};
 /// Maximum time to wait for the cluster. After that, the flows are explained from their documents alone.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Detects a probable typo: no column stores the position, but a column's pointer is almost the same as the position's.
+/// Detects a probable typo in the JSON pointer of the position. A typo is likely if no column uses that pointer, but
+/// one column uses an almost identical pointer.
 fn of_document(spec: &Spec) -> Option<String> {
     let position = spec.codec.position()?.pointer();
     let columns = || spec.sink.table().into_iter().flat_map(|table| table.columns.values()).filter_map(Column::pointer);
@@ -30,21 +31,23 @@ fn of_document(spec: &Spec) -> Option<String> {
 
 /// A reason why a flow's guarantee may not hold.
 pub(super) enum Caveat {
-    /// The document seems to contain a typo, and no running flow proves that it is correct.
+    /// The flow document seems to contain a typo, and there is no running flow to show that the document is correct.
     Suspected(String),
     /// The running flow reports this problem.
     Reported(String),
 }
 
-/// Returns the caveat for each flow, if it has one. The cluster is queried, but it is not an error if none responds.
+/// Returns for each flow the reason why its guarantee may not hold, if there is one. Also queries the cluster for each
+/// flow's status. If the cluster does not respond, only the flow documents are used.
 pub(super) fn about(ask: &ClientOptions, flows: &[LoadedFlow]) -> Vec<Option<Caveat>> {
     let mut caveats: Vec<_> = flows.iter().map(|found| of_document(&found.spec).map(Caveat::Suspected)).collect();
     let _no_cluster = with_client(ask, async |client| {
         let all = async {
             for (LoadedFlow { spec, .. }, caveat) in flows.iter().zip(&mut caveats) {
                 match client.get::<FlowView>(&["v1", "flows", spec.id.as_str()], &[]).await {
-                    // Use the running flow's status only if its codec matches the file's, because the file may be a
-                    // corrected version of that flow.
+                    // Use the running flow's status only if that flow has the same codec settings as the document being
+                    // explained. If they differ, the document may already fix the problem that the running flow
+                    // reports.
                     Ok(view) if serde_json::to_value(&spec.codec).is_ok_and(|it| it == view.spec["codec"]) => {
                         caveat.take_if(|_| view.position.is_some());
                         *caveat = reported(&view).map(Caveat::Reported).or(caveat.take());

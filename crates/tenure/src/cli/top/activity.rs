@@ -65,7 +65,8 @@ fn describe(event: &EventView) -> Option<(String, String)> {
             ("starting" | "stopping" | "stopped", _) => None,
             (condition, reason) => {
                 let cause = reason.as_ref().map(|reason| reason.title.clone().unwrap_or_else(|| reason.code.clone()));
-                // Events have no field for the state, but the detail of a `flow.state` event begins with it.
+                // A `flow.state` event has no separate field for the flow's state, so take the state from the start of
+                // `detail`.
                 let state = event.detail.split_once(':').map_or(event.detail.as_str(), |(state, _)| state);
                 Some((show::with_flag(state, condition), cause.unwrap_or_default()))
             }
