@@ -37,8 +37,8 @@ struct LeaseTable {
 pub(crate) enum NotRenewed {
     /// The lease's expiry has already been proposed.
     Expiring,
-    /// The term in which a quorum confirmed this server as leader has ended. This applies even if the server has since
-    /// been re-elected.
+    /// A quorum confirmed this server as leader, but that Raft term has since ended. The renewal fails even if the
+    /// server was re-elected in a later term.
     Deposed,
 }
 
@@ -259,7 +259,7 @@ mod tests {
         let now = start + TTL;
         assert_eq!(lessor.scan(leadership(3), &state, now, STALL_THRESHOLD), [lease]);
         assert_eq!(lessor.begin_expiry(leadership(3), &[lease], now), [lease]);
-        // A renewal that was confirmed in the earlier term also fails while the lease is being expired.
+        // A renewal from the earlier Raft term must also fail while the lease is being expired.
         assert_eq!(lessor.renew(lease, leadership(1), &state, now), Err(NotRenewed::Deposed));
         assert_eq!(lessor.renew(lease, leadership(3), &state, now), Err(NotRenewed::Expiring));
     }

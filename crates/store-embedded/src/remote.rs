@@ -29,8 +29,8 @@ const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// If a caller cancels a request after waiting this long, the server is assumed to hang and is tried last.
 const HANG_THRESHOLD: Duration = Duration::from_millis(250);
-/// How long a server's rejection of this client is still reported. It must outlast one pass through the server list,
-/// which takes a few seconds if some servers do not respond.
+/// How long this client keeps reporting that a server rejected it. This must be longer than it takes to try every
+/// server, which is a few seconds if some servers do not respond.
 const MAX_REJECTION_AGE: Duration = Duration::from_secs(15);
 /// Number of batches that the client buffers per watch. Further batches queue at the server, up to its own limit.
 const WATCH_QUEUE_CAPACITY: usize = 16;
@@ -170,7 +170,8 @@ impl Inner {
         self.servers().demote(addr);
     }
 
-    /// Returns the rejection only if it is recent and no server of this cluster has responded since.
+    /// Returns the text of a server's rejection of this client, unless the rejection is stale. It is stale if it is too
+    /// old, or if a server of this cluster has responded since.
     fn if_current(&self, rejection: Option<(Instant, String)>) -> Option<String> {
         let max_age = self.servers().silent_for().min(MAX_REJECTION_AGE);
         rejection.filter(|(at, _)| at.elapsed() < max_age).map(|(_, text)| text)
@@ -379,7 +380,8 @@ impl Remote {
         self.0.dialer.runtime.spawn(async move {
             let reader = batches.clone();
             read_watch(stream, batches).await;
-            // The reader did not close the watch, so either the server is down or it dropped this reader as too slow.
+            // The caller did not drop the watch, so either the server is down or it closed the watch because this
+            // client was too slow.
             if let Some(inner) = inner.upgrade().filter(|_| !reader.is_closed()) {
                 inner.demote(&addr);
             }

@@ -17,8 +17,8 @@ pub const MAX_TXN_GUARDS: usize = 256;
 /// Maximum bytes of keys and values in one commit. This is below etcd's default request limit.
 pub const MAX_TXN_BYTES: usize = 1024 * 1024;
 
-/// A precondition of a transaction. It is plain data, so engines, simulators and log lines all use the same value. It
-/// is evaluated against the state before the transaction's own operations.
+/// A precondition of a transaction. It is evaluated against the state before the transaction's own operations. It is
+/// plain data, so that store engines and simulators can evaluate it and it can be logged.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Guard {
     /// The key does not exist.
@@ -27,8 +27,7 @@ pub enum Guard {
     Unchanged(Key, Revision),
     /// The key exists and was created at this revision, regardless of later writes.
     CreatedAt(Key, Revision),
-    /// The key does not exist, or was created at a different revision. In other words, if the key was created at this
-    /// revision, it has been deleted since.
+    /// The key does not exist, or was created at a different revision. This is the opposite of `CreatedAt`.
     NotCreatedAt(Key, Revision),
 }
 

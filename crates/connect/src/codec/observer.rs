@@ -4,8 +4,8 @@ use tenure_core::flow::symptom::{MAX_GREETING_RECORDS, Symptom, SymptomKind};
 
 /// Maximum number of bytes quoted from a message.
 const MAX_SAMPLE_BYTES: usize = 300;
-/// If a connection closes after this many messages or fewer, its last message is usually an error, even if the message
-/// looks like a record.
+/// Maximum number of messages that count as a connection's greeting. If the connection closes during the greeting, its
+/// last message is usually an error, even if that message looks like a record.
 const MAX_GREETING_MESSAGES: u8 = MAX_GREETING_RECORDS as u8;
 
 #[derive(Debug, Default)]
@@ -23,8 +23,8 @@ impl Observer {
         (self.last_message, self.messages) = (Vec::new(), 0);
     }
 
-    /// Records that a message was read. `has_position` is true if it contained a record with a position, in which case
-    /// it is not an error message.
+    /// Notes that a message was read. `has_position` is true if the message contained a record with a position. Such a
+    /// message is never treated as an error message.
     pub(super) fn message(&mut self, bytes: &[u8], has_position: bool, is_good: bool) {
         self.messages = (self.messages + 1).min(MAX_GREETING_MESSAGES + 1);
         let may_be_error = !has_position && (!is_good || self.is_in_greeting());
@@ -61,8 +61,8 @@ impl Observer {
                     symptom.sample = sample(bytes);
                 }
             }
-            // Keep the current symptom if it is more informative than the new one. Otherwise heartbeat messages would
-            // hide a problem with the rows or filtered records that arrive between the heartbeats.
+            // Keep the problem that is already recorded if it is more informative than the new one. Otherwise the
+            // feed's heartbeat messages would overwrite a problem with the actual records.
             Some(symptom) if !is_about_rows(kind) && (is_about_rows(symptom.kind) || kind == SymptomKind::NoArray) => {}
             _ => {
                 let follows_good_records = self.has_good_records;

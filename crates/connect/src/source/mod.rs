@@ -80,7 +80,7 @@ pub trait Source: Send {
 /// How an HTTP response ended.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Ending {
-    /// The response was complete, so the next request can be made without restarting the flow.
+    /// True if the response was complete. The next request can then be made without restarting the flow.
     pub is_complete: bool,
     /// The server reported that nothing has changed since the previous response (304).
     pub is_unchanged: bool,
@@ -99,7 +99,7 @@ pub struct Chunk<'a> {
     pub end: End,
 }
 
-/// Describes what ends with a chunk: a record, the feed, or nothing.
+/// Indicates whether a chunk is the end of a record, the end of the feed, or neither.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum End {
     /// The chunk ends at an arbitrary point, and more data may follow.

@@ -86,7 +86,8 @@ impl Upstreams {
             return Arc::clone(upstream);
         }
         if known.len() == known.capacity() {
-            // Drop unused entries before the map grows, because addresses come and go with their containers.
+            // Drop unused entries before the map grows. Upstreams that run in containers change addresses, so old
+            // entries would otherwise accumulate.
             known.retain(|_, upstream| {
                 Arc::strong_count(upstream) > 1 || !upstream.pace().is_forgettable(upstream.now())
             });
@@ -180,9 +181,9 @@ impl ConnectionAttempt {
         self.upstream.pace().refused_one(self.upstream.now(), flow, wait);
     }
 
-    /// Records that the upstream closed the connection because of something that the client did. If this happens soon
-    /// after connecting, it usually means that the client opened too many connections. That holds even if the upstream
-    /// sent a message first.
+    /// Records that the upstream closed the connection because of something that the client did. Soon after connecting,
+    /// this usually means that the client opened too many connections, even if the upstream sent a message before
+    /// closing.
     pub(super) fn was_rejected(&self) {
         self.upstream.pace().closed(Some(self.opened), self.upstream.now());
     }

@@ -1,7 +1,8 @@
 //! Downtimes. An operator sets a downtime to take a service out of rotation.
 //!
-//! Unlike an advertisement, a downtime is not resent periodically. If it is ended early, directors remember that until
-//! the original end time. Otherwise a director that was offline in the meantime would reinstate the downtime.
+//! Unlike an advertisement, a downtime is not resent periodically. If a downtime is cancelled, directors remember the
+//! cancellation until the original end time. Otherwise a director that was offline during the cancellation would
+//! reinstate the downtime.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -13,18 +14,17 @@ use crate::{id::ServiceName, moment::Moment};
 /// Maximum length of a downtime: one year.
 pub const MAX_DOWNTIME_PERIOD: Duration = Duration::from_secs(8760 * 3600);
 
-/// A downtime in the form in which it is sent or stored. Its durations are counted from the moment of sending or
-/// storing.
+/// The serialised form of a downtime. Its durations are relative to the time at which it was sent or stored.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Downtime {
     /// The service that is in downtime.
     pub service: ServiceName,
-    /// A sequence number, and the ID of the director that assigned it. If two downtimes for one service conflict, the
-    /// one with the higher rank wins.
+    /// The downtime's priority: a sequence number, followed by the ID of the director that chose the number. If two
+    /// downtimes for one service conflict, the higher rank wins.
     pub rank: (u64, u64),
     /// Time until the downtime ends, in milliseconds.
     pub left_ms: u64,
-    /// Time until the downtime is forgotten, in milliseconds.
+    /// Time until directors discard their record of the downtime, in milliseconds.
     pub kept_ms: u64,
     /// The reason that the operator gave.
     pub reason: String,
@@ -82,8 +82,8 @@ impl Downtimes {
         self.held.get(service).filter(|held| now < held.ends).map(|held| (held.ends.since(now), &*held.reason))
     }
 
-    /// Whether to keep an ad that was last received at `last_seen`. An ad is kept throughout a downtime, so that
-    /// clients can be told about the downtime.
+    /// Returns whether to keep an advertisement that was last received at `last_seen`. An advertisement is kept
+    /// throughout its service's downtime, so that clients can be told about the downtime.
     pub(super) fn keeps(&self, now: Moment, service: &ServiceName, last_seen: Moment) -> bool {
         now.since(last_seen) < RETENTION_PERIOD || self.of(now, service).is_some()
     }

@@ -1,5 +1,5 @@
-//! Manages the fitness checks of one node. It chooses which checks to run in each round, and decides from their results
-//! whether the node is at fault.
+//! Manages the fitness checks of one node. It chooses which checks to run next, and decides from their results whether
+//! the node is at fault.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,9 +15,9 @@ use crate::{
     placement::input::Labels,
 };
 
-/// Number of consecutive failed checks after which this node is considered at fault. A failure only counts if a witness
-/// (another node that repeats the check) reached a later stage. One failure is not enough, because it could come from
-/// the last moments of an outage that affected all nodes.
+/// Number of consecutive failed checks after which this node is considered at fault. A failure only counts if another
+/// node repeated the check and got further. One failure is not enough, because it could come from the last moments of
+/// an outage that affected all nodes.
 const MIN_CONFIRMATIONS: u32 = 2;
 /// If a witness (another node that repeats the check) has not published a result within this time, the check is assumed
 /// to fail there too.
@@ -27,15 +27,15 @@ const WITNESS_TIMEOUT: Duration = Duration::from_secs(20);
 const SHARED_FAILURE_RECHECK_DELAY: Duration = Duration::from_secs(20);
 /// Delay before a check is repeated if it passed even though flows are failing.
 const PASSED_RECHECK_DELAY: Duration = Duration::from_secs(3);
-/// Maximum number of checks that a node runs at one time as a witness for other nodes.
+/// Maximum number of fitness checks that a node repeats for other nodes at one time.
 const MAX_TESTIMONIES: usize = 4 * MAX_FAILURES;
 
 /// The subject of a check: a flow, and what that flow needs from its node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Subject {
-    /// The flow whose document is used.
+    /// The flow whose document is used for the check.
     pub flow: FlowId,
-    /// The expected hash of what the flow needs from its node.
+    /// The hash of what the flow needed from its node when the check was requested.
     pub needs: Needs,
 }
 
@@ -60,7 +60,7 @@ pub struct Inspector {
     testimonies: BTreeMap<Needs, CheckStage>,
 }
 
-/// A check that this node runs for itself, rather than as a witness.
+/// A fitness check that this node runs for one of its own flows, not at another node's request.
 #[derive(Debug)]
 struct Case {
     flow: FlowId,
@@ -69,7 +69,8 @@ struct Case {
     error: Option<Reason>,
     since: Moment,
     witnesses: Vec<NodeName>,
-    /// Whether a witness had reached a later stage of the check than this node when the current round of checks began.
+    /// True if another node repeated this check and got further than this node did. The value is updated when a round
+    /// of checks begins.
     is_contradicted: bool,
     confirmations: u32,
     is_from_start: bool,
@@ -107,8 +108,8 @@ impl Inspector {
         self.cases.entry(needs).and_modify(|case| case.flow = flow);
     }
 
-    /// Begins a round of checks and returns the checks to run: this node's own, and those that other nodes have
-    /// requested.
+    /// Returns the fitness checks to run now: this node's own, and those that other nodes have requested. Call
+    /// [`Inspector::end_round`] with their results.
     pub fn begin_round(&mut self, cluster: &ClusterState) -> Vec<Subject> {
         for (needs, case) in &mut self.cases {
             case.is_contradicted = case.is_contradicted_by(*needs, cluster);
@@ -145,7 +146,7 @@ impl Inspector {
         self.testimonies.retain(|needs, _| requested.contains(needs));
     }
 
-    /// Returns the report that the node publishes in its record.
+    /// Returns the results of this node's fitness checks, for the node to publish in its store entry.
     pub fn report(&self) -> SelfCheck {
         let failure = |(needs, case): (&Needs, &Case)| {
             Some(Failure {
@@ -165,7 +166,7 @@ impl Inspector {
         }
     }
 
-    /// Returns the checks that other nodes have asked this node to repeat as a witness.
+    /// Returns the fitness checks that other nodes have asked this node to repeat.
     fn requests<'c>(&self, cluster: &'c ClusterState) -> BTreeMap<Needs, &'c FlowId> {
         let failures = cluster.nodes.values().flat_map(|node| &node.value.self_check).flat_map(|it| &it.failures);
         let requested = failures.filter(|failure| failure.witnesses.contains(&self.me));
@@ -185,8 +186,8 @@ impl Case {
         if self.error.as_ref().is_none_or(|before| CheckStage::of(before) != CheckStage::of(&error)) {
             (self.error, self.since, self.confirmations, self.is_contradicted) = (Some(error), now, 0, false);
         }
-        // Once this node is known to be at fault, stop consulting the witnesses. Otherwise a rolling deployment that
-        // replaced the witnesses would clear the fault.
+        // Once this node is known to be at fault, stop comparing its result with those of other nodes. Otherwise a
+        // rolling deployment that replaced those nodes would clear the fault.
         if self.is_own_fault() {
             return true;
         }
@@ -200,8 +201,8 @@ impl Case {
             return true;
         }
         self.witnesses = witnesses(cluster, me, &self.require);
-        // Witnesses cannot respond until the failure appears in this node's store record, so keep restarting their
-        // timeout until then. At startup, publishing the record can take a long time.
+        // Other nodes cannot repeat the check until this node has published the failure in the store. Until then, keep
+        // restarting the timeout for their results. At startup, publishing can take a long time.
         let published = cluster.nodes.get(me).and_then(|node| node.value.self_check.as_ref());
         if !published.is_some_and(|it| it.failures.iter().any(|failure| failure.needs == needs)) {
             self.since = now;
@@ -223,9 +224,9 @@ impl Case {
     }
 }
 
-/// Chooses the witnesses that will repeat a check, from among the nodes that could run the flow. It takes the two
-/// oldest nodes and the newest, so that a rolling deployment is represented by both old and new nodes. Fit nodes are
-/// preferred.
+/// Chooses the witnesses, which are the other nodes that will repeat a check. Only nodes that could run the flow
+/// qualify, and fit nodes are preferred. The two oldest nodes and the newest node are chosen, so that both old and new
+/// nodes take part during a rolling deployment.
 fn witnesses(cluster: &ClusterState, me: &NodeName, require: &Labels) -> Vec<NodeName> {
     let mut able: Vec<_> = (cluster.nodes.iter())
         .filter(|(name, node)| *name != me && node.value.can_witness() && node.value.has_labels(require))

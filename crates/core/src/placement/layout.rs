@@ -16,22 +16,24 @@ pub(crate) struct Layout<'v> {
     load: Vec<u64>,
     /// The node of each flow.
     at: Vec<Option<u32>>,
-    /// For each class, the nodes that accept new flows and are not full, lightest first. A class is the set of nodes
-    /// that meet a flow's requirements. Different requirements share a class if the same nodes meet them.
+    /// For each class, the nodes that accept new flows and are not full, least loaded first. A class is the set of
+    /// nodes that meet a flow's requirements. Different requirements share a class if the same nodes meet them.
     lightest: Vec<BTreeSet<(u64, u32)>>,
-    /// For each class, all of its nodes in ascending order.
+    /// For each class, all of its nodes in ascending order. A class is the set of nodes that meet a flow's
+    /// requirements.
     nodes: Vec<Vec<u32>>,
-    /// For each node, the classes that it belongs to.
+    /// For each node, the classes that it belongs to. A class is the set of nodes that meet a flow's requirements.
     member: Vec<Vec<u32>>,
-    /// For each requirement, its class.
+    /// Maps each set of placement requirements to its class, which is the set of nodes that meet those requirements.
     class: Vec<u32>,
-    /// For each flow, its spread group: the flows with the same spread value and the same class.
+    /// The spread group of each flow. Flows share a group if they have the same value for their `placement.spread`
+    /// label and the same eligible nodes.
     group: Vec<Option<u32>>,
     /// The number of flows for each pair of spread group and node.
     group_size: HashMap<(u32, u32), u32>,
-    /// For each spread group, the value of `era` and a lower bound on how many of the group's flows any available node
-    /// holds. A search for the best node can stop as soon as it finds a node at this bound. A complete search raises
-    /// the bound. The bound is only valid until `era` changes.
+    /// A cached lower bound for each spread group, as `(era, count)`. Every available node holds at least `count` of
+    /// the group's flows. A search for the best node can therefore stop at the first node with that count. A search
+    /// that visits all nodes raises the bound. The bound is valid only until `era` changes.
     floor: Vec<(u64, u32)>,
     /// A counter that invalidates the bounds in `floor`. It is incremented whenever a flow leaves a node that has a
     /// capacity limit, because that node may become available again.
@@ -95,7 +97,7 @@ impl<'v> Layout<'v> {
         self.at[flow as usize]
     }
 
-    /// Returns true if the flow is still in the location that it has in the input.
+    /// Returns true if the flow's placement is still the same as in the planner's input.
     pub(crate) fn is_unmoved(&self, flow: u32) -> bool {
         let before = match self.flow(flow).location {
             Location::Nowhere(_) => None,
@@ -116,13 +118,14 @@ impl<'v> Layout<'v> {
         self.class[self.flow(flow).require as usize]
     }
 
-    /// Returns all nodes of a class that accept new flows, including nodes that are full.
+    /// Returns the nodes that are in the class and accept new flows, including full nodes. A class is the set of nodes
+    /// that meet a flow's requirements.
     pub(crate) fn nodes_of(&self, class: u32) -> &[u32] {
         &self.nodes[class as usize]
     }
 
-    /// Returns the nodes of a class that accept new flows and are not full, lightest first. Class 0 is for flows
-    /// without requirements.
+    /// Returns the nodes of a class that can take more flows, least loaded first. A class is the set of nodes that meet
+    /// a flow's requirements. Class 0 is for flows without requirements.
     pub(crate) fn lightest(&self, class: u32) -> impl Iterator<Item = (u64, u32)> + '_ {
         self.lightest[class as usize].iter().copied()
     }
@@ -131,7 +134,7 @@ impl<'v> Layout<'v> {
         self.group[flow as usize]
     }
 
-    /// Returns the number of the spread group's flows on this node.
+    /// Returns how many flows of the spread group are on this node.
     pub(crate) fn group_size(&self, group: u32, node: u32) -> u32 {
         self.group_size.get(&(group, node)).copied().unwrap_or(0)
     }
@@ -168,11 +171,11 @@ impl<'v> Layout<'v> {
                 best = Some(score);
             }
             if score.group <= floor {
-                return best; // No node has fewer flows of this group, and the remaining nodes are heavier.
+                return best; // This is the best node. No node has fewer flows of this spread group, and the remaining nodes have a higher load.
             }
         }
-        // All nodes were searched, so the best node's count is the group's new lower bound. This does not hold if any
-        // node was skipped for lack of capacity.
+        // The search covered all nodes, so no node has fewer of this group's flows than the best node. Cache that count
+        // as a lower bound, unless a node was skipped for lack of capacity.
         if let (Some(group), Some(best), false) = (group, best, full) {
             self.floor[group as usize] = (self.era, best.group);
         }

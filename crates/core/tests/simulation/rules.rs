@@ -26,7 +26,7 @@ pub(crate) struct Pipeline {
 #[derive(Default, Debug)]
 pub(crate) struct Rules {
     pub(crate) pipelines: BTreeMap<FlowId, Pipeline>,
-    /// The latest token that each flow has used for a start or a fence update.
+    /// The latest fencing token with which each flow was started or its fence was raised.
     used: BTreeMap<FlowId, Token>,
     /// The session that the node believes it has, and the time until which that session is valid.
     pub(crate) session: Option<(SessionId, Moment)>,
@@ -47,8 +47,8 @@ impl Rules {
         self.now = now;
     }
 
-    /// invariant: live_starts. A flow only starts while the node's session is live, and only if its inbox order was
-    /// issued for that session.
+    /// invariant: live_starts. A flow only starts while the node's session is live, and only if the coordinator
+    /// assigned the flow to that session.
     ///
     /// invariant: one_pipeline. A flow only starts after its previous pipeline has exited.
     pub(crate) fn starts(&mut self, now: Moment, flow: &FlowId, token: Token, order: &std::sync::Arc<InboxOrder>) {
@@ -78,16 +78,16 @@ impl Rules {
         pipeline.halt_by = Some(pipeline.halt_by.map_or(by, |former| former.min(by)));
     }
 
-    /// invariant: quiet_hands. The node never raises the fence of a flow, hands it over or releases it while its
-    /// pipeline is still running.
+    /// invariant: quiet_hands. While a flow's pipeline is still running, the node never raises the flow's fence, hands
+    /// the flow over or releases the flow.
     pub(crate) fn lets_go(&mut self, flow: &FlowId) {
         let former = self.pipelines.remove(flow);
         assert!(former.is_none_or(|former| self.may_be_given_up(&former)), "{flow} is released while it is running");
     }
 
-    /// Returns true if the node may stop waiting for the pipeline to exit. The pipeline must be at least
-    /// `STUCK_TIMEOUT` past its deadline to stop, and its flow must not be strict, so that the sink's fence blocks any
-    /// late writes.
+    /// Returns true if the node may stop waiting for the pipeline to exit. The pipeline must have missed its stop
+    /// deadline by at least `STUCK_TIMEOUT`. The flow must also be fenced rather than strict, so that the sink blocks
+    /// any late writes.
     fn may_be_given_up(&self, pipeline: &Pipeline) -> bool {
         let stuck = pipeline.halt_by.is_some_and(|by| by.after(STUCK_TIMEOUT) <= self.now);
         stuck && !is_strict(&pipeline.order)
@@ -100,7 +100,7 @@ impl Rules {
         assert!(still.is_empty(), "these still run: {still:?}");
     }
 
-    /// invariant: no_needless_end. The process only aborts for a strict flow that failed to stop in time while the
+    /// invariant: no_needless_end. The process aborts only if a strict flow missed its deadline to stop and the node's
     /// session is not live.
     pub(crate) fn aborts(&self, now: Moment, flow: &FlowId) {
         let pipeline = self.pipelines.get(flow).unwrap_or_else(|| panic!("{flow} does not run"));
@@ -109,15 +109,17 @@ impl Rules {
         assert!(pipeline.halt_by.is_some_and(|by| by < now), "{flow} still has time: {pipeline:?}");
     }
 
-    /// Resets the state after the process has exited, along with all of its pipelines.
+    /// Resets the state after the node's process has exited. The pipelines are cleared too, because they exit with the
+    /// process.
     pub(crate) fn starts_over(&mut self) {
         *self = Rules { used: std::mem::take(&mut self.used), ..Rules::default() };
     }
 
     /// Checks the invariant that must hold after each step.
     ///
-    /// invariant: self_fencing. Once a node knows that its session is unconfirmed, it orders its strict flows to stop
-    /// within `stop_budget`. Once the session is lost, it orders all flows to stop within that time.
+    /// invariant: self_fencing. Once a node knows that its session is unconfirmed, it must tell its strict flows to
+    /// stop. Once the session is lost, it must tell all flows to stop. In both cases, the deadline for stopping is at
+    /// most `stop_budget` later.
     pub(crate) fn hold(&self) {
         let budget = Timing::default().stop_budget;
         for (flow, pipeline) in &self.pipelines {

@@ -140,8 +140,10 @@ pub(crate) fn seal_meta<T: Serialize>(key: &'static str, value: &T) -> Vec<u8> {
 }
 
 impl Disk {
-    /// Opens the log, reads all of it and verifies every record. `has_identity` is `false` while the directory has no
-    /// identity file, in which case the log cannot contain anything that was acknowledged.
+    /// Opens the log, reads all of it and verifies every record.
+    ///
+    /// `has_identity` says whether the data directory has an identity file. Until that file exists, the log cannot
+    /// contain any acknowledged write.
     pub(crate) fn open(path: &Path, backend: &LogBackend, has_identity: bool) -> Result<(Disk, Loaded), EngineError> {
         let delay = backend.delay.clone();
         let io_error = |e| EngineError::io(path.display(), e);
@@ -186,8 +188,8 @@ impl Disk {
         self.try_write([LogOp::Meta(STAMP, &record)]).map_err(|e| classify_error(&self.path, e))
     }
 
-    /// Atomically and durably clears the log and writes a new [`Stamp`]. If `after` is given, its vote is stored and
-    /// the log continues after its log ID.
+    /// Atomically and durably clears the log and writes a new [`Stamp`]. `after` optionally gives a Raft vote to store,
+    /// and the log ID after which the new log starts.
     pub(crate) fn reset(&self, stamp: &Stamp, after: Option<(&Vote, &LogId)>) -> Result<(), EngineError> {
         let mut records = vec![(STAMP, seal_meta(STAMP, stamp))];
         if let Some((vote, last)) = after {
@@ -199,7 +201,8 @@ impl Disk {
         self.try_write(changes).map_err(|e| classify_error(&self.path, e))
     }
 
-    /// Writes the changes in one durable transaction. After an error, nothing more may be acknowledged.
+    /// Writes the changes in one durable transaction. After an error, the caller must not acknowledge any further
+    /// writes.
     pub(crate) fn write<'a>(&self, changes: impl IntoIterator<Item = LogOp<'a>>) -> Result<(), String> {
         self.try_write(changes).map_err(|e| e.to_string())
     }
@@ -254,7 +257,8 @@ impl Disk {
             loaded.entries.push((entry, bytes.len()));
             expected += 1;
         }
-        // One entry without a vote is valid, because a new cluster writes its first entry before any election.
+        // A log with one entry and no Raft vote is valid, because a new cluster writes its first entry before any
+        // election.
         if loaded.vote.is_none() && expected > 1 {
             return Err("the log has entries but no vote".to_owned());
         }

@@ -76,7 +76,8 @@ async fn what_is_too_large_for_a_row_happens_at_once_and_outlives_a_snapshot() {
 async fn a_newcomer_goes_on_from_a_snapshot_in_the_same_cluster() {
     let table = SharedTable::default();
     let one = Journal::open(Arc::new(table.clone()), asleep("one")).await.expect("a store");
-    // Together with the bootstrap entry this makes 60 entries, so no entry follows the last snapshot.
+    // With the bootstrap entry, the log has 60 entries. That is a multiple of the snapshot interval, so the last
+    // snapshot covers the entire log.
     for n in 0..59 {
         put(&one, &format!("k{n}"), &[n]).await;
         tokio::task::yield_now().await;

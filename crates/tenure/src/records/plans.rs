@@ -85,8 +85,8 @@ fn put(txn: Txn, write: &Write) -> Txn {
                 None => txn,
             }
         }
-        // The stop record is kept, like the assignment. A request that is waiting for the removal reads it to find out
-        // whether the stop was forced.
+        // Keep the flow's stop record and assignment. An API request that is waiting for the deletion reads the stop
+        // record to find out whether the stop was forced.
         RecordChange::Forget => txn.delete(keys::flow(id)).delete(keys::checkpoint(id)),
     }
 }

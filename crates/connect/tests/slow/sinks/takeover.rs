@@ -129,7 +129,8 @@ async fn a_strict_write_is_cut_off_when_its_permit_ends_and_never_lands() {
     let Written::Failed(reason) = write(&sink, &g, 1, rows(0..1)).await else { panic!() };
     assert_eq!(reason.code, Code::LeaseDoubtful);
     assert!(start.elapsed() < Duration::from_secs(1), "{:?}", start.elapsed());
-    // The statement also timed out on the server, so none of our backends is still waiting for the fence row.
+    // The statement also timed out in PostgreSQL, so none of this sink's connections is still waiting to lock the fence
+    // row.
     eventually("the server to give up", || {
         db.sql(
             "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'tenure/a/1' AND wait_event_type = 'Lock'",

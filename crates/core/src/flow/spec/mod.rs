@@ -34,9 +34,10 @@ pub use values::{Value, Values};
 pub const MAX_DOCUMENT_BYTES: usize = 256 * 1024;
 /// Default for a codec's `max_line`, in bytes.
 pub const DEFAULT_MAX_LINE_BYTES: u32 = 1024 * 1024;
-/// Maximum size of a message that contains several records, in bytes, unless the flow's `max_line` is higher.
+/// Maximum bytes in a message that contains several records. If the flow's `max_line` is higher, `max_line` is the
+/// limit instead.
 pub const DEFAULT_MAX_MESSAGE_BYTES: u32 = 16 * 1024 * 1024;
-/// Minimum for `supervision.freshness`. Holders check it about once a second.
+/// Minimum value of `supervision.freshness`. A holder checks the freshness of its flows only about once a second.
 pub const MIN_FRESHNESS_THRESHOLD: Duration = Duration::from_secs(1);
 /// Minimum for the `every` of a keepalive or of an HTTP poll.
 pub const MIN_REPEAT_INTERVAL: Duration = Duration::from_secs(1);
@@ -63,10 +64,10 @@ pub struct Document {
     /// `placement.spread`. Default: none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
-    /// Named values that can be used as `{name}` in a source's `url`, `headers` and outgoing messages, and as `{ param:
-    /// NAME }` in a sink's columns. A value is a string, `{ text: TEXT }` for text that must be escaped or
-    /// percent-encoded, or a secret: `{ env: NAME }` and `{ file: PATH }` are read on the node that runs the flow, and
-    /// `{ value: SECRET }` is stored sealed (encrypted). Default: none.
+    /// Named values. Use one as `{name}` in a source's `url`, `headers` and outgoing messages, or as `{ param: NAME }`
+    /// in a sink's columns. A value is a string, `{ text: TEXT }` or a secret. Use `{ text: TEXT }` for text that must
+    /// be escaped or percent-encoded. The secrets `{ env: NAME }` and `{ file: PATH }` are read on the node that runs
+    /// the flow. The secret `{ value: SECRET }` is stored sealed (encrypted). Default: none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub params: BTreeMap<String, Text>,
     /// The source that the feed is read from.
@@ -154,8 +155,8 @@ impl Document {
     }
 
     /// Returns the idle timeout after which the connection is reopened, if there is one. A streaming flow without
-    /// positions has no default timeout, because each reconnect would store any records that the feed sends again. For
-    /// a polled source, the default is at least a minute.
+    /// positions has no default timeout, because it would store duplicates if the feed sent records again after a
+    /// reconnect. For a polled source, the default is at least a minute.
     pub fn reconnects_after(&self) -> Option<Duration> {
         let Supervision { freshness, reconnect, .. } = self.supervision;
         let usual = || self.codec.position().and(freshness).map(|span| (span.0 * 4).max(Duration::from_secs(60)));

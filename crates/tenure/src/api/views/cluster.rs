@@ -121,8 +121,8 @@ pub struct MoveView {
     pub to: Option<String>,
     /// A human-readable explanation of the move.
     pub why: String,
-    /// True if the move must wait for other flows to leave the target node. If full nodes are waiting for each other,
-    /// the coordinator starts one of the moves anyway.
+    /// True if the move must wait for other flows to leave the target node. If moves between full nodes block each
+    /// other, the coordinator starts one of those moves anyway.
     pub waits_for_room: bool,
 }
 

@@ -79,8 +79,8 @@ impl Backups {
         self.import(ImportRequest { export: export.clone(), old_keys, check_only: false }, &[]).await
     }
 
-    /// Simulates the journal's recovery from an emptied table. Returns a server's copy of the records from before the
-    /// loss.
+    /// Simulates the journal's recovery after its database table was emptied. Returns the previous store entries, which
+    /// a running server would still have a copy of.
     async fn empty(&self) -> Arc<Snapshot> {
         let before = self.all().await;
         self.commit(before.entries.iter().fold(Txn::new(), |txn, it| txn.delete(it.key.clone()))).await.unwrap();
@@ -89,7 +89,7 @@ impl Backups {
     }
 }
 
-/// Creates a cluster with the secret `1`, one catalog and three flows.
+/// Creates a cluster with one catalog and three flows. Its wrapping key is the byte `1` repeated.
 async fn source() -> Backups {
     let source = cluster("old", 900, 1).await;
     let template = json!({ "catalog": "c", "from": { "file": { "path": "/rows.json" } }, "flow": document("c.${id}") });
@@ -214,7 +214,7 @@ async fn an_emptied_store_is_written_back_and_counted_once() {
     let lagging = Arc::new(cluster.all().await);
     cluster.put(suspended("latest")).await;
     let before = cluster.empty().await;
-    // The first server has an older copy than the others, and exits after recording the loss.
+    // The first server has an older copy of the store than the others. It records that data was lost, and then exits.
     let plan = records::losses::plan(&lagging, &cluster.all().await).unwrap();
     cluster.commit(plan.txn.unwrap()).await.unwrap();
     assert_eq!(cluster.loss().await, Some(Loss { flows: 3, catalogs: 1, is_restored: false }));
@@ -253,8 +253,8 @@ async fn a_partial_loss_is_only_reported() {
     before.entries.retain(|it| &*it.key != "flow/removed");
     cluster.put(flow("stopped")).await;
     cluster.commit(Txn::new().delete(keys::flow(&FlowId::new("new").unwrap()))).await.unwrap();
-    // Two things must not count as a loss: a record that recovery has rewritten, and a flow that was applied after the
-    // loss.
+    // Two changes must not count as lost data: a store entry that recovery has rewritten, and a flow that was applied
+    // after the data was lost.
     cluster.put(Flow { requested_node: None, ..cluster.flow("c.2").await }).await;
     cluster.put(flow("later")).await;
     for _server in 0..2 {

@@ -1,4 +1,5 @@
-//! Neither the control plane nor the receivers notice a rolling restart.
+//! Tests that a rolling restart fails no request from the control plane, and that no delivered row is lost or
+//! duplicated.
 
 use std::{cell::Cell, time::Duration};
 
