@@ -14,11 +14,12 @@ use crate::{
     id::NodeName,
 };
 
-/// The additions to flow documents since the first release (0.1.0), each with the release that introduced it. A new
-/// field, or a new value of an existing field, needs only a line here.
+/// The additions to flow documents since the first release (0.1.0), each with the release that introduced it. To
+/// register a new field or a new value of an existing field, add one line here.
 ///
-/// An entry is the path of keys in the document's JSON form, where `*` matches any key. If only a value is new, the
-/// path ends with that value: `[]` for a list, or `~` followed by a substring of a string.
+/// Each entry is a path of keys in the document's JSON form. `*` matches any key. If the field is old and only a value
+/// is new, the last part of the path describes the value. `[]` matches a list, and `~TEXT` matches a string that
+/// contains `TEXT`.
 pub const LATER: &[(&str, Release)] = &[
     ("codec.ndjson.each", Release(0, 2, 0)),
     ("codec.ndjson.position.session", Release(0, 2, 0)),
@@ -101,11 +102,11 @@ impl Release {
 /// A part of a document that some nodes cannot read.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Unread {
-    /// The path of that part, such as `sink.sqlite.on_conflict`.
+    /// The path of the unreadable part of the document, such as `sink.sqlite.on_conflict`.
     pub place: &'static str,
-    /// The first release that can read it.
+    /// The first release that can read this part of the document.
     pub since: Release,
-    /// The nodes that cannot read it, each with the version in its record. Never empty.
+    /// The nodes that cannot read this part of the document, each with its Tenure version. Never empty.
     pub nodes: Vec<(NodeName, String)>,
 }
 
@@ -157,14 +158,14 @@ fn unread_since<'n>(
     (!nodes.is_empty()).then_some(Unread { place, since, nodes })
 }
 
-/// Returns the oldest release that can read the entire document. Returns `Release::default()` if the release `known`
-/// can already read it.
+/// Returns the oldest release that can read the entire document. As a shortcut, returns `Release::default()` if the
+/// document uses nothing newer than the release `known`.
 pub fn needed(document: &Document, known: Release) -> Release {
     used(document, known).into_iter().map(|(_, since)| since).max().unwrap_or_default()
 }
 
-/// Returns the features that the document uses and that were added after the release `known`. The document is not
-/// inspected if nothing was added since then.
+/// Returns the document's features that are newer than the release `known`. Skips inspecting the document if no feature
+/// has been added since that release.
 fn used(document: &Document, known: Release) -> Vec<(&'static str, Release)> {
     let mut places: Vec<_> = LATER.iter().copied().filter(|(_, since)| *since > known).collect();
     if !places.is_empty() {

@@ -34,10 +34,11 @@ pub struct EngineConfig {
     /// Number of fresh servers, including this one, that must see each other before one of them bootstraps the cluster.
     /// All of them must use the same value, and `join` must list them all.
     pub expect: Option<usize>,
-    /// How long a `join` address must fail to respond before a cluster is bootstrapped without it. Default 10 minutes.
-    /// An address that rejects this server blocks the bootstrap however long it has done so.
+    /// How long a `join` address must be unresponsive before a cluster is bootstrapped without it. Default: 10 minutes.
+    /// The timeout does not apply to an address that rejects this server, which blocks the bootstrap indefinitely.
     pub bootstrap_timeout: Duration,
-    /// Hook that is called with the reason for the delay while startup is waiting to bootstrap or join a cluster.
+    /// Hook that is called while startup is waiting to bootstrap or join a cluster. It receives the reason for the
+    /// wait.
     pub waiting: WaitHook,
     /// If set, bootstraps a new cluster from the data directory. Used when the old cluster has permanently lost quorum.
     pub recovery: Option<ForcedRecovery>,
@@ -47,7 +48,8 @@ pub struct EngineConfig {
     pub transport: Arc<dyn Transport>,
     /// Hook that is called after an error that requires the process to exit.
     pub fatal: FatalHook,
-    /// Destination for incoming application frames. If unset, connections that carry such frames are closed.
+    /// The channel that receives application datagrams, which are one-way messages from other nodes. If unset,
+    /// connections that carry datagrams are closed.
     pub app: Option<AppInlet>,
     /// The file system that holds the data directory.
     pub filesystem: Arc<dyn Filesystem>,

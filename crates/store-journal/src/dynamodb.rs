@@ -24,8 +24,9 @@ const MAX_DELETE_BATCH_ROWS: usize = 25;
 /// A request is only retried if at least this much time remains. With less, it could take effect but time out before
 /// the response arrives.
 const MIN_RETRY_TIMEOUT: Duration = Duration::from_millis(100);
-/// Timeout for requests while opening the table, scaled with the RPC timeout. It is longer than for other requests
-/// because it includes finding credentials and making the first connection.
+/// Base timeout for requests while opening the table. It is scaled in proportion to the configured request timeout.
+/// Opening needs more time than other requests, because it includes finding credentials and making the first
+/// connection.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time to wait for a new table to become active. This normally takes a few seconds.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -38,8 +39,12 @@ const THROTTLED_BACKOFF: Duration = Duration::from_millis(200);
 /// Upper limit for the conflict and throttling backoffs, which double with each retry.
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 
-/// A DynamoDB journal table. The keys are `p` (the space) and `n` (the row number), and the other attributes are `t`
-/// (the tag) and `b` (the body).
+/// A journal table in DynamoDB. Each row has four attributes:
+///
+/// - `p`, the partition key: the [`Space`], which identifies the kind of row.
+/// - `n`, the sort key: the row number.
+/// - `t`: the tag, a random number that distinguishes rows from different writers.
+/// - `b`: the row's content.
 #[derive(Clone, Debug)]
 pub struct DynamoDbTable {
     dynamodb: DynamoDb,
@@ -82,9 +87,9 @@ impl DynamoDbTable {
         TimeoutScale::new(self.request_timeout).apply(OPEN_TIMEOUT)
     }
 
-    /// Checks whether the table is a DynamoDB global table. One with strong multi-region consistency is rejected,
-    /// because it does not support transactions. Any other causes a warning, because all servers must then use the same
-    /// region.
+    /// Checks whether the table is a DynamoDB global table. A global table with strong multi-region consistency is
+    /// rejected, because it does not support transactions. Any other global table causes a warning, because it is only
+    /// safe if all servers use the same region.
     fn check_replication(&self, description: &Value) -> Result<(), TableOpenError> {
         if description["MultiRegionConsistency"] == "STRONG" {
             return Err(self.unusable(
@@ -153,8 +158,8 @@ impl DynamoDbTable {
         }
     }
 
-    /// Queries one page of the rows whose number satisfies `comparison` with `at`. Also returns whether more rows may
-    /// follow.
+    /// Queries one page of rows, selected by comparing the row number with `at`. `comparison` is the operator to use.
+    /// Also returns whether more rows may follow.
     async fn query(
         &self,
         space: Space,

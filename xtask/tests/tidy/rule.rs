@@ -35,8 +35,8 @@ impl Rule {
         self
     }
 
-    /// Fails if the code, or a path that it imports, contains one of the words. Each word is paired with advice on what
-    /// to do instead.
+    /// Fails if the code or one of its import paths contains a forbidden word. `words` pairs each forbidden word with
+    /// advice on what to use instead.
     pub(crate) fn refuse(&self, words: &[(&str, &str)]) {
         assert!(!self.0.is_empty(), "the rule matches no file");
         let violations = self.violations(words);

@@ -14,16 +14,17 @@ use crate::record::{Cell, Rejected, Row};
 /// night if a feed sends a bad record every half second.
 pub const MAX_REJECTED_PER_FLOW: usize = 100_000;
 
-/// A flow's oldest rejected records are deleted each time it has rejected this many more.
+/// Number of records that a flow rejects between two cleanups. A cleanup deletes the flow's oldest rejected records.
 const RECORDS_PER_CLEANUP: u32 = 1_000;
 
-/// The number of records rejected per flow since its oldest ones were last deleted.
+/// For each flow, the number of records rejected since the last cleanup of its old rejected records.
 #[derive(Default)]
 pub(super) struct CleanupCounters(Mutex<HashMap<Box<str>, u32>>);
 
 impl CleanupCounters {
-    /// Counts one rejected record, and returns whether the flow's oldest rejected records should be deleted now.
-    /// Returns true periodically, and also for the first record, because the number already stored is unknown.
+    /// Counts one rejected record, and returns true if the flow's oldest rejected records should be deleted now. This
+    /// happens once every `RECORDS_PER_CLEANUP` records. It also happens for the flow's first record, because this
+    /// process does not know how many are already stored.
     pub(super) fn count_and_check(&self, flow: &str) -> bool {
         let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         match kept.get_mut(flow) {
@@ -36,13 +37,14 @@ impl CleanupCounters {
     }
 }
 
-/// Converts a row that the table rejected into a rejected record. Its content is the record itself if that is the only
-/// cell, and otherwise a JSON object of the cells.
+/// Converts a row that the table rejected into a rejected record. If the row's only cell is the entire feed record,
+/// that record is stored. Otherwise the cells are stored as a JSON object.
 pub(super) fn rejected_record(columns: &[Box<str>], row: Row<'_>, rejected: &RejectedRow) -> Rejected {
     Rejected::valid(rejected.error.clone(), readable(columns, row.iter()).as_bytes())
 }
 
-/// Formats a row as text: the record itself if that is the only cell, and otherwise a JSON object of the cells.
+/// Formats a row as text. If the row's only cell is the entire feed record, returns that record. Otherwise returns the
+/// cells as a JSON object.
 pub(super) fn readable<'a>(columns: &[Box<str>], row: impl ExactSizeIterator<Item = Cell<'a>>) -> String {
     let whole_record = columns.is_empty() || matches!(columns, [only] if only.as_ref() == "record");
     let alone = row.len() == 1;

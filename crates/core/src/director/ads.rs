@@ -14,10 +14,10 @@ pub struct AdRecord {
     /// The latest time at which any director is known to have received this ad from its service.
     pub last_seen: Moment,
     digest: u64,
-    /// The table's sequence number when the ad was last replaced.
+    /// The value of the advertisement table's update counter when this advertisement was last replaced.
     changed: u64,
-    /// The table's sequence number and this record's `last_seen`, as they were when the record last had an update for
-    /// other directors.
+    /// The values of the table's update counter and of `last_seen` when this advertisement was last marked for sending
+    /// to other directors.
     published: (u64, Moment),
 }
 
@@ -30,7 +30,7 @@ impl AdRecord {
 /// Why an advertisement is rejected.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum AdRejection {
-    /// The same process has already sent a newer ad, with this generation.
+    /// The same process has already sent a newer advertisement. Contains the generation number of the newer one.
     Older(u64),
     /// The service name is in use by another process, which has this URL.
     NameTaken(BaseUrl),
@@ -59,13 +59,14 @@ impl Ads {
                     ad.generation = ad.generation.saturating_add(u64::from(ad != held.ad));
                 }
             } else if ad.started <= held.ad.started {
-                // If both processes have withdrawn, the new ad is rejected too. Otherwise their ads would keep
-                // replacing each other.
+                // Also reject the new advertisement if both it and the stored one are withdrawals. Otherwise the two
+                // processes would keep replacing each other's advertisement.
                 if held.is_live(now) && (held.ad.offers() || !ad.offers()) {
                     return Err(AdRejection::NameTaken(held.ad.url.clone()));
                 }
-                // The stored ad has expired or was withdrawn, so let the new process replace it even though its start
-                // time is not later. A process with a wrong clock is therefore delayed by at most one `ttl`.
+                // The stored advertisement has expired or was withdrawn, so let the new process replace it regardless
+                // of start time. A new process whose clock is behind therefore waits at most one `ttl` to take over the
+                // service name.
                 ad.started = held.ad.started.saturating_add(1);
             }
             if ad != held.ad && (ad.started, ad.generation) <= (held.ad.started, held.ad.generation) {
@@ -76,8 +77,9 @@ impl Ads {
         Ok(())
     }
 
-    /// Merges an ad into the table. A newer ad replaces the stored one, the same ad refreshes it, and an older ad is
-    /// ignored. Returns false if only a digest was given and this director no longer has the ad.
+    /// Merges an advertisement into the table. A newer one replaces the stored one, an identical one refreshes it, and
+    /// an older one is ignored. Returns false if `ad` is `None` and the table has no advertisement for the service, so
+    /// that there is nothing to refresh.
     pub(super) fn merge(&mut self, name: ServiceName, digest: u64, last_seen: Moment, ad: Option<Ad>) -> bool {
         let held = self.records.get_mut(&name);
         match (ad.filter(|ad| held.as_ref().is_none_or(|held| *ad > held.ad)), held) {
@@ -85,8 +87,8 @@ impl Ads {
             (None, Some(held)) if held.digest == digest => {
                 held.last_seen = held.last_seen.max(last_seen);
                 // Send the new `last_seen` to other directors only when it has advanced by a sixth of the `ttl`. With a
-                // smaller threshold, directors would pass updates back and forth endlessly. With a larger one, a live
-                // service could expire on other directors.
+                // smaller threshold, directors would pass updates back and forth endlessly. With a larger threshold, a
+                // live service could expire on other directors.
                 if held.last_seen.since(held.published.1) >= held.ad.ttl.0 / 6 {
                     self.number += 1;
                     held.published = (self.number, held.last_seen);

@@ -168,7 +168,7 @@ impl StorageBackend for FakeDisk {
     }
 }
 
-/// Commits until a commit does not succeed. Returns the total number of successful commits, starting at `from`.
+/// Commits until a commit fails. Returns `from` plus the number of successful commits.
 async fn commit_until_failure(store: &Arc<dyn Store>, from: u64) -> u64 {
     let mut count = from;
     loop {
@@ -399,7 +399,7 @@ async fn a_log_whose_creation_a_crash_cut_short_is_begun_again() {
     let server = start(&config).await;
     put(&server.store(), "a", "1").await;
     server.shutdown().await;
-    // Once an identity file exists, the same empty file means that the log was lost.
+    // The server has now written its identity file, so a zero-filled log file means that the log was lost.
     fs::write(&log, vec![0; 8192]).expect("written");
     assert!(matches!(Embedded::start(config).await, Err(EngineError::Damaged { .. })));
 }

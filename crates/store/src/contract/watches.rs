@@ -20,7 +20,8 @@ pub async fn a_watch_without_a_start_begins_with_a_list(bench: &dyn Bench) {
     assert_eq!(follower.image(), read(bench, &["a/", "c/"]).await.entries);
 }
 
-/// A watch's listing is as current as a read: it includes every commit acknowledged before the watch was requested.
+/// A watch's initial listing is as up to date as a read. It includes every commit that was acknowledged before the
+/// watch was requested.
 pub async fn a_watch_list_holds_every_acknowledged_commit(bench: &dyn Bench) {
     for n in 0..16 {
         let at = done(bench.other_handle().commit(Txn::new().put("a", [n])).await);
@@ -111,8 +112,8 @@ pub async fn a_watch_from_forgotten_history_begins_with_a_list(bench: &dyn Bench
     assert!(matches!(received.as_slice(), [Change::Put(entry)] if entry.modified == at), "{received:?}");
 }
 
-/// A reader may be ahead of the store, for example after a restore from an older backup. It receives a full listing
-/// instead of waiting for the store to reach its revision.
+/// A watch may start from a revision that the store has not reached, for example after a restore from an older backup.
+/// The watch then receives a full listing instead of waiting for that revision.
 pub async fn a_watch_from_a_revision_that_never_was_begins_with_a_list(bench: &dyn Bench) {
     let at = put(bench, "a/1", "1").await;
     let mut follower = Follower::open(bench, &["a/"], Some(Revision(at.0 + 1_000))).await;

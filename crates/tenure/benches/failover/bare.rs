@@ -23,7 +23,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(1);
 /// Cuts the given number of connections, one per feed, and returns the longest time that any feed had no reader.
 pub(crate) async fn longest_gap(connections: usize) -> Duration {
     let server = FeedServer::start(&plan(connections)).expect("a feed server");
-    // Declared after the server, so that the readers are dropped, and thereby aborted, first.
+    // Declare the readers after the server, so that they are dropped before it. Dropping them aborts their tasks.
     let mut readers = JoinSet::new();
     for name in server.names() {
         readers.spawn(read(server.address(), format!("SUBSCRIBE {name} FROM now\n")));

@@ -30,14 +30,15 @@ pub struct NodeHealth {
 #[derive(Deserialize, IntoParams)]
 #[into_params(parameter_in = Query)]
 pub(super) struct ReadyQuery {
-    /// If true, a node that has been ready once fails the check only for a fault of its own, and not for an outage of
-    /// the store. Use this on platforms that have a single health check and replace any container that fails it.
+    /// If true, a store outage does not fail the check once the node has been ready. Only a fault in the node does. Use
+    /// this on platforms that have a single health check and replace any container that fails it.
     #[serde(default)]
     once: bool,
 }
 
 impl ReadyQuery {
-    /// Parses the query. It never fails, because health probes add parameters of their own.
+    /// Parses the query string. Falls back to the defaults instead of failing, because health probes add parameters of
+    /// their own.
     pub(super) fn of(uri: &Uri) -> ReadyQuery {
         Query::try_from_uri(uri).map_or(ReadyQuery { once: false }, |Query(query)| query)
     }

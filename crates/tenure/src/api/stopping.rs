@@ -28,7 +28,8 @@ pub fn stopped(snapshot: &ClusterSnapshot, id: &FlowId, outcome: Outcome, revisi
         return Some(if stop_record.forced { Stopped::ByForce } else { Stopped::Yes });
     }
     match snapshot.records().flows.get(id) {
-        // A snapshot from before the commit still shows the previous desired state.
+        // A snapshot taken before the stop request was committed still shows the previous desired state, so wait for a
+        // newer one.
         _ if snapshot.revision() < revision => None,
         Some(flow) if flow.value.desired.outcome() == Some(outcome) => None,
         _ => Some(Stopped::Superseded),
@@ -38,11 +39,12 @@ pub fn stopped(snapshot: &ClusterSnapshot, id: &FlowId, outcome: Outcome, revisi
 /// Returns the outcome of the delete request that was committed at `revision`, or `None` if the flow has not been
 /// deleted yet. If the flow was applied again during the deletion, the old flow still counts as deleted.
 pub fn forgotten(snapshot: &ClusterSnapshot, id: &FlowId, revision: Revision) -> Option<Stopped> {
-    // A snapshot from before the commit still shows the flow as it was.
+    // Ignore a snapshot taken before the delete request was committed, because it still shows the flow's previous
+    // state.
     let gone =
         snapshot.revision() >= revision && snapshot.records().flows.get(id).is_none_or(|flow| !flow.value.forget);
-    // The stop record is kept after the flow is deleted. Check whether it shows a forced stop: another caller may have
-    // used `force`, and then this caller cannot be promised that the flow writes nothing more.
+    // Check whether the stop was forced. The stop record shows this even after the flow is deleted. If another caller
+    // used `force`, there is no guarantee that the flow has stopped writing.
     let forced = snapshot.stop_record(id).is_some_and(|stop_record| stop_record.forced);
     gone.then_some(if forced { Stopped::ByForce } else { Stopped::Yes })
 }

@@ -89,7 +89,8 @@ impl Import {
         let records = export.records();
         let request = |export| ImportRequest { export, old_keys: old_keys.clone(), check_only: true };
         let mut requests: Vec<ImportRequest> = export.into_parts().into_iter().map(request).collect();
-        // Every part is checked before the first is written, so that a rejected file changes nothing.
+        // The export is sent in several requests. Validate all of them before writing any, so that a rejected file
+        // changes nothing.
         send(client, &requests, progress(records, "checked")).await?;
         requests.iter_mut().for_each(|request| request.check_only = false);
         let imported = send(client, &requests, progress(records, "imported")).await.inspect_err(|_| {
@@ -117,8 +118,8 @@ impl Import {
         parse(&bytes)
     }
 
-    /// Derives the sealing keys from `--old-secret-file`. The secret itself is not sent, because it also grants access
-    /// to the exporting cluster.
+    /// Derives the exporting cluster's encryption keys from the secret in `--old-secret-file`. The import sends these
+    /// keys instead of the secret, because the secret also grants access to the exporting cluster.
     fn old_keys(&self) -> Result<Vec<String>, Failure> {
         let Some(file) = &self.old_secret_file else { return Ok(Vec::new()) };
         let secrets = SecretSource::File(file.clone()).read();

@@ -124,7 +124,8 @@ impl Explanation {
         let mut lines = vec![format!("{}: {}", self.id, self.path)];
         let notes = self.notes.iter().map(|note| ("note", note.clone()));
         for (name, text) in self.because.iter().cloned().chain(notes) {
-            // The JSON output must keep the released name `doubt`, but the text output uses a clearer one.
+            // The text output labels this entry "lease loss". The JSON output must keep the key `doubt` for
+            // compatibility.
             let name = if name == "doubt" { "lease loss" } else { name };
             let parts = text.split('\n').flat_map(wrapped);
             lines.extend(parts.enumerate().map(|(n, part)| format!("  {:<13} {part}", if n == 0 { name } else { "" })));

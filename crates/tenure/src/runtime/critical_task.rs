@@ -21,9 +21,9 @@ use super::stderr;
 /// Set during an orderly shutdown, once critical tasks are allowed to exit.
 static IS_SHUTTING_DOWN: AtomicBool = AtomicBool::new(false);
 
-/// A `World` whose process can be aborted.
+/// Extends [`World`], which provides time and tasks, with a way to abort the process.
 pub trait Process: World {
-    /// Aborts the process immediately, without handing over any flows. None of its tasks runs afterwards.
+    /// Aborts the process immediately, without handing over any flows. No task of the process runs afterwards.
     fn end(&self, why: &str);
 }
 
@@ -40,8 +40,8 @@ pub fn spawn(process: &Arc<dyn Process>, what: &'static str, task: impl Future<O
     }));
 }
 
-/// Allows critical tasks to exit from now on. An orderly shutdown drops them one by one, so the remaining ones find
-/// their channels closed and return.
+/// Allows critical tasks to exit from now on without aborting the process. During an orderly shutdown the tasks are
+/// dropped one by one, so the remaining tasks find their channels closed and return.
 pub(super) fn allow_exit() {
     IS_SHUTTING_DOWN.store(true, Ordering::SeqCst);
 }

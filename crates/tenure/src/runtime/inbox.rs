@@ -79,7 +79,8 @@ async fn run(
     }
 }
 
-/// Returns the latest revision whose changes have all been received. An unfinished initial listing does not count.
+/// Returns the latest revision for which the watch has delivered every change. Returns `None` while the watch is still
+/// listing the existing keys.
 pub fn last_complete_revision(seen: Option<Revision>, change: &Change) -> Option<Revision> {
     match change {
         Change::Begin => None,

@@ -1,5 +1,5 @@
-//! One flow's batch, encoded as BSON documents. Encoding happens in the flow's own task, so the writer only has to send
-//! them.
+//! One flow's batch, encoded as BSON documents. Encoding happens in the flow's own task, so the sink's writer only has
+//! to send the documents.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -27,7 +27,8 @@ pub(super) struct Shape {
     pub(super) fields: Vec<Box<str>>,
     types: Vec<Option<FieldType>>,
     pub(super) on_conflict: Option<OnConflict>,
-    /// The collection's unique indexes at the last claim. They are only read for a flow with `on_conflict`.
+    /// The collection's unique indexes, as read during the latest claim. They are read only if the flow has
+    /// `on_conflict`.
     keys: Mutex<Arc<[UniqueKey]>>,
 }
 
@@ -43,8 +44,8 @@ impl Shape {
         *self.keys.lock().unwrap_or_else(PoisonError::into_inner) = keys.into();
     }
 
-    /// Returns true if the flow has `on_conflict: update` but no key to find documents by: its mapped fields include
-    /// neither `_id` nor all fields of one of `keys`.
+    /// Returns true if the flow has `on_conflict: update` but cannot identify the document to update. To identify it,
+    /// the mapped fields must include `_id`, or all fields of one of the unique indexes in `keys`.
     pub(super) fn lacks_key(&self, keys: &[UniqueKey]) -> bool {
         let is_mapped = |path: &str| self.fields.iter().any(|field| path.split('.').next() == Some(&**field));
         let has_key = is_mapped("_id") || keys.iter().any(|paths| paths.iter().all(|path| is_mapped(path)));

@@ -6,7 +6,8 @@ use super::{
     *,
 };
 
-/// An empty `about` map, for fence rows that do not record which table their position refers to.
+/// An empty value for the `about` map. It represents fence rows that do not record which table their position refers
+/// to.
 static NO_SUBJECTS: BTreeMap<String, String> = BTreeMap::new();
 
 fn table(per: Option<&str>, flows: &[&str]) -> CheckedTable {
@@ -28,7 +29,8 @@ fn table(per: Option<&str>, flows: &[&str]) -> CheckedTable {
     }
 }
 
-/// Tallies these numbers from the runs that a database would return for them.
+/// Builds a `Tally` from these sequence numbers. They are first grouped into consecutive ranges, as the database query
+/// would group them.
 pub(in super::super) fn tally(numbers: &[i64]) -> Tally {
     let mut tally = Tally::default();
     let mut runs: Vec<Run> = Vec::new();
@@ -164,7 +166,8 @@ fn where_numbers_need_not_follow_each_other_only_the_last_must_be_aside() {
     }
 }
 
-/// Returns the findings for a table that only has rows for these groups, when flow `f` is at the given position.
+/// Returns the findings for a table that has one row for each value in `groups`. The fence of flow `f` is at
+/// `position`.
 fn left(
     table: &CheckedTable,
     groups: &[&str],

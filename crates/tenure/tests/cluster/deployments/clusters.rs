@@ -145,9 +145,9 @@ impl Site {
         .await;
     }
 
-    /// Checks that the fresh servers do not bootstrap a cluster. Waits until each fresh server sees the other two, and
-    /// its `/readyz` response names the old server's address and `cause`. No fresh server may become ready during that
-    /// wait or for a while afterwards.
+    /// Checks that the fresh servers do not bootstrap a cluster. First waits until each fresh server sees the other two
+    /// and reports the old server's address and `cause` in `/readyz`. Then keeps watching for `OBSERVATION_PERIOD`.
+    /// Fails if a fresh server becomes ready at any point.
     async fn assert_blocked(&self, fresh: &[usize], old: usize, cause: &str) {
         let old = self.fleet.plan_of(old).peer.to_string();
         let is_explained = async || {
@@ -264,8 +264,8 @@ async fn suspend_stops_the_worker_of_an_old_cluster_although_the_flow_was_never_
     site.apply(old, 1).await;
     site.wait_until_running(old, 1).await;
     site.kill(&[old]);
-    // The first part of a cluster's fencing tokens (the lineage) is its bootstrap time in seconds. Wait so that the new
-    // cluster's tokens are higher than the old cluster's.
+    // Wait so that the new cluster's fencing tokens are higher than the old cluster's. The first part of each token is
+    // the cluster's bootstrap time in seconds.
     sleep(Duration::from_secs(1)).await;
 
     // The old worker never connects to the new cluster, so the new cluster has no node that can run flows.

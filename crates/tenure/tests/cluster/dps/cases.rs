@@ -12,8 +12,9 @@ use crate::support::{
     plane::{ControlPlane, data_plane},
 };
 
-/// The test kit's cases. Each has a name, and a list of the requests to send after the transfer has started, with the
-/// state expected after each request. Every case runs once as a consumer and once as a provider.
+/// The cases of the Data Plane Signaling test kit. Each case has a name and a list of steps to run after the transfer
+/// has started. A step is a request and the state expected after it. Every case runs once as a consumer and once as a
+/// provider.
 const CASES: [(&str, &[(&str, &str)]); 5] = [
     ("01-01", &[]),
     ("01-02", &[("terminate", "TERMINATED")]),

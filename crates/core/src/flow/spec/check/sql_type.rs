@@ -4,7 +4,8 @@
 /// Maximum length of a type, in bytes. Nodes of release 0.2.0 reject anything longer.
 const MAX_LENGTH: usize = 63;
 
-/// Words that start an expression, that refer to another table, or that make SQLite drop rows (`on conflict`).
+/// SQL keywords that a column type must not contain. They start an expression, refer to another table, or make SQLite
+/// drop rows (`on conflict`).
 const FORBIDDEN_WORDS: [&str; 7] = ["as", "check", "conflict", "default", "generated", "references", "select"];
 
 /// True if `text` is an acceptable SQL type. A type consists of words, such as `double precision` or `bigint primary
