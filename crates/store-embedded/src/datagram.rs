@@ -46,8 +46,8 @@ pub enum Incoming {
 static NEXT_CONNECTION_ID: AtomicU64 = AtomicU64::new(0);
 
 impl AppInbox {
-    /// Creates an inbox that buffers at most `capacity` frames. While it is full, senders wait and drop their oldest
-    /// frames.
+    /// Creates an inbox that buffers at most `capacity` frames. While the inbox is full, each sender queues its frames,
+    /// and drops the oldest ones if its own queue overflows.
     pub fn new(capacity: usize) -> (AppInlet, AppInbox) {
         let (inlet, inbox) = mpsc::channel(capacity.max(1));
         (AppInlet(inlet), AppInbox(inbox))

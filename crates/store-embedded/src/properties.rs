@@ -1,5 +1,6 @@
-//! Property tests for the disk and wire formats. Stored data either decodes unchanged or is rejected, after any bit
-//! flip, truncation or misplacement. Data from other processes never causes anything worse than an error.
+//! Property tests for the disk and wire formats. After any bit flip, truncation or misplacement, stored data must
+//! either decode to the original value or be rejected. Data from other processes must never cause anything worse than
+//! an error.
 
 use futures_util::FutureExt;
 use openraft::entry::RaftEntry;

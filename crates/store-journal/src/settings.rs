@@ -6,7 +6,8 @@ use tenure_store::{PROGRESS_INTERVAL, Snapshot, TimeoutScale, Txn};
 
 use crate::entry::Unreadable;
 
-/// The part of [`PROGRESS_INTERVAL`] that is reserved for a timer firing late.
+/// Allowance for a poll timer that fires late. The default poll interval is shorter than [`PROGRESS_INTERVAL`] by this
+/// amount.
 const MAX_TIMER_DELAY: Duration = Duration::from_millis(50);
 /// The default for [`Settings::request_timeout`].
 pub(crate) const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -20,7 +21,7 @@ pub struct Settings {
     pub addr: String,
     /// How long a request is retried while the database does not respond.
     pub request_timeout: Duration,
-    /// Lengthens the intervals that assume a fast database. Set it with [`Settings::scaled`].
+    /// The factor that lengthens the default intervals, which assume a fast database. Set it with [`Settings::scaled`].
     pub scale: TimeoutScale,
     /// The interval between polls for other servers' writes and for expired leases. Idle watches receive the latest
     /// revision at the same interval. The default is 200 ms.
@@ -37,14 +38,14 @@ pub struct Settings {
 /// replica or a restore from a backup.
 #[derive(Clone, Copy, Debug)]
 pub struct Recovery {
-    /// How long to stop serving clients after a loss. By the end of this period, no lease holder may still be relying
-    /// on a response that was based on the lost commits.
+    /// How long to stop serving clients after the database has lost commits. This must be long enough for every lease
+    /// holder to stop relying on responses that were based on those commits.
     pub silence: Duration,
     /// Returns the wall-clock time in Unix seconds. It is used to make new revisions and IDs higher than all earlier
     /// ones.
     pub clock: fn() -> u64,
-    /// Returns the transactions to commit before the store reopens. The arguments are the surviving state and the time
-    /// of the restore, in Unix seconds.
+    /// Returns the transactions to commit during a recovery, before the store serves clients again. The arguments are
+    /// the state that the database still has, and the time of the recovery in Unix seconds.
     pub begin: fn(&Snapshot, u64) -> Result<Vec<Txn>, String>,
 }
 

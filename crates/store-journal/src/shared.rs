@@ -31,10 +31,11 @@ pub(crate) struct AppliedState {
     /// Entries that this server applied but the database no longer returns. No client is served until they reappear or
     /// recovery completes.
     pub(crate) missing: Option<Missing>,
-    /// The state at the time the entries went missing. It is kept until it is clear whether the entries were really
-    /// lost, or the read only went to a lagging replica.
+    /// The store's state at the time when journal entries went missing from the database. It is kept until the cause is
+    /// known: either the database lost the entries, or a read went to a lagging replica.
     before_missing: Option<Snapshot>,
-    /// The state as it was before a confirmed loss. It is kept here until the application retrieves it.
+    /// The store's state from before the database lost commits. It is set once the loss is confirmed, and kept until
+    /// the application retrieves it.
     pub(crate) lost: Option<Snapshot>,
     /// Publishes the replica's cluster ID to tasks that wait for it to change.
     pub(crate) cluster: watch::Sender<u128>,
@@ -43,10 +44,11 @@ pub(crate) struct AppliedState {
 /// Describes entries that this server applied but the database no longer returns.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Missing {
-    /// The last of the missing entries.
+    /// The last of the journal entries that are missing from the database.
     pub(crate) last: Mark,
-    /// The earliest time, in Unix seconds, that a restore may use. New revisions and IDs are derived from that time, so
-    /// an earlier one could reuse those of the missing entries.
+    /// The earliest timestamp, in Unix seconds, that a restore may use. A restore derives its new revisions and IDs
+    /// from the timestamp. With an earlier timestamp, it could reuse revisions and IDs from the missing journal
+    /// entries.
     pub(crate) clock: u64,
     pub(crate) cluster: u128,
 }
@@ -85,8 +87,8 @@ impl AppliedState {
         }
     }
 
-    /// Returns the missing entries, unless the store's counters have since advanced beyond the revisions and IDs of
-    /// those entries.
+    /// Returns the journal entries that are missing from the database, while the loss is unresolved. The loss is
+    /// resolved once the store's counters have advanced past all revisions and IDs that those entries used.
     pub(crate) fn unresolved_missing(&self) -> Option<Missing> {
         self.missing.filter(|missing| !self.replica.is_beyond(missing.clock))
     }
@@ -104,7 +106,7 @@ impl AppliedState {
         replies
     }
 
-    /// Replaces the replica, and interrupts all open watches.
+    /// Replaces this server's copy of the store's state, and closes all open watches.
     pub(crate) fn replace(&mut self, replica: Replica) {
         self.hub.close_all();
         self.replica = replica;
@@ -113,25 +115,26 @@ impl AppliedState {
         self.confirm_loss();
     }
 
-    /// Confirms a loss if the store has advanced beyond the missing entries and they have not reappeared. The state
-    /// from before the loss is then moved to `lost`.
+    /// Checks whether the missing journal entries are permanently lost. They are lost if they have not reappeared and
+    /// the store's counters have advanced past them. In that case, moves the state from before the loss to `lost`.
     fn confirm_loss(&mut self) {
         if self.unresolved_missing().is_none() {
             let confirmed = self.before_missing.take().filter(|_| self.missing.is_some());
-            // If the application has not yet retrieved the state from an earlier loss, keep that state, because it is
-            // the more complete one.
+            // If the application has not yet retrieved the state that was saved at an earlier loss, keep that state. It
+            // is more complete than the state saved at this loss.
             self.lost = self.lost.take().or(confirmed);
         }
     }
 
-    /// Publishes the cluster ID if it has changed. An empty journal has no ID, so nothing is published until the
-    /// cluster is bootstrapped again.
+    /// Publishes the cluster ID if it has changed. If the journal has been emptied, it has no ID, and nothing is
+    /// published until the cluster is bootstrapped again.
     fn publish_cluster_id(&self) {
         let known = self.replica.cluster;
         self.cluster.send_if_modified(|published| known != 0 && std::mem::replace(published, known) != known);
     }
 
-    /// Rolls back to `surviving`, the state that the database still has, and records the missing entries.
+    /// Rolls this server's state back to `surviving`, the state that the database still has. Remembers which journal
+    /// entries are missing from the database.
     pub(crate) fn roll_back(&mut self, surviving: Replica) {
         let Some(last) = self.replica.last else { return };
         warn!(

@@ -44,8 +44,8 @@ impl LiveDirector {
     }
 }
 
-/// Returns the machine's clock plus a large offset. Other directors report ages, which are subtracted from this time,
-/// and the offset keeps that subtraction from underflowing.
+/// Returns the machine's clock plus a large offset. The offset prevents underflow when an age that another director
+/// reported is subtracted from this time.
 pub(crate) fn now() -> Moment {
     clock::now().after(MAX_DOWNTIME_PERIOD * 10)
 }

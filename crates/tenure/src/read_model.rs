@@ -277,7 +277,8 @@ impl ClusterSnapshot {
         self.changes.removed(id);
     }
 
-    /// Marks a node's flows as changed, because their state depends on the node's, and tracks whether the node died.
+    /// Handles a change to a node. Marks the node's flows as changed, because a flow's state depends on its holder.
+    /// Also updates the list of dead nodes.
     fn node_changed(&mut self, now: Moment, name: &NodeName, has_session: bool) {
         self.dead.retain(|_, dead| now.since(dead.at) < DEAD_NODE_TTL);
         let (records, changes) = (self.mirror.latest(), &mut self.changes);
@@ -314,7 +315,8 @@ impl ClusterSnapshot {
             report: status.map(|status| status.to_reported_status(now)),
         });
         let condition = FlowCondition::of(record.value.desired, state, reason.as_ref());
-        // No event marks the moment when a holder stopped reporting, so measure from its last report.
+        // If the holder has stopped reporting, measure the outage from its last report. No event marks the exact moment
+        // at which it stopped.
         let silent_for = || status.filter(|_| condition.is_failing()).map(|status| now.since(status.received_at));
         let down_for = self.healths.get(id).and_then(|health| health.down_for(now)).or_else(silent_for);
         let catalog = self.owner_of(&record.value);

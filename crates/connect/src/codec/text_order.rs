@@ -43,8 +43,8 @@ fn instant(text: &str) -> Option<(i64, &str)> {
 }
 
 /// Compares two strings by the numbers at the point where they first differ, so that `9-a` sorts before `10-a`. Returns
-/// `None` if the strings may have a fixed width, as ULIDs, UUIDs and hexadecimal IDs do. Those must be compared byte by
-/// byte.
+/// `None` if the strings may be fixed-width IDs, such as ULIDs, UUIDs or hexadecimal IDs. The caller must compare such
+/// IDs byte by byte.
 fn as_counters(a: &[u8], b: &[u8]) -> Option<Ordering> {
     let shared = a.iter().zip(b).take_while(|(one, other)| one == other).count();
     let start = shared - a[..shared].iter().rev().take_while(|it| it.is_ascii_digit()).count();

@@ -5,7 +5,8 @@ use tenure_core::flow::Spec;
 
 use crate::{codec::Decoder, record::Batch, sink::MAX_REJECTED_PER_FLOW};
 
-/// A body of up to this size is small enough to be stored in full, even if all of its records are rejected.
+/// Maximum size of a body that a flow with a database sink accepts without checking it. A body this small can be stored
+/// in full, even if all of its records are rejected.
 const MAX_UNCHECKED_BYTES: usize = 16 * 1024;
 
 /// The reason why a request body is rejected.

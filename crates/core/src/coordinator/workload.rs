@@ -23,8 +23,8 @@ use crate::{
 
 /// Interval at which the coordinator checks whether a holder that it is waiting for has timed out.
 const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// After this many rejected writes, a flow's writes are committed on their own, so that one conflict does not keep
-/// failing the other writes in the same commit.
+/// Number of rejected writes after which a flow's writes get a separate commit. Otherwise one flow's conflict would
+/// keep failing the other flows' writes in a shared commit.
 const MAX_BATCHED_REJECTIONS: u32 = 2;
 
 /// The in-memory state of the active coordinator. See the module documentation.
@@ -42,9 +42,10 @@ pub(super) struct Workload {
     holder_timeouts: HolderTimeouts,
     membership: Membership,
     rejected: BTreeMap<FlowId, Rejections>,
-    /// Load measurements for the next plan, which consumes them.
+    /// Load measurements that have not been used yet. The next plan uses and then discards them.
     measured: Option<Measured>,
-    /// The time at which the store was last found unavailable. No commit is sent for `retry_delay` after it.
+    /// The time at which the store was last found to be unavailable. The next commit is not sent until `retry_delay`
+    /// after this time.
     unavailable_at: Moment,
 }
 
@@ -53,10 +54,11 @@ pub(super) struct Workload {
 pub(super) struct Pending {
     pub(super) action: Action,
     change: RecordChange,
-    /// Whether the cluster state already shows the write. The commit's result may still be outstanding.
+    /// Whether the write is already visible in the coordinator's copy of the cluster state. This can happen before the
+    /// commit's result arrives.
     shown: bool,
-    /// Whether another change that affects the flow arrived meanwhile. If so, the flow is planned again once this write
-    /// completes.
+    /// Whether another change to the flow arrived while this write was pending. If so, the flow is planned again once
+    /// the write completes.
     touched: bool,
     until: Until,
 }
@@ -122,8 +124,9 @@ struct Rejections {
 }
 
 impl Rejections {
-    /// Returns the end of the backoff, which doubles with each rejection. The likely cause is a lagging watch, and the
-    /// backoff ends early once the watch delivers the change.
+    /// Returns the time at which the backoff ends. The backoff doubles with each rejected write. A rejection usually
+    /// means that the coordinator's watch is lagging, so the backoff ends early when the watch delivers a change to the
+    /// flow.
     fn until(&self, settings: &Settings) -> Moment {
         let doubled = settings.retry_delay.saturating_mul(1 << (self.count - 1).min(16));
         self.last.after(doubled.min(settings.sweep_interval))
@@ -165,7 +168,8 @@ impl Workload {
         (self.measured, self.dirty) = (Some(measured), true);
     }
 
-    /// Records a change from the watch. Seeing one of our own writes arrive as expected does not trigger a new plan.
+    /// Handles a change that the store watch delivered. If the change is the expected result of one of this
+    /// coordinator's own writes, it does not trigger a new plan.
     pub(super) fn on_change(&mut self, fact: &Fact) {
         let expected =
             match fact {
@@ -286,8 +290,8 @@ impl Workload {
 
     // --- planning and sending ------------------------------------------------------------------
 
-    /// Discards the queued writes. Called while our session is unconfirmed or the cluster state is being reloaded, when
-    /// no decisions may be made.
+    /// Discards the queued writes. Called while the coordinator must not make decisions, because its session is
+    /// unconfirmed or the cluster state is being reloaded.
     pub(super) fn clear_queue(&mut self) {
         self.queue.clear();
         self.dirty = true;
@@ -378,8 +382,8 @@ impl Workload {
         self.in_flight.insert(batch, writes.iter().map(|write| write.flow.clone()).collect());
     }
 
-    /// Returns the time at which there is work to do, unless an input arrives first. It is never earlier than the work
-    /// can be done, because an early wake-up would turn into a busy loop.
+    /// Returns the time at which the coordinator next has work to do, assuming that no input arrives first. Never
+    /// returns a time before the work is allowed to start, because the caller would then wake up in a busy loop.
     pub(super) fn wake_at(&self, settings: &Settings, min_interval: Duration) -> Moment {
         let plan = self.plans_at(settings).max(self.planned.map_or(Moment(0), |planned| planned.after(min_interval)));
         let waits_for_the_store = !self.queue.is_empty() && self.in_flight.len() < settings.commits_in_flight;

@@ -26,24 +26,27 @@ pub enum Input {
     Renewed {
         /// The time at which the renewal was sent.
         sent: Moment,
-        /// A revision that the store had already committed when it responded.
+        /// A revision that the store had already committed when it acknowledged the renewal. It can be compared with
+        /// the watch's revision to detect a stalled watch.
         committed: Revision,
     },
     /// A renewal timed out or could not be sent.
     RenewFailed,
     /// The store reported that the session no longer exists.
     SessionGone,
-    /// A full listing of the inbox begins.
+    /// A full listing of the node's inbox begins. The inbox holds the node's instructions to run, hand over or stop
+    /// flows.
     InboxBegin,
-    /// One order from the listing of the inbox, with the revision at which it was written.
+    /// One entry from the listing of the node's inbox, with the revision at which it was written. The entry tells the
+    /// node to run, hand over or stop the flow.
     InboxHas(FlowId, Arc<InboxOrder>, Revision),
-    /// The listing is complete as of this revision.
+    /// The listing of the node's inbox is complete as of this revision.
     InboxReady(Revision),
-    /// An order was written to the inbox.
+    /// An instruction to run, hand over or stop a flow was written to the node's inbox.
     InboxPut(FlowId, Arc<InboxOrder>, Revision),
-    /// An order was deleted from the inbox.
+    /// The instruction for a flow was deleted from the node's inbox.
     InboxGone(FlowId, Revision),
-    /// The watch has delivered all changes up to this revision.
+    /// The watch on the node's inbox has delivered all changes up to this revision.
     InboxAt(Revision),
     /// A pipeline has opened its source.
     Running(FlowId, Token),
@@ -51,7 +54,7 @@ pub enum Input {
     Progressed(FlowId, Token),
     /// A pipeline has exited. Each [`Effect::Start`](super::Effect::Start) leads to exactly one such event.
     Exited(FlowId, Token, Exit),
-    /// The fences in the flow's former sinks have been raised to the token of this running pipeline.
+    /// This running pipeline has raised the fence to its own token in every sink that the flow used before.
     FormerSinksFenced(FlowId, Token),
     /// The result of [`Effect::CloseFence`](super::Effect::CloseFence).
     FenceClosed(FlowId, Token, Closed),
@@ -62,7 +65,7 @@ pub enum Input {
     FenceRead(FlowId, FenceReading),
     /// Hand over all flows and shut down (SIGTERM).
     Leave {
-        /// Whether there is no other node that could take a flow.
+        /// True if no other node could take over a flow.
         alone: bool,
     },
     /// Time has passed.
@@ -72,16 +75,17 @@ pub enum Input {
 /// The result of raising a fence.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Closed {
-    /// The sink now holds the token.
+    /// The sink's fence now has the requested token.
     Done,
-    /// The sink already holds this higher token.
+    /// The sink's fence already has a higher token than the one requested. The value is that higher token.
     Higher(Token),
     /// The request failed, although the fence may still have been raised.
     Failed(Reason),
 }
 
 impl Closed {
-    /// Converts `Higher` to `Done`. Use this if you only need the sink to reject this node's tokens from now on.
+    /// Converts `Higher` to `Done`. Use this when the only goal is that the sink rejects this node's tokens from now
+    /// on. A higher fence achieves that too.
     #[must_use]
     pub fn or_above(self) -> Closed {
         match self {
@@ -98,14 +102,14 @@ pub enum CommitResult {
     Done,
     /// The next holder's session has ended. Nothing was written.
     TargetGone,
-    /// The inbox order has changed, or this node's session has ended. Nothing was written.
+    /// Nothing was written, because the flow's entry in the node's inbox has changed or this node's session has ended.
     Refused,
-    /// The commit failed, or its outcome is unknown. A retry is safe, because the commit only succeeds if the inbox
-    /// order is still at the same revision.
+    /// The commit failed, or its outcome is unknown. A retry is safe, because the commit succeeds only if the flow's
+    /// entry in the node's inbox is still at the same revision.
     NotNow,
 }
 
-/// The result of reading the fence of an orphan, which is a flow that keeps running while the node's session is
+/// The result of reading an orphaned flow's fence. A flow is orphaned if it keeps running while the node's session is
 /// unconfirmed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum FenceReading {

@@ -12,7 +12,7 @@ pub enum FeedBehaviour {
     Normal,
     /// Reads the reader's `SUBSCRIBE` message and then resets the connection.
     Refuse,
-    /// Produces records as fast as the reader accepts them, far ahead of the schedule.
+    /// Produces records as fast as the client accepts them, far faster than the feed's normal rate.
     Flood,
     /// Sends a 10 MiB line first, then continues normally.
     LongLine,

@@ -1,4 +1,4 @@
-//! Tests of gates (servers with an external store) and their clients.
+//! Tests of `Gate` and its clients. A gate serves the peer port of a server whose store is in an external database.
 
 use std::{
     collections::BTreeSet,

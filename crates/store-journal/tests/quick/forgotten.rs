@@ -31,7 +31,8 @@ async fn nobody_is_served_until_nobody_counts_on_what_is_forgotten() {
 
     *table.rows() = backup;
     let start = Instant::now();
-    // Servers that had applied the lost commits stop serving, and a new server learns of the loss from the journal.
+    // Servers that had applied the lost commits stop serving. A new server finds out from the journal that commits were
+    // lost.
     assert!(two.read(vec!["".into()]).await.is_err());
     assert!(one.keep_alive(lease).await.is_err());
     let three = open(Arc::new(table.clone()), "three").await;
@@ -147,7 +148,8 @@ async fn the_silence_counts_only_while_the_journal_is_seen() {
     while two.read(vec![]).await.is_ok() {
         sleep(Duration::from_millis(10)).await;
     }
-    // While server two is cut off, it cannot see whether another server has resumed and served clients.
+    // Cut server two off from the database. During that time it cannot see whether another server has resumed serving
+    // clients, so it must still pause after it reconnects.
     drop(one);
     driver.cut(Duration::from_secs(5));
     sleep(Duration::from_secs(5)).await;
@@ -209,7 +211,8 @@ impl Driver for Lagging {
 
 #[tokio::test(start_paused = true)]
 async fn what_a_replica_lacks_and_a_newer_snapshot_has_is_not_lost() {
-    // With 10 further commits the missing entry is still in the log. With 100 it is only in a snapshot.
+    // After 10 further commits, the entry that the lagging replica lacks is still in the log. After 100, the entry
+    // survives only as part of a snapshot.
     for others in [10, 100] {
         check_lagging_read(others).await;
     }

@@ -26,7 +26,7 @@ pub(super) struct RemoveQuery {
     with_flows: bool,
 }
 
-/// Identifies the held removals or the failed wave to approve.
+/// Identifies what to approve: either the flow removals that are waiting for approval, or a failed wave of changes.
 #[derive(Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Approval {
@@ -98,7 +98,8 @@ pub(super) async fn read(State(app): State<Shared>, Path(name): Path<String>) ->
     change(&app, name, CatalogChange::Read, "asked").await
 }
 
-/// Approves held removals, or lets changes continue after a failed wave.
+/// Approves a catalog's flow removals that are waiting for approval, or lets the rollout of changes continue after a
+/// failed wave.
 #[utoipa::path(post, path = "/v1/catalogs/{name}/approve", tag = "catalogs", operation_id = "approve_catalog", params(("name" = String, Path)),
     request_body = Approval,
     responses((status = 200, body = CatalogOutcomeView), (status = 404, body = ProblemView), (status = 409, body = ProblemView), (status = 422, body = ProblemView)))]

@@ -26,14 +26,15 @@ pub(super) fn failures(
     }
     if let Some(raft) = &cluster.raft {
         all.extend(gone_voters(raft, cluster.quorum, records, me));
-        // A learner without a session has been replaced and is removed after an hour, so it is not a problem.
+        // Ignore an unreachable Raft learner that has no session. Such a server has been replaced, and is removed from
+        // the cluster after an hour.
         let matters = |name: &String| raft.voters.contains(name) || records.nodes.keys().any(|it| it.as_str() == name);
         let unreachable = raft.unreachable.iter().filter(|(name, _)| matters(name));
         all.extend(unreachable.map(|(name, why)| format!("cannot reach {name} at {why}")));
     }
 
-    // This node cannot update its store record while the store accepts no writes, so also use what it has detected
-    // locally.
+    // Also include the other clusters that this node has detected locally. The node cannot publish them in its node
+    // record while the store accepts no writes.
     let own = cluster.raft.iter().filter_map(|raft| Some((me, raft.other_clusters.first()?)));
     let published = self_checks(records).filter_map(|(name, it)| Some((name, it.other_cluster.as_ref()?)));
     let other_clusters: BTreeMap<&NodeName, &String> = published.chain(own).collect();
@@ -50,8 +51,7 @@ pub(super) fn failures(
     all
 }
 
-/// Returns the problems that an operator should see, but that a deployment does not make worse. `now` is in Unix
-/// seconds.
+/// Returns the problems that an operator should see, but that need not block a deployment. `now` is in Unix seconds.
 pub(super) fn warnings(cluster: &ClusterStatus, records: &ClusterState, now: u64) -> Vec<String> {
     let mut all = Vec::from_iter(records.cluster.as_ref().and_then(|it| it.value.loss).map(describe_loss));
     let rejecting = cluster.raft.iter().flat_map(|raft| &raft.rejecting);
@@ -64,8 +64,8 @@ pub(super) fn warnings(cluster: &ClusterStatus, records: &ClusterState, now: u64
     all
 }
 
-/// Returns the voters that have no session. Without a quorum, sessions cannot expire, so this returns the unreachable
-/// voters instead.
+/// Returns the Raft voters that have no session. If the cluster has no quorum, returns the unreachable voters instead,
+/// because sessions cannot expire without a quorum.
 pub(super) fn dead_voters<'r>(raft: &'r Raft, quorum: bool, records: &ClusterState, me: &NodeName) -> Vec<&'r str> {
     let has_session = |voter: &str| records.nodes.keys().any(|node| node.as_str() == voter);
     let is_dead = |voter: &&str| if quorum { !has_session(voter) } else { raft.unreachable.contains_key(*voter) };

@@ -35,8 +35,8 @@ fn wants_text(headers: &HeaderMap) -> bool {
     names("text/plain") && !names("openmetrics")
 }
 
-/// Converts OpenMetrics to the older text format, in which a counter's metadata uses the sample name, ending in
-/// `_total`.
+/// Converts OpenMetrics to the older Prometheus text format. In the older format, a counter's name ends in `_total` in
+/// the metadata lines as well as in the samples.
 fn legacy_text(text: &str) -> String {
     let counters: HashSet<&str> =
         text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.strip_suffix(" counter")).collect();

@@ -34,7 +34,7 @@ pub struct Args {
     #[arg(long)]
     pub keep: bool,
 
-    /// Internal: run as a node that exits when the demo process with this ID does.
+    /// Internal: run as a node, and exit when the demo process with this ID exits.
     #[arg(long, hide = true, value_name = "PID")]
     pub child_of: Option<u32>,
 

@@ -15,10 +15,10 @@ use super::{
     tree::{self, Key, Node, Value},
 };
 
-/// Maximum number of times that one document is read.
+/// Maximum number of attempts to deserialise one document while looking for further errors.
 const MAX_ATTEMPTS: usize = 200;
-/// Maximum number of tree nodes to visit, summed over all reads of one document, so that an oversized document is still
-/// rejected quickly.
+/// Maximum number of tree nodes to visit, summed over all attempts to deserialise one document. The limit ensures that
+/// a very large invalid document is rejected quickly.
 const MAX_VISITED_NODES: usize = 500_000;
 
 /// The values that are tried for a missing key. Each required field of a flow or a catalog accepts one of them.
@@ -38,13 +38,14 @@ pub(super) enum Search {
 
 /// The result of reading a tree that may contain errors.
 pub(super) struct Recovered<'t, T> {
-    /// The value, if the tree could be repaired. It is what the author wrote only if `faults` is empty.
+    /// The deserialised value, or `None` if the tree could not be repaired. Unless `faults` is empty, the value
+    /// includes repairs and differs from what the author wrote.
     pub(super) value: Option<T>,
     pub(super) faults: Vec<Fault>,
     pub(super) repairs: Repairs<'t>,
 }
 
-/// A tree and the changes that were made to it.
+/// A document tree, and the repairs that were made to it to get past errors.
 pub(super) struct Repairs<'t> {
     pub(super) tree: Cow<'t, Node>,
     /// The key paths of the values that were removed or invented.
@@ -149,8 +150,8 @@ impl Repairs<'_> {
         self.try_placeholder(path, 0)
     }
 
-    /// Puts the placeholder with this index at `path`. If all placeholders have been tried, removes the mapping that
-    /// lacks the key.
+    /// Sets the missing key at `path` to the value at position `index` in `PLACEHOLDERS`. If all placeholders have been
+    /// tried, removes the mapping that lacks the key.
     fn try_placeholder(&mut self, path: Vec<usize>, index: usize) -> Option<()> {
         let Some(placeholder) = PLACEHOLDERS.documents().get(index) else { return self.remove(path.split_last()?.1) };
         *self.node(&path)? = placeholder.clone();

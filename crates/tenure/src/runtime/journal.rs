@@ -30,8 +30,8 @@ pub use workers::remote;
 
 /// How often to refresh the list of servers.
 const SERVER_POLL_INTERVAL: Duration = Duration::from_millis(200);
-/// Number of consecutive polls (30 s in total) for which another server must have this server's address before a
-/// warning is logged. By then, the database no longer lists a server that is gone.
+/// Number of consecutive polls (30 s in total) before warning that another server has the same address as this one. The
+/// delay avoids warning about a server that has exited, because the database no longer lists it by then.
 const STALE_SERVER_POLLS: u32 = 150;
 
 /// A server whose store is in a database.
@@ -42,7 +42,7 @@ pub struct JournalServer {
     pub kind: &'static str,
     /// Human-readable location of the store: the database server and table.
     pub place: String,
-    /// How this server reaches others.
+    /// The transport that this server uses to connect to other servers.
     pub transport: Arc<dyn Transport>,
     gate: Mutex<Option<OpenGate>>,
 }
@@ -155,8 +155,9 @@ pub fn raft_timing(timing: &Timing) -> RaftTiming {
     }
 }
 
-/// Returns the recovery settings for a database that has lost commits. They ensure that the lost sessions have expired
-/// on every node's clock before requests are served again.
+/// Returns the settings for recovering after the database has lost commits. The store pauses for the longest time that
+/// a session can last. By the time it serves requests again, every node therefore considers its earlier session
+/// expired.
 fn recovery(timing: &Timing) -> Recovery {
     Recovery {
         silence: engine::longest_session(timing),

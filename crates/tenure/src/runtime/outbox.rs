@@ -22,12 +22,13 @@ use crate::records::join;
 pub struct FlowWrite {
     /// The flow that the write is for.
     pub flow: FlowId,
-    /// The revision of the inbox order (the node's instruction for this flow) that the write carries out.
+    /// The revision of the inbox order that this write carries out. An inbox order tells the node to run, hand over or
+    /// stop the flow.
     pub revision: Revision,
     /// The transaction, including its guards.
     pub txn: Txn,
-    /// For a handover, the key of the target's node record. If the guard on this key fails, the target's session has
-    /// ended.
+    /// For a handover, the store key of the next holder's node record. If the transaction's guard on this key fails,
+    /// the next holder's session has ended.
     pub target: Option<Key>,
 }
 
@@ -98,8 +99,8 @@ async fn send(
 ) {
     while !batch.is_empty() {
         let committed = commit(&*world, &*store, joined(&batch)).await;
-        // Only the writes that depend on the failed guard are rejected. Nothing was committed, so the rest are sent
-        // again.
+        // Reject only the writes that have the failed guard (precondition). Nothing was committed, so send the other
+        // writes again.
         let rest = match &committed {
             Committed::Refused(guard) => {
                 let (rejected, rest) = batch.into_iter().partition(|write| write.txn.guards.contains(guard));

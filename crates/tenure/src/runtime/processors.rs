@@ -13,8 +13,8 @@ pub fn of_this_process() -> ProcessorMeter {
     of_threads(Path::new("/proc/self/task"))
 }
 
-/// Returns a meter for the threads listed in `dir`. A thread's statistics disappear when the thread exits, so the meter
-/// keeps a running total of how much each thread's time has increased.
+/// Returns a meter for the threads listed in `dir`. The meter adds each thread's increase in CPU time to a running
+/// total. It cannot simply sum the current values, because a thread's statistics disappear when the thread exits.
 fn of_threads(dir: &Path) -> ProcessorMeter {
     let (dir, mut before, mut wanted_ns) = (dir.to_owned(), HashMap::new(), 0);
     Box::new(move |now| {

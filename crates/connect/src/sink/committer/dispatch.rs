@@ -1,4 +1,5 @@
-//! Chooses the entries for the next batch and assigns the batch to a writer.
+//! Chooses which of the flows' submitted batches go into the next transaction, and assigns that transaction to a
+//! writer.
 
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ impl<P: Payload> Committer<P> {
             let Some((entries, suspect)) = self.next_group(now) else { return };
             let round = Round { now, writer, suspect };
             match entries.first() {
-                // An interrupted bisection resumes where it stopped.
+                // If the search for this batch's bad rows was interrupted, resume it where it stopped.
                 Some(entry) if entry.bisection.is_some() && !entry.unconfirmed => {
                     entries.into_iter().for_each(|entry| self.continue_bisection(round, entry, out));
                 }
@@ -33,9 +34,11 @@ impl<P: Payload> Committer<P> {
         }
     }
 
-    /// Picks the next group of entries to write, and returns whether the group is a suspect, that is, a retry after an
-    /// error. Suspects never occupy all writers, so that one bad flow cannot stall the others. If there is only one
-    /// writer, it alternates between suspects and new entries.
+    /// Picks the next group of submitted batches to write. Also returns whether the group is a retry after an error (a
+    /// "suspect").
+    ///
+    /// If there are several writers, one is always kept free of retries, so that a bad flow cannot stall the other
+    /// flows. A single writer alternates between retries and new batches.
     fn next_group(&mut self, now: Moment) -> Option<(Group<P>, bool)> {
         let allowed = (self.writers.len() - 1).max(1);
         let running = self.open.values().filter(|open| open.suspect).count();

@@ -19,8 +19,8 @@ use crate::{
 
 /// The name of the collection that holds rejected records.
 pub const REJECTED: &str = "tenure_rejected";
-/// Maximum length of a stored error message, in bytes. A validator's message quotes the document, which may itself have
-/// the maximum size.
+/// Maximum length of a stored error message, in bytes. The limit is needed because a validation error quotes the
+/// rejected document, which may already be as large as MongoDB allows.
 const MAX_ERROR_BYTES: usize = 4096;
 
 pub(super) async fn make_collection(database: &Database) -> Result<(), Error> {

@@ -1,8 +1,9 @@
-//! Plans the next wave of changes, and determines which changes are held back by failed waves.
+//! Plans the next wave of changes, and determines which changes are blocked by failed waves.
 //!
-//! A failed wave remains the current wave until a change to other fields is waiting. The failed wave is then *parked*:
-//! it moves to a separate list, so that a new wave can start. A parked wave still holds back changes to its own fields,
-//! until its flows run again, its flows are removed, or an operator approves it.
+//! A failed wave remains the current wave until there is a pending change to fields that the wave did not change. The
+//! failed wave is then *parked*: it moves to a separate list, so that a new wave can start. A parked wave still blocks
+//! changes to the fields that it changed. The block ends when its flows run again, its flows are removed, or an
+//! operator approves the wave.
 
 use super::{CatalogCase, reader::Reader};
 use crate::{
@@ -16,13 +17,14 @@ use crate::{
     release::Release,
 };
 
-/// The first release that supports parked waves, which are failed waves kept alongside the current one. A node of an
-/// earlier release drops them when it writes the catalog's sync record.
+/// The first release that supports parked waves. A parked wave is a failed wave that is kept in the catalog's sync
+/// record after a new wave has started. A node of an earlier release would drop the parked waves when it rewrites that
+/// record.
 const PARKING_SINCE: Release = Release(0, 3, 0);
 
 impl Reader {
-    /// Drops the earlier failed (parked) waves that are no longer failing, and replaces the current wave once it has
-    /// been evaluated.
+    /// Replaces the current wave of changes with the next one, once the current wave has been evaluated. Also removes
+    /// from `sync.parked` the earlier failed waves that are no longer failing.
     pub(super) fn next_wave(&mut self, case: CatalogCase<'_>, sync: &mut CatalogSync) {
         let now = case.now;
         sync.parked.retain(|wave| matches!(self.outcome(case, wave), WaveOutcome::Failed(_)));
@@ -52,8 +54,9 @@ impl Reader {
         (sync.wave, self.wave_at) = (next, None);
     }
 
-    /// Plans the next wave from the changes that are not held back by a wave in `failed`. The new wave has
-    /// `FIRST_WAVE_SIZE` flows at most, but may be larger if it changes the same fields as the `succeeded` wave.
+    /// Plans the next wave, leaving out the changes that a wave in `failed` blocks. The new wave normally has at most
+    /// `FIRST_WAVE_SIZE` flows. It may be larger if it changes the same fields as `succeeded`, the wave that has just
+    /// succeeded.
     fn plan_wave(&self, case: CatalogCase<'_>, failed: &[Wave], succeeded: Option<&Wave>) -> Option<Wave> {
         let waiting = || {
             self.survey.interruptions().filter(|(id, fields)| {
@@ -75,8 +78,8 @@ impl Reader {
         })
     }
 
-    /// Returns the waves that have been failing for a while and hold back changes, newest first, and the number of
-    /// changes held.
+    /// Returns the failed waves that are blocking changes, newest first, and the number of blocked changes. A wave is
+    /// included only once `FAILURE_REPORT_DELAY` has passed since it was written.
     pub(super) fn failed_waves(&self, case: CatalogCase<'_>) -> (Vec<HeldFlows>, usize) {
         let report = |wave: &Wave, written_at: Option<Moment>, fields: ChangedFields| {
             written_at.filter(|at| case.now.since(*at) >= FAILURE_REPORT_DELAY)?;
@@ -109,8 +112,8 @@ fn can_park(case: CatalogCase<'_>, sync: &CatalogSync) -> bool {
     sync.parked.len() < MAX_PARKED && case.known.state.versions().all(|(_, it)| Release::of(it) >= PARKING_SINCE)
 }
 
-/// True if the flow is in the wave and has not been written yet. A wave that was planned before the catalog last
-/// changed no longer applies.
+/// Returns true if the flow is in the wave and its change has not been written yet. Always returns false if the catalog
+/// has changed since the wave was planned.
 pub(super) fn has_turn(case: CatalogCase<'_>, wave: &Wave, id: &FlowId) -> bool {
     let is_unwritten = || case.known.state.flows.get(id).is_some_and(|flow| flow.modified <= wave.since);
     wave.since >= case.catalog.modified && wave.flows.binary_search(id).is_ok() && is_unwritten()

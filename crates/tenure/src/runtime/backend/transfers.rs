@@ -1,5 +1,5 @@
-//! Handles a control plane's request about a transfer. It reads the transfer's records, decides what to do and commits
-//! any change, and repeats these steps until it can respond.
+//! Handles a control plane's request about a transfer. The handler reads the transfer's records from the store, decides
+//! what to do, and commits any change. It repeats these steps until it can respond.
 
 use std::{sync::Arc, time::Duration};
 
@@ -34,7 +34,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 enum AttemptOutcome {
     Decided(Result<SignalOutcome, Denial>),
     Committed,
-    /// The transfer's flow is still stopping. Holds the revision of the flow record that was read.
+    /// The transfer's flow is still stopping. The value is the revision at which the flow's record was last modified.
     Stopping(Revision),
 }
 
@@ -115,8 +115,8 @@ impl ServerBackend {
         }
     }
 
-    /// Waits until the read model has reached revision `since` and shows that the transfer's flow is no longer
-    /// stopping, so that the request can be tried again.
+    /// Waits until the request can be retried. That is when the read model has reached revision `since` and shows that
+    /// the transfer's flow is no longer stopping.
     async fn wait_for_stop(&self, id: &FlowId, signal: &Signal, since: Revision) {
         let mut revisions = self.read_model.revisions();
         let waits = || {

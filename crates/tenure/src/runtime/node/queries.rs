@@ -20,8 +20,8 @@ use crate::{read_model::ReadModel, status::NodeReport};
 pub(super) type Query = Box<dyn FnOnce(&mut Shell) + Send>;
 
 impl NodeHandle {
-    /// Returns the flows that the node holds. The tokens omit the attempt number, so a flow that keeps failing does not
-    /// change the result.
+    /// Returns the flows that the node holds, with their fencing tokens. The tokens omit the attempt number, so the
+    /// result does not change each time a failing flow retries.
     pub async fn held_flows(&self) -> BTreeMap<FlowId, Token> {
         let held = self.query(|Shell { machine, .. }| {
             machine
@@ -33,8 +33,8 @@ impl NodeHandle {
         held.await.unwrap_or_default()
     }
 
-    /// Returns the inbox orders (the instructions to run a flow) for the flows that are failing with an error that may
-    /// be this node's fault.
+    /// Returns the inbox orders of the flows whose current error may be this node's fault. An inbox order is the node's
+    /// instruction to run a flow.
     pub async fn failing_orders(&self) -> Vec<Arc<InboxOrder>> {
         let failing = self.query(|Shell { machine, .. }| {
             let flows = machine.flows().iter();

@@ -85,8 +85,8 @@ async fn a_restart_of_each_gives_only_redirects_and_one_of_all_no_404() {
     let mut callers = all.simulate_services(services);
     all.all_have("offered", services).await;
     all.all_have("settled", 1).await;
-    // Count the responses by HTTP status. 0 means that no director was listening, and 1 means a redirect to the wrong
-    // URL.
+    // Count the responses by HTTP status. The placeholder status 0 means that no director was listening. Status 1 means
+    // a redirect to the wrong URL.
     let seen = Arc::new(Mutex::new(BTreeMap::<u16, u64>::new()));
     let (urls, http, notes) = (all.urls.clone(), all.http.clone(), Arc::clone(&seen));
     callers.spawn(async move {
