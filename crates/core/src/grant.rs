@@ -24,7 +24,8 @@ impl Validity {
         Validity(Arc::new(AtomicU64::new(until.0)))
     }
 
-    /// Sets the expiry time. Never set it later than an acknowledged renewal of the session guarantees.
+    /// Sets the expiry time. It must not be later than the time until which an acknowledged renewal keeps the session
+    /// alive.
     pub fn set(&self, until: Moment) {
         self.0.store(until.0, Ordering::Release);
     }
@@ -49,7 +50,8 @@ pub struct Grant {
     pub token: Token,
     /// The process that holds the grant.
     pub holder: Holder,
-    /// See [`crate::record::Flow::origin`].
+    /// The counter that `restart --from-start` increments to discard the stored position. See
+    /// [`crate::record::Flow::origin`].
     pub origin: u64,
     /// Determines whether a write needs a live session, or is protected by the fence alone.
     pub on_lease_loss: OnLeaseLoss,
@@ -57,9 +59,9 @@ pub struct Grant {
     pub validity: Validity,
 }
 
-/// Proof that a grant may be used for a write. A strict flow's permit expires when the session is no longer known to be
-/// valid, and any write in progress is then aborted. A fenced flow's permit never expires, because the sink rejects
-/// writes from a former holder.
+/// Permission to make a write under a [`Grant`]. A strict flow's permit expires when the node's session is no longer
+/// known to be valid, and any write in progress is then aborted. A fenced flow's permit never expires, because the sink
+/// rejects writes from a former holder.
 #[derive(Clone, Copy, Debug)]
 pub struct Permit<'g> {
     /// The grant that issued this permit.

@@ -13,8 +13,8 @@ use tenure_core::moment::Rng;
 const MIN_PORT: u64 = 12_000;
 /// The usual start of the ephemeral port range, used if the system does not report it.
 const DEFAULT_EPHEMERAL_START: u64 = 32_768;
-/// Number of recently allocated ports that are not handed out again. It is smaller than any range of ports that is
-/// searched, so some ports always remain available.
+/// Number of recently allocated ports that are not handed out again. Every port range that the allocator searches is
+/// larger than this, so some ports always remain available.
 const MAX_RECENT_PORTS: usize = 900;
 
 /// The ports most recently allocated in this process. They must be remembered because a node's port looks free before

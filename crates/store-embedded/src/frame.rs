@@ -5,8 +5,8 @@ use std::io;
 use serde::{Serialize, de::DeserializeOwned};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
-/// Maximum size of a frame between servers and clients. Commits, snapshot chunks and watch messages are much smaller;
-/// only the end of a lease with very many keys produces a large frame.
+/// Maximum size of a frame between servers and clients. Commits, snapshot chunks and watch messages are normally much
+/// smaller. A large frame occurs only when a lease with very many keys ends.
 pub(crate) const MAX_FRAME_BYTES: usize = 72 * 1024 * 1024;
 /// Maximum size of a handshake frame, which is read before the peer has been identified.
 pub(crate) const MAX_HANDSHAKE_BYTES: usize = 4 * 1024;

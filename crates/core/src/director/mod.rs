@@ -33,7 +33,8 @@ use crate::{id::ServiceName, moment::Moment};
 pub const RETENTION_PERIOD: Duration = Duration::from_secs(3600);
 /// After running for this long, a director has received an advertisement from every live service.
 pub const WARM_UP_PERIOD: Duration = Duration::from_secs(15);
-/// If there was no tick for this long, the process was probably suspended and must warm up again.
+/// If this much time passes between two ticks, the process was probably suspended. The director then repeats its
+/// warm-up, because it may have missed advertisements.
 const SUSPEND_THRESHOLD: Duration = Duration::from_secs(10);
 
 /// The state of one director process.
@@ -74,8 +75,8 @@ impl Director {
     }
 
     /// Starts a downtime of length `span` for a service, or ends its downtime if `span` is zero. `hint` is the
-    /// wall-clock time. It is used as the sequence number, so that this change overrides earlier changes that this
-    /// director has not seen yet.
+    /// wall-clock time, which is used as the change's sequence number. The change therefore overrides earlier changes,
+    /// even those that this director has not seen yet.
     pub fn set_downtime(&mut self, now: Moment, name: ServiceName, span: Duration, reason: String, hint: u64) {
         self.downtimes.set(now, name, span, reason, (hint, self.id));
     }
@@ -111,8 +112,8 @@ impl Director {
         due.map(|(url, after)| (url, DirectorSyncRequest { who: self.id, url: self.url.clone(), after })).collect()
     }
 
-    /// Responds to a sync request with the updates that the requesting director lacks. Returns `None` if the request
-    /// comes from another director that claims this director's URL, because the two could never synchronise.
+    /// Responds to a sync request with the updates that the requesting director lacks. Returns `None` if the requester
+    /// is a different director with the same URL as this one. Two directors that share a URL could never synchronise.
     pub fn page(&mut self, now: Moment, request: DirectorSyncRequest) -> Option<SyncPage> {
         let upto = Bookmark { of: self.id, ads: self.ads.number, downtimes: self.downtimes.version };
         let after = if request.who == self.id {
@@ -121,7 +122,8 @@ impl Director {
             return None;
         } else {
             self.peers.called_by(now, request.url);
-            // A bookmark is valid only for the director process that issued it.
+            // `after` marks how far the requester has already synchronised. Ignore it unless this director process
+            // issued it.
             request.after.filter(|after| after.of == self.id).unwrap_or_default()
         };
         Some(SyncPage {
@@ -134,9 +136,10 @@ impl Director {
         })
     }
 
-    /// Merges the response to a sync request that was sent to `from`. The ages in the response are counted back from
-    /// the time at which the request was sent. If they were counted from its arrival, each slow exchange would make a
-    /// dead service appear to have been seen more recently.
+    /// Merges the response to a sync request that was sent to the director at `from`.
+    ///
+    /// Each age in the response is subtracted from the time at which the request was sent. Using the arrival time
+    /// instead would make a dead service appear more recently seen after every slow exchange.
     pub fn merge(&mut self, now: Moment, from: &BaseUrl, page: SyncPage) {
         let Some(sent_at) = self.peers.sent_at(from) else { return };
         if page.upto.of == self.id {
@@ -159,7 +162,8 @@ impl Director {
         }
     }
 
-    /// Records that the sync request to `url` failed. Returns true unless the previous request also failed.
+    /// Records that the sync request to `url` failed. Returns true if this is a new failure, and false if the previous
+    /// request also failed.
     pub fn failed(&mut self, now: Moment, url: &BaseUrl) -> bool {
         self.peers.failed(now, url)
     }
@@ -169,7 +173,8 @@ impl Director {
         self.peers.urls().any(|url| self.peers.sent_at(url).is_some())
     }
 
-    /// True if the director knows all services, and may therefore report that a path does not exist.
+    /// Returns true if the director has finished warming up. It then knows all services, and may report that a path
+    /// does not exist.
     pub fn is_warm(&self, now: Moment) -> bool {
         now >= self.warm_at && now.since(self.ticked) <= SUSPEND_THRESHOLD
     }

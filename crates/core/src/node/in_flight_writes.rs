@@ -1,6 +1,6 @@
-//! Tracks which writes may still be in flight to a flow's sinks, from earlier holders or from this node's own
-//! pipelines. Stopping a flow requires raising the fence in each former sink, unless no write to that sink can still be
-//! in flight.
+//! Tracks which writes to a flow's sinks may still be in flight. The writes may come from earlier holders or from this
+//! node's own pipelines. To stop a flow, the node must raise the fence in each former sink that may still receive such
+//! a write.
 
 use std::sync::Arc;
 
@@ -14,10 +14,10 @@ use crate::{
 #[derive(Clone, Debug, Default)]
 pub(super) struct InFlightWrites {
     fenced_before: FencedBefore,
-    /// The inbox order under which the latest pipeline ran.
+    /// The inbox order that started the latest pipeline. An inbox order is the node's instruction for a flow.
     ran: Option<Arc<InboxOrder>>,
-    /// Whether a pipeline for the inbox order in `ran` has claimed the fence. If so, the sink rejects every earlier
-    /// holder.
+    /// Whether a pipeline that was started for `ran` has claimed the fence. If so, the sink rejects writes from every
+    /// earlier holder.
     claimed: bool,
     last: LastWriter,
 }
@@ -40,8 +40,8 @@ impl InFlightWrites {
         InFlightWrites { fenced_before: assignment.fenced_before, ..InFlightWrites::default() }
     }
 
-    /// Records that a pipeline is starting under this inbox order. Returns a description of the earlier writers that
-    /// can no longer write.
+    /// Records that a pipeline is starting to carry out `order`. Returns which of the flow's earlier writers can no
+    /// longer write.
     pub(super) fn starts(&mut self, order: &Arc<InboxOrder>) -> FencedBefore {
         self.switch_to(order);
         self.ran = Some(Arc::clone(order));
@@ -61,22 +61,23 @@ impl InFlightWrites {
         }
     }
 
-    /// Records that the pipeline for this inbox order has raised the fence in all of the flow's former sinks. Those
-    /// sinks now reject every lower token.
+    /// Records that the pipeline for `order` has raised the fence in all of the flow's former sinks. Those sinks now
+    /// reject every token lower than the pipeline's.
     pub(super) fn fenced_off(&mut self, order: &InboxOrder) {
         self.fenced_before =
             FencedBefore { before: order.assignment.generation, alone: self.fenced_before.alone || self.claimed };
     }
 
-    /// Returns which earlier writers can no longer write, if the stored assignment should be updated with that
-    /// information. An update is only useful if it shows that one more former flow document is no longer in use.
+    /// Returns a new `fenced_before` value for the stored assignment, or `None` if no update is needed. An update is
+    /// needed only if the new value shows that another former flow document has no writes in flight.
     pub(super) fn unrecorded(&self, order: &InboxOrder) -> Option<FencedBefore> {
         let matters = order.flow.active_documents(order.assignment.fenced_before).count()
             > order.flow.active_documents(self.fenced_before).count();
         matters.then_some(self.fenced_before)
     }
 
-    /// Returns which earlier writers can no longer write at the time when this node starts to act on the inbox order.
+    /// Returns which of the flow's earlier writers can no longer write, as of the moment when this node starts to carry
+    /// out `order`.
     pub(super) fn before(&mut self, order: &Arc<InboxOrder>) -> FencedBefore {
         self.switch_to(order);
         self.fenced_before
@@ -88,9 +89,9 @@ impl InFlightWrites {
         self.past(order, order)
     }
 
-    /// Switches to the inbox order `order`. If the previous pipeline had a different configuration, determines whether
-    /// its writes can still be in flight. Any versions of the flow between the previous order and this one were never
-    /// run, so they can be ignored.
+    /// Makes `order` the current instruction for the flow. If the previous pipeline had a different configuration,
+    /// determines whether that pipeline's writes can still be in flight. Versions of the flow between the two
+    /// instructions can be ignored, because they never ran.
     fn switch_to(&mut self, order: &Arc<InboxOrder>) {
         let Some(ran) = self.ran.take() else { return };
         if !same_content(&ran, order) {
@@ -104,8 +105,9 @@ impl InFlightWrites {
         self.ran = Some(Arc::clone(order));
     }
 
-    /// Returns which writers can no longer write at the point between two pipelines: after the one for the inbox order
-    /// `ran` has exited, and before the one for `next` starts.
+    /// Returns which of the flow's writers can no longer write, as of the gap between two pipelines. `ran` is the
+    /// instruction for the pipeline that has exited. `next` is the instruction for the pipeline that has not started
+    /// yet.
     fn past(&self, ran: &InboxOrder, next: &InboxOrder) -> FencedBefore {
         if self.is_only_writer(ran) && self.last == LastWriter::Over {
             FencedBefore { before: next.assignment.generation, alone: true }
@@ -114,7 +116,7 @@ impl InFlightWrites {
         }
     }
 
-    /// Returns true if only this node's own writes under the inbox order `ran` can be in flight.
+    /// Returns true if the only writes that can be in flight are those that this node made while carrying out `ran`.
     fn is_only_writer(&self, ran: &InboxOrder) -> bool {
         (self.fenced_before.alone || self.claimed) && ran.flow.active_documents(self.fenced_before).count() == 1
     }

@@ -1,4 +1,5 @@
-//! A store leader that is reported dead is replaced immediately. A false report only costs an election.
+//! Tests that a store leader is replaced immediately when it is reported dead, and that a false report causes nothing
+//! worse than an election.
 
 use std::time::Duration;
 

@@ -20,7 +20,8 @@ use tenure_store::{
 type Batch = Vec<Change>;
 type Open = fn(&Memory, Vec<Key>, Option<Revision>) -> Box<dyn Watch>;
 
-/// An engine's implementation of each store operation, on top of the memory engine. A flaw replaces one operation.
+/// The functions that implement a test engine's store operations, on top of the memory engine. Each flawed engine
+/// replaces one function with a buggy version.
 #[derive(Clone, Copy)]
 struct Operations {
     read: fn(&Memory, Vec<Key>) -> Snapshot,
@@ -239,7 +240,8 @@ fn is_kept(name: &str, operations: Operations) -> bool {
     let bench = Flawed { memory: Memory::new(), operations };
     catch_unwind(AssertUnwindSafe(|| {
         let mut running = (promise.run)(&bench);
-        // A busy loop is enough, because the test waits only for the `Bench`, whose futures are always ready.
+        // Polling in a busy loop is enough. The test awaits only the futures of the `Bench` (the test harness), and
+        // those are always ready.
         while (&mut running).now_or_never().is_none() {}
     }))
     .is_ok()
@@ -456,7 +458,8 @@ fn retie(memory: &Memory, txn: Txn, tie: impl Fn(&Key, Option<LeaseId>) -> Optio
     commit(memory, Txn { ops: txn.ops.into_iter().map(retied).collect(), ..txn })
 }
 
-// The engine that runs the buggy operations, and its `Bench` for the contract tests.
+// An engine with buggy operations. It also implements `Bench`, the harness through which the contract tests drive an
+// engine.
 
 struct Flawed {
     memory: Memory,

@@ -1,5 +1,5 @@
-//! Causes disturbances that can look like a node failure although no node dies, and checks that every feed keeps its
-//! reader.
+//! Causes disturbances that can look like a node failure although no node dies. Checks that no feed loses its client
+//! connection as a result.
 
 use std::{
     fs::File,
@@ -46,7 +46,7 @@ pub(crate) async fn disturb(bed: &mut Bed, length: Duration) {
     assert_no_reader_changed(bed, since, &format!("{reset} connections between nodes reset")).await;
 }
 
-/// Prints the number of feeds that changed their reader after `since`, and asserts that it is zero.
+/// Asserts that no feed has lost a client connection after `since`, and prints how many have.
 async fn assert_no_reader_changed(bed: &mut Bed, since: Moment, what: &str) {
     sleep(OBSERVATION_PERIOD).await;
     let changed = bed.left_since(since).len();

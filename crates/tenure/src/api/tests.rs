@@ -297,7 +297,7 @@ async fn a_dry_run_changes_nothing() {
     assert_eq!(backend.flows(), 1);
 }
 
-/// The fake nodes report a version that cannot be parsed, which counts as the oldest release.
+/// The fake nodes report a version that cannot be parsed, so they are treated as running the oldest release.
 #[tokio::test]
 async fn a_dry_run_says_what_an_older_node_could_not_read() {
     let (_backend, router) = fixture();

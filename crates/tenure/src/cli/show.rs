@@ -58,8 +58,8 @@ pub(super) fn table(header: &[&str]) -> Table {
     table
 }
 
-/// Prints a table without trailing spaces. Its cells must be [`printable`], which holds for all text that the client
-/// has parsed.
+/// Prints a table without trailing spaces. The cells must already have been escaped with [`printable`]. The API client
+/// does that for all text that it parses.
 pub(super) fn print(table: &Table) -> Result<(), Failure> {
     let text: Vec<String> = table.trim_fmt().lines().map(|l| l.strip_prefix(' ').unwrap_or(l).to_owned()).collect();
     styled(&text.join("\n"))

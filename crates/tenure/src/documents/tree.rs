@@ -149,14 +149,15 @@ impl Shift<'_> {
         Node { spot, value }
     }
 
-    /// Returns the original text of the number at this location, if reading it as a number would change it.
+    /// Returns the original text of the number at this location, if parsing would lose its spelling, as with `007`.
     fn spelling(&self, at: &Location) -> Option<&str> {
         let start = usize::try_from(at.span().byte_offset()?).ok()?;
         let text = self.0.text.get(start..start + usize::try_from(at.span().byte_len()?).ok()?)?;
         let is_whole = text.bytes().all(|b| b.is_ascii_digit());
         let survives =
             serde_json::from_str::<serde_json::Number>(text).is_ok_and(|number| !(is_whole && number.is_f64()));
-        // A value that starts with a tag or a quote was explicitly marked as a number, so it is left as one.
+        // If the text starts with a YAML tag or a quote, the author explicitly marked the value as a number, so keep it
+        // as a number.
         (!survives && text.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c))).then_some(text)
     }
 

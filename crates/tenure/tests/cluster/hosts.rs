@@ -192,8 +192,8 @@ async fn a_node_whose_log_nobody_reads_hands_its_flows_over() {
     let server = FeedServer::start(&FeedPlan::new(6)).expect("a feed server");
     let first = hosts.add("", &[]).await;
     hosts.run(first, &hosts.feeds(&server, 6)).await;
-    // The process that reads the first node's log exits. The process that should read the second node's log never reads
-    // anything.
+    // Test two broken log pipes. For the first node, the process that reads the log exits. For the second node, that
+    // process stays alive but never reads.
     for prepare in ["exec 2> >(head -n 1)", FULL_PIPE] {
         let node = hosts.add(prepare, &["--role", "worker"]).await;
         let name = hosts.fleet.name(node).to_owned();
@@ -219,7 +219,7 @@ async fn a_node_whose_terminal_is_closed_ends_in_order_unless_it_was_to_outlive_
     let mut hosts = Hosts::new();
     let node = hosts.add("exec 0<>/dev/ptmx; trap '' HUP", &[]).await;
     hosts.fleet.signal(node, Signal::HUP).unwrap();
-    // The signal is delivered before the next request arrives.
+    // No sleep is needed here, because the node receives the signal before it receives this request.
     assert!(hosts.api(node).is_ready().await);
     hosts.shut_down(node, Signal::TERM).await;
     // The node has exited, so its log is complete.

@@ -1,20 +1,20 @@
 //! Finds the rows of one flow's batch that the table rejects, by trying to insert parts of the batch.
 //!
-//! Each trial insert (a probe) runs in a transaction that is always rolled back. A probe contains one part and all rows
-//! already known to be good, because rows can conflict with each other, for example by having the same key. This
-//! ensures that the rows that pass can also be committed together.
+//! Each trial insert (a probe) runs in a transaction that is always rolled back. Rows can conflict with each other, for
+//! example by having the same key. A probe therefore contains the part under test plus all rows that are already known
+//! to be good. This ensures that the rows that pass can also be committed together.
 
 use std::ops::Range;
 
 use super::MAX_CONSECUTIVE_REJECTED;
 
 /// Maximum number of trial inserts (probes) before the whole batch fails. This is enough for a batch of the default
-/// size in which every third row is bad. A larger batch may need more probes, but a flow reduces its batch size when
-/// its writes are slow.
+/// size in which every third row is bad. A larger batch may hit the limit, but the flow then sends smaller batches, as
+/// it does whenever its writes are slow.
 pub const MAX_PROBES: u32 = 2_500;
 
-/// If more than this many bad rows were found, one of them is retried at the end, because the cause (a constraint, a
-/// missing partition) may have been fixed during the search.
+/// If the search finds more than this many bad rows, it retries one of them at the end. The cause, such as a constraint
+/// or a missing partition, may have been fixed during the search.
 const RECHECK_THRESHOLD: usize = 10;
 
 /// A row that the table rejects, with the error.
@@ -66,7 +66,8 @@ impl Bisection {
             rechecked: false,
             rechecking: false,
         };
-        // A single range has just been rejected as a whole, so split it without trying it again.
+        // If there is only one range of rows, the sink has just rejected exactly that range. Split it without trying it
+        // again.
         if bisection.todo.len() == 1 {
             bisection.trying = bisection.todo.pop();
             bisection.rejected(error, suspect);
@@ -78,14 +79,16 @@ impl Bisection {
     pub(super) fn passed(&mut self) {
         self.good.extend(self.trying.take());
         if std::mem::take(&mut self.rechecking) {
-            // A bad row passed its recheck, so the other bad rows must be tried again too.
+            // A row that was rejected earlier is now accepted. The cause may have been fixed, so try the other rejected
+            // rows again too.
             let others = std::mem::take(&mut self.found).into_iter().map(|bad| bad.row..bad.row + 1);
             self.todo.extend(merge_ranges(others.collect()));
         }
     }
 
-    /// Records that the sink rejected the current part. `suspect`, the row that the sink named, only decides where the
-    /// part is split. A row counts as bad only after a probe has failed in which all other rows were known to be good.
+    /// Records that the sink rejected the part of the batch that is being tried. `suspect` is the row that the sink's
+    /// error named. It only decides where the part is split. A row counts as bad only if a trial insert fails in which
+    /// it is the only row not known to be good.
     pub(super) fn rejected(&mut self, error: &str, suspect: Option<usize>) {
         self.last_error = error.into();
         self.rechecking = false;
@@ -110,7 +113,8 @@ impl Bisection {
             self.todo.extend(self.found.pop().map(|bad| bad.row..bad.row + 1));
         }
         let Some(part) = self.todo.pop() else { return Next::Found(std::mem::take(&mut self.found)) };
-        // If the table has rejected this many rows and accepted none, the problem is the flow, not the rows.
+        // If the table has rejected `MAX_CONSECUTIVE_REJECTED` rows and accepted none, blame the flow and not the
+        // individual rows.
         let rejects_all = self.good.is_empty() && self.found.len() >= MAX_CONSECUTIVE_REJECTED;
         if rejects_all || self.probes >= MAX_PROBES {
             return Next::GiveUp(self.last_error.clone());

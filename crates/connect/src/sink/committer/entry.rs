@@ -28,7 +28,7 @@ pub trait Payload: Send + Sync + 'static {
     fn invalid_rows(&self) -> &[RejectedRow] {
         &[]
     }
-    /// Returns how many consecutive rows of the flow were rejected before this batch, counted from the last stored row.
+    /// Returns the number of rows that the flow has had rejected between its last stored row and this batch.
     fn rejected_before(&self) -> u32 {
         0
     }
@@ -55,7 +55,7 @@ pub struct Submission<P> {
     pub load: Arc<P>,
 }
 
-/// One flow's part of a transaction or of a trial insert (probe).
+/// One flow's rows in a transaction or in a probe. A probe is a trial insert that is always rolled back.
 #[derive(Debug)]
 pub struct Member<P> {
     /// The flow's submission.
@@ -66,7 +66,7 @@ pub struct Member<P> {
     pub rejected_rows: Vec<RejectedRow>,
 }
 
-/// The values needed while handling one result from a writer: the current time, the writer's index, and whether the
+/// The context for handling one result from a writer. It holds the current time, the writer's index, and whether the
 /// work was a retry after an error.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Round {
@@ -85,19 +85,20 @@ pub(super) struct Entry<P> {
     sent: Vec<(Nonce, u64)>,
     /// Whether an attempt to commit got no response and its outcome is still unknown.
     pub(super) unconfirmed: bool,
-    /// The time of the first transient error, such as a lock on the entry's table.
+    /// The time of this batch's first transient error, such as a locked table.
     pub(super) blocked_since: Option<Moment>,
     tries: u32,
     pub(super) bisection: Option<Bisection>,
     rejected_rows: Vec<RejectedRow>,
 }
 
-/// Maximum number of consecutive rejected rows before the flow fails. If a table rejects every row, the problem is the
-/// flow and not the rows, and continuing would lose data that the feed does not send again.
+/// Maximum number of consecutive rejected rows before the flow fails. If a table rejects every row, the fault lies with
+/// the flow and not with individual rows. Continuing would lose data, because the feed does not send it again.
 pub const MAX_CONSECUTIVE_REJECTED: usize = 100;
 
-/// Returns true if every row of a batch was rejected and the flow has now reached the limit of consecutive rejected
-/// rows. Such a batch must not be committed. `before` is the number of consecutive rejected rows before this batch.
+/// Returns true if a batch must not be committed because too many rows were rejected. That is the case if none of its
+/// rows was accepted and the flow has reached [`MAX_CONSECUTIVE_REJECTED`]. `before` is the number of consecutive
+/// rejected rows before this batch.
 pub fn too_many_rejected(before: u32, accepted: usize, rejected: usize) -> bool {
     accepted == 0 && rejected > 0 && before as usize + rejected >= MAX_CONSECUTIVE_REJECTED
 }
@@ -124,8 +125,8 @@ impl<P: Payload> Entry<P> {
         }
     }
 
-    /// Returns whether the batch must not be committed, because it would only advance the position past rows that are
-    /// not stored.
+    /// Returns true if too many rows were rejected for the batch to be committed. Committing it would store no rows in
+    /// the table, but would still advance the flow's position.
     pub(super) fn has_too_many_rejected(&self) -> bool {
         let rejected = self.rejected_rows.len();
         too_many_rejected(self.submission.load.rejected_before(), self.submission.load.rows() - rejected, rejected)
@@ -176,8 +177,8 @@ impl<P: Payload> Entry<P> {
         self.rejected_rows.sort_by_key(|rejected| rejected.row);
     }
 
-    /// Returns the result for a batch that the attempt with `nonce` committed. `by_writer` is the number of rows that
-    /// the writer itself rejected.
+    /// Returns the result to report for a committed batch. `nonce` identifies the attempt that committed it.
+    /// `by_writer` is the number of rows that the writer rejected inside the transaction.
     pub(super) fn committed(&self, nonce: Nonce, by_writer: u64) -> Written {
         let rejected_rows =
             self.sent.iter().find(|(sent, _)| *sent == nonce).map_or(0, |(_, rejected_rows)| *rejected_rows)

@@ -53,17 +53,18 @@ use super::Written;
 pub const MAX_ROWS: usize = 20_000;
 /// Maximum number of bytes in one transaction, which is how much a writer holds in memory at once.
 pub const MAX_BYTES: usize = 8 * 1024 * 1024;
-/// Maximum number of flows in one transaction. Their fence rows are locked together, and a claim has to wait for those
-/// locks. A thousand updates take a few tens of milliseconds.
+/// Maximum number of flows in one transaction. The transaction locks all their fence rows, and a claim on any of these
+/// flows has to wait for it. Updating a thousand fence rows takes a few tens of milliseconds.
 pub const MAX_FLOWS: usize = 1_000;
-/// Minimum time between the starts of two batches of new rows, unless a batch is full. Apart from this delay, an idle
-/// writer sends a batch immediately. The delay is too short to notice, and it limits each committer to 200 commits per
-/// second however many low-traffic flows there are.
+/// Minimum time between the starts of two transactions of new rows. A full transaction starts without this delay. An
+/// idle writer has no other reason to wait. The delay is too short to notice, but it limits each committer to 200
+/// commits per second, however many low-traffic flows there are.
 pub const LINGER_INTERVAL: Duration = Duration::from_millis(5);
 /// Target duration of a transaction. A slow sink gets fewer rows per transaction, so that it makes steady progress and
 /// a failed attempt costs little.
 const TARGET_COMMIT_DURATION: Duration = Duration::from_secs(1);
-/// Lower bound for the adaptive row limit. Below this size, the sink's disk latency costs more than the rows do.
+/// Lower bound for the adaptive limit on rows per transaction. In a smaller transaction, waiting for the sink's disk
+/// takes longer than writing the rows.
 const MIN_ROWS: usize = 100;
 /// How long to keep retrying an unavailable sink before its flows fail. This is long enough for a typical database
 /// restart.
@@ -102,8 +103,8 @@ pub struct StoredFence {
 /// A piece of work for a writer.
 #[derive(Debug)]
 pub enum Work<P> {
-    /// In one atomic transaction, write the members' rows and rejected records, and advance their fence rows from `seq
-    /// - 1` to `seq` under `nonce`.
+    /// In one atomic transaction, write each flow's rows and rejected records, and update its fence row. The update
+    /// advances the sequence number from `seq - 1` to `seq`, and stores `nonce`.
     Commit {
         /// The attempt's nonce, which is stored in each fence row.
         nonce: Nonce,
@@ -122,8 +123,9 @@ pub enum Work<P> {
 /// The result of a piece of work.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum WorkResult {
-    /// The transaction committed or, for a probe, the table accepted the rows. Some writers can identify bad rows
-    /// inside the transaction. They reject those rows themselves and report the number for each submission.
+    /// The transaction committed. For a trial insert (probe), this means that the table accepted the rows. Some writers
+    /// can identify and reject bad rows inside the transaction. Those writers report how many rows they rejected from
+    /// each submission.
     Done {
         /// The number of rows that the writer rejected, per submission.
         rejected_rows: Vec<(Ticket, u64)>,
@@ -168,8 +170,8 @@ pub struct RowRejection {
     pub error: Box<str>,
     /// The table, if the sink named it.
     pub target: Option<Target>,
-    /// The row, if the sink named it. This is only a hint that speeds up the search; a row is never rejected on the
-    /// hint alone.
+    /// The rejected row, if the sink's error identifies it. This is only a hint that speeds up the search for bad rows.
+    /// A row is never rejected on the hint alone.
     pub row: Option<(Ticket, usize)>,
     /// Whether the error is caused by the row or by the flow.
     pub fault: Fault,
@@ -180,7 +182,8 @@ pub struct RowRejection {
 pub enum Fault {
     /// The row itself is bad, so it is stored as a rejected record.
     Row,
-    /// The flow is the cause, or the cause is unknown. The flow fails, and no row is rejected or skipped.
+    /// The error is caused by the flow as a whole, or its cause is unknown. The flow fails, and no row is rejected or
+    /// skipped.
     Flow,
 }
 
@@ -189,8 +192,8 @@ pub enum Fault {
 pub enum Input<P> {
     /// A flow submits a batch to be made durable.
     Submit(Submission<P>),
-    /// The caller no longer waits for this submission. It is dropped if it has not been sent yet; otherwise it may
-    /// still be committed.
+    /// The caller has stopped waiting for this submission. The submission is dropped if it has not been sent to the
+    /// sink yet. Otherwise it may still be committed.
     Withdraw(FlowId, Ticket),
     /// A writer has finished its work.
     WorkResult(BatchId, WorkResult),
@@ -201,7 +204,7 @@ pub enum Input<P> {
 /// An action for the task that drives the committer.
 #[derive(Debug)]
 pub enum Effect<P> {
-    /// Give the work to this writer, which is idle.
+    /// Give the work to the specified writer, which is idle.
     Do {
         /// Identifies the work in the writer's result.
         batch: BatchId,
@@ -222,7 +225,7 @@ pub enum Effect<P> {
     Reply(Ticket, Written),
 }
 
-/// Entries that are tried together in one transaction, separately from other entries.
+/// Submitted batches that are tried together in one transaction, without any other batches.
 type Group<P> = Vec<Entry<P>>;
 
 /// The group committer's state machine.
@@ -236,12 +239,13 @@ pub struct Committer<P> {
     ready: VecDeque<Entry<P>>,
     ready_rows: usize,
     ready_bytes: usize,
-    /// Groups that were rejected or whose table had an error. Each group is retried in its own transaction.
+    /// Groups of batches that the sink rejected, or whose table had an error. Each group is retried in its own
+    /// transaction.
     suspects: VecDeque<Group<P>>,
     later: Vec<(Moment, Group<P>)>,
-    /// The flows for which a submitted batch (an entry) is currently being processed.
+    /// The submissions of each flow that currently has a batch in the committer.
     flows: HashMap<FlowId, Lane<P>>,
-    /// Active entries whose caller has stopped waiting.
+    /// The submissions that are already being processed, but whose callers have stopped waiting for the result.
     withdrawn: HashSet<Ticket>,
     /// The submissions of strict flows, grouped by the node session that they depend on. A node has one session at a
     /// time, so this list is short.
@@ -257,7 +261,7 @@ pub struct Committer<P> {
 #[derive(Debug)]
 struct Lane<P> {
     active: Ticket,
-    /// Submissions that arrived while another one was active.
+    /// The flow's queued submissions, which arrived while an earlier one was being processed.
     next: VecDeque<Entry<P>>,
 }
 
@@ -269,8 +273,8 @@ struct Open<P> {
     suspect: bool,
     stage: WorkState,
     since: Moment,
-    /// Flows whose write has already been reported as failed because their permit expired. Their next submission does
-    /// not start until the writer returns its result.
+    /// Flows whose permit to write expired during this work. Their writes have already been reported as failed. Their
+    /// next submissions wait until the writer returns the result of this work.
     timed_out_flows: Vec<FlowId>,
     cancelled: bool,
 }
@@ -333,11 +337,11 @@ impl<P: Payload> Committer<P> {
     /// Returns the time by which [`Input::Tick`] must be delivered, or `None` if the committer is only waiting for
     /// results.
     ///
-    /// `now` must be the time that was passed to the last call of `step`. Timers due at or before `now` are ignored,
-    /// because that call has handled them or their work is waiting for a free writer. A later `now` would therefore
-    /// skip timers that have not been handled.
+    /// `now` must be the time that was passed to the last call of `step`. A later time would skip timers that have not
+    /// been handled, because timers due at or before `now` are ignored. Ignoring them is safe: either `step` has
+    /// handled them, or their work is waiting for a free writer.
     pub fn wake(&self, now: Moment) -> Option<Moment> {
-        // A permit that has expired since the last step is due immediately.
+        // If a permit to write has expired since the last call of `step`, wake up immediately to handle it.
         let soon = now.after(Duration::from_millis(1));
         let end = self.deadlines.iter().map(|(validity, _)| validity.get().max(soon)).min();
         let later = self.later.iter().map(|(moment, _)| *moment).filter(|moment| *moment > now).min();
@@ -370,8 +374,8 @@ impl<P: Payload> Committer<P> {
         }
     }
 
-    /// Withdraws a submission. If it is queued behind another submission of its flow, it is removed. If it is the
-    /// flow's active submission, it is only marked, and is dropped when it would next be sent.
+    /// Withdraws a submission. A submission that is queued behind another one of the same flow is removed at once. The
+    /// flow's active submission is only marked as withdrawn, and is dropped the next time that it is due to be sent.
     fn withdraw(&mut self, flow: &FlowId, ticket: Ticket) {
         let Some(lane) = self.flows.get_mut(flow) else { return };
         lane.next.retain(|entry| entry.submission.ticket != ticket);

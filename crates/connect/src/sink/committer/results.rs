@@ -1,4 +1,4 @@
-//! Applies a writer's result to the entries that were in the batch.
+//! Applies a writer's result to the submitted batches that the writer was working on.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -98,11 +98,11 @@ impl<P: Payload> Committer<P> {
         self.start(round, others, out);
     }
 
-    /// Reports an entry as committed if one of its commit attempts has a nonce in `seen`, and returns the other
-    /// entries.
+    /// Reports a batch as committed if `seen` contains the nonce of one of its commit attempts. Returns the remaining
+    /// batches.
     ///
-    /// Finding a nonce in a single fence row proves that the whole transaction committed. This holds for every flow in
-    /// the transaction, even if that flow's own fence row has changed since.
+    /// A nonce in any one fence row proves that the whole transaction committed. That includes a flow whose own fence
+    /// row has been overwritten since.
     fn complete_proven(
         &mut self,
         entries: Group<P>,
@@ -148,8 +148,9 @@ impl<P: Payload> Committer<P> {
             }
         }
         match before {
-            // The earlier error applied to the whole group. If an entry has since been removed from the group, it may
-            // have caused the error, so ignore the error and retry the remaining entries.
+            // Handle the error that led to this read only if the group of batches is unchanged. If a batch has since
+            // left the group, that batch may have caused the error. In that case, ignore the error and retry the
+            // remaining batches.
             Some(rejection) if expected.len() == requested => self.on_error(round, expected, rejection, out),
             _ => self.start(round, expected, out),
         }
@@ -189,9 +190,9 @@ impl<P: Payload> Committer<P> {
         }
     }
 
-    /// Narrows down which flow caused a transaction to be rejected. If the sink named a table, flows that write to
-    /// other tables return to the ready queue. The remaining flows are split and each part is retried. If the sink
-    /// named a flow, it is separated from the rest; otherwise the flows are split in half.
+    /// Narrows down which flow caused the sink to reject a transaction. If the error names a table, the flows that
+    /// write to other tables return to the ready queue. The remaining flows are retried in two groups. If the error
+    /// names a flow, that flow forms one group. Otherwise each group gets half of the flows.
     fn divide(&mut self, entries: Group<P>, rejection: &RowRejection) {
         let (mut suspects, innocent) = by_target(entries, rejection.target.as_ref());
         self.push_first(innocent.into_iter());
@@ -205,7 +206,8 @@ impl<P: Payload> Committer<P> {
             }
             None => suspects.split_off(suspects.len() / 2),
         };
-        // When the sink named a flow, the entries before and after it are retried as one group.
+        // If the sink's error named a flow, that flow has been queued alone above. Retry all the other flows as one
+        // group.
         if named.is_some() {
             suspects.extend(rest);
             self.suspects.extend((!suspects.is_empty()).then_some(suspects));
@@ -275,8 +277,8 @@ impl<P: Payload> Committer<P> {
         self.retry_later(now, blocked, reason, out);
     }
 
-    /// Schedules the entries for a retry after a backoff, separately from other entries. Entries that have been failing
-    /// for `RETRY_TIMEOUT` fail instead.
+    /// Schedules the submitted batches for a retry in a transaction of their own, after a backoff. A batch that has
+    /// been failing for `RETRY_TIMEOUT` is reported as failed instead.
     fn retry_later(&mut self, now: Moment, mut blocked: Group<P>, reason: &Reason, out: &mut Vec<Effect<P>>) {
         let timed_out = |entry: &mut Entry<P>| now.since(*entry.blocked_since.get_or_insert(now)) >= RETRY_TIMEOUT;
         for entry in blocked.extract_if(.., timed_out).collect::<Vec<_>>() {
@@ -288,15 +290,15 @@ impl<P: Payload> Committer<P> {
         }
     }
 
-    /// Handles an unreachable sink. All entries wait for a retry, and each fails once it has waited for
+    /// Handles an unreachable sink. All submitted batches wait for a retry. A batch fails once it has waited for
     /// `RETRY_TIMEOUT`.
     fn on_unreachable(&mut self, now: Moment, entries: Group<P>, reason: &Reason, out: &mut Vec<Effect<P>>) {
         let tries = self.outage.map_or(0, |down| down.tries + 1);
         let since = self.outage.map_or(now, |down| down.since);
         self.outage = Some(Outage { since, until: now.after(backoff(tries)), tries });
         self.last_fresh = None;
-        // Entries whose last commit has an unknown outcome, or that are being searched for bad rows, keep their state
-        // and are retried first.
+        // Put the batches at the front of the queue, keeping any record of an unconfirmed commit. A batch that is being
+        // searched for bad rows is queued alone, so that its search can resume.
         let (bisecting, plain): (Group<P>, Group<P>) = entries.into_iter().partition(|entry| entry.bisection.is_some());
         self.suspects.extend(bisecting.into_iter().map(|entry| vec![entry]));
         self.push_first(plain.into_iter());

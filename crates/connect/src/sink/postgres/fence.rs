@@ -84,10 +84,10 @@ END $tenure$;
 
 /// Statement that claims fences in flow ID order. It returns only the rows whose claim succeeded.
 ///
-/// The `origin` column counts how often the flow was restarted from the beginning. A claim discards the stored position
-/// if it has a higher origin. It also discards the position, and increments the origin, if the position scope (`about`)
-/// has changed. The last batch's sequence number and nonce are always kept, because they prove that the batch was
-/// committed.
+/// The `origin` column counts how often the flow was restarted from the beginning. If the claim has a higher origin
+/// than the row, the stored position is discarded. The `about` column says what the position refers to. If the claim
+/// changes `about`, the position is also discarded, and the origin is incremented. The last batch's sequence number and
+/// nonce are always kept, because they prove that the batch was committed.
 pub(super) const CLAIM: &str = "
 INSERT INTO tenure_flow_fence AS x (flow, lineage, epoch, attempt, holder, seq, nonce, origin, about)
 SELECT w.flow, w.lineage, w.epoch, w.attempt, w.holder, 0, 0, w.origin, w.about
@@ -186,8 +186,8 @@ pub(super) fn advance_and_commit<P: Payload>(
     position: impl Fn(&P) -> Option<&str>,
     timeout_ms: Option<u64>,
 ) -> String {
-    // A lock timeout of one second is enough. If a stalled Tenure writer holds the lock, it is terminated after half a
-    // second. Locks held by other clients are not worth waiting for here.
+    // A lock timeout of one second outlasts any lock held by a stalled Tenure writer, because such a writer is
+    // terminated after half a second. Locks held by other clients are not worth waiting for here.
     let mut sql = String::from("SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL lock_timeout = '1s'; ");
     if let Some(ms) = timeout_ms {
         add(&mut sql, format_args!("SET LOCAL statement_timeout = {}; ", ms.max(1)));

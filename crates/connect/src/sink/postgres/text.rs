@@ -1,9 +1,10 @@
-//! Encodes cells as text whose meaning does not depend on session settings. This is used for tables with a column that
-//! only the server can parse, and for rows that are written with `INSERT` instead of `COPY`.
+//! Encodes cells as text whose meaning does not depend on the PostgreSQL session's settings. Text is used if a table
+//! has a column that only the database server can parse. It is also used for rows that are written with `INSERT`
+//! instead of `COPY`.
 //!
-//! Values are validated and interpreted as in the binary format, so a column behaves the same whatever other columns
-//! the table has. For example, a time without a zone is UTC regardless of the server's setting. Time formats that only
-//! the server understands are passed through for it to parse.
+//! Values are validated and interpreted as in the binary format, so a column behaves the same in either format. For
+//! example, a time without a zone is UTC regardless of the server's setting. Time formats that only the server
+//! understands are passed through for it to parse.
 
 use std::borrow::Cow;
 
@@ -237,8 +238,8 @@ mod tests {
         for known in ["2026/07/01 12:00", "Wed, 01 Jul 2026 12:00:00 GMT", "20260701T120000Z", "2026-07-01 2:00 PM"] {
             assert_eq!(time(known).unwrap(), known);
         }
-        // These are rejected locally, because feeds commonly send them for a missing value and a server error costs
-        // more.
+        // Feeds commonly send invalid strings like these, for example for a missing value. They are rejected locally,
+        // because that is cheaper than an error from the database server.
         for unfit in ["", "n/a", "0000-00-00 00:00:00", "2026-02-30", "1782907200", "1\0"] {
             assert!(time(unfit).is_err(), "{unfit:?}");
         }

@@ -12,8 +12,8 @@ use tracing::info;
 use super::message::status;
 use crate::config::DpsConfig;
 
-/// Returns a function that makes one attempt to deliver a notification. `dps.reach` restricts callback addresses taken
-/// from messages, but not the address that the operator configured.
+/// Returns a function that makes one attempt to deliver a notification. A callback address that came from a message
+/// must be public or allowed by `dps.reach`. An address that the operator configured is not restricted.
 pub fn sender(config: &DpsConfig) -> impl Fn(Notification) -> BoxFuture<'static, Delivery> + Send + use<> {
     let (configured, tls_ca) = (config.control_plane.clone(), config.tls_ca.clone());
     let client = HttpClient::new(if configured.is_some() { Reach::Anywhere } else { Reach::public_and(&config.reach) });

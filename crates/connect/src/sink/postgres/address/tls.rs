@@ -83,7 +83,8 @@ impl Tls {
         if sends_token && mode != Mode::Require {
             return Err("aws_iam=true needs sslmode=require, verify-ca or verify-full".to_owned());
         }
-        // Public authorities issue a certificate to anyone for their own domain, so the host name must be checked too.
+        // The host name must be checked too, because anyone can get a certificate for their own domain from a public
+        // authority.
         if system && check != Check::IssuerAndName {
             return Err("sslrootcert=system needs sslmode=verify-full".to_owned());
         }
