@@ -23,7 +23,7 @@ const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'
 pub struct Request<'a> {
     /// The HTTP method, such as `GET` or `POST`.
     pub method: &'a str,
-    /// The percent-encoded path. At least `/`.
+    /// The percent-encoded path. Use `/` rather than an empty string.
     pub path: &'a str,
     /// The percent-encoded query string, without the question mark.
     pub query: &'a str,
@@ -111,7 +111,7 @@ fn signature(request: &Request<'_>, scope: &Scope<'_>, credentials: &Credentials
 }
 
 impl Scope<'_> {
-    /// Returns the parts of the credential scope, from which the signing key is derived.
+    /// Returns the parts of the AWS credential scope. The signing key is derived from these parts.
     fn parts(&self) -> [String; 4] {
         [&timestamp(self.time)[..8], self.region, self.service, "aws4_request"].map(str::to_owned)
     }

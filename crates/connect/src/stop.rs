@@ -15,20 +15,20 @@ use futures_util::task::AtomicWaker;
 pub enum Stop {
     /// Stop reading, commit the records already read, then exit.
     Flush,
-    /// Stop reading and writing. A write in progress is abandoned if the flow is strict or its session is no longer
-    /// valid. Otherwise the pipeline waits for the result, because the sink's fence decides whether that write is
+    /// Stop reading and writing. If the flow is strict or the node's session is no longer valid, a write in progress is
+    /// abandoned. Otherwise the pipeline waits for that write to finish, and the sink's fence decides whether it is
     /// accepted.
     Drop,
 }
 
-/// A request to stop, which the node raises and one pipeline watches. Once raised, it can be made more urgent but
-/// cannot be withdrawn. Clones share the same signal.
+/// A signal with which the node asks one pipeline to stop. A stop request can be made more urgent, but cannot be
+/// withdrawn. Clones share the same signal.
 #[derive(Clone, Default)]
 pub struct StopSignal(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
-    /// The stop level. 0 means keep running; see [`StopSignal::get`] for the other values.
+    /// The most urgent stop requested so far: 0 for none, 1 for [`Stop::Flush`] and 2 for [`Stop::Drop`].
     raised: AtomicU8,
     watcher: AtomicWaker,
 }
@@ -62,8 +62,8 @@ impl StopSignal {
     /// Returns the most urgent stop requested so far, and wakes the task of `cx` when a more urgent one is requested.
     /// Only one task can watch a signal, so only the last caller is woken.
     pub fn watch(&self, cx: &Context<'_>) -> Option<Stop> {
-        // Register the waker before reading the level, so that a concurrent `raise` is either read here or wakes the
-        // task.
+        // Register the waker before reading the signal. A concurrent `raise` is then either seen by this call or wakes
+        // the task.
         self.0.watcher.register(cx.waker());
         self.get()
     }

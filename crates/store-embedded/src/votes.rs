@@ -1,9 +1,9 @@
-//! Decides which members vote, as a pure function of what the leader knows about them.
+//! Decides which members of the Raft cluster vote, as a pure function of what the leader knows about them.
 //!
-//! The number of voters is odd and at most five, so a second or fourth server stays a learner until the next one joins.
-//! A voter that is unreachable for too long loses its vote to a learner that has caught up. If there is no such
-//! learner, a cluster of five voters shrinks to three. A cluster of three voters never shrinks. The unreachable server
-//! may only be partitioned and may return with its data, and the other two form a quorum in the meantime.
+//! The number of voters is odd and at most five, so a second or fourth server stays a learner until another server
+//! joins. A voter that is unreachable for too long loses its vote to a learner that has caught up. If there is no such
+//! learner, a cluster of five voters shrinks to three. A cluster of three voters never shrinks, because the unreachable
+//! server may only be partitioned and may return with its data. Until then, the other two voters form a quorum.
 
 use std::{collections::BTreeSet, time::Duration};
 

@@ -1,5 +1,5 @@
-//! Decodes chunks into the next batch. The limit on the size of a batch is called the window, and it adapts to the
-//! sink's speed.
+//! Decodes chunks of source data into the next batch for the sink. The batch size limit adapts to the sink's speed. The
+//! code calls this limit the window.
 
 use std::{collections::VecDeque, sync::atomic::Ordering, time::Duration};
 
@@ -21,12 +21,12 @@ use crate::{
 pub const BATCH_RECORDS: usize = 2048;
 /// The default batch size limit (window), in bytes of memory. The record that crosses the limit is still accepted.
 pub const BATCH_BYTES: usize = 512 * 1024;
-/// Maximum factor by which the batch size limit can grow. The limit grows when writes are fast but the feed is faster
-/// still, so that each commit carries more records. When many flows share a sink, their writes take longer, so their
-/// limits stay small.
+/// The batch size limit can grow to at most this multiple of its default. The limit grows if writes are fast but
+/// batches still fill up, so that each commit carries more records. When many flows share a sink, writes take longer,
+/// so the limits of those flows stay small.
 pub const MAX_WINDOW_FACTOR: usize = 8;
-/// The smallest batch size limit, in records. The limit shrinks while the sink is slow, because a slow batch delays
-/// other flows, and all of its records have to be sent again if it fails.
+/// The lowest value to which the batch size limit can shrink, in records. The limit shrinks while the sink is slow,
+/// because a slow batch delays other flows. A smaller batch also means fewer records to send again after a failure.
 pub const MIN_WINDOW_RECORDS: usize = 32;
 /// The batch size limit can grow beyond its default if a batch is written in less than this time.
 const FAST_WRITE_THRESHOLD: Duration = Duration::from_millis(100);
@@ -34,8 +34,9 @@ const FAST_WRITE_THRESHOLD: Duration = Duration::from_millis(100);
 pub(super) const SLOW_WRITE_THRESHOLD: Duration = Duration::from_millis(400);
 /// Target for the duration of a write. If a write takes longer, the batch size limit shrinks in proportion.
 const WINDOW_SHRINK_THRESHOLD: Duration = Duration::from_secs(1);
-/// Maximum number of bytes to read and buffer while the next batch is full. This applies to an upstream that expects
-/// keepalives or replies. Reading must continue because the upstream's pings are mixed in with the data.
+/// Maximum number of bytes to read and buffer while the next batch is full. A flow reads ahead like this only if its
+/// upstream expects keepalives or replies. The upstream's pings are mixed in with the data, so the flow must keep
+/// reading to see them.
 const MAX_READ_AHEAD_BYTES: usize = 8 * 1024 * 1024;
 
 pub(super) struct Intake {
@@ -44,13 +45,14 @@ pub(super) struct Intake {
     pub(super) pending: Batch,
     /// Memory used by the rejected records in `pending`, in bytes.
     rejected: usize,
-    /// Maximum number of records in `pending`. The byte limit is [`BATCH_BYTES`] scaled by `window` /
-    /// [`BATCH_RECORDS`].
+    /// Maximum number of records in `pending`. The byte limit is proportional to this value, and equals [`BATCH_BYTES`]
+    /// when this value is [`BATCH_RECORDS`].
     window: usize,
-    /// Memory used by the batch in flight, in bytes. `sent_records` is its number of records.
+    /// `sent` is the memory used by the batch that is being written to the sink, in bytes. `sent_records` is the number
+    /// of records in that batch.
     sent: usize,
     pub(super) sent_records: usize,
-    /// This flow's share of the node's memory budget, which covers both batches.
+    /// This flow's share of the node's memory budget. It covers both the batch being written and the next batch.
     share: Share,
     /// Chunks that did not fit into the next batch, in arrival order.
     ahead: VecDeque<Rest>,
@@ -59,7 +61,7 @@ pub(super) struct Intake {
     secrets: Option<SourceSecrets>,
     /// Whether the sink has stored a position, or will store one with the next batch.
     has_position: bool,
-    /// Whether the gauge currently reports a problem with the upstream's messages.
+    /// True if the flow's status (`parts.gauge`) currently reports a problem with the upstream's messages.
     has_symptom: bool,
     /// Whether any records were read and then discarded without being stored.
     pub(super) has_discarded: bool,
@@ -111,12 +113,13 @@ impl Intake {
         }
     }
 
-    /// Returns when the position was last advanced by a filtered record or by an event ID without data.
+    /// Returns the last time that the position advanced without a row being produced. That happens when a record is
+    /// filtered out, or when an event has an ID but no data.
     pub(super) fn passed_at(&self) -> Moment {
         self.passed.as_ref().map_or(Moment(0), |passed| passed.0)
     }
 
-    /// True if the next batch would only move the position.
+    /// True if the next batch contains a new position but no records.
     pub(super) fn has_only_a_position(&self) -> bool {
         self.waiting() == 0 && self.pending.position.is_some()
     }
@@ -125,7 +128,7 @@ impl Intake {
         let waiting = self.waiting();
         waiting >= self.window
             || self.weight() >= BATCH_BYTES * self.window / BATCH_RECORDS
-            // An empty batch always accepts a record, or the flow could never make progress.
+            // Ignore the memory budget while the batch is empty. Otherwise the flow might never make progress.
             || (waiting > 0 && self.share.is_exhausted())
     }
 
@@ -148,7 +151,8 @@ impl Intake {
             && self.is_full()
             && self.sent_records >= self.window / 2
         {
-            // Raise the limit only after a large batch, because a small batch is fast with any sink.
+            // Raise the limit only after a large batch. A small batch is written quickly even by a slow sink, so it
+            // does not show that the sink can take more.
             self.window = (self.window * 2).min(BATCH_RECORDS * MAX_WINDOW_FACTOR);
         }
         self.sent = 0;
@@ -265,8 +269,8 @@ impl Intake {
         None
     }
 
-    /// Redacts secrets from the records that were just rejected, and accounts for their memory. Rows track their own
-    /// size.
+    /// Redacts secrets from the records that were just rejected, and adds their size to the batch's memory use.
+    /// Accepted rows are not counted here, because `pending.rows` tracks its own size.
     fn weigh(&mut self, Decoded { rejected, .. }: Decoded) {
         for rejected in self.pending.rejected.iter_mut().rev().take(rejected) {
             self.secrets.iter().for_each(|secrets| secrets.redact_rejected(rejected));
@@ -288,8 +292,8 @@ impl Intake {
             gauge.repeating.start(parts.world.now());
             gauge.went_back.store(behind > 0, Ordering::Relaxed);
         }
-        // A flow that resumes from a position could miss records that arrive out of order, so report them. This does
-        // not apply to `ingest`, whose sender does not resume from a position.
+        // Report records that arrive out of order, because the flow could miss such records when it resumes from its
+        // position. An `ingest` source is exempt, because its sender does not resume from a position.
         if late > 0 && parts.spec.source.ingest.is_none() {
             gauge.is_out_of_order.store(true, Ordering::Relaxed);
         }
@@ -317,8 +321,9 @@ impl Intake {
     }
 
     fn note_position(&mut self, decoded: Decoded, parts: &Parts) {
-        // If rows arrive without a position, store an empty position so that `verify` and `explain` can detect the
-        // problem. Do not do this for the first few messages: they may be only a greeting, which never has a position.
+        // If rows arrive without a position, store an empty position so that `tenure verify` and `tenure explain` can
+        // detect the problem. Skip this for the first few messages, because they may be just the upstream's greeting,
+        // which has no position.
         let is_past_greeting = || self.decoder.symptom().is_some_and(|symptom| symptom.count > MAX_GREETING_RECORDS);
         if decoded.lacks_position && !self.has_position && is_past_greeting() {
             self.pending.position.get_or_insert_default();

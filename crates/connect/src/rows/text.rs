@@ -18,8 +18,7 @@ pub fn parse(bytes: &[u8], format: RowFormat, items: &str, item: &str) -> Result
     parse_inspecting(bytes, format, items, item, |_| ())
 }
 
-/// Parses the rows in a text, as [`parse`] does. If the format is JSON or YAML, it also passes the whole document to
-/// `inspect`.
+/// Parses rows from text, like [`parse`]. For JSON and YAML, also calls `inspect` with the whole document.
 pub(super) fn parse_inspecting(
     bytes: &[u8],
     format: RowFormat,
@@ -92,8 +91,8 @@ fn decoded(bytes: &[u8]) -> Result<Cow<'_, str>, String> {
     }
 }
 
-/// Returns true if the text is valid UTF-8, or is clearly UTF-8 apart from stray bytes. One stray byte must not change
-/// how the letters in all other rows are decoded.
+/// Returns true if the text is valid UTF-8, or is clearly UTF-8 with a few invalid bytes. One invalid byte must not
+/// cause the whole file to be decoded as Windows-1252, which would garble the other rows.
 fn is_utf8(bytes: &[u8]) -> bool {
     // Some Windows-1252 byte pairs, such as `ß“`, happen to be the UTF-8 encoding of a rare character. A single
     // non-ASCII character therefore counts as evidence of UTF-8 only if it is a common one.
@@ -117,8 +116,8 @@ fn of_array(document: &RawValue, items: &str, item: &str) -> Result<RowList, Str
 
 fn of_elements(elements: &[&RawValue], item: &str) -> Result<RowList, String> {
     let mut rows = RowList::default();
-    // If an element has no value at `item`, add it as an invalid row. Skipping it would make the row appear to be
-    // deleted.
+    // If an element has no value at the pointer `item`, add it as an invalid row. If it were skipped, the catalog would
+    // conclude that the row had been deleted.
     elements.iter().try_for_each(|element| rows.push(&at_pointer(element, item)))?;
     Ok(rows)
 }

@@ -1,8 +1,9 @@
-//! The task that drives the group committer. It passes submissions to the state machine, commands to the writers, and
-//! the writers' results back to the state machine.
+//! The task that drives the group committer, a state machine that combines the batches of several flows into one
+//! transaction. The task passes submitted batches and the writers' results to the state machine, and passes its
+//! commands to the writers.
 //!
-//! There is one task per hub (the part of a sink that all flows with the same address share). The task and its writers
-//! exit when the hub's last handle is dropped.
+//! All flows with the same sink address share one task. The task and its writers exit when the last handle to that sink
+//! is dropped.
 
 use std::{
     collections::HashMap,
@@ -26,7 +27,8 @@ use super::{
 };
 use crate::world::World;
 
-/// A command for a writer. A writer has at most one [`WriterCommand::Do`] in progress, so its queue stays short.
+/// A command for a writer task. Each writer is given at most one [`WriterCommand::Do`] at a time, so its command queue
+/// stays short.
 #[derive(Debug)]
 pub enum WriterCommand<P> {
     /// Do this work and send back the result.
@@ -40,9 +42,11 @@ pub(super) async fn cancelled<P>(commands: &mut mpsc::UnboundedReceiver<WriterCo
     loop {
         match commands.recv().await {
             Some(WriterCommand::Cancel(which)) if which == batch => return,
-            // A writer works on one batch at a time, so any other command is stale.
+            // A writer works on one batch at a time, so any other command refers to an earlier batch and can be
+            // ignored.
             Some(_) => {}
-            // The hub has been dropped and no caller is waiting, so the work can be cancelled.
+            // The channel closes when the last flow stops using this sink. No caller is waiting then, so the work can
+            // be cancelled.
             None => return,
         }
     }
@@ -169,9 +173,9 @@ impl<P: Payload> CommitterTask<P> {
         }
     }
 
-    /// Sleeps until the committer needs a tick. The wake-up time is computed from the time of the committer's last step
-    /// rather than the current time. A timer that has expired since that step therefore wakes the task immediately
-    /// instead of being skipped.
+    /// Sleeps until the committer's next timer is due. The timer is looked up as of `stepped`, the time when the state
+    /// machine last ran. Using the current time would skip a timer that has expired since then; this way, that timer
+    /// wakes the task immediately.
     async fn wake(&self, stepped: Moment) {
         match self.machine.wake(stepped) {
             Some(moment) => self.world.sleep(moment.since(self.world.now())).await,
@@ -262,7 +266,7 @@ mod tests {
         for seq in 1..100 {
             let permit = grant.permit(Moment(0)).expect("it is valid");
             let written = group.write(permit, seq, "t".into(), OneRow);
-            // Nothing else happens that would wake the task.
+            // No other event wakes the committer task, so this times out if the task misses its own timer.
             let written = tokio::time::timeout(Duration::from_secs(10), written).await;
             assert_eq!(written, Ok(Written::Committed { rows: 1, rejected: 0 }), "batch {seq}");
         }

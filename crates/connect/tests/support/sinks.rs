@@ -108,7 +108,7 @@ pub(crate) trait Database {
         self.run("INSERT INTO t (n) SELECT origin FROM tenure_flow_fence");
     }
 
-    /// Returns a `sink` section whose rows cannot be written to its table.
+    /// Returns a `sink` section that names a column which the table does not have, so that no rows can be written.
     fn unfit(&self) -> Value {
         self.sink(json!({"missing": "/n"}))
     }

@@ -13,7 +13,8 @@ pub struct BadRow {
     pub flow: Option<FlowId>,
     /// A description of the problem, for the user.
     pub why: String,
-    /// If the row's ID is present but invalid, that ID, trimmed and in lower case. `flow` is then `None`.
+    /// Set if the row has an ID that is not a valid flow ID. Holds that ID, trimmed and in lower case. `flow` is `None`
+    /// in this case.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub invalid_id: Option<String>,
 }
@@ -24,7 +25,7 @@ impl BadRow {
         BadRow { flow: Some(flow), why, invalid_id: None }
     }
 
-    /// True if the row has no ID at all, so that it could be the row of any flow.
+    /// True if the row has no ID, not even an invalid one. Such a row could belong to any of the catalog's flows.
     pub fn lacks_id(&self) -> bool {
         self.flow.is_none() && self.invalid_id.is_none()
     }
@@ -35,24 +36,26 @@ impl BadRow {
 struct FormerReading {
     /// The flow document that release 0.2.0 produced from the row.
     document: Box<Document>,
-    /// The ID that the row has now, if the row is selected and has one.
+    /// The flow ID that the current release derives from the row. `None` if the catalog does not select the row, or the
+    /// row has no valid ID.
     current: Option<FlowId>,
     is_bad_now: bool,
-    /// Whether release 0.2.0 parsed the row incorrectly. If so, the old document is used only when that is needed to
-    /// keep the flow's ID or sink unchanged.
+    /// True if release 0.2.0 parsed the row incorrectly. In that case, `document` is used only if the flow's ID or sink
+    /// would otherwise change.
     was_wrong: bool,
 }
 
 /// All rows of one read.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Listing {
-    // The documents are boxed, because a half-full tree of 100,000 inline documents would use twice the memory.
+    // The documents are boxed to save memory. `BTreeMap` nodes can be half empty, so storing 100,000 documents inline
+    // would take twice the space.
     pub(super) good: BTreeMap<FlowId, Box<Document>>,
     pub(super) bad: Vec<BadRow>,
     /// The IDs of the bad rows.
     pub(super) bad_ids: BTreeSet<FlowId>,
-    /// The flow IDs that result from trimming and lower-casing the invalid IDs of bad rows. These flows do not count as
-    /// missing from the list.
+    /// The flow IDs that rows with invalid IDs probably meant. Each is an invalid ID that has been trimmed and
+    /// converted to lower case. Flows with these IDs are not treated as removed from the catalog.
     pub(super) resembled: BTreeSet<FlowId>,
     formers: Vec<FormerReading>,
     /// Notices for the user about the list as a whole.
@@ -60,7 +63,8 @@ pub struct Listing {
 }
 
 impl Listing {
-    /// Adds a row. If several rows have the same ID, all of them are bad, because their order is arbitrary.
+    /// Adds a row. If several rows have the same ID, all of them are marked as bad. Keeping the first one would be
+    /// unreliable, because rows arrive in no fixed order.
     pub fn add(&mut self, row: Result<Document, BadRow>) {
         let twice = |id: &FlowId| BadRow::of(id.clone(), "another row has the same ID".to_owned());
         let bad = match row {
@@ -81,8 +85,8 @@ impl Listing {
         self.good.values().map(|document| &**document)
     }
 
-    /// Records the document that release 0.2.0 produced from a row. `row` is what the current release produces from the
-    /// same row.
+    /// Records the flow document that release 0.2.0 produced from a row. The `row` argument is the result of converting
+    /// that row with the current release.
     pub fn add_former(&mut self, document: Document, row: Option<&Result<Document, BadRow>>, was_wrong: bool) {
         if row.is_none_or(|row| row.as_ref() != Ok(&document)) {
             let current =
@@ -92,8 +96,9 @@ impl Listing {
         }
     }
 
-    /// Uses the document that release 0.2.0 produced from a row, wherever the new document would make the flow lose its
-    /// position or be removed. `stored` looks up the current document of one of the catalog's flows.
+    /// Protects existing flows from changes in how rows are parsed since release 0.2.0. If a row's new document would
+    /// remove a flow or make it lose its position, the document that 0.2.0 produced is used instead. `stored` looks up
+    /// the current document of one of the catalog's flows.
     pub(super) fn keep_former_readings<'s>(&mut self, stored: impl Fn(&FlowId) -> Option<&'s Document>) {
         let mut kept = Vec::new();
         for FormerReading { document, current, is_bad_now, was_wrong } in std::mem::take(&mut self.formers) {

@@ -33,7 +33,7 @@ impl TemplateValue {
         if let TemplateValue::Map(entries) = self { entries.get(key) } else { None }
     }
 
-    /// True if a value that is not sealed uses `${lower(..)}`.
+    /// True if the template uses `${lower(..)}` anywhere except in sealed secrets.
     pub fn uses_lower(&self) -> bool {
         match self {
             TemplateValue::Scalar(_) => self.pieces().is_some_and(|all| all.iter().any(TemplatePiece::is_lowered)),
@@ -42,8 +42,9 @@ impl TemplateValue {
         }
     }
 
-    /// True if every row that has a valid ID under the `former` template gets the same ID from this one. A valid ID is
-    /// already in lower case, so `lower(..)` may be added, but not removed.
+    /// True if switching from the `former` template to this one leaves every valid flow ID unchanged. Adding
+    /// `lower(..)` to the ID changes nothing, because valid IDs are already in lower case. Removing `lower(..)` can
+    /// change IDs.
     pub fn keeps_ids_of(&self, former: &TemplateValue) -> bool {
         let pieces = |template: &TemplateValue| template.get("id")?.pieces();
         match (pieces(former), pieces(self)) {

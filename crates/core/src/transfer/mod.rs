@@ -1,8 +1,8 @@
 //! Data Plane Signaling transfers: flows that a control plane starts, suspends and terminates.
 //!
-//! A transfer is stored inside its flow's record, so neither exists without the other. The transfer's desired state is
-//! the flow's desired state, and the control plane's requests are validated against it. The state that the transfer has
-//! actually *reached* is derived from the flow's stop record.
+//! A transfer is stored in the same store entry as its flow, so neither exists without the other. The two also share
+//! one desired state, and the control plane's requests are validated against that state. The state that the transfer
+//! has actually *reached* is derived from the flow's stop record, which confirms that the flow has stopped.
 
 pub mod notifications;
 pub mod profile;
@@ -22,12 +22,12 @@ pub const ID_PREFIX: &str = "dps.";
 /// Maximum number of ended transfers that are kept.
 pub const MAX_ENDED_TRANSFERS: usize = 10_000;
 
-/// A transfer's records at one revision.
+/// A transfer and its flow, as stored at one revision.
 #[derive(Clone, Copy, Debug)]
 pub struct FoundTransfer<'r> {
     /// The transfer's flow.
     pub flow: &'r Flow,
-    /// The revision at which the flow's record was last written.
+    /// The revision at which the flow's store entry was last written.
     pub at: Revision,
     /// The transfer.
     pub transfer: &'r Transfer,
@@ -38,8 +38,8 @@ impl<'r> FoundTransfer<'r> {
     /// Extracts the transfer from a flow's records. Returns `None` if the flow is not a transfer.
     pub fn of(records: Records<'r>) -> Option<FoundTransfer<'r>> {
         let (flow, stop_record) = (&*records.flow.value, records.stop_record.map(|stop_record| &stop_record.value));
-        // Ignore a stop record that is older than this flow. Stop records outlive their flows, and a user's flow may
-        // have had the same ID.
+        // Ignore a stop record that is older than this flow. It belongs to a deleted flow, which a user may have
+        // created with the same ID.
         let stop_record = stop_record.filter(|stop_record| stop_record.generation >= records.flow.created);
         Some(FoundTransfer { flow, at: records.flow.modified, transfer: flow.transfer.as_deref()?, stop_record })
     }
@@ -68,14 +68,15 @@ impl<'r> FoundTransfer<'r> {
         if self.stop_record.is_some_and(confirms) { self.desired() } else { self.transfer.reached }
     }
 
-    /// Returns the flow's record, updated to show that the control plane has been notified of the transfer's end.
+    /// Returns a copy of the stored flow, marked to show that the control plane has been notified that the transfer
+    /// ended.
     pub fn notified(&self) -> Flow {
         Flow { transfer: Some(Box::new(Transfer { notified: true, ..self.transfer.clone() })), ..self.flow.clone() }
     }
 }
 
-/// Returns the transfers that can be deleted because they have stopped and their control plane has been notified. The
-/// `kept` most recent ones are left out.
+/// Returns the transfers that can be deleted. A transfer can be deleted once it has stopped and its control plane has
+/// been notified. The `kept` most recent of these transfers are not returned.
 pub fn retired(state: &ClusterState, kept: usize) -> Vec<Records<'_>> {
     let ended = FoundTransfer::all(state)
         .filter(|(records, it)| it.transfer.notified && records.lifecycle(state) == Lifecycle::Stopped);

@@ -6,7 +6,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{director::BaseUrl, id::Revision};
 
-/// The states of a transfer. These are the states of the signalling protocol that apply to a synchronous data plane.
+/// The states of a transfer, as defined by the Data Plane Signaling protocol. Only the states that apply to a
+/// synchronous data plane are included.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
 pub enum TransferState {
@@ -22,7 +23,7 @@ pub enum TransferState {
     Terminated,
 }
 
-/// The transfer data stored in a flow's record.
+/// The data about a transfer that is kept in its flow's store entry.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Transfer {
     /// The transfer's ID as given by the control plane.
@@ -37,13 +38,13 @@ pub struct Transfer {
     /// The state that the transfer was in when the latest state change was requested. For a running transfer, this is
     /// its current state.
     pub reached: TransferState,
-    /// The revision at which the latest state change was requested. Only a stop record with a later revision confirms
-    /// that change.
+    /// The revision at which the latest state change was requested. The change counts as complete only when the flow
+    /// has a stop record with a later revision.
     pub since: Revision,
     /// True if the control plane knows that the transfer has ended, or if Tenure has given up trying to notify it.
     pub notified: bool,
-    /// The IDs of the first message and of the few most recent ones, each with the state that was returned in the
-    /// response.
+    /// The ID of each remembered control plane message, and the transfer state that was sent in response. Only the
+    /// first message and the last few messages are remembered.
     #[serde(rename = "answered")]
     pub responses: Vec<(String, TransferState)>,
 }

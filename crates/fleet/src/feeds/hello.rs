@@ -13,7 +13,7 @@ use super::{
     websocket::{self, Frames, ReaderMessage},
 };
 
-/// Maximum size of a hello in bytes, including any HTTP headers.
+/// Maximum size of a reader's first message (the hello) in bytes, including any HTTP headers.
 const MAX_HELLO_BYTES: usize = 16 * 1024;
 
 /// A reader's subscription request.

@@ -111,8 +111,8 @@ impl Ledger {
 fn gaps_of(feed: usize, visits: &[Visit], end: Moment) -> Vec<Gap> {
     let mut gaps = Vec::new();
     let Some(first) = visits.first() else { return gaps };
-    // The feed had a reader continuously until `covered`. A reader that is still connected covers the rest of the
-    // period.
+    // `covered` is the time until which the feed had a reader without interruption. If the reader is still connected,
+    // that is the end of the reporting period.
     let mut covered = first.until.unwrap_or(end);
     for visit in &visits[1..] {
         if visit.from >= end {

@@ -1,6 +1,6 @@
-//! Routes to suspend, resume, terminate, restart, move and delete a flow. Suspend, terminate and delete respond once
-//! the flow has stopped, whichever node holds it. If that takes too long they return an error, but the stop remains
-//! requested.
+//! Routes to suspend, resume, terminate, restart, move and delete a flow. Suspend, terminate and delete respond only
+//! after the flow has stopped, even if it runs on another node. If stopping takes too long, they return an error, but
+//! the stop request stays in effect.
 
 use std::time::Duration;
 
@@ -41,8 +41,8 @@ pub(super) struct StopOptions {
     force: bool,
 }
 
-/// Rejects all query parameters. Suspend and terminate take their options from the body, so an option in the query
-/// would otherwise be silently ignored.
+/// A query type that accepts no parameters. Suspend and terminate take their options from the request body. Without
+/// this type, an option in the query string would be silently ignored.
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct NoQuery {}
@@ -204,8 +204,8 @@ async fn stop(
     }
 }
 
-/// Returns the error for a caller that did not use `force`, when another caller has stopped the flow by force in the
-/// meantime.
+/// Returns the error for a stop request without `force`, if another request has meanwhile stopped the flow with
+/// `force`.
 fn by_force(id: &FlowId, state: &str) -> Problem {
     let detail =
         format!("flow {id} was stopped by another request that used force, and a sink did not confirm the stop");

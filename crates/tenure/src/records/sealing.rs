@@ -1,5 +1,5 @@
-//! The record that holds the encryption keys for sealed secrets. It contains one wrapped (encrypted) copy of the
-//! keyring for each `TENURE_SECRET` in use.
+//! The store entry that holds the keyring, which is the set of encryption keys for sealed secrets. The entry contains
+//! one wrapped (encrypted) copy of the keyring for each `TENURE_SECRET` in use.
 
 use tenure_connect::keyring::{KeyBytes, Keyring};
 use tenure_core::{id::Revision, record::SealingRecord};
@@ -16,22 +16,24 @@ const NO_KEY: KeyBytes = [0; 32];
 pub struct WrappingKeys {
     /// One key for each of the node's cluster secrets.
     pub keys: Vec<KeyBytes>,
-    /// Whether nodes without a cluster secret may belong to the cluster, so that an unencrypted copy of the keyring is
-    /// kept.
+    /// True if the cluster may include nodes that have no cluster secret. An unencrypted copy of the keyring is then
+    /// kept for those nodes.
     pub in_clear: bool,
 }
 
 impl WrappingKeys {
-    /// The wrapping keys of a node that has no cluster secret.
+    /// The keyring encryption settings for a node that has no cluster secret: no keys, and an unencrypted copy of the
+    /// keyring.
     pub const NONE: WrappingKeys = WrappingKeys { keys: Vec::new(), in_clear: true };
 
-    /// Returns a record that only these keys can decrypt.
+    /// Returns a new store entry that holds `keyring`, encrypted with each of these keys. If `in_clear` is set, the
+    /// entry also holds an unencrypted copy.
     pub fn wrap(&self, keyring: &Keyring) -> SealingRecord {
         self.added_to(&SealingRecord { wrapped: Vec::new(), clear: Some(keyring.wrapped(&NO_KEY)) }, keyring)
     }
 
-    /// Returns `record` extended so that these keys can decrypt it too. Copies wrapped with other keys are kept,
-    /// because other nodes may still have only those keys.
+    /// Returns `record` with extra copies of the keyring, so that each of these keys can decrypt one. Copies encrypted
+    /// with other keys are kept, because some nodes may still have only those other keys.
     pub fn added_to(&self, record: &SealingRecord, keyring: &Keyring) -> SealingRecord {
         let lacking = self.keys.iter().filter(|key| opened_by(record, key).is_none());
         SealingRecord {
@@ -51,7 +53,8 @@ fn opened_by(record: &SealingRecord, key: &KeyBytes) -> Option<Keyring> {
     record.wrapped.iter().find_map(|text| Keyring::unwrapped(text, key))
 }
 
-/// Writes the sealing record, provided that the stored one is still at revision `seen`.
+/// Returns a transaction that writes the encrypted keyring to the store, provided that the existing entry is still at
+/// revision `seen`.
 pub fn put(seen: Option<Revision>, record: &SealingRecord) -> Txn {
     Txn::new().guard(as_seen(keys::SEALING.into(), seen)).put(keys::SEALING, encode(record))
 }

@@ -42,8 +42,8 @@ async fn catalog(server: &ServerBackend, document: CatalogDocument) {
     }
 }
 
-/// Applies flows. A flow cannot be applied while a node on an older release is unable to read it. Such flows are
-/// retried if `awaits_older_nodes` is set, and returned otherwise.
+/// Applies the flows in `left`. The cluster rejects a flow if some node runs an older release that cannot read it. If
+/// `awaits_older_nodes` is set, flows that were rejected for this reason are retried. Otherwise they are returned.
 async fn flows(server: &ServerBackend, mut left: Vec<Spec>, awaits_older_nodes: bool) -> Vec<Spec> {
     let mut postponed = Vec::new();
     while !left.is_empty() {

@@ -40,8 +40,8 @@ pub(super) async fn watch(server: Arc<ServerBackend>) {
     }
 }
 
-/// Records one data loss, and writes the records back if the store was emptied. `before` is this server's copy of the
-/// store from before the loss.
+/// Reports one data loss in the store. If the store was emptied, also writes the lost flows and catalogs back. `before`
+/// is this server's copy of the store from before the loss.
 pub(super) async fn handle(backups: &Backups, before: Arc<Snapshot>) -> Result<(), BackendError> {
     if !retry(backups, || record(backups, &before)).await? {
         return Ok(());
@@ -61,7 +61,8 @@ pub(super) async fn handle(backups: &Backups, before: Arc<Snapshot>) -> Result<(
     Ok(())
 }
 
-/// Records the loss, unless another server already has. Returns whether the records have to be written back.
+/// Adds a report of the data loss to the store, unless another server already has. Returns true if the lost flows and
+/// catalogs have to be written back.
 async fn record(backups: &Backups, before: &Arc<Snapshot>) -> Result<bool, BackendError> {
     let (before, now) = (Arc::clone(before), backups.read(losses::prefixes()).await?);
     let losses::LossPlan { txn, flows, catalogs, needs_write_back } =

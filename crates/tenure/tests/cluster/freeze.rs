@@ -61,9 +61,9 @@ async fn a_frozen_node_wakes_up_fenced_and_writes_no_stale_row() {
     assert!(longest <= MAX_CLAIM_DELAY, "{longest:?}");
 }
 
-/// Asserts that no holder wrote a row after its successor had started. Each holder should write one unbroken run of
-/// records, and each new holder increments the token's epoch. A stale row would therefore result in more runs than
-/// epochs.
+/// Asserts that no holder wrote a row after its successor had started. Each holder should write one unbroken sequence
+/// of records, and each new holder increments the fencing token's epoch. A late write by an old holder would therefore
+/// leave more sequences than epochs.
 async fn no_writer_came_back(bed: &mut Bed) {
     let flows = bed.flows().await;
     let rows = bed.database().await.query(RUNS, &[]).await.expect("the writers");
@@ -86,7 +86,8 @@ async fn freeze_once(bed: &mut Bed, node: usize) -> Duration {
     assert!(!victims.is_empty());
     let (at, start) = (bed.server.now(), Instant::now());
     bed.fleet.freeze(node).expect("the process is stopped");
-    // The frozen node's sockets stay open, so wait for new readers rather than for disconnects.
+    // The frozen node's sockets stay open, so the feed server sees no disconnects. Wait for other nodes to connect
+    // instead.
     let waiting = |bed: &Bed| {
         let came: BTreeSet<String> = bed.came_since(at);
         victims.difference(&came).count()

@@ -9,8 +9,8 @@ use std::{
 
 use tenure_core::{flow::supervisor::MAX_BACKOFF, moment::Moment};
 
-/// How long a table counts as locked after a write last found it locked. This is longer than the maximum backoff
-/// between two attempts.
+/// How long a table is reported as locked after a write last failed to lock it. This is longer than the maximum
+/// backoff, so the report does not expire between two attempts.
 const LOCKED_TTL: Duration = MAX_BACKOFF.saturating_add(Duration::from_secs(5));
 
 /// The time at which each table was last found locked, by quoted table name.

@@ -1,5 +1,6 @@
-//! State shared by a hub's tasks: the address, the known table layouts, and an auxiliary connection that runs queries
-//! and terminates blocking transactions while the other connections are busy.
+//! State shared by all tasks that write to one PostgreSQL database: its address, the known table layouts, and an
+//! auxiliary connection. The auxiliary connection runs queries and terminates blocking transactions while the other
+//! connections are busy.
 
 use std::{
     collections::BTreeMap,
@@ -34,16 +35,17 @@ const BLOCKED_THRESHOLD: Duration = Duration::from_millis(500);
 /// How long a batch may go without a response before the watchdog checks its backend. A batch normally takes
 /// milliseconds.
 const WATCHDOG_DELAY: Duration = Duration::from_secs(5);
-/// Interval between the watchdog's later checks.
+/// Interval between checks of a slow operation's PostgreSQL backend, after the first check.
 const WATCHDOG_INTERVAL: Duration = Duration::from_secs(2);
-/// Timeout for opening a session. The login has its own timeout per host; this one also covers the queries that follow
-/// it.
+/// Overall timeout for opening a database connection, including the login and the queries that follow it. The login
+/// also has a separate timeout for each host.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Statement that terminates stalled Tenure backends of other processes if they block a given backend.
+/// SQL statement that terminates the stalled PostgreSQL backends that block a given backend. It affects only backends
+/// that belong to other Tenure processes.
 ///
-/// A backend is stalled if it is waiting for its client. Active backends are left alone, because they will finish. So
-/// are backends that are waiting for a standby, because they have already committed.
+/// A backend is stalled if it is waiting for its client. Active backends are not terminated, because they will finish.
+/// Backends that are waiting for a standby are not terminated either, because they have already committed.
 const TERMINATE_BLOCKERS: &str = "SELECT a.pid, a.application_name, pg_terminate_backend(a.pid) FROM pg_stat_activity a
     WHERE a.pid = ANY (pg_blocking_pids($1)) AND a.application_name LIKE 'tenure/%' AND a.pid <> ALL ($2)
       AND (a.state IS NULL OR a.wait_event = 'ClientRead')";
@@ -61,8 +63,8 @@ enum Activity {
     Gone,
     /// The server does not respond.
     NoResponse,
-    /// The login or the query failed, or a pooler had no free server connection. This says nothing about other
-    /// connections.
+    /// The backend's state could not be queried: the login or the query failed, or a connection pooler had no free
+    /// connection. The monitored connection may still be healthy.
     Unknown,
 }
 
@@ -76,7 +78,8 @@ pub(super) struct Shared {
     /// The auxiliary connection, which is opened on demand.
     auxiliary: tokio::sync::Mutex<Option<Session>>,
     warned_about_privileges: AtomicBool,
-    /// For each writer and the claimer, the reason why its current operation is slow, if it is.
+    /// The reason why each connection's current operation is slow, or `None` if it is not slow. There is one slot for
+    /// each writer, and one for the task that claims fences.
     slow_reasons: Mutex<[Option<Reason>; WRITERS + 1]>,
     pub(super) rejected_counts: CleanupCounters,
 }
@@ -120,17 +123,17 @@ impl Shared {
         self.slow_reasons.lock().unwrap_or_else(PoisonError::into_inner)[writer] = reason;
     }
 
-    /// Returns the reason why a writer or the claimer is slow, if one is.
+    /// Returns the reason why a write or a fence claim is currently slow, if any is.
     pub(super) fn slow_reason(&self) -> Option<Reason> {
         self.slow_reasons.lock().unwrap_or_else(PoisonError::into_inner).iter().flatten().next().cloned()
     }
 
-    /// Monitors a slow operation and records what its backend is waiting for. Run it in a `select!` next to the
-    /// operation.
+    /// Monitors a slow operation and records what its PostgreSQL backend is waiting for. Run this function in a
+    /// `select!` next to the operation.
     ///
-    /// Returns a reason when the transaction no longer exists on the server, or the server stops responding. It does
-    /// not return while the server is still working, because cancelling the operation would only make the server redo
-    /// the same work.
+    /// Returns a failure reason if the transaction no longer exists on the database server, or if that server stops
+    /// responding. Does not return while the database server is still working, because cancelling the operation would
+    /// only make it redo the same work.
     pub(super) async fn watch(&self, writer: usize, backend: &Backend) -> Reason {
         self.world.sleep(WATCHDOG_DELAY).await;
         let (mut waited_for_us, mut was_silent) = (false, false);
@@ -238,8 +241,8 @@ impl Shared {
         auxiliary.as_ref().ok_or_else(|| self.reason("not connected"))
     }
 
-    /// Checks over the auxiliary connection that `table` is writable. The outer error is a failed login, and the inner
-    /// result is that of the check.
+    /// Checks that `table` is writable, using the auxiliary connection. Returns `Err` if the login fails, and
+    /// `Ok(Err(_))` if the check fails.
     pub(super) async fn check(&self, table: &str) -> Result<Result<(), Reason>, Reason> {
         let mut auxiliary = self.auxiliary.lock().await;
         self.opened(&mut auxiliary).await?;

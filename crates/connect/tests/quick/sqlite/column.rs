@@ -55,7 +55,8 @@ async fn values_arrive_as_they_came() {
     let (sink, g) = first_claim(open(&sinks("a"), &spec("f", file.sink(columns.into())))).await;
     let real = |n: f64| Some(Stored::Real(n));
     let integer = |n: i64| Some(Stored::Integer(n));
-    // Each value is paired with what an untyped column should store. `None` means that it is stored as text.
+    // Each input value is paired with what a column without a type should store for it. `None` means that the input is
+    // stored as text.
     let values = [
         (Cell::Text("0012"), None),
         (Cell::Text("1e5"), None),

@@ -310,7 +310,8 @@ async fn fences_and_claims_share_a_statement() {
     let names = (0..100).map(|n| format!("f{n}"));
     let handles: Vec<_> = names.map(|name| (db.handle(&sinks, &name), grant(&name, 1, 1))).collect();
     let (starting, stopping) = handles.split_at(50);
-    // All requests are queued before the hub's task runs for the first time.
+    // All of these requests are queued before the sink's background task first runs, so they should share one
+    // transaction.
     let claims = join_all(starting.iter().map(|(sink, g)| sink.claim(g)));
     let fences = join_all(stopping.iter().map(|(sink, g)| sink.fence(g)));
     let (claims, fences) = tokio::join!(claims, fences);

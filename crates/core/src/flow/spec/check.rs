@@ -36,8 +36,8 @@ impl Document {
     }
 
     /// Creates a spec without validating the document. The spec may be used only to read or raise the flow's fence.
-    /// Skipping validation means that a flow can still be stopped, replaced and removed if its stored document exceeds
-    /// a limit that was added later.
+    /// Validation is skipped because a stored document may exceed a limit that a later release added. It must still be
+    /// possible to stop, replace or remove that flow.
     pub fn into_fence_spec(self) -> Spec {
         let on_lease_loss = if stops_on_lease_loss(&self) { OnLeaseLoss::Stop } else { OnLeaseLoss::RideThrough };
         Spec { document: self, on_lease_loss }
@@ -68,8 +68,8 @@ impl Document {
         }
     }
 
-    /// Validates a JSON pointer. It points into the record or, if it starts with `^`, into the message that contains
-    /// the record.
+    /// Validates a JSON pointer. A pointer normally refers to a value in the record. If it starts with `^`, it refers
+    /// to a value in the message that contains the record.
     fn check_place(&self, path: &str, place: &str, problems: &mut ProblemList) {
         let has_messages = matches!(&self.codec, Codec::Ndjson(Ndjson { each: Some(_), .. }));
         if envelope_pointer(place).is_some() && !has_messages {

@@ -25,7 +25,8 @@ use crate::runtime::clock;
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Waits for as long as any live server rejects this server's connections. A server is live if it still renews leases.
+/// Waits until no live server rejects this server's connections. A server counts as live while it keeps renewing leases
+/// in the database.
 pub(super) async fn wait_until_accepted(
     driver: &Arc<dyn Driver>,
     transport: &dyn Transport,
@@ -55,25 +56,26 @@ pub(super) async fn wait_until_accepted(
     }
 }
 
-/// What was observed about one server that the database's lease rows list: the tags of its rows, which change with
-/// every renewal, and its response to a probe.
+/// The result of checking one of the servers that are listed in the database's lease rows. `tags` holds the tags of its
+/// lease rows, which change with every renewal. `probed` is its response to a connection attempt.
 struct Observation {
     server: ServerLease,
     tags: BTreeSet<u64>,
     probed: Probed,
 }
 
-/// The servers that reject this one.
+/// The other servers that reject this server's connections.
 #[derive(Default)]
 struct Rejections(BTreeMap<ServerLease, Rejection>);
 
 struct Rejection {
     why: String,
     tags: BTreeSet<u64>,
-    /// When a lease renewal was last observed or, if there was none, when the first rejection occurred.
+    /// When the rejecting server was last seen to renew a lease. If no renewal has been seen, this is the time of its
+    /// first rejection.
     since: Moment,
-    /// Whether a lease renewal has been observed. Without one the rows may be stale, and the address may now belong to
-    /// another process.
+    /// True once the rejecting server has been seen to renew a lease. Until then, its lease rows may be stale, and its
+    /// address may now belong to another process.
     is_renewing: bool,
 }
 
@@ -88,8 +90,8 @@ impl Rejections {
             let rejection = match (probed, earlier) {
                 (Probed::Rejected(why), Some(earlier)) => Some(Rejection { why, ..earlier }),
                 (Probed::Rejected(why), None) => Some(Rejection { why, tags, since: now, is_renewing: false }),
-                // If a live server has rejected this one before, keep the rejection. A probe that merely times out must
-                // not allow this server to start.
+                // The probe got no response. Keep any earlier rejection by that server if it has been seen to renew its
+                // lease, so that a mere timeout cannot allow this server to start.
                 (Probed::Silent(_), earlier) => earlier.filter(|earlier| earlier.is_renewing),
                 (Probed::Member(_) | Probed::Newcomer, _) => None,
             };
@@ -121,8 +123,8 @@ impl Rejections {
 mod tests {
     use super::*;
 
-    /// Returns whether startup has to wait after each step. A step is a time in seconds, a lease row tag and a probe
-    /// result.
+    /// Simulates a series of probes of another server, and returns after each one whether startup must keep waiting.
+    /// Each step is (time in seconds, tag of that server's lease row, probe result).
     fn waits<const N: usize>(steps: [(u64, u64, Probed); N]) -> [bool; N] {
         let (begin, mut rejections) = (clock::now(), Rejections::default());
         steps.map(|(second, tag, probed)| {

@@ -18,7 +18,7 @@ use crate::{config, runtime::error::StartError};
 
 /// Delay before retrying an unreachable database.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout for connecting to DynamoDB. Scaled with the RPC timeout.
+/// Timeout for connecting to DynamoDB. This base value is scaled in proportion to the configured RPC timeout.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// The settings of a table that has not been opened yet.
@@ -38,11 +38,11 @@ impl Table<'_> {
     }
 }
 
-/// Opens the store's table and returns it with a human-readable location. Waits for an unreachable database, because
-/// containers start in any order.
+/// Opens the store's database table, and returns the table and a human-readable description of its location. If the
+/// database is unreachable, waits for it, because the database's container may start later than this one.
 ///
 /// # Errors
-/// The problem requires action by an operator. The message says what to do.
+/// Fails if there is a problem that an operator must fix. The message says what to do.
 pub(super) async fn table(
     options: &config::Config,
     database: &config::JournalDatabase,
