@@ -97,8 +97,8 @@ async fn propose_expiry(core: Arc<Core>, leadership: Leadership, lease: tenure_s
         // The lease's expiry may still be committed. Renewals of this lease are therefore rejected until the expiry is
         // committed or the leader changes.
         Proposed::Unknown(why) => tracing::warn!(
-            "{lease} has expired, but the expiry may not have been committed: {why}; this leader treats the \
-             lease as expired and will not renew it"
+            "cannot commit the expiry of {lease}: {why}; this leader will not renew the lease, whether or \
+             not the commit took effect"
         ),
     }
 }

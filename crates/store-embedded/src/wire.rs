@@ -53,8 +53,8 @@ pub(crate) enum Request {
     Grant(Duration),
     KeepAlive(LeaseId),
     Revoke(LeaseId),
-    /// Requests the Raft read index. Once a server has applied the log up to this log ID, it sees every commit that was
-    /// acknowledged before this request.
+    /// Requests the Raft read index, which is a log ID. A server that has applied the log up to that ID sees every
+    /// commit that was acknowledged before this request.
     ReadIndex,
     Join {
         name: String,

@@ -207,9 +207,10 @@ impl<L: DuplexSource> Conversation<L> {
                     self.reply_from(seen, &mut test);
                     continue;
                 }
-                Ok(Ok(())) => {
-                    Reason::new(Code::SourceFailed, "the upstream sent too much data without the expected response")
-                }
+                Ok(Ok(())) => Reason::new(
+                    Code::SourceFailed,
+                    "the upstream sent too much data before the response that the hello expects",
+                ),
                 Ok(Err(reason)) => reason,
                 Err(_) => Reason::new(Code::SourceFailed, "the upstream did not send the expected response in time"),
             };

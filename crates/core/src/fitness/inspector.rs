@@ -22,8 +22,8 @@ const MIN_CONFIRMATIONS: u32 = 2;
 /// If a witness (another node that repeats the check) has not published a result within this time, the check is assumed
 /// to fail there too.
 const WITNESS_TIMEOUT: Duration = Duration::from_secs(20);
-/// Delay before a check is repeated if it failed on the other nodes too. It limits the writes to the store during a
-/// long outage.
+/// Delay before repeating a check that also failed on the other nodes. Results are written to the store, so this delay
+/// limits the number of writes during a long outage.
 const SHARED_FAILURE_RECHECK_DELAY: Duration = Duration::from_secs(20);
 /// Delay before a check is repeated if it passed even though flows are failing.
 const PASSED_RECHECK_DELAY: Duration = Duration::from_secs(3);

@@ -277,8 +277,8 @@ async fn the_disk_stays_bounded_however_much_is_committed() {
         sizes.push(used(&config.data_dir));
     }
     server.shutdown().await;
-    // The test commits 24 MB, but the server only needs to keep the last 2 x 300 log entries and two snapshots. The
-    // limit allows for the log file being several times larger than its contents.
+    // The test commits 24 MB, but the server only needs to keep two snapshots and the last 600 log entries. The limit
+    // of 8 MiB leaves room for unused space in the log file.
     assert!(sizes.iter().all(|bytes| *bytes < 8 * 1024 * 1024), "the data directory grows: {sizes:?}");
     assert!(snapshots(&config).len() <= 2);
 }

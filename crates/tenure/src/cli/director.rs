@@ -58,7 +58,7 @@ enum Verb {
 enum ClientCommand {
     /// List the directors, and when each was last seen.
     Ls,
-    /// List the advertised services, when each was last seen, and why a service is not being offered to clients.
+    /// List the advertised services. Shows when each was last seen and, if it is not offered to clients, why not.
     Ads,
     /// Declare a downtime, during which no clients are redirected to a service.
     Downtime {

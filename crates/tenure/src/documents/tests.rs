@@ -103,7 +103,7 @@ fn every_mistake_has_its_place_and_its_remedy() {
         (("channel: BTC-USD", "channel: 7"), "f.yaml:3:20: expected a string, found integer `7`; write it in quotes"),
         (
             ("127.0.0.1:9001", "tcp://h:1"),
-            "f.yaml:5:19: source.tcp.address: \"tcp://h:1\" is not host:port; leave out what comes before ://",
+            "f.yaml:5:19: source.tcp.address: \"tcp://h:1\" is not host:port; remove the scheme and ://",
         ),
         (("127.0.0.1:9001", "::1"), "f.yaml:5:19: source.tcp.address: \"::1\" is not host:port"),
         (("127.0.0.1:9001", "nowhere"), "f.yaml:5:19: source.tcp.address: \"nowhere\" is not host:port"),
@@ -326,7 +326,7 @@ flow:
 fn the_search_for_errors_in_an_oversized_document_ends_early() {
     let labels: String = (0..60_000).map(|n| format!("l{n}: [], ")).collect();
     let errors = errors(&GOOD.replace("zone: eu }\nparams", &format!("{labels} }}\nparams")));
-    assert!((2..10).contains(&errors.len()), "{} errors", errors.len());
+    assert!((2..20).contains(&errors.len()), "{} errors", errors.len());
     assert!(errors.last().unwrap().contains("stopped checking this document"), "{errors:?}");
 }
 

@@ -111,7 +111,7 @@ impl ClusterKeys {
         let record = wrapping.added_to(&existing.value, &open(wrapping, &existing.value)?);
         if record != existing.value {
             calls::commit(&*self.world, &*self.store, sealing::put(Some(existing.modified), &record)).await?;
-            info!("this node's cluster secret can now also decrypt the stored secrets");
+            info!("saved a copy of the keys for stored secrets, encrypted with this node's cluster secret");
         }
         Ok(())
     }

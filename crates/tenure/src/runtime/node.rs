@@ -221,7 +221,7 @@ impl Shell {
         }
         for effect in self.machine.step(self.world.now(), input) {
             if !matches!(effect, Effect::Report(_) | Effect::Validity(_) | Effect::Renew(_)) {
-                debug!(%effect, "node is performing an action");
+                debug!("next action of this node: {effect}");
             }
             self.perform(effect);
         }
@@ -439,8 +439,7 @@ impl Shell {
             match raised.unwrap_or_else(|| Err(Unavailable { why: "timed out waiting for the store".to_owned() })) {
                 Ok(()) => drop(writes.send(write)),
                 Err(Unavailable { why }) => {
-                    warn!(flow = %write.flow, %stored, why, "the flow needs a higher fencing token than the one in its sink, and the store could not \
-                        issue one; retrying");
+                    warn!(flow = %write.flow, %stored, why, "cannot get a fencing token from the store that is higher than the sink's token; retrying");
                     drop(to_node.send(Input::Committed(write.flow, write.revision, CommitResult::NotNow)));
                 }
             }

@@ -5,7 +5,8 @@ use std::{collections::HashMap, fs, path::Path, thread::available_parallelism};
 
 use tenure_core::{moment::Moment, placement::measured::ProcessorTime};
 
-/// Reads a process's CPU demand counter. Returns `None` if the system does not provide one.
+/// Returns the total time that a process has spent running on a CPU or waiting for one, or `None` if the system does
+/// not report it.
 pub type ProcessorMeter = Box<dyn FnMut(Moment) -> Option<ProcessorTime> + Send + Sync>;
 
 /// Returns a meter for this process, based on Linux's per-thread scheduler statistics.

@@ -56,9 +56,9 @@ pub const MAX_BYTES: usize = 8 * 1024 * 1024;
 /// Maximum number of flows in one transaction. The transaction locks all their fence rows, and a claim on any of these
 /// flows has to wait for it. Updating a thousand fence rows takes a few tens of milliseconds.
 pub const MAX_FLOWS: usize = 1_000;
-/// Minimum time between the starts of two transactions of new rows. A full transaction starts without this delay. An
-/// idle writer has no other reason to wait. The delay is too short to notice, but it limits each committer to 200
-/// commits per second, however many low-traffic flows there are.
+/// Minimum time between the starts of two transactions that write new rows. It limits each committer to 200 commits per
+/// second, however many low-traffic flows there are. A full transaction starts immediately. Apart from this delay, an
+/// idle writer never waits for more rows.
 pub const LINGER_INTERVAL: Duration = Duration::from_millis(5);
 /// Target duration of a transaction. A slow sink gets fewer rows per transaction, so that it makes steady progress and
 /// a failed attempt costs little.

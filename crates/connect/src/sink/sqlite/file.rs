@@ -146,9 +146,8 @@ impl File {
                 self.warn_on_cleanup_error(fs::remove_file(self.beside(WAL_SUFFIXES[0])));
             } else {
                 let kept = self.beside("-wal.former");
-                warn!(log = %kept.display(), "the previous SQLite file lacks its newest rows, because other processes blocked the \
-                    checkpoint. To recover the rows, move this write-ahead log to the path of the previous file \
-                    plus -wal");
+                warn!(log = %kept.display(), "the previous SQLite file is missing its newest rows, because other processes blocked the \
+                    WAL checkpoint. To recover the rows, rename this WAL file to `<previous file>-wal`");
                 self.warn_on_cleanup_error(fs::rename(self.beside(WAL_SUFFIXES[0]), kept));
             }
         }

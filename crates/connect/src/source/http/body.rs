@@ -22,7 +22,8 @@ pub(super) struct ResponseBody {
     pub(super) has_ended: bool,
     pub(super) is_unchanged: bool,
     pub(super) etag: Option<Box<str>>,
-    /// The body's encoding, if it is ASCII-compatible. The codec then decodes each record.
+    /// The encoding that the codec uses to decode each record. It is set only if the body's encoding is ASCII-
+    /// compatible.
     pub(super) charset: Option<&'static Encoding>,
     /// A converter to UTF-8 for an encoding that is not ASCII-compatible, such as UTF-16.
     pub(super) transcoder: Option<Box<encoding_rs::Decoder>>,

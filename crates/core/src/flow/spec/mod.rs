@@ -60,8 +60,8 @@ pub struct Document {
     /// Positions are stored by ID, so a different ID is a different flow.
     #[schemars(with = "String")]
     pub id: FlowId,
-    /// Your own key-value labels, for example `{ customer: acme }`. Use them to select flows with `--label` and in
-    /// `placement.spread`. Default: none.
+    /// Your own key-value labels, for example `{ customer: acme }`. You can select flows by label with `--label`, and
+    /// refer to a label in `placement.spread`. Default: none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: BTreeMap<String, String>,
     /// Named values. Use one as `{name}` in a source's `url`, `headers` and outgoing messages, or as `{ param: NAME }`

@@ -84,7 +84,7 @@ async fn a_new_cluster_secret_and_a_new_key_restart_nothing_and_shut_the_old_sec
 
     let since = bed.server.now();
     for (secrets, log_text) in
-        [(format!("{new} {old}"), "can now also decrypt"), (new.clone(), "number of accepted secrets: 1")]
+        [(format!("{new} {old}"), "saved a copy of the keys"), (new.clone(), "number of accepted secrets: 1")]
     {
         write(bed, "secret", secrets);
         until(log_text, TIMEOUT, || async { bed.fleet.plan_of(node).last_words(1000).contains(log_text) }).await;

@@ -1,4 +1,4 @@
-//! Runs the example scripts in the manual that advertise a service in a loop, as they are written there.
+//! The manual has example scripts that advertise a service repeatedly. This test runs those scripts.
 
 use std::{os::unix::process::CommandExt, process::Command};
 

@@ -110,7 +110,8 @@ where
 pub(crate) struct Peer(pub(crate) WebSocketStream<TcpStream>);
 
 impl Peer {
-    /// Accepts the WebSocket handshake. Returns a rule violation if the client requests any path other than `path`.
+    /// Accepts the WebSocket handshake. Fails with an error that blames the client if the client requests any path
+    /// other than `path`.
     pub(crate) async fn accept(stream: TcpStream, path: &str) -> Result<Peer, Disconnect> {
         let mut requested = String::new();
         #[allow(clippy::result_large_err, reason = "the library requires this error type")]
