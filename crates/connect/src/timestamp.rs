@@ -38,7 +38,7 @@ pub(crate) fn unix_millis(text: &str) -> Option<i64> {
     Some((micros + EPOCH_DAYS * DAY_MICROS).div_euclid(1000))
 }
 
-/// Parses `-infinity` as `before` and `infinity` as `after`.
+/// Returns `before` if `text` is `-infinity`, `after` if it is `infinity`, and `None` otherwise.
 fn parse_infinity<T>(text: &str, before: T, after: T) -> Option<T> {
     let is = |word: &str| text.eq_ignore_ascii_case(word);
     if is("infinity") { Some(after) } else { is("-infinity").then_some(before) }

@@ -35,7 +35,7 @@ impl Validity {
         Moment(self.0.load(Ordering::Acquire))
     }
 
-    /// Returns true if both values belong to the same session, and therefore change together.
+    /// Returns true if `self` and `other` track the same session, and therefore share one expiry time.
     pub fn is_shared_with(&self, other: &Validity) -> bool {
         Arc::ptr_eq(&self.0, &other.0)
     }
@@ -59,9 +59,11 @@ pub struct Grant {
     pub validity: Validity,
 }
 
-/// Permission to make a write under a [`Grant`]. A strict flow's permit expires when the node's session is no longer
-/// known to be valid, and any write in progress is then aborted. A fenced flow's permit never expires, because the sink
-/// rejects writes from a former holder.
+/// Permission to make a write under a [`Grant`].
+///
+/// If the flow is configured to stop when the node loses its session, the permit expires as soon as the session may
+/// have expired. Any write in progress is then aborted. For other flows the permit never expires, because the sink
+/// itself rejects writes from a former holder.
 #[derive(Clone, Copy, Debug)]
 pub struct Permit<'g> {
     /// The grant that issued this permit.
@@ -72,7 +74,8 @@ pub struct Permit<'g> {
 }
 
 impl Grant {
-    /// Returns a permit, or `None` if the flow is strict and the session is no longer known to be valid.
+    /// Returns a permit to write to the sink. Returns `None` if the session may have expired and the flow is configured
+    /// to stop in that case.
     pub fn permit(&self, now: Moment) -> Option<Permit<'_>> {
         match self.on_lease_loss {
             OnLeaseLoss::RideThrough => Some(Permit { grant: self, until: None }),

@@ -80,8 +80,8 @@ impl<P: Absorb> Mirror<P> {
         self.at
     }
 
-    /// Returns true if the copy is being kept up to date. Returns false until the first listing is complete, and while
-    /// the records are being reloaded.
+    /// Returns true if this copy of the store's data is being kept up to date. Returns false during the initial load
+    /// and during a reload.
     pub fn is_current(&self) -> bool {
         self.at.is_some() && self.loading.is_none()
     }

@@ -35,7 +35,8 @@ impl Token {
         Token { attempt: self.attempt.saturating_add(1), ..self }
     }
 
-    /// Returns true if both tokens have the same lineage and epoch, and therefore belong to the same holder.
+    /// Returns true if both tokens belong to the same holder, which means that they differ at most in their attempt
+    /// number.
     pub fn same_owner(self, other: Token) -> bool {
         (self.lineage, self.epoch) == (other.lineage, other.epoch)
     }

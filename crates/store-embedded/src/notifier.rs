@@ -63,8 +63,8 @@ impl Notifier {
 impl Outbox for PendingNotification {
     const CHANNEL: Channel = Channel::NewData;
 
-    /// Returns an unset cluster ID, so that connections to servers of any cluster are accepted. The cluster ID may
-    /// change, and a notification does no harm if it reaches a server of another cluster.
+    /// Returns an unset cluster ID, so that the connection does not check which cluster the other server belongs to.
+    /// The check is skipped because the cluster ID may change. A notification sent to the wrong cluster is harmless.
     fn cluster(&self) -> SharedClusterId {
         SharedClusterId::default()
     }

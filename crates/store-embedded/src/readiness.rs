@@ -14,16 +14,16 @@ struct VoteFacts {
     is_voter: bool,
     /// Whether the latest membership is committed and no joint-consensus change is in progress.
     is_stable: bool,
-    /// Whether the leader's last status report is recent enough to trust. The report must have arrived some time after
-    /// this server started. That gives the leader time to detect a voter that was killed just before this server
-    /// started.
+    /// Whether the leader's last status report is recent enough to trust. It is trusted only if it arrived after a
+    /// delay, counted from this server's startup. The delay lets the leader detect a voter that was killed just before
+    /// that startup.
     is_informed: bool,
 }
 
 impl Core {
     pub(crate) fn vote_pending(&self) -> Option<String> {
-        // Keep these reads in this order. A concurrent membership change can then make the server ready late, but never
-        // too early.
+        // Do not reorder the next four reads. In this order, a concurrent membership change can delay readiness, but
+        // can never make the server report ready too early.
         let committed = self.shared.with_applied(|applied| applied.membership.clone());
         let reported_at = self.leader_status().map(|(at, _)| at);
         let status = self.status();

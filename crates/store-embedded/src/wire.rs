@@ -38,7 +38,7 @@ pub(crate) struct SnapshotRequest {
 
 pub(crate) type SnapshotResult = Result<openraft::raft::SnapshotResponse<Types>, String>;
 
-/// A store request with its forwarding flag.
+/// A store request, plus a flag that says whether another server forwarded it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct RequestEnvelope {
     /// Whether another server forwarded the request, in which case it must not be forwarded again.

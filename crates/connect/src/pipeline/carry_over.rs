@@ -36,8 +36,8 @@ pub(super) struct CarryOver {
     pub(super) spec: Arc<Spec>,
     pub(super) origin: u64,
     pub(super) ended: Moment,
-    /// The result that a claim should return if the sink has not changed since the flow stopped. `None` if the flow had
-    /// read records that it did not store.
+    /// The expected result of the flow's next fence claim. A different result means that the sink has changed since the
+    /// flow stopped. `None` if the flow stopped before storing all the records that it had read.
     pub(super) stored: Option<Claimed>,
     pub(super) request: NextRequest,
     pub(super) repeats: Option<Box<Repeats>>,

@@ -77,8 +77,8 @@ enum Until {
 /// Tracks whether cluster membership is stable.
 #[derive(Clone, Copy, Debug)]
 enum Membership {
-    /// A node has joined, left or changed since the last check. `first` is the time of the first check that saw a
-    /// change in this unstable period.
+    /// A node has joined, left or changed since the last check. If membership was already unstable, `first` is the time
+    /// when the instability was first noticed.
     Changed { first: Option<Moment> },
     /// Membership changed recently. The fields are the times of the first and the latest check that saw a change.
     Unstable { first: Moment, last: Moment },
@@ -119,7 +119,7 @@ impl Membership {
 struct Rejections {
     count: u32,
     last: Moment,
-    /// Whether the flow is skipped until its records change or the backoff expires.
+    /// Whether planning currently skips the flow. It is skipped until its store entries change or the backoff expires.
     is_backing_off: bool,
 }
 

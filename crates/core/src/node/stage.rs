@@ -21,8 +21,7 @@ use crate::{
 /// ```
 #[derive(Clone, Debug, Default)]
 pub enum Stage {
-    /// The flow is doing nothing. The node is about to compare this stage with the desired one and decide the next
-    /// step.
+    /// The flow is doing nothing. The node will next check what the flow should be doing, and act on that.
     #[default]
     Idle,
     /// The flow is queued, waiting for the rate limit to allow it to start.
@@ -53,8 +52,8 @@ pub enum Stage {
         until: Moment,
         /// The instruction that the node was carrying out when the failure occurred.
         order: Arc<InboxOrder>,
-        /// The store revision of the instruction that is being carried out, if a commit or a fence update must be
-        /// retried. `None` if a start must be retried.
+        /// Set if a commit or a fence update must be retried. Holds the store revision of the instruction that required
+        /// it. `None` if the step to retry is starting the flow.
         retry_of: Option<Revision>,
     },
     /// The node is raising the fence in the sink to a new token, so that earlier writers can no longer write.
@@ -75,9 +74,9 @@ pub enum Stage {
     Resting {
         /// The store revision of the instruction that was last handled.
         at: Revision,
-        /// The instruction that the flow was running, if the flow failed and cannot continue. This happens, for
-        /// example, when the sink rejects the flow's token. The flow only runs again once its configuration changes, or
-        /// it is restarted or reassigned.
+        /// Set if the flow failed and cannot continue, for example because the sink rejected its fencing token. Holds
+        /// the instruction that the node was carrying out at the time. The flow stays stopped until it is reconfigured,
+        /// restarted or reassigned.
         parked: Option<Arc<InboxOrder>>,
     },
 }
@@ -99,7 +98,7 @@ pub struct Local {
     /// Whether the flow may restart without queueing for the start rate limit. This is set if the flow already waited
     /// in that queue before its old pipeline was stopped.
     pub(super) has_turn: bool,
-    /// The fence update that was made to stop the flow. Cleared when a pipeline starts.
+    /// Set once the node has raised the fence to stop the flow. Cleared when a pipeline starts.
     pub(super) closed: Option<Fenced>,
     pub(super) in_flight: InFlightWrites,
     /// The time at which an aborted pipeline was first found to be still running.
@@ -131,7 +130,7 @@ pub(super) struct Fenced {
     pub(super) token: Token,
     /// The store revision of the instruction that requested the stop.
     pub(super) at: Revision,
-    /// Whether an operator forced the stop, so that it completed without the sink confirming the new fence.
+    /// Whether an operator forced the stop. A forced stop completes even if the sink has not confirmed the new fence.
     pub(super) forced: bool,
 }
 
@@ -179,8 +178,8 @@ impl Local {
         }
     }
 
-    /// Returns which of the flow's earlier writers will be unable to write once this node has released the flow.
-    /// `order` is the flow's current instruction from the node's inbox.
+    /// Returns a value that says which of the flow's past holders can no longer write after this node releases the
+    /// flow. `order` is the node's current instruction for the flow.
     pub(super) fn fenced_at_end(&mut self, order: &Arc<InboxOrder>) -> FencedBefore {
         self.adopt(&order.assignment);
         self.in_flight.after(order)

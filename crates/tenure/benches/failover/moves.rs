@@ -20,7 +20,7 @@ struct Moved {
     gap: Duration,
 }
 
-/// Moves `moves` flows in each cluster and prints the measurements.
+/// Moves the given number of flows in each cluster, alternating between the clusters. Then prints the measurements.
 pub(crate) async fn move_by_turns(sides: &mut [Side], moves: usize) {
     let mut moved: Vec<Vec<Moved>> = sides.iter().map(|_| Vec::new()).collect();
     for side in sides.iter_mut() {

@@ -25,18 +25,20 @@ pub struct CheckedRows<'a> {
     pub fences: &'a Fences,
     /// The rejected records, by flow.
     pub rejected: &'a BTreeMap<String, RejectedRecords>,
-    /// For each flow, the table and the record field that its position applies to. See
+    /// Maps each flow to the table and the record field that the flow's stored position refers to. See
     /// [`super::moment::SinkFacts::about`].
     pub about: &'a BTreeMap<String, String>,
-    /// Whether the table may contain rows from unknown flows. A flow is unknown if it has a fence row in this sink, but
-    /// the user gave no document for it that names this table.
+    /// Whether unknown flows may have written to the table. A flow is unknown if it has a fence row in this sink, but
+    /// none of the user's documents links it to this table.
     pub has_other_writers: bool,
 }
 
 impl<'a> CheckedRows<'a> {
-    /// Returns the flow that a group of rows belongs to. `group` is the rows' value in the `--per` column. This value
-    /// is matched against flow IDs, and then against parameter values that are unique to one flow. Without a `--per`
-    /// column, a flow is returned only if it is the only flow that can have written to the table.
+    /// Returns the flow that wrote a group of rows.
+    ///
+    /// `group` is the rows' value in the `--per` column. It may be a flow's ID, or a parameter value that only one flow
+    /// has. IDs are tried first. Without a `--per` column, this returns `None` unless exactly one flow can have written
+    /// to the table.
     pub fn flow_of(&self, group: Option<&str>) -> Option<&'a str> {
         let CheckedRows { table, fences, .. } = self;
         match (&table.per, group) {
@@ -115,7 +117,8 @@ impl<'a> CheckedRows<'a> {
         })
     }
 
-    /// Reports that several flows share the table, if no `--per` column identifies the flow of each row.
+    /// Returns a note if the table's rows cannot be checked per flow. This happens when several flows may share the
+    /// table and the user gave no `--per` column to tell their rows apart.
     fn shared(&self) -> Option<Finding> {
         let CheckedTable { per, flows, name, .. } = self.table;
         let what = match flows.len() {
@@ -173,8 +176,8 @@ impl<'a> CheckedRows<'a> {
              `order: increasing` in the flow document"
         });
         let mut found = Vec::new();
-        // A column of non-numeric positions is valid. Report rows without a number only if other rows have one, or if
-        // the sequence is declared gapless.
+        // A column may hold non-numeric positions. A row without a sequence number is therefore reported only if other
+        // rows have one, or if the sequence is declared gapless.
         if tally.unnumbered > 0 && (sequence.gapless || tally.span.is_some()) {
             let what = format!("{} without an integer value", count(tally.unnumbered, "row"));
             found.push(

@@ -86,9 +86,10 @@ impl Bisection {
         }
     }
 
-    /// Records that the sink rejected the part of the batch that is being tried. `suspect` is the row that the sink's
-    /// error named. It only decides where the part is split. A row counts as bad only if a trial insert fails in which
-    /// it is the only row not known to be good.
+    /// Records that the sink rejected the part of the batch that is being tried. A part with one row is marked as bad,
+    /// and a larger part is split.
+    ///
+    /// `suspect` is the row that the sink's error named. It is only a hint for where to split.
     pub(super) fn rejected(&mut self, error: &str, suspect: Option<usize>) {
         self.last_error = error.into();
         self.rechecking = false;
@@ -113,8 +114,8 @@ impl Bisection {
             self.todo.extend(self.found.pop().map(|bad| bad.row..bad.row + 1));
         }
         let Some(part) = self.todo.pop() else { return Next::Found(std::mem::take(&mut self.found)) };
-        // If the table has rejected `MAX_CONSECUTIVE_REJECTED` rows and accepted none, blame the flow and not the
-        // individual rows.
+        // If the table has rejected many rows and accepted none, assume that the whole flow is at fault, and stop
+        // searching for individual bad rows.
         let rejects_all = self.good.is_empty() && self.found.len() >= MAX_CONSECUTIVE_REJECTED;
         if rejects_all || self.probes >= MAX_PROBES {
             return Next::GiveUp(self.last_error.clone());

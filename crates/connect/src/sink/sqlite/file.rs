@@ -119,8 +119,7 @@ impl File {
 
     fn is_replaced(&self) -> bool {
         let mut moved: c_int = 0;
-        // SQLite's check compares only the inode number with that of the open file, so the device is compared
-        // separately below.
+        // SQLite detects a replaced file only by its inode number, so the device number is compared separately below.
         let result = self.db.file_control(DEFAULT_NAME, FileControl::HasMoved(&mut moved));
         result.is_err() || moved != 0 || identity(&self.real).is_none_or(|(device, _)| device != self.device)
     }

@@ -439,7 +439,7 @@ async fn nothing_that_a_command_started_outlives_its_flow() {
     eventually("both processes have exited", || !processes.lines().any(alive)).await;
 }
 
-/// This is not a real test. It is the child process that the next test starts and kills.
+/// This is not a real test. `a_command_dies_with_a_node_that_is_killed` runs it as a child process and then kills it.
 #[tokio::test]
 #[ignore = "runs for ever; started by a_command_dies_with_a_node_that_is_killed"]
 async fn a_node_with_a_command() {

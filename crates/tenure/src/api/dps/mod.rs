@@ -51,8 +51,8 @@ impl DataPlanePorts {
     pub async fn serve(self, backend: Arc<dyn TransferBackend>, config: DpsConfig, mut settings: ApiSettings) {
         let data = ingest::public(backend.clone(), &settings);
         settings.identity = settings.identity.filter(|_| config.is_encrypted);
-        // Accept only loopback host names unless the URL path contains a secret. Otherwise any web page could make a
-        // browser call this endpoint through DNS rebinding.
+        // Unless the URL path contains a secret, accept only requests to a loopback host name. This stops a web page
+        // from calling the endpoint through DNS rebinding.
         let pages = middleware::from_fn_with_state(config.path.is_none(), guard::check_origin);
         let plane = Arc::new(DataPlane { backend, config, stop_timeout: settings.stop_timeout });
         let signals = Router::new().fallback(calls::reply).layer(pages).with_state(plane);

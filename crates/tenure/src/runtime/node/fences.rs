@@ -98,8 +98,8 @@ impl Shell {
 struct Closer {
     pipelines: Pipelines,
     holder: Holder,
-    /// A counter that `restart --from-start` increments. Raising the fence also writes this counter to the fence row.
-    /// The restart therefore takes effect even if the flow is removed before its next holder claims the fence.
+    /// The flow's count of `restart --from-start` requests. It is written to the sink whenever the fence is raised. The
+    /// restart therefore takes effect even if the flow is removed before its next holder claims the fence.
     origin: u64,
     validity: Validity,
 }

@@ -172,8 +172,8 @@ async fn a_failed_wave_holds_no_change_to_other_fields() {
     catalog["flow"]["source"] = json!({ "tcp": { "address": "127.0.0.1:${port}", "hello": "AUTH {token}\n" } });
     write_rows(&node, (0..6).map(|key| row(key, good_port, "old")));
     apply(&node, &catalog);
-    // Wait until all flows have been running for more than five seconds. Only such flows are updated in waves when the
-    // catalog changes.
+    // Wait until all flows have been running for more than five seconds. A catalog change is rolled out gradually only
+    // to flows that have run for that long.
     for key in 0..6 {
         node.until("the flow has run for a while", async || {
             let flow = get(&node, &format!("flows/c.{key}")).await;
@@ -190,7 +190,7 @@ async fn a_failed_wave_holds_no_change_to_other_fields() {
     node.until("the new token is sent", async || feed.requests().iter().any(|hello| hello == "AUTH new\n")).await;
     shows(&node, "catalogs/c", json!({ "running": 2, "to_change": 1 })).await;
 
-    // Remove the flows whose update failed. Their wave of the rollout then no longer blocks the remaining changes.
+    // Remove the flows whose update failed, so that they no longer block the rollout to the remaining flows.
     write_rows(&node, others());
     shows(&node, "catalogs/c", json!({ "flows": 2, "to_change": 0 })).await;
 }
