@@ -1,4 +1,5 @@
-//! The store client for a process that holds no copy of the store. It uses any server, and fails over to another.
+//! The store client for a process that holds no copy of the store. It sends requests to any one server, and switches to
+//! another if that server fails.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError, Weak},
@@ -280,7 +281,8 @@ impl Inner {
     }
 }
 
-/// A guard that demotes a server if the caller cancels a request after a long wait.
+/// Detects a server that hangs. If the caller cancels a request after a long wait, this guard moves the server to the
+/// back of the list of servers to try.
 struct HangGuard<'a> {
     inner: &'a Inner,
     addr: &'a str,

@@ -108,9 +108,10 @@ impl Journal {
         (replica.next(), replica.state.digest())
     }
 
-    /// Returns the revision of this server's copy of the state, and the row number and random tag of the last applied
-    /// log entry. Works even while the store is not serving clients. Only for tests, which use it to tell histories
-    /// apart after a database rollback.
+    /// Returns the revision of this server's copy of the state. Also returns the row number and random tag of the last
+    /// applied log entry. Works even while the store is not serving clients.
+    ///
+    /// Only for tests, which use it to tell commits made before a database rollback from those made after it.
     #[doc(hidden)]
     pub fn reached(&self) -> (Revision, Option<(u64, u64)>) {
         let replica = &self.shared.applied().replica;

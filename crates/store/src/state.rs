@@ -129,8 +129,8 @@ impl StoreState {
 
     /// Prepares a restored backup for use. Clients may still remember changes made after the backup was taken. This
     /// method therefore ends every lease, and advances the counters for revisions, lease IDs and allocated IDs. The
-    /// counters skip every number that may have been issued since the backup, even after an earlier restore of it.
-    /// Watches start with a full listing.
+    /// counters skip every number that may have been issued since the backup, even if the same backup has been restored
+    /// before. Watches start with a full listing.
     ///
     /// `clock` is the wall-clock time of the restore, in Unix seconds. The counters are derived from `clock`, because
     /// otherwise two restores of the same backup would issue the same numbers.
@@ -163,9 +163,9 @@ impl StoreState {
         self.leases.iter().map(|(id, lease)| (*id, lease))
     }
 
-    /// Returns how long to wait before it is certain that no client still relies on a lease. The result is `usual` if
-    /// no lease has a longer TTL than that. Otherwise it is the longest TTL plus 2 %, to allow for a client with a slow
-    /// clock.
+    /// Returns how long to wait until no client can still be relying on a lease. If any lease has a TTL longer than
+    /// `usual`, the result is the longest TTL plus 2 %, to allow for a client with a slow clock. Otherwise the result
+    /// is `usual`.
     pub fn silence(&self, usual: Duration) -> Duration {
         let longest = self.leases.values().map(|lease| Duration::from_millis(lease.ttl_ms)).max();
         longest.filter(|ttl| *ttl > usual).map_or(usual, |ttl| ttl + ttl / 50)

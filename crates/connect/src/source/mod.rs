@@ -47,8 +47,8 @@ pub trait Source: Send {
     /// lost if the source is not polled for a while.
     fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>>;
 
-    /// Closes the source gracefully. Ready once the peer has had time to react. Dropping a source closes it
-    /// immediately.
+    /// Closes the source gracefully. Returns `Ready` once the upstream has had time to react. Dropping a source instead
+    /// closes it immediately.
     fn poll_close(&mut self, _cx: &mut Context<'_>) -> Poll<()> {
         Poll::Ready(())
     }
@@ -147,8 +147,7 @@ pub trait Opener: Send + Sync {
         position: Option<&Position>,
     ) -> BoxFuture<'static, Result<Box<dyn Source>, Reason>>;
 
-    /// Opens the source, unless the resource still has the given `ETag`, in which case it returns an empty feed.
-    /// Otherwise this is the same as [`Opener::open`].
+    /// Like [`Opener::open`], but returns an empty feed if the resource still has the given `ETag`.
     fn open_if_changed(
         &self,
         spec: &Arc<Spec>,

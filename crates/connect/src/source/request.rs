@@ -31,7 +31,8 @@ pub(super) fn uri(document: &Document, url: &str, value: impl Fn(&str) -> Option
     let begun = leading(url).and_then(|(name, rest)| Some((value(name)?, rest)));
     let (beginning, rest) = begun.unwrap_or((String::new(), url));
     let (beginning, rest) = (beginning.split('#').next().unwrap_or_default(), fill(rest, encode_value));
-    // If the leading placeholder's value and the rest of the URL both have a query string, join the two with `&`.
+    // The URL may start with a placeholder. If that placeholder's value and the rest of the URL both have a query
+    // string, join the two query strings with `&`.
     let more = rest.strip_prefix('?').filter(|_| beginning.contains('?'));
     encoded(&more.map_or_else(|| format!("{beginning}{rest}"), |more| format!("{beginning}&{more}"))).parse()
 }

@@ -54,7 +54,7 @@ impl ChangedFields {
             || self.paths().any(|one| other.paths().any(|two| contains(one, two) || contains(two, one)))
     }
 
-    /// True if no fields were recorded.
+    /// True if it is unknown which fields changed, because none were recorded.
     pub fn is_unknown(&self) -> bool {
         self.0.is_empty()
     }

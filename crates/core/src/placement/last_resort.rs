@@ -1,6 +1,6 @@
-//! Places a flow on an unfit node if no fit node can take it. The flow may still work there, because the node might
-//! only lack something that other flows need. Without this fallback, a failed check could leave a cluster with nowhere
-//! to run its flows.
+//! Places a flow on an unfit node (one that fails a health check) if no other node can take it. The flow may still work
+//! there, because the node might only lack something that other flows need. Without this fallback, a failed check could
+//! leave a cluster with nowhere to run its flows.
 
 use std::collections::BTreeMap;
 

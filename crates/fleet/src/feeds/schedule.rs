@@ -5,8 +5,8 @@ use std::{io::Write, time::Duration};
 
 use tenure_core::moment::{Moment, Rng};
 
-/// The schedule of one feed. Record `n` (counting from 1) exists from `first + (n - 1) x period` onwards, whether or
-/// not a reader is connected.
+/// The schedule of one feed. The first record exists from the time `first`, and one more is produced every `period`,
+/// whether or not a client is connected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Schedule {
     first_us: u64,

@@ -6,7 +6,8 @@ use tenure_core::id::Revision;
 
 use super::problem::Problem;
 
-/// The precondition of a request that changes a store entry. A missing entry counts as revision 0.
+/// The precondition of a request that changes a store entry. An entry that does not exist is treated as having revision
+/// 0.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct IfMatch {
     any_of: Option<Tags>,

@@ -21,16 +21,16 @@ use super::{
 #[derive(Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Marker {
-    /// The highest flow or catalog revision in any server's copy that has been compared with the store so far. A server
-    /// whose copy is no newer than this revision has no further losses to report.
+    /// After a data loss, each server compares its own copy of the flows and catalogs with the store. This is the
+    /// highest revision in any copy compared so far. A server whose copy is no newer has no further losses to report.
     revision: u64,
     flows: u64,
     catalogs: u64,
     /// Whether the store lost all of its data.
     is_emptied: bool,
     is_restoring: bool,
-    /// Whether an earlier data loss was still neither restored nor acknowledged when this loss occurred. If so, the
-    /// total in the cluster record includes both losses.
+    /// Whether this data loss occurred before an earlier one had been restored or acknowledged. If so, the total in the
+    /// cluster record includes both losses.
     follows_unrestored: bool,
 }
 
@@ -38,9 +38,9 @@ struct Marker {
 pub struct LossPlan {
     /// The transaction that records the loss, or `None` if another server has already recorded it.
     pub txn: Option<Txn>,
-    /// How many flows are missing or differ.
+    /// The number of flows that the data loss removed or changed.
     pub flows: u64,
-    /// How many catalogs are missing or differ.
+    /// The number of catalogs that the data loss removed or changed.
     pub catalogs: u64,
     /// Whether the store lost all of its data and no server has finished writing the records back.
     pub needs_write_back: bool,
@@ -74,16 +74,16 @@ pub fn plan(before: &Snapshot, now: &Snapshot) -> Result<LossPlan, Undecodable> 
     // gone too, carry the earlier loss over to the new record.
     let total = cluster.loss.or(former.loss.filter(|_| !is_same_cluster && seen.is_none()));
     let seen = seen.unwrap_or_else(|| Marker {
-        // A different cluster ID means that the old cluster record was lost and recovery created a new one. If the new
-        // record is at a later revision than this server's copy, any flows in the store were applied after the loss.
-        // The store then counts as emptied even though it contains flows.
+        // A different cluster ID means that the old cluster record was lost and recovery created a new one. If that
+        // happened at a later revision than this server's copy of the store, any flows now in the store were applied
+        // after the loss. The store then counts as emptied even though it contains flows.
         is_emptied: !is_same_cluster && (stored.created > before.at || documents(now).next().is_none()),
         follows_unrestored: total.is_some_and(|loss| !loss.is_restored),
         ..Marker::default()
     });
     let count = |prefix: &str| {
         let lost = under(before, prefix).filter(|it| seen.is_emptied || !survives(it, before, now));
-        // These records had been deleted, but have reappeared because the store lost the deletion.
+        // These store entries had been deleted, but have reappeared because the store lost the deletion.
         let revived = under(now, prefix).filter(|it| it.created <= before.at && entry(before, &it.key).is_none());
         (lost.count() + revived.filter(|_| is_same_cluster).count()) as u64
     };
@@ -102,9 +102,9 @@ pub fn plan(before: &Snapshot, now: &Snapshot) -> Result<LossPlan, Undecodable> 
     Ok(LossPlan { txn: Some(txn), flows, catalogs, needs_write_back: is_restoring })
 }
 
-/// Returns the transactions that write the cordons and the sealing record back to the store, because an import does not
-/// restore them. The sealing record holds the keys for sealed secrets. It is written unchanged, so the same cluster
-/// secrets can still decrypt it. Each transaction is rejected if its record already exists.
+/// Returns the transactions that write the cordons and the keys for sealed secrets back to the store, because an import
+/// does not restore them. The keys are written unchanged, so the same cluster secrets can still decrypt them. Each
+/// transaction is rejected if its store entry already exists.
 pub fn put_back(before: &Snapshot) -> Vec<Txn> {
     let put = |it: &Entry| Txn::new().guard(Guard::Absent(it.key.clone())).put(it.key.clone(), it.value.clone());
     under(before, keys::CORDONS).chain(entry(before, keys::SEALING)).map(put).collect()
@@ -149,8 +149,8 @@ fn documents(snapshot: &Snapshot) -> impl Iterator<Item = &Entry> {
     under(snapshot, keys::CATALOGS).chain(under(snapshot, keys::FLOWS))
 }
 
-/// Returns whether a flow or catalog survived the store's data loss unchanged. Different bytes do not prove a change,
-/// because recovery rewrites flow records.
+/// Returns whether a flow or catalog survived the store's data loss unchanged. If the stored bytes differ, the decoded
+/// values are compared, because recovery rewrites the store entries of unchanged flows too.
 fn survives(former: &Entry, before: &Snapshot, now: &Snapshot) -> bool {
     let Some(current) = entry(now, &former.key) else { return false };
     let is_same = || {

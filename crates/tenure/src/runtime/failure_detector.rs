@@ -21,7 +21,8 @@ use crate::{read_model::ReadModel, records::sessions, status::NodeReport};
 /// How often an idle server checks whether its own node is marked as suspected.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// An event received from another node. `line` is the unique ID of a connection.
+/// An event received from another node. Where a variant has a `line` field, that field is the unique ID of a
+/// connection.
 #[derive(Debug)]
 pub enum PeerEvent {
     /// A status report about the node's flows.
@@ -152,8 +153,9 @@ impl StatusListener {
         let this = self.clone();
         self.world.spawn(Box::pin(async move {
             this.world.sleep(after).await;
-            // Build a new transaction only to check that the change is still needed. Commit the original transaction,
-            // because only its precondition detects that the suspicion was cleared during the delay.
+            // Build a new transaction only to check that the change is still needed. Commit the original transaction
+            // instead of the new one. If the suspicion was cleared during the delay, only the original's precondition
+            // will fail.
             if sessions::suspect(&incarnation, suspected, this.read_model.snapshot().records()).is_none() {
                 return;
             }

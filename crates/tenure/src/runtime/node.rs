@@ -51,7 +51,7 @@ const RAISE_LINEAGE_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct NodeStatus {
     /// The node's session, if it has one.
     pub session: Option<SessionId>,
-    /// Whether the session is live, unconfirmed or lost. This decides whether the node may act.
+    /// Whether the session is live, unconfirmed or lost. This decides whether the node may start flows.
     pub standing: Standing,
     /// Whether the node has handed everything over and closed its session.
     pub left: bool,

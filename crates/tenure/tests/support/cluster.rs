@@ -227,7 +227,7 @@ impl Bed {
         }
     }
 
-    /// Waits until at least `feeds` feeds have a reader.
+    /// Waits until at least `feeds` feeds have a connected client.
     pub(crate) async fn all_read(&mut self, feeds: usize) {
         let start = Instant::now();
         while self.server.read_now() < feeds {
@@ -289,7 +289,7 @@ impl Bed {
         at
     }
 
-    /// Waits until the feed server has seen the readers of all the given flows disconnect.
+    /// Waits until the feed server has seen all the given flows disconnect.
     pub(crate) async fn wait_for_disconnects(&self, flows: &BTreeSet<String>, since: Moment) {
         let start = Instant::now();
         loop {
@@ -303,12 +303,12 @@ impl Bed {
         }
     }
 
-    /// Returns the flows whose feed lost a reader after `since`, according to the feed server.
+    /// Returns the flows whose feed lost a client connection after `since`, according to the feed server.
     pub(crate) fn left_since(&self, since: Moment) -> BTreeSet<String> {
         self.names(self.server.ledger().left_between(since, Moment(u64::MAX)))
     }
 
-    /// Returns the flows whose feed gained a reader after `since`, according to the feed server.
+    /// Returns the flows whose feed received a new client connection after `since`, according to the feed server.
     pub(crate) fn came_since(&self, since: Moment) -> BTreeSet<String> {
         self.names(self.server.ledger().came_between(since, Moment(u64::MAX)))
     }

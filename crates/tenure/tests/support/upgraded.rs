@@ -70,8 +70,8 @@ pub(crate) async fn assert_same_flows(api: &Api, dir: &Path) {
         for field in ["desired", "generation", "labels", "spec", "catalog", "transfer"] {
             assert_eq!(now[field], then[field], "{field} of {id}");
         }
-        // Leave timestamps out of the comparison. The times of a flow's moves are kept only in memory, so a restart
-        // loses them.
+        // Leave timestamps out of the comparison. The times of a flow's moves are kept only in memory, so they are lost
+        // on restart.
         let stored = |one: &Value| ["epoch", "node", "why"].map(|field| one[field].clone());
         let past = |flow: &Value| Vec::from_iter(flow["past"].as_array().expect("a history").iter().map(stored));
         assert!(past(&now).starts_with(&past(then)), "{id} lost its history: {now}");

@@ -170,7 +170,7 @@ pub(super) fn stored(rows: &[Row]) -> BTreeMap<FlowId, StoredFence> {
     rows.iter().filter_map(one).collect()
 }
 
-/// Parses a holder ID. A value that is not valid hex becomes 0, which is treated as another process.
+/// Parses a holder ID from hex. An invalid value becomes 0, so the fence appears to be held by another process.
 fn holder(hex: &str) -> Holder {
     Holder(u128::from_str_radix(hex, 16).unwrap_or(0))
 }
@@ -186,8 +186,8 @@ pub(super) fn advance_and_commit<P: Payload>(
     position: impl Fn(&P) -> Option<&str>,
     timeout_ms: Option<u64>,
 ) -> String {
-    // A lock timeout of one second outlasts any lock held by a stalled Tenure writer, because such a writer is
-    // terminated after half a second. Locks held by other clients are not worth waiting for here.
+    // Wait at most one second for a lock. That is enough if a stalled Tenure writer holds the lock, because such a
+    // writer is terminated after half a second. If another client holds the lock for longer, give up.
     let mut sql = String::from("SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL lock_timeout = '1s'; ");
     if let Some(ms) = timeout_ms {
         add(&mut sql, format_args!("SET LOCAL statement_timeout = {}; ", ms.max(1)));

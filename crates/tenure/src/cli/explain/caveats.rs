@@ -31,7 +31,7 @@ fn of_document(spec: &Spec) -> Option<String> {
 
 /// A reason why a flow's guarantee may not hold.
 pub(super) enum Caveat {
-    /// The flow document seems to contain a typo, and there is no running flow to show that the document is correct.
+    /// The flow document seems to contain a typo, and no running flow is available to confirm or rule out the typo.
     Suspected(String),
     /// The running flow reports this problem.
     Reported(String),

@@ -20,12 +20,12 @@ pub(super) struct Cell {
     pub(super) text: String,
     /// Whether the value is an integer that was written with `.0`.
     pub(super) had_point_zero: bool,
-    /// Whether the value is a number with an exponent, such as `1e21`, which has probably lost digits.
+    /// Whether the value is a number with an exponent, such as `1e21`. Such a number has probably been rounded.
     pub(super) has_exponent: bool,
 }
 
 impl<'r> Row<'r> {
-    /// Returns `None` if the JSON value is not an object.
+    /// Creates a row from a JSON object. Returns `None` for any other JSON value.
     pub(super) fn of(json: &'r RawValue) -> Option<Row<'r>> {
         members(json).map(|columns| Row { columns, used: 0.into() })
     }
