@@ -21,11 +21,13 @@ use super::{
 };
 use crate::record::Position;
 
-/// Number of record fingerprints at which a streaming source's [`History`] starts a new set. A history keeps two sets,
-/// at 16 bytes per fingerprint. The number is small because a node may run thousands of flows.
+/// Size of one set of record fingerprints in the [`History`] of a streaming source. When the set is full, a new set is
+/// started. A history keeps two sets, at 16 bytes per fingerprint. The size is small because a node may run thousands
+/// of flows.
 const STREAM_HISTORY_SIZE: usize = 64;
-/// Number of record fingerprints at which an `ingest` source's [`History`] starts a new set. It is larger than for a
-/// stream, because senders retry after several seconds and their requests can arrive out of order.
+/// Size of one set of record fingerprints in the [`History`] of an `ingest` source. When the set is full, a new set is
+/// started. The size is larger than for a streaming source, because senders retry after several seconds and their
+/// requests can arrive out of order.
 const INGEST_HISTORY_SIZE: usize = 1024;
 
 /// Whether a record is new or a duplicate.
@@ -52,9 +54,9 @@ pub struct Repeats {
     passed: Option<Highest>,
     /// The position of a filtered-out record that seems to use a different numbering from the kept records.
     ///
-    /// It is set when a new record passes the filter with a lower position than an earlier filtered-out record. While
-    /// it is set, filtered-out records do not advance the resume position. It is cleared when a record with a higher
-    /// position passes the filter.
+    /// This field is set when a new record passes the filter although its position is lower than that of an earlier
+    /// filtered-out record. While the field is set, filtered-out records do not advance the resume position. The field
+    /// is cleared when a record with a higher position passes the filter.
     foreign: Option<Position>,
     history: History,
     connection: Connection,
@@ -63,8 +65,8 @@ pub struct Repeats {
     /// Whether two consecutive records have ever had the same position but different contents. While this is false,
     /// each position is assumed to identify one record.
     shares_positions: bool,
-    /// For a polled source, the lowest positions in the current response and in the previous response. Both are cleared
-    /// when `history` starts a new set of fingerprints.
+    /// For a polled source, the lowest position in the current response and the lowest position in the previous
+    /// response. Both are cleared when `history` starts a new set of record fingerprints.
     lowest: [Option<Position>; 2],
     is_ingest: bool,
     is_polled: bool,
@@ -81,7 +83,8 @@ struct Connection {
     has_moved_on: bool,
     /// Whether a fully decoded message contained the position that the connection resumed from.
     has_caught_up: bool,
-    /// Whether any message, including the one being decoded, contained the position that the connection resumed from.
+    /// Whether this connection has delivered the position that it resumed from. Unlike `has_caught_up`, this includes
+    /// the message that is still being decoded.
     has_met_start: bool,
     latest: Option<Fingerprint>,
     /// The fingerprint of the latest record that was an exact replay of a stored record. If a different record with the
@@ -116,8 +119,8 @@ impl Highest {
         self.committed.as_ref().and_then(|committed| mark.compare(committed)).unwrap_or(Ordering::Greater)
     }
 
-    /// Records a position that is higher than `committed`. A message's records may be in any order, so `next` is
-    /// updated only if this position is the highest so far.
+    /// Records a position that is higher than those of all finished messages. A message's records may be in any order,
+    /// so the `next` field keeps only the highest such position.
     fn rise(&mut self, mark: &Mark<'_>) {
         if !self.has_risen || mark.is_above(&self.next) {
             self.next.set(&mark.text);
@@ -231,8 +234,8 @@ impl Repeats {
 
     /// Classifies a record whose position matches no remembered record.
     fn classify_unknown_position(&self, mark: &Mark<'_>, is_highest: bool, is_live: bool) -> Novelty {
-        // The position in the sink proves that one record with that position was stored, but no more. A second record
-        // with the same position may therefore be new.
+        // The position stored in the sink shows only that one record with that position was stored. A second record
+        // with the same position may be new.
         let is_past_replay = is_live || self.connection.has_caught_up || is_highest && self.connection.has_met_start;
         let was_missing_before = || self.lowest[1].as_ref().is_some_and(|lowest| mark.is_above(lowest));
         if self.history.covers(mark) {

@@ -116,8 +116,8 @@ fn of_array(document: &RawValue, items: &str, item: &str) -> Result<RowList, Str
 
 fn of_elements(elements: &[&RawValue], item: &str) -> Result<RowList, String> {
     let mut rows = RowList::default();
-    // If an element has no value at the pointer `item`, add it as an invalid row. If it were skipped, the catalog would
-    // conclude that the row had been deleted.
+    // `item` is the JSON pointer to the row within each element. If an element has no value there, add an invalid row.
+    // If the element were skipped, the catalog would conclude that the row had been deleted.
     elements.iter().try_for_each(|element| rows.push(&at_pointer(element, item)))?;
     Ok(rows)
 }

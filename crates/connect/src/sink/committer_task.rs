@@ -173,9 +173,9 @@ impl<P: Payload> CommitterTask<P> {
         }
     }
 
-    /// Sleeps until the committer's next timer is due. The timer is looked up as of `stepped`, the time when the state
-    /// machine last ran. Using the current time would skip a timer that has expired since then; this way, that timer
-    /// wakes the task immediately.
+    /// Sleeps until the committer's next timer is due. `stepped` is the time at which the state machine last ran. A
+    /// timer that has expired since then wakes the task immediately. Looking up the timer with the current time would
+    /// miss it.
     async fn wake(&self, stepped: Moment) {
         match self.machine.wake(stepped) {
             Some(moment) => self.world.sleep(moment.since(self.world.now())).await,
@@ -266,7 +266,7 @@ mod tests {
         for seq in 1..100 {
             let permit = grant.permit(Moment(0)).expect("it is valid");
             let written = group.write(permit, seq, "t".into(), OneRow);
-            // No other event wakes the committer task, so this times out if the task misses its own timer.
+            // This wait times out if the committer task misses its own timer, because no other event wakes the task.
             let written = tokio::time::timeout(Duration::from_secs(10), written).await;
             assert_eq!(written, Ok(Written::Committed { rows: 1, rejected: 0 }), "batch {seq}");
         }

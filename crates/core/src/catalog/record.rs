@@ -25,8 +25,8 @@ pub struct Catalog {
 pub struct Owner {
     /// The catalog's name.
     pub catalog: CatalogName,
-    /// The revision that created the catalog's record. A new catalog with the same name does not own the old one's
-    /// flows.
+    /// The revision at which the catalog's store entry was created. It distinguishes catalogs that reuse a name, so
+    /// that a new catalog does not own the flows of a removed one.
     pub created: Revision,
 }
 
@@ -35,25 +35,25 @@ pub struct Owner {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CatalogSync {
-    /// Hourly counts of the flows that were removed without approval. The current hour comes first, followed by earlier
-    /// hours.
+    /// The number of flows that the catalog removed without an operator's approval, for each recent hour. The current
+    /// hour comes first.
     pub removed: Vec<usize>,
     /// A digest of the flows whose removal has been approved but not carried out yet.
     pub approved: Option<ListDigest>,
-    /// The current wave of changes. It is kept until it has succeeded.
+    /// The group of flows that the catalog is currently changing (a wave). It is kept until the change has succeeded.
     pub wave: Option<Wave>,
     /// The number of times that a user has requested a read of the catalog.
     #[serde(rename = "asked")]
     pub reads_requested: u64,
-    /// Earlier waves that failed, oldest first. A failed wave blocks further changes to any document field that the
-    /// wave changed.
+    /// Earlier waves that failed, oldest first. A wave is a change that the catalog applies to a group of flows
+    /// together. A failed wave blocks further changes to the document fields that it changed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub parked: Vec<Wave>,
 }
 
 impl CatalogSync {
-    /// Ends the wave with the given digest, so that the changes that the wave was blocking can be applied. Returns
-    /// false if no wave has that digest.
+    /// Approves the wave that has the given digest, which unblocks the catalog's later changes. A wave is a group of
+    /// flows that are changed together. Returns false if no wave has that digest.
     pub fn approve_wave(&mut self, digest: ListDigest) -> bool {
         let before = self.parked.len();
         self.parked.retain(|wave| wave.digest() != digest);
@@ -64,12 +64,12 @@ impl CatalogSync {
 /// A group of running flows to which a catalog applies its changes at the same time.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Wave {
-    /// The flows in the wave, ordered by ID.
+    /// The IDs of the flows that the catalog changes together in this wave, sorted.
     pub flows: Vec<FlowId>,
-    /// The revision at which the wave was planned. A wave can take several commits. A flow in the wave still needs the
-    /// change if its store record has not been modified after this revision.
+    /// The revision at which the change to this group of flows was planned. Applying the change can take several
+    /// commits. A flow still needs the change if its store entry has not been modified after this revision.
     pub since: Revision,
-    /// The document fields that the wave changes.
+    /// The flow document fields that the catalog changes in this group of flows.
     #[serde(default, skip_serializing_if = "ChangedFields::is_unknown")]
     pub fields: ChangedFields,
 }

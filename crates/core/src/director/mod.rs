@@ -45,7 +45,8 @@ pub struct Director {
     ads: Ads,
     downtimes: Downtimes,
     peers: DirectorSet,
-    /// The time at which the warm-up ends. From then on, this director assumes that it knows every path that exists.
+    /// The time at which the warm-up ends. From then on, this director assumes that it has received an advertisement
+    /// from every live service.
     warm_at: Moment,
     ticked: Moment,
     swept: Moment,
@@ -112,8 +113,8 @@ impl Director {
         due.map(|(url, after)| (url, DirectorSyncRequest { who: self.id, url: self.url.clone(), after })).collect()
     }
 
-    /// Responds to a sync request with the updates that the requesting director lacks. Returns `None` if the requester
-    /// is a different director with the same URL as this one. Two directors that share a URL could never synchronise.
+    /// Responds to a sync request with the updates that the requesting director lacks. Returns `None` if the request
+    /// comes from another director that uses this director's URL, because the two could never synchronise.
     pub fn page(&mut self, now: Moment, request: DirectorSyncRequest) -> Option<SyncPage> {
         let upto = Bookmark { of: self.id, ads: self.ads.number, downtimes: self.downtimes.version };
         let after = if request.who == self.id {
@@ -122,8 +123,8 @@ impl Director {
             return None;
         } else {
             self.peers.called_by(now, request.url);
-            // `after` marks how far the requester has already synchronised. Ignore it unless this director process
-            // issued it.
+            // `request.after` is a cursor that marks how far the requester has synchronised. Ignore the cursor if a
+            // different director process issued it.
             request.after.filter(|after| after.of == self.id).unwrap_or_default()
         };
         Some(SyncPage {

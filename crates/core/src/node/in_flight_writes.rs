@@ -14,10 +14,10 @@ use crate::{
 #[derive(Clone, Debug, Default)]
 pub(super) struct InFlightWrites {
     fenced_before: FencedBefore,
-    /// The inbox order that started the latest pipeline. An inbox order is the node's instruction for a flow.
+    /// The instruction from the node's inbox that started the flow's latest pipeline.
     ran: Option<Arc<InboxOrder>>,
-    /// Whether a pipeline that was started for `ran` has claimed the fence. If so, the sink rejects writes from every
-    /// earlier holder.
+    /// Whether a pipeline has claimed the fence under the instruction in the `ran` field. If so, the sink rejects
+    /// writes from every earlier holder.
     claimed: bool,
     last: LastWriter,
 }
@@ -40,8 +40,8 @@ impl InFlightWrites {
         InFlightWrites { fenced_before: assignment.fenced_before, ..InFlightWrites::default() }
     }
 
-    /// Records that a pipeline is starting to carry out `order`. Returns which of the flow's earlier writers can no
-    /// longer write.
+    /// Records that a pipeline is starting. `order` is the instruction to run the flow. Returns which of the flow's
+    /// earlier writers can no longer write.
     pub(super) fn starts(&mut self, order: &Arc<InboxOrder>) -> FencedBefore {
         self.switch_to(order);
         self.ran = Some(Arc::clone(order));
@@ -61,29 +61,31 @@ impl InFlightWrites {
         }
     }
 
-    /// Records that the pipeline for `order` has raised the fence in all of the flow's former sinks. Those sinks now
-    /// reject every token lower than the pipeline's.
+    /// Records that the flow's pipeline has raised the fence in all of the flow's former sinks. Those sinks now reject
+    /// every fencing token lower than the pipeline's.
     pub(super) fn fenced_off(&mut self, order: &InboxOrder) {
         self.fenced_before =
             FencedBefore { before: order.assignment.generation, alone: self.fenced_before.alone || self.claimed };
     }
 
-    /// Returns a new `fenced_before` value for the stored assignment, or `None` if no update is needed. An update is
-    /// needed only if the new value shows that another former flow document has no writes in flight.
+    /// Returns a new `fenced_before` value to store in the flow's assignment, or `None` if no update is needed.
+    ///
+    /// Writes that were made under earlier versions of the flow document may still be in flight. An update is needed
+    /// only if the new value rules this out for more versions than the stored value does.
     pub(super) fn unrecorded(&self, order: &InboxOrder) -> Option<FencedBefore> {
         let matters = order.flow.active_documents(order.assignment.fenced_before).count()
             > order.flow.active_documents(self.fenced_before).count();
         matters.then_some(self.fenced_before)
     }
 
-    /// Returns which of the flow's earlier writers can no longer write, as of the moment when this node starts to carry
-    /// out `order`.
+    /// Returns which of the flow's earlier writers can no longer write when this node starts to follow the instruction
+    /// in `order`.
     pub(super) fn before(&mut self, order: &Arc<InboxOrder>) -> FencedBefore {
         self.switch_to(order);
         self.fenced_before
     }
 
-    /// Returns which writers can no longer write once this node has released the flow.
+    /// Returns which of the flow's writers will be unable to write after this node releases the flow.
     pub(super) fn after(&mut self, order: &Arc<InboxOrder>) -> FencedBefore {
         self.switch_to(order);
         self.past(order, order)
@@ -116,7 +118,8 @@ impl InFlightWrites {
         }
     }
 
-    /// Returns true if the only writes that can be in flight are those that this node made while carrying out `ran`.
+    /// Returns true if all writes that may be in flight come from this node's pipelines for one instruction. The
+    /// argument `ran` is that instruction.
     fn is_only_writer(&self, ran: &InboxOrder) -> bool {
         (self.fenced_before.alone || self.claimed) && ran.flow.active_documents(self.fenced_before).count() == 1
     }

@@ -21,7 +21,7 @@ impl Counters {
         self.responses.get_or_create(&[("status", status)]).inc();
     }
 
-    /// Returns a registry with these counters and with gauges for the current contents of `table`.
+    /// Returns a metrics registry with these counters, and with gauges for the director's current state.
     pub(crate) fn registry(&self, table: &Director) -> Registry {
         let (mut all, now) = (Registry::with_prefix("tenure_director"), now());
         all.register("answers", "Number of responses to clients, by HTTP status", self.responses.clone());

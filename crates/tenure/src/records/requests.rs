@@ -18,7 +18,7 @@ use crate::api::backend::{ApplyEffect, BackendError, FlowChange};
 /// flow's assignment. Both are copied into a single value that instructs a node to run the flow.
 const MAX_RECORD_BYTES: usize = MAX_VALUE_BYTES - 16 * 1024;
 
-/// A flow record as read from the store, together with whether and how the flow has been stopped.
+/// A flow's store entry, together with the flow's stop status.
 #[derive(Clone, Copy, Debug)]
 pub struct FlowAsRead<'a> {
     /// The flow record.
@@ -385,8 +385,8 @@ mod tests {
         let restarted = |lineage, now| fresh_origin(&flow(ONE), lineage, Revision(now));
         let [lost, rebuilt] = [restarted(1_000, 90_000), restarted(1_001, 3)];
         assert!(rebuilt > lost, "a new store counts revisions from zero");
-        // Unlike a new store, a restored store does not count revisions from zero. Its revisions and its `lineage` are
-        // both derived from the wall clock at the time of the restore.
+        // Unlike a new store, a restored store does not count revisions from zero. Its revisions are derived from the
+        // wall clock at the time of the restore. So is its lineage, the first component of its fencing tokens.
         let restored = restarted(2_000, 2_000 * MAX_IDS_PER_SECOND + 7);
         assert!(rebuilt < restored && restored < restarted(2_001, 3));
     }

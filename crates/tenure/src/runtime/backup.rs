@@ -33,9 +33,10 @@ use crate::{
     },
 };
 
-/// Maximum lineage (the first component of fencing tokens) accepted from an export. To restart a flow from the start,
-/// Tenure multiplies the lineage by [`MAX_IDS_PER_SECOND`] and stores the result in the sink. The result must fit in a
-/// signed 64-bit integer.
+/// Maximum lineage accepted from an export. The lineage is the first component of a fencing token.
+///
+/// The limit prevents an overflow. When a flow is restarted from the start of its feed, Tenure multiplies the lineage
+/// by [`MAX_IDS_PER_SECOND`]. The sink stores the product as a signed 64-bit integer.
 const MAX_LINEAGE: u64 = i64::MAX as u64 / MAX_IDS_PER_SECOND / 2;
 const MISSING_SECRET: &str = "the export contains sealed secrets that this server's TENURE_SECRET cannot decrypt; pass the exporting \
     cluster's secret with --old-secret-file FILE, or append it to TENURE_SECRET on this cluster's servers, \
@@ -155,8 +156,8 @@ impl Backups {
     }
 
     async fn write(&self, lineage: u64, records: &ImportRecords) -> Result<ImportView, BackendError> {
-        // Raise the lineage (the first component of fencing tokens) first. The imported flows then get higher tokens
-        // than any that the exporting cluster issued.
+        // First raise the cluster's lineage, which is the first component of its fencing tokens. The imported flows
+        // then get higher tokens than any that the exporting cluster issued.
         let timeout = self.store.scale_timeout(STORE_TIMEOUT);
         let raised = self.world.timeout(timeout, lineage::raise_above(&*self.store, lineage)).await;
         let raised = raised.ok_or_else(|| {

@@ -74,7 +74,8 @@ pub fn start_sending(
             }
         }
     });
-    // Use a queue so that the node's loop neither serialises reports nor waits for the read model's lock.
+    // Queue the report, so that the node's main loop does not have to serialise it or wait for the lock on the cached
+    // cluster state.
     let push: Push = Arc::new(move |push| {
         if line.try_send(push).is_err() {
             debug!("dropping a status report because the send queue is full");

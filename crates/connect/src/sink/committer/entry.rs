@@ -28,7 +28,7 @@ pub trait Payload: Send + Sync + 'static {
     fn invalid_rows(&self) -> &[RejectedRow] {
         &[]
     }
-    /// Returns the number of rows that the flow has had rejected between its last stored row and this batch.
+    /// Returns the number of consecutive rows of this flow that were rejected immediately before this batch.
     fn rejected_before(&self) -> u32 {
         0
     }
@@ -49,7 +49,7 @@ pub struct Submission<P> {
     pub seq: u64,
     /// The table and columns to write to.
     pub target: Target,
-    /// For a strict flow, the expiry time of the node's session. The write must not continue past it.
+    /// For a strict flow, the time at which the node's session expires. The write must stop by that time.
     pub until: Option<Validity>,
     /// The rows.
     pub load: Arc<P>,
@@ -125,8 +125,8 @@ impl<P: Payload> Entry<P> {
         }
     }
 
-    /// Returns true if too many rows were rejected for the batch to be committed. Committing it would store no rows in
-    /// the table, but would still advance the flow's position.
+    /// Returns true if the batch must not be committed because too many rows were rejected. Committing the batch would
+    /// store no rows in the table, but would still advance the flow's position.
     pub(super) fn has_too_many_rejected(&self) -> bool {
         let rejected = self.rejected_rows.len();
         too_many_rejected(self.submission.load.rejected_before(), self.submission.load.rows() - rejected, rejected)

@@ -71,8 +71,8 @@ fn parsed(document: &Document) -> Option<(FlowId, Fence)> {
 
 /// The next step of a claim.
 pub(super) enum Step {
-    /// The claim is complete. Either the fence already has the claimed values, or the claim failed because the fence
-    /// has a higher token.
+    /// The claim has finished. It succeeded if the fence now has the claimed values, and failed if the fence has a
+    /// higher token.
     Done(Result<Claimed, ClaimError>),
     /// The caller must run this `update` statement, then read the fence again to see the outcome.
     Write(Document),

@@ -36,9 +36,10 @@ const ERROR_CLASSES: &[(&str, ErrorClass)] = &[
     ("26", ErrorClass::Lost),
     ("42P05", ErrorClass::Lost),
     ("25P", ErrorClass::Lost),
-    // The number of columns does not match the table. The related code 22P03 (invalid binary value) counts as a row
-    // error instead. By the time that code is handled, the sink has checked that the table is unchanged. For example,
-    // PostgreSQL 13 returns 22P03 for an infinite `numeric`.
+    // The number of columns does not match the table.
+    //
+    // The related code 22P03 (invalid binary value) is a row error, because the sink first checks that the table has
+    // not changed. For example, PostgreSQL 13 returns 22P03 for an infinite `numeric`.
     ("08P01", ErrorClass::Table),
     ("22P04", ErrorClass::Table),
     // A value that the column's type cannot hold.

@@ -115,8 +115,8 @@ impl ServerBackend {
         }
     }
 
-    /// Waits until the request can be retried. That is when the read model has reached revision `since` and shows that
-    /// the transfer's flow is no longer stopping.
+    /// Waits until the transfer's flow is no longer stopping, so that the request can be retried. Cached cluster state
+    /// from before revision `since` is ignored.
     async fn wait_for_stop(&self, id: &FlowId, signal: &Signal, since: Revision) {
         let mut revisions = self.read_model.revisions();
         let waits = || {

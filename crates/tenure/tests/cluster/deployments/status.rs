@@ -1,5 +1,5 @@
-//! Tests of how the status commands report lost quorum, dead nodes and expiring certificates. Also tests that a
-//! `--flows` document is postponed while a node of an older release cannot read it.
+//! Tests how the status commands report lost quorum, dead nodes and expiring certificates. Also tests that a document
+//! given with `--flows` is not applied while the cluster has a node that is too old to read it.
 
 use std::{
     fs,

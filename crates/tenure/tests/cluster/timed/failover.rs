@@ -1,5 +1,5 @@
-//! Tests failover. Whichever node is killed, its feeds get a new reader in time, no record is lost or duplicated, and
-//! flows on other nodes are not disturbed.
+//! Tests failover. Whichever node is killed, other nodes take over its feeds in time, and no record is lost or
+//! duplicated. Flows on the surviving nodes are not disturbed.
 
 use std::{collections::BTreeSet, time::Duration};
 
