@@ -229,8 +229,8 @@ impl<S> Socket<S> {
             Some(CloseCode::Normal) if self.is_finite => return Reason::new(Code::SourceEnded, "the feed has ended"),
             Some(CloseCode::Restart | CloseCode::Again) => self.call.was_refused(RESTART_DELAY),
             Some(CloseCode::Policy) => self.call.was_rejected(),
-            // Treat this as a lost connection, not as a sign that the flow connects too often. A server that is
-            // shutting down closes all connections, including new ones.
+            // The server is shutting down, so it closes all connections, including new ones. Treat this as a lost
+            // connection, not as a sign that the flow connects too often.
             Some(CloseCode::Away) => self.call.was_lost(),
             Some(_) | None => self.call.was_closed(),
         }

@@ -66,7 +66,8 @@ async fn measure_idle_feeds() {
     });
     let (sink, opener, world) = (Arc::new(Unused), Arc::new(Sources::new(ExecList::default())), world());
     let node = MemoryBudget::default();
-    // On a real node each flow has its own spec. Here all flows share one, so that only the feed is measured.
+    // On a real node each flow has its own spec. Here all flows share one, so that the specs do not add to the measured
+    // memory.
     let spec = spec(&format!(
         r#"{{"id": "f", "source": {{"tcp": {{"address": "{address}"}}}}, "codec": {{"ndjson": {{"position": "/seq"}}}},
              "sink": {{"sqlite": {{"path": "x", "table": "t", "columns": {{"seq": "/seq"}}}}}}}}"#

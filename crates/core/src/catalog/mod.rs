@@ -34,5 +34,6 @@ pub use survey::Survey;
 pub use template::TemplateValue;
 pub use waves::Activity;
 
-/// The number of bad rows, removals or failed flows that is always tolerated, however few rows the catalog has.
+/// A catalog always tolerates this number of bad rows, removed flows or failed flows. Its other limits are
+/// proportional, and would be too strict for a small catalog.
 const MIN_TOLERATED: usize = 3;

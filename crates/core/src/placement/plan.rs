@@ -58,14 +58,14 @@ pub struct Unplaced {
     pub why: NoPlace,
 }
 
-/// The total weight on one node.
+/// The total weight of the flows on one node, before and after the plan.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Load {
     /// The node's name.
     pub node: NodeName,
-    /// The weight on the node now.
+    /// The total weight of the node's flows now.
     pub before: u64,
-    /// The weight on the node once the plan has been carried out.
+    /// The total weight of the node's flows once the plan has been carried out.
     pub after: u64,
 }
 
@@ -109,7 +109,7 @@ pub fn plan(view: &PlacementInput, policy: &Policy) -> Plan {
     last_resort::complete(view, plan_on_open_nodes(view, policy), policy)
 }
 
-/// Computes a plan that assigns no flows to unfit nodes.
+/// Computes a plan that assigns no flows to unfit nodes. [`plan`] uses those nodes afterwards, as a last resort.
 pub(super) fn plan_on_open_nodes(view: &PlacementInput, policy: &Policy) -> Plan {
     let mut planner = Planner::new(view);
     planner.place_as_recorded();
@@ -261,8 +261,8 @@ impl<'v> Planner<'v> {
         self.unplaced.retain(|flow| why[*flow as usize] != Some(Why::Requested));
     }
 
-    /// Places the unplaced flows: those with the fewest eligible nodes first, then the heaviest, so that light flows
-    /// fill the gaps.
+    /// Finds nodes for the flows that need one. Flows with the fewest eligible nodes go first. Among those, heavier
+    /// flows go first, so that light flows can use the leftover capacity.
     fn place_the_unplaced(&mut self) {
         let layout = &mut self.layout;
         let mut unplaced = std::mem::take(&mut self.unplaced);
@@ -304,7 +304,8 @@ impl<'v> Planner<'v> {
         moved
     }
 
-    /// Finds a flow to move from the node with the most flows of spread group `group` to the node with the fewest.
+    /// Finds a move that distributes the flows in `group` more evenly. The flows of a group have the same value for
+    /// their `placement.spread` label. The move is from the node with the most such flows to the node with the fewest.
     /// Returns (flow, from, to).
     fn unevenness(&mut self, group: u32, nodes: &BTreeMap<u32, Vec<u32>>) -> Option<(u32, u32, u32)> {
         let layout = &mut self.layout;
@@ -359,8 +360,8 @@ impl<'v> Planner<'v> {
     /// target node.
     fn best_move_from(&self, from: u32, slack: u64, candidates: &mut Candidates) -> Option<(u32, u32)> {
         let heavy = self.layout.load(from);
-        // Return early if even the lightest node's load is too close to this node's load for a move to help. This is
-        // true of most nodes, and avoids sorting their flows.
+        // Return early if a move cannot help, because even the least loaded node has almost as much load as this one.
+        // This is the case for most nodes, and returning here avoids sorting their flows.
         let widest = heavy.saturating_sub(self.layout.lightest(0).next()?.0);
         if widest < 2 || widest <= slack {
             return None;
@@ -439,8 +440,9 @@ impl<'v> Planner<'v> {
                 }
                 !fits
             });
-            // Stop when all moves are sorted or no further move fits. The latter happens when flows swap places between
-            // full nodes. Each move then needs the other to happen first, so they are appended unsorted.
+            // Stop when all moves are sorted, or when no remaining move has a target node with enough capacity. Moves
+            // remain if flows swap places between full nodes, because each move needs the other to happen first. Those
+            // moves are appended unsorted.
             if waiting.is_empty() || waiting.len() == before {
                 ordered.append(&mut waiting);
                 return ordered;
@@ -483,8 +485,8 @@ impl<'v> Planner<'v> {
     }
 }
 
-/// A flow that could be moved, as (weight, is not running yet, epoch, index). A flow that is not running yet can be
-/// moved without interruption.
+/// A flow that could be moved. The fields are its weight, whether it has yet to start, its epoch and its index. Moving
+/// a flow that has not started interrupts nothing.
 type Candidate = (u64, bool, Reverse<u64>, Reverse<u32>);
 
 /// For each node, the flows that could be moved off it. Flows that can run on the same set of nodes are grouped

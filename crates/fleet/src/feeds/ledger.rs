@@ -1,4 +1,4 @@
-//! The feed server's log of which readers were connected to each feed, and when a feed had no reader.
+//! The feed server's log of which clients were connected to each feed, and when a feed had no client.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -9,41 +9,41 @@ use tenure_core::moment::Moment;
 pub struct Visit {
     /// The connection's ID, unique within one server.
     pub connection: u64,
-    /// The reader's address.
+    /// The client's address.
     pub peer: SocketAddr,
     /// The time at which the `SUBSCRIBE` message arrived.
     pub from: Moment,
     /// The time at which the server noticed the disconnect: end of stream, a reset or a failed write.
     pub until: Option<Moment>,
-    /// The position after which the reader asked to resume; 0 means the beginning.
+    /// The position after which the client asked to resume; 0 means the beginning.
     pub after: u64,
 }
 
-/// A period in which a feed had no reader, either between two readers or after the last one.
+/// A period in which no client was connected to a feed, either between two connections or after the last one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Gap {
     /// The index of the feed.
     pub feed: usize,
-    /// The time at which the previous reader disconnected.
+    /// The time at which the previous client disconnected.
     pub from: Moment,
-    /// The time at which the next reader connected, or `None` if none had by the end of the reporting period.
+    /// The time at which the next client connected. `None` if the gap lasted until the end of the reporting period.
     pub until: Option<Moment>,
     /// The length of the gap. A gap that is still open is measured to the end of the reporting period.
     pub length: Duration,
 }
 
-/// A period in which a feed had two readers at once.
+/// A period in which two clients were connected to the same feed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Overlap {
     /// The index of the feed.
     pub feed: usize,
-    /// The time at which the second reader connected.
+    /// The time at which the second client connected.
     pub from: Moment,
-    /// The time for which both readers were connected.
+    /// The time for which both clients were connected.
     pub length: Duration,
 }
 
-/// The history of all reader connections, by feed.
+/// The history of all client connections, by feed.
 #[derive(Clone, Debug)]
 pub struct Ledger {
     visits: Vec<Vec<Visit>>,
@@ -67,27 +67,27 @@ impl Ledger {
         }
     }
 
-    /// Returns all readers of a feed, in the order in which they connected.
+    /// Returns all client connections to a feed, oldest first.
     pub fn visits(&self, feed: usize) -> &[Visit] {
         &self.visits[feed]
     }
 
-    /// Returns the feeds that currently have a reader.
+    /// Returns the feeds to which a client is currently connected.
     pub fn read_now(&self) -> Vec<usize> {
         self.feeds_where(|visits| visits.iter().any(|v| v.until.is_none()))
     }
 
-    /// Returns the feeds that have never had a reader.
+    /// Returns the feeds to which no client has ever connected.
     pub fn never_read(&self) -> Vec<usize> {
         self.feeds_where(|visits| visits.is_empty())
     }
 
-    /// Returns the feeds from which a reader disconnected during `from..until`.
+    /// Returns the feeds from which a client disconnected during `from..until`.
     pub fn left_between(&self, from: Moment, until: Moment) -> Vec<usize> {
         self.feeds_where(|visits| visits.iter().any(|v| v.until.is_some_and(|at| from <= at && at < until)))
     }
 
-    /// Returns the feeds to which a reader connected during `from..until`.
+    /// Returns the feeds to which a client connected during `from..until`.
     pub fn came_between(&self, from: Moment, until: Moment) -> Vec<usize> {
         self.feeds_where(|visits| visits.iter().any(|v| from <= v.from && v.from < until))
     }
@@ -96,13 +96,13 @@ impl Ledger {
         (0..self.visits.len()).filter(|feed| keep(&self.visits[*feed])).collect()
     }
 
-    /// Returns every period without a reader between each feed's first reader and `end`. Gaps that begin at or after
-    /// `end` are omitted, and gaps that last beyond it are truncated.
+    /// Returns the periods in which a feed had no client, for all feeds. Only the time between a feed's first
+    /// connection and `end` is considered. A gap that lasts beyond `end` is truncated.
     pub fn gaps(&self, end: Moment) -> Vec<Gap> {
         (0..self.visits.len()).flat_map(|feed| gaps_of(feed, &self.visits[feed], end)).collect()
     }
 
-    /// Returns every period up to `end` in which a feed had two readers.
+    /// Returns every period up to `end` in which two clients were connected to the same feed.
     pub fn overlaps(&self, end: Moment) -> Vec<Overlap> {
         (0..self.visits.len()).flat_map(|feed| overlaps_of(feed, &self.visits[feed], end)).collect()
     }
@@ -111,8 +111,8 @@ impl Ledger {
 fn gaps_of(feed: usize, visits: &[Visit], end: Moment) -> Vec<Gap> {
     let mut gaps = Vec::new();
     let Some(first) = visits.first() else { return gaps };
-    // `covered` is the time until which the feed had a reader without interruption. If the reader is still connected,
-    // that is the end of the reporting period.
+    // `covered` is the time until which a client was connected to the feed without interruption. A client that is still
+    // connected counts as connected until the end of the reporting period.
     let mut covered = first.until.unwrap_or(end);
     for visit in &visits[1..] {
         if visit.from >= end {
@@ -143,7 +143,7 @@ fn overlaps_of(feed: usize, visits: &[Visit], end: Moment) -> Vec<Overlap> {
     overlaps
 }
 
-/// Statistics on the lengths of gaps, the periods in which a feed had no reader.
+/// Statistics on the lengths of gaps. A gap is a period in which no client was connected to a feed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct GapStats {
     /// Number of gaps.

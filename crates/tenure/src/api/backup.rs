@@ -23,7 +23,7 @@ pub trait BackupBackend: Send + Sync {
     /// Reads all flows and catalogs at one revision.
     fn export(&self) -> BoxFuture<'_, Result<ExportView, BackendError>>;
 
-    /// Creates the records that do not exist yet. Safe to retry after any error.
+    /// Creates the imported flows and catalogs that do not exist yet. Safe to retry after any error.
     fn import(&self, request: ImportRequest) -> BoxFuture<'_, Result<ImportView, BackendError>>;
 
     /// Clears the marker which says that the store has lost data. Returns false if the marker was not set.
@@ -41,8 +41,8 @@ pub(super) async fn export(State(app): State<Shared>) -> Result<Response, Proble
     response.await.map_err(|error| Problem::unavailable(format!("cannot encode the export: {error}")))
 }
 
-/// Imports flows and catalogs from an export. Existing records are never replaced. Send an export that exceeds the body
-/// size limit in parts: first `catalogs`, then `flows`, and finally `syncs`.
+/// Imports flows and catalogs from an export. Existing flows and catalogs are never replaced. Send an export that
+/// exceeds the body size limit in parts: first `catalogs`, then `flows`, and finally `syncs`.
 #[utoipa::path(post, path = "/v1/cluster/import", tag = "cluster", operation_id = "import_cluster", request_body = ImportRequest,
     responses((status = 200, body = ImportView), (status = 409, body = ProblemView), (status = 422, body = ProblemView),
         (status = 503, body = ProblemView)))]

@@ -123,8 +123,8 @@ async fn advertise(
     body: Body,
 ) -> Result<Json<DirectorsView>, Problem> {
     let scope = caller.as_ref().and_then(|caller| caller.advertises());
-    // A Tenure node's advertisement lists all of its flows, so it may be as large as a bulk request. Callers whose API
-    // token is restricted to one service get the normal size limit.
+    // A Tenure node's advertisement lists all of its flows, so it gets the larger size limit of bulk requests. Callers
+    // whose API token is restricted to one service get the normal size limit.
     let body = request::body_up_to(body, if scope.is_some() { MAX_BODY_BYTES } else { MAX_BULK_BYTES }).await?;
     let fields: BTreeMap<String, IgnoredAny> = parse_json(&body)?;
     if let Some(unknown_field) = fields.keys().find(|field| !Ad::FIELDS.contains(&field.as_str())) {

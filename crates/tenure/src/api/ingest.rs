@@ -30,7 +30,7 @@ use super::{
 };
 use crate::identity::http::NeighbourClients;
 
-/// The path prefix at which a node receives the bodies that servers forward to it.
+/// The path prefix at which a flow's holder receives the ingest requests that servers forward to it.
 pub(super) const INLETS_PATH: &str = "/internal/inlets/";
 /// The header that carries the sender's ingest token in a forwarded request. `Authorization` cannot be used, because it
 /// carries the forwarding server's API token.

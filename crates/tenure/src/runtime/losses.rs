@@ -20,7 +20,8 @@ use crate::{
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 const RETRY_INTERVAL: Duration = Duration::from_millis(250);
-/// Maximum number of write-back conflicts that are logged individually.
+/// Maximum number of conflicts that are logged individually while lost flows and catalogs are written back to the
+/// store.
 const MAX_LOGGED_CONFLICTS: usize = 100;
 
 /// Handles every data loss that this server detects. Returns immediately unless the store is in an external database.

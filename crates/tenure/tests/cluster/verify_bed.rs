@@ -30,7 +30,7 @@ use tenure_testbed::{pooler::PgBouncer, server::Postgres};
 pub(crate) trait Bed {
     /// Returns the `sink` section of a flow document that writes to this sink.
     fn sink(&self) -> Value;
-    /// Returns the arguments that identify this sink to `tenure verify` without flow documents.
+    /// Returns the arguments that point `tenure verify` at this sink, for use when no flow documents are given.
     fn address(&self) -> Vec<&str>;
     /// Runs SQL directly against the sink, as an operator would.
     fn run(&self, sql: &str);
@@ -199,8 +199,8 @@ pub(crate) struct Held {
     flow: String,
     grant: Grant,
     sink: Arc<dyn FlowSink>,
-    // Keeps the sink registry alive for the whole test. The shared database connection stays open even without this
-    // field, for as long as `sink` exists.
+    // Keeps the sink registry alive for the whole test. This is not needed to keep the database connection open,
+    // because `sink` does that.
     _sinks: Sinks,
 }
 
@@ -283,14 +283,14 @@ impl Watch {
         Watch { child, lines }
     }
 
-    /// Returns the result of the next poll.
+    /// Returns the result of the next check that `tenure verify --watch` prints.
     pub(crate) fn next(&mut self) -> Value {
         let mut line = String::new();
         self.lines.read_line(&mut line).unwrap();
         serde_json::from_str(&line).unwrap_or_else(|error| panic!("{error}: {line:?}"))
     }
 
-    /// Returns the result of the first poll from now on that satisfies `predicate`.
+    /// Reads the results that `tenure verify --watch` prints until one satisfies `predicate`, and returns that result.
     pub(crate) fn until(&mut self, predicate: impl Fn(&Value) -> bool) -> Value {
         let start = Instant::now();
         loop {

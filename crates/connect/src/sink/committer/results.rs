@@ -101,8 +101,8 @@ impl<P: Payload> Committer<P> {
     /// Reports a batch as committed if `seen` contains the nonce of one of its commit attempts. Returns the remaining
     /// batches.
     ///
-    /// A nonce in any one fence row proves that the whole transaction committed. That includes a flow whose own fence
-    /// row has been overwritten since.
+    /// Finding a transaction's nonce in any one fence row proves that the whole transaction committed. So a batch can
+    /// be confirmed even if its own flow's fence row has since been overwritten.
     fn complete_proven(
         &mut self,
         entries: Group<P>,
@@ -148,9 +148,9 @@ impl<P: Payload> Committer<P> {
             }
         }
         match before {
-            // Handle the error that led to this read only if the group of batches is unchanged. If a batch has since
-            // left the group, that batch may have caused the error. In that case, ignore the error and retry the
-            // remaining batches.
+            // The fences were read because a write failed. Handle that write's error only if all of its batches are
+            // still pending. Otherwise a batch that is no longer pending may have caused the error, so ignore the error
+            // and retry the remaining batches.
             Some(rejection) if expected.len() == requested => self.on_error(round, expected, rejection, out),
             _ => self.start(round, expected, out),
         }
@@ -191,8 +191,9 @@ impl<P: Payload> Committer<P> {
     }
 
     /// Narrows down which flow caused the sink to reject a transaction. If the error names a table, the flows that
-    /// write to other tables return to the ready queue. The remaining flows are retried in two groups. If the error
-    /// names a flow, that flow forms one group. Otherwise each group gets half of the flows.
+    /// write to other tables are queued again as usual. The remaining flows are split into two groups, which are
+    /// retried separately. If the error names a flow, that flow is retried alone. Otherwise each group gets half of the
+    /// flows.
     fn divide(&mut self, entries: Group<P>, rejection: &RowRejection) {
         let (mut suspects, innocent) = by_target(entries, rejection.target.as_ref());
         self.push_first(innocent.into_iter());
@@ -297,8 +298,8 @@ impl<P: Payload> Committer<P> {
         let since = self.outage.map_or(now, |down| down.since);
         self.outage = Some(Outage { since, until: now.after(backoff(tries)), tries });
         self.last_fresh = None;
-        // Put the batches at the front of the queue, keeping any record of an unconfirmed commit. A batch that is being
-        // searched for bad rows is queued alone, so that its search can resume.
+        // Put the batches at the front of the queue. Each batch still remembers any commit attempt whose outcome is
+        // unknown. A batch that is being searched for bad rows is queued alone, so that the search can resume.
         let (bisecting, plain): (Group<P>, Group<P>) = entries.into_iter().partition(|entry| entry.bisection.is_some());
         self.suspects.extend(bisecting.into_iter().map(|entry| vec![entry]));
         self.push_first(plain.into_iter());

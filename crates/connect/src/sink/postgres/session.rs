@@ -72,7 +72,7 @@ pub(super) struct Session {
     begin: String,
 }
 
-/// The server process that runs a session's current transaction.
+/// The PostgreSQL server process that runs a connection's current transaction.
 #[derive(Clone)]
 pub(super) struct Backend {
     pid: Arc<AtomicI32>,
@@ -227,7 +227,7 @@ fn name_for(application_name: &str, purpose: Purpose) -> String {
     name.chars().take(63).collect()
 }
 
-/// Builds the reason for a flow whose sink is unreachable.
+/// Builds the [`Reason`] that a flow reports when its sink is unreachable.
 pub(super) fn unreachable(address: &Address, error: &tokio_postgres::Error) -> Reason {
     Reason::new(Code::SinkUnreachable, format!("postgres {address}: {}", error_message(error)))
 }

@@ -31,7 +31,7 @@ use crate::sink::{
 
 /// Cached information about the tables in the database file.
 pub(super) struct Tables {
-    /// The file's name, for use in reasons.
+    /// The database file's name, for error messages.
     file: String,
     /// Whether Tenure's own tables existed when they were last checked.
     has_own_tables: bool,
@@ -212,7 +212,7 @@ impl Tables {
         Ok(layout)
     }
 
-    /// Converts an error into a reason with the file's name and SQLite's message.
+    /// Converts an error into a [`Reason`] that contains the database file's name and SQLite's message.
     pub(super) fn reason(&self, error: &rusqlite::Error) -> Reason {
         let code = match Meaning::of(error) {
             Meaning::Transient | Meaning::Ambiguous => Code::SinkUnreachable,

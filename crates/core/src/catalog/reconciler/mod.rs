@@ -36,8 +36,8 @@ pub struct Knowledge<'a> {
 }
 
 /// Identifies a `Reader`, which holds the in-memory reconciliation state of one catalog. Inputs carry this ID so that
-/// they reach the right `Reader`. A catalog gets a new one whenever the catalog changes or a new coordinator is
-/// elected.
+/// they reach the right `Reader`. A catalog gets a new `Reader` and ID whenever the catalog changes or a new
+/// coordinator is elected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct ReaderId(u64);
 

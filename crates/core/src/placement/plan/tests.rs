@@ -314,8 +314,8 @@ prop_compose! {
             node.capacity = capacity;
             node.state = state;
         }
-        // Upgrade every second node. Flows that require the last zone also need the newer release, so the remaining
-        // nodes cannot run them.
+        // Upgrade every second node. Flows that require the last zone also need the newer release, so only the upgraded
+        // nodes can run them.
         view.nodes.iter_mut().step_by(2).for_each(|node| node.release = Release(0, 2, 0));
         view.requires.extend((0..ZONES.len()).map(zone).map(labelled));
         view.requires[ZONES.len()].release = Release(0, 2, 0);

@@ -56,8 +56,8 @@ pub struct CatalogLine {
     pub missing: usize,
     /// The number of flow removals that are held until an operator approves them.
     pub held_removals: usize,
-    /// The number of flow changes that are waiting for approval. They are held because an earlier wave (batch of
-    /// changes) modified the same fields and failed.
+    /// The number of flow changes that are waiting for approval. They are held because an earlier batch of changes to
+    /// the same fields failed.
     pub held_changes: usize,
 }
 
@@ -90,8 +90,8 @@ pub struct BadRowView {
     /// The ID of the row's flow; null if the ID is missing or invalid. While any row lacks an ID, the catalog removes
     /// flows only with an operator's approval.
     pub flow: Option<String>,
-    /// True if the row has an invalid ID. Unlike a missing ID, an invalid ID does not make flow removals wait for
-    /// approval.
+    /// True if the row has an ID but the ID is invalid. Such a row does not block the removal of flows. A row with no
+    /// ID does, until an operator approves the removals.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub invalid_id: bool,
     /// A description of the error in the row.
