@@ -11,8 +11,8 @@ type Lookup = dyn Fn(&str) -> Option<String> + Send + Sync;
 pub struct Environment {
     lookup: Arc<Lookup>,
     pub(crate) hosts: Hosts,
-    /// The region to use if neither the environment variables nor the profile set one. This is the region of the table
-    /// or database in use.
+    /// The AWS region of the table or database being accessed. It is used only if no region is set in the environment
+    /// variables or the profile.
     pub(crate) fallback_region: Option<String>,
 }
 

@@ -37,7 +37,7 @@ impl Probed {
     }
 }
 
-/// A server's response to the handshake of a process that has no cluster.
+/// A server's response to a handshake from a process that has not joined a cluster yet.
 pub(crate) enum Greeting {
     /// The server belongs to a cluster, and the connection is open for store requests.
     Member {
@@ -62,7 +62,7 @@ pub(crate) async fn greet(transport: &dyn Transport, addr: &str, timeout: Durati
     tokio::time::timeout(timeout, exchange).await.map_err(timed_out)?
 }
 
-/// Whether a failed handshake shows that a process is listening at the other end.
+/// Whether a handshake error means that a peer was reached but rejected the connection.
 pub(crate) fn is_rejection(error: &io::Error) -> bool {
     match error.kind() {
         // If the operating system reports a permission error, the local firewall blocked the connection. That is not a

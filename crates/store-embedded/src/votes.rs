@@ -79,8 +79,8 @@ fn promotion(members: &[MemberView]) -> Option<BTreeSet<u64>> {
     Some(voters)
 }
 
-/// Returns the set of voters after `member` is removed. To keep the number odd, a learner that has caught up is
-/// promoted or, if there is none, another voter is demoted. The leader is never demoted.
+/// Returns the set of voters after `member` is removed. To keep the number of voters odd, a learner that has caught up
+/// is promoted. If there is no such learner, another voter is demoted, but never the leader.
 pub(crate) fn without(members: &[MemberView], member: u64, leader: u64) -> BTreeSet<u64> {
     let rest: Vec<MemberView> = members.iter().filter(|seat| seat.id != member).copied().collect();
     let mut voters: BTreeSet<u64> = rest.iter().filter(|seat| seat.voter).map(|seat| seat.id).collect();

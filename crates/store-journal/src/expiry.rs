@@ -18,7 +18,7 @@ const TAKEOVER_DELAY: Duration = Duration::from_secs(1);
 /// The content of a lease's row.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) enum LeaseRowStatus {
-    /// The lease has not expired. Holds the server that handled its latest renewal.
+    /// The lease has not expired. Contains the server that handled the latest renewal.
     Alive(ServerLease),
     /// The lease has expired and can no longer be renewed. Its revocation is being appended to the log.
     Expired,
@@ -68,9 +68,10 @@ impl Expiry {
 
     /// Returns the lease actions that are due.
     ///
-    /// `rows` are the lease rows, read from the database at `now`. `leases` are the leases in the store's state, and
-    /// must be read after `rows`. Time before `renewable` does not count towards a lease's TTL, because the database
-    /// may not have accepted renewals then.
+    /// - `rows` are the lease rows, read from the database at `now`.
+    /// - `leases` are the leases in the store's state. They must be read after `rows`.
+    /// - `renewable` is the time since which the database is known to accept renewals. Earlier time does not count
+    ///   towards a lease's TTL.
     pub(crate) fn poll(
         &mut self,
         now: Instant,
@@ -150,7 +151,7 @@ mod tests {
         let mut poller = Poller::new();
         assert_eq!(poller.for_ms(5_000, Some((1, alive()))), []);
         assert_eq!(poller.for_ms(200, Some((1, alive()))), [LeaseAction::Expire(LEASE, 1)]);
-        // The lease is renewed at the last moment.
+        // A renewal at the last moment changes the row's tag, so the lease does not expire.
         assert_eq!(poller.for_ms(5_000, Some((2, alive()))), []);
     }
 

@@ -60,11 +60,12 @@ pub struct DerivedKeys {
 }
 
 impl Identity {
-    /// Creates the identity of the node `node`, whose API is reached at the host names `names`. Set `open` while a
-    /// secret is being introduced to a running cluster, so that nodes without the secret can still take part.
+    /// Creates the identity of the node named `node`. `names` are the host names of its API. If `open` is true, peers
+    /// without the cluster secret are accepted too. This is needed while a secret is being added to a running cluster.
     ///
     /// # Errors
-    /// Fails if the source holds no valid secret, or if one of the operator's certificate files cannot be used.
+    /// Fails if no valid secret can be read from `source`, or if one of the operator's certificate files cannot be
+    /// used.
     pub fn new(
         node: &str,
         names: Vec<String>,
@@ -91,8 +92,8 @@ impl Identity {
         self.open
     }
 
-    /// Returns one key for each cluster secret. These keys encrypt the keyring. The keyring in turn holds the keys that
-    /// encrypt sealed secrets.
+    /// Returns one encryption key for each cluster secret. Sealed secrets are not encrypted with these keys directly.
+    /// They are encrypted with keys from the keyring, and the returned keys encrypt the keyring.
     pub fn sealing_keys(&self) -> Vec<[u8; 32]> {
         self.now().secrets.sealing_keys()
     }

@@ -5,8 +5,8 @@ use std::path::PathBuf;
 /// Maximum total size of the checked-in inputs of one target, in bytes.
 const MAX_BYTES: usize = 8 * 1024;
 const MAX_FILES: usize = 32;
-/// A fixed cost, in bytes, that is added to the length of each input when inputs are ranked. With this value, the
-/// chosen inputs reach the limits `MAX_BYTES` and `MAX_FILES` at about the same time.
+/// A fixed number of bytes that is added to each input's length when inputs are ranked. The value is set so that the
+/// selection reaches its size limit (`MAX_BYTES`) and its file limit (`MAX_FILES`) at about the same time.
 const FILE_COST: usize = MAX_BYTES / MAX_FILES;
 
 /// A fuzz input and its coverage.

@@ -181,9 +181,9 @@ impl ConnectionAttempt {
         self.upstream.pace().refused_one(self.upstream.now(), flow, wait);
     }
 
-    /// Records that the upstream closed the connection because of something that the client did. Soon after connecting,
-    /// this usually means that the client opened too many connections, even if the upstream sent a message before
-    /// closing.
+    /// Records that the upstream closed the connection because of something that the client did. If that happens soon
+    /// after connecting, the client has usually opened too many connections. This is assumed even if the upstream sent
+    /// a message before closing.
     pub(super) fn was_rejected(&self) {
         self.upstream.pace().closed(Some(self.opened), self.upstream.now());
     }

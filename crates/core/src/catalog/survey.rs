@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{BadRow, ChangedFields, Listing, MIN_TOLERATED, Owner, waves::interrupts};
 use crate::{cluster_state::ClusterState, flow::Document, id::FlowId, record::Flow};
 
-/// Threshold for the share of bad rows in a catalog: one in five. Above it, the catalog's template or source is
-/// probably at fault, rather than individual rows.
+/// If more than one in this many catalog rows is bad, the fault probably lies in the catalog's template or source
+/// rather than in individual rows.
 const BAD_ONE_IN: usize = 5;
-/// Threshold for the share of existing flows that have no valid catalog row: one in ten. Up to this share, the
-/// catalog's template and source are assumed to be correct.
+/// A catalog's template and source are assumed to be correct if at most one in this many existing flows lacks a valid
+/// catalog row.
 const LOST_ONE_IN: usize = 10;
 
 /// The changes needed to make the flows match one read of a catalog. Rows whose flows are already up to date are
@@ -87,8 +87,8 @@ impl Survey {
         (are_too_many && !are_flows_intact).then(|| format!("{bad} of {rows} rows are bad, more than a fifth"))
     }
 
-    /// Processes the catalog rows whose flows belonged to another catalog and have now been handed over to `owner`.
-    /// These rows move out of `claimed` and no longer count as bad.
+    /// Accepts the catalog rows whose flows another catalog has now handed over to the catalog `owner`. Removes those
+    /// rows from `claimed` and from `bad`.
     pub(super) fn accept_handed_over(&mut self, owner: &Owner, state: &ClusterState) {
         let is_own = |id: &FlowId| state.flows.get(id).is_some_and(|flow| is_kept_by(&flow.value, owner));
         let good = self.claimed.iter().filter(|(id, document)| document.is_some() && is_own(id));

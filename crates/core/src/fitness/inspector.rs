@@ -15,9 +15,9 @@ use crate::{
     placement::input::Labels,
 };
 
-/// Number of consecutive failed checks after which this node is considered at fault. A failure only counts if another
-/// node repeated the check and got further. One failure is not enough, because it could come from the last moments of
-/// an outage that affected all nodes.
+/// Number of consecutive failed checks after which this node is considered at fault. A failure counts only if another
+/// node repeated the check and passed the stage that failed here. One failure is not enough, because a cluster-wide
+/// outage could have ended between the two nodes' checks.
 const MIN_CONFIRMATIONS: u32 = 2;
 /// If a witness (another node that repeats the check) has not published a result within this time, the check is assumed
 /// to fail there too.
@@ -25,7 +25,7 @@ const WITNESS_TIMEOUT: Duration = Duration::from_secs(20);
 /// Delay before repeating a check that also failed on the other nodes. Results are written to the store, so this delay
 /// limits the number of writes during a long outage.
 const SHARED_FAILURE_RECHECK_DELAY: Duration = Duration::from_secs(20);
-/// Delay before a check is repeated if it passed even though flows are failing.
+/// Delay before repeating a fitness check that passed while the node's flows were failing.
 const PASSED_RECHECK_DELAY: Duration = Duration::from_secs(3);
 /// Maximum number of fitness checks that a node repeats for other nodes at one time.
 const MAX_TESTIMONIES: usize = 4 * MAX_FAILURES;
@@ -69,8 +69,8 @@ struct Case {
     error: Option<Reason>,
     since: Moment,
     witnesses: Vec<NodeName>,
-    /// True if another node repeated this check and got further than this node did. The value is updated when a round
-    /// of checks begins.
+    /// True if another node repeated this fitness check and passed the stage at which this node failed. Updated by
+    /// [`Inspector::begin_round`].
     is_contradicted: bool,
     confirmations: u32,
     is_from_start: bool,
@@ -82,8 +82,10 @@ impl Inspector {
         Inspector { me, cases: BTreeMap::new(), paused: BTreeMap::new(), testimonies: BTreeMap::new() }
     }
 
-    /// Starts checking a flow, and returns true. Returns false instead if [`MAX_FAILURES`] checks are already in
-    /// progress, or if a check with the same [`Needs`] is in progress or was completed too recently.
+    /// Starts a fitness check for a flow. Returns false and does nothing in these cases:
+    ///
+    /// - [`MAX_FAILURES`] checks are already in progress.
+    /// - A check with the same [`Needs`] is in progress, or finished too recently.
     pub fn examine(&mut self, now: Moment, needs: Needs, document: &Document, is_from_start: bool) -> bool {
         self.paused.retain(|_, until| now < *until);
         if self.cases.len() >= MAX_FAILURES || self.cases.contains_key(&needs) || self.paused.contains_key(&needs) {
@@ -119,8 +121,8 @@ impl Inspector {
         due.into_iter().map(|(needs, flow)| Subject { flow: flow.clone(), needs }).collect()
     }
 
-    /// Ends a round of checks and records the results. A check has no result if its flow document could not be read,
-    /// and is then left unchanged.
+    /// Records the results of the checks that [`Inspector::begin_round`] returned. If a check's flow document could not
+    /// be read, the check has no result and its state stays unchanged.
     pub fn end_round(&mut self, now: Moment, cluster: &ClusterState, results: Vec<(Needs, CheckResult)>) {
         let requested: BTreeSet<Needs> = self.requests(cluster).into_keys().collect();
         for (needs, result) in results {
@@ -179,10 +181,11 @@ impl Case {
         self.confirmations >= MIN_CONFIRMATIONS
     }
 
-    /// Records a failed check. Returns false if the check turns out to fail on other nodes too.
+    /// Records a failed fitness check. Returns false if other nodes fail the check too, in which case this node is not
+    /// at fault.
     fn stays_open(&mut self, now: Moment, needs: Needs, error: Reason, cluster: &ClusterState, me: &NodeName) -> bool {
-        // Keep the first error message. The text of a timeout or rejection varies, and each change costs a write to the
-        // store.
+        // Keep the first error message unless the check now fails at a different stage. The text of a timeout or
+        // rejection varies between attempts, and each new message would cost a write to the store.
         if self.error.as_ref().is_none_or(|before| CheckStage::of(before) != CheckStage::of(&error)) {
             (self.error, self.since, self.confirmations, self.is_contradicted) = (Some(error), now, 0, false);
         }

@@ -31,7 +31,7 @@ use crate::{
 /// Maximum bytes of entries in one replication request. A single larger entry is sent on its own.
 const MAX_REPLICATION_BYTES: usize = 8 * 1024 * 1024;
 
-/// The log and the vote. Cloning is cheap, and all clones share the same log.
+/// The Raft log and this member's Raft vote. Cloning is cheap, and all clones share the same log.
 #[derive(Clone, Debug)]
 pub(crate) struct Log {
     memory: Arc<Mutex<Memory>>,

@@ -79,7 +79,8 @@ async fn processes_that_share_a_file_agree_on_it_whatever_becomes_of_it() {
     };
     let assert_intact = |after: &str| {
         assert!(file.is_sound(), "after {after}");
-        // For each flow, select its position and the count, distinct count, minimum and maximum of its numbers.
+        // For each flow, select the stored position and four aggregates of column `n`: count, distinct count, minimum
+        // and maximum.
         let all = "SELECT group_concat(told, ', ') FROM
             (SELECT concat_ws(' ', f.flow, position, count(n), count(DISTINCT n), min(n), max(n)) AS told
              FROM tenure_flow_fence f LEFT JOIN t ON t.flow = f.flow GROUP BY f.flow)";

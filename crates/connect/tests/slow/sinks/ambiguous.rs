@@ -81,8 +81,9 @@ async fn a_backend_that_is_terminated_while_it_waits_to_commit_costs_nothing() {
     assert_eq!(db.sql("SELECT count(*) FROM t"), "3");
 }
 
-/// A zombie is a transaction that the server is still running although its connection has broken. The retried write
-/// blocks on the zombie's lock, either on the primary key or, if the table has none, on the fence row.
+/// A zombie is a transaction that the database server is still running although its connection has broken. The retried
+/// write waits for a lock that the zombie holds. That lock is on the primary key, or on the fence row if the table has
+/// no primary key.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_zombie_of_our_own_attempt_that_commits_late_is_recognised() {
     for key in ["PRIMARY KEY", ""] {

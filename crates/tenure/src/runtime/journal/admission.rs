@@ -71,8 +71,8 @@ struct Rejections(BTreeMap<ServerLease, Rejection>);
 struct Rejection {
     why: String,
     tags: BTreeSet<u64>,
-    /// When the rejecting server was last seen to renew a lease. If no renewal has been seen, this is the time of its
-    /// first rejection.
+    /// The last time that this server saw the rejecting server renew a lease. Until a renewal is seen, this is the time
+    /// of the first rejection.
     since: Moment,
     /// True once the rejecting server has been seen to renew a lease. Until then, its lease rows may be stale, and its
     /// address may now belong to another process.
@@ -90,8 +90,8 @@ impl Rejections {
             let rejection = match (probed, earlier) {
                 (Probed::Rejected(why), Some(earlier)) => Some(Rejection { why, ..earlier }),
                 (Probed::Rejected(why), None) => Some(Rejection { why, tags, since: now, is_renewing: false }),
-                // The probe got no response. Keep any earlier rejection by that server if it has been seen to renew its
-                // lease, so that a mere timeout cannot allow this server to start.
+                // The probe got no response. If the probed server rejected an earlier probe and has been seen to renew
+                // a lease, keep that rejection. Otherwise a mere timeout would let the local server start.
                 (Probed::Silent(_), earlier) => earlier.filter(|earlier| earlier.is_renewing),
                 (Probed::Member(_) | Probed::Newcomer, _) => None,
             };
@@ -99,8 +99,8 @@ impl Rejections {
         }
     }
 
-    /// Returns why this server must keep waiting, if it must. Lease rows that have not changed for a session's `ttl`
-    /// are stale and are ignored.
+    /// Returns the reason why this server may not open the store yet, or `None` if it may. A rejection by another
+    /// server is ignored once that server's lease rows have not changed for the duration `ttl`.
     fn reason_to_wait(&self, now: Moment, ttl: Duration) -> Option<String> {
         let current = self.0.iter().filter(|(_, rejection)| now.since(rejection.since) < ttl);
         let (ServerLease { addr, name }, Rejection { why, is_renewing, .. }) =

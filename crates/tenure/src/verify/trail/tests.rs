@@ -28,7 +28,7 @@ fn codes(states: &[Option<Fence>]) -> Vec<&'static str> {
     found.iter().map(|finding| finding.code).collect()
 }
 
-/// Returns the states of a row that is absent, then claimed, then written by two batches.
+/// Returns four successive states of a fence row: absent, claimed, after one batch, and after a second batch.
 fn begun() -> Vec<Option<Fence>> {
     let first = fence("f", 1, 0);
     let one = written(&first);
