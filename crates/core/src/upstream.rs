@@ -39,16 +39,17 @@ const INITIAL_LEARNED_RATE: u32 = 5;
 /// The rate limit that was learned from the upstream's refusals doubles each time this interval passes without a
 /// refusal.
 const DOUBLING_INTERVAL: Duration = Duration::from_secs(5);
-/// Number of doublings after which the rate limit learned from an upstream's refusals is dropped. By then the limit
-/// allows connections faster than a node can start flows.
+/// The rate limit learned from an upstream's refusals is removed after it has doubled this many times. By then the
+/// limit allows connections faster than a node can start flows.
 const MAX_DOUBLINGS: u64 = 8;
-/// Minimum number of connections that must close within [`RATE_WINDOW`] before the upstream is blamed rather than a
-/// single feed. The closures count as refusals only if most of the recently opened connections were closed.
+/// Minimum number of connections that must close within [`RATE_WINDOW`] to indicate a problem with the whole upstream,
+/// rather than with one feed. The closed connections count as refused only if they are the majority of those opened
+/// recently.
 const MIN_CLOSED_CONNECTIONS: usize = 3;
 const RATE_WINDOW: Duration = Duration::from_secs(1);
 
-/// Maximum time that an upstream's other flows wait after the upstream has rate-limited one flow. The wait is capped
-/// because the limit may apply only to that flow's customer.
+/// When an upstream rate-limits one flow, its other flows also wait, but for at most this long. The wait is capped
+/// because the limit may apply only to the first flow's customer.
 const MAX_SHARED_DELAY: Duration = Duration::from_secs(60);
 
 /// Decides when new connections to one upstream may be opened.
@@ -63,7 +64,8 @@ pub struct Pace {
     closed: VecDeque<Moment>,
     /// When recent established connections were lost.
     lost: VecDeque<Moment>,
-    /// When many connections were last lost at once, which starts a ramp-up.
+    /// When the latest ramp-up (a gradual reconnection) started. A ramp-up starts when many connections are lost at
+    /// once.
     ramp_started: Option<Moment>,
     /// When a connection was last refused.
     refused: Option<Moment>,
@@ -259,7 +261,8 @@ mod tests {
         let mut host = Host { per_second: 8.0, burst: 20.0, tokens: 20.0, at: Moment(0) };
         let (mut pace, mut rng) = (Pace::new(limit), Rng::from_seed(seed));
         let (mut refused, mut open, mut last) = (0, 0, Moment(0));
-        // The scheduled connection attempts, and the responses in flight.
+        // `due` holds the scheduled connection attempts. `responses` holds the host's responses that have not arrived
+        // yet.
         let mut due = BTreeMap::new();
         let mut responses: BTreeMap<(Moment, u32), (bool, u32)> = BTreeMap::new();
         for feed in 0..feeds {

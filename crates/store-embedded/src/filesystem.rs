@@ -93,7 +93,7 @@ fn create_dirs_with(dir: &Path, mode: u32) -> io::Result<()> {
         created => created?,
     }
     match File::open(parent) {
-        // Some file systems cannot sync a directory.
+        // Some file systems cannot sync a directory, so ignore the errors that they return for it.
         Ok(file_names) => match file_names.sync_all() {
             Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => Ok(()),
             synced => synced,

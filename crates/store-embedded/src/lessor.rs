@@ -37,8 +37,8 @@ struct LeaseTable {
 pub(crate) enum NotRenewed {
     /// The lease's expiry has already been proposed.
     Expiring,
-    /// A quorum confirmed this server as leader, but that Raft term has since ended. The renewal fails even if the
-    /// server was re-elected in a later term.
+    /// The Raft term in which a quorum confirmed this server as leader has ended. The renewal fails even if the server
+    /// was re-elected in a later term.
     Deposed,
 }
 
@@ -180,7 +180,8 @@ mod tests {
         (state, lease)
     }
 
-    /// Scans every half second, like a server that is not stalled.
+    /// Calls `scan` every half second until `until`, as a server that is not stalled would. Returns the leases that the
+    /// last scan found expired.
     fn scan_until(lessor: &Lessor, term: u64, state: &StoreState, from: Instant, until: Instant) -> Vec<LeaseId> {
         let mut now = from;
         while now < until {

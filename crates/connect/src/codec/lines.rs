@@ -66,14 +66,15 @@ impl Framer {
     /// different.
     pub(super) fn start_message(&mut self, bytes: &[u8]) {
         if self.unfinished() == 0 {
-            // A text record may contain carriage returns, as in HL7. A carriage return therefore terminates a line only
-            // in a message that also ends with one.
+            // A text record may contain carriage returns, as in HL7. Carriage returns therefore terminate lines only if
+            // the message's last byte is a carriage return.
             self.end = (!self.is_json && !bytes.ends_with(b"\r")).then_some(b'\n');
             self.look_ahead(bytes);
         }
     }
 
-    /// Inspects upcoming text. If it contains a line feed, carriage returns are no longer treated as line terminators.
+    /// Checks upcoming text for a line feed. Once the stream is known to contain one, carriage returns no longer
+    /// terminate lines.
     pub(super) fn look_ahead(&mut self, bytes: &[u8]) {
         if !self.is_json && self.end.is_none() && memchr(b'\n', bytes).is_some() {
             self.end = Some(b'\n');

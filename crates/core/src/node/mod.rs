@@ -72,8 +72,8 @@ pub const STRICT_STUCK_TIMEOUT: Duration = Duration::from_millis(250);
 pub const STUCK_CHECK_DELAY: Duration = Duration::from_millis(150);
 /// How often the node reads the fences of its running flows while it cannot confirm that its session is still valid.
 pub const FENCE_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum time that a flow keeps reading when its node cannot confirm that the session is valid and the sink does not
-/// respond either.
+/// Maximum time that a flow keeps reading while its node can neither confirm its session nor read the fence from the
+/// sink.
 pub const FENCE_POLL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum time to wait for the result of a commit or a fence update. After that, the request is treated as failed and
 /// retried.
@@ -85,8 +85,8 @@ pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum time that a node which is shutting down spends releasing the flows that no other node took. After that, it
 /// stops them and closes its session.
 pub const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Replaces [`RELEASE_TIMEOUT`] while the store is not responding. This timeout is shorter, because waiting may be
-/// pointless. When a whole cluster shuts down, the last nodes have no quorum and will never regain it.
+/// Replaces [`RELEASE_TIMEOUT`] while the store is not responding. This timeout is shorter, because the store may never
+/// respond again. For example, when a whole cluster shuts down, the last nodes lose quorum for good.
 pub const UNCONFIRMED_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The configuration of a node state machine.

@@ -114,9 +114,9 @@ impl NodeMachine {
         matches!(self.desired_stage(flow), DesiredStage::Run(order, _) if order.assignment.token.same_owner(ours))
     }
 
-    /// Handles a flow that found a higher token in its sink and has timed out waiting to learn of a new holder. If this
-    /// node's copy of its assignments may be out of date, the flow keeps waiting. If the copy is current and the flow
-    /// is still assigned here, reports that the store was rolled back.
+    /// Handles a flow that found a higher fencing token in its sink, once the wait for news of a new holder has timed
+    /// out. If this node's copy of its assignments may be out of date, the flow keeps waiting. If the copy is current
+    /// and the flow is still assigned here, the node reports that the store was rolled back.
     fn check_successor_wait(&mut self, now: Moment, flow: &FlowId) {
         let (is_up_to_date, is_ours) = match self.flows.get(flow).and_then(|local| local.awaiting_successor) {
             Some((until, _, ours)) if until <= now => {
@@ -203,16 +203,17 @@ impl NodeMachine {
             | Stage::Backoff { .. }
             | Stage::Closing { .. }
             | Stage::Committing { .. }
-            | Stage::Resting { .. } => return, // A stale result.
+            | Stage::Resting { .. } => return, // Ignore this result, because the flow is no longer waiting for it.
         };
         match closed {
             Closed::Done => local.fenced(token, at, false),
             // Another cluster has claimed the fence, so the sink already rejects this cluster's writes. The stop is
             // therefore complete.
             Closed::Higher(stored) if stored.lineage > token.lineage => local.fenced(token, at, false),
-            // The fence has a higher epoch from this cluster. Usually it belongs to a new holder that this node has not
-            // learned of yet. But the store may instead have been rolled back. The node that claimed that epoch could
-            // then keep writing until a higher epoch is claimed. So treat the stop as complete only if it was forced.
+            // The sink's fence holds a higher epoch from this cluster. Usually that epoch belongs to a new holder that
+            // this node has not learned of yet. But the store may instead have been rolled back. In that case, the node
+            // that claimed the epoch could keep writing until an even higher one is claimed. So treat the stop as
+            // complete only if it was forced.
             Closed::Higher(_) if order.flow.force => local.fenced(token, at, true),
             Closed::Higher(stored) => {
                 local.reason = Some(fenced(stored, token));
@@ -232,11 +233,11 @@ impl NodeMachine {
     pub(super) fn committed(&mut self, now: Moment, flow: FlowId, revision: Revision, result: CommitResult) {
         let Some(local) = self.flows.get_mut(&flow) else { return };
         if !matches!(local.stage, Stage::Committing { at } if at == revision) {
-            return; // A stale result.
+            return; // Ignore this result, because the flow is no longer waiting for it.
         }
         match result {
-            // Do not retry the commit for this revision of the coordinator's instruction. The watch on this node's
-            // inbox will deliver the flow's new state.
+            // Do not retry the commit. The node's watch on the store will deliver the coordinator's next instruction
+            // for the flow.
             CommitResult::Done | CommitResult::Refused => {
                 local.retries = 0;
                 local.stage = Stage::Resting { at: revision, parked: None };
@@ -260,7 +261,7 @@ impl NodeMachine {
             && at == revision
         {
             let fenced_before = self.flows.get_mut(&flow).map(|local| local.fenced_at_end(&order)).unwrap_or_default();
-            self.out.push(Effect::Release(flow, order, revision, fenced_before)); // The stage stays `Committing`.
+            self.out.push(Effect::Release(flow, order, revision, fenced_before)); // The flow stays in the `Committing` stage, now waiting for the result of the release.
             return;
         }
         if let Some(local) = self.flows.get_mut(&flow) {

@@ -41,7 +41,7 @@ impl SessionState {
 impl NodeMachine {
     pub(super) fn opened(&mut self, session: SessionId, sent: Moment) {
         if !matches!(self.session_state, SessionState::Opening) {
-            return; // The node is not waiting for a session, so ignore this one. Its lease will expire.
+            return; // The node is not waiting for a session, so ignore the one that was just opened. That session's lease will expire.
         }
         let session = Session::open(session, &self.setup.timing, sent);
         self.out.push(Effect::Validity(session.valid_until()));
@@ -59,9 +59,9 @@ impl NodeMachine {
     }
 
     pub(super) fn renewed(&mut self, now: Moment, sent: Moment, committed: Revision) {
-        // This response may be a late one for a session that has since been lost, which is harmless. If there is no
-        // session now, the response is ignored. If there is a newer session, it was opened after this renewal was sent,
-        // so the response cannot extend its validity.
+        // A late response for a session that has since been lost is harmless. If the node has no session now, the
+        // response is ignored. If the node has a newer session, that session was opened after the renewal was sent, so
+        // the response cannot extend the newer session's validity.
         let SessionState::Open { session, renewing, renew_at } = &mut self.session_state else { return };
         session.acked(sent);
         *renewing = false;
@@ -81,7 +81,7 @@ impl NodeMachine {
         self.session_state = SessionState::Closed { retry_at: now };
         self.out.push(Effect::Validity(Moment(0)));
         // The session may have ended because the store was rolled back to an earlier revision. Forget the latest
-        // revision seen, so that new inbox events are not ignored as outdated.
+        // revision seen, so that new instructions from the store are not ignored as outdated.
         self.inbox.forget_horizon();
         self.stall_detector.reset();
     }

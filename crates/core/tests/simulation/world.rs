@@ -41,7 +41,7 @@ pub(crate) enum ChaosEvent {
         which: u8,
         how: u8,
     },
-    /// The coordinator changes a flow's order in the node's inbox.
+    /// The coordinator changes its instruction to the node for one flow.
     Order {
         flow: u8,
         what: u8,
@@ -49,7 +49,7 @@ pub(crate) enum ChaosEvent {
     Expire,
     Store(bool),
     Sink(bool),
-    /// Asks the node to shut down. `Some(alone)` sends `Input::Leave { alone }`. `None` does nothing.
+    /// Asks the node to shut down. The value is passed on as the `alone` field of `Input::Leave`. `None` does nothing.
     Leave(Option<bool>),
 }
 
@@ -578,8 +578,8 @@ impl World {
         }
     }
 
-    /// Restarts the watch on the node's inbox, so that the node receives the same entries again. Returns the number of
-    /// effects that the node produces in response.
+    /// Restarts the node's watch on the store, so that the node receives the same instructions for its flows again.
+    /// Returns the number of effects that the node produces in response.
     pub(crate) fn list_again(&mut self) -> u64 {
         self.recent_effects = 0;
         self.rules.session = self.session.map(|session| (session, self.now.after(Duration::from_secs(1))));

@@ -1,4 +1,5 @@
-//! Tests of `Gate` and its clients. A gate serves the peer port of a server whose store is in an external database.
+//! Tests of `Gate` and its clients. A `Gate` handles connections from other nodes on a server whose store is in an
+//! external database.
 
 use std::{
     collections::BTreeSet,

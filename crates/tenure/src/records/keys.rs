@@ -83,8 +83,8 @@ pub fn checkpoint(id: &FlowId) -> Key {
     format!("{CHECKPOINTS}{id}/").into()
 }
 
-/// The key of the entry that marks a data loss. `before` is the cluster record from before the loss. The key contains
-/// the cluster's lineage, a number that every recovery increases. Each loss therefore has its own key.
+/// The key of the store entry that marks a data loss. `before` is the cluster record from before the loss. The key
+/// contains the cluster's lineage, a number that increases with every recovery. Each loss therefore has its own key.
 pub fn loss(before: &ClusterRecord) -> Key {
     format!("{LOSSES}{}/{}", before.id, before.lineage).into()
 }

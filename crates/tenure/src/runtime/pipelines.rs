@@ -157,7 +157,7 @@ impl Pipelines {
         totals
     }
 
-    /// Spawns work on the data path's threads, away from the node's own loop.
+    /// Spawns `work` on the threads that run pipelines, so that it does not delay the node's event loop.
     pub fn spawn(&self, work: BoxFuture<'static, ()>) {
         self.data.spawn(work);
     }

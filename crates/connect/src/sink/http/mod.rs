@@ -41,8 +41,8 @@ use crate::{
 
 /// Maximum time to wait for the receiver's response before the batch is sent again.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum size of a request body, in bytes, that every receiver is assumed to accept. If a larger body fails, its size
-/// may be the cause.
+/// Maximum size of a request body, in bytes, that every receiver is assumed to accept. If a request with a larger body
+/// fails, the size may be the cause.
 const MAX_SMALL_BODY_BYTES: usize = 4096;
 
 /// Storage for the flows' checkpoints. It is a trait because this crate has no access to the cluster's store.
@@ -87,8 +87,8 @@ struct Push {
     about: Box<str>,
     /// Whether records that were not accepted can be read from the upstream again.
     resumes: bool,
-    /// Whether records that the receiver did not accept will arrive again. They will if the flow resumes from a stored
-    /// position, or if the source is `ingest` and the sender still has them.
+    /// Whether the flow will receive records again if the HTTP receiver did not accept them. This is true if the flow
+    /// resumes from a stored position. It is also true for an `ingest` source, whose sender still has the records.
     is_redelivered: bool,
     is_finite: bool,
     /// Set when a finite feed contained a record that cannot be sent. The checkpoint then stops advancing. A restarted
@@ -128,8 +128,8 @@ impl PushSink {
 }
 
 impl FlowSink for PushSink {
-    /// Reads the checkpoint and writes nothing. No fence is needed, because a late checkpoint from a former holder is
-    /// still correct. The receiver has accepted every record up to that checkpoint.
+    /// Reads the flow's checkpoint and writes nothing. No fence is needed, because it is harmless if a former holder
+    /// writes a checkpoint late: the receiver has accepted every record up to that checkpoint.
     fn claim(&self, grant: &Grant) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
         let (push, grant) = (Arc::clone(&self.0), grant.clone());
         Box::pin(async move {

@@ -56,7 +56,7 @@ pub struct ClusterView {
 /// The result of rotating the key that seals secrets.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct RekeyView {
-    /// The number of flows and catalogs that were sealed with the new key.
+    /// The number of flows and catalogs whose secrets were encrypted with the new key.
     pub records: usize,
 }
 

@@ -166,8 +166,8 @@ impl Drop for RetryingServer {
     }
 }
 
-/// Returns a mock proxy, after checking that Tenure sends its requests through `HTTPS_PROXY`. Only after that check is
-/// it safe for a test to let Tenure choose the AWS endpoint.
+/// Checks that Tenure sends its requests through `HTTPS_PROXY`, and returns the mock proxy. A test must call this
+/// before it lets Tenure choose the AWS endpoint, so that no request can reach the real AWS.
 async fn proxy_in_use() -> Mock {
     let (proxy, service) = (Mock::start(None).await, Mock::start(Some(tls().0)).await);
     let _node = RetryingServer::start("", &[("AWS_ENDPOINT_URL", &service.url), ("HTTPS_PROXY", &proxy.url)]);

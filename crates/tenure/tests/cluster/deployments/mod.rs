@@ -1,7 +1,7 @@
-//! Tests of how a cluster copes with deployments, failing stores, and a single customer's bad catalog rows.
+//! Tests of how a cluster copes with deployments, with failing stores, and with bad catalog rows from one customer.
 //!
 //! These tests use only the command line and the API. To run them against another release, set `TENURE_TEST_PROGRAM` to
-//! its binary.
+//! the path of that release's binary.
 
 mod aws;
 mod backup;
