@@ -39,7 +39,8 @@ pub struct Gauge {
     pub writing: ConditionTimer,
     /// How long the feed has been throttled because the sink is slow.
     pub slow: ConditionTimer,
-    /// How long the feed has gone on sending records without exceeding the highest position seen so far.
+    /// How long the feed has been sending only records whose positions are at or below the highest position seen so
+    /// far.
     pub repeating: ConditionTimer,
     /// Whether the latest duplicate record had a lower position than an earlier record on the same connection.
     pub went_back: AtomicBool,

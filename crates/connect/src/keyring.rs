@@ -27,7 +27,7 @@ pub trait KeySource: Send + Sync {
     fn keyring_with<'a>(&'a self, key: &'a str) -> BoxFuture<'a, Result<Arc<Keyring>, String>>;
 }
 
-/// The cluster's keys: one for deriving nonces, and all those that have been used to seal secrets. New secrets are
+/// The cluster's keys. One key is used to derive nonces, and the others to seal (encrypt) secrets. New secrets are
 /// sealed with the most recent key.
 #[derive(Clone)]
 pub struct Keyring {

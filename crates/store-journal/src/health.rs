@@ -19,7 +19,8 @@ const LOG_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum gap between two successful lease renewals for which the database counts as continuously available. A server
 /// renews its own lease once a second.
 const MAX_RENEWAL_GAP: Duration = Duration::from_millis(1_500);
-/// After this long without a successful lease renewal, the server checks whether the database would accept one.
+/// After this long without a successful lease renewal, the server probes the database to see whether renewals are
+/// possible.
 const PROBE_DELAY: Duration = Duration::from_millis(1_100);
 /// A failure that has not recurred for this long is no longer reported.
 const MAX_FAILURE_AGE: Duration = Duration::from_secs(4);
@@ -27,13 +28,13 @@ const MAX_FAILURE_AGE: Duration = Duration::from_secs(4);
 /// The health of the database, as seen by one server.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct DatabaseHealth {
-    /// The latency of the last successful request. While requests are failing, this is the duration of the last failed
-    /// attempt if that is longer.
+    /// The latency of the last successful request. While requests are failing, this is either that latency or the
+    /// duration of the last failed attempt, whichever is longer.
     pub took: Duration,
     /// True if reads or writes have been failing for more than two seconds.
     pub silent: bool,
-    /// The database's last error, set only while `silent` is true. If a specific error is followed by timeouts, the
-    /// specific error is kept.
+    /// The database's last error, set only while `silent` is true. A timeout does not replace an earlier, more specific
+    /// error.
     pub error: Option<String>,
 }
 

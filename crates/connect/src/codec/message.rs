@@ -13,7 +13,8 @@ pub(super) struct Message {
     conditions: Box<[Values]>,
     /// The number of columns in a row, or 0 if no column takes its value from the enclosing message (`^/`).
     width: usize,
-    /// Column values taken from the last message itself, which are shared by all of its records. Holds at most one row.
+    /// Column values that come from the enclosing message rather than from an individual record. All records of the
+    /// most recent message share them. Holds at most one row.
     envelope: Rows,
 }
 

@@ -48,8 +48,7 @@ pub(super) struct Intake {
     /// Maximum number of records in `pending`. The byte limit is proportional to this value, and equals [`BATCH_BYTES`]
     /// when this value is [`BATCH_RECORDS`].
     window: usize,
-    /// `sent` is the memory used by the batch that is being written to the sink, in bytes. `sent_records` is the number
-    /// of records in that batch.
+    /// Memory used by the batch that is being written to the sink, in bytes.
     sent: usize,
     pub(super) sent_records: usize,
     /// This flow's share of the node's memory budget. It covers both the batch being written and the next batch.
@@ -269,8 +268,8 @@ impl Intake {
         None
     }
 
-    /// Redacts secrets from the records that were just rejected, and adds their size to the batch's memory use.
-    /// Accepted rows are not counted here, because `pending.rows` tracks its own size.
+    /// Redacts secrets from the records that were just rejected, and adds the size of those records to the batch's
+    /// memory use. Accepted rows are not counted here, because `pending.rows` tracks its own size.
     fn weigh(&mut self, Decoded { rejected, .. }: Decoded) {
         for rejected in self.pending.rejected.iter_mut().rev().take(rejected) {
             self.secrets.iter().for_each(|secrets| secrets.redact_rejected(rejected));
@@ -321,9 +320,9 @@ impl Intake {
     }
 
     fn note_position(&mut self, decoded: Decoded, parts: &Parts) {
-        // If rows arrive without a position, store an empty position so that `tenure verify` and `tenure explain` can
-        // detect the problem. Skip this for the first few messages, because they may be just the upstream's greeting,
-        // which has no position.
+        // If rows arrive without a position, store an empty position. `tenure verify` and `tenure explain` use it to
+        // detect that positions are missing. Do not do this for the first few messages, which may just be the
+        // upstream's greeting.
         let is_past_greeting = || self.decoder.symptom().is_some_and(|symptom| symptom.count > MAX_GREETING_RECORDS);
         if decoded.lacks_position && !self.has_position && is_past_greeting() {
             self.pending.position.get_or_insert_default();

@@ -53,8 +53,8 @@ pub enum Ingested {
     WrongToken,
     /// Nothing was stored, because too many requests are queued.
     Busy,
-    /// Nothing was stored, because part of the body would have been lost. Some of its records can neither be stored as
-    /// rows nor be kept in full as rejected records.
+    /// The whole request body was refused, to avoid losing part of it. It contains records that cannot be stored as
+    /// rows, and that cannot be saved in full as rejected records either.
     Refused(BodyRejection),
     /// The flow ended while processing the body. Some of its records may be stored.
     Unknown,

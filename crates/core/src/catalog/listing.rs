@@ -40,12 +40,12 @@ struct FormerReading {
     /// row has no valid ID.
     current: Option<FlowId>,
     is_bad_now: bool,
-    /// True if release 0.2.0 parsed the row incorrectly. In that case, `document` is used only if the flow's ID or sink
-    /// would otherwise change.
+    /// True if release 0.2.0 parsed the row incorrectly. Its incorrect `document` is then used only to prevent a change
+    /// to the flow's ID or sink.
     was_wrong: bool,
 }
 
-/// All rows of one read.
+/// All rows returned by one read of a catalog.
 #[derive(Clone, PartialEq, Debug, Default)]
 pub struct Listing {
     // The documents are boxed to save memory. `BTreeMap` nodes can be half empty, so storing 100,000 documents inline
@@ -54,8 +54,8 @@ pub struct Listing {
     pub(super) bad: Vec<BadRow>,
     /// The IDs of the bad rows.
     pub(super) bad_ids: BTreeSet<FlowId>,
-    /// The flow IDs that rows with invalid IDs probably meant. Each is an invalid ID that has been trimmed and
-    /// converted to lower case. Flows with these IDs are not treated as removed from the catalog.
+    /// The invalid IDs found in rows, after trimming and conversion to lower case. An existing flow with one of these
+    /// IDs is not removed, because the row was probably meant for that flow.
     pub(super) resembled: BTreeSet<FlowId>,
     formers: Vec<FormerReading>,
     /// Notices for the user about the list as a whole.
@@ -85,8 +85,8 @@ impl Listing {
         self.good.values().map(|document| &**document)
     }
 
-    /// Records the flow document that release 0.2.0 produced from a row. The `row` argument is the result of converting
-    /// that row with the current release.
+    /// Remembers the flow document that release 0.2.0 produced from a catalog row, if the current release produces a
+    /// different result. `row` is the current release's result.
     pub fn add_former(&mut self, document: Document, row: Option<&Result<Document, BadRow>>, was_wrong: bool) {
         if row.is_none_or(|row| row.as_ref() != Ok(&document)) {
             let current =
@@ -96,9 +96,10 @@ impl Listing {
         }
     }
 
-    /// Protects existing flows from changes in how rows are parsed since release 0.2.0. If a row's new document would
-    /// remove a flow or make it lose its position, the document that 0.2.0 produced is used instead. `stored` looks up
-    /// the current document of one of the catalog's flows.
+    /// Protects existing flows from changes in how catalog rows are parsed since release 0.2.0. The new parsing could
+    /// remove a flow or make it lose its position. In those cases, the document that 0.2.0 produced is used instead.
+    ///
+    /// `stored` looks up the current document of one of the catalog's flows.
     pub(super) fn keep_former_readings<'s>(&mut self, stored: impl Fn(&FlowId) -> Option<&'s Document>) {
         let mut kept = Vec::new();
         for FormerReading { document, current, is_bad_now, was_wrong } in std::mem::take(&mut self.formers) {

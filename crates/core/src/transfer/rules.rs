@@ -34,8 +34,8 @@ pub struct Signal {
 
 /// The operation that a request asks for.
 ///
-/// Some variants hold a validation error, which is reported only if the request is not a retry. A retry of a successful
-/// request must succeed, even if settings or names have since changed and made the request invalid.
+/// Some variants can hold a validation error. The error is ignored if the request is a retry of one that succeeded.
+/// Such a retry must succeed too, even if a later change to settings or names has made the request invalid.
 #[derive(Clone, Debug)]
 pub enum Verb {
     /// Create the transfer, in response to a `prepare` or `start` message. The first field is the digest of the
@@ -128,8 +128,8 @@ pub fn decide(records: Option<Records<'_>>, signal: &Signal) -> Result<SignalDec
     })
 }
 
-/// Decides whether to respond now or to wait. The response to a stop request is delayed until the transfer has stopped,
-/// or until the control plane cancels the stop with a later request.
+/// Decides whether to respond to the control plane now or to wait. The response to a stop request waits until the
+/// transfer has stopped, or until a later request cancels the stop.
 fn respond(found: FoundTransfer<'_>, state: TransferState) -> SignalDecision {
     let is_stop = !matches!(state, Prepared | Started);
     if is_stop && found.reached() != found.desired() { SignalDecision::Wait } else { SignalDecision::Respond(state) }

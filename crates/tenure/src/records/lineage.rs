@@ -5,17 +5,19 @@ use tenure_store::{Committed, Guard, Key, Store, Txn, Unavailable};
 
 use super::{decode, encode, keys};
 
-/// Maximum lineage. Sinks store it as a signed 64-bit integer.
+/// Maximum value of the lineage, the first component of a fencing token. Sinks store the lineage as a signed 64-bit
+/// integer.
 const MAX_LINEAGE: u64 = i64::MAX as u64;
 
-/// Creates the cluster record, with the cluster's random ID and initial lineage, unless the record already exists.
+/// Creates the store entry that holds the cluster's random ID and initial lineage, unless the entry already exists. The
+/// lineage is the first component of every fencing token.
 pub fn bootstrap(id: String, lineage: u64) -> Txn {
     let key: Key = keys::CLUSTER.into();
     Txn::new().guard(Guard::Absent(key.clone())).put(key, encode(&ClusterRecord { id, lineage, loss: None }))
 }
 
-/// Raises the cluster's lineage above `lineage`, so that all future fencing tokens are higher than any token with that
-/// lineage. The caller should retry on failure.
+/// Raises the cluster's lineage, which is the first component of every fencing token. All future tokens then have a
+/// first component greater than the `lineage` argument. The caller should retry on failure.
 ///
 /// # Errors
 /// The store is unavailable, or `lineage` is already the maximum.

@@ -47,8 +47,7 @@ pub fn prepare_restored_store(all: &Snapshot, clock: u64) -> Result<Vec<Txn>, Un
     Ok(pack_commits(parts))
 }
 
-/// If the store entry is an assignment, returns the flow's ID and the revision of the flow for which the assignment was
-/// made.
+/// If the store entry is an assignment, returns the flow's ID and the flow revision that the assignment is based on.
 fn assigned_generation(entry: &Entry) -> Result<Option<(FlowId, Revision)>, Undecodable> {
     let Some(KeyKind::Assignment(flow)) = keys::parse(&entry.key) else { return Ok(None) };
     let assignment: Assignment = decode(&entry.value)?;
@@ -71,7 +70,7 @@ fn lost(entry: &Entry) -> Result<Txn, Undecodable> {
 fn rewrite_flow(entry: &Entry, id: &FlowId, assigned_generation: Option<Revision>) -> Result<Txn, Undecodable> {
     let flow: Flow = decode(&entry.value)?;
     // Keep a request to move the flow only if the request is still pending. It is pending if the flow has no
-    // assignment, or if the flow was modified after the revision that its assignment is based on.
+    // assignment, or if the assignment was made for an older revision of the flow.
     let requested_node = flow
         .requested_node
         .filter(|_| assigned_generation.is_none_or(|generation| generation < core_revision(entry.modified)));

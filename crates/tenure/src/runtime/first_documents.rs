@@ -42,8 +42,11 @@ async fn catalog(server: &ServerBackend, document: CatalogDocument) {
     }
 }
 
-/// Applies the flows in `left`. The cluster rejects a flow if some node runs an older release that cannot read it. If
-/// `awaits_older_nodes` is set, flows that were rejected for this reason are retried. Otherwise they are returned.
+/// Applies the flows in `left`.
+///
+/// The cluster rejects a flow if some node runs an older release that cannot read the flow's document. If
+/// `awaits_older_nodes` is true, this function keeps retrying such flows. If it is false, it returns them to the
+/// caller.
 async fn flows(server: &ServerBackend, mut left: Vec<Spec>, awaits_older_nodes: bool) -> Vec<Spec> {
     let mut postponed = Vec::new();
     while !left.is_empty() {

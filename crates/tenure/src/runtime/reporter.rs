@@ -227,8 +227,8 @@ impl Reporter {
             HolderStage::Running => {
                 let problem = vitals.as_ref().and_then(Vitals::problem);
                 let notice = vitals.as_ref().and_then(Vitals::notice);
-                // If the upstream is sending unusable messages, report that instead of the rejected records, which are
-                // the smaller problem.
+                // A flow reports only one problem. If the upstream is sending unusable messages, that takes priority
+                // over rejected records.
                 let is_symptom = vitals.as_ref().is_some_and(Vitals::has_symptom);
                 let bad_records = || self.bad_records(now, &flow, local, gauge.as_deref()).filter(|_| !is_symptom);
                 problem.or_else(bad_records).or(notice)

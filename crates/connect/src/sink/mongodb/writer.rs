@@ -149,8 +149,9 @@ impl Writer<'_> {
 
     /// Finds the flows in the batch whose fences could not be updated.
     ///
-    /// Aborts the transaction before reading the fences. A read inside the transaction would also see writes that are
-    /// not yet majority-committed. Such a write could be mistaken for proof that an earlier commit attempt succeeded.
+    /// Aborts the transaction before reading the fences. A read inside the transaction would also see writes that a
+    /// majority of the replica set has not confirmed yet. An unconfirmed write could be mistaken for proof that an
+    /// earlier commit attempt succeeded.
     async fn fenced(&mut self, members: &[Member<Encoded>]) -> Step<WorkResult> {
         self.abort().await;
         let flows: Vec<FlowId> = members.iter().map(|member| member.submission.flow.clone()).collect();

@@ -16,8 +16,8 @@ use crate::{
     id::FlowId,
 };
 
-/// Maximum number of flows in one commit. A commit is also full once its size reaches `MAX_COMMIT_BYTES`. That limit is
-/// low enough for the commit to fit into a transaction, even if the last flow added has the maximum size.
+/// Maximum number of flows in one commit. Flows also stop being added once the commit reaches `MAX_COMMIT_BYTES`. The
+/// last flow may overshoot that byte limit, but the commit still fits into one store transaction.
 const MAX_COMMIT_FLOWS: usize = 64;
 const MAX_COMMIT_BYTES: usize = 256 * 1024;
 
@@ -66,8 +66,8 @@ impl Reader {
         let mut there = Vec::new();
         let absent = self.survey.new.values().filter(|document| match state.flows.get(&document.id) {
             Some(flow) => {
-                // If the existing flow is being removed, keep it in the list of flows to create (`survey.new`). It is
-                // then created again once the removal is complete.
+                // If a flow with this ID is still being removed, leave the new document in `survey.new`, the list of
+                // flows to create. The new flow is created once the old one is gone.
                 there.extend((!flow.value.forget).then(|| document.id.clone()));
                 false
             }
@@ -91,8 +91,7 @@ impl Reader {
         writable(state, due)
     }
 
-    /// Returns the flow document to write now for a catalog row that has changed. Returns `None` if the change has to
-    /// wait.
+    /// Returns the flow document to write for a changed catalog row, or `None` if the change has to wait.
     fn due<'a>(&self, case: CatalogCase<'a>, wave: Option<&Wave>, new: &'a Document) -> Option<&'a Document> {
         let flow = &case.known.state.flows[&new.id].value;
         if !is_kept_by(flow, &self.owner) {
@@ -108,8 +107,8 @@ impl Reader {
 
     fn shift_hours(&mut self, CatalogCase { now, catalog, .. }: CatalogCase<'_>, sync: &mut CatalogSync) {
         if sync.removed.is_empty() || now.since(self.hour_at) >= BUCKET_PERIOD {
-            // Flow removals are counted over 24 hours, and need approval if there are too many. Do not let old removals
-            // expire from that count while new ones await approval. Otherwise the count would fall, and the new
+            // Removing too many flows within 24 hours requires approval. While removals await approval, keep counting
+            // older removals even after 24 hours. Otherwise the count would fall below the limit, and the waiting
             // removals would go ahead unapproved.
             if self.removals.held(sync, catalog.value.document.removals).is_none() {
                 removals::shift(&mut sync.removed);

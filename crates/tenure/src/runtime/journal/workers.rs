@@ -65,8 +65,8 @@ async fn find(
 async fn find_again(remote: Remote, options: config::Config, database: config::JournalDatabase) {
     let mut pause = RETRY_INTERVAL;
     loop {
-        // Query the database as soon as `UNRESPONSIVE_THRESHOLD` has passed. The worker can keep its session only if it
-        // finds new servers before the session expires.
+        // Query the database as soon as the servers have been unresponsive for `UNRESPONSIVE_THRESHOLD`. Any further
+        // delay risks the worker's session expiring before it finds new servers.
         let left = UNRESPONSIVE_THRESHOLD.saturating_sub(remote.silent_for());
         if !left.is_zero() {
             pause = RETRY_INTERVAL;

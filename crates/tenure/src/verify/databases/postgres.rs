@@ -181,9 +181,10 @@ impl OpenServer {
         Ok((summary, findings))
     }
 
-    /// Finds rows that were written by a transaction that did not update a fence. A fence update adds an entry to the
-    /// audit trail, with the same `xmin` as the transaction's data rows. Only transactions after the audit trail's
-    /// `began` entry are checked.
+    /// Finds rows whose transaction did not update a fence.
+    ///
+    /// Each fence update adds an entry to the audit trail. A row is matched to an entry by `xmin`, the ID of the
+    /// transaction that wrote it. Rows written before auditing began are not checked.
     async fn strays(&self, table: &CheckedTable) -> Result<Option<Finding>, VerifyError> {
         let from = quoted_table(&table.name);
         // Only ordinary and partitioned tables have an `xmin`, so skip views and the like.
