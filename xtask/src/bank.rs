@@ -29,11 +29,12 @@ struct Bank {
     first: u64,
 }
 
-/// Runs of the main simulator (`tenure-sim`) include a catalog from this seed onwards.
+/// In the main simulator (`tenure-sim`), runs with this seed or a higher one include a catalog.
 pub(crate) const CATALOG_SEED: u64 = 1_000_000;
-/// Runs of the main simulator (`tenure-sim`) include transfers from this seed onwards.
+/// In the main simulator (`tenure-sim`), runs with this seed or a higher one include transfers.
 pub(crate) const TRANSFER_SEED: u64 = 2_000_000;
-/// From this seed onwards, the nodes in the main simulator (`tenure-sim`) check whether they are fit to run flows.
+/// In the main simulator (`tenure-sim`), runs with this seed or a higher one make the nodes check whether they are fit
+/// to run flows.
 pub(crate) const FITNESS_SEED: u64 = 3_000_000;
 
 const BANKS: &[Bank] = &[
@@ -56,16 +57,15 @@ const BANKS: &[Bank] = &[
     },
 ];
 
-/// Packages that are built without optimisation. An optimised build would take over a minute for each bug. It would
-/// save little, because running the seed that is known to find a bug takes only seconds anyway.
+/// Packages that are built without optimisation. An optimised build would take over a minute for each deliberate bug.
+/// It would save little time, because the simulator usually finds a bug within seconds by using a known seed.
 const UNOPTIMISED: [&str; 4] =
     ["tenure-store-embedded", "tenure-store-journal", "tenure-sim-embedded", "tenure-sim-journal"];
 
 /// Every bug must be found within this many seeds.
 const MAX_SEEDS: u64 = 1_000;
 
-/// Minimum total number of bug patches for all simulators. Checking this number detects a patch that was deleted by
-/// accident.
+/// Minimum total number of bug patches for all simulators. A lower count means that a patch was deleted by accident.
 const MIN_BUGS: usize = 148;
 
 struct Bug {

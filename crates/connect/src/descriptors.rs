@@ -37,7 +37,8 @@ static INHERITED: OnceLock<Rlimit> = OnceLock::new();
 pub fn raise_limit() {
     let limit = getrlimit(Resource::Nofile);
     INHERITED.get_or_init(|| limit);
-    // If this is not permitted, the old limit stays, and the operation that reaches it reports the error.
+    // If raising the limit is not permitted, the old limit stays. Any operation that later reaches that limit reports
+    // its own error.
     let _best_effort = setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, ..limit });
 }
 
@@ -79,8 +80,8 @@ pub(crate) fn room_for(files: u64) -> Result<DescriptorReservation, Reason> {
     let room = DescriptorReservation(files);
     let Some(limit) = getrlimit(Resource::Nofile).current else { return Ok(room) };
     let reserve = reserve(limit);
-    // Open one temporary socket for each file that is needed. One socket would not be enough, because the descriptor
-    // numbers after it may be in use.
+    // Find out which descriptor numbers the files would get, by opening one temporary socket per file. A single socket
+    // would not be enough, because the numbers after its own may be in use.
     let probes: io::Result<Vec<UnixDatagram>> = (0..files).map(|_| UnixDatagram::unbound()).collect();
     let is_free = match probes {
         Ok(probes) => probes.iter().map(number).max().unwrap_or(0) + kept < limit - reserve,
@@ -99,8 +100,8 @@ pub(crate) fn room_for(files: u64) -> Result<DescriptorReservation, Reason> {
     Err(Reason::new(Code::Paced, detail))
 }
 
-/// Returns the maximum number of open connections per listening port. A node has up to three ports, and its flows need
-/// descriptors too.
+/// Returns the maximum number of open connections per listening port. This is normally a quarter of the open file
+/// limit, because a node has up to three ports and its flows need descriptors too.
 pub fn connections_per_port() -> usize {
     const MAX_CONNECTIONS: u64 = 10_000;
     getrlimit(Resource::Nofile).current.map_or(MAX_CONNECTIONS, |limit| (limit / 4).clamp(8, MAX_CONNECTIONS)) as usize

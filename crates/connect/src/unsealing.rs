@@ -20,7 +20,7 @@ use crate::{
     source::{Opener, Source},
 };
 
-/// Wraps a source or sink opener, and decrypts each flow's sealed secrets before passing the flow on.
+/// Wraps a source or sink opener, and decrypts each flow's sealed secrets before passing the flow to that opener.
 pub struct Unsealing<T> {
     inner: Arc<T>,
     keys: Arc<dyn KeySource>,
@@ -40,8 +40,8 @@ async fn opened(spec: Arc<Spec>, keys: &dyn KeySource) -> Result<Arc<Spec>, Reas
     Box::pin(keyring::opened(Spec::clone(&spec), keys)).await.map(Arc::new)
 }
 
-/// Decrypts the flow's secrets, but only if its sink uses a sealed secret. Fencing off and stopping a flow needs only
-/// the sink, so a node should not fail just because it cannot decrypt the source's secrets.
+/// Decrypts the flow's secrets, but only if its sink uses a sealed secret. Raising the fence to stop a flow needs only
+/// the sink, so it should not fail just because the node cannot decrypt the source's secrets.
 async fn with_open_sink(spec: Arc<Spec>, keys: &dyn KeySource) -> Result<Arc<Spec>, Reason> {
     if spec.sink.has_secret(Secret::is_sealed) { opened(spec, keys).await } else { Ok(spec) }
 }

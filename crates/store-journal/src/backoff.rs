@@ -41,13 +41,13 @@ pub(crate) struct Backoff {
 #[derive(Default)]
 struct State {
     failures: BTreeMap<RequestKind, u32>,
-    /// The earliest time at which the next request of a failing kind may be sent.
+    /// The earliest time at which the next request may be sent. Applies only to the kinds of request that are backing
+    /// off.
     next: Option<Instant>,
 }
 
 impl State {
-    /// Returns the number of failures of this kind of request since its backoff began, or `None` if it is not backing
-    /// off.
+    /// Returns how often this kind of request has failed since its backoff began, or `None` if it is not backing off.
     fn retries(&self, kind: RequestKind) -> Option<u32> {
         self.failures.get(&kind)?.checked_sub(FAILURES_BEFORE_BACKOFF)
     }

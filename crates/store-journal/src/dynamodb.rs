@@ -21,8 +21,8 @@ pub use schema::{TABLE, schema};
 
 /// Maximum number of rows that one batch request deletes.
 const MAX_DELETE_BATCH_ROWS: usize = 25;
-/// A request is only retried if at least this much time remains. With less, it could take effect but time out before
-/// the response arrives.
+/// Minimum time that must remain before the deadline for a request to be retried. With less time, the retry could take
+/// effect but time out before the response arrives.
 const MIN_RETRY_TIMEOUT: Duration = Duration::from_millis(100);
 /// Base timeout for requests while opening the table. It is scaled in proportion to the configured request timeout.
 /// Opening needs more time than other requests, because it includes finding credentials and making the first

@@ -38,8 +38,8 @@ pub struct Settings {
 /// replica or a restore from a backup.
 #[derive(Clone, Copy, Debug)]
 pub struct Recovery {
-    /// How long to stop serving clients after the database has lost commits. This must be long enough for every lease
-    /// holder to stop relying on responses that were based on those commits.
+    /// How long to stop serving clients after the database has lost commits. Lease holders may still be relying on
+    /// responses that were based on the lost commits. The pause must be long enough for all of them to stop doing so.
     pub silence: Duration,
     /// Returns the wall-clock time in Unix seconds. It is used to make new revisions and IDs higher than all earlier
     /// ones.

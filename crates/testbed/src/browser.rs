@@ -36,7 +36,8 @@ impl Chromium {
         let path = std::env::var_os("PATH").unwrap_or_default();
         let program = PROGRAMS.iter().find(|name| std::env::split_paths(&path).any(|dir| dir.join(name).exists()));
         let program = program.expect("Chromium is installed (Debian: apt-get install chromium)");
-        // The guard script removes the profile directory, because the browser writes to it until it exits.
+        // Do not delete the profile directory on drop, because the browser writes to it until it exits. `GUARD_SCRIPT`,
+        // which runs the browser, deletes the directory afterwards.
         let profile = tempfile::Builder::new().prefix("tenure-browser-").tempdir().expect("a directory").keep();
         let log = fs::File::create(profile.join("log")).expect("the log");
         let mut command = Command::new("sh");
@@ -79,7 +80,7 @@ fn listening(profile: &Path) -> (u16, String) {
 
 impl Drop for Chromium {
     fn drop(&mut self) {
-        // Closing the guard script's standard input makes it stop the browser.
+        // The browser runs under `GUARD_SCRIPT`. Closing the script's standard input makes it stop the browser.
         drop(self.guard.stdin.take());
         let _ended = self.guard.wait();
     }

@@ -44,9 +44,9 @@ pub(super) fn context_of(around: &Rows) -> u64 {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) enum Match {
     None,
-    /// A different record with the same position was kept.
+    /// An earlier record had the same position but different bytes.
     Position,
-    /// A record with the same position and the same bytes was kept.
+    /// An earlier record had the same position and the same bytes.
     Record,
 }
 
@@ -81,7 +81,7 @@ impl History {
         History { current: generation(), previous: generation(), message: Vec::new() }
     }
 
-    /// True if every record that was kept at the position `mark` still has its fingerprint in the history.
+    /// True if the history still has the fingerprint of every record that was kept at the position `mark`.
     pub(super) fn covers(&self, mark: &Mark<'_>) -> bool {
         self.previous.floor.as_ref().is_none_or(|floor| mark.is_above(floor))
     }
@@ -105,9 +105,9 @@ impl History {
         self.message.shrink_to(16);
     }
 
-    /// Starts a new generation of fingerprints if one is due, and returns true if it did. One is due when the current
-    /// generation is full, or has received at least `size` previously unseen fingerprints. `highest` is the highest
-    /// position kept so far.
+    /// Starts a new generation (set) of fingerprints if needed, and returns true if it did. That happens when the
+    /// current generation is full, or has received at least `size` previously unseen fingerprints. `highest` is the
+    /// highest position of any record kept so far.
     pub(super) fn rotate_at(&mut self, size: usize, highest: Option<&Position>) -> bool {
         let Generation { unindexed, indexed, unknown, .. } = &self.current;
         let is_due = *unknown >= size || unindexed.len() + indexed.len() >= MAX_BODY_HISTORY;

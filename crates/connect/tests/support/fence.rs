@@ -71,7 +71,8 @@ pub(crate) async fn a_fence_never_goes_back(database: &dyn Database) {
     let sinks = sinks("a/1");
     let mut highest = 0;
     for (turn, epoch) in [3, 1, 5, 5, 4, 9, 2, 9, 8].into_iter().enumerate() {
-        // Each iteration claims as a different holder, so a token equal to the fence's token is rejected too.
+        // Each iteration claims as a different holder. Such a claim must have a higher token than the fence, so an
+        // equal token is rejected too.
         let result = database.handle(&sinks, "f").claim(&grant("f", epoch, turn as u128)).await;
         assert_eq!(result.is_ok(), epoch > highest, "epoch {epoch} after {highest}");
         highest = highest.max(epoch);

@@ -33,8 +33,8 @@ use crate::{
     moment::Rng,
 };
 
-/// Maximum number of its own failed checks that a node tracks at a time. A node that reaches this number of checks in
-/// which it is at fault gives up all of its flows. Checking the remaining flows would take too long.
+/// Maximum number of failed health checks that a node tracks at a time. If this many checks fail through the node's own
+/// fault, the node gives up all of its flows, because checking the remaining flows would take too long.
 pub const MAX_FAILURES: usize = 16;
 
 /// A hash of everything that a flow needs from its node: environment variables, files, a command and a database. One
@@ -50,7 +50,7 @@ pub struct SelfCheck {
     /// The checks that fail on this node.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub failures: Vec<Failure>,
-    /// The results of checks that failed on other nodes and that this node repeated for comparison.
+    /// The results of repeating, on this node, the health checks that failed on other nodes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub testimonies: Vec<Testimony>,
     /// An address from the node's `--join` option that belongs to a different cluster.
@@ -74,11 +74,12 @@ pub struct Failure {
     pub witnesses: Vec<NodeName>,
     /// Whether the check has been failing ever since the node started.
     pub is_from_start: bool,
-    /// Whether the failure is this node's fault. It is if another node ran the same check and got further.
+    /// Whether the failure is this node's fault. True if another node ran the same health check and reached a later
+    /// stage.
     pub is_own_fault: bool,
 }
 
-/// The result of a check that failed on another node and that this node repeated for comparison.
+/// The result of repeating, on this node, a health check that failed on another node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Testimony {
     /// Identifies the check. It is a hash of the secrets, files, command and database that the checked flow needs.
@@ -143,7 +144,7 @@ impl SelfCheck {
     }
 
     /// Returns true if the node may be assigned flows. Returns false while a health check fails through the node's own
-    /// fault. Also returns false while the cause of a check that failed at startup is still being investigated.
+    /// fault. Also returns false if a check failed at startup and it is not yet known whether the node is at fault.
     pub fn takes_flows(&self) -> bool {
         !self.failures.iter().any(|failure| failure.is_own_fault || failure.is_from_start)
     }

@@ -26,7 +26,7 @@ pub(crate) struct Pipeline {
 #[derive(Default, Debug)]
 pub(crate) struct Rules {
     pub(crate) pipelines: BTreeMap<FlowId, Pipeline>,
-    /// The latest fencing token with which each flow was started or its fence was raised.
+    /// For each flow, the latest fencing token that was used to start the flow or to raise its fence.
     used: BTreeMap<FlowId, Token>,
     /// The session that the node believes it has, and the time until which that session is valid.
     pub(crate) session: Option<(SessionId, Moment)>,
@@ -86,8 +86,8 @@ impl Rules {
     }
 
     /// Returns true if the node may stop waiting for the pipeline to exit. The pipeline must have missed its stop
-    /// deadline by at least `STUCK_TIMEOUT`. The flow must also be fenced rather than strict, so that the sink blocks
-    /// any late writes.
+    /// deadline by at least `STUCK_TIMEOUT`. The flow must also be a fenced flow (not a strict one), which relies on
+    /// the sink to block any late writes.
     fn may_be_given_up(&self, pipeline: &Pipeline) -> bool {
         let stuck = pipeline.halt_by.is_some_and(|by| by.after(STUCK_TIMEOUT) <= self.now);
         stuck && !is_strict(&pipeline.order)

@@ -1,4 +1,4 @@
-//! A timer wheel, so that ten thousand readers can be scheduled with a single timer.
+//! A timer wheel, so that sends to ten thousand feed clients can be scheduled with a single timer.
 
 /// A timer wheel. Each item waits in the slot for the tick at which it is due. An item that is due beyond the wheel's
 /// range is returned early, and the caller puts it back.

@@ -293,9 +293,9 @@ fn read_meta<T: serde::de::DeserializeOwned>(
 struct Boxed(Box<dyn StorageBackend>);
 
 impl Boxed {
-    /// Whether redb was interrupted while creating the file, which is the case if the magic number is all zeros. redb
-    /// writes the magic number last, after everything else is durable. A single corrupt byte cannot zero the whole
-    /// magic number, so it is not mistaken for an interrupted creation.
+    /// Whether redb was interrupted while creating the file. redb writes the magic number last, after everything else
+    /// is durable, so an unfinished file has an all-zero magic number. A single corrupt byte cannot zero the whole
+    /// magic number, so such corruption is not mistaken for an unfinished file.
     fn is_unfinished(&self) -> Result<bool, std::io::Error> {
         let mut magic = [0; MAGIC_LEN];
         match self.0.len()? {

@@ -18,7 +18,8 @@ pub(super) struct Servers {
     /// The addresses that the client was given.
     seeds: Vec<String>,
     members: Vec<MemberStatus>,
-    /// The prefixes of recent watches, each with the server on which it was last opened. The newest is last.
+    /// The key prefixes of each recent watch, and the server on which that watch was last opened. The newest watch is
+    /// last.
     watched: Vec<(Vec<Key>, String)>,
     /// The time of the last response from any server, or of the client's creation if there has been none.
     last_response: Instant,

@@ -1,4 +1,5 @@
-//! Keeps the watch on a node's inbox open.
+//! Keeps the watch on a node's inbox open. The inbox is the part of the store that lists the flows assigned to the
+//! node.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,8 +16,8 @@ const OPEN_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Delay before reopening a watch that has ended.
 const REOPEN_DELAY: Duration = Duration::from_millis(20);
 
-/// The node task's handle to the inbox watch. It also carries the session's lease and whether the session has been
-/// closed.
+/// The node task's handle to the watch on the node's inbox. The inbox is the part of the store that lists the flows
+/// assigned to the node. The handle also holds the session's lease, and a flag that is set when the session is closed.
 pub struct Handle {
     reopen: watch::Sender<u64>,
     /// The lease of the current session.

@@ -260,8 +260,8 @@ impl FileWriter {
         }
     }
 
-    /// Commits the transaction. Returns false if the database file was moved or replaced in the meantime. The caller
-    /// must then repeat the transaction on the new file.
+    /// Commits the transaction. Returns false if the caller must repeat the transaction. That happens if the database
+    /// file was moved or replaced, or if the transaction was rolled back to unblock other connections' reads.
     fn commit(&mut self, until: &Deadlines) -> Result<bool, TransactionError> {
         let since = self.world.now();
         loop {
@@ -274,7 +274,7 @@ impl FileWriter {
                 return Ok(false);
             }
             match file.db.execute_batch("COMMIT") {
-                // The file may have been replaced during the commit.
+                // Check again, because the file may have been replaced during the commit.
                 Ok(()) => return Ok(!file.has_moved()),
                 Err(error) if is_busy(&error) => {}
                 Err(error) => return Err(error.into()),

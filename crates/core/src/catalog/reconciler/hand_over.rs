@@ -5,8 +5,8 @@ use super::{CatalogCase, reader::Reader};
 use crate::{catalog::survey::is_kept_by, flow::Document, id::FlowId};
 
 impl Reader {
-    /// Updates the state of handovers between catalogs. Accepts the flows that have been handed over to this catalog.
-    /// Among the flows that this catalog owns but no longer lists, marks those that another catalog now lists.
+    /// Updates the state of flows that are moving between catalogs. Accepts the flows that have been handed over to
+    /// this catalog. Also marks each flow that this catalog still owns but whose row has moved to another catalog.
     pub(super) fn track_owners(&mut self, CatalogCase { known, others, .. }: CatalogCase<'_>) {
         let state = known.state;
         self.survey.accept_handed_over(&self.owner, state);
@@ -15,8 +15,8 @@ impl Reader {
         self.removals.mark_claimed(|id| others.values().any(|other| claims(other, id)));
     }
 
-    /// Returns the stored documents of the flows that this catalog can take over. This catalog lists these flows, and
-    /// the catalogs that own them have released them.
+    /// Returns the stored documents of the flows that this catalog can take over. A flow qualifies if this catalog
+    /// lists it and its current catalog has released it.
     pub(super) fn released<'a>(&'a self, case: CatalogCase<'a>) -> impl Iterator<Item = &'a Document> {
         let CatalogCase { known, others, .. } = case;
         self.survey.claimed.iter().filter(|(_, document)| document.is_some()).filter_map(move |(id, _)| {

@@ -29,17 +29,17 @@ pub(super) struct Reader {
     pub(super) leadership: Leadership,
     pub(super) generation: Revision,
     pub(super) owner: Owner,
-    /// The changes to flows that the last accepted read of the catalog requires and that have not been made yet.
+    /// The flow changes that are still needed to match the catalog's rows, as of the last accepted read.
     pub(super) survey: Survey,
     pub(super) removals: Removals,
     /// When the last accepted read finished.
     pub(super) read_at: Option<Moment>,
-    /// When this reader first saw that the changes to all flows in the current wave had been written to the store. A
-    /// wave is a group of flows that the catalog changes together.
+    /// When all of the current wave's changes were first seen in the store. A wave is a group of flows that the catalog
+    /// changes together.
     pub(super) wave_at: Option<Moment>,
-    /// For each parked wave, when this reader first saw that the changes to all of the wave's flows had been written. A
-    /// wave is a group of flows that the catalog changes together. A failed wave is parked so that a new wave can
-    /// start. The key is the revision at which the wave was planned.
+    /// Maps each parked wave to the time when all of its changes were first seen in the store. A wave is a group of
+    /// flows that the catalog changes together. A failed wave is parked so that a new wave can start. The key is the
+    /// revision at which the wave was planned.
     pub(super) parked_at: BTreeMap<Revision, Moment>,
     /// The start of the current one-hour window in which flow removals are counted.
     pub(super) hour_at: Moment,
@@ -102,7 +102,7 @@ impl Reader {
         if let Writing::Done(at) = self.writing { Some(at) } else { None }
     }
 
-    /// True if the last read was accepted.
+    /// True if the most recent read of the catalog's rows was accepted.
     pub(super) fn is_current(&self) -> bool {
         self.read_at.is_some() && self.error.is_none()
     }
@@ -145,8 +145,8 @@ impl Reader {
         }
         let is_requested =
             sync.reads_requested != self.reads_requested && now.since(self.ended_at) >= MIN_READ_INTERVAL.0;
-        // Do not read the catalog's rows while flows are being created. Reading a long list again would delay the
-        // creation and keep two copies of the list in memory.
+        // Do not read the catalog's rows while flows are being created. Reading a large catalog again would delay the
+        // new flows and keep two copies of the rows in memory.
         let is_creating = !self.survey.new.is_empty() && !matches!(self.writing, Writing::Next(_));
         if !catalog.value.forget
             && !is_creating

@@ -53,7 +53,7 @@ async fn a_rows_values_arrive_encoded_whole_and_an_upstream_that_repeats_them_sh
     assert_eq!(api.put(&shown).await.unwrap_err().status(), Some(422));
 }
 
-/// Restarts every node with the given cluster secrets. The restart forces each node to decrypt the keys that encrypt
+/// Restarts every node with the given cluster secrets. Each node must then use them to decrypt the keys that protect
 /// the flows' secrets.
 async fn restart_with(bed: &mut Bed, secrets: &str) {
     for node in bed.fleet.awake() {
