@@ -55,8 +55,8 @@ pub fn protect(value: &[u8]) {
     }
 }
 
-/// Stops flows and catalogs from reading the cluster's secret file. The file itself is protected, so this also covers a
-/// new secret that has just been written to the file.
+/// Stops flows and catalogs from reading the file that holds the cluster's secret. The check identifies the file rather
+/// than its contents, so it also protects a new secret that has just been written to the file.
 pub fn protect_file(path: &Path) {
     CLUSTER.write().unwrap_or_else(PoisonError::into_inner).file = Some(path.to_owned());
 }

@@ -190,8 +190,8 @@ impl Core {
                 "cannot renew the lease because the store's leader has not caught up with its Raft log yet".to_owned(),
             );
         }
-        // The quorum may have confirmed this server's leadership for an earlier Raft term. Do not use such a
-        // confirmation, even if this server has been re-elected. Lease deadlines are tracked separately for each term.
+        // Check that the quorum confirmed this server's leadership for the current Raft term. Lease deadlines are
+        // tracked per term, so a confirmation from an earlier term is not valid even if this server was re-elected.
         if self.leadership() != Some(proof.leader_id) {
             return Response::NotLeader { leader: self.leader_addr() };
         }

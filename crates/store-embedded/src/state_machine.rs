@@ -60,8 +60,8 @@ struct Inner {
     hub: WatchHub,
 }
 
-/// Maximum number of entries to apply before the watches are notified. The watches miss nothing, because the change
-/// history holds many more entries.
+/// Maximum number of entries to apply before the watches are notified. Delaying the notification loses no changes,
+/// because watches read from the change history, which holds many more entries than this.
 const MAX_UNPUBLISHED_ENTRIES: usize = 64;
 
 /// Delay before retrying a snapshot that ran out of disk space or file descriptors. Each attempt copies the whole
@@ -186,9 +186,8 @@ impl StateMachine {
         Arc::clone(&self.snapshots)
     }
 
-    /// Makes this snapshot the current one, unless the current one is newer. That happens if a newer snapshot was
-    /// installed while this one was being built. This snapshot is then unusable, because the log entries that follow it
-    /// have been purged.
+    /// Makes the given snapshot the current one, unless a newer snapshot was installed while it was being built. In
+    /// that case the given snapshot is unusable, because the log entries that follow it have been purged.
     fn set_current(&self, meta: SnapshotMeta, file: SnapshotFile) {
         let mut current = self.current.lock().unwrap_or_else(PoisonError::into_inner);
         if current.as_ref().is_none_or(|(known, _)| known.last_log_id <= meta.last_log_id) {

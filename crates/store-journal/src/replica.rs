@@ -28,8 +28,8 @@ pub(crate) struct Replica {
     pub(crate) cluster: u128,
     /// The last applied entry, or `None` if no entry has been applied.
     pub(crate) last: Option<Mark>,
-    /// Set while the store is recovering from lost commits. No client is served during that time. The value is the
-    /// minimum clock value to pass to `StoreState::restore`, in Unix seconds.
+    /// `Some` while the store is recovering from lost commits, during which it serves no clients. The value is the
+    /// lowest `clock` argument, in Unix seconds, that is safe to pass to `StoreState::restore`.
     pub(crate) suspended: Option<u64>,
     /// The tags of the most recent entries, oldest first.
     recent: VecDeque<u64>,
@@ -113,8 +113,8 @@ impl Replica {
         back.and_then(|back| self.recent.iter().rev().nth(back)) == Some(&mark.tag)
     }
 
-    /// Whether this replica's revision or ID counters are ahead of every value that another copy of the store has
-    /// issued. `clock` is the result of `StoreState::min_restore_clock` for that copy.
+    /// Whether this replica has issued a higher revision or ID than any that another copy of the store has issued. To
+    /// describe the other copy, pass its `StoreState::min_restore_clock` as `clock`.
     pub(crate) fn is_beyond(&self, clock: u64) -> bool {
         self.state.min_restore_clock() > clock
     }

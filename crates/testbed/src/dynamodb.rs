@@ -48,8 +48,9 @@ impl DynamoDbLocal {
         let (sender, receiver) = mpsc::channel();
         let place = dir.path().to_owned();
         thread::spawn(move || {
-            // DynamoDB Local listens on all interfaces, so run it in a network namespace that has only loopback. If
-            // this user may not create a namespace, it listens on the machine's interfaces.
+            // DynamoDB Local listens on all interfaces, so run it in a network namespace that has only loopback. If the
+            // current user is not allowed to create a namespace, DynamoDB Local listens on the machine's real
+            // interfaces.
             let is_alone = network::own_loopback().is_ok();
             let listener = is_alone.then_some(listener);
             let guard = launch(&program, &place, port);
@@ -95,8 +96,8 @@ fn launch(program: &Path, dir: &Path, port: u16) -> Child {
     command.spawn().expect("sh runs")
 }
 
-/// Creates, uses and deletes a table. The first requests load the server's Java classes, which takes longer than a
-/// node's request timeout.
+/// Warms up the server by creating, using and deleting a table. The server's first requests are slow because they load
+/// Java classes. Without the warm-up, a node's first requests would time out.
 fn warm_up(port: u16) -> io::Result<String> {
     let request = |operation: &str, body: &str| {
         let mut stream = TcpStream::connect(("127.0.0.1", port))?;

@@ -4,8 +4,8 @@ use tenure_core::flow::symptom::{MAX_GREETING_RECORDS, Symptom, SymptomKind};
 
 /// Maximum number of bytes quoted from a message.
 const MAX_SAMPLE_BYTES: usize = 300;
-/// Maximum number of messages that count as a connection's greeting. If the connection closes during the greeting, its
-/// last message is usually an error, even if that message looks like a record.
+/// Number of initial messages on a connection that are treated as the upstream's greeting. If the upstream closes the
+/// connection within these messages, the last one is usually an error, even if it looks like a record.
 const MAX_GREETING_MESSAGES: u8 = MAX_GREETING_RECORDS as u8;
 
 #[derive(Debug, Default)]
@@ -61,8 +61,8 @@ impl Observer {
                     symptom.sample = sample(bytes);
                 }
             }
-            // Keep the problem that is already recorded if it is more informative than the new one. Otherwise the
-            // feed's heartbeat messages would overwrite a problem with the actual records.
+            // Keep the recorded problem if it is more informative than the new one. Otherwise a problem with the feed's
+            // data records would be overwritten by a harmless one that its heartbeat messages cause.
             Some(symptom) if !is_about_rows(kind) && (is_about_rows(symptom.kind) || kind == SymptomKind::NoArray) => {}
             _ => {
                 let follows_good_records = self.has_good_records;

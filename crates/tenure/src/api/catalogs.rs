@@ -26,7 +26,8 @@ pub(super) struct RemoveQuery {
     with_flows: bool,
 }
 
-/// Identifies what to approve: either the flow removals that are waiting for approval, or a failed wave of changes.
+/// Identifies what to approve: the catalog's pending flow removals, or the continuation of a rollout after a failed
+/// wave.
 #[derive(Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Approval {

@@ -33,8 +33,8 @@ pub(super) fn failures(
         all.extend(unreachable.map(|(name, why)| format!("cannot reach {name} at {why}")));
     }
 
-    // Also include the other clusters that this node has detected locally. The node cannot publish them in its node
-    // record while the store accepts no writes.
+    // Report nodes whose `--join` address belongs to another cluster. Use this node's local finding as well as the
+    // published ones, because the node cannot publish its finding while the store accepts no writes.
     let own = cluster.raft.iter().filter_map(|raft| Some((me, raft.other_clusters.first()?)));
     let published = self_checks(records).filter_map(|(name, it)| Some((name, it.other_cluster.as_ref()?)));
     let other_clusters: BTreeMap<&NodeName, &String> = published.chain(own).collect();
@@ -114,7 +114,7 @@ fn gone_voters(raft: &Raft, quorum: bool, records: &ClusterState, me: &NodeName)
     };
     let voters = raft.voters.len();
     let spare = (voters - gone.len()).saturating_sub(voters / 2 + 1);
-    // If quorum is already lost, there is no margin to report.
+    // Report how many more voters can fail only if the cluster still has quorum.
     Some(match (quorum, spare) {
         (false, _) => summary,
         (true, 0) => format!("{summary}; losing one more server loses quorum (running flows would continue)"),

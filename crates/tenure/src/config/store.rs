@@ -162,8 +162,8 @@ fn postgres(url: &str, password_file: Option<PathBuf>) -> Result<StoreKind, Stri
         return Err("the `table` parameter is not a valid table name".to_owned());
     }
     let store = PostgresStore { url, password_file, table };
-    // This call validates the settings without connecting. It also forbids flows to read the store's password, so
-    // workers must make the call too.
+    // This call validates the settings without connecting. As a side effect, it stops flows from reading the store's
+    // password. Workers run flows, so they must make this call too.
     store.server(Duration::ZERO)?;
     Ok(StoreKind::Database(JournalDatabase::Postgres(store)))
 }

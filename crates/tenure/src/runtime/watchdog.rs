@@ -16,11 +16,12 @@ use tenure_core::moment::Moment;
 
 /// How often the data threads record a heartbeat.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);
-/// Time without a heartbeat after which the data threads count as blocked. It is generous so that a machine that is
-/// merely slow does not lose its flows to other machines that are just as slow.
+/// Time without a heartbeat after which the data threads count as blocked. The timeout is generous, because moving
+/// flows off a machine that is merely slow does not help if the other machines are just as slow.
 pub const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A gap of this length between two checks means that the whole process was paused, including the data threads.
+/// If this much time passes between two heartbeat checks, the whole process must have been paused, including the data
+/// threads.
 const PAUSE_THRESHOLD: Duration = Duration::from_secs(3);
 
 /// Monitors the heartbeat of the data path's threads.

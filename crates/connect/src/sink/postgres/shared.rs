@@ -49,8 +49,8 @@ const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
 const TERMINATE_BLOCKERS: &str = "SELECT a.pid, a.application_name, pg_terminate_backend(a.pid) FROM pg_stat_activity a
     WHERE a.pid = ANY (pg_blocking_pids($1)) AND a.application_name LIKE 'tenure/%' AND a.pid <> ALL ($2)
       AND (a.state IS NULL OR a.wait_event = 'ClientRead')";
-/// Query for a backend's wait event and state. PostgreSQL hides these for the backends of other roles, but we only
-/// query our own.
+/// Query for a backend's wait event and state. PostgreSQL hides both for backends of other roles. That is not a
+/// problem, because only Tenure's own backends are queried.
 const SELECT_ACTIVITY: &str =
     "SELECT coalesce(wait_event, ''), coalesce(state, '') FROM pg_stat_activity WHERE pid = $1";
 

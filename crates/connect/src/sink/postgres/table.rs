@@ -31,7 +31,8 @@ pub(super) struct TableSpec {
     /// The table, its columns and the write options. Used in messages and as a cache key.
     pub(super) key: Arc<str>,
     pub(super) name: Box<str>,
-    /// The table and the record field that the flow's position applies to. See [`crate::sink::position_scope`].
+    /// The scope of the flow's position: the table that the flow writes to, and the record field that positions are
+    /// read from. See [`crate::sink::position_scope`].
     pub(super) about: Box<str>,
     pub(super) quoted: String,
     pub(super) columns: Vec<Box<str>>,
@@ -158,7 +159,7 @@ impl Layouts {
     }
 
     /// Reads the table's layout, creating the table if it is missing. Returns `Err(None)` if the connection failed,
-    /// which says nothing about the table.
+    /// because that does not indicate a problem with the table.
     pub(super) async fn read(
         &self,
         session: &Session,

@@ -22,18 +22,19 @@ pub(super) enum Affinity {
     Numbers,
     /// Every value is stored as it is.
     Anything,
-    /// SQLite converts text that looks like a number to a number, although the column's type name (such as `uuid`) does
-    /// not describe a number.
+    /// The column's type name (such as `uuid`) is not numeric, but SQLite still converts numeric-looking text to
+    /// numbers.
     NumbersByAccident,
-    /// SQLite treats the column as numeric, although its type name does not describe a number. Tenure accepts the
-    /// conversion of text to numbers here, because an earlier release created and filled the column that way.
+    /// A column that an earlier release of Tenure created, and that SQLite treats as numeric although its type name is
+    /// not numeric. Tenure lets SQLite convert text to numbers in this column, because the existing rows were written
+    /// that way.
     LegacyNumbers,
 }
 
-/// Type names that Tenure treats as numeric although SQLite does not recognise them.
+/// Type names that SQLite does not recognise but that really are numeric.
 ///
-/// SQLite treats every unrecognised type as numeric, which is correct for the names in this list. Tenure treats all
-/// other unrecognised types as text, for example `uuid`, `date` or the name of an enum.
+/// SQLite treats every unrecognised type name as numeric. Tenure does so only for the names in this list. It treats the
+/// other unrecognised names as text, for example `uuid`, `date` or the name of an enum.
 const NUMBERS: [&str; 14] = [
     "numeric",
     "decimal",
@@ -105,7 +106,8 @@ impl Affinity {
         })
     }
 
-    /// Returns whether the column would unintentionally change this value.
+    /// Returns whether SQLite would corrupt this value by storing it as a number in a column that is not meant to be
+    /// numeric.
     pub(super) fn changes(self, cell: Cell<'_>) -> bool {
         self == Affinity::NumbersByAccident
             && match cell {

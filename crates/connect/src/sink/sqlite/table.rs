@@ -17,7 +17,8 @@ pub(super) struct Table {
     /// The key that identifies the table when batches from several flows are combined into one transaction. Flows with
     /// the same table, columns and `on_conflict` have the same key.
     pub(super) target: Arc<str>,
-    /// Identifies what the flow's position refers to. See [`crate::sink::position_scope`].
+    /// The scope of the flow's position: the table that the flow writes to, and the record field that positions are
+    /// read from. See [`crate::sink::position_scope`].
     pub(super) about: Box<str>,
     pub(super) columns: Vec<Box<str>>,
     name: Box<str>,
@@ -220,8 +221,8 @@ mod tests {
         Table { on_conflict, ..Table::of(&serde_json::from_str(sink).unwrap(), "t".into()) }
     }
 
-    /// Inserts one row that conflicts with an existing row and two rows that share a key, and returns the table's
-    /// contents.
+    /// Inserts three test rows and returns the table's contents. The first row conflicts with an existing row, and the
+    /// other two conflict with each other.
     fn after(on_conflict: Option<OnConflict>, create: &str) -> rusqlite::Result<String> {
         let db = Connection::open_in_memory()?;
         db.execute_batch(create)?;

@@ -30,8 +30,7 @@ struct Watched<'t> {
     target: &'t CheckedSink,
     sink: Option<OpenSink>,
     last: Option<Fences>,
-    /// The error from the last failed poll. It is cleared once a later poll succeeds and its fence rows have been
-    /// compared with those from an earlier poll.
+    /// The error from the last failed poll. It is cleared when two successful polls have been compared again.
     last_error: Option<String>,
 }
 

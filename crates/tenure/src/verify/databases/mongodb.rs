@@ -25,8 +25,8 @@ use super::{
     VerifyError, queries,
 };
 
-/// The MongoDB error codes `SnapshotTooOld` and `SnapshotUnavailable`. They mean that the server supports snapshot
-/// reads, although the attempted read failed.
+/// The MongoDB error codes `SnapshotTooOld` and `SnapshotUnavailable`. A read that fails with one of these codes still
+/// shows that the server supports snapshot reads.
 const SNAPSHOT_ERROR_CODES: [i32; 2] = [239, 246];
 
 /// A MongoDB client together with the timeout for its queries.
@@ -140,8 +140,8 @@ impl SessionReader<'_> {
         Ok(())
     }
 
-    /// Reads the fence rows. Also reads each row's age, and the table and record field that the row's position applies
-    /// to.
+    /// Reads the fence rows, each with its age and the scope of its position. The scope is the flow's table and the
+    /// record field that positions are read from.
     async fn read_fences(&mut self) -> Result<SinkFacts, VerifyError> {
         let (mut facts, mut fences) = (SinkFacts::default(), Fences::new());
         let server = self.of.with_timeout(self.of.client.database.run_command(doc! { "isMaster": 1 })).await?;
