@@ -48,7 +48,8 @@ pub enum Fact {
     StopRecord(FlowId, Option<Stored<StopRecord>>),
     /// The current coordinator.
     Leadership(Option<Stored<CoordinatorRecord>>),
-    /// The cluster's ID and lineage number. Fencing tokens are compared by lineage first.
+    /// The cluster's ID and lineage. The lineage is the first number in every fencing token, and increases when the
+    /// store is restored.
     Cluster(Option<Stored<ClusterRecord>>),
     /// A catalog, which describes a list of feeds.
     Catalog(CatalogName, Option<Stored<Arc<Catalog>>>),
@@ -73,7 +74,8 @@ pub struct ClusterState {
     pub stop_records: BTreeMap<FlowId, Stored<StopRecord>>,
     /// The current coordinator, if there is one.
     pub leadership: Option<Stored<CoordinatorRecord>>,
-    /// The cluster's ID and lineage number. Fencing tokens are compared by lineage first.
+    /// The cluster's ID and lineage. The lineage is the first number in every fencing token, and increases when the
+    /// store is restored.
     pub cluster: Option<Stored<ClusterRecord>>,
     /// The catalogs, each of which describes a list of feeds.
     pub catalogs: BTreeMap<CatalogName, Stored<Arc<Catalog>>>,

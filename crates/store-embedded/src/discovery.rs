@@ -80,8 +80,8 @@ async fn probe_until_decided(
             }
             return StartAction::Bootstrap;
         }
-        // If any probed address blocks the bootstrap, withdraw this server's vote for the server that was chosen to
-        // bootstrap. The chosen server may not know about the blocking address, and would otherwise go ahead.
+        // If any probe result forbids bootstrapping, withdraw this server's vote. The server that it voted for may not
+        // have seen that result, and would otherwise bootstrap the cluster.
         let backs = formation.introduction().backs.filter(|_| blockers.is_empty());
         introduction.send_modify(|introduction| introduction.backs = backs);
 

@@ -35,7 +35,8 @@ enum Meaning {
     Cursor,
     /// A flag that is true if there are more rows.
     HasMore,
-    /// A flag that is true if there are more rows. Unlike `HasMore`, it can be false on a page that is not the last.
+    /// A flag that is true if there are more rows. Unlike with `HasMore`, a false value does not prove that this is the
+    /// last page.
     IsTruncated,
     /// A flag that is false if there are more rows.
     IsLast,
@@ -162,8 +163,8 @@ impl PagingInfo {
         Ok(Some(next))
     }
 
-    /// Keeps the highest row and page totals that any page has reported. This detects a list that shrinks while it is
-    /// being read, which can cause a row to be skipped. The read then falls short of the earlier total and fails.
+    /// Keeps the highest row and page totals that any page has reported. If a list shrinks while it is being read, a
+    /// row may be skipped. The read then returns fewer rows than the highest total, and fails.
     pub(super) fn keep_totals_of(&mut self, earlier: PagingInfo) {
         self.rows = self.rows.take().max(earlier.rows);
         self.pages = self.pages.take().max(earlier.pages);
@@ -176,8 +177,8 @@ impl PagingInfo {
     /// Fails if a field or header indicates that there are more rows.
     pub(super) fn check_is_last(&self, rows: usize, pages: usize) -> Result<(), String> {
         let token = self.token.as_ref().filter(|_| !self.is_flagged_last);
-        // Ignore the cursor if earlier pages were linked by URL. Such a service marks the last page by omitting the
-        // URL, and may still send a cursor.
+        // A cursor suggests more rows only on the first page. If there were earlier pages, the service links its pages
+        // by URL. It marks the last page by omitting the URL, and may still send a cursor.
         let cursor = self.cursor.as_ref().filter(|_| !self.is_flagged_last && !self.has_empty_next && pages == 1);
         if let Some(place) = self.more.as_ref().or(token).or(cursor) {
             return Err(incomplete_list_error(&format!(

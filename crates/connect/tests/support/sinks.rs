@@ -123,7 +123,7 @@ pub(crate) trait Database {
     }
 }
 
-/// A sink handle, and the grant that it was claimed with.
+/// A sink handle, and the `Grant` with the fencing token that the handle used to claim its fence.
 pub(crate) type Claim = (Arc<dyn FlowSink>, Grant);
 
 /// Claims `handle` as the first holder of the flow `f`.

@@ -15,17 +15,18 @@ const BUSY_THRESHOLD: u64 = 700;
 /// Minimum difference between two nodes' CPU loads for them to swap flows. Each load is in thousandths of the node's
 /// available CPU.
 const MIN_LOAD_GAP: u64 = 200;
-/// A swap that moves more than this much CPU load is always worthwhile. The unit is thousandths of a processor.
+/// Upper limit on the CPU load that a swap is required to move, in thousandths of a processor.
 ///
-/// A swap must move a minimum load, which grows with the node's CPU capacity. This constant caps that minimum. Each
-/// flow runs as a single task, so a quarter of a processor is a large load for one flow, even on a large node.
+/// A swap is made only if it moves enough load, and a node with more processors requires more. The requirement is
+/// capped because each flow runs as a single task. A quarter of a processor is a large load for one flow, even on a
+/// large node.
 const WORTHWHILE_GAIN_THRESHOLD: u64 = 250;
 /// Maximum number of other nodes that a busy node considers swapping flows with. For each of those nodes, the planner
 /// tests up to `MAX_TRIES_PER_PARTNER` swaps.
 const MAX_PARTNERS: usize = 8;
 const MAX_TRIES_PER_PARTNER: usize = 16;
-/// Limits the work done by one call to `plan_swaps`. The work is measured as planner runs times flows. The limit is
-/// needed because the coordinator does nothing else while it plans.
+/// Limits the work done by one call to `plan_swaps`, because the coordinator does nothing else while it plans. Each run
+/// of the planner counts all flows towards this limit.
 const MAX_PLANNED_FLOWS: usize = 1_000_000;
 
 /// Plans swaps of flows between busy and less busy nodes. Returns two moves per swap. Each node takes part in at most
@@ -119,7 +120,7 @@ impl SwapNode {
         let least = (most / 4).min(mine / 40).min(WORTHWHILE_GAIN_THRESHOLD);
         let offered = self.flows.iter().rev().filter(move |gives| may_run(input, gives.flow, helper.node));
         offered.filter_map(move |gives| {
-            // Require a minimum gain in CPU load, because a swap interrupts two flows. Also require the flows to differ
+            // A swap interrupts two flows, so it must move a minimum amount of CPU load. The two flows must also differ
             // in traffic. On an overloaded host every flow appears to need a lot of CPU, so comparing CPU alone would
             // swap equal flows forever.
             let is_worth_it =

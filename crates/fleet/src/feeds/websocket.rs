@@ -3,7 +3,7 @@
 
 use tokio_tungstenite::tungstenite::handshake::derive_accept_key;
 
-/// Maximum size in bytes of a frame from a reader. Readers only send hello, ping and close frames, which are short.
+/// Maximum size in bytes of a frame from a client. Clients only send hello, ping and close frames, which are short.
 const MAX_READER_FRAME_BYTES: u64 = 16 * 1024;
 
 const TEXT: u8 = 0x1;
@@ -11,18 +11,18 @@ const CLOSE: u8 = 0x8;
 const PING: u8 = 0x9;
 const PONG: u8 = 0xA;
 
-/// A WebSocket message from a reader.
+/// A WebSocket message from a client.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) enum ReaderMessage {
     /// A text message.
     Text(Vec<u8>),
     /// A ping, with the payload to return in the pong.
     Ping(Vec<u8>),
-    /// The reader is closing the connection.
+    /// The client is closing the connection.
     Close,
 }
 
-/// The reader violated the protocol, or used a feature that this server does not support.
+/// The client violated the protocol, or used a feature that this server does not support.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(super) struct InvalidFrame;
 

@@ -1,5 +1,5 @@
-//! The queue of change batches for one watch. A reader can resume from the end of any batch, unless a full listing of
-//! the store is still in progress.
+//! The queue of change batches for one watch. A client can resume its watch from the end of any batch, except in the
+//! middle of a full listing of the store.
 
 use std::{
     collections::VecDeque,
@@ -11,7 +11,7 @@ use tokio::sync::Notify;
 
 use crate::{Change, Revision, Watch, prefixes::Prefixes, state::StoreState};
 
-/// Maximum size of the changes queued for a slow reader, in bytes. Above this size, the reader's watch is closed. Each
+/// Maximum size of the changes queued for a slow client, in bytes. Above this size, the client's watch is closed. Each
 /// change counts as its key and value plus [`CHANGE_WEIGHT`]. The full listing or replayed changes at the start of the
 /// watch are not counted.
 pub const MAX_QUEUE_WEIGHT: usize = 32 * 1024 * 1024;

@@ -17,8 +17,8 @@ use super::{problem::Problem, request};
 
 /// Maximum size of an `ingest` body in bytes: three times the largest batch of an `http` sink.
 pub(super) const MAX_UPLOAD_BYTES: usize = 16 * 1024 * 1024;
-/// The total memory budget for uploads, expressed as a number of maximum-size bodies. One flow may use at most
-/// `MAX_UPLOADS_PER_FLOW` of them.
+/// The total memory budget for uploads, as a multiple of `MAX_UPLOAD_BYTES`. `MAX_UPLOADS_PER_FLOW` is the budget of
+/// one flow, in the same unit.
 const MAX_UPLOADS: usize = 16;
 const MAX_UPLOADS_PER_FLOW: usize = 2;
 const RESERVE_TIMEOUT: Duration = Duration::from_secs(5);

@@ -95,7 +95,8 @@ impl Template {
         let (mut unknown_keys, mut others) = template.problems_with_samples(search);
         let overlap = |one: &SpecProblem, all: &[SpecProblem]| all.iter().any(|it| are_nested(&it.path, &one.path));
         others.retain(|other| !overlap(other, &problems));
-        // A misspelt key accepts no column, but the misspelling is the error to report.
+        // A placeholder under a misspelt key also causes an error saying that the key does not allow placeholders. Drop
+        // that error, and report only the misspelling.
         problems.retain(|problem| !overlap(problem, &unknown_keys));
         problems.append(&mut unknown_keys);
         problems.append(&mut others);

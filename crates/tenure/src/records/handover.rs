@@ -80,8 +80,8 @@ pub fn put_fenced_before(flow: &FlowId, order: &InboxOrder, revision: Revision, 
         .put(keys::order(&mine.node, flow), encode(&order))
 }
 
-/// Releases the flow and records in the store that it has stopped. Unless the stop was `forced`, the sink then accepts
-/// no write with a fencing token at or below `token`.
+/// Releases the flow and records in the store that it has stopped. If `forced` is false, the fence has already been
+/// raised, so the sink rejects writes with a fencing token at or below `token`.
 pub fn record_stop(
     flow: &FlowId,
     order: &InboxOrder,
@@ -92,8 +92,8 @@ pub fn record_stop(
 ) -> Txn {
     let stop_record = StopRecord { outcome, generation: order.assignment.generation, token, forced };
     let mine = &order.assignment;
-    // After a normal stop, no earlier writer can write, because the stop raised the fence in the flow's current sink
-    // and in all its former sinks. A forced stop does not guarantee this.
+    // A normal stop has raised the fence in the flow's current sink and in all its former sinks, so they all reject
+    // earlier holders. A forced stop does not guarantee this.
     let fenced_before =
         if forced { mine.lost().fenced_before } else { FencedBefore { before: mine.generation, alone: true } };
     release(flow, order, revision, fenced_before).put(keys::stop_record(flow), encode(&stop_record))

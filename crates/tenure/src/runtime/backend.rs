@@ -220,8 +220,8 @@ impl ServerBackend {
         };
         let mut txn = Txn::new();
         planned.iter().flatten().for_each(|planned| join(&mut txn, &planned.txn));
-        // The chunks were sized by their new documents, but each flow's store entry also contains its earlier
-        // documents. The commit may therefore still be too large.
+        // The flows were split into chunks by the size of their new documents. Each flow's store entry also contains
+        // its earlier documents, so the commit may still be too large.
         let shared = match txn.validation_error() {
             Some(_) => None,
             None if txn.guards.is_empty() => Some(Ok(Revision(0))),
@@ -274,8 +274,8 @@ impl ServerBackend {
             }
             let changed = {
                 let snapshot = self.read_model.snapshot();
-                // Only a catalog may start the removal of a flow that it manages. Once the removal has started, allow
-                // the request, because a user may need to force the removal.
+                // Users may not remove a flow that a catalog manages. The exception is a flow that the catalog is
+                // already removing, because a user may need to force that removal.
                 if let (FlowChange::Forget { .. }, Some(catalog)) = (change, snapshot.owner_of(&existing.value))
                     && !existing.value.forget
                 {

@@ -61,9 +61,9 @@ async fn a_frozen_node_wakes_up_fenced_and_writes_no_stale_row() {
     assert!(longest <= MAX_CLAIM_DELAY, "{longest:?}");
 }
 
-/// Asserts that no holder wrote a row after its successor had started. Each holder should write one unbroken sequence
-/// of records, and each new holder increments the fencing token's epoch. A late write by an old holder would therefore
-/// leave more sequences than epochs.
+/// Asserts that no holder wrote a row after its successor had started. For each feed, this counts the runs of
+/// consecutive rows with the same writer. Each holder has its own epoch and should write at most one run. More runs
+/// than epochs therefore mean that an old holder wrote late.
 async fn no_writer_came_back(bed: &mut Bed) {
     let flows = bed.flows().await;
     let rows = bed.database().await.query(RUNS, &[]).await.expect("the writers");
@@ -79,7 +79,7 @@ async fn no_writer_came_back(bed: &mut Bed) {
     assert!(runs as usize > flows.len(), "the database distinguishes the writers");
 }
 
-/// Freezes a node for `FREEZE_PERIOD` and returns the time until all its feeds had a reader on another node.
+/// Freezes a node for `FREEZE_PERIOD`, and returns the time that other nodes took to connect to all of its feeds.
 async fn freeze_once(bed: &mut Bed, node: usize) -> Duration {
     let flows = bed.flows().await;
     let victims = bed.of(&flows, node);

@@ -77,7 +77,8 @@ impl Shell {
         fs::create_dir(&bin).unwrap();
         symlink(program(), bin.join("tenure")).unwrap();
         symlink(repository().join("deploy"), directory.path().join("deploy")).unwrap();
-        // `timeout` also ends the background processes if the test itself is killed.
+        // Run the shell under the `timeout` command, so that its background processes are killed even if this test
+        // process dies first.
         let mut process = Command::new("timeout")
             .args(["--signal=KILL", "600", "bash"])
             .current_dir(directory.path())

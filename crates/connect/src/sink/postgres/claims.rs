@@ -50,8 +50,8 @@ pub(super) struct Claim {
 }
 
 impl Claim {
-    /// Returns the text that identifies what the flow's position refers to: the target table, and the record field that
-    /// contains the position. See [`TableSpec::about`].
+    /// Returns text that names the flow's table and the record field that contains the position. The stored position is
+    /// only meaningful for that table and field. See [`TableSpec::about`].
     fn about(&self) -> Option<&str> {
         self.wanted.as_ref().map(|wanted| &*wanted.about)
     }

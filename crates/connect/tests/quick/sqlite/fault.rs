@@ -51,7 +51,8 @@ async fn a_row_that_breaks_a_rule_is_kept_aside_whatever_the_rule_is() {
         let sinks = sinks("a");
         let handles = first_claims(&file, &sinks, 3).await;
         let all = handles.iter().zip([rows(12..15), rows([12]), rows([14])]);
-        // If the column is unique, give the other flows empty batches. Their rows would be rejected as duplicates too.
+        // If the column is unique, give the other two flows empty batches. Their rows repeat values from the first
+        // flow's batch, and would be rejected as duplicates.
         let unique = create.contains("UNIQUE");
         let all = all.map(|((sink, g), batch)| {
             write(sink, g, 1, if unique && batch.rows.len() == 1 { rows([]) } else { batch })

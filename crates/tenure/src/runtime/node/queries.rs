@@ -33,8 +33,8 @@ impl NodeHandle {
         held.await.unwrap_or_default()
     }
 
-    /// Returns the inbox orders of the flows whose current error may be this node's fault. An inbox order is the node's
-    /// instruction to run a flow.
+    /// Returns this node's instructions to run flows (`InboxOrder`s), but only for the flows whose current error may be
+    /// this node's fault.
     pub async fn failing_orders(&self) -> Vec<Arc<InboxOrder>> {
         let failing = self.query(|Shell { machine, .. }| {
             let flows = machine.flows().iter();
