@@ -46,8 +46,8 @@ impl BootstrapGuard {
         BootstrapGuard { timeout, listed: BTreeMap::new(), silent_since: BTreeMap::new() }
     }
 
-    /// Returns the addresses to probe next. They are `resolved`, which `--join` resolves to now, and the earlier
-    /// addresses that are still within `DELISTED_GRACE_PERIOD`.
+    /// Returns the addresses to probe next. `resolved` holds the addresses that `--join` currently resolves to. The
+    /// result also includes any address that was seen within the last `DELISTED_GRACE_PERIOD`.
     pub(crate) fn addresses(&mut self, resolved: BTreeSet<String>, now: Instant) -> BTreeSet<String> {
         self.listed.retain(|_, at| now.duration_since(*at) < DELISTED_GRACE_PERIOD);
         self.listed.extend(resolved.into_iter().map(|addr| (addr, now)));

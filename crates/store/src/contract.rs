@@ -27,7 +27,7 @@ pub use leases::*;
 pub use reads::*;
 pub use watches::*;
 
-/// Maximum time that the suite waits for an expected event, measured by [`Bench::pass`].
+/// Maximum time that the suite waits for an expected event. Only time that is advanced through [`Bench::pass`] counts.
 pub const WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval at which the suite advances the clock while it waits.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);

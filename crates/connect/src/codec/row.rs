@@ -184,8 +184,9 @@ impl Json {
                  elements are the records, set `each: \"\"` in the codec"
                     .to_owned(),
             ),
-            // Keep a record that has none of the mapped fields if a column stores the entire record. However, if the
-            // flow uses positions and the record has none, reject it: it is probably an error message rather than data.
+            // The record has none of the mapped fields. Keep it anyway if a column stores the entire record. The
+            // exception is a record without a position in a flow that uses positions: it is probably an error message,
+            // so it is rejected.
             Fields::Missing if self.has_record_column && (mark.is_some() || self.position.is_none()) => {
                 Content::NullRow
             }

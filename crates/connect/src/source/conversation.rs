@@ -41,8 +41,8 @@ pub(super) struct PlaceholderValues {
     /// The upstream's session ID that `position` belongs to. Set only if the flow uses `position.session`.
     pub(super) session: Option<String>,
     pub(super) params: BTreeMap<String, String>,
-    /// The names of the parameters whose values may come from a catalog's row. These values are untrusted, so they are
-    /// escaped inside double quotes or JSON.
+    /// The names of the parameters whose values may come from a catalog row. These values are untrusted. They are
+    /// escaped whenever their placeholder is inside double quotes or inside JSON.
     pub(super) opaque: Vec<String>,
 }
 
@@ -82,8 +82,8 @@ struct Reply {
 }
 
 impl Script {
-    /// Prepares the messages that a flow sends and expects. `ending` is appended to each outgoing message that lacks
-    /// it. However, if `hello` is a single string, nothing is appended to that string.
+    /// Prepares the messages that a flow sends and expects. `ending` is a terminator that is appended to outgoing
+    /// messages if it is missing. The exception is a `hello` given as a single string, which gets no terminator.
     pub(super) fn of(document: &Document, names: PlaceholderValues, ending: &'static str, deadline: Instant) -> Script {
         let ControlMessages { hello, keepalive, answers } = document.source.control_messages();
         let fill =

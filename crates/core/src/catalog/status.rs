@@ -19,8 +19,8 @@ pub struct CatalogStatus {
     pub leadership: Revision,
     /// The revision of the catalog record that this status is based on.
     pub generation: Revision,
-    /// The number of reads that users had requested when the last finished read began. `None` until the first read
-    /// finishes.
+    /// The number of user requests to reread the catalog that have been served. A request counts as served once a read
+    /// that began after it has finished. `None` until the first read finishes.
     #[serde(rename = "answered")]
     pub reads_completed: Option<u64>,
     /// Time since the last accepted read finished, in milliseconds.
@@ -44,13 +44,15 @@ pub struct CatalogStatus {
     pub missing: usize,
     /// The flows that the catalog will remove once an operator approves.
     pub held_removals: Option<HeldFlows>,
-    /// The flows that failed to run in the most recent failed wave. A failed wave puts further catalog changes on hold.
+    /// The flows that failed to run in the most recent failed wave. A wave is a group of flows that the catalog updates
+    /// together. If a wave fails, further updates are put on hold.
     pub failed_wave: Option<HeldFlows>,
-    /// For each earlier failed wave that still puts catalog changes on hold, the flows that failed to run.
+    /// One entry per earlier wave (group of flows updated together) that failed and is still blocking updates. Each
+    /// entry lists the flows that failed to run.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub earlier_failed_waves: Vec<HeldFlows>,
-    /// The number of flow updates that are on hold because a wave failed. `None` if the status comes from release
-    /// 0.2.0, in which a failed wave puts all updates on hold.
+    /// The number of flow updates that are on hold because an earlier group of updates (a wave) failed. `None` if
+    /// release 0.2.0 sent the status. That release puts all updates on hold after such a failure.
     #[serde(default)]
     pub held_changes: Option<usize>,
 }
@@ -64,8 +66,8 @@ pub struct HeldFlows {
     pub flows: Vec<FlowId>,
     /// A hash that identifies this set of flows. The operator passes it to `tenure catalog approve`.
     pub digest: ListDigest,
-    /// The flow document fields whose changes are on hold. Only set if these flows belong to a failed wave of catalog
-    /// changes.
+    /// The flow document fields whose changes are on hold. Set only if these flows failed to run after a catalog
+    /// update.
     #[serde(default, skip_serializing_if = "ChangedFields::is_unknown")]
     pub fields: ChangedFields,
 }

@@ -54,8 +54,8 @@ pub enum Input {
     Watched(WatchEvent<Fact>),
     /// The result of an [`Effect::Commit`]. Every commit gets exactly one result.
     CommitResult(BatchNumber, BatchResult),
-    /// The load measured during the last `swap_interval`. The measurement is used in one placement plan at most, and
-    /// only if the cluster is in a steady state.
+    /// The load measured during the latest measurement period (the `swap_interval` setting). The coordinator uses it
+    /// for at most one placement plan, and only if the cluster is in a steady state.
     Measured(Measured),
     /// Give up leadership and never campaign again, because this process is about to shut down.
     Resign,
@@ -93,7 +93,7 @@ pub enum Effect {
     Commit {
         /// Identifies the commit in [`Input::CommitResult`].
         batch: BatchNumber,
-        /// The proof of leadership that guards the commit.
+        /// Identifies the coordinator's term of leadership. The commit succeeds only if that term is still current.
         leadership: Leadership,
         /// At most [`MAX_WRITES_PER_COMMIT`] writes, each for a different flow.
         writes: Vec<Write>,
@@ -127,9 +127,9 @@ enum Term {
     Deposed {
         leadership: Leadership,
     },
-    /// Resigned permanently. This server may still become or remain the leader, because an earlier campaign may succeed
-    /// or the resignation may have failed. `session` is kept to detect that case. `requested_at` is the time of the
-    /// last resignation.
+    /// This server has resigned permanently. It may nevertheless be the leader, if its resignation failed or an earlier
+    /// campaign succeeds late. `session` lets it recognise its own leadership in that case. `requested_at` is when it
+    /// last tried to resign.
     Retired {
         session: Option<SessionId>,
         requested_at: Option<Moment>,

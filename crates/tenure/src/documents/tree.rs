@@ -156,8 +156,8 @@ impl Shift<'_> {
         let is_whole = text.bytes().all(|b| b.is_ascii_digit());
         let survives =
             serde_json::from_str::<serde_json::Number>(text).is_ok_and(|number| !(is_whole && number.is_f64()));
-        // If the text starts with a YAML tag or a quote, the author explicitly marked the value as a number, so keep it
-        // as a number.
+        // Preserve the spelling only of a bare number. A number that starts with a YAML tag or a quote was explicitly
+        // marked as a number, so it stays a number.
         (!survives && text.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c))).then_some(text)
     }
 

@@ -56,9 +56,9 @@ async fn try_open(store: &dyn Store, name: &NodeName, node: &Node, ttl: Duration
     // the node is not a cluster member, and its flows may be reassigned.
     let lease = store.grant(ttl).await?;
     if let Some((_, theirs)) = &former {
-        // Revoke the old lease. This deletes the node's store entry and any coordinator leadership in one commit. The
-        // entry must be created again, because a session's ID is the entry's creation revision, and overwriting would
-        // not change it.
+        // Revoke the old lease. This deletes the node's store entry, and its leadership entry if it was the
+        // coordinator, in one commit. Overwriting the node's entry would not give it a new session ID, because the ID
+        // is the entry's creation revision.
         match store.revoke(LeaseId(theirs.lease)).await {
             Committed::Done(_) => (),
             Committed::Refused(guard) => {
@@ -146,8 +146,8 @@ pub fn suspect(incarnation: &Incarnation, suspected: bool, cluster_state: &Clust
     let unchanged = Guard::Unchanged(key.clone(), store_revision(node.modified));
     let txn = Txn::new().guard(unchanged).put_leased(key, encode(&record), lease);
     Some(match cluster_state.leadership.as_ref().filter(|_| is_coordinator) {
-        // Delete the coordinator's leadership entry. The coordinator's writes are conditional on that entry's creation
-        // revision. Overwriting the entry would keep the revision, so those writes would still succeed.
+        // Delete the leadership entry instead of overwriting it, so that the coordinator can no longer write. Its
+        // writes are conditional on the entry's creation revision, which overwriting would not change.
         Some(leadership) => txn
             .guard(Guard::CreatedAt(keys::LEADERSHIP.into(), store_revision(leadership.created)))
             .delete(keys::LEADERSHIP),

@@ -48,7 +48,7 @@ pub struct FitnessChecks {
     pub me: NodeName,
     /// The node record with which this node opens its sessions.
     pub record: Node,
-    /// Spawns tasks on the data path's threads, because the checks use connectors.
+    /// Spawns the checks on the threads that run flows, because the checks use the same connectors as flows.
     pub world: Arc<dyn Process>,
     /// The coordination store.
     pub store: Arc<dyn Store>,
@@ -113,8 +113,8 @@ impl Rounds {
         }
     }
 
-    /// Selects the flows that this node tests itself against at startup. Returns a cluster state that contains only the
-    /// nodes.
+    /// Picks a sample of other nodes' flows for this node's startup self-checks. Returns a partial cluster state that
+    /// contains only the node entries.
     async fn sample_the_cluster(&mut self) -> Result<ClusterState, BackendError> {
         let FitnessChecks { record, world, store, .. } = &self.parts;
         let mut cluster = ClusterState::default();
@@ -146,9 +146,9 @@ impl Rounds {
         Ok(orders.filter(|order| could_get(&order.flow)).map(Arc::new).collect())
     }
 
-    /// Picks a replacement flow for each failed self-check whose flow has been stopped or changed. The node's problem
-    /// may still exist, so the check continues with another flow that has the same requirements. The check is dropped
-    /// only if there is no such flow.
+    /// Picks another flow to test with if a failed self-check used a flow that has since been stopped or changed. The
+    /// node's problem may still exist, so the check must continue. The new flow must have the same requirements as the
+    /// old one. If there is no such flow, the check is dropped.
     async fn replace_obsolete(&mut self, results: &mut Vec<(Needs, CheckResult)>, cluster: &ClusterState) {
         let mut failures = self.inspector.report().failures;
         failures

@@ -113,8 +113,8 @@ pub fn judge(target: &CheckedSink, facts: &SinkFacts, cluster: Option<&KnownClus
     Report { flows: lines.lines, findings }
 }
 
-/// Adjusts the findings when the sink was read without a snapshot. If a flow's fence changed during the check,
-/// mismatches between that fence and the flow's last row are discarded. Also adds a note that no snapshot was used.
+/// Adjusts the findings when the sink was read without a snapshot, and adds a note that says so. A flow that wrote
+/// during the check may have a last row that does not match its fence. Findings about such mismatches are discarded.
 fn allow_for_writes(moved: &BTreeSet<String>, findings: &mut Vec<Finding>) {
     findings.retain(|finding| {
         let is_about_the_end = matches!(finding.code, "past_the_fence" | "short_of_the_fence");
@@ -158,9 +158,9 @@ fn rows<'a>(
     tallies: &'a Tallies,
 ) -> CheckedRows<'a> {
     let documented: BTreeSet<&str> = target.flows().collect();
-    // A flow that switches to another table leaves its old rows in this one. Its fence row shows that this may have
-    // happened. Until the next claim, the fence row still names this table. After that claim, its `origin` (the count
-    // of restarts from scratch) is above 0.
+    // A flow that has switched to another table may have left rows in this one. Its fence row shows the switch in one
+    // of two ways. Until the flow next claims its fence, the row still names this table. After that claim, the row's
+    // `origin` (the number of position resets) is above 0.
     let was_here = |flow: &str| facts.about.get(flow).is_some_and(|about| about.split(' ').next() == Some(&table.name));
     let may_have_written =
         |fence: &Fence| fence.origin > 0 || was_here(&fence.flow) || !documented.contains(fence.flow.as_str());
@@ -233,8 +233,8 @@ mod tests {
         *,
     };
 
-    /// Checks a sink in which flow `a` writes to table `t1` and flow `b` to `t2`. For each flow, `flows` gives the
-    /// sequence numbers in its rows, then the `position` and `origin` values of its fence row.
+    /// Checks a sink in which flow `a` writes to table `t1` and flow `b` to `t2`. `flows` has one tuple per flow: (the
+    /// sequence numbers in its table, its fence row's `position`, its fence row's `origin`).
     fn judged(claims: &Claims, flows: [(&[i64], i64, i64); 2]) -> Vec<(&'static str, Option<String>, bool)> {
         let document = |id: &str, table: &str| {
             format!(

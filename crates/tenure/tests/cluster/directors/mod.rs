@@ -58,8 +58,8 @@ async fn from_one_url_each_lists_three_and_asks_two_under_whatever_names() {
 #[tokio::test(flavor = "multi_thread")]
 async fn an_ad_is_relayed_between_two_that_are_cut_off_from_each_other() {
     let mut all = Federation::planned(3);
-    // The first and third directors advertise the address of a proxy that only forwards requests from the second
-    // director.
+    // Cut the first and third directors off from each other. Each advertises the address of a proxy that forwards only
+    // the second director's requests.
     for n in [0, 2] {
         let (http, behind, second) = (all.http.clone(), format!("{}/v1/sync", all.urls[n]), all.urls[1].clone());
         let filter = move |request: String| {
