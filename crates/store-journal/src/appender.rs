@@ -190,8 +190,8 @@ impl Appender {
         // Append an empty entry after a large one. This keeps polls cheap, because every poll reads the last entry
         // again. Wait one poll interval first, because more entries are likely to follow anyway.
         //
-        // Do not append while a server is recovering from lost commits. The recovery requires that server's entry to
-        // remain the last one in the log.
+        // Do not append while the store is recovering from lost commits. The recovering server can continue only as
+        // long as its own entry is the last one in the log.
         let (is_suspended, poll_interval) =
             (self.shared.applied().replica.suspended.is_some(), self.shared.settings.poll_interval);
         if self.large_entry_since.take_if(|since| !is_suspended && since.elapsed() >= poll_interval).is_some() {
@@ -306,8 +306,8 @@ impl Appender {
         }
     }
 
-    /// Returns the [`Mark`] that the next log entry will have, and the tag of the last applied entry. A tag is an
-    /// entry's random ID.
+    /// Returns the position and tag that the next log entry will have, followed by the tag of the last applied entry. A
+    /// tag is an entry's random ID.
     fn end(&self, tag: u64) -> (Mark, u64) {
         let replica = &self.shared.applied().replica;
         (Mark { at: replica.next(), tag }, replica.last.map_or(0, |last| last.tag))
@@ -437,12 +437,12 @@ impl Appender {
         let (tag, body) = (random_u64(), encode(&Entry::Bootstrapped { cluster }));
         let database = &self.shared.database;
         let first = database.add(Space::Log, JournalRow { at: 0, tag, body }, deadline).await?;
-        // Remove the entry again if a snapshot exists, because the cluster then already exists. This can happen if this
-        // server stalled after reading an empty log. Meanwhile, another server bootstrapped the cluster and trimmed the
-        // log, which freed position 0 again.
+        // If a snapshot exists, the cluster was already bootstrapped, so remove the entry that was just written. This
+        // can happen if this server stalled after reading an empty log. Meanwhile, another server bootstrapped the
+        // cluster and trimmed the log, which freed position 0 again.
         //
-        // Until the entry is removed, other servers can tell from the later entries that it is not the real first
-        // entry.
+        // The stray entry is harmless until it is removed. Other servers can tell from the later entries that it is not
+        // the real first entry.
         if first && snapshot::newest(&self.shared, u64::MAX).await?.is_some() {
             database.remove(Space::Log, 0, tag, deadline).await?;
         }

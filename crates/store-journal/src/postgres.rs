@@ -216,8 +216,8 @@ impl Driver for Postgres {
         Box::pin(async move {
             let (number, below) = (space as i16, signed(below));
             let params: [Param<'_>; 2] = [(&number, Type::INT2), (&below, Type::INT8)];
-            // Send all trims through the lease connection, whatever kind of row they delete. A trim on the log's
-            // connection would delay commits.
+            // Run every trim on the connection that is used for leases, even if the trim deletes log rows. On the
+            // connection that is used for the log, it would delay commits.
             while self.execute(Space::Lease, &self.statements.trim, &params).await? > 0 {}
             Ok(())
         })

@@ -20,16 +20,16 @@ use crate::{
     replica::Mark,
 };
 
-/// Maximum time between a server's last read of the journal and its restore of the state. After a longer time, other
-/// servers may have resumed serving clients without this server's knowledge.
+/// A server may restore the state only if it has read the journal within this time. If its last read is older, other
+/// servers may have resumed serving clients since then.
 pub(crate) const MAX_VIEW_AGE: Duration = Duration::from_millis(1_500);
 
 /// The waiting period before a restore, during which no client is served.
 pub(crate) struct RecoveryWait {
     /// When this server last saw the journal change, on its own clock. The waiting period is measured from this time.
     pub(crate) since: Instant,
-    /// The number and tag of the journal's last entry. The tag is needed because, after a second loss, a different
-    /// entry could have the same number.
+    /// The position and tag (random ID) of the journal's last entry. The position alone is not enough. If the database
+    /// loses commits again, a different entry could take the same position.
     last: Option<Mark>,
 }
 

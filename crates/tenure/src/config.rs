@@ -230,8 +230,8 @@ impl RawConfig {
         }
         if store.discovers_servers() {
             let given = [
-                // Only servers must omit `--join` here. A worker may use it to avoid looking up the servers in the
-                // database.
+                // With a database store, `--join` is an error only on a server. A worker may use it to avoid looking up
+                // the servers in the database.
                 ("join", role != Role::Worker && !join.is_empty()),
                 ("bootstrap-expect", self.bootstrap_expect.is_some()),
                 ("force-new-cluster", self.force_new_cluster),

@@ -54,7 +54,7 @@ pub enum Input {
     Progressed(FlowId, Token),
     /// A pipeline has exited. Each [`Effect::Start`](super::Effect::Start) leads to exactly one such event.
     Exited(FlowId, Token, Exit),
-    /// This running pipeline has raised the fence to its own token in every sink that the flow used before.
+    /// The running pipeline has raised the fence in each of the flow's former sinks to the pipeline's token.
     FormerSinksFenced(FlowId, Token),
     /// The result of [`Effect::CloseFence`](super::Effect::CloseFence).
     FenceClosed(FlowId, Token, Closed),
@@ -65,7 +65,7 @@ pub enum Input {
     FenceRead(FlowId, FenceReading),
     /// Hand over all flows and shut down (SIGTERM).
     Leave {
-        /// True if no other node could take over a flow.
+        /// True if there is no other node to hand flows over to.
         alone: bool,
     },
     /// Time has passed.
@@ -84,8 +84,8 @@ pub enum Closed {
 }
 
 impl Closed {
-    /// Converts `Higher` to `Done`. Use this when the only goal is that the sink rejects this node's tokens from now
-    /// on. A higher fence achieves that too.
+    /// Converts `Higher` to `Done`. Use this if the fence was raised only to make the sink reject this node's tokens. A
+    /// fence that is already higher rejects them too.
     #[must_use]
     pub fn or_above(self) -> Closed {
         match self {

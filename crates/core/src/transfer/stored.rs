@@ -35,8 +35,8 @@ pub struct Transfer {
     pub digest: String,
     /// The URL for notifications, from the message that created the transfer.
     pub callback: Option<BaseUrl>,
-    /// The state that the transfer was in when the latest state change was requested. For a running transfer, this is
-    /// its current state.
+    /// The transfer's state before the latest requested state change. If the transfer is running, this is its current
+    /// state.
     pub reached: TransferState,
     /// The revision at which the latest state change was requested. The change counts as complete only when the flow
     /// has a stop record with a later revision.

@@ -1,5 +1,5 @@
-//! Parses the hello, a reader's first message: `SUBSCRIBE <feed> FROM <position>`, sent as a line or as a WebSocket
-//! message.
+//! Parses the hello, a feed client's first message: `SUBSCRIBE <feed> FROM <position>`, sent as a line or as a
+//! WebSocket message.
 
 use std::io;
 
@@ -13,25 +13,25 @@ use super::{
     websocket::{self, Frames, ReaderMessage},
 };
 
-/// Maximum size of a reader's first message (the hello) in bytes, including any HTTP headers.
+/// Maximum size of a client's first message (the hello) in bytes, including any HTTP headers.
 const MAX_HELLO_BYTES: usize = 16 * 1024;
 
-/// A reader's subscription request.
+/// A feed client's subscription request.
 #[derive(Debug)]
 pub(super) struct Hello {
     /// The name of the feed.
     pub(super) feed: String,
-    /// The last record that the reader already has, or 0 if it has no records. `None` requests only records produced
+    /// The last record that the client already has, or 0 if it has no records. `None` requests only records produced
     /// from now on.
     pub(super) after: Option<u64>,
-    /// The framing in which the reader expects its records.
+    /// The framing in which the client expects its records.
     pub(super) framing: Framing,
-    /// The parser state for further WebSocket frames from the reader.
+    /// The parser state for further WebSocket frames from the client.
     pub(super) frames: Frames,
 }
 
-/// Reads the hello, completing the WebSocket handshake first if the reader starts one. Fails if the reader disconnects
-/// or violates the protocol.
+/// Reads the client's first message (the hello). If the client starts a WebSocket handshake, completes that first.
+/// Fails if the client disconnects or violates the protocol.
 pub(super) async fn receive(read: &OwnedReadHalf, write: &mut OwnedWriteHalf) -> io::Result<Hello> {
     let mut bytes = Vec::new();
     let line_end = read_past(read, &mut bytes, b"\n").await?;

@@ -27,7 +27,7 @@ async fn open(url: &str, name: &str) -> Journal {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_outage_of_the_database_ends_no_lease_and_loses_no_commit() {
     let server = tenure_testbed::server::Postgres::start();
-    // Acknowledged commits must be durable even if the database defaults to asynchronous commit.
+    // Make the database default to asynchronous commit, to check that acknowledged commits are still durable.
     server.sql(&server.url(), "ALTER ROLE ALL SET synchronous_commit = off");
     let url = server.database();
     let (one, two) = (open(&url, "one").await, open(&url, "two").await);

@@ -240,7 +240,7 @@ impl Demo {
         Ok(())
     }
 
-    /// Waits until the feed server has seen `count` readers disconnect. The wait is short, because the kernel closes a
+    /// Waits until the feed server has seen `count` clients disconnect. The wait is short, because the kernel closes a
     /// killed process's sockets immediately.
     async fn wait_for_disconnects(&mut self, server: &FeedServer, since: Moment, count: usize) -> Result<()> {
         let start = Instant::now();
@@ -326,8 +326,8 @@ impl Demo {
         self.fleet.shut_down(SHUTDOWN_TIMEOUT).await.into_diagnostic()?;
         let count = self.count(server)?;
         let missing = count.missing(5);
-        // A record that arrives after the timeout counts as lost. If the counts matched at the timeout, count again, to
-        // catch duplicates that were written during shutdown.
+        // If the sent and stored counts differed at the timeout, keep that result, so that late records count as lost.
+        // If they matched, count again to catch duplicates that were written during shutdown.
         let balance = if at_deadline.is_even() { count.balance() } else { at_deadline };
         let killed = if self.killed.is_empty() { "none".to_owned() } else { self.killed.join(", then ") };
         self.show.event(&format!("all nodes have shut down; killed during the demo: {killed}"));

@@ -31,8 +31,8 @@ fn of_threads(dir: &Path) -> ProcessorMeter {
     })
 }
 
-/// Returns the number of CPUs available, in thousandths. `cpu_count` already reflects a container's quota but is
-/// rounded, so the exact value comes from `quota`.
+/// Returns the number of available CPUs, in thousandths of a CPU. `quota` is the content of the cgroup's `cpu.max`
+/// file. It is needed because `cpu_count` is rounded to a whole number if the container has a fractional quota.
 fn thousandths(cpu_count: u64, quota: &str) -> u64 {
     let parts =
         quota.trim().split_once(' ').and_then(|(time, period)| time.parse::<u64>().ok().zip(period.parse().ok()));

@@ -54,10 +54,11 @@ pub struct DocumentedFlow {
     pub id: String,
     /// The values of the flow's parameters.
     pub params: Vec<String>,
-    /// The column in which each row stores its position, if there is one. The fence row stores the same kind of
-    /// position.
+    /// The column that holds each record's position in the feed, if there is one. Its values can be compared with the
+    /// position in the fence row.
     pub position: Option<String>,
-    /// The table and the record field that the flow's position applies to. See [`position_scope`].
+    /// The scope of the flow's position: the table that the flow writes to, and the record field that positions are
+    /// read from. See [`position_scope`].
     pub about: String,
     /// Whether the feed's positions increase. If they do, the flow drops any record that the feed resends.
     pub rises: bool,
@@ -70,7 +71,7 @@ pub struct DocumentedFlow {
     pub skips: bool,
 }
 
-/// Facts about the rows that the user declares on the command line.
+/// What the user has stated on the command line about the sink's rows.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Claims {
     /// The column whose value increases by exactly one from row to row.
@@ -125,7 +126,7 @@ impl CheckedSink {
 }
 
 impl CheckedTable {
-    /// Looks up a documented flow that writes to this table.
+    /// Looks up a flow among those whose documents name this table.
     pub fn known(&self, flow: &str) -> Option<&DocumentedFlow> {
         self.flows.iter().find(|known| known.id == flow)
     }
@@ -141,7 +142,7 @@ impl DocumentedFlow {
     fn of(spec: &Spec) -> DocumentedFlow {
         DocumentedFlow {
             id: spec.id.to_string(),
-            // Secret parameters never appear in a table's rows.
+            // Leave out secret parameters, because their values never appear in a table's rows.
             params: spec.params.values().filter_map(Text::plain).map(str::to_owned).collect(),
             position: position_column(spec).map(str::to_owned),
             about: position_scope(spec).into(),

@@ -21,8 +21,8 @@ pub(super) fn of(table: &str) -> String {
 }
 
 /// Builds a statement that raises an error if the columns of any table in `tables` have changed. Each item is a table's
-/// name and its expected shape. A table cannot change between this check and the commit, because the transaction locked
-/// it when it copied rows into it.
+/// name and its expected column names and types. A table cannot change between this check and the commit, because
+/// copying rows into the table has locked it.
 pub(super) fn unchanged<'t>(tables: impl Iterator<Item = (&'t str, &'t str)>) -> String {
     let (mut names, mut shapes) = (String::new(), String::new());
     for (name, shape) in tables {

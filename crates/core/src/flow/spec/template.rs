@@ -45,8 +45,8 @@ pub enum MessageKind {
 
 /// Fills in the template of an outgoing message, escaping the inserted values as `kind` requires.
 ///
-/// `is_opaque` returns true for a placeholder whose value may come from an external party. To prevent injection, an
-/// external value is always escaped inside double quotes or JSON, regardless of `kind`.
+/// `is_opaque` returns true for a placeholder whose value may come from an external party. If such a placeholder is
+/// inside double quotes or JSON, its value is escaped regardless of `kind`. This prevents injection.
 pub fn fill_message(
     template: &str,
     kind: MessageKind,

@@ -111,8 +111,8 @@ impl Episode {
             self.command(&format!("hear {node}"));
             self.command(&format!("uncordon {node}"));
         }
-        // Twelve iterations are enough to use up the remaining injected faults and then let every flow finish its
-        // pending steps, at one step per iteration.
+        // Each iteration advances every flow by one step. Twelve iterations are enough to use up the remaining injected
+        // faults and then finish all pending steps.
         for _ in 0..12 {
             self.command("wait 1100");
             self.command("holders");
@@ -131,15 +131,15 @@ impl Episode {
             if let (Lifecycle::Running { node, .. }, Some(a)) = (lifecycle, records.assignment) {
                 assert_eq!((&a.value.phase, a.value.purpose), (&Phase::Held, Purpose::Run));
                 assert_eq!(store.session(&node), Some::<SessionId>(a.value.session));
-                // Pinned flows count towards a node's load too. They cannot move, so the other flows move to balance
-                // the load where possible.
+                // Count every running flow, including those that an operator has pinned to a node. Pinned flows cannot
+                // move, so the load is balanced by moving the other flows where possible.
                 let number: usize = node.as_str()[1..].parse().unwrap();
                 loads[number - 1] += 1;
             }
         }
         let has_pinned_flows = store.assignments.values().any(|a| a.value.why == Why::Requested);
-        // Leave the last node out of the balance check if it has reached its small capacity. The other nodes then have
-        // to hold more flows than it does.
+        // The last node has a small capacity. If it is full, leave it out of the balance check, because the other nodes
+        // may then have to hold more flows.
         let small = loads.pop().filter(|small| *small < SMALL_NODE_CAPACITY);
         loads.extend(small);
         let differ = loads.iter().max().unwrap() - loads.iter().min().unwrap();
