@@ -91,8 +91,8 @@ pub(crate) async fn load_identity(
             None => Err(log_lost_error(&path, &identity)),
         };
     }
-    // The identity file is missing, so the log must be unused. The log may already contain the IDs of the server that
-    // owns it, if an earlier start exited just before writing the identity file.
+    // The identity file is missing, so the log must be unused. An unused log may still record which server owns it.
+    // That happens if an earlier start exited just before writing the identity file.
     if loaded.vote.is_some() || loaded.purged.is_some() || !loaded.entries.is_empty() {
         return Err(EngineError::damaged(path, "the log has entries, but the identity file next to it is missing"));
     }

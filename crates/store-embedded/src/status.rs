@@ -15,8 +15,8 @@ use crate::{
 pub struct EngineStatus {
     /// The cluster's random ID, generated when it was bootstrapped.
     pub cluster: u128,
-    /// This server's Raft member ID. It is 0 if the server uses an external store through [`Gate`](crate::Gate), and so
-    /// is not a Raft member.
+    /// This server's Raft member ID. It is 0 if the server is not a Raft member, because it serves an external store
+    /// through a [`Gate`](crate::Gate).
     pub id: u64,
     /// The member ID of the leader, as far as this server knows.
     pub leader: Option<u64>,

@@ -47,7 +47,7 @@ fn decode_lease_row(row: &JournalRow) -> LeaseRow {
     LeaseRow { tag: row.tag, status: decode(&row.body).ok() }
 }
 
-/// Returns the servers named in the lease rows, which are those that were alive within the last TTL.
+/// Returns the servers that were alive within the last TTL, according to the lease rows.
 ///
 /// # Errors
 /// Fails if the database does not respond in time.

@@ -145,8 +145,8 @@ impl ReadModel {
             if known.leadership > status.leadership {
                 return;
             }
-            // A new coordinator does not know when the catalog was last read. Keep the age of the last read from the
-            // previous report, because operators alert on it.
+            // A new coordinator does not know when the catalog was last read. Carry that time over from the previous
+            // report, because operators have alerts on the age of the last read.
             if status.read_age_ms.is_none() {
                 status.read_age_ms = known.read_age_ms.map(|age| age + now.since(received_at).as_millis() as u64);
                 status.rows = known.rows;

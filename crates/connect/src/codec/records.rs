@@ -1,4 +1,4 @@
-//! Classifies each record of a message as a row, a repeat, a filtered record or a rejected record.
+//! Classifies each record of a message as a row to store, a duplicate, a filtered record or a rejected record.
 
 use tenure_core::flow::{
     spec::{Codec, Spec},
@@ -42,7 +42,8 @@ pub(super) struct Records {
     /// of being filtered out. This is because a successful ingest response tells the sender that the entire body was
     /// kept.
     is_ingest: bool,
-    /// Whether the sink is at-least-once. Such a sink also receives records that might be duplicates.
+    /// Whether the sink is at-least-once. If so, a record that might be a duplicate is sent to the sink rather than
+    /// rejected.
     takes_repeats: bool,
 }
 
@@ -123,8 +124,8 @@ impl Records {
         }
         decoded.has_moved = self.advance(last_mark.as_ref(), batch);
         decoded.lacks_position = decoded.rows > 0 && last_mark.is_none() && self.rows.has_positions();
-        // A stored row shows that a message was valid only if some column reads a field of the record. Otherwise every
-        // line becomes a row, even an error message from the upstream.
+        // Count the message as good only if at least one column reads a field of the record. Without such a column,
+        // every line becomes a row, even an error message from the upstream. A stored row then proves nothing.
         let is_good =
             decoded.rows + decoded.repeated > 0 && self.observer.symptom().is_none() && self.rows.has_fields();
         self.observer.message(text.as_bytes(), last_mark.is_some(), is_good);
@@ -186,8 +187,7 @@ impl Records {
         }
     }
 
-    /// Decodes one record. `is_wanted` is false if the codec's `where` filter excludes the entire message that contains
-    /// the record.
+    /// Decodes one record. `is_wanted` is false if the codec's `where` filter excludes the record's whole message.
     fn record<'t>(&mut self, text: &'t str, around: Option<&Rows>, is_wanted: bool, reading: &mut Reading<'_, 't>) {
         let Record { mark, content } = self.rows.read(text, around, &mut reading.batch.rows, reading.max_weight);
         if reading.batch.rows.weight() > reading.max_weight {

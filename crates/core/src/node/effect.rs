@@ -37,15 +37,15 @@ pub enum Effect {
         /// The deadline at which the pipeline is aborted.
         by: Moment,
     },
-    /// Exit the process immediately. This flow's pipeline is blocking its thread and cannot be stopped, and the flow
-    /// must not have two readers.
+    /// Exit the process immediately. This flow's pipeline is blocking its thread and cannot be stopped. Exiting is the
+    /// only way to keep two nodes from reading the feed at once, which this flow does not allow.
     Abort(FlowId),
     /// Raise the fence in the flow's sink to this token, without running the flow. If an earlier holder may still be
     /// writing to a sink that the flow used before, raise the fence there too.
     CloseFence(FlowId, Token, Arc<InboxOrder>, FencedBefore),
-    /// Assign the flow to the next holder, who is named in the [`InboxOrder`]. This takes a single commit, which
-    /// succeeds only if the `InboxOrder` is still at the given revision. The commit also records which earlier holders
-    /// can no longer write to a sink.
+    /// Assign the flow to the next holder, which the coordinator named in the [`InboxOrder`]. This takes a single
+    /// commit, which succeeds only if the `InboxOrder` is still at the given revision. The commit also records which
+    /// earlier holders can no longer write to a sink.
     HandOver(FlowId, Arc<InboxOrder>, Revision, FencedBefore),
     /// Release the flow. No node runs it until the coordinator assigns it again.
     Release(FlowId, Arc<InboxOrder>, Revision, FencedBefore),
@@ -53,8 +53,8 @@ pub enum Effect {
     /// in the sink, and is higher than the token that this cluster would normally issue. An operator has confirmed that
     /// no node uses the given token any more. The result is reported in the same way as for [`Effect::Release`].
     ReleaseAbove(FlowId, Arc<InboxOrder>, Revision, FencedBefore, Token),
-    /// Update the assignment to show which of the flow's earlier holders can no longer write to a sink. Only this node
-    /// has that information. The node does not wait for the result.
+    /// Record in the flow's assignment which earlier holders can no longer write to a sink. Only this node has that
+    /// information. The node does not wait for the result.
     RecordFenced(FlowId, Arc<InboxOrder>, Revision, FencedBefore),
     /// Mark the feed as complete in the flow record. The runtime reports the result as an `Input::Committed`. The flow
     /// is then stopped in the usual way.
@@ -70,7 +70,7 @@ pub enum Effect {
         token: Token,
         /// Whether the stop was forced without the sink's confirmation.
         forced: bool,
-        /// The entry in the node's inbox that requested the stop.
+        /// The instruction to stop the flow, which the coordinator wrote to the store for this node.
         order: Arc<InboxOrder>,
         /// The store revision of `order`.
         revision: Revision,

@@ -4,13 +4,13 @@ use std::sync::Arc;
 
 use super::cursor::Framing;
 
-/// The way that a feed treats its readers.
+/// The way that a feed treats its clients.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub enum FeedBehaviour {
     /// Sends records normally.
     #[default]
     Normal,
-    /// Reads the reader's `SUBSCRIBE` message and then resets the connection.
+    /// Reads the client's `SUBSCRIBE` message and then resets the connection.
     Refuse,
     /// Produces records as fast as the client accepts them, far faster than the feed's normal rate.
     Flood,
@@ -18,7 +18,7 @@ pub enum FeedBehaviour {
     LongLine,
     /// Sends a line that ends in an incomplete UTF-8 character first, then continues normally.
     HalfUtf8,
-    /// Reads the reader's `SUBSCRIBE` message and then sends nothing.
+    /// Reads the client's `SUBSCRIBE` message and then sends nothing.
     Silent,
 }
 

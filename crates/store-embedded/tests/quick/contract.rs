@@ -1,5 +1,5 @@
 //! Runs the store contract tests against the embedded engine: with one server and with three, directly and through a
-//! client. Also runs them against an in-memory store that is served through a `Gate`.
+//! client. Also runs them against an in-memory store, which a `Gate` serves to a client over the network.
 
 use std::{sync::Arc, time::Duration};
 
@@ -88,7 +88,8 @@ impl Bench for ClusterBench {
     }
 }
 
-/// An in-memory store that is served through a single `Gate` and accessed by a remote client.
+/// A test bench in which a remote client accesses an in-memory store. A single `Gate` serves that store over the
+/// network.
 struct GateBench {
     gated: Gated,
     _gate: OpenGate,

@@ -107,7 +107,7 @@ pub trait CatalogBackend: Send + Sync {
     fn rekey(&self, force: bool) -> BoxFuture<'_, Result<usize, BackendError>>;
 }
 
-/// The operations that the dataspace data plane needs from a server.
+/// The server operations that the API needs to run dataspace transfers on behalf of a control plane.
 pub trait TransferBackend: Backend {
     /// Executes a request from a dataspace control plane. `flow` is the flow that runs the transfer. If the request
     /// stops the transfer, waits up to `stop_timeout` for the stop to be confirmed.
@@ -126,8 +126,8 @@ pub struct SignalOutcome {
     pub state: TransferState,
     /// The name of the transfer's profile.
     pub profile: String,
-    /// The access token that the transfer's provider must present when it sends data to this cluster, the consumer. Set
-    /// only if the response to the control plane must include the consumer's data address.
+    /// The access token that the transfer's provider must present when it sends data to this cluster. Set only if the
+    /// response to the control plane must include the address at which this cluster receives the data.
     pub token: Option<String>,
 }
 
@@ -150,8 +150,8 @@ pub enum SignalError {
 pub enum CatalogChange {
     /// Read the catalog's rows now.
     Read,
-    /// Approve changes that the catalog is holding back. These are either flow removals, or the updates that remain
-    /// after a failed wave. The digest identifies the exact list of changes to approve.
+    /// Approve changes that the catalog is holding back. These are either flow removals, or updates that were paused
+    /// because an earlier group of updates (a wave) failed. The digest identifies the exact list of changes to approve.
     Approve(ListDigest),
     /// Remove the catalog.
     Remove {
@@ -303,7 +303,8 @@ pub struct ClusterStatus {
     pub engine: &'static str,
     /// The cluster's randomly generated ID.
     pub id: String,
-    /// See [`tenure_core::token::Token::lineage`].
+    /// The first component of the fencing tokens that the cluster currently issues. See
+    /// [`tenure_core::token::Token::lineage`].
     pub lineage: u64,
     /// The status of the Raft group. Set only for the embedded engine.
     pub raft: Option<Raft>,
@@ -394,7 +395,7 @@ pub struct ApiSettings {
     pub identity: Option<Arc<Identity>>,
     /// The directors to which this node sends its advertisements.
     pub directors: watch::Sender<DirectorsView>,
-    /// The `ingest` flows that run on this node.
+    /// The flows with an `ingest` source that run on this node.
     pub inlets: Inlets,
     /// This node's health. The readiness check uses it together with the state of the node's session.
     pub health: NodeHealth,

@@ -12,7 +12,7 @@ pub(super) fn whole(text: &str) -> Option<i64> {
             return Some(0);
         }
         if let Ok(zeros) = usize::try_from(shift) {
-            // More than 20 zeros would overflow 64 bits anyway.
+            // Append at most 20 zeros. That many already overflow 64 bits, so more would not change the result.
             digits.extend(std::iter::repeat_n('0', zeros.min(20)));
         } else {
             let kept = digits.len().checked_sub(usize::try_from(-shift).ok()?)?;
@@ -109,8 +109,8 @@ pub(super) fn numeric(text: &str, out: &mut Vec<u8>) -> Option<()> {
     Some(())
 }
 
-/// Maximum total number of digits in a `numeric`. PostgreSQL allows far more, but no feed sends numbers this long. The
-/// next constant, `MAX_NUMERIC_SCALE`, is PostgreSQL's limit on digits after the decimal point.
+/// Maximum total number of digits in a `numeric`. PostgreSQL allows far more, but no feed sends numbers this long.
+/// `MAX_NUMERIC_SCALE` is a separate limit, set by PostgreSQL, on the digits after the decimal point.
 const MAX_NUMERIC_DIGITS: usize = 16_000;
 const MAX_NUMERIC_SCALE: i32 = 16_383;
 

@@ -65,8 +65,8 @@ async fn a_partition_that_is_missing_stops_its_flow_and_loses_nothing() {
         running.failures().iter().any(|reason| is_expected(reason))
     })
     .await;
-    // This flow writes directly to one partition, so adding another partition would not fix it. Its error should
-    // suggest writing to the partitioned table instead.
+    // This flow writes directly to one partition, so adding another partition would not stop the flow from failing. The
+    // flow's error should suggest writing to the partitioned table instead.
     server().sql(
         &url,
         "CREATE TABLE u (LIKE t) PARTITION BY RANGE (seq); CREATE TABLE u1 PARTITION OF u FOR VALUES FROM (1) TO (11)",

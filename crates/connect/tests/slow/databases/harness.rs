@@ -131,7 +131,7 @@ fn secret(url: &str) -> String {
     file.to_str().unwrap().to_owned()
 }
 
-/// The part of a node that flows use: its connectors.
+/// A minimal node for tests. It has only the connectors, which are all that a flow needs.
 pub(crate) struct Node(Connectors);
 
 impl Node {

@@ -231,7 +231,7 @@ pub enum Subprotocols {
 }
 
 impl Subprotocols {
-    /// Returns the names in order of preference.
+    /// Returns the subprotocol names in order of preference.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         let texts = match self {
             Subprotocols::Text(text) => std::slice::from_ref(text),

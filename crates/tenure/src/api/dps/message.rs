@@ -1,5 +1,5 @@
-//! Parses and builds the messages of protocol versions RC2, RC3 and RC4. Unknown members are ignored, `null` counts as
-//! absent, and errors name the invalid member.
+//! Parses and builds Data Plane Signaling messages, in protocol versions RC2, RC3 and RC4. Unknown JSON fields are
+//! ignored, `null` counts as absent, and errors name the invalid field.
 
 use ring::digest::{SHA256, digest};
 use serde_json::{Map, Value, json};
@@ -61,7 +61,7 @@ impl Message {
         self.members.get(name).filter(|value| !value.is_null())
     }
 
-    /// Returns the scalar member called `name`, in any namespace, as a string.
+    /// Returns the scalar JSON field called `name`, in any namespace, as a string.
     pub(super) fn property(&self, name: &str) -> Option<String> {
         match self.member(name).or_else(|| Some(self.members.iter().find(|(key, _)| local(key) == name)?.1))? {
             Value::String(text) => Some(text.clone()),
@@ -92,7 +92,8 @@ impl Message {
         Ok(Some(DataAddress { endpoint, authorization }))
     }
 
-    /// Hashes the whole message except its ID. The order of members and of address properties does not affect the hash.
+    /// Hashes the whole message except its ID. The hash does not depend on the order of JSON fields or of the data
+    /// address's properties.
     pub(super) fn digest(&self, verb: &str) -> String {
         let mut content = Value::Object(self.members.clone());
         content["messageId"] = verb.into();

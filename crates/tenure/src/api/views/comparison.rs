@@ -36,9 +36,9 @@ pub struct MethodView {
     /// The throughput of each node in bytes per second, from its flows' recent rates, in the order of `nodes`. All zero
     /// if nothing was measured.
     pub bytes_per_second: Vec<u64>,
-    /// The moves caused by removing the last node.
+    /// The moves caused by removing the last node in `nodes`.
     pub node_goes: ChurnView,
-    /// The moves caused by adding another node like the last one.
+    /// The moves caused by adding a node with the same settings as the last one in `nodes`.
     pub node_comes: ChurnView,
     /// The number of flows placed on nodes that do not meet their requirements.
     pub misplaced: usize,

@@ -6,8 +6,7 @@ use super::{
     *,
 };
 
-/// An empty value for the `about` map. It represents fence rows that do not record which table their position refers
-/// to.
+/// An empty map, for tests in which no fence row records the table that its position refers to.
 static NO_SUBJECTS: BTreeMap<String, String> = BTreeMap::new();
 
 fn table(per: Option<&str>, flows: &[&str]) -> CheckedTable {
