@@ -36,7 +36,7 @@ pub struct Gate {
     pub on_new_data: Box<dyn Fn() + Send + Sync>,
 }
 
-/// A [`Gate`] that is accepting connections. Dropping it closes all connections in the background. Use
+/// A running peer-port server (see [`Gate`]). Dropping it closes all connections in the background. Use
 /// [`OpenGate::close`] to wait until they are closed.
 #[derive(Debug)]
 #[must_use = "dropping it closes the gate"]

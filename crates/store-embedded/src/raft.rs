@@ -38,8 +38,8 @@ pub(crate) struct Member {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Proposal {
     pub(crate) command: Command,
-    /// If set, the entry takes effect only if it was written by the given leader in the given term. Entries that expire
-    /// a lease set this, because only the leader that tracked the lease's deadline knows that the deadline has passed.
+    /// If set, the log entry takes effect only if it was written by the given leader in the given term. This is set for
+    /// entries that expire a lease, because only the leader that tracked the lease knows that its deadline has passed.
     pub(crate) measured_by: Option<Leadership>,
 }
 
@@ -48,8 +48,8 @@ pub(crate) struct Proposal {
 pub(crate) enum Outcome {
     /// The state machine's reply to the command.
     Reply(Reply),
-    /// The command was skipped, because the entry's leader or term differs from the one in the proposal's
-    /// `measured_by`.
+    /// The command was skipped, because it was written to the log by a different leader, or in a different term, than
+    /// `Proposal::measured_by` requires.
     Stale,
     /// The entry had no command: it was a blank or membership entry.
     Nothing,

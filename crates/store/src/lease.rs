@@ -16,11 +16,11 @@ pub struct LeaseId(pub u64);
 pub enum Renewal {
     /// The lease was renewed. It lasts at least one TTL from the time at which the store received the renewal.
     Alive {
-        /// A revision that had already been committed when the store responded. A watch that does not reach this
-        /// revision soon is stalled.
+        /// A revision that had already been committed when the store responded. If a watch does not reach this revision
+        /// soon, the watch has stalled.
         committed: Revision,
     },
-    /// A commit has ended the lease, or no lease with this ID ever existed. This result is final.
+    /// The lease has ended, or never existed. This result is final.
     Gone,
 }
 

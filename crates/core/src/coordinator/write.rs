@@ -15,8 +15,8 @@ pub const MAX_OPS_PER_WRITE: usize = 3;
 pub const MAX_PRECONDITIONS_PER_WRITE: usize = 4;
 
 /// One change to the store entries of one flow. The write's preconditions check that the cluster state has not changed
-/// since the write was planned. Each write has its own preconditions, so it is safe to stop partway through a list of
-/// planned writes.
+/// since the write was planned. Each write has its own preconditions, so it is safe to commit only the first few of a
+/// list of planned writes.
 #[derive(Clone, PartialEq, Debug)]
 pub struct Write {
     /// The affected flow.

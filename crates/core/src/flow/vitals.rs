@@ -18,7 +18,7 @@ pub struct Vitals {
     pub reconnects_after: Option<Duration>,
     /// How long the current write to the sink has been in flight.
     pub writing: Option<Duration>,
-    /// How long the feed has waited for a slow sink.
+    /// How long the feed has been throttled because the sink is slow.
     pub slow: Option<Duration>,
     /// How long the feed has been sending only duplicates, measured up to the last record received. A duplicate is a
     /// record whose position is at or below the highest position seen so far.
@@ -35,7 +35,7 @@ pub struct Vitals {
     pub is_polled: bool,
     /// A known cause that prevents the flow's rows from reaching the sink.
     pub blocked: Option<Reason>,
-    /// A status reported by the sink.
+    /// A warning or error that the sink has reported, such as the reason why it is slow.
     pub remark: Option<Reason>,
     /// A column that was empty in every record so far.
     pub empty_column: Option<String>,
@@ -100,7 +100,7 @@ impl Vitals {
         Some(Reason::new(Code::Quiet, detail))
     }
 
-    /// Returns true if the flow has a warning that the upstream is sending unusable messages.
+    /// Returns true if there is a warning that the upstream is sending unusable messages.
     pub fn has_symptom(&self) -> bool {
         self.symptom_notice().is_some()
     }

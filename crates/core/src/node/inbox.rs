@@ -18,7 +18,8 @@ use crate::{
 #[derive(Debug, Default)]
 pub(super) struct Inbox {
     orders: BTreeMap<FlowId, (Arc<InboxOrder>, Revision)>,
-    /// The inbox orders received so far in the current reload of the inbox, or `None` if no reload is in progress.
+    /// The entries received so far while the inbox is being reloaded from the store, or `None` if no reload is in
+    /// progress.
     listing: Option<BTreeMap<FlowId, (Arc<InboxOrder>, Revision)>>,
     /// The revision up to which all changes to the inbox have been received. Watch events and inbox reloads from before
     /// this revision are ignored. An outdated reload would make the node stop flows, and then restart them with fencing
@@ -31,7 +32,8 @@ impl Inbox {
         self.orders.get(flow).map(|(order, at)| (order, *at))
     }
 
-    /// Returns the number of times that the user has restarted the flow, according to its inbox order.
+    /// Returns the number of times that the user has restarted the flow, according to the flow's entry in this node's
+    /// inbox.
     pub(super) fn restarts(&self, flow: &FlowId) -> u64 {
         self.orders.get(flow).map_or(0, |(order, _)| order.flow.restarts)
     }
@@ -50,8 +52,8 @@ impl Inbox {
         }
     }
 
-    /// Finishes reloading the inbox. Returns true if the reloaded orders replaced the current ones, and false if they
-    /// were out of date.
+    /// Finishes reloading the node's inbox from the store. Returns true if the reloaded entries replaced the local
+    /// copy, and false if they were out of date.
     fn listed(&mut self, at: Revision) -> bool {
         let listing = self.listing.take().filter(|_| at >= self.horizon);
         self.horizon = self.horizon.max(at);
@@ -60,7 +62,7 @@ impl Inbox {
         counts
     }
 
-    /// Stores an inbox order. Returns false if the event was stale.
+    /// Stores the flow's entry in the local copy of the inbox. Returns false if the watch event was stale.
     fn put(&mut self, flow: FlowId, order: Arc<InboxOrder>, at: Revision) -> bool {
         let new = at > self.horizon;
         if new {
@@ -69,7 +71,8 @@ impl Inbox {
         new
     }
 
-    /// Removes an inbox order. Returns false if the event was stale or there was no such order.
+    /// Removes the flow's entry from the local copy of the inbox. Returns false if the watch event was stale or the
+    /// entry did not exist.
     fn gone(&mut self, flow: &FlowId, at: Revision) -> bool {
         at > self.horizon && self.orders.remove(flow).is_some()
     }

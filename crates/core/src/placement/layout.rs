@@ -8,13 +8,13 @@ use super::{
     score::Score,
 };
 
-/// A tentative placement of flows on nodes. Flows are only placed on open nodes, which are those that accept new flows.
-/// Other nodes can still hold the flows that they already have.
+/// A tentative placement of flows on nodes. New placements use only the nodes that accept new flows. Other nodes can
+/// keep the flows that they already have.
 pub(crate) struct Layout<'v> {
     view: &'v PlacementInput,
     /// The total weight on each node.
     load: Vec<u64>,
-    /// The node of each flow.
+    /// For each flow, the index of the node that it is placed on, if any.
     at: Vec<Option<u32>>,
     /// For each class, the nodes that accept new flows and are not full, least loaded first. A class is the set of
     /// nodes that meet a flow's requirements. Different requirements share a class if the same nodes meet them.
@@ -24,19 +24,23 @@ pub(crate) struct Layout<'v> {
     nodes: Vec<Vec<u32>>,
     /// For each node, the classes that it belongs to. A class is the set of nodes that meet a flow's requirements.
     member: Vec<Vec<u32>>,
-    /// Maps each set of placement requirements to its class, which is the set of nodes that meet those requirements.
+    /// For each set of placement requirements, the index of its class. A class is the set of nodes that meet those
+    /// requirements.
     class: Vec<u32>,
     /// The spread group of each flow. Flows share a group if they have the same value for their `placement.spread`
     /// label and the same eligible nodes.
     group: Vec<Option<u32>>,
     /// The number of flows for each pair of spread group and node.
     group_size: HashMap<(u32, u32), u32>,
-    /// A cached lower bound for each spread group, as `(era, count)`. Every available node holds at least `count` of
-    /// the group's flows. A search for the best node can therefore stop at the first node with that count. A search
-    /// that visits all nodes raises the bound. The bound is valid only until `era` changes.
+    /// A cached lower bound for each group of flows that must be spread across nodes, as `(era, count)`. Every
+    /// available node holds at least `count` of the group's flows, so a search for the best node can stop at the first
+    /// node with that count.
+    ///
+    /// The bound is updated whenever a search visits all nodes. It is valid only while its first element equals the
+    /// `era` field.
     floor: Vec<(u64, u32)>,
-    /// A counter that invalidates the bounds in `floor`. It is incremented whenever a flow leaves a node that has a
-    /// capacity limit, because that node may become available again.
+    /// A counter that invalidates the lower bounds cached in the `floor` field. It is incremented whenever a flow
+    /// leaves a node that has a capacity limit, because that node may have room for flows again.
     era: u64,
 }
 

@@ -157,8 +157,8 @@ impl Bench for Pair {
     fn compact(&self) -> BoxFuture<'_, ()> {
         Box::pin(async {
             for server in [&self.here, &self.there] {
-                // Apply all outstanding log entries first. Otherwise they would be applied later and refill the
-                // discarded history.
+                // Apply all outstanding log entries before discarding the change history. Otherwise they would be
+                // applied afterwards, and the history would no longer be empty.
                 server.read(vec![]).await.expect("a read");
                 server.forget_history();
             }

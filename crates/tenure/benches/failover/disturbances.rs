@@ -33,7 +33,8 @@ pub(crate) async fn disturb(bed: &mut Bed, length: Duration) {
     storm(bed.fleet.dir(), length).await;
     assert_no_reader_changed(bed, since, &format!("{length:?} of CPU and disk overload")).await;
     for victim in VICTIMS {
-        // Record the time before choosing the node to freeze, because `find` may itself freeze a leader.
+        // Record the time before choosing the node to freeze. `find` may freeze a leader while it chooses, and the
+        // check below must cover that freeze too.
         let since = bed.server.now();
         let node = victim.find(bed).await;
         bed.fleet.freeze(node).expect("the process is stopped");

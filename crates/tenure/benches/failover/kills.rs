@@ -1,4 +1,4 @@
-//! Kills nodes with SIGKILL, one after another, and measures how long their feeds have no reader.
+//! Kills nodes with SIGKILL, one after another, and measures how long their feeds go unread.
 
 use std::time::Duration;
 
@@ -10,11 +10,11 @@ use crate::{
     support::cluster::{NodeKind, TIMEOUT},
 };
 
-/// The threshold for detecting a slow failover. If a feed has no reader for longer, the failure was not detected
-/// directly, and the failover must have waited for the session to expire (5 s).
+/// A failover counts as slow if a feed goes unread for longer than this. Such a delay means that the node's failure was
+/// not detected directly, and that the failover waited for the session to expire (5 s).
 const LEASE_WAIT_THRESHOLD: Duration = Duration::from_secs(2);
-/// Maximum ratio of a feed's time without a reader to the baseline time. The baseline is measured with a client that
-/// does nothing but reconnect. A node is allowed longer because it has other work to do.
+/// Maximum time that a feed may go unread, as a multiple of the baseline. The baseline is measured with a client that
+/// does nothing but reconnect. A node may take longer because it has other work to do.
 const MAX_GAP_FACTOR: f64 = 1.3;
 /// Additional time allowed for detecting the failure, planning, and committing the new assignments.
 const MAX_EXTRA_DELAY: Duration = Duration::from_millis(20);
@@ -24,9 +24,10 @@ const IDLE_PERIOD: Duration = Duration::from_secs(1);
 /// The measurements for one killed node.
 struct Death {
     victim: Victim,
-    /// The longest time that a feed had no reader.
+    /// The longest time that a feed went unread.
     gap: Duration,
-    /// The longest time that a feed had no reader with the baseline reconnect loop, measured just before the kill.
+    /// The baseline: the longest time that a feed went unread with a client that does nothing but reconnect. It is
+    /// measured just before the node is killed.
     bare: Duration,
 }
 

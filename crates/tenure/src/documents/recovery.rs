@@ -93,19 +93,24 @@ pub(super) fn read<T: DeserializeOwned>(node: &Node, search: Search) -> Recovere
 }
 
 impl Repairs<'_> {
-    /// Returns whether a validation problem may have been caused by a repair rather than by the document's author.
+    /// Returns whether a validation problem may have been caused by an automatic repair rather than by the document's
+    /// author.
     ///
-    /// That is so if the problem is at, above or below a changed value. A problem elsewhere can also depend on the
-    /// changed value. Its message then names that value's field or top-level section.
+    /// This is true in two cases:
+    ///
+    /// - The problem concerns a repaired value, or a value that contains it or is nested in it.
+    /// - The problem's message names a repaired value's field or top-level section.
     pub(super) fn may_explain(&self, problem: &SpecProblem) -> bool {
         // Braces count as part of a word, because `{position}` is a placeholder and not the field `position`.
         let words = || problem.message.split(|c: char| !c.is_alphanumeric() && !"_{}".contains(c));
         let is_named = |keys: &[String]| match keys {
-            // The keys inside these sections are the author's own words, which any message might contain.
+            // For labels and params, look only for the section's name in the error message. Their keys are chosen by
+            // the user, and could appear in any message by coincidence.
             [section, ..] if section == "labels" || section == "params" => words().any(|word| word == section),
             _ => words().any(|word| keys.first().into_iter().chain(keys.last()).any(|key| key == word)),
         };
-        // No field depends on an unknown key.
+        // Ignore error messages that name an unknown key. No field depends on such a key, so repairing it cannot cause
+        // an error in another field.
         let is_unknown = |keys: &Vec<String>| self.unknown_keys.iter().any(|(_, unknown)| unknown == keys);
         self.changed
             .iter()

@@ -107,8 +107,8 @@ impl NeighbourClients {
             return Ok(self.plain.request(method, url));
         };
         let known = identity.now();
-        // This node signs the API token itself. The token is valid until tomorrow, because two nodes' clocks may
-        // disagree about the date.
+        // This node signs the API token itself. The token stays valid until tomorrow, in case the receiving node's
+        // clock shows a later date.
         let own = || Access { role: AccessRole::Admin, name: self.node.replace('.', "-"), until: String::new() };
         let access = Access { until: access::day(1), ..caller.cloned().unwrap_or_else(own) };
         let tokens = access.tokens(&known.secrets)?;

@@ -85,7 +85,7 @@ pub(crate) async fn data_plane_of(
 
 impl ControlPlane {
     /// Returns a start message as defined in release candidate 4 of the Data Plane Signaling specification. The message
-    /// requests that data be sent to the mock partner server, with the transfer's ID as the URL path.
+    /// requests that data be sent to the mock HTTP server, with the transfer's ID as the URL path.
     pub(crate) fn start_message(&self, id: &str, topic: &str) -> Value {
         let properties = json!([
             { "@type": "EndpointProperty", "name": "https://w3id.org/edc/v0.0.1/ns/authorization", "value": "MARKER" },

@@ -34,7 +34,7 @@ pub(super) struct Shared {
     pub(super) world: Arc<dyn World>,
     pub(super) rejected_counts: CleanupCounters,
     connected: OnceCell<Connected>,
-    /// The reason why the current operation is slow. It is set only while the watchdog runs.
+    /// The reason why the current operation is slow. It is set only while `Shared::watch` is monitoring that operation.
     slow_reason: Mutex<Weak<Reason>>,
 }
 

@@ -183,7 +183,7 @@ fn failure(not: SignalError, id: &str, verb: &str) -> Problem {
         }
         SignalError::Denied(Denial::Invalid(why)) => bad_message(why),
         SignalError::Refused(failure) => failure.into(),
-        // Respond now instead of keeping the control plane waiting, because it treats the transfer as terminated
+        // Respond now instead of waiting for the flow to stop. The control plane treats the transfer as terminated
         // regardless of the response.
         SignalError::StopPending if verb == "terminate" => conflict(
             "stop_pending",

@@ -1,5 +1,5 @@
-//! Reads facts from a SQLite file, opened read-only. A read transaction sees one snapshot. Reading does not block
-//! writers if the file is in WAL mode, as all files that the sink creates are.
+//! Reads what `tenure verify` needs from a SQLite file, opened read-only. A read transaction sees one snapshot. Reading
+//! does not block writers if the file is in WAL mode. The sink creates all its files in that mode.
 
 use std::{collections::BTreeMap, path::Path, sync::mpsc, thread, time::Duration};
 

@@ -32,9 +32,9 @@ impl<'a> CheckedRows<'a> {
             let means_this = self.about.get(&known.id).is_none_or(|about| *about == known.about);
             let has_rows =
                 !self.tallies.is_empty() && !self.rejected.get(&known.id).is_some_and(|it| it.may_be_all(fence.seq));
-            // A node writes an empty position if it stores rows without finding a position. Release 0.2.0 writes no
-            // position at all in that case. A flow that has only just started has no position either, so an absent
-            // position counts only after several batches.
+            // If a node stores rows without finding a position in the records, it writes an empty position. Release
+            // 0.2.0 writes no position at all in that case. But a flow that has just started has no position either, so
+            // report an absent position only after several batches.
             let is_missing = fence
                 .position
                 .as_deref()
@@ -94,8 +94,9 @@ impl<'a> CheckedRows<'a> {
             return None;
         }
         let mut tail = Tally::default();
-        // Count the records after the last row as missing. If the sequence may have gaps, count only the record at the
-        // fence's position, because the others may never have existed.
+        // If the sequence has no gaps and the flow resumes from its position, count every record after the last row as
+        // missing. Otherwise count only the record at the fence's position, because the flow may never have received
+        // the others.
         tail.hole(if sequence.gapless && known.resumes { last + 1 } else { end }..=end);
         let tail = tail.explained_by(&rejected.numbers);
         let what = format!("the rows end at {last}, but the fence's position is {end}");
@@ -133,9 +134,10 @@ impl<'a> CheckedRows<'a> {
             let what = format!("the flow has no rows, but the fence's position is {}", self.position(known)?);
             let fence = self.fences.get(&known.id)?;
             let excused = self.rejected.get(&known.id).is_some_and(|rejected| {
-                // A flow has no rows if all of its records were rejected. There must then be at least one rejected
-                // record per batch. Skip that check if the flow has been restarted from the start (`origin` is above
-                // 0), because some batches may have gone to another table.
+                // Having no rows is not data loss if all of the flow's records were rejected. In that case every batch
+                // has at least one rejected record, so compare the two counts. Skip the comparison if the flow has been
+                // restarted from the start of its feed (`origin` is above 0), because earlier batches may have gone to
+                // another table.
                 let ever_refused = fence.origin > 0 || rejected.may_be_all(fence.seq);
                 ever_refused && self.end(known).is_none_or(|end| end.map_or(true, |(_, end)| rejected.may_hold(end)))
             });
