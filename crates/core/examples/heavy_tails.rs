@@ -240,7 +240,8 @@ impl Feeds {
         let mut rng = Rng::from_seed(seed).fork("feeds");
         let base: Vec<f64> = (0..flows).map(|_| (1.5 * normal(&mut rng)).exp()).collect();
         let market = (0..flows).map(|_| rng.below(3) as usize).collect();
-        // Averaged over a day, a feed runs at 0.4 of its full rate.
+        // A feed runs at its full rate for 8 hours a day, and at a tenth of that rate otherwise. Its daily average is
+        // therefore 0.4 of the full rate.
         let scale = mean * nodes as f64 * PROCESSORS as f64 / (base.iter().sum::<f64>() * 0.4);
         Feeds { rng, base, market, drift: vec![0.0; flows], scale }
     }

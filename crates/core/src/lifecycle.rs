@@ -28,7 +28,7 @@ use crate::{
     record::{Assignment, FencedBefore, Flow, Outcome, Phase, Purpose, StopRecord, Why},
 };
 
-/// The records of one flow.
+/// The store entries of one flow.
 #[derive(Clone, Copy, Debug)]
 pub struct Records<'p> {
     /// The flow's ID.
@@ -56,7 +56,7 @@ pub enum Lifecycle {
     Running {
         /// The holder.
         node: NodeName,
-        /// Whether the flow record has changed since it was last sent to the holder.
+        /// Whether the flow's store entry has changed since it was last sent to the holder.
         stale: bool,
     },
     /// A live node has been ordered to hand the flow over.
@@ -79,12 +79,12 @@ pub enum Lifecycle {
     ToStop,
     /// A live node has been ordered to stop the flow and has not confirmed the stop yet.
     Halting {
-        /// Whether the flow record has changed since the stop was ordered.
+        /// Whether the flow's store entry has changed since the holder was ordered to stop the flow.
         stale: bool,
     },
     /// A live node is raising the flow's fence, without running the flow.
     Closing {
-        /// Whether the flow record has changed since the node was ordered to raise the fence.
+        /// Whether the flow's store entry has changed since the node was ordered to raise the fence.
         stale: bool,
     },
     /// No node holds the flow any more, but its fence must still be raised.
@@ -107,12 +107,12 @@ pub enum Lifecycle {
 }
 
 impl<'p> Records<'p> {
-    /// Returns the records of every flow in the cluster state.
+    /// Returns the store entries of every flow in the cluster state.
     pub fn all(cluster_state: &'p ClusterState) -> impl Iterator<Item = Records<'p>> {
         cluster_state.flows.iter().map(|(id, flow)| Records::of(cluster_state, id, flow))
     }
 
-    /// Returns the records of one flow, if it exists.
+    /// Returns the store entries of one flow, if the flow exists.
     pub fn find(cluster_state: &'p ClusterState, id: &FlowId) -> Option<Records<'p>> {
         cluster_state.flows.get_key_value(id).map(|(id, flow)| Records::of(cluster_state, id, flow))
     }
@@ -150,7 +150,8 @@ impl<'p> Records<'p> {
         self.documents().any(has_fence)
     }
 
-    /// Returns true if the holder's health checks show that the flow fails because of a problem on that node.
+    /// Returns true if the holder's health checks show that the flow is failing because of a problem on the holder's
+    /// own machine.
     pub fn is_given_back(&self, cluster_state: &ClusterState) -> bool {
         let holder = self.assignment.and_then(|holder| cluster_state.nodes.get(&holder.value.node));
         let self_check = holder.and_then(|node| node.value.self_check.as_ref());
@@ -162,10 +163,11 @@ impl<'p> Records<'p> {
         self.assignment.is_some_and(|holder| cluster_state.is_suspected(&holder.value.node, holder.value.session))
     }
 
-    /// Returns true if the holder is suspected to be dead and the flow can be reassigned immediately. That is only safe
-    /// if a wrong suspicion does no harm: the sink must reject the old holder once the next holder claims the fence. If
-    /// the flow has no fence, or must never be read by two nodes at once, it has to wait until the holder's session has
-    /// ended.
+    /// Returns true if the holder is suspected to be dead and the flow can be reassigned immediately.
+    ///
+    /// The suspicion may be wrong, so the sink must be able to reject the old holder's writes. A flow without a fence
+    /// must therefore wait until the holder's session has ended. So must a flow whose feed may never be read by two
+    /// nodes at once.
     fn can_fail_over_on_suspicion(&self, cluster_state: &ClusterState, holder: &Assignment) -> bool {
         let reads = holder.purpose == Purpose::Run;
         self.is_holder_suspected(cluster_state) && self.can_be_fenced() && !(reads && self.stops_on_lease_loss())
@@ -174,12 +176,12 @@ impl<'p> Records<'p> {
     /// Returns the documents, current and former, that some holder may still be using.
     fn documents(&self) -> impl Iterator<Item = &'p Document> + use<'p> {
         let flow: &'p Flow = &self.flow.value;
-        // If the flow was never assigned, no node can be using its former documents.
+        // If the flow was never assigned, no node can be using an earlier version of its document.
         let none = FencedBefore { before: self.flow.modified, alone: true };
         flow.active_documents(self.assignment.map_or(none, |a| a.value.fenced_before))
     }
 
-    /// Returns true if the flow record has changed since it was last sent to the holder.
+    /// Returns true if the flow's store entry has changed since it was last sent to the holder.
     fn is_stale(&self) -> bool {
         self.assignment.is_some_and(|assignment| self.flow.modified > assignment.value.generation)
     }
@@ -202,7 +204,7 @@ impl<'p> Records<'p> {
             let why = match (self.is_fenced_off(assignment), stale) {
                 (true, _) if is_of_deleted_flow => Why::New,
                 (true, _) => Why::Resumed,
-                // If the flow record has changed since the flow was released, treat the flow as new.
+                // If the flow's store entry has changed since the holder released the flow, treat the flow as new.
                 (false, true) => Why::New,
                 (false, false) => Why::Released,
             };
@@ -238,7 +240,8 @@ impl<'p> Records<'p> {
             return if forget { Lifecycle::ToForget } else { Lifecycle::Stopped };
         }
         let Some(assignment) = self.assignment.map(|a| a.value.as_ref()) else {
-            // This cluster never assigned the flow, but a worker from an earlier cluster may still be writing.
+            // This cluster never assigned the flow, but a worker from an earlier cluster may still be writing to the
+            // sink. So raise the fence, if the sink has one.
             return match self.has_a_fence() {
                 true => Lifecycle::ToClose { after: None },
                 false => Lifecycle::ToRecordStop { outcome, after: None },

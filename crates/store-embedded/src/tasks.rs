@@ -94,8 +94,8 @@ async fn propose_expiry(core: Arc<Core>, leadership: Leadership, lease: tenure_s
     match core.propose(proposal).await {
         Proposed::Applied(_) => tracing::info!("{lease} expired because it was not renewed in time"),
         Proposed::NotLeader(_) => core.lessor.cancel_expiry(leadership, lease),
-        // The lease's expiry may still be committed. Renewals of this lease are therefore rejected until the expiry is
-        // committed or the leader changes.
+        // The outcome is unknown, so the lease's expiry may still be committed. Keep rejecting renewals of this lease
+        // until the expiry is committed or the leader changes.
         Proposed::Unknown(why) => tracing::warn!(
             "cannot commit the expiry of {lease}: {why}; this leader will not renew the lease, whether or \
              not the commit took effect"

@@ -48,8 +48,8 @@ impl Database {
         self.health().needs_probe(Instant::now())
     }
 
-    /// Returns the time since which the database has been accepting lease renewals without interruption. Returns the
-    /// current time if this server has not seen a renewal succeed recently.
+    /// Returns the start of the current period in which the database has accepted lease renewals without interruption.
+    /// Returns the current time if this server has not seen a renewal succeed recently.
     pub(crate) fn renewable_since(&self) -> Instant {
         self.health().renewable_since(Instant::now())
     }
@@ -76,8 +76,8 @@ impl Database {
         self.send_once((space, ReadOrWrite::Write), deadline, || self.driver.put(space, row, condition)).await
     }
 
-    /// Inserts a row unless its position is already taken, retrying until the deadline. Returns true if the position
-    /// now holds this row. If a response was lost, reads the stored row to find out.
+    /// Inserts a row unless its row number is already in use, retrying until the deadline. Returns true if the row was
+    /// inserted. If a response was lost, reads the row back to determine the outcome.
     pub(crate) async fn add(&self, space: Space, row: JournalRow, deadline: Instant) -> Result<bool, DriverError> {
         let mut maybe_written = false;
         loop {

@@ -43,11 +43,11 @@ pub struct Page {
 /// The condition under which a row is written.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum If {
-    /// No row has the new row's number yet.
+    /// The row number is not in use yet.
     Absent,
-    /// No row has the new row's number yet, and the preceding row has the given tag.
+    /// The row number is not in use yet, and the preceding row has the given tag.
     After(u64),
-    /// A row with the new row's number exists and has the given tag. The write replaces that row.
+    /// A row with the same number already exists and has the given tag. The write replaces that row.
     Tagged(u64),
 }
 

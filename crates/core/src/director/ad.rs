@@ -85,8 +85,8 @@ impl Ad {
                  {MAX_TEXT_BYTES} bytes long"
             ));
         }
-        // A restarted service restarts `generation` at 1, so its new advertisements would look older than its previous
-        // ones. The director needs `instance` to detect the restart.
+        // A restarted service counts `generation` from 1 again, so its new advertisements would look older than its
+        // previous ones. The `instance` field is required so that the director can detect the restart.
         if self.generation > 0 && self.instance.is_empty() {
             return Err(
                 "`generation` requires `instance`, because generations are counted separately for each process; \

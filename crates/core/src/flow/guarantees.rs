@@ -32,7 +32,7 @@ pub enum Replay {
 pub enum Fencing {
     /// The sink checks the fencing token in the same transaction that writes the data.
     Enforced,
-    /// Only the lease protects the sink. The holder stops the flow before the holder's session could expire.
+    /// Only the lease protects the sink. The holder stops the flow before its session can expire.
     LeaseOnly,
 }
 

@@ -53,8 +53,8 @@ impl StartLimit {
         Some(flow)
     }
 
-    /// Returns true if the rate limit allows an updated flow to start its new pipeline now. An updated flow has already
-    /// left the queue, but had to wait for its old pipeline to stop.
+    /// Returns true if the rate limit allows an updated flow to start its new pipeline now. Such a flow has already
+    /// waited in the start queue, and then waited for its old pipeline to stop.
     pub fn allows_start(&mut self, now: Moment) -> bool {
         self.fill(now);
         self.milli_starts >= START_COST

@@ -148,8 +148,8 @@ async fn the_silence_counts_only_while_the_journal_is_seen() {
     while two.read(vec![]).await.is_ok() {
         sleep(Duration::from_millis(10)).await;
     }
-    // Cut server two off from the database. During that time it cannot see whether another server has resumed serving
-    // clients, so it must still pause after it reconnects.
+    // Disconnect the second server from the database. While disconnected, it cannot see whether another server has
+    // resumed serving clients. So after reconnecting, it must still wait before it serves clients.
     drop(one);
     driver.cut(Duration::from_secs(5));
     sleep(Duration::from_secs(5)).await;
@@ -211,8 +211,8 @@ impl Driver for Lagging {
 
 #[tokio::test(start_paused = true)]
 async fn what_a_replica_lacks_and_a_newer_snapshot_has_is_not_lost() {
-    // After 10 further commits, the entry that the lagging replica lacks is still in the log. After 100, the entry
-    // survives only as part of a snapshot.
+    // Test two cases. After 10 more commits, the entry that the lagging replica is missing is still in the log. After
+    // 100, that entry exists only as part of a snapshot.
     for others in [10, 100] {
         check_lagging_read(others).await;
     }

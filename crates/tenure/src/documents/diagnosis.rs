@@ -36,12 +36,12 @@ pub(super) struct ReadFailure {
     pub(super) cause: ErrorCause,
 }
 
-/// What is wrong with the node that an error points to.
+/// What is wrong with the part of the document that an error points to.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum ErrorCause {
-    /// The node's key is unknown. Holds the most similar valid key, if there is one.
+    /// The key is unknown. Holds the most similar valid key, if there is one.
     UnknownKey(Option<&'static str>),
-    /// The node is a mapping that lacks this key.
+    /// The value is a mapping that lacks this key.
     MissingKey(&'static str),
     InvalidValue,
 }
@@ -162,8 +162,8 @@ impl<'t> Reader<'t> {
         }
     }
 
-    /// Improves the error for `Position` and `Column`, which are either a pointer or a mapping. Serde's error for an
-    /// untagged enum does not say which variant failed or why.
+    /// Improves the error for a `Position` or `Column`, each of which can be written as a JSON pointer or as a mapping.
+    /// Serde's error for an untagged enum does not say which variant failed or why.
     fn explain_untagged(&self, error: ReadError) -> ReadError {
         let known: &'static [&'static str] = if error.message.ends_with("untagged enum Position") {
             &["at", "order", "session"]

@@ -45,8 +45,8 @@ impl Secrets {
         self.0.iter().map(String::as_bytes)
     }
 
-    /// Returns one key for each cluster secret. These keys encrypt the keyring. The keyring in turn holds the keys that
-    /// encrypt sealed secrets.
+    /// Returns one key for each cluster secret. These keys encrypt the keyring. The keyring holds a second set of keys,
+    /// which encrypt the secrets in stored documents.
     pub fn sealing_keys(&self) -> Vec<[u8; 32]> {
         self.iter().filter_map(|secret| super::authority::derive(secret, "sealing").ok()).collect()
     }

@@ -73,8 +73,8 @@ impl CheckpointWriter {
         }
     }
 
-    /// Returns the checkpoints to write now. Drops checkpoints that were taken under a node session that has since been
-    /// lost. The flow may have been deleted from the store in the meantime.
+    /// Returns the checkpoints to write now. Discards checkpoints that were taken during a node session that has since
+    /// been lost, because their flows may have been deleted in the meantime.
     fn due(&self, now: Moment, all: bool) -> Vec<(FlowId, Checkpoint)> {
         self.unwritten.send_modify(|pending| pending.retain(|_, it| it.session.get() > Moment(0)));
         let pending = self.unwritten.borrow();
@@ -120,7 +120,7 @@ impl Checkpoints for CheckpointWriter {
     }
 
     fn committed(&self, grant: &Grant, checkpoint: Checkpoint) {
-        // No task waits for new checkpoints, so there is no need to notify the receivers.
+        // Do not notify the watch channel's receivers, because none of them waits for new checkpoints.
         self.unwritten.send_if_modified(|pending| {
             pending.insert(
                 grant.flow.clone(),

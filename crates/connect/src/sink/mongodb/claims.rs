@@ -51,9 +51,10 @@ pub(super) struct Claim {
 pub(super) struct Progress {
     /// The outcome of the claim's last write, or `None` before the first.
     last_write: Option<Outcome>,
-    /// The fence's sequence number when this claim aborted the holder's transaction. If the fence is still locked and
-    /// the number is unchanged, an external client must hold the lock. The claim then does not abort the holder's
-    /// transactions again, because that would only disturb the holder's other flows.
+    /// The fence's sequence number at the time when this claim aborted the holder's transaction.
+    ///
+    /// If the fence is still locked and the number is unchanged, the lock must belong to an external client. Aborting
+    /// the holder's transactions again would only disturb the holder's other flows, so the claim does not do that.
     aborted_at_seq: Option<u64>,
     /// The time at which the claim first failed to make progress.
     failing_since: Option<Moment>,

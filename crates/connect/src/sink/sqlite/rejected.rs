@@ -56,8 +56,8 @@ impl RejectedCounts {
             let raw = Raw(&rejected.raw);
             insert.execute(params![flow, lineage as i64, epoch as i64, attempt, seq, rejected.error, raw, length])?;
         }
-        // For a flow's first batch, the number of rejected records already stored is unknown. Start the counter at
-        // `MAX_EXCESS` to force a cleanup.
+        // On a flow's first batch, it is not known how many rejected records the flow has already stored. Start the
+        // counter at `MAX_EXCESS` to force a cleanup.
         let since = self.0.entry(member.submission.flow.clone()).or_insert(MAX_EXCESS);
         *since += all.len();
         if *since >= MAX_EXCESS {

@@ -223,7 +223,7 @@ impl World {
         );
     }
 
-    /// Invariant: a flow's epoch never decreases, and it increases whenever the flow gets a new owner.
+    /// Invariant: a flow's epoch never decreases, and it increases whenever the flow gets a new holder.
     fn check_epochs(&self, fact: &Fact) {
         let Fact::Assignment(id, now) = fact else { return };
         let now = &now.as_ref().expect("assignments outlive their flows").value;
@@ -630,7 +630,7 @@ impl World {
     }
 }
 
-/// A record that has not been given a revision yet.
+/// A change to the store that has not been given a revision yet.
 enum Unstamped {
     Flow(FlowId, Arc<Flow>),
     FlowGone(FlowId),
@@ -701,8 +701,8 @@ fn each(names: &str) -> Vec<FlowId> {
     names.iter().map(|name| FlowId::new(name).unwrap()).collect()
 }
 
-/// Builds a flow whose sink has a fence by default. The option `strict` selects a sink without a fence. The option
-/// `one-reader` keeps the fence but makes the flow strict.
+/// Builds a flow. By default, its sink has a fence. The option `strict` selects a sink without a fence. The option
+/// `one-reader` keeps the fence, but declares that the upstream allows only one connection.
 fn document(id: &FlowId, options: &[&str]) -> Flow {
     let mut json = serde_json::json!({
         "id": id.as_str(),

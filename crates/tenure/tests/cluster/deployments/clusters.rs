@@ -1,5 +1,5 @@
-//! Tests that a deployment never splits into two clusters. They cover fresh servers that cannot reach the old ones,
-//! nodes that meet another cluster, and servers that come back at new addresses.
+//! Tests that a deployment never splits into two clusters. The cases are: new servers that cannot reach the old ones,
+//! nodes that connect to another cluster, and servers that return at new addresses.
 
 use std::{
     net::SocketAddr,
