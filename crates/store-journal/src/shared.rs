@@ -17,7 +17,8 @@ use crate::{
 pub(crate) struct Shared {
     pub(crate) database: Database,
     pub(crate) settings: Settings,
-    /// Wakes the appender when another server has appended an entry.
+    /// Wakes this server's appender task when another server has appended a journal entry, so that the task applies the
+    /// entry.
     pub(crate) wake_appender: Notify,
     pub(crate) lease_cache: LeaseCache,
     applied: Mutex<AppliedState>,
@@ -46,9 +47,9 @@ pub(crate) struct AppliedState {
 pub(crate) struct Missing {
     /// The last of the journal entries that are missing from the database.
     pub(crate) last: Mark,
-    /// The earliest timestamp, in Unix seconds, that a restore may use. A restore derives its new revisions and IDs
-    /// from the timestamp. With an earlier timestamp, it could reuse revisions and IDs from the missing journal
-    /// entries.
+    /// The earliest timestamp, in Unix seconds, that may be used when the store is restored. New revisions and IDs are
+    /// derived from that timestamp. An earlier timestamp could produce revisions and IDs that the missing journal
+    /// entries already used.
     pub(crate) clock: u64,
     pub(crate) cluster: u128,
 }
@@ -87,8 +88,8 @@ impl AppliedState {
         }
     }
 
-    /// Returns the journal entries that are missing from the database, while the loss is unresolved. The loss is
-    /// resolved once the store's counters have advanced past all revisions and IDs that those entries used.
+    /// Returns the journal entries that are missing from the database. Returns `None` once the store's counters have
+    /// advanced past all revisions and IDs that those entries used.
     pub(crate) fn unresolved_missing(&self) -> Option<Missing> {
         self.missing.filter(|missing| !self.replica.is_beyond(missing.clock))
     }
@@ -116,12 +117,13 @@ impl AppliedState {
     }
 
     /// Checks whether the missing journal entries are permanently lost. They are lost if they have not reappeared and
-    /// the store's counters have advanced past them. In that case, moves the state from before the loss to `lost`.
+    /// the store's counters have advanced past the revisions and IDs that they used. If so, the store's state from
+    /// before the loss is moved to the `lost` field.
     fn confirm_loss(&mut self) {
         if self.unresolved_missing().is_none() {
             let confirmed = self.before_missing.take().filter(|_| self.missing.is_some());
-            // If the application has not yet retrieved the state that was saved at an earlier loss, keep that state. It
-            // is more complete than the state saved at this loss.
+            // `lost` may still hold the state from an earlier data loss, which the application has not retrieved yet.
+            // If so, keep that earlier state, because it is more complete.
             self.lost = self.lost.take().or(confirmed);
         }
     }

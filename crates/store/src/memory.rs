@@ -76,7 +76,8 @@ impl Memory {
         self.inner().outage(down);
     }
 
-    /// Replaces the state with `backup` and closes all watches. [`StoreState::restore`] is called on the backup first.
+    /// Replaces the state with `backup` and closes all watches. The backup is first prepared with
+    /// [`StoreState::restore`], which ends its leases and advances its counters.
     pub fn restore(&self, mut backup: StoreState, clock: u64) {
         backup.restore(clock);
         self.inner().restore(backup);

@@ -41,8 +41,8 @@ use crate::{
     world::World,
 };
 
-/// Timeout for reading the files that hold a sink's address, when a flow queries its fence. It is short because the
-/// query is repeated every second while the node cannot confirm that its session is still live.
+/// Timeout for reading a sink's address from its files before a fence query. The timeout is short because fence queries
+/// can be frequent: a node that cannot confirm its session repeats them every second.
 const RESOLVE_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// The sinks of one node.
@@ -58,8 +58,8 @@ struct Registry {
     checkpoints: OnceLock<Arc<dyn Checkpoints>>,
     rejected_dir: OnceLock<PathBuf>,
     access: OnceLock<FlowAccess>,
-    /// Held while the shared connections for a sink are set up, so that this never happens twice for one address. The
-    /// setup may read files.
+    /// A lock that is held while a sink's shared connections are set up, so that they are never set up twice for one
+    /// address. The setup may read files.
     starting: Mutex<()>,
     /// The open sink connections that flows share. Hold this lock only briefly, because async tasks take it too.
     open: Mutex<Open>,
@@ -164,8 +164,8 @@ impl Registry {
         Ok(hub)
     }
 
-    /// Returns the hub (the shared sink connections) for `address`, and starts one if none is open. When it starts a
-    /// hub, it also removes the map entries of hubs that have been dropped.
+    /// Returns the shared sink connections (the hub) for `address`. If no hub is open for that address, starts one and
+    /// removes any dropped hubs from the map.
     fn shared<A: Clone + Eq + Hash, H>(
         &self,
         of: impl Fn(&mut Open) -> &mut HashMap<A, Weak<H>>,
@@ -261,15 +261,15 @@ impl Registry {
             Sink::MongoDb(it) => self.mongodb(&it.url).map_err(|reason| SinkLabel(sink).annotate(&reason))?,
             #[cfg(not(feature = "mongodb"))]
             Sink::MongoDb(_) => return Err(super::without_mongodb()),
-            // Neither stdout nor HTTP sinks have fences. The stdout implementation responds to a fence query with "no
-            // fences", so it can be used for HTTP sinks too.
+            // An HTTP sink has no fences, and neither has a stdout sink. The stdout implementation answers every fence
+            // query with "no fences", so HTTP sinks reuse it for fence queries.
             Sink::Stdout(_) | Sink::Http(_) => self.stdout(),
             Sink::Postgres(postgres) => self.postgres(postgres).map_err(|reason| SinkLabel(sink).annotate(&reason))?,
         })
     }
 
-    /// Finds the shared sink connections that these flows use. Connections that are already open are looked up by the
-    /// address in the flow document, so no file has to be read.
+    /// Finds the shared sink connections that these flows use. Open connections are looked up by the address as written
+    /// in the flow document, so that no secret file has to be read.
     async fn find(
         self: &Arc<Self>,
         database: Option<Database>,
@@ -362,7 +362,8 @@ mod tests {
         assert!(std::process::Command::new("mkfifo").arg(&disk).status().unwrap().success());
         let sinks = Sinks::new("tenure/test/1", Arc::new(NoTimeouts));
         let opening = tokio::spawn(sinks.open(spec_with_secret(&disk)));
-        // The runtime's only thread keeps running while the read of the secret is blocked.
+        // Opening the sink blocks on reading the secret. That must not block the runtime's only thread, so this yield
+        // must return.
         tokio::task::yield_now().await;
         assert!(!opening.is_finished());
         std::fs::write(&disk, "postgres://nobody@127.0.0.1:1/none").unwrap();
@@ -381,7 +382,7 @@ mod tests {
     #[tokio::test]
     async fn a_look_at_an_open_hub_reads_no_secret_again() {
         let secret = tempfile::NamedTempFile::new().unwrap();
-        // Nothing listens on port 1.
+        // Nothing listens on port 1, so every connection attempt fails.
         std::fs::write(secret.path(), "postgres://nobody@127.0.0.1:1/none").unwrap();
         let spec = spec_with_secret(secret.path());
         let sinks = Sinks::new("tenure/test/1", Arc::new(NoTimeouts));

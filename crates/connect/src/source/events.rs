@@ -100,8 +100,8 @@ impl Events {
             record.extend(b"}\n");
             take(Chunk { bytes: &record, end: End::Open });
         }
-        // Report the event's ID as a position, without a record, in two cases. Either the event has no data, or its ID
-        // is empty. An empty ID clears the position, except with `order: increasing`, where it is ignored.
+        // Report the event's ID as a position, without a record, if the event has no data or its ID is empty. An empty
+        // ID clears the flow's position. With `order: increasing`, an empty ID is ignored instead.
         let is_position = if self.id.is_empty() { self.inherits_id } else { !has_data };
         if std::mem::take(&mut self.has_id) && self.resumes_by_id && is_position {
             take(Chunk { bytes: &self.id, end: End::Position });

@@ -59,8 +59,8 @@ impl Trust {
         let config = self.config(files.clone()).await?;
         let shaken = TlsConnector::from(config).connect(name, stream).await;
         shaken.map(Box::new).map_err(|error| {
-            // Evict the cached configuration, because the system's root certificates may have changed since they were
-            // loaded.
+            // The handshake failed, so evict the cached configuration. The system's root certificates may have changed
+            // since they were loaded.
             self.known().remove(&files);
             if matches!(error.kind(), ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset) {
                 when_closed();

@@ -16,8 +16,8 @@ pub struct AdRecord {
     digest: u64,
     /// The value of the advertisement table's update counter when this advertisement was last replaced.
     changed: u64,
-    /// The values of the table's update counter and of `last_seen` when this advertisement was last marked for sending
-    /// to other directors.
+    /// A copy of the table's update counter and of `last_seen`. It was taken when this advertisement was last marked
+    /// for sending to other directors.
     published: (u64, Moment),
 }
 
@@ -59,8 +59,9 @@ impl Ads {
                     ad.generation = ad.generation.saturating_add(u64::from(ad != held.ad));
                 }
             } else if ad.started <= held.ad.started {
-                // Also reject the new advertisement if both it and the stored one are withdrawals. Otherwise the two
-                // processes would keep replacing each other's advertisement.
+                // While the stored advertisement is live, its process keeps the service name. A withdrawn advertisement
+                // may be replaced, but not by another withdrawal. Otherwise two processes would keep replacing each
+                // other's withdrawals.
                 if held.is_live(now) && (held.ad.offers() || !ad.offers()) {
                     return Err(AdRejection::NameTaken(held.ad.url.clone()));
                 }
@@ -78,8 +79,10 @@ impl Ads {
     }
 
     /// Merges an advertisement into the table. A newer one replaces the stored one, an identical one refreshes it, and
-    /// an older one is ignored. Returns false if `ad` is `None` and the table has no advertisement for the service, so
-    /// that there is nothing to refresh.
+    /// an older one is ignored.
+    ///
+    /// If `ad` is `None`, the call only refreshes the stored advertisement, provided that `digest` matches. It returns
+    /// false if the service has no stored advertisement to refresh.
     pub(super) fn merge(&mut self, name: ServiceName, digest: u64, last_seen: Moment, ad: Option<Ad>) -> bool {
         let held = self.records.get_mut(&name);
         match (ad.filter(|ad| held.as_ref().is_none_or(|held| *ad > held.ad)), held) {

@@ -19,7 +19,8 @@ struct Scenario {
     firewalls: BTreeSet<(NodeName, NodeName)>,
     /// The servers that receive no reports from other servers.
     deaf: BTreeSet<NodeName>,
-    /// The `Suspect` effects returned so far, as (suspected node, server that returned it, delay in milliseconds).
+    /// The `Suspect` effects returned so far. Each tuple holds the suspected node, the server that returned the effect,
+    /// and the delay in milliseconds.
     suspicions: Vec<(String, String, u64)>,
 }
 

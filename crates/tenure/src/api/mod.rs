@@ -79,8 +79,8 @@ struct App {
     settings: ApiSettings,
     request_counters: RequestCounters,
     response_cache: ResponseCache,
-    /// A prefix that identifies this process in the `mark` of a flow listing. A client sends the mark back to get only
-    /// later changes. Marks from other processes are ignored.
+    /// Identifies this process in the `mark` field of a flow listing. The mark is a cursor: a client sends it back to
+    /// get only later changes. Marks with another process's prefix are ignored.
     mark_prefix: String,
 }
 

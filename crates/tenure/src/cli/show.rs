@@ -85,12 +85,14 @@ pub(super) fn state(state: StateView) -> Cell {
     Cell::new(state).fg(colour)
 }
 
-/// Returns the flag for a condition from the API: `needs attention`, `warning`, or none.
+/// Returns the flag to display for a flow's `condition`, as reported by the API: `needs attention`, `warning`, or
+/// `None`.
 pub(super) fn flag(condition: &str) -> Option<&'static str> {
     FlowCondition::named(condition)?.flag()
 }
 
-/// Appends the condition's flag to `text`, if there is one: `waiting [needs attention]`.
+/// Appends a flag such as `warning` to `text`, if the flow's `condition` calls for one. For example, `waiting` becomes
+/// `waiting [needs attention]`.
 pub(super) fn with_flag(text: impl Display, condition: &str) -> String {
     flag(condition).map_or_else(|| text.to_string(), |flag| format!("{text} [{flag}]"))
 }

@@ -23,8 +23,8 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 pub(super) struct DirectorClient {
     clients: NeighbourClients,
     access: Access,
-    /// True if this client may use only HTTPS. This applies to a director that requires API tokens, because it trusts
-    /// another director only if that director presents the cluster's certificate.
+    /// True if this client may use only HTTPS. This is the case when the client belongs to a director that requires API
+    /// tokens. Such a director trusts only peers that present the cluster's certificate.
     needs_tls: bool,
 }
 

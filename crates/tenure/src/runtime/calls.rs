@@ -13,7 +13,7 @@ use crate::{
     records::{core_revision, decode_watch},
 };
 
-/// Base timeout for one store request. It is scaled to match the configured RPC timeout.
+/// Base timeout for one store request. The actual timeout is scaled in proportion to the configured RPC timeout.
 pub(super) const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of attempts for a change that conflicts with concurrent writes.
 pub(super) const MAX_ATTEMPTS: usize = 5;

@@ -60,7 +60,7 @@ async fn apply_catalog(api: &Api, dir: &Path, feeds: &FeedServer) {
     api.call(Method::PUT, "/v1/catalogs/feeds", Some(("application/json", catalog.to_string()))).await.unwrap();
 }
 
-/// Waits until all flows are running, and `nodes` is exactly the set of their holders. Returns the node that holds the
+/// Waits until all flows are running and the nodes that hold them are exactly `nodes`. Returns the node that holds the
 /// transfer's flow, and the IDs of all flows on that node.
 async fn running_on(fleet: &Fleet, nodes: &[usize]) -> (usize, Vec<String>) {
     let names = BTreeSet::from_iter(nodes.iter().map(|node| fleet.name(*node).to_owned()));

@@ -230,8 +230,8 @@ fn a_clone_with_the_same_token_and_a_stale_sequence_is_fenced() {
 fn a_commit_without_an_answer_is_looked_for_and_found() {
     let mut s = Scenario::gathered(&[("t", "a", 2), ("t", "b", 1)]);
     assert_eq!(s.result(2, WorkResult::Ambiguous(lost())), ["writer 0: 3 reads fences of a b"]);
-    // The fence row of `a` has this attempt's nonce, which proves that the shared transaction committed. The fence row
-    // of `b` has since been overwritten.
+    // The fence row of flow `a` holds this commit attempt's nonce. That proves that the transaction committed, for both
+    // flows. Another holder has since overwritten the fence row of flow `b`.
     let seen = fences_read(&[("a", stored(token(), 5, s.nonce(2))), ("b", stored(Token::first(1, 4), 9, Nonce(3)))]);
     assert_eq!(s.result(3, seen), ["a: 2 committed", "b: 1 committed"]);
 }
@@ -254,7 +254,7 @@ fn a_refusal_after_an_unanswered_commit_means_nothing_before_somebody_looked() {
     s.submit("a", 2);
     s.result(1, WorkResult::Ambiguous(lost()));
     s.result(2, fences_read(&[("a", stored(token(), 4, Nonce(3)))]));
-    // The "duplicate key" error is caused by our own rows, which the first attempt has committed in the meantime.
+    // The retry gets a "duplicate key" error, because the first attempt has committed the same rows in the meantime.
     assert_eq!(s.refused(3), ["writer 0: 4 reads fences of a"]);
     assert_eq!(s.result(4, fences_read(&[("a", stored(token(), 5, s.nonce(1)))])), ["a: 2 committed"]);
 }

@@ -21,8 +21,8 @@ const OBSTACLE: &str = "SELECT CASE
     WHEN NOT has_any_column_privilege(target, 'INSERT') THEN format('the role %s lacks INSERT on %s', current_user, target)
     END FROM (SELECT to_regclass('tenure_flow_fence') AS fence, to_regclass($1) AS target) AS tables";
 
-/// A request to check that a table can be written, using the existing database connection that handles claims. The
-/// request is dropped if that connection is not open.
+/// A request to check that a table can be written. The check runs on the database connection that flows use to claim
+/// their fences. The request is dropped if that connection is not open.
 pub(super) struct CheckRequest {
     /// The table's quoted name.
     pub(super) table: String,
@@ -30,8 +30,8 @@ pub(super) struct CheckRequest {
 }
 
 impl PostgresHub {
-    /// Checks that this node could write `table`. Tries a new login first. If that fails, the check uses the existing
-    /// connection that handles claims.
+    /// Checks that this node could write `table`. The check first tries to open a new connection. If that fails, it
+    /// falls back to the open connection that flows use to claim their fences.
     ///
     /// The fallback is valid because a node that is already logged in can still run flows when new logins fail, for
     /// example after a password rotation.

@@ -41,7 +41,8 @@ pub struct ExportView {
     pub catalogs: Vec<ExportedRecord>,
     /// The flow records, including their desired states and dataspace transfers.
     pub flows: Vec<ExportedRecord>,
-    /// The sync progress of each catalog. A catalog is not read until this record is imported, so import these last.
+    /// The sync progress of each catalog. Import these records last, because Tenure starts reading a catalog's source
+    /// once its sync record is imported.
     pub syncs: Vec<ExportedRecord>,
 }
 

@@ -7,8 +7,9 @@ use tenure_connect::sink::MAX_REJECTED_PER_FLOW;
 /// Maximum number of holes (gaps in the sequence numbers) that are tracked individually. Further holes are only
 /// counted.
 ///
-/// A hole is acceptable if its records were rejected. A sink keeps at most `MAX_REJECTED_PER_FLOW` rejected records per
-/// flow, so with more holes than that, at least one cannot be accounted for.
+/// Tracking more would not change the result. A hole is acceptable only if its records were rejected, and a sink keeps
+/// at most `MAX_REJECTED_PER_FLOW` rejected records per flow. With more holes than that, at least one hole is
+/// unexplained.
 const MAX_TRACKED_HOLES: usize = MAX_REJECTED_PER_FLOW + 1;
 
 /// A run of consecutive sequence numbers in one flow's rows, or that flow's rows without a number.
