@@ -260,7 +260,8 @@ impl Run<'_> {
         fs::create_dir_all(&fewest).map_err(|error| path_error(&fewest, &error))?;
         let mut command = self.command();
         command.arg("-set_cover_merge=1").arg(format!("-merge_control_file={}", control.display()));
-        // Ignore inputs that are too slow during the merge, since they were already checked in the fuzzing run.
+        // libFuzzer saves any input that is too slow during the merge. Save those outside the findings directory,
+        // because the fuzzing run has already checked them.
         command.arg(format!("-artifact_prefix={}/passed-over-", self.work.display())).arg(&fewest).args(from);
         output(&mut command)?;
         let text = fs::read_to_string(&control).map_err(|error| path_error(&control, &error))?;

@@ -130,7 +130,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for FrameLimit<S> {
             ready!(Pin::new(&mut *stream).poll_read(cx, buf))?;
             let read = &buf.filled()[start..];
             if read.len() as u64 <= filter.passing {
-                // Fast path: the bytes are all payload, or the stream has ended.
+                // Fast path: no filtering is needed, because all the bytes are payload that is passed on, or the stream
+                // has ended.
                 filter.passing -= read.len() as u64;
                 return Poll::Ready(Ok(()));
             }

@@ -6,15 +6,15 @@ use super::{BadRow, CatalogSync, HeldFlows, ListDigest, MIN_TOLERATED, RemovalPo
 use crate::{id::FlowId, moment::Moment};
 
 /// Number of consecutive complete reads in which a row must be missing before its flow is removed. One read is not
-/// enough, because a scan is not a snapshot, and a source may be empty just after it starts.
+/// enough. It can miss a row that changes during the scan, and a source may be empty just after it starts.
 const MIN_MISSING_READS: u32 = 3;
 /// Removals are counted in buckets of this duration. It is measured on the monotonic clock of the node that reads the
 /// catalog.
 pub(super) const BUCKET_PERIOD: Duration = Duration::from_secs(3600);
 /// The number of hourly removal counts that are kept: one for the current hour, and 24 for the previous day.
 const MAX_BUCKETS: usize = 25;
-/// Another catalog may take over a flow once the flow's row has been missing from its current catalog in this many
-/// consecutive reads.
+/// Another catalog may take over a flow once its row has been missing from this number of consecutive reads of its
+/// current catalog.
 const MIN_HANDOVER_READS: u32 = 2;
 
 /// Tracks the flows whose catalog rows are missing, and for how many reads. The counts restart from zero when another
@@ -48,13 +48,13 @@ enum RemovalDecision {
 
 impl Removals {
     /// Processes an accepted read of the catalog. A flow becomes due for removal only after a read, never just because
-    /// time has passed. An unreachable source is no evidence that the flow's row is gone.
+    /// time has passed. Otherwise an outage of the catalog's source could remove flows whose rows still exist.
     pub(super) fn read(&mut self, now: Moment, survey: &Survey, policy: RemovalPolicy) {
         let has_row_without_id = survey.bad.iter().any(BadRow::lacks_id);
         if std::mem::replace(&mut self.has_row_without_id, has_row_without_id) && !has_row_without_id {
-            // Reset the counts of reads in which each flow's row was missing. The earlier reads had a row without an
-            // ID, which could have belonged to any of those flows. Such reads must not lead to a removal without
-            // approval.
+            // Start counting the missing rows from zero. The earlier reads had a row without an ID, which could have
+            // belonged to any flow that seemed to have no row. Those reads must not count towards removing a flow
+            // without approval.
             self.missing.clear();
         }
         let absence = |id: &FlowId| {
@@ -72,7 +72,8 @@ impl Removals {
         self.missing.retain(|id, _| is_there(id));
     }
 
-    /// Notes which of the missing flows another catalog lists.
+    /// Marks the flows whose rows are missing from this catalog but present in another one. Those flows are not
+    /// removed.
     pub(super) fn mark_claimed(&mut self, is_claimed: impl Fn(&FlowId) -> bool) {
         self.missing.iter_mut().for_each(|(id, absence)| absence.is_claimed = is_claimed(id));
     }
@@ -90,8 +91,8 @@ impl Removals {
         self.missing.len()
     }
 
-    /// Returns the flows to remove now, and updates `sync`. The `fitting` callback receives the flows that are due for
-    /// removal, and returns how many fit into one commit.
+    /// Returns the flows to remove now, and updates the catalog's stored progress in `sync`. The `fitting` callback
+    /// receives the flows that are due for removal, and returns how many fit into one commit.
     pub(super) fn next(
         &self,
         sync: &mut CatalogSync,
@@ -150,7 +151,8 @@ impl Removals {
     }
 }
 
-/// Starts the removal count for a new hour. `removed` becomes empty after a day without removals.
+/// Adds a count of zero for the new hour to `removed`, which holds the number of flows removed in each recent hour,
+/// newest first. The list becomes empty after a day without removals.
 pub(super) fn shift(removed: &mut Vec<usize>) {
     removed.insert(0, 0);
     removed.truncate(MAX_BUCKETS);

@@ -12,13 +12,14 @@ use crate::{
 
 pub(super) const FIRST_WAVE_SIZE: usize = 4;
 const MAX_WAVE_SIZE: usize = 256;
-/// Maximum number of failed waves that can be parked. A parked wave blocks only changes to the fields that it changed.
-/// Once the limit is reached, the next wave that fails blocks all changes.
+/// Maximum number of earlier failed waves (batches of flow changes) that are remembered while new waves go ahead. Each
+/// blocks only changes to the fields that it changed. Once the limit is reached, the next wave that fails blocks all
+/// changes.
 pub(super) const MAX_PARKED: usize = 8;
-/// How long to wait after a wave's last change before checking whether its flows are running. An earlier check might
-/// use a status report from before the change.
+/// How long to wait after a wave (batch of flow changes) has been written before checking whether its flows are
+/// running. An earlier check might use a status report from before the change.
 pub(super) const EVALUATION_DELAY: Duration = Duration::from_secs(10);
-/// A wave that is still failing after this long is reported to the user.
+/// A wave (batch of flow changes) that is still failing after this long is reported to the user.
 pub(super) const FAILURE_REPORT_DELAY: Duration = Duration::from_secs(60);
 
 /// How active a flow is, which determines whether changing it would interrupt anything.
@@ -49,8 +50,8 @@ impl Activity {
             // flows at once.
             (_, Some(Code::NoNews | Code::LeaseDoubtful)) => Activity::Unsettled,
             (FlowCondition::NeedsYou | FlowCondition::Retrying, _) => Activity::Idle,
-            // The upstream may have asked the flow to back off for hours. Treat the flow as idle, so that the wave does
-            // not wait for it.
+            // The upstream may have asked the flow to back off for hours. Treat the flow as idle, so that it does not
+            // delay the rollout of the catalog's changes.
             (_, Some(Code::Paced)) if lasted >= FAILURE_REPORT_DELAY => Activity::Idle,
             _ if lasted < RECOVERY_PERIOD => Activity::Unsettled,
             // A flow with a misconfigured codec still connects. Treat it as idle if it stores no records.
@@ -85,10 +86,10 @@ impl Wave {
         ListDigest::of(&self.flows)
     }
 
-    /// Decides whether the wave has succeeded.
+    /// Decides whether the wave (batch of flow changes) has succeeded, based on how many of its flows are running.
     ///
-    /// A flow that was stopped or removed counts as not running. This prevents the next wave from starting just because
-    /// a broken flow was stopped. A failed wave ends once all of its failing flows have been removed.
+    /// A flow that was stopped or removed counts as not running. Otherwise, stopping a broken flow would let the next
+    /// wave start. A failed wave stops blocking changes once all of its failing flows have been removed.
     pub(super) fn outcome(
         &self,
         activity: &dyn Fn(&FlowId) -> Activity,
@@ -108,8 +109,8 @@ impl Wave {
     }
 }
 
-/// Returns the number of flows in the wave after `last`. It goes back to `FIRST_WAVE_SIZE` if the catalog has changed
-/// since `last` was planned.
+/// Returns the size of the next wave (batch of flow changes). It is twice the size of `last`, within the limits. It
+/// goes back to `FIRST_WAVE_SIZE` if the catalog has changed since `last` was planned.
 pub(super) fn size_after(last: &Wave, catalog: Revision) -> usize {
     if last.since >= catalog { (last.flows.len() * 2).clamp(FIRST_WAVE_SIZE, MAX_WAVE_SIZE) } else { FIRST_WAVE_SIZE }
 }

@@ -47,8 +47,8 @@ pub enum Exit {
         /// The token that the sink holds.
         stored: Token,
     },
-    /// The flow was stopped because a poll of its fence found a higher token or timed out. A node polls the fences of
-    /// the flows that keep running while its session is unconfirmed.
+    /// The flow was stopped because this node may have lost it. While its session is unconfirmed, a node polls the
+    /// fences of the flows that it keeps running. A poll found a higher fencing token or timed out.
     OrphanEnded,
 }
 
@@ -97,7 +97,7 @@ pub enum Next {
     Complete,
     /// Restart the flow when the session is renewed.
     AwaitSession(Reason),
-    /// The flow has stopped as requested, possibly with an error.
+    /// Do nothing more, because the flow has stopped as requested. Contains the error, if the flow stopped with one.
     Over(Option<Reason>),
 }
 
@@ -109,8 +109,8 @@ pub fn after(exit: Exit, of: &Circumstances) -> Next {
         // sink has lost recent commits. The retry claims the fence again and resumes from the sink's current position.
         Exit::Fenced { by } if by <= ours => Next::Retry(went_back(by, ours)),
         Exit::Fenced { by } => Next::Park(fenced(by, ours)),
-        // The sink's token has a higher epoch than ours but the same lineage (its first component). It may therefore
-        // belong to a legitimate new holder.
+        // The sink's token has a higher epoch than ours, so it may belong to a legitimate new holder. That is possible
+        // only if both tokens have the same lineage, the part that changes when the store is restored.
         Exit::Regressed { stored }
             if of.may_have_successor && stored.lineage == ours.lineage && stored.epoch > ours.epoch =>
         {

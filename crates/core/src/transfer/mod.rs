@@ -76,7 +76,7 @@ impl<'r> FoundTransfer<'r> {
 }
 
 /// Returns the transfers that can be deleted. A transfer can be deleted once it has stopped and its control plane has
-/// been notified. The `kept` most recent of these transfers are not returned.
+/// been notified. `kept` is the number of the most recent such transfers to leave out, so that they are retained.
 pub fn retired(state: &ClusterState, kept: usize) -> Vec<Records<'_>> {
     let ended = FoundTransfer::all(state)
         .filter(|(records, it)| it.transfer.notified && records.lifecycle(state) == Lifecycle::Stopped);

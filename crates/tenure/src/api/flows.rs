@@ -151,8 +151,8 @@ pub(super) async fn read(State(app): State<Shared>, Path(id): Path<String>) -> R
     let now = app.backend.now();
     let snapshot = app.backend.read_model().snapshot();
     let flow = snapshot.flow(now, &id).ok_or_else(|| not_found(&id))?;
-    // The ETag covers only the stored record. The observed state changes independently, so the response must not be
-    // cached.
+    // The ETag reflects only the flow's store entry. The response also contains the observed state, which changes
+    // independently, so the response must not be cached.
     let headers = [(header::ETAG, entity_tag(flow.record.modified)), (header::CACHE_CONTROL, "no-store".to_owned())];
     Ok((headers, Json(FlowView::of(&flow, now, app.backend.read_model().events()))))
 }

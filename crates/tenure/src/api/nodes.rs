@@ -92,7 +92,8 @@ async fn page(app: &Shared) -> NodePage {
         }
     }
     let mut dead = DeadNodeView::all(&cluster, &snapshot, app.backend.me(), now);
-    // Without a quorum, the session of a dead voter cannot expire. List such a voter under `nodes` rather than `dead`.
+    // List a dead Raft voter under `nodes` rather than `dead` for as long as it has a session. This happens when the
+    // store has no quorum, because sessions cannot expire then.
     for node in nodes.values_mut().filter(|node| node.session.is_some()) {
         if let Some(at) = dead.iter().position(|dead| dead.name == node.name) {
             dead.remove(at);

@@ -32,8 +32,8 @@ impl WrappingKeys {
         self.added_to(&SealingRecord { wrapped: Vec::new(), clear: Some(keyring.wrapped(&NO_KEY)) }, keyring)
     }
 
-    /// Returns `record` with extra copies of the keyring, so that each of these keys can decrypt one. Copies encrypted
-    /// with other keys are kept, because some nodes may still have only those other keys.
+    /// Returns `record` with a copy of the keyring for each key in `self`, encrypted with that key. Existing copies for
+    /// other keys are kept, because some nodes may still have only those keys.
     pub fn added_to(&self, record: &SealingRecord, keyring: &Keyring) -> SealingRecord {
         let lacking = self.keys.iter().filter(|key| opened_by(record, key).is_none());
         SealingRecord {

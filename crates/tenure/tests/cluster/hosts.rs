@@ -142,7 +142,8 @@ async fn a_node_with_more_flows_than_files_runs_what_fits_and_says_why_the_other
         assert!(detail.contains("limit of 300 open files") && detail.contains("LimitNOFILE="), "{detail}");
     }
 
-    // Idle API connections must not use up the store's file descriptors, and must release theirs when they close.
+    // Many idle API connections must leave enough file descriptors for the store. Closing the connections must free the
+    // descriptors that they used.
     let api = hosts.fleet.api(node).address();
     let crowd: Vec<TcpStream> = (0..200).filter_map(|_| TcpStream::connect(api).ok()).collect();
     assert_eq!(crowd.len(), 200, "the kernel accepts the connections");
@@ -219,7 +220,8 @@ async fn a_node_whose_terminal_is_closed_ends_in_order_unless_it_was_to_outlive_
     let mut hosts = Hosts::new();
     let node = hosts.add("exec 0<>/dev/ptmx; trap '' HUP", &[]).await;
     hosts.fleet.signal(node, Signal::HUP).unwrap();
-    // No sleep is needed here, because the node receives the signal before it receives this request.
+    // The node must survive the SIGHUP. No sleep is needed before checking, because the node receives the signal before
+    // it receives this request.
     assert!(hosts.api(node).is_ready().await);
     hosts.shut_down(node, Signal::TERM).await;
     // The node has exited, so its log is complete.

@@ -22,8 +22,8 @@ pub(super) struct ResponseBody {
     pub(super) has_ended: bool,
     pub(super) is_unchanged: bool,
     pub(super) etag: Option<Box<str>>,
-    /// The encoding that the codec uses to decode each record. It is set only if the body's encoding is ASCII-
-    /// compatible.
+    /// The encoding that the codec uses to decode each record. `None` unless the body's encoding is compatible with
+    /// ASCII.
     pub(super) charset: Option<&'static Encoding>,
     /// A converter to UTF-8 for an encoding that is not ASCII-compatible, such as UTF-16.
     pub(super) transcoder: Option<Box<encoding_rs::Decoder>>,
@@ -33,8 +33,8 @@ pub(super) struct ResponseBody {
 pub(super) enum Framing {
     Lines,
     Events(Events),
-    /// The body is buffered, because it may be a single JSON value that spans several lines. If the body exceeds
-    /// `max_bytes`, it must have one JSON value per line.
+    /// The body is buffered, because it may be a single JSON value that spans several lines. A body larger than
+    /// `max_bytes` is split into lines instead, and each line must be a JSON value.
     Message {
         gathered: Vec<u8>,
         max_bytes: usize,

@@ -181,8 +181,8 @@ async fn a_strict_write_on_a_busy_file_is_cut_off_when_its_permit_ends() {
     let Written::Failed(reason) = write(&sink, &g, 1, rows(0..1)).await else { panic!() };
     assert_eq!(reason.code, Code::LeaseDoubtful);
     other.execute_batch("COMMIT").unwrap();
-    // The writer thread has dropped the failed batch permanently, so a later write with the same sequence number
-    // succeeds.
+    // The writer thread must have discarded the failed batch. A new batch with the same sequence number can therefore
+    // be written.
     g.on_lease_loss = OnLeaseLoss::RideThrough;
     assert_eq!(write(&sink, &g, 1, rows(5..6)).await, committed(1, 0));
     assert_eq!(file.one("SELECT group_concat(n) FROM t"), r#"Text("5")"#);

@@ -23,8 +23,8 @@ use crate::{
 const PARKING_SINCE: Release = Release(0, 3, 0);
 
 impl Reader {
-    /// Replaces the current wave of changes with the next one, once the current wave has been evaluated. Also removes
-    /// from `sync.parked` the earlier failed waves that are no longer failing.
+    /// Starts the next wave (batch of flow changes) once the outcome of the current wave is known. Also drops the waves
+    /// that have stopped failing from `sync.parked`, the list of earlier failed waves.
     pub(super) fn next_wave(&mut self, case: CatalogCase<'_>, sync: &mut CatalogSync) {
         let now = case.now;
         sync.parked.retain(|wave| matches!(self.outcome(case, wave), WaveOutcome::Failed(_)));
@@ -54,9 +54,9 @@ impl Reader {
         (sync.wave, self.wave_at) = (next, None);
     }
 
-    /// Plans the next wave, leaving out the changes that a wave in `failed` blocks. The new wave normally has at most
-    /// `FIRST_WAVE_SIZE` flows. It may be larger if it changes the same fields as `succeeded`, the wave that has just
-    /// succeeded.
+    /// Plans the next wave (batch of flow changes). Changes that are blocked by one of the `failed` waves are left out.
+    /// The new wave normally has at most `FIRST_WAVE_SIZE` flows. It may be larger if the previous wave, `succeeded`,
+    /// changed the same fields successfully.
     fn plan_wave(&self, case: CatalogCase<'_>, failed: &[Wave], succeeded: Option<&Wave>) -> Option<Wave> {
         let waiting = || {
             self.survey.interruptions().filter(|(id, fields)| {
@@ -78,8 +78,8 @@ impl Reader {
         })
     }
 
-    /// Returns the failed waves that are blocking changes, newest first, and the number of blocked changes. A wave is
-    /// included only once `FAILURE_REPORT_DELAY` has passed since it was written.
+    /// Returns the failed waves (batches of flow changes) that are blocking further changes, newest first, and the
+    /// number of blocked changes. A wave is included only once `FAILURE_REPORT_DELAY` has passed since it was written.
     pub(super) fn failed_waves(&self, case: CatalogCase<'_>) -> (Vec<HeldFlows>, usize) {
         let report = |wave: &Wave, written_at: Option<Moment>, fields: ChangedFields| {
             written_at.filter(|at| case.now.since(*at) >= FAILURE_REPORT_DELAY)?;
@@ -112,8 +112,8 @@ fn can_park(case: CatalogCase<'_>, sync: &CatalogSync) -> bool {
     sync.parked.len() < MAX_PARKED && case.known.state.versions().all(|(_, it)| Release::of(it) >= PARKING_SINCE)
 }
 
-/// Returns true if the flow is in the wave and its change has not been written yet. Always returns false if the catalog
-/// has changed since the wave was planned.
+/// Returns true if the flow is in `wave`, a batch of flow changes, and its change has not been written yet. Always
+/// returns false if the catalog has changed since the wave was planned.
 pub(super) fn has_turn(case: CatalogCase<'_>, wave: &Wave, id: &FlowId) -> bool {
     let is_unwritten = || case.known.state.flows.get(id).is_some_and(|flow| flow.modified <= wave.since);
     wave.since >= case.catalog.modified && wave.flows.binary_search(id).is_ok() && is_unwritten()

@@ -511,8 +511,8 @@ fn revert(order: &mut InboxOrder) {
     order.flow.document.source.tcp.as_mut().unwrap().address.pop();
 }
 
-/// Changes the flow's sink, as a user would. The previous flow document is added to `former_documents`, with the
-/// assignment's current generation as its last revision.
+/// Changes the flow's sink, as a user would. The previous flow document is added to `former_documents`, and marked as
+/// having applied until the assignment's current generation.
 fn re_sink(order: &mut InboxOrder) {
     let document = order.flow.document.clone();
     let until = order.assignment.generation;

@@ -68,8 +68,8 @@ async fn documentdb_is_a_sink_and_is_verified_while_it_is_written() {
     t.insert_one(doc! { "seq": 7 }).await.unwrap();
     prints(&node, "verify -f flow.json --watch 2s", 0, "no violations");
 
-    // If the flow is not writing, `verify` can detect that the last rows are missing, even though this database server
-    // has no snapshot reads.
+    // Suspend the flow. This database server has no snapshot reads, so `verify` can detect that the last rows are
+    // missing only while the flow is not writing.
     prints(&node, "flow suspend f", 0, "");
     prints(&node, verify, 0, "no fence changed during the check");
     t.delete_many(doc! { "seq": { "$gt": 20 } }).await.unwrap();

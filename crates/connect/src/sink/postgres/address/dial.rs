@@ -283,7 +283,8 @@ async fn check_server_kind((client, mut driver): LoggedIn, wanted: ServerKind) -
     };
     let messages = match response {
         Ok(messages) => messages,
-        // Accept a server that rejects this query. Such a server has no PostgreSQL-style standbys, so it cannot be one.
+        // If the server rejects this query, accept the server. It does not implement PostgreSQL's standby mode, so it
+        // cannot be a standby.
         Err(error) if error.as_db_error().is_some() => return Ok((client, driver)),
         Err(error) => return Err(HostError::new(error_text(&error))),
     };

@@ -175,8 +175,8 @@ impl Tls {
             _ if self.mode == Mode::Disable || self.check == Check::Nothing => return unverified(),
             None => Vec::new(),
             Some(file) => match pem::certificates(ROOT_CERT_PARAMETER, file) {
-                // If the mode also allows unencrypted connections, an unreadable file is not an error. Skip
-                // verification instead.
+                // If `sslmode` also allows unencrypted connections, an unreadable root certificate file is not an
+                // error. Skip certificate verification instead.
                 Err(_) if self.mode != Mode::Require => return unverified(),
                 known => known?,
             },
