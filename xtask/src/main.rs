@@ -130,8 +130,8 @@ fn test(tier: Tier, left_out: &mut Vec<String>) -> Result<(), Failed> {
     selection.run(|| Ok(()))
 }
 
-/// Runs everything that CI checks. Only the long run makes a release build. The short run checks the packages with the
-/// binary that was already built for the tests.
+/// Runs everything that CI checks. A release build is made only with `--long`. Without that option, the packages are
+/// checked with the binary that was already built for the tests.
 fn ci(tier: Tier, left_out: &mut Vec<String>) -> Result<(), Failed> {
     bank::check()?;
     let selection = Selection::prepare(tier)?;

@@ -222,7 +222,7 @@ impl FailureDetector {
             self.cases.keys().filter(|incarnation| self.is_agreed_dead(incarnation, cluster_state)).cloned().collect();
         let connected: BTreeSet<&Incarnation> = self.connections.values().collect();
         for (incarnation, case) in &mut self.cases {
-            // The condition below skips earlier processes of this node, because their address now belongs to the
+            // This server does not dial earlier processes of its own node, because their address now belongs to the
             // current process.
             let interval = if case.findings.is_empty() { DISCONNECTED_DIAL_INTERVAL } else { RETRY_INTERVAL };
             if !connected.contains(incarnation) && incarnation.node != self.me && is_due(case.dialed, interval) {
@@ -247,7 +247,7 @@ impl FailureDetector {
     /// Returns true if the servers agree that the node is dead. Two conditions must hold:
     ///
     /// - At least half of the servers have reported the node as dead.
-    /// - Every server that has not done so is itself dead, according to at least half of the servers.
+    /// - Each of the remaining servers has itself been reported as dead by at least half of the servers.
     fn is_agreed_dead(&self, gone: &Incarnation, cluster_state: &ClusterState) -> bool {
         let servers: Vec<Incarnation> = cluster_state
             .nodes

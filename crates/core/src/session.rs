@@ -320,7 +320,7 @@ mod tests {
     fn validity_counts_from_the_send_not_from_the_receipt() {
         let mut s = session(0);
         assert_eq!(s.standing(Moment(3499)), Standing::Live);
-        s.acked(Moment(1000)); // The time at which the response arrived is irrelevant.
+        s.acked(Moment(1000)); // `acked` takes the time at which the renewal was sent. The time at which the response arrived is irrelevant.
         assert_eq!(s.standing(Moment(4499)), Standing::Live);
         assert_eq!(s.standing(Moment(4500)), Standing::Unconfirmed);
     }

@@ -46,7 +46,8 @@ impl PeerPort {
                 Some(app) => app.receive_from(stream).await,
                 None => Ok(()),
             },
-            // Unreachable in practice: the handshake rejects this channel.
+            // Unreachable in practice, because a server with the embedded store rejects `NewData` connections during
+            // the handshake.
             Channel::NewData => Ok(()),
         }
     }

@@ -25,7 +25,7 @@ pub(crate) async fn save(shared: Arc<Shared>, mut replica: Replica) {
     match write(&shared, &replica).await {
         Ok(true) => debug!(entry = replica.next(), "saved a snapshot of the journal"),
         // Do not trim the log. Either another server saved the snapshot, or the database was rolled back in the
-        // meantime. After a rollback, the log may end before the point up to which it would be trimmed.
+        // meantime. After a rollback, the intended trim point may lie beyond the end of the log.
         Ok(false) => return,
         Err(failed) => return debug!("cannot save a snapshot of the journal: {failed}; skipping this snapshot"),
     }
@@ -60,8 +60,8 @@ async fn write(shared: &Shared, replica: &Replica) -> Result<bool, DriverError> 
         && is_of_this_log(shared, replica).await?)
 }
 
-/// Whether the log contains the last entry that `replica` has applied. If it does, the snapshot of `replica` was taken
-/// from this log. Trimming does not remove that entry, because the log is kept from the previous snapshot onwards.
+/// Whether the log contains the last entry that `replica` has applied. If so, the snapshot of `replica` was taken from
+/// this log. Trimming cannot have removed that entry, because the log is kept from the previous snapshot onwards.
 async fn is_of_this_log(shared: &Shared, replica: &Replica) -> Result<bool, DriverError> {
     let Some(last) = replica.last else { return Ok(false) };
     let page = shared.database.read(Space::Log, last.at, Instant::now() + shared.settings.request_timeout).await?;

@@ -24,7 +24,7 @@ pub struct Bookmark {
     pub of: u64,
     /// The sequence number of the last change to an advertisement.
     pub ads: u64,
-    /// The sequence number of the last change to a downtime.
+    /// The sequence number of the last change to a downtime (a period for which a service is out of rotation).
     pub downtimes: u64,
 }
 
@@ -36,11 +36,12 @@ pub struct SyncPage {
     /// The position in the responder's sequence of changes that this response reaches. The caller sends it with the
     /// next request.
     pub upto: Bookmark,
-    /// Whether the responding director has finished its warm-up, and so knows every service.
+    /// Whether the responding director has finished warming up after its start, and therefore knows every service.
     pub is_settled: bool,
     /// The advertisements that changed or were refreshed.
     pub ads: Vec<PageEntry>,
-    /// The complete list of downtimes if any downtime has changed. Otherwise empty.
+    /// All downtimes if any of them has changed, and otherwise empty. A downtime is a period for which an operator
+    /// takes a service out of rotation.
     pub downtimes: Vec<Downtime>,
     /// The directors known to the responder, each with the time since it was last seen, in milliseconds.
     pub directors: Vec<(BaseUrl, u64)>,

@@ -10,8 +10,8 @@ use crate::{
     record::{InboxOrder, Outcome, Phase, Purpose},
 };
 
-/// The stage that a flow should be in on this node. Most variants carry the inbox entry that requested the stage, and
-/// that entry's revision.
+/// The stage that a flow should be in on this node. Most variants carry the coordinator's instruction that requested
+/// the stage, and the store revision of that instruction.
 pub(super) enum DesiredStage {
     /// The flow is not, or no longer, assigned to this node.
     Nothing {
@@ -25,7 +25,7 @@ pub(super) enum DesiredStage {
 }
 
 impl NodeMachine {
-    /// Returns the flow's entry in this node's inbox, if this node is supposed to run the flow or hand it over.
+    /// Returns the coordinator's instruction for the flow, if this node is supposed to run the flow or hand it over.
     pub fn held(&self, flow: &FlowId) -> Option<Arc<InboxOrder>> {
         match self.desired_stage(flow) {
             DesiredStage::Run(order, _) | DesiredStage::HandOver(order, _) => Some(order),
@@ -64,9 +64,9 @@ pub(super) fn same_content(a: &InboxOrder, b: &InboxOrder) -> bool {
         && a.flow.document.same_pipeline(&b.flow.document)
 }
 
-/// Returns true if a flow that could not continue should be retried. `then` is the flow's inbox entry at the time of
-/// the failure, and `now` is the current entry. A retry is allowed if the pipeline's configuration or the assignment's
-/// epoch differs between the two.
+/// Returns true if a flow that could not continue should be retried. `then` is the coordinator's instruction for the
+/// flow at the time of the failure, and `now` is the current instruction. A retry is allowed if the pipeline's
+/// configuration or the assignment's epoch has changed.
 pub(super) fn allows_retry(then: &InboxOrder, now: &InboxOrder) -> bool {
     !same_content(then, now) || !then.assignment.token.same_owner(now.assignment.token)
 }

@@ -98,8 +98,8 @@ impl NodeMachine {
     fn ensure_running(&mut self, now: Moment, flow: &FlowId, local: &mut Local, order: Arc<InboxOrder>, at: Revision) {
         local.adopt(&order.assignment);
         if let Some(stored) = local.token_to_exceed(&order) {
-            // The sink holds a higher fencing token than this assignment can produce, even with a higher attempt
-            // number. Release the flow, so that it gets a new assignment.
+            // The sink's fencing token is higher than any token that this node can use under its current assignment.
+            // Release the flow, so that it gets a new assignment with a higher token.
             if self.ensure_idle(now, flow, local, at) {
                 self.begin_commit(now, flow, local, at);
                 let fenced_before = local.fenced_at_end(&order);
@@ -153,8 +153,8 @@ impl NodeMachine {
             *runs = order;
         } else {
             // Keep the old pipeline running until the start rate limit allows the new one to start. Otherwise, updating
-            // ten thousand flows would leave them all stopped while they wait to restart. Flows could also be stopped
-            // while the node is unable to start any.
+            // ten thousand flows would leave them all stopped while they wait to restart. Waiting also avoids stopping
+            // a flow at a time when the node cannot start any flows.
             self.rate_limit.enqueue(flow.clone());
         }
     }
@@ -166,8 +166,8 @@ impl NodeMachine {
         self.standing == Standing::Unconfirmed && !is_strict(runs) && token.same_owner(order.assignment.token)
     }
 
-    /// Returns true if the flow is idle and the node can act on the inbox entry at revision `at`. If the flow's
-    /// pipeline is running, tells it to stop and returns false.
+    /// Returns true if the flow is idle, so that the node can act on the coordinator's instruction at revision `at`. If
+    /// the flow's pipeline is running, tells the pipeline to stop and returns false.
     fn ensure_idle(&mut self, now: Moment, flow: &FlowId, local: &mut Local, at: Revision) -> bool {
         local.has_turn = false;
         match &local.stage {
@@ -287,8 +287,8 @@ impl NodeMachine {
         if by > now.after(self.urgent_span()) {
             self.halt(now, flow, local, flush);
         } else {
-            // The existing deadline is early enough, so keep it. A stuck pipeline is handled sooner now that the stop
-            // is urgent, so schedule another check for shortly after the deadline.
+            // The existing deadline is early enough, so keep it. But an urgent stop allows less time before a pipeline
+            // counts as stuck, so schedule another check for shortly after the deadline.
             self.timers.insert((by.after(STUCK_CHECK_DELAY), flow.clone()));
         }
     }

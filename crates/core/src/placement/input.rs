@@ -32,8 +32,8 @@ pub struct PlacementInput {
     /// The distinct sets of node requirements that flows have, indexed by [`FlowSlot::require`]. The first set always
     /// exists and is empty.
     pub requires: Vec<Require>,
-    /// The number of distinct values among the labels that flows name in `placement.spread`. Every [`FlowSlot::spread`]
-    /// is less than this number.
+    /// The number of spread groups. Flows are in the same group if they have the same value for the label named in
+    /// `placement.spread`. Every [`FlowSlot::spread`] is less than this number.
     pub spreads: u32,
     /// The flows that fail because of a problem on their current node, and should therefore move.
     pub given_back: BTreeSet<FlowId>,
@@ -81,8 +81,8 @@ pub struct FlowSlot {
     pub weight: u64,
     /// Index into [`PlacementInput::requires`].
     pub require: u32,
-    /// The index of the flow's value for the label that `placement.spread` names. Flows with the same value are spread
-    /// evenly over the nodes.
+    /// The flow's spread group, as an index. Flows are in the same group if they have the same value for the label
+    /// named in `placement.spread`. The flows of a group are spread evenly over the nodes.
     pub spread: Option<u32>,
     /// The node to which an operator has asked to move the flow, until that request has been handled.
     pub requested: Option<u32>,
@@ -155,10 +155,10 @@ impl PlacementInput {
 
 /// Determines how the planner treats one flow.
 pub(crate) enum Override<'p> {
-    /// Use the flow's records as they are.
+    /// Use the flow's entries in the store as they are.
     AsRecorded,
-    /// Use the flow's records, but assume that the holder may never release the flow. The flow's share of the holder's
-    /// capacity is not offered to other flows.
+    /// Use the flow's entries in the store, but assume that the holder may never release the flow. The capacity that
+    /// the flow uses on the holder is not offered to other flows.
     Stuck,
     /// Treat the flow as if this assignment were already stored.
     Given(&'p Assignment),
@@ -215,8 +215,8 @@ impl<'p> Builder<'p> {
                 self.nodes.get(&node).map(|node| Location::On { node: *node, pinned })
             }
             Lifecycle::Moving { from, to, to_live, .. } => {
-                // If the target node is gone, the holder will release the flow without being asked. Until then, the
-                // flow uses the holder's capacity.
+                // Count the flow against the target node's capacity. If the target node is gone, count it against the
+                // holder instead, until the holder releases the flow of its own accord.
                 let at = if to_live { to } else { from };
                 self.nodes.get(&at).map(|node| Location::MovingTo(*node))
             }

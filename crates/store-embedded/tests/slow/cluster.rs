@@ -166,8 +166,8 @@ async fn a_server_that_leads_at_another_address_is_found_there_at_once() {
     for server in cluster.servers.drain(..) {
         server.shutdown().await;
     }
-    // Set the election timeouts so that only the third server starts an election. Its timeout is longer than the retry
-    // window, so requests stop retrying before the election starts.
+    // Set the election timeouts so that only the third server starts an election. That server's timeout is longer than
+    // the time for which requests are retried, so all retries end before the election starts.
     let offer = RaftTiming::default().retry_window;
     for (config, election) in cluster.configs.iter_mut().zip([20, 20, 3].map(Duration::from_secs)) {
         config.timing = RaftTiming { election_min: election, election_max: election + offer / 10, ..config.timing };

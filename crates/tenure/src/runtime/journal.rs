@@ -31,7 +31,8 @@ pub use workers::remote;
 /// How often to refresh the list of servers.
 const SERVER_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Number of consecutive polls (30 s in total) before warning that another server has the same address as this one. The
-/// delay avoids warning about a server that has exited, because the database no longer lists it by then.
+/// other server may already have exited. In that case the database stops listing it within this time, and no warning is
+/// logged.
 const STALE_SERVER_POLLS: u32 = 150;
 
 /// A server whose store is in a database.

@@ -45,8 +45,8 @@ pub struct TrailSummary {
 #[derive(Debug, Default)]
 pub struct Trail {
     summary: TrailSummary,
-    /// Maps each flow to the ID of its latest trail entry and to the fence row that this entry left. The row is `None`
-    /// if it was deleted.
+    /// Maps each flow to the ID of its latest audit trail entry and to its fence row after that entry. The row is
+    /// `None` if it was deleted.
     last: BTreeMap<String, (i64, Option<Fence>)>,
     findings: Vec<Finding>,
 }
@@ -82,8 +82,8 @@ impl Trail {
         (self.summary, self.findings)
     }
 
-    /// Returns a finding if the audit trail has a gap. There is a gap if `old` differs from the fence row that the
-    /// flow's previous entry left.
+    /// Returns a finding if a change is missing from the audit trail. `old` is the fence row before the current entry.
+    /// It must equal the fence row after the flow's previous entry.
     fn broken(&self, flow: &str, old: Option<&Fence>) -> Option<Finding> {
         let last = self.last.get(flow).and_then(|(_, last)| last.as_ref());
         (last != old).then(|| unseen("", last, old))

@@ -114,7 +114,8 @@ pub enum Work<P> {
         /// returns [`WorkResult::Retry`].
         until: Deadlines,
     },
-    /// Try to insert these rows of one flow, and always roll back. The writer may check the fence first.
+    /// A trial insert, which tests whether the table accepts these rows of one flow. The transaction is always rolled
+    /// back. The writer may check the fence first.
     Probe(Member<P>),
     /// Read the fence rows of these flows.
     ReadFences(Vec<FlowId>),
@@ -213,8 +214,8 @@ pub enum Effect<P> {
         /// The work to do.
         work: Work<P>,
     },
-    /// Cancel the work as soon as possible, even if the sink has not responded, because a strict flow's permit to write
-    /// has expired.
+    /// Cancel the work as soon as possible, even if the sink has not responded. The work includes a strict flow, which
+    /// must stop writing because the node's session may have expired.
     Cancel {
         /// The work to cancel.
         batch: BatchId,
@@ -273,8 +274,9 @@ struct Open<P> {
     suspect: bool,
     stage: WorkState,
     since: Moment,
-    /// Flows whose permit to write expired during this work. Their writes have already been reported as failed. Their
-    /// next submissions wait until the writer returns the result of this work.
+    /// Strict flows that had to stop writing during this work, because the node's session may have expired. Their
+    /// writes have already been reported as failed. Their next submissions wait until the writer returns the result of
+    /// this work.
     timed_out_flows: Vec<FlowId>,
     cancelled: bool,
 }
@@ -337,11 +339,12 @@ impl<P: Payload> Committer<P> {
     /// Returns the time by which [`Input::Tick`] must be delivered, or `None` if the committer is only waiting for
     /// results.
     ///
-    /// `now` must be the time that was passed to the last call of `step`. A later time would skip timers that have not
-    /// been handled, because timers due at or before `now` are ignored. Ignoring them is safe: either `step` has
-    /// handled them, or their work is waiting for a free writer.
+    /// `now` must be the time that was passed to the last call of `step`. This method ignores timers that are due at or
+    /// before `now`, because `step` has either handled them or left their work waiting for a free writer. Passing a
+    /// later time would also skip timers that `step` has not seen.
     pub fn wake(&self, now: Moment) -> Option<Moment> {
-        // If a permit to write has expired since the last call of `step`, wake up immediately to handle it.
+        // A strict flow's write must stop when the node's session expires. If that deadline has passed since the last
+        // call of `step`, wake up immediately to handle it.
         let soon = now.after(Duration::from_millis(1));
         let end = self.deadlines.iter().map(|(validity, _)| validity.get().max(soon)).min();
         let later = self.later.iter().map(|(moment, _)| *moment).filter(|moment| *moment > now).min();

@@ -154,9 +154,9 @@ impl Document {
             && matches!(&self.codec, Codec::Ndjson(Ndjson { each: None, position: Some(position), .. }) if is_id(position))
     }
 
-    /// Returns the idle timeout after which the connection is reopened, if there is one. A streaming flow without
-    /// positions has no default timeout, because it would store duplicates if the feed sent records again after a
-    /// reconnect. For a polled source, the default is at least a minute.
+    /// Returns the idle timeout after which the connection is reopened, if there is one. For a polled source, the
+    /// default is at least a minute. A streaming flow without positions has no default timeout, because it could not
+    /// detect records that the feed sends again after a reconnect.
     pub fn reconnects_after(&self) -> Option<Duration> {
         let Supervision { freshness, reconnect, .. } = self.supervision;
         let usual = || self.codec.position().and(freshness).map(|span| (span.0 * 4).max(Duration::from_secs(60)));

@@ -105,8 +105,8 @@ impl CatalogBackend for ServerBackend {
 }
 
 impl ServerBackend {
-    /// Rejects a catalog if any live node runs a release that is too old to read the catalog. Call this before sealing
-    /// the catalog's secrets. The check must be able to read any placeholders in those secrets.
+    /// Rejects a catalog if any live node runs a release that is too old to read the catalog. Call this before the
+    /// catalog's secrets are encrypted, because the check must read any placeholders in them.
     pub(in crate::runtime) fn check_nodes_can_read(&self, document: &CatalogDocument) -> Result<(), BackendError> {
         let unread = unread_catalog(document, self.read_model.snapshot().records().versions());
         unread.map_or(Ok(()), |unread| Err(BackendError::OlderNode(unread)))

@@ -8,8 +8,9 @@ use super::{
 };
 use serde_json::Value;
 
-/// If a flow has at least this number of records in `tenure_rejected`, its older records may have been deleted. The
-/// number is the retention limit of release 0.1.0, because nodes of that release may still be writing to the sink.
+/// If a flow has at least this number of records in `tenure_rejected`, its older records may have been deleted. Release
+/// 0.1.0 keeps only this number of rejected records per flow, and nodes of that release may still be writing to the
+/// sink.
 const PRUNING_THRESHOLD: i64 = 1_000;
 
 /// A flow's records in `tenure_rejected`.
@@ -26,14 +27,14 @@ pub struct RejectedRecords {
 impl RejectedRecords {
     /// Returns whether the record at `position` may have been rejected. `position` comes from the flow's fence row.
     ///
-    /// Only a record that was parsed can advance the position. This record can therefore only have been rejected by the
-    /// table. In that case `numbers` contains its sequence number, unless the saved copy of the record was truncated.
+    /// The record advanced the position, so the codec parsed it, and only the sink's table could have rejected it. In
+    /// that case `numbers` contains the record's sequence number, unless the saved copy of the record was truncated.
     pub(super) fn may_hold(&self, position: i64) -> bool {
         self.cut > 0 || self.numbers.contains(&position)
     }
 
-    /// Returns whether every record that the flow committed may have been rejected. `batches` is the number of
-    /// committed batches, and each batch holds at least one record.
+    /// Returns true if it is possible that all of the flow's records were rejected. That requires at least one rejected
+    /// record per committed batch. `batches` is the number of committed batches.
     pub(super) fn may_be_all(&self, batches: i64) -> bool {
         self.count > 0 && self.count >= batches.min(PRUNING_THRESHOLD)
     }
@@ -46,8 +47,8 @@ impl RejectedRecords {
     }
 
     /// Returns how many of the missing sequence numbers must be explained by a rejected record. If old rejected records
-    /// may have been deleted, numbers below the oldest remaining record are not counted. They may belong to the deleted
-    /// records.
+    /// may have been deleted, the count excludes numbers below that of the oldest remaining record. Those numbers may
+    /// belong to the deleted records.
     fn needed(&self, left: &Tally) -> i64 {
         if self.count < PRUNING_THRESHOLD {
             return left.missing;
