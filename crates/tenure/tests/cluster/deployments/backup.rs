@@ -100,7 +100,7 @@ async fn an_embedded_cluster_moves_to_postgresql_under_load_with_its_suspensions
     );
     figure(format!("{} flows have the same states after the import, 3 of them suspended", before.len()));
 
-    // The test's dataspace client (`plane`) still uses the old server's ports. To keep those ports in service, delete
+    // The mock control plane still sends its requests to the old server's ports. To keep those ports in service, delete
     // the old server's data and restart that server as a member of the new cluster.
     for node in [worker, server] {
         bed.end(node, Signal::KILL).await;
