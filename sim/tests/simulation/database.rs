@@ -304,7 +304,7 @@ async fn the_modelled_database_answers_as_a_real_server_does() {
     }
     assert_eq!(there, here);
     // A script that meets only one answer shows nothing.
-    for kind in ["Claimed {", "higher: ", "Settled {", "Fenced {", "rejected: 1", "raised"] {
+    for kind in ["Claimed {", "higher: ", "Committed {", "Fenced {", "rejected: 1", "raised"] {
         let met = ours.iter().filter(|line| line.contains(kind)).count();
         assert!(met > 10, "{kind} is met {met} times");
     }
