@@ -265,8 +265,8 @@ impl<'de> Deserializer<'de> for Reader<'_> {
             }
             Value::Text(text) | Value::Untyped(text) => visitor
                 .visit_enum(Choice { name: text, spot, value: None })
-                // The unknown variant name was written as a value. Report it as an invalid value, so that error
-                // recovery does not try to rename a key.
+                // A variant's name can be a key (`{ ndjson: {} }`) or a value (`skip`). Error recovery corrects
+                // misspelt keys. This name is a value, so report it as an invalid value instead.
                 .map_err(|error| ReadError { cause: ErrorCause::InvalidValue, ..error }),
             Value::Map(entries) => match entries.as_slice() {
                 [(key, value)] => visitor
