@@ -195,7 +195,7 @@ async fn a_removed_server_that_hears_of_it_only_later_ends_and_joins_when_it_is_
     assert!(!alone.status().has_quorum && !noted.happened());
     cluster.network.heal();
     wait_for("the server to detect its removal", || async { noted.happened().then_some(()) }).await;
-    assert!(noted.first().is_some_and(|fatal| fatal.what.contains("was removed")));
+    assert!(noted.first().is_some_and(|fatal| fatal.what.contains("has been removed")));
     alone.shutdown().await;
     cluster.servers.push(Embedded::start(config).await.expect("the server rejoins"));
     living_voters(&cluster, 3).await;
