@@ -14,7 +14,7 @@ use tenure_core::{
 
 use super::{
     Rows,
-    fault::ErrorClass as Meaning,
+    fault::ErrorClass,
     fence,
     insert::{InsertError, insert},
     rejected::RejectedCounts,
@@ -214,9 +214,9 @@ impl Tables {
 
     /// Converts an error into a [`Reason`] that contains the database file's name and SQLite's message.
     pub(super) fn reason(&self, error: &rusqlite::Error) -> Reason {
-        let code = match Meaning::of(error) {
-            Meaning::Transient | Meaning::Ambiguous => Code::SinkUnreachable,
-            Meaning::Row | Meaning::Table | Meaning::Other => Code::SinkRefuses,
+        let code = match ErrorClass::of(error) {
+            ErrorClass::Transient | ErrorClass::Ambiguous => Code::SinkUnreachable,
+            ErrorClass::Row | ErrorClass::Table | ErrorClass::Other => Code::SinkRefuses,
         };
         Reason::new(code, format!("{}: {error}", self.file))
     }
