@@ -14,8 +14,8 @@ use tenure_connect::{
     sink::{
         ClaimError, Claimed, FlowSink, Written,
         committer::{
-            BatchId, Deadlines, Fault, LINGER_INTERVAL, Member, Nonce, Payload, RETRY_TIMEOUT, RowRejection, Target,
-            Ticket, Work, WorkResult,
+            BatchId, Deadlines, Fault, MAX_COMMIT_INTERVAL, MIN_COMMIT_INTERVAL, Member, Nonce, Payload, RETRY_TIMEOUT,
+            RowRejection, Target, Ticket, Work, WorkResult,
         },
         committer_task::{Group, ResultSender, ToWriter, WriterCommand},
     },
@@ -162,7 +162,7 @@ impl Shared {
                 rule: "batches_do_not_wait",
                 detail: format!("{pid} sends nothing to db{}", self.number),
             }),
-            _ => executor.after(LINGER_INTERVAL * 4, move || self.expect_a_batch(since, looks - 1)),
+            _ => executor.after(MIN_COMMIT_INTERVAL * 4, move || self.expect_a_batch(since, looks - 1)),
         }
     }
 
@@ -208,6 +208,9 @@ impl Payload for Rows {
     }
     fn weight(&self) -> usize {
         self.0.rows.len() * 32
+    }
+    fn may_wait(&self) -> bool {
+        self.0.may_wait
     }
 }
 
@@ -534,7 +537,8 @@ impl FlowSink for SinkHandle {
             let permit = Permit { grant: &grant, until };
             if !strict {
                 let since = *lock(&hub.shared.batches);
-                Arc::clone(&hub.shared).expect_a_batch(since, 3);
+                let paced = MAX_COMMIT_INTERVAL.div_duration_f32(MIN_COMMIT_INTERVAL * 4).ceil() as u32;
+                Arc::clone(&hub.shared).expect_a_batch(since, if batch.may_wait { 3 + paced } else { 3 });
             }
             let written = hub.group.write(permit, seq, Target::from(TABLE), Rows(batch)).await;
             if let Written::Committed { rows, rejected } = written {
@@ -549,5 +553,9 @@ impl FlowSink for SinkHandle {
             }
             written
         })
+    }
+
+    fn hurry(&self, flow: &FlowId) {
+        self.hub.group.hurry(flow);
     }
 }

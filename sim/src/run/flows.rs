@@ -15,6 +15,8 @@ use crate::upstream::{Class, Feed};
 pub(super) const SINKS: usize = 2;
 /// One flow of so many has a sink without a fence.
 const UNFENCED_ONE_IN: usize = 25;
+/// One in this many flows has the sink option `linger`.
+const LINGERING_ONE_IN: usize = 7;
 
 /// A flow and its feed.
 pub(super) fn flow(n: usize, dice: &mut Rng) -> (Spec, Feed) {
@@ -36,9 +38,10 @@ pub(super) fn flow(n: usize, dice: &mut Rng) -> (Spec, Feed) {
     let readers = if alone { r#","readers":"one""# } else { "" };
     let position = if class == Class::Forgets { "" } else { r#""position":{"at":"/n","order":"increasing"}"# };
     let sink = dice.below(SINKS as u64);
+    let linger = if n % LINGERING_ONE_IN == 1 { r#","linger":"300ms""# } else { "" };
     let text = format!(
         r#"{{"id":"f{n:03}","source":{{"tcp":{{"address":"up:1"{hello}}}{readers}}},"codec":{{"ndjson":{{{position}}}}},
-            "sink":{{"postgres":{{"url":{{"env":"DB{sink}"}},"table":"t","columns":{{"n":"/n"}}}}}}}}"#
+            "sink":{{"postgres":{{"url":{{"env":"DB{sink}"}},"table":"t","columns":{{"n":"/n"}}{linger}}}}}}}"#
     );
     let feed = Feed { class, alone, unfenced: false, every, first, poison };
     if n % UNFENCED_ONE_IN == UNFENCED_ONE_IN / 2 {

@@ -140,13 +140,15 @@ impl Intake {
     }
 
     /// Adjusts the batch size limit after the batch in flight was committed. `took` is the duration of the write.
-    pub(super) fn committed(&mut self, took: Duration) {
-        if took > WINDOW_SHRINK_THRESHOLD {
-            let fitting = self.window as u128 * WINDOW_SHRINK_THRESHOLD.as_millis() / took.as_millis();
+    /// The limit does not shrink because of `allowance`, which is time that smaller batches would take too.
+    pub(super) fn committed(&mut self, took: Duration, allowance: Duration) {
+        let for_rows = took.saturating_sub(allowance);
+        if for_rows > WINDOW_SHRINK_THRESHOLD {
+            let fitting = self.window as u128 * WINDOW_SHRINK_THRESHOLD.as_millis() / for_rows.as_millis();
             self.window = (fitting as usize).max(MIN_WINDOW_RECORDS);
         } else if took > SLOW_WRITE_THRESHOLD && self.window > BATCH_RECORDS {
             self.window = (self.window / 2).max(BATCH_RECORDS);
-        } else if took < if self.window < BATCH_RECORDS { SLOW_WRITE_THRESHOLD } else { FAST_WRITE_THRESHOLD }
+        } else if (took < FAST_WRITE_THRESHOLD || self.window < BATCH_RECORDS && for_rows < SLOW_WRITE_THRESHOLD)
             && self.is_full()
             && self.sent_records >= self.window / 2
         {

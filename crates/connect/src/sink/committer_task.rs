@@ -11,6 +11,7 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
 use tenure_core::{
@@ -62,13 +63,19 @@ pub type ResultSender = mpsc::UnboundedSender<(BatchId, WorkResult)>;
 /// queue is never longer than the number of flows.
 pub struct Group<P> {
     requests: mpsc::UnboundedSender<HandleRequest<P>>,
+    /// Wakes the task for an urgent request. While batches are waiting for the next transaction, other requests stay in
+    /// the queue, so that thousands of low-traffic flows do not each wake the task.
+    urgent: mpsc::Sender<()>,
     tickets: AtomicU64,
+    /// The latest value of [`Committer::table_allowance`], in milliseconds.
+    table_allowance: Arc<AtomicU64>,
 }
 
 /// A request from a flow's handle to the committer task.
 enum HandleRequest<P> {
     Submit(Submission<P>, oneshot::Sender<Written>),
     Withdraw(FlowId, Ticket),
+    Hurry(FlowId),
 }
 
 /// A guard that withdraws the submission if the caller stops waiting for the result.
@@ -97,10 +104,34 @@ impl<P: Payload> Group<P> {
         results: mpsc::UnboundedReceiver<(BatchId, WorkResult)>,
     ) -> Group<P> {
         let (requests, incoming) = mpsc::unbounded_channel();
-        let machine = Committer::new(writers.len(), rng);
-        let shell = CommitterTask { machine, world: Arc::clone(&world), writers, waiting: HashMap::new() };
-        world.spawn(Box::pin(shell.run(incoming, results)));
-        Group { requests, tickets: AtomicU64::new(0) }
+        let (urgent, wake_ups) = mpsc::channel(1);
+        let table_allowance = Arc::<AtomicU64>::default();
+        let task = CommitterTask {
+            machine: Committer::new(writers.len(), rng),
+            world: Arc::clone(&world),
+            writers,
+            waiting: HashMap::new(),
+            table_allowance: Arc::clone(&table_allowance),
+        };
+        world.spawn(Box::pin(task.run(incoming, wake_ups, results)));
+        Group { requests, urgent, tickets: AtomicU64::new(0), table_allowance }
+    }
+
+    /// Makes the flow's submitted batch urgent. See [`FlowSink::hurry`](super::FlowSink::hurry).
+    pub fn hurry(&self, flow: &FlowId) {
+        // If the task has exited, the flow's write fails at once.
+        drop(self.requests.send(HandleRequest::Hurry(flow.clone())));
+        self.wake_task();
+    }
+
+    /// See [`FlowSink::table_allowance`](super::FlowSink::table_allowance).
+    pub fn table_allowance(&self) -> Duration {
+        Duration::from_millis(self.table_allowance.load(Ordering::Relaxed))
+    }
+
+    fn wake_task(&self) {
+        // If the channel is full, the task is about to wake up anyway.
+        let _full = self.urgent.try_send(());
     }
 
     /// Submits one flow's batch and waits for the result.
@@ -117,9 +148,14 @@ impl<P: Payload> Group<P> {
             until: permit.until.cloned(),
             load: load.into(),
         };
+        // The task must see a strict flow's deadline at once, even if the batch itself may wait.
+        let is_urgent = !submission.load.may_wait() || submission.until.is_some();
         let (reply, receiver) = oneshot::channel();
         if self.requests.send(HandleRequest::Submit(submission, reply)).is_err() {
             return gone();
+        }
+        if is_urgent {
+            self.wake_task();
         }
         let mut waiting = Waiting { requests: &self.requests, flow: &grant.flow, ticket, replied: false };
         let written = receiver.await.unwrap_or_else(|_| gone());
@@ -140,34 +176,33 @@ struct CommitterTask<P> {
     world: Arc<dyn World>,
     writers: Vec<ToWriter<P>>,
     waiting: HashMap<Ticket, oneshot::Sender<Written>>,
+    table_allowance: Arc<AtomicU64>,
 }
 
 impl<P: Payload> CommitterTask<P> {
     async fn run(
         mut self,
         mut incoming: mpsc::UnboundedReceiver<HandleRequest<P>>,
+        mut wake_ups: mpsc::Receiver<()>,
         mut results: mpsc::UnboundedReceiver<(BatchId, WorkResult)>,
     ) {
         let mut stepped = self.world.now();
         loop {
-            let input = tokio::select! {
+            let first = tokio::select! {
                 biased;
                 Some((batch, result)) = results.recv() => Input::WorkResult(batch, result),
-                request = incoming.recv() => match request {
-                    Some(HandleRequest::Submit(submission, reply)) => {
-                        self.waiting.insert(submission.ticket, reply);
-                        Input::Submit(submission)
-                    }
-                    Some(HandleRequest::Withdraw(flow, ticket)) => {
-                        self.waiting.remove(&ticket);
-                        Input::Withdraw(flow, ticket)
-                    }
+                wake_up = wake_ups.recv() => match wake_up {
+                    Some(()) => Input::Tick,
                     None => return,
                 },
+                Some(request) = incoming.recv(), if !self.machine.is_gathering() => input(&mut self.waiting, request),
                 () = self.wake(stepped) => Input::Tick,
             };
             stepped = self.world.now();
-            for effect in self.machine.step(stepped, input) {
+            let queued = std::iter::from_fn(|| Some(input(&mut self.waiting, incoming.try_recv().ok()?)));
+            let effects = self.machine.step_all(stepped, std::iter::once(first).chain(queued));
+            self.table_allowance.store(self.machine.table_allowance().as_millis() as u64, Ordering::Relaxed);
+            for effect in effects {
                 self.carry_out(effect);
             }
         }
@@ -197,10 +232,23 @@ impl<P: Payload> CommitterTask<P> {
     }
 }
 
+/// Converts a flow's request into an input for the state machine, and records which callers are waiting for a result.
+fn input<P>(waiting: &mut HashMap<Ticket, oneshot::Sender<Written>>, request: HandleRequest<P>) -> Input<P> {
+    match request {
+        HandleRequest::Submit(submission, reply) => {
+            waiting.insert(submission.ticket, reply);
+            Input::Submit(submission)
+        }
+        HandleRequest::Withdraw(flow, ticket) => {
+            waiting.remove(&ticket);
+            Input::Withdraw(flow, ticket)
+        }
+        HandleRequest::Hurry(flow) => Input::Hurry(flow),
+    }
+}
+
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use futures_util::future::BoxFuture;
     use tenure_core::{
         flow::OnLeaseLoss,

@@ -15,7 +15,7 @@ pub(crate) mod rejections;
 pub mod sqlite;
 pub mod stdout;
 
-use std::{collections::BTreeMap, fmt};
+use std::{collections::BTreeMap, fmt, time::Duration};
 
 use futures_util::future::BoxFuture;
 use tenure_core::{
@@ -134,6 +134,16 @@ pub trait FlowSink: Send + Sync {
     /// A flow has at most one write in flight. Dropping the future does not cancel the write. To make sure that the
     /// write is not committed later, raise the fence with a claim.
     fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written>;
+
+    /// Tells the sink that the flow's write in flight must not wait for other flows any longer, although its batch was
+    /// marked with [`Batch::may_wait`]. Call this only after the write's future has been polled.
+    fn hurry(&self, _flow: &FlowId) {}
+
+    /// Returns how much of a write's duration may be due to the number of tables that the node writes to in this sink.
+    /// The flow does not shrink its batches because of that time, since smaller batches would take just as long.
+    fn table_allowance(&self) -> Duration {
+        Duration::ZERO
+    }
 
     /// Checks, without writing, that this node could write the flow's rows. Returns `None` if this kind of sink can
     /// only be checked by reading the fence. See [`tenure_core::fitness`].

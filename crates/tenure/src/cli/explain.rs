@@ -324,6 +324,17 @@ fn notes(spec: &Spec, promise: FlowGuarantees) -> Vec<String> {
         Sink::Http(_) => notes.push("records that the codec cannot read are not sent, and are kept in `rejected/` in the data directory of the node".to_owned()),
         Sink::Stdout(_) => notes.push("the records go to the standard output of the node that runs the flow".to_owned()),
     }
+    if let Some(linger) = spec.sink.linger().filter(|linger| !linger.is_zero() && spec.source.ingest.is_none()) {
+        let after_crash = match promise.replay {
+            Replay::Resumes => "the next holder reads those records again",
+            _ => "those records are lost unless the feed sends them again",
+        };
+        notes.push(format!(
+            "`linger`: records wait in the node's memory for up to {} before they are written; if the node dies, \
+             {after_crash}",
+            show::span(linger)
+        ));
+    }
     if spec.resumes_by_event_id() {
         notes.push(
             "the position is sent as Last-Event-ID; if the upstream no longer knows that ID, it reports no \

@@ -91,9 +91,14 @@ impl<P: Payload> Committer<P> {
         match lane.next.pop_front() {
             Some(next) => {
                 lane.active = next.submission.ticket;
+                self.pace.hurry();
                 self.push_ready(next);
             }
             None => {
+                match self.tables.get_mut(&lane.target) {
+                    Some(flows) if *flows > 1 => *flows -= 1,
+                    _ => drop(self.tables.remove(&lane.target)),
+                }
                 self.flows.remove(flow);
             }
         }

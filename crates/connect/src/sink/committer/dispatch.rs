@@ -1,13 +1,13 @@
 //! Chooses which of the flows' submitted batches go into the next transaction, and assigns that transaction to a
 //! writer.
 
-use std::time::Duration;
+use std::{collections::HashSet, sync::Arc};
 
 use tenure_core::moment::Moment;
 
 use super::{
-    BatchId, Committer, Effect, Group, LINGER_INTERVAL, MAX_BYTES, MAX_FLOWS, MAX_ROWS, MIN_ROWS, Nonce, Open, Payload,
-    TARGET_COMMIT_DURATION, Work, WorkResult, WorkState,
+    BatchId, Committer, Effect, Group, MAX_BYTES, MAX_FLOWS, MAX_TABLES, Nonce, Open, Payload, Work, WorkResult,
+    WorkState,
     deadline::Deadlines,
     entry::{Entry, Round},
 };
@@ -51,17 +51,25 @@ impl<P: Payload> Committer<P> {
             return Some((group, true));
         }
         self.last_was_suspect = false;
-        let full = self.ready_rows >= self.max_rows || self.ready_bytes >= MAX_BYTES;
-        let lingered = self.last_fresh.is_none_or(|last| now >= last.after(LINGER_INTERVAL));
-        if self.ready.is_empty() || !(full || lingered) {
+        let full =
+            self.ready_rows >= self.pace.max_rows || self.ready_bytes >= MAX_BYTES || self.ready.len() >= MAX_FLOWS;
+        if self.ready.is_empty() || !(full || self.next_start().is_none_or(|start| now >= start)) {
             return None;
         }
-        self.last_fresh = Some(now);
-        Some((self.compose(), false))
+        let entries = self.compose();
+        let lone_flow = entries.first().filter(|_| entries.len() == 1).map(|entry| entry.submission.flow.clone());
+        self.pace.started(now, lone_flow, self.is_gathering());
+        Some((entries, false))
+    }
+
+    /// Returns the time at which the waiting batches are due, or `None` if they are due at once.
+    pub(super) fn next_start(&self) -> Option<Moment> {
+        let only = self.ready.front().filter(|_| self.ready.len() == 1);
+        self.pace.next_start(only.map(|entry| &entry.submission.flow))
     }
 
     fn compose(&mut self) -> Group<P> {
-        let (mut rows, mut bytes) = (0, 0);
+        let (mut rows, mut bytes, mut tables) = (0, 0, HashSet::new());
         let mut entries = Vec::new();
         while let Some(entry) = self.ready.front() {
             if self.withdrawn.contains(&entry.submission.ticket) {
@@ -71,7 +79,13 @@ impl<P: Payload> Committer<P> {
             }
             rows += entry.submission.load.rows();
             bytes += entry.submission.load.weight();
-            let fits = rows <= self.max_rows && bytes <= MAX_BYTES && entries.len() < MAX_FLOWS;
+            if self.tables.len() > MAX_TABLES {
+                tables.insert(Arc::clone(&entry.submission.target));
+            }
+            let fits = rows <= self.pace.max_rows
+                && bytes <= MAX_BYTES
+                && entries.len() < MAX_FLOWS
+                && tables.len() <= MAX_TABLES;
             // Always accept the first entry, even if it exceeds the limits. Each flow limits the size of its own
             // batches.
             if !fits && !entries.is_empty() {
@@ -97,16 +111,6 @@ impl<P: Payload> Committer<P> {
         let mut until = Deadlines::default();
         entries.iter().filter_map(|entry| entry.submission.until.as_ref()).for_each(|validity| until.add(validity));
         self.open(round, entries, WorkState::Committing(nonce), Work::Commit { nonce, members, until }, out);
-    }
-
-    /// Adjusts the row limit from the duration of a batch, so that a transaction takes about `TARGET_COMMIT_DURATION`.
-    pub(super) fn adapt(&mut self, rows: usize, took: Duration) {
-        if took > 2 * TARGET_COMMIT_DURATION {
-            let fitting = rows as u128 * TARGET_COMMIT_DURATION.as_millis() / took.as_millis();
-            self.max_rows = self.max_rows.min(fitting as usize).max(MIN_ROWS);
-        } else if took < TARGET_COMMIT_DURATION && rows >= self.max_rows / 2 {
-            self.max_rows = (self.max_rows * 2).min(MAX_ROWS);
-        }
     }
 
     pub(super) fn read_fences(

@@ -24,6 +24,10 @@ pub trait Payload: Send + Sync + 'static {
     fn rejected(&self) -> usize;
     /// Returns the approximate size in bytes.
     fn weight(&self) -> usize;
+    /// Returns whether the batch may wait for other flows' batches. See [`Batch::may_wait`](crate::record::Batch).
+    fn may_wait(&self) -> bool {
+        false
+    }
     /// Returns the rows that are known not to fit their columns. They are treated as if the sink had rejected them.
     fn invalid_rows(&self) -> &[RejectedRow] {
         &[]
@@ -53,6 +57,13 @@ pub struct Submission<P> {
     pub until: Option<Validity>,
     /// The rows.
     pub load: Arc<P>,
+}
+
+impl<P> Submission<P> {
+    /// Returns whether the fence row has the token, holder and sequence number that must precede this batch.
+    pub fn follows(&self, stored: StoredFence) -> bool {
+        (stored.token, stored.holder, stored.seq.saturating_add(1)) == (self.token, self.holder, self.seq)
+    }
 }
 
 /// One flow's rows in a transaction or in a probe. A probe is a trial insert that is always rolled back.
@@ -192,12 +203,6 @@ impl<P: Payload> Entry<P> {
     pub(super) fn proven_by(&self, seen: &BTreeSet<Nonce>) -> Option<Written> {
         let (nonce, _) = self.sent.iter().find(|(nonce, _)| seen.contains(nonce))?;
         Some(self.committed(*nonce, 0))
-    }
-
-    /// Returns whether the fence row has the token, holder and sequence number that must precede this batch.
-    pub(super) fn expects(&self, stored: StoredFence) -> bool {
-        (stored.token, stored.holder, stored.seq.saturating_add(1))
-            == (self.submission.token, self.submission.holder, self.submission.seq)
     }
 
     pub(super) fn fenced_result(&self, stored: Option<StoredFence>) -> Written {

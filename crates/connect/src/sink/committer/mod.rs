@@ -25,6 +25,7 @@ mod deadline;
 mod entry;
 mod bisect;
 mod dispatch;
+mod pace;
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque},
@@ -33,6 +34,7 @@ use std::{
 };
 
 use entry::Entry;
+use pace::Pace;
 use tenure_core::{
     flow::Reason,
     grant::Validity,
@@ -43,6 +45,7 @@ use tenure_core::{
 
 pub use bisect::{MAX_PROBES, RejectedRow};
 pub use deadline::Deadlines;
+pub use pace::{MAX_COMMIT_INTERVAL, MIN_COMMIT_INTERVAL};
 
 pub use entry::{MAX_CONSECUTIVE_REJECTED, Member, Payload, Submission, all_rejected_reason, too_many_rejected};
 
@@ -54,18 +57,11 @@ pub const MAX_ROWS: usize = 20_000;
 /// Maximum number of bytes in one transaction, which is how much a writer holds in memory at once.
 pub const MAX_BYTES: usize = 8 * 1024 * 1024;
 /// Maximum number of flows in one transaction. The transaction locks all their fence rows, and a claim on any of these
-/// flows has to wait for it. Updating a thousand fence rows takes a few tens of milliseconds.
-pub const MAX_FLOWS: usize = 1_000;
-/// Minimum time between the starts of two transactions that write new rows. It limits each committer to 200 commits per
-/// second, however many low-traffic flows there are. A full transaction starts immediately. Apart from this delay, an
-/// idle writer never waits for more rows.
-pub const LINGER_INTERVAL: Duration = Duration::from_millis(5);
-/// Target duration of a transaction. A slow sink gets fewer rows per transaction, so that it makes steady progress and
-/// a failed attempt costs little.
-const TARGET_COMMIT_DURATION: Duration = Duration::from_secs(1);
-/// Lower bound for the adaptive limit on rows per transaction. In a smaller transaction, waiting for the sink's disk
-/// takes longer than writing the rows.
-const MIN_ROWS: usize = 100;
+/// flows has to wait for it. Updating this many fence rows takes a few tens of milliseconds.
+pub const MAX_FLOWS: usize = 2_000;
+/// Maximum number of tables in one transaction. The transaction holds a lock on each table, and by default PostgreSQL
+/// has room for only a few thousand locks in total.
+pub const MAX_TABLES: usize = 200;
 /// How long to keep retrying an unavailable sink before its flows fail. This is long enough for a typical database
 /// restart.
 pub const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
@@ -196,6 +192,8 @@ pub enum Input<P> {
     /// The caller has stopped waiting for this submission. The submission is dropped if it has not been sent to the
     /// sink yet. Otherwise it may still be committed.
     Withdraw(FlowId, Ticket),
+    /// The flow's submission has become urgent, because the flow is stopping or its next batch is full.
+    Hurry(FlowId),
     /// A writer has finished its work.
     WorkResult(BatchId, WorkResult),
     /// The time returned by [`Committer::wake`] has been reached.
@@ -252,16 +250,20 @@ pub struct Committer<P> {
     /// time, so this list is short.
     deadlines: Vec<(Validity, BTreeSet<Ticket>)>,
     outage: Option<Outage>,
-    last_fresh: Option<Moment>,
     last_was_suspect: bool,
-    /// The current row limit per transaction, adapted to the sink's speed. At most [`MAX_ROWS`].
-    max_rows: usize,
+    pace: Pace,
+    /// The number of flows in `flows` that write to each table.
+    tables: HashMap<Target, usize>,
+    /// The number of tables that had batches in the committer when the last transaction ended.
+    recent_tables: usize,
 }
 
 /// One flow's submissions: the active one and those queued behind it.
 #[derive(Debug)]
 struct Lane<P> {
     active: Ticket,
+    /// The table under which the flow is counted in [`Committer::tables`].
+    target: Target,
     /// The flow's queued submissions, which arrived while an earlier one was being processed.
     next: VecDeque<Entry<P>>,
 }
@@ -316,24 +318,45 @@ impl<P: Payload> Committer<P> {
             withdrawn: HashSet::new(),
             deadlines: Vec::new(),
             outage: None,
-            last_fresh: None,
             last_was_suspect: false,
-            max_rows: MAX_ROWS,
+            pace: Pace::new(),
+            tables: HashMap::new(),
+            recent_tables: 0,
         }
     }
 
     /// Handles one input and returns the effects to carry out.
     pub fn step(&mut self, now: Moment, input: Input<P>) -> Vec<Effect<P>> {
+        self.step_all(now, [input])
+    }
+
+    /// Handles several inputs before any new work is started, and returns the effects to carry out.
+    pub fn step_all(&mut self, now: Moment, inputs: impl IntoIterator<Item = Input<P>>) -> Vec<Effect<P>> {
         let mut out = Vec::new();
-        match input {
-            Input::Submit(submission) => self.submit(now, submission),
-            Input::Withdraw(flow, ticket) => self.withdraw(&flow, ticket),
-            Input::WorkResult(batch, result) => self.result(now, batch, result, &mut out),
-            Input::Tick => {}
+        for input in inputs {
+            match input {
+                Input::Submit(submission) => self.submit(now, submission),
+                Input::Withdraw(flow, ticket) => self.withdraw(&flow, ticket),
+                Input::Hurry(flow) if self.flows.contains_key(&flow) && self.is_gathering() => self.pace.hurry(),
+                Input::WorkResult(batch, result) => self.result(now, batch, result, &mut out),
+                Input::Hurry(_) | Input::Tick => {}
+            }
         }
         self.expire_permits(now, &mut out);
         self.dispatch(now, &mut out);
         out
+    }
+
+    /// Returns true if batches are waiting for the next transaction. A timer or a writer's result will start that
+    /// transaction, so a submission that is not urgent can be delivered together with the timer or the result.
+    pub fn is_gathering(&self) -> bool {
+        !self.ready.is_empty()
+    }
+
+    /// Returns how much of a write's duration may be due to the number of tables that share this committer. Writing
+    /// smaller batches would not reduce that part.
+    pub fn table_allowance(&self) -> Duration {
+        pace::table_allowance(self.recent_tables)
     }
 
     /// Returns the time by which [`Input::Tick`] must be delivered, or `None` if the committer is only waiting for
@@ -351,7 +374,7 @@ impl<P: Payload> Committer<P> {
         let waiting = !self.ready.is_empty() || !self.suspects.is_empty();
         let free = self.writers.contains(&None);
         let up = self.outage.filter(|_| waiting).map(|outage| outage.until);
-        let linger = self.last_fresh.filter(|_| free && !self.ready.is_empty()).map(|last| last.after(LINGER_INTERVAL));
+        let linger = self.next_start().filter(|_| free && self.is_gathering());
         let start = match (up, linger) {
             (Some(up), Some(linger)) => Some(up.max(linger)),
             (up, linger) => up.or(linger),
@@ -370,7 +393,12 @@ impl<P: Payload> Committer<P> {
         match self.flows.get_mut(&entry.submission.flow) {
             Some(lane) => lane.next.push_back(entry),
             None => {
-                let lane = Lane { active: entry.submission.ticket, next: VecDeque::new() };
+                let target = Arc::clone(&entry.submission.target);
+                *self.tables.entry(Arc::clone(&target)).or_default() += 1;
+                let lane = Lane { active: entry.submission.ticket, target, next: VecDeque::new() };
+                if !entry.submission.load.may_wait() {
+                    self.pace.hurry();
+                }
                 self.flows.insert(entry.submission.flow.clone(), lane);
                 self.push_ready(entry);
             }
@@ -393,8 +421,10 @@ impl<P: Payload> Committer<P> {
         self.ready.push_back(entry);
     }
 
+    /// Puts batches that were already sent once at the front of the queue. They do not wait for other batches again.
     fn push_first(&mut self, entries: impl DoubleEndedIterator<Item = Entry<P>>) {
         for entry in entries.rev() {
+            self.pace.hurry();
             self.ready_rows += entry.submission.load.rows();
             self.ready_bytes += entry.submission.load.weight();
             self.ready.push_front(entry);

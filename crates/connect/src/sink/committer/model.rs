@@ -247,7 +247,7 @@ impl World {
         let ticket = Ticket(self.tickets);
         self.tickets += 1;
         self.waiting.insert(ticket, ((flow.clone(), seq), rows));
-        let (target, load) = ("t".into(), Arc::new(Rows(rows)));
+        let (target, load) = ("t".into(), Arc::new(Rows(rows, rows % 2 == 1)));
         self.step(Input::Submit(Submission { ticket, flow, token, holder: US, seq, target, until: None, load }));
     }
 

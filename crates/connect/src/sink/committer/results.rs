@@ -29,7 +29,11 @@ impl<P: Payload> Committer<P> {
             return;
         }
         if matches!((&stage, &result), (WorkState::Committing(_), WorkResult::Done { .. } | WorkResult::Ambiguous(_))) {
-            self.adapt(entries.iter().map(|entry| entry.submission.load.rows()).sum(), now.since(since));
+            let rows = entries.iter().map(|entry| entry.submission.load.rows()).sum();
+            let tables: BTreeSet<&Target> = entries.iter().map(|entry| &entry.submission.target).collect();
+            self.pace.adapt(rows, tables.len(), now.since(since));
+            self.pace.committed(now.since(since));
+            self.recent_tables = self.tables.len();
         }
         let round = Round { now, writer, suspect };
         match stage {
@@ -140,7 +144,7 @@ impl<P: Payload> Committer<P> {
         let mut expected = Vec::new();
         for entry in entries {
             let stored = rows.get(&entry.submission.flow).copied();
-            if stored.is_some_and(|stored| entry.expects(stored)) {
+            if stored.is_some_and(|stored| entry.submission.follows(stored)) {
                 expected.push(entry);
             } else {
                 let written = entry.fenced_result(stored);
@@ -297,7 +301,7 @@ impl<P: Payload> Committer<P> {
         let tries = self.outage.map_or(0, |down| down.tries + 1);
         let since = self.outage.map_or(now, |down| down.since);
         self.outage = Some(Outage { since, until: now.after(backoff(tries)), tries });
-        self.last_fresh = None;
+        self.pace.reset();
         // Put the batches at the front of the queue. Each batch still remembers any commit attempt whose outcome is
         // unknown. A batch that is being searched for bad rows is queued alone, so that the search can resume.
         let (bisecting, plain): (Group<P>, Group<P>) = entries.into_iter().partition(|entry| entry.bisection.is_some());

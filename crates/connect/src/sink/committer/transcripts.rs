@@ -6,9 +6,11 @@ use tenure_core::flow::reason::Code;
 
 use super::*;
 
-/// A payload that has only a row count.
+mod pacing;
+
+/// A payload that has only a row count, and a flag that allows it to wait.
 #[derive(Debug)]
-pub(super) struct Rows(pub(super) usize);
+pub(super) struct Rows(pub(super) usize, pub(super) bool);
 
 impl Payload for Rows {
     fn rows(&self) -> usize {
@@ -19,6 +21,9 @@ impl Payload for Rows {
     }
     fn weight(&self) -> usize {
         self.0 * 10
+    }
+    fn may_wait(&self) -> bool {
+        self.1
     }
 }
 
@@ -34,6 +39,8 @@ struct Scenario {
     now: Moment,
     tickets: Vec<String>,
     nonces: Vec<Nonce>,
+    /// Whether the next submissions may wait for other flows.
+    may_wait: bool,
 }
 
 impl Scenario {
@@ -43,6 +50,7 @@ impl Scenario {
             now: Moment(1000),
             tickets: Vec::new(),
             nonces: Vec::new(),
+            may_wait: false,
         }
     }
 
@@ -82,7 +90,7 @@ impl Scenario {
             seq: 5,
             target: target.into(),
             until,
-            load: Arc::new(Rows(rows)),
+            load: Arc::new(Rows(rows, self.may_wait)),
         };
         self.step(Input::Submit(submission))
     }

@@ -122,6 +122,9 @@ impl Payload for Encoded {
     fn weight(&self) -> usize {
         self.weight
     }
+    fn may_wait(&self) -> bool {
+        self.batch.may_wait
+    }
     fn invalid_rows(&self) -> &[RejectedRow] {
         &self.invalid_rows
     }

@@ -1,11 +1,12 @@
 //! One flow's handle to its collection.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use futures_util::{TryFutureExt as _, future::BoxFuture};
 use tenure_core::{
     flow::{Reason, reason::Code},
     grant::{Grant, Permit},
+    id::FlowId,
 };
 use tokio::sync::oneshot;
 
@@ -60,6 +61,14 @@ impl FlowSink for SinkHandle {
             rejections.note(&grant.flow, &written, unreadable);
             written
         })
+    }
+
+    fn hurry(&self, flow: &FlowId) {
+        self.hub.group.hurry(flow);
+    }
+
+    fn table_allowance(&self) -> Duration {
+        self.hub.group.table_allowance()
     }
 
     fn warning(&self) -> Option<Reason> {

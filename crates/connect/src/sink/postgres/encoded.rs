@@ -23,6 +23,7 @@ pub(super) struct Encoded {
     pub(super) rejected: Vec<Rejected>,
     position: Option<Box<str>>,
     rejected_before: u32,
+    may_wait: bool,
 }
 
 /// Rows encoded for one table layout.
@@ -50,7 +51,7 @@ pub(super) fn prepare(batch: &mut Batch, layout: &Arc<Layout>) {
 
 impl Encoded {
     pub(super) fn of(batch: Batch, layout: Arc<Layout>, rejected_before: u32) -> Result<Encoded, &'static str> {
-        let Batch { rows, rejected, position, ahead } = batch;
+        let Batch { rows, rejected, position, ahead, may_wait } = batch;
         let position = position.map(|position| position.0);
         if position.as_ref().is_some_and(|position| position.contains('\0')) {
             return Err("the position contains a NUL character, which PostgreSQL cannot store in text");
@@ -62,7 +63,7 @@ impl Encoded {
         });
         let mut encoding = begun.map_or_else(|| Encoding::new(layout), |encoding| *encoding);
         encoding.encode_new_rows(&rows);
-        Ok(Encoded { rows, encoding, rejected, position, rejected_before })
+        Ok(Encoded { rows, encoding, rejected, position, rejected_before, may_wait })
     }
 
     /// Encodes the same batch again for a new table layout.
@@ -75,6 +76,7 @@ impl Encoded {
             rejected: self.rejected.clone(),
             position: self.position.clone(),
             rejected_before: self.rejected_before,
+            may_wait: false,
         }
     }
 
@@ -169,6 +171,9 @@ impl Payload for Encoded {
     }
     fn weight(&self) -> usize {
         self.encoding.bytes.len() + self.rejected.iter().map(|rejected| rejected.raw.len()).sum::<usize>()
+    }
+    fn may_wait(&self) -> bool {
+        self.may_wait
     }
     fn invalid_rows(&self) -> &[RejectedRow] {
         &self.encoding.invalid_rows

@@ -1,11 +1,15 @@
 //! One flow's handle to its table.
 
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::{
+    sync::{Arc, Mutex, OnceLock, PoisonError},
+    time::Duration,
+};
 
 use futures_util::future::BoxFuture;
 use tenure_core::{
     flow::{Reason, reason::Code},
     grant::{Grant, Permit},
+    id::FlowId,
 };
 use tokio::sync::oneshot;
 
@@ -132,6 +136,14 @@ impl FlowSink for PostgresSink {
     fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written> {
         let (sink, grant, until) = (self.clone(), permit.grant.clone(), permit.until.cloned());
         Box::pin(async move { sink.write_batch(Permit { grant: &grant, until: until.as_ref() }, seq, batch).await })
+    }
+
+    fn hurry(&self, flow: &FlowId) {
+        self.hub.group.hurry(flow);
+    }
+
+    fn table_allowance(&self) -> Duration {
+        self.hub.group.table_allowance()
     }
 
     fn prepare(&self, batch: &mut Batch) {

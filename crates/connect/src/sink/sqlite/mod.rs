@@ -27,6 +27,7 @@ use std::{
         atomic::{AtomicBool, Ordering},
         mpsc as std_mpsc,
     },
+    time::Duration,
 };
 
 use futures_util::future::BoxFuture;
@@ -81,6 +82,9 @@ impl Payload for Rows {
     }
     fn weight(&self) -> usize {
         self.batch.weight()
+    }
+    fn may_wait(&self) -> bool {
+        self.batch.may_wait
     }
     fn rejected_before(&self) -> u32 {
         self.rejected_before
@@ -199,6 +203,14 @@ impl FlowSink for SqliteSink {
             rejections.note(&grant.flow, &written, already_rejected);
             written
         })
+    }
+
+    fn hurry(&self, flow: &FlowId) {
+        self.hub.group.hurry(flow);
+    }
+
+    fn table_allowance(&self) -> Duration {
+        self.hub.group.table_allowance()
     }
 }
 

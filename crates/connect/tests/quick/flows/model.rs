@@ -3,6 +3,7 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     sync::{Arc, Mutex},
+    time::Duration,
 };
 
 use futures_util::future::BoxFuture;
@@ -47,6 +48,9 @@ struct Model {
     held: bool,
     waiting: VecDeque<Waiting>,
     claims_fail: bool,
+    /// Whether the sink is currently allowed to delay the most recent write.
+    may_delay: bool,
+    table_allowance: Duration,
 }
 
 struct Fence {
@@ -76,6 +80,14 @@ impl ModelSink {
 
     pub(crate) fn claims_fail(&self) {
         self.0.lock().unwrap().claims_fail = true;
+    }
+
+    pub(crate) fn may_delay(&self) -> bool {
+        self.0.lock().unwrap().may_delay
+    }
+
+    pub(crate) fn set_table_allowance(&self, allowance: Duration) {
+        self.0.lock().unwrap().table_allowance = allowance;
     }
 
     pub(crate) fn rows(&self) -> Vec<String> {
@@ -196,6 +208,7 @@ impl FlowSink for ModelSink {
             0..=8 => format!("write {seq}: {}{bad_records} -> {position}", rows.join(" ")),
             n => format!("write {seq}: {n} rows{bad_records} -> {position}"),
         });
+        model.may_delay = batch.may_wait;
         let (flow, token) = (permit.grant.flow.clone(), permit.grant.token);
         if !model.held {
             return Box::pin(std::future::ready(model.write(&flow, token, seq, batch)));
@@ -203,5 +216,13 @@ impl FlowSink for ModelSink {
         let (reply, outcome) = oneshot::channel();
         model.waiting.push_back(Waiting { flow, token, seq, batch, reply });
         Box::pin(async move { outcome.await.expect("the model sends a result") })
+    }
+
+    fn hurry(&self, _: &FlowId) {
+        self.0.lock().unwrap().may_delay = false;
+    }
+
+    fn table_allowance(&self) -> Duration {
+        self.0.lock().unwrap().table_allowance
     }
 }

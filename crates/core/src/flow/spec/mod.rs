@@ -22,8 +22,8 @@ pub use codec::{Codec, Lines, Ndjson, OrderedPosition, Position, PositionOrder, 
 pub use messages::{AnswerRule, Condition, ControlMessages, Hello, Keepalive, Step, Text};
 pub use secret::{HIDDEN, HasSecrets, Sealed, Secret};
 pub use sink::{
-    Column, Database, DateOrder, FieldType, HttpSink, MongoDbSink, OnConflict, ParamColumn, Postgres, Sink, Sqlite,
-    Stdout, Table, TypedColumn,
+    Column, Database, DateOrder, FieldType, HttpSink, MAX_LINGER_PERIOD, MongoDbSink, OnConflict, ParamColumn,
+    Postgres, Sink, Sqlite, Stdout, Table, TypedColumn,
 };
 pub use source::{Exec, HttpSource, Ingest, Readers, Source, SourceKind, Subprotocols, Tcp, WebSocket};
 pub use span::Span;

@@ -1,12 +1,15 @@
 //! The `sink` section of a flow document.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use indexmap::IndexMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Secret, Text, is_default};
+use super::{Secret, Span, Text, is_default};
+
+/// Maximum value of a sink's `linger`. Rows that are waiting exist only in the node's memory.
+pub const MAX_LINGER_PERIOD: Duration = Duration::from_secs(60);
 
 /// The sink that a flow's records are written to. Set exactly one.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
@@ -48,6 +51,11 @@ pub struct Postgres {
     /// Default: `false`, which rejects such a record.
     #[serde(default, skip_serializing_if = "is_default")]
     pub empty_as_null: bool,
+    /// How long rows may wait so that they are committed together, such as `2s`. At most `60s`. A longer time costs the
+    /// database less, and `0s` gives the lowest latency. A full batch, an `ingest` source and a stop never wait.
+    /// Default: a time that follows the cost of a commit, up to `150ms`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub linger: Option<Span>,
 }
 
 /// A sink that writes rows to a table in an SQLite file.
@@ -72,6 +80,11 @@ pub struct Sqlite {
     /// Default: `false`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub empty_as_null: bool,
+    /// How long rows may wait so that they are committed together, such as `2s`. At most `60s`. A longer time costs the
+    /// database less, and `0s` gives the lowest latency. A full batch, an `ingest` source and a stop never wait.
+    /// Default: a time that follows the cost of a commit, up to `150ms`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub linger: Option<Span>,
 }
 
 /// A sink that sends each batch as one POST request, with one record per line. Any 2xx response accepts the batch.
@@ -115,6 +128,11 @@ pub struct MongoDbSink {
     /// `fields`, or replaces the document if there are none. Default: the record is rejected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub on_conflict: Option<OnConflict>,
+    /// How long rows may wait so that they are committed together, such as `2s`. At most `60s`. A longer time costs the
+    /// database less, and `0s` gives the lowest latency. A full batch, an `ingest` source and a stop never wait.
+    /// Default: a time that follows the cost of a commit, up to `150ms`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub linger: Option<Span>,
 }
 
 /// The types that can be requested for a MongoDB field.
@@ -185,6 +203,16 @@ impl Sink {
             Sink::Postgres(sink) => Some(Database::Postgres(sink.url.clone())),
             Sink::Sqlite(sink) => Some(Database::Sqlite(sink.path.clone())),
             Sink::MongoDb(sink) => Some(Database::MongoDb(sink.url.clone())),
+            Sink::Stdout(_) | Sink::Http(_) => None,
+        }
+    }
+
+    /// Returns how long rows may wait to be committed together, if the document sets that time.
+    pub fn linger(&self) -> Option<Duration> {
+        match self {
+            Sink::Postgres(Postgres { linger, .. })
+            | Sink::Sqlite(Sqlite { linger, .. })
+            | Sink::MongoDb(MongoDbSink { linger, .. }) => linger.map(|linger| linger.0),
             Sink::Stdout(_) | Sink::Http(_) => None,
         }
     }

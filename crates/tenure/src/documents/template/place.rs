@@ -32,7 +32,7 @@ impl FieldKind {
             | ["source", _, "keepalive", "every"]
             | ["source", _, "hello", _, "expect", ..]
             | ["source", _, "answers", _, "to", ..]
-            | ["sink", _, "table" | "collection" | "on_conflict" | "empty_as_null"]
+            | ["sink", _, "table" | "collection" | "on_conflict" | "empty_as_null" | "linger"]
             | ["sink", _, "columns" | "fields", _]
             | ["sink", _, "columns" | "fields", _, "at" | "date_order"] => Ok(FieldKind::Plain),
             ["source", _, "hello" | "keepalive" | "answers" | "url" | "headers", ..] => {
@@ -48,7 +48,7 @@ impl FieldKind {
 /// Returns a valid sample value for the field at `path`, used to validate a template before there are any rows.
 pub(super) fn sample(path: &[&str]) -> &'static str {
     match path.last().copied() {
-        Some("freshness" | "reconnect" | "every" | "response_timeout") => "1s",
+        Some("freshness" | "reconnect" | "every" | "response_timeout" | "linger") => "1s",
         Some("readers") => "many",
         Some("on_lease_loss") => "stop",
         Some("on_conflict") => "skip",

@@ -1,10 +1,16 @@
 //! Validates the sink of a flow document.
 
 use super::{ProblemList, sql_type};
-use crate::flow::spec::{Column, Document, FieldType, HttpSink, MAX_COLUMNS, MongoDbSink, Sink, Text, placeholders};
+use crate::flow::spec::{
+    Column, Document, FieldType, HttpSink, MAX_COLUMNS, MAX_LINGER_PERIOD, MongoDbSink, Sink, Span, Text, placeholders,
+};
 
 impl Document {
     pub(super) fn check_sink(&self, problems: &mut ProblemList) {
+        if let Some(linger) = self.sink.linger().filter(|linger| *linger > MAX_LINGER_PERIOD) {
+            let message = format!("{} is too long; it must be at most {}", Span(linger), Span(MAX_LINGER_PERIOD));
+            problems.add(format!("sink.{}.linger", self.sink.kind()), message);
+        }
         if let Some(table) = self.sink.table().filter(|table| table.columns.len() > MAX_COLUMNS) {
             let message = format!("has {} columns; the limit is {MAX_COLUMNS}", table.columns.len());
             return problems.add(format!("sink.{}", self.sink.kind()), message);
@@ -35,7 +41,7 @@ impl Document {
                 "table names that start with tenure_ are reserved for Tenure's own tables",
             );
         }
-        for (column, value) in columns {
+        for (column, value) in columns.iter() {
             let path = format!("sink.{name}.columns.{column}");
             if !is_sql_name(column) {
                 problems.add(
@@ -64,7 +70,7 @@ impl Document {
             problems
                 .add(path, "collection names that start with tenure_ or system. are reserved for Tenure and MongoDB");
         }
-        for (field, value) in &sink.fields {
+        for (field, value) in sink.fields.iter() {
             let path = format!("sink.mongodb.fields.{field}");
             if field.is_empty() || field.starts_with('$') || field.contains(['.', '\0']) {
                 problems.add(&path, "is not a field name: it must not contain '.' or start with '$'");
