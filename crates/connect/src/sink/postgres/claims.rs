@@ -274,7 +274,7 @@ impl Claims {
                 self.session = None;
                 self.fail_expired(claims(batch), &reason)
             }
-            ErrorClass::Fenced | ErrorClass::Row | ErrorClass::Flow | ErrorClass::Table => {
+            ErrorClass::Row | ErrorClass::Flow | ErrorClass::Table => {
                 // Tenure's tables were dropped or altered. The next connection creates them again.
                 self.session = None;
                 let reason = self.shared.sink_error(&error_message(error));
@@ -330,8 +330,8 @@ async fn raise(session: &Session, batch: &[Ready], slow: bool) -> Result<Outcome
             claimed.insert(flow, here);
         }
     }
-    let refused: Vec<&str> =
-        flows.iter().copied().filter(|flow| !claimed.keys().any(|c| c.as_str() == *flow)).collect();
+    let all = batch.iter().map(|(claim, _)| &claim.grant.flow);
+    let refused: Vec<&str> = all.filter(|flow| !claimed.contains_key(*flow)).map(FlowId::as_str).collect();
     let higher = match refused.is_empty() {
         true => BTreeMap::new(),
         false => fence::stored(&session.query(fence::READ_FENCES, &[(&refused, texts)]).await?),

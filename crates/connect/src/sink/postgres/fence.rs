@@ -1,9 +1,7 @@
-//! Fence rows in PostgreSQL. This module has the SQL that creates Tenure's tables, claims a fence, and commits a batch
-//! after checking its fences.
+//! Fence rows in PostgreSQL. This module has the SQL that creates Tenure's tables, and that claims and reads fences.
 
-use std::{collections::BTreeMap, fmt::Write as _};
+use std::collections::BTreeMap;
 
-use serde::Deserialize;
 use tenure_core::{
     grant::Grant,
     id::FlowId,
@@ -11,14 +9,12 @@ use tenure_core::{
 };
 use tokio_postgres::{Client, Row, SimpleQueryMessage};
 
-use crate::sink::committer::{Member, Nonce, Payload, StoredFence};
+use crate::sink::committer::{Nonce, StoredFence};
 
 /// Key of the advisory lock that is held while tables are created, so that nodes do not race each other.
 pub(super) const SCHEMA_LOCK: i64 = 0x7465_6e75_7265;
 /// Limits how long schema changes wait for a lock, because another session may hold it indefinitely.
 pub(super) const SCHEMA_LOCK_TIMEOUT_SQL: &str = "SET LOCAL lock_timeout = '2500ms';";
-/// The SQLSTATE that [`ADVANCE`] raises when a fence row does not have the values that its writer expects.
-pub(super) const FENCED: &str = "TN001";
 
 const SCHEMA_EXISTS: &str =
     "SELECT (to_regclass('tenure_flow_fence') IS NOT NULL AND to_regclass('tenure_rejected') IS NOT NULL
@@ -47,7 +43,8 @@ COMMENT ON TABLE tenure_flow_fence IS 'One row per Tenure flow: who may write (l
 COMMENT ON TABLE tenure_rejected IS 'Records that Tenure rejected: the newest 100,000 per flow. Safe to read and to empty.';
 "#;
 
-/// SQL that creates the function that advances fences.
+/// SQL that creates the function with which releases 0.1.0 and 0.2.0 advance fences. This release does not call the
+/// function, but creates it so that nodes of those releases can use the database with a role that may create nothing.
 ///
 /// The function locks the fence rows of the given flows in flow ID order, and updates those that have the expected
 /// values. If any row has other values, the function raises an error that lists the mismatched rows. That error aborts
@@ -175,83 +172,10 @@ fn holder(hex: &str) -> Holder {
     Holder(u128::from_str_radix(hex, 16).unwrap_or(0))
 }
 
-/// Builds the last message that is sent for a batch. The message runs the deferred constraint checks, checks and
-/// advances every fence, and commits.
-///
-/// These steps are sent together, so that the server never waits for the client while fence rows are locked.
-/// `timeout_ms` limits the wait for those locks.
-pub(super) fn advance_and_commit<P: Payload>(
-    members: &[Member<P>],
-    nonce: Nonce,
-    position: impl Fn(&P) -> Option<&str>,
-    timeout_ms: Option<u64>,
-) -> String {
-    // Wait at most one second for a lock. That is enough if a stalled Tenure writer holds the lock, because such a
-    // writer is terminated after half a second. If another client holds the lock for longer, give up.
-    let mut sql = String::from("SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL lock_timeout = '1s'; ");
-    if let Some(ms) = timeout_ms {
-        add(&mut sql, format_args!("SET LOCAL statement_timeout = {}; ", ms.max(1)));
-    }
-    let all = members.iter().map(|member| &member.submission);
-    sql.push_str("SELECT tenure_fence_advance_v1(");
-    array(&mut sql, "text", all.clone().map(|submission| literal(submission.flow.as_str())));
-    array(&mut sql, "bigint", all.clone().map(|submission| (submission.token.lineage as i64).to_string()));
-    array(&mut sql, "bigint", all.clone().map(|submission| (submission.token.epoch as i64).to_string()));
-    array(&mut sql, "bigint", all.clone().map(|submission| submission.token.attempt.to_string()));
-    array(&mut sql, "text", all.clone().map(|submission| literal(&submission.holder.to_string())));
-    array(&mut sql, "bigint", all.clone().map(|submission| (submission.seq as i64).to_string()));
-    array(&mut sql, "text", all.map(|submission| position(&submission.load).map_or("NULL".to_owned(), literal)));
-    add(&mut sql, format_args!("{}::bigint); COMMIT", literal(&(nonce.0 as i64).to_string())));
-    sql
-}
-
-fn array(sql: &mut String, of: &str, items: impl Iterator<Item = String>) {
-    sql.push_str("ARRAY[");
-    for (i, item) in items.enumerate() {
-        sql.push_str(if i > 0 { "," } else { "" });
-        sql.push_str(&item);
-    }
-    add(sql, format_args!("]::{of}[], "));
-}
-
-/// Appends formatted text to `sql`. Writing to a `String` cannot fail.
-fn add(sql: &mut String, text: std::fmt::Arguments<'_>) {
-    let _infallible = sql.write_fmt(text);
-}
-
 /// Quotes `text` as an SQL literal that means the same under every server setting: an `E''` string with backslashes and
 /// quotes doubled.
 pub(super) fn literal(text: &str) -> String {
     format!("E'{}'", text.replace('\\', "\\\\").replace('\'', "''"))
-}
-
-#[derive(Deserialize)]
-struct FencedRow {
-    flow: FlowId,
-    lineage: Option<i64>,
-    epoch: Option<i64>,
-    attempt: Option<i64>,
-    holder: Option<String>,
-    seq: Option<i64>,
-    nonce: Option<i64>,
-}
-
-/// Parses the mismatched fence rows from the detail of the error that [`ADVANCE`] raised.
-pub(super) fn fenced(detail: &str) -> Vec<(FlowId, Option<StoredFence>)> {
-    let rows: Vec<FencedRow> = serde_json::from_str(detail).unwrap_or_default();
-    rows.into_iter().map(|row| (row.flow.clone(), row.stored())).collect()
-}
-
-impl FencedRow {
-    fn stored(self) -> Option<StoredFence> {
-        let (lineage, epoch, attempt) = (self.lineage? as u64, self.epoch? as u64, self.attempt? as u32);
-        Some(StoredFence {
-            token: Token { lineage, epoch, attempt },
-            holder: holder(&self.holder?),
-            seq: self.seq? as u64,
-            nonce: Nonce(self.nonce? as u64),
-        })
-    }
 }
 
 #[cfg(test)]
@@ -261,16 +185,5 @@ mod tests {
     #[test]
     fn a_literal_cannot_end_early() {
         assert_eq!(literal(r"it's \ '; DROP"), r"E'it''s \\ ''; DROP'");
-    }
-
-    #[test]
-    fn the_detail_of_a_fence_is_read_back() {
-        let detail = r#"[{"flow":"a","lineage":1,"epoch":2,"attempt":3,"holder":"0f","seq":4,"nonce":-1},
-                         {"flow":"b","lineage":null,"epoch":null,"attempt":null,"holder":null,"seq":null,"nonce":null}]"#;
-        let rows = fenced(detail);
-        let first = rows[0].1.unwrap();
-        assert_eq!((first.token.to_string().as_str(), first.holder, first.seq), ("1.2.3", Holder(15), 4));
-        assert_eq!(first.nonce, Nonce(u64::MAX));
-        assert_eq!((rows[1].0.as_str(), rows[1].1), ("b", None));
     }
 }

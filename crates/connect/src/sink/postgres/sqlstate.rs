@@ -2,13 +2,9 @@
 
 use tokio_postgres::error::{DbError, Severity};
 
-use super::fence::FENCED;
-
 /// The class of an error, which decides how it is handled.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum ErrorClass {
-    /// A fence row does not have the values that the writer expects.
-    Fenced,
     /// One row caused the error, and is rejected.
     Row,
     /// One flow caused the error, or the cause is unknown. The flow fails, and no row is rejected or skipped.
@@ -26,7 +22,6 @@ pub(super) enum ErrorClass {
 /// Maps SQLSTATEs and their prefixes to error classes. The first match wins. An unlisted code fails the flow instead of
 /// rejecting a record. The record may be valid, and rejecting it would lose data.
 const ERROR_CLASSES: &[(&str, ErrorClass)] = &[
-    (FENCED, ErrorClass::Fenced),
     // A proxy or a PostgreSQL-compatible database returns these two codes when it does not know whether the transaction
     // committed.
     ("08007", ErrorClass::Lost),

@@ -72,7 +72,7 @@ async fn a_backend_that_is_terminated_while_it_waits_to_commit_costs_nothing() {
     let (also, g2) = (std::sync::Arc::clone(&sink), g.clone());
     let writing = tokio::spawn(async move { write(&also, &g2, 1, rows(0..3)).await });
     let waiting = "FROM pg_stat_activity WHERE application_name = 'tenure/a/1' AND wait_event_type = 'Lock'
-        AND query LIKE '%tenure_fence_advance%' AND datname = current_database()";
+        AND query LIKE '%SET CONSTRAINTS ALL IMMEDIATE%' AND datname = current_database()";
     eventually("the batch to wait", || db.sql(&format!("SELECT count(*) {waiting}")) == "1").await;
     db.sql(&format!("SELECT pg_terminate_backend(pid) {waiting}"));
     eventually("the retry to wait", || db.sql(&format!("SELECT count(*) {waiting}")) == "1").await;

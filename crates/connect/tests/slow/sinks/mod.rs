@@ -5,5 +5,6 @@ mod database;
 #[cfg(feature = "mongodb")]
 mod mongodb;
 mod postgres;
+mod fences;
 mod proxy;
 mod takeover;

@@ -53,7 +53,7 @@ impl Proxy {
 }
 
 /// Byte patterns that identify the last message of a batch, for PostgreSQL and for MongoDB.
-const LAST_MESSAGE: [&[u8]; 2] = [b"SELECT tenure_fence_advance_v1(ARRAY", b"commitTransaction"];
+const LAST_MESSAGE: [&[u8]; 2] = [b"WITH advanced AS (UPDATE tenure_flow_fence", b"commitTransaction"];
 
 async fn forward(mut client: TcpStream, mut server: TcpStream, cut: Arc<Mutex<Vec<Cut>>>) {
     let (mut up, mut down) = (vec![0; 1 << 20], vec![0; 1 << 20]);

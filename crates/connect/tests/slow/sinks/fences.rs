@@ -1,0 +1,72 @@
+//! Tests the PostgreSQL statement that advances the fences of many flows.
+
+use futures_util::future::join_all;
+
+use super::database::Db;
+use crate::support::{
+    eventually,
+    sinks::{Claim, Database, at, claimed, committed, fenced, first_claims, grant, rows, sinks, write},
+};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn any_text_is_stored_as_the_position_by_flows_with_different_tokens() {
+    let (db, sinks) = (Db::new(), sinks("a/1"));
+    let positions = ["NULL", "", " a ", r#"\'"{,}\"#, "'; DROP TABLE t; --", "é\n\t\\n", "$1"];
+    let mut flows: Vec<Claim> = Vec::new();
+    for n in 0..positions.len() {
+        let name = format!("f{n}");
+        let (sink, grant) = (db.handle(&sinks, &name), grant(&name, 1 + n as u64, n as u128));
+        sink.claim(&grant).await.unwrap();
+        flows.push((sink, grant));
+    }
+    let writes = flows.iter().zip(positions).map(|((sink, g), position)| write(sink, g, 1, at(position, rows([1]))));
+    assert_eq!(join_all(writes).await, positions.map(|_| committed(1, 0)));
+    // A batch without a position keeps the stored one.
+    join_all(flows.iter().map(|(sink, g)| write(sink, g, 2, rows([2])))).await;
+    for ((sink, g), position) in flows.iter().zip(positions) {
+        assert_eq!(sink.claim(g).await, claimed(2, Some(position)));
+    }
+}
+
+/// The rows are stored in reverse order, and the table is small, so a plan that scanned the table would lock them in
+/// the wrong order.
+#[tokio::test(flavor = "multi_thread")]
+async fn fence_rows_are_updated_in_the_order_of_their_flow_ids() {
+    let (db, sinks) = (Db::new(), sinks("a/1"));
+    let mut flows: Vec<Claim> = Vec::new();
+    for name in (0..60).rev().map(|n| format!("f{n:02}")) {
+        let (sink, grant) = (db.handle(&sinks, &name), grant(&name, 1, 1));
+        sink.claim(&grant).await.unwrap();
+        flows.push((sink, grant));
+    }
+    db.sql(
+        "CREATE TABLE updates (n serial, tx bigint DEFAULT txid_current(), flow text COLLATE \"C\");
+         CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql
+             AS $$ BEGIN INSERT INTO updates (flow) VALUES (NEW.flow); RETURN NEW; END $$;
+         CREATE TRIGGER note BEFORE UPDATE ON tenure_flow_fence FOR EACH ROW EXECUTE FUNCTION note();
+         ANALYZE tenure_flow_fence",
+    );
+    join_all(flows.iter().map(|(sink, g)| write(sink, g, 1, rows([1])))).await;
+    let order = "SELECT count(*), count(before) > 30, count(*) FILTER (WHERE before > flow)
+        FROM (SELECT flow, lag(flow) OVER (PARTITION BY tx ORDER BY n) AS before FROM updates) AS pairs";
+    assert_eq!(db.sql(order), "60|t|0");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_claim_that_commits_while_a_batch_waits_for_its_lock_fences_only_that_flow() {
+    let (db, sinks) = (Db::new(), sinks("a/1"));
+    let flows = first_claims(&db, &sinks, 5).await;
+    let claimer = db.session("psql").await;
+    claimer.batch_execute("BEGIN; UPDATE tenure_flow_fence SET epoch = 2 WHERE flow = 'f3'").await.unwrap();
+    let writes = join_all(flows.iter().zip(0..).map(|((sink, g), n)| write(sink, g, 1, rows([n]))));
+    let claim = async {
+        let waiting =
+            "SELECT count(*) FROM pg_stat_activity WHERE wait_event_type = 'Lock' AND datname = current_database()";
+        eventually("the batch to wait", || db.sql(waiting) == "1").await;
+        claimer.batch_execute("COMMIT").await.unwrap();
+    };
+    let (written, ()) = tokio::join!(writes, claim);
+    let stored = || committed(1, 0);
+    assert_eq!(written, [stored(), stored(), stored(), fenced(2), stored()]);
+    assert_eq!(db.numbers(), [0, 1, 2, 4]);
+}
