@@ -25,7 +25,10 @@ use super::{
 };
 use crate::{
     record::Position,
-    sink::{ClaimError, Claimed, committer::RETRY_TIMEOUT},
+    sink::{
+        ClaimError, Claimed,
+        committer::{MAX_TABLES, RETRY_TIMEOUT},
+    },
     world::World,
 };
 
@@ -152,6 +155,7 @@ impl Claims {
     /// because the connection failed. A claim is ready if its table exists or it needs no table. A claim whose table is
     /// unusable fails here.
     async fn with_tables(&mut self, waiting: Vec<Claim>) -> (Vec<Ready>, Vec<Claim>) {
+        self.read_ahead(&waiting).await;
         let (mut ready, mut left) = (Vec::new(), Vec::new());
         // Remember each table's error for the rest of this call, so that the table is queried only once.
         let mut table_errors: BTreeMap<Arc<str>, Reason> = BTreeMap::new();
@@ -186,6 +190,21 @@ impl Claims {
             }
         }
         (ready, left)
+    }
+
+    /// Reads the layouts of the claims' unknown tables together, which saves a round trip for each table.
+    async fn read_ahead(&mut self, waiting: &[Claim]) {
+        let (layouts, world): (_, &dyn World) = (&self.shared.layouts, &*self.shared.world);
+        let wanted = waiting.iter().filter_map(|claim| claim.wanted.as_deref());
+        let unknown: BTreeMap<&str, &TableSpec> =
+            wanted.filter(|wanted| layouts.known(wanted).is_none()).map(|wanted| (&*wanted.key, wanted)).collect();
+        let unknown: Vec<&TableSpec> = unknown.into_values().collect();
+        for tables in unknown.chunks(MAX_TABLES).filter(|tables| tables.len() > 1) {
+            let Some(session) = &self.session else { return };
+            if world.timeout(RETRY_TIMEOUT, layouts.read_ahead(session, tables)).await.is_none() {
+                self.session = None;
+            }
+        }
     }
 
     /// Splits the claims into the next batch and the rest. A batch contains each flow at most once. The claim of a flow

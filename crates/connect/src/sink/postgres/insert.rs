@@ -1,4 +1,5 @@
-//! Writes rows whose key may already be in the table, with `INSERT ... ON CONFLICT`.
+//! Writes rows with `INSERT` instead of `COPY`. This is used for `on_conflict`, and for transactions that write a few
+//! rows to each of several tables.
 //!
 //! The values are sent as one text array per column, and the server casts each value to its column's type.
 
@@ -16,18 +17,23 @@ use super::{
 pub(super) struct Key(Vec<String>);
 
 impl Key {
-    /// Finds the key to use for `on_conflict: update`. This is the primary key or, failing that, the table's only
-    /// unique index. A key is considered only if the flow writes all of its columns.
-    pub(super) async fn read(session: &Session, wanted: &TableSpec) -> Result<Key, Option<Reason>> {
-        let sql = "SELECT i.indisprimary, array_agg(a.attname::text ORDER BY k.at)
+    /// The query for the unique indexes of the table `$1`.
+    pub(super) const QUERY: &str = "SELECT i.indisprimary, array_agg(a.attname::text ORDER BY k.at)
               FROM pg_index i
              CROSS JOIN unnest(i.indkey) WITH ORDINALITY AS k(attribute, at)
               JOIN pg_attribute a ON a.attrelid = i.indrelid AND a.attnum = k.attribute
              WHERE i.indrelid = to_regclass($1) AND i.indisunique AND i.indisvalid AND i.indimmediate
                AND i.indpred IS NULL AND i.indexprs IS NULL AND k.at <= i.indnkeyatts
              GROUP BY i.indexrelid, i.indisprimary ORDER BY i.indisprimary DESC";
-        let rows =
-            session.query(sql, &[(&wanted.quoted, Type::TEXT)]).await.map_err(|error| table_error(wanted, &error))?;
+
+    pub(super) async fn read(session: &Session, wanted: &TableSpec) -> Result<Key, Option<Reason>> {
+        let rows = session.query(Key::QUERY, &[(&wanted.quoted, Type::TEXT)]).await;
+        Key::of(wanted, &rows.map_err(|error| table_error(wanted, &error))?).map_err(Some)
+    }
+
+    /// Finds the key to use for `on_conflict: update` in the result of [`Key::QUERY`]. This is the primary key or,
+    /// failing that, the table's only unique index. A key is considered only if the flow writes all of its columns.
+    pub(super) fn of(wanted: &TableSpec, rows: &[tokio_postgres::Row]) -> Result<Key, Reason> {
         let is_written =
             |key: &Vec<String>| key.iter().all(|name| wanted.columns.iter().any(|column| **column == **name));
         let mut keys = rows.iter().map(|row| (row.get::<_, bool>(0), row.get::<_, Vec<String>>(1)));
@@ -42,14 +48,14 @@ impl Key {
                      update; add a primary key",
                     wanted.name
                 );
-                Err(Some(Reason::new(Code::SinkRefuses, detail)))
+                Err(Reason::new(Code::SinkRefuses, detail))
             }
         }
     }
 }
 
 /// Builds the `INSERT` statement for these columns. With a key, new rows replace existing ones, and the last of several
-/// rows with the same key wins. Without a key, conflicting rows are skipped.
+/// rows with the same key wins. Without a key, conflicting rows are skipped if the flow has `on_conflict`.
 pub(super) fn statement(wanted: &TableSpec, columns: &[&Column], key: Option<&Key>) -> String {
     let names: Vec<String> = wanted.columns.iter().map(|name| quoted(name)).collect();
     let given: Vec<String> = (0..columns.len()).map(|at| format!("c{at}")).collect();
@@ -61,7 +67,8 @@ pub(super) fn statement(wanted: &TableSpec, columns: &[&Column], key: Option<&Ke
     let insert = format!("INSERT INTO {} ({names_list}) OVERRIDING SYSTEM VALUE", wanted.quoted);
     let Some(Key(key)) = key.filter(|_| wanted.on_conflict == Some(OnConflict::Update)) else {
         let select = format!("SELECT {} FROM {from} AS r({})", casts.join(", "), given.join(", "));
-        return format!("{insert} {select} ON CONFLICT DO NOTHING");
+        let on_conflict = if wanted.on_conflict.is_some() { " ON CONFLICT DO NOTHING" } else { "" };
+        return format!("{insert} {select}{on_conflict}");
     };
     let is_key = |name: &str| key.iter().any(|part| part == name);
     let of_key = |list: &[String]| {

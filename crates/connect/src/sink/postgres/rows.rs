@@ -19,22 +19,50 @@ use crate::sink::committer::Member;
 /// Number of bytes that are passed to the connection at a time.
 const CHUNK_BYTES: usize = 256 * 1024;
 
-/// Prepares the table's COPY statement. Returns `None` if its rows are written with `INSERT`.
-pub(super) async fn prepare(session: &Session, layout: &Layout) -> Result<Option<Statement>, tokio_postgres::Error> {
-    match layout.method {
-        LoadMethod::Insert(_) => Ok(None),
-        LoadMethod::Binary(_) | LoadMethod::Text => session.client.prepare(&layout.copy).await.map(Some),
+/// Minimum number of rows for which `COPY` is used in a transaction with several tables. `COPY` costs the server less per
+/// row than `INSERT`, but it needs two round trips for each table.
+const MIN_COPY_ROWS: usize = 2_000;
+
+/// The statement that writes one transaction's rows to a table.
+pub(super) enum Route<'l> {
+    Copy(Statement),
+    Insert(&'l str),
+}
+
+impl<'l> Route<'l> {
+    /// Chooses the statement for these rows, and prepares it if it is a `COPY`. `tables` is the number of tables that
+    /// the transaction writes to.
+    pub(super) async fn prepare(
+        session: &Session,
+        layout: &'l Layout,
+        members: &[&Member<Encoded>],
+        tables: usize,
+    ) -> Result<Route<'l>, tokio_postgres::Error> {
+        match (&layout.method, &layout.plain_insert) {
+            (LoadMethod::Insert(statement), _) => Ok(Route::Insert(statement)),
+            (_, Some(statement)) if tables > 1 && count(members) < MIN_COPY_ROWS => Ok(Route::Insert(statement)),
+            _ => session.client.prepare(&layout.copy).await.map(Route::Copy),
+        }
     }
+
+    pub(super) fn is_insert(&self) -> bool {
+        matches!(self, Route::Insert(_))
+    }
+}
+
+/// Returns the number of rows that these flows write.
+pub(super) fn count(members: &[&Member<Encoded>]) -> usize {
+    members.iter().flat_map(|member| &member.rows).map(Range::len).sum()
 }
 
 /// Sends the rows in the open transaction. The prepared COPY statement is closed before the transaction ends.
 pub(super) async fn send(
     session: &Session,
     layout: &Layout,
-    copy: Option<Statement>,
+    route: Route<'_>,
     members: &[&Member<Encoded>],
 ) -> Result<(), tokio_postgres::Error> {
-    let rows = send_rows(session, layout, copy, members);
+    let rows = send_rows(session, layout, route, members);
     if !layout.in_utc {
         return rows.await;
     }
@@ -49,13 +77,12 @@ pub(super) async fn send(
 async fn send_rows(
     session: &Session,
     layout: &Layout,
-    copy: Option<Statement>,
+    route: Route<'_>,
     members: &[&Member<Encoded>],
 ) -> Result<(), tokio_postgres::Error> {
-    match (&layout.method, copy) {
-        (LoadMethod::Insert(statement), _) => insert(session, layout, statement, members).await,
-        (_, Some(copy)) => self::copy(session, layout, &copy, members).await,
-        (_, None) => Ok(()),
+    match route {
+        Route::Insert(statement) => insert(session, layout, statement, members).await,
+        Route::Copy(statement) => copy(session, layout, &statement, members).await,
     }
 }
 

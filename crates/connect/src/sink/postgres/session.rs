@@ -13,7 +13,7 @@ use std::{
     },
 };
 
-use futures_util::future::join3;
+use futures_util::future::{join, join_all, join3};
 use tenure_core::flow::{Reason, reason::Code};
 use tokio::task::AbortHandle;
 use tokio_postgres::{
@@ -203,6 +203,18 @@ impl Session {
         begun?;
         let rows = rows?;
         ended.map(|()| rows)
+    }
+
+    /// Runs a read-only query once for each value of its text parameter, in one transaction and two round trips.
+    pub(super) async fn query_each(&self, sql: &str, values: &[&str]) -> Result<Vec<Vec<Row>>, tokio_postgres::Error> {
+        if values.is_empty() {
+            return Ok(Vec::new());
+        }
+        let query = |value| async move { self.client.query_typed(sql, &[(value, Type::TEXT)]).await };
+        let queries = values.iter().map(|value| query(value as &(dyn ToSql + Sync)));
+        let (begun, results) = join(self.begin(), join_all(queries)).await;
+        self.roll_back().await;
+        begun.and_then(|()| results.into_iter().collect())
     }
 }
 

@@ -104,6 +104,8 @@ pub(super) struct Layout {
     pub(super) method: LoadMethod,
     /// The COPY statement.
     pub(super) copy: String,
+    /// An `INSERT` statement that has the same effect as the COPY statement, if the table allows one.
+    pub(super) plain_insert: Option<String>,
     /// A layout of the same table that uses the text format of `COPY`. It is used when a batch contains a timestamp
     /// that only PostgreSQL can parse. Set only with [`LoadMethod::Binary`].
     pub(super) text_fallback: Option<Arc<Layout>>,
@@ -180,8 +182,30 @@ impl Layouts {
             Some(OnConflict::Update) => Some(Key::read(session, wanted).await?),
             Some(OnConflict::Skip) | None => None,
         };
+        self.remember(wanted, found, key.as_ref()).map_err(Some)
+    }
+
+    /// Reads the layouts of several existing tables in a few round trips, and adds them to the cache. A table that is
+    /// missing or has an error is left out, and [`Layouts::read`] deals with it later.
+    pub(super) async fn read_ahead(&self, session: &Session, tables: &[&TableSpec]) {
+        let names: Vec<&str> = tables.iter().map(|wanted| &*wanted.quoted).collect();
+        let Ok(found) = session.query_each(&TableInfo::query(), &names).await else { return };
+        let has_key = |wanted: &TableSpec| wanted.on_conflict == Some(OnConflict::Update);
+        let names: Vec<&str> = tables.iter().filter(|it| has_key(it)).map(|wanted| &*wanted.quoted).collect();
+        let Ok(mut keys) = session.query_each(Key::QUERY, &names).await.map(Vec::into_iter) else { return };
+        for (wanted, rows) in tables.iter().zip(&found) {
+            let key = has_key(wanted).then(|| Key::of(wanted, &keys.next().unwrap_or_default())).transpose();
+            if let Ok(key) = key
+                && self.remember(wanted, TableInfo::of(rows), key.as_ref()).is_ok()
+            {
+                self.seen.lock().unwrap_or_else(PoisonError::into_inner).insert(wanted.quoted.clone());
+            }
+        }
+    }
+
+    fn remember(&self, wanted: &TableSpec, found: TableInfo, key: Option<&Key>) -> Result<Arc<Layout>, Reason> {
         let reads = self.reads.fetch_add(1, Ordering::Relaxed);
-        let layout = Arc::new(layout(wanted, found, key.as_ref(), reads).map_err(Some)?);
+        let layout = Arc::new(layout(wanted, found, key, reads)?);
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
         known.insert(Arc::clone(&wanted.key), Arc::clone(&layout));
         Ok(layout)
@@ -194,6 +218,18 @@ pub(super) struct Column {
     pub(super) cast: String,
     pub(super) exact: String,
     of: SqlType,
+    /// Whether the role may use the schema of the column's type, which is necessary to name the type in a cast.
+    may_name_type: bool,
+    /// Whether the type or its element type is a domain.
+    has_domain: bool,
+}
+
+impl Column {
+    /// Returns whether a cast from text accepts the same values as `COPY`. A cast to a domain silently truncates a value
+    /// that is too long, so such a cast is safe only if Tenure has validated the value.
+    fn casts_like_copy(&self) -> bool {
+        self.may_name_type && (!self.has_domain || matches!(self.of.takes(), ColumnKind::One(_)))
+    }
 }
 
 /// A snapshot of a table's definition in the system catalog.
@@ -206,19 +242,30 @@ struct TableInfo {
     /// empties unlogged tables after a crash.
     unlogged: Option<String>,
     is_foreign: bool,
+    /// Whether this is an ordinary or partitioned table without rules and row-level security. `INSERT` and `COPY` behave
+    /// differently on other tables, and on views.
+    is_plain: bool,
 }
 
 impl TableInfo {
     async fn read(session: &Session, wanted: &TableSpec) -> Result<TableInfo, Option<Reason>> {
+        let rows = session.query(&TableInfo::query(), &[(&wanted.quoted, Type::TEXT)]).await;
+        Ok(TableInfo::of(&rows.map_err(|error| table_error(wanted, &error))?))
+    }
+
+    /// Returns the query for the definition of the table `$1`, which has one result row per column.
+    fn query() -> String {
         // If a column's type is a PostgreSQL domain, use the domain's base type. This resolves only one level, so the
         // server has to parse the values of nested domains.
-        let sql = format!(
+        format!(
             "SELECT a.attname::text, format_type(a.atttypid, -1), format_type(a.atttypid, a.atttypmod), b.oid,
                     CASE WHEN t.typtype = 'd' THEN t.typtypmod ELSE a.atttypmod END, coalesce(r.proname::text, ''),
                     e.oid, er.proname::text, coalesce(e.typcategory, b.typcategory) IN ('C', 'D', 'R')
                     OR coalesce(e.typtype, b.typtype) = 'd', c.relkind = 'f',
                     (SELECT min(p.oid::regclass::text) FROM pg_class p WHERE p.relpersistence = 'u' AND (p.oid = c.oid
-                     OR p.oid IN (SELECT inhrelid FROM pg_inherits WHERE inhparent = c.oid))), {}
+                     OR p.oid IN (SELECT inhrelid FROM pg_inherits WHERE inhparent = c.oid))), {},
+                    c.relkind IN ('r', 'p') AND NOT c.relhasrules AND NOT c.relrowsecurity,
+                    has_schema_privilege(t.typnamespace, 'USAGE'), t.typtype = 'd' OR coalesce(e.typtype = 'd', false)
                FROM pg_attribute a
                JOIN pg_class c ON c.oid = a.attrelid
                JOIN pg_type t ON t.oid = a.atttypid
@@ -228,9 +275,10 @@ impl TableInfo {
                LEFT JOIN pg_proc er ON er.oid = e.typreceive
               WHERE a.attrelid = to_regclass($1) AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum",
             shape::of("$1")
-        );
-        let rows =
-            session.query(&sql, &[(&wanted.quoted, Type::TEXT)]).await.map_err(|error| table_error(wanted, &error))?;
+        )
+    }
+
+    fn of(rows: &[tokio_postgres::Row]) -> TableInfo {
         let column = |row: &tokio_postgres::Row| Column {
             name: row.get(0),
             cast: row.get(1),
@@ -242,14 +290,17 @@ impl TableInfo {
                 element: row.get::<_, Option<u32>>(6).zip(row.get(7)),
                 may_contain_time: row.get(8),
             },
+            may_name_type: row.get(13),
+            has_domain: row.get(14),
         };
         let first = rows.first();
-        Ok(TableInfo {
+        TableInfo {
             columns: rows.iter().map(column).collect(),
             shape: first.and_then(|row| row.get(11)).unwrap_or_default(),
             unlogged: first.and_then(|row| row.get(10)),
             is_foreign: first.is_some_and(|row| row.get(9)),
-        })
+            is_plain: first.is_some_and(|row| row.get(12)),
+        }
     }
 
     /// Returns a warning if a crash could leave the table's rows inconsistent with the flow's position.
@@ -327,6 +378,9 @@ fn layout(wanted: &TableSpec, found: TableInfo, key: Option<&Key>, reads: u64) -
         (None, Some(kinds)) => LoadMethod::Binary(kinds),
         (None, None) => LoadMethod::Text,
     };
+    let is_like_copy = found.is_plain && columns.iter().all(|column| column.casts_like_copy());
+    let plain_insert =
+        (is_like_copy && wanted.on_conflict.is_none()).then(|| insert::statement(wanted, &columns, None));
     let names = wanted.columns.iter().map(|name| quoted(name)).collect::<Vec<_>>().join(", ");
     let may_contain_time = columns.iter().any(|column| column.of.may_contain_time);
     let (target, stale): (Target, _) = (format!("{} #{reads}", wanted.key).into(), Arc::new(AtomicBool::new(false)));
@@ -343,6 +397,7 @@ fn layout(wanted: &TableSpec, found: TableInfo, key: Option<&Key>, reads: u64) -
             takes: takes.clone(),
             method,
             copy: format!("COPY {} ({names}) FROM STDIN (FORMAT {format})", wanted.quoted),
+            plain_insert: plain_insert.clone(),
             text_fallback,
             in_utc: may_contain_time && !is_binary,
             empty_as_null: wanted.empty_as_null,

@@ -7,6 +7,8 @@ use serde_json::json;
 
 use super::harness::{Feed, Node, server, until};
 
+const METHODS: [&str; 3] = ["binary", "text", "insert"];
+
 /// The test cases: a column type, a value as JSON, and the same value as an SQL literal.
 const VALUES: &[(&str, &str, &str)] = &[
     ("numeric", "12345678901234567.89", "12345678901234567.89"),
@@ -74,21 +76,25 @@ async fn a_value_is_what_the_database_makes_of_the_same_text() {
         ),
     );
     let (node, mut running, mut wrong) = (Node::new("values"), Vec::new(), Vec::new());
-    // Test each type twice: alone, and in a table with a second column whose values only PostgreSQL can parse.
+    // Test each type with binary `COPY`, with text `COPY` and with `INSERT`. A column whose values only PostgreSQL can
+    // parse requires the text format. Row-level security rules out `INSERT`, and `on_conflict` always uses it.
     for (number, (sql_type, value, _)) in VALUES.iter().enumerate() {
-        for beside in ["", ", ip inet"] {
-            let table = format!("t{number}{}", if beside.is_empty() { "a" } else { "b" });
-            server().sql(&url, &format!("CREATE TABLE {table} (seq bigint, v {sql_type}{beside})"));
+        for method in METHODS {
+            let (table, beside) = (format!("t{number}_{method}"), if method == "text" { ", ip inet" } else { "" });
+            let create = format!("CREATE TABLE {table} (seq bigint, v {sql_type}{beside})");
+            server().sql(&url, &format!("{create}; ALTER TABLE {table} ENABLE ROW LEVEL SECURITY"));
             let feed = Feed::new().await;
             feed.send_text(&format!("{{\"seq\":SEQ,\"v\":{value},\"ip\":\"::1\"}}"));
             let columns = if beside.is_empty() { json!({"v": "/v"}) } else { json!({"v": "/v", "ip": "/ip"}) };
-            running.push(node.run(&feed.flow(&table, &url, &table, columns)));
+            let sink =
+                json!({"table": table, "columns": columns, "on_conflict": (method == "insert").then_some("skip")});
+            running.push(node.run(&feed.flow_with(&table, &url, sink)));
         }
     }
     let committed = "SELECT count(*) FROM tenure_flow_fence WHERE seq > 0";
-    until(&url, committed, &(2 * VALUES.len()).to_string(), Duration::from_secs(30)).await;
+    until(&url, committed, &(METHODS.len() * VALUES.len()).to_string(), Duration::from_secs(30)).await;
     for (number, (sql_type, value, text)) in VALUES.iter().enumerate() {
-        for table in [format!("t{number}a"), format!("t{number}b")] {
+        for table in METHODS.map(|method| format!("t{number}_{method}")) {
             let query = format!(
                 "SET timezone = 'UTC'; SELECT coalesce(v::text, 'NULL'), '{text}'::{sql_type}::text FROM {table}"
             );

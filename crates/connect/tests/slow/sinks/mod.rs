@@ -4,6 +4,7 @@ mod ambiguous;
 mod database;
 #[cfg(feature = "mongodb")]
 mod mongodb;
+mod many_tables;
 mod postgres;
 mod fences;
 mod proxy;
