@@ -92,7 +92,10 @@ async fn copy(
     statement: &Statement,
     members: &[&Member<Encoded>],
 ) -> Result<(), tokio_postgres::Error> {
-    let mut copy = Box::pin(session.client.copy_in::<_, Bytes>(statement).await?);
+    // If the COPY fails to start, the driver sends a second Sync message, and assigns the response to the next request.
+    // Every later response would then be assigned to the wrong request, so the connection must not be used again.
+    let started = session.client.copy_in::<_, Bytes>(statement).await.inspect_err(|_| session.mark_broken());
+    let mut copy = Box::pin(started?);
     let binary = matches!(layout.method, LoadMethod::Binary(_));
     let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
     if binary {
