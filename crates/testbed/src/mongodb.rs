@@ -104,6 +104,15 @@ impl MongoDb {
         kill_process(children(Pid::from_child(&self.guard))[0], signal).expect("mongod is running");
     }
 
+    /// Returns the server's process ID.
+    ///
+    /// # Panics
+    ///
+    /// If the server is not running.
+    pub fn pid(&self) -> u32 {
+        children(Pid::from_child(&self.guard))[0].as_raw_nonzero().get().cast_unsigned()
+    }
+
     /// Returns the loopback port that the server listens on.
     pub fn port(&self) -> u16 {
         self.port

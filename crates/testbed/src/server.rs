@@ -82,6 +82,18 @@ impl Postgres {
         server
     }
 
+    /// Starts a server with PostgreSQL's default settings for memory, WAL and durability.
+    ///
+    /// # Panics
+    ///
+    /// See [`Postgres::start`].
+    pub fn start_with_defaults() -> Postgres {
+        let mut server = Postgres::initialised();
+        server.settings = &[];
+        server.start_again();
+        server
+    }
+
     /// Starts a server that listens on `address`, in a network that the test created, instead of on loopback. Any
     /// client in the same `/24` may connect.
     ///
@@ -281,6 +293,15 @@ impl Postgres {
     /// Returns the port that the server listens on.
     pub fn port(&self) -> u16 {
         self.port
+    }
+
+    /// Returns the process ID of the postmaster, which is the parent of the server's other processes.
+    ///
+    /// # Panics
+    ///
+    /// If the server is not running.
+    pub fn pid(&self) -> u32 {
+        self.postmaster().expect("the server is running").as_raw_nonzero().get().cast_unsigned()
     }
 
     fn url_of(&self, database: &str) -> String {
