@@ -6,8 +6,12 @@ use tenure_fleet::feeds::GapStats;
 use tokio::time::sleep;
 
 use crate::{
-    ROLES, Side, VICTIMS, Victim, bare, compare,
-    support::cluster::{NodeKind, TIMEOUT},
+    Side, VICTIMS, Victim, bare, compare,
+    harness::{
+        contestants::{BASELINE, CURRENT, RELEASE, in_turn},
+        results::{Goal, Results},
+    },
+    support::cluster::NodeKind,
 };
 
 /// A failover counts as slow if a feed goes unread for longer than this. Such a delay means that the node's failure was
@@ -20,6 +24,9 @@ const MAX_GAP_FACTOR: f64 = 1.3;
 const MAX_EXTRA_DELAY: Duration = Duration::from_millis(20);
 /// Time for which the cluster is left idle before each kill.
 const IDLE_PERIOD: Duration = Duration::from_secs(1);
+
+const ALL_KILLS: &str = "longest gap, all kills (ms)";
+const GOALS: &[(&str, Goal)] = &[(ALL_KILLS, Goal::AtMostTimes(1.0, RELEASE))];
 
 /// The measurements for one killed node.
 struct Death {
@@ -35,18 +42,35 @@ struct Death {
 /// summary.
 pub(crate) async fn kill_by_turns(sides: &mut [Side], kills: usize) {
     let mut deaths: Vec<Vec<Death>> = sides.iter().map(|_| Vec::new()).collect();
-    for (number, victim) in (1..=kills).zip(VICTIMS.into_iter().cycle()) {
-        for (side, deaths) in sides.iter_mut().zip(&mut deaths) {
-            deaths.push(kill(side, number, victim).await);
+    let (indexes, mut results): (Vec<usize>, _) = ((0..sides.len()).collect(), Results::default());
+    for (number, victim) in (0..kills).zip(VICTIMS.into_iter().cycle()) {
+        for &index in in_turn(&indexes, number / VICTIMS.len()) {
+            let death = kill(&mut sides[index], number + 1, victim).await;
+            record(&mut results, &sides[index], &death);
+            deaths[index].push(death);
         }
     }
     for (side, deaths) in sides.iter().zip(&deaths) {
-        sum_up(deaths, side.note());
+        sum_up(deaths, &side.note());
     }
-    if let [embedded, database] = &deaths[..] {
+    if let [embedded, database, ..] = &deaths[..] {
         let gaps = |deaths: &[Death]| deaths.iter().map(|death| death.gap).collect();
         compare("kills", gaps(embedded), gaps(database));
     }
+    results.print("failover with the embedded store; baseline: a bare reconnect loop", GOALS);
+}
+
+/// Adds a kill to the comparison with the releases, which covers the clusters with the embedded store.
+fn record(results: &mut Results, side: &Side, death: &Death) {
+    if side.database.is_some() {
+        return;
+    }
+    let names = [ALL_KILLS.to_owned(), format!("longest gap, {:?} (ms)", death.victim)];
+    let figures = |gap: Duration| names.each_ref().map(|name| (name, gap.as_secs_f64() * 1e3));
+    if side.contestant.name == CURRENT {
+        results.record(BASELINE, &figures(death.bare));
+    }
+    results.record(&side.contestant.name, &figures(death.gap));
 }
 
 async fn kill(side: &mut Side, number: usize, victim: Victim) -> Death {
@@ -65,11 +89,9 @@ async fn kill(side: &mut Side, number: usize, victim: Victim) -> Death {
     bed.wait_for_disconnects(&lost, since).await;
     bed.all_read(flows.len()).await;
     let gap = bed.server.report().gaps_between(since, bed.server.now()).longest;
-    println!("{number:>4}  {victim:?}: {} feeds, longest gap {gap:?}, bare loop {bare:?}{note}", lost.len());
-    bed.start(node).await;
-    if is_embedded {
-        bed.fleet.voters(ROLES.len() - 1, TIMEOUT).await.expect("all servers vote again");
-    }
+    eprintln!("{number:>4}  {victim:?}: {} feeds, longest gap {gap:?}, bare loop {bare:?}{note}", lost.len());
+    side.start_node(node).await;
+    side.wait_for_voters().await;
     Death { victim, gap, bare }
 }
 

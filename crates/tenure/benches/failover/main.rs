@@ -1,13 +1,15 @@
 //! Benchmarks failover. Kills a node with SIGKILL and measures the time until other nodes have reconnected to its
 //! feeds. As a baseline, a bare reconnect loop runs on the same machine at the same time. The benchmark then moves
-//! flows one at a time. Both measurements alternate between two clusters: one uses the embedded store, and the other
-//! keeps its store in a durable PostgreSQL database.
+//! flows one at a time. Both measurements alternate between three clusters: the current build with the embedded store,
+//! the current build with its store in a durable PostgreSQL database, and release 0.2.0 with the embedded store.
 //!
 //! ```console
-//! $ cargo bench -p tenure --bench failover
+//! $ cargo xtask bench failover
 //! ```
 //!
-//! `TENURE_BENCH_FLOWS`, `TENURE_BENCH_KILLS` and `TENURE_BENCH_MOVES` set the number of flows, kills and moves.
+//! In addition to the variables in `harness/mod.rs`, `TENURE_BENCH_FLOWS`, `TENURE_BENCH_KILLS` and
+//! `TENURE_BENCH_MOVES` set the number of flows, kills and moves. By default, each round kills one node of each of the
+//! four kinds.
 //!
 //! With `TENURE_BENCH_DISTURB=1`, no node is killed. Instead, the benchmark causes disturbances that can look like a
 //! failure, and checks that every feed is still read by the same node. `TENURE_BENCH_STORM` sets the number of seconds
@@ -16,6 +18,8 @@
 mod bare;
 #[path = "../../tests/support/mod.rs"]
 mod support;
+#[path = "../harness/mod.rs"]
+mod harness;
 mod disturbances;
 mod kills;
 mod moves;
@@ -26,7 +30,10 @@ use tenure_fleet::feeds::{FeedPlan, GapStats};
 use tenure_testbed::server::Postgres;
 use tenure_testbed::size::setting;
 
-use crate::support::cluster::{Bed, NodeKind};
+use crate::{
+    harness::contestants::{CURRENT, Contestant},
+    support::cluster::{Bed, NodeKind, TIMEOUT},
+};
 
 /// The roles of the nodes: three voting servers, followed by one worker.
 const ROLES: [&str; 4] = ["all", "all", "all", "worker"];
@@ -56,31 +63,57 @@ impl Victim {
     }
 }
 
-/// One of the two clusters being compared, with its store database if it has one.
+/// One of the clusters being compared, with its store database if it has one.
 struct Side {
     bed: Bed,
+    contestant: Contestant,
     /// The store's database, or `None` for the embedded store. Declared last so that it is dropped after the nodes that
     /// use it.
     database: Option<Postgres>,
 }
 
 impl Side {
-    async fn embedded(feeds: usize) -> Side {
-        Side { bed: Bed::with_arguments(&ROLES, ARGUMENTS, &plan(feeds)).await, database: None }
+    /// Starts a cluster, and runs one flow for each feed.
+    async fn start(contestant: &Contestant, database: Option<Postgres>, feeds: usize) -> Side {
+        let bed = match &database {
+            Some(database) => Bed::in_database(database.database(), ARGUMENTS, &plan(feeds)),
+            None => Bed::without_nodes(ARGUMENTS, &plan(feeds)),
+        };
+        let mut side = Side { bed, contestant: contestant.clone(), database };
+        for role in ROLES {
+            let node = side.bed.plan(role);
+            side.bed.fleet.plan_mut(node).program.clone_from(&contestant.program);
+            side.start_node(node).await;
+        }
+        side.wait_for_voters().await;
+        let mut documents: Vec<_> = (0..feeds).map(|feed| side.bed.document(feed)).collect();
+        documents.iter_mut().for_each(|document| contestant.configure(document));
+        let applied = side.bed.api().apply(&documents).await.expect("the flows are applied");
+        assert_eq!(applied.applied, feeds as u64, "some flows were not applied: {:?}", applied.outcomes.first());
+        side.bed.even().await;
+        side
     }
 
-    async fn in_database(feeds: usize) -> Side {
-        let database = Postgres::start_durable();
-        let mut bed = Bed::in_database(database.database(), ARGUMENTS, &plan(feeds));
-        for role in ROLES {
-            bed.add(role).await;
+    async fn start_node(&mut self, node: usize) {
+        self.bed.start(node).await;
+        let pid = self.bed.fleet.process(node).expect("the node is running").id();
+        eprintln!("      started {} with PID {pid}{}", self.bed.fleet.name(node), self.note());
+    }
+
+    /// Waits until all servers vote. A store in a database has no voters.
+    async fn wait_for_voters(&mut self) {
+        if self.database.is_none() {
+            self.bed.fleet.voters(ROLES.len() - 1, TIMEOUT).await.expect("all servers vote");
         }
-        Side { bed, database: Some(database) }
     }
 
     /// Returns the suffix that identifies this cluster in printed results.
-    fn note(&self) -> &'static str {
-        if self.database.is_some() { "; store in PostgreSQL" } else { "" }
+    fn note(&self) -> String {
+        match (&self.database, self.contestant.name.as_str()) {
+            (Some(_), _) => "; store in PostgreSQL".to_owned(),
+            (None, CURRENT) => String::new(),
+            (None, version) => format!("; release {version}"),
+        }
     }
 }
 
@@ -101,8 +134,7 @@ fn compare(what: &str, embedded: Vec<Duration>, database: Vec<Duration>) {
 }
 
 fn main() {
-    // `cargo test --benches` also runs this binary; skip the measurement in that case.
-    if std::env::args().any(|argument| argument == "--test") {
+    if !harness::is_requested() {
         return;
     }
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
@@ -117,20 +149,22 @@ fn plan(feeds: usize) -> FeedPlan {
 
 async fn measure() {
     let flows = setting("TENURE_BENCH_FLOWS", 1_000);
-    let mut sides = vec![Side::embedded(flows).await];
     let disturb = setting("TENURE_BENCH_DISTURB", 0) == 1;
+    let contestants = if disturb { vec![Contestant::current()] } else { Contestant::all(&[]) };
+    // The first two sides run the current build, with the embedded store and with a store in PostgreSQL.
+    let mut sides = vec![Side::start(&contestants[0], None, flows).await];
     if !disturb {
-        sides.push(Side::in_database(flows).await);
+        sides.push(Side::start(&contestants[0], Some(Postgres::start_durable()), flows).await);
     }
-    for side in &mut sides {
-        side.bed.run_feeds(0..flows).await;
+    for release in &contestants[1..] {
+        sides.push(Side::start(release, None, flows).await);
     }
     println!("{flows} feeds over TCP into PostgreSQL, on 3 servers and 1 worker");
     if disturb {
         let length = Duration::from_secs(setting("TENURE_BENCH_STORM", 120) as u64);
         disturbances::disturb(&mut sides[0].bed, length).await;
     } else {
-        kills::kill_by_turns(&mut sides, setting("TENURE_BENCH_KILLS", 20)).await;
+        kills::kill_by_turns(&mut sides, setting("TENURE_BENCH_KILLS", harness::rounds() * VICTIMS.len())).await;
         moves::move_by_turns(&mut sides, setting("TENURE_BENCH_MOVES", 50)).await;
     }
     for side in &mut sides {

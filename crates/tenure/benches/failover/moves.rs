@@ -43,7 +43,7 @@ pub(crate) async fn move_by_turns(sides: &mut [Side], moves: usize) {
             side.note()
         );
     }
-    if let [embedded, database] = &moved[..] {
+    if let [embedded, database, ..] = &moved[..] {
         compare("moves", all(embedded, |one| one.took), all(database, |one| one.took));
         compare("gaps during moves", all(embedded, |one| one.gap), all(database, |one| one.gap));
     }

@@ -110,7 +110,8 @@ impl Bed {
         bed
     }
 
-    fn without_nodes(arguments: &'static [&'static str], plan: &FeedPlan) -> Bed {
+    /// Creates a test bed without nodes, which will use the embedded store.
+    pub(crate) fn without_nodes(arguments: &'static [&'static str], plan: &FeedPlan) -> Bed {
         let postgres = Postgres::start();
         let url = postgres.database();
         let dir = tempfile::Builder::new().prefix("tenure-test-").tempdir().expect("a temporary directory");

@@ -1,0 +1,113 @@
+//! A feed server that sends records as fast as its readers accept them, and uses very little CPU time itself.
+//!
+//! A reader sends `FROM <first> TO <last> AFTER <position>`, and receives that range of sequence numbers.
+
+use std::{
+    io::{self, BufRead, BufReader, Read, Write},
+    net::{Ipv4Addr, SocketAddr, TcpStream},
+    sync::{Arc, OnceLock},
+    thread,
+    time::Instant,
+};
+
+use tokio::{net::TcpListener, task::JoinHandle};
+
+/// The first sequence number. Every sequence number has ten digits, so it can be overwritten in place.
+pub(crate) const FIRST_SEQ: u64 = 1_000_000_000;
+/// Number of pre-generated records: one for each value of the last three digits of the sequence number.
+const PREGENERATED_RECORDS: u64 = 1000;
+
+/// A running server with one thread for each reader. It stops accepting readers when dropped.
+pub(crate) struct Flood {
+    address: SocketAddr,
+    first_connection: Arc<OnceLock<Instant>>,
+    acceptor: JoinHandle<()>,
+}
+
+impl Flood {
+    pub(crate) async fn start() -> Flood {
+        let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("the feed server listens");
+        let (address, first_connection) = (listener.local_addr().expect("an address"), Arc::new(OnceLock::new()));
+        let acceptor = tokio::spawn(accept(listener, Records::new(), first_connection.clone()));
+        Flood { address, first_connection, acceptor }
+    }
+
+    pub(crate) fn address(&self) -> SocketAddr {
+        self.address
+    }
+
+    /// Returns the time at which the first reader connected.
+    pub(crate) fn first_connection(&self) -> Option<Instant> {
+        self.first_connection.get().copied()
+    }
+}
+
+impl Drop for Flood {
+    fn drop(&mut self) {
+        self.acceptor.abort();
+    }
+}
+
+async fn accept(listener: TcpListener, records: Records, first_connection: Arc<OnceLock<Instant>>) {
+    loop {
+        let reader =
+            listener.accept().await.and_then(|(reader, _)| reader.into_std()).expect("the feed server accepts");
+        first_connection.get_or_init(Instant::now);
+        let records = records.clone();
+        // A connection may end with an error when its node is killed. Any other failure shows as missing rows.
+        thread::spawn(move || reader.set_nonblocking(false).and_then(|()| records.serve(reader)));
+    }
+}
+
+/// Pre-generated records that are very cheap to send. The same buffer is sent repeatedly, and only the leading digits
+/// of the sequence numbers change.
+#[derive(Clone)]
+struct Records {
+    text: Vec<u8>,
+    /// The offset in `text` of each record, followed by the end offset of the last record.
+    starts: Vec<usize>,
+}
+
+impl Records {
+    fn new() -> Records {
+        let (mut text, mut starts) = (Vec::new(), vec![0]);
+        for n in 0..PREGENERATED_RECORDS {
+            let (seq, second, price, amount) = (FIRST_SEQ + n, n % 60, 64_000.0 + n as f64 / 4.0, n * 7919 % 100_000);
+            let record = format!(
+                r#"{{"seq":{seq},"at":"2026-01-31T12:00:{second:02}.{n:06}Z","pair":"BTC-USD.frankfurt","price":{price:.2},"amount":{}.{amount:08}}}"#,
+                n % 10
+            );
+            text.extend_from_slice(record.as_bytes());
+            text.push(b'\n');
+            starts.push(text.len());
+        }
+        Records { text, starts }
+    }
+
+    /// Sends the range of records that the reader requests, then waits for the reader to disconnect.
+    fn serve(mut self, mut reader: TcpStream) -> io::Result<()> {
+        let mut hello = String::new();
+        BufReader::new(&reader).read_line(&mut hello)?;
+        let requested: Vec<u64> = hello.split_whitespace().filter_map(|word| word.parse().ok()).collect();
+        let [first, last, committed @ ..] = &requested[..] else { return Err(io::Error::other(hello)) };
+        let mut next = committed.first().map_or(*first, |committed| committed + 1);
+        while next <= *last {
+            let (from, to) = (
+                next % PREGENERATED_RECORDS,
+                (last - next + next % PREGENERATED_RECORDS).min(PREGENERATED_RECORDS - 1),
+            );
+            self.renumber(next / PREGENERATED_RECORDS);
+            reader.write_all(&self.text[self.starts[from as usize]..self.starts[to as usize + 1]])?;
+            next += to - from + 1;
+        }
+        reader.read_to_end(&mut Vec::new()).map(drop)
+    }
+
+    fn renumber(&mut self, thousands: u64) {
+        let digits = thousands.to_string();
+        for start in &self.starts[..PREGENERATED_RECORDS as usize] {
+            let at = start + r#"{"seq":"#.len();
+            self.text[at..at + digits.len()].copy_from_slice(digits.as_bytes());
+        }
+    }
+}

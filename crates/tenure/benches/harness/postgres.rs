@@ -1,0 +1,91 @@
+//! The PostgreSQL server that the flows write to, with a direct connection for the benchmark's own queries.
+
+use std::time::Duration;
+
+use serde_json::{Value, json};
+use tenure_testbed::server::Postgres;
+use tokio_postgres::{Client, NoTls, Row, types::Type};
+
+use super::{
+    cpu,
+    nodes::URL_VARIABLE,
+    records::{self, Tally},
+};
+
+/// A server with one database for the current run.
+pub(crate) struct SinkDatabase {
+    pub(crate) client: Client,
+    pub(crate) url: String,
+    pub(crate) server: Postgres,
+}
+
+impl SinkDatabase {
+    /// Connects to a server. Call [`SinkDatabase::reset`] before each run.
+    pub(crate) async fn new(server: Postgres) -> SinkDatabase {
+        let url = server.url();
+        SinkDatabase { client: connect(&url).await, url, server }
+    }
+
+    /// Replaces the database with an empty one, and completes a checkpoint so that none is due during the run.
+    pub(crate) async fn reset(&mut self) {
+        let previous = std::mem::replace(&mut self.url, self.server.database());
+        self.client = connect(&self.url).await;
+        if previous != self.server.url() {
+            let name = previous.rsplit('/').next().unwrap_or_default();
+            self.execute(&format!("DROP DATABASE {name} WITH (FORCE)")).await;
+        }
+        self.execute("CHECKPOINT").await;
+    }
+
+    pub(crate) async fn execute(&self, sql: &str) {
+        self.client.batch_execute(sql).await.unwrap_or_else(|error| panic!("{sql}: {error:?}"));
+    }
+
+    /// Runs a query that returns one `bigint`.
+    pub(crate) async fn number(&self, sql: &str) -> u64 {
+        self.row(sql).await.get::<_, i64>(0).cast_unsigned()
+    }
+
+    async fn row(&self, sql: &str) -> Row {
+        let mut rows = self.client.query_typed(sql, &[]).await.unwrap_or_else(|error| panic!("{sql}: {error:?}"));
+        rows.pop().expect("the query returns a row")
+    }
+
+    /// Returns the CPU time of all the server's processes.
+    pub(crate) fn cpu_time(&self) -> Duration {
+        cpu::of_process_and_children(self.server.pid())
+    }
+
+    /// Returns the committed positions of the given flows, as pairs of feed number and sequence number. A flow that has
+    /// committed nothing is omitted.
+    pub(crate) async fn positions(&self, flows: &[String]) -> Vec<(usize, u64)> {
+        let sql = "SELECT flow, position::bigint FROM tenure_flow_fence WHERE flow = ANY($1) AND position IS NOT NULL";
+        let rows = self.client.query_typed(sql, &[(&flows, Type::TEXT_ARRAY)]).await.expect("the fences are readable");
+        let position =
+            |row: &Row| (records::number(row.get(0)).expect("a feed's name"), row.get::<_, i64>(1).cast_unsigned());
+        rows.iter().map(position).collect()
+    }
+
+    /// Returns the sum of all committed positions. This is much cheaper than counting the rows.
+    pub(crate) async fn position_sum(&self) -> u64 {
+        self.number("SELECT coalesce(sum(position::bigint), 0)::bigint FROM tenure_flow_fence").await
+    }
+
+    /// Returns the tally of `rows`, which is a table or a subquery.
+    pub(crate) async fn tally(&self, rows: &str) -> Tally {
+        let row = self.row(&Tally::query(rows)).await;
+        Tally::from_columns(|index| row.get(index))
+    }
+}
+
+/// Returns the `sink` of a flow that writes the records of a paced feed to `table`.
+pub(crate) fn sink(table: &str) -> Value {
+    json!({ "postgres": { "url": { "env": URL_VARIABLE }, "table": table, "columns": records::columns() } })
+}
+
+pub(crate) async fn connect(url: &str) -> Client {
+    let (client, connection) = tokio_postgres::connect(url, NoTls).await.expect("PostgreSQL accepts the connection");
+    // The connection task exits when the client is dropped.
+    tokio::spawn(connection);
+    client
+}

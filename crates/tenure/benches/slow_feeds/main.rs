@@ -1,0 +1,202 @@
+//! Benchmarks many slow feeds: one node stores feeds of one record per second in one table. The baseline inserts the
+//! same rows directly, ten times per second.
+//!
+//! ```console
+//! $ cargo xtask bench slow_feeds
+//! ```
+//!
+//! In addition to the variables in `harness/mod.rs`, these environment variables apply:
+//!
+//! - `TENURE_BENCH_SHAPES`: the shapes to measure, separated by commas. The default is all of them: `postgres`, `wss`
+//!   (WebSockets over TLS with 300-byte records, into PostgreSQL), `sqlite` and `mongodb`.
+//! - `TENURE_BENCH_FEEDS`: the numbers of feeds, separated by commas. The default is `10000,1000` for `postgres`, and
+//!   `1000` for the other shapes.
+//! - `TENURE_BENCH_SECONDS`: how long costs are measured in each run. The default is 5. Latency is measured afterwards,
+//!   for half as long.
+
+#[path = "../harness/mod.rs"]
+mod harness;
+mod database;
+mod latency;
+#[cfg(feature = "mongodb")]
+mod mongodb;
+mod postgres;
+mod sqlite;
+
+use std::{
+    env,
+    time::{Duration, Instant},
+};
+
+use tokio::time::{interval, sleep};
+
+use crate::{
+    database::{Database, Usage},
+    harness::{
+        contestants::{BASELINE, Contestant, RELEASE, in_turn},
+        feeds::{self, Feeds, Plan},
+        nodes::Nodes,
+        records::{LONG_NOTE, Record, Tally},
+        results::{Goal, Results},
+    },
+};
+
+const SHAPES: [&str; 4] = ["postgres", "wss", "sqlite", "mongodb"];
+/// Time for which records flow before the measurement. It is long enough for every feed to send its first record.
+const WARM_UP_PERIOD: Duration = Duration::from_millis(1500);
+/// The interval between the baseline's transactions.
+const BASELINE_INTERVAL: Duration = Duration::from_millis(100);
+/// Number of the baseline's transactions before the measurement.
+const BASELINE_WARM_UP_BATCHES: u64 = 3;
+/// The interval for checking whether a run has started or finished.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+const COMMITS: &str = "commits per second";
+const DATABASE_CPU: &str = "database CPU per row (µs)";
+const WAL: &str = "WAL per row (bytes)";
+const NODE_CPU: &str = "node CPU per row (µs)";
+const MEMORY: &str = "node memory per active feed (KiB)";
+const MEDIAN_LATENCY: &str = "from the feed to the table, p50 (ms)";
+const TAIL_LATENCY: &str = "from the feed to the table, p99 (ms)";
+
+/// The goals for TCP feeds into PostgreSQL.
+const GOALS: &[(&str, Goal)] = &[
+    (DATABASE_CPU, Goal::AtMostTimes(4.0, BASELINE)),
+    (WAL, Goal::AtMostTimes(2.7, BASELINE)),
+    (NODE_CPU, Goal::AtMostTimes(0.4, RELEASE)),
+    (MEMORY, Goal::AtMost(14.0)),
+    (TAIL_LATENCY, Goal::AtMost(250.0)),
+];
+
+type Figures = Vec<(&'static str, f64)>;
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() {
+    if !harness::is_requested() {
+        return;
+    }
+    let selected = env::var("TENURE_BENCH_SHAPES").unwrap_or_else(|_| SHAPES.join(","));
+    let selected: Vec<&str> = selected.split(',').map(str::trim).collect();
+    if let Some(unknown) = selected.iter().find(|shape| !SHAPES.contains(shape)) {
+        panic!("TENURE_BENCH_SHAPES has the unknown shape {unknown:?}; the shapes are: {}", SHAPES.join(", "));
+    }
+    let contestants = Contestant::all(&[]);
+    for shape in selected {
+        let default: &[usize] = if shape == "postgres" { &[10_000, 1_000] } else { &[1_000] };
+        for feeds in harness::sizes("TENURE_BENCH_FEEDS", default) {
+            let tcp = Plan::tcp(0..feeds, 1);
+            match shape {
+                "postgres" => compare(postgres::start().await, &tcp, &contestants, GOALS).await,
+                "wss" => {
+                    let plan = Plan { note: LONG_NOTE, is_wss: true, ..tcp };
+                    compare(postgres::start().await, &plan, &contestants, &[]).await;
+                }
+                "sqlite" => compare(sqlite::Sqlite::new(), &tcp, &contestants, &[]).await,
+                #[cfg(feature = "mongodb")]
+                "mongodb" => match mongodb::Mongo::start().await {
+                    Ok(database) => compare(database, &tcp, &contestants, &[]).await,
+                    Err(why) => println!("\nMongoDB is left out, because {why}"),
+                },
+                _ => println!("\nMongoDB is left out, because this build lacks the cargo feature `mongodb`"),
+            }
+        }
+    }
+}
+
+/// Measures the baseline and every contestant in each round, and prints the results.
+async fn compare<D: Database>(mut database: D, plan: &Plan, contestants: &[Contestant], goals: &[(&str, Goal)]) {
+    let transport = if plan.is_wss { "WebSockets over TLS, one 300-byte" } else { "TCP feeds, one 100-byte" };
+    let title = format!("{} {transport} record per second each, into {}", plan.feeds.len(), D::NAME);
+    let (rounds, period, mut results) = (harness::rounds(), harness::period(5), Results::default());
+    for round in 0..rounds {
+        eprintln!("{title}: round {} of {rounds}", round + 1);
+        database.reset().await;
+        results.record(BASELINE, &run_baseline(&mut database, plan, period).await);
+        for contestant in in_turn(contestants, round) {
+            database.reset().await;
+            results.record(&contestant.name, &run_node(&database, plan, period, contestant).await);
+        }
+    }
+    results.print(&format!("{title}; baseline: {}, ten times per second", D::BASELINE), goals);
+}
+
+async fn run_node(database: &impl Database, plan: &Plan, period: Duration, contestant: &Contestant) -> Figures {
+    let feeds = Feeds::start(plan);
+    let mut nodes = Nodes::single(contestant, &database.url()).await;
+    let idle_memory = nodes.memory_kib(0);
+    let (source, sink, count) = (feeds.source(), database.sink(), plan.feeds.len());
+    nodes.apply(plan.feeds.clone().map(|feed| feeds::flow(feed, &source, &sink))).await;
+    nodes.until("every feed has a reader", POLL_INTERVAL, async || feeds.readers().feeds_read == count).await;
+    let production_start = feeds.produce(u64::MAX);
+    sleep(WARM_UP_PERIOD).await;
+
+    // Count the rows outside the measured period, so that counting is not part of the database's CPU time.
+    eprintln!("  {}: measuring for {period:?}", contestant.name);
+    let rows_before = database.rows().await;
+    let (before, node_before, start) = (database.usage().await, nodes.cpu_time(), Instant::now());
+    sleep(period).await;
+    let (elapsed, node_cpu, after) = (start.elapsed(), nodes.cpu_time() - node_before, database.usage().await);
+    let rows = database.rows().await - rows_before;
+    let memory = nodes.memory_kib(0) - idle_memory;
+
+    let latencies = latency::sample(database, plan, production_start, period / 2).await;
+    let sent = feeds.stop();
+    nodes.until("all records are stored", POLL_INTERVAL, async || database.rows().await >= sent).await;
+    assert_eq!(database.tally().await, Tally::of_first(sent, count), "the stored rows differ from the sent records");
+
+    let percentile = |percent: usize| latencies[(latencies.len() * percent).div_ceil(100) - 1].as_secs_f64() * 1e3;
+    let mut figures = database_figures(&before, &after, rows, elapsed);
+    figures.extend([
+        (NODE_CPU, micros_per_row(node_cpu, rows)),
+        (MEMORY, memory / count as f64),
+        (MEDIAN_LATENCY, percentile(50)),
+        (TAIL_LATENCY, percentile(99)),
+    ]);
+    figures
+}
+
+/// Inserts the records that the feeds would send, without a node.
+async fn run_baseline(database: &mut impl Database, plan: &Plan, period: Duration) -> Figures {
+    let rows_per_batch = plan.due_within(BASELINE_INTERVAL).max(1);
+    let batch = |number: u64| -> Vec<Record> {
+        let indexes = number * rows_per_batch..(number + 1) * rows_per_batch;
+        indexes.map(|index| plan.locate(index)).map(|(feed, seq)| Record::new(feed, seq, plan.note)).collect()
+    };
+    database.create_table().await;
+    for number in 0..BASELINE_WARM_UP_BATCHES {
+        database.insert(&batch(number)).await;
+    }
+    let batches = period.div_duration_f64(BASELINE_INTERVAL).round() as u64;
+    let (before, start, mut own_cpu) = (database.usage().await, Instant::now(), None);
+    let mut ticks = interval(BASELINE_INTERVAL);
+    ticks.tick().await;
+    for number in BASELINE_WARM_UP_BATCHES..BASELINE_WARM_UP_BATCHES + batches {
+        if let Some(cpu) = database.insert(&batch(number)).await {
+            *own_cpu.get_or_insert(Duration::ZERO) += cpu;
+        }
+        ticks.tick().await;
+    }
+    let (elapsed, after) = (start.elapsed(), database.usage().await);
+    let sent = Tally::of_first((BASELINE_WARM_UP_BATCHES + batches) * rows_per_batch, plan.feeds.len());
+    assert_eq!(database.tally().await, sent, "the stored rows differ from the baseline's records");
+
+    let rows = batches * rows_per_batch;
+    let mut figures = database_figures(&before, &after, rows, elapsed);
+    figures.extend(own_cpu.map(|cpu| (NODE_CPU, micros_per_row(cpu, rows))));
+    figures
+}
+
+fn database_figures(before: &Usage, after: &Usage, rows: u64, elapsed: Duration) -> Figures {
+    assert!(rows > 0, "no row was stored in {elapsed:?}; increase TENURE_BENCH_SECONDS");
+    let increase = |counter: fn(&Usage) -> Option<u64>| Some((counter(after)? - counter(before)?) as f64);
+    let figures = [
+        (COMMITS, increase(|usage| usage.commits).map(|commits| commits / elapsed.as_secs_f64())),
+        (DATABASE_CPU, after.cpu.zip(before.cpu).map(|(after, before)| micros_per_row(after - before, rows))),
+        (WAL, increase(|usage| usage.wal_bytes).map(|bytes| bytes / rows as f64)),
+    ];
+    figures.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
+}
+
+fn micros_per_row(cpu: Duration, rows: u64) -> f64 {
+    cpu.as_secs_f64() * 1e6 / rows as f64
+}
