@@ -1,9 +1,16 @@
 //! The statement that checks and advances the fences of a transaction's flows.
 //!
 //! The statement is a single `UPDATE`, which needs no function in the database. It joins a list of the flows to their
-//! fence rows. The planner settings leave only one plan: a nested loop that walks the list, and finds each row through
-//! the primary key. The list is sorted by flow ID, so the rows are locked in the same order as by a claim, and as by
-//! the function `tenure_fence_advance_v1` that earlier releases call.
+//! fence rows, with a nested loop that walks the list and finds each row through the primary key. The list is sorted by
+//! flow ID, so the rows are locked in the same order as by a claim, and as by the function `tenure_fence_advance_v1`
+//! that earlier releases call.
+//!
+//! The statement leaves the planner no other plan, whatever the table's statistics are:
+//!
+//! - Sequential and bitmap scans are disabled.
+//! - The join uses `= ANY (ARRAY[..])` instead of `=`. With `=`, the planner may scan the whole index, and compare each
+//!   fence row with every flow in the list.
+//! - `IS TRUE` hides the other conditions, so that they cannot be used for a join or for another index.
 
 use std::fmt::{Display, Write as _};
 
@@ -19,7 +26,7 @@ const FENCED: &str = "tenure: a fence has moved on; matching fences: ";
 ///
 /// The deferred constraint checks run first, so that they hold no fence lock and use the normal planner settings.
 const SETTINGS: &str = "SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL lock_timeout = '1s'; SET LOCAL enable_seqscan = off; \
-    SET LOCAL enable_bitmapscan = off; SET LOCAL enable_hashjoin = off; SET LOCAL enable_mergejoin = off; ";
+    SET LOCAL enable_bitmapscan = off; ";
 
 /// Builds the end of the last message of a transaction, which checks and advances every fence, and commits. `members`
 /// must be sorted by flow ID, and must not be empty.
@@ -48,8 +55,8 @@ pub(super) fn advance_and_commit<P: Payload>(
         "{SETTINGS}{timeout}WITH advanced AS (UPDATE tenure_flow_fence f
             SET seq = {seq}, nonce = '{nonce}'::bigint, position = coalesce({position}, f.position), at = clock_timestamp()
            FROM (SELECT {arrays} OFFSET 0) w
-          WHERE f.flow = {flow} AND f.lineage = {lineage} AND f.epoch = {epoch} AND f.attempt = {attempt}
-            AND f.holder = {holder} AND f.seq = {seq} - 1 RETURNING 1)
+          WHERE f.flow = ANY (ARRAY[{flow}]) AND (f.lineage = {lineage} AND f.epoch = {epoch} AND f.attempt = {attempt}
+            AND f.holder = {holder} AND f.seq = {seq} - 1) IS TRUE RETURNING 1)
          SELECT CASE WHEN count(*) <> {count} THEN ('{FENCED}' || count(*))::int END FROM advanced; COMMIT"
     )
 }

@@ -29,9 +29,9 @@ async fn any_text_is_stored_as_the_position_by_flows_with_different_tokens() {
 }
 
 /// The rows are stored in reverse order, and the table is small, so a plan that scanned the table would lock them in
-/// the wrong order.
+/// the wrong order. The planner is tried without statistics and with them.
 #[tokio::test(flavor = "multi_thread")]
-async fn fence_rows_are_updated_in_the_order_of_their_flow_ids() {
+async fn fence_rows_are_looked_up_one_by_one_in_the_order_of_their_flow_ids() {
     let (db, sinks) = (Db::new(), sinks("a/1"));
     let mut flows: Vec<Claim> = Vec::new();
     for name in (0..60).rev().map(|n| format!("f{n:02}")) {
@@ -40,16 +40,20 @@ async fn fence_rows_are_updated_in_the_order_of_their_flow_ids() {
         flows.push((sink, grant));
     }
     db.sql(
-        "CREATE TABLE updates (n serial, tx bigint DEFAULT txid_current(), flow text COLLATE \"C\");
+        "CREATE TABLE updates (n serial, tx bigint DEFAULT txid_current(), flow text COLLATE \"C\",
+             scans bigint DEFAULT pg_stat_get_xact_numscans('tenure_flow_fence_pkey'::regclass));
          CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql
              AS $$ BEGIN INSERT INTO updates (flow) VALUES (NEW.flow); RETURN NEW; END $$;
-         CREATE TRIGGER note BEFORE UPDATE ON tenure_flow_fence FOR EACH ROW EXECUTE FUNCTION note();
-         ANALYZE tenure_flow_fence",
+         CREATE TRIGGER note BEFORE UPDATE ON tenure_flow_fence FOR EACH ROW EXECUTE FUNCTION note()",
     );
-    join_all(flows.iter().map(|(sink, g)| write(sink, g, 1, rows([1])))).await;
-    let order = "SELECT count(*), count(before) > 30, count(*) FILTER (WHERE before > flow)
-        FROM (SELECT flow, lag(flow) OVER (PARTITION BY tx ORDER BY n) AS before FROM updates) AS pairs";
-    assert_eq!(db.sql(order), "60|t|0");
+    for seq in 1..=2 {
+        join_all(flows.iter().map(|(sink, g)| write(sink, g, seq, rows([1])))).await;
+        let pairs = "SELECT count(*), count(is_right) > 30, bool_and(is_right)
+            FROM (SELECT flow > lag(flow) OVER tx AND scans = lag(scans) OVER tx + 1 AS is_right
+                    FROM updates WINDOW tx AS (PARTITION BY tx ORDER BY n)) AS pairs";
+        assert_eq!(db.sql(pairs), "60|t|t", "batch {seq}");
+        db.sql("TRUNCATE updates; ANALYZE tenure_flow_fence");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
