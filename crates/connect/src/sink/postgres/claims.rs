@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use tenure_core::{flow::Reason, grant::Grant, id::FlowId, moment::Moment};
+use tenure_core::{flow::Reason, grant::Grant, id::FlowId, moment::Moment, sharing};
 use tokio::sync::{mpsc, oneshot};
 use tokio_postgres::types::Type;
 
@@ -47,7 +47,7 @@ type Ready = (Claim, Option<Arc<Layout>>);
 pub(super) struct Claim {
     pub(super) grant: Grant,
     /// The flow's table. `None` if this claim just raises the fence and will not write rows.
-    pub(super) wanted: Option<Arc<TableSpec>>,
+    pub(super) wanted: Option<sharing::Shared<TableSpec>>,
     pub(super) since: Moment,
     pub(super) reply: oneshot::Sender<ClaimResult>,
 }

@@ -10,6 +10,7 @@ use tenure_core::{
     flow::{Reason, reason::Code},
     grant::{Grant, Permit},
     id::FlowId,
+    sharing::Shared,
 };
 use tokio::sync::oneshot;
 
@@ -28,22 +29,29 @@ use crate::{
 /// migration alters a table only once or twice.
 const MAX_SCHEMA_CHANGES: usize = 4;
 
-/// One flow's handle to its PostgreSQL table. Clones share their state.
-#[derive(Clone)]
-pub(super) struct PostgresSink {
-    pub(super) hub: Arc<PostgresHub>,
-    pub(super) wanted: Arc<TableSpec>,
+/// One flow's handle to its PostgreSQL table. The futures of its claims and writes share its state.
+pub(super) struct PostgresSink(Arc<State>);
+
+struct State {
+    hub: Arc<PostgresHub>,
+    wanted: Shared<TableSpec>,
     /// The table's layout as it was last read.
-    pub(super) layout: Arc<Mutex<Option<Arc<Layout>>>>,
-    pub(super) rejections: RejectionStreaks,
+    layout: Mutex<Option<Arc<Layout>>>,
+    rejections: RejectionStreaks,
     /// The first warning about the values that this flow writes, for example that a date is ambiguous.
-    pub(super) notice: Arc<OnceLock<Reason>>,
+    notice: OnceLock<Reason>,
 }
 
 impl PostgresSink {
+    pub(super) fn new(hub: Arc<PostgresHub>, wanted: Shared<TableSpec>, rejections: RejectionStreaks) -> Self {
+        PostgresSink(Arc::new(State { hub, wanted, layout: Mutex::default(), rejections, notice: OnceLock::new() }))
+    }
+}
+
+impl State {
     /// Queues a claim immediately, and returns a future for its result. If `wanted` is `None`, the claim raises the
     /// fence but does not prepare a table.
-    fn raise(&self, grant: &Grant, wanted: Option<Arc<TableSpec>>) -> impl Future<Output = ClaimResult> + use<> {
+    fn raise(&self, grant: &Grant, wanted: Option<Shared<TableSpec>>) -> impl Future<Output = ClaimResult> + use<> {
         let (reply, receiver) = oneshot::channel::<ClaimResult>();
         let since = self.hub.shared.world.now();
         let sent = self.hub.claims.send(Claim { grant: grant.clone(), wanted, since, reply });
@@ -98,7 +106,7 @@ impl PostgresSink {
             changes += 1;
             // The table has changed, so claim the fence again to read the table's new layout. The claim uses the same
             // token, so it does not change the fence.
-            match self.raise(permit.grant, Some(Arc::clone(&self.wanted))).await {
+            match self.raise(permit.grant, Some(self.wanted.clone())).await {
                 // Retry the batch only if the fence row still has the previous batch's sequence number. Otherwise, this
                 // batch was committed and its response was lost. The flow detects that when it next starts.
                 Ok((claimed, Some(layout))) if claimed.seq + 1 == seq => {
@@ -115,12 +123,12 @@ impl PostgresSink {
 
 impl FlowSink for PostgresSink {
     fn check(&self) -> Option<BoxFuture<'static, Result<(), Reason>>> {
-        let (hub, wanted) = (Arc::clone(&self.hub), Arc::clone(&self.wanted));
-        Some(Box::pin(async move { hub.check(&wanted.quoted).await }))
+        let sink = Arc::clone(&self.0);
+        Some(Box::pin(async move { sink.hub.check(&sink.wanted.quoted).await }))
     }
 
     fn claim(&self, grant: &Grant) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
-        let (raised, sink) = (self.raise(grant, Some(Arc::clone(&self.wanted))), self.clone());
+        let (raised, sink) = (self.0.raise(grant, Some(self.0.wanted.clone())), Arc::clone(&self.0));
         Box::pin(async move {
             let (claimed, layout) = raised.await?;
             sink.set_layout(layout);
@@ -129,38 +137,43 @@ impl FlowSink for PostgresSink {
     }
 
     fn fence(&self, grant: &Grant) -> BoxFuture<'static, Result<(), ClaimError>> {
-        let raised = self.raise(grant, None);
+        let raised = self.0.raise(grant, None);
         Box::pin(async move { raised.await.map(drop) })
     }
 
     fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written> {
-        let (sink, grant, until) = (self.clone(), permit.grant.clone(), permit.until.cloned());
+        let (sink, grant, until) = (Arc::clone(&self.0), permit.grant.clone(), permit.until.cloned());
         Box::pin(async move { sink.write_batch(Permit { grant: &grant, until: until.as_ref() }, seq, batch).await })
     }
 
     fn hurry(&self, flow: &FlowId) {
-        self.hub.group.hurry(flow);
+        self.0.hub.group.hurry(flow);
     }
 
     fn table_allowance(&self) -> Duration {
-        self.hub.group.table_allowance()
+        self.0.hub.group.table_allowance()
     }
 
     fn prepare(&self, batch: &mut Batch) {
-        if let Some(layout) = self.layout() {
+        if let Some(layout) = self.0.layout() {
             encoded::prepare(batch, &layout);
         }
     }
 
     fn blocked(&self) -> Option<Reason> {
-        let shared = &self.hub.shared;
-        shared.locked.contains(&self.wanted.quoted, shared.world.now()).then(|| {
-            let detail = format!("postgres table {} is locked by another transaction; retrying", self.wanted.name);
+        let shared = &self.0.hub.shared;
+        shared.locked.contains(&self.0.wanted.quoted, shared.world.now()).then(|| {
+            let detail = format!("postgres table {} is locked by another transaction; retrying", self.0.wanted.name);
             Reason::new(Code::SinkSlow, detail)
         })
     }
 
     fn warning(&self) -> Option<Reason> {
-        self.hub.shared.slow_reason().or_else(|| self.layout()?.warning.clone()).or_else(|| self.notice.get().cloned())
+        self.0
+            .hub
+            .shared
+            .slow_reason()
+            .or_else(|| self.0.layout()?.warning.clone())
+            .or_else(|| self.0.notice.get().cloned())
     }
 }

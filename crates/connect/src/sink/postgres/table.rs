@@ -69,6 +69,11 @@ impl TableSpec {
             empty_as_null: sink.empty_as_null,
         }
     }
+
+    /// Returns a text that is equal for two values only if all their fields are equal.
+    pub(super) fn identity(&self) -> String {
+        format!("{}\n{}\n{}", self.key, self.create, self.about)
+    }
 }
 
 pub(super) fn quoted(name: &str) -> String {
