@@ -1,6 +1,6 @@
 //! Tracks which flows have changed, so that a client that polls ten thousand flows can fetch only the few that differ.
 
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 
 use tenure_core::id::FlowId;
 
@@ -12,6 +12,8 @@ const MAX_DELETED_FLOWS: usize = 4096;
 pub struct Changes {
     latest: u64,
     flows: HashMap<FlowId, u64>,
+    /// The entries of `flows`, ordered by sequence number.
+    by_number: BTreeMap<u64, FlowId>,
     gone: VecDeque<(u64, FlowId)>,
     /// The oldest sequence number from which changes are known. A client with an older number must fetch all flows.
     oldest_known: u64,
@@ -35,15 +37,15 @@ impl Changes {
     /// Records that a flow has changed.
     pub fn changed(&mut self, flow: &FlowId) {
         self.latest += 1;
-        match self.flows.get_mut(flow) {
-            Some(number) => *number = self.latest,
-            None => drop(self.flows.insert(flow.clone(), self.latest)),
-        }
+        let earlier = self.flows.insert(flow.clone(), self.latest).and_then(|number| self.by_number.remove(&number));
+        self.by_number.insert(self.latest, earlier.unwrap_or_else(|| flow.clone()));
     }
 
     /// Records that a flow was deleted.
     pub fn removed(&mut self, flow: &FlowId) {
-        self.flows.remove(flow);
+        if let Some(number) = self.flows.remove(flow) {
+            self.by_number.remove(&number);
+        }
         self.latest += 1;
         if self.gone.len() == MAX_DELETED_FLOWS {
             self.oldest_known = self.gone.pop_front().map_or(self.oldest_known, |(number, _)| number);
@@ -62,7 +64,7 @@ impl Changes {
         if !(self.oldest_known..=self.latest).contains(&number) {
             return None;
         }
-        let flows = self.flows.iter().filter(|(_, changed)| **changed > number).map(|(id, _)| id);
+        let flows = self.by_number.range(number + 1..).map(|(_, id)| id);
         let from = self.gone.partition_point(|(removed, _)| *removed <= number);
         // A flow that was deleted and then created again counts as changed, not deleted.
         let gone = self.gone.range(from..).map(|(_, id)| id).filter(|id| !self.flows.contains_key(*id));
