@@ -73,6 +73,8 @@ pub struct Pace {
     silent_until: Moment,
     /// The flows that were individually told to wait, and until when.
     flow_delays: BTreeMap<FlowId, Moment>,
+    /// When the expired entries were last removed from `flow_delays`.
+    pruned_at: Moment,
 }
 
 /// The cause of a delay to new connections.
@@ -127,7 +129,10 @@ impl Pace {
     /// Records that the upstream rate-limited `flow` and asked it to wait for `wait`. The limit may apply to that flow
     /// alone, so the other flows wait for at most `MAX_SHARED_DELAY`.
     pub fn refused_one(&mut self, now: Moment, flow: &FlowId, wait: Duration) {
-        self.flow_delays.retain(|_, until| *until > now);
+        if now.since(self.pruned_at) >= RATE_WINDOW {
+            self.pruned_at = now;
+            self.flow_delays.retain(|_, until| *until > now);
+        }
         if wait > MAX_SHARED_DELAY {
             self.flow_delays.insert(flow.clone(), now.after(wait));
         }
@@ -162,7 +167,7 @@ impl Pace {
             return self.lost(now);
         }
         note(&mut self.closed, now);
-        let just_now = |all: &VecDeque<Moment>| all.iter().filter(|at| now.since(**at) < RAMP_STEP_INTERVAL).count();
+        let just_now = |times| count_within(times, now, RAMP_STEP_INTERVAL);
         let is_most = just_now(&self.closed) * 2 > just_now(&self.opened);
         if self.learned(now).is_some() || (self.closed.len() >= MIN_CLOSED_CONNECTIONS && is_most) {
             self.refused(now, Duration::ZERO);
@@ -184,16 +189,21 @@ impl Pace {
 
     fn ramp_limit(&self, now: Moment) -> Option<Limit> {
         self.ramp_started.filter(|ramp_started| now.since(*ramp_started) < RAMP_PERIOD)?;
-        let within = |span| self.opened.iter().rev().take_while(|opened| now.since(**opened) < span).count();
-        let before = within(RAMP_STEP_INTERVAL * 2) - within(RAMP_STEP_INTERVAL);
+        let within = |span| count_within(&self.opened, now, span);
+        let before = within(RAMP_STEP_INTERVAL * 2).saturating_sub(within(RAMP_STEP_INTERVAL));
         Some(Limit { connections: INITIAL_RAMP_CONNECTIONS.max(before as u32 * 2), window: RAMP_STEP_INTERVAL })
     }
 }
 
 /// Appends `now` to a list of event times, and drops the times that are older than [`RATE_WINDOW`].
 fn note(latest: &mut VecDeque<Moment>, now: Moment) {
-    latest.retain(|at| now.since(*at) < RATE_WINDOW);
+    latest.drain(..latest.len() - count_within(latest, now, RATE_WINDOW));
     latest.push_back(now);
+}
+
+/// Returns how many of the `times`, which are in ascending order, are less than `span` before `now`.
+fn count_within(times: &VecDeque<Moment>, now: Moment, span: Duration) -> usize {
+    times.len() - times.partition_point(|at| now.since(*at) >= span)
 }
 
 impl fmt::Display for Limit {
