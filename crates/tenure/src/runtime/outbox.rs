@@ -4,7 +4,11 @@
 //! Every write carries its own guards, so batching does not change the outcome. If a guard fails, only the writes that
 //! depend on it are rejected, and the rest are sent again.
 
-use std::{collections::HashSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::Arc,
+    time::Duration,
+};
 
 use futures_util::{StreamExt, stream::FuturesUnordered};
 use tenure_connect::world::World;
@@ -45,20 +49,20 @@ pub async fn run(
     on_result: impl Fn(FlowId, Revision, CommitResult) + Clone,
 ) {
     let mut in_flight = FuturesUnordered::new();
-    let mut waiting: Vec<FlowWrite> = Vec::new();
+    let (mut waiting, mut received) = (Queue::default(), Vec::new());
     loop {
         tokio::select! {
             biased;
             Some(()) = in_flight.next(), if !in_flight.is_empty() => {}
-            count = writes.recv_many(&mut waiting, MAX_TXN_OPS) => {
+            count = writes.recv_many(&mut received, MAX_TXN_OPS) => {
                 if count == 0 && in_flight.is_empty() && waiting.is_empty() {
                     return;
                 }
             }
         }
-        drop_superseded(&mut waiting);
+        received.drain(..).for_each(|write| waiting.push(write));
         while !waiting.is_empty() && in_flight.len() < MAX_CONCURRENT_COMMITS {
-            let batch = take_batch(&mut waiting);
+            let batch = waiting.take_batch();
             in_flight.push(send(Arc::clone(&world), Arc::clone(&store), batch, on_result.clone()));
         }
         if writes.is_closed() && waiting.is_empty() && writes.is_empty() {
@@ -68,27 +72,42 @@ pub async fn run(
     }
 }
 
-/// Keeps only the newest queued write for each flow, because the node has abandoned the older ones.
-fn drop_superseded(waiting: &mut Vec<FlowWrite>) {
-    let mut seen = HashSet::new();
-    let mut newest_first: Vec<FlowWrite> =
-        waiting.drain(..).rev().filter(|write| seen.insert(write.flow.clone())).collect();
-    newest_first.reverse();
-    *waiting = newest_first;
+/// The writes that are waiting to be committed, in order of arrival. Only the newest write for each flow is kept,
+/// because the node has abandoned the older ones.
+#[derive(Default)]
+struct Queue {
+    writes: BTreeMap<u64, FlowWrite>,
+    /// The key in `writes` of each flow's write.
+    numbers: HashMap<FlowId, u64>,
+    last_number: u64,
 }
 
-/// Takes as many queued writes as fit in one commit.
-fn take_batch(waiting: &mut Vec<FlowWrite>) -> Vec<FlowWrite> {
-    let mut all = Txn::new();
-    let mut count = 0;
-    for write in waiting.iter() {
-        if count > 0 && !all.has_room_for(&write.txn) {
-            break;
-        }
-        join(&mut all, &write.txn);
-        count += 1;
+impl Queue {
+    fn is_empty(&self) -> bool {
+        self.writes.is_empty()
     }
-    waiting.drain(..count).collect()
+
+    fn push(&mut self, write: FlowWrite) {
+        self.last_number += 1;
+        if let Some(superseded) = self.numbers.insert(write.flow.clone(), self.last_number) {
+            self.writes.remove(&superseded);
+        }
+        self.writes.insert(self.last_number, write);
+    }
+
+    /// Takes as many of the oldest writes as fit in one commit.
+    fn take_batch(&mut self) -> Vec<FlowWrite> {
+        let (mut all, mut batch) = (Txn::new(), Vec::new());
+        while let Some(next) =
+            self.writes.first_entry().filter(|it| batch.is_empty() || all.has_room_for(&it.get().txn))
+        {
+            let write = next.remove();
+            self.numbers.remove(&write.flow);
+            join(&mut all, &write.txn);
+            batch.push(write);
+        }
+        batch
+    }
 }
 
 async fn send(
