@@ -71,6 +71,11 @@ impl NotificationSchedule {
         due
     }
 
+    /// Returns true if no transfer was waiting for its notification at the last call of [`NotificationSchedule::due`].
+    pub fn is_idle(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Records the outcome of a delivery attempt. Returns true if the caller should mark the transfer as notified in
     /// the store. If that write fails, the notification is sent again.
     pub fn record_attempt(&mut self, now: Moment, flow: &FlowId, delivery: Delivery) -> bool {

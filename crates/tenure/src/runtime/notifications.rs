@@ -26,6 +26,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 pub async fn notify(server: Arc<ServerBackend>, send: impl Fn(Notification) -> BoxFuture<'static, Delivery> + Send) {
     let (mut notifier, mut in_flight, mut tick) =
         (NotificationSchedule::default(), FuturesUnordered::new(), server.world.sleep(TICK_INTERVAL));
+    // The revision at which there was last nothing to do. New work can only come from a change in the store.
+    let mut idle_at = None;
     loop {
         tokio::select! {
             biased;
@@ -38,12 +40,14 @@ pub async fn notify(server: Arc<ServerBackend>, send: impl Fn(Notification) -> B
             () = &mut tick => tick = server.world.sleep(TICK_INTERVAL),
         }
         let known = server.read_model.snapshot();
-        if known.records().is_coordinator(&server.me) {
+        if known.records().is_coordinator(&server.me) && idle_at != Some(known.revision()) {
             for (flow, notification) in notifier.due(server.world.now(), known.records()) {
                 let attempt = server.world.timeout(RESPONSE_TIMEOUT, send(notification));
                 in_flight.push(attempt.map(|delivery| (flow, delivery.unwrap_or(Delivery::Failed))));
             }
-            commit(&server, transfers::retire(known.records(), MAX_ENDED_TRANSFERS));
+            let retire = transfers::retire(known.records(), MAX_ENDED_TRANSFERS);
+            idle_at = (notifier.is_idle() && retire.is_none()).then(|| known.revision());
+            commit(&server, retire);
         }
     }
 }
