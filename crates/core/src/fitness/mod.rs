@@ -14,6 +14,7 @@
 //! Until the check passes, an unfit node reports that it is not ready, accepts no new flows, and gives up its failing
 //! flows so that they can run elsewhere.
 
+mod failing;
 mod inspector;
 #[cfg(test)]
 mod tests;
@@ -22,7 +23,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
-pub use self::inspector::{CheckResult, Inspector, Subject};
+pub use self::{
+    failing::FailingFlows,
+    inspector::{CheckResult, Inspector, Subject},
+};
 use crate::{
     flow::{
         Document, Reason,
@@ -158,9 +162,13 @@ impl SelfCheck {
 
 /// Groups the flows by their [`Needs`] and returns one flow per group, largest group first.
 pub fn representatives<'d>(documents: impl Iterator<Item = &'d Document>) -> Vec<(Needs, &'d Document)> {
+    largest_groups_first(documents.map(|document| (Needs::of(document), document)))
+}
+
+fn largest_groups_first<'d>(flows: impl Iterator<Item = (Needs, &'d Document)>) -> Vec<(Needs, &'d Document)> {
     let mut groups: BTreeMap<Needs, (usize, &Document)> = BTreeMap::new();
-    for document in documents {
-        let (count, chosen) = groups.entry(Needs::of(document)).or_insert((0, document));
+    for (needs, document) in flows {
+        let (count, chosen) = groups.entry(needs).or_insert((0, document));
         *count += 1;
         // Prefer a flow with a long ID. The flow's document is later fetched by a prefix query on that ID, and a longer
         // prefix matches fewer unrelated keys.

@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use tenure_connect::{connectors::Connectors, world::World};
 use tenure_core::{
     cluster_state::ClusterState,
-    fitness::{CheckResult, Inspector, Needs, SelfCheck, Subject, representatives},
+    fitness::{CheckResult, FailingFlows, Inspector, Needs, SelfCheck, Subject, representatives},
     flow::{Document, Reason, reason::Code},
     id::{FlowId, NodeName},
     mirror::{Absorb as _, Mirror},
@@ -65,6 +65,7 @@ pub struct FitnessChecks {
 struct Rounds {
     parts: FitnessChecks,
     inspector: Inspector,
+    failing: FailingFlows,
     /// The documents of the flows being checked, with the time at which each was read. The document is `None` if the
     /// flow should not run.
     documents: BTreeMap<FlowId, (Moment, Option<Document>)>,
@@ -83,7 +84,12 @@ impl FitnessChecks {
                 nodes.send_modify(|mirror| events.for_each(|event| mirror.apply(event)));
             }
         });
-        let rounds = Rounds { inspector: Inspector::new(self.me.clone()), parts: self, documents: BTreeMap::new() };
+        let rounds = Rounds {
+            inspector: Inspector::new(self.me.clone()),
+            failing: FailingFlows::default(),
+            parts: self,
+            documents: BTreeMap::new(),
+        };
         critical_task::spawn(&world, "the node's self-check task", rounds.run(known));
     }
 }
@@ -157,7 +163,7 @@ impl Rounds {
             return;
         }
         let sample = self.sample(cluster).await;
-        let documents = sample.iter().flatten().map(|order| &order.flow.document);
+        let documents = sample.iter().flatten().map(|order| &*order.flow.document);
         let others = representatives(documents.filter(|document| failures.iter().all(|it| it.flow != document.id)));
         for failure in &failures {
             let other = others.iter().find(|(needs, _)| *needs == failure.needs);
@@ -172,7 +178,7 @@ impl Rounds {
 
     fn examine(&mut self, orders: &[Arc<InboxOrder>], is_from_start: bool) {
         let now = self.parts.world.now();
-        for (needs, document) in representatives(orders.iter().map(|order| &order.flow.document)) {
+        for (needs, document) in self.failing.representatives(orders) {
             if self.inspector.examine(now, needs, document, is_from_start) {
                 self.documents.insert(document.id.clone(), (now, Some(document.clone())));
             }
@@ -218,7 +224,7 @@ impl Rounds {
         for flow in stale {
             let record = calls::record::<Flow>(&read, keys::flow(flow)).ok().flatten().map(|it| it.value);
             let document = record.filter(|record| record.desired == Desired::Run).map(|record| record.document);
-            self.documents.insert(flow.clone(), (world.now(), document));
+            self.documents.insert(flow.clone(), (world.now(), document.map(|document| document.into_inner())));
         }
     }
 
