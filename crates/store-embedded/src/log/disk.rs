@@ -27,6 +27,9 @@ use crate::{
 const MAGIC_LEN: usize = 9;
 /// The log's file name in the data directory.
 pub(crate) const FILE: &str = "raft.redb";
+/// Maximum size of redb's page cache. The log's entries are kept in memory and are read from the file only at startup,
+/// so a larger cache would just hold a second copy of them.
+const MAX_CACHE_BYTES: usize = 4 * 1024 * 1024;
 
 const LOG: TableDefinition<'static, u64, &'static [u8]> = TableDefinition::new("log");
 const META: TableDefinition<'static, &'static str, &'static [u8]> = TableDefinition::new("meta");
@@ -155,7 +158,8 @@ impl Disk {
         // redb may panic on a corrupt file, because it asserts some invariants. Treat a panic as corruption.
         let opened = catch_unwind(AssertUnwindSafe(|| {
             let refuse = |e: DatabaseError| classify_error(path, e.into());
-            let mut database = Database::builder().create_with_backend(backend).map_err(refuse)?;
+            let mut database =
+                Database::builder().set_cache_size(MAX_CACHE_BYTES).create_with_backend(backend).map_err(refuse)?;
             // Check all pages now. Otherwise, corruption that occurred while the file was closed would go unnoticed
             // until the page is read. A corrupt index page might never be noticed.
             match database.check_integrity() {
