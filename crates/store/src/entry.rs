@@ -23,6 +23,7 @@ pub struct Entry {
     /// The key.
     pub key: Key,
     /// The value.
+    #[serde(with = "crate::value_bytes")]
     pub value: Value,
     /// The revision at which the key was created, or recreated after a deletion.
     pub created: Revision,

@@ -81,6 +81,7 @@ mod entry;
 mod lease;
 mod timeout;
 mod txn;
+mod value_bytes;
 
 pub use change::Change;
 pub use entry::{Entry, Key, Revision, Snapshot, Value};

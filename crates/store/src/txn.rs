@@ -36,7 +36,7 @@ pub enum Guard {
 pub enum Op {
     /// Writes the key. With a lease, the key is deleted when the lease ends. Without one, the key is detached from any
     /// previous lease.
-    Put(Key, Value, Option<LeaseId>),
+    Put(Key, #[serde(with = "crate::value_bytes")] Value, Option<LeaseId>),
     /// Deletes the key. Deleting an absent key is not a change.
     Delete(Key),
 }
