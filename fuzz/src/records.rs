@@ -100,10 +100,10 @@ pub(crate) fn status_push(data: &[u8]) {
         now = Moment(now.0 + 1000);
         let before: Vec<Option<Token>> =
             push.flows.iter().map(|f| statuses.flow(&f.flow).map(|t| t.report.token)).collect();
-        let changed = statuses.receive(now, push.clone());
+        let changed = statuses.receive(now, push.clone()).changed;
         assert!(changed.iter().all(|id| push.flows.iter().any(|f| f.flow == *id)), "only what was named has changed");
-        assert!(statuses.receive(now, push.clone()).is_empty(), "the same push again is no news");
-        if !push.complete {
+        assert!(statuses.receive(now, push.clone()) == Default::default(), "the same push again is no news");
+        if !push.complete && push.gone.is_empty() {
             for (flow, before) in push.flows.iter().zip(before) {
                 let after = statuses.flow(&flow.flow).map(|told| told.report.token);
                 assert!(before <= after, "a lesser token does not overwrite a greater one");
@@ -134,7 +134,7 @@ pub(crate) fn record_seeds() -> Vec<Vec<u8>> {
     let flow = Flow {
         requested_node: Some(n1.clone()),
         desired: Desired::Suspended,
-        former_documents: vec![FormerDocument { document: document(), until: at }],
+        former_documents: vec![FormerDocument { document: document().into(), until: at }],
         ..Flow::new(document())
     };
     let node = Node {
@@ -188,6 +188,8 @@ pub(crate) fn news_seeds() -> Vec<Vec<u8>> {
         number,
         complete,
         flows,
+        gone: Vec::new(),
+        confirms: number == 2,
     };
     let pushes = [
         push(1, false, vec![flow(2, HolderStage::Running)]),

@@ -102,6 +102,10 @@ impl fmt::Debug for Queue {
 struct Frames {
     waiting: VecDeque<Vec<u8>>,
     dropped: u64,
+    /// The value of `dropped` when the connection last took a frame from the queue.
+    skipped: u64,
+    /// The value of `skipped` at the last call of [`AppSender::take_gap`].
+    acknowledged: u64,
 }
 
 impl AppSender {
@@ -132,11 +136,26 @@ impl AppSender {
     pub fn dropped(&self) -> u64 {
         self.0.outbox.frames().dropped
     }
+
+    /// Returns true if, since the last call, the sender has gone on to send a frame after dropping an earlier one. The
+    /// server is then reachable, but has missed something. Dropped frames alone do not count, so the result is false
+    /// while the server is down.
+    pub fn take_gap(&self) -> bool {
+        let frames = &mut *self.0.outbox.frames();
+        std::mem::replace(&mut frames.acknowledged, frames.skipped) != frames.skipped
+    }
 }
 
 impl Queue {
     fn frames(&self) -> MutexGuard<'_, Frames> {
         self.frames.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn pop(&self) -> Option<Vec<u8>> {
+        let mut frames = self.frames();
+        let frame = frames.waiting.pop_front()?;
+        frames.skipped = frames.dropped;
+        Some(frame)
     }
 
     fn push(&self, frame: Vec<u8>) {
@@ -163,7 +182,7 @@ impl Outbox for Queue {
 
     async fn next(&self) -> Vec<u8> {
         loop {
-            if let Some(frame) = self.frames().waiting.pop_front() {
+            if let Some(frame) = self.pop() {
                 return frame;
             }
             self.frame_queued.notified().await;

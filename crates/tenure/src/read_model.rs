@@ -1,8 +1,12 @@
 //! A server's view of the cluster: the store's records, kept current by a watch, combined with the status reports from
 //! nodes. Every cluster-wide API response and decision reads from here.
 
+mod census;
+#[cfg(test)]
+mod properties;
+
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap},
     ops::Bound,
     sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
     time::Duration,
@@ -23,10 +27,12 @@ use tenure_core::{
 };
 use tokio::sync::watch;
 
+pub use self::census::FlowCount;
+use self::census::{Census, Member};
 use crate::{
     changes::Changes,
     events::{Event, Events},
-    status::{FlowStatus, NodeReport, Statuses},
+    status::{FlowStatus, NodeReport, Received, Statuses},
 };
 
 /// How long a dead node stays listed.
@@ -51,6 +57,10 @@ pub struct ClusterSnapshot {
     statuses: Statuses,
     unplaced: BTreeMap<FlowId, Reason>,
     healths: HashMap<FlowId, Health>,
+    /// The flows whose health may change without another report about them, by the node that last reported them. They
+    /// are examined when that node next confirms its statuses.
+    unsettled: BTreeMap<NodeName, BTreeSet<FlowId>>,
+    census: Census,
     changes: Changes,
     dead: BTreeMap<NodeName, DeadNode>,
     catalogs: BTreeMap<CatalogName, (CatalogStatus, Moment)>,
@@ -124,16 +134,22 @@ impl ReadModel {
 
     /// Applies a node's status report on its flows.
     pub fn reported(&self, now: Moment, report: NodeReport) {
-        let node = report.node.clone();
-        let flows: Vec<FlowId> = report.flows.iter().map(|flow| flow.flow.clone()).collect();
+        let (node, confirms) = (report.node.clone(), report.confirms);
+        let mut flows: Vec<FlowId> = report.flows.iter().map(|flow| flow.flow.clone()).collect();
         let mut snapshot = self.write();
-        for id in snapshot.statuses.receive(now, report) {
-            snapshot.changes.changed(&id);
+        let Received { changed, discarded } = snapshot.statuses.receive(now, report);
+        changed.iter().for_each(|id| snapshot.changes.changed(id));
+        discarded.iter().for_each(|id| snapshot.recount(id));
+        if confirms {
+            flows.extend(snapshot.take_confirmed(now, &node));
         }
         for id in flows {
             let Some((health, condition, state, reason)) = snapshot.examine(now, &id) else { continue };
             if health.should_report(condition, reason.as_ref().map(|reason| reason.code)) {
                 self.0.events.publish(Event::flow_reported(now, &id, &node, condition, state, reason));
+            }
+            if health.is_recovering() {
+                snapshot.unsettle(&id);
             }
         }
     }
@@ -210,6 +226,12 @@ impl ClusterSnapshot {
         flows.map(move |(id, record)| self.observe(now, id, record))
     }
 
+    /// Counts the flows by state, holder and catalog. Several counts may have the same state, holder and catalog, and
+    /// together they cover every flow once. This is much cheaper than iterating over [`ClusterSnapshot::flows`].
+    pub fn counts(&self, now: Moment) -> impl Iterator<Item = FlowCount<'_>> {
+        self.census.counts(now, self.records())
+    }
+
     /// Returns a catalog's latest status report and the time at which it arrived.
     pub fn catalog_status(&self, name: &CatalogName) -> Option<(&CatalogStatus, Moment)> {
         let (status, received_at) = self.catalogs.get(name)?;
@@ -245,14 +267,14 @@ impl ClusterSnapshot {
     }
 
     fn absorb(&mut self, now: Moment, event: WatchEvent<Fact>) {
-        let mut changed = Vec::new();
+        let (mut changed, mut affected) = (Vec::new(), Vec::new());
         match &event {
             WatchEvent::Changed(Fact::Flow(id, None)) => self.forget(id),
             WatchEvent::Changed(Fact::Flow(id, _) | Fact::Assignment(id, _) | Fact::StopRecord(id, _)) => {
                 self.changes.changed(id);
                 changed.push(id.clone());
             }
-            WatchEvent::Changed(Fact::Node(name, record)) => self.node_changed(now, name, record.is_some()),
+            WatchEvent::Changed(Fact::Node(name, record)) => affected = self.node_changed(now, name, record.as_ref()),
             // Forget the flows that were deleted while the watch was down: they are in the old listing but not in the
             // new one. A flow that has a status but is in neither listing has just been created, so keep its status
             // until its record arrives.
@@ -268,43 +290,97 @@ impl ClusterSnapshot {
         self.mirror.apply(event);
         for id in changed {
             self.examine(now, &id);
+            self.unsettle(&id);
+        }
+        for id in affected {
+            self.changes.changed(&id);
+            self.recount(&id);
+            self.unsettle(&id);
         }
     }
 
     fn forget(&mut self, id: &FlowId) {
+        if let Some(unsettled) = self.statuses.flow(id).and_then(|it| self.unsettled.get_mut(&it.series.node)) {
+            unsettled.remove(id);
+        }
         self.statuses.forget(id);
+        self.census.remove(id);
         self.healths.remove(id);
         self.changes.removed(id);
     }
 
-    /// Handles a change to a node. Marks the node's flows as changed, because a flow's state depends on its holder.
-    /// Also updates the list of dead nodes.
-    fn node_changed(&mut self, now: Moment, name: &NodeName, has_session: bool) {
+    /// Handles a change to a node's record, and updates the list of dead nodes. Returns the flows whose state may
+    /// change as a result, because a flow's state depends on its holder.
+    fn node_changed(&mut self, now: Moment, name: &NodeName, record: Option<&Stored<Arc<Node>>>) -> Vec<FlowId> {
         self.dead.retain(|_, dead| now.since(dead.at) < DEAD_NODE_TTL);
-        let (records, changes) = (self.mirror.latest(), &mut self.changes);
-        let node_assignments = records.assignments.iter().filter(|(_, assignment)| assignment.value.node == *name);
-        node_assignments.for_each(|(id, _)| changes.changed(id));
-        if has_session {
+        let records = self.mirror.latest();
+        let before = records.nodes.get(name);
+        if record.is_some() {
             self.dead.remove(name);
-        } else if let Some(node) = records.nodes.get(name).filter(|node| !node.value.leaving) {
-            self.dead.insert(name.clone(), DeadNode { at: now, record: Arc::clone(&node.value) });
+        } else {
+            self.unsettled.remove(name);
+            if let Some(node) = before.filter(|node| !node.value.leaving) {
+                self.dead.insert(name.clone(), DeadNode { at: now, record: Arc::clone(&node.value) });
+            }
+        }
+        let liveness = |node: &Stored<Arc<Node>>| (node.session(), node.value.suspected);
+        if before.map(liveness) == record.map(liveness) {
+            return Vec::new();
+        }
+        let assigned = records.assignments.iter().filter(|(_, assignment)| assignment.value.node == *name);
+        assigned.map(|(id, _)| id.clone()).collect()
+    }
+
+    /// Makes the next confirmation from the flow's node examine the flow, as a report about the flow would.
+    fn unsettle(&mut self, id: &FlowId) {
+        let node = self.statuses.flow(id).map(|status| &status.series.node);
+        if let Some(node) = node.filter(|node| self.mirror.latest().nodes.contains_key(*node)) {
+            self.unsettled.entry(node.clone()).or_default().insert(id.clone());
         }
     }
 
-    /// Computes a flow's current condition and records it in the flow's health history.
+    /// Removes the unsettled flows of a node, and returns those whose status the node has just confirmed.
+    fn take_confirmed(&mut self, now: Moment, node: &NodeName) -> Vec<FlowId> {
+        let is_confirmed = |status: &FlowStatus| status.series.node == *node && status.accurate_at() == now;
+        let unsettled = self.unsettled.remove(node).into_iter().flatten();
+        unsettled.filter(|id| self.statuses.flow(id).is_some_and(is_confirmed)).collect()
+    }
+
+    /// Computes a flow's current condition, and records it in the flow's health history and in the census.
     fn examine(&mut self, now: Moment, id: &FlowId) -> Option<(&mut Health, FlowCondition, State, Option<Reason>)> {
-        let ObservedFlow { condition, state, reason, .. } = self.flow(now, id)?;
+        let (id, record) = self.mirror.latest().flows.get_key_value(id)?;
+        let status = self.statuses.flow(id);
+        let (facts, _) = self.facts(now, id, record, status);
+        let (state, reason) = observed(&facts);
+        let condition = FlowCondition::of(record.value.desired, state, reason.as_ref());
+        let member = Member::of(&facts, status);
+        self.census.set(id, member);
         let health = self.healths.entry(id.clone()).or_default();
         health.observe(now, condition);
         Some((health, condition, state, reason))
     }
 
-    fn observe<'a>(&'a self, now: Moment, id: &'a FlowId, record: &'a Stored<Arc<Flow>>) -> ObservedFlow<'a> {
+    /// Updates a flow's entry in the census.
+    fn recount(&mut self, id: &FlowId) {
+        let Some((id, record)) = self.mirror.latest().flows.get_key_value(id) else { return };
+        let status = self.statuses.flow(id);
+        // The census does not depend on the current time.
+        let member = Member::of(&self.facts(Moment(0), id, record, status).0, status);
+        self.census.set(id, member);
+    }
+
+    /// Gathers the facts that determine a flow's state. Also returns the flow's holder, if its session is alive.
+    fn facts<'a>(
+        &'a self,
+        now: Moment,
+        id: &FlowId,
+        record: &'a Stored<Arc<Flow>>,
+        status: Option<&'a FlowStatus>,
+    ) -> (Facts<'a>, Option<&'a Node>) {
         let records = self.records();
         let assignment = records.assignments.get(id).map(|assignment| &*assignment.value);
         let holder = assignment.and_then(|a| records.incarnation(&a.node, a.session)).map(|node| &*node.value);
-        let status = self.statuses.flow(id);
-        let (state, reason) = observed(&Facts {
+        let facts = Facts {
             flow: &record.value,
             generation: record.modified,
             stop_record: self.stop_record(id),
@@ -313,13 +389,20 @@ impl ClusterSnapshot {
             holder_suspected: holder.is_some_and(|node| node.suspected),
             unplaced: self.unplaced.get(id),
             report: status.map(|status| status.to_reported_status(now)),
-        });
+        };
+        (facts, holder)
+    }
+
+    fn observe<'a>(&'a self, now: Moment, id: &'a FlowId, record: &'a Stored<Arc<Flow>>) -> ObservedFlow<'a> {
+        let status = self.statuses.flow(id);
+        let (facts, holder) = self.facts(now, id, record, status);
+        let (state, reason) = observed(&facts);
         let condition = FlowCondition::of(record.value.desired, state, reason.as_ref());
         // If the holder has stopped reporting, measure the outage from its last report. No event marks the exact moment
         // at which it stopped.
-        let silent_for = || status.filter(|_| condition.is_failing()).map(|status| now.since(status.received_at));
+        let silent_for = || status.filter(|_| condition.is_failing()).map(|status| now.since(status.accurate_at()));
         let down_for = self.healths.get(id).and_then(|health| health.down_for(now)).or_else(silent_for);
-        let catalog = self.owner_of(&record.value);
+        let (assignment, catalog) = (facts.assignment, self.owner_of(&record.value));
         ObservedFlow { id, record, assignment, holder, catalog, status, state, reason, condition, down_for }
     }
 }
@@ -375,10 +458,7 @@ mod tests {
         let node = NodeName::new("n1").unwrap();
 
         listed(&["a"], 1);
-        read_model.reported(
-            Moment(0),
-            NodeReport { node, session: SessionId(1), number: 1, complete: false, time: None, flows },
-        );
+        read_model.reported(Moment(0), NodeReport::partial(node, SessionId(1), 1, flows));
         listed(&["a"], 2);
         assert_eq!(known(), [true, true], "the record of b may come later");
         listed(&["b"], 3);

@@ -1,10 +1,16 @@
 //! The status reports that nodes send about the flows they hold. Reports are informational; only the store is
-//! authoritative. Each node pushes changes to every server immediately, and a full report every
-//! [`FULL_REPORT_INTERVAL`]. Servers keep the reports in memory, and use the fencing token to decide which report is
-//! newer.
+//! authoritative. Servers keep the reports in memory, and use the fencing token to decide which report is newer.
+//!
+//! Each node pushes changes to every server immediately. Every [`REPORT_INTERVAL`], it also sends the flows whose
+//! counters have changed, and *confirms* the status of all its other flows without listing them. A confirmation is
+//! valid only for a server that has missed no report in between, which the server detects from the sequence numbers.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, HashMap, HashSet, hash_map::Entry},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
@@ -17,9 +23,9 @@ use tenure_core::{
     token::Token,
 };
 
-/// Interval between a node's full reports, which are sent even if nothing has changed.
-pub const FULL_REPORT_INTERVAL: Duration = Duration::from_secs(5);
-/// A report older than this is stale, because two full reports in a row have been missed.
+/// Interval between a node's periodic reports, which are sent even if nothing has changed.
+pub const REPORT_INTERVAL: Duration = Duration::from_secs(5);
+/// A report older than this is stale, because two periodic reports in a row have been missed.
 pub const MAX_REPORT_AGE: Duration = Duration::from_secs(12);
 
 /// A status report that a node pushes to the servers.
@@ -29,16 +35,30 @@ pub struct NodeReport {
     pub node: NodeName,
     /// The node's session. A later session has a higher ID.
     pub session: SessionId,
-    /// A sequence number within the session, used to detect reports that arrive out of order.
+    /// A sequence number within the session, used to detect reports that are lost or arrive out of order.
     pub number: u64,
     /// Whether `flows` lists all of the node's flows. If so, the receiving server discards this node's earlier reports
     /// about any flows that are not listed.
     pub complete: bool,
-    /// The node's CPU time. It is sent with full reports, if the operating system provides it.
+    /// The node's CPU time. It is sent with periodic reports, if the operating system provides it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub time: Option<ProcessorTime>,
     /// The flows whose status changed, or all of the node's flows if `complete` is set.
     pub flows: Vec<FlowReport>,
+    /// The flows that the node reported earlier and has since stopped holding.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub gone: Vec<FlowId>,
+    /// Whether the node confirms that its latest report about each of its flows is still accurate. Release 0.2.0
+    /// neither sends nor reads this field.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub confirms: bool,
+}
+
+impl NodeReport {
+    /// Creates a report about the given flows that implies nothing about the node's other flows.
+    pub fn partial(node: NodeName, session: SessionId, number: u64, flows: Vec<FlowReport>) -> NodeReport {
+        NodeReport { node, session, number, complete: false, time: None, flows, gone: Vec::new(), confirms: false }
+    }
 }
 
 /// The status of one flow, as reported by the node that holds it.
@@ -86,19 +106,40 @@ pub struct Rates {
 }
 
 /// The latest report about a flow, with its sender and the time it was received.
-#[derive(Clone, PartialEq, Debug)]
+#[derive(Clone, Debug)]
 pub struct FlowStatus {
     /// The contents of the report.
     pub report: FlowReport,
-    /// The node that sent the report.
-    pub node: NodeName,
-    /// The sender's session.
-    pub session: SessionId,
+    /// The series of reports that this report arrived in.
+    pub series: Arc<Series>,
     /// When the report was received, by the receiver's clock.
     pub received_at: Moment,
     /// The time at which the flow first reported its current stage with its current fencing token. Measured on the
     /// receiving server's clock.
     pub since: Moment,
+}
+
+/// The consecutive reports that a server has received from one session of a node. A lost report ends the series.
+///
+/// The statuses that arrived in a series share this value, so one confirmation renews all of them at once. The
+/// statuses of a series that has ended become stale, unless the node reports them again.
+#[derive(Debug)]
+pub struct Series {
+    /// Identifies the series on this server.
+    pub id: u64,
+    /// The node that sent the reports.
+    pub node: NodeName,
+    /// When the latest confirmation arrived, as the milliseconds of a [`Moment`].
+    confirmed_at: AtomicU64,
+}
+
+/// The effect of one report on the stored statuses.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Received {
+    /// The flows whose stage, reason or fencing token changed.
+    pub changed: Vec<FlowId>,
+    /// The flows whose status was discarded, because the node has stopped holding them.
+    pub discarded: Vec<FlowId>,
 }
 
 /// The latest status report for every flow. This type only stores reports; a flow's state is derived from them by
@@ -107,13 +148,15 @@ pub struct FlowStatus {
 pub struct Statuses {
     flows: HashMap<FlowId, FlowStatus>,
     nodes: BTreeMap<NodeName, LastNodeReport>,
+    last_series: u64,
 }
 
 /// The metadata of the latest report received from a node.
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 struct LastNodeReport {
     session: SessionId,
     number: u64,
+    series: Arc<Series>,
     at: Moment,
     time: Option<ProcessorTime>,
     /// The node's CPU load between its last two CPU time samples.
@@ -121,38 +164,65 @@ struct LastNodeReport {
 }
 
 impl Statuses {
-    /// Stores a node's status report, and returns the flows whose stage, reason or fencing token changed. A report that
-    /// arrives out of order is ignored. A flow's entry is ignored if a higher fencing token is already known for that
-    /// flow.
-    pub fn receive(&mut self, now: Moment, push: NodeReport) -> Vec<FlowId> {
-        let NodeReport { node, session, number, complete, time, flows } = push;
+    /// Stores a node's status report. A report that arrives out of order is ignored. A flow's entry is ignored if a
+    /// higher fencing token is already known for that flow.
+    pub fn receive(&mut self, now: Moment, push: NodeReport) -> Received {
+        let NodeReport { node, session, number, complete, time, flows, gone, confirms } = push;
         if self.nodes.get(&node).is_some_and(|known| (known.session, known.number) >= (session, number)) {
-            return Vec::new();
+            return Received::default();
         }
         let known = self.nodes.get(&node).filter(|known| known.session == session);
         let before = known.and_then(|known| known.time);
         let processors = time.zip(before).and_then(|(time, before)| time.since(before)).or_else(|| known?.processors);
-        self.nodes.insert(node.clone(), LastNodeReport { session, number, at: now, time: time.or(before), processors });
-        if complete {
-            let named: std::collections::HashSet<&FlowId> = flows.iter().map(|f| &f.flow).collect();
-            self.flows.retain(|id, status| status.node != node || named.contains(id));
+        let series = match known.filter(|known| known.number + 1 == number) {
+            Some(known) => Arc::clone(&known.series),
+            None => {
+                self.last_series += 1;
+                Arc::new(Series { id: self.last_series, node: node.clone(), confirmed_at: AtomicU64::new(0) })
+            }
+        };
+        if confirms {
+            series.confirmed_at.store(now.0, Ordering::Relaxed);
         }
-        flows.into_iter().filter_map(|report| self.receive_flow(now, report, &node, session)).collect()
+        let mut discarded = gone;
+        if complete {
+            let named: HashSet<&FlowId> = flows.iter().map(|report| &report.flow).collect();
+            let unnamed = self.flows.iter().filter(|(id, status)| status.series.node == node && !named.contains(id));
+            discarded.extend(unnamed.map(|(id, _)| id.clone()));
+        }
+        discarded.retain(|id| self.discard(id, &node));
+        let changed = flows.into_iter().filter_map(|report| self.receive_flow(now, report, &series)).collect();
+        self.nodes.insert(node, LastNodeReport { session, number, series, at: now, time: time.or(before), processors });
+        Received { changed, discarded }
     }
 
-    fn receive_flow(&mut self, now: Moment, report: FlowReport, node: &NodeName, session: SessionId) -> Option<FlowId> {
-        let known = self.flows.get(&report.flow);
-        if known.is_some_and(|k| k.report.token > report.token) {
+    /// Discards the status of a flow if it came from `node`, and returns whether it did.
+    fn discard(&mut self, id: &FlowId, node: &NodeName) -> bool {
+        self.flows.get(id).is_some_and(|status| status.series.node == *node) && self.flows.remove(id).is_some()
+    }
+
+    fn receive_flow(&mut self, now: Moment, report: FlowReport, series: &Arc<Series>) -> Option<FlowId> {
+        let id = report.flow.clone();
+        let mut status = FlowStatus { report, series: Arc::clone(series), received_at: now, since: now };
+        let known = match self.flows.entry(id.clone()) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(unknown) => {
+                unknown.insert(status);
+                return Some(id);
+            }
+        };
+        if known.report.token > status.report.token {
             return None;
         }
-        let same = known.is_some_and(|k| {
-            (k.report.token, k.report.stage, &k.report.reason) == (report.token, report.stage, &report.reason)
-        });
-        let since =
-            known.filter(|k| (k.report.token, k.report.stage) == (report.token, report.stage)).map_or(now, |k| k.since);
-        let id = report.flow.clone();
-        self.flows.insert(id.clone(), FlowStatus { report, node: node.clone(), session, received_at: now, since });
-        (!same).then_some(id)
+        let is_same_stage = (known.report.token, known.report.stage) == (status.report.token, status.report.stage);
+        let is_same = is_same_stage && known.report.reason == status.report.reason;
+        if is_same_stage {
+            status.since = known.since;
+        }
+        // Keep the ID that shares its memory with the map's key.
+        std::mem::swap(&mut status.report.flow, &mut known.report.flow);
+        *known = status;
+        (!is_same).then_some(id)
     }
 
     /// Returns whether a node has stopped sending status reports in this session. Returns false if no report has ever
@@ -187,7 +257,24 @@ impl Statuses {
     }
 }
 
+impl Series {
+    /// Returns when a report of this series that arrived at `received_at` was last known to be accurate.
+    pub fn accurate_at(&self, received_at: Moment) -> Moment {
+        received_at.max(Moment(self.confirmed_at.load(Ordering::Relaxed)))
+    }
+
+    /// Returns whether a report of this series that arrived at `received_at` is recent enough to be trusted.
+    pub fn is_fresh(&self, received_at: Moment, now: Moment) -> bool {
+        now.since(self.accurate_at(received_at)) <= MAX_REPORT_AGE
+    }
+}
+
 impl FlowStatus {
+    /// Returns when the node last sent or confirmed this status.
+    pub fn accurate_at(&self) -> Moment {
+        self.series.accurate_at(self.received_at)
+    }
+
     /// Converts the report into the input that [`tenure_core::flow::state::observed`] requires.
     pub fn to_reported_status(&self, now: Moment) -> ReportedStatus<'_> {
         let FlowReport { token, stage, reason, .. } = &self.report;
@@ -195,7 +282,7 @@ impl FlowStatus {
             token: *token,
             stage: *stage,
             reason: reason.as_ref(),
-            fresh: now.since(self.received_at) <= MAX_REPORT_AGE,
+            fresh: self.series.is_fresh(self.received_at, now),
         }
     }
 
@@ -223,14 +310,15 @@ mod tests {
     }
 
     fn push(node: &str, session: u64, number: u64, complete: bool, flows: Vec<FlowReport>) -> NodeReport {
-        NodeReport {
-            node: NodeName::new(node).unwrap(),
-            session: SessionId(session),
-            number,
-            complete,
-            time: None,
-            flows,
-        }
+        NodeReport { complete, ..NodeReport::partial(NodeName::new(node).unwrap(), SessionId(session), number, flows) }
+    }
+
+    fn confirmation(session: u64, number: u64) -> NodeReport {
+        NodeReport { confirms: true, ..push("n1", session, number, false, vec![]) }
+    }
+
+    fn is_fresh(statuses: &Statuses, id: &str, now: u64) -> bool {
+        statuses.flow(&FlowId::new(id).unwrap()).unwrap().to_reported_status(Moment(now)).fresh
     }
 
     fn stage(statuses: &Statuses, id: &str) -> Option<HolderStage> {
@@ -250,11 +338,17 @@ mod tests {
         let mut statuses = Statuses::default();
         statuses.receive(Moment(0), push("n1", 1, 7, false, vec![flow("a", 1, HolderStage::Running)]));
         assert!(
-            statuses.receive(Moment(1), push("n1", 1, 6, false, vec![flow("a", 1, HolderStage::Starting)])).is_empty()
+            statuses
+                .receive(Moment(1), push("n1", 1, 6, false, vec![flow("a", 1, HolderStage::Starting)]))
+                .changed
+                .is_empty()
         );
         assert_eq!(stage(&statuses, "a"), Some(HolderStage::Running));
         assert_eq!(
-            statuses.receive(Moment(2), push("n1", 2, 1, false, vec![flow("a", 1, HolderStage::Waiting)])).len(),
+            statuses
+                .receive(Moment(2), push("n1", 2, 1, false, vec![flow("a", 1, HolderStage::Waiting)]))
+                .changed
+                .len(),
             1
         );
     }
@@ -272,6 +366,44 @@ mod tests {
             [stage(&statuses, "a"), stage(&statuses, "b"), stage(&statuses, "c")].map(|s| s.is_some()),
             [false, true, true]
         );
+    }
+
+    #[test]
+    fn a_confirmation_keeps_statuses_fresh_until_the_node_goes_silent() {
+        let mut statuses = Statuses::default();
+        statuses.receive(Moment(0), push("n1", 1, 1, false, vec![flow("a", 1, HolderStage::Running)]));
+        statuses.receive(Moment(0), push("n2", 1, 1, false, vec![flow("b", 1, HolderStage::Running)]));
+        statuses.receive(Moment(10_000), confirmation(1, 2));
+        statuses.receive(Moment(11_000), push("n1", 1, 3, false, vec![]));
+        assert!(is_fresh(&statuses, "a", 22_000) && !is_fresh(&statuses, "a", 22_001));
+        assert!(!is_fresh(&statuses, "b", 12_001), "the status came from another node");
+        let age = statuses.flow(&FlowId::new("a").unwrap()).unwrap().last_record_age(Moment(20_000));
+        assert_eq!(age, Some(Duration::from_millis(20_005)));
+    }
+
+    #[test]
+    fn a_confirmation_does_not_cover_statuses_from_before_a_lost_report_or_from_an_earlier_session() {
+        for (session, number) in [(1, 4), (2, 3)] {
+            let mut statuses = Statuses::default();
+            statuses.receive(Moment(0), push("n1", 1, 1, false, vec![flow("a", 1, HolderStage::Running)]));
+            statuses.receive(Moment(5000), confirmation(1, 2));
+            let later = vec![flow("b", 1, HolderStage::Running)];
+            statuses.receive(Moment(6000), push("n1", session, number, false, later));
+            statuses.receive(Moment(15_000), confirmation(session, number + 1));
+            assert!(is_fresh(&statuses, "a", 17_000) && !is_fresh(&statuses, "a", 17_001));
+            assert!(is_fresh(&statuses, "b", 27_000));
+        }
+    }
+
+    #[test]
+    fn a_node_can_only_discard_its_own_statuses() {
+        let mut statuses = Statuses::default();
+        statuses.receive(Moment(0), push("n1", 1, 1, false, vec![flow("a", 1, HolderStage::Running)]));
+        statuses.receive(Moment(0), push("n2", 1, 1, false, vec![flow("b", 2, HolderStage::Running)]));
+        let gone = ["a", "b"].map(|id| FlowId::new(id).unwrap());
+        let received = statuses.receive(Moment(1), NodeReport { gone: gone.to_vec(), ..confirmation(1, 2) });
+        assert_eq!(received.discarded, gone[..1]);
+        assert_eq!([stage(&statuses, "a"), stage(&statuses, "b")], [None, Some(HolderStage::Running)]);
     }
 
     #[test]

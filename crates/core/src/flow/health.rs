@@ -20,7 +20,8 @@ pub struct Health {
 }
 
 impl Health {
-    /// Records the flow's current condition. Call this every few seconds.
+    /// Records the flow's current condition. Call this when the condition may have changed, and every few seconds while
+    /// the flow [is recovering](Health::is_recovering).
     pub fn observe(&mut self, now: Moment, condition: FlowCondition) {
         match condition {
             FlowCondition::Running | FlowCondition::Notable => {
@@ -47,6 +48,11 @@ impl Health {
             _ => false,
         };
         !is_retry && self.last_reported.replace((condition, code)) != Some((condition, code))
+    }
+
+    /// Returns true if the flow is running again after an outage, but has not run for [`RECOVERY_PERIOD`] yet.
+    pub fn is_recovering(&self) -> bool {
+        self.down_since.is_some() && self.runs_since.is_some()
     }
 
     /// Returns the duration of the current outage, or `None` if the flow is running or was stopped on request.

@@ -386,6 +386,7 @@ async fn news_arrive_in_order_and_the_oldest_are_dropped_while_nobody_listens() 
     let addr = support::free_addr();
     let sender = AppSender::connect(Arc::new(TcpTransport), addr.clone(), 4, || ());
     (0..10u8).for_each(|n| sender.send(vec![n]));
+    assert!(!sender.take_gap(), "no frame has been sent since the oldest were dropped");
     let (inlet, mut inbox) = AppInbox::new(16);
     let config = EngineConfig { app: Some(inlet), ..EngineConfig::new(dir.path().join("data"), "one", addr) };
     let server = Embedded::start(config).await.expect("it starts");
@@ -399,6 +400,7 @@ async fn news_arrive_in_order_and_the_oldest_are_dropped_while_nobody_listens() 
     // the queue first.
     assert!(received.ends_with(&[6, 7, 8, 9]) && received.len() <= 5, "{received:?}");
     assert_eq!(sender.dropped() as usize + received.len(), 10);
+    assert_eq!([sender.take_gap(), sender.take_gap()], [true, false]);
     server.shutdown().await;
 }
 

@@ -78,9 +78,14 @@ impl Filter {
 
     fn matches(&self, flow: &ObservedFlow<'_>) -> bool {
         let labels = &flow.record.value.document.labels;
-        (self.states.is_empty() || self.states.contains(&flow.state))
-            && self.node.as_ref().is_none_or(|node| flow.held().is_some_and(|held| held.node == *node))
+        self.admits(flow.state, flow.held().map(|held| &held.node))
             && self.labels.iter().all(|(key, value)| labels.get(key) == Some(value))
+    }
+
+    /// Returns whether a flow with this state and holder matches, provided that its labels do.
+    fn admits(&self, state: FlowState, holder: Option<&NodeName>) -> bool {
+        (self.states.is_empty() || self.states.contains(&state))
+            && (self.node.is_none() || self.node.as_ref() == holder)
     }
 }
 
@@ -130,10 +135,9 @@ pub(super) async fn list(
     }
     let mut flows = Vec::new();
     let mut next = None;
-    for flow in snapshot.flows(now, after.as_ref()) {
-        if !filter.matches(&flow) {
-            continue;
-        }
+    // Stop searching after the last flow that can match, so that a poll for a state that no flow is in is cheap.
+    let candidates: u64 = snapshot.counts(now).filter(|it| filter.admits(it.state, it.node)).map(|it| it.flows).sum();
+    for flow in snapshot.flows(now, after.as_ref()).filter(|flow| filter.matches(flow)).take(candidates as usize) {
         if flows.len() == limit {
             next = flows.last().map(|line: &FlowLine| line.id.clone());
             break;

@@ -100,8 +100,8 @@ fn cluster_state(app: &Shared, registry: &mut Registry) {
     let now = app.backend.now();
     let snapshot = app.backend.read_model().snapshot();
     let mut states: BTreeMap<&'static str, i64> = FlowState::ALL.iter().map(|s| (s.as_str(), 0)).collect();
-    for flow in snapshot.flows(now, None) {
-        *states.entry(flow.state.as_str()).or_default() += 1;
+    for count in snapshot.counts(now) {
+        *states.entry(count.state.as_str()).or_default() += count.flows as i64;
     }
     let flows = Family::<StateLabels, Gauge>::default();
     for (state, number) in states {

@@ -72,13 +72,13 @@ async fn page(app: &Shared) -> NodePage {
         let node = nodes.entry(name).or_insert_with(|| NodeView::gone(name));
         node.cordon = Some(cordon_name(cordon.value).to_owned());
     }
-    for flow in snapshot.flows(now, None) {
-        let Some(held) = flow.held() else { continue };
+    for count in snapshot.counts(now) {
+        let Some(name) = count.node else { continue };
         // A node whose session has ended is listed for as long as flows are still assigned to it.
-        let node = nodes.entry(&held.node).or_insert_with(|| NodeView::gone(&held.node));
-        node.flows += 1;
-        node.weight += flow.record.value.document.placement.weight.unsigned_abs();
-        node.running += u64::from(flow.state == FlowState::Running);
+        let node = nodes.entry(name).or_insert_with(|| NodeView::gone(name));
+        node.flows += count.flows;
+        node.weight += count.weight;
+        node.running += if count.state == FlowState::Running { count.flows } else { 0 };
     }
     for (name, node) in &mut nodes {
         node.coordinator = records.is_coordinator(name);

@@ -89,7 +89,7 @@ fn report_status(backend: &FakeBackend, flow: &str, stage: HolderStage, reason: 
         position: None,
     };
     let node = NodeName::new("n1").unwrap();
-    let push = NodeReport { node, session: SessionId(7), number: 1, complete: false, time: None, flows: vec![report] };
+    let push = NodeReport::partial(node, SessionId(7), 1, vec![report]);
     backend.read_model().reported(Moment(900), push);
 }
 

@@ -25,7 +25,7 @@ use super::{
     inbox,
     outbox::{self, FlowWrite},
     pipelines::Pipelines,
-    reporter::Reporter,
+    reporter::{NodeView, Reporter},
     stderr,
     watchdog::{Beat, HEARTBEAT_TIMEOUT, Watchdog},
 };
@@ -200,12 +200,8 @@ impl Shell {
                 self.step(input);
             }
             self.step(Input::Tick);
-            self.reporter.push_due(
-                self.world.now(),
-                &self.machine,
-                &self.pipelines,
-                std::mem::take(&mut self.changed_flows),
-            );
+            let (now, changed) = (self.world.now(), std::mem::take(&mut self.changed_flows));
+            self.with_reporter(|reporter, node| reporter.push_due(now, node, changed));
             self.publish_status();
             while let Ok(query) = queries_in.try_recv() {
                 query(&mut self);
@@ -225,6 +221,21 @@ impl Shell {
             }
             self.perform(effect);
         }
+    }
+
+    /// Calls `report` with the reporter and the current state of the node.
+    fn with_reporter<T>(&mut self, report: impl FnOnce(&mut Reporter, &NodeView<'_>) -> T) -> T {
+        let Shell { machine, pipelines, reporter, .. } = self;
+        let node = NodeView {
+            session: machine.session(),
+            is_live: machine.standing() == Standing::Live,
+            is_starting: machine.is_starting(),
+            flows: machine.flows(),
+            gauge: &|flow| pipelines.gauge(flow).map(|(_, gauge)| gauge),
+            blocker: &|document| pipelines.connectors().blocker(document),
+            totals: &|| pipelines.totals(),
+        };
+        report(reporter, &node)
     }
 
     fn publish_status(&self) {

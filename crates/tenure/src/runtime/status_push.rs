@@ -1,14 +1,8 @@
 //! Delivers status reports. They are sent one-way, to this server's own read model and to every other server.
 
-use std::{
-    collections::HashMap,
-    io::ErrorKind,
-    sync::{Arc, Mutex, PoisonError, atomic::Ordering},
-    time::Duration,
-};
+use std::{io::ErrorKind, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
-use serde::Serialize;
 use tenure_connect::world::World;
 use tenure_core::{
     catalog::CatalogStatus,
@@ -22,12 +16,13 @@ use tokio::{
     sync::mpsc,
     time::{sleep, timeout},
 };
-use tracing::{debug, warn};
+use tracing::debug;
 
 use super::{
-    engine::{Engine, StatusSender},
+    engine::Engine,
     failure_detector::{Neighbours, PeerEvent},
-    reporter::{Newcomers, Push},
+    recipients::Recipients,
+    reporter::Push,
 };
 use crate::{read_model::ReadModel, status::NodeReport};
 
@@ -48,27 +43,25 @@ const EXIT_DETECTION_WINDOW: Duration = Duration::from_millis(100);
 const MAX_DIAL_ATTEMPTS: usize = 40;
 const DIAL_RETRY_DELAY: Duration = Duration::from_millis(5);
 
-/// The one-way channels to the other servers, by address.
-type Senders = Arc<Mutex<HashMap<String, StatusSender>>>;
-
 /// Starts sending this node's status reports. `read_model` is this node's view of the cluster, which only a server has.
 /// Returns:
 ///
 /// - A function that sends a report.
-/// - A flag that is set when another server has connected.
+/// - The other servers, which receive the reports.
 /// - A handle for reaching other nodes.
 pub fn start_sending(
     engine: Engine,
     world: Arc<dyn World>,
     read_model: Option<ReadModel>,
-) -> (Push, Newcomers, Neighbourhood) {
-    let (senders, newcomers): (Senders, Newcomers) = Default::default();
-    let neighbourhood = Neighbourhood { engine: engine.clone(), senders: Arc::clone(&senders) };
-    tokio::spawn(keep_senders(engine, Arc::clone(&senders), Arc::clone(&newcomers)));
+) -> (Push, Arc<Recipients>, Neighbourhood) {
+    let recipients = Arc::<Recipients>::default();
+    let neighbourhood = Neighbourhood { engine: engine.clone(), recipients: Arc::clone(&recipients) };
+    tokio::spawn(keep_connected(engine, Arc::clone(&recipients)));
     let (line, mut pushes) = mpsc::channel::<NodeReport>(PUSH_QUEUE_CAPACITY);
+    let servers = Arc::clone(&recipients);
     tokio::spawn(async move {
         while let Some(push) = pushes.recv().await {
-            send_to_all(&senders, &push);
+            servers.send(&push);
             if let Some(read_model) = &read_model {
                 read_model.reported(world.now(), push);
             }
@@ -76,38 +69,20 @@ pub fn start_sending(
     });
     // Queue the report, so that the node's main loop does not have to serialise it or wait for the lock on the cached
     // cluster state.
+    let servers = Arc::clone(&recipients);
     let push: Push = Arc::new(move |push| {
         if line.try_send(push).is_err() {
             debug!("dropping a status report because the send queue is full");
+            servers.missed_a_report();
         }
     });
-    (push, newcomers, neighbourhood)
+    (push, recipients, neighbourhood)
 }
 
-fn send_to_all(senders: &Senders, push: &impl Serialize) {
-    let frame = match serde_json::to_vec(push) {
-        Ok(frame) => frame,
-        Err(error) => return warn!(%error, "cannot encode a status report; dropping it"),
-    };
-    for sender in senders.lock().unwrap_or_else(PoisonError::into_inner).values() {
-        sender(frame.clone());
-    }
-}
-
-/// Maintains one sender for each other server as servers join and leave.
-async fn keep_senders(engine: Engine, senders: Senders, newcomers: Newcomers) {
+/// Maintains one connection to each other server as servers join and leave.
+async fn keep_connected(engine: Engine, recipients: Arc<Recipients>) {
     loop {
-        let servers = engine.other_servers();
-        {
-            let mut senders = senders.lock().unwrap_or_else(PoisonError::into_inner);
-            senders.retain(|addr, _| servers.contains(addr));
-            for addr in servers {
-                senders.entry(addr.clone()).or_insert_with(|| {
-                    let newcomers = Arc::clone(&newcomers);
-                    engine.status_sender(&addr, move || newcomers.store(true, Ordering::Relaxed))
-                });
-            }
-        }
+        recipients.connect(&engine);
         sleep(SERVER_POLL_INTERVAL).await;
     }
 }
@@ -145,13 +120,13 @@ fn read(line: u64, frame: &[u8]) -> Option<PeerEvent> {
 #[derive(Clone)]
 pub struct Neighbourhood {
     engine: Engine,
-    senders: Senders,
+    recipients: Arc<Recipients>,
 }
 
 impl Neighbourhood {
     /// Sends a catalog's status to every other server, without waiting for a response.
     pub fn broadcast_catalog(&self, status: &CatalogStatus) {
-        send_to_all(&self.senders, status);
+        self.recipients.send(status);
     }
 }
 
@@ -167,7 +142,7 @@ impl Neighbours for Neighbourhood {
     }
 
     fn broadcast(&self, failure: &FailureReport) {
-        send_to_all(&self.senders, failure);
+        self.recipients.send(failure);
     }
 
     fn replace_leader(&self, node: &Node) -> BoxFuture<'static, ()> {

@@ -173,10 +173,10 @@ impl CatalogLine {
             }
             lines.insert(name, line);
         }
-        for (id, flow) in &records.flows {
-            let Some(line) = records.owner_of(&flow.value).and_then(|it| lines.get_mut(&it.catalog)) else { continue };
-            line.flows += 1;
-            line.running += usize::from(snapshot.flow(now, id).is_some_and(|flow| flow.state == State::Running));
+        for count in snapshot.counts(now) {
+            let Some(line) = count.catalog.and_then(|name| lines.get_mut(name)) else { continue };
+            line.flows += count.flows as usize;
+            line.running += if count.state == State::Running { count.flows as usize } else { 0 };
         }
         lines.into_values().collect()
     }

@@ -71,11 +71,8 @@ impl Shell {
             now,
             [WatchEvent::Begin].into_iter().chain(facts.map(WatchEvent::Has)).chain([WatchEvent::Ready(at)]).collect(),
         );
-        let flows = Vec::from_iter(self.reporter.flow_report(now, id, &self.machine, &self.pipelines, false));
-        known.reported(
-            now,
-            NodeReport { node: self.name.clone(), session, number: 1, complete: false, time: None, flows },
-        );
+        let flows = Vec::from_iter(self.with_reporter(|reporter, node| reporter.flow_report(now, &id, node)));
+        known.reported(now, NodeReport::partial(self.name.clone(), session, 1, flows));
         Some((now, known))
     }
 }

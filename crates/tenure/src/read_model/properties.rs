@@ -1,0 +1,218 @@
+//! Checks that the incremental parts of the read model agree with a computation over all flows.
+
+use proptest::prelude::*;
+use serde_json::json;
+use tenure_core::{
+    catalog::Owner,
+    flow::{HolderStage, reason::Code},
+    id::SessionId,
+    record::{Desired, Outcome, Phase, Purpose, Why},
+};
+
+use super::*;
+use crate::status::{FlowReport, Rates};
+
+const FLOWS: u8 = 4;
+const NODES: u8 = 2;
+
+#[derive(Clone, Debug)]
+enum Step {
+    Flow { flow: u8, desired: Option<Desired>, weight: i64, owner: Option<u64> },
+    Assign { flow: u8, node: u8, session: u64, epoch: u64, phase: Phase },
+    Stop { flow: u8 },
+    Node { node: u8, session: Option<u64>, suspected: bool },
+    Catalog { created: Option<u64> },
+    Report { node: u8, flows: Vec<(u8, u64, HolderStage)>, gone: Vec<u8>, lost: bool, confirms: bool, complete: bool },
+    Wait(u64),
+    ListAgain { without: u8 },
+}
+
+fn flow_id(flow: u8) -> FlowId {
+    FlowId::new(&format!("f{flow}")).unwrap()
+}
+
+fn node_name(node: u8) -> NodeName {
+    NodeName::new(&format!("n{node}")).unwrap()
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    use proptest::{bool::weighted, collection::vec, option, sample::select};
+    let desired = option::weighted(0.9, select(vec![Desired::Run, Desired::Run, Desired::Run, Desired::Suspended]));
+    let phase = select(vec![Phase::Held, Phase::Held, Phase::Held, Phase::Stopping, Phase::Released]);
+    let stage = select(vec![HolderStage::Running, HolderStage::Starting, HolderStage::Waiting]);
+    let (flows, session) = (vec((0..FLOWS, 1..3u64, stage), 0..4), || select(vec![1u64, 1, 1, 2]));
+    prop_oneof![
+        3 => (0..FLOWS, desired, 1..4i64, option::of(1..3u64))
+            .prop_map(|(flow, desired, weight, owner)| Step::Flow { flow, desired, weight, owner }),
+        3 => (0..FLOWS, 0..NODES, session(), 1..3u64, phase)
+            .prop_map(|(flow, node, session, epoch, phase)| Step::Assign { flow, node, session, epoch, phase }),
+        1 => (0..FLOWS).prop_map(|flow| Step::Stop { flow }),
+        2 => (0..NODES, option::weighted(0.8, session()), weighted(0.2))
+            .prop_map(|(node, session, suspected)| Step::Node { node, session, suspected }),
+        1 => option::of(1..3u64).prop_map(|created| Step::Catalog { created }),
+        5 => (0..NODES, flows, vec(0..FLOWS, 0..2), weighted(0.2), weighted(0.5), weighted(0.1)).prop_map(
+            |(node, flows, gone, lost, confirms, complete)| Step::Report { node, flows, gone, lost, confirms, complete }
+        ),
+        3 => (0..9000u64).prop_map(Step::Wait),
+        1 => (0..FLOWS).prop_map(|without| Step::ListAgain { without }),
+    ]
+}
+
+fn flow_report(flow: u8, epoch: u64, stage: HolderStage) -> FlowReport {
+    FlowReport {
+        flow: flow_id(flow),
+        token: Token::first(1, epoch),
+        stage,
+        reason: (stage == HolderStage::Waiting).then(|| Reason::new(Code::SourceClosed, "closed")),
+        last_error: None,
+        rates: Rates::default(),
+        last_record_age_ms: None,
+        position: None,
+    }
+}
+
+/// A read model, with the clock and the counters of its inputs.
+#[derive(Default)]
+struct Server {
+    model: ReadModel,
+    now: Moment,
+    revision: u64,
+    numbers: [u64; NODES as usize],
+}
+
+impl Server {
+    fn new() -> Server {
+        let server = Server { revision: 10, ..Server::default() };
+        server.model.watched(server.now, vec![WatchEvent::Begin, WatchEvent::Ready(Revision(10))]);
+        server
+    }
+
+    fn perform(&mut self, step: Step) {
+        self.revision += 1;
+        let (at, catalog) = (Revision(self.revision), CatalogName::new("c").unwrap());
+        let fact = match step {
+            Step::Flow { flow, desired, weight, owner } => {
+                let document = json!({
+                    "id": flow_id(flow), "source": {"tcp": {"address": "h:1"}}, "codec": {"lines": {}},
+                    "sink": {"stdout": {}}, "placement": {"weight": weight},
+                });
+                let owner = owner.map(|created| Owner { catalog, created: Revision(created) });
+                let record = |desired| Flow { desired, owner, ..Flow::new(serde_json::from_value(document).unwrap()) };
+                Fact::Flow(flow_id(flow), desired.map(|desired| Stored::fresh(Arc::new(record(desired)), at)))
+            }
+            Step::Assign { flow, node, session, epoch, phase } => {
+                let first = Assignment::first(node_name(node), SessionId(session), 1, Purpose::Run, at, Why::New);
+                let assignment = Assignment { token: Token::first(1, epoch), phase, ..first };
+                Fact::Assignment(flow_id(flow), Some(Stored::fresh(Arc::new(assignment), at)))
+            }
+            Step::Stop { flow } => {
+                let token = Token::first(1, 1);
+                let record = StopRecord { outcome: Outcome::Suspended, generation: at, token, forced: false };
+                Fact::StopRecord(flow_id(flow), Some(Stored::fresh(record, at)))
+            }
+            Step::Node { node, session, suspected } => {
+                let record = json!({
+                    "holder": 1, "boot": "", "home": "", "api": "", "runs_flows": true, "version": "", "lease": 1,
+                    "suspected": suspected,
+                });
+                let value = Arc::new(serde_json::from_value(record).unwrap());
+                Fact::Node(node_name(node), session.map(|it| Stored { value, created: Revision(it), modified: at }))
+            }
+            Step::Catalog { created } => {
+                let record = json!({"document": {"catalog": "c", "from": {"file": {"path": "/c.csv"}}, "flow": {}}});
+                let value = Arc::new(serde_json::from_value(record).unwrap());
+                Fact::Catalog(catalog, created.map(|it| Stored { value, created: Revision(it), modified: at }))
+            }
+            Step::Report { node, flows, gone, lost, confirms, complete } => {
+                let number = &mut self.numbers[usize::from(node)];
+                *number += 1 + u64::from(lost);
+                let flows = flows.into_iter().map(|(flow, epoch, stage)| flow_report(flow, epoch, stage)).collect();
+                let report = NodeReport::partial(node_name(node), SessionId(1), *number, flows);
+                let gone = gone.into_iter().map(flow_id).collect();
+                return self.model.reported(self.now, NodeReport { gone, confirms, complete, ..report });
+            }
+            Step::Wait(milliseconds) => return self.now = Moment(self.now.0 + milliseconds),
+            Step::ListAgain { without } => return self.list_again(at, &flow_id(without)),
+        };
+        self.model.watched(self.now, vec![WatchEvent::Changed(fact), WatchEvent::At(at)]);
+    }
+
+    /// Delivers a new listing, from which one flow and the first node are missing.
+    fn list_again(&self, at: Revision, without: &FlowId) {
+        let ClusterState { flows, nodes, assignments, .. } = self.model.snapshot().records().clone();
+        let flows = flows.into_iter().filter(|(id, _)| id != without).map(|(id, it)| Fact::Flow(id, Some(it)));
+        let nodes = nodes.into_iter().skip(1).map(|(name, it)| Fact::Node(name, Some(it)));
+        let assignments = assignments.into_iter().map(|(id, it)| Fact::Assignment(id, Some(it)));
+        let facts = flows.chain(nodes).chain(assignments).map(WatchEvent::Has);
+        let events = [WatchEvent::Begin].into_iter().chain(facts).chain([WatchEvent::Ready(at)]);
+        self.model.watched(self.now, events.collect());
+    }
+
+    fn report(&mut self, flows: Vec<(u8, u64, HolderStage)>, confirms: bool) {
+        self.perform(Step::Report { node: 0, flows, gone: Vec::new(), lost: false, confirms, complete: false });
+    }
+
+    /// Returns each flow's state and time since it last ran, and the events about states.
+    fn visible(&self) -> (Vec<(State, Option<Duration>)>, BTreeSet<String>) {
+        let states = self.model.snapshot().flows(self.now, None).map(|flow| (flow.state, flow.down_for)).collect();
+        let events = self.model.events().after(0).into_iter().filter(|event| event.kind == "flow.state");
+        (states, events.map(|event| format!("{} {:?} {}", event.at, event.flow, event.detail)).collect())
+    }
+}
+
+type Totals<'a> = BTreeMap<(State, Option<&'a NodeName>, Option<&'a CatalogName>), (u64, u64)>;
+
+fn totals<'a>(counts: impl Iterator<Item = FlowCount<'a>>) -> Totals<'a> {
+    let mut totals = Totals::new();
+    for count in counts {
+        let (flows, weight) = totals.entry((count.state, count.node, count.catalog)).or_default();
+        (*flows, *weight) = (*flows + count.flows, *weight + count.weight);
+    }
+    totals
+}
+
+fn count_of<'a>(flow: ObservedFlow<'a>) -> FlowCount<'a> {
+    let (node, weight) = (flow.held().map(|held| &held.node), flow.record.value.document.placement.weight as u64);
+    FlowCount { state: flow.state, node, catalog: flow.catalog, flows: 1, weight }
+}
+
+proptest! {
+    #[test]
+    fn the_counts_equal_a_count_of_all_flows(steps in proptest::collection::vec(step(), 0..80)) {
+        let mut server = Server::new();
+        for step in steps {
+            server.perform(step);
+            let snapshot = server.model.snapshot();
+            prop_assert_eq!(totals(snapshot.counts(server.now)), totals(snapshot.flows(server.now, None).map(count_of)));
+        }
+    }
+
+    /// One server receives all of a node's flows in each periodic report, and another only a confirmation.
+    #[test]
+    fn a_confirmation_has_the_same_effect_as_repeating_every_status(steps in proptest::collection::vec(step(), 0..80)) {
+        let (mut repeated, mut confirmed) = (Server::new(), Server::new());
+        let mut latest = BTreeMap::new();
+        let joined = Step::Node { node: 0, session: Some(1), suspected: false };
+        for step in [joined].into_iter().chain(steps) {
+            match step {
+                Step::Report { confirms: true, .. } => {
+                    repeated.report(latest.values().copied().collect(), false);
+                    confirmed.report(Vec::new(), true);
+                }
+                Step::Report { flows, .. } => {
+                    let flows: Vec<_> = flows.into_iter().map(|(flow, _, stage)| (flow, 1, stage)).collect();
+                    latest.extend(flows.iter().map(|report| (report.0, *report)));
+                    repeated.report(flows.clone(), false);
+                    confirmed.report(flows, false);
+                }
+                // A node does not keep reporting a flow that was deleted, and does not report without a session.
+                Step::Flow { desired: None, .. } | Step::ListAgain { .. } | Step::Node { session: None, .. } => (),
+                step => {
+                    repeated.perform(step.clone());
+                    confirmed.perform(step);
+                }
+            }
+            prop_assert_eq!(repeated.visible(), confirmed.visible());
+        }
+    }
+}

@@ -1,0 +1,278 @@
+//! Builds the status report of one flow, and decides cheaply whether the flow needs a new one.
+
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use tenure_connect::{
+    gauge::{Gauge, PipelinePhase},
+    sink::MAX_REJECTED_PER_FLOW,
+};
+use tenure_core::{
+    flow::{HolderStage, Reason, Vitals, reason::Code},
+    id::FlowId,
+    moment::Moment,
+    node::{Local, Stage},
+};
+
+use super::NodeView;
+use crate::status::{FlowReport, Rates};
+
+/// How long a flow keeps showing the reason `bad_records` after it last rejected a record.
+const REJECTED_REASON_TTL: Duration = Duration::from_secs(60);
+/// Minimum time over which a rate is measured.
+const MIN_RATE_WINDOW: Duration = Duration::from_millis(500);
+
+/// What the reporter remembers about one flow. For a healthy flow, this and the flow's gauge are enough to detect a
+/// change, so the reporter does not have to look up the flow's stage or read its document.
+#[derive(Default)]
+pub(super) struct Tracked {
+    /// The gauge of the flow's current pipeline.
+    gauge: Option<Arc<Gauge>>,
+    open: Option<OpenSource>,
+    /// The problem that the latest check found.
+    problem: Option<Code>,
+    /// The number of records that the flow has rejected in its current attempt, and when that number last changed.
+    rejected: u64,
+    rejected_at: Moment,
+    sample: Sample,
+    /// Set if the latest report stays accurate for as long as nothing happens to the flow. Holds the flow's
+    /// [`activity`] at the time of that report.
+    idle_at: Option<u64>,
+}
+
+#[derive(Clone, Copy)]
+struct OpenSource {
+    since: Moment,
+    freshness: Option<Duration>,
+}
+
+/// A flow's counters at the last periodic report, and the rates since the periodic report before that.
+#[derive(Default)]
+struct Sample {
+    at: Moment,
+    bytes: u64,
+    committed: u64,
+    rates: (f64, f64),
+}
+
+impl Tracked {
+    /// Returns whether the flow's source is open.
+    pub(super) fn is_open(&self) -> bool {
+        self.open.is_some()
+    }
+
+    /// Notes the flow's current stage and pipeline. Call this whenever the node state machine reports a change.
+    pub(super) fn update(&mut self, now: Moment, local: &Local, gauge: Option<Arc<Gauge>>) {
+        self.idle_at = None;
+        self.open = match &local.stage {
+            Stage::Running { order, open_since: Some(since), .. } => {
+                let freshness = order.flow.document.supervision.freshness.map(|span| span.0);
+                Some(OpenSource { since: *since, freshness })
+            }
+            _ => None,
+        };
+        if self.gauge.as_ref().map(Arc::as_ptr) != gauge.as_ref().map(Arc::as_ptr) {
+            let (bytes, committed) = gauge.as_deref().map(totals).unwrap_or_default();
+            (self.gauge, self.sample) = (gauge, Sample { at: now, bytes, committed, rates: (0.0, 0.0) });
+        }
+    }
+
+    /// Checks for changes that raise no event: a problem that has appeared or cleared, or newly rejected records.
+    /// Returns true if there is such a change.
+    pub(super) fn check(&mut self, now: Moment, flow: &FlowId, node: &NodeView<'_>) -> bool {
+        let rejected = self.gauge.as_ref().map_or(0, |gauge| gauge.rejected.load(Ordering::Relaxed));
+        let has_rejected = std::mem::replace(&mut self.rejected, rejected) != rejected;
+        if has_rejected {
+            self.rejected_at = now;
+        }
+        let gauge = self.gauge.as_deref().filter(|_| self.problem.is_some() || !self.is_calm(now));
+        let problem = gauge.and_then(|_| {
+            let local = node.flows.get(flow)?;
+            vitals(now, local, gauge).and_then(|vitals| vitals.problem()).or_else(|| blocker(local, gauge, node))
+        });
+        let problem = problem.map(|reason| reason.code);
+        std::mem::replace(&mut self.problem, problem) != problem || has_rejected
+    }
+
+    /// Returns true if the flow's source is open, and no condition holds that becomes a problem by lasting too long.
+    fn is_calm(&self, now: Moment) -> bool {
+        let (Some(gauge), Some(open)) = (&self.gauge, self.open) else { return false };
+        let timers = [&gauge.writing, &gauge.slow, &gauge.repeating, &gauge.incomplete_record];
+        let silent = now.since(Moment(gauge.last_record.load(Ordering::Relaxed)).max(open.since));
+        timers.iter().all(|timer| timer.elapsed(now).is_none()) && open.freshness.is_none_or(|limit| silent < limit)
+    }
+
+    /// Returns true if the latest report about the flow is still accurate.
+    pub(super) fn is_unchanged(&self, now: Moment) -> bool {
+        let (Some(gauge), Some(idle_at)) = (&self.gauge, self.idle_at) else { return false };
+        activity(gauge) == idle_at && self.is_calm(now) && gauge.blocked().is_none() && gauge.warning().is_none()
+    }
+
+    /// Measures the flow's rates since the previous call.
+    pub(super) fn measure(&mut self, now: Moment) {
+        let window = now.since(self.sample.at);
+        let Some((bytes, committed)) = self.gauge.as_deref().filter(|_| window > MIN_RATE_WINDOW).map(totals) else {
+            return;
+        };
+        let per_second = |increase: u64| increase as f64 / window.as_secs_f64();
+        let rates = (per_second(bytes - self.sample.bytes), per_second(committed - self.sample.committed));
+        self.sample = Sample { at: now, bytes, committed, rates };
+    }
+
+    /// Builds a report that will be sent to the servers, and notes whether later periodic reports can omit the flow.
+    pub(super) fn report_to_send(&mut self, now: Moment, flow: &FlowId, node: &NodeView<'_>) -> Option<FlowReport> {
+        // Read the activity first, so that anything that happens while the report is being built counts as a change.
+        let (before, is_calm) = (self.gauge.as_deref().map(activity), self.is_calm(now));
+        let report = self.report(now, flow, node);
+        let is_plain = |report: &FlowReport| {
+            let Rates { bytes_per_second, records_per_second, bytes, committed, .. } = report.rates;
+            // A pipeline updates its counters before the rest of its gauge, such as the position. Require that the
+            // counters were already final at the last measurement.
+            let is_still = (bytes, committed) == (self.sample.bytes, self.sample.committed);
+            is_still && (bytes_per_second, records_per_second) == (0.0, 0.0) && report.reason.is_none()
+        };
+        // A symptom becomes a notice when it has lasted long enough, even if nothing else happens.
+        let has_symptom = || self.gauge.as_ref().is_some_and(|gauge| gauge.symptom(now).is_some());
+        self.idle_at = before.filter(|_| is_calm && report.as_ref().is_some_and(is_plain) && !has_symptom());
+        report
+    }
+
+    /// Builds the flow's report. Returns `None` if the node does not hold the flow, or has no fencing token for it.
+    pub(super) fn report(&self, now: Moment, flow: &FlowId, node: &NodeView<'_>) -> Option<FlowReport> {
+        let local = node.flows.get(flow)?;
+        let (token, gauge) = (local.token()?, self.gauge.as_deref());
+        let stage = holder_stage(local, gauge);
+        let reason = match stage {
+            HolderStage::Running => {
+                let vitals = vitals(now, local, gauge);
+                let problem = vitals.as_ref().and_then(Vitals::problem);
+                // A flow reports only one problem. If the upstream is sending unusable messages, that takes priority
+                // over rejected records.
+                let is_symptom = || vitals.as_ref().is_some_and(Vitals::has_symptom);
+                let bad_records = || self.bad_records(now, flow, local).filter(|_| !is_symptom());
+                problem.or_else(bad_records).or_else(|| vitals.as_ref().and_then(Vitals::notice))
+            }
+            HolderStage::Starting if matches!(local.stage, Stage::Queued) => Some(queued_reason(node, local)),
+            HolderStage::Starting => blocker(local, gauge, node).or_else(|| local.reason.clone()),
+            HolderStage::Waiting | HolderStage::Stopping | HolderStage::Ended => local.reason.clone(),
+        };
+        let last = gauge.map_or(0, |gauge| gauge.last_record.load(Ordering::Relaxed));
+        Some(FlowReport {
+            flow: flow.clone(),
+            token,
+            stage,
+            reason,
+            last_error: local.last_error.clone(),
+            rates: gauge.map(|gauge| self.rates(gauge)).unwrap_or_default(),
+            last_record_age_ms: (last > 0).then(|| now.since(Moment(last)).as_millis() as u64),
+            position: gauge.and_then(Gauge::position).map(|position| position.0.into()),
+        })
+    }
+
+    fn bad_records(&self, now: Moment, flow: &FlowId, local: &Local) -> Option<Reason> {
+        if self.rejected == 0 || now.since(self.rejected_at) >= REJECTED_REASON_TTL {
+            return None;
+        }
+        let latest = self
+            .gauge
+            .as_deref()
+            .and_then(Gauge::last_rejected)
+            .map_or(String::new(), |it| format!("; latest error: {it}"));
+        if matches!(&local.stage, Stage::Running { order, .. } if order.flow.document.sink.table().is_none()) {
+            let detail = format!(
+                "{} bad records were not delivered; they are in rejected/{flow}.ndjson in the node's data directory{latest}",
+                self.rejected
+            );
+            return Some(Reason::new(Code::BadRecords, detail));
+        }
+        let kept = match self.rejected {
+            count if count > MAX_REJECTED_PER_FLOW as u64 => {
+                format!("{count} bad records were rejected; the newest {MAX_REJECTED_PER_FLOW} are kept")
+            }
+            1 => "1 bad record was rejected and is kept".to_owned(),
+            count => format!("{count} bad records were rejected and are kept"),
+        };
+        let detail = format!("{kept} in the sink's table tenure_rejected{latest}");
+        Some(Reason::new(Code::BadRecords, detail))
+    }
+
+    fn rates(&self, gauge: &Gauge) -> Rates {
+        let ((bytes, committed), (bytes_per_second, records_per_second)) = (totals(gauge), self.sample.rates);
+        let [rejected, repeated, filtered] =
+            [&gauge.rejected, &gauge.repeated, &gauge.filtered].map(|counter| counter.load(Ordering::Relaxed));
+        Rates { bytes_per_second, records_per_second, bytes, committed, rejected, repeated, filtered }
+    }
+}
+
+/// Returns the number of bytes received and of records committed.
+fn totals(gauge: &Gauge) -> (u64, u64) {
+    (gauge.bytes.load(Ordering::Relaxed), gauge.committed.load(Ordering::Relaxed))
+}
+
+/// Returns a number that changes whenever one of a gauge's counters does. A sum is enough, because none decreases.
+fn activity(gauge: &Gauge) -> u64 {
+    let Gauge { bytes, committed, rejected, repeated, filtered, last_record, .. } = gauge;
+    let counters = [bytes, committed, rejected, repeated, filtered, last_record];
+    counters.iter().fold(0, |sum, counter| counter.load(Ordering::Relaxed).wrapping_add(sum))
+}
+
+/// Returns the reason why a queued flow has not started yet.
+fn queued_reason(node: &NodeView<'_>, local: &Local) -> Reason {
+    if node.is_starting {
+        return Reason::new(
+            Code::Paced,
+            "waiting to start, because this node limits how many flows it starts per second",
+        );
+    }
+    let unconfirmed = || Reason::new(Code::LeaseDoubtful, "the store has not confirmed this node's session recently");
+    local.reason.clone().unwrap_or_else(unconfirmed)
+}
+
+/// Returns the reason why a starting flow is blocked while it claims its fence or opens its source.
+fn blocker(local: &Local, gauge: Option<&Gauge>, node: &NodeView<'_>) -> Option<Reason> {
+    let Stage::Running { order, open_since: None, .. } = &local.stage else { return None };
+    match gauge?.phase() {
+        PipelinePhase::Claiming => gauge?.warning().filter(|remark| remark.code == Code::SinkSlow),
+        PipelinePhase::Opening => (node.blocker)(&order.flow.document),
+        PipelinePhase::Running | PipelinePhase::Stopping => None,
+    }
+}
+
+fn holder_stage(local: &Local, gauge: Option<&Gauge>) -> HolderStage {
+    match &local.stage {
+        Stage::Running { open_since: Some(_), .. } => HolderStage::Running,
+        Stage::Running { .. } if gauge.is_some_and(|g| g.phase() == PipelinePhase::Running) => HolderStage::Running,
+        Stage::Running { .. } | Stage::Queued | Stage::Idle => HolderStage::Starting,
+        Stage::Backoff { .. } | Stage::Resting { .. } => HolderStage::Waiting,
+        Stage::Halting { .. } | Stage::Closing { .. } | Stage::Committing { .. } => HolderStage::Stopping,
+    }
+}
+
+/// Collects the health measurements of a flow whose source is open.
+fn vitals(now: Moment, local: &Local, gauge: Option<&Gauge>) -> Option<Vitals> {
+    let Stage::Running { order, open_since: Some(open), .. } = &local.stage else { return None };
+    let (gauge, document) = (gauge?, &order.flow.document);
+    let last = Moment(gauge.last_record.load(Ordering::Relaxed)).max(*open);
+    let columns = document.sink.table().map(|table| table.columns);
+    let empty = gauge.empty_column.load(Ordering::Relaxed).checked_sub(1);
+    Some(Vitals {
+        silent: now.since(last),
+        freshness: document.supervision.freshness.map(|span| span.0),
+        reconnects_after: document.reconnects_after(),
+        writing: gauge.writing.elapsed(now),
+        slow: gauge.slow.elapsed(now),
+        // Measure up to the arrival of the last record instead of up to now. Otherwise, one duplicate followed by
+        // silence would look like a long stream of duplicates.
+        repeating: gauge.repeating.elapsed(last),
+        went_back: gauge.went_back.load(Ordering::Relaxed),
+        unended: gauge.incomplete_record.elapsed(now),
+        is_out_of_order: gauge.is_out_of_order.load(Ordering::Relaxed),
+        symptom: gauge.symptom(now),
+        is_polled: document.source.http.as_ref().is_some_and(|http| !http.events),
+        blocked: gauge.blocked(),
+        remark: gauge.warning(),
+        empty_column: empty.and_then(|at| columns?.keys().nth(at as usize).cloned()),
+    })
+}

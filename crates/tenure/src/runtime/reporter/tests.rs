@@ -1,0 +1,239 @@
+use std::sync::{
+    Mutex,
+    atomic::{AtomicBool, Ordering},
+};
+
+use proptest::prelude::*;
+use serde_json::json;
+use tenure_core::{
+    flow::reason::Code,
+    id::Revision,
+    node::Stage,
+    record::{Assignment, Flow, InboxOrder, Purpose, Why},
+    token::Token,
+};
+
+use super::*;
+use crate::status::{MAX_REPORT_AGE, Statuses};
+
+const SESSION: SessionId = SessionId(1);
+
+#[derive(Default)]
+struct Servers {
+    has_newcomers: AtomicBool,
+    needs_all: AtomicBool,
+}
+
+impl Audience for Servers {
+    fn take_newcomers(&self) -> bool {
+        self.has_newcomers.swap(false, Ordering::Relaxed)
+    }
+
+    fn needs_all_flows(&self) -> bool {
+        self.needs_all.load(Ordering::Relaxed)
+    }
+}
+
+/// A reporter, and a server that receives its reports.
+struct Link {
+    reporter: Reporter,
+    servers: Arc<Servers>,
+    sent: Arc<Mutex<Vec<NodeReport>>>,
+    statuses: Statuses,
+    is_losing: bool,
+    flows_sent: usize,
+}
+
+impl Link {
+    fn new(repeated_flows: usize) -> Link {
+        let (servers, sent) = (Arc::<Servers>::default(), Arc::<Mutex<Vec<NodeReport>>>::default());
+        let queue = Arc::clone(&sent);
+        let push: Push = Arc::new(move |report| queue.lock().unwrap().push(report));
+        let reporter = Reporter::new(name(), push, Metrics::default()).with_audience(servers.clone());
+        let reporter = Reporter { repeated_flows, ..reporter };
+        Link { reporter, servers, sent, statuses: Statuses::default(), is_losing: false, flows_sent: 0 }
+    }
+
+    /// Returns the server's status of a flow, with the age of its last record as of `now`, and whether it is fresh.
+    fn status(&self, now: Moment, flow: usize) -> Option<(FlowReport, bool)> {
+        let status = self.statuses.flow(&id(flow))?;
+        let last_record_age_ms = status.last_record_age(now).map(|age| age.as_millis() as u64);
+        Some((FlowReport { last_record_age_ms, ..status.report.clone() }, status.to_reported_status(now).fresh))
+    }
+
+    fn fresh_flows(&self, node: &Node) -> usize {
+        (0..node.flows.len()).filter(|flow| self.status(node.now, *flow).is_some_and(|(_, fresh)| fresh)).count()
+    }
+}
+
+/// The flows of a node, and their gauges.
+#[derive(Default)]
+struct Node {
+    now: Moment,
+    flows: BTreeMap<FlowId, Local>,
+    gauges: BTreeMap<FlowId, Arc<Gauge>>,
+    changed: BTreeSet<FlowId>,
+    epoch: u64,
+}
+
+fn name() -> NodeName {
+    NodeName::new("n1").unwrap()
+}
+
+fn id(flow: usize) -> FlowId {
+    FlowId::new(&format!("f{flow}")).unwrap()
+}
+
+impl Node {
+    fn with_idle_flows(count: usize) -> Node {
+        let mut node = Node::default();
+        (0..count).for_each(|flow| node.start(flow, true, false));
+        node
+    }
+
+    fn start(&mut self, flow: usize, is_open: bool, has_freshness: bool) {
+        let document = json!({
+            "id": id(flow), "source": {"tcp": {"address": "h:1"}}, "codec": {"lines": {}}, "sink": {"stdout": {}},
+            "supervision": if has_freshness { json!({"freshness": "8s"}) } else { json!({}) },
+        });
+        let assignment = Assignment::first(name(), SESSION, 1, Purpose::Run, Revision(1), Why::New);
+        let order = Arc::new(InboxOrder { assignment, flow: Flow::new(serde_json::from_value(document).unwrap()) });
+        self.epoch += 1;
+        let (token, open_since) = (Token::first(1, self.epoch), is_open.then_some(self.now));
+        self.flows.entry(id(flow)).or_default().stage = Stage::Running { token, order, open_since };
+        self.gauges.insert(id(flow), Arc::default());
+        self.changed.insert(id(flow));
+    }
+
+    fn remove(&mut self, flow: usize) {
+        self.flows.remove(&id(flow));
+        self.gauges.remove(&id(flow));
+        self.changed.insert(id(flow));
+    }
+
+    /// Lets time pass in steps of half a second, and delivers the reports.
+    fn run(&mut self, span: Duration, links: &mut [&mut Link]) {
+        for _ in 0..span.as_millis() / 500 {
+            self.now = Moment(self.now.0 + 500);
+            let changed = std::mem::take(&mut self.changed);
+            let view = NodeView {
+                session: Some(SESSION),
+                is_live: true,
+                is_starting: false,
+                flows: &self.flows,
+                gauge: &|flow| self.gauges.get(flow).cloned(),
+                blocker: &|_| None,
+                totals: &Totals::default,
+            };
+            for link in links.iter_mut() {
+                link.reporter.push_due(self.now, &view, changed.clone());
+                for report in link.sent.lock().unwrap().drain(..).filter(|_| !link.is_losing) {
+                    link.flows_sent += report.flows.len();
+                    link.statuses.receive(self.now, report);
+                }
+            }
+        }
+    }
+}
+
+#[test]
+fn idle_flows_stay_fresh_without_being_sent() {
+    let (mut node, mut link) = (Node::with_idle_flows(2500), Link::new(10));
+    node.run(REPORT_INTERVAL, &mut [&mut link]);
+    link.flows_sent = 0;
+    node.run(REPORT_INTERVAL * 6, &mut [&mut link]);
+    assert_eq!((link.flows_sent, link.fresh_flows(&node)), (6 * 10, 2500));
+    assert_eq!(link.reporter.metrics.running.get(), 2500);
+}
+
+#[test]
+fn a_server_that_needs_all_flows_gets_them_in_every_periodic_report() {
+    let (mut node, mut link) = (Node::with_idle_flows(30), Link::new(10));
+    node.run(REPORT_INTERVAL, &mut [&mut link]);
+    link.flows_sent = 0;
+    link.servers.needs_all.store(true, Ordering::Relaxed);
+    node.run(REPORT_INTERVAL * 3, &mut [&mut link]);
+    assert_eq!(link.flows_sent, 3 * 30);
+}
+
+#[test]
+fn a_restarted_server_gets_all_flows_at_once() {
+    let (mut node, mut link) = (Node::with_idle_flows(30), Link::new(0));
+    node.run(REPORT_INTERVAL * 2, &mut [&mut link]);
+    link.statuses = Statuses::default();
+    link.servers.has_newcomers.store(true, Ordering::Relaxed);
+    node.run(Duration::from_millis(500), &mut [&mut link]);
+    assert_eq!(link.fresh_flows(&node), 30);
+}
+
+#[test]
+fn a_server_recovers_from_a_loss_that_the_node_did_not_notice() {
+    let (mut node, mut link) = (Node::with_idle_flows(50), Link::new(10));
+    node.run(REPORT_INTERVAL, &mut [&mut link]);
+    link.is_losing = true;
+    node.run(MAX_REPORT_AGE * 2, &mut [&mut link]);
+    link.is_losing = false;
+    for turns in 0..=5 {
+        assert_eq!(link.fresh_flows(&node), turns * 10);
+        node.run(REPORT_INTERVAL, &mut [&mut link]);
+    }
+}
+
+#[test]
+fn an_idle_flow_is_reported_as_quiet_within_a_second() {
+    let (mut node, mut link) = (Node::default(), Link::new(0));
+    node.start(0, true, true);
+    let code = |link: &Link| link.status(Moment(0), 0).unwrap().0.reason.map(|reason| reason.code);
+    node.run(Duration::from_millis(7500), &mut [&mut link]);
+    assert_eq!(code(&link), None);
+    node.run(SWEEP_INTERVAL, &mut [&mut link]);
+    assert_eq!(code(&link), Some(Code::Quiet));
+}
+
+#[derive(Clone, Copy, Debug)]
+enum Step {
+    Start { is_open: bool, has_freshness: bool },
+    Remove,
+    Count(usize),
+    Timer(usize, bool),
+    Wait(u64),
+}
+
+fn step() -> impl Strategy<Value = Step> {
+    prop_oneof![
+        2 => (proptest::bool::weighted(0.8), proptest::bool::weighted(0.3))
+            .prop_map(|(is_open, has_freshness)| Step::Start { is_open, has_freshness }),
+        1 => Just(Step::Remove),
+        4 => (0..6usize).prop_map(Step::Count),
+        2 => (0..4usize, proptest::bool::weighted(0.3)).prop_map(|(timer, is_set)| Step::Timer(timer, is_set)),
+        6 => (1..30u64).prop_map(Step::Wait),
+    ]
+}
+
+proptest! {
+    #[test]
+    fn a_server_knows_as_much_as_if_it_got_all_flows(steps in proptest::collection::vec((0..3usize, step()), 0..60)) {
+        let (mut node, mut changes, mut all) = (Node::with_idle_flows(3), Link::new(0), Link::new(0));
+        all.servers.needs_all.store(true, Ordering::Relaxed);
+        for (flow, step) in steps {
+            match (step, node.gauges.get(&id(flow))) {
+                (Step::Start { is_open, has_freshness }, _) => node.start(flow, is_open, has_freshness),
+                (Step::Remove, _) => node.remove(flow),
+                (Step::Count(5), Some(gauge)) => gauge.last_record.store(node.now.0, Ordering::Relaxed),
+                (Step::Count(counter), Some(it)) => {
+                    let counters = [&it.bytes, &it.committed, &it.rejected, &it.repeated, &it.filtered];
+                    counters[counter].fetch_add(1, Ordering::Relaxed);
+                }
+                (Step::Timer(timer, is_set), Some(it)) => {
+                    let timer = [&it.writing, &it.slow, &it.repeating, &it.incomplete_record][timer];
+                    if is_set { timer.start(node.now) } else { timer.clear() }
+                }
+                (Step::Count(_) | Step::Timer(..), None) => (),
+                (Step::Wait(ticks), _) => node.run(Duration::from_millis(500 * ticks), &mut [&mut changes, &mut all]),
+            }
+            for flow in 0..3 {
+                prop_assert_eq!(changes.status(node.now, flow), all.status(node.now, flow));
+            }
+        }
+    }
+}
