@@ -44,7 +44,7 @@ impl Survey {
     /// Compares a listing of the catalog `owner` with the flows in `state`.
     pub fn of(mut listing: Listing, owner: &Owner, adopt: bool, state: &ClusterState) -> Survey {
         let is_own = |flow: &Flow| !flow.forget && ownership_conflict(flow, owner, adopt, state).is_none();
-        listing.keep_former_readings(|id| Some(&state.flows.get(id).filter(|it| is_own(&it.value))?.value.document));
+        listing.keep_former_readings(|id| Some(&*state.flows.get(id).filter(|it| is_own(&it.value))?.value.document));
         let owned = || state.flows.iter().filter(|(_, flow)| is_kept_by(&flow.value, owner)).map(|(id, _)| id);
         let is_listed = |id: &FlowId| listing.has(id) || listing.resembled.contains(id);
         let is_of_another = |id: &FlowId| {

@@ -1,14 +1,15 @@
 //! Decodes changes from a store watch into inputs for the state machines.
 
-use std::sync::Arc;
+use std::sync::{Arc, LazyLock, Mutex, PoisonError};
 
 use serde::de::DeserializeOwned;
 use tenure_core::{
     cluster_state::{Fact, Stored},
+    flow::spec::DocumentPool,
     id::{FlowId, Revision},
     mirror::WatchEvent,
     node::Input,
-    record::InboxOrder,
+    record::{Flow, InboxOrder},
 };
 use tenure_store::{Change, Entry};
 use tracing::error;
@@ -49,13 +50,22 @@ pub fn inbox_input(change: Change) -> Option<Input> {
 
 fn order(entry: &Entry) -> Option<(FlowId, Arc<InboxOrder>, Revision)> {
     let Some(KeyKind::Order(_, flow)) = keys::parse(&entry.key) else { return None };
-    match decode(&entry.value) {
-        Ok(order) => Some((flow, Arc::new(order), core_revision(entry.modified))),
+    match decode::<InboxOrder>(&entry.value) {
+        Ok(mut order) => {
+            share_document(&mut order.flow);
+            Some((flow, Arc::new(order), core_revision(entry.modified)))
+        }
         Err(why) => {
             error!(key = %entry.key, %why, "cannot decode an assignment in this node's inbox; ignoring it until the flow is assigned again");
             None
         }
     }
+}
+
+/// Makes the flow's document share its memory with the documents that this process has already decoded.
+fn share_document(flow: &mut Flow) {
+    static DOCUMENTS: LazyLock<Mutex<DocumentPool>> = LazyLock::new(Mutex::default);
+    DOCUMENTS.lock().unwrap_or_else(PoisonError::into_inner).share(&mut flow.document);
 }
 
 /// Returns the key prefixes of all records that make up the cluster state.
@@ -97,7 +107,10 @@ pub fn watch_event(change: Change) -> Option<WatchEvent<Fact>> {
 pub fn fact(entry: &Entry) -> Option<Fact> {
     let kind = keys::parse(&entry.key)?;
     let read = match kind {
-        KeyKind::Flow(id) => stored(entry).map(|s| Fact::Flow(id, Some(s))),
+        KeyKind::Flow(id) => stored::<Arc<Flow>>(entry).map(|mut s| {
+            share_document(Arc::make_mut(&mut s.value));
+            Fact::Flow(id, Some(s))
+        }),
         KeyKind::Node(name) => stored(entry).map(|s| Fact::Node(name, Some(s))),
         KeyKind::Cordon(name) => stored(entry).map(|s| Fact::Cordon(name, Some(s))),
         KeyKind::Assignment(id) => stored(entry).map(|s| Fact::Assignment(id, Some(s))),

@@ -77,7 +77,7 @@ prop_compose! {
         (origin, restarts, forget, force) in (any::<u64>(), any::<u64>(), any::<bool>(), any::<bool>()),
         requested_node in option::of(a_node_name()), former_documents in vec((any_document(), any::<u64>()), 0..3),
     ) -> Flow {
-        let form = |(document, until)| FormerDocument { document, until: Revision(until) };
+        let form = |(document, until)| FormerDocument { document: From::from(document), until: Revision(until) };
         let former_documents = former_documents.into_iter().map(form).collect();
         Flow { desired, origin, restarts, requested_node, forget, force, former_documents, ..Flow::new(document) }
     }

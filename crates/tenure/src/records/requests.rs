@@ -80,7 +80,7 @@ pub fn applied(seen: Option<FlowAsRead<'_>>, document: &Document) -> Result<Opti
         return Ok(None);
     }
     let former_documents = if is_stopped { Vec::new() } else { former_documents(seen, document)? };
-    let flow = Flow { document: document.clone(), former_documents, requested_node: None, ..existing.clone() };
+    let flow = Flow { document: document.clone().into(), former_documents, requested_node: None, ..existing.clone() };
     if encode(&flow).len() > MAX_RECORD_BYTES {
         return Err(BackendError::WrongState(format!(
             "the document of {} is too large: together with the earlier versions that are kept because its \

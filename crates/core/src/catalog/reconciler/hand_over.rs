@@ -23,7 +23,7 @@ impl Reader {
             let flow = &*known.state.flows.get(id)?.value;
             let owner = others.get(&flow.owner.as_ref()?.catalog)?;
             let is_released = is_kept_by(flow, &owner.owner) && owner.is_current() && owner.removals.releases(id);
-            is_released.then_some(&flow.document)
+            is_released.then_some(&*flow.document)
         })
     }
 }

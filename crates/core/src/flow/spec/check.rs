@@ -8,10 +8,13 @@ use super::{
     Codec, Document, MAX_POINTER_PARTS, MAX_WEIGHT, MAX_WHERE_CONDITIONS, MIN_FRESHNESS_THRESHOLD, Ndjson, Placement,
     Span, Spec, SpecProblem, envelope_pointer,
 };
-use crate::flow::guarantees::{Fencing, OnLeaseLoss, guarantees, stops_on_lease_loss};
+use crate::{
+    flow::guarantees::{Fencing, OnLeaseLoss, guarantees, stops_on_lease_loss},
+    sharing::Shared,
+};
 
-impl Document {
-    /// Validates the document and turns it into a spec, or returns all of its problems.
+impl Shared<Document> {
+    /// Like [`Document::check`], but the spec shares the memory of this document.
     pub fn check(self) -> Result<Spec, Vec<SpecProblem>> {
         let mut problems = ProblemList::default();
         self.check_source(&mut problems);
@@ -35,12 +38,24 @@ impl Document {
         if problems.0.is_empty() { Ok(Spec { document: self, on_lease_loss }) } else { Err(problems.0) }
     }
 
+    /// Like [`Document::into_fence_spec`], but the spec shares the memory of this document.
+    pub fn into_fence_spec(self) -> Spec {
+        let on_lease_loss = if stops_on_lease_loss(&self) { OnLeaseLoss::Stop } else { OnLeaseLoss::RideThrough };
+        Spec { document: self, on_lease_loss }
+    }
+}
+
+impl Document {
+    /// Validates the document and turns it into a spec, or returns all of its problems.
+    pub fn check(self) -> Result<Spec, Vec<SpecProblem>> {
+        Shared::from(self).check()
+    }
+
     /// Creates a spec without validating the document. The spec may be used only to read or raise the flow's fence.
     /// Validation is skipped because a stored document may exceed a limit that a later release added. It must still be
     /// possible to stop, replace or remove that flow.
     pub fn into_fence_spec(self) -> Spec {
-        let on_lease_loss = if stops_on_lease_loss(&self) { OnLeaseLoss::Stop } else { OnLeaseLoss::RideThrough };
-        Spec { document: self, on_lease_loss }
+        Shared::from(self).into_fence_spec()
     }
 
     fn check_codec(&self, problems: &mut ProblemList) {

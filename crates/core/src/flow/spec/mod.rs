@@ -2,6 +2,7 @@
 
 mod check;
 mod codec;
+mod pool;
 mod secret;
 mod sink;
 mod source;
@@ -16,10 +17,11 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::guarantees::OnLeaseLoss;
-use crate::id::FlowId;
+use crate::{id::FlowId, sharing::Shared};
 
 pub use codec::{Codec, Lines, Ndjson, OrderedPosition, Position, PositionOrder, envelope_pointer};
 pub use messages::{AnswerRule, Condition, ControlMessages, Hello, Keepalive, Step, Text};
+pub use pool::DocumentPool;
 pub use secret::{HIDDEN, HasSecrets, Sealed, Secret};
 pub use sink::{
     Column, Database, DateOrder, FieldType, HttpSink, MAX_LINGER_PERIOD, MongoDbSink, OnConflict, ParamColumn,
@@ -185,7 +187,7 @@ impl fmt::Display for SpecProblem {
 /// A validated flow document, obtained from [`Document::check`].
 #[derive(Clone, PartialEq, Debug)]
 pub struct Spec {
-    document: Document,
+    document: Shared<Document>,
     on_lease_loss: OnLeaseLoss,
 }
 
@@ -206,7 +208,7 @@ impl HasSecrets for Spec {
 impl Spec {
     /// Returns the underlying document.
     pub fn into_document(self) -> Document {
-        self.document
+        self.document.into_inner()
     }
 
     /// Returns a reference to the underlying document.

@@ -10,6 +10,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{Document, HttpSink, Sink, Text};
+use crate::sharing::Shared;
 
 /// The text that API responses show in place of a secret.
 pub const HIDDEN: &str = "***";
@@ -95,6 +96,12 @@ impl HasSecrets for Document {
         self.params.values_mut().chain(self.source.headers_mut()).for_each(|text| text.change_secrets(change));
         self.source.ingest.iter_mut().for_each(|ingest| change(&mut ingest.token));
         self.sink.change_secrets(change);
+    }
+}
+
+impl<T: HasSecrets> HasSecrets for Shared<T> {
+    fn change_secrets(&mut self, change: &mut dyn FnMut(&mut Secret)) {
+        T::change_secrets(self, change);
     }
 }
 

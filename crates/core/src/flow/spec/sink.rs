@@ -7,6 +7,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::{Secret, Span, Text, is_default};
+use crate::sharing::Shared;
 
 /// Maximum value of a sink's `linger`. Rows that are waiting exist only in the node's memory.
 pub const MAX_LINGER_PERIOD: Duration = Duration::from_secs(60);
@@ -42,7 +43,7 @@ pub struct Postgres {
     /// Maps each column name to the source of its value, for example `{ price: /price, raw: "" }`. PostgreSQL allows at
     /// most 1,600 columns. Default: a single column, `record`, that holds the entire record.
     #[serde(default, skip_serializing_if = "IndexMap::is_empty")]
-    pub columns: IndexMap<String, Column>,
+    pub columns: Shared<IndexMap<String, Column>>,
     /// How to handle a row whose key already exists in the table. `update` matches rows by the primary key, or by the
     /// table's only unique index. Default: the record is rejected and kept in `tenure_rejected`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -71,7 +72,7 @@ pub struct Sqlite {
     /// Maps each column name to the source of its value, for example `{ price: /price, raw: "" }`. At most 2,000
     /// columns. Default: a single column, `record`, that holds the entire record.
     #[serde(default, skip_serializing_if = "IndexMap::is_empty")]
-    pub columns: IndexMap<String, Column>,
+    pub columns: Shared<IndexMap<String, Column>>,
     /// How to handle a row whose key already exists in the table. Default: the record is rejected and kept in
     /// `tenure_rejected`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -123,7 +124,7 @@ pub struct MongoDbSink {
     /// `string`, `long`, `double`, `decimal` or `date`. A name must not contain `.` or start with `$`. At most 2,000
     /// fields. Default: the record itself is the document.
     #[serde(default, skip_serializing_if = "IndexMap::is_empty")]
-    pub fields: IndexMap<String, Column>,
+    pub fields: Shared<IndexMap<String, Column>>,
     /// How to handle a document whose `_id` or unique key already exists in the collection. `update` sets the listed
     /// `fields`, or replaces the document if there are none. Default: the record is rejected.
     #[serde(default, skip_serializing_if = "Option::is_none")]
