@@ -6,7 +6,7 @@ use serde::Serialize;
 use super::{CatalogCase, CatalogCommit, hand_over::are_claims_unknown, reader::Reader, rollout::has_turn};
 use crate::{
     catalog::{
-        Activity, CatalogSync, Wave,
+        Activity, CatalogSync, Owner, Wave,
         removals::{self, BUCKET_PERIOD},
         survey::{is_kept_by, ownership_conflict},
         waves::interrupts,
@@ -78,17 +78,34 @@ impl Reader {
         put
     }
 
+    /// Returns the next changed flows to write.
     fn changes(&mut self, case: CatalogCase<'_>, sync: &mut CatalogSync) -> Vec<Document> {
-        let (state, adopt) = (case.known.state, case.catalog.value.document.adopt);
-        self.survey.changed.retain(|id, document| {
-            state.flows.get(id).map(|flow| &*flow.value).is_some_and(|flow| {
-                let is_done = is_kept_by(flow, &self.owner) && flow.document == **document;
-                !is_done && !flow.forget && ownership_conflict(flow, &self.owner, adopt, state).is_none()
-            })
+        let put = self.further_changes(case, sync).unwrap_or_else(|| {
+            self.survey.changed.retain(|_, document| is_pending(case, &self.owner, document));
+            self.next_wave(case, sync);
+            let due = self.survey.changed.values().filter_map(|document| self.due(case, sync.wave.as_ref(), document));
+            writable(case.known.state, due)
         });
-        self.next_wave(case, sync);
-        let due = self.survey.changed.values().filter_map(|document| self.due(case, sync.wave.as_ref(), document));
-        writable(state, due)
+        self.last_changes = put.iter().map(|document| document.id.clone()).collect();
+        put
+    }
+
+    /// Continues after the previous commit, provided that it succeeded and that the changes after it fill another
+    /// commit. This examines only the flows up to the end of the new commit, so that writing many changes does not
+    /// examine all of them for each commit. It never starts a wave.
+    fn further_changes(&mut self, case: CatalogCase<'_>, sync: &CatalogSync) -> Option<Vec<Document>> {
+        let last = self.last_changes.last()?;
+        for id in &self.last_changes {
+            if self.survey.changed.get(id).is_some_and(|document| is_pending(case, &self.owner, document)) {
+                return None;
+            }
+            self.survey.changed.remove(id);
+        }
+        let later = self.survey.changed.range::<FlowId, _>(last..).map(|(_, document)| document);
+        let pending = later.filter(|document| is_pending(case, &self.owner, document));
+        let put =
+            writable(case.known.state, pending.filter_map(|document| self.due(case, sync.wave.as_ref(), document)));
+        (put.len() == MAX_COMMIT_FLOWS).then_some(put)
     }
 
     /// Returns the flow document to write for a changed catalog row, or `None` if the change has to wait.
@@ -116,6 +133,15 @@ impl Reader {
             self.hour_at = now;
         }
     }
+}
+
+/// Returns true if the catalog still has to write `document`, the new version of an existing flow, and may do so.
+fn is_pending(case: CatalogCase<'_>, owner: &Owner, document: &Document) -> bool {
+    let (state, adopt) = (case.known.state, case.catalog.value.document.adopt);
+    state.flows.get(&document.id).map(|flow| &*flow.value).is_some_and(|flow| {
+        let is_done = is_kept_by(flow, owner) && *flow.document == *document;
+        !is_done && !flow.forget && ownership_conflict(flow, owner, adopt, state).is_none()
+    })
 }
 
 /// Returns as many of the documents as fit into one commit. Each flow's existing store record counts towards the size,

@@ -11,7 +11,7 @@ use crate::{
     },
     cluster_state::Stored,
     coordinator::{BatchResult, Leadership},
-    id::Revision,
+    id::{FlowId, Revision},
     moment::Moment,
     release::unread_catalog,
 };
@@ -32,6 +32,8 @@ pub(super) struct Reader {
     /// The flow changes that are still needed to match the catalog's rows, as of the last accepted read.
     pub(super) survey: Survey,
     pub(super) removals: Removals,
+    /// The changed flows that were last chosen for a commit, in order of ID.
+    pub(super) last_changes: Vec<FlowId>,
     /// When the last accepted read finished.
     pub(super) read_at: Option<Moment>,
     /// When all of the current wave's changes were first seen in the store. A wave is a group of flows that the catalog
@@ -83,6 +85,7 @@ impl Reader {
             owner: catalog.owner(),
             survey: Survey::default(),
             removals: Removals::default(),
+            last_changes: Vec::new(),
             read_at: None,
             wave_at: None,
             parked_at: BTreeMap::new(),
@@ -193,6 +196,7 @@ impl Reader {
         }
         self.removals.read(now, &survey, document.removals);
         (self.survey, self.read_at) = (survey, Some(now));
+        self.last_changes.clear();
     }
 
     fn status(&self, case: CatalogCase<'_>) -> CatalogStatus {
