@@ -16,7 +16,7 @@
 //! sink. The fence is known to have been raised if the stop record's token has the same lineage and epoch as the
 //! released assignment.
 
-use std::sync::Arc;
+use std::{collections::btree_map, iter::Peekable, sync::Arc};
 
 use crate::{
     cluster_state::{ClusterState, Stored},
@@ -109,17 +109,20 @@ pub enum Lifecycle {
 impl<'p> Records<'p> {
     /// Returns the store entries of every flow in the cluster state.
     pub fn all(cluster_state: &'p ClusterState) -> impl Iterator<Item = Records<'p>> {
-        cluster_state.flows.iter().map(|(id, flow)| Records::of(cluster_state, id, flow))
+        // The three maps have the same order, so walking them together is much faster than looking up each flow.
+        let mut assignments = cluster_state.assignments.iter().peekable();
+        let mut stop_records = cluster_state.stop_records.iter().peekable();
+        cluster_state.flows.iter().map(move |(id, flow)| {
+            let (assignment, stop_record) = (advance_to(&mut assignments, id), advance_to(&mut stop_records, id));
+            Records { id, flow, assignment, stop_record }
+        })
     }
 
     /// Returns the store entries of one flow, if the flow exists.
     pub fn find(cluster_state: &'p ClusterState, id: &FlowId) -> Option<Records<'p>> {
-        cluster_state.flows.get_key_value(id).map(|(id, flow)| Records::of(cluster_state, id, flow))
-    }
-
-    fn of(cluster_state: &'p ClusterState, id: &'p FlowId, flow: &'p Stored<Arc<Flow>>) -> Records<'p> {
+        let (id, flow) = cluster_state.flows.get_key_value(id)?;
         let (assignment, stop_record) = (cluster_state.assignments.get(id), cluster_state.stop_records.get(id));
-        Records { id, flow, assignment, stop_record }
+        Some(Records { id, flow, assignment, stop_record })
     }
 
     /// Derives the flow's lifecycle state. `cluster_state` is used to look up which sessions are live.
@@ -273,6 +276,11 @@ impl<'p> Records<'p> {
             }
         }
     }
+}
+
+/// Skips the entries before `id`, and returns the value for `id` if there is one.
+fn advance_to<'p, T>(entries: &mut Peekable<btree_map::Iter<'p, FlowId, T>>, id: &FlowId) -> Option<&'p T> {
+    std::iter::from_fn(|| entries.next_if(|(key, _)| *key <= id)).find(|(key, _)| *key == id).map(|(_, value)| value)
 }
 
 fn has_fence(document: &Document) -> bool {

@@ -14,8 +14,17 @@
 //! The coordinator keeps no essential state: its successor reads the same cluster state and computes the same plan.
 //! Every write is conditional on leadership and on the records that it was derived from. A deposed coordinator
 //! therefore cannot do harm, and a new one can start without waiting.
+//!
+//! A plan examines only the flows that have changed, need a write or might be moved. Every flow is
+//! examined once after an election, and once after each change to a node or a cordon.
 
+mod agenda;
+mod backlog;
+mod backoffs;
+mod case;
 mod decide;
+mod pending;
+mod timeouts;
 mod workload;
 mod leadership;
 mod settings;
@@ -23,7 +32,7 @@ mod settings;
 mod tests;
 mod write;
 
-use std::{fmt, time::Duration};
+use std::{collections::BTreeMap, fmt, time::Duration};
 
 pub use leadership::Leadership;
 pub use settings::{MAX_WRITES_PER_COMMIT, Settings};
@@ -32,10 +41,11 @@ pub use write::{Action, MAX_OPS_PER_WRITE, MAX_PRECONDITIONS_PER_WRITE, Precondi
 
 use crate::{
     cluster_state::{ClusterState, Fact},
+    flow::Reason,
     id::{FlowId, NodeName, Revision, SessionId},
     mirror::{Mirror, WatchEvent},
     moment::Moment,
-    placement::Measured,
+    placement::{Measured, UnplacedFlows, unplaced_reasons},
 };
 
 /// Interval at which a coordinator repeats its resignation, until the cluster state no longer shows it as the leader.
@@ -153,15 +163,26 @@ pub struct Coordinator {
     session: Option<SessionId>,
     role: Term,
     batches: BatchNumber,
+    unplaced: UnplacedFlows,
+    examined: usize,
 }
 
 impl Coordinator {
     /// Creates a coordinator in standby, with no cluster state yet.
     pub fn new(me: NodeName, settings: Settings) -> Coordinator {
-        Coordinator { me, settings, mirror: Mirror::new(), session: None, role: Term::Standby, batches: 0 }
+        Coordinator {
+            me,
+            settings,
+            mirror: Mirror::new(),
+            session: None,
+            role: Term::Standby,
+            batches: 0,
+            unplaced: UnplacedFlows::default(),
+            examined: 0,
+        }
     }
 
-    /// Processes one input and returns the effects to perform. This is the only way to change the machine's state.
+    /// Processes one input and returns the effects to perform. Only inputs affect the machine's decisions.
     pub fn step(&mut self, now: Moment, input: Input) -> Vec<Effect> {
         let mut effects = Vec::new();
         let mut at_revision_boundary = true;
@@ -210,13 +231,28 @@ impl Coordinator {
         self.mirror.at()
     }
 
+    /// Returns the reason why each unassigned flow cannot be placed, or `None` if the reasons cannot have changed since
+    /// the last call. This works in every role.
+    pub fn refresh_unplaced(&mut self) -> Option<BTreeMap<FlowId, Reason>> {
+        let cluster_state = self.mirror.cluster_state()?;
+        let reasons = self.unplaced.refresh(cluster_state, &self.settings.policy, &mut self.examined);
+        if let Some(reasons) = reasons.as_ref().filter(|_| self.settings.cross_check) {
+            assert_eq!(*reasons, unplaced_reasons(cluster_state, &self.settings.policy));
+        }
+        reasons
+    }
+
+    /// Returns how many times the coordinator has examined a flow so far, as a measure of its work. The periodic search
+    /// for swaps is not included.
+    pub fn flows_examined(&self) -> usize {
+        self.examined
+    }
+
     /// Returns the time at which to send [`Input::Tick`], unless another input arrives first.
     pub fn wake_at(&self) -> Option<Moment> {
         match &self.role {
             Term::Candidate { requested_at } => Some(requested_at.after(self.settings.campaign_interval)),
-            Term::Leader(workload) if self.may_work(workload) => {
-                Some(workload.wake_at(&self.settings, self.min_plan_interval()))
-            }
+            Term::Leader(workload) if self.may_work(workload) => Some(workload.wake_at(&self.settings)),
             // No timer is needed. Work resumes when an input reports that the session has been renewed or the cluster
             // state has been reloaded.
             Term::Leader(_) => None,
@@ -229,19 +265,17 @@ impl Coordinator {
 
     fn on_watch_event(&mut self, event: WatchEvent<Fact>) {
         if let Term::Leader(workload) = &mut self.role {
-            match &event {
-                WatchEvent::Changed(fact) => workload.on_change(fact),
-                WatchEvent::Ready(at) => workload.on_reload(*at),
-                WatchEvent::At(at) => workload.reached(*at),
-                WatchEvent::Begin | WatchEvent::Has(_) => (),
-            }
+            workload.on_watch_event(&event, &self.settings);
         }
+        self.unplaced.changed.watched(&event);
         self.mirror.apply(event);
     }
 
     fn on_commit_result(&mut self, now: Moment, batch: BatchNumber, result: BatchResult) {
         let Term::Leader(workload) = &mut self.role else { return };
-        if workload.on_commit_result(now, batch, result, self.mirror.at()) == workload::AfterCommit::Deposed {
+        if workload.on_commit_result(now, batch, result, self.mirror.at(), &self.settings)
+            == workload::AfterCommit::Deposed
+        {
             self.role = Term::Deposed { leadership: workload.leadership() };
         }
     }
@@ -311,7 +345,6 @@ impl Coordinator {
     }
 
     fn work(&mut self, now: Moment, effects: &mut Vec<Effect>) {
-        let min_plan_interval = self.min_plan_interval();
         let may_work = matches!(&self.role, Term::Leader(workload) if self.may_work(workload));
         let Term::Leader(workload) = &mut self.role else { return };
         let Some(cluster_state) = self.mirror.cluster_state() else { return };
@@ -319,7 +352,7 @@ impl Coordinator {
             workload.clear_queue();
             return;
         }
-        workload.plan_if_due(now, cluster_state, &self.settings, min_plan_interval);
+        self.examined += workload.plan_if_due(now, cluster_state, &self.settings);
         while let Some(writes) = workload.next_commit(&self.settings, now) {
             self.batches += 1;
             let (batch, leadership) = (self.batches, workload.leadership());
@@ -331,13 +364,6 @@ impl Coordinator {
     /// Returns true if our session is confirmed and the cluster state is complete.
     fn may_work(&self, workload: &Workload) -> bool {
         self.session == Some(workload.leadership().session()) && self.mirror.is_current()
-    }
-
-    /// Returns the minimum time between two plans, which grows with the number of flows.
-    fn min_plan_interval(&self) -> Duration {
-        let flows = self.mirror.cluster_state().map_or(0, |cluster_state| cluster_state.flows.len());
-        let thousands = u32::try_from(flows / 1000).unwrap_or(u32::MAX);
-        self.settings.plan_interval + self.settings.plan_interval_per_1000.saturating_mul(thousands)
     }
 }
 

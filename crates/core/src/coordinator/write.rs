@@ -5,7 +5,7 @@ use std::{fmt, sync::Arc};
 
 use crate::{
     id::{FlowId, NodeName, Revision, SessionId},
-    record::{Assignment, Flow, Phase, StopRecord},
+    record::{Assignment, Flow, Phase, Purpose, StopRecord},
 };
 
 /// Maximum number of store operations in one write. The three operations are: writing the assignment, adding an entry
@@ -86,6 +86,21 @@ pub enum RecordChange {
     },
     /// Deletes the flow's entry in the store, and the stop record that says how the flow stopped.
     Forget,
+}
+
+impl Action {
+    /// The actions that move a flow to or from a node.
+    pub(super) const MOVES: [Action; 4] = [Action::Give, Action::Leave, Action::Stop, Action::Close];
+}
+
+impl RecordChange {
+    /// Returns the assignment that this change stores, if its purpose is to run the flow.
+    pub(super) fn assignment_to_run(&self) -> Option<&Assignment> {
+        match self {
+            RecordChange::Assign { assignment, .. } if assignment.purpose == Purpose::Run => Some(assignment),
+            RecordChange::Assign { .. } | RecordChange::RecordStop { .. } | RecordChange::Forget => None,
+        }
+    }
 }
 
 impl Write {

@@ -29,6 +29,11 @@ const MAX_TRIES_PER_PARTNER: usize = 16;
 /// of the planner counts all flows towards this limit.
 const MAX_PLANNED_FLOWS: usize = 1_000_000;
 
+/// Returns true if some node is busy enough to swap flows. Otherwise [`plan_swaps`] finds nothing.
+pub(crate) fn has_busy_node(measured: &Measured) -> bool {
+    measured.nodes.values().any(|node| node.busy() >= BUSY_THRESHOLD)
+}
+
 /// Plans swaps of flows between busy and less busy nodes. Returns two moves per swap. Each node takes part in at most
 /// one swap. Only call this when the cluster is in a steady state.
 pub fn plan_swaps(input: &PlacementInput, measured: &Measured, policy: &Policy) -> Vec<Move> {

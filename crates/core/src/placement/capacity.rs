@@ -2,7 +2,7 @@
 //! node. This module also counts the flow against its current node. As a result, a full node receives no new flow until
 //! one of its flows has actually left.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::plan::Move;
 use crate::{
@@ -36,53 +36,58 @@ pub fn fitting<'p, 'm>(
     written: impl Fn(&FlowId) -> Option<&'p Assignment>,
     moves: &'m [Move],
 ) -> Fitting<'m> {
-    let mut nodes = Capacity::of(cluster_state, written);
-    let (now, later) = moves.iter().partition(|m| nodes.take(cluster_state, m));
+    let mut occupied: BTreeMap<NodeName, u64> = limited_nodes(cluster_state).map(|node| (node.clone(), 0)).collect();
+    if !occupied.is_empty() {
+        for records in Records::all(cluster_state) {
+            for node in occupied_by(cluster_state, &records, written(records.id)) {
+                *occupied.entry(node.clone()).or_default() += records.flow.value.weight();
+            }
+        }
+    }
+    split(cluster_state, written, occupied, moves)
+}
+
+/// Does the work of [`fitting`], given the weight that already occupies each node with a capacity limit.
+pub(super) fn split<'p, 'm>(
+    cluster_state: &'p ClusterState,
+    written: impl Fn(&FlowId) -> Option<&'p Assignment>,
+    mut occupied: BTreeMap<NodeName, u64>,
+    moves: &'m [Move],
+) -> Fitting<'m> {
+    let (now, later) = moves.iter().partition(|m| {
+        let (Some(total), Some(most)) = (occupied.get_mut(&m.to), limit(cluster_state, &m.to)) else { return true };
+        let Some(records) = Records::find(cluster_state, &m.flow) else { return true };
+        if occupied_by(cluster_state, &records, written(&m.flow)).contains(&m.to) {
+            return true;
+        }
+        let after = total.saturating_add(records.flow.value.weight());
+        let fits = after <= most;
+        if fits {
+            *total = after;
+        }
+        fits
+    });
     Fitting { now, later }
 }
 
-struct Capacity<'p> {
-    /// The remaining capacity of each node that has a limit.
-    free: HashMap<&'p NodeName, u64>,
-    /// The (node, flow) pairs whose weight has already been counted.
-    counted: HashSet<(&'p NodeName, &'p FlowId)>,
+/// Returns the nodes that have a capacity limit.
+pub(super) fn limited_nodes(cluster_state: &ClusterState) -> impl Iterator<Item = &NodeName> {
+    cluster_state.nodes.iter().filter(|(_, node)| node.value.capacity.is_some()).map(|(name, _)| name)
 }
 
-impl<'p> Capacity<'p> {
-    fn of(cluster_state: &'p ClusterState, written: impl Fn(&FlowId) -> Option<&'p Assignment>) -> Capacity<'p> {
-        let limited = cluster_state.nodes.iter().filter_map(|(name, node)| Some((name, node.value.capacity?)));
-        let mut nodes = Capacity { free: limited.collect(), counted: HashSet::new() };
-        if nodes.free.is_empty() {
-            return nodes;
-        }
-        for records in Records::all(cluster_state) {
-            let recorded = records.assignment.map(|a| a.value.as_ref());
-            for assignment in recorded.into_iter().chain(written(records.id)) {
-                for node in weighs_on(cluster_state, assignment) {
-                    nodes.count(node, &records);
-                }
-            }
-        }
-        nodes
-    }
+fn limit(cluster_state: &ClusterState, node: &NodeName) -> Option<u64> {
+    cluster_state.nodes.get(node)?.value.capacity
+}
 
-    fn count(&mut self, node: &'p NodeName, records: &Records<'p>) {
-        if let Some(free) = self.free.get_mut(node)
-            && self.counted.insert((node, records.id))
-        {
-            *free = free.saturating_sub(records.flow.value.weight());
-        }
-    }
-
-    fn take(&mut self, cluster_state: &ClusterState, m: &Move) -> bool {
-        let Some(free) = self.free.get_mut(&m.to) else { return true };
-        let Some(flow) = cluster_state.flows.get(&m.flow).filter(|_| !self.counted.contains(&(&m.to, &m.flow))) else {
-            return true;
-        };
-        let left = free.checked_sub(flow.value.weight());
-        *free = left.unwrap_or(*free);
-        left.is_some()
-    }
+/// Returns the nodes with a capacity limit that a flow occupies, under its stored or its pending assignment.
+pub(super) fn occupied_by<'p>(
+    cluster_state: &ClusterState,
+    records: &Records<'p>,
+    written: Option<&'p Assignment>,
+) -> BTreeSet<&'p NodeName> {
+    let assignments = records.assignment.map(|a| a.value.as_ref()).into_iter().chain(written);
+    let nodes = assignments.flat_map(|assignment| weighs_on(cluster_state, assignment));
+    nodes.filter(|node| limit(cluster_state, node).is_some()).collect()
 }
 
 /// Returns the live nodes whose capacity an assignment uses. The holder counts, even while it stops or hands over the

@@ -82,7 +82,7 @@ impl NoPlace {
 }
 
 fn full(view: &PlacementInput, layout: &Layout<'_>, flow: u32, open: &[u32]) -> NoPlace {
-    let left = |node: u32| view.nodes[node as usize].capacity.map_or(u64::MAX, |c| c.saturating_sub(layout.load(node)));
+    let left = |node: u32| layout.room(node);
     let widest = open.iter().copied().max_by_key(|node| (left(*node), std::cmp::Reverse(*node))).unwrap_or(0);
     NoPlace::Full {
         weight: layout.flow(flow).weight,

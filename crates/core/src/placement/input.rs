@@ -119,30 +119,19 @@ impl PlacementInput {
     /// - The cluster state does not yet show the coordinator's latest write for the flow.
     /// - The flow's holder has timed out.
     pub(crate) fn with<'p>(
-        cluster_state: &'p ClusterState,
+        cluster_state: &ClusterState,
         override_for: impl Fn(&FlowId) -> Override<'p>,
     ) -> PlacementInput {
         let mut builder = Builder::new(cluster_state);
+        builder.view.flows.reserve(cluster_state.flows.len());
         for records in Records::all(cluster_state) {
-            let as_recorded =
-                || builder.place(records.lifecycle(cluster_state), records.assignment.map(|a| a.value.as_ref()));
-            let place = match override_for(records.id) {
-                Override::AsRecorded => as_recorded(),
-                Override::Stuck => {
-                    let place = as_recorded();
-                    builder.keep_room_for(&records, place.as_ref());
-                    place
-                }
-                Override::Given(assignment) => builder.given(assignment),
-                Override::Unassigned(why) => Some(Location::Nowhere(why)),
-                Override::Ignored => None,
-            };
-            if let Some(place) = place {
-                if matches!(place, Location::On { .. }) && records.is_given_back(cluster_state) {
-                    builder.view.given_back.insert(records.id.clone());
-                }
-                builder.flow(&records, place);
+            let described = builder.describe(cluster_state, &records, override_for(records.id));
+            if let Some(node) = described.stuck_on {
+                let capacity = &mut builder.view.nodes[node as usize].capacity;
+                *capacity = capacity.map(|most| most.saturating_sub(records.flow.value.weight()));
             }
+            builder.view.given_back.extend(described.is_given_back.then(|| records.id.clone()));
+            builder.view.flows.extend(described.slot);
         }
         builder.view
     }
@@ -150,6 +139,41 @@ impl PlacementInput {
     /// Returns the index of the named node.
     pub fn node(&self, name: &NodeName) -> Option<u32> {
         self.nodes.binary_search_by(|node| node.name.cmp(name)).ok().map(|i| i as u32)
+    }
+
+    /// Returns the reason why a flow needs a node or a different node, or `None` if it may stay where it is.
+    pub(super) fn must_move(&self, flow: &FlowSlot) -> Option<Why> {
+        let here = match &flow.location {
+            Location::Nowhere(why) => return Some(why.clone()),
+            Location::MovingTo(_) => return None,
+            Location::On { node, .. } => &self.nodes[*node as usize],
+        };
+        if !here.state.keeps() {
+            return Some(Why::Draining { node: here.name.clone() });
+        }
+        let is_unsuitable = !here.has(&self.requires[flow.require as usize]) || self.given_back.contains(&flow.id);
+        is_unsuitable.then(|| Why::Requirement { node: here.name.clone() })
+    }
+
+    /// Returns true if a flow that may stay where it is may also be moved for rebalancing.
+    pub(super) fn may_rebalance(&self, flow: &FlowSlot) -> bool {
+        matches!(flow.location, Location::On { node, pinned: false } if self.nodes[node as usize].state.takes())
+    }
+
+    /// Returns true if a flow that leaves this node frees capacity that another flow could be waiting for.
+    pub(super) fn offers_capacity(&self, node: u32) -> bool {
+        let node = &self.nodes[node as usize];
+        node.state.takes() && node.capacity.is_some()
+    }
+}
+
+impl Location {
+    /// Returns the node whose load includes the flow.
+    pub(super) fn node(&self) -> Option<u32> {
+        match self {
+            Location::Nowhere(_) => None,
+            Location::On { node, .. } | Location::MovingTo(node) => Some(*node),
+        }
     }
 }
 
@@ -168,23 +192,37 @@ pub(crate) enum Override<'p> {
     Ignored,
 }
 
-struct Builder<'p> {
-    view: PlacementInput,
-    /// The oldest release among the nodes that the planner considers.
-    oldest: Release,
-    nodes: HashMap<&'p NodeName, u32>,
-    requires: HashMap<(&'p Labels, Release), u32>,
-    spreads: HashMap<(&'p str, &'p str), u32>,
+/// What one flow contributes to the planner's view.
+pub(super) struct Described {
+    /// `None` if the flow does not concern the planner.
+    pub(super) slot: Option<FlowSlot>,
+    /// Whether the flow belongs in [`PlacementInput::given_back`].
+    pub(super) is_given_back: bool,
+    /// The node whose capacity must be reduced by the flow's weight. See [`Override::Stuck`].
+    pub(super) stuck_on: Option<u32>,
 }
 
-impl<'p> Builder<'p> {
-    fn new(cluster_state: &'p ClusterState) -> Builder<'p> {
+/// Converts the names in store entries to indexes. It adds nodes, requirements and spread groups to `view`, but no
+/// flows.
+#[derive(Debug)]
+pub(super) struct Builder {
+    pub(super) view: PlacementInput,
+    /// The oldest release among the nodes that the planner considers.
+    oldest: Release,
+    nodes: HashMap<NodeName, u32>,
+    requires: HashMap<Release, HashMap<Labels, u32>>,
+    /// The spread groups, by the label's name and then by its value.
+    spreads: HashMap<String, HashMap<String, u32>>,
+}
+
+impl Builder {
+    pub(super) fn new(cluster_state: &ClusterState) -> Builder {
         let mut view = PlacementInput { requires: vec![Require::default()], ..PlacementInput::default() };
         let mut nodes = HashMap::new();
         for (name, node) in
             cluster_state.nodes.iter().filter(|(_, node)| node.value.runs_flows && !node.value.suspected)
         {
-            nodes.insert(name, view.nodes.len() as u32);
+            nodes.insert(name.clone(), view.nodes.len() as u32);
             let state = match cluster_state.cordon(name) {
                 _ if node.value.leaving => SlotState::Leaving,
                 Some(Cordon::Draining) => SlotState::Draining,
@@ -201,9 +239,32 @@ impl<'p> Builder<'p> {
                 state,
             });
         }
-        view.flows.reserve(cluster_state.flows.len());
         let oldest = view.nodes.iter().map(|node| node.release).min().unwrap_or_default();
         Builder { view, oldest, nodes, requires: HashMap::new(), spreads: HashMap::new() }
+    }
+
+    pub(super) fn describe(
+        &mut self,
+        cluster_state: &ClusterState,
+        records: &Records<'_>,
+        treatment: Override<'_>,
+    ) -> Described {
+        let is_stuck = matches!(treatment, Override::Stuck);
+        let place = match treatment {
+            Override::AsRecorded | Override::Stuck => {
+                self.place(records.lifecycle(cluster_state), records.assignment.map(|a| a.value.as_ref()))
+            }
+            Override::Given(assignment) => self.given(assignment),
+            Override::Unassigned(why) => Some(Location::Nowhere(why)),
+            Override::Ignored => None,
+        };
+        let holder = records.assignment.filter(|a| is_stuck && a.value.is_active());
+        let holder = holder.and_then(|a| self.nodes.get(&a.value.node)).copied();
+        Described {
+            is_given_back: matches!(place, Some(Location::On { .. })) && records.is_given_back(cluster_state),
+            stuck_on: holder.filter(|holder| place != Some(Location::MovingTo(*holder))),
+            slot: place.map(|place| self.slot(records, place)),
+        }
     }
 
     /// Returns the location of a flow, or `None` if the flow does not concern the planner.
@@ -242,19 +303,12 @@ impl<'p> Builder<'p> {
         self.nodes.get(at).map(|node| Location::MovingTo(*node))
     }
 
-    fn keep_room_for(&mut self, records: &Records<'p>, place: Option<&Location>) {
-        let holder = records.assignment.filter(|a| a.value.is_active()).and_then(|a| self.nodes.get(&a.value.node));
-        let Some(holder) = holder.filter(|holder| place != Some(&Location::MovingTo(**holder))) else { return };
-        let capacity = &mut self.view.nodes[*holder as usize].capacity;
-        *capacity = capacity.map(|most| most.saturating_sub(records.flow.value.weight()));
-    }
-
-    fn flow(&mut self, records: &Records<'p>, place: Location) {
-        let flow: &'p Flow = &records.flow.value;
+    fn slot(&mut self, records: &Records<'_>, place: Location) -> FlowSlot {
+        let flow: &Flow = &records.flow.value;
         let carried_out = records.assignment.is_some_and(|a| a.value.generation >= records.flow.modified);
         let request =
             flow.requested_node.as_ref().filter(|_| !carried_out).and_then(|node| self.nodes.get(node).copied());
-        let flow = FlowSlot {
+        FlowSlot {
             id: records.id.clone(),
             weight: flow.weight(),
             require: self.require(flow),
@@ -262,31 +316,33 @@ impl<'p> Builder<'p> {
             requested: request,
             epoch: records.assignment.map_or(0, |a| a.value.token.epoch),
             location: place,
-        };
-        self.view.flows.push(flow);
+        }
     }
 
-    fn require(&mut self, flow: &'p Flow) -> u32 {
+    pub(super) fn require(&mut self, flow: &Flow) -> u32 {
         let labels = &flow.document.placement.require;
         let release = flow.needs(self.oldest);
         if labels.is_empty() && release == Release::default() {
             return 0;
         }
-        let requires = &mut self.view.requires;
-        *self.requires.entry((labels, release)).or_insert_with(|| {
-            requires.push(Require { labels: labels.clone(), release });
-            requires.len() as u32 - 1
+        let known = self.requires.entry(release).or_default();
+        known.get(labels).copied().unwrap_or_else(|| {
+            let require = self.view.requires.len() as u32;
+            self.view.requires.push(Require { labels: labels.clone(), release });
+            known.insert(labels.clone(), require);
+            require
         })
     }
 
-    fn spread(&mut self, flow: &'p Flow) -> Option<u32> {
+    fn spread(&mut self, flow: &Flow) -> Option<u32> {
         let label = flow.document.placement.spread.as_deref()?;
         let value = flow.document.labels.get(label)?;
-        let spreads = &mut self.view.spreads;
-        Some(*self.spreads.entry((label, value)).or_insert_with(|| {
-            *spreads += 1;
-            *spreads - 1
-        }))
+        self.spreads.get(label).and_then(|values| values.get(value)).copied().or_else(|| {
+            let spread = self.view.spreads;
+            self.view.spreads += 1;
+            self.spreads.entry(label.to_owned()).or_default().insert(value.clone(), spread);
+            Some(spread)
+        })
     }
 }
 

@@ -1,17 +1,28 @@
 //! The planner's working data structure. It looks up a flow's node, a node's load, or the best node for a flow in
 //! logarithmic time.
 
-use std::collections::{BTreeSet, HashMap};
+use std::{
+    collections::{BTreeSet, HashMap},
+    ops::{Bound, Range},
+};
 
 use super::{
-    input::{FlowSlot, Location, NodeSlot, PlacementInput},
+    classes::{Classes, Group},
+    input::{FlowSlot, NodeSlot, PlacementInput},
     score::Score,
+    tables::Tables,
 };
 
 /// A tentative placement of flows on nodes. New placements use only the nodes that accept new flows. Other nodes can
 /// keep the flows that they already have.
+///
+/// The loads and the sizes of spread groups include all flows in `tables`, whether or not they have been added.
 pub(crate) struct Layout<'v> {
     view: &'v PlacementInput,
+    classes: &'v Classes,
+    tables: &'v Tables,
+    /// The flows that have been added. A flow's index is its position in this list.
+    flows: Vec<&'v FlowSlot>,
     /// The total weight on each node.
     load: Vec<u64>,
     /// For each flow, the index of the node that it is placed on, if any.
@@ -19,17 +30,12 @@ pub(crate) struct Layout<'v> {
     /// For each class, the nodes that accept new flows and are not full, least loaded first. A class is the set of
     /// nodes that meet a flow's requirements. Different requirements share a class if the same nodes meet them.
     lightest: Vec<BTreeSet<(u64, u32)>>,
-    /// For each class, all of its nodes in ascending order. A class is the set of nodes that meet a flow's
-    /// requirements.
-    nodes: Vec<Vec<u32>>,
-    /// For each node, the classes that it belongs to. A class is the set of nodes that meet a flow's requirements.
-    member: Vec<Vec<u32>>,
-    /// For each set of placement requirements, the index of its class. A class is the set of nodes that meet those
-    /// requirements.
-    class: Vec<u32>,
     /// The spread group of each flow. Flows share a group if they have the same value for their `placement.spread`
     /// label and the same eligible nodes.
     group: Vec<Option<u32>>,
+    /// The spread groups that have been added, by index.
+    groups: Vec<Group>,
+    group_indexes: HashMap<Group, u32>,
     /// The number of flows for each pair of spread group and node.
     group_size: HashMap<(u32, u32), u32>,
     /// A cached lower bound for each group of flows that must be spread across nodes, as `(era, count)`. Every
@@ -45,56 +51,69 @@ pub(crate) struct Layout<'v> {
 }
 
 impl<'v> Layout<'v> {
-    pub(crate) fn new(view: &'v PlacementInput) -> Layout<'v> {
-        let mut layout = Layout {
+    pub(super) fn new(view: &'v PlacementInput, classes: &'v Classes, tables: &'v Tables) -> Layout<'v> {
+        let load: Vec<u64> = (0..view.nodes.len() as u32).map(|node| tables.load(node)).collect();
+        let lightest = classes.all().iter().map(|nodes| {
+            let nodes = nodes.iter().map(|node| (load[*node as usize], *node));
+            nodes.filter(|(load, node)| has_room(&view.nodes[*node as usize], *load)).collect()
+        });
+        Layout {
             view,
-            load: vec![0; view.nodes.len()],
-            at: vec![None; view.flows.len()],
-            lightest: Vec::new(),
-            nodes: Vec::new(),
-            member: vec![Vec::new(); view.nodes.len()],
-            class: Vec::with_capacity(view.requires.len()),
+            classes,
+            tables,
+            flows: Vec::with_capacity(view.flows.len()),
+            at: Vec::with_capacity(view.flows.len()),
+            lightest: lightest.collect(),
+            load,
             group: Vec::with_capacity(view.flows.len()),
+            groups: Vec::new(),
+            group_indexes: HashMap::new(),
             group_size: HashMap::new(),
             floor: Vec::new(),
             era: 0,
-        };
-        layout.classify();
-        layout.gather();
-        layout
-    }
-
-    fn classify(&mut self) {
-        let mut known: HashMap<Vec<u32>, u32> = HashMap::new();
-        for require in &self.view.requires {
-            let nodes = self.view.nodes.iter().enumerate();
-            let open: Vec<u32> =
-                nodes.filter(|(_, r)| r.state.takes() && r.has(require)).map(|(i, _)| i as u32).collect();
-            let class = *known.entry(open).or_insert_with_key(|open| {
-                self.nodes.push(open.clone());
-                self.nodes.len() as u32 - 1
-            });
-            self.class.push(class);
-        }
-        for (class, nodes) in self.nodes.iter().enumerate() {
-            nodes.iter().for_each(|node| self.member[*node as usize].push(class as u32));
-            let with_room = nodes.iter().filter(|node| has_room(&self.view.nodes[**node as usize], 0));
-            self.lightest.push(with_room.map(|node| (0, *node)).collect());
         }
     }
 
-    fn gather(&mut self) {
-        let mut known: HashMap<(u32, u32), u32> = HashMap::new();
-        for flow in &self.view.flows {
-            let key = flow.spread.map(|spread| (spread, self.class[flow.require as usize]));
-            let next = known.len() as u32;
-            self.group.push(key.map(|key| *known.entry(key).or_insert(next)));
+    /// Adds a flow that is not in the tables, and puts it on its current node. Returns the flow's index.
+    pub(super) fn add(&mut self, slot: &'v FlowSlot) -> u32 {
+        let flow = self.add_counted(slot);
+        if let Some(node) = slot.location.node() {
+            self.put(flow, node);
         }
-        self.floor = vec![(0, 0); known.len()];
+        flow
+    }
+
+    /// Adds a flow from the tables, which already counts against its current node. Returns the flow's index.
+    pub(super) fn add_counted(&mut self, slot: &'v FlowSlot) -> u32 {
+        let group = self.classes.group(slot).map(|group| self.add_group(group));
+        self.group.push(group);
+        self.at.push(slot.location.node());
+        self.flows.push(slot);
+        self.flows.len() as u32 - 1
+    }
+
+    /// Adds a spread group, unless it has been added before. Returns the group's index.
+    pub(super) fn add_group(&mut self, group: Group) -> u32 {
+        *self.group_indexes.entry(group).or_insert_with(|| {
+            let index = self.groups.len() as u32;
+            self.groups.push(group);
+            self.floor.push((0, 0));
+            self.group_size.extend(self.tables.group_sizes(group).map(|(node, size)| ((index, node), size)));
+            index
+        })
+    }
+
+    /// Returns the indexes of the flows that have been added.
+    pub(super) fn flows(&self) -> Range<u32> {
+        0..self.flows.len() as u32
+    }
+
+    pub(super) fn groups(&self) -> &[Group] {
+        &self.groups
     }
 
     pub(crate) fn flow(&self, flow: u32) -> &'v FlowSlot {
-        &self.view.flows[flow as usize]
+        self.flows[flow as usize]
     }
 
     pub(crate) fn at(&self, flow: u32) -> Option<u32> {
@@ -103,11 +122,7 @@ impl<'v> Layout<'v> {
 
     /// Returns true if the flow's placement is still the same as in the planner's input.
     pub(crate) fn is_unmoved(&self, flow: u32) -> bool {
-        let before = match self.flow(flow).location {
-            Location::Nowhere(_) => None,
-            Location::On { node, .. } | Location::MovingTo(node) => Some(node),
-        };
-        self.at(flow) == before
+        self.at(flow) == self.flow(flow).location.node()
     }
 
     pub(crate) fn load(&self, node: u32) -> u64 {
@@ -119,19 +134,25 @@ impl<'v> Layout<'v> {
     }
 
     pub(crate) fn class_of(&self, flow: u32) -> u32 {
-        self.class[self.flow(flow).require as usize]
+        self.classes.of_require(self.flow(flow).require)
     }
 
     /// Returns the nodes that are in the class and accept new flows, including full nodes. A class is the set of nodes
     /// that meet a flow's requirements.
     pub(crate) fn nodes_of(&self, class: u32) -> &[u32] {
-        &self.nodes[class as usize]
+        self.classes.nodes(class)
     }
 
     /// Returns the nodes of a class that can take more flows, least loaded first. A class is the set of nodes that meet
     /// a flow's requirements. Class 0 is for flows without requirements.
     pub(crate) fn lightest(&self, class: u32) -> impl Iterator<Item = (u64, u32)> + '_ {
         self.lightest[class as usize].iter().copied()
+    }
+
+    /// Returns the entry that follows `node` in [`Layout::lightest`].
+    pub(super) fn next_lightest(&self, class: u32, node: u32) -> Option<(u64, u32)> {
+        let after = (Bound::Excluded((self.load(node), node)), Bound::Unbounded);
+        self.lightest[class as usize].range(after).next().copied()
     }
 
     pub(crate) fn group_of(&self, flow: u32) -> Option<u32> {
@@ -149,8 +170,12 @@ impl<'v> Layout<'v> {
     }
 
     pub(crate) fn has_space(&self, flow: u32, node: u32) -> bool {
-        let weight = self.flow(flow).weight;
-        self.view.nodes[node as usize].capacity.is_none_or(|most| self.load(node).saturating_add(weight) <= most)
+        self.flow(flow).weight <= self.room(node)
+    }
+
+    /// Returns the weight that the node can still take.
+    pub(super) fn room(&self, node: u32) -> u64 {
+        self.view.nodes[node as usize].capacity.map_or(u64::MAX, |most| most.saturating_sub(self.load(node)))
     }
 
     /// Scores a node for a flow under the current layout.
@@ -221,7 +246,7 @@ impl<'v> Layout<'v> {
         if load < was && self.view.nodes[node as usize].capacity.is_some() {
             self.era += 1;
         }
-        for class in &self.member[node as usize] {
+        for class in self.classes.of_node(node) {
             let order = &mut self.lightest[*class as usize];
             order.remove(&(was, node));
             if offered {

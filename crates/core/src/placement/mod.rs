@@ -12,9 +12,16 @@
 //! 3. Balance weight across the nodes. With equal weights, the fullest and the emptiest node differ by at most one
 //!    flow, wherever the constraints allow.
 //! 4. Move as few flows as possible.
+//!
+//! [`plan()`] reads every flow. The coordinator gets the same moves from an index, which it updates as flows change. The
+//! planner then reads only the flows that it might move.
 
+mod classes;
+mod index;
 mod last_resort;
 mod layout;
+mod tables;
+mod unplaced;
 pub mod busy;
 pub mod explain;
 pub mod hashing;
@@ -28,7 +35,10 @@ pub mod input;
 pub use busy::plan_swaps;
 pub use capacity::{Fitting, fitting};
 pub use explain::NoPlace;
+pub(crate) use index::Index;
 pub use input::{FlowSlot, Location, NodeSlot, PlacementInput};
 pub use measured::{Measured, Processors};
 pub use plan::{Load, Move, Plan, Unplaced, plan, preview};
 pub use policy::Policy;
+pub(crate) use unplaced::UnplacedFlows;
+pub use unplaced::unplaced_reasons;

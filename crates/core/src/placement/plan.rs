@@ -1,5 +1,7 @@
 //! The planner, which computes a [`Plan`] from a [`PlacementInput`].
 
+mod balance;
+
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
@@ -7,11 +9,13 @@ use std::{
 };
 
 use super::{
+    classes::Classes,
     explain::NoPlace,
-    input::{FlowSlot, Location, PlacementInput, SlotState},
+    input::{FlowSlot, Location, PlacementInput},
     last_resort,
     layout::Layout,
     policy::Policy,
+    tables::{List, Tables, Unread},
 };
 use crate::{
     cluster_state::ClusterState,
@@ -111,10 +115,32 @@ pub fn plan(view: &PlacementInput, policy: &Policy) -> Plan {
 
 /// Computes a plan that assigns no flows to unfit nodes. [`plan`] uses those nodes afterwards, as a last resort.
 pub(super) fn plan_on_open_nodes(view: &PlacementInput, policy: &Policy) -> Plan {
-    let mut planner = Planner::new(view);
+    plan_from_tables(view, &Classes::of(view), &Tables::default(), policy, Detail::AllUnplaced).0
+}
+
+/// How much of [`Plan::unplaced`] a caller needs.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) enum Detail {
+    /// The plan lists every unplaced flow.
+    AllUnplaced,
+    /// The plan may list as little as one flow of those that have the same requirements and weight.
+    SomeUnplaced,
+}
+
+/// Computes a plan for the flows in `view` or those in `tables`, without using unfit nodes. Returns the plan and the
+/// number of flows that were read. The flows in `tables` must not overload any node.
+pub(super) fn plan_from_tables(
+    view: &PlacementInput,
+    classes: &Classes,
+    tables: &Tables,
+    policy: &Policy,
+    detail: Detail,
+) -> (Plan, usize) {
+    let mut planner = Planner::new(view, classes, tables);
     planner.place_as_recorded();
     planner.grant_requests();
     loop {
+        planner.read_waiting(detail);
         let waiting = planner.unplaced.len();
         planner.place_the_unplaced();
         let mut moved = planner.unplaced.len() < waiting;
@@ -128,7 +154,8 @@ pub(super) fn plan_on_open_nodes(view: &PlacementInput, policy: &Policy) -> Plan
         }
         // The moves may have freed capacity for a flow that is still unplaced; if so, try again.
         if planner.unplaced.is_empty() || !moved {
-            return planner.plan();
+            let read = planner.layout.flows().len();
+            return (planner.plan(), read);
         }
     }
 }
@@ -136,6 +163,9 @@ pub(super) fn plan_on_open_nodes(view: &PlacementInput, policy: &Policy) -> Plan
 /// The state of a plan in progress.
 struct Planner<'v> {
     view: &'v PlacementInput,
+    classes: &'v Classes,
+    tables: &'v Tables,
+    unread: Unread<'v>,
     layout: Layout<'v>,
     /// For each flow, the reason for its move. `None` for a flow that is only moved for rebalancing, or not at all.
     why: Vec<Option<Why>>,
@@ -149,51 +179,68 @@ struct Planner<'v> {
 }
 
 impl<'v> Planner<'v> {
-    fn new(view: &'v PlacementInput) -> Planner<'v> {
-        let flows = view.flows.len();
+    fn new(view: &'v PlacementInput, classes: &'v Classes, tables: &'v Tables) -> Planner<'v> {
         Planner {
             view,
-            layout: Layout::new(view),
-            why: vec![None; flows],
-            free: vec![false; flows],
+            classes,
+            tables,
+            unread: Unread::new(tables),
+            layout: Layout::new(view, classes, tables),
+            why: Vec::with_capacity(view.flows.len()),
+            free: Vec::with_capacity(view.flows.len()),
             unplaced: Vec::new(),
             stuck: BTreeMap::new(),
             before: Vec::new(),
         }
     }
 
-    /// Puts every flow on its current node, then marks the flows that cannot stay there as unplaced.
+    /// Puts every flow on its current node, and marks the flows that cannot stay there as unplaced.
     fn place_as_recorded(&mut self) {
-        for flow in 0..self.view.flows.len() as u32 {
-            match &self.layout.flow(flow).location {
-                Location::Nowhere(why) => self.unplace(flow, why.clone()),
-                Location::MovingTo(node) => self.layout.put(flow, *node),
-                Location::On { node, pinned } => {
-                    self.layout.put(flow, *node);
-                    self.free[flow as usize] = !pinned && self.view.nodes[*node as usize].state == SlotState::Open;
-                }
-            }
+        for slot in &self.view.flows {
+            let flow = self.layout.add(slot);
+            self.classify(flow);
         }
+        self.read_list(List::Always, u64::MAX);
         self.before = self.layout.loads().to_vec();
-        for flow in 0..self.view.flows.len() as u32 {
-            let Location::On { node, .. } = self.layout.flow(flow).location else { continue };
-            let here = &self.view.nodes[node as usize];
-            let node = here.name.clone();
-            if !here.state.keeps() {
-                self.unplace(flow, Why::Draining { node });
-            } else if !here.has(&self.view.requires[self.layout.flow(flow).require as usize])
-                || self.view.given_back.contains(&self.layout.flow(flow).id)
-            {
-                self.unplace(flow, Why::Requirement { node });
-            }
+    }
+
+    /// Records whether a flow that was just added to the layout must move or may move. A flow that needs another node
+    /// still counts against its current node until it gets one.
+    fn classify(&mut self, flow: u32) {
+        let slot = self.layout.flow(flow);
+        let why = self.view.must_move(slot);
+        self.free.push(why.is_none() && self.view.may_rebalance(slot));
+        self.unplaced.extend(why.is_some().then_some(flow));
+        self.why.push(why);
+    }
+
+    /// Adds an unread flow from the tables to the plan, and returns its index.
+    fn read(&mut self, slot: &'v FlowSlot) -> u32 {
+        self.unread.mark_read(slot);
+        let flow = self.layout.add_counted(slot);
+        self.classify(flow);
+        flow
+    }
+
+    /// Reads up to `count` more flows of a list.
+    fn read_list(&mut self, list: List, count: u64) {
+        for _ in 0..count {
+            let Some(slot) = self.unread.first(list) else { return };
+            self.read(slot);
         }
     }
 
-    /// Marks a flow as needing another node. Until it gets one, it still counts against its current node.
-    fn unplace(&mut self, flow: u32, why: Why) {
-        self.why[flow as usize] = Some(why);
-        self.free[flow as usize] = false;
-        self.unplaced.push(flow);
+    /// Reads as many waiting flows as there is capacity for, and one more of each kind. That flow stays unplaced, and
+    /// represents the flows that were not read.
+    fn read_waiting(&mut self, detail: Detail) {
+        // If placing one flow can free capacity for another, the capacity is not known in advance.
+        let frees_capacity = |flow: &u32| self.layout.at(*flow).is_some_and(|node| self.view.offers_capacity(node));
+        let reads_all = detail == Detail::AllUnplaced || self.unplaced.iter().any(frees_capacity);
+        for (list, require, weight) in self.tables.waiting() {
+            let nodes = self.layout.lightest(self.classes.of_require(require));
+            let count = nodes.map(|(_, node)| self.layout.room(node) / weight).fold(1, u64::saturating_add);
+            self.read_list(list, if reads_all { u64::MAX } else { count });
+        }
     }
 
     /// Moves as few flows as necessary off nodes that are over capacity, provided that other nodes can take them. A
@@ -206,7 +253,7 @@ impl<'v> Planner<'v> {
             return false;
         }
         let mut flows_by_node: BTreeMap<u32, BTreeSet<(u64, Reverse<u32>)>> = BTreeMap::new();
-        for flow in 0..self.view.flows.len() as u32 {
+        for flow in self.layout.flows() {
             let held = !matches!(self.layout.flow(flow).location, Location::MovingTo(_));
             if let Some(node) = self.layout.at(flow).filter(|node| held && overloaded.contains(node)) {
                 flows_by_node.entry(node).or_default().insert((self.layout.flow(flow).weight, Reverse(flow)));
@@ -247,7 +294,7 @@ impl<'v> Planner<'v> {
     /// Applies the moves that operators have requested, which take priority over balance. A request that cannot be met
     /// is ignored.
     fn grant_requests(&mut self) {
-        for flow in 0..self.view.flows.len() as u32 {
+        for flow in self.layout.flows() {
             let Some(request) = self.layout.flow(flow).requested else { continue };
             let is_moving = matches!(self.layout.flow(flow).location, Location::MovingTo(_));
             if is_moving || self.layout.at(flow) == Some(request) || !self.layout.may_have(flow, request) {
@@ -268,7 +315,7 @@ impl<'v> Planner<'v> {
         let mut unplaced = std::mem::take(&mut self.unplaced);
         unplaced.retain(|flow| layout.is_unmoved(*flow));
         unplaced.sort_by_key(|flow| {
-            (layout.nodes_of(layout.class_of(*flow)).len(), Reverse(layout.flow(*flow).weight), *flow)
+            (layout.nodes_of(layout.class_of(*flow)).len(), Reverse(layout.flow(*flow).weight), &layout.flow(*flow).id)
         });
         for flow in unplaced {
             match layout.best(flow) {
@@ -282,135 +329,22 @@ impl<'v> Planner<'v> {
         }
     }
 
-    /// Moves flows until every spread group is evenly distributed, so that its flow counts on any two nodes differ by
-    /// at most one. The flows of a spread group have the same value for their `placement.spread` label and can run on
-    /// the same nodes.
-    fn spread_out(&mut self) -> bool {
-        let mut moved = false;
-        let mut groups: BTreeMap<u32, BTreeMap<u32, Vec<u32>>> = BTreeMap::new();
-        for flow in (0..self.view.flows.len() as u32).filter(|flow| self.free[*flow as usize]) {
-            if let (Some(group), Some(node)) = (self.layout.group_of(flow), self.layout.at(flow)) {
-                groups.entry(group).or_default().entry(node).or_default().push(flow);
-            }
-        }
-        for (group, mut nodes) in groups {
-            while let Some((flow, from, to)) = self.unevenness(group, &nodes) {
-                self.layout.shift(flow, to);
-                nodes.entry(from).or_default().retain(|other| *other != flow);
-                nodes.entry(to).or_default().push(flow);
-                moved = true;
-            }
-        }
-        moved
-    }
-
-    /// Finds a move that distributes the flows in `group` more evenly. The flows of a group have the same value for
-    /// their `placement.spread` label. The move is from the node with the most such flows to the node with the fewest.
-    /// Returns (flow, from, to).
-    fn unevenness(&mut self, group: u32, nodes: &BTreeMap<u32, Vec<u32>>) -> Option<(u32, u32, u32)> {
-        let layout = &mut self.layout;
-        let givers = nodes.iter().filter(|(_, flows)| !flows.is_empty());
-        let (from, flows) =
-            givers.max_by_key(|(node, _)| (layout.group_size(group, **node), layout.load(**node), Reverse(**node)))?;
-        if layout.group_size(group, *from) < 2 {
-            return None;
-        }
-        let flow = flows.iter().copied().max_by_key(|flow| {
-            let FlowSlot { weight, epoch, .. } = &self.view.flows[*flow as usize];
-            (!self.is_assigned(*flow), *weight, Reverse(*epoch), Reverse(*flow))
-        })?;
-        let best = self.layout.best(flow)?;
-        (best.group + 2 <= self.layout.group_size(group, *from)).then_some((flow, *from, best.node))
-    }
-
-    fn is_assigned(&self, flow: u32) -> bool {
-        matches!(self.view.flows[flow as usize].location, Location::On { .. })
-    }
-
-    /// Moves flows from the most loaded nodes to the least loaded, heavy flows first. A move must reduce the difference
-    /// in load between its two nodes, and must not leave the new node with more load than the old one. Each move
-    /// therefore lowers the sum of the squared loads, so the loop terminates.
-    fn even_out(&mut self, slack: u64) -> bool {
-        let mut candidates = Candidates::gather(self);
-        let open = (0..self.view.nodes.len() as u32).filter(|node| self.view.nodes[*node as usize].state.takes());
-        let all: Vec<u32> = open.collect();
-        let mut ever = false;
-        loop {
-            let mut moved = false;
-            let mut givers: BTreeSet<(u64, u32)> = all.iter().map(|node| (self.layout.load(*node), *node)).collect();
-            while let Some((_, from)) = givers.pop_last() {
-                let Some((flow, to)) = self.best_move_from(from, slack, &mut candidates) else { continue };
-                let was = self.layout.load(to);
-                self.layout.shift(flow, to);
-                candidates.put(self, to, flow);
-                moved = true;
-                givers.insert((self.layout.load(from), from));
-                if givers.remove(&(was, to)) {
-                    givers.insert((self.layout.load(to), to));
-                }
-            }
-            if !moved {
-                return ever;
-            }
-            ever = true;
-        }
-    }
-
-    /// Chooses the best flow to move off node `from`, and removes that flow from `candidates`. Returns the flow and its
-    /// target node.
-    fn best_move_from(&self, from: u32, slack: u64, candidates: &mut Candidates) -> Option<(u32, u32)> {
-        let heavy = self.layout.load(from);
-        // Return early if a move cannot help, because even the least loaded node has almost as much load as this one.
-        // This is the case for most nodes, and returning here avoids sorting their flows.
-        let widest = heavy.saturating_sub(self.layout.lightest(0).next()?.0);
-        if widest < 2 || widest <= slack {
-            return None;
-        }
-        let mut best: Option<(u64, u32, (u32, usize))> = None;
-        for (class, list) in candidates.of(self, from) {
-            let Some(lightest) = list.first().map(|(weight, ..)| *weight) else { continue };
-            for (load, to) in self.layout.lightest(class) {
-                let gap = heavy.saturating_sub(load);
-                let worse = best.is_some_and(|(known, ..)| known <= load);
-                if worse || gap <= slack || gap / 2 < lightest {
-                    break;
-                }
-                if let Some(place) = self.fitting(list, from, to, gap / 2) {
-                    best = Some((load, to, (class, place)));
-                    break;
-                }
-            }
-        }
-        let (_, to, (class, place)) = best?;
-        Some((candidates.take(from, class, place), to))
-    }
-
-    /// Returns the index in `list` of the heaviest flow that weighs at most `most` and may move to node `to`.
-    fn fitting(&self, list: &[Candidate], from: u32, to: u32, most: u64) -> Option<usize> {
-        let end = list.partition_point(|(weight, ..)| *weight <= most);
-        (0..end).rev().find(|place| {
-            let (.., Reverse(flow)) = list[*place];
-            let layout = &self.layout;
-            layout.score(flow, from).may_go_to(layout.score(flow, to)) && layout.has_space(flow, to)
-        })
-    }
-
     fn plan(mut self) -> Plan {
         let mut unplaced = std::mem::take(&mut self.unplaced);
         unplaced.retain(|flow| self.layout.is_unmoved(*flow));
         unplaced.extend(self.stuck.values());
-        unplaced.sort_unstable();
+        unplaced.sort_unstable_by_key(|flow| &self.layout.flow(*flow).id);
         unplaced.dedup();
         let mut plan = Plan::default();
-        for flow in 0..self.view.flows.len() as u32 {
-            plan.moves.extend(self.move_of(flow));
-        }
-        plan.moves.sort_by_key(|m| match (&m.from, &m.why) {
+        let mut moves: Vec<(u32, Move)> =
+            self.layout.flows().filter_map(|flow| Some((flow, self.move_of(flow)?))).collect();
+        let urgency = |m: &Move| match (&m.from, &m.why) {
             (None, _) => 0,
             (Some(_), Why::Balance { .. }) => 2,
             (Some(_), _) => 1,
-        });
-        plan.moves = self.order_by_capacity(plan.moves);
+        };
+        moves.sort_by(|(_, one), (_, other)| (urgency(one), &one.flow).cmp(&(urgency(other), &other.flow)));
+        plan.moves = self.order_by_capacity(moves);
         for flow in unplaced {
             let at = self.layout.at(flow);
             plan.unplaced.push(Unplaced {
@@ -428,13 +362,13 @@ impl<'v> Planner<'v> {
 
     /// Sorts the moves so that each one comes after any moves that free the capacity it needs. A flow's capacity on its
     /// old node counts as free as soon as the flow's move is in the sorted list.
-    fn order_by_capacity(&self, moves: Vec<Move>) -> Vec<Move> {
+    fn order_by_capacity(&self, moves: Vec<(u32, Move)>) -> Vec<Move> {
         let mut loads = self.before.clone();
         let (mut ordered, mut waiting) = (Vec::with_capacity(moves.len()), moves);
         loop {
             let before = waiting.len();
-            waiting.retain(|m| {
-                let fits = self.carry_out(m, &mut loads);
+            waiting.retain(|(flow, m)| {
+                let fits = self.carry_out(*flow, &mut loads);
                 if fits {
                     ordered.push(m.clone());
                 }
@@ -444,24 +378,23 @@ impl<'v> Planner<'v> {
             // remain if flows swap places between full nodes, because each move needs the other to happen first. Those
             // moves are appended unsorted.
             if waiting.is_empty() || waiting.len() == before {
-                ordered.append(&mut waiting);
+                ordered.extend(waiting.into_iter().map(|(_, m)| m));
                 return ordered;
             }
         }
     }
 
-    /// If the move's target node has capacity for the flow, applies the move to `loads` and returns true.
-    fn carry_out(&self, m: &Move, loads: &mut [u64]) -> bool {
-        let node = |name: &NodeName| self.view.node(name).map(|node| node as usize);
-        let flow = self.view.flows.binary_search_by(|flow| flow.id.cmp(&m.flow));
-        let (Some(to), Ok(flow)) = (node(&m.to), flow) else { return true };
-        let weight = self.view.flows[flow].weight;
+    /// If the flow's planned node has capacity for it, applies the flow's move to `loads` and returns true.
+    fn carry_out(&self, flow: u32, loads: &mut [u64]) -> bool {
+        let Some(to) = self.layout.at(flow).map(|node| node as usize) else { return true };
+        let slot = self.layout.flow(flow);
+        let weight = slot.weight;
         if self.view.nodes[to].capacity.is_some_and(|most| loads[to].saturating_add(weight) > most) {
             return false;
         }
         loads[to] += weight;
-        if let Some(from) = m.from.as_ref().and_then(node) {
-            loads[from] -= weight;
+        if let Some(from) = slot.location.node() {
+            loads[from as usize] -= weight;
         }
         true
     }
@@ -483,64 +416,6 @@ impl<'v> Planner<'v> {
             why: self.why[flow as usize].take().or(balance)?,
         })
     }
-}
-
-/// A flow that could be moved. The fields are its weight, whether it has yet to start, its epoch and its index. Moving
-/// a flow that has not started interrupts nothing.
-type Candidate = (u64, bool, Reverse<u64>, Reverse<u32>);
-
-/// For each node, the flows that could be moved off it. Flows that can run on the same set of nodes are grouped
-/// together and sorted by weight. A node's flows are not sorted until one of them has to move.
-struct Candidates {
-    unsorted: Vec<Vec<u32>>,
-    sorted: BTreeMap<u32, BTreeMap<u32, Vec<Candidate>>>,
-}
-
-impl Candidates {
-    fn gather(planner: &Planner<'_>) -> Candidates {
-        let mut unsorted = vec![Vec::new(); planner.view.nodes.len()];
-        for flow in (0..planner.view.flows.len() as u32).filter(|flow| planner.free[*flow as usize]) {
-            if let Some(node) = planner.layout.at(flow) {
-                unsorted[node as usize].push(flow);
-            }
-        }
-        Candidates { unsorted, sorted: BTreeMap::new() }
-    }
-
-    fn of(&mut self, planner: &Planner<'_>, node: u32) -> impl Iterator<Item = (u32, &[Candidate])> {
-        let unsorted = &mut self.unsorted[node as usize];
-        let candidates = self.sorted.entry(node).or_insert_with(|| {
-            let mut candidates: BTreeMap<u32, Vec<Candidate>> = BTreeMap::new();
-            for flow in unsorted.drain(..) {
-                candidates.entry(planner.layout.class_of(flow)).or_default().push(candidate(planner, flow));
-            }
-            candidates.values_mut().for_each(|list| list.sort_unstable());
-            candidates
-        });
-        candidates.iter().map(|(class, list)| (*class, list.as_slice()))
-    }
-
-    fn put(&mut self, planner: &Planner<'_>, node: u32, flow: u32) {
-        match self.sorted.get_mut(&node) {
-            None => self.unsorted[node as usize].push(flow),
-            Some(candidates) => {
-                let list = candidates.entry(planner.layout.class_of(flow)).or_default();
-                let candidate = candidate(planner, flow);
-                let place = list.partition_point(|other| *other < candidate);
-                list.insert(place, candidate);
-            }
-        }
-    }
-
-    fn take(&mut self, node: u32, class: u32, place: usize) -> u32 {
-        let list = self.sorted.entry(node).or_default().entry(class).or_default();
-        list.remove(place).3.0
-    }
-}
-
-fn candidate(planner: &Planner<'_>, flow: u32) -> Candidate {
-    let FlowSlot { weight, epoch, .. } = planner.layout.flow(flow);
-    (*weight, !planner.is_assigned(flow), Reverse(*epoch), Reverse(flow))
 }
 
 /// Formats the plan as a one-line summary for the log and the test transcripts.

@@ -10,7 +10,7 @@ use tenure_core::{
     id::NodeName,
     mirror::WatchEvent,
     moment::Moment,
-    placement::{Policy, measured::CounterSample},
+    placement::measured::CounterSample,
     session::Standing,
 };
 use tenure_store::{Committed, Store, Txn};
@@ -20,7 +20,6 @@ use tracing::{debug, info};
 use super::{
     critical_task::{self, Process},
     node::NodeHandle,
-    preview,
 };
 use crate::{read_model::ReadModel, records::plans};
 
@@ -73,7 +72,6 @@ pub fn start(
     let resign_timeout = store.scale_timeout(COMMIT_TIMEOUT);
     let shell = Shell {
         world: Arc::clone(&world),
-        policy: settings.policy.clone(),
         swap_interval: settings.swap_interval,
         machine: Coordinator::new(me.clone(), settings),
         me,
@@ -92,7 +90,6 @@ pub fn start(
 struct Shell {
     world: Arc<dyn Process>,
     machine: Coordinator,
-    policy: Policy,
     me: NodeName,
     store: Arc<dyn Store>,
     node: NodeHandle,
@@ -241,9 +238,9 @@ impl Shell {
 
     /// Publishes why each unplaced flow has no node. Every server can compute this, because the planner is a pure
     /// function of the cluster state.
-    fn publish_unplaced(&self) {
-        if let Some(cluster_state) = self.machine.cluster_state() {
-            self.read_model.set_unplaced(preview::unplaced_reasons(cluster_state, &self.policy));
+    fn publish_unplaced(&mut self) {
+        if let Some(reasons) = self.machine.refresh_unplaced() {
+            self.read_model.set_unplaced(reasons);
         }
     }
 }

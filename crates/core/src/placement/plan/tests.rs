@@ -2,7 +2,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::{
-    placement::input::{Labels, NodeSlot, Require},
+    placement::input::{Labels, NodeSlot, Require, SlotState},
     release::Release,
 };
 
@@ -327,6 +327,47 @@ prop_compose! {
             flow.requested = request.filter(|_| count > 0).map(|request| request % count as u32);
         }
         view
+    }
+}
+
+/// Renumbers the requirements in the order of their first flows, as [`PlacementInput::build`] does.
+fn in_order_of_use(mut view: PlacementInput) -> PlacementInput {
+    let mut used = vec![0];
+    for flow in &mut view.flows {
+        if !used.contains(&flow.require) {
+            used.push(flow.require);
+        }
+        flow.require = used.iter().position(|it| *it == flow.require).unwrap() as u32;
+    }
+    view.requires = used.iter().map(|it| view.requires[*it as usize].clone()).collect();
+    view
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(2000) })]
+
+    #[test]
+    fn a_plan_from_tables_equals_the_plan_from_all_flows(
+        mut view in any_view(),
+        epochs in proptest::collection::vec(0u64..3, 60),
+        (heaviest, slack, rebalance) in (1u64..6, 0u64..3, proptest::bool::weighted(0.9)),
+    ) {
+        for (flow, epoch) in view.flows.iter_mut().zip(epochs) {
+            (flow.epoch, flow.weight) = (epoch, flow.weight.min(heaviest));
+        }
+        // Tables must not overload a node, so such nodes become exactly full.
+        for (load, node) in loads(&view).into_iter().zip(&mut view.nodes) {
+            node.capacity = node.capacity.map(|most| most.max(load));
+        }
+        let policy = Policy { rebalance, slack };
+        let expected = plan(&in_order_of_use(view.clone()), &policy);
+
+        let (classes, mut tables) = (Classes::of(&view), Tables::default());
+        std::mem::take(&mut view.flows).into_iter().for_each(|flow| tables.insert(&view, &classes, flow));
+        tables.check_groups(&classes);
+        let (some, _) = plan_from_tables(&view, &classes, &tables, &policy, Detail::SomeUnplaced);
+        prop_assert_eq!(&some.moves, &expected.moves);
+        prop_assert_eq!(plan_from_tables(&view, &classes, &tables, &policy, Detail::AllUnplaced).0, expected);
     }
 }
 

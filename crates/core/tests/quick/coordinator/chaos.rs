@@ -24,13 +24,16 @@ struct Episode {
     world: World,
     rng: Rng,
     frozen: BTreeSet<String>,
+    /// Whether the episode also delays commits, so that the coordinator builds up backlogs.
+    has_backlogs: bool,
     log: Vec<String>,
 }
 
 impl Episode {
-    fn begin(seed: u64) -> Episode {
+    fn begin(seed: u64, has_backlogs: bool) -> Episode {
+        let world = if has_backlogs { World::with_low_limits() } else { World::new() };
         let mut episode =
-            Episode { world: World::new(), rng: Rng::from_seed(seed), frozen: BTreeSet::new(), log: Vec::new() };
+            Episode { world, rng: Rng::from_seed(seed), frozen: BTreeSet::new(), has_backlogs, log: Vec::new() };
         for n in 1..=NODES {
             episode.command(&join_command(&format!("n{n}")));
             episode.command(&format!("coordinator n{n}"));
@@ -54,6 +57,10 @@ impl Episode {
     }
 
     fn random_step(&mut self) {
+        if self.has_backlogs && self.rng.below(6) == 0 {
+            let command = ["hold-commits", "pass-commit", "release-commits"][self.rng.below(3) as usize];
+            self.command(command);
+        }
         let node = self.some_node();
         let flow = format!("f{}", 1 + self.rng.below(FLOWS));
         let there = self.world.store().flows.get(&FlowId::new(&flow).unwrap()).map(|f| f.value.forget);
@@ -98,6 +105,7 @@ impl Episode {
 
     /// Heals all faults and waits until all pending events have been delivered.
     fn heal(&mut self) {
+        self.command("release-commits");
         for n in 1..=NODES {
             let node = format!("n{n}");
             self.command(&format!("thaw {node}"));
@@ -112,8 +120,8 @@ impl Episode {
             self.command(&format!("uncordon {node}"));
         }
         // Each iteration advances every flow by one step. Twelve iterations are enough to use up the remaining injected
-        // faults and then finish all pending steps.
-        for _ in 0..12 {
+        // faults and then finish all pending steps. With low limits, the flows take turns.
+        for _ in 0..if self.has_backlogs { 12 + FLOWS } else { 12 } {
             self.command("wait 1100");
             self.command("holders");
         }
@@ -157,8 +165,17 @@ fn join_command(node: &str) -> String {
 
 #[test]
 fn after_chaos_every_flow_is_where_it_should_be() {
-    for seed in 0..SEEDS {
-        let mut episode = Episode::begin(seed);
+    run_episodes(SEEDS, false);
+}
+
+#[test]
+fn after_chaos_with_backlogs_every_flow_is_where_it_should_be() {
+    run_episodes(SEEDS / 4, true);
+}
+
+fn run_episodes(seeds: u64, has_backlogs: bool) {
+    for seed in 0..seeds {
+        let mut episode = Episode::begin(seed, has_backlogs);
         let outcome = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
             (0..STEPS).for_each(|_| episode.random_step());
             episode.heal();

@@ -1,7 +1,9 @@
 //! Runs the transcripts in `coordinator/*.txt`, which list commands and their expected output.
 
 mod chaos;
+mod incremental;
 mod scale;
+mod work;
 mod world;
 
 use world::World;

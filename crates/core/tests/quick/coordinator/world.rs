@@ -11,14 +11,16 @@ use std::{
 use tenure_core::{
     cluster_state::{ClusterState, CoordinatorRecord, Fact, Stored},
     coordinator::{BatchResult, Coordinator, Effect, Input, Leadership, Precondition, RecordChange, Settings, Write},
+    fitness::{Failure, Needs, SelfCheck},
     flow::{
-        OnLeaseLoss,
+        OnLeaseLoss, Reason,
         guarantees::{Fencing, guarantees},
+        reason::Code,
     },
     id::{FlowId, NodeName, Revision, SessionId},
     mirror::{Absorb, WatchEvent},
     moment::Moment,
-    placement::{Policy, preview},
+    placement::{Policy, preview, unplaced_reasons},
     record::{
         Assignment, ClusterRecord, Cordon, Desired, Flow, FormerDocument, Node, Outcome, Phase, Purpose, StopRecord,
         Why,
@@ -35,6 +37,7 @@ const MAX_STEPS_PER_COMMAND: usize = 400;
 
 /// The simulated cluster. See the module documentation.
 pub(crate) struct World {
+    settings: Settings,
     now: Moment,
     revision: u64,
     store: ClusterState,
@@ -44,6 +47,8 @@ pub(crate) struct World {
     inputs: VecDeque<(NodeName, Input)>,
     /// The faults to inject into the next commits.
     faults: VecDeque<CommitFault>,
+    /// The commits that have not reached the store yet, while the test is holding commits back.
+    held: Option<VecDeque<(NodeName, Effect)>>,
     /// Whether this test lets two nodes swap flows. A node may exceed its capacity during a swap.
     allows_swaps: bool,
     output: Vec<String>,
@@ -53,6 +58,8 @@ struct Watcher {
     machine: Coordinator,
     /// The undelivered events, while this coordinator's watch is lagging.
     behind: Option<Vec<WatchEvent<Fact>>>,
+    /// The reasons that this coordinator last published for unplaced flows.
+    unplaced: BTreeMap<FlowId, Reason>,
 }
 
 #[derive(Clone, Copy)]
@@ -66,12 +73,24 @@ enum CommitFault {
 }
 
 impl World {
-    /// Creates an empty cluster.
+    /// Creates an empty cluster, whose coordinators check each decision against one that is computed from all flows.
     pub(crate) fn new() -> World {
+        World::with(Settings { cross_check: true, ..Settings::default() })
+    }
+
+    /// Creates an empty cluster whose limits are so low that a few flows cause backlogs of writes and moves.
+    pub(crate) fn with_low_limits() -> World {
+        let settings = Settings { cross_check: true, commits_in_flight: 1, ..Settings::default() };
+        World::with(Settings { moves_from_node: 1, moves_to_node: 2, max_replanned_writes: 0, ..settings })
+    }
+
+    /// Creates an empty cluster whose coordinators have these settings.
+    pub(crate) fn with(settings: Settings) -> World {
         let cluster = ClusterRecord { id: "story".to_owned(), lineage: 1, loss: None };
         let mut store = ClusterState::default();
         store.absorb(Fact::Cluster(Some(Stored::fresh(cluster, Revision(1)))));
         World {
+            settings,
             now: Moment(0),
             revision: 1,
             store,
@@ -79,6 +98,7 @@ impl World {
             frozen: BTreeSet::new(),
             inputs: VecDeque::new(),
             faults: VecDeque::new(),
+            held: None,
             allows_swaps: false,
             output: Vec::new(),
         }
@@ -143,6 +163,9 @@ impl World {
             ["next-commit", "answer-lost"] => self.inject_fault(CommitFault::ResponseLost),
             ["next-commit", "lost"] => self.inject_fault(CommitFault::CommitLost),
             ["next-commit", "unavailable"] => self.inject_fault(CommitFault::Unavailable),
+            ["hold-commits"] => self.hold_commits(),
+            ["pass-commit"] => self.pass_commit(),
+            ["release-commits"] => self.release_commits(),
             ["flows-trade-places"] => self.allow_swaps(),
             ["holders"] => self.holders(),
             ["let-go", names] => self.let_all_go(names),
@@ -157,7 +180,24 @@ impl World {
         if needs_time {
             self.run_until_idle();
         }
+        self.refresh_unplaced();
         std::mem::take(&mut self.output)
+    }
+
+    /// Invariant: the reasons that a coordinator has published are those that follow from its cluster state.
+    fn refresh_unplaced(&mut self) {
+        for Watcher { machine, unplaced, .. } in self.coordinators.values_mut() {
+            if let Some(reasons) = machine.refresh_unplaced() {
+                *unplaced = reasons;
+            } else if let Some(state) = machine.cluster_state().filter(|_| self.settings.cross_check) {
+                assert_eq!(*unplaced, unplaced_reasons(state, &self.settings.policy));
+            }
+        }
+    }
+
+    /// Returns how many times the coordinators have examined a flow.
+    pub(crate) fn flows_examined(&self) -> usize {
+        self.coordinators.values().map(|watcher| watcher.machine.flows_examined()).sum()
     }
 
     fn print(&mut self, line: impl Into<String>) {
@@ -309,8 +349,29 @@ impl World {
     fn step(&mut self, name: &NodeName, input: Input) {
         let Some(watcher) = self.coordinators.get_mut(name) else { return };
         for effect in watcher.machine.step(self.now, input) {
-            self.perform(name, effect);
+            match (&mut self.held, &effect) {
+                (Some(held), Effect::Commit { .. }) => held.push_back((name.clone(), effect)),
+                _ => self.perform(name, effect),
+            }
         }
+    }
+
+    fn hold_commits(&mut self) -> bool {
+        self.held.get_or_insert_default();
+        false
+    }
+
+    /// Lets the oldest held commit reach the store.
+    fn pass_commit(&mut self) -> bool {
+        if let Some((name, commit)) = self.held.as_mut().and_then(VecDeque::pop_front) {
+            self.perform(&name, commit);
+        }
+        true
+    }
+
+    fn release_commits(&mut self) -> bool {
+        self.held.take().into_iter().flatten().for_each(|(name, commit)| self.perform(&name, commit));
+        true
     }
 
     fn perform(&mut self, name: &NodeName, effect: Effect) {
@@ -408,6 +469,8 @@ impl World {
         for (key, value) in options.iter().map(|option| option.split_once('=').unwrap()) {
             match key {
                 "capacity" => record.capacity = Some(value.parse().unwrap()),
+                "version" => record.version = value.to_owned(),
+                "unfit" => record.self_check = Some(failed_check(value == "own-fault")),
                 _ => drop(record.labels.insert(key.to_owned(), value.to_owned())),
             }
         }
@@ -422,11 +485,11 @@ impl World {
     }
 
     fn coordinator(&mut self, name: NodeName) -> bool {
-        let mut machine = Coordinator::new(name.clone(), Settings::default());
+        let mut machine = Coordinator::new(name.clone(), self.settings.clone());
         let session = self.store.session(&name);
         let effects = machine.step(self.now, Input::Session(session));
         assert!(effects.is_empty(), "without a cluster state there is nothing to do");
-        self.coordinators.insert(name.clone(), Watcher { machine, behind: None });
+        self.coordinators.insert(name.clone(), Watcher { machine, behind: None, unplaced: BTreeMap::new() });
         self.reread(&name)
     }
 
@@ -701,6 +764,16 @@ fn each(names: &str) -> Vec<FlowId> {
     names.iter().map(|name| FlowId::new(name).unwrap()).collect()
 }
 
+/// Returns the self-check of a node on which the default sink fails. A node that is at fault gives back the flows that
+/// use this sink.
+fn failed_check(is_own_fault: bool) -> SelfCheck {
+    let flow = FlowId::new("checked").unwrap();
+    let (needs, reason) =
+        (Needs::of(&document(&flow, &[]).document), Reason::new(Code::SinkUnreachable, "no such file"));
+    let failure = Failure { flow, needs, reason, witnesses: Vec::new(), is_from_start: true, is_own_fault };
+    SelfCheck { failures: vec![failure], ..SelfCheck::default() }
+}
+
 /// Builds a flow. By default, its sink has a fence. The option `strict` selects a sink without a fence. The option
 /// `one-reader` keeps the fence, but declares that the upstream allows only one connection.
 fn document(id: &FlowId, options: &[&str]) -> Flow {
@@ -717,6 +790,10 @@ fn document(id: &FlowId, options: &[&str]) -> Flow {
             None => json["sink"] = serde_json::json!({"stdout": {}}),
             Some(("weight", weight)) => json["placement"]["weight"] = weight.parse::<u64>().unwrap().into(),
             Some(("address", address)) => json["source"]["tcp"]["address"] = address.into(),
+            Some(("spread", customer)) => {
+                json["labels"]["customer"] = customer.into();
+                json["placement"]["spread"] = "customer".into();
+            }
             Some((label, value)) => json["placement"]["require"][label] = value.into(),
         }
     }
