@@ -26,7 +26,7 @@ const MAX_EXTRA_DELAY: Duration = Duration::from_millis(20);
 const IDLE_PERIOD: Duration = Duration::from_secs(1);
 
 const ALL_KILLS: &str = "longest gap, all kills (ms)";
-const GOALS: &[(&str, Goal)] = &[(ALL_KILLS, Goal::AtMostTimes(1.0, RELEASE))];
+const GOALS: &[(&str, Goal)] = &[(ALL_KILLS, Goal::MaxRatio(1.0, RELEASE))];
 
 /// The measurements for one killed node.
 struct Death {

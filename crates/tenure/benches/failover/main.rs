@@ -142,9 +142,9 @@ fn main() {
 }
 
 /// Configures low-traffic feeds whose records are sent every 5 ms. Little traffic is needed, because the benchmark
-/// measures connections rather than records.
+/// measures connections rather than records. More traffic would make the clusters compete for the CPU.
 fn plan(feeds: usize) -> FeedPlan {
-    FeedPlan { rate: 1.0, tick: Duration::from_millis(5), ..FeedPlan::new(feeds) }
+    FeedPlan { rate: 0.1, tick: Duration::from_millis(5), ..FeedPlan::new(feeds) }
 }
 
 async fn measure() {

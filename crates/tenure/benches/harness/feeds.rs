@@ -48,8 +48,8 @@ pub(crate) struct Plan {
     pub(crate) feeds: Range<usize>,
     /// Records per second of each feed.
     pub(crate) rate: usize,
-    /// The `note` of every record, which determines the record's size.
-    pub(crate) note: &'static str,
+    /// The approximate size of a record.
+    pub(crate) record_bytes: usize,
     /// Whether to serve WebSockets over TLS instead of plain TCP.
     pub(crate) is_wss: bool,
 }
@@ -57,7 +57,7 @@ pub(crate) struct Plan {
 impl Plan {
     /// Configures TCP feeds with records of about 100 bytes.
     pub(crate) fn tcp(feeds: Range<usize>, rate: usize) -> Plan {
-        Plan { feeds, rate, note: records::SHORT_NOTE, is_wss: false }
+        Plan { feeds, rate, record_bytes: records::MIN_RECORD_BYTES, is_wss: false }
     }
 
     /// Returns the records per second of all feeds together.
@@ -330,7 +330,7 @@ impl<'a> Subscription<'a> {
         let index = self.seq * plan.feeds.len() as u64 + self.slot as u64;
         (index < self.shared.state().released).then(|| {
             self.seq += 1;
-            Record::new(plan.feeds.start + self.slot, self.seq, plan.note)
+            Record::new(plan.feeds.start + self.slot, self.seq, plan.record_bytes)
         })
     }
 

@@ -4,12 +4,8 @@ use std::io::Write;
 
 use serde_json::{Value, json};
 
-/// The `note` of a record of about 100 bytes.
-pub(crate) const SHORT_NOTE: &str = "buy";
-/// The `note` of a record of about 300 bytes.
-pub(crate) const LONG_NOTE: &str = "buy; limit order, good until cancelled, routed through the Frankfurt gateway on \
-    behalf of an institutional client; partial fills are allowed, and the remainder stays in the book until the end of \
-    trading";
+/// The approximate size of a record whose `note` has no padding.
+pub(crate) const MIN_RECORD_BYTES: usize = 100;
 
 /// Returns the name of a feed, which is also the ID of the flow that reads the feed.
 pub(crate) fn name(feed: usize) -> String {
@@ -34,7 +30,7 @@ pub(crate) fn columns() -> Value {
     })
 }
 
-/// One record. Its content depends only on its feed and sequence number.
+/// One record. Its content depends only on its feed, sequence number and size.
 pub(crate) struct Record {
     pub(crate) feed: String,
     /// The position of the record in its feed, starting at 1.
@@ -42,11 +38,12 @@ pub(crate) struct Record {
     pub(crate) at: String,
     pub(crate) price: f64,
     pub(crate) size: i64,
-    pub(crate) note: &'static str,
+    pub(crate) note: String,
 }
 
 impl Record {
-    pub(crate) fn new(feed: usize, seq: u64, note: &'static str) -> Record {
+    /// Creates a record whose JSON has about `bytes` bytes.
+    pub(crate) fn new(feed: usize, seq: u64, bytes: usize) -> Record {
         let mixed = feed as u64 * 7_919 + seq * 104_729;
         Record {
             feed: name(feed),
@@ -54,7 +51,7 @@ impl Record {
             at: format!("2026-01-31T12:{:02}:{:02}.{:06}Z", seq / 60 % 60, seq % 60, mixed % 1_000_000),
             price: (6_400_000 + mixed % 100_000) as f64 / 100.0,
             size: (mixed % 500 + 1).cast_signed(),
-            note,
+            note: "buy".to_owned() + &".".repeat(bytes - MIN_RECORD_BYTES),
         }
     }
 

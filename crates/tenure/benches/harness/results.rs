@@ -8,11 +8,11 @@ use super::contestants::{BASELINE, CURRENT};
 #[derive(Clone, Copy)]
 pub(crate) enum Goal {
     /// An upper limit for the figure itself.
-    AtMost(f64),
+    Max(f64),
     /// An upper limit for the ratio to the named contestant.
-    AtMostTimes(f64, &'static str),
+    MaxRatio(f64, &'static str),
     /// A lower limit for the ratio to the named contestant.
-    AtLeastTimes(f64, &'static str),
+    MinRatio(f64, &'static str),
 }
 
 /// The figures of one shape, in the order in which they were first recorded.
@@ -81,7 +81,7 @@ impl Figure {
         self.values.iter().find(|(name, _)| name == contestant).map(|(_, values)| values.as_slice())
     }
 
-    /// Prints each contestant's values and ratio to the baseline. The current build also gets its ratio to each release.
+    /// Prints each contestant's values and ratio to the baseline, and the current build's ratio to each release.
     fn print(&self) {
         println!("{}", self.name);
         for (name, values) in &self.values {
@@ -98,11 +98,11 @@ impl Figure {
         let ours = self.of(CURRENT);
         let times = |other| Some(Spread::of(&ratios(ours?, self.of(other)?)).median);
         let (text, is_met) = match goal {
-            Goal::AtMost(limit) => (format!("at most {limit}"), ours.map(|ours| Spread::of(ours).median <= limit)),
-            Goal::AtMostTimes(limit, other) => {
+            Goal::Max(limit) => (format!("at most {limit}"), ours.map(|ours| Spread::of(ours).median <= limit)),
+            Goal::MaxRatio(limit, other) => {
                 (format!("at most {limit} x {other}"), times(other).map(|ratio| ratio <= limit))
             }
-            Goal::AtLeastTimes(limit, other) => {
+            Goal::MinRatio(limit, other) => {
                 (format!("at least {limit} x {other}"), times(other).map(|ratio| ratio >= limit))
             }
         };

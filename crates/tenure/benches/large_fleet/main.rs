@@ -33,10 +33,10 @@ use crate::{
 
 /// The goals for the growth from one fleet to a fleet with ten times the flows.
 const TENFOLD_GOALS: &[(&str, Goal)] = &[
-    (START, Goal::AtMost(12.0)),
-    (SUSPEND_AND_RESUME, Goal::AtMost(2.0)),
-    (WORKER_FAILOVER, Goal::AtMost(12.0)),
-    (COORDINATOR_FAILOVER, Goal::AtMost(12.0)),
+    (START, Goal::Max(12.0)),
+    (SUSPEND_AND_RESUME, Goal::Max(2.0)),
+    (WORKER_FAILOVER, Goal::Max(12.0)),
+    (COORDINATOR_FAILOVER, Goal::Max(12.0)),
 ];
 
 fn main() {

@@ -2,7 +2,6 @@
 
 use std::time::{Duration, Instant};
 
-use rustix::process::{Resource, getrlimit};
 use tenure_fleet::client::NodeInfo;
 use tokio::time::sleep;
 
@@ -15,7 +14,7 @@ use crate::{
         records::{self, Tally},
         results::Spread,
     },
-    upstream::Upstream,
+    upstream::{SPARE_DESCRIPTORS, Upstream, max_sockets},
 };
 
 /// Number of servers. The servers run flows too.
@@ -23,8 +22,6 @@ pub(crate) const SERVERS: usize = 3;
 const STARTS_PER_SECOND: usize = 2_000;
 /// Number of flows that are suspended and resumed, one after another. The figure is the median.
 const SUSPENSIONS: usize = 7;
-/// Number of descriptors that a node needs in addition to its flows' sockets.
-const SPARE_DESCRIPTORS: usize = 250;
 /// The interval for polling the feed servers during a start or a failover.
 const FEED_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The interval for polling one feed server while a flow resumes.
@@ -50,18 +47,18 @@ pub(crate) struct Shape {
 }
 
 impl Shape {
-    /// Returns the number of descriptors that each node needs when `dead` nodes are missing.
-    fn descriptors(&self, dead: usize) -> usize {
-        self.flows.div_ceil(SERVERS + self.workers - dead) + SPARE_DESCRIPTORS
+    /// Returns the number of flows on each node when `dead` nodes are missing.
+    fn flows_per_node(&self, dead: usize) -> usize {
+        self.flows.div_ceil(SERVERS + self.workers - dead)
     }
 
     fn fits(&self, dead: usize) -> bool {
-        getrlimit(Resource::Nofile).maximum.is_none_or(|limit| self.descriptors(dead) as u64 <= limit)
+        self.flows_per_node(dead) <= max_sockets()
     }
 
     /// Panics if the nodes cannot run the flows, and prints a note if they cannot take over from a killed node.
     pub(crate) fn check_open_files_limit(&self) {
-        let (flows, needed) = (self.flows, self.descriptors(1));
+        let (flows, needed) = (self.flows, self.flows_per_node(1) + SPARE_DESCRIPTORS);
         let remedy = format!("raise `ulimit -Hn` to {needed}, or increase TENURE_BENCH_WORKERS");
         assert!(self.fits(0), "the limit on open files is too low for {flows} flows; {remedy}");
         if !self.fits(1) {

@@ -11,6 +11,7 @@ use std::{
     process::{Child, ChildStdout, Command, Stdio},
 };
 
+use rustix::process::{Resource, getrlimit};
 use serde_json::Value;
 
 use crate::harness::feeds::{Feeds, Plan, Readers};
@@ -19,10 +20,19 @@ use crate::harness::feeds::{Feeds, Plan, Readers};
 const CHILD_FLAG: &str = "--serve-feeds";
 /// Maximum number of feeds in one process, and so on one port.
 const MAX_FEEDS_PER_PROCESS: usize = 10_000;
+/// Number of descriptors that a node or a feed server needs in addition to the feeds' sockets.
+pub(crate) const SPARE_DESCRIPTORS: usize = 250;
+
+/// Returns the number of feed connections that one process can hold.
+pub(crate) fn max_sockets() -> usize {
+    getrlimit(Resource::Nofile).maximum.map_or(usize::MAX, |limit| (limit as usize).saturating_sub(SPARE_DESCRIPTORS))
+}
 
 /// Idle feeds, served by as many processes as necessary.
 pub(crate) struct Upstream {
     servers: Vec<Server>,
+    /// Number of feeds of each server except the last.
+    per_process: usize,
 }
 
 struct Server {
@@ -33,15 +43,14 @@ struct Server {
 
 impl Upstream {
     pub(crate) fn start(feeds: usize) -> Upstream {
-        let firsts = (0..feeds).step_by(MAX_FEEDS_PER_PROCESS);
-        Upstream {
-            servers: firsts.map(|first| Server::start(first..feeds.min(first + MAX_FEEDS_PER_PROCESS))).collect(),
-        }
+        let per_process = max_sockets().clamp(1, MAX_FEEDS_PER_PROCESS);
+        let servers = (0..feeds).step_by(per_process).map(|first| Server::start(first..feeds.min(first + per_process)));
+        Upstream { servers: servers.collect(), per_process }
     }
 
     /// Returns the `source` of the flow that reads the given feed.
     pub(crate) fn source(&self, feed: usize) -> &Value {
-        &self.servers[feed / MAX_FEEDS_PER_PROCESS].source
+        &self.servers[feed / self.per_process].source
     }
 
     /// Returns the counts for all feeds.
@@ -54,7 +63,7 @@ impl Upstream {
 
     /// Returns the counts of the one process that serves the given feed.
     pub(crate) fn readers_near(&mut self, feed: usize) -> Readers {
-        self.servers[feed / MAX_FEEDS_PER_PROCESS].readers()
+        self.servers[feed / self.per_process].readers()
     }
 
     /// Makes every feed send one record.

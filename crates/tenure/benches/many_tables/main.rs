@@ -46,7 +46,7 @@ const ROUND_TRIP_SAMPLES: usize = 21;
 
 const WORST_LAG: &str = "greatest lag of the worst table (s)";
 const MEDIAN_LAG: &str = "greatest lag of the median table (s)";
-const GOALS: &[(&str, Goal)] = &[(WORST_LAG, Goal::AtMost(2.0))];
+const GOALS: &[(&str, Goal)] = &[(WORST_LAG, Goal::Max(2.0))];
 
 struct Shape {
     plan: Plan,
@@ -111,7 +111,7 @@ async fn run(database: &mut SinkDatabase, shape: &Shape, contestant: &Contestant
     nodes.until("every feed has a reader", POLL_INTERVAL, async || feeds.readers().feeds_read == count).await;
 
     // The proxy delays only the measured part. Creating the tables and catching up afterwards would take much longer.
-    eprintln!("  {}: measuring for {:?} with {tables} tables", contestant.name, shape.period);
+    eprintln!("  {}: measuring for {:?}; tables: {tables}", contestant.name, shape.period);
     proxy.set_round_trip(shape.round_trip);
     let samples = sample_lags(database, shape, feeds.produce(u64::MAX)).await;
     let sent = feeds.stop();
@@ -151,7 +151,8 @@ fn figures(samples: &[Sample], period: Duration) -> Vec<(String, f64)> {
         figures.push((name.to_owned(), greatest(Duration::ZERO, Duration::MAX, lag)));
         for part in 0..PARTS {
             let (from, until) = (period * part / PARTS, period * (part + 1) / PARTS);
-            figures.push((format!("{name}, from {from:.0?} to {until:.0?}"), greatest(from, until, lag)));
+            let part_name = format!("{name}, from {:.1} to {:.1} s", from.as_secs_f64(), until.as_secs_f64());
+            figures.push((part_name, greatest(from, until, lag)));
         }
     }
     figures

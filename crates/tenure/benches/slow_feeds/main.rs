@@ -13,6 +13,8 @@
 //!   `1000` for the other shapes.
 //! - `TENURE_BENCH_SECONDS`: how long costs are measured in each run. The default is 5. Latency is measured afterwards,
 //!   for half as long.
+//! - `TENURE_BENCH_RECORD_BYTES`: the approximate size of a record, at least 100. The default is 300 for `wss`, and 100
+//!   for the other shapes. A node's cost for each flow is fixed, so wider rows lower the ratios to the baseline.
 
 #[path = "../harness/mod.rs"]
 mod harness;
@@ -36,7 +38,7 @@ use crate::{
         contestants::{BASELINE, Contestant, RELEASE, in_turn},
         feeds::{self, Feeds, Plan},
         nodes::Nodes,
-        records::{LONG_NOTE, Record, Tally},
+        records::{MIN_RECORD_BYTES, Record, Tally},
         results::{Goal, Results},
     },
 };
@@ -61,11 +63,11 @@ const TAIL_LATENCY: &str = "from the feed to the table, p99 (ms)";
 
 /// The goals for TCP feeds into PostgreSQL.
 const GOALS: &[(&str, Goal)] = &[
-    (DATABASE_CPU, Goal::AtMostTimes(4.0, BASELINE)),
-    (WAL, Goal::AtMostTimes(2.7, BASELINE)),
-    (NODE_CPU, Goal::AtMostTimes(0.4, RELEASE)),
-    (MEMORY, Goal::AtMost(14.0)),
-    (TAIL_LATENCY, Goal::AtMost(250.0)),
+    (DATABASE_CPU, Goal::MaxRatio(4.0, BASELINE)),
+    (WAL, Goal::MaxRatio(2.7, BASELINE)),
+    (NODE_CPU, Goal::MaxRatio(0.4, RELEASE)),
+    (MEMORY, Goal::Max(14.0)),
+    (TAIL_LATENCY, Goal::Max(250.0)),
 ];
 
 type Figures = Vec<(&'static str, f64)>;
@@ -84,17 +86,18 @@ async fn main() {
     for shape in selected {
         let default: &[usize] = if shape == "postgres" { &[10_000, 1_000] } else { &[1_000] };
         for feeds in harness::sizes("TENURE_BENCH_FEEDS", default) {
-            let tcp = Plan::tcp(0..feeds, 1);
+            let is_wss = shape == "wss";
+            let record_bytes =
+                harness::positive("TENURE_BENCH_RECORD_BYTES", if is_wss { 300 } else { MIN_RECORD_BYTES });
+            assert!(record_bytes >= MIN_RECORD_BYTES, "TENURE_BENCH_RECORD_BYTES must be at least {MIN_RECORD_BYTES}");
+            let plan = Plan { feeds: 0..feeds, rate: 1, record_bytes, is_wss };
             match shape {
-                "postgres" => compare(postgres::start().await, &tcp, &contestants, GOALS).await,
-                "wss" => {
-                    let plan = Plan { note: LONG_NOTE, is_wss: true, ..tcp };
-                    compare(postgres::start().await, &plan, &contestants, &[]).await;
-                }
-                "sqlite" => compare(sqlite::Sqlite::new(), &tcp, &contestants, &[]).await,
+                "postgres" => compare(postgres::start().await, &plan, &contestants, GOALS).await,
+                "wss" => compare(postgres::start().await, &plan, &contestants, &[]).await,
+                "sqlite" => compare(sqlite::Sqlite::new(), &plan, &contestants, &[]).await,
                 #[cfg(feature = "mongodb")]
                 "mongodb" => match mongodb::Mongo::start().await {
-                    Ok(database) => compare(database, &tcp, &contestants, &[]).await,
+                    Ok(database) => compare(database, &plan, &contestants, &[]).await,
                     Err(why) => println!("\nMongoDB is left out, because {why}"),
                 },
                 _ => println!("\nMongoDB is left out, because this build lacks the cargo feature `mongodb`"),
@@ -105,8 +108,13 @@ async fn main() {
 
 /// Measures the baseline and every contestant in each round, and prints the results.
 async fn compare<D: Database>(mut database: D, plan: &Plan, contestants: &[Contestant], goals: &[(&str, Goal)]) {
-    let transport = if plan.is_wss { "WebSockets over TLS, one 300-byte" } else { "TCP feeds, one 100-byte" };
-    let title = format!("{} {transport} record per second each, into {}", plan.feeds.len(), D::NAME);
+    let transport = if plan.is_wss { "WebSockets over TLS" } else { "TCP feeds" };
+    let title = format!(
+        "{} {transport}, one {}-byte record per second each, into {}",
+        plan.feeds.len(),
+        plan.record_bytes,
+        D::NAME
+    );
     let (rounds, period, mut results) = (harness::rounds(), harness::period(5), Results::default());
     for round in 0..rounds {
         eprintln!("{title}: round {} of {rounds}", round + 1);
@@ -160,7 +168,7 @@ async fn run_baseline(database: &mut impl Database, plan: &Plan, period: Duratio
     let rows_per_batch = plan.due_within(BASELINE_INTERVAL).max(1);
     let batch = |number: u64| -> Vec<Record> {
         let indexes = number * rows_per_batch..(number + 1) * rows_per_batch;
-        indexes.map(|index| plan.locate(index)).map(|(feed, seq)| Record::new(feed, seq, plan.note)).collect()
+        indexes.map(|index| plan.locate(index)).map(|(feed, seq)| Record::new(feed, seq, plan.record_bytes)).collect()
     };
     database.create_table().await;
     for number in 0..BASELINE_WARM_UP_BATCHES {

@@ -122,7 +122,7 @@ impl Database for Mongo {
     async fn insert(&mut self, records: &[Record]) -> Option<Duration> {
         let document = |Record { feed, seq, at, price, size, note }: &Record| {
             let at = DateTime::parse_rfc3339_str(at).expect("a valid timestamp");
-            doc! { "feed": feed, "seq": seq, "at": at, "price": price, "size": size, "note": *note }
+            doc! { "feed": feed, "seq": seq, "at": at, "price": price, "size": size, "note": note }
         };
         self.trades().insert_many(records.iter().map(document)).await.expect("the documents are inserted");
         self.inserts += 1;
