@@ -1,6 +1,7 @@
 //! The project's development tasks; `cargo xtask --help` lists them.
 
 mod bank;
+mod bench;
 mod chaos;
 mod conda;
 mod debian;
@@ -17,6 +18,7 @@ mod tiers;
 use std::{process::ExitCode, time::Instant};
 
 use dist::Program;
+use released::Profile;
 use steps::{EVERYTHING, Failed, run, run_with};
 use tiers::{Selection, Tier};
 
@@ -38,8 +40,8 @@ Development tasks. Plain `cargo test` runs the quick tests; CONTRIBUTING.md desc
   cargo xtask browser  run the dashboard's tests in Chromium; a prefix of a test's name selects it
   cargo xtask catalog  take a catalog of 2,000 PostgreSQL rows on three nodes through every kind of change, then again
                        with the coordinator killed at each step; prints each command and its output
-  cargo xtask bench    run the benchmarks, or the one named: copy, insert_many, cold_start, failover, dashboard,
-                       catalog, directors, dps
+  cargo xtask bench    run the benchmarks, or the one named: slow_feeds, many_tables, large_fleet, copy, failover,
+                       insert_many, cold_start, dashboard, catalog, directors, dps
   cargo xtask dist     build a tarball, a Debian package and, if possible, an image in target/dist, and run their demos;
                        `--tested` packs the binary that the tests built
   cargo xtask deploy   check the files in deploy/ with docker-compose, helm and cfn-lint; installs them with micromamba
@@ -53,6 +55,26 @@ These fetch programs that some tests need, and print the environment variable th
   cargo xtask released VERSION   an earlier release, built from the git history
   cargo xtask dynamodb           DynamoDB Local, with npm
   cargo xtask mongodb            MongoDB, with micromamba or conda
+
+The first five benchmarks also measure an optimised build of release 0.2.0. They read these environment variables, and
+the header of each benchmark in crates/tenure/benches gives the defaults:
+
+  TENURE_BENCH_ROUNDS          the number of paired rounds (default 5)
+  TENURE_BENCH_RELEASES        the releases to compare with, separated by commas, or `none`
+  TENURE_RELEASE_0_2_0         an optimised binary of the release, to use instead of building one
+  TENURE_TEST_PROGRAM          another binary to measure as the current build
+  TENURE_BENCH_SINK_OPTIONS    fields to add to the current build's sinks, such as {\"linger\": \"1s\"}
+  TENURE_BENCH_SECONDS         the length of a measurement (slow_feeds, many_tables, large_fleet)
+  TENURE_BENCH_SHAPES          some of postgres,wss,sqlite,mongodb (slow_feeds)
+  TENURE_BENCH_RECORD_BYTES    the size of a record (slow_feeds)
+  TENURE_BENCH_FEEDS           the number of feeds (many_tables), or a list of numbers (slow_feeds, copy)
+  TENURE_BENCH_FLOWS           the number of flows (failover), or a list of numbers (large_fleet)
+  TENURE_BENCH_RATE            the records per second of each feed (many_tables)
+  TENURE_BENCH_ROUND_TRIP_MS   the round trip to the database (many_tables)
+  TENURE_BENCH_WORKERS         the number of workers (large_fleet)
+  TENURE_BENCH_ROWS            the rows in one run (copy)
+  TENURE_BENCH_KILLS           the number of kills (failover)
+  TENURE_BENCH_MOVES           the number of moves (failover)
 
 To run one of the slower tests:
 
@@ -87,14 +109,15 @@ fn main() -> ExitCode {
         "bugs" => bank::hunt(&rest),
         "browser" => browser(first.unwrap_or_default()),
         "catalog" => catalog(),
-        "bench" => bench(first),
+        "bench" => bench::bench(first),
         "deploy" => deploy::check(),
         "chaos" => return chaos::chaos(&rest),
         "fuzz" => fuzz::fuzz(&rest),
         "dist" if has("--tested") => dist::dist(&Program::Tested),
         "dist" => dist::dist(&Program::Release),
-        "released" => released::named(first.unwrap_or_default())
-            .and_then(|release| release.program().map(|program| println!("{}={program}", release.variable()))),
+        "released" => released::named(first.unwrap_or_default()).and_then(|release| {
+            release.program(Profile::Unoptimised).map(|program| println!("{}={program}", release.variable()))
+        }),
         "dynamodb" => dynamodb::program().map(|program| println!("{}={program}", dynamodb::VARIABLE)),
         "mongodb" => mongodb::program().map(|program| println!("{}={program}", mongodb::VARIABLE)),
         "" | "help" | "-h" | "--help" => {
@@ -195,22 +218,4 @@ fn sim(seeds: &str) -> Result<(), Failed> {
 
 fn seeds_from(first: u64, count: u64) -> String {
     format!("{first}..{}", first + count)
-}
-
-const BENCHMARKS: [&str; 8] =
-    ["copy", "insert_many", "cold_start", "failover", "dashboard", "catalog", "directors", "dps"];
-
-fn bench(only: Option<&str>) -> Result<(), Failed> {
-    if let Some(only) = only.filter(|only| !BENCHMARKS.contains(only)) {
-        return Err(Failed(format!("unknown benchmark {only:?}; the benchmarks are: {}", BENCHMARKS.join(", "))));
-    }
-    steps::check_open_files_limit();
-    // Select the same packages for every benchmark, so that the libraries are built only once.
-    let selected = ["bench", "--locked", "-p", "tenure", "-p", "tenure-connect", "--all-features", "--bench"];
-    let chosen = BENCHMARKS.iter().filter(|name| only.is_none_or(|only| only == **name));
-    chosen.copied().try_for_each(|name| {
-        let server = (name == "insert_many").then(mongodb::program).transpose()?;
-        let env: Vec<_> = server.iter().map(|program| (mongodb::VARIABLE, program.as_str())).collect();
-        run_with(name, "cargo", &[&selected[..], &[name]].concat(), &env)
-    })
 }

@@ -1,4 +1,4 @@
-//! The binaries of earlier releases, which the compatibility tests run alongside the current one.
+//! The binaries of earlier releases, which the compatibility tests and the benchmarks run alongside the current one.
 
 use std::{
     fs, io,
@@ -12,6 +12,15 @@ use crate::steps::{self, Failed, root, run, run_with};
 pub(crate) struct Release {
     pub(crate) version: &'static str,
     commit: &'static str,
+}
+
+/// How a release is built. Each profile has its own cached binary.
+#[derive(Clone, Copy)]
+pub(crate) enum Profile {
+    /// Without optimisation, which is the quickest to build. The tests use this profile.
+    Unoptimised,
+    /// With the `release` profile and all features, like the release's packages. The benchmarks use this profile.
+    Release,
 }
 
 /// All releases, oldest first.
@@ -41,10 +50,10 @@ impl Release {
 
     /// Whether [`Release::program`] can provide the binary. It can if the binary already exists, or if the release's
     /// git commit is available to build from.
-    pub(crate) fn is_available(&self) -> bool {
+    pub(crate) fn is_available(&self, profile: Profile) -> bool {
         let mut git = steps::command("git");
         git.args(["cat-file", "-e", &format!("{}^{{commit}}", self.commit)]).current_dir(root()).stderr(Stdio::null());
-        self.existing().is_some() || git.status().is_ok_and(|status| status.success())
+        self.existing(profile).is_some() || git.status().is_ok_and(|status| status.success())
     }
 
     /// Returns instructions for making this release available.
@@ -53,29 +62,33 @@ impl Release {
     }
 
     /// Returns the absolute path of the binary, building it from the git history on first use.
-    pub(crate) fn program(&self) -> Result<String, Failed> {
-        if !self.is_available() {
+    pub(crate) fn program(&self, profile: Profile) -> Result<String, Failed> {
+        if !self.is_available(profile) {
             let Release { version, commit } = self;
             return Err(Failed(format!("this clone lacks commit {commit} of release {version}; {}", self.remedy())));
         }
-        let program = self.existing().map_or_else(|| self.build(), Ok)?;
+        let program = self.existing(profile).map_or_else(|| self.build(profile), Ok)?;
         match program.canonicalize() {
             Ok(program) => Ok(program.to_string_lossy().into_owned()),
             Err(error) => Err(Failed(format!("{} is {}: {error}", self.variable(), program.display()))),
         }
     }
 
-    fn existing(&self) -> Option<PathBuf> {
+    fn existing(&self, profile: Profile) -> Option<PathBuf> {
         let named = std::env::var_os(self.variable()).filter(|path| !path.is_empty()).map(PathBuf::from);
-        named.or_else(|| Some(self.cached()).filter(|path| path.is_file()))
+        named.or_else(|| Some(self.cached(profile)).filter(|path| path.is_file()))
     }
 
-    fn cached(&self) -> PathBuf {
-        Path::new(root()).join(format!("target/released/tenure-{}", self.version))
+    fn cached(&self, profile: Profile) -> PathBuf {
+        let suffix = match profile {
+            Profile::Unoptimised => "",
+            Profile::Release => "-optimised",
+        };
+        Path::new(root()).join(format!("target/released/tenure-{}{suffix}", self.version))
     }
 
-    /// Builds the release without optimisation, in a separate directory that is removed afterwards.
-    fn build(&self) -> Result<PathBuf, Failed> {
+    /// Builds the release in a separate directory that is removed afterwards.
+    fn build(&self, profile: Profile) -> Result<PathBuf, Failed> {
         let failed = |error: io::Error| Failed(format!("release {}: {error}", self.version));
         let (step, source) = (format!("release {}", self.version), format!("target/released/{}", self.commit));
         let (archive, dir) = (format!("{source}/source.tar"), Path::new(root()).join(&source));
@@ -84,12 +97,21 @@ impl Release {
         run(&format!("{step}: sources"), "tar", &["-xf", &archive, "-C", &source])?;
         let (manifest, target) = (format!("{source}/Cargo.toml"), format!("{source}/target"));
         let mut line = vec!["build", "--locked", "-p", "tenure", "--manifest-path", &manifest, "--target-dir", &target];
-        for setting in ["profile.dev.opt-level=0", "profile.dev.debug=false", "profile.dev.package.'*'.opt-level=0"] {
-            line.extend(["--config", setting]);
-        }
+        let built = match profile {
+            Profile::Unoptimised => {
+                let settings =
+                    ["profile.dev.opt-level=0", "profile.dev.debug=false", "profile.dev.package.'*'.opt-level=0"];
+                line.extend(settings.into_iter().flat_map(|setting| ["--config", setting]));
+                "target/debug/tenure"
+            }
+            Profile::Release => {
+                line.extend(["--release", "--all-features"]);
+                "target/release/tenure"
+            }
+        };
         run_with(&step, "cargo", &line, &[("CARGO_INCREMENTAL", "0")])?;
-        fs::rename(dir.join("target/debug/tenure"), self.cached()).map_err(failed)?;
+        fs::rename(dir.join(built), self.cached(profile)).map_err(failed)?;
         fs::remove_dir_all(dir).map_err(failed)?;
-        Ok(self.cached())
+        Ok(self.cached(profile))
     }
 }

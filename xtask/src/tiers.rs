@@ -7,7 +7,7 @@ use std::thread;
 
 use crate::{
     debian, deploy, dynamodb, mongodb,
-    released::RELEASES,
+    released::{Profile, RELEASES},
     steps::{self, EVERYTHING, Failed, run_with},
 };
 
@@ -116,8 +116,8 @@ impl Selection {
             let what = format!("the compatibility tests with release {}", release.version);
             if age > 0 && !tier.is_long {
                 selection.skip(&release.module(), &format!("{what}: add --long"));
-            } else if tier.is_complete || release.is_available() {
-                selection.set(&release.variable(), &release.program()?);
+            } else if tier.is_complete || release.is_available(Profile::Unoptimised) {
+                selection.set(&release.variable(), &release.program(Profile::Unoptimised)?);
             } else {
                 selection.skip(&release.module(), &format!("{what}: {}", release.remedy()));
             }

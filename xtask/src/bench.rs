@@ -1,0 +1,81 @@
+//! Runs the benchmarks, and provides the programs that they need.
+
+use crate::{
+    mongodb,
+    released::{self, Profile},
+    steps::{self, Failed, run_with},
+};
+
+/// A program that a benchmark needs besides the current build.
+enum Need {
+    /// An optimised binary of the release with this version.
+    Release(&'static str),
+    /// Like `Release`, but the benchmark runs without the release if this clone lacks its commit.
+    ReleaseIfAvailable(&'static str),
+    /// MongoDB, which is installed if necessary.
+    MongoDb,
+    /// MongoDB, if it is already installed. Otherwise the benchmark reports what it leaves out.
+    MongoDbIfInstalled,
+}
+
+/// The release that the benchmarks' goals refer to.
+const REFERENCE: Need = Need::Release("0.2.0");
+
+const BENCHMARKS: &[(&str, &[Need])] = &[
+    ("slow_feeds", &[REFERENCE, Need::MongoDbIfInstalled]),
+    ("many_tables", &[REFERENCE, Need::ReleaseIfAvailable("0.1.0")]),
+    ("large_fleet", &[REFERENCE]),
+    ("copy", &[REFERENCE]),
+    ("failover", &[REFERENCE]),
+    ("insert_many", &[Need::MongoDb]),
+    ("cold_start", &[]),
+    ("dashboard", &[]),
+    ("catalog", &[]),
+    ("directors", &[]),
+    ("dps", &[]),
+];
+
+/// Builds and runs the named benchmark, or all of them.
+pub(crate) fn bench(only: Option<&str>) -> Result<(), Failed> {
+    let names: Vec<&str> = BENCHMARKS.iter().map(|(name, _)| *name).collect();
+    if let Some(only) = only.filter(|only| !names.contains(only)) {
+        return Err(Failed(format!("unknown benchmark {only:?}; the benchmarks are: {}", names.join(", "))));
+    }
+    steps::check_open_files_limit();
+    // Select the same packages for every benchmark, so that the libraries are built only once.
+    let selected = ["bench", "--locked", "-p", "tenure", "-p", "tenure-connect", "--all-features", "--bench"];
+    let releases = std::env::var("TENURE_BENCH_RELEASES").ok();
+    BENCHMARKS.iter().filter(|(name, _)| only.is_none_or(|only| only == *name)).try_for_each(|(name, needs)| {
+        let programs = programs(needs, releases.as_deref())?;
+        let env: Vec<_> = programs.iter().map(|(variable, path)| (variable.as_str(), path.as_str())).collect();
+        run_with(name, "cargo", &[&selected[..], &[name]].concat(), &env)
+    })
+}
+
+/// Returns the environment variable and the path of each program, and builds or installs the program if necessary.
+/// `releases` is the value of `TENURE_BENCH_RELEASES`, which replaces the releases in `needs`.
+fn programs(needs: &[Need], releases: Option<&str>) -> Result<Vec<(String, String)>, Failed> {
+    let (mut versions, mut programs) = (Vec::new(), Vec::new());
+    for need in needs {
+        match need {
+            Need::Release(version) => versions.push(*version),
+            Need::ReleaseIfAvailable(version) => {
+                versions.extend(released::named(version)?.is_available(Profile::Release).then_some(version));
+            }
+            Need::MongoDb => programs.push((mongodb::VARIABLE.to_owned(), mongodb::program()?)),
+            Need::MongoDbIfInstalled => {
+                programs.extend(mongodb::installed().map(|path| (mongodb::VARIABLE.to_owned(), path)));
+            }
+        }
+    }
+    match releases {
+        Some("none") => versions.clear(),
+        Some(listed) if !versions.is_empty() => versions = listed.split(',').map(str::trim).collect(),
+        _ => {}
+    }
+    for version in versions {
+        let release = released::named(version)?;
+        programs.push((release.variable(), release.program(Profile::Release)?));
+    }
+    Ok(programs)
+}
