@@ -39,7 +39,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(10);
 const THROUGHPUT: &str = "rows per second";
 const DATABASE_CPU: &str = "database CPU per row (µs)";
 const NODE_CPU: &str = "node CPU per row (µs)";
-const GOALS: &[(&str, Goal)] = &[(THROUGHPUT, Goal::AtLeastTimes(0.8, BASELINE))];
+const GOALS: &[(&str, Goal)] = &[(THROUGHPUT, Goal::MinRatio(0.8, BASELINE))];
 
 type Figures = Vec<(&'static str, f64)>;
 
