@@ -6,7 +6,6 @@
 //! is dropped.
 
 use std::{
-    collections::HashMap,
     sync::{
         Arc,
         atomic::{AtomicU64, Ordering},
@@ -24,7 +23,7 @@ use tokio::sync::{mpsc, oneshot};
 
 use super::{
     Written,
-    committer::{BatchId, Committer, Effect, Input, Payload, Submission, Target, Ticket, Work, WorkResult},
+    committer::{BatchId, Committer, Effect, HashMap, Input, Payload, Submission, Target, Ticket, Work, WorkResult},
 };
 use crate::world::World;
 
@@ -110,7 +109,7 @@ impl<P: Payload> Group<P> {
             machine: Committer::new(writers.len(), rng),
             world: Arc::clone(&world),
             writers,
-            waiting: HashMap::new(),
+            waiting: HashMap::default(),
             table_allowance: Arc::clone(&table_allowance),
         };
         world.spawn(Box::pin(task.run(incoming, wake_ups, results)));

@@ -34,7 +34,11 @@ impl RejectionStreaks {
         let Written::Committed { rows, rejected } = written else { return };
         let refused = rejected.saturating_sub(unreadable);
         if *rows > 0 {
-            self.counts().remove(flow);
+            // The map is almost always empty, and checking that is cheaper than hashing the flow's ID.
+            let mut counts = self.counts();
+            if !counts.is_empty() {
+                counts.remove(flow);
+            }
         } else if refused > 0 {
             let refused = u32::try_from(refused).unwrap_or(u32::MAX);
             let mut counts = self.counts();

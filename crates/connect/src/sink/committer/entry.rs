@@ -91,15 +91,16 @@ pub(super) struct Entry<P> {
     pub(super) submission: Arc<Submission<P>>,
     /// The time at which the batch was submitted.
     pub(super) since: Moment,
-    /// The nonce of every commit attempt that may have succeeded, with the number of rows that were rejected in that
-    /// attempt.
-    sent: Vec<(Nonce, u64)>,
+    /// The nonce of the latest commit attempt, with the number of rows that were rejected in that attempt.
+    sent: Option<(Nonce, u64)>,
+    /// The same for each earlier attempt that may have succeeded.
+    sent_earlier: Vec<(Nonce, u64)>,
     /// Whether an attempt to commit got no response and its outcome is still unknown.
     pub(super) unconfirmed: bool,
     /// The time of this batch's first transient error, such as a locked table.
     pub(super) blocked_since: Option<Moment>,
     tries: u32,
-    pub(super) bisection: Option<Bisection>,
+    pub(super) bisection: Option<Box<Bisection>>,
     rejected_rows: Vec<RejectedRow>,
 }
 
@@ -127,7 +128,8 @@ impl<P: Payload> Entry<P> {
         Entry {
             submission: Arc::new(submission),
             since: now,
-            sent: Vec::new(),
+            sent: None,
+            sent_earlier: Vec::new(),
             unconfirmed: false,
             blocked_since: None,
             tries: 0,
@@ -162,10 +164,16 @@ impl<P: Payload> Entry<P> {
     /// Records a new commit attempt. Earlier attempts are forgotten if they definitely failed, and kept if their
     /// outcome is unknown.
     pub(super) fn sent_under(&mut self, nonce: Nonce) {
-        if !self.unconfirmed {
-            self.sent.clear();
+        let previous = self.sent.replace((nonce, self.rejected_rows.len() as u64));
+        if self.unconfirmed {
+            self.sent_earlier.extend(previous);
+        } else {
+            self.sent_earlier.clear();
         }
-        self.sent.push((nonce, self.rejected_rows.len() as u64));
+    }
+
+    fn attempts(&self) -> impl Iterator<Item = &(Nonce, u64)> {
+        self.sent_earlier.iter().chain(&self.sent)
     }
 
     pub(super) fn full_member(&self) -> Member<P> {
@@ -179,7 +187,7 @@ impl<P: Payload> Entry<P> {
     pub(super) fn start_bisection(&mut self, rejection: &RowRejection) {
         let rows = all_but(self.submission.load.rows(), &self.rejected_rows);
         let suspect = rejection.row.map(|(_, row)| row);
-        self.bisection = Some(Bisection::start(rows, &rejection.error, suspect));
+        self.bisection = Some(Box::new(Bisection::start(rows, &rejection.error, suspect)));
     }
 
     pub(super) fn reject_rows(&mut self, rows: Vec<RejectedRow>) {
@@ -192,8 +200,7 @@ impl<P: Payload> Entry<P> {
     /// `by_writer` is the number of rows that the writer rejected inside the transaction.
     pub(super) fn committed(&self, nonce: Nonce, by_writer: u64) -> Written {
         let rejected_rows =
-            self.sent.iter().find(|(sent, _)| *sent == nonce).map_or(0, |(_, rejected_rows)| *rejected_rows)
-                + by_writer;
+            self.attempts().find(|(sent, _)| *sent == nonce).map_or(0, |(_, rejected_rows)| *rejected_rows) + by_writer;
         Written::Committed {
             rows: (self.submission.load.rows() as u64).saturating_sub(rejected_rows),
             rejected: self.submission.load.rejected() as u64 + rejected_rows,
@@ -201,7 +208,7 @@ impl<P: Payload> Entry<P> {
     }
 
     pub(super) fn proven_by(&self, seen: &BTreeSet<Nonce>) -> Option<Written> {
-        let (nonce, _) = self.sent.iter().find(|(nonce, _)| seen.contains(nonce))?;
+        let (nonce, _) = self.attempts().find(|(nonce, _)| seen.contains(nonce))?;
         Some(self.committed(*nonce, 0))
     }
 

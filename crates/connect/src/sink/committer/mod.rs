@@ -28,7 +28,7 @@ mod dispatch;
 mod pace;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap, HashSet, VecDeque},
+    collections::{BTreeMap, BTreeSet, HashSet, VecDeque},
     sync::Arc,
     time::Duration,
 };
@@ -224,6 +224,9 @@ pub enum Effect<P> {
     Reply(Ticket, Written),
 }
 
+/// A hash map with a faster hash function than the standard one, for the maps that are used for every batch.
+pub(super) type HashMap<K, V> = std::collections::HashMap<K, V, foldhash::fast::RandomState>;
+
 /// Submitted batches that are tried together in one transaction, without any other batches.
 type Group<P> = Vec<Entry<P>>;
 
@@ -314,13 +317,13 @@ impl<P: Payload> Committer<P> {
             ready_bytes: 0,
             suspects: VecDeque::new(),
             later: Vec::new(),
-            flows: HashMap::new(),
+            flows: HashMap::default(),
             withdrawn: HashSet::new(),
             deadlines: Vec::new(),
             outage: None,
             last_was_suspect: false,
             pace: Pace::new(),
-            tables: HashMap::new(),
+            tables: HashMap::default(),
             recent_tables: 0,
         }
     }

@@ -30,8 +30,9 @@ impl<P: Payload> Committer<P> {
         }
         if matches!((&stage, &result), (WorkState::Committing(_), WorkResult::Done { .. } | WorkResult::Ambiguous(_))) {
             let rows = entries.iter().map(|entry| entry.submission.load.rows()).sum();
-            let tables: BTreeSet<&Target> = entries.iter().map(|entry| &entry.submission.target).collect();
-            self.pace.adapt(rows, tables.len(), now.since(since));
+            // This may overestimate the transaction's tables, but is cheaper than counting them.
+            let tables = self.tables.len().min(entries.len());
+            self.pace.adapt(rows, tables, now.since(since));
             self.pace.committed(now.since(since));
             self.recent_tables = self.tables.len();
         }
