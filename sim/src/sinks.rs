@@ -3,7 +3,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex},
+    sync::{Arc, Mutex, Weak},
     time::Duration,
 };
 
@@ -151,8 +151,11 @@ impl Shared {
     }
 
     /// A committer that has had no trouble and has nothing under way only lingers. A lost wake-up shows in nothing else,
-    /// unless no later batch makes up for it.
-    fn expect_a_batch(self: Arc<Self>, since: (u64, u64), looks: u32) {
+    /// unless no later batch makes up for it. `caller` is dropped when the flow stops waiting, which withdraws its batch.
+    fn expect_a_batch(self: Arc<Self>, since: (u64, u64), looks: u32, caller: Weak<()>) {
+        if caller.strong_count() == 0 {
+            return;
+        }
         let Line { executor, pid, history, .. } = self.line.clone();
         if since.0 != since.1 || *lock(&self.batches) != since || !executor.is_alive(pid) || executor.is_frozen(pid) {
             return;
@@ -162,7 +165,7 @@ impl Shared {
                 rule: "batches_do_not_wait",
                 detail: format!("{pid} sends nothing to db{}", self.number),
             }),
-            _ => executor.after(MIN_COMMIT_INTERVAL * 4, move || self.expect_a_batch(since, looks - 1)),
+            _ => executor.after(MIN_COMMIT_INTERVAL * 4, move || self.expect_a_batch(since, looks - 1, caller)),
         }
     }
 
@@ -535,10 +538,12 @@ impl FlowSink for SinkHandle {
             let (all, database) = (batch.rows.len() as u64, &hub.shared.database);
             let bad = batch.rows.iter().filter(|row| database.refuses(&grant.flow, number(*row))).count() as u64;
             let permit = Permit { grant: &grant, until };
+            let caller = Arc::new(());
             if !strict {
                 let since = *lock(&hub.shared.batches);
                 let paced = MAX_COMMIT_INTERVAL.div_duration_f32(MIN_COMMIT_INTERVAL * 4).ceil() as u32;
-                Arc::clone(&hub.shared).expect_a_batch(since, if batch.may_wait { 3 + paced } else { 3 });
+                let looks = if batch.may_wait { 3 + paced } else { 3 };
+                Arc::clone(&hub.shared).expect_a_batch(since, looks, Arc::downgrade(&caller));
             }
             let written = hub.group.write(permit, seq, Target::from(TABLE), Rows(batch)).await;
             if let Written::Committed { rows, rejected } = written {

@@ -392,6 +392,9 @@ impl<P: Payload> Committer<P> {
                 None => self.deadlines.push((until.clone(), BTreeSet::from([submission.ticket]))),
             }
         }
+        if !submission.load.may_wait() {
+            self.pace.hurry();
+        }
         let entry = Entry::new(now, submission);
         match self.flows.get_mut(&entry.submission.flow) {
             Some(lane) => lane.next.push_back(entry),
@@ -399,9 +402,6 @@ impl<P: Payload> Committer<P> {
                 let target = Arc::clone(&entry.submission.target);
                 *self.tables.entry(Arc::clone(&target)).or_default() += 1;
                 let lane = Lane { active: entry.submission.ticket, target, next: VecDeque::new() };
-                if !entry.submission.load.may_wait() {
-                    self.pace.hurry();
-                }
                 self.flows.insert(entry.submission.flow.clone(), lane);
                 self.push_ready(entry);
             }
