@@ -7,7 +7,7 @@
 //!
 //! The statement leaves the planner no other plan, whatever the table's statistics are:
 //!
-//! - Sequential and bitmap scans are disabled.
+//! - Sequential and bitmap scans are disabled. Index scans and nested loops are enabled, whatever the role's default is.
 //! - The join uses `= ANY (ARRAY[..])` instead of `=`. With `=`, the planner may scan the whole index, and compare each
 //!   fence row with every flow in the list.
 //! - `IS TRUE` hides the other conditions, so that they cannot be used for a join or for another index.
@@ -26,7 +26,7 @@ const FENCED: &str = "tenure: a fence has moved on; matching fences: ";
 ///
 /// The deferred constraint checks run first, so that they hold no fence lock and use the normal planner settings.
 const SETTINGS: &str = "SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL lock_timeout = '1s'; SET LOCAL enable_seqscan = off; \
-    SET LOCAL enable_bitmapscan = off; ";
+    SET LOCAL enable_bitmapscan = off; SET LOCAL enable_indexscan = on; SET LOCAL enable_nestloop = on; ";
 
 /// Builds the end of the last message of a transaction, which checks and advances every fence, and commits. `members`
 /// must be sorted by flow ID, and must not be empty.

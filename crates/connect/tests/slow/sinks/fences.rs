@@ -33,6 +33,8 @@ async fn any_text_is_stored_as_the_position_by_flows_with_different_tokens() {
 #[tokio::test(flavor = "multi_thread")]
 async fn fence_rows_are_looked_up_one_by_one_in_the_order_of_their_flow_ids() {
     let (db, sinks) = (Db::new(), sinks("a/1"));
+    let database = db.sql("SELECT current_database()");
+    db.sql(&format!("ALTER DATABASE {database} SET enable_indexscan = off"));
     let mut flows: Vec<Claim> = Vec::new();
     for name in (0..60).rev().map(|n| format!("f{n:02}")) {
         let (sink, grant) = (db.handle(&sinks, &name), grant(&name, 1, 1));
