@@ -59,7 +59,7 @@ impl Key {
 pub(super) fn statement(wanted: &TableSpec, columns: &[&Column], key: Option<&Key>) -> String {
     let names: Vec<String> = wanted.columns.iter().map(|name| quoted(name)).collect();
     let given: Vec<String> = (0..columns.len()).map(|at| format!("c{at}")).collect();
-    let cast = |(at, column): (usize, &&Column)| format!("r.c{at}::{}", column.cast);
+    let cast = |(at, column): (usize, &&Column)| column.convert(&format!("r.c{at}"), &column.cast);
     let casts: Vec<String> = columns.iter().enumerate().map(cast).collect();
     let arrays: Vec<String> = (1..=columns.len()).map(|at| format!("${at}::text[]")).collect();
     let (names_list, from) = (names.join(", "), format!("unnest({})", arrays.join(", ")));
@@ -75,7 +75,7 @@ pub(super) fn statement(wanted: &TableSpec, columns: &[&Column], key: Option<&Ke
         let parts = wanted.columns.iter().zip(list).filter(|(name, _)| is_key(name)).map(|(_, part)| part.clone());
         parts.collect::<Vec<_>>().join(", ")
     };
-    let exact = |(at, column): (usize, &&Column)| format!("r.c{at}::{}", column.exact);
+    let exact = |(at, column): (usize, &&Column)| column.convert(&format!("r.c{at}"), &column.exact);
     let exact: Vec<String> = columns.iter().enumerate().map(exact).collect();
     let target = of_key(&names);
     // Keep every row that has a NULL in its key, because such rows never conflict with each other.

@@ -223,17 +223,34 @@ pub(super) struct Column {
     pub(super) cast: String,
     pub(super) exact: String,
     of: SqlType,
-    /// Whether the role may use the schema of the column's type, which is necessary to name the type in a cast.
-    may_name_type: bool,
+    /// Whether a cast from text to the column's type simply parses the text. It does not if the role may not use the
+    /// type's schema, or if a user has defined a function for that cast.
+    has_plain_cast: bool,
     /// Whether the type or its element type is a domain.
     has_domain: bool,
 }
 
 impl Column {
-    /// Returns whether a cast from text accepts the same values as `COPY`. A cast to a domain silently truncates a value
-    /// that is too long, so such a cast is safe only if Tenure has validated the value.
+    /// Returns whether a cast from text gives the same value as `COPY`. A cast to a domain silently truncates a value
+    /// that is too long, and a cast parses a value without the column's modifier. Neither matters if Tenure has parsed
+    /// and validated the value itself.
     fn casts_like_copy(&self) -> bool {
-        self.may_name_type && (!self.has_domain || matches!(self.of.takes(), ColumnKind::One(_)))
+        let is_validated = matches!(self.of.takes(), ColumnKind::One(_));
+        self.has_plain_cast && (is_validated || !self.has_domain && self.of.modifier == -1)
+    }
+
+    /// Returns an SQL expression that converts the SQL expression `text` to the type `cast`, which is one of this
+    /// column's type names.
+    pub(super) fn convert(&self, text: &str, cast: &str) -> String {
+        // The meaning of an interval's text depends on the modifier: `5` is five days in an `interval day`. A cast would
+        // read it as five seconds, and then truncate it to zero days.
+        let (interval, modifier) = (Type::INTERVAL.oid(), self.of.modifier);
+        match self.of.element.as_ref().map(|(oid, _)| *oid) {
+            _ if modifier == -1 => format!("{text}::{cast}"),
+            None if self.of.oid == interval => format!("interval_in({text}::cstring, 0, {modifier})::{cast}"),
+            Some(oid) if oid == interval => format!("array_in({text}::cstring, {interval}, {modifier})::text::{cast}"),
+            _ => format!("{text}::{cast}"),
+        }
     }
 }
 
@@ -261,7 +278,7 @@ impl TableInfo {
     /// Returns the query for the definition of the table `$1`, which has one result row per column.
     fn query() -> String {
         // If a column's type is a PostgreSQL domain, use the domain's base type. This resolves only one level, so the
-        // server has to parse the values of nested domains.
+        // server has to parse the values of nested domains. Objects that users create have OIDs of 16384 and above.
         format!(
             "SELECT a.attname::text, format_type(a.atttypid, -1), format_type(a.atttypid, a.atttypmod), b.oid,
                     CASE WHEN t.typtype = 'd' THEN t.typtypmod ELSE a.atttypmod END, coalesce(r.proname::text, ''),
@@ -270,7 +287,9 @@ impl TableInfo {
                     (SELECT min(p.oid::regclass::text) FROM pg_class p WHERE p.relpersistence = 'u' AND (p.oid = c.oid
                      OR p.oid IN (SELECT inhrelid FROM pg_inherits WHERE inhparent = c.oid))), {},
                     c.relkind IN ('r', 'p') AND NOT c.relhasrules AND NOT c.relrowsecurity,
-                    has_schema_privilege(t.typnamespace, 'USAGE'), t.typtype = 'd' OR coalesce(e.typtype = 'd', false)
+                    has_schema_privilege(t.typnamespace, 'USAGE') AND NOT EXISTS (SELECT FROM pg_cast k
+                        WHERE k.castsource = 'text'::regtype AND k.casttarget = b.oid AND k.castfunc >= 16384),
+                    t.typtype = 'd' OR coalesce(e.typtype = 'd', false)
                FROM pg_attribute a
                JOIN pg_class c ON c.oid = a.attrelid
                JOIN pg_type t ON t.oid = a.atttypid
@@ -295,7 +314,7 @@ impl TableInfo {
                 element: row.get::<_, Option<u32>>(6).zip(row.get(7)),
                 may_contain_time: row.get(8),
             },
-            may_name_type: row.get(13),
+            has_plain_cast: row.get(13),
             has_domain: row.get(14),
         };
         let first = rows.first();

@@ -11,7 +11,7 @@ use std::borrow::Cow;
 use serde_json::value::RawValue;
 
 use super::{
-    encode::{binary_cell, boolean, digits, float, integer, shown, trimmed_text},
+    encode::{binary_cell, boolean, digits, float, integer, shown, trimmed_text, uuid},
     kind::{ColumnKind, Kind},
     timestamp::{self, format_timestamp, timestamp},
 };
@@ -134,7 +134,9 @@ fn one(cell: Cell<'_>, kind: Kind) -> Result<Cow<'_, str>, String> {
         Kind::TimestampTz => trimmed_text(cell)
             .and_then(|text| timestamp(text, true))
             .map(|at| format!("{}+00", format_timestamp(at)).into()),
-        Kind::Date | Kind::Uuid => trimmed_text(cell).map(Cow::from),
+        // Send only the day, because the server does not accept every spelling of the time that may follow it.
+        Kind::Date => trimmed_text(cell).map(|text| text.get(..10).unwrap_or(text).into()),
+        Kind::Uuid => trimmed_text(cell).and_then(uuid).map(|uuid| format!("{uuid:032x}").into()),
     };
     text.ok_or_else(|| format!("{} is not {}", shown(cell), kind.expected()))
 }

@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::harness::{Feed, Node, server, until};
 
-const METHODS: [&str; 3] = ["binary", "text", "insert"];
+const METHODS: [&str; 4] = ["binary", "text", "insert", "shared"];
 
 /// The test cases: a column type, a value as JSON, and the same value as an SQL literal.
 const VALUES: &[(&str, &str, &str)] = &[
@@ -50,6 +50,11 @@ const VALUES: &[(&str, &str, &str)] = &[
     ("date", "\"2026-01-05\"", "2026-01-05"),
     ("date", "\"2026-01-05T23:30:00.000Z\"", "2026-01-05"),
     ("date", "\"20260105\"", "2026-01-05"),
+    ("date", "\"2026-01-05T23:30:00,5\"", "2026-01-05"),
+    ("interval day", "5", "5 days"),
+    ("interval minute to second", "\"12:34\"", "00:12:34"),
+    ("interval day[]", "[5]", "{5 days}"),
+    ("uuid", "\"1-2345678123412341234123456789abc\"", "12345678-1234-1234-1234-123456789abc"),
     ("time", "\"12:30:00\"", "12:30:00"),
     ("char(5)", "\"ab\"", "ab"),
     ("varchar(5)", "\"grün\"", "grün"),
@@ -77,17 +82,19 @@ async fn a_value_is_what_the_database_makes_of_the_same_text() {
     );
     let (node, mut running, mut wrong) = (Node::new("values"), Vec::new(), Vec::new());
     // Test each type with binary `COPY`, with text `COPY` and with `INSERT`. A column whose values only PostgreSQL can
-    // parse requires the text format. Row-level security rules out `INSERT`, and `on_conflict` always uses it.
+    // parse requires the text format. Row-level security rules out `INSERT`, and `on_conflict` always uses it. The
+    // remaining tables linger, so that they share a transaction and use `INSERT` wherever it is allowed.
     for (number, (sql_type, value, _)) in VALUES.iter().enumerate() {
         for method in METHODS {
             let (table, beside) = (format!("t{number}_{method}"), if method == "text" { ", ip inet" } else { "" });
             let create = format!("CREATE TABLE {table} (seq bigint, v {sql_type}{beside})");
-            server().sql(&url, &format!("{create}; ALTER TABLE {table} ENABLE ROW LEVEL SECURITY"));
+            let security = if method == "shared" { "DISABLE" } else { "ENABLE" };
+            server().sql(&url, &format!("{create}; ALTER TABLE {table} {security} ROW LEVEL SECURITY"));
             let feed = Feed::new().await;
             feed.send_text(&format!("{{\"seq\":SEQ,\"v\":{value},\"ip\":\"::1\"}}"));
             let columns = if beside.is_empty() { json!({"v": "/v"}) } else { json!({"v": "/v", "ip": "/ip"}) };
-            let sink =
-                json!({"table": table, "columns": columns, "on_conflict": (method == "insert").then_some("skip")});
+            let (on_conflict, linger) = ((method == "insert").then_some("skip"), (method == "shared").then_some("2s"));
+            let sink = json!({"table": table, "columns": columns, "on_conflict": on_conflict, "linger": linger});
             running.push(node.run(&feed.flow_with(&table, &url, sink)));
         }
     }

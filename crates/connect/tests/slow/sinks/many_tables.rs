@@ -92,7 +92,7 @@ async fn claims_and_writes_need_far_fewer_round_trips_than_there_are_tables() {
 }
 
 #[tokio::test]
-async fn a_bad_row_or_a_dropped_table_affects_no_other_table() {
+async fn a_bad_row_or_a_dropped_column_affects_no_other_table() {
     let (db, sinks) = (Db::new(), sinks("a/1"));
     let flows = claim_all(&db, &sinks, &plain_tables(&db, 40)).await;
     db.sql("ALTER TABLE t035 DROP COLUMN n, ADD COLUMN other int");
@@ -108,20 +108,27 @@ async fn a_bad_row_or_a_dropped_table_affects_no_other_table() {
     assert_eq!(db.sql("SELECT (SELECT count(*) FROM t000), (SELECT count(*) FROM t039)"), "2|2");
 }
 
-/// `INSERT` would apply a rule, and its cast would truncate a value of a nested domain. `COPY` does neither.
+/// `INSERT` would apply a rule, call a user's cast, and truncate a value of a nested domain. `COPY` does none of these.
 #[tokio::test]
 async fn a_table_stores_the_same_rows_whether_or_not_it_shares_a_transaction() {
     let (db, sinks) = (Db::new(), sinks("a/1"));
     db.sql(
         "CREATE DOMAIN short AS varchar(3); CREATE DOMAIN code AS short;
          CREATE TABLE plain (n text); CREATE TABLE ruled (n text); CREATE TABLE later (n text); CREATE TABLE codes (n code);
+         CREATE TYPE word AS ENUM ('abc', 'abcd', 'other'); CREATE TABLE words (n word);
+         CREATE FUNCTION other(text) RETURNS word LANGUAGE sql AS $$ SELECT 'other'::word $$;
+         CREATE CAST (text AS word) WITH FUNCTION other(text);
          CREATE RULE skip AS ON INSERT TO ruled DO INSTEAD NOTHING",
     );
-    let flows = claim_all(&db, &sinks, &["plain", "ruled", "later", "codes"].map(str::to_owned)).await;
+    let flows = claim_all(&db, &sinks, &["words", "plain", "ruled", "later", "codes"].map(str::to_owned)).await;
     db.sql("CREATE RULE skip AS ON INSERT TO later DO INSTEAD NOTHING");
     let batch =
         |_| Batch { rows: [[Cell::Text("abc")], [Cell::Text("abcd")]].into_iter().collect(), ..Batch::default() };
-    assert_eq!(write_all(&flows, 1, batch).await, [committed(2, 0), committed(2, 0), committed(2, 0), committed(1, 1)]);
+    assert_eq!(
+        write_all(&flows, 1, batch).await,
+        [(2, 0), (2, 0), (2, 0), (2, 0), (1, 1)].map(|(rows, rejected)| committed(rows, rejected))
+    );
     let counts = ["plain", "ruled", "later", "codes"].map(|table| db.sql(&format!("SELECT count(*) FROM {table}")));
     assert_eq!(counts, ["2", "2", "2", "1"]);
+    assert_eq!(db.sql("SELECT string_agg(n::text, ' ' ORDER BY n) FROM words"), "abc abcd");
 }
