@@ -47,7 +47,7 @@ impl ConditionMatcher {
         if !text.trim_start().starts_with('[') {
             return None;
         }
-        let whole = value(text, &mut PointerTree::of("", ValueTarget::Position))?;
+        let whole = value(text, &PointerTree::of("", ValueTarget::Position))?;
         let (mut first, mut number) = (None, 0);
         ndjson::elements(whole, |element| {
             number += 1;
@@ -77,10 +77,10 @@ impl fmt::Display for ConditionMatcher {
 
 /// Returns the value at `pointer` in `message` as text, or `None` if the value is missing or `null`.
 pub(crate) fn found(message: &str, pointer: &str) -> Option<String> {
-    plain(value(message, &mut PointerTree::of(pointer, ValueTarget::Position))?)
+    plain(value(message, &PointerTree::of(pointer, ValueTarget::Position))?)
 }
 
-fn value<'t>(text: &'t str, place: &mut PointerTree) -> Option<Raw<'t>> {
+fn value<'t>(text: &'t str, place: &PointerTree) -> Option<Raw<'t>> {
     place.value(text).ok()?
 }
 

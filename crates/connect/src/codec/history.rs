@@ -11,6 +11,9 @@ use crate::record::{Cell, Position, Row, Rows};
 /// body may be sent again, and every record in it must then be recognised as a duplicate.
 pub(super) const MAX_BODY_HISTORY: usize = 65_536;
 
+/// Maximum capacity that a new generation of fingerprints takes over from an old one.
+const MAX_REUSED_FINGERPRINTS: usize = 64;
+
 /// The hashes of a record's position and of its bytes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(super) struct Fingerprint {
@@ -56,9 +59,9 @@ pub(super) enum Match {
 pub(super) struct History {
     current: Generation,
     previous: Generation,
-    /// Fingerprints of the message being read. They are held separately so that records of one message are not compared
-    /// with each other.
-    message: Vec<Fingerprint>,
+    /// The number of fingerprints at the end of `current.unindexed` that belong to the message being read. Searches
+    /// skip them, so that records of one message are not compared with each other.
+    in_message: usize,
 }
 
 #[derive(Debug, Default)]
@@ -78,7 +81,7 @@ impl History {
     /// has no fingerprints for them.
     pub(super) fn above(floor: Option<Position>) -> History {
         let generation = || Generation { floor: floor.clone(), ..Generation::default() };
-        History { current: generation(), previous: generation(), message: Vec::new() }
+        History { current: generation(), previous: generation(), in_message: 0 }
     }
 
     /// True if the history still has the fingerprint of every record that was kept at the position `mark`.
@@ -87,32 +90,38 @@ impl History {
     }
 
     pub(super) fn find(&mut self, print: Fingerprint) -> Match {
-        self.current.find(print).max(self.previous.find(print))
+        self.current.find(print, self.in_message).max(self.previous.find(print, 0))
     }
 
     pub(super) fn add(&mut self, print: Fingerprint, was_known: bool) {
         self.current.unknown += usize::from(!was_known);
-        self.message.push(print);
+        self.current.unindexed.push(print);
+        self.in_message += 1;
     }
 
     /// Discards the fingerprints of the current message, because its records were removed from the batch.
     pub(super) fn cancel_message(&mut self) {
-        self.message = Vec::new();
+        let unindexed = &mut self.current.unindexed;
+        unindexed.truncate(unindexed.len() - std::mem::take(&mut self.in_message));
+        unindexed.shrink_to_fit();
     }
 
     pub(super) fn end_message(&mut self) {
-        self.current.unindexed.append(&mut self.message);
-        self.message.shrink_to(16);
+        self.in_message = 0;
     }
 
     /// Starts a new generation (set) of fingerprints if needed, and returns true if it did. That happens when the
     /// current generation is full, or has received at least `size` previously unseen fingerprints. `highest` is the
-    /// highest position of any record kept so far.
+    /// highest position of any record kept so far. Must not be called in the middle of a message.
     pub(super) fn rotate_at(&mut self, size: usize, highest: Option<&Position>) -> bool {
         let Generation { unindexed, indexed, unknown, .. } = &self.current;
         let is_due = *unknown >= size || unindexed.len() + indexed.len() >= MAX_BODY_HISTORY;
         if is_due {
-            let next = Generation { floor: highest.cloned(), ..Generation::default() };
+            // Reuse the memory of the generation that is dropped, unless it has grown for a large message.
+            let mut unindexed = std::mem::take(&mut self.previous.unindexed);
+            unindexed.clear();
+            unindexed.shrink_to(MAX_REUSED_FINGERPRINTS);
+            let next = Generation { floor: highest.cloned(), unindexed, ..Generation::default() };
             self.previous = std::mem::replace(&mut self.current, next);
         }
         is_due
@@ -120,8 +129,12 @@ impl History {
 }
 
 impl Generation {
-    fn find(&mut self, print: Fingerprint) -> Match {
-        self.indexed.extend(std::mem::take(&mut self.unindexed));
+    /// Searches all fingerprints except the last `skipped` that were added.
+    fn find(&mut self, print: Fingerprint, skipped: usize) -> Match {
+        if self.unindexed.len() > skipped {
+            let rest = self.unindexed.split_off(self.unindexed.len() - skipped);
+            self.indexed.extend(std::mem::replace(&mut self.unindexed, rest));
+        }
         let same_position = Fingerprint { record: 0, ..print }..=Fingerprint { record: u64::MAX, ..print };
         if self.indexed.contains(&print) {
             Match::Record

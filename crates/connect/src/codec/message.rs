@@ -13,9 +13,6 @@ pub(super) struct Message {
     conditions: Box<[Values]>,
     /// The number of columns in a row, or 0 if no column takes its value from the enclosing message (`^/`).
     width: usize,
-    /// Column values that come from the enclosing message rather than from an individual record. All records of the
-    /// most recent message share them. Holds at most one row.
-    envelope: Rows,
 }
 
 impl Message {
@@ -35,18 +32,14 @@ impl Message {
             places.add(pointer, ValueTarget::Condition(at));
         }
         let conditions = only.map(|(_, values)| values.clone()).collect();
-        Some(Message { places, conditions, width, envelope: Rows::default() })
+        Some(Message { places, conditions, width })
     }
 
-    /// Returns the memory used by the shared values of the last message, in bytes.
-    pub(super) fn weight(&self) -> usize {
-        self.envelope.weight()
-    }
-
-    /// Parses a message, and returns the location of its records and the values that they share.
-    pub(super) fn read<'t>(&mut self, text: &'t str, max_weight: usize) -> Result<(Read<'t>, &Rows), String> {
-        self.envelope.truncate(Default::default());
-        self.envelope.add(self.width);
-        Ok((self.places.read(text, &self.conditions, &mut self.envelope, max_weight)?, &self.envelope))
+    /// Parses a message, and returns the location of its records. Replaces the contents of `envelope` with one row that
+    /// holds the column values that all of those records share.
+    pub(super) fn read<'t>(&self, text: &'t str, envelope: &mut Rows, max_weight: usize) -> Result<Read<'t>, String> {
+        envelope.truncate(Default::default());
+        envelope.add(self.width);
+        self.places.read(text, &self.conditions, envelope, max_weight)
     }
 }

@@ -8,7 +8,6 @@ use tenure_core::flow::{
 use super::{
     Decoded, Mark,
     history::{Fingerprint, context_of},
-    message::Message,
     ndjson::{self, Read},
     observer::Observer,
     repeats::{Novelty, Repeats},
@@ -28,8 +27,9 @@ const ROW_BYTES_PER_BYTE: usize = 3;
 #[derive(Debug)]
 pub(super) struct Records {
     pub(super) rows: RowReader,
-    /// Splits a message into several records. Present only if the codec has the `each` setting.
-    each: Option<Box<Message>>,
+    /// Column values that come from the latest message rather than from one of its records. Present only if the codec
+    /// has the `each` setting.
+    envelope: Option<Box<Rows>>,
     /// Detects duplicate records. `None` if the flow document does not declare how positions are ordered.
     pub(super) repeats: Option<Box<Repeats>>,
     /// The latest position, or an empty position if none has been seen yet. It is only tracked if the codec has a
@@ -65,15 +65,11 @@ struct Reading<'b, 't> {
 impl Records {
     pub(super) fn new(spec: &Spec, stored: Option<Position>) -> Records {
         let rows = RowReader::new(spec);
-        let each = match &spec.codec {
-            Codec::Ndjson(codec) => Message::new(codec, &rows.columns).map(Box::new),
-            Codec::Lines(_) => None,
-        };
         let repeats = Repeats::above(spec, stored.clone());
         let filters = matches!(&spec.codec, Codec::Ndjson(codec) if !codec.only.is_empty());
         Records {
+            envelope: rows.plan.each.as_ref().map(|_| Box::default()),
             rows,
-            each,
             latest: (filters && repeats.is_none()).then(|| Box::new(stored.unwrap_or_default())),
             repeats,
             observer: Observer::default(),
@@ -96,10 +92,10 @@ impl Records {
             last_mark: None,
             context: 0,
         };
-        match self.each.take() {
-            Some(mut each) => {
-                self.elements(&mut each, text, limit, &mut reading);
-                self.each = Some(each);
+        match self.envelope.take() {
+            Some(mut envelope) => {
+                self.elements(&mut envelope, text, limit, &mut reading);
+                self.envelope = Some(envelope);
             }
             None => self.record(text, None, true, &mut reading),
         }
@@ -154,21 +150,22 @@ impl Records {
         position.map(|position| batch.position.get_or_insert_default().set(position)).is_some()
     }
 
-    fn elements<'t>(&mut self, each: &mut Message, text: &'t str, limit: usize, reading: &mut Reading<'_, 't>) {
-        match each.read(text, limit) {
-            Ok((Read { position: Some(records), is_wanted, .. }, around)) if records.text != "null" => {
+    fn elements<'t>(&mut self, around: &mut Rows, text: &'t str, limit: usize, reading: &mut Reading<'_, 't>) {
+        let Some(each) = &self.rows.plan.each else { return };
+        match each.read(text, around, limit) {
+            Ok(Read { position: Some(records), is_wanted, .. }) if records.text != "null" => {
                 self.observer.array_found();
                 reading.context = context_of(around);
                 ndjson::elements_while(records, |record| {
                     if record.len() <= self.max_record as usize {
-                        self.record(record, Some(around).filter(|_| is_wanted), is_wanted, reading);
+                        self.record(record, Some(&*around).filter(|_| is_wanted), is_wanted, reading);
                     } else {
                         reading.reject(Rejected::too_long(record.as_bytes(), record.len() as u64, "max_line"));
                     }
                     !reading.is_too_heavy
                 });
             }
-            Ok((Read { is_wanted: true, position, .. }, _)) => {
+            Ok(Read { is_wanted: true, position, .. }) => {
                 if self.is_ingest {
                     let error = "the message has no records in the field that the codec's `each` setting points to";
                     return reading.reject(Rejected::valid(error, text.as_bytes()));
@@ -181,7 +178,7 @@ impl Records {
                 self.observer.note_symptom(SymptomKind::Filtered, text.as_bytes());
             }
             Err(error) => {
-                reading.is_too_heavy = each.weight() > limit;
+                reading.is_too_heavy = around.weight() > limit;
                 reading.reject(Rejected::new(error, text.as_bytes()));
             }
         }

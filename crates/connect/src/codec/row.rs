@@ -1,11 +1,14 @@
 //! Converts a record to a row.
 
-use tenure_core::flow::spec::{Codec, Ndjson, Sink, Spec, Values, envelope_pointer};
+use tenure_core::{
+    flow::spec::{Ndjson, Spec, Values, envelope_pointer},
+    sharing::Shared,
+};
 
 use super::{
     Mark,
-    date_columns::DateColumns,
     ndjson::{self, Fields, PointerTree, ValueTarget},
+    plan::Plan,
 };
 use crate::record::{Cell, Row, Rows};
 
@@ -15,11 +18,7 @@ const EMPTY_COLUMN_THRESHOLD: u32 = 1_000;
 /// Builds the rows of one flow.
 #[derive(Debug)]
 pub(super) struct RowReader {
-    /// The JSON parser, or `None` for plain text.
-    json: Option<Json>,
-    /// The JSON pointer of each column. An empty pointer selects the entire record. `None` marks a parameter column.
-    pub(super) columns: Box<[Option<Box<str>>]>,
-    dates: DateColumns,
+    pub(super) plan: Shared<Plan>,
     /// The columns that store a flow parameter, as pairs of column index and parameter value.
     params: Box<[(usize, Box<str>)]>,
     /// A bit set of the columns that have been empty in every row so far. Only the first 64 columns are tracked. The
@@ -28,8 +27,9 @@ pub(super) struct RowReader {
     rows: u32,
 }
 
+/// Extracts the values of a row from a JSON record.
 #[derive(Debug)]
-struct Json {
+pub(super) struct Json {
     places: PointerTree,
     /// The pointer to the position, if the flow has one.
     position: Option<Box<str>>,
@@ -59,38 +59,35 @@ pub(super) enum Content {
 
 impl RowReader {
     pub(super) fn new(spec: &Spec) -> RowReader {
-        let columns = columns(&spec.sink);
-        let json = match &spec.codec {
-            Codec::Lines(_) => None,
-            Codec::Ndjson(codec) => Some(Json::new(&columns, codec)),
-        };
-        let empty = u64::MAX.checked_shr(64_u32.saturating_sub(columns.len() as u32)).unwrap_or(0);
-        RowReader { json, columns, dates: DateColumns::of(&spec.sink), params: params(spec), empty, rows: 0 }
+        let plan = Plan::of(spec);
+        let empty = u64::MAX.checked_shr(64_u32.saturating_sub(plan.columns.len() as u32)).unwrap_or(0);
+        RowReader { plan, params: params(spec), empty, rows: 0 }
     }
 
     pub(super) fn is_json(&self) -> bool {
-        self.json.is_some()
+        self.plan.json.is_some()
     }
 
     /// True if any column maps to a field of the record.
     pub(super) fn has_fields(&self) -> bool {
-        self.json.as_ref().is_some_and(|json| json.has_field_columns)
+        self.plan.json.as_ref().is_some_and(|json| json.has_field_columns)
     }
 
     pub(super) fn has_positions(&self) -> bool {
-        self.json.as_ref().is_some_and(|json| json.position.is_some())
+        self.plan.json.as_ref().is_some_and(|json| json.position.is_some())
     }
 
     /// Parses a record and appends a row to `rows`. A row is appended even if the record is filtered or invalid.
     /// `around` holds the column values taken from the message that contains the record.
     pub(super) fn read<'t>(
-        &mut self,
+        &self,
         text: &'t str,
         around: Option<&Rows>,
         rows: &mut Rows,
         max_weight: usize,
     ) -> Record<'t> {
-        rows.add(self.columns.len());
+        rows.reserve_first(text.len());
+        rows.add(self.plan.columns.len());
         if let Some(around) = around {
             let shared = around.iter().flat_map(Row::iter).enumerate().filter(|(_, cell)| *cell != Cell::Null);
             shared.for_each(|(column, cell)| rows.set(column, cell));
@@ -100,21 +97,21 @@ impl RowReader {
                 rows.set(*column, Cell::Text(value));
             }
         }
-        let Some(json) = &mut self.json else {
-            for (column, pointer) in self.columns.iter().enumerate() {
+        let Some(json) = &self.plan.json else {
+            for (column, pointer) in self.plan.columns.iter().enumerate() {
                 if pointer.as_deref() == Some("") && rows.weight() <= max_weight {
                     rows.set(column, Cell::Text(text));
                 }
             }
             return Record {
                 mark: None,
-                content: self.dates.rewrite(rows).map_or_else(Content::Invalid, |()| Content::Row),
+                content: self.plan.dates.rewrite(rows).map_or_else(Content::Invalid, |()| Content::Row),
             };
         };
         match json.read(text, rows, max_weight) {
             Ok(record @ Record { content: Content::Filtered, .. }) => record,
             Ok(Record { mark, content }) => {
-                Record { mark, content: self.dates.rewrite(rows).map_or_else(Content::Invalid, |()| content) }
+                Record { mark, content: self.plan.dates.rewrite(rows).map_or_else(Content::Invalid, |()| content) }
             }
             Err(error) => Record { mark: None, content: Content::Invalid(error) },
         }
@@ -136,7 +133,7 @@ impl RowReader {
 }
 
 impl Json {
-    fn new(columns: &[Option<Box<str>>], codec: &Ndjson) -> Json {
+    pub(super) fn new(columns: &[Option<Box<str>>], codec: &Ndjson) -> Json {
         let mut places = PointerTree::default();
         let own = columns.iter().enumerate().filter_map(|(column, place)| Some((column, place.as_ref()?)));
         let own = own.filter(|(_, place)| envelope_pointer(place).is_none());
@@ -163,7 +160,7 @@ impl Json {
         }
     }
 
-    fn read<'t>(&mut self, text: &'t str, rows: &mut Rows, max_weight: usize) -> Result<Record<'t>, String> {
+    fn read<'t>(&self, text: &'t str, rows: &mut Rows, max_weight: usize) -> Result<Record<'t>, String> {
         let read = self.places.read(text, &self.conditions, rows, max_weight)?;
         let pointer = self.position.as_deref().unwrap_or_default();
         let mark = match read.position {
@@ -195,15 +192,6 @@ impl Json {
             }
         };
         Ok(Record { mark, content })
-    }
-}
-
-/// Returns the JSON pointer of each column. A sink without `columns`, such as `stdout`, has a single column for the
-/// entire record.
-fn columns(sink: &Sink) -> Box<[Option<Box<str>>]> {
-    match sink.table().filter(|table| !table.columns.is_empty()) {
-        Some(table) => table.columns.values().map(|column| column.pointer().map(Box::from)).collect(),
-        None => [Some("".into())].into(),
     }
 }
 

@@ -1,0 +1,82 @@
+//! The part of a decoder that depends only on the flow's codec and columns. Flows for which both are the same share one
+//! plan.
+
+use std::sync::{Mutex, PoisonError};
+
+use tenure_core::{
+    flow::spec::{Codec, Sink, Spec},
+    sharing::{Pool, Shared},
+};
+
+use super::{date_columns::DateColumns, message::Message, row::Json};
+
+/// Describes how to turn a flow's messages into rows.
+#[derive(Debug)]
+pub(super) struct Plan {
+    /// The JSON parser, or `None` for plain text.
+    pub(super) json: Option<Json>,
+    /// Splits a message into several records. Present only if the codec has the `each` setting.
+    pub(super) each: Option<Message>,
+    /// The JSON pointer of each column. An empty pointer selects the entire record. `None` marks a parameter column.
+    pub(super) columns: Box<[Option<Box<str>>]>,
+    pub(super) dates: DateColumns,
+}
+
+impl Plan {
+    /// Returns the plan for a flow, which is compiled only if no running flow has the same one.
+    pub(super) fn of(spec: &Spec) -> Shared<Plan> {
+        static PLANS: Mutex<Pool<String, Plan>> = Mutex::new(Pool::new());
+        let (codec, columns, dates) = (&spec.codec, columns(&spec.sink), DateColumns::of(&spec.sink));
+        // The key contains all arguments of `compile`, so flows with the same key get the same result.
+        let key = format!("{:?}", (codec, &columns, &dates));
+        let mut plans = PLANS.lock().unwrap_or_else(PoisonError::into_inner);
+        plans.get_or_insert_with(key, || Plan::compile(codec, columns, dates).into())
+    }
+
+    fn compile(codec: &Codec, columns: Box<[Option<Box<str>>]>, dates: DateColumns) -> Plan {
+        match codec {
+            Codec::Lines(_) => Plan { json: None, each: None, columns, dates },
+            Codec::Ndjson(codec) => {
+                Plan { json: Some(Json::new(&columns, codec)), each: Message::new(codec, &columns), columns, dates }
+            }
+        }
+    }
+}
+
+/// Returns the JSON pointer of each column. A sink without `columns`, such as `stdout`, has a single column for the
+/// entire record.
+fn columns(sink: &Sink) -> Box<[Option<Box<str>>]> {
+    match sink.table().filter(|table| !table.columns.is_empty()) {
+        Some(table) => table.columns.values().map(|column| column.pointer().map(Box::from)).collect(),
+        None => [Some("".into())].into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tenure_core::flow::Document;
+
+    use super::*;
+
+    fn plan(table: &str, codec: &str, columns: &str) -> Shared<Plan> {
+        let json = format!(
+            r#"{{"id": "{table}", "source": {{"tcp": {{"address": "h:1"}}}}, "codec": {{"ndjson": {codec}}},
+                 "sink": {{"sqlite": {{"path": "x", "table": "{table}", "columns": {columns}}}}}}}"#
+        );
+        Plan::of(&serde_json::from_str::<Document>(&json).unwrap().check().unwrap())
+    }
+
+    #[test]
+    fn flows_share_a_plan_only_if_they_decode_alike() {
+        let (codec, columns) = (r#"{"where": {"/k": 1}}"#, r#"{"a": "/a", "b": "/b"}"#);
+        let first = plan("t", codec, columns);
+        assert!(Shared::ptr_eq(&first, &plan("other", codec, columns)));
+        for (codec, columns) in [
+            (r#"{"where": {"/k": 2}}"#, columns),
+            (codec, r#"{"b": "/b", "a": "/a"}"#),
+            (codec, r#"{"a": {"at": "/a", "date_order": "dmy"}, "b": "/b"}"#),
+        ] {
+            assert!(!Shared::ptr_eq(&first, &plan("t", codec, columns)), "{codec} {columns}");
+        }
+    }
+}
