@@ -3,7 +3,7 @@
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicU8, Ordering},
+        atomic::{AtomicBool, AtomicU8, Ordering},
     },
     task::Context,
 };
@@ -30,6 +30,7 @@ pub struct StopSignal(Arc<Shared>);
 struct Shared {
     /// The most urgent stop requested so far: 0 for none, 1 for [`Stop::Flush`] and 2 for [`Stop::Drop`].
     raised: AtomicU8,
+    is_aborted: AtomicBool,
     watcher: AtomicWaker,
 }
 
@@ -66,6 +67,19 @@ impl StopSignal {
         // the task.
         self.0.watcher.register(cx.waker());
         self.get()
+    }
+
+    /// Asks the task that runs the pipeline to drop it. This is for a pipeline that has not stopped in time.
+    pub fn abort(&self) {
+        self.0.is_aborted.store(true, Ordering::Release);
+        self.0.watcher.wake();
+    }
+
+    /// Returns true if [`StopSignal::abort`] has been called. Otherwise wakes the task of `cx` when that happens. It
+    /// must be the same task that calls [`StopSignal::watch`].
+    pub fn watch_abort(&self, cx: &Context<'_>) -> bool {
+        self.0.watcher.register(cx.waker());
+        self.0.is_aborted.load(Ordering::Acquire)
     }
 }
 

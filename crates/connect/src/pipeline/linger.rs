@@ -15,7 +15,7 @@ impl RunningPipeline {
     /// Returns true while the next batch, which is not empty, must be held back because of the option `linger`.
     pub(super) fn lingers(&mut self, cx: &mut Context<'_>) -> bool {
         let world = &self.parts.world;
-        let Some(linger) = self.parts.spec.sink.linger().filter(|linger| !linger.is_zero()) else { return false };
+        let Some(linger) = self.settings.linger.filter(|linger| !linger.is_zero()) else { return false };
         if self.is_urgent() || self.ending.is_some() {
             return false;
         }
@@ -29,7 +29,7 @@ impl RunningPipeline {
 
     /// Whether the sink may delay the next batch to commit it together with other flows' batches.
     pub(super) fn may_wait(&self) -> bool {
-        self.parts.spec.sink.linger().is_none() && !self.is_urgent()
+        self.settings.linger.is_none() && !self.is_urgent()
     }
 
     /// Tells the sink if the write in flight was allowed to wait, but has become urgent.
@@ -43,7 +43,7 @@ impl RunningPipeline {
     /// Whether a delay would hold up anything other than the rows themselves: a sender that is waiting for its
     /// acknowledgement, a feed that is not read because the next batch is full, a stop or a reconnect.
     fn is_urgent(&self) -> bool {
-        self.parts.spec.source.ingest.is_some()
+        self.settings.is_ingest
             || self.intake.is_full()
             || self.ending.is_some() && !self.is_idle_poll()
     }

@@ -1,6 +1,6 @@
 //! The inputs and dependencies of a pipeline.
 
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 
 use tenure_core::{
     flow::{Exit, Reason, Spec, reason::Code},
@@ -49,6 +49,23 @@ impl Parts {
 
     pub(super) fn check_grant(&self) -> Result<(), Exit> {
         self.grant.permit(self.world.now()).map(drop).ok_or_else(lease_unconfirmed)
+    }
+}
+
+/// Copies of the document's settings that are needed for every record. On a node with thousands of slow feeds, reading
+/// them from the document would miss the processor's cache each time.
+pub(super) struct Settings {
+    /// See [`Document::reconnects_after`](tenure_core::flow::Document::reconnects_after).
+    pub(super) idle_timeout: Option<Duration>,
+    /// The sink option `linger`.
+    pub(super) linger: Option<Duration>,
+    pub(super) is_ingest: bool,
+}
+
+impl Settings {
+    pub(super) fn of(spec: &Spec) -> Settings {
+        let (idle_timeout, linger) = (spec.reconnects_after(), spec.sink.linger());
+        Settings { idle_timeout, linger, is_ingest: spec.source.ingest.is_some() }
     }
 }
 

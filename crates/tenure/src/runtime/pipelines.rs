@@ -2,14 +2,13 @@
 
 use std::{
     collections::HashMap,
+    future::poll_fn,
     panic::AssertUnwindSafe,
     sync::{Arc, Mutex, atomic::Ordering},
+    task::Poll,
 };
 
-use futures_util::{
-    FutureExt as _,
-    future::{AbortHandle, Abortable, Aborted, BoxFuture},
-};
+use futures_util::{FutureExt as _, future::BoxFuture};
 use tenure_connect::{
     connectors::Connectors,
     gauge::{Gauge, PipelinePhase},
@@ -36,7 +35,6 @@ struct Running {
     token: Token,
     stop: StopSignal,
     gauge: Arc<Gauge>,
-    abort: AbortHandle,
 }
 
 /// Totals over all pipelines that this node has run since it started.
@@ -99,10 +97,10 @@ impl Pipelines {
     pub fn start(&self, grant: Grant, spec: Arc<Spec>) {
         let (flow, token) = (grant.flow.clone(), grant.token);
         let (stop, gauge) = (StopSignal::default(), Arc::new(Gauge::default()));
-        let body = self.connectors.run(grant, spec, stop.clone(), Arc::clone(&gauge), self.phase_hook(&flow, token));
+        let mut body =
+            self.connectors.run(grant, spec, stop.clone(), Arc::clone(&gauge), self.phase_hook(&flow, token));
         self.metrics.starts.inc();
-        let (abort, aborted) = AbortHandle::new_pair();
-        let running = Running { token, stop, gauge, abort };
+        let running = Running { token, stop: stop.clone(), gauge };
         {
             let mut table = self.table();
             // If the flow already has an entry, that pipeline was abandoned because it was blocking its thread. Keep
@@ -115,15 +113,18 @@ impl Pipelines {
         self.data.spawn(Box::pin(async move {
             // This statement also drops the pipeline's future, so its resources are released before the node is told
             // that the pipeline has ended.
-            let ended = Abortable::new(AssertUnwindSafe(body).catch_unwind(), aborted).await;
+            let ended = AssertUnwindSafe(poll_fn(move |cx| {
+                if stop.watch_abort(cx) { Poll::Ready(Exit::Stopped) } else { body.poll_unpin(cx) }
+            }))
+            .catch_unwind()
+            .await;
             let exit = match ended {
-                Ok(Ok(exit)) => exit,
-                Ok(Err(panic)) => {
+                Ok(exit) => exit,
+                Err(panic) => {
                     let panic_message = panic_text(panic);
                     warn!(%flow, %token, panic = panic_message, "a pipeline panicked; the flow will be started again");
                     Exit::Failed(Reason::new(Code::Panicked, format!("the pipeline panicked: {panic_message}")))
                 }
-                Err(Aborted) => Exit::Stopped,
             };
             this.ended(flow, token, exit);
         }));
@@ -136,11 +137,11 @@ impl Pipelines {
             return; // The pipeline has just ended, so there is nothing to stop. The node is about to be notified.
         };
         running.stop.raise(if flush { Stop::Flush } else { Stop::Drop });
-        let abort = running.abort.clone();
+        let stop = running.stop.clone();
         let over = self.control.sleep(by.since(self.control.now()));
         self.control.spawn(Box::pin(async move {
             over.await;
-            abort.abort();
+            stop.abort();
         }));
     }
 
