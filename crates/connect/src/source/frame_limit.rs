@@ -16,6 +16,7 @@ use tokio_tungstenite::tungstenite::protocol::frame::{
     coding::{Data, OpCode},
 };
 
+use super::bytes::poll_read;
 use crate::record::MAX_REJECTED_BYTES;
 
 /// Maximum length of a frame header, in bytes.
@@ -125,18 +126,14 @@ fn take_up_to(left: &mut u64, available: usize) -> usize {
 impl<S: AsyncRead + Unpin> AsyncRead for FrameLimit<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let FrameLimit { stream, filter, ready } = self.get_mut();
-        let start = buf.filled().len();
         while ready.is_empty() {
-            ready!(Pin::new(&mut *stream).poll_read(cx, buf))?;
-            let read = &buf.filled()[start..];
-            if read.len() as u64 <= filter.passing {
-                // Fast path: no filtering is needed, because all the bytes are payload that is passed on, or the stream
-                // has ended.
-                filter.passing -= read.len() as u64;
-                return Poll::Ready(Ok(()));
+            let has_ended = ready!(poll_read(stream, cx, |read| {
+                ready.reserve_exact(read.len());
+                filter.run(read, ready).map(|()| read.is_empty())
+            }))??;
+            if has_ended {
+                break;
             }
-            filter.run(read, ready)?;
-            buf.set_filled(start);
         }
         let length = ready.len().min(buf.remaining());
         buf.put_slice(&ready.make_contiguous()[..length]);

@@ -43,8 +43,9 @@ use crate::http::{DEFAULT_USER_AGENT, basic_auth};
 
 /// Delay before reconnecting to a server that reported a restart or overload (close code 1012 or 1013).
 const RESTART_DELAY: Duration = Duration::from_secs(5);
-/// Size of each connection's read buffer, in bytes. It is small because a node has many feeds and most are idle.
-const READ_BUFFER_BYTES: usize = 4 * 1024;
+/// Size of the WebSocket library's read buffer for each connection, in bytes. It is small because a node has many feeds
+/// and most are idle. It does not limit the size of a read from the socket, which [`FrameLimit`] performs.
+const READ_BUFFER_BYTES: usize = 512;
 
 /// The address and request parameters of a WebSocket, with all placeholders filled in.
 pub(super) struct WebSocketTarget {
