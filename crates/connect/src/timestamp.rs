@@ -92,13 +92,35 @@ pub(crate) fn date(text: &str) -> Option<i32> {
 }
 
 fn digits(text: &str) -> Option<i64> {
-    let add = |sum: i64, b: u8| b.is_ascii_digit().then(|| sum.wrapping_mul(10) + i64::from(b - b'0'));
-    if text.is_empty() { None } else { text.bytes().try_fold(0, add) }
+    number(text.as_bytes())
+}
+
+#[inline(always)]
+fn number(digits: &[u8]) -> Option<i64> {
+    let add = |sum: i64, b: &u8| b.is_ascii_digit().then(|| sum.wrapping_mul(10).wrapping_add(i64::from(b - b'0')));
+    if digits.is_empty() { None } else { digits.iter().try_fold(0, add) }
 }
 
 /// Parses `hh:mm[:ss[.f]]`, optionally followed by `Z`, `+hh`, `+hhmm` or `+hh:mm`. Returns the time of day and the
 /// offset, both in microseconds.
 fn time_and_offset(text: &str) -> Option<(i64, i64)> {
+    usual_utc_time(text).map(|time| (time, 0)).or_else(|| any_time_and_offset(text))
+}
+
+/// Parses the form that most feeds use: `hh:mm:ssZ`, with up to six decimal places. Returns `None` for any other form.
+fn usual_utc_time(text: &str) -> Option<i64> {
+    const SCALES: [i64; 7] = [1_000_000, 100_000, 10_000, 1_000, 100, 10, 1];
+    let &[h, hh, b':', m, mm, b':', s, ss, ref rest @ .., b'Z'] = text.as_bytes() else { return None };
+    let (hours, minutes, seconds) = (number(&[h, hh])?, number(&[m, mm])?, number(&[s, ss])?);
+    let micros = match rest {
+        [] => 0,
+        [b'.', fraction @ ..] => SCALES.get(fraction.len())? * number(fraction)?,
+        _ => return None,
+    };
+    (hours < 24 && minutes < 60 && seconds < 60).then_some(((hours * 60 + minutes) * 60 + seconds) * 1_000_000 + micros)
+}
+
+fn any_time_and_offset(text: &str) -> Option<(i64, i64)> {
     let end = text.bytes().position(|b| matches!(b, b'Z' | b'z' | b'+' | b'-' | b' ')).unwrap_or(text.len());
     let (time, offset) = text.split_at(end);
     Some((time_of_day(time)?, offset_micros(offset.trim())?))
@@ -208,6 +230,11 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn the_usual_form_is_read_like_any_other(text in "[0-2][0-9]:[0-6][0-9]:[0-6][0-9](\\.[0-9]{0,7})?Z") {
+            prop_assert_eq!(time_and_offset(&text), any_time_and_offset(&text));
+        }
+
         #[test]
         fn any_text_is_a_time_or_none(text in r"[0-9]{4}-[01][0-9]-[0-3][0-9]([T ][0-9]{2}:[0-9]{2}(:[0-9]{2}(\.[0-9é]{0,9})?)?[-+Zé]?[0-9é:]{0,6})?|\PC{0,30}") {
             for zoned in [false, true] {
