@@ -103,11 +103,11 @@ fn a_source() -> BoxedStrategy<Source> {
             readers,
             ..Source::default()
         }),
-        websocket.clone().prop_map(|websocket| Source { websocket: Some(websocket), ..Source::default() }),
+        websocket.clone().prop_map(|websocket| Source { websocket: Some(websocket.into()), ..Source::default() }),
         exec.prop_map(|exec| Source { exec: Some(exec), ..Source::default() }),
         (option::of(tcp), option::of(websocket), readers).prop_map(|(tcp, websocket, readers)| Source {
             tcp,
-            websocket,
+            websocket: websocket.map(Box::new),
             http: None,
             ingest: None,
             finite: false,

@@ -16,10 +16,10 @@ pub struct Source {
     pub tcp: Option<Tcp>,
     /// Read the feed from a WebSocket that Tenure opens. The end of a message also ends a record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub websocket: Option<WebSocket>,
+    pub websocket: Option<Box<WebSocket>>,
     /// Read the feed from the response to an HTTP GET: an event stream, a stream of lines, or a URL that is polled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub http: Option<HttpSource>,
+    pub http: Option<Box<HttpSource>>,
     /// Receive records in POST requests to `/data/FLOW` on any server. The response is sent once the records are
     /// stored.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -102,8 +102,8 @@ impl Source {
         let Source { tcp, websocket, http, ingest, exec, readers: _, finite: _ } = self;
         let all = [
             tcp.as_ref().map(SourceKind::Tcp),
-            websocket.as_ref().map(SourceKind::WebSocket),
-            http.as_ref().map(SourceKind::Http),
+            websocket.as_deref().map(SourceKind::WebSocket),
+            http.as_deref().map(SourceKind::Http),
             ingest.as_ref().map(SourceKind::Ingest),
             exec.as_ref().map(SourceKind::Exec),
         ];
