@@ -140,9 +140,8 @@ impl Intake {
     }
 
     /// Adjusts the batch size limit after the batch in flight was committed. `took` is the duration of the write.
-    /// The limit does not shrink because of `allowance`, which is time that smaller batches would take too.
-    pub(super) fn committed(&mut self, took: Duration, allowance: Duration) {
-        let for_rows = took.saturating_sub(allowance);
+    /// `for_rows` is the part of that duration which a smaller batch could have saved.
+    pub(super) fn committed(&mut self, took: Duration, for_rows: Duration) {
         if for_rows > WINDOW_SHRINK_THRESHOLD {
             let fitting = self.window as u128 * WINDOW_SHRINK_THRESHOLD.as_millis() / for_rows.as_millis();
             self.window = (fitting as usize).max(MIN_WINDOW_RECORDS);

@@ -123,7 +123,7 @@ impl<P: Payload> Group<P> {
         self.wake_task();
     }
 
-    /// See [`FlowSink::table_allowance`](super::FlowSink::table_allowance).
+    /// See [`Committer::table_allowance`].
     pub fn table_allowance(&self) -> Duration {
         Duration::from_millis(self.table_allowance.load(Ordering::Relaxed))
     }

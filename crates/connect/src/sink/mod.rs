@@ -139,10 +139,10 @@ pub trait FlowSink: Send + Sync {
     /// marked with [`Batch::may_wait`]. Call this only after the write's future has been polled.
     fn hurry(&self, _flow: &FlowId) {}
 
-    /// Returns how much of a write's duration may be due to the number of tables that the node writes to in this sink.
-    /// The flow does not shrink its batches because of that time, since smaller batches would take just as long.
-    fn table_allowance(&self) -> Duration {
-        Duration::ZERO
+    /// Returns how much of a write's duration, `took`, a smaller batch could have saved. The rest is time that the sink
+    /// spends for each table that the node writes to, whatever the number of rows.
+    fn time_for_rows(&self, took: Duration) -> Duration {
+        took
     }
 
     /// Checks, without writing, that this node could write the flow's rows. Returns `None` if this kind of sink can

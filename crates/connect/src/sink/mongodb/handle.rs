@@ -67,8 +67,8 @@ impl FlowSink for SinkHandle {
         self.hub.group.hurry(flow);
     }
 
-    fn table_allowance(&self) -> Duration {
-        self.hub.group.table_allowance()
+    fn time_for_rows(&self, took: Duration) -> Duration {
+        took.saturating_sub(self.hub.group.table_allowance())
     }
 
     fn warning(&self) -> Option<Reason> {

@@ -150,8 +150,15 @@ impl FlowSink for PostgresSink {
         self.0.hub.group.hurry(flow);
     }
 
-    fn table_allowance(&self) -> Duration {
-        self.0.hub.group.table_allowance()
+    fn time_for_rows(&self, took: Duration) -> Duration {
+        let allowance = self.0.hub.group.table_allowance();
+        if allowance.is_zero() {
+            return took;
+        }
+        // The allowance for hundreds of tables is large enough to hide one table whose rows are slow, for example
+        // because of a trigger. Such a table would delay all the others, so count the time of its own statement.
+        let own = self.0.layout().map_or(Duration::ZERO, |layout| layout.last_write_duration());
+        took.saturating_sub(allowance).max(own.min(took))
     }
 
     fn prepare(&self, batch: &mut Batch) {

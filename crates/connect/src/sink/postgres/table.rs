@@ -123,12 +123,22 @@ pub(super) struct Layout {
     pub(super) warning: Option<Reason>,
     /// Set when the table is found to have changed.
     stale: Arc<AtomicBool>,
+    /// How long the server took for the table's latest `INSERT` or `COPY`, in milliseconds.
+    last_write_ms: Arc<AtomicU64>,
 }
 
 impl Layout {
     /// Returns whether the table has changed since it was read.
     pub(super) fn is_stale(&self) -> bool {
         self.stale.load(Ordering::Acquire)
+    }
+
+    pub(super) fn last_write_duration(&self) -> Duration {
+        Duration::from_millis(self.last_write_ms.load(Ordering::Relaxed))
+    }
+
+    pub(super) fn set_last_write_duration(&self, took: Duration) {
+        self.last_write_ms.store(took.as_millis() as u64, Ordering::Relaxed);
     }
 }
 
@@ -408,6 +418,7 @@ fn layout(wanted: &TableSpec, found: TableInfo, key: Option<&Key>, reads: u64) -
     let names = wanted.columns.iter().map(|name| quoted(name)).collect::<Vec<_>>().join(", ");
     let may_contain_time = columns.iter().any(|column| column.of.may_contain_time);
     let (target, stale): (Target, _) = (format!("{} #{reads}", wanted.key).into(), Arc::new(AtomicBool::new(false)));
+    let last_write_ms = Arc::<AtomicU64>::default();
     let written = |method: LoadMethod, text_fallback| {
         let is_binary = matches!(method, LoadMethod::Binary(_));
         let format = if is_binary { "binary" } else { "text" };
@@ -427,6 +438,7 @@ fn layout(wanted: &TableSpec, found: TableInfo, key: Option<&Key>, reads: u64) -
             empty_as_null: wanted.empty_as_null,
             warning: found.warning(wanted),
             stale: Arc::clone(&stale),
+            last_write_ms: Arc::clone(&last_write_ms),
         }
     };
     let text_fallback = (may_contain_time && matches!(method, LoadMethod::Binary(_)))

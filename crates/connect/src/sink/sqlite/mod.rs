@@ -27,7 +27,6 @@ use std::{
         atomic::{AtomicBool, Ordering},
         mpsc as std_mpsc,
     },
-    time::Duration,
 };
 
 use futures_util::future::BoxFuture;
@@ -207,10 +206,6 @@ impl FlowSink for SqliteSink {
 
     fn hurry(&self, flow: &FlowId) {
         self.hub.group.hurry(flow);
-    }
-
-    fn table_allowance(&self) -> Duration {
-        self.hub.group.table_allowance()
     }
 }
 

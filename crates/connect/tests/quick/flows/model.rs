@@ -222,7 +222,7 @@ impl FlowSink for ModelSink {
         self.0.lock().unwrap().may_delay = false;
     }
 
-    fn table_allowance(&self) -> Duration {
-        self.0.lock().unwrap().table_allowance
+    fn time_for_rows(&self, took: Duration) -> Duration {
+        took.saturating_sub(self.0.lock().unwrap().table_allowance)
     }
 }

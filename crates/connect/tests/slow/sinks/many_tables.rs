@@ -132,3 +132,16 @@ async fn a_table_stores_the_same_rows_whether_or_not_it_shares_a_transaction() {
     assert_eq!(counts, ["2", "2", "2", "1"]);
     assert_eq!(db.sql("SELECT string_agg(n::text, ' ' ORDER BY n) FROM words"), "abc abcd");
 }
+
+#[tokio::test]
+async fn only_the_flow_of_a_slow_table_is_told_to_shrink_its_batches() {
+    let (db, sinks) = (Db::new(), sinks("a/1"));
+    let flows = claim_all(&db, &sinks, &plain_tables(&db, 100)).await;
+    db.sql(
+        "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN PERFORM pg_sleep(1); RETURN NEW; END $$;
+         CREATE TRIGGER slow BEFORE INSERT ON t050 FOR EACH ROW EXECUTE FUNCTION slow()",
+    );
+    assert_eq!(write_all(&flows, 1, |_| rows([1, 2])).await, vec![committed(2, 0); 100]);
+    let is_slow = |at: &usize| flows[*at].0.time_for_rows(Duration::from_secs(5)) > Duration::from_secs(1);
+    assert_eq!((0..100).filter(is_slow).collect::<Vec<_>>(), [50]);
+}
