@@ -59,7 +59,7 @@ pub struct ClusterSnapshot {
     healths: HashMap<FlowId, Health>,
     /// The flows whose health may change without another report about them, by the node that last reported them. They
     /// are examined when that node next confirms its statuses.
-    unsettled: BTreeMap<NodeName, BTreeSet<FlowId>>,
+    rechecks: BTreeMap<NodeName, BTreeSet<FlowId>>,
     census: Census,
     changes: Changes,
     dead: BTreeMap<NodeName, DeadNode>,
@@ -149,7 +149,7 @@ impl ReadModel {
                 self.0.events.publish(Event::flow_reported(now, &id, &node, condition, state, reason));
             }
             if health.is_recovering() {
-                snapshot.unsettle(&id);
+                snapshot.schedule_recheck(&id);
             }
         }
     }
@@ -290,18 +290,18 @@ impl ClusterSnapshot {
         self.mirror.apply(event);
         for id in changed {
             self.examine(now, &id);
-            self.unsettle(&id);
+            self.schedule_recheck(&id);
         }
         for id in affected {
             self.changes.changed(&id);
             self.recount(&id);
-            self.unsettle(&id);
+            self.schedule_recheck(&id);
         }
     }
 
     fn forget(&mut self, id: &FlowId) {
-        if let Some(unsettled) = self.statuses.flow(id).and_then(|it| self.unsettled.get_mut(&it.series.node)) {
-            unsettled.remove(id);
+        if let Some(rechecks) = self.statuses.flow(id).and_then(|it| self.rechecks.get_mut(&it.series.node)) {
+            rechecks.remove(id);
         }
         self.statuses.forget(id);
         self.census.remove(id);
@@ -318,7 +318,7 @@ impl ClusterSnapshot {
         if record.is_some() {
             self.dead.remove(name);
         } else {
-            self.unsettled.remove(name);
+            self.rechecks.remove(name);
             if let Some(node) = before.filter(|node| !node.value.leaving) {
                 self.dead.insert(name.clone(), DeadNode { at: now, record: Arc::clone(&node.value) });
             }
@@ -331,19 +331,19 @@ impl ClusterSnapshot {
         assigned.map(|(id, _)| id.clone()).collect()
     }
 
-    /// Makes the next confirmation from the flow's node examine the flow, as a report about the flow would.
-    fn unsettle(&mut self, id: &FlowId) {
+    /// Schedules the flow to be examined again when its node next confirms its statuses.
+    fn schedule_recheck(&mut self, id: &FlowId) {
         let node = self.statuses.flow(id).map(|status| &status.series.node);
         if let Some(node) = node.filter(|node| self.mirror.latest().nodes.contains_key(*node)) {
-            self.unsettled.entry(node.clone()).or_default().insert(id.clone());
+            self.rechecks.entry(node.clone()).or_default().insert(id.clone());
         }
     }
 
-    /// Removes the unsettled flows of a node, and returns those whose status the node has just confirmed.
+    /// Clears a node's scheduled rechecks, and returns those flows whose status the node has just confirmed.
     fn take_confirmed(&mut self, now: Moment, node: &NodeName) -> Vec<FlowId> {
         let is_confirmed = |status: &FlowStatus| status.series.node == *node && status.accurate_at() == now;
-        let unsettled = self.unsettled.remove(node).into_iter().flatten();
-        unsettled.filter(|id| self.statuses.flow(id).is_some_and(is_confirmed)).collect()
+        let rechecks = self.rechecks.remove(node).into_iter().flatten();
+        rechecks.filter(|id| self.statuses.flow(id).is_some_and(is_confirmed)).collect()
     }
 
     /// Computes a flow's current condition, and records it in the flow's health history and in the census.

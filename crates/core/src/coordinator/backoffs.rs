@@ -86,7 +86,7 @@ impl Backoffs {
     }
 
     /// Returns true if the flow's next write needs a commit of its own.
-    pub(super) fn goes_alone(&self, id: &FlowId) -> bool {
+    pub(super) fn needs_own_commit(&self, id: &FlowId) -> bool {
         self.flows.get(id).is_some_and(|rejections| rejections.count >= MAX_BATCHED_REJECTIONS)
     }
 }

@@ -1,4 +1,4 @@
-//! The inputs of a planning pass, and what they mean for one flow.
+//! The inputs of a planning pass, and the state of a single flow that is derived from them.
 
 use super::{
     backlog::{Deferred, Queue},
@@ -58,7 +58,7 @@ impl<'a> Inputs<'a> {
         FlowCase { records, lifecycle, overdue, is_skipped, outstanding, is_deferred }
     }
 
-    /// Returns the case of a flow, if the flow exists.
+    /// Looks up a flow and derives its state. Returns `None` if the flow does not exist.
     pub(super) fn find(&self, id: &FlowId) -> Option<FlowCase<'a>> {
         Records::find(self.cluster_state, id).map(|records| self.case(records))
     }

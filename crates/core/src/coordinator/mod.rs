@@ -18,11 +18,11 @@
 //! A plan examines only the flows that have changed, need a write or might be moved. Every flow is
 //! examined once after an election, and once after each change to a node or a cordon.
 
-mod agenda;
 mod backlog;
 mod backoffs;
 mod case;
 mod decide;
+mod indexes;
 mod pending;
 mod timeouts;
 mod workload;

@@ -133,9 +133,9 @@ impl PendingWrites {
         self.writes.is_empty()
     }
 
-    /// Returns true if some write assigns a flow to a node.
-    pub(super) fn gives(&self) -> bool {
-        self.writes.values().any(|pending| pending.action == Action::Give)
+    /// Returns true if some write performs this action.
+    pub(super) fn has(&self, action: Action) -> bool {
+        self.writes.values().any(|pending| pending.action == action)
     }
 
     /// Returns true if some write moves a flow to or from a node, and it is not yet known whether the write will be

@@ -5,11 +5,11 @@ use std::collections::BTreeMap;
 
 use super::{
     BatchNumber, BatchResult, Leadership,
-    agenda::Agenda,
     backlog::{Deferred, Queue},
     backoffs::Backoffs,
     case::Inputs,
     decide::{decide_from_scratch, swaps},
+    indexes::Indexes,
     pending::PendingWrites,
     settings::{MAX_WRITES_PER_COMMIT, Settings},
     timeouts::HolderTimeouts,
@@ -30,10 +30,10 @@ pub(super) struct Workload {
     leadership: Leadership,
     /// Whether anything has changed since the last plan.
     dirty: bool,
-    /// The flows that `agenda` and `holder_timeouts` must examine before the next plan. This includes every flow whose
+    /// The flows that `indexes` and `holder_timeouts` must examine before the next plan. This includes every flow whose
     /// outstanding write has been added or removed.
     changed: Changed,
-    agenda: Agenda,
+    indexes: Indexes,
     /// The earliest time at which the next plan may be made.
     next_plan_at: Moment,
     swept: Moment,
@@ -105,7 +105,7 @@ impl Workload {
             leadership,
             dirty: true,
             changed: Changed::Everything,
-            agenda: Agenda::default(),
+            indexes: Indexes::default(),
             next_plan_at: Moment(0),
             swept: Moment(0),
             queue: Queue::default(),
@@ -299,7 +299,7 @@ impl Workload {
             holder_timeouts: &self.holder_timeouts,
             backoffs: &self.backoffs,
         };
-        let (mut decision, examined) = self.agenda.decide(&inputs, changed);
+        let (mut decision, examined) = self.indexes.decide(&inputs, changed);
         if settings.cross_check {
             self.holder_timeouts.cross_check(cluster_state, settings);
             assert_eq!(decision, decide_from_scratch(&inputs), "the incremental decision differs from the full one");
@@ -341,12 +341,12 @@ impl Workload {
             return None;
         }
         let first = self.queue.pop_front()?;
-        if self.backoffs.goes_alone(&first.flow) {
+        if self.backoffs.needs_own_commit(&first.flow) {
             return Some(vec![first]);
         }
         let mut writes = vec![first];
         while writes.len() < MAX_WRITES_PER_COMMIT
-            && self.queue.front().is_some_and(|w| !self.backoffs.goes_alone(&w.flow))
+            && self.queue.front().is_some_and(|w| !self.backoffs.needs_own_commit(&w.flow))
         {
             writes.extend(self.queue.pop_front());
         }

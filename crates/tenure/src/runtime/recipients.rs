@@ -14,7 +14,7 @@ use tenure_core::{cluster_state::Fact, mirror::WatchEvent, release::Release};
 use tenure_store_embedded::AppSender;
 use tracing::warn;
 
-use super::{engine::Engine, reporter::Audience, watcher::Watcher};
+use super::{engine::Engine, reporter::ReportReceivers, watcher::Watcher};
 use crate::records::decode_watch::watch_event;
 
 /// The first release that understands [confirmations](crate::status::NodeReport::confirms). A server of an earlier
@@ -29,7 +29,7 @@ pub struct Recipients {
     /// The release that was last seen at each peer address. It is kept when a server's session ends, because the server
     /// may still be receiving reports.
     releases: Mutex<HashMap<String, Release>>,
-    has_newcomers: Arc<AtomicBool>,
+    has_new_connection: Arc<AtomicBool>,
     has_missed: AtomicBool,
 }
 
@@ -41,8 +41,8 @@ impl Recipients {
         senders.retain(|address, _| servers.contains(address));
         for address in servers {
             senders.entry(address).or_insert_with_key(|address| {
-                let has_newcomers = Arc::clone(&self.has_newcomers);
-                engine.status_sender(address, move || has_newcomers.store(true, Ordering::Relaxed))
+                let has_new_connection = Arc::clone(&self.has_new_connection);
+                engine.status_sender(address, move || has_new_connection.store(true, Ordering::Relaxed))
             });
         }
     }
@@ -78,9 +78,9 @@ impl Recipients {
     }
 }
 
-impl Audience for Recipients {
-    fn take_newcomers(&self) -> bool {
-        self.has_newcomers.swap(false, Ordering::Relaxed)
+impl ReportReceivers for Recipients {
+    fn take_new_connection(&self) -> bool {
+        self.has_new_connection.swap(false, Ordering::Relaxed)
     }
 
     fn needs_all_flows(&self) -> bool {

@@ -3,7 +3,7 @@
 //! | Report | When | Flows |
 //! | --- | --- | --- |
 //! | Changes | Shortly after a change | Those whose stage or problem has changed |
-//! | Periodic | Every [`REPORT_INTERVAL`] | All except most of those that are healthy and idle, which are only confirmed |
+//! | Periodic | Every [`REPORT_INTERVAL`] | Those that are active or have a problem, and some idle ones. The rest are confirmed. |
 //! | Full | For a new session or server, and instead of a periodic report if a server needs it | All |
 
 mod flow;
@@ -35,18 +35,19 @@ const BATCH_DELAY: Duration = Duration::from_millis(100);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of flows in one push. A larger report is split into several.
 const MAX_FLOWS_PER_PUSH: usize = 1000;
-/// Maximum number of flows that a periodic report includes regardless of whether they have changed. The flows take
-/// turns, so that a server recovers even from a loss that the node does not notice, such as an undecodable report.
+/// Maximum number of flows that a periodic report includes regardless of whether they have changed. The flows are
+/// chosen round-robin, so that a server recovers even from a loss that the node does not notice, such as an undecodable
+/// report.
 const MAX_REPEATED_FLOWS: usize = 500;
 
 /// Sends a status report to every server, without waiting for a response.
 pub type Push = Arc<dyn Fn(NodeReport) + Send + Sync>;
 
 /// What a node knows about the servers that receive its reports.
-pub trait Audience: Send + Sync {
+pub trait ReportReceivers: Send + Sync {
     /// Returns true if a connection to a server has opened since the last call. That server may have no reports from
     /// this node yet.
-    fn take_newcomers(&self) -> bool;
+    fn take_new_connection(&self) -> bool;
     /// Returns true if the next periodic report must list all flows, because a server has missed a report since the
     /// last call, or may not understand confirmations.
     fn needs_all_flows(&self) -> bool;
@@ -75,7 +76,7 @@ pub struct NodeView<'a> {
 pub struct Reporter {
     node: NodeName,
     push: Push,
-    audience: Option<Arc<dyn Audience>>,
+    receivers: Option<Arc<dyn ReportReceivers>>,
     metrics: Metrics,
     meter: ProcessorMeter,
     /// How often a periodic report is sent.
@@ -91,7 +92,7 @@ pub struct Reporter {
     dirty: BTreeSet<FlowId>,
     /// The flows that the node has stopped holding since the last periodic report.
     gone: BTreeSet<FlowId>,
-    /// The number of flows that take their turn in each periodic report, and the index of the next such flow.
+    /// The number of unchanged flows that each periodic report repeats, and the index of the next flow to repeat.
     repeated_flows: usize,
     next_repeated: usize,
 }
@@ -111,7 +112,7 @@ impl Reporter {
         Reporter {
             node,
             push,
-            audience: None,
+            receivers: None,
             metrics,
             meter: Box::new(|_| None),
             interval: REPORT_INTERVAL,
@@ -128,10 +129,10 @@ impl Reporter {
         }
     }
 
-    /// Makes the reporter send a full report whenever a server in `audience` needs one.
+    /// Makes the reporter send a full report whenever a server in `receivers` needs one.
     #[must_use]
-    pub fn with_audience(self, audience: Arc<dyn Audience>) -> Reporter {
-        Reporter { audience: Some(audience), ..self }
+    pub fn with_receivers(self, receivers: Arc<dyn ReportReceivers>) -> Reporter {
+        Reporter { receivers: Some(receivers), ..self }
     }
 
     /// Makes the reporter include the node's CPU load. `round` is the interval at which the coordinator considers
@@ -153,11 +154,12 @@ impl Reporter {
             self.sweep(now, node);
         }
         let can_push = now >= self.pushed_at.after(BATCH_DELAY);
-        let has_newcomers = || self.audience.as_ref().is_some_and(|audience| audience.take_newcomers());
-        let is_new = can_push && node.session.is_some() && (has_newcomers() || node.session != self.reported_session);
+        let has_new_connection = || self.receivers.as_ref().is_some_and(|receivers| receivers.take_new_connection());
+        let is_new =
+            can_push && node.session.is_some() && (has_new_connection() || node.session != self.reported_session);
         if is_new || now >= self.periodic_report_at.after(self.interval) {
             (self.periodic_report_at, self.pushed_at, self.reported_session) = (now, now, node.session);
-            let is_full = self.audience.as_ref().is_some_and(|audience| audience.needs_all_flows()) || is_new;
+            let is_full = self.receivers.as_ref().is_some_and(|receivers| receivers.needs_all_flows()) || is_new;
             self.push_periodic(now, node, is_full);
         } else if can_push && !self.dirty.is_empty() {
             self.pushed_at = now;
@@ -189,9 +191,9 @@ impl Reporter {
         self.next_repeated = first + self.repeated_flows;
         let mut reports = Vec::new();
         for (index, (flow, tracked)) in self.flows.iter_mut().enumerate() {
-            let has_turn = (index + count - first) % count < self.repeated_flows;
+            let is_repeated = (index + count - first) % count < self.repeated_flows;
             tracked.measure(now);
-            if is_full || has_turn || !tracked.is_unchanged(now) || dirty.contains(flow) {
+            if is_full || is_repeated || !tracked.is_unchanged(now) || dirty.contains(flow) {
                 reports.extend(tracked.report_to_send(now, flow, node));
             }
         }

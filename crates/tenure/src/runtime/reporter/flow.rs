@@ -87,7 +87,7 @@ impl Tracked {
         if has_rejected {
             self.rejected_at = now;
         }
-        let gauge = self.gauge.as_deref().filter(|_| self.problem.is_some() || !self.is_calm(now));
+        let gauge = self.gauge.as_deref().filter(|_| self.problem.is_some() || !self.is_running_normally(now));
         let problem = gauge.and_then(|_| {
             let local = node.flows.get(flow)?;
             vitals(now, local, gauge).and_then(|vitals| vitals.problem()).or_else(|| blocker(local, gauge, node))
@@ -97,7 +97,7 @@ impl Tracked {
     }
 
     /// Returns true if the flow's source is open, and no condition holds that becomes a problem by lasting too long.
-    fn is_calm(&self, now: Moment) -> bool {
+    fn is_running_normally(&self, now: Moment) -> bool {
         let (Some(gauge), Some(open)) = (&self.gauge, self.open) else { return false };
         let timers = [&gauge.writing, &gauge.slow, &gauge.repeating, &gauge.incomplete_record];
         let silent = now.since(Moment(gauge.last_record.load(Ordering::Relaxed)).max(open.since));
@@ -107,7 +107,10 @@ impl Tracked {
     /// Returns true if the latest report about the flow is still accurate.
     pub(super) fn is_unchanged(&self, now: Moment) -> bool {
         let (Some(gauge), Some(idle_at)) = (&self.gauge, self.idle_at) else { return false };
-        activity(gauge) == idle_at && self.is_calm(now) && gauge.blocked().is_none() && gauge.warning().is_none()
+        activity(gauge) == idle_at
+            && self.is_running_normally(now)
+            && gauge.blocked().is_none()
+            && gauge.warning().is_none()
     }
 
     /// Measures the flow's rates since the previous call.
@@ -124,18 +127,18 @@ impl Tracked {
     /// Builds a report that will be sent to the servers, and notes whether later periodic reports can omit the flow.
     pub(super) fn report_to_send(&mut self, now: Moment, flow: &FlowId, node: &NodeView<'_>) -> Option<FlowReport> {
         // Read the activity first, so that anything that happens while the report is being built counts as a change.
-        let (before, is_calm) = (self.gauge.as_deref().map(activity), self.is_calm(now));
+        let (before, is_running_normally) = (self.gauge.as_deref().map(activity), self.is_running_normally(now));
         let report = self.report(now, flow, node);
-        let is_plain = |report: &FlowReport| {
+        let is_idle = |report: &FlowReport| {
             let Rates { bytes_per_second, records_per_second, bytes, committed, .. } = report.rates;
             // A pipeline updates its counters before the rest of its gauge, such as the position. Require that the
             // counters were already final at the last measurement.
-            let is_still = (bytes, committed) == (self.sample.bytes, self.sample.committed);
-            is_still && (bytes_per_second, records_per_second) == (0.0, 0.0) && report.reason.is_none()
+            let are_counters_final = (bytes, committed) == (self.sample.bytes, self.sample.committed);
+            are_counters_final && (bytes_per_second, records_per_second) == (0.0, 0.0) && report.reason.is_none()
         };
         // A symptom becomes a notice when it has lasted long enough, even if nothing else happens.
         let has_symptom = || self.gauge.as_ref().is_some_and(|gauge| gauge.symptom(now).is_some());
-        self.idle_at = before.filter(|_| is_calm && report.as_ref().is_some_and(is_plain) && !has_symptom());
+        self.idle_at = before.filter(|_| is_running_normally && report.as_ref().is_some_and(is_idle) && !has_symptom());
         report
     }
 

@@ -20,13 +20,13 @@ const SESSION: SessionId = SessionId(1);
 
 #[derive(Default)]
 struct Servers {
-    has_newcomers: AtomicBool,
+    has_new_connection: AtomicBool,
     needs_all: AtomicBool,
 }
 
-impl Audience for Servers {
-    fn take_newcomers(&self) -> bool {
-        self.has_newcomers.swap(false, Ordering::Relaxed)
+impl ReportReceivers for Servers {
+    fn take_new_connection(&self) -> bool {
+        self.has_new_connection.swap(false, Ordering::Relaxed)
     }
 
     fn needs_all_flows(&self) -> bool {
@@ -49,7 +49,7 @@ impl Link {
         let (servers, sent) = (Arc::<Servers>::default(), Arc::<Mutex<Vec<NodeReport>>>::default());
         let queue = Arc::clone(&sent);
         let push: Push = Arc::new(move |report| queue.lock().unwrap().push(report));
-        let reporter = Reporter::new(name(), push, Metrics::default()).with_audience(servers.clone());
+        let reporter = Reporter::new(name(), push, Metrics::default()).with_receivers(servers.clone());
         let reporter = Reporter { repeated_flows, ..reporter };
         Link { reporter, servers, sent, statuses: Statuses::default(), is_losing: false, flows_sent: 0 }
     }
@@ -161,7 +161,7 @@ fn a_restarted_server_gets_all_flows_at_once() {
     let (mut node, mut link) = (Node::with_idle_flows(30), Link::new(0));
     node.run(REPORT_INTERVAL * 2, &mut [&mut link]);
     link.statuses = Statuses::default();
-    link.servers.has_newcomers.store(true, Ordering::Relaxed);
+    link.servers.has_new_connection.store(true, Ordering::Relaxed);
     node.run(Duration::from_millis(500), &mut [&mut link]);
     assert_eq!(link.fresh_flows(&node), 30);
 }

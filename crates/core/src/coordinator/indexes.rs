@@ -13,9 +13,9 @@ use crate::{
     placement::{Index, plan::Detail},
 };
 
-/// The indexes that the coordinator derives from its inputs. Only [`Agenda::decide`] updates them.
+/// The indexes that the coordinator derives from its inputs. Only [`Indexes::decide`] updates them.
 #[derive(Debug, Default)]
-pub(super) struct Agenda {
+pub(super) struct Indexes {
     placement: Option<Index>,
     /// The flows that [are due](FlowCase::is_due).
     due: BTreeSet<FlowId>,
@@ -24,7 +24,7 @@ pub(super) struct Agenda {
     leaving: BTreeSet<FlowId>,
 }
 
-impl Agenda {
+impl Indexes {
     /// Returns the same decision as [`super::decide::decide_from_scratch`], and the number of flows that it examined.
     ///
     /// `changed` must include every flow whose store entries or outstanding write have changed since the last call, and
@@ -32,7 +32,7 @@ impl Agenda {
     pub(super) fn decide(&mut self, inputs: &Inputs<'_>, mut changed: Changed) -> (Decision, usize) {
         let state = inputs.cluster_state;
         if changed.is_everything() || self.placement.as_ref().is_none_or(|index| index.is_wasteful(state)) {
-            (*self, changed) = (Agenda::default(), Changed::Everything);
+            (*self, changed) = (Indexes::default(), Changed::Everything);
         }
         let index = self.placement.get_or_insert_with(|| Index::new(state));
         let mut examined = 0;
