@@ -117,6 +117,11 @@ impl Deferred {
         self.writes.iter().map(|(route, writes)| (route, writes.values()))
     }
 
+    /// Returns true if some move has this node as its target.
+    pub(super) fn has_move_to(&self, node: &NodeName) -> bool {
+        self.writes.keys().any(|route| route.to == *node)
+    }
+
     /// Records that some flow's record has changed, which may make another move the better choice.
     pub(super) fn note_edit(&mut self) {
         self.edits += 1;

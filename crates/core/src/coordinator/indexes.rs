@@ -1,7 +1,7 @@
 //! Tracks which flows a planning pass has to consider, so that a pass skips the flows that are simply running or
 //! stopped.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 
 use super::{
     case::{FlowCase, Inputs},
@@ -10,7 +10,7 @@ use super::{
 use crate::{
     changed::Changed,
     id::FlowId,
-    placement::{Index, plan::Detail},
+    placement::{Index, Move, plan::Detail},
 };
 
 /// The indexes that the coordinator derives from its inputs. Only [`Indexes::decide`] updates them.
@@ -26,10 +26,12 @@ pub(super) struct Indexes {
 
 impl Indexes {
     /// Returns the same decision as [`super::decide::decide_from_scratch`], and the number of flows that it examined.
+    /// There is no decision if deferred moves reserve capacity that a changed flow needs. The caller must then discard
+    /// those moves and call this function again.
     ///
     /// `changed` must include every flow whose store entries or outstanding write have changed since the last call, and
     /// every flow whose holder has timed out since then.
-    pub(super) fn decide(&mut self, inputs: &Inputs<'_>, mut changed: Changed) -> (Decision, usize) {
+    pub(super) fn decide(&mut self, inputs: &Inputs<'_>, mut changed: Changed) -> (Option<Decision>, usize) {
         let state = inputs.cluster_state;
         if changed.is_everything() || self.placement.as_ref().is_none_or(|index| index.is_wasteful(state)) {
             (*self, changed) = (Indexes::default(), Changed::Everything);
@@ -48,13 +50,28 @@ impl Indexes {
         }
 
         let (plan, read) = index.plan(&inputs.settings.policy, Detail::SomeUnplaced, || inputs.complete_view());
+        if needs_reserved_capacity(inputs, index, &changed, &plan.moves) {
+            return (None, examined + read);
+        }
         let fitting = index.fitting(state, |flow| inputs.written(flow), &plan.moves);
         let flows = self.due.iter().chain(plan.moves.iter().map(|m| &m.flow));
         let cases: Cases<'_> = flows.filter_map(|id| inputs.find(id)).map(|case| (case.records.id, case)).collect();
         let leaving = self.leaving.iter().chain(inputs.backoffs.flows()).inspect(|_| examined += 1);
         let decision = decide(inputs, &cases, fitting, leaving.filter_map(|id| inputs.find(id)?.will_have_left()));
-        (decision, examined + read + cases.len())
+        (Some(decision), examined + read + cases.len())
     }
+}
+
+/// Returns true if a changed flow found no room on a node that is the target of a deferred move. Unchanged flows are
+/// not checked, so a flow that does not fit even without those moves causes only one extra plan.
+fn needs_reserved_capacity(inputs: &Inputs<'_>, index: &Index, changed: &Changed, moves: &[Move]) -> bool {
+    if inputs.deferred.is_empty() {
+        return false;
+    }
+    let moves: HashMap<&FlowId, &Move> = moves.iter().map(|planned| (&planned.flow, planned)).collect();
+    let flows = changed.records(inputs.cluster_state);
+    let mut full_nodes = flows.flat_map(|(id, _)| index.nodes_too_full_for(id, moves.get(id).copied()));
+    full_nodes.any(|node| inputs.deferred.has_move_to(node))
 }
 
 fn include_if(flows: &mut BTreeSet<FlowId>, id: &FlowId, is_included: bool) {

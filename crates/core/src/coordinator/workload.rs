@@ -299,7 +299,12 @@ impl Workload {
             holder_timeouts: &self.holder_timeouts,
             backoffs: &self.backoffs,
         };
-        let (mut decision, examined) = self.indexes.decide(&inputs, changed);
+        let (decision, examined) = self.indexes.decide(&inputs, changed);
+        let Some(mut decision) = decision else {
+            // This recurses only once, because a plan without deferred moves always reaches a decision.
+            self.discard_deferred();
+            return examined + self.plan(now, cluster_state, settings);
+        };
         if settings.cross_check {
             self.holder_timeouts.cross_check(cluster_state, settings);
             assert_eq!(decision, decide_from_scratch(&inputs), "the incremental decision differs from the full one");

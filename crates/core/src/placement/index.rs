@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 use super::{
     capacity::{self, Fitting},
     classes::Classes,
-    input::{Builder, Override, PlacementInput, SlotState},
+    input::{Builder, Location, Override, PlacementInput, SlotState},
     plan::{Detail, Move, Plan, plan, plan_from_tables},
     policy::Policy,
     tables::Tables,
@@ -173,6 +173,26 @@ impl Index {
         let unassigned = plan.unplaced.iter().filter(|unplaced| unplaced.stays.is_none());
         let mut flows = unassigned.filter_map(|unplaced| self.tables.flow(&unplaced.flow));
         flows.any(|flow| unfit.iter().any(|node| node.has(&view.requires[flow.require as usize])))
+    }
+
+    /// Returns the nodes that were too full to give a flow what it needs: a new node, or the node that an operator has
+    /// requested. `planned` is the flow's move in the latest plan.
+    pub(crate) fn nodes_too_full_for(&self, id: &FlowId, planned: Option<&Move>) -> Vec<&NodeName> {
+        let Some(flow) = self.tables.flow(id) else { return Vec::new() };
+        let view = &self.builder.view;
+        let target = planned.and_then(|planned| view.node(&planned.to));
+        // A move to an unfit node is a last resort, so it does not count as a placement.
+        let is_placed = target.is_some_and(|node| view.nodes[node as usize].state.takes());
+        let is_unplaced = view.must_move(flow).is_some() && !is_placed;
+        let is_elsewhere = |node: &u32| Some(*node) != target && Some(*node) != flow.location.node();
+        let request = flow.requested.filter(is_elsewhere).filter(|_| !matches!(flow.location, Location::MovingTo(_)));
+        if !is_unplaced && request.is_none() {
+            return Vec::new();
+        }
+        let eligible = self.classes.nodes(self.classes.of_require(flow.require)).iter();
+        let wanted = eligible.filter(|node| is_unplaced || Some(**node) == request);
+        let nodes = wanted.map(|node| &view.nodes[*node as usize]);
+        nodes.filter(|node| node.capacity.is_some_and(|most| flow.weight <= most)).map(|node| &node.name).collect()
     }
 
     /// Returns the same result as [`capacity::fitting`].

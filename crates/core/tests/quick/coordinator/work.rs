@@ -1,7 +1,7 @@
 //! Counts how many flows the coordinators examine. The work must depend on the size of a change, not on the number of
 //! flows in the cluster.
 
-use tenure_core::coordinator::Settings;
+use tenure_core::{coordinator::Settings, id::FlowId};
 
 use super::world::World;
 
@@ -107,4 +107,40 @@ fn a_join_and_a_drain_examine_each_flow_a_few_times_however_many_rounds_of_moves
         assert!(first < 6 * FLOWS && rest < 4 * FLOWS, "{command}: {first}, then {rest}");
     }
     assert_eq!(world.command("loads"), ["n1 2667, n2 2667, n3 2666, n4 0"]);
+}
+
+/// Creates a cluster in which several hundred waiting moves will fill the new node n4.
+fn cluster_that_is_filling_a_node() -> World {
+    let mut world = cluster("");
+    work(&mut world, &["flow f0001..f3000", "node n4 capacity=700 zone=gpu", "wait 1500"]);
+    assert_eq!(world.leaving(), Settings::default().moves_to_node);
+    world
+}
+
+fn holder<'w>(world: &'w World, flow: &str) -> Option<&'w str> {
+    world.store().assignments.get(&FlowId::new(flow).unwrap()).map(|it| it.value.node.as_str())
+}
+
+#[test]
+fn a_requested_move_takes_capacity_from_waiting_moves() {
+    let mut world = cluster_that_is_filling_a_node();
+    world.command("move f3000 n4");
+    finish_moves(&mut world);
+    assert_eq!((holder(&world, "f3000"), held_by(&world, "n4")), (Some("n4"), 700));
+}
+
+#[test]
+fn a_new_flow_takes_capacity_from_waiting_moves() {
+    let mut world = cluster_that_is_filling_a_node();
+    world.command("flow new zone=gpu");
+    assert_eq!(holder(&world, "new"), Some("n4"));
+}
+
+#[test]
+fn a_flow_that_does_not_fit_anyway_does_not_make_every_plan_discard_the_waiting_moves() {
+    let mut world = cluster_that_is_filling_a_node();
+    world.command("flow heavy zone=gpu weight=690");
+    let change = work(&mut world, &["restart f3000"]);
+    assert_eq!(holder(&world, "heavy"), None);
+    assert!(change < 600, "{change}");
 }
