@@ -134,13 +134,14 @@ impl ReadModel {
 
     /// Applies a node's status report on its flows.
     pub fn reported(&self, now: Moment, report: NodeReport) {
-        let (node, confirms) = (report.node.clone(), report.confirms);
+        // A node of release 0.2.0 sends complete reports instead of confirmations.
+        let (node, covers_all_flows) = (report.node.clone(), report.confirms || report.complete);
         let mut flows: Vec<FlowId> = report.flows.iter().map(|flow| flow.flow.clone()).collect();
         let mut snapshot = self.write();
         let Received { changed, discarded } = snapshot.statuses.receive(now, report);
         changed.iter().for_each(|id| snapshot.changes.changed(id));
         discarded.iter().for_each(|id| snapshot.recount(id));
-        if confirms {
+        if covers_all_flows {
             flows.extend(snapshot.take_confirmed(now, &node));
         }
         for id in flows {
@@ -299,11 +300,19 @@ impl ClusterSnapshot {
         }
     }
 
+    /// Discards what is known about a deleted flow.
     fn forget(&mut self, id: &FlowId) {
-        if let Some(rechecks) = self.statuses.flow(id).and_then(|it| self.rechecks.get_mut(&it.series.node)) {
+        for rechecks in self.rechecks.values_mut() {
             rechecks.remove(id);
         }
-        self.statuses.forget(id);
+        // A status from a later epoch than the flow's last assignment belongs to a new flow with the same ID, whose
+        // record has not arrived yet. Keep it, because the holder of an idle flow only confirms its status.
+        let records = self.mirror.loading().unwrap_or(self.mirror.latest());
+        let last = records.assignments.get(id).map(|assignment| assignment.value.token);
+        let is_old = |token: Token| last.is_some_and(|last| token <= last || token.same_owner(last));
+        if self.statuses.flow(id).is_some_and(|status| is_old(status.report.token)) {
+            self.statuses.forget(id);
+        }
         self.census.remove(id);
         self.healths.remove(id);
         self.changes.removed(id);
@@ -428,7 +437,10 @@ impl<'a> ObservedFlow<'a> {
 
 #[cfg(test)]
 mod tests {
-    use tenure_core::id::{NodeName, SessionId};
+    use tenure_core::{
+        id::SessionId,
+        record::{Purpose, Why},
+    };
 
     use super::*;
     use crate::status::Rates;
@@ -444,11 +456,18 @@ mod tests {
         Fact::Flow(FlowId::new(id).unwrap(), Some(Stored::fresh(Arc::new(flow), Revision(1))))
     }
 
+    /// Returns the flow's first assignment, which outlives the flow.
+    fn assignment(id: &str) -> Fact {
+        let node = NodeName::new("n1").unwrap();
+        let first = Assignment::first(node, SessionId(1), 1, Purpose::Run, Revision(1), Why::New);
+        Fact::Assignment(FlowId::new(id).unwrap(), Some(Stored::fresh(Arc::new(first), Revision(1))))
+    }
+
     #[test]
     fn a_new_list_forgets_what_was_said_of_flows_that_went_and_of_no_new_ones() {
         let read_model = ReadModel::default();
         let listed = |flows: &[&str], at| {
-            let flows = flows.iter().map(|id| WatchEvent::Has(record(id)));
+            let flows = flows.iter().map(|id| record(id)).chain([assignment("a")]).map(WatchEvent::Has);
             let ready = [WatchEvent::Ready(Revision(at))];
             read_model.watched(Moment(0), [WatchEvent::Begin].into_iter().chain(flows).chain(ready).collect());
         };

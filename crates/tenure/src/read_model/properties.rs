@@ -160,6 +160,48 @@ impl Server {
     }
 }
 
+const CREATE: Step = Step::Flow { flow: 0, desired: Some(Desired::Run), weight: 1, owner: None };
+const DELETE: Step = Step::Flow { flow: 0, desired: None, weight: 1, owner: None };
+
+fn assign(epoch: u64) -> Step {
+    Step::Assign { flow: 0, node: 0, session: 1, epoch, phase: Phase::Held }
+}
+
+/// Returns a server that knows two nodes, and a flow that the first node has reported as running.
+fn server_with_a_running_flow() -> Server {
+    let mut server = Server::new();
+    (0..NODES).for_each(|node| server.perform(Step::Node { node, session: Some(1), suspected: false }));
+    [CREATE, assign(1)].into_iter().for_each(|step| server.perform(step));
+    server.report(vec![(0, 1, HolderStage::Running)], false);
+    server
+}
+
+#[test]
+fn a_late_deletion_keeps_the_status_of_a_new_flow_with_the_same_id() {
+    let mut server = server_with_a_running_flow();
+    server.report(vec![(0, 2, HolderStage::Running)], false);
+    [DELETE, CREATE, assign(2)].into_iter().for_each(|step| server.perform(step));
+    assert_eq!(server.model.snapshot().flow(server.now, &flow_id(0)).unwrap().state, State::Running);
+    server.perform(DELETE);
+    assert!(server.model.snapshot().statuses().flow(&flow_id(0)).is_none());
+}
+
+#[test]
+fn a_node_that_never_confirms_leaves_no_rechecks_behind() {
+    let rechecks = |server: &Server| server.model.snapshot().rechecks.values().map(BTreeSet::len).sum::<usize>();
+    let report =
+        |node, flows, complete| Step::Report { node, flows, gone: Vec::new(), lost: false, confirms: false, complete };
+    // Either the first node sends a complete report, or the flow is deleted after another node has reported it.
+    let moved = vec![(0, 2, HolderStage::Running)];
+    for steps in [vec![report(0, Vec::new(), true)], vec![report(1, moved, false), assign(2), DELETE]] {
+        let mut server = server_with_a_running_flow();
+        server.perform(assign(1));
+        assert_eq!(rechecks(&server), 1);
+        steps.into_iter().for_each(|step| server.perform(step));
+        assert_eq!(rechecks(&server), 0);
+    }
+}
+
 type Totals<'a> = BTreeMap<(State, Option<&'a NodeName>, Option<&'a CatalogName>), (u64, u64)>;
 
 fn totals<'a>(counts: impl Iterator<Item = FlowCount<'a>>) -> Totals<'a> {
