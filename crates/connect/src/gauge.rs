@@ -128,7 +128,7 @@ impl Gauge {
     }
 
     /// Records a position that the sink has just committed, or already held when the flow started.
-    pub(crate) fn set_position(&self, position: Position) {
+    pub fn set_position(&self, position: Position) {
         *self.position.lock().unwrap_or_else(PoisonError::into_inner) = Some(position);
     }
 
@@ -138,7 +138,8 @@ impl Gauge {
         self.excerpts().as_ref()?.symptom.clone().map(|(symptom, since)| (symptom, now.since(since)))
     }
 
-    pub(crate) fn set_symptom(&self, now: Moment, symptom: Option<Symptom>) {
+    /// Records the current problem with the upstream's messages, or that there is none. Only the pipeline calls this.
+    pub fn set_symptom(&self, now: Moment, symptom: Option<Symptom>) {
         let mut excerpts = self.excerpts();
         let known = &mut excerpts.get_or_insert_default().symptom;
         let continues =

@@ -81,6 +81,9 @@ impl Tracked {
 
     /// Checks for changes that raise no event: a problem that has appeared or cleared, or newly rejected records.
     /// Returns true if there is such a change.
+    ///
+    /// Querying the sink takes a lock, so it is skipped for a flow that is running normally. If such a flow's sink is
+    /// blocked, the next periodic report shows it.
     pub(super) fn check(&mut self, now: Moment, flow: &FlowId, node: &NodeView<'_>) -> bool {
         let rejected = self.gauge.as_ref().map_or(0, |gauge| gauge.rejected.load(Ordering::Relaxed));
         let has_rejected = std::mem::replace(&mut self.rejected, rejected) != rejected;

@@ -3,10 +3,19 @@ use std::sync::{
     atomic::{AtomicBool, Ordering},
 };
 
+use futures_util::future::BoxFuture;
 use proptest::prelude::*;
 use serde_json::json;
+use tenure_connect::{
+    record::{Batch, Position},
+    sink::{ClaimError, Claimed, FlowSink, Written},
+};
 use tenure_core::{
-    flow::reason::Code,
+    flow::{
+        reason::Code,
+        symptom::{Symptom, SymptomKind},
+    },
+    grant::{Grant, Permit},
     id::Revision,
     node::Stage,
     record::{Assignment, Flow, InboxOrder, Purpose, Why},
@@ -66,12 +75,42 @@ impl Link {
     }
 }
 
-/// The flows of a node, and their gauges.
+/// A sink that only reports problems. The reporter never writes to a sink.
+#[derive(Default)]
+struct Sink {
+    is_blocked: AtomicBool,
+    has_warning: AtomicBool,
+}
+
+impl FlowSink for Sink {
+    fn claim(&self, _: &Grant) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
+        unreachable!()
+    }
+
+    fn fence(&self, _: &Grant) -> BoxFuture<'static, Result<(), ClaimError>> {
+        unreachable!()
+    }
+
+    fn write(&self, _: Permit<'_>, _: u64, _: Batch) -> BoxFuture<'static, Written> {
+        unreachable!()
+    }
+
+    fn blocked(&self) -> Option<Reason> {
+        self.is_blocked.load(Ordering::Relaxed).then(|| Reason::new(Code::SinkSlow, "the table is locked"))
+    }
+
+    fn warning(&self) -> Option<Reason> {
+        self.has_warning.load(Ordering::Relaxed).then(|| Reason::new(Code::Notice, "the table is unlogged"))
+    }
+}
+
+/// The flows of a node, with their gauges and sinks.
 #[derive(Default)]
 struct Node {
     now: Moment,
     flows: BTreeMap<FlowId, Local>,
     gauges: BTreeMap<FlowId, Arc<Gauge>>,
+    sinks: BTreeMap<FlowId, Arc<Sink>>,
     changed: BTreeSet<FlowId>,
     epoch: u64,
 }
@@ -101,7 +140,10 @@ impl Node {
         self.epoch += 1;
         let (token, open_since) = (Token::first(1, self.epoch), is_open.then_some(self.now));
         self.flows.entry(id(flow)).or_default().stage = Stage::Running { token, order, open_since };
-        self.gauges.insert(id(flow), Arc::default());
+        let (gauge, sink) = (Arc::<Gauge>::default(), Arc::<Sink>::default());
+        gauge.set_sink(&(sink.clone() as Arc<dyn FlowSink>));
+        self.gauges.insert(id(flow), gauge);
+        self.sinks.insert(id(flow), sink);
         self.changed.insert(id(flow));
     }
 
@@ -190,12 +232,33 @@ fn an_idle_flow_is_reported_as_quiet_within_a_second() {
     assert_eq!(code(&link), Some(Code::Quiet));
 }
 
+#[test]
+fn a_position_that_is_set_just_after_a_report_is_sent_with_the_next_one() {
+    let (mut node, mut link) = (Node::with_idle_flows(1), Link::new(0));
+    node.run(REPORT_INTERVAL + SWEEP_INTERVAL, &mut [&mut link]);
+    node.gauges[&id(0)].bytes.fetch_add(1, Ordering::Relaxed);
+    node.changed.insert(id(0));
+    node.run(Duration::from_millis(500), &mut [&mut link]);
+    node.gauges[&id(0)].set_position(Position("7".into()));
+    node.run(REPORT_INTERVAL, &mut [&mut link]);
+    assert_eq!(link.status(node.now, 0).unwrap().0.position.as_deref(), Some("7"));
+}
+
 #[derive(Clone, Copy, Debug)]
 enum Step {
-    Start { is_open: bool, has_freshness: bool },
+    Start {
+        is_open: bool,
+        has_freshness: bool,
+    },
     Remove,
     Count(usize),
     Timer(usize, bool),
+    Blocked(bool),
+    Warning(bool),
+    /// Receives a message that starts or ends a symptom.
+    Symptom(bool),
+    /// Commits a record that has a position.
+    Commit,
     Wait(u64),
 }
 
@@ -206,7 +269,11 @@ fn step() -> impl Strategy<Value = Step> {
         1 => Just(Step::Remove),
         4 => (0..6usize).prop_map(Step::Count),
         2 => (0..4usize, proptest::bool::weighted(0.3)).prop_map(|(timer, is_set)| Step::Timer(timer, is_set)),
-        6 => (1..30u64).prop_map(Step::Wait),
+        1 => any::<bool>().prop_map(Step::Blocked),
+        1 => any::<bool>().prop_map(Step::Warning),
+        1 => any::<bool>().prop_map(Step::Symptom),
+        1 => Just(Step::Commit),
+        8 => (1..30u64).prop_map(Step::Wait),
     ]
 }
 
@@ -228,8 +295,20 @@ proptest! {
                     let timer = [&it.writing, &it.slow, &it.repeating, &it.incomplete_record][timer];
                     if is_set { timer.start(node.now) } else { timer.clear() }
                 }
-                (Step::Count(_) | Step::Timer(..), None) => (),
+                (Step::Blocked(is_set), Some(_)) => node.sinks[&id(flow)].is_blocked.store(is_set, Ordering::Relaxed),
+                (Step::Warning(is_set), Some(_)) => node.sinks[&id(flow)].has_warning.store(is_set, Ordering::Relaxed),
+                (Step::Symptom(is_set), Some(gauge)) => {
+                    let (kind, sample) = (SymptomKind::NoArray, "{}".to_owned());
+                    let symptom = Symptom { kind, count: 1, sample, follows_good_records: false };
+                    gauge.bytes.fetch_add(1, Ordering::Relaxed);
+                    gauge.set_symptom(node.now, is_set.then_some(symptom));
+                }
+                (Step::Commit, Some(gauge)) => {
+                    let committed = gauge.committed.fetch_add(1, Ordering::Relaxed);
+                    gauge.set_position(Position(committed.to_string().into()));
+                }
                 (Step::Wait(ticks), _) => node.run(Duration::from_millis(500 * ticks), &mut [&mut changes, &mut all]),
+                (_, None) => (),
             }
             for flow in 0..3 {
                 prop_assert_eq!(changes.status(node.now, flow), all.status(node.now, flow));
