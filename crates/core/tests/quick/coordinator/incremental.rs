@@ -1,13 +1,19 @@
 //! Checks that the coordinator decides the same from its indexes as it would from all flows, after any sequence of
 //! changes. The coordinator makes the comparison itself at every plan, because the world sets `Settings::cross_check`.
+//! Both decisions build on the same backlogs, so the test also checks that nothing is left to move in the end.
 
 use proptest::{collection::vec, option, prelude::*, sample::select};
-use tenure_core::id::{FlowId, NodeName};
+use tenure_core::{
+    id::{FlowId, NodeName},
+    placement::{Policy, preview},
+};
 
 use super::world::World;
 
 const NODES: usize = 5;
 const FLOWS: usize = 40;
+/// With low limits, only one flow leaves a node in each round.
+const MAX_ROUNDS_TO_HEAL: usize = 5 * FLOWS;
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -108,6 +114,27 @@ fn commands(world: &World, step: &Step) -> Vec<String> {
     command.into_iter().collect()
 }
 
+/// Ends all faults, and lets the cluster run until it has nothing left to move. Capacities and cordons stay in place.
+fn heal(world: &mut World) {
+    world.command("release-commits");
+    for node in (0..NODES).map(|node| format!("n{node}")) {
+        world.command(&format!("thaw {node}"));
+        if world.is_behind(&node) {
+            world.command(&format!("catch-up {node}"));
+        }
+        let is_live = world.store().nodes.contains_key(&NodeName::new(&node).unwrap());
+        world.command(&format!("{} {node}", if is_live { "hear" } else { "node" }));
+        world.command(&format!("trust {node}"));
+    }
+    for _ in 0..MAX_ROUNDS_TO_HEAL {
+        world.command("wait 1100");
+        world.command("holders");
+        if world.leaving() == 0 && preview(world.store(), &Policy::default()).moves.is_empty() {
+            return;
+        }
+    }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::with_cases(100) })]
 
@@ -130,5 +157,8 @@ proptest! {
                 world.command(&command);
             }
         }
+        heal(&mut world);
+        prop_assert_eq!(preview(world.store(), &Policy::default()).moves, []);
+        prop_assert_eq!(world.leaving(), 0);
     }
 }
