@@ -22,6 +22,9 @@ pub(super) const BODY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of bytes of each body that are exempt from the memory budget. Small requests can therefore be read even when
 /// the budget is exhausted.
 const UNRESERVED_BYTES: usize = 16 * 1024;
+/// A body that is larger than this is kept in separate blocks until it is complete. Growing one buffer would leave
+/// copies behind that the allocator does not release at once, so unfinished bodies would exceed their budget.
+const BLOCK_BYTES: usize = 1024 * 1024;
 
 /// The memory budget that all request bodies in this process share. The first `UNRESERVED_BYTES` of each body do not
 /// count towards it. One permit is one byte. `ingest` uploads have a separate budget.
@@ -97,18 +100,27 @@ pub(super) async fn body_up_to(body: Body, limit: usize) -> Result<Bytes, Proble
     let declared = body.size_hint().upper().and_then(|length| usize::try_from(length).ok()).unwrap_or(limit);
     let read = async {
         let (mut parts, mut all) = (body.into_data_stream(), Reserved { bytes: Vec::new(), permits: None });
+        let (mut blocks, mut length) = (Vec::new(), 0);
         while let Some(part) = parts.next().await {
             let part = part.map_err(|error| incomplete_body(&error))?;
-            if all.bytes.len() + part.len() > limit {
+            if length + part.len() > limit {
                 return Err(Problem::too_large(limit));
             }
-            reserve(&mut all.permits, all.bytes.len() + part.len())?;
+            reserve(&mut all.permits, length + part.len())?;
             if part.len() > all.bytes.capacity() - all.bytes.len() {
+                if length >= BLOCK_BYTES {
+                    blocks.push(std::mem::take(&mut all.bytes));
+                }
                 // Grow the buffer explicitly, because `Vec`'s doubling could allocate twice the reserved memory.
-                let left = declared.min(limit).saturating_sub(all.bytes.len());
-                all.bytes.reserve_exact(all.bytes.len().min(left).max(part.len()));
+                let left = declared.min(limit).saturating_sub(length);
+                all.bytes.reserve_exact(length.min(BLOCK_BYTES).min(left).max(part.len()));
             }
             all.bytes.extend_from_slice(&part);
+            length += part.len();
+        }
+        if !blocks.is_empty() {
+            blocks.push(all.bytes);
+            all.bytes = blocks.concat();
         }
         Ok(Bytes::from_owner(all))
     };
