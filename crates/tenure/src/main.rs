@@ -2,6 +2,10 @@
 
 use std::process::ExitCode;
 
+/// With thousands of flows, mimalloc needs less CPU time and less memory than the C library's allocator.
+#[global_allocator]
+static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+
 fn main() -> ExitCode {
     tenure::runtime::arenas::limit();
     tenure::runtime::stderr::hide_driver_cancellations();

@@ -1,4 +1,5 @@
-//! Keeps the memory allocator within an address space limit, such as `ulimit -v` or systemd's `LimitAS`.
+//! Keeps the C library's memory allocator within an address space limit, such as `ulimit -v` or systemd's `LimitAS`.
+//! Rust code uses mimalloc, but SQLite and the C library itself, for example when it starts a thread, use this one.
 //!
 //! The GNU C library reserves 64 MiB of address space for each arena, and creates up to eight arenas per core. Under a
 //! 1 GiB limit, a node that uses only 100 MiB would run out of address space and abort.
