@@ -142,5 +142,6 @@ fn a_flow_that_does_not_fit_anyway_does_not_make_every_plan_discard_the_waiting_
     world.command("flow heavy zone=gpu weight=690");
     let change = work(&mut world, &["restart f3000"]);
     assert_eq!(holder(&world, "heavy"), None);
-    assert!(change < 600, "{change}");
+    // Planning the 636 waiting moves again would examine each of their flows three times.
+    assert!(change < 2 * 636, "{change}");
 }
