@@ -43,9 +43,7 @@ impl RunningPipeline {
     /// Whether a delay would hold up anything other than the rows themselves: a sender that is waiting for its
     /// acknowledgement, a feed that is not read because the next batch is full, a stop or a reconnect.
     fn is_urgent(&self) -> bool {
-        self.settings.is_ingest
-            || self.intake.is_full()
-            || self.ending.is_some() && !self.is_idle_poll()
+        self.settings.is_ingest || self.intake.is_full() || self.ending.is_some() && !self.is_idle_poll()
     }
 
     /// Whether an HTTP source has received a complete response with only a few records. A larger response suggests that
