@@ -25,7 +25,7 @@ use super::{
     inbox,
     outbox::{self, FlowWrite},
     pipelines::Pipelines,
-    reporter::{NodeView, Reporter},
+    reporter::{ReportInput, Reporter},
     stderr,
     watchdog::{Beat, HEARTBEAT_TIMEOUT, Watchdog},
 };
@@ -224,9 +224,9 @@ impl Shell {
     }
 
     /// Calls `report` with the reporter and the current state of the node.
-    fn with_reporter<T>(&mut self, report: impl FnOnce(&mut Reporter, &NodeView<'_>) -> T) -> T {
+    fn with_reporter<T>(&mut self, report: impl FnOnce(&mut Reporter, &ReportInput<'_>) -> T) -> T {
         let Shell { machine, pipelines, reporter, .. } = self;
-        let node = NodeView {
+        let node = ReportInput {
             session: machine.session(),
             is_live: machine.standing() == Standing::Live,
             is_starting: machine.is_starting(),

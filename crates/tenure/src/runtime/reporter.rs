@@ -55,7 +55,7 @@ pub trait ReportReceivers: Send + Sync {
 
 /// The state of a node, as far as its reports depend on it.
 #[derive(Clone, Copy)]
-pub struct NodeView<'a> {
+pub struct ReportInput<'a> {
     /// The node's session, if it has one.
     pub session: Option<SessionId>,
     /// Whether the session is live.
@@ -147,7 +147,7 @@ impl Reporter {
     ///
     /// A full report is sent as soon as this node starts a session, so that the servers can match the node's connection
     /// to that session.
-    pub fn push_due(&mut self, now: Moment, node: &NodeView<'_>, changed: BTreeSet<FlowId>) {
+    pub fn push_due(&mut self, now: Moment, node: &ReportInput<'_>, changed: BTreeSet<FlowId>) {
         changed.into_iter().for_each(|flow| self.update(now, flow, node));
         if now >= self.swept_at.after(SWEEP_INTERVAL) {
             self.swept_at = now;
@@ -171,11 +171,11 @@ impl Reporter {
     }
 
     /// Returns the current status of one flow, without sending it.
-    pub(super) fn flow_report(&self, now: Moment, flow: &FlowId, node: &NodeView<'_>) -> Option<FlowReport> {
+    pub(super) fn flow_report(&self, now: Moment, flow: &FlowId, node: &ReportInput<'_>) -> Option<FlowReport> {
         self.flows.get(flow)?.report(now, flow, node)
     }
 
-    fn update(&mut self, now: Moment, flow: FlowId, node: &NodeView<'_>) {
+    fn update(&mut self, now: Moment, flow: FlowId, node: &ReportInput<'_>) {
         if let Some(local) = node.flows.get(&flow) {
             self.flows.entry(flow.clone()).or_default().update(now, local, (node.gauge)(&flow));
             self.gone.remove(&flow);
@@ -185,7 +185,7 @@ impl Reporter {
         }
     }
 
-    fn push_periodic(&mut self, now: Moment, node: &NodeView<'_>, is_full: bool) {
+    fn push_periodic(&mut self, now: Moment, node: &ReportInput<'_>, is_full: bool) {
         let (dirty, count) = (std::mem::take(&mut self.dirty), self.flows.len().max(1));
         let first = self.next_repeated % count;
         self.next_repeated = first + self.repeated_flows;
@@ -202,7 +202,7 @@ impl Reporter {
         self.send(node, reports, Summary { time, gone, confirms: true, is_full });
     }
 
-    fn send(&mut self, node: &NodeView<'_>, flows: Vec<FlowReport>, mut summary: Summary) {
+    fn send(&mut self, node: &ReportInput<'_>, flows: Vec<FlowReport>, mut summary: Summary) {
         let Some(session) = node.session else { return };
         let pushes = flows.len().max(summary.gone.len()).div_ceil(MAX_FLOWS_PER_PUSH).max(1);
         let (mut flows, mut gone) = (flows.into_iter(), summary.gone.into_iter());
@@ -224,7 +224,7 @@ impl Reporter {
     }
 
     /// Checks every flow for changes that raise no event, and updates the node's metrics.
-    fn sweep(&mut self, now: Moment, node: &NodeView<'_>) {
+    fn sweep(&mut self, now: Moment, node: &ReportInput<'_>) {
         let mut running = 0;
         for (flow, tracked) in &mut self.flows {
             running += i64::from(tracked.is_open());

@@ -16,7 +16,7 @@ use tenure_core::{
     node::{Local, Stage},
 };
 
-use super::NodeView;
+use super::ReportInput;
 use crate::status::{FlowReport, Rates};
 
 /// How long a flow keeps showing the reason `bad_records` after it last rejected a record.
@@ -84,7 +84,7 @@ impl Tracked {
     ///
     /// Querying the sink takes a lock, so it is skipped for a flow that is running normally. If such a flow's sink is
     /// blocked, the next periodic report shows it.
-    pub(super) fn check(&mut self, now: Moment, flow: &FlowId, node: &NodeView<'_>) -> bool {
+    pub(super) fn check(&mut self, now: Moment, flow: &FlowId, node: &ReportInput<'_>) -> bool {
         let rejected = self.gauge.as_ref().map_or(0, |gauge| gauge.rejected.load(Ordering::Relaxed));
         let has_rejected = std::mem::replace(&mut self.rejected, rejected) != rejected;
         if has_rejected {
@@ -128,7 +128,7 @@ impl Tracked {
     }
 
     /// Builds a report that will be sent to the servers, and notes whether later periodic reports can omit the flow.
-    pub(super) fn report_to_send(&mut self, now: Moment, flow: &FlowId, node: &NodeView<'_>) -> Option<FlowReport> {
+    pub(super) fn report_to_send(&mut self, now: Moment, flow: &FlowId, node: &ReportInput<'_>) -> Option<FlowReport> {
         // Read the activity first, so that anything that happens while the report is being built counts as a change.
         let (before, is_running_normally) = (self.gauge.as_deref().map(activity), self.is_running_normally(now));
         let report = self.report(now, flow, node);
@@ -146,7 +146,7 @@ impl Tracked {
     }
 
     /// Builds the flow's report. Returns `None` if the node does not hold the flow, or has no fencing token for it.
-    pub(super) fn report(&self, now: Moment, flow: &FlowId, node: &NodeView<'_>) -> Option<FlowReport> {
+    pub(super) fn report(&self, now: Moment, flow: &FlowId, node: &ReportInput<'_>) -> Option<FlowReport> {
         let local = node.flows.get(flow)?;
         let (token, gauge) = (local.token()?, self.gauge.as_deref());
         let stage = holder_stage(local, gauge);
@@ -225,7 +225,7 @@ fn activity(gauge: &Gauge) -> u64 {
 }
 
 /// Returns the reason why a queued flow has not started yet.
-fn queued_reason(node: &NodeView<'_>, local: &Local) -> Reason {
+fn queued_reason(node: &ReportInput<'_>, local: &Local) -> Reason {
     if node.is_starting {
         return Reason::new(
             Code::Paced,
@@ -237,7 +237,7 @@ fn queued_reason(node: &NodeView<'_>, local: &Local) -> Reason {
 }
 
 /// Returns the reason why a starting flow is blocked while it claims its fence or opens its source.
-fn blocker(local: &Local, gauge: Option<&Gauge>, node: &NodeView<'_>) -> Option<Reason> {
+fn blocker(local: &Local, gauge: Option<&Gauge>, node: &ReportInput<'_>) -> Option<Reason> {
     let Stage::Running { order, open_since: None, .. } = &local.stage else { return None };
     match gauge?.phase() {
         PipelinePhase::Claiming => gauge?.warning().filter(|remark| remark.code == Code::SinkSlow),

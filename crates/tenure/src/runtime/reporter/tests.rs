@@ -158,7 +158,7 @@ impl Node {
         for _ in 0..span.as_millis() / 500 {
             self.now = Moment(self.now.0 + 500);
             let changed = std::mem::take(&mut self.changed);
-            let view = NodeView {
+            let view = ReportInput {
                 session: Some(SESSION),
                 is_live: true,
                 is_starting: false,
