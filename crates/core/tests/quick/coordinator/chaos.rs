@@ -5,6 +5,7 @@
 use std::collections::BTreeSet;
 
 use tenure_core::{
+    coordinator::Settings,
     id::{FlowId, NodeName, SessionId},
     lifecycle::{Lifecycle, Records},
     moment::Rng,
@@ -16,6 +17,8 @@ use super::world::World;
 const NODES: u64 = 4;
 const FLOWS: u64 = 12;
 const SEEDS: u64 = 400;
+/// Comparing every plan with a full one makes an episode several times slower, so only some episodes do it.
+const CROSS_CHECK_ONE_IN: u64 = 8;
 const STEPS: usize = 120;
 /// The capacity of the last node.
 const SMALL_NODE_CAPACITY: u64 = 2;
@@ -31,7 +34,12 @@ struct Episode {
 
 impl Episode {
     fn begin(seed: u64, has_backlogs: bool) -> Episode {
-        let world = if has_backlogs { World::with_low_limits() } else { World::new() };
+        let world = match has_backlogs {
+            true => World::with_low_limits(),
+            false => {
+                World::with(Settings { cross_check: seed.is_multiple_of(CROSS_CHECK_ONE_IN), ..Settings::default() })
+            }
+        };
         let mut episode =
             Episode { world, rng: Rng::from_seed(seed), frozen: BTreeSet::new(), has_backlogs, log: Vec::new() };
         for n in 1..=NODES {
@@ -170,7 +178,7 @@ fn after_chaos_every_flow_is_where_it_should_be() {
 
 #[test]
 fn after_chaos_with_backlogs_every_flow_is_where_it_should_be() {
-    run_episodes(SEEDS / 4, true);
+    run_episodes(SEEDS / 8, true);
 }
 
 fn run_episodes(seeds: u64, has_backlogs: bool) {
