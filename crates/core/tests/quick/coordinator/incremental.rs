@@ -5,6 +5,7 @@
 use proptest::{collection::vec, option, prelude::*, sample::select};
 use tenure_core::{
     id::{FlowId, NodeName},
+    lifecycle::{Lifecycle, Records},
     placement::{Policy, preview},
 };
 
@@ -114,6 +115,13 @@ fn commands(world: &World, step: &Step) -> Vec<String> {
     command.into_iter().collect()
 }
 
+/// Counts the flows that are moving. A flow whose holder died during a move is not moving, even though its assignment
+/// says so until the flow finds another node.
+fn moving(world: &World) -> usize {
+    let lifecycles = Records::all(world.store()).map(|records| records.lifecycle(world.store()));
+    lifecycles.filter(|lifecycle| matches!(lifecycle, Lifecycle::Moving { .. })).count()
+}
+
 /// Ends all faults, and lets the cluster run until it has nothing left to move. Capacities and cordons stay in place.
 fn heal(world: &mut World) {
     world.command("release-commits");
@@ -129,7 +137,7 @@ fn heal(world: &mut World) {
     for _ in 0..MAX_ROUNDS_TO_HEAL {
         world.command("wait 1100");
         world.command("holders");
-        if world.leaving() == 0 && preview(world.store(), &Policy::default()).moves.is_empty() {
+        if moving(world) == 0 && preview(world.store(), &Policy::default()).moves.is_empty() {
             return;
         }
     }
@@ -159,6 +167,6 @@ proptest! {
         }
         heal(&mut world);
         prop_assert_eq!(preview(world.store(), &Policy::default()).moves, []);
-        prop_assert_eq!(world.leaving(), 0);
+        prop_assert_eq!(moving(&world), 0);
     }
 }
