@@ -71,7 +71,9 @@ impl MongoDb {
         let dir = tempfile::Builder::new().prefix("tenure-mongodb-").tempdir().expect("a temporary directory");
         let (port, mut command) = (free_port(), Command::new("sh"));
         command.env("END_WITH", "KILL").args(["-c", GUARD_SCRIPT]).arg(dir.path()).arg(program);
-        command.args(["--dbpath", ".", "--logpath", "log", "--nounixsocket", "--wiredTigerCacheSizeGB", "0.25"]);
+        // The server rejects a transaction that changes more than a fraction of its cache, and some tests write tens of
+        // megabytes at once.
+        command.args(["--dbpath", ".", "--logpath", "log", "--nounixsocket", "--wiredTigerCacheSizeGB", "1"]);
         command.args(["--bind_ip", "127.0.0.1", "--port", &port.to_string()]);
         command.args(["--setParameter", "enableTestCommands=1"]).args(arguments);
         command.stdout(Stdio::null());
