@@ -12,7 +12,7 @@ use super::parts::Parts;
 use crate::{
     codec::{Decoded, Decoder, sample},
     memory::Share,
-    record::{Batch, Position},
+    record::{Batch, Extent, Position},
     source::{Chunk, End, Source, SourceSecrets},
 };
 
@@ -51,6 +51,9 @@ pub(super) struct Intake {
     /// Memory used by the batch that is being written to the sink, in bytes.
     sent: usize,
     pub(super) sent_records: usize,
+    /// The size of the batch in flight, if that batch was full. The next batch will probably be full too, so its
+    /// buffers get that size at once instead of being copied each time they double.
+    expected: Extent,
     /// This flow's share of the node's memory budget. It covers both the batch being written and the next batch.
     share: Share,
     /// Chunks that did not fit into the next batch, in arrival order.
@@ -88,6 +91,7 @@ impl Intake {
             window,
             sent: 0,
             sent_records: 0,
+            expected: Extent::default(),
             share,
             ahead: VecDeque::new(),
             ahead_bytes: 0,
@@ -155,7 +159,7 @@ impl Intake {
             // does not show that the sink can take more.
             self.window = (self.window * 2).min(BATCH_RECORDS * MAX_WINDOW_FACTOR);
         }
-        self.sent = 0;
+        (self.sent, self.expected) = (0, Extent::default());
         self.share.set(self.weight() + self.ahead_bytes);
     }
 
@@ -173,6 +177,7 @@ impl Intake {
 
     pub(super) fn take_batch(&mut self) -> Batch {
         (self.sent, self.sent_records) = (self.weight(), self.waiting());
+        self.expected = if self.is_full() { self.pending.rows.extent() } else { Extent::default() };
         self.rejected = 0;
         std::mem::take(&mut self.pending)
     }
@@ -284,6 +289,7 @@ impl Intake {
         self.share.set(self.sent + self.weight() + self.ahead_bytes);
         self.note_position(decoded, parts);
         if rows > 0 {
+            self.pending.rows.reserve_like(std::mem::take(&mut self.expected));
             gauge.empty_column.store(self.decoder.empty_column().map_or(0, |at| at as u64 + 1), Ordering::Relaxed);
         }
         if rows > late || rows > 0 && behind == 0 {

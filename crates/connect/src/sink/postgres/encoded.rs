@@ -3,6 +3,7 @@
 
 use std::{ops::Range, sync::Arc};
 
+use bytes::Bytes;
 use tenure_core::flow::{Reason, reason::Code};
 
 use super::{
@@ -14,6 +15,9 @@ use crate::{
     record::{Batch, Cell, Rejected, Row, Rows},
     sink::committer::{Payload, RejectedRow},
 };
+
+/// An estimate of how many more bytes a cell has in its encoded form than in its text.
+const USUAL_CELL_OVERHEAD_BYTES: usize = 10;
 
 #[derive(Debug)]
 pub(super) struct Encoded {
@@ -103,6 +107,19 @@ impl Encoded {
         let end = rows.end.checked_sub(1).map_or(0, |last| self.encoding.ends[last]);
         &self.encoding.bytes[start..end]
     }
+
+    /// Like [`Encoded::encoded`], but the result keeps this batch alive instead of borrowing it.
+    pub(super) fn shared(self: &Arc<Self>, rows: Range<usize>) -> Bytes {
+        struct Owner(Arc<Encoded>);
+
+        impl AsRef<[u8]> for Owner {
+            fn as_ref(&self) -> &[u8] {
+                &self.0.encoding.bytes
+            }
+        }
+
+        Bytes::from_owner(Owner(Arc::clone(self))).slice_ref(self.encoded(rows))
+    }
 }
 
 impl Encoding {
@@ -114,8 +131,9 @@ impl Encoding {
     fn encode_new_rows(&mut self, rows: &Rows) {
         let Encoding { layout, bytes, ends, invalid_rows, notice } = self;
         if ends.is_empty() {
-            bytes.reserve(rows.weight());
-            ends.reserve(rows.len());
+            let (max_rows, value_bytes) = rows.capacity();
+            bytes.reserve(value_bytes + max_rows * layout.columns.len() * USUAL_CELL_OVERHEAD_BYTES);
+            ends.reserve(max_rows);
         }
         for row in ends.len()..rows.len() {
             let cells = || fitted(layout, rows.row(row));

@@ -18,6 +18,8 @@ use crate::sink::committer::Member;
 
 /// Number of bytes that are passed to the connection at a time.
 const CHUNK_BYTES: usize = 256 * 1024;
+/// A flow's rows are passed to the connection directly if they have this many bytes. Fewer are copied into a chunk.
+const MIN_UNCOPIED_BYTES: usize = 32 * 1024;
 
 /// Minimum number of rows for which `COPY` is used in a transaction with several tables. `COPY` costs the server less per
 /// row than `INSERT`, but it needs two round trips for each table.
@@ -103,10 +105,18 @@ async fn copy(
     }
     for member in members {
         for range in &member.rows {
-            for piece in member.submission.load.encoded(range.clone()).chunks(CHUNK_BYTES) {
-                chunk.extend_from_slice(piece);
-                if chunk.len() >= CHUNK_BYTES {
-                    copy.send(chunk.split().freeze()).await?;
+            let (load, encoded) = (&member.submission.load, member.submission.load.encoded(range.clone()));
+            let is_large = encoded.len() >= MIN_UNCOPIED_BYTES;
+            if !is_large {
+                chunk.extend_from_slice(encoded);
+            }
+            if is_large || chunk.len() >= CHUNK_BYTES {
+                copy.feed(chunk.split().freeze()).await?;
+            }
+            if is_large {
+                let all = load.shared(range.clone());
+                for piece in all.chunks(CHUNK_BYTES) {
+                    copy.send(all.slice_ref(piece)).await?;
                 }
             }
         }
