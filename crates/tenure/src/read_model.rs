@@ -307,9 +307,11 @@ impl ClusterSnapshot {
         }
         // A status from a later epoch than the flow's last assignment belongs to a new flow with the same ID, whose
         // record has not arrived yet. Keep it, because the holder of an idle flow only confirms its status.
+        // If the assignment was deleted too, a new flow starts again at the first epoch. The status must then be
+        // discarded, because its token could be higher than the new holder's.
         let records = self.mirror.loading().unwrap_or(self.mirror.latest());
         let last = records.assignments.get(id).map(|assignment| assignment.value.token);
-        let is_old = |token: Token| last.is_some_and(|last| token <= last || token.same_owner(last));
+        let is_old = |token: Token| last.is_none_or(|last| token <= last || token.same_owner(last));
         if self.statuses.flow(id).is_some_and(|status| is_old(status.report.token)) {
             self.statuses.forget(id);
         }
@@ -482,6 +484,31 @@ mod tests {
         assert_eq!(known(), [true, true], "the record of b may come later");
         listed(&["b"], 3);
         assert_eq!(known(), [false, true]);
+    }
+
+    #[test]
+    fn a_flow_that_is_deleted_with_its_assignment_does_not_hide_the_status_of_its_successor() {
+        let a = FlowId::new("a").unwrap();
+        let reload = vec![WatchEvent::Begin, WatchEvent::Ready(Revision(2))];
+        let deletions = [Fact::Assignment(a.clone(), None), Fact::Flow(a.clone(), None)].map(WatchEvent::Changed);
+        for events in [reload, deletions.to_vec()] {
+            let read_model = ReadModel::default();
+            let token = || read_model.snapshot().statuses().flow(&a).map(|status| status.report.token);
+            let report = |node: &str, token: Token| {
+                let flow =
+                    serde_json::json!({"flow": "a", "token": token, "stage": "running", "rates": Rates::default()});
+                let (node, flows) = (NodeName::new(node).unwrap(), vec![serde_json::from_value(flow).unwrap()]);
+                read_model.reported(Moment(0), NodeReport::partial(node, SessionId(1), 1, flows));
+            };
+            let [flow, assigned] = [record("a"), assignment("a")].map(WatchEvent::Has);
+            read_model.watched(Moment(0), vec![WatchEvent::Begin, flow, assigned, WatchEvent::Ready(Revision(1))]);
+            // The flow has moved, but the watch has not delivered the new assignment.
+            report("n2", Token::first(1, 2));
+            read_model.watched(Moment(0), events);
+            assert_eq!(token(), None);
+            report("n3", Token::first(1, 1));
+            assert_eq!(token(), Some(Token::first(1, 1)));
+        }
     }
 
     #[test]
