@@ -1,6 +1,7 @@
 //! Earlier releases beside this one: their nodes, their command line, and the journal that they left in PostgreSQL.
 
 mod command_line;
+mod idle_flows;
 mod journal;
 mod release_0_1_0;
 mod release_0_2_0;

@@ -1,0 +1,57 @@
+//! A node omits idle flows from its status reports only when every server understands its confirmations.
+
+use std::time::{Duration, Instant};
+
+use rustix::process::Signal;
+use tenure::status::{MAX_REPORT_AGE, REPORT_INTERVAL};
+use tenure_fleet::feeds::FeedPlan;
+use tenure_testbed::server::Postgres;
+use tokio::time::sleep;
+
+use crate::support::cluster::{Bed, TIMEOUT, program, released, until};
+
+/// A periodic report repeats 500 idle flows. With more than twice that number, some flows are omitted from two reports
+/// in a row, which takes longer than [`MAX_REPORT_AGE`].
+const FLOWS: usize = 1200;
+/// Much shorter than the three seconds for which such a flow would be shown as `unknown`.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Waits until both servers show every flow as running, and asserts that they continue to do so.
+async fn assert_flows_stay_running(bed: &Bed) {
+    let running = async |server: usize| {
+        let flows = bed.fleet.api(server).with_timeout(TIMEOUT).flows().await;
+        flows.map(|flows| flows.values().filter(|flow| flow.state == "running").count())
+    };
+    for server in 0..2 {
+        until("every flow is running", TIMEOUT, async || running(server).await.is_ok_and(|count| count == FLOWS)).await;
+    }
+    // The node needs up to two reports to find that a flow is idle.
+    let end = Instant::now() + 2 * REPORT_INTERVAL + MAX_REPORT_AGE;
+    while Instant::now() < end {
+        sleep(POLL_INTERVAL).await;
+        for server in 0..2 {
+            assert_eq!(running(server).await.expect("the flows"), FLOWS, "running on {}", bed.fleet.name(server));
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn idle_flows_are_shown_as_running_beside_release_0_2_0_and_after_its_upgrade() {
+    // A store in PostgreSQL stays available while one of two servers restarts. Long sessions survive a busy machine.
+    let store = Postgres::start();
+    let mut bed = Bed::in_database(store.database(), &["--session-ttl", "30s"], &FeedPlan::new(FLOWS));
+    bed.server.stop_production();
+    let old = bed.plan("server");
+    bed.fleet.plan_mut(old).program = released("0.2.0");
+    bed.start(old).await;
+    bed.add("all").await;
+    bed.run_feeds(0..FLOWS).await;
+    // The node must list every flow in every report, because the old server ignores confirmations.
+    assert_flows_stay_running(&bed).await;
+
+    bed.end(old, Signal::TERM).await;
+    bed.fleet.plan_mut(old).program = program();
+    bed.start(old).await;
+    // The node omits most flows, so both servers depend on its confirmations.
+    assert_flows_stay_running(&bed).await;
+}
