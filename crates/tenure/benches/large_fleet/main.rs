@@ -1,6 +1,8 @@
 //! Benchmarks how the cost of control operations grows with the number of flows. Three servers and three workers run
 //! idle TCP feeds into PostgreSQL. The baseline for the larger fleet is the same binary with the smaller fleet.
 //!
+//! The start is timed twice: until every feed has a reader, and until the API shows every flow as running.
+//!
 //! ```console
 //! $ cargo xtask bench large_fleet
 //! $ TENURE_BENCH_FLOWS=100000 TENURE_BENCH_ROUNDS=1 TENURE_BENCH_RELEASES=none cargo xtask bench large_fleet
@@ -10,7 +12,8 @@
 //!
 //! - `TENURE_BENCH_FLOWS`: the sizes of the fleet, separated by commas. The default is `5000,50000`.
 //! - `TENURE_BENCH_WORKERS`: the number of workers. The default is 3.
-//! - `TENURE_BENCH_SECONDS`: how long the CPU time of the idle cluster is measured. The default is 3.
+//! - `TENURE_BENCH_SECONDS`: how long the CPU time of the idle cluster is measured. The default is 10, which covers two
+//!   of the nodes' periodic status reports.
 //!
 //! After a node is killed, the other nodes must hold all sockets. With 100,000 flows on six nodes, the hard limit on
 //! open files (`ulimit -Hn`) must therefore be a little above 20,000. Otherwise the failovers are left out.
@@ -28,12 +31,13 @@ use crate::{
         postgres::SinkDatabase,
         results::{Goal, Results},
     },
-    run::{COORDINATOR_FAILOVER, SERVERS, START, SUSPEND_AND_RESUME, Shape, WORKER_FAILOVER},
+    run::{COORDINATOR_FAILOVER, SERVERS, SHOWN_RUNNING, START, SUSPEND_AND_RESUME, Shape, WORKER_FAILOVER},
 };
 
 /// The goals for the growth from one fleet to a fleet with ten times the flows.
 const TENFOLD_GOALS: &[(&str, Goal)] = &[
     (START, Goal::Max(12.0)),
+    (SHOWN_RUNNING, Goal::Max(12.0)),
     (SUSPEND_AND_RESUME, Goal::Max(2.0)),
     (WORKER_FAILOVER, Goal::Max(12.0)),
     (COORDINATOR_FAILOVER, Goal::Max(12.0)),
@@ -47,7 +51,7 @@ fn main() {
 }
 
 async fn compare() {
-    let (workers, idle_period) = (harness::positive("TENURE_BENCH_WORKERS", 3), harness::period(3));
+    let (workers, idle_period) = (harness::positive("TENURE_BENCH_WORKERS", 3), harness::period(10));
     let sizes = harness::sizes("TENURE_BENCH_FLOWS", &[5_000, 50_000]);
     let mut fleets: Vec<(Shape, Results)> =
         sizes.into_iter().map(|flows| (Shape { flows, workers, idle_period }, Results::default())).collect();

@@ -1,4 +1,5 @@
-//! One run of one binary with one fleet. All times end when the feed servers see the readers.
+//! One run of one binary with one fleet. All times except [`SHOWN_RUNNING`] end when the feed servers see the
+//! readers.
 
 use std::time::{Duration, Instant};
 
@@ -26,12 +27,15 @@ const SUSPENSIONS: usize = 7;
 const FEED_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The interval for polling one feed server while a flow resumes.
 const RESUME_POLL_INTERVAL: Duration = Duration::from_millis(1);
-/// The interval for polling the API and the database, which happens only between measurements.
+/// The interval for polling the API at the end of a start, once every feed has a reader.
+const API_POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// The interval for polling the API and the database between measurements.
 const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// Time for the cluster to finish its remaining work after all flows are reported as running.
 const SETTLE_PERIOD: Duration = Duration::from_secs(1);
 
 pub(crate) const START: &str = "from apply until every feed is read (s)";
+pub(crate) const SHOWN_RUNNING: &str = "from apply until the API shows every flow as running (s)";
 pub(crate) const SUSPEND_AND_RESUME: &str = "one suspend and resume (ms)";
 pub(crate) const WORKER_FAILOVER: &str = "failover of a worker (s)";
 pub(crate) const COORDINATOR_FAILOVER: &str = "failover of the coordinator (s)";
@@ -75,7 +79,10 @@ pub(crate) async fn run(database: &SinkDatabase, shape: &Shape, contestant: &Con
     let progress = |step: &str| eprintln!("  {}: {step}", contestant.name);
 
     progress("starting the flows");
-    let mut figures = vec![(START, run.start_flows().await.as_secs_f64())];
+    let applied_at = run.start_flows().await;
+    let mut figures = vec![(START, applied_at.elapsed().as_secs_f64())];
+    run.until_all_shown_running().await;
+    figures.push((SHOWN_RUNNING, applied_at.elapsed().as_secs_f64()));
     run.settle().await;
     progress("at rest");
     let (before, start) = (run.nodes.cpu_time(), Instant::now());
@@ -125,12 +132,21 @@ struct Run {
 }
 
 impl Run {
-    async fn start_flows(&mut self) -> Duration {
+    /// Applies the flows and waits until every feed has a reader. Returns the time of the first request.
+    async fn start_flows(&mut self) -> Instant {
         let sink = postgres::sink("trades");
         let documents = (0..self.flows).map(|feed| feeds::flow(feed, self.upstream.source(feed), &sink));
         let start = self.nodes.apply(documents).await;
         self.until_all_read(self.flows).await;
-        start.elapsed()
+        start
+    }
+
+    /// Waits until the first server counts all flows as running.
+    async fn until_all_shown_running(&mut self) {
+        let (api, flows) = (self.nodes.api(), self.flows as u64);
+        let are_all_running =
+            async || api.nodes().await.is_ok_and(|nodes| nodes.iter().map(|node| node.running).sum::<u64>() == flows);
+        self.nodes.until("the API shows every flow as running", API_POLL_INTERVAL, are_all_running).await;
     }
 
     /// Waits until every feed has a reader, and there have been at least `subscriptions` subscriptions.
