@@ -69,7 +69,7 @@ the header of each benchmark in crates/tenure/benches gives the defaults:
   TENURE_BENCH_RECORD_BYTES    the size of a record (slow_feeds)
   TENURE_BENCH_FEEDS           the number of feeds (many_tables), or a list of numbers (slow_feeds, copy)
   TENURE_BENCH_FLOWS           the number of flows (failover), or a list of numbers (large_fleet)
-  TENURE_BENCH_RATE            the records per second of each feed (many_tables)
+  TENURE_BENCH_RATE            the records per second of each feed (many_tables, failover)
   TENURE_BENCH_ROUND_TRIP_MS   the round trip to the database (many_tables)
   TENURE_BENCH_WORKERS         the number of workers (large_fleet)
   TENURE_BENCH_ROWS            the rows in one run (copy)

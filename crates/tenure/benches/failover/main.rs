@@ -9,7 +9,8 @@
 //!
 //! In addition to the variables in `harness/mod.rs`, `TENURE_BENCH_FLOWS`, `TENURE_BENCH_KILLS` and
 //! `TENURE_BENCH_MOVES` set the number of flows, kills and moves. By default, each round kills one node of each of the
-//! four kinds.
+//! four kinds. `TENURE_BENCH_RATE` sets the records per second of each feed, and the default is 1. Use a lower rate,
+//! such as 0.1, if the three clusters saturate the CPU.
 //!
 //! With `TENURE_BENCH_DISTURB=1`, no node is killed. Instead, the benchmark causes disturbances that can look like a
 //! failure, and checks that every feed is still read by the same node. `TENURE_BENCH_STORM` sets the number of seconds
@@ -142,9 +143,10 @@ fn main() {
 }
 
 /// Configures low-traffic feeds whose records are sent every 5 ms. Little traffic is needed, because the benchmark
-/// measures connections rather than records. More traffic would make the clusters compete for the CPU.
+/// measures connections rather than records.
 fn plan(feeds: usize) -> FeedPlan {
-    FeedPlan { rate: 0.1, tick: Duration::from_millis(5), ..FeedPlan::new(feeds) }
+    let rate = harness::positive_f64("TENURE_BENCH_RATE", 1.0);
+    FeedPlan { rate, tick: Duration::from_millis(5), ..FeedPlan::new(feeds) }
 }
 
 async fn measure() {

@@ -58,6 +58,13 @@ pub(crate) fn positive(variable: &str, default: usize) -> usize {
     number
 }
 
+/// Like [`positive`], but the number may have a fractional part.
+pub(crate) fn positive_f64(variable: &str, default: f64) -> f64 {
+    let Ok(text) = env::var(variable) else { return default };
+    let number = text.parse().ok().filter(|number: &f64| number.is_finite() && *number > 0.0);
+    number.unwrap_or_else(|| panic!("{variable} must be a positive number, not {text:?}"))
+}
+
 /// Returns the comma-separated positive numbers in an environment variable, or `default` if the variable is not set.
 pub(crate) fn sizes(variable: &str, default: &[usize]) -> Vec<usize> {
     let Ok(text) = env::var(variable) else { return default.to_vec() };
