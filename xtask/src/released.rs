@@ -76,7 +76,16 @@ impl Release {
 
     fn existing(&self, profile: Profile) -> Option<PathBuf> {
         let named = std::env::var_os(self.variable()).filter(|path| !path.is_empty()).map(PathBuf::from);
+        // The tests and the benchmarks read the same variable. An unoptimised release would make the current build
+        // look faster than it is.
+        let named = named.filter(|path| matches!(profile, Profile::Unoptimised) || !self.is_built_for_tests(path));
         named.or_else(|| Some(self.cached(profile)).filter(|path| path.is_file()))
+    }
+
+    /// Whether `path` leads to the tests' cached binary.
+    fn is_built_for_tests(&self, path: &Path) -> bool {
+        let cached = self.cached(Profile::Unoptimised).canonicalize();
+        cached.is_ok_and(|cached| path.canonicalize().is_ok_and(|path| path == cached))
     }
 
     fn cached(&self, profile: Profile) -> PathBuf {
