@@ -54,7 +54,7 @@ pub struct Postgres {
     pub empty_as_null: bool,
     /// How long rows may wait so that they are committed together, such as `2s`. At most `60s`. A longer time costs the
     /// database less, and `0s` gives the lowest latency. A full batch, an `ingest` source and a stop never wait.
-    /// Default: a time that follows the cost of a commit, up to `150ms`.
+    /// Default: up to `150ms`, depending on the cost of a commit. A row can wait for two such intervals (`300ms`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub linger: Option<Span>,
 }
@@ -83,7 +83,7 @@ pub struct Sqlite {
     pub empty_as_null: bool,
     /// How long rows may wait so that they are committed together, such as `2s`. At most `60s`. A longer time costs the
     /// database less, and `0s` gives the lowest latency. A full batch, an `ingest` source and a stop never wait.
-    /// Default: a time that follows the cost of a commit, up to `150ms`.
+    /// Default: up to `150ms`, depending on the cost of a commit. A row can wait for two such intervals (`300ms`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub linger: Option<Span>,
 }
@@ -131,7 +131,7 @@ pub struct MongoDbSink {
     pub on_conflict: Option<OnConflict>,
     /// How long rows may wait so that they are committed together, such as `2s`. At most `60s`. A longer time costs the
     /// database less, and `0s` gives the lowest latency. A full batch, an `ingest` source and a stop never wait.
-    /// Default: a time that follows the cost of a commit, up to `150ms`.
+    /// Default: up to `150ms`, depending on the cost of a commit. A row can wait for two such intervals (`300ms`).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub linger: Option<Span>,
 }
