@@ -337,6 +337,7 @@ async fn read_hub_fences(hub: Arc<dyn Hub>, flows: Vec<FlowId>) -> FenceTokens {
 
 #[cfg(test)]
 mod tests {
+    use futures_util::FutureExt as _;
     use tenure_core::{flow::Document, moment::Moment};
 
     use super::*;
@@ -355,19 +356,22 @@ mod tests {
         }
     }
 
-    #[tokio::test]
-    async fn a_sink_is_not_opened_on_the_thread_that_awaits_it() {
-        let dir = tempfile::tempdir().unwrap();
-        let disk = dir.path().join("secret");
-        assert!(std::process::Command::new("mkfifo").arg(&disk).status().unwrap().success());
-        let sinks = Sinks::new("tenure/test/1", Arc::new(NoTimeouts));
-        let opening = tokio::spawn(sinks.open(spec_with_secret(&disk)));
-        // Opening the sink blocks on reading the secret. That must not block the runtime's only thread, so this yield
-        // must return.
-        tokio::task::yield_now().await;
-        assert!(!opening.is_finished());
-        std::fs::write(&disk, "postgres://nobody@127.0.0.1:1/none").unwrap();
-        assert!(opening.await.unwrap().is_ok());
+    #[test]
+    fn a_sink_is_not_opened_on_the_thread_that_awaits_it() {
+        let secret = tempfile::NamedTempFile::new().unwrap();
+        std::fs::write(secret.path(), "postgres://nobody@127.0.0.1:1/none").unwrap();
+        let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).enable_all().build();
+        runtime.unwrap().block_on(async {
+            // While the only blocking thread is occupied, the sink could only be opened on this thread.
+            let (release, released) = std::sync::mpsc::channel::<()>();
+            let occupied = tokio::task::spawn_blocking(move || released.recv());
+            let sinks = Sinks::new("tenure/test/1", Arc::new(NoTimeouts));
+            let mut opening = sinks.open(spec_with_secret(secret.path()));
+            assert!((&mut opening).now_or_never().is_none());
+            release.send(()).unwrap();
+            occupied.await.unwrap().unwrap();
+            assert!(opening.await.is_ok());
+        });
     }
 
     fn spec_with_secret(secret: &std::path::Path) -> Arc<Spec> {
