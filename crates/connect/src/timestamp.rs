@@ -44,9 +44,9 @@ fn parse_infinity<T>(text: &str, before: T, after: T) -> Option<T> {
     if is("infinity") { Some(after) } else { is("-infinity").then_some(before) }
 }
 
-/// Formats a timestamp, without a time zone, in a form that every PostgreSQL server reads the same way: `2026-01-31
-/// 12:00:00.500000`.
-pub(crate) fn format_timestamp(micros: i64) -> String {
+/// Formats a timestamp in a form that every PostgreSQL server reads the same way: `2026-01-31 12:00:00.500000`. `offset`
+/// follows the time, and is `+00` or empty.
+pub(crate) fn format_timestamp(micros: i64, offset: &str) -> String {
     match micros {
         i64::MAX => return "infinity".to_owned(),
         i64::MIN => return "-infinity".to_owned(),
@@ -63,7 +63,9 @@ pub(crate) fn format_timestamp(micros: i64) -> String {
     let (seconds, fraction) = (time / 1_000_000, time % 1_000_000);
     let (h, m, s) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
     let fraction = if fraction == 0 { String::new() } else { format!(".{fraction:06}") };
-    format!("{year:04}-{month:02}-{day:02} {h:02}:{m:02}:{s:02}{fraction}")
+    // PostgreSQL has no year 0. The year before 1 is 1 BC.
+    let (year, era) = if year > 0 { (year, "") } else { (1 - year, " BC") };
+    format!("{year:04}-{month:02}-{day:02} {h:02}:{m:02}:{s:02}{fraction}{offset}{era}")
 }
 
 /// Returns true if PostgreSQL might parse `text` as a timestamp. PostgreSQL accepts many more formats than this module
@@ -204,9 +206,9 @@ mod tests {
 
     #[test]
     fn an_offset_can_carry_a_time_beyond_the_first_and_the_last_year() {
-        let in_utc = |text| format_timestamp(timestamp(text, true).unwrap());
-        assert_eq!(in_utc("9999-12-31T23:00:00-02:00"), "10000-01-01 01:00:00");
-        assert_eq!(in_utc("0001-01-01T01:00:00+02:00"), "0000-12-31 23:00:00");
+        let in_utc = |text| format_timestamp(timestamp(text, true).unwrap(), "+00");
+        assert_eq!(in_utc("9999-12-31T23:00:00-02:00"), "10000-01-01 01:00:00+00");
+        assert_eq!(in_utc("0001-01-01T01:00:00+02:00"), "0001-12-31 23:00:00+00 BC");
     }
 
     #[test]
@@ -245,7 +247,7 @@ mod tests {
 
         #[test]
         fn later_days_and_later_times_are_later(
-            year in 1i64..9999, month in 1i64..=12, day in 1i64..=28, seconds in 0i64..86_399, offset in -12i64..=14,
+            year in 2i64..9999, month in 1i64..=12, day in 1i64..=28, seconds in 0i64..86_399, offset in -12i64..=14,
         ) {
             let at = |seconds: i64| {
                 let (h, m, s) = (seconds / 3600, seconds / 60 % 60, seconds % 60);
@@ -254,7 +256,7 @@ mod tests {
             let micros = timestamp(&at(seconds), true).unwrap();
             prop_assert_eq!(timestamp(&at(seconds + 1), true).unwrap() - micros, 1_000_000);
             prop_assert_eq!(timestamp(&at(seconds), false).unwrap() - micros, offset * 3_600_000_000);
-            prop_assert_eq!(timestamp(&format_timestamp(micros), true), Some(micros));
+            prop_assert_eq!(timestamp(&format_timestamp(micros, ""), true), Some(micros));
             let next = format!("{year:04}-{month:02}-{:02}", day + 1);
             // Skip the check if the next day does not exist, as with 29 February outside leap years.
             if let Some(next) = date(&next) {

@@ -129,11 +129,11 @@ fn one(cell: Cell<'_>, kind: Kind) -> Result<Cow<'_, str>, String> {
         Kind::Text { .. } => Some(plain(cell)),
         Kind::Json | Kind::Jsonb => Some(json(cell)),
         Kind::Timestamp => {
-            trimmed_text(cell).and_then(|text| timestamp(text, false)).map(|at| format_timestamp(at).into())
+            trimmed_text(cell).and_then(|text| timestamp(text, false)).map(|at| format_timestamp(at, "").into())
         }
-        Kind::TimestampTz => trimmed_text(cell)
-            .and_then(|text| timestamp(text, true))
-            .map(|at| format!("{}+00", format_timestamp(at)).into()),
+        Kind::TimestampTz => {
+            trimmed_text(cell).and_then(|text| timestamp(text, true)).map(|at| format_timestamp(at, "+00").into())
+        }
         // Send only the day, because the server does not accept every spelling of the time that may follow it.
         Kind::Date => trimmed_text(cell).map(|text| text.get(..10).unwrap_or(text).into()),
         Kind::Uuid => trimmed_text(cell).and_then(uuid).map(|uuid| format!("{uuid:032x}").into()),
