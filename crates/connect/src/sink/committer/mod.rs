@@ -45,7 +45,7 @@ use tenure_core::{
 
 pub use bisect::{MAX_PROBES, RejectedRow};
 pub use deadline::Deadlines;
-pub use pace::{MAX_COMMIT_INTERVAL, MIN_COMMIT_INTERVAL};
+pub use pace::{MAX_COMMIT_INTERVAL, MIN_COMMIT_INTERVAL, TABLE_ALLOWANCE_PERIOD};
 
 pub use entry::{MAX_CONSECUTIVE_REJECTED, Member, Payload, Submission, all_rejected_reason, too_many_rejected};
 

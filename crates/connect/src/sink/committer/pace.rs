@@ -27,7 +27,7 @@ const MIN_ROWS: usize = 100;
 /// How long each additional table may take, regardless of its number of rows. This covers two round trips to a distant
 /// database, or a statement-level trigger. Smaller batches would only incur such a cost more often, so it does not
 /// count as a reason to shrink them.
-const TABLE_ALLOWANCE_PERIOD: Duration = Duration::from_millis(100);
+pub const TABLE_ALLOWANCE_PERIOD: Duration = Duration::from_millis(100);
 
 #[derive(Debug)]
 pub(super) struct Pace {

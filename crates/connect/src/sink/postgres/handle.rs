@@ -155,9 +155,9 @@ impl FlowSink for PostgresSink {
         if allowance.is_zero() {
             return took;
         }
-        // The allowance for hundreds of tables is large enough to hide one table whose rows are slow, for example
-        // because of a trigger. Such a table would delay all the others, so count the time of its own statement.
-        let own = self.0.layout().map_or(Duration::ZERO, |layout| layout.last_write_duration());
+        // The allowance for many tables is large enough to hide tables whose rows are slow, for example because of
+        // indexes or triggers. So also count the time that the writer measured.
+        let own = self.0.layout().map_or(Duration::ZERO, |layout| layout.row_time());
         took.saturating_sub(allowance).max(own.min(took))
     }
 

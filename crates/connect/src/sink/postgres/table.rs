@@ -123,8 +123,10 @@ pub(super) struct Layout {
     pub(super) warning: Option<Reason>,
     /// Set when the table is found to have changed.
     stale: Arc<AtomicBool>,
-    /// How long the server took for the table's latest `INSERT` or `COPY`, in milliseconds.
-    last_write_ms: Arc<AtomicU64>,
+    /// Whether each statement may take long regardless of its rows, for example because of a statement-level trigger.
+    pub(super) has_statement_cost: bool,
+    /// The table's share of its latest transaction, in milliseconds. See [`row_time`](super::row_time).
+    row_time_ms: Arc<AtomicU64>,
 }
 
 impl Layout {
@@ -133,12 +135,12 @@ impl Layout {
         self.stale.load(Ordering::Acquire)
     }
 
-    pub(super) fn last_write_duration(&self) -> Duration {
-        Duration::from_millis(self.last_write_ms.load(Ordering::Relaxed))
+    pub(super) fn row_time(&self) -> Duration {
+        Duration::from_millis(self.row_time_ms.load(Ordering::Relaxed))
     }
 
-    pub(super) fn set_last_write_duration(&self, took: Duration) {
-        self.last_write_ms.store(took.as_millis() as u64, Ordering::Relaxed);
+    pub(super) fn set_row_time(&self, took: Duration) {
+        self.row_time_ms.store(took.as_millis() as u64, Ordering::Relaxed);
     }
 }
 
@@ -277,6 +279,7 @@ struct TableInfo {
     /// Whether this is an ordinary or partitioned table without rules and row-level security. `INSERT` and `COPY` behave
     /// differently on other tables, and on views.
     is_plain: bool,
+    has_statement_trigger: bool,
 }
 
 impl TableInfo {
@@ -289,6 +292,7 @@ impl TableInfo {
     fn query() -> String {
         // If a column's type is a PostgreSQL domain, use the domain's base type. This resolves only one level, so the
         // server has to parse the values of nested domains. Objects that users create have OIDs of 16384 and above.
+        // The lowest bit of `tgtype` is set for a row-level trigger.
         format!(
             "SELECT a.attname::text, format_type(a.atttypid, -1), format_type(a.atttypid, a.atttypmod), b.oid,
                     CASE WHEN t.typtype = 'd' THEN t.typtypmod ELSE a.atttypmod END, coalesce(r.proname::text, ''),
@@ -299,7 +303,8 @@ impl TableInfo {
                     c.relkind IN ('r', 'p') AND NOT c.relhasrules AND NOT c.relrowsecurity,
                     has_schema_privilege(t.typnamespace, 'USAGE') AND NOT EXISTS (SELECT FROM pg_cast k
                         WHERE k.castsource = 'text'::regtype AND k.casttarget = b.oid AND k.castfunc >= 16384),
-                    t.typtype = 'd' OR coalesce(e.typtype = 'd', false)
+                    t.typtype = 'd' OR coalesce(e.typtype = 'd', false),
+                    EXISTS (SELECT FROM pg_trigger g WHERE g.tgrelid = c.oid AND g.tgtype & 1 = 0)
                FROM pg_attribute a
                JOIN pg_class c ON c.oid = a.attrelid
                JOIN pg_type t ON t.oid = a.atttypid
@@ -334,6 +339,7 @@ impl TableInfo {
             unlogged: first.and_then(|row| row.get(10)),
             is_foreign: first.is_some_and(|row| row.get(9)),
             is_plain: first.is_some_and(|row| row.get(12)),
+            has_statement_trigger: first.is_some_and(|row| row.get(15)),
         }
     }
 
@@ -418,7 +424,7 @@ fn layout(wanted: &TableSpec, found: TableInfo, key: Option<&Key>, reads: u64) -
     let names = wanted.columns.iter().map(|name| quoted(name)).collect::<Vec<_>>().join(", ");
     let may_contain_time = columns.iter().any(|column| column.of.may_contain_time);
     let (target, stale): (Target, _) = (format!("{} #{reads}", wanted.key).into(), Arc::new(AtomicBool::new(false)));
-    let last_write_ms = Arc::<AtomicU64>::default();
+    let row_time_ms = Arc::<AtomicU64>::default();
     let written = |method: LoadMethod, text_fallback| {
         let is_binary = matches!(method, LoadMethod::Binary(_));
         let format = if is_binary { "binary" } else { "text" };
@@ -438,7 +444,8 @@ fn layout(wanted: &TableSpec, found: TableInfo, key: Option<&Key>, reads: u64) -
             empty_as_null: wanted.empty_as_null,
             warning: found.warning(wanted),
             stale: Arc::clone(&stale),
-            last_write_ms: Arc::clone(&last_write_ms),
+            has_statement_cost: found.has_statement_trigger || !found.is_plain,
+            row_time_ms: Arc::clone(&row_time_ms),
         }
     };
     let text_fallback = (may_contain_time && matches!(method, LoadMethod::Binary(_)))

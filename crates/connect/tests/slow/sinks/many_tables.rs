@@ -145,3 +145,24 @@ async fn only_the_flow_of_a_slow_table_is_told_to_shrink_its_batches() {
     let is_slow = |at: &usize| flows[*at].0.time_for_rows(Duration::from_secs(5)) > Duration::from_secs(1);
     assert_eq!((0..100).filter(is_slow).collect::<Vec<_>>(), [50]);
 }
+
+/// Each table takes 40 ms, which is within the allowance for one table. All of them together take more than two seconds.
+#[tokio::test]
+async fn many_tables_shrink_their_batches_if_the_rows_are_slow_but_not_if_the_statements_are() {
+    for (level, seconds, should_shrink) in [("ROW", 0.02, true), ("STATEMENT", 0.04, false)] {
+        let (db, sinks) = (Db::new(), sinks("a/1"));
+        let tables = plain_tables(&db, 60);
+        let trigger =
+            |table| format!("CREATE TRIGGER slow BEFORE INSERT ON {table} FOR EACH {level} EXECUTE FUNCTION slow();");
+        db.sql(&format!(
+            "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql
+             AS $$ BEGIN PERFORM pg_sleep({seconds}); RETURN NEW; END $$; {}",
+            tables.iter().map(trigger).collect::<String>()
+        ));
+        let flows = claim_all(&db, &sinks, &tables).await;
+        assert_eq!(write_all(&flows, 1, |_| rows([1, 2])).await, vec![committed(2, 0); 60]);
+        let is_slow = |(sink, _): &&Claim| sink.time_for_rows(Duration::from_secs(3)) > Duration::from_secs(1);
+        let shrinking = flows.iter().filter(is_slow).count();
+        assert_eq!(shrinking > 10, should_shrink, "{shrinking} flows shrink with a trigger for each {level}");
+    }
+}
