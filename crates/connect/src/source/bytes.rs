@@ -23,8 +23,18 @@ pub(super) fn poll_read<S: AsyncRead + Unpin, T>(
     cx: &mut Context<'_>,
     take: impl FnOnce(&[u8]) -> T,
 ) -> Poll<io::Result<T>> {
+    poll_read_at_most(READ_BUFFER_BYTES, stream, cx, take)
+}
+
+/// Like [`poll_read`], but reads at most `limit` bytes.
+pub(super) fn poll_read_at_most<S: AsyncRead + Unpin, T>(
+    limit: usize,
+    stream: &mut S,
+    cx: &mut Context<'_>,
+    take: impl FnOnce(&[u8]) -> T,
+) -> Poll<io::Result<T>> {
     BUFFER.with_borrow_mut(|buffer| {
-        let mut piece = ReadBuf::new(buffer);
+        let mut piece = ReadBuf::new(&mut buffer[..limit.min(READ_BUFFER_BYTES)]);
         ready!(Pin::new(stream).poll_read(cx, &mut piece))?;
         Poll::Ready(Ok(take(piece.filled())))
     })

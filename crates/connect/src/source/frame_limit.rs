@@ -16,11 +16,14 @@ use tokio_tungstenite::tungstenite::protocol::frame::{
     coding::{Data, OpCode},
 };
 
-use super::bytes::poll_read;
+use super::bytes::poll_read_at_most;
 use crate::record::MAX_REJECTED_BYTES;
 
 /// Maximum length of a frame header, in bytes.
 const MAX_HEADER_BYTES: usize = 14;
+/// Maximum size of one read. It is small because a connection keeps these bytes while its flow waits for the sink, and
+/// they do not count towards the node's memory limit.
+const MAX_READ_BYTES: usize = 4 * 1024;
 
 /// Wraps a stream of WebSocket frames, and truncates every message that exceeds a limit.
 pub(super) struct FrameLimit<S> {
@@ -127,7 +130,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for FrameLimit<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let FrameLimit { stream, filter, ready } = self.get_mut();
         while ready.is_empty() {
-            let has_ended = ready!(poll_read(stream, cx, |read| {
+            let has_ended = ready!(poll_read_at_most(MAX_READ_BYTES, stream, cx, |read| {
                 ready.reserve_exact(read.len());
                 filter.run(read, ready).map(|()| read.is_empty())
             }))??;
