@@ -29,7 +29,7 @@ const MAGIC_LEN: usize = 9;
 pub(crate) const FILE: &str = "raft.redb";
 /// Maximum size of redb's page cache. The log's entries are kept in memory and are read from the file only at startup,
 /// so a larger cache would just hold a second copy of them.
-const MAX_CACHE_BYTES: usize = 4 * 1024 * 1024;
+const MAX_CACHE_BYTES: usize = 1024 * 1024;
 
 const LOG: TableDefinition<'static, u64, &'static [u8]> = TableDefinition::new("log");
 const META: TableDefinition<'static, &'static str, &'static [u8]> = TableDefinition::new("meta");
