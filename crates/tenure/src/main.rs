@@ -2,12 +2,13 @@
 
 use std::process::ExitCode;
 
-/// With thousands of flows, mimalloc needs less CPU time and less memory than the C library's allocator.
+use tenure::runtime::allocator::{self, Allocator};
+
 #[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
+static ALLOCATOR: Allocator = Allocator;
 
 fn main() -> ExitCode {
-    tenure::runtime::arenas::limit();
+    allocator::configure();
     tenure::runtime::stderr::hide_driver_cancellations();
     tenure::cli::run()
 }

@@ -106,9 +106,14 @@ impl Node {
 
     /// Returns the node's peak resident memory in MiB.
     pub(crate) fn peak_memory(&self) -> u64 {
+        self.process_status("VmHWM:") / 1024
+    }
+
+    /// Returns the number that follows `label` in the kernel's status of the node's process. Sizes are in KiB.
+    pub(crate) fn process_status(&self, label: &str) -> u64 {
         let status = fs::read_to_string(format!("/proc/{}/status", self.process.id())).expect("the node's status");
-        let peak = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("the node is alive");
-        peak.trim_end_matches("kB").trim().parse::<u64>().expect("a number") / 1024
+        let value = status.lines().find_map(|line| line.strip_prefix(label)).expect("the node is alive");
+        value.trim_end_matches("kB").trim().parse().expect("a number")
     }
 
     pub(crate) async fn apply(&self, document: &Value) {

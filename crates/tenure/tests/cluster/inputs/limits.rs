@@ -51,6 +51,15 @@ async fn a_long_template_cannot_multiply_a_list_into_gigabytes() {
     assert!(output.contains("exceed 160 MiB"), "{output:.500}");
 }
 
+/// Under this limit, mimalloc would reserve 1 GiB at once, and further address space for each thread.
+#[tokio::test]
+async fn a_node_with_an_address_space_limit_reserves_little_and_uses_no_huge_pages() {
+    let node = Node::limited("--as=4294967296").await;
+    let reserved_mib = node.process_status("VmSize:") / 1024;
+    assert!(reserved_mib < 1024, "{reserved_mib} MiB");
+    assert_eq!(node.process_status("THP_enabled:"), 0);
+}
+
 #[tokio::test]
 async fn a_huge_secret_file_is_refused() {
     let node = Node::start().await;
