@@ -6,9 +6,9 @@ use tenure_fleet::feeds::GapStats;
 use tokio::time::sleep;
 
 use crate::{
-    Side, VICTIMS, Victim, bare, compare,
+    Setup, Side, VICTIMS, Victim, bare, compare,
     harness::{
-        contestants::{BASELINE, CURRENT, RELEASE, in_turn},
+        contestants::{BASELINE, CURRENT, RELEASE},
         results::{Goal, Results},
     },
     support::cluster::NodeKind,
@@ -29,7 +29,7 @@ const ALL_KILLS: &str = "longest gap, all kills (ms)";
 const GOALS: &[(&str, Goal)] = &[(ALL_KILLS, Goal::MaxRatio(1.0, RELEASE))];
 
 /// The measurements for one killed node.
-struct Death {
+pub(crate) struct Death {
     victim: Victim,
     /// The longest time that a feed went unread.
     gap: Duration,
@@ -38,43 +38,35 @@ struct Death {
     bare: Duration,
 }
 
-/// Kills `kills` nodes in each cluster, choosing each kind of node in turn. Prints the result of each kill, and then a
-/// summary.
-pub(crate) async fn kill_by_turns(sides: &mut [Side], kills: usize) {
-    let mut deaths: Vec<Vec<Death>> = sides.iter().map(|_| Vec::new()).collect();
-    let (indexes, mut results): (Vec<usize>, _) = ((0..sides.len()).collect(), Results::default());
-    for (number, victim) in (0..kills).zip(VICTIMS.into_iter().cycle()) {
-        for &index in in_turn(&indexes, number / VICTIMS.len()) {
-            let death = kill(&mut sides[index], number + 1, victim).await;
-            record(&mut results, &sides[index], &death);
-            deaths[index].push(death);
-        }
+/// Prints a summary of the kills in each setup, and compares the setups.
+pub(crate) fn print(setups: &[Setup]) {
+    for setup in setups {
+        sum_up(&setup.deaths, &setup.note());
     }
-    for (side, deaths) in sides.iter().zip(&deaths) {
-        sum_up(deaths, &side.note());
-    }
-    if let [embedded, database, ..] = &deaths[..] {
-        let gaps = |deaths: &[Death]| deaths.iter().map(|death| death.gap).collect();
+    if let [embedded, database, ..] = setups {
+        let gaps = |setup: &Setup| setup.deaths.iter().map(|death| death.gap).collect();
         compare("kills", gaps(embedded), gaps(database));
+    }
+    let mut results = Results::default();
+    for setup in setups.iter().filter(|setup| !setup.has_database) {
+        setup.deaths.iter().for_each(|death| record(&mut results, &setup.contestant.name, death));
     }
     results.print("failover with the embedded store; baseline: a bare reconnect loop", GOALS);
 }
 
-/// Adds a kill to the comparison with the releases, which covers the clusters with the embedded store.
-fn record(results: &mut Results, side: &Side, death: &Death) {
-    if side.database.is_some() {
-        return;
-    }
+/// Adds a kill to the comparison with the releases.
+fn record(results: &mut Results, contestant: &str, death: &Death) {
     let names = [ALL_KILLS.to_owned(), format!("longest gap, {:?} (ms)", death.victim)];
     let figures = |gap: Duration| names.each_ref().map(|name| (name, gap.as_secs_f64() * 1e3));
-    if side.contestant.name == CURRENT {
+    if contestant == CURRENT {
         results.record(BASELINE, &figures(death.bare));
     }
-    results.record(&side.contestant.name, &figures(death.gap));
+    results.record(contestant, &figures(death.gap));
 }
 
-async fn kill(side: &mut Side, number: usize, victim: Victim) -> Death {
-    let (note, is_embedded) = (side.note(), side.database.is_none());
+/// Kills one node, measures the failover, and starts the node again.
+pub(crate) async fn kill(side: &mut Side, number: usize, victim: Victim) -> Death {
+    let (note, is_embedded) = (side.note.clone(), side.database.is_none());
     let bed = &mut side.bed;
     let node = match victim {
         // A store in a database has no Raft leader.

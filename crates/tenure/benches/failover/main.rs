@@ -1,16 +1,17 @@
 //! Benchmarks failover. Kills a node with SIGKILL and measures the time until other nodes have reconnected to its
 //! feeds. As a baseline, a bare reconnect loop runs on the same machine at the same time. The benchmark then moves
-//! flows one at a time. Both measurements alternate between three clusters: the current build with the embedded store,
-//! the current build with its store in a durable PostgreSQL database, and release 0.2.0 with the embedded store.
+//! flows one at a time. Each round measures three clusters: the current build with the embedded store, the current
+//! build with its store in a durable PostgreSQL database, and release 0.2.0 with the embedded store. Only one cluster
+//! runs at a time, because a cluster that uses more CPU would otherwise slow down the failover of the others.
 //!
 //! ```console
 //! $ cargo xtask bench failover
 //! ```
 //!
 //! In addition to the variables in `harness/mod.rs`, `TENURE_BENCH_FLOWS`, `TENURE_BENCH_KILLS` and
-//! `TENURE_BENCH_MOVES` set the number of flows, kills and moves. By default, each round kills one node of each of the
-//! four kinds. `TENURE_BENCH_RATE` sets the records per second of each feed, and the default is 1. Use a lower rate,
-//! such as 0.1, if the three clusters saturate the CPU.
+//! `TENURE_BENCH_MOVES` set the number of flows, kills and moves. The kills and moves are spread over the rounds. By
+//! default, each round kills one node of each of the four kinds. `TENURE_BENCH_RATE` sets the records per second of
+//! each feed, and the default is 1.
 //!
 //! With `TENURE_BENCH_DISTURB=1`, no node is killed. Instead, the benchmark causes disturbances that can look like a
 //! failure, and checks that every feed is still read by the same node. `TENURE_BENCH_STORM` sets the number of seconds
@@ -32,7 +33,9 @@ use tenure_testbed::server::Postgres;
 use tenure_testbed::size::setting;
 
 use crate::{
-    harness::contestants::{CURRENT, Contestant},
+    harness::contestants::{CURRENT, Contestant, in_turn},
+    kills::Death,
+    moves::Moved,
     support::cluster::{Bed, NodeKind, TIMEOUT},
 };
 
@@ -64,10 +67,35 @@ impl Victim {
     }
 }
 
-/// One of the clusters being compared, with its store database if it has one.
+/// One of the setups being compared, and its measurements from all rounds so far.
+struct Setup {
+    contestant: Contestant,
+    /// Whether the store is in a database, instead of being embedded.
+    has_database: bool,
+    deaths: Vec<Death>,
+    moves: Vec<Moved>,
+}
+
+impl Setup {
+    fn new(contestant: &Contestant, has_database: bool) -> Setup {
+        Setup { contestant: contestant.clone(), has_database, deaths: Vec::new(), moves: Vec::new() }
+    }
+
+    /// Returns the suffix that identifies this setup in printed results.
+    fn note(&self) -> String {
+        match (self.has_database, self.contestant.name.as_str()) {
+            (true, _) => "; store in PostgreSQL".to_owned(),
+            (false, CURRENT) => String::new(),
+            (false, version) => format!("; release {version}"),
+        }
+    }
+}
+
+/// A running cluster, with its store database if it has one.
 struct Side {
     bed: Bed,
-    contestant: Contestant,
+    /// See [`Setup::note`].
+    note: String,
     /// The store's database, or `None` for the embedded store. Declared last so that it is dropped after the nodes that
     /// use it.
     database: Option<Postgres>,
@@ -75,12 +103,13 @@ struct Side {
 
 impl Side {
     /// Starts a cluster, and runs one flow for each feed.
-    async fn start(contestant: &Contestant, database: Option<Postgres>, feeds: usize) -> Side {
+    async fn start(setup: &Setup, feeds: usize) -> Side {
+        let (contestant, database) = (&setup.contestant, setup.has_database.then(Postgres::start_durable));
         let bed = match &database {
             Some(database) => Bed::in_database(database.database(), ARGUMENTS, &plan(feeds)),
             None => Bed::without_nodes(ARGUMENTS, &plan(feeds)),
         };
-        let mut side = Side { bed, contestant: contestant.clone(), database };
+        let mut side = Side { bed, note: setup.note(), database };
         for role in ROLES {
             let node = side.bed.plan(role);
             side.bed.fleet.plan_mut(node).program.clone_from(&contestant.program);
@@ -98,7 +127,7 @@ impl Side {
     async fn start_node(&mut self, node: usize) {
         self.bed.start(node).await;
         let pid = self.bed.fleet.process(node).expect("the node is running").id();
-        eprintln!("      started {} with PID {pid}{}", self.bed.fleet.name(node), self.note());
+        eprintln!("      started {} with PID {pid}{}", self.bed.fleet.name(node), self.note);
     }
 
     /// Waits until all servers vote. A store in a database has no voters.
@@ -108,13 +137,10 @@ impl Side {
         }
     }
 
-    /// Returns the suffix that identifies this cluster in printed results.
-    fn note(&self) -> String {
-        match (&self.database, self.contestant.name.as_str()) {
-            (Some(_), _) => "; store in PostgreSQL".to_owned(),
-            (None, CURRENT) => String::new(),
-            (None, version) => format!("; release {version}"),
-        }
+    /// Checks that every record was stored exactly once, and shuts the cluster down.
+    async fn close(mut self) {
+        let all = self.bed.all_feeds();
+        self.bed.close(&all).await;
     }
 }
 
@@ -151,26 +177,34 @@ fn plan(feeds: usize) -> FeedPlan {
 
 async fn measure() {
     let flows = setting("TENURE_BENCH_FLOWS", 1_000);
-    let disturb = setting("TENURE_BENCH_DISTURB", 0) == 1;
-    let contestants = if disturb { vec![Contestant::current()] } else { Contestant::all(&[]) };
-    // The first two sides run the current build, with the embedded store and with a store in PostgreSQL.
-    let mut sides = vec![Side::start(&contestants[0], None, flows).await];
-    if !disturb {
-        sides.push(Side::start(&contestants[0], Some(Postgres::start_durable()), flows).await);
-    }
-    for release in &contestants[1..] {
-        sides.push(Side::start(release, None, flows).await);
-    }
     println!("{flows} feeds over TCP into PostgreSQL, on 3 servers and 1 worker");
-    if disturb {
+    if setting("TENURE_BENCH_DISTURB", 0) == 1 {
+        let mut side = Side::start(&Setup::new(&Contestant::current(), false), flows).await;
         let length = Duration::from_secs(setting("TENURE_BENCH_STORM", 120) as u64);
-        disturbances::disturb(&mut sides[0].bed, length).await;
-    } else {
-        kills::kill_by_turns(&mut sides, setting("TENURE_BENCH_KILLS", harness::rounds() * VICTIMS.len())).await;
-        moves::move_by_turns(&mut sides, setting("TENURE_BENCH_MOVES", 50)).await;
+        disturbances::disturb(&mut side.bed, length).await;
+        return side.close().await;
     }
-    for side in &mut sides {
-        let all = side.bed.all_feeds();
-        side.bed.close(&all).await;
+    // The first two setups run the current build, with the embedded store and with a store in PostgreSQL.
+    let contestants = Contestant::all(&[]);
+    let mut setups: Vec<Setup> = contestants.iter().map(|contestant| Setup::new(contestant, false)).collect();
+    setups.insert(1, Setup::new(&contestants[0], true));
+    let (rounds, indexes) = (harness::rounds(), Vec::from_iter(0..setups.len()));
+    let (kills, moves) = (setting("TENURE_BENCH_KILLS", rounds * VICTIMS.len()), setting("TENURE_BENCH_MOVES", 50));
+    for round in 0..rounds {
+        let share = |total: usize| total * round / rounds..total * (round + 1) / rounds;
+        for &index in in_turn(&indexes, round) {
+            let setup = &mut setups[index];
+            let mut side = Side::start(setup, flows).await;
+            for number in share(kills) {
+                setup.deaths.push(kills::kill(&mut side, number + 1, VICTIMS[number % VICTIMS.len()]).await);
+            }
+            side.bed.even().await;
+            for feed in share(moves) {
+                setup.moves.push(moves::move_one(&mut side.bed, feed).await);
+            }
+            side.close().await;
+        }
     }
+    kills::print(&setups);
+    moves::print(&setups);
 }

@@ -8,49 +8,41 @@ use tenure_fleet::feeds::GapStats;
 use tokio::time::sleep;
 
 use crate::{
-    Side, compare,
+    Setup, compare,
     support::cluster::{Bed, TIMEOUT},
 };
 
 /// The measurements for one move.
-struct Moved {
+pub(crate) struct Moved {
     /// Time from the move request until the flow's new holder connected to the feed.
     took: Duration,
     /// How long no node was connected to the feed.
     gap: Duration,
 }
 
-/// Moves the given number of flows in each cluster, alternating between the clusters. Then prints the measurements.
-pub(crate) async fn move_by_turns(sides: &mut [Side], moves: usize) {
-    let mut moved: Vec<Vec<Moved>> = sides.iter().map(|_| Vec::new()).collect();
-    for side in sides.iter_mut() {
-        side.bed.even().await;
-    }
-    for feed in 0..moves {
-        for (side, moved) in sides.iter_mut().zip(&mut moved) {
-            moved.push(move_one(&mut side.bed, feed).await);
-        }
-    }
-    let all = |moved: &[Moved], of: fn(&Moved) -> Duration| moved.iter().map(of).collect::<Vec<_>>();
-    for (side, moved) in sides.iter().zip(&moved) {
-        let (took, gap) = (GapStats::of(all(moved, |one| one.took)), GapStats::of(all(moved, |one| one.gap)));
+/// Prints a summary of the moves in each setup, and compares the two stores.
+pub(crate) fn print(setups: &[Setup]) {
+    let all = |setup: &Setup, of: fn(&Moved) -> Duration| setup.moves.iter().map(of).collect::<Vec<_>>();
+    for setup in setups {
+        let (took, gap) = (GapStats::of(all(setup, |one| one.took)), GapStats::of(all(setup, |one| one.gap)));
         println!(
-            "{moves} moves: new reader after {:?} and {:?} (median and longest), no reader for {:?} and {:?}{}",
+            "{} moves: new reader after {:?} and {:?} (median and longest), no reader for {:?} and {:?}{}",
+            setup.moves.len(),
             took.p50,
             took.longest,
             gap.p50,
             gap.longest,
-            side.note()
+            setup.note()
         );
     }
-    if let [embedded, database, ..] = &moved[..] {
+    if let [embedded, database, ..] = setups {
         compare("moves", all(embedded, |one| one.took), all(database, |one| one.took));
         compare("gaps during moves", all(embedded, |one| one.gap), all(database, |one| one.gap));
     }
 }
 
 /// Moves the flow that reads the given feed to the next node.
-async fn move_one(bed: &mut Bed, feed: usize) -> Moved {
+pub(crate) async fn move_one(bed: &mut Bed, feed: usize) -> Moved {
     let name = bed.server.name(feed).to_owned();
     let holder = bed.flows().await[&name].node.as_deref().and_then(|node| bed.fleet.number(node)).expect("a holder");
     let next = (holder + 1) % bed.fleet.all().len();
