@@ -152,7 +152,14 @@ pub(crate) fn record_seeds() -> Vec<Vec<u8>> {
         version: "1".to_owned(),
         lease: 3,
     };
-    let first = Assignment::first(n1.clone(), session, 1, Purpose::Run, at, Why::HolderGone { node: n2.clone() });
+    let first = Assignment::first(
+        n1.clone(),
+        session,
+        1,
+        Purpose::Run,
+        at,
+        Why::HolderGone { node: n2.clone(), timed_out: false },
+    );
     let phase = Phase::Leaving { to: n2, to_session: session, why: Why::Requested };
     let assignment = Assignment { phase, ..first };
     let verdict = StopRecord { outcome: Outcome::Terminated, generation: at, token: Token::first(1, 2), forced: true };

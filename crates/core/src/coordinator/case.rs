@@ -121,7 +121,7 @@ impl<'a> FlowCase<'a> {
             // The holder is not responding and its successor is gone, so the flow needs a new node. No operator has
             // requested that node, so the flow must not be pinned there.
             Lifecycle::Moving { to_live: false, why: Why::Requested, from, .. } if self.may_override() => {
-                Override::Unassigned(Why::HolderGone { node: from.clone() })
+                Override::Unassigned(Why::HolderGone { node: from.clone(), timed_out: true })
             }
             Lifecycle::Moving { to_live: false, why, .. } if self.may_override() => Override::Unassigned(why.clone()),
             Lifecycle::Moving { .. } | Lifecycle::Halting { .. } if self.overdue => Override::Stuck,

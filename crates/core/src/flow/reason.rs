@@ -150,7 +150,7 @@ codes! {
             "The flow was placed on a node for the first time."
             "No action is needed."
         HolderGone "holder_gone" "Previous node was lost"
-            "The flow moved because its previous node's session ended or its process died."
+            "The flow moved because its previous node lost its session, died, or did not hand the flow over in time."
             "Check the previous node's log and its host."
         Resumed "resumed" "Resumed"
             "The flow was placed on a node because it was resumed after a stop."
