@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, fs, io, path::Path};
 use crate::testbed::Testbed;
 
 /// Errors that faults explain.
-const EXPECTED: [&str; 4] = [
+const EXPECTED: [&str; 5] = [
     // A full disk, a failed sync.
     "could not be written durably",
     "this node cannot continue",
@@ -13,6 +13,8 @@ const EXPECTED: [&str; 4] = [
     "another process is using this node name",
     // A process or a machine that stood still.
     "pipelines have blocked all data threads",
+    // A node that starts while it is cut off from the database fails its self-check.
+    "reason=sink_unreachable",
 ];
 /// What a node says that cannot come up on a full disk.
 const NO_ROOM: &str = "No space left on device";
@@ -104,6 +106,14 @@ mod tests {
         let warning = "12:00:01 WARN tenure::runtime: a pipeline panicked; the flow will be started again flow=f001";
         assert!(accused(&[warning])[0].starts_with("nobody_panics: s1 says: 12:00:01 WARN"));
         assert_eq!(accused(&["thread 'data' panicked at src/x.rs:1:1:"]).len(), 1);
+    }
+
+    #[test]
+    fn a_failed_self_check_is_explained_only_by_an_unreachable_database() {
+        let failed =
+            |reason| format!("12:00:01 ERROR tenure::x: this node cannot run a flow flow=f001 reason={reason}");
+        assert!(accused(&[&failed("sink_unreachable: no response within 3s")]).is_empty());
+        assert_eq!(accused(&[&failed("secret_missing: PG_URL is not set")]).len(), 1);
     }
 
     #[test]
