@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use tenure_core::{
-    director::{Ad, Choice, Director, Withheld},
+    director::{Ad, Choice, Director, Withheld, node_name},
     id::ServiceName,
 };
 
@@ -35,7 +35,8 @@ impl Watch {
                     holds("newer_stays", *before < record.ad, (&before, &record.ad))?;
                     before.clone_from(&record.ad);
                 }
-                let heard = world.heard[&(name.clone(), record.ad.url.clone())];
+                let sender: ServiceName = node_name(name).parse().expect("a name");
+                let heard = world.heard[&(sender, record.ad.url.clone())];
                 let is_offered = director.withheld(world.now, name).is_none();
                 holds("the_silent_are_not_offered", !is_offered || world.now.since(heard) <= record.ad.ttl.0, name)?;
             }
@@ -89,5 +90,25 @@ pub(crate) fn all_agree(world: &World, down: &BTreeSet<ServiceName>) -> Verdict 
         let lasting = director.downtimes(world.now).into_iter().filter(|it| it.left_ms > 0);
         let lasting: BTreeSet<ServiceName> = lasting.map(|it| it.service).collect();
         holds("downtimes_are_known", lasting == *down, (lasting, down))
+    })
+}
+
+/// Every director finds a node's flow, and the path of a service that has the node's name.
+pub(crate) fn both_are_found(world: &World, node: &Ad, service: &Ad) -> Verdict {
+    world.directors().try_for_each(|(_, director)| {
+        let flows = node.flows.keys().map(|flow| (director.holder(world.now, flow), node));
+        let paths = service.serves.iter().map(|path| (director.choose(world.now, &path.to_string()), service));
+        flows.chain(paths).try_for_each(|(choice, ad)| {
+            let is_found = matches!(&choice, Choice::Found(all) if all[0].1.url == ad.url);
+            holds("a_node_and_a_service_share_a_name", is_found, (ad, choice))
+        })
+    })
+}
+
+/// Every director reports a downtime for the path.
+pub(crate) fn is_down_everywhere(world: &World, path: &str) -> Verdict {
+    world.directors().try_for_each(|(_, director)| {
+        let choice = director.choose(world.now, path);
+        holds("a_downtime_keeps_its_paths", matches!(choice, Choice::Withheld(_, Withheld::Downtime(..))), choice)
     })
 }

@@ -1,11 +1,20 @@
-//! One run: chaos, then peace, a change, restarts, and a peace in which directors reach their neighbours only.
+//! One run: chaos, then peace, a change, restarts, and a peace in which directors reach their neighbours only. At the
+//! end, a node and a service share a name, and that service goes into a downtime.
 
 use std::{collections::BTreeSet, time::Duration};
 
-use tenure_core::{id::ServiceName, moment::Moment, token::Token};
+use tenure_core::{
+    director::{Ad, NODE_INSTANCE_PREFIX},
+    id::ServiceName,
+    moment::Moment,
+    token::Token,
+};
 
 use crate::{
-    promises::{Verdict, Watch, all_agree, all_answer_for_all, heard, holds, nobody_is_denied},
+    promises::{
+        Verdict, Watch, all_agree, all_answer_for_all, both_are_found, heard, holds, is_down_everywhere,
+        nobody_is_denied,
+    },
     world::{Caller, Network, World, only, url},
 };
 
@@ -40,7 +49,9 @@ pub fn run(seed: u64) -> Result<(), String> {
     }
     story.peace()?;
     story.restarts()?;
-    story.in_a_line()
+    story.in_a_line()?;
+    let service = story.namesakes()?;
+    story.absence(service)
 }
 
 /// Requests and bytes a second between so many directors.
@@ -185,5 +196,41 @@ impl Story {
         self.pass(HEALS_WITHIN)?;
         self.one_has_the_name()?;
         self.news_spread(hosts as u64 * 1000)
+    }
+
+    /// A node and a service start under one name, on an unreliable network. Returns the number of the service.
+    fn namesakes(&mut self) -> Result<usize, String> {
+        self.world.network = Network { trouble: self.below(300) as u64, ..Network::default() };
+        let instance = [NODE_INSTANCE_PREFIX, "of release 0.2.0"][self.below(2)].to_owned();
+        let flows = [("other".parse().expect("an id"), Token::first(1, 1))].into();
+        let node = Ad { instance, started: 7, generation: 1, flows, ..Ad::new(url("node", 0), BTreeSet::new()) };
+        let started = [0, self.world.now.0][self.below(2)];
+        let service = Ad { started, ..Ad::new(url("namesake", 0), only("/namesake")) };
+        let [_, number] = [&node, &service].map(|ad| self.world.add("host".parse().expect("a name"), ad.clone()));
+        self.pass(15_000)?;
+        self.world.network = Network::default();
+        self.pass(30_000)?;
+        for _ in 0..12 {
+            both_are_found(&self.world, &node, &service)?;
+            self.pass(1000)?;
+        }
+        Ok(number)
+    }
+
+    /// One director is given a downtime. The service then withdraws or dies, and all directors restart.
+    fn absence(&mut self, service: usize) -> Verdict {
+        let host = self.below(self.world.hosts.len());
+        self.set_downtime(host, service);
+        if self.below(2) == 0 {
+            self.world.services[service].ad.serves.clear();
+            self.world.advertise(service);
+        }
+        self.world.services[service].is_alive = false;
+        self.pass(3_000)?;
+        is_down_everywhere(&self.world, "/namesake/a")?;
+        (0..self.world.hosts.len()).for_each(|host| self.world.start(host));
+        is_down_everywhere(&self.world, "/namesake/a")?;
+        self.pass(2_000)?;
+        is_down_everywhere(&self.world, "/namesake/a")
     }
 }

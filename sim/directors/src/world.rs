@@ -110,6 +110,15 @@ impl World {
         world
     }
 
+    /// Adds a service that knows one director, and returns its number.
+    pub(crate) fn add(&mut self, name: ServiceName, ad: Ad) -> usize {
+        let (number, director) = (self.services.len(), self.dice.below(self.hosts.len() as u64) as usize);
+        self.services.push(Service { name, ad, is_alive: true, knows: [director].into() });
+        let delay = self.dice.below(2_000);
+        self.after(delay, Event::Beat(number));
+        number
+    }
+
     pub(crate) fn directors(&self) -> impl Iterator<Item = (u64, &Director)> {
         self.hosts.iter().filter_map(|host| Some((host.life, host.director.as_ref()?)))
     }

@@ -9,14 +9,14 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-use super::Prefix;
+use super::{NODE_INSTANCE_PREFIX, Prefix, prefix};
 use crate::{flow::spec::Span, id::FlowId, moment::Rng, token::Token};
 
 /// Interval at which a service advertises, regardless of its `ttl`. If all directors restart, they know every service
 /// again after one interval.
 pub const ADVERTISE_INTERVAL: Duration = Duration::from_secs(10);
 const TTL_RANGE: RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(600);
-const MAX_PREFIXES: usize = 1000;
+pub(super) const MAX_PREFIXES: usize = 1000;
 const MAX_TEXT_BYTES: usize = 1024;
 
 /// An advertisement. Do not reorder the fields, because the derived `Ord` compares them in the order of declaration.
@@ -102,6 +102,23 @@ impl Ad {
         !self.serves.is_empty() || !self.flows.is_empty()
     }
 
+    /// Whether a Tenure node sent the ad. A node of release 0.2.0 can be recognised only while it holds a flow.
+    pub(super) fn is_of_a_node(&self) -> bool {
+        self.serves.is_empty() && (!self.flows.is_empty() || self.instance.starts_with(NODE_INSTANCE_PREFIX))
+    }
+
+    /// Whether this ad is a service's, and `node` is the ad of a different process that is a node.
+    pub(super) fn is_of_a_service_beside(&self, node: &Ad) -> bool {
+        !self.serves.is_empty() && node.is_of_a_node() && !self.is_of_the_same_process(node)
+    }
+
+    /// Whether `node` must move to another name when this ad arrives under its name. That includes a service's
+    /// withdrawal, unless it cannot be told from the ad of a restarted node of release 0.2.0.
+    pub(super) fn displaces(&self, node: &Ad) -> bool {
+        let is_withdrawal = !self.offers() && !self.is_of_a_node();
+        self.is_of_a_service_beside(node) || is_withdrawal && node.instance.starts_with(NODE_INSTANCE_PREFIX)
+    }
+
     pub(super) fn is_of_the_same_process(&self, other: &Ad) -> bool {
         self.instance == other.instance && (!self.instance.is_empty() || self.url == other.url)
     }
@@ -150,7 +167,23 @@ impl BaseUrl {
     }
 
     pub(super) fn is_below(&self, other: &BaseUrl) -> bool {
-        super::prefix::is_below(&self.0, &other.0)
+        other.contains(self, self.parts().2)
+    }
+
+    /// Whether `path` at the host and port of `origin` is this URL or is below it. The schemes may differ, because a
+    /// director accepts HTTP and HTTPS on one port.
+    pub(super) fn contains(&self, origin: &BaseUrl, path: &str) -> bool {
+        let ((host, port, base), (other_host, other_port, _)) = (self.parts(), origin.parts());
+        (host, port) == (other_host, other_port) && prefix::is_below(path, base)
+    }
+
+    /// Returns the host, the port (which may be the scheme's default) and the path.
+    fn parts(&self) -> (&str, &str, &str) {
+        let (scheme, rest) = self.0.split_once("://").unwrap_or_default();
+        let (authority, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
+        let explicit = authority.rsplit_once(':').filter(|(_, port)| !port.ends_with(']'));
+        let (host, port) = explicit.unwrap_or((authority, if scheme == "https" { "443" } else { "80" }));
+        (host.trim_end_matches('.'), port, path)
     }
 }
 

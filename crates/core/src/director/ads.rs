@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Ad, BaseUrl, PageEntry, Prefix};
+use super::{Ad, BaseUrl, PageEntry, Prefix, node_names::with_suffix};
 use crate::{id::ServiceName, moment::Moment};
 
 /// An advertisement as stored by a director.
@@ -36,6 +36,8 @@ pub enum AdRejection {
     NameTaken(BaseUrl),
     /// The ad's URL points to a director, which would cause a redirect loop.
     RedirectLoop,
+    /// The name ends in [`NODE_SUFFIX`](super::NODE_SUFFIX), which is reserved for nodes.
+    ReservedName,
 }
 
 #[derive(Debug, Default)]
@@ -51,8 +53,12 @@ pub(super) struct Ads {
 
 impl Ads {
     pub(super) fn receive(&mut self, now: Moment, name: ServiceName, mut ad: Ad) -> Result<(), AdRejection> {
+        let name = self.name_for(name, &ad);
         if let Some(held) = self.records.get(&name) {
-            if ad.is_of_the_same_process(&held.ad) {
+            if ad.displaces(&held.ad) {
+                // The service takes the name, and `replace` moves the node's advertisement to another one.
+                ad.started = ad.started.max(held.ad.started.saturating_add(1));
+            } else if ad.is_of_the_same_process(&held.ad) {
                 ad.started = ad.started.max(held.ad.started);
                 if ad.generation == 0 {
                     ad.generation = held.ad.generation;
@@ -76,6 +82,15 @@ impl Ads {
         }
         self.merge(name, ad.digest(), now, Some(ad));
         Ok(())
+    }
+
+    /// Returns the name under which to store an ad that was sent for `name`. Once a node has been stored under the name
+    /// with the suffix, the node stays there, so that it does not move whenever the service withdraws.
+    fn name_for(&self, name: ServiceName, ad: &Ad) -> ServiceName {
+        let Some(suffixed) = with_suffix(&name).filter(|_| ad.serves.is_empty()) else { return name };
+        let is_there = |held: &AdRecord| ad.is_of_a_node() || ad.is_of_the_same_process(&held.ad);
+        let is_taken = self.records.get(&name).is_some_and(|held| held.ad.is_of_a_service_beside(ad));
+        if is_taken || self.records.get(&suffixed).is_some_and(is_there) { suffixed } else { name }
     }
 
     /// Merges an advertisement into the table. A newer one replaces the stored one, an identical one refreshes it, and
@@ -124,6 +139,11 @@ impl Ads {
     }
 
     fn replace(&mut self, name: ServiceName, ad: Ad, last_seen: Moment) {
+        if let Some(node) = self.records.get(&name).filter(|held| ad.displaces(&held.ad))
+            && let Some(suffixed) = with_suffix(&name)
+        {
+            self.merge(suffixed, node.digest, node.last_seen, Some(node.ad.clone()));
+        }
         self.remove(&name);
         for prefix in &ad.serves {
             self.by_prefix.entry(prefix.clone()).or_default().insert(name.clone());

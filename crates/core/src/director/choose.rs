@@ -2,7 +2,10 @@
 
 use std::{cmp::Reverse, time::Duration};
 
-use super::{Ad, Director, prefix::normalized};
+use super::{
+    Ad, Director,
+    prefix::{MAX_PREFIX_BYTES, canonical},
+};
 use crate::{
     id::{FlowId, ServiceName},
     moment::{Moment, Rng},
@@ -35,17 +38,30 @@ impl Director {
     /// hash of the service name and the path (rendezvous hashing). A path therefore stays with the same service when
     /// other services are added or removed.
     pub fn choose(&self, now: Moment, path: &str) -> Choice<'_> {
-        let path = normalized(path);
-        for prefix in std::iter::successors(Some(&*path), |path| Some(path.rsplit_once('/')?.0)) {
+        self.choose_with_prefix(now, path).0
+    }
+
+    /// Like [`Director::choose`], but also returns the prefix that matched. The prefix is empty if none matched.
+    pub fn choose_with_prefix(&self, now: Moment, path: &str) -> (Choice<'_>, String) {
+        if !path.starts_with('/') {
+            return (Choice::Nowhere, String::new());
+        }
+        let path = canonical(path);
+        // A service in a downtime keeps its paths even if it has withdrawn, or if its ad was lost in a restart.
+        let has_no_paths = |name: &ServiceName| self.ads.records.get(name).is_none_or(|it| it.ad.serves.is_empty());
+        let absent: Vec<_> = self.downtimes.paths(now).filter(|(name, _)| has_no_paths(name)).collect();
+        let prefixes = std::iter::successors(Some(&*path), |path| Some(path.rsplit_once('/')?.0));
+        for prefix in prefixes.filter(|prefix| prefix.len() <= MAX_PREFIX_BYTES) {
             let mut names: Vec<&ServiceName> = self.ads.by_prefix.get(prefix).into_iter().flatten().collect();
+            names.extend(absent.iter().filter(|(_, paths)| paths.contains(prefix)).map(|(name, _)| *name));
             names.sort_by_cached_key(|name| Reverse(Rng::from_seed(0).fork(&path).fork(name.as_str()).next_u64()));
             // Do not fall back to a service with a shorter matching prefix. It would return 404 for data that is only
             // temporarily unavailable, and would accept uploads that are not meant for it.
             if let Some(choice) = self.offered(now, &names) {
-                return choice;
+                return (choice, if prefix.is_empty() { "/" } else { prefix }.to_owned());
             }
         }
-        if self.is_warm(now) { Choice::Nowhere } else { Choice::Unknown }
+        (if self.is_warm(now) { Choice::Nowhere } else { Choice::Unknown }, String::new())
     }
 
     /// Among the live nodes that advertise the flow, chooses the one with the highest fencing token. Never returns

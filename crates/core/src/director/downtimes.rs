@@ -3,12 +3,17 @@
 //! Unlike an advertisement, a downtime is not resent periodically. If a downtime is cancelled, directors remember the
 //! cancellation until the original end time. Otherwise a director that was offline during the cancellation would
 //! reinstate the downtime.
+//!
+//! A downtime includes the service's paths, because a service that is down does not advertise them.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use serde::{Deserialize, Serialize};
 
-use super::RETENTION_PERIOD;
+use super::{Prefix, RETENTION_PERIOD, ad::MAX_PREFIXES, ads::Ads};
 use crate::{id::ServiceName, moment::Moment};
 
 /// Maximum length of a downtime: one year.
@@ -28,6 +33,9 @@ pub struct Downtime {
     pub kept_ms: u64,
     /// The reason that the operator gave.
     pub reason: String,
+    /// The paths that the service has advertised during the downtime. Directors of release 0.2.0 omit and ignore them.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub serves: BTreeSet<Prefix>,
 }
 
 #[derive(Debug, Default)]
@@ -36,6 +44,19 @@ struct Held {
     ends: Moment,
     kept: Moment,
     reason: String,
+    serves: BTreeSet<Prefix>,
+}
+
+impl Held {
+    /// Adds paths while the downtime lasts, and returns whether any was new. Paths are never removed from a downtime, so
+    /// directors agree on them in whatever order they receive them.
+    fn add_paths(&mut self, now: Moment, paths: &BTreeSet<Prefix>) -> bool {
+        let room = if now < self.ends { MAX_PREFIXES.saturating_sub(self.serves.len()) } else { 0 };
+        let new: Vec<Prefix> = paths.difference(&self.serves).take(room).cloned().collect();
+        let has_grown = !new.is_empty();
+        self.serves.extend(new);
+        has_grown
+    }
 }
 
 #[derive(Debug, Default)]
@@ -55,24 +76,59 @@ impl Downtimes {
     ) {
         let rank = (hint.max(self.held.get(&service).map_or(0, |held| held.rank.0) + 1), by);
         let [left_ms, kept_ms] = [span, span + RETENTION_PERIOD].map(|span| span.as_millis() as u64);
-        self.merge(now, vec![Downtime { service, rank, left_ms, kept_ms, reason }]);
+        self.merge(now, vec![Downtime { service, rank, left_ms, kept_ms, reason, serves: BTreeSet::new() }]);
     }
 
     pub(super) fn merge(&mut self, as_of: Moment, all: Vec<Downtime>) {
-        for Downtime { service, rank, left_ms, kept_ms, reason } in all.into_iter().filter(|it| it.kept_ms > 0) {
+        for Downtime { service, rank, left_ms, kept_ms, reason, serves } in all.into_iter().filter(|it| it.kept_ms > 0)
+        {
             let held = self.held.entry(service).or_default();
             held.kept = held.kept.max(as_of.after(Duration::from_millis(kept_ms)));
             if rank > held.rank {
+                // A downtime that is extended keeps its paths, but a new one starts without any.
+                if held.ends <= as_of {
+                    held.serves.clear();
+                }
                 (held.rank, held.ends, held.reason) = (rank, as_of.after(Duration::from_millis(left_ms)), reason);
                 self.version += 1;
             }
+            if rank == held.rank {
+                self.version += u64::from(held.add_paths(as_of, &serves));
+            }
         }
+    }
+
+    /// Adds the paths that a service advertises to its downtime, if it is in one.
+    pub(super) fn note_paths_of(&mut self, now: Moment, service: &ServiceName, ads: &Ads) {
+        if let (Some(held), Some(record)) = (self.held.get_mut(service), ads.records.get(service)) {
+            self.version += u64::from(held.add_paths(now, &record.ad.serves));
+        }
+    }
+
+    /// Does [`Downtimes::note_paths_of`] for every service.
+    pub(super) fn note_paths(&mut self, now: Moment, ads: &Ads) {
+        for (service, held) in &mut self.held {
+            self.version += u64::from(ads.records.get(service).is_some_and(|it| held.add_paths(now, &it.ad.serves)));
+        }
+    }
+
+    /// Returns the services that are in a downtime, with their paths.
+    pub(super) fn paths(&self, now: Moment) -> impl Iterator<Item = (&ServiceName, &BTreeSet<Prefix>)> {
+        self.held.iter().filter(move |(_, held)| now < held.ends).map(|(service, held)| (service, &held.serves))
     }
 
     pub(super) fn snapshot(&self, now: Moment) -> Vec<Downtime> {
         let snapshot = |(service, held): (&ServiceName, &Held)| {
             let [left_ms, kept_ms] = [held.ends, held.kept].map(|until| until.since(now).as_millis() as u64);
-            Downtime { service: service.clone(), rank: held.rank, left_ms, kept_ms, reason: held.reason.clone() }
+            let serves = if left_ms > 0 { held.serves.clone() } else { BTreeSet::new() };
+            Downtime {
+                service: service.clone(),
+                rank: held.rank,
+                left_ms,
+                kept_ms,
+                reason: held.reason.clone(),
+                serves,
+            }
         };
         self.held.iter().map(snapshot).collect()
     }

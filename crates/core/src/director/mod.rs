@@ -11,9 +11,11 @@ mod ad;
 mod ads;
 mod choose;
 mod downtimes;
+mod node_names;
 mod page;
 mod peers;
 mod prefix;
+mod redirect;
 
 use std::time::Duration;
 
@@ -21,9 +23,11 @@ pub use ad::{ADVERTISE_INTERVAL, Ad, BaseUrl};
 pub use ads::{AdRecord, AdRejection};
 pub use choose::{Choice, Withheld};
 pub use downtimes::{Downtime, MAX_DOWNTIME_PERIOD};
+pub use node_names::{NODE_INSTANCE_PREFIX, NODE_SUFFIX, node_name};
 pub use page::{Bookmark, DirectorSyncRequest, PageEntry, SyncPage};
 pub use peers::{DirectorSet, SYNC_INTERVAL};
 pub use prefix::Prefix;
+pub use redirect::{RedirectHeaders, RequestedUrl};
 
 use self::{ads::Ads, downtimes::Downtimes};
 use crate::{id::ServiceName, moment::Moment};
@@ -72,14 +76,20 @@ impl Director {
         if ad.url.is_below(&self.url) || self.peers.urls().any(|director| ad.url.is_below(director)) {
             return Err(AdRejection::RedirectLoop);
         }
-        self.ads.receive(now, name, ad)
+        if name.as_str().ends_with(NODE_SUFFIX) {
+            return Err(AdRejection::ReservedName);
+        }
+        self.ads.receive(now, name.clone(), ad)?;
+        self.downtimes.note_paths_of(now, &name, &self.ads);
+        Ok(())
     }
 
     /// Starts a downtime of length `span` for a service, or ends its downtime if `span` is zero. `hint` is the
     /// wall-clock time, which is used as the change's sequence number. The change therefore overrides earlier changes,
     /// even those that this director has not seen yet.
     pub fn set_downtime(&mut self, now: Moment, name: ServiceName, span: Duration, reason: String, hint: u64) {
-        self.downtimes.set(now, name, span, reason, (hint, self.id));
+        self.downtimes.set(now, name.clone(), span, reason, (hint, self.id));
+        self.downtimes.note_paths_of(now, &name, &self.ads);
     }
 
     /// Returns all downtimes, including ended ones, in the form in which they are sent to peers and stored.
@@ -154,6 +164,7 @@ impl Director {
                 is_complete &= self.ads.merge(name, digest, last_seen, ad);
             }
         }
+        self.downtimes.note_paths(now, &self.ads);
         for (url, age) in page.directors.into_iter().filter(|(url, _)| *url != self.url) {
             self.peers.learn(url, sent_at.before(Duration::from_millis(age)));
         }

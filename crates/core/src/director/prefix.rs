@@ -1,4 +1,4 @@
-//! Path prefixes, which are compared by complete segments and regardless of percent-encoding.
+//! Path prefixes, which are compared by complete segments and regardless of how a path is spelled.
 
 use std::{
     borrow::{Borrow, Cow},
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 /// The paths that a director serves itself.
 const RESERVED: [&str; 4] = ["/v1", "/healthz", "/readyz", "/metrics"];
-const MAX_PREFIX_BYTES: usize = 1024;
+pub(super) const MAX_PREFIX_BYTES: usize = 1024;
 /// Everything but the unreserved characters of RFC 3986.
 const ENCODED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~');
 
@@ -52,12 +52,46 @@ pub(super) fn is_below(path: &str, prefix: &str) -> bool {
 
 /// Normalises a path by percent-encoding everything except letters, digits and `-._~`. An encoded `/` stays encoded and
 /// does not separate segments.
-pub(super) fn normalized(path: &str) -> String {
+fn normalized(path: &str) -> String {
     let segments = path.split('/').map(|segment| {
         let bytes: Cow<'_, [u8]> = percent_decode_str(segment).into();
         percent_encode(&bytes, ENCODED).to_string()
     });
     segments.collect::<Vec<_>>().join("/")
+}
+
+/// Returns the form of a requested path that is matched and hashed. It is [`normalized`], and has no empty segments and
+/// no dot segments. The root is the empty string.
+pub(super) fn canonical(path: &str) -> String {
+    normalized(&resolved(path))
+}
+
+/// Returns the path to which a client is redirected. That is the requested path, unless it has a `..` segment. Clients
+/// and services resolve such a segment in different ways, and it could lead out of the service's base URL.
+pub(super) fn without_parent_segments(path: &str) -> Cow<'_, str> {
+    if !path.split('/').any(|segment| decodes_to(segment, "..")) {
+        return Cow::Borrowed(path);
+    }
+    let is_directory =
+        path.rsplit('/').next().is_some_and(|last| ["", ".", ".."].iter().any(|it| decodes_to(last, it)));
+    Cow::Owned(resolved(path) + if is_directory { "/" } else { "" })
+}
+
+/// Removes empty and `.` segments, and each `..` segment together with the segment before it.
+fn resolved(path: &str) -> String {
+    let mut kept = Vec::new();
+    for segment in path.split('/').filter(|segment| !segment.is_empty() && !decodes_to(segment, ".")) {
+        if decodes_to(segment, "..") {
+            kept.pop();
+        } else {
+            kept.push(segment);
+        }
+    }
+    kept.into_iter().flat_map(|segment| ["/", segment]).collect()
+}
+
+fn decodes_to(segment: &str, text: &str) -> bool {
+    percent_decode_str(segment).eq(text.bytes())
 }
 
 impl Borrow<str> for Prefix {

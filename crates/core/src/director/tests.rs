@@ -1,6 +1,7 @@
 //! Tests of cases that the simulator reaches rarely or never.
 
 use super::*;
+use crate::token::Token;
 
 fn at(seconds: u64) -> Moment {
     Moment((1_000_000 + seconds) * 1000)
@@ -140,4 +141,151 @@ fn a_generation_is_of_one_process_and_says_one_thing() {
     let taken = ["/b", "/a", "/c", "/b"].map(|path| director.receive(at(0), name("s"), first(path)).is_ok());
     assert_eq!(taken, [true, false, false, true]);
     assert!(Ad { generation: 1, ..ad("a", &[]) }.check().is_err());
+}
+
+/// Returns the redirect for a request to the director by the name `shared:7072`.
+fn redirect(director: &Director, target: &str) -> Option<RedirectHeaders> {
+    let (path, query) = target.split_once('?').map_or((target, None), |(path, query)| (path, Some(query)));
+    let (Choice::Found(all), prefix) = director.choose_with_prefix(at(0), path) else { panic!("{target}") };
+    RedirectHeaders::new(RequestedUrl { origin: Some(&url("shared:7072")), path, query }, &prefix, &all)
+}
+
+/// Returns a director with `count` services, named `s0` and so on, that serve `/data/eu`.
+fn with_equal_services(count: usize) -> Director {
+    let (mut director, _) = pair();
+    for service in (0..count).map(|n| format!("s{n}")) {
+        director.receive(at(0), name(&service), ad(&service, &["/data/eu"])).unwrap();
+    }
+    director
+}
+
+#[test]
+fn the_link_header_starts_with_the_chosen_service_and_survives_splitting_at_commas() {
+    let director = with_equal_services(2);
+    let chosen = sent_to(&director, at(0), "/data/eu/a,b;c");
+    let other = if chosen == "s0" { "s1" } else { "s0" };
+    let link = |service, pri| format!("<http://{service}/data/eu/a%2Cb%3Bc?x=1%2C2>; rel=duplicate; pri={pri}");
+    let expected = RedirectHeaders {
+        location: format!("http://{chosen}/data/eu/a,b;c?x=1,2"),
+        link: Some(format!("{}, {}", link(&*chosen, 1), link(other, 2))),
+        namespace: Some("namespace=/data/eu, require-token=false".to_owned()),
+    };
+    assert_eq!(redirect(&director, "/data/eu/a,b;c?x=1,2"), Some(expected));
+}
+
+#[test]
+fn a_long_query_shortens_the_link_header_and_never_the_location() {
+    let director = with_equal_services(9);
+    let links = [0, 700, 1500, 2000, 5000].map(|length| {
+        let query = "q".repeat(length);
+        let headers = redirect(&director, &format!("/data/eu/a?{query}")).unwrap();
+        assert!(headers.location.ends_with(&format!("/data/eu/a?{query}")));
+        let link = headers.link.unwrap_or_default();
+        (link.matches("pri=").count(), link.matches('?').count())
+    });
+    assert_eq!(links, [(6, 6), (3, 3), (1, 1), (6, 0), (0, 0)]);
+}
+
+#[test]
+fn every_spelling_of_a_path_goes_to_the_same_service() {
+    let mut director = with_equal_services(6);
+    director.receive(at(0), name("parent"), ad("parent", &["/data"])).unwrap();
+    let spellings =
+        ["//data/eu", "/data//eu/", "/data/./eu", "/data/%2e/eu", "/data/us/../eu", "/data/x//.%2E/eu", "/../data/eu"];
+    for (file, directory) in (0..30).flat_map(|file| spellings.map(|directory| (file, directory))) {
+        let [plain, odd] = ["/data/eu", directory].map(|it| sent_to(&director, at(0), &format!("{it}/{file}")));
+        assert_eq!(plain, odd, "{directory}/{file}");
+    }
+    for path in ["/data/eu/../a", "/data/eu/%2e%2e", "/data/.../eu", "/data/%252e/eu", "/data/.%2Feu"] {
+        assert_eq!(sent_to(&director, at(0), path), "parent", "{path}");
+    }
+    let locations = ["/data//./%61", "/../data/eu//%2e%2e/%61?b=/../", "/data/a/b/.."]
+        .map(|target| redirect(&director, target).unwrap().location);
+    assert_eq!(locations, ["/data//./%61", "/data/%61?b=/../", "/data/a/"].map(|it| format!("http://parent{it}")));
+    director.receive(at(0), name("root"), ad("root", &["/"])).unwrap();
+    assert_eq!(["/data/..", "*"].map(|path| sent_to(&director, at(0), path)), ["root", "Nowhere"]);
+    assert_eq!(redirect(&director, "/a").unwrap().namespace.unwrap(), "namespace=/, require-token=false");
+}
+
+#[test]
+fn no_client_is_redirected_to_the_name_by_which_it_reached_the_director() {
+    let (mut director, _) = pair();
+    director.receive(at(0), name("wrong"), ad("Shared.:7072", &["/x"])).unwrap();
+    assert_eq!(redirect(&director, "/x/a"), None);
+    director.receive(at(0), name("right"), ad("shared:9000", &["/x"])).unwrap();
+    for path in (0..20).map(|n| format!("/x/{n}")) {
+        let link = redirect(&director, &path).unwrap().link.unwrap();
+        assert_eq!(link, format!("<http://shared:9000{path}>; rel=duplicate; pri=1"));
+    }
+    // A proxy may route one path of the shared name to a service. If it does not, the second request shows the loop.
+    director.receive(at(0), name("root"), ad("shared:7072/files", &["/"])).unwrap();
+    assert_eq!(redirect(&director, "/a").unwrap().location, "http://shared:7072/files/a");
+    assert_eq!(redirect(&director, "/files/a"), None);
+    assert_eq!(director.receive(at(0), name("s"), ad("d1:80", &["/y"])), Err(AdRejection::RedirectLoop));
+}
+
+#[test]
+fn a_node_and_a_service_with_one_name_are_both_found_whichever_comes_first() {
+    let flow: crate::id::FlowId = "f".parse().unwrap();
+    let flows = [(flow.clone(), Token::first(1, 1))].into();
+    let node = Ad { instance: "of release 0.2.0".to_owned(), started: 7, generation: 1, flows, ..ad("node", &[]) };
+    for (started, is_node_first) in [(0, true), (0, false), (1 << 40, true), (1 << 40, false)] {
+        let (mut first, mut second) = pair();
+        let service = Ad { instance: "s".to_owned(), started, ..ad("service", &["/x"]) };
+        for ad in if is_node_first { [&node, &service] } else { [&service, &node] } {
+            first.receive(at(0), name("host"), ad.clone()).unwrap();
+        }
+        sync(&mut second, &mut first, at(0));
+        for director in [&first, &second] {
+            let Choice::Found(holders) = director.holder(at(0), &flow) else { panic!("the flow is hidden") };
+            assert_eq!((node_name(holders[0].0), &holders[0].1.url), ("host", &url("node")));
+            assert_eq!(sent_to(director, at(0), "/x"), "host");
+        }
+        first.receive(at(1), name("host"), Ad { generation: 2, flows: [].into(), ..node.clone() }).unwrap();
+        assert_eq!((first.holder(at(1), &flow), &*sent_to(&first, at(1), "/x")), (Choice::Unknown, "host"));
+    }
+}
+
+#[test]
+fn a_node_without_flows_does_not_displace_a_service() {
+    let (mut director, _) = pair();
+    director.receive(at(0), name("host"), ad("service", &["/x"])).unwrap();
+    let node = Ad { instance: format!("{NODE_INSTANCE_PREFIX}1"), started: 7, ..ad("node", &[]) };
+    director.receive(at(0), name("host"), node).unwrap();
+    assert_eq!(sent_to(&director, at(0), "/x"), "host");
+    assert_eq!(director.receive(at(0), name("host.tenure-node"), ad("a", &["/y"])), Err(AdRejection::ReservedName));
+}
+
+#[test]
+fn the_withdrawal_of_a_service_does_not_hide_a_node() {
+    let ((mut director, _), flow) = (pair(), "f".parse::<crate::id::FlowId>().unwrap());
+    let flows = [(flow.clone(), Token::first(1, 1))].into();
+    let node = Ad { instance: format!("{NODE_INSTANCE_PREFIX}1"), started: 7, flows, ..ad("node", &[]) };
+    director.receive(at(0), name("host"), node).unwrap();
+    director.receive(at(0), name("host"), Ad { started: 1 << 40, ..ad("service", &[]) }).unwrap();
+    assert!(matches!(director.holder(at(0), &flow), Choice::Found(_)));
+}
+
+#[test]
+fn a_downtime_keeps_its_paths_through_a_withdrawal_a_restart_and_an_extension() {
+    let (mut first, mut second) = pair();
+    let down = |director: &mut Director, now, seconds| {
+        director.set_downtime(at(now), name("s"), Duration::from_secs(seconds), "disks".to_owned(), 0);
+    };
+    first.receive(at(0), name("s"), ad("a", &["/x"])).unwrap();
+    down(&mut first, 0, 100);
+    first.receive(at(0), name("s"), ad("a", &[])).unwrap();
+    sync(&mut second, &mut first, at(0));
+    assert_eq!(sent_to(&second, at(0), "/x/a"), r#"Withheld(s, Downtime(100s, "disks"))"#);
+
+    let mut restarted = Director::new(at(1), 3, url("d2"));
+    restarted.restore(at(0), second.downtimes(at(0)));
+    restarted.receive(at(1), name("root"), ad("b", &["/"])).unwrap();
+    down(&mut restarted, 1, 200);
+    assert_eq!(sent_to(&restarted, at(1), "/x/a"), r#"Withheld(s, Downtime(200s, "disks"))"#);
+    // The paths end with the downtime, and the next downtime does not inherit them.
+    for seconds in [0, 100] {
+        down(&mut restarted, 2, seconds);
+        assert_eq!(sent_to(&restarted, at(2), "/x/a"), "root");
+    }
 }
