@@ -41,7 +41,10 @@ impl FlowAccess {
         flow.source.given().try_for_each(|source| match source {
             SourceKind::Tcp(it) => self.files([&it.tls_ca, &it.tls_cert, &it.tls_key]),
             SourceKind::WebSocket(it) => self.files([&it.tls_ca, &it.tls_cert, &it.tls_key]),
-            SourceKind::Http(it) => self.files([&it.tls_ca, &it.tls_cert, &it.tls_key]),
+            SourceKind::Http(it) => {
+                it.path.iter().try_for_each(|path| self.text(path))?;
+                self.files([&it.tls_ca, &it.tls_cert, &it.tls_key])
+            }
             SourceKind::Ingest(it) => self.secret(&it.token),
             SourceKind::Exec(_) => Ok(()),
         })
@@ -56,6 +59,7 @@ impl FlowAccess {
                 it.headers.values().chain([&it.url]).try_for_each(|text| self.text(text))?;
                 self.files([&it.tls_ca])
             }
+            Sink::Serve(it) => self.secret(&it.token),
             Sink::Stdout(_) => Ok(()),
         }
     }

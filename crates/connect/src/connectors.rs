@@ -20,7 +20,7 @@ use crate::{
     gauge::Gauge,
     memory::MemoryBudget,
     pipeline::{self, OnPhase, Parts},
-    sink::{ClaimError, FlowSink},
+    sink::{ClaimError, FlowSink, driver::drive},
     source::Opener,
     stop::StopSignal,
     world::World,
@@ -86,9 +86,13 @@ impl Connectors {
         // flow runs.
         let flow = self.sinks.open(Arc::clone(&spec)).then(move |sink| match opener.room().and(sink) {
             Ok(sink) => {
-                Either::Left(pipeline::run(Parts { grant, spec, sink, opener, world, memory, stop, gauge, on_phase }))
+                let parts = Parts { grant, spec, sink, opener, world, memory, stop, gauge, on_phase };
+                match parts.sink.driver() {
+                    None => Either::Left(pipeline::run(parts)),
+                    Some(driver) => Either::Right(drive(driver, parts).boxed()),
+                }
             }
-            Err(reason) => Either::Right(ready(Exit::Failed(reason))),
+            Err(reason) => Either::Right(ready(Exit::Failed(reason)).boxed()),
         });
         Box::pin(flow)
     }

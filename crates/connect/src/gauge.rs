@@ -35,6 +35,8 @@ pub struct Gauge {
     /// When the last record arrived, in milliseconds on the node's clock, or 0 before the first record. Filtered
     /// records do not count.
     pub last_record: AtomicU64,
+    /// When the latest reader of a `serve` sink arrived, or 0. The feed does not count as silent before that time.
+    reader_arrived: AtomicU64,
     /// How long the current batch has been waiting for the sink to commit it.
     pub writing: ConditionTimer,
     /// How long the feed has been throttled because the sink is slow.
@@ -130,6 +132,28 @@ impl Gauge {
     /// Records a position that the sink has just committed, or already held when the flow started.
     pub fn set_position(&self, position: Position) {
         *self.position.lock().unwrap_or_else(PoisonError::into_inner) = Some(position);
+    }
+
+    /// Returns the time since which the feed has been silent, or 0 if it has not been read yet.
+    pub fn silent_since(&self) -> Moment {
+        Moment(self.last_record.load(Ordering::Relaxed).max(self.reader_arrived.load(Ordering::Relaxed)))
+    }
+
+    /// Counts data that the `bytes` codec has read. It has no records, so any data counts as activity of the feed.
+    pub(crate) fn copied(&self, bytes: usize, now: Moment) {
+        self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.last_record.store(now.0, Ordering::Relaxed);
+    }
+
+    /// Clears everything that described the previous reader of a `serve` sink. The counters keep their values.
+    pub(crate) fn begin_reader(&self, now: Moment) {
+        self.reader_arrived.store(now.0, Ordering::Relaxed);
+        [&self.writing, &self.slow, &self.repeating, &self.incomplete_record]
+            .into_iter()
+            .for_each(ConditionTimer::clear);
+        self.is_out_of_order.store(false, Ordering::Relaxed);
+        *self.position.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        self.excerpts().iter_mut().for_each(|excerpts| excerpts.symptom = None);
     }
 
     /// Returns the problem seen in the upstream's messages since the last valid record, if any. Also returns how long

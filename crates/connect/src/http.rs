@@ -4,10 +4,12 @@
 //! It follows no redirects and uses no proxy, because either would lead to an address that has not been checked.
 
 use std::{
+    convert::Infallible,
     fmt,
-    future::poll_fn,
+    future::{pending, poll_fn},
     net::IpAddr,
-    pin::Pin,
+    pin::{Pin, pin},
+    sync::{Mutex, PoisonError},
     task::{Context, Poll, ready},
     time::Duration,
 };
@@ -15,9 +17,13 @@ use std::{
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use bytes::Bytes;
 use encoding_rs::{Encoding, UTF_8};
+use futures_util::{
+    FutureExt as _,
+    future::{BoxFuture, Either, select},
+};
 use http_body_util::Full;
 use hyper::{
-    HeaderMap, Request, Response, Uri,
+    HeaderMap, Method, Request, Response, Uri,
     body::{Body as _, Incoming},
     client::conn::http1,
     header::{CONNECTION, CONTENT_ENCODING, HOST, HeaderName, HeaderValue, USER_AGENT},
@@ -43,6 +49,8 @@ use crate::{
 /// Maximum size of a connection's read buffer, which also limits the response headers. It is small because a node has
 /// many feeds.
 const MAX_BUFFER_BYTES: usize = 64 * 1024;
+/// Maximum size of the read buffer for a body that is copied in bulk. Larger reads need fewer system calls.
+const MAX_BULK_BUFFER_BYTES: usize = 256 * 1024;
 
 /// The `User-Agent` for requests that do not set their own.
 pub(crate) const DEFAULT_USER_AGENT: &str = concat!("tenure/", env!("CARGO_PKG_VERSION"));
@@ -52,6 +60,8 @@ pub(crate) const DEFAULT_USER_AGENT: &str = concat!("tenure/", env!("CARGO_PKG_V
 pub struct HttpClient {
     pub(crate) reach: Reach,
     pub(crate) trust: Trust,
+    /// Whether response bodies are read for throughput, rather than with as little memory as possible.
+    pub(crate) is_bulk: bool,
 }
 
 /// A streaming response body. Dropping it closes the connection.
@@ -59,13 +69,22 @@ pub struct HttpBody {
     body: Incoming,
     /// The IP address of the server that sent the response.
     pub(crate) server: IpAddr,
-    _connection: JoinSet<hyper::Result<()>>,
+    connection: ConnectionDriver,
+}
+
+/// The owner of a response's socket.
+enum ConnectionDriver {
+    /// A task of its own, which is aborted when this is dropped.
+    Task { _task: JoinSet<hyper::Result<()>> },
+    /// A future that is polled together with the body, which saves a switch between tasks for each chunk. The mutex is
+    /// never locked, and only keeps the body `Sync`.
+    Inline(Mutex<BoxFuture<'static, Infallible>>),
 }
 
 impl HttpClient {
     /// Creates a client that only connects to addresses that `reach` allows.
     pub fn new(reach: Reach) -> HttpClient {
-        HttpClient { reach, trust: Trust::default() }
+        HttpClient { reach, trust: Trust::default(), is_bulk: false }
     }
 
     /// Sends a request to its absolute URL. `tls_ca` is a PEM file with CA certificates to trust in addition to the
@@ -97,9 +116,9 @@ impl HttpClient {
         let server = stream.peer_addr().map_err(|error| failed(Code::SourceClosed, &error))?.ip();
         let outcome = if *is_encrypted {
             let encrypted = timeout(connect, self.trust.encrypt(files, address, stream, || ())).await;
-            timeout(response, exchange(encrypted.map_err(not_connected)??, request, server)).await
+            timeout(response, exchange(encrypted.map_err(not_connected)??, request, server, self.is_bulk)).await
         } else {
-            timeout(response, exchange(stream, request, server)).await
+            timeout(response, exchange(stream, request, server, self.is_bulk)).await
         };
         let fix = "for a long poll or a slow stream, raise `source.http.response_timeout`";
         let no_response =
@@ -148,6 +167,11 @@ pub(crate) fn take_destination(request: &mut Request<Bytes>) -> Result<Destinati
     Ok(Destination { address, is_encrypted })
 }
 
+/// Returns the request method that a validated document names in any letter case, or `default` if it names none.
+pub(crate) fn method(name: Option<&str>, default: Method) -> Method {
+    name.and_then(|name| name.to_ascii_uppercase().parse().ok()).unwrap_or(default)
+}
+
 /// Builds a header map from name-value pairs. If a name occurs more than once, the last value wins.
 pub(crate) fn header_map(all: impl Iterator<Item = (impl AsRef<str>, impl AsRef<str>)>) -> Result<HeaderMap, Reason> {
     let mut headers = HeaderMap::new();
@@ -182,19 +206,36 @@ pub(crate) fn basic_auth(uri: &Uri) -> Option<String> {
     Some(format!("Basic {}", BASE64_STANDARD.encode(pair)))
 }
 
-async fn exchange<S>(stream: S, request: Request<Bytes>, server: IpAddr) -> hyper::Result<Response<HttpBody>>
+async fn exchange<S>(
+    stream: S,
+    request: Request<Bytes>,
+    server: IpAddr,
+    is_bulk: bool,
+) -> hyper::Result<Response<HttpBody>>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let (mut sender, driver) =
-        http1::Builder::new().max_buf_size(MAX_BUFFER_BYTES).handshake(TokioIo::new(stream)).await?;
-    let mut connection = JoinSet::new();
-    connection.spawn(driver);
-    let response = sender.send_request(request.map(Full::new)).await?;
-    Ok(response.map(|body| HttpBody { body, server, _connection: connection }))
+    let max_buffer = if is_bulk { MAX_BULK_BUFFER_BYTES } else { MAX_BUFFER_BYTES };
+    let (mut sender, driver) = http1::Builder::new().max_buf_size(max_buffer).handshake(TokioIo::new(stream)).await?;
+    let sending = pin!(sender.send_request(request.map(Full::new)));
+    let (response, connection) = if is_bulk {
+        let mut driver: BoxFuture<'static, Infallible> = Box::pin(driver.then(|_| pending()));
+        let Either::Left((response, _)) = select(sending, &mut driver).await;
+        (response?, ConnectionDriver::Inline(Mutex::new(driver)))
+    } else {
+        let mut task = JoinSet::new();
+        task.spawn(driver);
+        (sending.await?, ConnectionDriver::Task { _task: task })
+    };
+    Ok(response.map(|body| HttpBody { body, server, connection }))
 }
 
 impl HttpBody {
+    /// Returns the number of bytes that are still to be read, if the response declares its length.
+    pub(crate) fn length(&self) -> Option<u64> {
+        self.body.size_hint().exact()
+    }
+
     /// Returns the next chunk of the body, or `None` at its end.
     ///
     /// # Errors
@@ -204,6 +245,9 @@ impl HttpBody {
     }
 
     pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, String>> {
+        if let ConnectionDriver::Inline(driver) = &mut self.connection {
+            let _never_ready = driver.get_mut().unwrap_or_else(PoisonError::into_inner).poll_unpin(cx);
+        }
         let frame = ready!(Pin::new(&mut self.body).poll_frame(cx)).transpose();
         let frame = frame.map_err(|error| format!("the response was cut off: {error}"))?;
         // A trailers frame carries no body data, so it becomes an empty chunk.

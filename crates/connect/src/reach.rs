@@ -43,6 +43,11 @@ impl Reach {
         Reach::PublicAnd(networks.iter().filter_map(|network| network.parse().ok()).collect())
     }
 
+    /// Returns the addresses that the `reach` option of a source or a sink allows.
+    pub(crate) fn of(option: Option<&[String]>) -> Reach {
+        option.map_or(Reach::Anywhere, Reach::public_and)
+    }
+
     /// Returns the addresses that `server` may redirect to. A public server may not redirect into a private network.
     pub fn redirected_by(server: IpAddr) -> Reach {
         let server = server.to_canonical();

@@ -17,7 +17,7 @@ use crate::{
     keyring::{self, KeySource},
     record::Position,
     sink::FlowSink,
-    source::{Opener, Source},
+    source::{Download, Opener, Source},
 };
 
 /// Wraps a source or sink opener, and decrypts each flow's sealed secrets before passing the flow to that opener.
@@ -79,6 +79,11 @@ impl<T: Opener + 'static> Opener for Unsealing<T> {
         Box::pin(async move {
             inner.open_if_changed(&opened(spec, &*keys).await?, position.as_ref(), etag.as_deref()).await
         })
+    }
+
+    fn download(&self, spec: &Arc<Spec>) -> BoxFuture<'static, Result<Download, Reason>> {
+        let (inner, keys, spec) = (self.inner.clone(), self.keys.clone(), spec.clone());
+        Box::pin(async move { inner.download(&opened(spec, &*keys).await?).await })
     }
 }
 

@@ -65,6 +65,7 @@ pub(super) fn settings() -> ApiSettings {
         identity: None,
         directors: Default::default(),
         inlets: Default::default(),
+        outlets: Default::default(),
         health: Default::default(),
     }
 }

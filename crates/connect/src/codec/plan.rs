@@ -35,7 +35,7 @@ impl Plan {
 
     fn compile(codec: &Codec, columns: Box<[Option<Box<str>>]>, dates: DateColumns) -> Plan {
         match codec {
-            Codec::Lines(_) => Plan { json: None, each: None, columns, dates },
+            Codec::Lines(_) | Codec::Bytes(_) => Plan { json: None, each: None, columns, dates },
             Codec::Ndjson(codec) => {
                 Plan { json: Some(Json::new(&columns, codec)), each: Message::new(codec, &columns), columns, dates }
             }

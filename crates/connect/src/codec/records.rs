@@ -1,7 +1,7 @@
 //! Classifies each record of a message as a row to store, a duplicate, a filtered record or a rejected record.
 
 use tenure_core::flow::{
-    spec::{Codec, Spec},
+    spec::{Codec, Sink, Spec},
     symptom::SymptomKind,
 };
 
@@ -45,6 +45,8 @@ pub(super) struct Records {
     /// Whether the sink is at-least-once. If so, a record that might be a duplicate is sent to the sink rather than
     /// rejected.
     takes_repeats: bool,
+    /// Whether the sink needs to know where each message ends, because its reader can resume within a batch.
+    notes_message_ends: bool,
 }
 
 /// The state of the message being decoded.
@@ -76,6 +78,7 @@ impl Records {
             max_record: spec.codec.max_record(),
             is_ingest: spec.source.ingest.is_some(),
             takes_repeats: spec.sink.database().is_none(),
+            notes_message_ends: matches!(spec.sink, Sink::Serve(_)),
         }
     }
 
@@ -119,6 +122,9 @@ impl Records {
             return self.unreadable(Rejected::new(error, text.as_bytes()), batch);
         }
         decoded.has_moved = self.advance(last_mark.as_ref(), batch);
+        if self.notes_message_ends && decoded.rows > 0 {
+            batch.end_message(decoded.has_moved);
+        }
         decoded.lacks_position = decoded.rows > 0 && last_mark.is_none() && self.rows.has_positions();
         // Count the message as good only if at least one column reads a field of the record. Without such a column,
         // every line becomes a row, even an error message from the upstream. A stored row then proves nothing.

@@ -42,7 +42,7 @@ pub struct Parts {
 pub type OnPhase = Arc<dyn Fn(PipelinePhase) + Send + Sync>;
 
 impl Parts {
-    pub(super) fn enter(&self, phase: PipelinePhase) {
+    pub(crate) fn enter(&self, phase: PipelinePhase) {
         self.gauge.enter(phase);
         (self.on_phase)(phase);
     }
@@ -69,7 +69,7 @@ impl Settings {
     }
 }
 
-pub(super) fn lease_unconfirmed() -> Exit {
+pub(crate) fn lease_unconfirmed() -> Exit {
     Exit::Failed(Reason::new(
         Code::LeaseDoubtful,
         "this node's session was not renewed in time; the flow is strict, so it stops until the session is renewed",

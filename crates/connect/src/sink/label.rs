@@ -23,6 +23,7 @@ impl fmt::Display for SinkLabel<'_> {
             Sink::Sqlite(sqlite) => write!(f, "sqlite {} table {}", sqlite.path, sqlite.table),
             Sink::MongoDb(sink) => write!(f, "mongodb collection {} (url: {})", sink.collection, sink.url.origin()),
             Sink::Http(_) => f.write_str("the receiver"),
+            Sink::Serve(_) => f.write_str("the reader"),
             Sink::Postgres(postgres) => {
                 let from = postgres.url.origin();
                 write!(f, "postgres table {} (url: {from})", postgres.table)

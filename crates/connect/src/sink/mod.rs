@@ -4,6 +4,7 @@ mod rejected;
 mod rejected_file;
 pub mod committer;
 pub mod committer_task;
+pub mod driver;
 pub mod registry;
 pub(crate) mod blocking;
 pub mod http;
@@ -12,10 +13,11 @@ pub mod label;
 pub mod mongodb;
 pub mod postgres;
 pub(crate) mod rejections;
+pub mod serve;
 pub mod sqlite;
 pub mod stdout;
 
-use std::{collections::BTreeMap, fmt, time::Duration};
+use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use tenure_core::{
@@ -134,6 +136,11 @@ pub trait FlowSink: Send + Sync {
     /// A flow has at most one write in flight. Dropping the future does not cancel the write. To make sure that the
     /// write is not committed later, raise the fence with a claim.
     fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written>;
+
+    /// Returns the code that runs the flow in place of the pipeline, for a sink that opens the source itself.
+    fn driver(&self) -> Option<Arc<dyn driver::FlowDriver>> {
+        None
+    }
 
     /// Tells the sink that the flow's write in flight must not wait for other flows any longer, although its batch was
     /// marked with [`Batch::may_wait`]. Call this only after the write's future has been polled.

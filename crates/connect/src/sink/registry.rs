@@ -14,7 +14,7 @@ use tenure_core::{
     flow::{
         Reason, Spec,
         reason::Code,
-        spec::{Database, Postgres, Sink},
+        spec::{Codec, Database, Postgres, Sink},
     },
     id::FlowId,
 };
@@ -25,12 +25,14 @@ use super::mongodb::MongoDbHub;
 use super::{
     FlowSink, Hub,
     blocking::BlockingPool,
-    http::{Checkpoints, HttpReceiver, PushSink},
+    driver::Driven,
+    http::{Checkpoints, HttpReceiver, PushSink, Upload},
     label::SinkLabel,
     position_scope,
     postgres::PostgresHub,
     rejected_file::WithRejectedFile,
     rejections::RejectionStreaks,
+    serve::{Outlets, ServeSink},
     sqlite::SqliteHub,
     stdout::StdoutHub,
 };
@@ -57,6 +59,7 @@ struct Registry {
     trust: Trust,
     checkpoints: OnceLock<Arc<dyn Checkpoints>>,
     rejected_dir: OnceLock<PathBuf>,
+    outlets: OnceLock<Outlets>,
     access: OnceLock<FlowAccess>,
     /// A lock that is held while a sink's shared connections are set up, so that they are never set up twice for one
     /// address. The setup may read files.
@@ -96,6 +99,7 @@ impl Sinks {
             trust: Trust::default(),
             checkpoints: OnceLock::new(),
             rejected_dir: OnceLock::new(),
+            outlets: OnceLock::new(),
             access: OnceLock::new(),
             starting: Mutex::default(),
             open: Mutex::default(),
@@ -113,6 +117,13 @@ impl Sinks {
     #[must_use]
     pub fn with_rejected_dir(self, dir: PathBuf) -> Sinks {
         self.0.rejected_dir.get_or_init(|| dir);
+        self
+    }
+
+    /// Sets the registry through which readers reach the flows with a `serve` sink.
+    #[must_use]
+    pub fn with_outlets(self, outlets: Outlets) -> Sinks {
+        self.0.outlets.get_or_init(|| outlets);
         self
     }
 
@@ -209,7 +220,7 @@ impl Registry {
     fn handle(&self, spec: &Spec) -> Result<Arc<dyn FlowSink>, Reason> {
         self.check_access(&spec.sink)?;
         let sink = self.bare_handle(spec)?;
-        Ok(match self.rejected_dir.get().filter(|_| spec.sink.table().is_none()) {
+        Ok(match self.rejected_dir.get().filter(|_| spec.sink.table().is_none() && sink.driver().is_none()) {
             Some(dir) => Arc::new(WithRejectedFile::new(sink, dir, &spec.id)),
             None => sink,
         })
@@ -228,6 +239,14 @@ impl Registry {
             }
             #[cfg(not(feature = "mongodb"))]
             Sink::MongoDb(_) => return Err(super::without_mongodb()),
+            Sink::Serve(sink) => {
+                let (outlets, dir) = (self.outlets.get_or_init(Outlets::default), self.rejected_dir.get().cloned());
+                Arc::new(Driven(Arc::new(ServeSink::new(sink, outlets.clone(), dir, Arc::clone(&self.world))?)))
+            }
+            Sink::Http(sink) if matches!(spec.codec, Codec::Bytes(_)) => {
+                let receiver = HttpReceiver::new(sink, &spec.codec, self.trust.clone(), Arc::clone(&self.world))?;
+                Arc::new(Driven(Arc::new(Upload(receiver))))
+            }
             Sink::Http(sink) => {
                 let checkpoints = self.checkpoints.get().cloned();
                 let checkpoints = checkpoints.ok_or_else(|| {
@@ -261,9 +280,9 @@ impl Registry {
             Sink::MongoDb(it) => self.mongodb(&it.url).map_err(|reason| SinkLabel(sink).annotate(&reason))?,
             #[cfg(not(feature = "mongodb"))]
             Sink::MongoDb(_) => return Err(super::without_mongodb()),
-            // An HTTP sink has no fences, and neither has a stdout sink. The stdout implementation answers every fence
-            // query with "no fences", so HTTP sinks reuse it for fence queries.
-            Sink::Stdout(_) | Sink::Http(_) => self.stdout(),
+            // These sinks have no fences. The stdout implementation answers every fence query with "no fences", so the
+            // others reuse it for fence queries.
+            Sink::Stdout(_) | Sink::Http(_) | Sink::Serve(_) => self.stdout(),
             Sink::Postgres(postgres) => self.postgres(postgres).map_err(|reason| SinkLabel(sink).annotate(&reason))?,
         })
     }

@@ -1,25 +1,27 @@
-//! The `http` source, which reads the feed from the response to a GET request.
+//! The `http` source, which reads the feed from the response to a request.
 
 mod body;
+mod download;
 
 use std::time::Duration;
 
 use bytes::Bytes;
 use hyper::{
-    HeaderMap, Request, Response, StatusCode, Uri,
+    HeaderMap, Method, Request, Response, StatusCode, Uri,
     header::{
         ACCEPT, ACCEPT_ENCODING, AUTHORIZATION, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, ETAG, HeaderName,
-        IF_NONE_MATCH, LOCATION, RETRY_AFTER, TRANSFER_ENCODING,
+        HeaderValue, IF_NONE_MATCH, LOCATION, RETRY_AFTER, TRANSFER_ENCODING,
     },
 };
 use tenure_core::flow::{
     Reason,
     reason::Code,
-    spec::{Codec, Document, HttpSource, PositionOrder},
+    spec::{Codec, Document, HttpSource, PositionOrder, Text},
 };
 use url::Url;
 
-use self::body::{Framing, ResponseBody};
+use self::body::{BodyEnd, Framing, ResponseBody};
+pub use self::download::Download;
 use super::{
     End, Source,
     conversation::PlaceholderValues,
@@ -31,14 +33,15 @@ use super::{
     upstreams::ConnectionAttempt,
 };
 use crate::{
-    http::{HttpBody, HttpClient, Timeouts, basic_auth, charset, content_coding, header_map},
+    http::{HttpBody, HttpClient, Timeouts, basic_auth, charset, content_coding, header_map, method},
     reach::Reach,
 };
 
 const MAX_REDIRECTS: usize = 5;
 const EVENT_STREAM: &str = "text/event-stream";
+const LAST_EVENT_ID: &str = "last-event-id";
 
-/// A GET request with all placeholders filled in.
+/// A request with all placeholders filled in.
 pub(super) struct Get<'d> {
     document: &'d Document,
     http: &'d HttpSource,
@@ -66,6 +69,10 @@ impl<'d> Get<'d> {
             |why: &dyn std::fmt::Display| Reason::new(Code::SourceFailed, format!("invalid source URL: {why}"));
         let uri = request::uri(document, &http.url, |name| names.value(name)).map_err(|error| unusable(&error))?;
         let address = request::address(&uri).ok_or_else(|| unusable(&"it has no host"))?;
+        let uri = match &http.path {
+            Some(path) => request::with_path(&uri, &secrets.text(path)).map_err(|error| unusable(&error))?,
+            None => uri,
+        };
         let last_id = if document.resumes_by_event_id() { &names.position } else { "" };
         let accept = if http.events { EVENT_STREAM } else { "*/*" };
         let public = [
@@ -75,10 +82,12 @@ impl<'d> Get<'d> {
             // make a cache revalidate with the server.
             (CACHE_CONTROL, if etag.is_some() { "max-age=0" } else { "no-cache" }),
             (IF_NONE_MATCH, etag.unwrap_or_default()),
-            (HeaderName::from_static("last-event-id"), last_id),
+            (HeaderName::from_static(LAST_EVENT_ID), last_id),
         ];
         let public = header_map(public.into_iter().filter(|(_, value)| !value.is_empty()))?;
-        let written = request::headers(&http.headers, names, secrets)?;
+        let mut written = request::headers(&http.headers, names, secrets)?;
+        // A client that has not seen an event yet sends no `Last-Event-ID`, and some servers refuse an empty one.
+        written.retain(|(name, value)| !(value.is_empty() && name.eq_ignore_ascii_case(LAST_EVENT_ID)));
         let private =
             header_map(basic_auth(&uri).map(|user| (AUTHORIZATION.to_string(), user)).into_iter().chain(written))?;
         Ok(Get { document, http, uri, address, public, private, last_id, etag })
@@ -91,38 +100,35 @@ impl<'d> Get<'d> {
         call: ConnectionAttempt,
         timeout: Duration,
     ) -> Result<Box<dyn Source>, Reason> {
-        let response = self.http.response_timeout.map_or(timeout, |span| span.0);
-        let reply = self.follow(trust, Timeouts { connect: timeout, response }).await;
-        if reply.as_ref().is_err_and(|reason| reason.code == Code::SourceClosed) {
-            call.was_closed();
-        }
-        let (head, mut body) = reply?.into_parts();
+        let (is_polled, is_finite) = (self.http.every.is_some(), self.document.source.finite);
+        let is_accepted = |status| match status {
+            StatusCode::OK | StatusCode::NO_CONTENT => true,
+            StatusCode::NOT_MODIFIED => !is_finite,
+            _ => false,
+        };
+        let (head, body) = self.send(trust, &call, timeout, is_accepted).await?.into_parts();
         let header = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
-        let is_polled = self.http.every.is_some();
+        let is_chunked = header(TRANSFER_ENCODING).is_some_and(|it| it.to_ascii_lowercase().ends_with("chunked"));
+        let meaning = match (is_finite, body.length().is_some() || is_chunked) {
+            (false, _) => BodyEnd::Response,
+            (true, true) => BodyEnd::Feed,
+            (true, false) => BodyEnd::Unproven,
+        };
         let framing = match head.status {
-            StatusCode::OK => self.framing(&head.headers)?,
-            StatusCode::NO_CONTENT if self.http.events && !is_polled => {
+            StatusCode::OK => self.framing(&head.headers, meaning)?,
+            StatusCode::NO_CONTENT if self.http.events && !is_polled && !is_finite => {
                 return Err(Reason {
                     code: Code::SourceEnded,
                     ..self.failed("responded with 204, which tells the client not to reconnect")
                 });
             }
-            StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED => Framing::Lines,
-            status => {
-                let (status, phrase) = (status.as_u16(), status.canonical_reason().unwrap_or_default());
-                let rejection =
-                    HttpErrorResponse { status, phrase, retry_after: header(RETRY_AFTER), location: header(LOCATION) };
-                rejection.apply_backoff(&call, &self.document.id);
-                return Err(self.failed(&format!(
-                    "responded with {}",
-                    rejection.describe(body.read_prefix(MAX_ERROR_BODY_BYTES, ERROR_BODY_TIMEOUT).await)
-                )));
-            }
+            _ => Framing::Lines,
         };
-        // Treat the last line as complete only if the body has a `Content-Length`, or is a polled response with a
-        // `Transfer-Encoding`. A clean end of stream is not enough, because a proxy may end a stream cleanly in the
-        // middle of a line.
-        let is_complete = header(CONTENT_LENGTH).is_some() || is_polled && header(TRANSFER_ENCODING).is_some();
+        // Treat the last line as complete only if the body has a `Content-Length`, or is a polled or finite response
+        // with a `Transfer-Encoding`. A clean end of stream is not enough, because a proxy may end a stream cleanly in
+        // the middle of a line.
+        let is_complete =
+            header(CONTENT_LENGTH).is_some() || (is_polled || is_finite) && header(TRANSFER_ENCODING).is_some();
         let (end, place) = (if is_complete { End::Record } else { End::Closed }, request::shown(&self.http.url));
         let is_unchanged = head.status == StatusCode::NOT_MODIFIED;
         let etag = if is_unchanged { self.etag } else { header(ETAG) };
@@ -135,6 +141,7 @@ impl<'d> Get<'d> {
             body,
             framing,
             end,
+            meaning,
             place,
             call,
             has_ended: false,
@@ -145,15 +152,65 @@ impl<'d> Get<'d> {
         }))
     }
 
+    /// Sends the request, and returns a successful response without interpreting its body.
+    pub(super) async fn download(
+        &self,
+        trust: Trust,
+        call: ConnectionAttempt,
+        timeout: Duration,
+    ) -> Result<Download, Reason> {
+        let response = self.send(trust, &call, timeout, |status| status.is_success()).await?;
+        Ok(Download::new(self.document, response, call))
+    }
+
+    /// Sends the request, and turns a response whose status is not accepted into an error.
+    async fn send(
+        &self,
+        trust: Trust,
+        call: &ConnectionAttempt,
+        timeout: Duration,
+        is_accepted: impl FnOnce(StatusCode) -> bool,
+    ) -> Result<Response<HttpBody>, Reason> {
+        let response = self.http.response_timeout.map_or(timeout, |span| span.0);
+        let reply = self.follow(trust, Timeouts { connect: timeout, response }).await;
+        if reply.as_ref().is_err_and(|reason| reason.code == Code::SourceClosed) {
+            call.was_closed();
+        }
+        let reply = reply?;
+        if is_accepted(reply.status()) {
+            return Ok(reply);
+        }
+        let (head, mut body) = reply.into_parts();
+        let header = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
+        // Error pages and redirects often repeat the path, in spellings that redaction would not recognise.
+        let may_quote = !matches!(self.http.path, Some(Text::Secret(_)));
+        let rejection = HttpErrorResponse {
+            status: head.status.as_u16(),
+            phrase: head.status.canonical_reason().unwrap_or_default(),
+            retry_after: header(RETRY_AFTER),
+            location: header(LOCATION).filter(|_| may_quote),
+        };
+        rejection.apply_backoff(call, &self.document.id);
+        let quote =
+            if may_quote { body.read_prefix(MAX_ERROR_BODY_BYTES, ERROR_BODY_TIMEOUT).await } else { Vec::new() };
+        Err(self.failed(&format!("responded with {}", rejection.describe(quote))))
+    }
+
     /// Follows redirects and returns the final response. After a redirect to another server, the flow's headers and
     /// client certificate are no longer sent.
     async fn follow(&self, trust: Trust, timeouts: Timeouts) -> Result<Response<HttpBody>, Reason> {
-        let mut client = HttpClient { reach: Reach::Anywhere, trust };
+        let is_bulk = matches!(self.document.codec, Codec::Bytes(_));
+        let mut client = HttpClient { reach: Reach::of(self.http.reach.as_deref()), trust, is_bulk };
         let (mut uri, mut is_own) = (self.uri.clone(), true);
+        let mut method = method(self.http.method.as_deref(), Method::GET);
         for _ in 0..=MAX_REDIRECTS {
             let (mut request, mut files) =
                 (Request::new(Bytes::new()), Files { ca: self.http.tls_ca.clone(), ..Files::default() });
             (*request.uri_mut(), *request.headers_mut()) = (uri.clone(), self.public.clone());
+            if method != Method::GET {
+                *request.method_mut() = method.clone();
+                request.headers_mut().insert(CONTENT_LENGTH, HeaderValue::from_static("0"));
+            }
             if is_own {
                 request.headers_mut().extend(self.private.clone());
                 (files.certificate, files.key) = (self.http.tls_cert.clone(), self.http.tls_key.clone());
@@ -171,7 +228,15 @@ impl<'d> Get<'d> {
                 ));
             }
             if !is_own {
-                client.reach = Reach::redirected_by(reply.body().server);
+                client.reach = match self.http.reach {
+                    // The listed networks are for the flow's own server, which must not send the flow to other hosts
+                    // in them.
+                    Some(_) => Reach::PublicAnd(Vec::new()),
+                    None => Reach::redirected_by(reply.body().server),
+                };
+            }
+            if matches!((reply.status().as_u16(), &method), (303, _) | (301 | 302, &Method::POST)) {
+                method = Method::GET;
             }
             uri = next;
         }
@@ -179,7 +244,7 @@ impl<'d> Get<'d> {
     }
 
     /// Chooses how to split the body into records. Fails if the content type or encoding does not suit the flow.
-    fn framing(&self, headers: &HeaderMap) -> Result<Framing, Reason> {
+    fn framing(&self, headers: &HeaderMap, meaning: BodyEnd) -> Result<Framing, Reason> {
         let header = |name| Some(headers.get(name)?.to_str().ok()?.split(';').next()?.trim().to_ascii_lowercase());
         if let Some(encoding) = content_coding(headers) {
             return Err(self.failed(&format!(
@@ -190,7 +255,7 @@ impl<'d> Get<'d> {
         let (codec, kind) =
             (&self.document.codec, header(CONTENT_TYPE).unwrap_or_else(|| "no content type".to_owned()));
         let (max_bytes, wants_json) = (codec.max_message() as usize, matches!(codec, Codec::Ndjson(_)));
-        let ends = self.http.every.is_some() || headers.contains_key(CONTENT_LENGTH);
+        let ends = self.http.every.is_some() || meaning == BodyEnd::Feed || headers.contains_key(CONTENT_LENGTH);
         match (self.http.events, kind == EVENT_STREAM) {
             (true, true) => {
                 let rises = codec.position().is_some_and(|it| it.order() == PositionOrder::Increasing);

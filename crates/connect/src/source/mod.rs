@@ -8,9 +8,9 @@ use std::{
 
 use encoding_rs::Encoding;
 use futures_util::future::BoxFuture;
-use tenure_core::flow::{Reason, Spec, spec::Document};
+use tenure_core::flow::{Reason, Spec, reason::Code, spec::Document};
 
-pub use self::secrets::SourceSecrets;
+pub use self::{http::Download, secrets::SourceSecrets};
 use crate::record::Position;
 
 mod admission;
@@ -155,5 +155,12 @@ pub trait Opener: Send + Sync {
         _etag: Option<&str>,
     ) -> BoxFuture<'static, Result<Box<dyn Source>, Reason>> {
         self.open(spec, position)
+    }
+
+    /// Sends the request of the flow's `http` source, and returns the response with its body unparsed. This is how a
+    /// flow with the `bytes` codec opens its source.
+    fn download(&self, _spec: &Arc<Spec>) -> BoxFuture<'static, Result<Download, Reason>> {
+        let detail = "the codec bytes requires an http source";
+        Box::pin(std::future::ready(Err(Reason::new(Code::SourceFailed, detail))))
     }
 }

@@ -14,7 +14,7 @@ use tenure_core::{
 use tokio::time::{Instant, timeout};
 
 use super::{
-    OPEN_TIMEOUT, Opener, Source,
+    Download, OPEN_TIMEOUT, Opener, Source,
     conversation::{PlaceholderValues, Script},
     exec::{self, ExecList},
     http::Get,
@@ -114,6 +114,21 @@ impl Opener for Sources {
                 Ok(source) => Ok(secrets.guard(source)),
                 Err(reason) => Err(secrets.redact_reason(reason)),
             }
+        })
+    }
+
+    fn download(&self, spec: &Arc<Spec>) -> BoxFuture<'static, Result<Download, Reason>> {
+        let (all, spec) = (self.clone(), Arc::clone(spec));
+        Box::pin(async move {
+            let no_http = || Reason::new(Code::SourceFailed, "the codec bytes requires an http source");
+            let http = spec.source.http.as_deref().ok_or_else(no_http)?;
+            all.with_timeout(all.check_access(&spec)).await?;
+            let secrets = all.with_timeout(SourceSecrets::of(&spec)).await?;
+            let names = names(&spec, &secrets, None);
+            let get = Get::new(&spec, http, &names, &secrets, None).map_err(|reason| secrets.redact_reason(reason))?;
+            let call = all.upstreams.call(&get.address, &spec.id).await;
+            let download = Box::pin(get.download(all.trust.clone(), call, all.timeout_after)).await;
+            download.map_err(|reason| secrets.redact_reason(reason))
         })
     }
 

@@ -37,6 +37,20 @@ pub(super) fn uri(document: &Document, url: &str, value: impl Fn(&str) -> Option
     encoded(&more.map_or_else(|| format!("{beginning}{rest}"), |more| format!("{beginning}&{more}"))).parse()
 }
 
+/// Appends a path and a query to a URL, with exactly one `/` between the two paths. If both have a query, the queries
+/// are joined with `&`. Whatever `more` contains, the URL keeps its scheme, credentials, host and port.
+pub(super) fn with_path(uri: &Uri, more: &str) -> Result<Uri, InvalidUri> {
+    let (path, query) = more.split_once('?').unwrap_or((more, ""));
+    let path = match path {
+        "" => uri.path().to_owned(),
+        _ => format!("{}/{}", uri.path().trim_end_matches('/'), path.strip_prefix('/').unwrap_or(path)),
+    };
+    let queries: Vec<&str> = uri.query().into_iter().chain([query]).filter(|query| !query.is_empty()).collect();
+    let target = if queries.is_empty() { path } else { format!("{path}?{}", queries.join("&")) };
+    let (scheme, server) = (uri.scheme_str().unwrap_or_default(), uri.authority().map_or("", |it| it.as_str()));
+    format!("{scheme}://{server}{}", utf8_percent_encode(&target, FORBIDDEN).to_string().replace('#', "%23")).parse()
+}
+
 /// Returns the `host:port` of a URL, using the scheme's default port if it has none.
 pub(super) fn address(uri: &Uri) -> Option<String> {
     Some(format!("{}:{}", uri.host()?, uri.port_u16().unwrap_or(if is_secure(uri) { 443 } else { 80 })))
@@ -89,6 +103,20 @@ mod tests {
     fn what_is_shown_of_a_url_holds_no_secret() {
         assert_eq!(shown("wss://me:geheim@h:1/{key}/x?token=geheim"), "wss://h:1/{key}/x");
         assert_eq!(shown("ws://h?token={key}"), "ws://h");
+    }
+
+    #[test]
+    fn an_appended_path_cannot_change_the_server() {
+        for (url, path, joined) in [
+            ("http://h/api/", "/a%2Fb/{x} y#z?v=1", "http://h/api/a%2Fb/%7Bx%7D%20y%23z?v=1"),
+            ("http://h/api?key=k", "file?v=1", "http://h/api/file?key=k&v=1"),
+            ("http://h/api", "?v=1", "http://h/api?v=1"),
+            ("http://h/api", "", "http://h/api"),
+            ("http://h", "@other/", "http://h/@other/"),
+            ("http://h", ".other:81", "http://h/.other:81"),
+        ] {
+            assert_eq!(with_path(&url.parse().unwrap(), path).unwrap().to_string(), joined);
+        }
     }
 
     #[test]

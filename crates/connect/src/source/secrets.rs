@@ -36,12 +36,15 @@ struct Known {
 impl SourceSecrets {
     /// Resolves the secrets of a flow on this node. Files are read on a blocking thread, because that may be slow.
     pub(super) async fn of(spec: &Spec) -> Result<SourceSecrets, Reason> {
+        let path = spec.source.http.as_ref().and_then(|http| http.path.as_ref());
         let places: Vec<(String, Secret)> = spec
             .params
             .iter()
             .chain(spec.source.headers())
+            .map(|(name, text)| (name.as_str(), text))
+            .chain(path.map(|path| ("path", path)))
             .filter_map(|(name, text)| match text {
-                Text::Secret(place) => Some((name.clone(), place.clone())),
+                Text::Secret(place) => Some((name.to_owned(), place.clone())),
                 Text::Plain(_) | Text::Literal { .. } => None,
             })
             .chain(spec.source.ingest.iter().map(|ingest| ("token".to_owned(), ingest.token.clone())))

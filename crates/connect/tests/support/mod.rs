@@ -31,7 +31,8 @@ pub(crate) struct RealWorld(Instant);
 
 impl World for RealWorld {
     fn now(&self) -> Moment {
-        Moment(1 + self.0.elapsed().as_millis() as u64)
+        // Tokio's clock is the system's, unless a test has paused it to skip a long timeout.
+        Moment(1 + tokio::time::Instant::from_std(self.0).elapsed().as_millis() as u64)
     }
 
     fn sleep(&self, span: Duration) -> BoxFuture<'static, ()> {

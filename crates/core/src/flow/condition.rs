@@ -25,7 +25,7 @@ pub enum FlowCondition {
     Stopping,
     /// The flow is suspended or terminated.
     Stopped,
-    /// The flow is running normally.
+    /// The flow is running normally. That includes a `serve` sink that is waiting for a reader.
     Running,
 }
 
@@ -48,7 +48,7 @@ impl FlowCondition {
             return FlowCondition::NeedsYou;
         }
         match (desired, state) {
-            (Desired::Run, State::Running) if code.is_some() => FlowCondition::Notable,
+            (Desired::Run, State::Running) if code.is_some_and(|code| code != Code::NoReader) => FlowCondition::Notable,
             (Desired::Run, State::Running) => FlowCondition::Running,
             (Desired::Run, _) => match code {
                 None | Some(Code::Starting | Code::Stopping | Code::Paced | Code::Fenced) => FlowCondition::Starting,
@@ -118,6 +118,7 @@ mod tests {
     #[test]
     fn a_running_flow_is_notable_for_a_reason_only() {
         assert_eq!(condition(Desired::Run, State::Running, None), FlowCondition::Running);
+        assert_eq!(condition(Desired::Run, State::Running, Some(Code::NoReader)), FlowCondition::Running);
         assert_eq!(condition(Desired::Run, State::Running, Some(Code::Quiet)), FlowCondition::Notable);
         assert_eq!(condition(Desired::Run, State::Running, Some(Code::CountsAnew)), FlowCondition::NeedsYou);
     }

@@ -6,7 +6,7 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::spec::{Document, Hello, Readers, Sink, placeholders};
+use super::spec::{Codec, Document, Hello, Readers, Sink, placeholders};
 
 /// The delivery guarantee of a flow across a handover or a crash.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
@@ -17,10 +17,11 @@ pub enum Replay {
     Resumes,
     /// The guarantee depends on the upstream. The feed has positions, but the flow does not send `{position}`, so the
     /// upstream decides where a new connection starts. Records that the upstream skips are lost. Records that it
-    /// repeats are stored again, unless the flow has `order: increasing`.
+    /// repeats are stored again, unless the flow has `order: increasing`. With an `ingest` source or a `serve` sink,
+    /// the guarantee depends on the sender or the reader instead.
     Depends,
     /// At least once. The position is stored outside the sink and may lag behind the sink's data, so some records may
-    /// be sent again when the feed resumes.
+    /// be sent again when the feed resumes. With the `bytes` codec, the entire body is sent again.
     Repeats,
     /// At most once. Records that the upstream sends while no node is reading are lost.
     FireAndForget,
@@ -67,6 +68,11 @@ pub fn guarantees(document: &Document) -> FlowGuarantees {
     let is_fenced = document.sink.database().is_some();
     let replay = match (keeps_position && document.codec.position().is_some(), sends_position(document)) {
         _ if document.source.ingest.is_some() => Replay::Depends,
+        // Each attempt sends the source's response from its first byte.
+        _ if document.is_upload() && document.source.finite => Replay::Repeats,
+        _ if matches!(document.codec, Codec::Bytes(_)) => Replay::Depends,
+        // The reader keeps the position, and decides where the feed resumes.
+        (true, _) if matches!(document.sink, Sink::Serve(_)) => Replay::Depends,
         (true, true) if !is_fenced => Replay::Repeats,
         (true, true) => Replay::Resumes,
         (true, false) => Replay::Depends,

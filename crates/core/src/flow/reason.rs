@@ -94,7 +94,7 @@ codes! {
             "Contact the upstream's operator, or raise `freshness` if such pauses are normal for this feed."
         BadRecords "bad_records" "Records are being rejected"
             "Some records were rejected in the last minute. The flow keeps running."
-            "Look up the records and their errors in the sink's `tenure_rejected` table. For `http` and `stdout` sinks, they are under `rejected/` in the node's data directory."
+            "Look up the records and their errors in the sink's `tenure_rejected` table. For `http`, `serve` and `stdout` sinks, they are under `rejected/` in the node's data directory."
         Paced "paced" "Queued to start"
             "The flow is queued because one of these limits was reached: flow starts per second, connections to its upstream, or open files on the node."
             "Wait for the flow to start. The reason's detail names the limit."
@@ -140,6 +140,9 @@ codes! {
         Incomplete "incomplete" "Feed ended with undelivered records"
             "A finite feed has ended, but some of its records could not be read and were not sent to the receiver."
             "Fix the feed or the codec and run `tenure flow restart ID`, or accept the gap with `tenure flow terminate ID`."
+        NoReader "no_reader" "Waiting for a reader"
+            "The flow has a `serve` sink and is ready, but no reader is connected. The source is opened when a reader connects."
+            "No action is needed. To read the feed, send a GET request to `/data/FLOW` with the flow's token."
     }
 }
 
@@ -214,6 +217,7 @@ impl Code {
             | Code::NoNews
             | Code::SinkSlow
             | Code::RepeatsOnly
+            | Code::NoReader
             | Code::Notice => false,
         }
     }
@@ -223,7 +227,7 @@ impl Code {
         match self {
             Code::SourceEnded | Code::Completed => Code::SourceClosed,
             Code::SinkSlow => Code::SinkUnreachable,
-            Code::RepeatsOnly | Code::CountsAnew => Code::Quiet,
+            Code::RepeatsOnly | Code::CountsAnew | Code::NoReader => Code::Quiet,
             Code::Notice | Code::Incomplete => Code::BadRecords,
             known => known,
         }

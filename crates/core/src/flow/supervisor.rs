@@ -146,6 +146,14 @@ pub fn next_request(flow: &Document, retry: Duration, has_advanced: bool, lasted
     }
 }
 
+/// True if a pipeline whose source was open for `lasted` before it ended counts as healthy, which resets the backoff.
+///
+/// The duration says nothing about an upload with the `bytes` codec, because the receiver may refuse a large body after
+/// it has read all of it.
+pub fn was_healthy(flow: &Document, lasted: Duration) -> bool {
+    lasted >= HEALTHY_THRESHOLD && !flow.is_upload()
+}
+
 /// True if a run of the pipeline made progress. Progress resets the backoff from earlier failures.
 ///
 /// A flow with positions made progress if its position moved. Any other flow must have stored more than a few rows and
@@ -263,6 +271,16 @@ mod tests {
         );
         assert_eq!([pause(told, 1, false, 5), pause(untold, 0, false, 10_000)], [Some(1000), Some(0)]);
         assert_eq!(pause(r#"{"url":"http://h/","every":"5s"}"#, 0, true, 5), Some(5000));
+    }
+
+    #[test]
+    fn a_long_upload_that_fails_does_not_reset_the_backoff() {
+        let is_healthy = |codec: &str| {
+            let http = r#"{"http":{"url":"http://h/"}}"#;
+            let flow = format!(r#"{{"id":"a","source":{http},"codec":{{"{codec}":{{}}}},"sink":{http}}}"#);
+            was_healthy(&serde_json::from_str(&flow).unwrap(), HEALTHY_THRESHOLD)
+        };
+        assert!(is_healthy("lines") && !is_healthy("bytes"));
     }
 
     #[test]

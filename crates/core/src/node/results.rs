@@ -12,8 +12,7 @@ use crate::{
         Exit, Reason,
         reason::Code,
         supervisor::{
-            Circumstances, HEALTHY_THRESHOLD, Next, SUCCESSOR_TIMEOUT, after, backoff, fenced, regressed,
-            urgent_backoff,
+            Circumstances, Next, SUCCESSOR_TIMEOUT, after, backoff, fenced, regressed, urgent_backoff, was_healthy,
         },
     },
     id::{FlowId, Revision},
@@ -78,7 +77,7 @@ impl NodeMachine {
         let Some(local) = self.flows.get_mut(&flow) else { return };
         let Some(ended) = local.end(token) else { return }; // A stale event from an earlier pipeline.
         local.in_flight.ended(token, is_clean(now, &ended, &exit));
-        if ended.open_since.is_some_and(|since| now.since(since) >= HEALTHY_THRESHOLD) {
+        if ended.open_since.is_some_and(|since| was_healthy(&ended.order.flow.document, now.since(since))) {
             local.failures = 0;
         }
         let at = self.inbox.order(&flow).map_or(Revision(0), |(_, at)| at);

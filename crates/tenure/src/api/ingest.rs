@@ -1,5 +1,5 @@
 //! Receives POST requests for flows with an `ingest` source. Any server accepts a request and forwards it to the flow's
-//! holder, which checks the flow's ingest token.
+//! holder, which checks the flow's ingest token. GET requests to the same path are handled in [`super::serve`].
 
 use std::{
     sync::{Arc, OnceLock},
@@ -12,7 +12,7 @@ use axum::{
     extract::State,
     http::{HeaderMap, Method, StatusCode, header},
     middleware,
-    routing::post,
+    routing::{get, post},
 };
 use tenure_connect::{
     http::charset,
@@ -26,9 +26,10 @@ use super::{
     backend::{ApiSettings, Backend},
     problem::{MAYBE_CHANGED, Problem},
     request::{self, Path},
+    serve,
     uploads::{MAX_UPLOAD_BYTES, Uploads},
 };
-use crate::identity::http::NeighbourClients;
+use crate::{identity::http::NeighbourClients, read_model::ObservedFlow};
 
 /// The path prefix at which a flow's holder receives the ingest requests that servers forward to it.
 pub(super) const INLETS_PATH: &str = "/internal/inlets/";
@@ -39,8 +40,8 @@ const INGEST_TOKEN_HEADER: &str = "tenure-ingest-token";
 /// checks the token by sending an empty body to the flow's holder.
 const MAX_UNCHECKED_BYTES: u64 = 64 * 1024;
 /// Maximum time to wait for a flow to start running, for example because it is new or is moving.
-const HOLDER_TIMEOUT: Duration = Duration::from_secs(5);
-const POLL_INTERVAL: Duration = Duration::from_millis(25);
+pub(super) const HOLDER_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(25);
 /// Maximum time to wait for the holder to store a body. Shorter than the request timeout of an `http` sink.
 const STORE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The HTTP status with which the holder reports each outcome to the forwarding server.
@@ -51,28 +52,38 @@ const STATUSES: [(Ingested, StatusCode); 4] = [
     (Ingested::Busy, StatusCode::TOO_MANY_REQUESTS),
 ];
 
-struct Endpoint {
-    backend: Arc<dyn Backend>,
-    settings: ApiSettings,
+/// The state of the `/data/FLOW` route.
+pub(super) struct Endpoint {
+    pub(super) backend: Arc<dyn Backend>,
+    pub(super) settings: ApiSettings,
     uploads: Uploads,
     /// The clients for other nodes, created on first use.
     neighbours: OnceLock<Option<NeighbourClients>>,
 }
 
-/// Returns the `/data/FLOW` route. It requires the flow's ingest token, and no API token.
+/// Returns the `/data/FLOW` route. It requires the flow's own token, and no API token.
 pub(super) fn public(backend: Arc<dyn Backend>, settings: &ApiSettings) -> Router {
     let endpoint =
         Endpoint { backend, settings: settings.clone(), uploads: Uploads::new(), neighbours: OnceLock::new() };
-    let only_post =
-        async || Problem::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", "records must be sent with POST");
-    Router::new().route("/data/{id}", post(receive).fallback(only_post)).with_state(Arc::new(endpoint))
+    // HEAD is refused, because it would otherwise be handled as a GET and replace the flow's reader.
+    let methods = post(receive).get(serve::read).head(async || wrong_method()).fallback(async || wrong_method());
+    Router::new().route("/data/{id}", methods).with_state(Arc::new(endpoint))
+}
+
+pub(super) fn wrong_method() -> Problem {
+    let detail = "records must be sent with POST to a flow with an ingest source, and read with GET from a flow with a \
+        serve sink";
+    Problem::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", detail)
 }
 
 pub(super) fn between_nodes(settings: &ApiSettings) -> Router {
     Router::new()
-        .route(&format!("{INLETS_PATH}{{id}}"), post(receive_forwarded))
+        .route(&format!("{INLETS_PATH}{{id}}"), post(receive_forwarded).with_state(settings.inlets.clone()))
+        .route(
+            &format!("{}{{id}}", serve::OUTLETS_PATH),
+            get(serve::read_forwarded).with_state(settings.outlets.clone()),
+        )
         .route_layer(middleware::from_fn_with_state(settings.clone(), access::require_token))
-        .with_state(settings.inlets.clone())
 }
 
 async fn receive_forwarded(
@@ -121,12 +132,7 @@ async fn receive(
     headers: HeaderMap,
     body: Body,
 ) -> Result<StatusCode, Problem> {
-    let authorization =
-        headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()).ok_or_else(wrong_token)?;
-    let token = authorization
-        .split_once(' ')
-        .filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"))
-        .map_or(authorization, |(_, token)| token.trim());
+    let token = flow_token(&headers)?;
     if headers.get(header::CONTENT_ENCODING).is_some_and(|encoding| encoding != "identity") {
         return Err(Problem::new(
             StatusCode::UNSUPPORTED_MEDIA_TYPE,
@@ -143,7 +149,15 @@ async fn receive(
     deliver(&endpoint, &id, token, as_utf8(body, &headers)).await
 }
 
-fn wrong_token() -> Problem {
+/// Returns the token in the `Authorization` header, which may be given with or without `Bearer`.
+pub(super) fn flow_token(headers: &HeaderMap) -> Result<&str, Problem> {
+    let authorization =
+        headers.get(header::AUTHORIZATION).and_then(|value| value.to_str().ok()).ok_or_else(wrong_token)?;
+    let bearer = authorization.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("bearer"));
+    Ok(bearer.map_or(authorization, |(_, token)| token.trim()))
+}
+
+pub(super) fn wrong_token() -> Problem {
     Problem::new(StatusCode::UNAUTHORIZED, "token_required", "send the flow's token as `Authorization: Bearer TOKEN`")
 }
 
@@ -176,7 +190,7 @@ async fn deliver(endpoint: &Endpoint, id: &FlowId, token: &str, body: Bytes) -> 
     }
 }
 
-enum Holder {
+pub(super) enum Holder {
     Here,
     /// The flow runs on another node, whose API has this address.
     At(String),
@@ -216,16 +230,22 @@ impl Endpoint {
                 format!("flow {id} is terminated and accepts no more records"),
             ));
         }
-        let held = flow.held().zip(flow.holder);
-        Ok(held.map(
-            |(held, node)| if held.node == *self.backend.me() { Holder::Here } else { Holder::At(node.api.clone()) },
-        ))
+        Ok(self.holder_of(&flow))
+    }
+
+    pub(super) fn holder_of(&self, flow: &ObservedFlow<'_>) -> Option<Holder> {
+        let (held, node) = flow.held().zip(flow.holder)?;
+        Some(if held.node == *self.backend.me() { Holder::Here } else { Holder::At(node.api.clone()) })
+    }
+
+    pub(super) fn neighbours(&self) -> Option<&NeighbourClients> {
+        let make = || NeighbourClients::new(self.backend.me().as_str(), self.settings.identity.clone()).ok();
+        self.neighbours.get_or_init(make).as_ref()
     }
 
     async fn forward_to(&self, holder: Holder, id: &FlowId, token: &str, body: Bytes) -> Ingested {
         let Holder::At(api) = holder else { return self.settings.inlets.post(id, token, body).await };
-        let make = || NeighbourClients::new(self.backend.me().as_str(), self.settings.identity.clone()).ok();
-        let Some(neighbours) = self.neighbours.get_or_init(make) else { return Ingested::NotHere };
+        let Some(neighbours) = self.neighbours() else { return Ingested::NotHere };
         for node in neighbours.urls(&api) {
             let Ok(call) = neighbours.call(Method::POST, &node, &format!("{INLETS_PATH}{id}"), None) else { continue };
             match call.header(INGEST_TOKEN_HEADER, token).body(body.clone()).send().await {

@@ -30,6 +30,7 @@ pub mod proxy;
 pub mod readiness;
 pub mod relay;
 mod request;
+mod serve;
 pub mod stopping;
 mod stream;
 pub mod views;

@@ -261,7 +261,7 @@ pub(super) async fn forward_request(
     Ok((response.status(), headers, Body::from_stream(response.bytes_stream())).into_response())
 }
 
-fn without_hop_by_hop(headers: &HeaderMap) -> HeaderMap {
+pub(super) fn without_hop_by_hop(headers: &HeaderMap) -> HeaderMap {
     let kept = headers.iter().filter(|(name, _)| !HOP_BY_HOP.contains(name));
     kept.map(|(name, value)| (name.clone(), value.clone())).collect()
 }

@@ -3,6 +3,7 @@
 //! delivery guarantee, that problem is printed instead of the guarantee.
 
 mod caveats;
+mod unstored;
 
 use clap::{ArgGroup, Args};
 use serde::Serialize;
@@ -89,7 +90,7 @@ fn explain(spec: &Spec) -> Explanation {
     let promise = guarantees(spec.document());
     let strict = spec.on_lease_loss();
     let because = vec![
-        ("data", data(spec, promise)),
+        ("data", unstored::data(spec).unwrap_or_else(|| data(spec, promise))),
         ("stale holder", format!("{}\nbecause {}", promise.fencing, fencing_because(spec))),
         ("readers", readers(promise.one_reader).to_owned()),
         ("doubt", lease_loss(strict, spec, promise)),
@@ -101,7 +102,7 @@ fn explain(spec: &Spec) -> Explanation {
         promise,
         on_lease_loss: strict,
         because,
-        notes: notes(spec, promise),
+        notes: unstored::notes(spec).unwrap_or_else(|| notes(spec, promise)),
     }
 }
 
@@ -155,7 +156,7 @@ fn path(spec: &Spec) -> String {
 fn pointer(spec: &Spec) -> Option<&str> {
     match &spec.codec {
         Codec::Ndjson(codec) => codec.position.as_ref().map(|p| p.pointer()),
-        Codec::Lines(_) => None,
+        Codec::Lines(_) | Codec::Bytes(_) => None,
     }
 }
 
@@ -221,6 +222,7 @@ fn fencing_because(spec: &Spec) -> &'static str {
              raises the token in that row before it reads the feed"
         }
         Sink::Http(_) => "an HTTP receiver does not check the fencing token",
+        Sink::Serve(_) => "a reader does not check the fencing token",
         Sink::Stdout(_) => "standard output cannot reject a writer",
     }
 }
@@ -321,7 +323,7 @@ fn notes(spec: &Spec, promise: FlowGuarantees) -> Vec<String> {
                 Some(OnConflict::Update) => "`on_conflict: update`: a record sets the flow's fields in the document with the same `_id` or unique key, and keeps the others",
             },
         ].map(str::to_owned)),
-        Sink::Http(_) => notes.push("records that the codec cannot read are not sent, and are kept in `rejected/` in the data directory of the node".to_owned()),
+        Sink::Http(_) | Sink::Serve(_) => notes.push("records that the codec cannot read are not sent, and are kept in `rejected/` in the data directory of the node".to_owned()),
         Sink::Stdout(_) => notes.push("the records go to the standard output of the node that runs the flow".to_owned()),
     }
     if let Some(linger) = spec.sink.linger().filter(|linger| !linger.is_zero() && spec.source.ingest.is_none()) {
@@ -366,7 +368,7 @@ fn notes(spec: &Spec, promise: FlowGuarantees) -> Vec<String> {
 fn order(spec: &Spec) -> PositionOrder {
     match &spec.codec {
         Codec::Ndjson(codec) => codec.position.as_ref().map(|p| p.order()).unwrap_or_default(),
-        Codec::Lines(_) => PositionOrder::Opaque,
+        Codec::Lines(_) | Codec::Bytes(_) => PositionOrder::Opaque,
     }
 }
 
@@ -446,6 +448,22 @@ mod tests {
         let text = explanation(SQLITE, SEQ, "{ tcp: { address: \"h:1\" }, readers: one }");
         assert!(single_spaced(&text).contains("does not use {position}"), "{text}");
         assert!(single_spaced(&text).contains("because the upstream accepts only one connection"), "{text}");
+    }
+
+    #[test]
+    fn a_copy_of_bytes_says_that_it_starts_again_from_the_first_byte() {
+        let source = "{ http: { url: \"https://h/\" }, finite: true }";
+        for sink in ["{ http: { url: \"https://r/\" } }", "{ serve: { token: { env: T } } }"] {
+            let text = single_spaced(&explanation(sink, "{ bytes: {} }", source));
+            assert!(text.contains("from the first byte") && !text.contains("{position}"), "{text}");
+        }
+    }
+
+    #[test]
+    fn a_served_feed_resumes_only_if_the_position_reaches_the_upstream() {
+        let text = |source| single_spaced(&explanation("{ serve: { token: { env: T } } }", SEQ, source));
+        assert!(text("{ exec: { name: x, hello: \"{position}\" } }").contains("no record is lost, if the reader"));
+        assert!(text("{ exec: { name: x } }").contains("depends on the feed"));
     }
 
     #[test]

@@ -11,9 +11,9 @@ use proptest::{
 use tenure_core::flow::{
     guarantees::OnLeaseLoss,
     spec::{
-        self, AnswerRule, Codec, Column, Condition, Exec, Hello, Keepalive, Lines, Ndjson, OnConflict, OrderedPosition,
-        Placement, Position, PositionOrder, Postgres, Readers, Secret, Sink, Source, Span, Sqlite, Stdout, Step,
-        Subprotocols, Supervision, Tcp, Text, TypedColumn, Values, WebSocket,
+        self, AnswerRule, BytesCodec, Codec, Column, Condition, Exec, Hello, Keepalive, Lines, Ndjson, OnConflict,
+        OrderedPosition, Placement, Position, PositionOrder, Postgres, Readers, Secret, Serve, Sink, Source, Span,
+        Sqlite, Stdout, Step, Subprotocols, Supervision, Tcp, Text, TypedColumn, Values, WebSocket,
     },
 };
 
@@ -134,6 +134,7 @@ fn a_codec() -> BoxedStrategy<Codec> {
         (option::of(position), option::weighted(0.3, a_text()), btree_map(a_text(), a_value(), 0..2), max_line())
             .prop_map(|(position, each, only, max_line)| Codec::Ndjson(Ndjson { position, each, only, max_line })),
         max_line().prop_map(|max_line| Codec::Lines(Lines { max_line })),
+        Just(Codec::Bytes(BytesCodec {})),
     ]
     .boxed()
 }
@@ -165,6 +166,7 @@ fn a_sink() -> BoxedStrategy<Sink> {
             }
         ),
         Just(Sink::Stdout(Stdout {})),
+        a_text().prop_map(|name| Sink::Serve(Serve { token: Secret::Env(name) })),
     ]
     .boxed()
 }

@@ -61,13 +61,19 @@ fn every_mistake_has_its_place_and_its_remedy() {
             ("acme.trades", "Acme Trades"),
             "f.yaml:1:5: \"Acme Trades\" is not a valid flow ID: it must start with a-z or 0-9, contain only a-z, 0-9, '.', '_' or '-', and be 1 to 128 characters long",
         ),
-        (("ndjson:", "ndjsn:"), "f.yaml:6:10: unknown name `ndjsn`; did you mean `ndjson`? Valid names: ndjson, lines"),
+        (
+            ("ndjson:", "ndjsn:"),
+            "f.yaml:6:10: unknown name `ndjsn`; did you mean `ndjson`? Valid names: ndjson, lines, bytes",
+        ),
         (("{ ndjson: { position: /seq } }", "ndjson"), "f.yaml:6:8: `ndjson` takes options; write { ndjson: {} }"),
         (
             ("{ ndjson: { position: /seq } }", "{ ndjson: {}, lines: {} }"),
-            "f.yaml:6:22: expected a mapping with exactly one of ndjson, lines",
+            "f.yaml:6:22: expected a mapping with exactly one of ndjson, lines, bytes",
         ),
-        (("{ ndjson: { position: /seq } }", "{}"), "f.yaml:6:8: expected a mapping with exactly one of ndjson, lines"),
+        (
+            ("{ ndjson: { position: /seq } }", "{}"),
+            "f.yaml:6:8: expected a mapping with exactly one of ndjson, lines, bytes",
+        ),
         (("weight: 1", "weight: -1"), "f.yaml:9:22: placement.weight: -1 is out of range; it must be 1 to 1000000"),
         (("weight: 1", "weight: heavy"), "f.yaml:9:22: expected a whole number, found string \"heavy\""),
         (
@@ -138,7 +144,7 @@ fn a_wrong_document_does_not_hide_the_others() {
     assert_eq!(all.flows[1].location.to_string(), "f.yaml:17:5");
     let messages: Vec<String> = all.errors.iter().map(DocumentError::to_string).collect();
     assert!(messages.len() == 2 && messages[0].starts_with("f.yaml:13:1: source: "), "{messages:?}");
-    assert_eq!(messages[1], "f.yaml:14:10: unknown name `xml`; valid names: ndjson, lines");
+    assert_eq!(messages[1], "f.yaml:14:10: unknown name `xml`; valid names: ndjson, lines, bytes");
 }
 
 #[test]

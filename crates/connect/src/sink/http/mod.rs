@@ -7,6 +7,7 @@
 
 mod connection;
 mod receiver;
+mod upload;
 
 use std::{
     sync::{
@@ -32,7 +33,7 @@ use tenure_core::{
 };
 use tokio::sync::watch;
 
-pub(super) use self::receiver::HttpReceiver;
+pub(super) use self::{receiver::HttpReceiver, upload::Upload};
 use super::{ClaimError, Claimed, FlowSink, Written, position_scope, rejected::readable, stdout::validity_ended};
 use crate::{
     record::{Batch, Position},

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use hyper::{HeaderMap, Method, Request, Uri, header::RETRY_AFTER};
+use http_body_util::Full;
+use hyper::{HeaderMap, Method, Request, Uri, body::Body, header::RETRY_AFTER, http::response::Parts};
 use tenure_core::{
     flow::{
         Reason,
@@ -14,9 +15,12 @@ use tenure_core::{
     grant::Validity,
 };
 
-use super::{NotAccepted, Receiver, connection::Connection};
+use super::{
+    NotAccepted, Receiver,
+    connection::{Connection, SendProgress},
+};
 use crate::{
-    http::{HttpClient, basic_auth, header_map},
+    http::{Destination, HttpClient, basic_auth, header_map, method, take_destination},
     reach::Reach,
     secret,
     source::{
@@ -33,11 +37,11 @@ pub(in crate::sink) struct HttpReceiver {
     files: Files,
     world: Arc<dyn World>,
     /// The connection that is kept open between batches. It is closed if a request is cancelled.
-    idle: tokio::sync::Mutex<Option<(Uri, Connection)>>,
+    idle: tokio::sync::Mutex<Option<(Uri, Connection<Full<Bytes>>)>>,
 }
 
 /// The URL and the headers, with the current values of their secrets.
-struct Target {
+pub(super) struct Target {
     uri: Uri,
     headers: HeaderMap,
 }
@@ -70,14 +74,17 @@ impl HttpReceiver {
         trust: Trust,
         world: Arc<dyn World>,
     ) -> Result<HttpReceiver, Reason> {
-        let content_type =
-            if matches!(codec, Codec::Lines(_)) { "text/plain; charset=utf-8" } else { "application/x-ndjson" };
+        let content_type = match codec {
+            Codec::Ndjson(_) => "application/x-ndjson",
+            Codec::Lines(_) => "text/plain; charset=utf-8",
+            Codec::Bytes(_) => "application/octet-stream",
+        };
         // Resolve the secrets now, so that a flow with a missing secret does not start reading.
         Target::of(sink, content_type)?;
         Ok(HttpReceiver {
             sink: sink.clone(),
             content_type,
-            client: HttpClient { reach: sink.reach.as_deref().map_or(Reach::Anywhere, Reach::public_and), trust },
+            client: HttpClient { reach: Reach::of(sink.reach.as_deref()), trust, is_bulk: false },
             files: Files { ca: sink.tls_ca.clone(), ..Files::default() },
             world,
             idle: None.into(),
@@ -86,7 +93,7 @@ impl HttpReceiver {
 
     /// Resolves the URL and the headers for one request. Secret files are read each time, because an access token may
     /// be rotated many times while the flow runs.
-    async fn target(&self) -> Result<Target, Reason> {
+    pub(super) async fn target(&self) -> Result<Target, Reason> {
         let is_file = |text: &Text| matches!(text, Text::Secret(Secret::File(_)));
         if !self.sink.headers.values().chain([&self.sink.url]).any(is_file) {
             return Target::of(&self.sink, self.content_type);
@@ -98,26 +105,43 @@ impl HttpReceiver {
         })
     }
 
-    async fn exchange(
-        &self,
-        target: &Target,
-        key: &str,
-        body: Bytes,
-        until: &Validity,
-    ) -> Result<hyper::http::response::Parts, Reason> {
-        let mut request = Request::new(body);
+    /// Returns the names of the headers that the flow document sets.
+    pub(super) fn own_headers(&self) -> impl Iterator<Item = &str> {
+        self.sink.headers.keys().map(String::as_str)
+    }
+
+    /// Returns a request without a body, and the server to send it to.
+    pub(super) fn request(&self, target: &Target) -> Result<(Request<Bytes>, Destination), Reason> {
+        let mut request = Request::new(Bytes::new());
         (*request.method_mut(), *request.uri_mut(), *request.headers_mut()) =
-            (Method::POST, target.uri.clone(), target.headers.clone());
+            (method(self.sink.method.as_deref(), Method::POST), target.uri.clone(), target.headers.clone());
+        let server = take_destination(&mut request)?;
+        Ok((request, server))
+    }
+
+    pub(super) async fn connect<B>(
+        &self,
+        server: &Destination,
+        until: &Validity,
+        progress: Option<Arc<SendProgress>>,
+    ) -> Result<Connection<B>, Reason>
+    where
+        B: Body<Data = Bytes> + Send + Unpin + 'static,
+        B::Error: std::error::Error + Send + Sync + 'static,
+    {
+        Connection::open(&self.client, server, self.files.clone(), Arc::clone(&self.world), until.clone(), progress)
+            .await
+    }
+
+    async fn exchange(&self, target: &Target, key: &str, body: Bytes, until: &Validity) -> Result<Parts, Reason> {
+        let (mut request, server) = self.request(target)?;
         request.headers_mut().extend(header_map([("idempotency-key", key)].into_iter())?);
-        let (server, mut idle) = (crate::http::take_destination(&mut request)?, self.idle.lock().await);
+        let mut idle = self.idle.lock().await;
         let mut connection = match idle.take().filter(|(uri, _)| *uri == target.uri).and_then(|(_, it)| it.if_open()) {
             Some(connection) => connection,
-            None => {
-                Connection::open(&self.client, &server, self.files.clone(), Arc::clone(&self.world), until.clone())
-                    .await?
-            }
+            None => self.connect(&server, until, None).await?,
         };
-        let head = connection.send(request).await;
+        let head = connection.send(request.map(|_| Full::new(body))).await;
         let head = head.map_err(|error| Reason::new(Code::SinkUnreachable, format!("{}: {error}", server.address)))?;
         // An error response may arrive before the whole request has been sent, so the connection is reused only after a
         // success.
@@ -127,8 +151,6 @@ impl HttpReceiver {
 }
 
 impl Receiver for HttpReceiver {
-    /// Posts one batch. Error messages include only the URL's host and the response's status, because other parts of
-    /// the URL or the response may contain credentials.
     fn post<'a>(&'a self, key: &'a str, body: Bytes, until: &'a Validity) -> BoxFuture<'a, Result<(), NotAccepted>> {
         Box::pin(async move {
             let target = self.target().await?;
@@ -136,21 +158,23 @@ impl Receiver for HttpReceiver {
                 .exchange(&target, key, body, until)
                 .await
                 .map_err(|reason| Reason { code: Code::SinkUnreachable, ..reason })?;
-            let (code, remedy) = match head.status.as_u16() {
-                200..300 => return Ok(()),
-                408 | 425 | 429 | 500.. => (Code::SinkUnreachable, ""),
-                300..400 => (Code::SinkRefuses, "; redirects are not followed"),
-                _ => (Code::SinkRefuses, ""),
-            };
-            let retry_after = head.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok());
-            let wait =
-                HttpErrorResponse { status: head.status.as_u16(), phrase: "", retry_after, location: None }.wait();
-            let detail = format!(
-                "the receiver at {} responded with {}{remedy}",
-                target.uri.host().unwrap_or_default(),
-                head.status
-            );
-            Err(NotAccepted { reason: Reason::new(code, detail), wait: wait.unwrap_or_default() })
+            judge(&target, &head)
         })
     }
+}
+
+/// Checks that a response accepts the request. Error messages include only the URL's host and the response's status,
+/// because other parts of the URL or the response may contain credentials.
+pub(super) fn judge(target: &Target, head: &Parts) -> Result<(), NotAccepted> {
+    let (code, remedy) = match head.status.as_u16() {
+        200..300 => return Ok(()),
+        408 | 425 | 429 | 500.. => (Code::SinkUnreachable, ""),
+        300..400 => (Code::SinkRefuses, "; redirects are not followed"),
+        _ => (Code::SinkRefuses, ""),
+    };
+    let retry_after = head.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok());
+    let wait = HttpErrorResponse { status: head.status.as_u16(), phrase: "", retry_after, location: None }.wait();
+    let detail =
+        format!("the receiver at {} responded with {}{remedy}", target.uri.host().unwrap_or_default(), head.status);
+    Err(NotAccepted { reason: Reason::new(code, detail), wait: wait.unwrap_or_default() })
 }

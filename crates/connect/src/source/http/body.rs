@@ -16,6 +16,7 @@ pub(super) struct ResponseBody {
     pub(super) framing: Framing,
     /// How to treat the last line if the body ends normally but has no final line break.
     pub(super) end: End,
+    pub(super) meaning: BodyEnd,
     /// The URL as shown in messages, without credentials or query.
     pub(super) place: String,
     pub(super) call: ConnectionAttempt,
@@ -27,6 +28,17 @@ pub(super) struct ResponseBody {
     pub(super) charset: Option<&'static Encoding>,
     /// A converter to UTF-8 for an encoding that is not ASCII-compatible, such as UTF-16.
     pub(super) transcoder: Option<Box<encoding_rs::Decoder>>,
+}
+
+/// What the normal end of a body means for the flow.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum BodyEnd {
+    /// Only this response has ended, because the source is not finite.
+    Response,
+    /// The finite feed is complete: the declared length or the last chunk has arrived.
+    Feed,
+    /// The source is finite, but the body ends when the connection closes. That also happens if the upstream is killed.
+    Unproven,
 }
 
 /// How the body is split into records.
@@ -58,12 +70,29 @@ impl Source for ResponseBody {
                 );
             }
             Ok(None) => {
-                self.has_ended = true;
+                self.has_ended = self.meaning != BodyEnd::Unproven;
+                if let (Framing::Events(events), BodyEnd::Feed) = (&mut self.framing, self.meaning) {
+                    // The last event counts even without its blank line.
+                    events.read(b"\n\n", take);
+                }
                 take(match &self.framing {
                     Framing::Message { gathered, .. } => Chunk { bytes: gathered, end: End::Record },
                     Framing::Lines | Framing::Events(_) => Chunk { bytes: &[], end: self.end },
                 });
-                format!("{} ended its response; set `every` if this URL is meant to be polled", self.place)
+                match self.meaning {
+                    BodyEnd::Response => {
+                        format!("{} ended its response; set `every` if this URL is meant to be polled", self.place)
+                    }
+                    BodyEnd::Feed => {
+                        let detail = format!("{} sent its complete response", self.place);
+                        return Poll::Ready(Err(Reason::new(Code::SourceEnded, detail)));
+                    }
+                    BodyEnd::Unproven => format!(
+                        "{} closed the connection, but the response may be incomplete; a finite source requires a \
+                         response with Content-Length or chunked encoding",
+                        self.place
+                    ),
+                }
             }
             Err(why) => {
                 self.call.was_closed();

@@ -3,6 +3,7 @@
 mod accounting;
 mod connectors;
 mod conversation;
+mod http_data;
 mod linger;
 mod model;
 mod pipeline;

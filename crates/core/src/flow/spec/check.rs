@@ -1,5 +1,7 @@
 //! Validates a flow document and collects all of its problems in one pass.
 
+mod bytes;
+mod http;
 mod sink;
 mod source;
 mod sql_type;
@@ -77,6 +79,7 @@ impl Document {
                 ("ndjson", c.max_line)
             }
             Codec::Lines(c) => ("lines", c.max_line),
+            Codec::Bytes(_) => return self.check_bytes(problems),
         };
         if max_line.is_some_and(|n| !(1..=64 * 1024 * 1024).contains(&n)) {
             problems.add(format!("codec.{name}.max_line"), "must be between 1 and 67108864 bytes");

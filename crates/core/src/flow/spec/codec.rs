@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{DEFAULT_MAX_LINE_BYTES, DEFAULT_MAX_MESSAGE_BYTES, Values};
 
-/// The codec, which splits the feed's bytes into records. Set exactly one of `ndjson` and `lines`.
+/// The codec, which splits the feed's bytes into records. Set exactly one of `ndjson`, `lines` and `bytes`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Codec {
@@ -15,6 +15,9 @@ pub enum Codec {
     Ndjson(Ndjson),
     /// Each line is one record of plain UTF-8 text. Such records have no fields and no position.
     Lines(Lines),
+    /// The body of an `http` source's response goes unchanged, with its content type, to an `http` or `serve` sink.
+    /// There are no records and no position, so every retry, move or resume starts again from the first byte.
+    Bytes(BytesCodec),
 }
 
 impl Codec {
@@ -23,20 +26,25 @@ impl Codec {
         match self {
             Codec::Ndjson(_) => "ndjson",
             Codec::Lines(_) => "lines",
+            Codec::Bytes(_) => "bytes",
         }
     }
 
     /// Returns the maximum size of a record, in bytes.
     pub fn max_record(&self) -> u32 {
-        let (Codec::Ndjson(Ndjson { max_line, .. }) | Codec::Lines(Lines { max_line })) = self;
-        max_line.unwrap_or(DEFAULT_MAX_LINE_BYTES)
+        match self {
+            Codec::Ndjson(Ndjson { max_line, .. }) | Codec::Lines(Lines { max_line }) => {
+                max_line.unwrap_or(DEFAULT_MAX_LINE_BYTES)
+            }
+            Codec::Bytes(_) => DEFAULT_MAX_LINE_BYTES,
+        }
     }
 
     /// Returns the maximum size of a line or message, in bytes. With `each`, a message contains many records.
     pub fn max_message(&self) -> u32 {
         match self {
             Codec::Ndjson(Ndjson { each: Some(_), .. }) => self.max_record().max(DEFAULT_MAX_MESSAGE_BYTES),
-            Codec::Ndjson(_) | Codec::Lines(_) => self.max_record(),
+            Codec::Ndjson(_) | Codec::Lines(_) | Codec::Bytes(_) => self.max_record(),
         }
     }
 
@@ -44,7 +52,7 @@ impl Codec {
     pub fn position(&self) -> Option<&Position> {
         match self {
             Codec::Ndjson(codec) => codec.position.as_ref(),
-            Codec::Lines(_) => None,
+            Codec::Lines(_) | Codec::Bytes(_) => None,
         }
     }
 }
@@ -88,6 +96,11 @@ pub struct Lines {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_line: Option<u32>,
 }
+
+/// The `bytes` codec, which copies a response body unchanged. It has no options; write `bytes: {}`.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct BytesCodec {}
 
 /// The field of each record that holds its position: a JSON pointer, or `{ at: POINTER, order: increasing }`. If you
 /// change the pointer or the sink's table, the stored position no longer applies and the feed is read from the start.

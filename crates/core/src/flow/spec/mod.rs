@@ -19,13 +19,13 @@ use serde::{Deserialize, Serialize};
 use super::guarantees::OnLeaseLoss;
 use crate::{id::FlowId, sharing::Shared};
 
-pub use codec::{Codec, Lines, Ndjson, OrderedPosition, Position, PositionOrder, envelope_pointer};
+pub use codec::{BytesCodec, Codec, Lines, Ndjson, OrderedPosition, Position, PositionOrder, envelope_pointer};
 pub use messages::{AnswerRule, Condition, ControlMessages, Hello, Keepalive, Step, Text};
 pub use pool::DocumentPool;
 pub use secret::{HIDDEN, HasSecrets, Sealed, Secret};
 pub use sink::{
     Column, Database, DateOrder, FieldType, HttpSink, MAX_LINGER_PERIOD, MongoDbSink, OnConflict, ParamColumn,
-    Postgres, Sink, Sqlite, Stdout, Table, TypedColumn,
+    Postgres, Serve, Sink, Sqlite, Stdout, Table, TypedColumn,
 };
 pub use source::{Exec, HttpSource, Ingest, Readers, Source, SourceKind, Subprotocols, Tcp, WebSocket};
 pub use span::Span;
@@ -49,6 +49,10 @@ pub const MAX_WHERE_CONDITIONS: usize = 64;
 pub const MAX_POINTER_PARTS: usize = 127;
 /// Maximum number of columns or fields in a sink. This is SQLite's limit; PostgreSQL allows only 1,600.
 pub const MAX_COLUMNS: usize = 2_000;
+/// The request methods that an `http` source may use.
+pub const SOURCE_METHODS: [&str; 5] = ["GET", "POST", "PUT", "PATCH", "DELETE"];
+/// The request methods that an `http` sink may use.
+pub const SINK_METHODS: [&str; 3] = ["POST", "PUT", "PATCH"];
 /// Maximum for `placement.weight`.
 pub const MAX_WEIGHT: i64 = 1_000_000;
 
@@ -154,6 +158,11 @@ impl Document {
         let is_id = |position: &Position| position.pointer() == "/id" && position.session().is_none();
         self.source.http.as_ref().is_some_and(|http| http.events)
             && matches!(&self.codec, Codec::Ndjson(Ndjson { each: None, position: Some(position), .. }) if is_id(position))
+    }
+
+    /// True if the flow copies the body of its source's response to an `http` sink, in one request.
+    pub fn is_upload(&self) -> bool {
+        matches!((&self.codec, &self.sink), (Codec::Bytes(_), Sink::Http(_)))
     }
 
     /// Returns the idle timeout after which the connection is reopened, if there is one. For a polled source, the
@@ -294,6 +303,50 @@ mod tests {
     fn is_good(source: &str) -> bool {
         let rest = r#""codec": {"lines": {}}, "sink": {"stdout": {}}"#;
         document(&format!(r#"{{"id": "a", "source": {source}, {rest}}}"#)).check().is_ok()
+    }
+
+    /// Returns the paths of the problems in a document with these sections.
+    fn wrong_paths(source: &str, codec: &str, sink: &str) -> Vec<String> {
+        let text = format!(r#"{{"id": "a", "source": {source}, "codec": {{"{codec}": {{}}}}, "sink": {sink}}}"#);
+        document(&text).check().err().into_iter().flatten().map(|problem| problem.path).collect()
+    }
+
+    const SERVE: &str = r#"{"serve": {"token": {"value": "reader-token"}}}"#;
+
+    #[test]
+    fn bytes_go_only_from_an_http_source_to_an_http_or_serve_sink() {
+        let (file, put) = (r#"{"http": {"url": "http://h"}}"#, r#"{"http": {"url": "http://r", "method": "put"}}"#);
+        assert!(wrong_paths(file, "bytes", put).is_empty() && wrong_paths(file, "bytes", SERVE).is_empty());
+        assert_eq!(wrong_paths(file, "bytes", r#"{"stdout": {}}"#), ["codec.bytes"]);
+        assert_eq!(wrong_paths(r#"{"tcp": {"address": "h:1"}}"#, "bytes", put), ["codec.bytes"]);
+        let feed = r#"{"http": {"url": "http://h/{position}", "events": true, "every": "5s"}}"#;
+        assert_eq!(wrong_paths(feed, "bytes", put), ["source.http.events", "source.http.every", "source.http"]);
+    }
+
+    #[test]
+    fn the_options_of_an_http_request_are_checked() {
+        let source = r#"{"finite": true, "http": {"url": "http://h", "method": "CONNECT", "reach": ["h"],
+                         "path": "/a\nb", "every": "5s"}}"#;
+        assert_eq!(
+            wrong_paths(source, "lines", r#"{"http": {"url": "http://r", "method": "GET"}}"#),
+            ["source.http.method", "source.http.reach", "source.http.path", "source.finite", "sink.http.method"]
+        );
+    }
+
+    #[test]
+    fn a_reader_cannot_choose_the_host_of_a_served_feed() {
+        let wrong = |url: &str| wrong_paths(&format!(r#"{{"http": {{"url": "{url}"}}}}"#), "ndjson", SERVE);
+        assert_eq!(wrong("http://h{position}/"), ["source.http.url"]);
+        assert!(wrong("http://h/{position}").is_empty() && wrong("http://h?after={position|0}").is_empty());
+        assert_eq!(wrong_paths(r#"{"ingest": {"token": {"env": "T"}}}"#, "ndjson", SERVE), ["sink.serve"]);
+    }
+
+    #[test]
+    fn a_secret_path_and_the_token_of_readers_are_hidden() {
+        let source = r#"{"http": {"url": "http://h", "path": {"value": "/private-path"}}}"#;
+        let flow = document(&format!(r#"{{"id":"a", "source":{source}, "codec":{{"bytes":{{}}}}, "sink":{SERVE}}}"#));
+        let shown = serde_json::to_string(&flow.hidden()).unwrap();
+        assert!(!shown.contains("private-path") && !shown.contains("reader-token"), "{shown}");
     }
 
     #[test]

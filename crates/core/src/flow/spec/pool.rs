@@ -33,7 +33,7 @@ impl DocumentPool {
             Sink::Postgres(sink) => Some(&mut sink.columns),
             Sink::Sqlite(sink) => Some(&mut sink.columns),
             Sink::MongoDb(sink) => Some(&mut sink.fields),
-            Sink::Stdout(_) | Sink::Http(_) => None,
+            Sink::Stdout(_) | Sink::Http(_) | Sink::Serve(_) => None,
         };
         if let Some(columns) = columns
             && let Some(text) = json(columns)

@@ -94,6 +94,7 @@ pub trait HasSecrets: Clone {
 impl HasSecrets for Document {
     fn change_secrets(&mut self, change: &mut dyn FnMut(&mut Secret)) {
         self.params.values_mut().chain(self.source.headers_mut()).for_each(|text| text.change_secrets(change));
+        self.source.http.iter_mut().flat_map(|http| &mut http.path).for_each(|path| path.change_secrets(change));
         self.source.ingest.iter_mut().for_each(|ingest| change(&mut ingest.token));
         self.sink.change_secrets(change);
     }
@@ -125,6 +126,7 @@ impl HasSecrets for Sink {
             Sink::Postgres(sink) => change(&mut sink.url),
             Sink::MongoDb(sink) => change(&mut sink.url),
             Sink::Http(sink) => sink.change_secrets(change),
+            Sink::Serve(sink) => change(&mut sink.token),
             Sink::Sqlite(_) | Sink::Stdout(_) => (),
         }
     }

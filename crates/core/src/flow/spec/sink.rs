@@ -29,6 +29,9 @@ pub enum Sink {
     MongoDb(MongoDbSink),
     /// Send the records to a URL in POST requests. Delivery is at least once if the feed can resume.
     Http(HttpSink),
+    /// Serve the feed in response to GET requests to `/data/FLOW` on any server. Nothing is stored: the source is opened
+    /// for each reader, at the position in the reader's `Last-Event-ID` header.
+    Serve(Serve),
 }
 
 /// A sink that writes rows to a PostgreSQL table.
@@ -89,13 +92,17 @@ pub struct Sqlite {
 }
 
 /// A sink that sends each batch as one POST request, with one record per line. Any 2xx response accepts the batch.
-/// After 408, 425, 429, 5xx or a lost connection, the batch is sent again with the same `Idempotency-Key`.
+/// After 408, 425, 429, 5xx or a lost connection, the batch is sent again with the same `Idempotency-Key`. With the
+/// `bytes` codec, the source's entire response body is sent as one request.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct HttpSink {
     /// The receiver's URL, starting with `http://` or `https://`, as a string or a secret. Placeholders are not
     /// supported, and redirects are not followed.
     pub url: Text,
+    /// The request method: `POST`, `PUT` or `PATCH`. Default: `POST`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub method: Option<String>,
     /// Headers to send with each request, such as `Authorization`. Each value is a string or a secret. Placeholders are
     /// not supported. Default: none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -108,6 +115,16 @@ pub struct HttpSink {
     /// require https, and the listed networks also allow http. Default: no restriction.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub reach: Option<Vec<String>>,
+}
+
+/// A sink that streams the feed to a reader, in the response to a GET request to `/data/FLOW`. The response has one
+/// record per line, or server-sent events if the request accepts `text/event-stream`. A new reader replaces the previous
+/// one. With the `bytes` codec, several readers may each fetch the source's response body at once.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Serve {
+    /// The secret that readers must present as `Authorization: Bearer TOKEN`.
+    pub token: Secret,
 }
 
 /// A sink that writes documents to a MongoDB collection.
@@ -195,6 +212,7 @@ impl Sink {
             Sink::Stdout(_) => "stdout",
             Sink::MongoDb(_) => "mongodb",
             Sink::Http(_) => "http",
+            Sink::Serve(_) => "serve",
         }
     }
 
@@ -204,7 +222,7 @@ impl Sink {
             Sink::Postgres(sink) => Some(Database::Postgres(sink.url.clone())),
             Sink::Sqlite(sink) => Some(Database::Sqlite(sink.path.clone())),
             Sink::MongoDb(sink) => Some(Database::MongoDb(sink.url.clone())),
-            Sink::Stdout(_) | Sink::Http(_) => None,
+            Sink::Stdout(_) | Sink::Http(_) | Sink::Serve(_) => None,
         }
     }
 
@@ -214,7 +232,7 @@ impl Sink {
             Sink::Postgres(Postgres { linger, .. })
             | Sink::Sqlite(Sqlite { linger, .. })
             | Sink::MongoDb(MongoDbSink { linger, .. }) => linger.map(|linger| linger.0),
-            Sink::Stdout(_) | Sink::Http(_) => None,
+            Sink::Stdout(_) | Sink::Http(_) | Sink::Serve(_) => None,
         }
     }
 
@@ -225,7 +243,7 @@ impl Sink {
                 Some(Table { name: table, columns })
             }
             Sink::MongoDb(sink) => Some(Table { name: &sink.collection, columns: &sink.fields }),
-            Sink::Stdout(_) | Sink::Http(_) => None,
+            Sink::Stdout(_) | Sink::Http(_) | Sink::Serve(_) => None,
         }
     }
 }

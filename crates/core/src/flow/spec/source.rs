@@ -17,7 +17,8 @@ pub struct Source {
     /// Read the feed from a WebSocket that Tenure opens. The end of a message also ends a record.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub websocket: Option<Box<WebSocket>>,
-    /// Read the feed from the response to an HTTP GET: an event stream, a stream of lines, or a URL that is polled.
+    /// Read the feed from the response to an HTTP request: an event stream, a stream of lines, a file, or a URL that is
+    /// polled.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub http: Option<Box<HttpSource>>,
     /// Receive records in POST requests to `/data/FLOW` on any server. The response is sent once the records are
@@ -31,9 +32,10 @@ pub struct Source {
     /// connects only after the previous node has disconnected. Default: `many`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub readers: Option<Readers>,
-    /// Whether the flow completes when its feed ends, that is, when the command exits with status 0 or the WebSocket
-    /// closes with code 1000. The flow is then `terminated` with the reason `completed`. Only for `exec` and
-    /// `websocket`. Default: `false`, which reconnects when the feed ends.
+    /// Whether the flow completes when its feed ends, that is, when the command exits with status 0, the WebSocket
+    /// closes with code 1000, or the HTTP response is complete. The flow is then `terminated` with the reason
+    /// `completed`. With a `serve` sink, only the reader's response ends. Only for `exec`, `websocket` and `http`.
+    /// Default: `false`, which reconnects when the feed ends.
     #[serde(default, skip_serializing_if = "is_default")]
     pub finite: bool,
 }
@@ -241,7 +243,7 @@ impl Subprotocols {
     }
 }
 
-/// A source that reads the response to an HTTP/1.1 GET request. Up to five redirects are followed. Compression and
+/// A source that reads the response to an HTTP/1.1 request. Up to five redirects are followed. Compression and
 /// proxies are not supported.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
@@ -249,6 +251,13 @@ pub struct HttpSource {
     /// The URL, starting with `http://` or `https://`. It may contain `{position}` and parameters. `user:{password}@`
     /// in the URL is sent as basic authorization.
     pub url: String,
+    /// A path and query to append to `url`, such as `/files/a.csv?version=2`, as a string or a secret. Placeholders are
+    /// not filled in, and percent-escapes are kept as written. The path cannot change the URL's host. Default: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub path: Option<Text>,
+    /// The request method: `GET`, `POST`, `PUT`, `PATCH` or `DELETE`. The request has no body. Default: `GET`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub method: Option<String>,
     /// Whether the response is a stream of server-sent events. Each event becomes a record with the fields `id`,
     /// `event` and `data`. If the codec's position is `/id`, it is sent as `Last-Event-ID` when reconnecting. Default:
     /// `false`, which reads the body itself as the feed.
@@ -276,6 +285,12 @@ pub struct HttpSource {
     /// Path of a PEM file with the private key for `tls_cert`. Default: the key is read from the `tls_cert` file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_key: Option<String>,
+    /// Restricts the addresses that the source may connect to. Use this if the URL comes from an external party. If set,
+    /// the source may connect only to public addresses and to the listed networks, such as `10.0.0.0/8`. Public
+    /// addresses require https, and the listed networks also allow http. A redirect may lead only to the same server or
+    /// to a public https address. Default: no restriction.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reach: Option<Vec<String>>,
 }
 
 /// A source that receives records in POST requests to `/data/FLOW`. A request body may be up to 16 MiB.

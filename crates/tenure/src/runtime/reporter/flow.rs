@@ -103,7 +103,7 @@ impl Tracked {
     fn is_running_normally(&self, now: Moment) -> bool {
         let (Some(gauge), Some(open)) = (&self.gauge, self.open) else { return false };
         let timers = [&gauge.writing, &gauge.slow, &gauge.repeating, &gauge.incomplete_record];
-        let silent = now.since(Moment(gauge.last_record.load(Ordering::Relaxed)).max(open.since));
+        let silent = now.since(gauge.silent_since().max(open.since));
         timers.iter().all(|timer| timer.elapsed(now).is_none()) && open.freshness.is_none_or(|limit| silent < limit)
     }
 
@@ -260,7 +260,7 @@ fn holder_stage(local: &Local, gauge: Option<&Gauge>) -> HolderStage {
 fn vitals(now: Moment, local: &Local, gauge: Option<&Gauge>) -> Option<Vitals> {
     let Stage::Running { order, open_since: Some(open), .. } = &local.stage else { return None };
     let (gauge, document) = (gauge?, &order.flow.document);
-    let last = Moment(gauge.last_record.load(Ordering::Relaxed)).max(*open);
+    let last = gauge.silent_since().max(*open);
     let columns = document.sink.table().map(|table| table.columns);
     let empty = gauge.empty_column.load(Ordering::Relaxed).checked_sub(1);
     Some(Vitals {

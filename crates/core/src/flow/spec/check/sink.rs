@@ -1,8 +1,13 @@
 //! Validates the sink of a flow document.
 
-use super::{ProblemList, sql_type};
+use super::{
+    ProblemList,
+    http::{check_method, check_reach},
+    sql_type,
+};
 use crate::flow::spec::{
-    Column, Document, FieldType, HttpSink, MAX_COLUMNS, MAX_LINGER_PERIOD, MongoDbSink, Sink, Span, Text, placeholders,
+    Column, Document, FieldType, HttpSink, MAX_COLUMNS, MAX_LINGER_PERIOD, MongoDbSink, SINK_METHODS, Sink, Span, Text,
+    placeholders,
 };
 
 impl Document {
@@ -25,6 +30,7 @@ impl Document {
             }
             Sink::MongoDb(sink) => return self.check_collection(sink, problems),
             Sink::Http(sink) => return self.check_receiver(sink, problems),
+            Sink::Serve(_) => return self.check_served_source(problems),
             Sink::Stdout(_) => return,
         };
         let parts: Vec<&str> = table.split('.').collect();
@@ -92,8 +98,28 @@ impl Document {
                 "placeholders are not supported in a sink's url and headers; write the complete value, or use a secret",
             );
         }
-        for network in sink.reach.iter().flatten().filter(|network| !is_network(network)) {
-            problems.add("sink.http.reach", format!("{network:?} is not a network such as 10.0.0.0/8"));
+        check_method("sink.http.method", sink.method.as_deref(), &SINK_METHODS, problems);
+        check_reach("sink.http.reach", sink.reach.as_deref(), problems);
+    }
+
+    /// Checks that the source can be opened for a reader, at a position that the reader chooses.
+    fn check_served_source(&self, problems: &mut ProblemList) {
+        if self.source.ingest.is_some() {
+            problems.add(
+                "sink.serve",
+                "cannot be used with an ingest source, because this sink keeps no records until a reader asks for \
+                 them; use a database or an http sink",
+            );
+        }
+        let url = self.source.url().unwrap_or_default();
+        let server = url.split_once("://").map_or(url, |(_, rest)| rest).split(['/', '?']).next().unwrap_or_default();
+        let is_from_reader = |name: &str| name == "position" || name == "session" && !self.params.contains_key(name);
+        if placeholders(server).any(is_from_reader) {
+            problems.add(
+                format!("source.{}.url", self.source.kind()),
+                "with a serve sink the position comes from the reader, so it must not be part of the host; put it \
+                 after a `/` or a `?`",
+            );
         }
     }
 
@@ -107,13 +133,6 @@ impl Document {
             Some((_, Some(_))) | None => (),
         }
     }
-}
-
-fn is_network(text: &str) -> bool {
-    let parts = text
-        .split_once('/')
-        .and_then(|(address, bits)| address.parse::<core::net::IpAddr>().ok().zip(bits.parse::<u8>().ok()));
-    parts.is_some_and(|(address, bits)| bits <= if address.is_ipv4() { 32 } else { 128 })
 }
 
 fn is_sql_name(name: &str) -> bool {

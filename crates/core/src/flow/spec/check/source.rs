@@ -2,10 +2,13 @@
 
 use std::collections::BTreeMap;
 
-use super::{ProblemList, check_pointer};
+use super::{
+    ProblemList, check_pointer,
+    http::{check_method, check_reach},
+};
 use crate::flow::spec::{
-    Codec, ControlMessages, Document, Hello, Keepalive, MIN_REPEAT_INTERVAL, Source, SourceKind, Span, Step,
-    Subprotocols, Text, leading, placeholders,
+    Codec, ControlMessages, Document, Hello, Keepalive, MIN_REPEAT_INTERVAL, SOURCE_METHODS, Source, SourceKind, Span,
+    Step, Subprotocols, Text, leading, placeholders,
 };
 
 /// Maximum number of placeholders in a flow. This limits the size of outgoing messages, because each placeholder can
@@ -17,15 +20,15 @@ const MAX_ANSWER_POINTERS: usize = 8;
 
 impl Document {
     pub(super) fn check_source(&self, problems: &mut ProblemList) {
-        let Source { websocket, exec, finite, .. } = &self.source;
+        let Source { websocket, http, exec, finite, .. } = &self.source;
         let given = self.source.given().count();
         if given != 1 {
             problems.add("source", format!("set exactly one of tcp, websocket, http, ingest and exec; found {given}"));
         }
-        if *finite && exec.is_none() && websocket.is_none() {
+        if *finite && exec.is_none() && websocket.is_none() && http.is_none() {
             problems.add(
                 "source.finite",
-                "only exec and websocket sources can be finite: other connections close in the same way whether \
+                "only exec, websocket and http sources can be finite: other connections close in the same way whether \
                  the upstream finished or was killed",
             );
         }
@@ -68,6 +71,18 @@ impl Document {
                 self.check_template("source.http.url", &http.url, problems);
                 check_own_certificate("source.http", http.tls_cert.as_ref(), http.tls_key.as_ref(), problems);
                 self.check_headers("source.http", &http.headers, problems);
+                check_method("source.http.method", http.method.as_deref(), &SOURCE_METHODS, problems);
+                check_reach("source.http.reach", http.reach.as_deref(), problems);
+                if http.path.as_ref().and_then(Text::plain).is_some_and(|path| path.contains(char::is_control)) {
+                    problems.add("source.http.path", "contains a control character, such as a line break");
+                }
+                if self.source.finite && http.every.is_some() {
+                    problems.add(
+                        "source.finite",
+                        "cannot be combined with `every`: a finite source is read once, and a polled source never \
+                         ends; remove one of them",
+                    );
+                }
                 http.every
                     .into_iter()
                     .for_each(|every| check_interval("source.http.every".to_owned(), every, problems));

@@ -1,0 +1,132 @@
+//! The `serve` sink, which streams the feed in the response to a GET request.
+//!
+//! The sink keeps nothing. The flow counts as running while it waits for readers, and opens its source once for each
+//! reader. A reader that comes, goes or fails therefore never restarts the flow, and costs no write to the store.
+
+mod outlets;
+mod position;
+mod records;
+mod status;
+
+use std::{future::poll_fn, path::PathBuf, sync::Arc};
+
+use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
+use hyper::header::CONTENT_LENGTH;
+use tenure_core::flow::{
+    Exit, Reason,
+    reason::Code,
+    spec::{Codec, Readers, Secret, Serve},
+};
+
+pub use self::outlets::{Outlets, ReadRefusal, ReadRequest, ServedBody};
+use self::{
+    outlets::{Piece, Reader},
+    status::Status,
+};
+use super::driver::FlowDriver;
+use crate::{gauge::PipelinePhase, pipeline::Parts, secret, world::World};
+
+/// Maximum number of simultaneous readers of a flow with the `bytes` codec. Each has its own connection to the upstream.
+const MAX_BYTES_READERS: usize = 16;
+
+/// Serves one flow's readers. A new one is created each time the flow starts.
+pub(super) struct ServeSink {
+    token: Secret,
+    outlets: Outlets,
+    rejected_dir: Option<PathBuf>,
+    status: Arc<Status>,
+}
+
+impl ServeSink {
+    /// Creates the sink. May block, because it checks that the token can be read.
+    pub(super) fn new(
+        sink: &Serve,
+        outlets: Outlets,
+        rejected_dir: Option<PathBuf>,
+        world: Arc<dyn World>,
+    ) -> Result<ServeSink, Reason> {
+        secret::resolve(&sink.token)?;
+        Ok(ServeSink { token: sink.token.clone(), outlets, rejected_dir, status: Arc::new(Status::new(world)) })
+    }
+
+    /// Serves one reader until its response is complete, its source fails or it disconnects.
+    async fn serve(&self, parts: &Parts, reader: Reader) {
+        let _present = self.status.reader();
+        parts.gauge.begin_reader(parts.world.now());
+        let sending = async {
+            match parts.spec.codec {
+                Codec::Bytes(_) => self.send_bytes(parts, &reader).await?,
+                Codec::Ndjson(_) | Codec::Lines(_) => self.send_records(parts, &reader).await?,
+            }
+            reader.send(Piece::End).await;
+            Ok::<(), Reason>(())
+        };
+        let sent = tokio::select! {
+            biased;
+            () = reader.gone() => Ok(()),
+            sent = sending => sent,
+        };
+        match sent {
+            Ok(()) => (),
+            Err(reason) if reason.code == Code::LeaseDoubtful => reader.refuse(ReadRefusal::NotHere),
+            Err(reason) => {
+                self.status.failed(&parts.spec.id, reason);
+                reader.refuse(ReadRefusal::SourceFailed);
+            }
+        }
+    }
+
+    async fn send_bytes(&self, parts: &Parts, reader: &Reader) -> Result<(), Reason> {
+        let mut download = parts.opener.download(&parts.spec).await?;
+        let mut headers = download.headers.clone();
+        if let Some(length) = download.length {
+            headers.insert(CONTENT_LENGTH, length.into());
+        }
+        self.status.opened();
+        reader.begin(headers);
+        while let Some(chunk) = poll_fn(|cx| download.poll_next(cx)).await? {
+            parts.gauge.copied(chunk.len(), parts.world.now());
+            reader.send(Piece::Data(chunk)).await;
+        }
+        Ok(())
+    }
+}
+
+impl FlowDriver for ServeSink {
+    fn run<'a>(&'a self, parts: &'a Parts) -> BoxFuture<'a, Exit> {
+        Box::pin(async move {
+            // Report a missing secret or command at once, rather than when the first reader arrives.
+            parts.enter(PipelinePhase::Opening);
+            if let Err(reason) = parts.opener.check(&parts.spec).await {
+                return Exit::Failed(reason);
+            }
+            let is_bytes = matches!(parts.spec.codec, Codec::Bytes(_));
+            let max_readers = if parts.spec.source.readers == Some(Readers::One) { 1 } else { MAX_BYTES_READERS };
+            let mut readers = FuturesUnordered::new();
+            // Declared after `readers`, so that it is dropped first. The readers then see that the flow has stopped,
+            // and not that they were replaced.
+            let mut outlet = self.outlets.open(parts, &self.token);
+            parts.enter(PipelinePhase::Running);
+            loop {
+                let reader = tokio::select! {
+                    biased;
+                    Some(()) = readers.next() => continue,
+                    reader = outlet.next_reader() => reader,
+                };
+                if !is_bytes {
+                    // This closes the previous reader's source before the next one is opened.
+                    readers.clear();
+                }
+                if readers.len() < max_readers {
+                    readers.push(Box::pin(self.serve(parts, reader)));
+                } else {
+                    reader.refuse(ReadRefusal::Busy);
+                }
+            }
+        })
+    }
+
+    fn status(&self) -> Option<Reason> {
+        self.status.reason()
+    }
+}
