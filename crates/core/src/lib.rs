@@ -15,9 +15,11 @@
 //! 9. [`catalog`]: how flows are kept in sync with a list of feeds.
 //! 10. [`director`]: how services and flows are located without a store.
 //! 11. [`transfer`]: flows that a dataspace's control plane starts and stops.
+//! 12. [`control_plane`]: which control planes the cluster knows, and when it registers with one.
 
 pub mod catalog;
 pub mod checkpoint;
+pub mod control_plane;
 pub mod director;
 pub mod fitness;
 pub mod flow;

@@ -193,5 +193,9 @@ fn report(format: Format, imported: &ImportView) -> Result<(), Failure> {
         show::line(format!("skipped the {} {}: its {} differs", it.kind, it.name, it.difference))?;
     }
     let counts = |it: ImportCounts| format!("{} created, {} unchanged", it.created, it.unchanged);
-    show::facts(&[("catalogs", counts(imported.catalogs)), ("flows", counts(imported.flows))])
+    let mut facts = vec![("catalogs", counts(imported.catalogs)), ("flows", counts(imported.flows))];
+    if imported.control_planes != ImportCounts::default() {
+        facts.push(("control planes", counts(imported.control_planes)));
+    }
+    show::facts(&facts)
 }

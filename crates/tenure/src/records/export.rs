@@ -1,4 +1,4 @@
-//! Exports a store's flows and catalogs in a form that another store can import.
+//! Exports a store's flows, catalogs and control planes in a form that another store can import.
 //!
 //! Revisions and node names are meaningless in another store, so the export omits them. A record without them is called
 //! *portable*.
@@ -17,12 +17,14 @@ use tenure_core::{
 };
 use tenure_store::{Entry, Key, Snapshot};
 
-use super::{KeyKind, Undecodable, core_revision, decode, keys};
+use super::{KeyKind, Undecodable, control_planes, core_revision, decode, keys};
 use crate::api::views::{EXPORT_FORMAT, EXPORT_VERSION, ExportView, ExportedKeys, ExportedRecord};
 
 /// Returns the key prefixes of all records that an export contains.
 pub fn prefixes() -> Vec<Key> {
-    [keys::CLUSTER, keys::SEALING, keys::CATALOGS, keys::SYNCS, keys::FLOWS, keys::CHECKPOINTS].map(Into::into).into()
+    [keys::CLUSTER, keys::SEALING, keys::CATALOGS, keys::SYNCS, keys::FLOWS, keys::CHECKPOINTS, keys::CONTROL_PLANES]
+        .map(Into::into)
+        .into()
 }
 
 /// Returns the snapshot's entry with exactly the given key.
@@ -69,6 +71,8 @@ pub fn export(snapshot: &Snapshot, keyring: Option<&Keyring>) -> Result<ExportVi
             _ => (),
         }
     }
+    let planes = control_planes::registry(snapshot)?.planes.into_values();
+    let planes = planes.map(|it| exported(&it.id, &it, keyring.filter(|_| it.has_secret(Secret::is_sealed))));
     let sealing = record(snapshot, keys::SEALING)?;
     Ok(ExportView {
         format: EXPORT_FORMAT.to_owned(),
@@ -78,6 +82,7 @@ pub fn export(snapshot: &Snapshot, keyring: Option<&Keyring>) -> Result<ExportVi
         lineage: cluster.lineage,
         revision: snapshot.at.0,
         sealing: sealing.map(|SealingRecord { wrapped, clear }| ExportedKeys { wrapped, clear }),
+        control_planes: planes.collect(),
         catalogs,
         flows,
         syncs,

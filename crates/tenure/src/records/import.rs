@@ -13,6 +13,7 @@ use tenure_connect::keyring::Keyring;
 use tenure_core::{
     catalog::{Catalog, CatalogSync, Owner},
     checkpoint::Checkpoint,
+    control_plane::registry::{ControlPlaneRecord, ControlPlaneRegistry},
     flow::spec::{HasSecrets, Sealed, Secret},
     id::{CatalogName, FlowId},
     record::Flow,
@@ -31,6 +32,8 @@ const LOST_SECRET: &str = "lost";
 
 /// The decoded records of an export. Values that only apply to the exporting cluster, such as revisions, are cleared.
 pub struct ImportRecords {
+    /// The exported registrations of control planes.
+    pub control_planes: ControlPlaneRegistry,
     /// The exported catalogs, by name.
     pub catalogs: BTreeMap<CatalogName, Catalog>,
     /// The exported flows, by ID.
@@ -83,13 +86,20 @@ impl ImportRecords {
             let name = CatalogName::new(&it.name).map_err(|error| error.to_string())?;
             insert(&mut syncs, name, export::portable_sync(parse(export, "the sync record of", it, &it.record)?))?;
         }
-        Ok(ImportRecords { catalogs, flows, checkpoints, syncs })
+        let mut control_planes = ControlPlaneRegistry::default();
+        for it in &export.control_planes {
+            let record: ControlPlaneRecord = parse(export, "the control plane", it, &it.record)?;
+            record.check().map_err(|why| format!("the control plane {:?} is not valid: {why}", it.name))?;
+            insert(&mut control_planes.planes, record.id.clone(), record)?;
+        }
+        Ok(ImportRecords { control_planes, catalogs, flows, checkpoints, syncs })
     }
 
     /// Returns whether any document contains a secret that matches the predicate.
     pub fn has_secret(&self, predicate: impl Fn(&Secret) -> bool) -> bool {
         self.catalogs.values().any(|it| it.document.has_secret(&predicate))
             || self.flows.values().any(|it| it.has_secret(&predicate))
+            || self.control_planes.has_secret(&predicate)
     }
 
     /// Decrypts the secrets with the export's keys, and discards any secret that these keys cannot decrypt.
@@ -107,12 +117,14 @@ impl ImportRecords {
         }
         self.catalogs.values_mut().for_each(|it| open(&mut it.document, keyring));
         self.flows.values_mut().for_each(|it| open(it, keyring));
+        open(&mut self.control_planes, keyring);
     }
 
     /// Seals the secrets with the target cluster's keys.
     pub fn seal(&mut self, keyring: &Keyring) {
         self.catalogs.values_mut().for_each(|it| keyring.seal(&mut it.document));
         self.flows.values_mut().for_each(|it| keyring.seal(it));
+        keyring.seal(&mut self.control_planes);
     }
 
     /// Returns the store key prefixes that must be read to plan one stage of the import. Returns `None` if the export
@@ -162,7 +174,10 @@ pub fn first_unsigned<'e>(export: &'e ExportView, keyring: &Keyring) -> Option<&
     let flows = export.flows.iter().filter(|it| !is_signed(it));
     let flows = flows
         .filter(|it| serde_json::from_str::<Flow>(it.record.get()).is_ok_and(|it| it.has_secret(Secret::is_sealed)));
-    catalogs.chain(flows).next().map(|it| it.name.as_str())
+    let planes = export.control_planes.iter().filter(|it| !is_signed(it)).filter(|it| {
+        serde_json::from_str::<ControlPlaneRecord>(it.record.get()).is_ok_and(|it| it.has_secret(Secret::is_sealed))
+    });
+    catalogs.chain(flows).chain(planes).next().map(|it| it.name.as_str())
 }
 
 fn parse<T: DeserializeOwned>(

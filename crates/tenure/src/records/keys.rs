@@ -29,6 +29,8 @@ pub const SYNCS: &str = "sync/";
 pub const SEALING: &str = "sealing";
 /// Key prefix of checkpoints.
 pub const CHECKPOINTS: &str = "checkpoint/";
+/// Key of the record that holds the registrations of dataspace control planes.
+pub const CONTROL_PLANES: &str = "controlplanes";
 /// Key prefix of the entries that mark each time the store's database lost data.
 pub const LOSSES: &str = "loss/";
 

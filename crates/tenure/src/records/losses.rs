@@ -48,7 +48,7 @@ pub struct LossPlan {
 
 /// The prefixes to read for [`plan`].
 pub fn prefixes() -> Vec<Key> {
-    [keys::CLUSTER, keys::LOSSES, keys::CATALOGS, keys::FLOWS].map(Into::into).into()
+    [keys::CLUSTER, keys::LOSSES, keys::CATALOGS, keys::FLOWS, keys::CONTROL_PLANES].map(Into::into).into()
 }
 
 /// Determines what a server must do after the store has lost data. Compares `before`, the server's copy of the records
@@ -88,7 +88,7 @@ pub fn plan(before: &Snapshot, now: &Snapshot) -> Result<LossPlan, Undecodable> 
         (lost.count() + revived.filter(|_| is_same_cluster).count()) as u64
     };
     let (flows, catalogs) = (count(keys::FLOWS).max(seen.flows), count(keys::CATALOGS).max(seen.catalogs));
-    let is_restoring = seen.is_emptied && flows + catalogs > 0;
+    let is_restoring = seen.is_emptied && (flows + catalogs > 0 || entry(before, keys::CONTROL_PLANES).is_some());
     let mut txn = put_marker(now, key, &Marker { revision, flows, catalogs, is_restoring, ..seen });
     if (flows, catalogs) != (seen.flows, seen.catalogs) {
         let total = total.unwrap_or_default();
@@ -100,6 +100,12 @@ pub fn plan(before: &Snapshot, now: &Snapshot) -> Result<LossPlan, Undecodable> 
         txn = put_loss(txn, stored, cluster, Some(loss));
     }
     Ok(LossPlan { txn: Some(txn), flows, catalogs, needs_write_back: is_restoring })
+}
+
+/// Returns true if the registrations of control planes differ from those before the data loss.
+pub fn has_changed_control_planes(before: &Snapshot, now: &Snapshot) -> bool {
+    let [before, now] = [before, now].map(|snapshot| entry(snapshot, keys::CONTROL_PLANES).map(|it| &it.value));
+    before != now
 }
 
 /// Returns the transactions that write the cordons and the keys for sealed secrets back to the store, because an import

@@ -16,10 +16,12 @@
 //! | `loss/CLUSTER/LINEAGE` | a marker (see [`losses`]) | the servers that detect data loss in the store's database |
 //! | `catalog/NAME` | [`Catalog`](tenure_core::catalog::Catalog) | users |
 //! | `sync/NAME` | [`CatalogSync`](tenure_core::catalog::CatalogSync) | the catalog reconciler; users who approve a change or request a read |
+//! | `controlplanes` | [`ControlPlaneRegistry`](tenure_core::control_plane::registry::ControlPlaneRegistry) | dataspace control planes and their operators |
 //! | `sealing` | [`SealingRecord`](tenure_core::record::SealingRecord) | the first server to seal a secret; servers whose cluster secret changes |
 
 mod bytes;
 pub mod catalogs;
+pub mod control_planes;
 pub mod export;
 pub mod keys;
 pub mod handover;

@@ -2,6 +2,7 @@
 
 mod backup;
 mod catalogs;
+mod control_planes;
 mod transfers;
 
 use std::{sync::Arc, time::Duration};

@@ -1,5 +1,7 @@
 //! Exports records from a store and imports them into one.
 
+mod control_planes;
+
 use std::{collections::BTreeSet, sync::Arc};
 
 use hex::FromHex as _;
@@ -8,6 +10,7 @@ use tenure_connect::{
     world::World,
 };
 use tenure_core::{
+    control_plane::registry::unread_registrations,
     flow::spec::{HasSecrets, Secret},
     id::{NodeName, Revision},
     record::SealingRecord,
@@ -79,6 +82,7 @@ impl Backups {
         check_readable(&records, nodes)?;
         self.seal(&mut records, check_only).await?;
         self.check_catalogs(&records).await?;
+        self.check_control_planes(&records.control_planes).await?;
         if check_only { Ok(ImportView::default()) } else { self.write(export.lineage, &records).await }
     }
 
@@ -166,11 +170,14 @@ impl Backups {
             )
         })?;
         raised.map_err(|unavailable| BackendError::Unavailable(unavailable.why))?;
-        let (catalogs, mut conflicts) = self.write_stage(records, ImportStage::Catalogs, "catalog").await?;
+        // Registrations come before flows, so that an imported transfer is never without its control plane.
+        let (control_planes, mut conflicts) = self.write_control_planes(&records.control_planes).await?;
+        let (catalogs, more) = self.write_stage(records, ImportStage::Catalogs, "catalog").await?;
+        conflicts.extend(more);
         let (flows, more) = self.write_stage(records, ImportStage::Flows, "flow").await?;
         conflicts.extend(more);
         self.write_stage(records, ImportStage::Syncs, "sync").await?;
-        Ok(ImportView { catalogs, flows, conflicts })
+        Ok(ImportView { catalogs, flows, control_planes, conflicts })
     }
 
     /// Creates the missing store entries of one kind. If a concurrent write conflicts, reads the store again and
@@ -308,7 +315,8 @@ fn check_readable(records: &ImportRecords, nodes: &[(NodeName, String)]) -> Resu
     let versions = || nodes.iter().map(|(name, version)| (name, version.as_str()));
     let catalogs = records.catalogs.values().find_map(|catalog| unread_catalog(&catalog.document, versions()));
     let unreadable = catalogs.or_else(|| records.flows.values().find_map(|flow| unread(&flow.document, versions())));
-    unreadable.map_or(Ok(()), |it| Err(BackendError::OlderNode(it)))
+    let planes = || unread_registrations(versions()).filter(|_| !records.control_planes.planes.is_empty());
+    unreadable.or_else(planes).map_or(Ok(()), |it| Err(BackendError::OlderNode(it)))
 }
 
 #[cfg(test)]

@@ -66,6 +66,7 @@ pub(super) async fn handle(backups: &Backups, before: Arc<Snapshot>) -> Result<(
 /// catalogs have to be written back.
 async fn record(backups: &Backups, before: &Arc<Snapshot>) -> Result<bool, BackendError> {
     let (before, now) = (Arc::clone(before), backups.read(losses::prefixes()).await?);
+    let has_changed_control_planes = losses::has_changed_control_planes(&before, &now);
     let losses::LossPlan { txn, flows, catalogs, needs_write_back } =
         blocking(move || losses::plan(&before, &now)).await??;
     let Some(txn) = txn else { return Ok(needs_write_back) };
@@ -74,6 +75,9 @@ async fn record(backups: &Backups, before: &Arc<Snapshot>) -> Result<bool, Backe
         error!(flows, catalogs, "the store was emptied; writing its flows and catalogs back from this server's copy");
     } else if flows + catalogs > 0 {
         error!(flows, catalogs, "the store has lost recent changes to flows or catalogs; make those changes again");
+    }
+    if has_changed_control_planes && !needs_write_back {
+        error!("the store has lost recent changes to the registrations of control planes; make those changes again");
     }
     Ok(needs_write_back)
 }

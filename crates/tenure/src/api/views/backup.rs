@@ -37,6 +37,9 @@ pub struct ExportView {
     pub revision: u64,
     /// The keys that decrypt the sealed secrets. Null if the cluster has never sealed a secret.
     pub sealing: Option<ExportedKeys>,
+    /// The registrations of dataspace control planes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub control_planes: Vec<ExportedRecord>,
     /// The catalog records.
     pub catalogs: Vec<ExportedRecord>,
     /// The flow records, including their desired states and dataspace transfers.
@@ -59,7 +62,7 @@ pub struct ExportedKeys {
 /// One record of an export.
 #[derive(Clone, Debug, Serialize, Deserialize, ToSchema)]
 pub struct ExportedRecord {
-    /// The flow's ID or the catalog's name.
+    /// The catalog's name, or the ID of the flow or control plane.
     pub name: String,
     /// The stored record. Preserve the order of its keys, which determines the order of a sink's columns.
     #[schema(value_type = Object)]
@@ -95,6 +98,9 @@ pub struct ImportView {
     pub catalogs: ImportCounts,
     /// The number of flows imported.
     pub flows: ImportCounts,
+    /// The number of registrations of dataspace control planes imported.
+    #[serde(default)]
+    pub control_planes: ImportCounts,
     /// Records that already exist and differ from the export. They were left unchanged.
     pub conflicts: Vec<ImportConflict>,
 }
@@ -111,9 +117,9 @@ pub struct ImportCounts {
 /// A record that already exists and differs from the export.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct ImportConflict {
-    /// The kind of record: `flow` or `catalog`.
+    /// The kind of record: `flow`, `catalog` or `control plane`.
     pub kind: String,
-    /// The flow's ID or the catalog's name.
+    /// The catalog's name, or the ID of the flow or control plane.
     pub name: String,
     /// The part of the record that differs, such as `desired state`.
     pub difference: String,
@@ -157,16 +163,17 @@ impl ExportHeader {
 }
 
 impl ExportView {
-    /// Returns the total number of catalog, flow and sync records.
+    /// Returns the total number of records.
     pub fn records(&self) -> usize {
-        self.catalogs.len() + self.flows.len() + self.syncs.len()
+        self.control_planes.len() + self.catalogs.len() + self.flows.len() + self.syncs.len()
     }
 
     /// Splits the export into parts that each fit into one request, in the order in which they must be imported. Always
     /// returns at least one part.
     pub fn into_parts(mut self) -> Vec<ExportView> {
         type List = fn(&mut ExportView) -> &mut Vec<ExportedRecord>;
-        let lists: [List; 3] = [|it| &mut it.catalogs, |it| &mut it.flows, |it| &mut it.syncs];
+        let lists: [List; 4] =
+            [|it| &mut it.control_planes, |it| &mut it.catalogs, |it| &mut it.flows, |it| &mut it.syncs];
         let lists = lists.map(|list| (list, std::mem::take(list(&mut self))));
         let (mut parts, mut part, mut bytes) = (Vec::new(), self.clone(), 0);
         for (list, records) in lists {
@@ -193,7 +200,8 @@ impl ExportedRecord {
 impl ImportView {
     /// Adds the result of importing another part to this total.
     pub fn add(&mut self, part: ImportView) {
-        for (total, more) in [(&mut self.catalogs, part.catalogs), (&mut self.flows, part.flows)] {
+        let planes = (&mut self.control_planes, part.control_planes);
+        for (total, more) in [planes, (&mut self.catalogs, part.catalogs), (&mut self.flows, part.flows)] {
             total.created += more.created;
             total.unchanged += more.unchanged;
         }

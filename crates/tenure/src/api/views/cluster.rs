@@ -56,7 +56,8 @@ pub struct ClusterView {
 /// The result of rotating the key that seals secrets.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 pub struct RekeyView {
-    /// The number of flows and catalogs whose secrets were encrypted with the new key.
+    /// The number of flows and catalogs whose secrets were encrypted with the new key. The registrations of dataspace
+    /// control planes count as one more record.
     pub records: usize,
 }
 

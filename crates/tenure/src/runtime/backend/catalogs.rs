@@ -96,7 +96,7 @@ impl CatalogBackend for ServerBackend {
                     Ok(((last, txn.ops.len()), txn))
                 };
                 match self.write(plan).await?.0 {
-                    (_, 0) => return Ok(records),
+                    (_, 0) => return Ok(records + self.reseal_control_planes(&keyring).await?),
                     (last, more) => (records, after) = (records + more, last.or(after)),
                 }
             }
@@ -200,7 +200,7 @@ fn resealed_records(state: &ClusterState, after: Option<&FlowId>, keyring: &Keyr
 }
 
 /// Re-seals a document with the current key. Returns `None` if none of its secrets uses an old key.
-fn resealed<D: HasSecrets>(document: &D, keyring: &Keyring) -> Option<D> {
+pub(super) fn resealed<D: HasSecrets>(document: &D, keyring: &Keyring) -> Option<D> {
     let is_old = |secret: &Secret| matches!(secret, Secret::Sealed(sealed) if sealed.key() != keyring.current() && keyring.has(sealed.key()));
     let mut document = document.clone();
     document.has_secret(is_old).then(|| {

@@ -2,6 +2,7 @@ use serde_json::{Value, json};
 use tenure_core::{
     catalog::{Catalog, CatalogSync, Owner},
     checkpoint::Checkpoint,
+    control_plane::registry::ControlPlaneRegistry,
     id::{CatalogName, FlowId},
     record::{ClusterRecord, Cordon, Desired, Flow, FormerDocument, Loss},
     token::Token,
@@ -110,6 +111,41 @@ async fn source() -> Backups {
     let transfer = serde_json::from_value(transfer).unwrap();
     source.put(Flow { transfer, origin: 5, ..flow("dps.t").completed() }).await;
     source
+}
+
+#[tokio::test]
+async fn registrations_are_imported_with_the_targets_keys_and_an_edited_one_is_rejected() {
+    let registry = |endpoint: &str| -> ControlPlaneRegistry {
+        let oauth2 = json!({
+            "token_url": "https://tokens.example", "client_id": "c", "client_secret": { "value": "MARKER" },
+            "keys": { "url": "https://keys.example" }, "issuer": null,
+        });
+        serde_json::from_value(json!({ "planes": { "a": { "id": "a", "endpoint": endpoint, "oauth2": oauth2 } } }))
+            .unwrap()
+    };
+    let (source, target, mut sealed) =
+        (cluster("old", 1, 1).await, cluster("new", 1, 2).await, registry("https://a.example"));
+    source.keys.for_sealing().await.unwrap().seal(&mut sealed);
+    source.commit(Txn::new().put(keys::CONTROL_PLANES, encode(&sealed))).await.unwrap();
+    let export = source.export().await.unwrap();
+    assert!(!json!(export).to_string().contains("MARKER"));
+
+    let redirected = edited(&export, "tokens.example", "other.example");
+    let refused = source.take(&redirected, None).await.unwrap_err().to_string();
+    assert!(refused.contains("does not match its signature"), "{refused}");
+    let older = [(NodeName::new("n1").unwrap(), "0.2.0".to_owned())];
+    let request = ImportRequest { export: export.clone(), old_keys: Vec::new(), check_only: false };
+    assert!(matches!(source.import(request, &older).await, Err(BackendError::OlderNode(_))));
+
+    assert_eq!(target.take(&export, Some(1)).await.unwrap().control_planes.created, 1);
+    assert_eq!(target.take(&export, Some(1)).await.unwrap().control_planes.unchanged, 1);
+    assert_eq!(target.take(&redirected, Some(1)).await.unwrap().conflicts[0].name, "a");
+    // The registrations are also written back after the store was emptied, even if there are no flows.
+    losses::handle(&target, target.empty().await).await.unwrap();
+    let mut stored: ControlPlaneRegistry = target.get(keys::CONTROL_PLANES).await.unwrap();
+    assert!(stored.has_secret(Secret::is_sealed));
+    target.keys.for_comparing().await.unwrap().open(&mut stored);
+    assert_eq!(stored, registry("https://a.example"));
 }
 
 fn edited(export: &ExportView, from: &str, to: &str) -> ExportView {

@@ -190,6 +190,7 @@ async fn an_import_explains_bad_files_and_missing_secrets_and_can_be_repeated() 
     let (code, output) = target.cli("cluster import -f backup.json --output json");
     let counts = json!({
         "catalogs": { "created": 0, "unchanged": 1 }, "flows": { "created": 2, "unchanged": 0 }, "conflicts": [],
+        "control_planes": { "created": 0, "unchanged": 0 },
     });
     assert_eq!((code, serde_json::from_str::<Value>(&output).ok()), (0, Some(counts)), "{output}");
     assert_eq!(target.post_with(MARKER, node::records([1])).await.0 / 100, 2, "the sealed token is opened");

@@ -1,0 +1,71 @@
+//! Reads and changes the registrations of control planes in the store.
+
+use futures_util::future::BoxFuture;
+use tenure_connect::keyring::{self, Keyring};
+use tenure_core::{
+    control_plane::registry::{ControlPlaneRegistry, RegistryChange, RegistryDenial, Requester, unread_registrations},
+    flow::spec::{Secret, Text},
+};
+use tenure_store::Snapshot;
+
+use super::{ServerBackend, calls, catalogs::resealed};
+use crate::{
+    api::{backend::BackendError, dps::ControlPlaneBackend},
+    records::{control_planes, core_revision, keys},
+    runtime::backup::Backups,
+};
+
+impl ControlPlaneBackend for ServerBackend {
+    fn control_planes(&self) -> BoxFuture<'_, Result<ControlPlaneRegistry, BackendError>> {
+        Box::pin(async move { Ok(control_planes::registry(&self.read_control_planes().await?)?) })
+    }
+
+    fn change_control_plane<'a>(
+        &'a self,
+        requester: &'a Requester,
+        change: &'a RegistryChange,
+    ) -> BoxFuture<'a, Result<Result<(), RegistryDenial>, BackendError>> {
+        Box::pin(async move {
+            let mut change = change.clone();
+            if let RegistryChange::Put(record) = &mut change {
+                self.seal(std::slice::from_mut(&mut **record)).await?;
+            }
+            let seen = self.read_control_planes().await?;
+            let next = match control_planes::registry(&seen)?.changed(requester, &change) {
+                Ok(Some(next)) => next,
+                unchanged => return Ok(unchanged.map(drop)),
+            };
+            if matches!(change, RegistryChange::Put(_)) {
+                self.wait_for_revision(core_revision(seen.at)).await;
+                let older = unread_registrations(self.read_model.snapshot().records().versions());
+                older.map_or(Ok(()), |older| Err(BackendError::OlderNode(older)))?;
+            }
+            self.commit(control_planes::put(&seen, &next)).await.map(|_| Ok(()))
+        })
+    }
+
+    fn open_secret(&self, secret: Secret) -> BoxFuture<'_, Result<String, String>> {
+        Box::pin(async move {
+            match keyring::opened(Text::Secret(secret), &*self.keys).await {
+                Ok(Text::Secret(Secret::Value(value))) => Ok(value),
+                Ok(_) | Err(_) => Err("cannot decrypt the client secret in the control plane's registration; if the \
+                    cluster's keys were lost, register the control plane again"
+                    .to_owned()),
+            }
+        })
+    }
+}
+
+impl ServerBackend {
+    async fn read_control_planes(&self) -> Result<Snapshot, BackendError> {
+        calls::read_all(&*self.world, &*self.store, vec![keys::CONTROL_PLANES.into()]).await
+    }
+
+    /// Seals the secrets in the registrations with the current key. Returns the number of store entries that changed.
+    pub(super) async fn reseal_control_planes(&self, keyring: &Keyring) -> Result<usize, BackendError> {
+        let plan = |seen: &Snapshot| {
+            Ok(resealed(&control_planes::registry(seen)?, keyring).map(|next| control_planes::put(seen, &next)))
+        };
+        Ok(usize::from(Backups::of(self).update(&[keys::CONTROL_PLANES], plan).await?.is_some()))
+    }
+}
