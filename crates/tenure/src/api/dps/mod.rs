@@ -3,10 +3,19 @@
 //! A control plane treats any response other than 2xx as final, and retries only requests that got no response. On a
 //! temporary failure, the signaling endpoint therefore closes the connection instead of returning 503.
 
+mod access_tokens;
 mod address;
+mod auth;
 pub mod callback;
 mod calls;
+mod client;
+mod control_planes;
+mod create;
+mod data_address;
+mod legacy;
 mod message;
+mod notification;
+pub mod register;
 
 use std::{future::pending, io, net::SocketAddr, sync::Arc};
 
@@ -16,7 +25,8 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpListener;
 use tower::ServiceExt as _;
 
-use self::calls::DataPlane;
+pub use self::control_planes::{ControlPlaneBackend, ControlPlanes};
+use self::{auth::Authenticator, calls::DataPlane};
 use super::{
     backend::{ApiSettings, TransferBackend},
     guard, health, ingest,
@@ -35,8 +45,9 @@ impl DataPlanePorts {
     /// Binds the ports. Connections wait in the backlog until the node has joined its cluster.
     ///
     /// # Errors
-    /// Returns a message that names the address that could not be bound.
+    /// Returns a message that names the address that could not be bound, or the secret that could not be read.
     pub async fn bind(config: &DpsConfig) -> Result<DataPlanePorts, String> {
+        config.check_secrets()?;
         let bind = async |setting: &str, address: Option<SocketAddr>| match address {
             Some(address) => TcpListener::bind(address)
                 .await
@@ -48,14 +59,22 @@ impl DataPlanePorts {
     }
 
     /// Serves requests until the process exits.
-    pub async fn serve(self, backend: Arc<dyn TransferBackend>, config: DpsConfig, mut settings: ApiSettings) {
+    pub async fn serve(
+        self,
+        backend: Arc<dyn TransferBackend>,
+        control_planes: Arc<ControlPlanes>,
+        mut settings: ApiSettings,
+    ) {
+        let config = control_planes.config.clone();
         let data = ingest::public(backend.clone(), &settings);
         settings.identity = settings.identity.filter(|_| config.is_encrypted);
-        // Unless the URL path contains a secret, accept only requests to a loopback host name. This stops a web page
-        // from calling the endpoint through DNS rebinding.
-        let pages = middleware::from_fn_with_state(config.path.is_none(), guard::check_origin);
-        let plane = Arc::new(DataPlane { backend, config, stop_timeout: settings.stop_timeout });
-        let signals = Router::new().fallback(calls::reply).layer(pages).with_state(plane);
+        // Unless requests need a secret path or credentials, accept only requests to a loopback host name. This stops
+        // a web page from calling the endpoint through DNS rebinding.
+        let is_open = config.path.is_none() && config.incoming.is_none();
+        let pages = middleware::from_fn_with_state(is_open, guard::check_origin);
+        let plane = Arc::new(DataPlane { backend, config, stop_timeout: settings.stop_timeout, control_planes });
+        let credentials = middleware::from_fn_with_state(Arc::new(Authenticator::new(Arc::clone(&plane))), auth::admit);
+        let signals = Router::new().fallback(calls::reply).layer(credentials).layer(pages).with_state(plane);
         tokio::select! {
             () = listen(self.signals, signals, &settings, |status| !status.is_server_error()) => (),
             () = listen(self.data, data, &settings, |_| true) => (),
