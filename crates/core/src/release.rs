@@ -12,6 +12,7 @@ use crate::{
     catalog::{CatalogDocument, RowSource},
     flow::Document,
     id::NodeName,
+    record::Flow,
 };
 
 /// The additions to flow documents since the first release (0.1.0), each with the release that introduced it. To
@@ -60,21 +61,31 @@ pub const LATER: &[(&str, Release)] = &[
     ("source.websocket.tls_key", Release(0, 2, 0)),
     ("source.websocket.url.~{position|", Release(0, 2, 0)),
     ("supervision.reconnect", Release(0, 2, 0)),
+    ("codec.bytes", Release(0, 3, 0)),
     ("sink.*.columns.*.type.~.", Release(0, 3, 0)),
     ("sink.*.columns.*.type.~-", Release(0, 3, 0)),
     ("sink.*.columns.*.type.~[", Release(0, 3, 0)),
+    ("sink.http.method", Release(0, 3, 0)),
     ("sink.mongodb.fields.*.date_order", Release(0, 3, 0)),
     ("sink.mongodb.linger", Release(0, 3, 0)),
     ("sink.mongodb.on_conflict", Release(0, 3, 0)),
     ("sink.postgres.columns.*.date_order", Release(0, 3, 0)),
     ("sink.postgres.linger", Release(0, 3, 0)),
+    ("sink.serve", Release(0, 3, 0)),
     ("sink.sqlite.columns.*.date_order", Release(0, 3, 0)),
     ("sink.sqlite.linger", Release(0, 3, 0)),
+    ("source.http.method", Release(0, 3, 0)),
+    ("source.http.path", Release(0, 3, 0)),
+    ("source.http.reach", Release(0, 3, 0)),
     ("source.http.response_timeout", Release(0, 3, 0)),
     ("source.websocket.subprotocol.[]", Release(0, 3, 0)),
     ("source.websocket.subprotocol.~,", Release(0, 3, 0)),
     ("source.websocket.subprotocol.~{", Release(0, 3, 0)),
 ];
+
+/// Combinations of fields that an earlier release could read, but did not accept together. Each entry consists of paths
+/// as in [`LATER`], joined by ` with `.
+const LATER_COMBINATIONS: &[(&str, Release)] = &[("source.finite with source.http", Release(0, 3, 0))];
 
 /// Maximum number of nodes listed in an error message.
 const MAX_LISTED_NODES: usize = 3;
@@ -151,6 +162,14 @@ pub fn unread_catalog<'n>(
     })
 }
 
+/// Returns the first part of a transfer's flow that any of `nodes` cannot read, together with those nodes.
+pub fn unread_transfer<'n>(flow: &Flow, nodes: impl Iterator<Item = (&'n NodeName, &'n str)>) -> Option<Unread> {
+    let nodes: Vec<_> = nodes.collect();
+    let feature = flow.transfer.as_ref().and_then(|transfer| transfer.feature_since_0_3());
+    let transfer = feature.and_then(|feature| unread_since(feature, Release(0, 3, 0), nodes.iter().copied()));
+    transfer.or_else(|| unread(&flow.document, nodes.into_iter()))
+}
+
 fn unread_since<'n>(
     place: &'static str,
     since: Release,
@@ -170,11 +189,12 @@ pub fn needed(document: &Document, known: Release) -> Release {
 /// Returns the document's features that are newer than the release `known`. Skips inspecting the document if no feature
 /// has been added since that release.
 fn used(document: &Document, known: Release) -> Vec<(&'static str, Release)> {
-    let mut places: Vec<_> = LATER.iter().copied().filter(|(_, since)| *since > known).collect();
+    let mut places: Vec<_> =
+        LATER.iter().chain(LATER_COMBINATIONS).copied().filter(|(_, since)| *since > known).collect();
     if !places.is_empty() {
         // A document is plain data with string keys, so serialising it to memory cannot fail.
         let json = serde_json::to_value(document).expect("a flow document always serialises to JSON");
-        places.retain(|(place, _)| is_there(&json, place));
+        places.retain(|(place, _)| place.split(" with ").all(|place| is_there(&json, place)));
     }
     places
 }
@@ -260,6 +280,20 @@ mod tests {
             assert!(refused(&document, &["0.2.0"]).is_some() && refused(&document, &["0.3.0"]).is_none(), "{column}");
         }
         assert_eq!(refused(&sqlite(json!({ "columns": { "d": { "at": "/d", "type": "text" } } })), &["0.2.0"]), None);
+    }
+
+    #[test]
+    fn a_finite_http_source_waits_for_release_0_3_0() {
+        let refusal = |source: Value| {
+            let flow = json!({ "id": "a", "source": source, "codec": { "lines": {} }, "sink": { "stdout": {} } });
+            refused(&serde_json::from_value(flow).unwrap(), &["0.2.0"])
+        };
+        assert_eq!(
+            refusal(json!({ "http": { "url": "http://h" }, "finite": true })).unwrap(),
+            "n1 (release 0.2.0) cannot read source.finite with source.http, which was added in release 0.3.0"
+        );
+        assert_eq!(refusal(json!({ "http": { "url": "http://h" } })), None);
+        assert_eq!(refusal(json!({ "exec": { "name": "x" }, "finite": true })), None);
     }
 
     #[test]

@@ -1,6 +1,7 @@
 //! A node's settings. In order of precedence, they come from flags, `TENURE_*` environment variables, `tenure.toml` and
 //! defaults. [`RawConfig`] holds them as given, and [`Config`] after validation.
 
+mod advertise;
 mod director;
 mod dps;
 mod ecs;
@@ -25,8 +26,12 @@ use tenure_core::{
 
 use self::raw::LABEL_SYNTAX;
 pub use self::{
+    advertise::{AdvertiseConfig, RawAdvertise},
     director::{DEFAULT_DIRECTOR_ADDRESS, DirectorConfig, RawDirector},
-    dps::{DpsConfig, RawDps},
+    dps::{
+        DpsConfig, FixedHeader, HTTP_DATA_PROFILES, IncomingCredentials, OAuth2Client, OfferedOAuth2,
+        OutgoingCredentials, RawDps, RegisterConfig, SignalingApi, TrustedIssuer,
+    },
     raw::{RawConfig, RawExec},
     store::{DatabaseKind, DynamoDbStore, JournalDatabase, PostgresStore, StoreKind, schema},
 };
@@ -298,10 +303,7 @@ impl RawConfig {
                     .to_owned(),
             );
         }
-        let log = self.log.map_or_else(|| DEFAULT_LOG_FILTER.to_owned(), |log| levels(&log));
-        if let Err(error) = tracing_subscriber::EnvFilter::try_new(&log) {
-            problems.push(format!("log: {log:?} is not a filter such as info or tenure=debug: {error}"));
-        }
+        let log = or_record_problem(log_filter(self.log), String::new(), &mut problems);
         let directors = self.directors.iter().flatten().map(|url| BaseUrl::new(url)).collect::<Result<_, _>>();
         let directors =
             or_record_problem(directors.map_err(|why| format!("directors: {why}")), Vec::new(), &mut problems);
@@ -476,6 +478,15 @@ fn expand_tilde(path: &Path) -> PathBuf {
     match (path.strip_prefix("~"), std::env::var_os("HOME")) {
         (Ok(below), Some(home)) => Path::new(&home).join(below),
         _ => path.to_owned(),
+    }
+}
+
+/// Validates the log filter, or returns the default filter.
+fn log_filter(given: Option<String>) -> Result<String, String> {
+    let log = given.map_or_else(|| DEFAULT_LOG_FILTER.to_owned(), |log| levels(&log));
+    match tracing_subscriber::EnvFilter::try_new(&log) {
+        Ok(_) => Ok(log),
+        Err(error) => Err(format!("log: {log:?} is not a filter such as info or tenure=debug: {error}")),
     }
 }
 

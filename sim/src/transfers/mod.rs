@@ -25,7 +25,8 @@ use tenure_core::{
     moment::Rng,
     record::{Desired, Flow},
     transfer::{
-        FoundTransfer, TransferState,
+        FoundTransfer, TransferApi, TransferState,
+        profile::AnswerWhen,
         rules::{Denial, NewTransfer, Signal, Verb},
     },
 };
@@ -43,6 +44,8 @@ use crate::{
 pub const SEEDS: Range<u64> = 2_000_000..3_000_000;
 
 const TRANSFERS: u64 = 30;
+/// How long a transfer may keep failing before it is reported. It is short, so that the faults of a run reach it.
+pub(crate) const FAIL_AFTER: Duration = Duration::from_secs(2);
 const STOP_WITHIN: Duration = Duration::from_secs(10);
 /// The longest pause of a flow or of a notification, and a whole finite feed.
 const SETTLES_WITHIN: Duration = Duration::from_secs(45);
@@ -74,13 +77,16 @@ impl ControlPlane {
         Some(this)
     }
 
-    /// The life of one transfer. Every second one is finite, and every third is left to run.
+    /// The life of one transfer. Every second one is finite, every third is left to run, and two in five have an
+    /// asynchronous answer.
     async fn conduct(self, number: u64, mut dice: Rng) {
         let (id, executor) = (format!("t{number}"), &self.around.executor);
         let flow = flow_id(&id);
         executor.sleep(dice.jitter(self.peace.since(Time::default()))).await;
+        let answer_when = if number % 5 < 2 { AnswerWhen::Running } else { AnswerWhen::Stored };
+        self.partners.account(&flow, |it| it.awaits_start = answer_when == AnswerWhen::Running);
         let verbs = [
-            start(&id, number.is_multiple_of(2)),
+            start(&id, number.is_multiple_of(2), answer_when),
             Verb::Suspend,
             Verb::Resume(None),
             Verb::Suspend,
@@ -96,7 +102,8 @@ impl ControlPlane {
         {
             let is_stop = matches!(verb, Verb::Suspend | Verb::Terminate);
             self.partners.account(&flow, |it| it.is_stopped &= is_stop);
-            let signal = Signal { message: Some(sent.len().to_string()), verb };
+            let signal =
+                Signal { message: Some(sent.len().to_string()), verb, api: TransferApi::Dps, control_plane: None };
             let answer = self.insist(&flow, &signal, &mut dice).await;
             let fits = answer.is_ok() || matches!(answer, Err(Denial::NotIn(state)) if state.is_final());
             self.partners.require("calls_are_heeded", fits, (&flow, &signal.message, &answer));
@@ -108,6 +115,9 @@ impl ControlPlane {
             self.partners.require("repeats_get_the_same_answer", now == *then, (&flow, then, &now));
             self.cluster.ask(0, flow.clone(), FlowChange::Resume);
             executor.sleep(dice.jitter(Duration::from_secs(10))).await;
+            while executor.now() < self.peace && self.partners.account(&flow, |it| it.awaits_start) {
+                executor.sleep(Duration::from_millis(500)).await;
+            }
         }
     }
 
@@ -137,6 +147,9 @@ impl ControlPlane {
             self.transfers(|it| it.flow.completed || it.flow.document.source.finite && it.flow.desired == Desired::Run)
         {
             self.partners.require("every_end_is_notified", account(&flow).is_notified, (&flow, account(&flow)));
+        }
+        for flow in self.transfers(|_| true) {
+            self.partners.require("every_start_is_notified", !account(&flow).awaits_start, (&flow, account(&flow)));
         }
         let running = self.transfers(|it| it.flow.desired == Desired::Run);
         let before: Vec<_> = running.iter().map(account).collect();
@@ -203,14 +216,13 @@ fn judge(partners: &Partners, txn: &Txn, before: &Snapshot) {
     }
 }
 
-fn start(id: &str, finite: bool) -> Verb {
+fn start(id: &str, finite: bool, answer: AnswerWhen) -> Verb {
     let document = json!({
         "id": flow_id(id), "source": { "websocket": { "url": "ws://up/", "hello": "FROM {position}" }, "finite": finite },
         "codec": { "ndjson": { "position": "/n" } }, "sink": { "http": { "url": { "value": "http://receiver/" } } },
     });
     let document = serde_json::from_value(document).expect("a flow document");
-    Verb::Create(
-        id.to_owned(),
-        Ok(Box::new(NewTransfer { id: id.to_owned(), profile: "push".to_owned(), callback: None, document })),
-    )
+    let (id, profile) = (id.to_owned(), "push".to_owned());
+    let new = NewTransfer { id: id.clone(), profile, callback: None, document, pulls: false, answer };
+    Verb::Create(id, Ok(Box::new(new)))
 }

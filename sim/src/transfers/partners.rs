@@ -10,7 +10,7 @@ use tenure_core::{
     moment::Rng,
     transfer::{
         ID_PREFIX,
-        notifications::{Delivery, Notification},
+        notifications::{Delivery, Notification, TransferEvent},
     },
 };
 
@@ -38,7 +38,10 @@ pub(super) struct Account {
     pub(super) is_stopped: bool,
     /// Its notification was accepted.
     pub(super) is_notified: bool,
-    message: Option<String>,
+    /// The transfer has an asynchronous answer, and the notification of its start has not been accepted yet.
+    pub(super) awaits_start: bool,
+    /// The message of the first notification of the start, and of the completion.
+    messages: [Option<String>; 2],
 }
 
 pub(super) fn flow_id(transfer: &str) -> FlowId {
@@ -78,17 +81,22 @@ impl Partners {
         });
     }
 
-    pub(crate) fn notified(&self, Notification { transfer, message, .. }: Notification) -> Delivery {
+    pub(crate) fn notified(&self, Notification { transfer, message, event, .. }: Notification) -> Delivery {
         let luck = self.luck(3);
+        if matches!(event, TransferEvent::Failed(_)) {
+            return if luck == 0 { Delivery::Accepted } else { Delivery::Failed };
+        }
         self.account(&flow_id(&transfer), |it| {
-            let is_first = it.message.is_none();
-            self.require(
-                "one_notification",
-                *it.message.get_or_insert(message.clone()) == message,
-                (&transfer, message),
-            );
-            self.require("completed_is_whole", it.received == LENGTH, (&transfer, &it));
-            it.is_notified |= luck == 0;
+            let is_end = event == TransferEvent::Completed;
+            let first = &mut it.messages[usize::from(is_end)];
+            let is_first = first.is_none();
+            self.require("one_notification", *first.get_or_insert(message.clone()) == message, (&transfer, message));
+            if is_end {
+                self.require("start_is_notified_first", !it.awaits_start, (&transfer, &it));
+                self.require("completed_is_whole", it.received == LENGTH, (&transfer, &it));
+            }
+            it.is_notified |= is_end && luck == 0;
+            it.awaits_start &= is_end || luck != 0;
             match luck {
                 0 => Delivery::Accepted,
                 1 if is_first => Delivery::Refused,

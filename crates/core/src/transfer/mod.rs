@@ -4,14 +4,19 @@
 //! one desired state, and the control plane's requests are validated against that state. The state that the transfer
 //! has actually *reached* is derived from the flow's stop record, which confirms that the flow has stopped.
 
+pub mod address;
+pub mod monitor;
 pub mod notifications;
 pub mod profile;
 pub mod rules;
 pub(crate) mod stored;
+#[cfg(test)]
+mod tests;
 
-pub use self::stored::{Transfer, TransferState};
+pub use self::stored::{Transfer, TransferApi, TransferState};
 use crate::{
     cluster_state::ClusterState,
+    flow::spec::{Secret, Sink},
     id::{FlowId, Revision},
     lifecycle::{Lifecycle, Records},
     record::{Desired, Flow, StopRecord},
@@ -55,6 +60,7 @@ impl<'r> FoundTransfer<'r> {
     pub fn desired(&self) -> TransferState {
         match self.flow.desired {
             Desired::Run => self.transfer.reached,
+            Desired::Suspended if self.awaits_provider() => self.transfer.reached,
             Desired::Suspended => TransferState::Suspended,
             Desired::Terminated if self.flow.completed => TransferState::Completed,
             Desired::Terminated => TransferState::Terminated,
@@ -68,10 +74,37 @@ impl<'r> FoundTransfer<'r> {
         if self.stop_record.is_some_and(confirms) { self.desired() } else { self.transfer.reached }
     }
 
-    /// Returns a copy of the stored flow, marked to show that the control plane has been notified that the transfer
-    /// ended.
-    pub fn notified(&self) -> Flow {
-        Flow { transfer: Some(Box::new(Transfer { notified: true, ..self.transfer.clone() })), ..self.flow.clone() }
+    /// True if this is the consumer of a pull transfer whose provider has not started yet.
+    fn awaits_provider(&self) -> bool {
+        self.transfer.pulls && matches!(self.transfer.reached, TransferState::Preparing | TransferState::Prepared)
+    }
+
+    /// Returns a copy of the stored flow with a change to its transfer.
+    fn with(&self, change: impl FnOnce(&mut Transfer)) -> Flow {
+        let mut transfer = self.transfer.clone();
+        change(&mut transfer);
+        Flow { transfer: Some(Box::new(transfer)), requested_node: None, ..self.flow.clone() }
+    }
+}
+
+/// A new version of a transfer's flow, to be stored only if the flow has not changed in the meantime.
+#[derive(Clone, PartialEq, Debug)]
+pub struct TransferUpdate {
+    /// The flow's ID.
+    pub id: FlowId,
+    /// The revision of the store entry that this update replaces.
+    pub replaces: Revision,
+    /// The new version.
+    pub flow: Flow,
+}
+
+/// Returns the token that the other participant must present, if it connects to this cluster: as the provider of a
+/// push transfer, or as the consumer of a pull transfer.
+pub fn access_token(flow: &Flow) -> Option<&Secret> {
+    match (&flow.document.source.ingest, &flow.document.sink) {
+        (Some(ingest), _) => Some(&ingest.token),
+        (None, Sink::Serve(serve)) => Some(&serve.token),
+        (None, _) => None,
     }
 }
 

@@ -2,14 +2,20 @@
 //! source or the sink in a profile. The control plane's message supplies the other one, and the values for the
 //! profile's placeholders.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use serde::Deserialize;
 
 use crate::{
     flow::{
         Document,
-        spec::{Codec, Hello, HttpSink, Ingest, Placement, Secret, Sink, Source, Supervision, Text, placeholders},
+        spec::{
+            BytesCodec, Codec, Hello, HttpSink, HttpSource, Ingest, Placement, Secret, Serve, Sink, Source, Span,
+            Supervision, Text, placeholders,
+        },
     },
     id::FlowId,
 };
@@ -17,8 +23,13 @@ use crate::{
 /// The labels that every transfer's flow gets.
 const LABELS: [&str; 3] = ["dataset", "agreement", "counterparty"];
 const MAX_VALUE_BYTES: usize = 1024;
-/// The ID of the only standard transfer profile that requires https.
-const HTTPS_ONLY: &str = "https://w3id.org/dspace-sig/profile/http-push";
+/// Timeout for the response headers of an asset that a built-in profile copies. The server may first have to generate
+/// the asset, and the profile has no setting to raise the timeout.
+const ASSET_RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The source URL of a pull consumer until the provider's address arrives. The flow does not run with this URL.
+pub(super) const NO_ADDRESS: &str = "https://address-not-received.invalid";
+/// The header in which a pull consumer sends the position to resume from.
+pub(super) const POSITION_HEADER: &str = "last-event-id";
 
 /// The configuration for one kind of transfer.
 #[derive(Clone, PartialEq, Debug, Deserialize)]
@@ -28,6 +39,39 @@ pub struct Profile {
     pub send: Option<ProfileFlow>,
     /// The flow to run as a consumer: a flow document without `id` and `source`.
     pub receive: Option<ProfileFlow>,
+    /// When the control plane is told that a transfer is prepared or started.
+    #[serde(default)]
+    pub answer: AnswerWhen,
+}
+
+/// When the control plane is told that a transfer is prepared or started.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Deserialize)]
+pub enum AnswerWhen {
+    /// In the response, as soon as the transfer is stored.
+    #[default]
+    #[serde(rename = "when-stored")]
+    Stored,
+    /// In a notification, once the transfer's flow runs.
+    #[serde(rename = "when-running")]
+    Running,
+}
+
+/// Which participant opens the connection that carries a transfer's data.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum TransferDirection {
+    /// The provider connects to the consumer.
+    Push,
+    /// The consumer connects to the provider.
+    Pull,
+}
+
+impl TransferDirection {
+    /// Returns the direction that a profile's name ends in, in any letter case.
+    pub fn of(profile: &str) -> Option<TransferDirection> {
+        let name = profile.to_ascii_lowercase();
+        let all = [("push", TransferDirection::Push), ("pull", TransferDirection::Pull)];
+        all.into_iter().find_map(|(end, direction)| name.ends_with(end).then_some(direction))
+    }
 }
 
 /// A partial flow document that lacks either its source or its sink.
@@ -40,6 +84,7 @@ pub struct ProfileFlow {
     #[serde(default)]
     params: BTreeMap<String, Text>,
     source: Option<Source>,
+    pull: Option<PullOptions>,
     codec: Codec,
     sink: Option<Sink>,
     #[serde(default)]
@@ -48,53 +93,82 @@ pub struct ProfileFlow {
     supervision: Supervision,
 }
 
-/// The side of a transfer's flow that connects to the other party: a sink when sending, or a source when receiving.
-#[derive(Debug)]
-pub enum OpenEnd {
-    /// A provider's sink, which sends data to the consumer.
-    To(HttpSink),
-    /// The source of a flow that receives data. It accepts POST requests that carry this token.
-    From(Secret),
+/// How the consumer of a pull transfer reads from the provider. The fields are those of an `http` source.
+#[derive(Clone, PartialEq, Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct PullOptions {
+    /// The URL to read from if the control plane sends no address.
+    url: Option<String>,
+    finite: bool,
+    events: bool,
+    every: Option<Span>,
+    response_timeout: Option<Span>,
 }
 
-/// The destination to which a transfer's data is sent, as given in the control plane's message.
-#[derive(Clone, Debug)]
-pub struct PushAddress {
-    /// The sink that sends to this address.
-    pub sink: HttpSink,
-    /// Whether the URL uses https. Some transfer profiles require https, but the URL is encrypted before the profile is
-    /// known. The scheme is therefore recorded here for that later check.
-    pub is_https: bool,
-}
-
-impl PushAddress {
-    /// Returns the sink for a transfer that uses the named profile.
-    ///
-    /// # Errors
-    /// Fails if the profile requires https and the address does not use it.
-    pub fn sink_in(self, profile: &str) -> Result<HttpSink, String> {
-        if profile == HTTPS_ONLY && !self.is_https {
-            return Err("dataAddress.endpoint must be https for this transfer profile".to_owned());
-        }
-        Ok(self.sink)
+impl PullOptions {
+    fn source(self) -> Source {
+        let PullOptions { url, finite, events, every, response_timeout } = self;
+        let url = url.unwrap_or_else(|| NO_ADDRESS.to_owned());
+        let http = HttpSource { url, events, every, response_timeout, ..HttpSource::default() };
+        Source { http: Some(Box::new(http)), finite, ..Source::default() }
     }
 }
 
+/// The side of a transfer's flow that connects to the other party: a sink when sending, or a source when receiving.
+#[derive(Debug)]
+pub enum OpenEnd {
+    /// A push provider sends data with this sink.
+    PushTo(HttpSink),
+    /// A push consumer accepts POST requests that carry this token.
+    Ingest(Secret),
+    /// A pull provider answers GET requests that carry this token.
+    Serve(Secret),
+    /// A pull consumer reads from an address that it receives later.
+    Pull,
+}
+
 impl Profile {
+    /// Returns the profile of a provider that passes on the bytes from `source` unchanged.
+    pub fn copying(source: HttpSource, direction: TransferDirection) -> Profile {
+        let finite = direction == TransferDirection::Push;
+        let source = HttpSource { response_timeout: Some(Span(ASSET_RESPONSE_TIMEOUT)), ..source };
+        let send = ProfileFlow {
+            labels: BTreeMap::new(),
+            params: BTreeMap::new(),
+            source: Some(Source { http: Some(Box::new(source)), finite, ..Source::default() }),
+            pull: None,
+            codec: Codec::Bytes(BytesCodec::default()),
+            sink: None,
+            placement: Placement::default(),
+            supervision: Supervision::default(),
+        };
+        Profile { send: Some(send), receive: None, answer: AnswerWhen::default() }
+    }
+
     /// Builds the flow document of a transfer. `value` looks up a named value in the transfer's message.
     ///
     /// # Errors
     /// Returns a description of the problem with the message or the profile.
     pub fn flow(&self, id: FlowId, end: OpenEnd, value: impl Fn(&str) -> Option<String>) -> Result<Document, String> {
-        let (half, side) =
-            if matches!(end, OpenEnd::To(_)) { (&self.send, "send") } else { (&self.receive, "receive") };
-        let ProfileFlow { labels, params, source, codec, sink, placement, supervision } =
+        let (sends, pulls) = (matches!(end, OpenEnd::PushTo(_) | OpenEnd::Serve(_)), matches!(end, OpenEnd::Pull));
+        let (half, side) = if sends { (&self.send, "send") } else { (&self.receive, "receive") };
+        let ProfileFlow { labels, params, source, pull, codec, sink, placement, supervision } =
             half.clone().ok_or_else(|| format!("the transfer profile has no `{side}` section"))?;
+        if pull.is_some() && !pulls {
+            return Err("`pull` is allowed only in the `receive` section of a pull profile".to_owned());
+        }
         let (source, sink) = match (end, source, sink) {
-            (OpenEnd::To(sink), Some(source), None) if source.ingest.is_none() => (source, Sink::Http(sink)),
-            (OpenEnd::From(token), None, Some(sink)) => {
+            (OpenEnd::PushTo(sink), Some(source), None) if source.ingest.is_none() => (source, Sink::Http(sink)),
+            (OpenEnd::Serve(token), Some(source), None) if source.ingest.is_none() => {
+                (source, Sink::Serve(Serve { token }))
+            }
+            (OpenEnd::Ingest(_) | OpenEnd::Pull, _, Some(Sink::Serve(_))) => {
+                return Err("`receive` cannot have the sink `serve`, because that sink stores nothing".to_owned());
+            }
+            (OpenEnd::Ingest(token), None, Some(sink)) => {
                 (Source { ingest: Some(Ingest { token }), ..Source::default() }, sink)
             }
+            (OpenEnd::Pull, None, Some(sink)) => (pull.unwrap_or_default().source(), sink),
             _ => {
                 return Err(
                     "the transfer profile is invalid: `send` must have a source other than ingest and no sink, \
@@ -104,6 +178,15 @@ impl Profile {
             }
         };
         let mut flow = Document { id, labels, params, source, codec, sink, placement, supervision };
+        if pulls && flow.codec.position().is_some_and(|position| position.session().is_some()) {
+            return Err("the consumer of a pull transfer cannot use `position.session`, because it sends only the \
+                        position to the provider; use a push transfer for this feed"
+                .to_owned());
+        }
+        let needs_header = pulls && flow.codec.position().is_some() && !flow.resumes_by_event_id();
+        if let Some(http) = flow.source.http.as_mut().filter(|_| needs_header) {
+            http.headers.insert(POSITION_HEADER.to_owned(), Text::Plain("{position}".to_owned()));
+        }
         let open = open_names(&flow);
         if let Some(name) =
             flow.source.url().and_then(|url| placeholders(server_of(url)).find(|name| open.contains(*name)))
@@ -152,7 +235,8 @@ fn server_of(url: &str) -> &str {
 fn external_value(name: &str, value: Option<String>) -> Result<String, String> {
     let value = value.ok_or_else(|| {
         format!(
-            "the transfer profile requires {name:?}, but the request's metadata has no string or number with that name"
+            "the transfer profile requires {name:?}, but the asset's metadata or data address has no string or number \
+             with that name"
         )
     })?;
     if value.contains(char::is_control) || value == ".." || value.len() > MAX_VALUE_BYTES {

@@ -5,15 +5,16 @@
 //! mechanism handles concurrent requests, leader elections and lost responses.
 
 use super::{
-    FoundTransfer, Transfer,
-    TransferState::{self, Completed, Prepared, Started, Suspended, Terminated},
-    profile::PushAddress,
+    FoundTransfer, Transfer, TransferApi,
+    TransferState::{self, Completed, Prepared, Preparing, Started, Starting, Suspended, Terminated},
+    address::RemoteAddress,
+    profile::{AnswerWhen, NO_ADDRESS, POSITION_HEADER},
 };
 use crate::{
     director::BaseUrl,
     flow::{
         Document,
-        spec::{HasSecrets, Secret, Sink},
+        spec::{HasSecrets, HttpSource, Secret, Sink},
     },
     id::Revision,
     lifecycle::Records,
@@ -30,6 +31,10 @@ pub struct Signal {
     pub message: Option<String>,
     /// The requested operation.
     pub verb: Verb,
+    /// The API that the request used.
+    pub api: TransferApi,
+    /// The ID of the control plane that sent the request, if its credentials identify it.
+    pub control_plane: Option<String>,
 }
 
 /// The operation that a request asks for.
@@ -41,12 +46,12 @@ pub enum Verb {
     /// Create the transfer, in response to a `prepare` or `start` message. The first field is the digest of the
     /// message's content.
     Create(String, Result<Box<NewTransfer>, String>),
-    /// The provider has started sending.
-    Started,
+    /// The provider has started. For a pull transfer, the message has the address to read from.
+    Started(Option<Result<RemoteAddress, String>>),
     /// Suspend the transfer.
     Suspend,
     /// Resume the transfer, optionally to a new address.
-    Resume(Option<Result<PushAddress, String>>),
+    Resume(Option<Result<RemoteAddress, String>>),
     /// Stop the transfer permanently.
     Terminate,
     /// The other party in the transfer has sent all of its data.
@@ -66,6 +71,10 @@ pub struct NewTransfer {
     pub callback: Option<BaseUrl>,
     /// The document of the transfer's flow.
     pub document: Document,
+    /// True for the consumer of a pull transfer.
+    pub pulls: bool,
+    /// When the control plane is told that the transfer is prepared or started.
+    pub answer: AnswerWhen,
 }
 
 /// The next step in handling a request from a control plane.
@@ -97,7 +106,11 @@ pub enum Denial {
 /// # Errors
 /// Returns the reason if the request is rejected.
 pub fn decide(records: Option<Records<'_>>, signal: &Signal) -> Result<SignalDecision, Denial> {
-    let found = match (records.map(FoundTransfer::of), &signal.verb) {
+    // A control plane must not see or change the transfers of another control plane.
+    let is_foreign = |found: &FoundTransfer<'_>| {
+        found.transfer.control_plane.as_ref().zip(signal.control_plane.as_ref()).is_some_and(|(its, ours)| its != ours)
+    };
+    let found = match (records.map(|it| FoundTransfer::of(it).filter(|it| !is_foreign(it))), &signal.verb) {
         (Some(Some(found)), _) => found,
         (None, Verb::Create(digest, new)) => {
             return Ok(created(signal, digest, *new.clone().map_err(Denial::Invalid)?));
@@ -106,17 +119,26 @@ pub fn decide(records: Option<Records<'_>>, signal: &Signal) -> Result<SignalDec
         (_, _) => return Err(Denial::Unknown),
     };
     let known = found.transfer.responses.iter().find(|(message, _)| Some(message) == signal.message.as_ref());
-    let desired = found.desired();
+    let (desired, is_legacy) = (found.desired(), signal.api == TransferApi::Legacy);
     let next = match (&signal.verb, known, desired) {
         (Verb::Status, ..) => return Ok(SignalDecision::Respond(found.reached())),
         (Verb::Create(digest, _), ..) if *digest != found.transfer.digest => return Err(Denial::Taken),
         (_, Some((_, state)), _) => return Ok(respond(found, *state)),
-        (Verb::Create(..), _, Prepared | Started | Suspended) => {
-            return Ok(SignalDecision::Respond(first_state(&found.flow.document)));
+        (Verb::Create(..), _, Suspended) if is_legacy => Started,
+        // The older API has no message IDs, so this may be a retry that arrives after a short transfer has already
+        // ended. The control plane learns of the end from the notification.
+        (Verb::Create(..), _, Completed | Terminated) if is_legacy && !found.transfer.notified => {
+            return Ok(SignalDecision::Respond(Started));
         }
-        (Verb::Started, _, Prepared | Started | Suspended) | (Verb::Resume(_), _, Started | Suspended) => Started,
+        (Verb::Create(..), _, Preparing | Prepared | Starting | Started | Suspended) => {
+            return Ok(SignalDecision::Respond(first_state(&found.flow.document, found.transfer)));
+        }
+        (Verb::Started(_), _, Prepared | Starting | Started | Suspended)
+        | (Verb::Resume(_), _, Started | Suspended) => Started,
         (Verb::Suspend, _, Started | Suspended) => Suspended,
-        (Verb::Terminate, _, Prepared | Started | Suspended | Terminated) => Terminated,
+        // With the older API, a control plane also terminates every transfer that has completed.
+        (Verb::Terminate, _, Completed) if is_legacy => Completed,
+        (Verb::Terminate, _, Preparing | Prepared | Starting | Started | Suspended | Terminated) => Terminated,
         (Verb::Completed, _, Started | Completed) => Completed,
         _ => return Err(Denial::NotIn(desired)),
     };
@@ -131,23 +153,42 @@ pub fn decide(records: Option<Records<'_>>, signal: &Signal) -> Result<SignalDec
 /// Decides whether to respond to the control plane now or to wait. The response to a stop request waits until the
 /// transfer has stopped, or until a later request cancels the stop.
 fn respond(found: FoundTransfer<'_>, state: TransferState) -> SignalDecision {
-    let is_stop = !matches!(state, Prepared | Started);
+    let is_stop = matches!(state, Suspended | Completed | Terminated);
     if is_stop && found.reached() != found.desired() { SignalDecision::Wait } else { SignalDecision::Respond(state) }
 }
 
-fn first_state(document: &Document) -> TransferState {
-    if document.source.ingest.is_some() { Prepared } else { Started }
+/// Returns the state with which to respond to the request that creates a transfer.
+fn first_state(document: &Document, transfer: &Transfer) -> TransferState {
+    match (transfer.pulls || document.source.ingest.is_some(), transfer.is_start_unreported) {
+        (true, true) => Preparing,
+        (true, false) => Prepared,
+        (false, true) => Starting,
+        (false, false) => Started,
+    }
 }
 
-fn created(
-    signal: &Signal,
-    digest: &str,
-    NewTransfer { id, profile, callback, document }: NewTransfer,
-) -> SignalDecision {
-    let (digest, reached) = (digest.to_owned(), first_state(&document));
-    let responses = signal.message.iter().map(|message| (message.clone(), reached)).collect();
-    let transfer = Transfer { id, profile, digest, callback, reached, since: Revision(0), notified: false, responses };
-    SignalDecision::Commit(Box::new(Flow { transfer: Some(Box::new(transfer)), ..Flow::new(document) }))
+fn created(signal: &Signal, digest: &str, new: NewTransfer) -> SignalDecision {
+    let NewTransfer { id, profile, callback, document, pulls, answer } = new;
+    let mut transfer = Transfer {
+        id,
+        profile,
+        digest: digest.to_owned(),
+        callback,
+        reached: Started,
+        since: Revision(0),
+        notified: false,
+        responses: Vec::new(),
+        api: signal.api,
+        control_plane: signal.control_plane.clone(),
+        pulls,
+        is_start_unreported: answer == AnswerWhen::Running,
+        failure: None,
+        is_failure_unreported: false,
+    };
+    transfer.reached = first_state(&document, &transfer);
+    transfer.responses.extend(signal.message.iter().map(|message| (message.clone(), transfer.reached)));
+    let desired = if pulls { Desired::Suspended } else { Desired::Run };
+    SignalDecision::Commit(Box::new(Flow { transfer: Some(Box::new(transfer)), desired, ..Flow::new(document) }))
 }
 
 /// Returns the flow's store record with the request applied. The message ID is recorded even if nothing else changes.
@@ -156,19 +197,16 @@ fn changed(found: FoundTransfer<'_>, signal: &Signal, next: TransferState) -> Re
     let (mut flow, mut transfer) = (Flow { requested_node: None, ..found.flow.clone() }, found.transfer.clone());
     if next != found.desired() {
         (flow.desired, transfer.reached) = match next {
-            Prepared | Started => (Desired::Run, next),
+            Preparing | Prepared | Starting | Started => (Desired::Run, next),
             Suspended => (Desired::Suspended, found.reached()),
             Completed | Terminated => (Desired::Terminated, found.reached()),
         };
         (flow.completed, flow.force) = (next == Completed, false);
         (transfer.since, transfer.notified) = (found.at, next.is_final());
+        // The control plane has moved on, so notifications about the earlier state are obsolete.
+        (transfer.is_start_unreported, transfer.failure, transfer.is_failure_unreported) = (false, None, false);
     }
-    // The sink's address can change only if Tenure is the transfer's provider. If Tenure is the consumer, the operator
-    // defines the sink.
-    if let (Verb::Resume(Some(address)), Started) = (&signal.verb, first_state(&flow.document)) {
-        let sink = address.clone().and_then(|address| address.sink_in(&transfer.profile));
-        flow.document.sink = Sink::Http(sink.map_err(Denial::Invalid)?);
-    }
+    set_address(&mut flow, &transfer, &signal.verb).map_err(Denial::Invalid)?;
     transfer.responses.extend(signal.message.iter().map(|message| (message.clone(), next)));
     if transfer.responses.len() > MAX_REMEMBERED_MESSAGES {
         transfer.responses.remove(1);
@@ -176,11 +214,34 @@ fn changed(found: FoundTransfer<'_>, signal: &Signal, next: TransferState) -> Re
     Ok(Flow { transfer: Some(Box::new(transfer)), ..flow })
 }
 
+/// Applies the address in a `started` or `resume` message, if this side of the transfer is the one that connects. The
+/// other side ignores the address, which is its own.
+fn set_address(flow: &mut Flow, transfer: &Transfer, verb: &Verb) -> Result<(), String> {
+    let checked = |address: &Result<RemoteAddress, String>| address.clone()?.in_profile(&transfer.profile);
+    let pushes =
+        !transfer.pulls && flow.document.source.ingest.is_none() && matches!(flow.document.sink, Sink::Http(_));
+    match verb {
+        Verb::Resume(Some(address)) if pushes => flow.document.sink = Sink::Http(checked(address)?.sink),
+        Verb::Started(Some(address)) | Verb::Resume(Some(address)) if transfer.pulls => {
+            let HttpSource { url, path, method, mut headers, tls_ca, reach, .. } = checked(address)?.source;
+            let mut http = flow.document.source.http.clone().unwrap_or_default();
+            headers.extend(http.headers.remove_entry(POSITION_HEADER));
+            flow.document.source.http =
+                Some(Box::new(HttpSource { url, path, method, headers, tls_ca, reach, ..*http }));
+        }
+        Verb::Started(None) if transfer.pulls && flow.document.source.url() == Some(NO_ADDRESS) => {
+            return Err("dataAddress is missing, and the transfer profile has no `pull.url` to use instead".to_owned());
+        }
+        _ => (),
+    }
+    Ok(())
+}
+
 impl HasSecrets for Signal {
     fn change_secrets(&mut self, change: &mut dyn FnMut(&mut Secret)) {
         match &mut self.verb {
             Verb::Create(_, Ok(new)) => new.document.change_secrets(change),
-            Verb::Resume(Some(Ok(address))) => address.sink.change_secrets(change),
+            Verb::Started(Some(Ok(address))) | Verb::Resume(Some(Ok(address))) => address.change_secrets(change),
             _ => (),
         }
     }

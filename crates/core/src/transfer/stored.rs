@@ -4,15 +4,18 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{director::BaseUrl, id::Revision};
+use crate::{director::BaseUrl, flow::Reason, id::Revision};
 
-/// The states of a transfer, as defined by the Data Plane Signaling protocol. Only the states that apply to a
-/// synchronous data plane are included.
+/// The states of a transfer, as defined by the Data Plane Signaling protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
 pub enum TransferState {
+    /// A consumer has accepted the transfer, and will notify the control plane when it is ready to receive data.
+    Preparing,
     /// A consumer is ready to receive data, and has not yet been told that the provider has started.
     Prepared,
+    /// A provider has accepted the transfer, and will notify the control plane when the transfer's flow runs.
+    Starting,
     /// Data is flowing.
     Started,
     /// The transfer is suspended, and no data flows.
@@ -21,6 +24,17 @@ pub enum TransferState {
     Completed,
     /// The transfer was stopped permanently. This state is final.
     Terminated,
+}
+
+/// The API through which a control plane manages a transfer.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TransferApi {
+    /// Data Plane Signaling.
+    #[default]
+    Dps,
+    /// EDC's older signalling API. Its messages have no IDs, and it resumes a transfer by starting it again.
+    Legacy,
 }
 
 /// The data about a transfer that is kept in its flow's store entry.
@@ -47,9 +61,50 @@ pub struct Transfer {
     /// first message and the last few messages are remembered.
     #[serde(rename = "answered")]
     pub responses: Vec<(String, TransferState)>,
+    /// The API through which the transfer was created. Notifications use the same API.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub api: TransferApi,
+    /// The ID of the control plane that created the transfer, if its credentials identified it.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub control_plane: Option<String>,
+    /// True for the consumer of a pull transfer. Its flow stays suspended until the provider has started.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub pulls: bool,
+    /// True while the control plane is waiting for the notification that the transfer is prepared or started.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_start_unreported: bool,
+    /// The error with which the transfer's flow kept failing, if it did so for too long.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub failure: Option<Reason>,
+    /// True until the control plane has been notified of `failure`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub is_failure_unreported: bool,
+}
+
+fn is_default<T: Default + PartialEq>(value: &T) -> bool {
+    *value == T::default()
+}
+
+impl Transfer {
+    /// Describes a feature of this transfer that release 0.2.0 lacks, if it has one. Such a node would misread the
+    /// transfer, or drop the feature when it writes the flow's store entry.
+    pub fn feature_since_0_3(&self) -> Option<&'static str> {
+        let features = [
+            (self.api == TransferApi::Legacy, "a transfer of the older signalling API"),
+            (self.pulls, "a pull transfer"),
+            (self.responses.iter().any(|(_, state)| state.is_pending()), "a transfer with an asynchronous answer"),
+            (self.control_plane.is_some(), "a transfer that belongs to an identified control plane"),
+        ];
+        features.into_iter().find_map(|(is_used, feature)| is_used.then_some(feature))
+    }
 }
 
 impl TransferState {
+    /// True if the control plane has been told to wait for a notification.
+    pub fn is_pending(self) -> bool {
+        matches!(self, TransferState::Preparing | TransferState::Starting)
+    }
+
     /// True if the state can never change again.
     pub fn is_final(self) -> bool {
         matches!(self, TransferState::Completed | TransferState::Terminated)

@@ -9,10 +9,10 @@ use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
 use prometheus_client::registry::Registry;
-use tenure_connect::source::ingest::Inlets;
+use tenure_connect::{sink::serve::Outlets, source::ingest::Inlets};
 use tenure_core::{
     catalog::{CatalogDocument, ListDigest, Survey},
-    flow::{Document, Reason, Spec},
+    flow::{Document, Reason, Spec, spec::Secret},
     id::{CatalogName, FlowId, NodeName, Revision},
     moment::Moment,
     record::Cordon,
@@ -126,9 +126,9 @@ pub struct SignalOutcome {
     pub state: TransferState,
     /// The name of the transfer's profile.
     pub profile: String,
-    /// The access token that the transfer's provider must present when it sends data to this cluster. Set only if the
-    /// response to the control plane must include the address at which this cluster receives the data.
-    pub token: Option<String>,
+    /// The decrypted access token that the other participant must present when it sends data to this cluster, or reads
+    /// data from it. Set only if the response to the control plane must include this cluster's data address.
+    pub token: Option<Secret>,
 }
 
 /// The reason why a control plane request failed.
@@ -397,6 +397,8 @@ pub struct ApiSettings {
     pub directors: watch::Sender<DirectorsView>,
     /// The flows with an `ingest` source that run on this node.
     pub inlets: Inlets,
+    /// The flows with a `serve` sink that run on this node.
+    pub outlets: Outlets,
     /// This node's health. The readiness check uses it together with the state of the node's session.
     pub health: NodeHealth,
 }

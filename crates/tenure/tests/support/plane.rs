@@ -45,6 +45,33 @@ codec.ndjson.position = "/seq"
 command = ["/bin/sh", "-c", 'read at last; seq $((at + 1)) $last | sed "s/.*/{\"seq\":&}/"']
 "#;
 
+/// The profiles that release 0.2.0 cannot read. `feed-pull` and `count-pull` are the pull versions of the profiles above,
+/// and read from the mock HTTP server unless they are given an address. The `async-` profiles answer when running.
+const LATER_PROFILES: &str = r#"
+[dps.profile.feed-pull.send]
+source.tcp = { address = "FEEDS", hello = "SUBSCRIBE {topic} FROM {position}\n" }
+codec.ndjson.position = "/seq"
+[dps.profile.feed-pull.receive]
+pull.url = "PARTNER/pull/{transfer}"
+codec.ndjson.position = { at = "/seq", order = "increasing" }
+sink.postgres = { url.env = "PG_URL", table = "trades", columns = { feed = "/feed", seq = { at = "/seq", type = "bigint" }, agreement.param = "agreement" } }
+[dps.profile.count-pull.send]
+source = { exec = { name = "count", hello = "{position|0} {last}\n" }, finite = true }
+codec.ndjson.position = "/seq"
+[dps.profile.count-pull.receive]
+pull = { url = "PARTNER/pull/{transfer}", finite = true }
+codec.ndjson.position = { at = "/seq", order = "increasing" }
+sink.http.url = "PARTNER/pulled"
+[dps.profile.async-push]
+answer = "when-running"
+send = { source.tcp = { address = "FEEDS", hello = "SUBSCRIBE {topic} FROM {position}\n" }, codec.ndjson.position = "/seq" }
+receive = { codec.lines = {}, sink.http.url = "PARTNER/received" }
+[dps.profile.async-pull]
+answer = "when-running"
+send = { source.tcp = { address = "FEEDS", hello = "SUBSCRIBE {topic} FROM {position}\n" }, codec.ndjson.position = "/seq" }
+receive = { codec.lines = {}, sink.http.url = "PARTNER/received" }
+"#;
+
 /// Starts a data plane with the given node roles. If `is_registered`, the nodes are configured with the control plane's
 /// URL and send notifications there. Otherwise they use the callback address in the message that created the transfer.
 pub(crate) async fn data_plane(roles: &[&str], feeds: &FeedPlan, is_registered: bool) -> (Bed, ControlPlane) {
@@ -69,7 +96,12 @@ pub(crate) async fn data_plane_of(
             data.ip()
         );
         let file = bed.fleet.dir().join(format!("{node}.toml"));
-        std::fs::write(&file, head + &PROFILES.replace("FEEDS", &bed.server.address().to_string())).unwrap();
+        let text = match program.as_os_str() == env!("CARGO_BIN_EXE_tenure") {
+            true => format!("{head}\nhttp-data = true\nfail-after = '1s'{PROFILES}{LATER_PROFILES}"),
+            false => head + PROFILES,
+        };
+        let text = text.replace("FEEDS", &bed.server.address().to_string()).replace("PARTNER", &partner.url);
+        std::fs::write(&file, text).unwrap();
         bed.fleet.plan_mut(node).extra.extend(["--config".to_owned(), file.display().to_string()]);
         bed.fleet.plan_mut(node).program = program.clone();
         bed.start(node).await;
@@ -121,7 +153,8 @@ impl ControlPlane {
 
     pub(crate) async fn ok(&self, first: usize, path: &str, message: &Value) -> Value {
         let (status, response) = self.call(first, path, message).await;
-        assert_eq!(status, 200, "{path}: {response}");
+        let is_pending = response["state"].as_str().is_some_and(|state| state.ends_with("ING"));
+        assert_eq!(status, if is_pending && !path.ends_with("/status") { 202 } else { 200 }, "{path}: {response}");
         response
     }
 

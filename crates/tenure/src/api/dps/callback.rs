@@ -71,13 +71,14 @@ impl NotificationSender {
         let attempt = tokio::time::timeout(ATTEMPT_TIMEOUT, self.attempt(notification, &path, body.as_ref())).await;
         let (delivery, why) = match attempt.unwrap_or_else(|_| Err(format!("no response within {ATTEMPT_TIMEOUT:?}"))) {
             Ok(status) if status.is_success() => return Delivery::Accepted,
+            Ok(status @ StatusCode::INTERNAL_SERVER_ERROR) => (Delivery::Errored, status.to_string()),
             Ok(status) if status.is_server_error() || matches!(status.as_u16(), 408 | 429) => {
                 (Delivery::Failed, status.to_string())
             }
             Ok(status) => (Delivery::Refused, status.to_string()),
             Err(why) => (Delivery::Failed, why),
         };
-        info!(path, why, "cannot notify the control plane; retrying (retries stop after one minute of rejections)");
+        info!(path, why, "cannot notify the control plane; retrying");
         delivery
     }
 

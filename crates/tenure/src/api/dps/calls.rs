@@ -3,27 +3,30 @@
 use std::{sync::Arc, time::Duration};
 
 use axum::{
-    Json,
+    Extension, Json,
     body::Body,
     extract::State,
-    http::{Method, StatusCode, Uri},
+    http::{Method, StatusCode, Uri, header::LOCATION},
+    response::{IntoResponse as _, Response},
 };
-use serde_json::Value;
 use tenure_connect::{percent, secret::is_same};
-use tenure_core::{
-    director::BaseUrl,
-    flow::spec::Secret,
-    transfer::{
-        profile::{OpenEnd, PushAddress},
-        rules::{Denial, NewTransfer, Signal, Verb},
-    },
+use tenure_core::transfer::{
+    TransferApi,
+    address::RemoteAddress,
+    rules::{Denial, NewTransfer, Signal, Verb},
 };
 use tracing::info;
 
-use super::message::{DataAddress, Message, flow_id, hashed, own_address, status};
+use super::{
+    auth::Caller,
+    control_planes::ControlPlanes,
+    create::TransferRequest,
+    data_address::DataAddress,
+    message::{Message, flow_id, hashed, own_address, own_endpoint, status},
+};
 use crate::{
     api::{
-        backend::{SignalError, TransferBackend},
+        backend::{SignalError, SignalOutcome, TransferBackend},
         problem::Problem,
         request,
     },
@@ -36,135 +39,147 @@ pub(super) struct DataPlane {
     pub(super) backend: Arc<dyn TransferBackend>,
     pub(super) config: DpsConfig,
     pub(super) stop_timeout: Duration,
+    pub(super) control_planes: Arc<ControlPlanes>,
 }
 
 pub(super) async fn reply(
     State(plane): State<Arc<DataPlane>>,
+    Extension(caller): Extension<Caller>,
     method: Method,
     uri: Uri,
     body: Body,
-) -> Result<Json<Value>, Problem> {
-    let (id, verb) = plane.route(uri.path()).ok_or_else(no_such_route)?;
-    if method != if verb == "status" { Method::GET } else { Method::POST } {
-        return Err(Problem::new(
-            StatusCode::METHOD_NOT_ALLOWED,
-            "method_not_allowed",
-            "use GET for status, and POST for all other requests",
-        ));
+) -> Result<Response, Problem> {
+    let mut segments = uri.path().split('/').filter(|segment| !segment.is_empty());
+    if plane.config.path.as_ref().is_some_and(|secret| !is_same(segments.next().unwrap_or_default(), secret)) {
+        return Err(no_such_route());
     }
-    let message = Message::parse(&request::body(body).await?).map_err(bad_message)?;
-    plane.wait_for_cluster_state().await?;
-    let (id, wanted) = plane.read(id, verb, &message).await?;
+    // The path may contain `/dataflows` twice, because some control planes append that segment to an endpoint that
+    // already ends with it.
+    let (id, verb) = match segments.collect::<Vec<_>>()[..] {
+        // After one failed check, EDC fails every new transfer for a minute. The check therefore succeeds even while the
+        // cluster is briefly unavailable, because the requests that follow it are retried.
+        ["v1", "dataflows", "check"] => {
+            return require_method(&method, true).map(|()| StatusCode::NO_CONTENT.into_response());
+        }
+        ["v1", "dataflows", ref path @ ..] => {
+            return plane.legacy_reply(caller, &method, path, &plane.message(body).await?).await;
+        }
+        ["dataflows", verb @ ("prepare" | "start")] | ["dataflows", "dataflows", verb @ ("prepare" | "start")] => {
+            (None, verb)
+        }
+        ["dataflows", id, verb] | ["dataflows", "dataflows", id, verb] => (Some(percent::decoded(id)), verb),
+        _ => return Err(no_such_route()),
+    };
+    require_method(&method, verb == "status")?;
+    let message = plane.message(body).await?;
+    let (id, wanted) = plane.read(id, verb, &message, &caller).await?;
     let message_key =
         message.text(&["messageId"]).map_err(bad_message)?.map(|message| format!("{verb} {id} {message}"));
-    let (flow, signal) = (flow_id(&id), Signal { message: message_key.as_deref().map(hashed), verb: wanted });
-    let done =
-        plane.backend.signal(flow.clone(), signal, plane.stop_timeout).await.map_err(|not| failure(not, &id, verb));
-    // Log the failure here, because the control plane's own report usually gives little detail about why it terminated
-    // a transfer.
-    let done = done
-        .inspect_err(|problem| info!(%flow, verb, why = problem.detail, "a request from the control plane failed"))?;
+    let (message, creates) = (message_key.as_deref().map(hashed), matches!(wanted, Verb::Create(..)));
+    let signal = Signal { message, verb: wanted, api: TransferApi::Dps, control_plane: caller.0 };
+    let done = plane.signal(&id, verb, signal).await?;
     let mut reply = status(&message_key.unwrap_or_else(|| format!("{verb} {id}")), &id, done.state);
-    if let Some((token, url)) = done.token.zip(plane.config.url.as_ref()) {
-        reply["dataAddress"] = own_address(&done.profile, &format!("{url}/data/{flow}"), &token);
+    if let Some(endpoint) = own_endpoint(&plane.config, &flow_id(&id), done.token.as_ref()) {
+        reply["dataAddress"] = own_address(&done.profile, endpoint);
     }
-    Ok(Json(reply))
+    if creates && done.state.is_pending() {
+        let location = format!("/dataflows/{}/status", percent::component(&id));
+        return Ok((StatusCode::ACCEPTED, [(LOCATION, location)], Json(reply)).into_response());
+    }
+    Ok(Json(reply).into_response())
 }
 
 impl DataPlane {
-    /// Parses a path into the transfer ID, if there is one, and the verb. The path may contain `/dataflows` twice,
-    /// because some control planes append that segment to an endpoint that already ends with it.
-    fn route<'p>(&self, path: &'p str) -> Option<(Option<String>, &'p str)> {
-        let mut segments = path.split('/').filter(|segment| !segment.is_empty());
-        if self.config.path.as_ref().is_some_and(|secret| !is_same(segments.next().unwrap_or_default(), secret)) {
-            return None;
-        }
-        match segments.collect::<Vec<_>>()[..] {
-            ["dataflows", verb @ ("prepare" | "start")] | ["dataflows", "dataflows", verb @ ("prepare" | "start")] => {
-                Some((None, verb))
-            }
-            ["dataflows", id, verb] | ["dataflows", "dataflows", id, verb] => Some((Some(percent::decoded(id)), verb)),
-            _ => None,
-        }
+    /// Reads a request's body, and waits until the server can handle the request.
+    async fn message(&self, body: Body) -> Result<Message, Problem> {
+        let message = Message::parse(&request::body(body).await?).map_err(bad_message)?;
+        self.wait_for_cluster_state().await.map(|()| message)
     }
 
     /// Waits until the cluster state is loaded. Until then, a server that has just started does not know which ports
     /// the other nodes use or which Tenure release they run.
-    async fn wait_for_cluster_state(&self) -> Result<(), Problem> {
+    pub(super) async fn wait_for_cluster_state(&self) -> Result<(), Problem> {
         let mut revisions = self.backend.read_model().revisions();
         let known = tokio::time::timeout(READY_TIMEOUT, revisions.wait_for(|at| at.0 > 0)).await;
         known.map(drop).map_err(|_| Problem::unavailable("this server has not joined its cluster yet"))
     }
 
-    async fn read(&self, id: Option<String>, verb: &str, message: &Message) -> Result<(String, Verb), Problem> {
+    /// Carries out a signal for the transfer `id`. `verb` is the name of the request, for use in errors.
+    pub(super) async fn signal(&self, id: &str, verb: &str, signal: Signal) -> Result<SignalOutcome, Problem> {
+        let flow = flow_id(id);
+        let done = self.backend.signal(flow.clone(), signal, self.stop_timeout).await;
+        // Log the failure here, because the control plane's own report usually gives little detail about why it
+        // terminated a transfer.
+        done.map_err(|not| failure(not, id, verb))
+            .inspect_err(|problem| info!(%flow, verb, why = problem.detail, "a request from the control plane failed"))
+    }
+
+    async fn read(
+        &self,
+        id: Option<String>,
+        verb: &str,
+        message: &Message,
+        caller: &Caller,
+    ) -> Result<(String, Verb), Problem> {
         let Some(id) = id else {
             message.required(&["messageId"]).map_err(bad_message)?;
             let id = message.required(&["dataFlowId", "processId"]).map_err(bad_message)?;
-            let new = self.new_transfer(id, verb == "start", message).await;
+            let has_endpoint = self.control_planes.has_endpoint(caller.0.as_deref()).await;
+            let new = self.dps_transfer(id, verb == "start", message, has_endpoint).await;
             return Ok((id.to_owned(), Verb::Create(message.digest(verb), new.map(Box::new))));
         };
         let verb = match verb {
-            "started" => Verb::Started,
+            // A push consumer does not use the address in this message, so an invalid address is not an error yet.
+            "started" => Verb::Started(self.checked(message.data_address().transpose()).await),
             "suspend" => Verb::Suspend,
             "terminate" => Verb::Terminate,
             "completed" => Verb::Completed,
             "status" => Verb::Status,
-            "resume" => match message.data_address().map_err(bad_message)? {
-                Some(address) => Verb::Resume(Some(self.push_address(address).await)),
-                None => Verb::Resume(None),
-            },
+            "resume" => Verb::Resume(self.checked(message.data_address().map_err(bad_message)?.map(Ok)).await),
             _ => return Err(no_such_route()),
         };
         Ok((id, verb))
     }
 
-    async fn new_transfer(&self, id: &str, provides: bool, message: &Message) -> Result<NewTransfer, String> {
-        if matches!(id, "." | "..") {
-            return Err("dataFlowId cannot be used as a URL path segment".to_owned());
-        }
-        let name = message.required(&["profile", "transferType"])?;
-        let known = || {
-            format!("profile: unknown profile {name:?}; the configured profiles are {:?}", self.config.profiles.keys())
-        };
-        let profile = self.config.profiles.get(name).ok_or_else(known)?;
-        let end = if provides {
-            let address = message.data_address()?.ok_or("dataAddress is missing; a push transfer requires one")?;
-            OpenEnd::To(self.push_address(address).await?.sink_in(name)?)
-        } else {
-            let random = || getrandom::u64().map(|bits| format!("{bits:016x}")).map_err(|error| error.to_string());
-            OpenEnd::From(Secret::Value(random()? + &random()?))
-        };
-        let [dataset, agreement, counterparty] =
-            ["datasetId", "agreementId", "counterPartyId"].map(|name| message.required(&[name]));
-        let own = [("dataset", dataset?), ("agreement", agreement?), ("counterparty", counterparty?), ("transfer", id)];
-        let metadata = message.object("metadata", "metadata.")?;
-        let value = |name: &str| {
-            own.iter()
-                .find(|(it, _)| *it == name)
-                .map(|(_, it)| (*it).to_owned())
-                .or_else(|| metadata.as_ref()?.property(name))
-        };
-        let document = profile.flow(flow_id(id), end, value)?;
-        let callback = if document.source.finite && self.config.control_plane.is_none() {
-            Some(self.callback(message).await?)
-        } else {
-            None
-        };
-        Ok(NewTransfer { id: id.to_owned(), profile: name.to_owned(), callback, document })
+    async fn checked(&self, address: Option<Result<DataAddress, String>>) -> Option<Result<RemoteAddress, String>> {
+        Some(match address? {
+            Ok(address) => self.remote_address(address).await,
+            Err(why) => Err(why),
+        })
     }
 
-    async fn push_address(&self, DataAddress { endpoint, authorization }: DataAddress) -> Result<PushAddress, String> {
-        self.check_address("dataAddress.endpoint", &endpoint).await?;
-        Ok(PushAddress { is_https: endpoint.starts_with("https://"), sink: self.config.sink(endpoint, authorization) })
+    async fn dps_transfer(
+        &self,
+        id: &str,
+        provides: bool,
+        message: &Message,
+        has_endpoint: bool,
+    ) -> Result<NewTransfer, String> {
+        let no_metadata = || Message { place: "metadata.", ..Message::default() };
+        self.new_transfer(TransferRequest {
+            api: TransferApi::Dps,
+            id,
+            profile: message.required(&["profile", "transferType"])?.to_owned(),
+            provides,
+            dataset: message.required(&["datasetId"])?,
+            agreement: message.required(&["agreementId"])?,
+            counterparty: message.required(&["counterPartyId"])?,
+            asset: message.object("metadata", "metadata.")?.unwrap_or_else(no_metadata),
+            destination: if provides { message.data_address()? } else { None },
+            callback: message.text(&["callbackAddress"]).ok().flatten(),
+            has_endpoint,
+        })
+        .await
     }
+}
 
-    async fn callback(&self, message: &Message) -> Result<BaseUrl, String> {
-        let url = message
-            .text(&["callbackAddress"])?
-            .ok_or("there is no address to notify when this transfer completes: set dps.control-plane")?;
-        let url = BaseUrl::new(url).map_err(|why| format!("callbackAddress: {why}"))?;
-        self.check_address("callbackAddress", url.as_str()).await.map(|()| url)
+/// Checks that a request uses GET if it only `reads`, and POST otherwise.
+pub(super) fn require_method(method: &Method, reads: bool) -> Result<(), Problem> {
+    let wanted = if reads { Method::GET } else { Method::POST };
+    if *method == wanted {
+        return Ok(());
     }
+    Err(Problem::new(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed", format!("use {wanted} for this request")))
 }
 
 /// Converts the error from handling a control plane's request into an error response. If the status is 5xx, the
@@ -195,11 +210,13 @@ fn failure(not: SignalError, id: &str, verb: &str) -> Problem {
     }
 }
 
-fn bad_message(detail: String) -> Problem {
+pub(super) fn bad_message(detail: String) -> Problem {
     Problem::new(StatusCode::BAD_REQUEST, "bad_message", detail)
 }
 
-fn no_such_route() -> Problem {
-    Problem::new(StatusCode::NOT_FOUND, "path_not_found", "this signaling endpoint has no such route")
-        .hint("register the endpoint http://HOST:PORT/SECRET/dataflows, where SECRET is dps.path if that is set")
+pub(super) fn no_such_route() -> Problem {
+    Problem::new(StatusCode::NOT_FOUND, "path_not_found", "this signaling endpoint has no such route").hint(
+        "register the endpoint http://HOST:PORT/SECRET/dataflows, or /SECRET/v1/dataflows for the older signalling \
+         API, where SECRET is dps.path if that is set",
+    )
 }

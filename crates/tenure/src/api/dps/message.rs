@@ -4,23 +4,23 @@
 use ring::digest::{SHA256, digest};
 use serde_json::{Map, Value, json};
 use tenure_core::{
+    flow::spec::Secret,
     id::FlowId,
     transfer::{ID_PREFIX, TransferState},
 };
 
+use super::data_address::DataAddress;
+use crate::config::DpsConfig;
+
 const MAX_TEXT_BYTES: usize = 16 * 1024;
+/// The namespace of EDC's own names.
+pub(super) const EDC_NAMESPACE: &str = "https://w3id.org/edc/v0.0.1/ns/";
 
 /// A JSON object, with its path within the message for use in errors.
+#[derive(Clone, Default)]
 pub(super) struct Message {
-    members: Map<String, Value>,
-    place: &'static str,
-}
-
-/// The address to which a provider must push data.
-pub(super) struct DataAddress {
-    pub(super) endpoint: String,
-    /// The value of the `Authorization` header to send.
-    pub(super) authorization: Option<String>,
+    pub(super) members: Map<String, Value>,
+    pub(super) place: &'static str,
 }
 
 impl Message {
@@ -57,7 +57,7 @@ impl Message {
         Ok(self.member(name).map(object).transpose()?.map(|members| Message { members, place }))
     }
 
-    fn member(&self, name: &str) -> Option<&Value> {
+    pub(super) fn member(&self, name: &str) -> Option<&Value> {
         self.members.get(name).filter(|value| !value.is_null())
     }
 
@@ -70,26 +70,31 @@ impl Message {
         }
     }
 
+    /// Returns a copy whose field names have no namespace.
+    pub(super) fn with_local_names(&self) -> Message {
+        let members = self.members.iter().map(|(name, value)| (local(name).to_owned(), value.clone()));
+        Message { members: members.collect(), place: self.place }
+    }
+
+    /// Returns the `endpointProperties` of a data address as one object. JSON-LD writes a list of one property as that
+    /// property alone.
+    pub(super) fn endpoint_properties(&self, place: &'static str) -> Result<Message, String> {
+        let list = match self.member("endpointProperties") {
+            None => &[],
+            Some(Value::Array(list)) => list.as_slice(),
+            Some(one @ Value::Object(_)) => std::slice::from_ref(one),
+            Some(_) => return Err(format!("{}endpointProperties must be a list", self.place)),
+        };
+        let pair = |property: &Value| {
+            let field = |name| property.as_object()?.iter().find(|(key, _)| local(key) == name).map(|(_, it)| it);
+            Some((field("name")?.as_str()?.to_owned(), field("value")?.clone()))
+        };
+        Ok(Message { members: list.iter().filter_map(pair).collect(), place })
+    }
+
     pub(super) fn data_address(&self) -> Result<Option<DataAddress>, String> {
         let Some(address) = self.object("dataAddress", "dataAddress.")? else { return Ok(None) };
-        let list = address
-            .member("endpointProperties")
-            .map(|it| it.as_array().ok_or("dataAddress.endpointProperties must be a list"));
-        let pairs = list
-            .transpose()?
-            .into_iter()
-            .flatten()
-            .filter_map(|it| Some((local(it["name"].as_str()?).to_owned(), it["value"].clone())));
-        let properties = Message { members: pairs.collect(), place: "dataAddress.endpointProperties: " };
-        let endpoint =
-            address.required(&["endpoint"]).or_else(|why| properties.text(&["endpoint"])?.ok_or(why))?.to_owned();
-        let authorization = match (properties.text(&["authorization"])?, properties.text(&["authType"])?) {
-            (Some(token), Some(kind)) if !token.contains(' ') => {
-                Some(format!("{} {token}", if kind.eq_ignore_ascii_case("bearer") { "Bearer" } else { kind }))
-            }
-            (value, _) => value.map(str::to_owned),
-        };
-        Ok(Some(DataAddress { endpoint, authorization }))
+        DataAddress::of(&address, &address.endpoint_properties("dataAddress.endpointProperties: ")?).map(Some)
     }
 
     /// Hashes the whole message except its ID. The hash does not depend on the order of JSON fields or of the data
@@ -106,7 +111,7 @@ impl Message {
 }
 
 /// Strips the namespace from a name.
-fn local(name: &str) -> &str {
+pub(super) fn local(name: &str) -> &str {
     name.rsplit(['/', '#', ':']).next().unwrap_or(name)
 }
 
@@ -133,8 +138,18 @@ pub(super) fn status(request_key: &str, transfer: &str, state: TransferState) ->
     json!({ "messageId": hashed(request_key), "dataFlowId": transfer, "state": state })
 }
 
-/// Builds the data address at which this data plane receives data as a consumer.
-pub(super) fn own_address(profile: &str, endpoint: &str, token: &str) -> Value {
+/// Returns the URL at which the other participant sends or reads the data of a transfer, and the token for it.
+pub(super) fn own_endpoint<'t>(
+    config: &DpsConfig,
+    flow: &FlowId,
+    token: Option<&'t Secret>,
+) -> Option<(String, &'t str)> {
+    let (Some(url), Some(Secret::Value(token))) = (&config.url, token) else { return None };
+    Some((format!("{url}/data/{flow}"), token))
+}
+
+/// Builds the data address at which this data plane receives data as a consumer, or serves it as a provider.
+pub(super) fn own_address(profile: &str, (endpoint, token): (String, &str)) -> Value {
     let properties = [("authorization", token), ("authType", "bearer")]
         .map(|(name, value)| json!({ "@type": "EndpointProperty", "name": name, "value": value }));
     json!({ "@type": "DataAddress", "endpointType": profile, "endpoint": endpoint, "endpointProperties": properties })

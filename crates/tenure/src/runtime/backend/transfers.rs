@@ -10,9 +10,9 @@ use tenure_core::{
     id::{FlowId, Revision},
     lifecycle::Records,
     record::Flow,
-    release::unread,
+    release::unread_transfer,
     transfer::{
-        TransferState,
+        TransferState, access_token,
         rules::{Denial, Signal, SignalDecision, Verb, decide},
     },
 };
@@ -88,8 +88,9 @@ impl ServerBackend {
                 Ok(AttemptOutcome::Stopping(existing.as_ref().map(|it| it.modified).unwrap_or_default()))
             }
             (Ok(SignalDecision::Commit(flow)), _) => {
-                let older = unread(&flow.document, self.read_model.snapshot().records().versions());
-                older.filter(|_| existing.is_none()).map_or(Ok(()), |older| Err(BackendError::OlderNode(older)))?;
+                let is_new = existing.as_ref().is_none_or(|existing| existing.value.document != flow.document);
+                let older = unread_transfer(&flow, self.read_model.snapshot().records().versions());
+                older.filter(|_| is_new).map_or(Ok(()), |older| Err(BackendError::OlderNode(older)))?;
                 self.commit(requests::put_flow(id, existing.as_ref().map(|it| it.modified), &flow))
                     .await
                     .map(|_| AttemptOutcome::Committed)
@@ -104,13 +105,18 @@ impl ServerBackend {
         state: TransferState,
     ) -> Result<SignalOutcome, BackendError> {
         let profile = flow.transfer.iter().map(|transfer| transfer.profile.as_str()).collect();
-        let Some(ingest) =
-            flow.document.source.ingest.as_ref().filter(|_| matches!(signal.verb, Verb::Create(..) | Verb::Resume(_)))
-        else {
-            return Ok(SignalOutcome { state, profile, token: None });
+        let has_address = matches!(signal.verb, Verb::Create(..) | Verb::Resume(_)) && !state.is_pending();
+        let token = match access_token(flow).filter(|_| has_address) {
+            Some(token) => Some(self.opened_token(token).await?),
+            None => None,
         };
-        match keyring::opened(Text::Secret(ingest.token.clone()), &*self.keys).await {
-            Ok(Text::Secret(Secret::Value(token))) => Ok(SignalOutcome { state, profile, token: Some(token) }),
+        Ok(SignalOutcome { state, profile, token })
+    }
+
+    /// Decrypts a transfer's access token. The result is a [`Secret::Value`].
+    pub(in crate::runtime) async fn opened_token(&self, token: &Secret) -> Result<Secret, BackendError> {
+        match keyring::opened(Text::Secret(token.clone()), &*self.keys).await {
+            Ok(Text::Secret(token @ Secret::Value(_))) => Ok(token),
             _ => Err(BackendError::Unavailable("cannot decrypt the transfer's access token".to_owned())),
         }
     }

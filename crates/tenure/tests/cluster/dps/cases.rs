@@ -1,5 +1,5 @@
-//! The ten synchronous push cases of the Data Plane Signaling test kit, plus checks that the kit leaves out: repeated
-//! requests, invalid requests, and the delivered data.
+//! Our own version of the 23 base cases of the Data Plane Signaling test kit, plus checks that the kit leaves out:
+//! repeated requests, invalid requests, and the delivered data.
 
 use std::{cell::Cell, time::Duration};
 
@@ -13,15 +13,25 @@ use crate::support::{
 };
 
 /// The cases of the Data Plane Signaling test kit. Each case has a name and a list of steps to run after the transfer
-/// has started. A step is a request and the state expected after it. Every case runs once as a consumer and once as a
-/// provider.
-const CASES: [(&str, &[(&str, &str)]); 5] = [
+/// has started. A step is a request and the state expected after it. Every case runs for push and for pull, as a
+/// consumer and as a provider, except that the kit has no case 03-01 for a pull provider. In case 03-01, the side that
+/// opens the connection completes the transfer by itself. Case 04-01 has an asynchronous answer.
+const CASES: [(&str, &[(&str, &str)]); 6] = [
     ("01-01", &[]),
     ("01-02", &[("terminate", "TERMINATED")]),
     ("02-01", &[("suspend", "SUSPENDED"), ("resume", "STARTED")]),
     ("02-02", &[("suspend", "SUSPENDED"), ("terminate", "TERMINATED")]),
     ("03-01", &[("completed", "COMPLETED")]),
+    ("04-01", &[]),
 ];
+
+#[derive(Clone, Copy)]
+struct Case {
+    provides: bool,
+    pulls: bool,
+    name: &'static str,
+    steps: &'static [(&'static str, &'static str)],
+}
 
 /// Converts `message` to the field names used by release candidate number `candidate` of the protocol.
 fn for_release_candidate(mut message: Value, candidate: usize) -> Value {
@@ -37,47 +47,73 @@ fn for_release_candidate(mut message: Value, candidate: usize) -> Value {
     message
 }
 
-async fn case(plane: &ControlPlane, topic: &str, round: usize, provides: bool, (name, steps): (&str, &[(&str, &str)])) {
-    let id = format!("DP_{}_PUSH_{name}-{round}", if provides { 'P' } else { 'C' });
-    let (mut message, ends_itself) = (plane.start_message(&id, topic), provides && name == "03-01");
-    let callback_path = format!("transfers/{id}/dataflow/completed");
-    if ends_itself {
-        message["profile"] = json!("count-push");
-        plane.partner.state().statuses.insert(callback_path.clone(), vec![404]);
-    } else if !provides {
+/// Waits until the notification `verb` has been refused once and sent again unchanged, and returns it.
+async fn notification(plane: &ControlPlane, id: &str, verb: &str) -> Value {
+    let sent = plane.partner.gets(&format!("transfers/{id}/dataflow/{verb}"), 2).await;
+    assert_eq!(sent[0].1, sent[1].1);
+    let body: Value = serde_json::from_str(&sent[0].1).unwrap();
+    assert_eq!((&body["state"], &body["dataFlowId"]), (&json!(verb.to_uppercase()), &json!(id)));
+    body
+}
+
+async fn case(plane: &ControlPlane, topic: &str, round: usize, Case { provides, pulls, name, steps }: Case) {
+    let (side, direction) = (if provides { 'P' } else { 'C' }, if pulls { "pull" } else { "push" });
+    let id = format!("DP_{side}_{}_{name}-{round}", direction.to_uppercase());
+    // The side that does not open the connection is the one that has an address.
+    let has_address = provides == pulls;
+    let (ends_itself, is_async) = (name == "03-01" && !has_address, name == "04-01");
+    let (verb, pending, state) =
+        if provides { ("start", "STARTING", "STARTED") } else { ("prepare", "PREPARING", "PREPARED") };
+    for event in ["completed", &state.to_lowercase()] {
+        plane.partner.state().statuses.insert(format!("transfers/{id}/dataflow/{event}"), vec![404]);
+    }
+    let mut message = plane.start_message(&id, topic);
+    let kind = if is_async { "async" } else { ["feed", "count"][usize::from(ends_itself)] };
+    message["profile"] = json!(format!("{kind}-{direction}"));
+    if pulls || !provides {
         message["dataAddress"].take();
     }
-    let (verb, state) = if provides { ("start", "STARTED") } else { ("prepare", "PREPARED") };
-    let response = plane.ok(round, verb, &for_release_candidate(message, 2 + round % 3)).await;
+
+    let mut response = plane.ok(round, verb, &for_release_candidate(message, 2 + round % 3)).await;
+    if is_async {
+        assert_eq!((&response["state"], &response["dataAddress"]), (&json!(pending), &Value::Null), "{id}");
+        response = notification(plane, &id, &state.to_lowercase()).await;
+    }
     assert_eq!(
-        (&response["state"], &response["dataFlowId"], response["dataAddress"].is_null()),
-        (&json!(state), &json!(id), provides)
+        (&response["state"], &response["dataFlowId"], response["dataAddress"]["endpoint"].is_string()),
+        (&json!(state), &json!(id), has_address)
     );
+    if is_async {
+        return assert_eq!(plane.tell(round + 1, &id, "status").await, state, "{id}");
+    }
+    if !provides {
+        assert_eq!(plane.tell(round, &id, "started").await, "STARTED", "{id}");
+    }
     if ends_itself {
-        let notifications = plane.partner.gets(&callback_path, 2).await;
-        assert!(
-            notifications[0].1 == notifications[1].1 && notifications[0].1.contains(r#""state":"COMPLETED""#),
-            "{notifications:?}"
-        );
+        notification(plane, &id, "completed").await;
         let numbers = plane.partner.numbers(&id);
-        assert!((1..=500).all(|number| numbers.contains(&number)));
+        assert!(pulls || (1..=500).all(|number| numbers.contains(&number)));
         return assert_eq!(plane.tell(round, &id, "status").await, "COMPLETED");
     }
-    for (n, (verb, state)) in [(if provides { "status" } else { "started" }, "STARTED")].iter().chain(steps).enumerate()
-    {
+    for (n, (verb, state)) in [("status", "STARTED")].iter().chain(steps).enumerate() {
         assert_eq!(plane.tell(round + n, &id, verb).await, *state, "{id}");
         assert_eq!(plane.tell(round + n + 1, &id, "status").await, *state, "{id}");
     }
 }
 
 async fn all(plane: &ControlPlane, topic: &str, round: usize) -> usize {
-    join_all([false, true].into_iter().flat_map(|provides| CASES.map(|it| case(plane, topic, round, provides, it))))
-        .await
-        .len()
+    let sides = [(false, false), (false, true), (true, false), (true, true)];
+    let cases = sides
+        .into_iter()
+        .flat_map(|(provides, pulls)| CASES.map(|(name, steps)| Case { provides, pulls, name, steps }));
+    let cases = cases.filter(|it| !(it.provides && it.pulls && it.name == "03-01"));
+    let passed = join_all(cases.map(|it| case(plane, topic, round, it))).await.len();
+    assert_eq!(passed, 23);
+    passed
 }
 
 #[tokio::test]
-async fn push_passes_on_one_node_in_each_spelling() {
+async fn all_cases_pass_on_one_node_in_each_spelling() {
     let (bed, plane) = data_plane(&["all"], &FeedPlan::new(1), true).await;
     for round in 0..3 {
         figure(format!("one node, RC{}: {} passed", round + 2, all(&plane, bed.server.name(0), round).await));
@@ -85,7 +121,7 @@ async fn push_passes_on_one_node_in_each_spelling() {
 }
 
 #[tokio::test]
-async fn push_passes_on_three_nodes_of_which_one_is_killed_every_ten_seconds() {
+async fn all_cases_pass_on_three_nodes_of_which_one_is_killed_every_ten_seconds() {
     let (mut bed, plane) = data_plane(&["all"; 3], &FeedPlan::new(1), true).await;
     let (topic, is_over) = (bed.server.name(0).to_owned(), Cell::new(false));
     let kills = async {
@@ -108,13 +144,54 @@ async fn push_passes_on_three_nodes_of_which_one_is_killed_every_ten_seconds() {
     tokio::join!(kills, rounds);
 }
 
+/// Starts both sides of a pull transfer.
+async fn pull(plane: &ControlPlane, profile: &str, consumer: &str, provider: &str, topic: &str) {
+    let message = |id| {
+        let mut message = plane.start_message(id, topic);
+        (message["profile"], message["dataAddress"]) = (json!(profile), Value::Null);
+        message
+    };
+    plane.ok(0, "prepare", &message(consumer)).await;
+    let address = plane.ok(0, "start", &message(provider)).await["dataAddress"].take();
+    plane.ok(0, &format!("{consumer}/started"), &json!({ "messageId": "started", "dataAddress": address })).await;
+}
+
+#[tokio::test]
+async fn the_consumer_completes_a_finite_pull_transfer() {
+    let (mut bed, plane) = data_plane(&["all"], &FeedPlan::new(1), true).await;
+    pull(&plane, "count-pull", "in", "out", "").await;
+    plane.partner.gets("transfers/in/dataflow/completed", 1).await;
+    assert_eq!(plane.partner.numbers("pulled"), Vec::from_iter(1..=500));
+    assert!(!bed.api().flow("dps.in").await.unwrap().to_string().contains("/data/dps.out"));
+    assert_eq!(plane.tell(0, "out", "status").await, "STARTED");
+    assert_eq!(plane.tell(0, "out", "completed").await, "COMPLETED");
+    assert!(plane.partner.posts("transfers/out/dataflow/completed").is_empty());
+}
+
+#[tokio::test]
+async fn a_finite_transfer_that_keeps_failing_is_reported_and_still_retried() {
+    let (_bed, plane) = data_plane(&["all"], &FeedPlan::new(1), true).await;
+    let mut start = plane.start_message("t", "");
+    start["profile"] = json!("count-push");
+    plane.partner.state().statuses.insert("t".to_owned(), vec![403; 1000]);
+    plane.ok(0, "start", &start).await;
+    let errored = &plane.partner.gets("transfers/t/dataflow/errored", 1).await[0].1;
+    assert!(errored.contains("sink_refuses") && errored.contains(r#""state":"STARTED""#), "{errored}");
+    plane.partner.state().statuses.clear();
+    plane.partner.gets("transfers/t/dataflow/completed", 1).await;
+}
+
 #[tokio::test]
 async fn one_cluster_plays_both_sides_and_each_row_lands_once_though_nodes_die() {
     let (mut bed, plane) = data_plane(&["all", "worker", "worker"], &FeedPlan::new(6), true).await;
     let feeds = bed.server.names().map(str::to_owned).collect::<std::collections::BTreeSet<_>>();
-    for feed in &feeds {
-        let prepare = plane.start_message(&format!("in-{feed}"), "");
-        let mut start = plane.start_message(&format!("out-{feed}"), feed);
+    for (n, feed) in feeds.iter().enumerate() {
+        let (consumer, provider) = (format!("in-{feed}"), format!("out-{feed}"));
+        if n % 2 == 1 {
+            pull(&plane, "feed-pull", &consumer, &provider, feed).await;
+            continue;
+        }
+        let (prepare, mut start) = (plane.start_message(&consumer, ""), plane.start_message(&provider, feed));
         start["dataAddress"] = plane.ok(0, "prepare", &prepare).await["dataAddress"].take();
         assert_eq!(plane.ok(0, "prepare", &prepare).await["dataAddress"], start["dataAddress"]);
         plane.ok(0, "start", &start).await;

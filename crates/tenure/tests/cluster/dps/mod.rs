@@ -1,8 +1,12 @@
 //! Tests of Tenure as a data plane (Data Plane Signaling), with a mock control plane and mock receivers.
 
+mod auth;
+mod bytes;
 mod cases;
 mod connectors;
 mod example;
+mod legacy;
 mod reach;
 mod restart;
+mod serve;
 mod stop;

@@ -1,0 +1,282 @@
+use std::{sync::Arc, time::Duration};
+
+use serde_json::json;
+
+use super::{
+    FoundTransfer, TransferApi,
+    TransferState::{self, *},
+    address::RemoteAddress,
+    monitor::{FlowObservation, TransferMonitor},
+    notifications::{Delivery, NotificationSchedule, TransferEvent},
+    profile::{AnswerWhen, OpenEnd, Profile},
+    rules::{Denial, NewTransfer, Signal, SignalDecision, Verb, decide},
+};
+use crate::{
+    cluster_state::{ClusterState, Stored},
+    flow::{
+        Reason,
+        reason::Code,
+        spec::{HttpSource, Secret, Text},
+        state::HolderStage,
+    },
+    id::{FlowId, Revision},
+    lifecycle::Records,
+    moment::Moment,
+    record::{Desired, Flow, StopRecord},
+    release::Release,
+    token::Token,
+};
+
+/// A store with one transfer, whose flow stops as soon as it is asked to.
+struct Plane {
+    state: ClusterState,
+    id: FlowId,
+    revision: u64,
+    api: TransferApi,
+    caller: Option<String>,
+    monitor: TransferMonitor,
+    schedule: NotificationSchedule,
+}
+
+fn address(url: &str) -> RemoteAddress {
+    let source = HttpSource { url: url.to_owned(), ..HttpSource::default() };
+    RemoteAddress { sink: serde_json::from_value(json!({ "url": url })).unwrap(), source }
+}
+
+impl Plane {
+    fn new(api: TransferApi) -> Plane {
+        Plane {
+            state: ClusterState::default(),
+            id: FlowId::new("dps.t").unwrap(),
+            revision: 0,
+            api,
+            caller: None,
+            monitor: TransferMonitor::new(Duration::from_secs(60)),
+            schedule: NotificationSchedule::default(),
+        }
+    }
+
+    fn flow(&self) -> &Flow {
+        &self.state.flows[&self.id].value
+    }
+
+    fn store(&mut self, flow: Flow) {
+        self.revision += 1;
+        let (at, outcome) = (Revision(self.revision), flow.desired.outcome());
+        let created = self.state.flows.get(&self.id).map_or(at, |it| it.created);
+        self.state.flows.insert(self.id.clone(), Stored { value: Arc::new(flow), created, modified: at });
+        if let Some(outcome) = outcome {
+            let record = StopRecord { outcome, generation: at, token: Token::first(1, 1), forced: false };
+            self.state.stop_records.insert(self.id.clone(), Stored::fresh(record, at));
+        }
+    }
+
+    fn call(&mut self, verb: Verb) -> Result<TransferState, Denial> {
+        let message = (self.api == TransferApi::Dps).then(|| format!("{} {verb:?}", self.revision));
+        let signal = Signal { message, verb, api: self.api, control_plane: self.caller.clone() };
+        loop {
+            match decide(Records::find(&self.state, &self.id), &signal)? {
+                SignalDecision::Commit(flow) => self.store(*flow),
+                SignalDecision::Respond(state) => return Ok(state),
+                SignalDecision::Wait => panic!("the flow has already stopped"),
+            }
+        }
+    }
+
+    fn create(&mut self, end: OpenEnd, answer: AnswerWhen) -> Result<TransferState, Denial> {
+        let profile: Profile = serde_json::from_value(json!({
+            "send": { "source": { "exec": { "name": "x" }, "finite": true }, "codec": { "lines": {} } },
+            "receive": {
+                "codec": { "ndjson": { "position": "/n" } },
+                "sink": { "sqlite": { "path": "a.db", "table": "t" } },
+            },
+        }))
+        .unwrap();
+        let pulls = matches!(end, OpenEnd::Pull);
+        let document = profile.flow(self.id.clone(), end, |_| Some("1".to_owned())).unwrap();
+        let new = NewTransfer { id: "t".to_owned(), profile: "p".to_owned(), callback: None, document, pulls, answer };
+        self.call(Verb::Create("digest".to_owned(), Ok(Box::new(new))))
+    }
+
+    fn push(&mut self, answer: AnswerWhen) -> Result<TransferState, Denial> {
+        self.create(OpenEnd::PushTo(address("https://consumer.example").sink), answer)
+    }
+
+    /// Shows the monitor a status report about the given attempt. The flow is running unless there is an `error`.
+    fn observe(&mut self, second: u64, attempt: u32, position: &str, error: Option<Code>) {
+        let reason = error.map(|code| Reason::new(code, "it failed"));
+        let seen = FlowObservation {
+            token: Token { attempt, ..Token::first(1, 1) },
+            stage: if error.is_some() { HolderStage::Waiting } else { HolderStage::Running },
+            reason: reason.as_ref(),
+            position: Some(position).filter(|it| !it.is_empty()),
+            has_committed: false,
+        };
+        for update in self.monitor.updates(Moment(second * 1000), &self.state, |_| Some(seen)) {
+            self.store(update.flow);
+        }
+    }
+
+    /// Accepts every notification that is due, and returns their events in order.
+    fn notifications(&mut self) -> Vec<TransferEvent> {
+        let mut events = Vec::new();
+        loop {
+            let due = self.schedule.due(Moment(0), &self.state);
+            if due.send.is_empty() && due.done.is_empty() {
+                return events;
+            }
+            for notification in due.send {
+                events.push(notification.event);
+                self.schedule.record_attempt(Moment(0), &notification.flow, Delivery::Accepted);
+            }
+            due.done.into_iter().for_each(|update| self.store(update.flow));
+        }
+    }
+}
+
+#[test]
+fn an_asynchronous_start_is_reported_once_the_flow_runs() {
+    let mut plane = Plane::new(TransferApi::Dps);
+    assert_eq!(plane.push(AnswerWhen::Running), Ok(Starting));
+    assert_eq!(plane.flow().needs(Release(0, 2, 0)), Release(0, 3, 0));
+    plane.observe(0, 0, "", Some(Code::SourceUnreachable));
+    assert_eq!((plane.call(Verb::Status), plane.notifications()), (Ok(Starting), vec![]));
+    assert_eq!(plane.call(Verb::Suspend), Err(Denial::NotIn(Starting)));
+    plane.observe(1, 1, "", None);
+    assert_eq!((plane.call(Verb::Status), plane.notifications()), (Ok(Started), vec![TransferEvent::Started]));
+    assert_eq!(plane.push(AnswerWhen::Running), Ok(Started));
+}
+
+#[test]
+fn a_transfer_that_completes_between_two_reports_is_first_reported_as_started() {
+    let mut plane = Plane::new(TransferApi::Dps);
+    plane.push(AnswerWhen::Running).unwrap();
+    plane.store(plane.flow().completed());
+    assert_eq!(plane.notifications(), []);
+    plane.observe(0, 0, "", Some(Code::Stopping));
+    assert_eq!(plane.notifications(), [TransferEvent::Started, TransferEvent::Completed]);
+}
+
+#[test]
+fn a_transfer_that_is_terminated_while_it_starts_is_not_reported() {
+    let mut plane = Plane::new(TransferApi::Dps);
+    plane.push(AnswerWhen::Running).unwrap();
+    assert_eq!(plane.call(Verb::Terminate), Ok(Terminated));
+    plane.observe(0, 0, "", None);
+    assert_eq!(plane.notifications(), []);
+}
+
+#[test]
+fn a_pull_consumer_runs_only_once_it_has_an_address() {
+    let mut plane = Plane::new(TransferApi::Dps);
+    assert_eq!(plane.create(OpenEnd::Pull, AnswerWhen::Stored), Ok(Prepared));
+    assert_eq!((plane.call(Verb::Status), plane.flow().desired), (Ok(Prepared), Desired::Suspended));
+    assert!(matches!(plane.call(Verb::Started(None)), Err(Denial::Invalid(why)) if why.contains("pull.url")));
+    assert_eq!(plane.call(Verb::Started(Some(Ok(address("https://a.example"))))), Ok(Started));
+    assert_eq!((plane.flow().desired, plane.flow().document.source.url()), (Desired::Run, Some("https://a.example")));
+    assert_eq!((plane.call(Verb::Suspend), plane.call(Verb::Status)), (Ok(Suspended), Ok(Suspended)));
+    assert_eq!(plane.call(Verb::Resume(Some(Ok(address("https://b.example"))))), Ok(Started));
+    let source = &plane.flow().document.source;
+    assert_eq!(source.url(), Some("https://b.example"));
+    assert_eq!(source.headers().map(|(_, text)| text).collect::<Vec<_>>(), [&Text::Plain("{position}".to_owned())]);
+}
+
+#[test]
+fn a_pull_provider_ignores_its_own_address_in_a_resume() {
+    let mut plane = Plane::new(TransferApi::Dps);
+    plane.create(OpenEnd::Serve(Secret::Value("token".to_owned())), AnswerWhen::Stored).unwrap();
+    let before = plane.flow().document.clone();
+    plane.call(Verb::Suspend).unwrap();
+    assert_eq!(plane.call(Verb::Resume(Some(Err("not allowed".to_owned())))), Ok(Started));
+    assert_eq!(plane.flow().document, before);
+}
+
+#[test]
+fn the_older_api_resumes_by_starting_again_and_terminates_what_has_completed() {
+    let mut plane = Plane::new(TransferApi::Legacy);
+    plane.push(AnswerWhen::Stored).unwrap();
+    plane.call(Verb::Suspend).unwrap();
+    assert_eq!((plane.push(AnswerWhen::Stored), plane.flow().desired), (Ok(Started), Desired::Run));
+    plane.store(plane.flow().completed());
+    assert_eq!((plane.push(AnswerWhen::Stored), plane.flow().completed), (Ok(Started), true));
+    assert_eq!(plane.notifications(), [TransferEvent::Completed]);
+    assert_eq!(plane.call(Verb::Terminate), Ok(Completed));
+    assert_eq!(plane.push(AnswerWhen::Stored), Err(Denial::NotIn(Completed)));
+}
+
+#[test]
+fn only_failures_without_progress_are_reported() {
+    for (api, after) in [(TransferApi::Dps, Started), (TransferApi::Legacy, Terminated)] {
+        let (mut plane, refused) = (Plane::new(api), Some(Code::SinkRefuses));
+        plane.push(AnswerWhen::Stored).unwrap();
+        // Attempts that make progress, delays that the cluster causes, and only two attempts at one position.
+        (0..5).for_each(|n| plane.observe(n * 100, n as u32, &n.to_string(), refused));
+        (5..9).for_each(|n| plane.observe(n * 100, n as u32, "4", Some(Code::LeaseDoubtful)));
+        (9..12).for_each(|n| plane.observe(n * 100, 9, "4", refused));
+        assert_eq!(plane.notifications(), []);
+        plane.observe(1200, 10, "4", refused);
+        assert_eq!(plane.notifications(), [TransferEvent::Failed(Code::SinkRefuses)]);
+        plane.observe(1300, 11, "4", refused);
+        assert_eq!((plane.call(Verb::Status), plane.notifications()), (Ok(after), vec![]));
+        let found = Records::find(&plane.state, &plane.id).and_then(FoundTransfer::of).unwrap();
+        assert_eq!(found.transfer.notified, api == TransferApi::Legacy);
+    }
+}
+
+#[test]
+fn interruptions_of_a_stream_without_a_position_are_reported_only_if_it_never_runs_for_long() {
+    for (seconds, code, is_reported) in [
+        (3600, Code::SourceClosed, false),
+        (3600, Code::SinkUnreachable, false),
+        (3600, Code::SinkRefuses, true),
+        (30, Code::SourceClosed, true),
+    ] {
+        let mut plane = Plane::new(TransferApi::Legacy);
+        plane.push(AnswerWhen::Stored).unwrap();
+        for attempt in 0..5 {
+            let began = u64::from(attempt) * (seconds + 2);
+            plane.observe(began, attempt, "", None);
+            plane.observe(began + seconds, attempt, "", None);
+            plane.observe(began + seconds + 1, attempt, "", Some(code));
+        }
+        assert_eq!(plane.notifications(), Vec::from_iter(is_reported.then_some(TransferEvent::Failed(code))));
+    }
+}
+
+#[test]
+fn a_start_that_the_control_plane_keeps_answering_with_500_does_not_block_the_completion() {
+    let mut plane = Plane::new(TransferApi::Dps);
+    plane.push(AnswerWhen::Running).unwrap();
+    plane.observe(0, 0, "", None);
+    plane.store(Flow { desired: Desired::Terminated, completed: true, ..plane.flow().clone() });
+    let mut attempts = Vec::new();
+    for minute in 0..30 {
+        let now = Moment(minute * 60_000);
+        let due = plane.schedule.due(now, &plane.state);
+        for notification in due.send {
+            attempts.push(notification.event);
+            plane.schedule.record_attempt(now, &notification.flow, Delivery::Errored);
+        }
+        due.done.into_iter().for_each(|update| plane.store(update.flow));
+    }
+    // The completion is retried for as long as the error lasts.
+    assert_eq!(attempts, [[TransferEvent::Started; 11].as_slice(), &[TransferEvent::Completed; 18]].concat());
+}
+
+#[test]
+fn a_pull_consumer_cannot_have_a_position_with_a_session() {
+    let codec = json!({ "ndjson": { "position": { "at": "/n", "session": "/day" } } });
+    let receive = json!({ "codec": codec, "sink": { "sqlite": { "path": "a.db", "table": "t" } } });
+    let profile: Profile = serde_json::from_value(json!({ "receive": receive })).unwrap();
+    let why = profile.flow(FlowId::new("f").unwrap(), OpenEnd::Pull, |_| Some("1".to_owned())).unwrap_err();
+    assert!(why.contains("`position.session`"), "{why}");
+}
+
+#[test]
+fn a_control_plane_cannot_reach_the_transfer_of_another() {
+    let mut plane = Plane { caller: Some("a".to_owned()), ..Plane::new(TransferApi::Dps) };
+    plane.push(AnswerWhen::Stored).unwrap();
+    plane.caller = Some("b".to_owned());
+    assert_eq!(plane.call(Verb::Terminate), Err(Denial::Unknown));
+    assert_eq!(plane.push(AnswerWhen::Stored), Err(Denial::Taken));
+}
