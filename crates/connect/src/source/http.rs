@@ -10,7 +10,7 @@ use hyper::{
     HeaderMap, Method, Request, Response, StatusCode, Uri,
     header::{
         ACCEPT, ACCEPT_ENCODING, AUTHORIZATION, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, ETAG, HeaderName,
-        HeaderValue, IF_NONE_MATCH, LOCATION, RETRY_AFTER, TRANSFER_ENCODING,
+        HeaderValue, IF_NONE_MATCH, LOCATION, RANGE, RETRY_AFTER, TRANSFER_ENCODING,
     },
 };
 use tenure_core::flow::{
@@ -159,7 +159,14 @@ impl<'d> Get<'d> {
         call: ConnectionAttempt,
         timeout: Duration,
     ) -> Result<Download, Reason> {
-        let response = self.send(trust, &call, timeout, |status| status.is_success()).await?;
+        // The body of a 202 describes pending work, and that of a 206 is only a part of the data.
+        let wants_part = self.private.contains_key(RANGE);
+        let has_data = |status: StatusCode| match status {
+            StatusCode::ACCEPTED => false,
+            StatusCode::PARTIAL_CONTENT => wants_part,
+            _ => status.is_success(),
+        };
+        let response = self.send(trust, &call, timeout, has_data).await?;
         Ok(Download::new(self.document, response, call))
     }
 

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use crate::{
     cluster_state::ClusterState,
+    flow::spec::Codec,
     id::{FlowId, NodeName, SessionId},
     lifecycle::{Lifecycle, Records},
     record::{Assignment, Cordon, Flow, Phase, Purpose, Why},
@@ -102,7 +103,8 @@ pub enum Location {
     On {
         /// The index of the holder.
         node: u32,
-        /// Whether the flow is on this node because an operator moved it there.
+        /// Whether the flow must not be moved for balance: an operator moved it to this node, or it copies bytes and
+        /// would have to start again from the first one.
         pinned: bool,
     },
     /// The flow is already moving to this node, so the planner must not touch it.
@@ -303,8 +305,11 @@ impl Builder {
         self.nodes.get(at).map(|node| Location::MovingTo(*node))
     }
 
-    fn slot(&mut self, records: &Records<'_>, place: Location) -> FlowSlot {
+    fn slot(&mut self, records: &Records<'_>, mut place: Location) -> FlowSlot {
         let flow: &Flow = &records.flow.value;
+        if let Location::On { pinned, .. } = &mut place {
+            *pinned |= matches!(flow.document.codec, Codec::Bytes(_));
+        }
         let carried_out = records.assignment.is_some_and(|a| a.value.generation >= records.flow.modified);
         let request =
             flow.requested_node.as_ref().filter(|_| !carried_out).and_then(|node| self.nodes.get(node).copied());

@@ -103,7 +103,12 @@ where
         sockopt::set_socket_linger(&stream, Some(Duration::ZERO)).map_err(|error| failed(&error))?;
         #[cfg(target_os = "linux")]
         {
-            let timeout = until.get().since(world.now()).clamp(Duration::from_secs(2), Duration::from_secs(30));
+            // The kernel applies this timeout to a receiver that has only paused, too. A streamed request cannot be
+            // resumed, so it tolerates longer pauses.
+            let timeout = match progress {
+                Some(_) => super::upload::RECEIVER_TIMEOUT,
+                None => until.get().since(world.now()).clamp(Duration::from_secs(2), Duration::from_secs(30)),
+            };
             sockopt::set_tcp_user_timeout(&stream, timeout.as_millis() as u32).map_err(|error| failed(&error))?;
         }
         let stream = WhileValid { stream, world, until, progress };

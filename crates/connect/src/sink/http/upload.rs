@@ -33,7 +33,7 @@ use crate::{
 };
 
 /// Maximum time that the receiver may take to accept more data, or to respond once it has been sent the entire body.
-const RECEIVER_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const RECEIVER_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Copies the body of a flow's source to a receiver.
 pub(in crate::sink) struct Upload(pub(in crate::sink) HttpReceiver);
@@ -142,11 +142,7 @@ fn described_error(error: &hyper::Error) -> String {
         cause = deeper;
     }
     match cause.downcast_ref::<io::Error>().map(io::Error::kind) {
-        Some(io::ErrorKind::TimedOut) => {
-            "stopped reading or became unreachable, and the connection timed out; a receiver may pause for only a \
-             few seconds"
-                .to_owned()
-        }
+        Some(io::ErrorKind::TimedOut) => format!("read no data for {RECEIVER_TIMEOUT:?}, or became unreachable"),
         _ => format!("did not complete the request: {cause}"),
     }
 }

@@ -164,3 +164,14 @@ fn a_flow_whose_record_an_older_node_cannot_read_goes_to_a_later_one() {
     assert_eq!([skips, skipped].map(to), [Some(name(1)), Some(name(1))]);
     assert_eq!(to(plain), Some(name(0)), "the other flows balance the nodes");
 }
+
+proptest! {
+    #[test]
+    fn a_flow_that_copies_bytes_is_never_moved_for_balance(mut cluster_state in any_cluster_state()) {
+        for flow in cluster_state.flows.values_mut() {
+            Arc::make_mut(&mut flow.value).document.codec = Codec::Bytes(crate::flow::spec::BytesCodec::default());
+        }
+        let input = PlacementInput::build(&cluster_state);
+        prop_assert!(!input.flows.iter().any(|flow| input.may_rebalance(flow)));
+    }
+}

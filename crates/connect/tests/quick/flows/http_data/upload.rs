@@ -1,17 +1,18 @@
 //! Tests of the `bytes` codec with an `http` sink.
 
-use std::sync::atomic::Ordering;
+use std::{sync::atomic::Ordering, time::Duration};
 
 use serde_json::{Value, json};
-use tenure_connect::stop::Stop;
+use tenure_connect::{stop::Stop, world::World as _};
 use tenure_core::{flow::Exit, moment::Moment};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
+    time::sleep,
 };
 
 use super::{Run, accept, finite, responding, response, until_closed};
-use crate::flows::upstream::listen;
+use crate::{flows::upstream::listen, support::world};
 
 const CHUNKED: &str = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n1\r\na\r\n";
 
@@ -108,6 +109,12 @@ async fn a_refusal_by_either_side_is_reported_with_its_status() {
     let failure = copy(&url, json!({})).await.0.failure().await;
     assert_eq!(failure, format!("source_failed: {url} responded with 404 Not Found (no such file)"));
 
+    for status in ["202 Accepted", "206 Partial Content"] {
+        let (url, _server) = responding(vec![response(status, "a")]).await;
+        let failure = copy(&url, json!({})).await.0.failure().await;
+        assert_eq!(failure, format!("source_failed: {url} responded with {status} (a)"));
+    }
+
     // This receiver closes the connection without reading the body.
     let (url, _server) = responding(vec![response("200 OK", &"x".repeat(20 << 20))]).await;
     let (mut run, receiver) = copy(&url, json!({})).await;
@@ -133,4 +140,25 @@ async fn a_receiver_that_never_responds_times_out() {
     tokio::time::pause();
     let Exit::Failed(reason) = (&mut run.task).await.unwrap() else { panic!("the flow did not fail") };
     assert!(reason.detail.ends_with("was sent the entire body, but did not respond for 60s"), "{reason}");
+}
+
+#[tokio::test]
+async fn a_receiver_may_pause_for_longer_than_the_session_has_left() {
+    let length = 30 << 20;
+    let (url, _server) = responding(vec![response("200 OK", &"x".repeat(length))]).await;
+    let world = world();
+    let (mut run, receiver) = copy(&url, json!({})).await;
+    // The connection is opened while the session has three seconds left.
+    let renew = async {
+        loop {
+            run.validity.set(world.now().after(Duration::from_secs(3)));
+            sleep(Duration::from_millis(50)).await;
+        }
+    };
+    let (mut request, _) = tokio::select! { accepted = accept(&receiver) => accepted, never = renew => never };
+    run.validity.set(Moment(24 * 3_600_000));
+    sleep(Duration::from_secs(5)).await;
+    read(&mut request, length).await;
+    request.write_all(response("200 OK", "").as_bytes()).await.unwrap();
+    assert_eq!(run.exit().await, Exit::Finished);
 }
