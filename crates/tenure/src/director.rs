@@ -1,11 +1,15 @@
-//! The director process, which wraps [`Director`], and the client with which nodes and other directors call it. A
-//! director has no store and no session, because it must keep responding when the cluster is unavailable.
+//! The director process, which wraps [`Director`], and the client with which nodes, services and other directors
+//! call it. A director has no store and no session, because it must keep responding when the cluster is
+//! unavailable.
 
-pub mod advertise;
+mod advertise;
 mod client;
 pub(crate) mod counters;
 pub mod discovery;
 mod downtime_file;
+pub mod health;
+pub mod node;
+pub mod sidecar;
 pub mod up;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -39,7 +39,8 @@ pub struct Ad {
     /// The flows that the service holds, if it is a Tenure node.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub flows: BTreeMap<FlowId, Token>,
-    /// How long the service is offered to clients after its last advertisement.
+    /// How long the service is offered to clients after its last advertisement. Zero means that the service is
+    /// unhealthy: it keeps its paths, but is not offered. A director of release 0.2.0 takes such an ad as expired.
     #[serde(default = "default_ttl")]
     pub ttl: Span,
 }
@@ -71,7 +72,7 @@ impl Ad {
     /// # Errors
     /// Returns a message that names the invalid field and the accepted values.
     pub fn check(&self) -> Result<(), String> {
-        if !TTL_RANGE.contains(&self.ttl.0) {
+        if !TTL_RANGE.contains(&self.ttl.0) && !self.is_unhealthy() {
             return Err(format!(
                 "ttl: {} is not between {} and {}",
                 self.ttl,
@@ -95,6 +96,11 @@ impl Ad {
             );
         }
         Ok(())
+    }
+
+    /// Whether the service reports that it cannot serve its paths at the moment.
+    pub fn is_unhealthy(&self) -> bool {
+        self.ttl.0.is_zero()
     }
 
     /// Whether the ad offers any path or flow. A service withdraws by sending an ad that offers nothing.

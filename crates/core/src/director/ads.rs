@@ -1,10 +1,16 @@
 //! The table of advertisements. For each service name, it holds the newest ad and the time at which the ad was last
 //! received.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
 use super::{Ad, BaseUrl, PageEntry, Prefix, node_names::with_suffix};
 use crate::{id::ServiceName, moment::Moment};
+
+/// Minimum advance of `last_seen` that is passed on to other directors. It matters only for a `ttl` of zero.
+const MIN_REFRESH_STEP: Duration = Duration::from_secs(1);
 
 /// An advertisement as stored by a director.
 #[derive(Debug)]
@@ -23,7 +29,7 @@ pub struct AdRecord {
 
 impl AdRecord {
     pub(super) fn is_live(&self, now: Moment) -> bool {
-        now.since(self.last_seen) <= self.ad.ttl.0
+        !self.ad.is_unhealthy() && now.since(self.last_seen) <= self.ad.ttl.0
     }
 }
 
@@ -107,7 +113,7 @@ impl Ads {
                 // Send the new `last_seen` to other directors only when it has advanced by a sixth of the `ttl`. With a
                 // smaller threshold, directors would pass updates back and forth endlessly. With a larger threshold, a
                 // live service could expire on other directors.
-                if held.last_seen.since(held.published.1) >= held.ad.ttl.0 / 6 {
+                if held.last_seen.since(held.published.1) >= (held.ad.ttl.0 / 6).max(MIN_REFRESH_STEP) {
                     self.number += 1;
                     held.published = (self.number, held.last_seen);
                 }

@@ -31,6 +31,8 @@ pub enum Withheld<'d> {
     Downtime(Duration, &'d str),
     /// The service's advertisement has expired. Contains the time since it was last received.
     Silent(Duration),
+    /// The service has reported that it is unhealthy.
+    Unhealthy,
 }
 
 impl Director {
@@ -77,7 +79,10 @@ impl Director {
     pub fn withheld(&self, now: Moment, name: &ServiceName) -> Option<Withheld<'_>> {
         let silent = self.ads.records.get(name).filter(|record| !record.is_live(now));
         let downtime = self.downtimes.of(now, name).map(|(left, reason)| Withheld::Downtime(left, reason));
-        downtime.or(silent.map(|record| Withheld::Silent(now.since(record.last_seen))))
+        downtime.or(silent.map(|record| match record.ad.is_unhealthy() {
+            true => Withheld::Unhealthy,
+            false => Withheld::Silent(now.since(record.last_seen)),
+        }))
     }
 
     fn offered<'d>(&'d self, now: Moment, names: &[&'d ServiceName]) -> Option<Choice<'d>> {

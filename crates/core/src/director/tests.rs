@@ -267,6 +267,20 @@ fn the_withdrawal_of_a_service_does_not_hide_a_node() {
 }
 
 #[test]
+fn an_unhealthy_service_keeps_its_paths_from_a_service_with_a_shorter_prefix() {
+    let (mut first, mut second) = pair();
+    first.receive(at(0), name("root"), ad("b", &["/"])).unwrap();
+    for (seconds, ttl, expected) in [(0, 30, "s"), (2, 0, "Withheld(s, Unhealthy)"), (4, 30, "s")] {
+        let now = at(seconds);
+        let ad = Ad { ttl: crate::flow::spec::Span(Duration::from_secs(ttl)), ..ad("a", &["/x"]) };
+        ad.check().unwrap();
+        first.receive(now, name("s"), ad).unwrap();
+        sync(&mut second, &mut first, now);
+        assert_eq!(sent_to(&second, now, "/x/a"), expected);
+    }
+}
+
+#[test]
 fn a_downtime_keeps_its_paths_through_a_withdrawal_a_restart_and_an_extension() {
     let (mut first, mut second) = pair();
     let down = |director: &mut Director, now, seconds| {

@@ -1,6 +1,7 @@
 //! The HTTP API of a director. A request for a path outside this API is redirected to the service that advertises that
 //! path.
 
+mod cors;
 mod redirect;
 
 use std::{
@@ -14,6 +15,7 @@ use axum::{
     Extension, Json, Router,
     body::Body,
     extract::State,
+    handler::Handler,
     http::{HeaderMap, StatusCode, header},
     middleware,
     response::{IntoResponse, Response},
@@ -22,7 +24,7 @@ use axum::{
 use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 use tenure_core::{
-    director::{Ad, AdRecord, AdRejection, Director, MAX_DOWNTIME_PERIOD},
+    director::{Ad, AdRecord, AdRejection, Director, MAX_DOWNTIME_PERIOD, NODE_INSTANCE_PREFIX, NODE_SUFFIX},
     flow::spec::Span,
     id::ServiceName,
 };
@@ -71,7 +73,7 @@ pub async fn serve(port: TcpListener, director: Arc<LiveDirector>, settings: Api
         .method_not_allowed_fallback(async || unknown(StatusCode::METHOD_NOT_ALLOWED, "method_not_allowed"))
         .route_layer(middleware::from_fn_with_state(settings.clone(), access::require_token))
         .route_layer(middleware::from_fn_with_state(settings.loopback_only, guard::check_origin))
-        .fallback(redirect::to_service)
+        .fallback(redirect::to_service.layer(middleware::from_fn(cors::allow_any_origin)))
         .layer(middleware::from_fn(guard::buffer_small_body))
         .with_state(director);
     axum::serve(listener, router.into_make_service_with_connect_info::<ConnectionInfo>()).await
@@ -120,6 +122,7 @@ async fn advertise(
     State(live): Live,
     caller: Option<Extension<Access>>,
     Path(name): Path<ServiceName>,
+    target: redirect::RequestTarget,
     body: Body,
 ) -> Result<Json<DirectorsView>, Problem> {
     let scope = caller.as_ref().and_then(|caller| caller.advertises());
@@ -137,12 +140,15 @@ async fn advertise(
     ad.check().map_err(invalid)?;
     if let Some((service, paths)) = scope {
         let beyond = ad.serves.iter().find(|path| !paths.iter().any(|own| path.is_below(own))).map(ToString::to_string);
-        if let Some(wanted) = beyond.or(ad.flows.keys().next().map(|flow| format!("the flow {flow}"))) {
+        let node = ad.instance.starts_with(NODE_INSTANCE_PREFIX).then(|| "a node".to_owned());
+        if let Some(wanted) = beyond.or(ad.flows.keys().next().map(|flow| format!("the flow {flow}"))).or(node) {
             return Err(Problem::wrong_token(&service, &wanted));
         }
     }
     let mut table = live.table();
-    table.receive(now(), name.clone(), ad).map_err(|error| match error {
+    let loops = target.url().is_below(&ad.url);
+    let received = if loops { Err(AdRejection::RedirectLoop) } else { table.receive(now(), name.clone(), ad) };
+    received.map_err(|error| match error {
         AdRejection::NameTaken(url) => Problem::new(
             StatusCode::CONFLICT,
             "name_taken",
@@ -160,6 +166,9 @@ async fn advertise(
         .hint("increase `generation` with each change, or omit it"),
         AdRejection::RedirectLoop => {
             invalid("url: this is the URL of a director, which would cause a redirect loop".to_owned())
+        }
+        AdRejection::ReservedName => {
+            invalid(format!("names that end in {NODE_SUFFIX} are reserved for nodes; choose another name"))
         }
     })?;
     Ok(Json(table.directors(now()).collect()))

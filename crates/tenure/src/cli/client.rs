@@ -22,7 +22,7 @@ use crate::{
 const DEFAULT_SERVER: &str = "http://127.0.0.1:7070";
 /// The environment variable that holds the API token. There is no flag for it, because other users of a machine can
 /// read command lines.
-const TOKEN_VARIABLE: &str = "TENURE_TOKEN";
+pub(super) const TOKEN_VARIABLE: &str = "TENURE_TOKEN";
 /// Maximum time to wait for a node to accept a connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Number of flows to request per page.

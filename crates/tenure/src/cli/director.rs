@@ -1,4 +1,4 @@
-//! `tenure director`: starts a director, or queries the running ones.
+//! `tenure director`: starts a director, advertises a service, or queries the running directors.
 
 use std::{process::ExitCode, time::Duration};
 
@@ -15,7 +15,7 @@ use super::{
 };
 use crate::{
     api::views::{AdView, AdsView, DirectorsView, DowntimeRequest},
-    config::{DEFAULT_DIRECTOR_ADDRESS, RawDirector},
+    config::{DEFAULT_DIRECTOR_ADDRESS, RawAdvertise, RawDirector},
     director::discovery::resolve,
 };
 
@@ -25,20 +25,33 @@ Examples:
     tenure director up
     tenure director up --listen 127.0.0.1:7073 --directors http://127.0.0.1:7072
 
-  Advertise a service to the first director, and reach it through the second:
-    curl -X PUT http://127.0.0.1:7072/v1/ads/files-eu \\
-      -d '{\"url\": \"http://127.0.0.1:9000\", \"serves\": [\"/data/eu\"]}'
+  Advertise a service to both directors, and reach it through the second:
+    tenure director advertise files-eu --url http://127.0.0.1:9000 --serves /data/eu
     curl -L http://127.0.0.1:7073/data/eu/a.csv
 
   Stop sending clients to the service for two hours:
     tenure director downtime files-eu --for 2h --reason \"new disks\"";
+
+const ADVERTISE_EXAMPLES: &str = "\
+Examples:
+  Advertise a service to the directors on this machine, while it accepts connections:
+    tenure director advertise files-eu --url http://127.0.0.1:9000 --serves /data/eu
+
+  Advertise a service to remote directors, while its health endpoint responds:
+    tenure director advertise files-eu --url https://files.example.org --serves /data/eu \\
+      --health /healthz --directors https://d1.example.org:7072,https://d2.example.org:7072
+
+Directors that have a secret require an API token in TENURE_TOKEN. Create the token with:
+    tenure token files-eu --serves /data/eu
+
+On SIGTERM or Ctrl-C, the command withdraws the service and exits. A second signal makes it exit immediately.";
 
 /// A director that does not respond to a health check within this time is skipped.
 const HEALTH_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 #[derive(Args)]
 pub(super) struct Director {
-    /// Comma-separated URLs of directors: the peers for `director up`, or the directors to query for the other
+    /// Comma-separated URLs of directors: the peers for `director up`, or the directors to contact for the other
     /// commands. A URL with a path points to a document that lists directors.
     #[arg(long, global = true, env = "TENURE_DIRECTORS", value_name = "URL", value_delimiter = ',')]
     directors: Vec<String>,
@@ -50,6 +63,12 @@ pub(super) struct Director {
 enum Verb {
     /// Start a director.
     Up(Box<RawDirector>),
+    /// Keep a service advertised to all directors while its health check passes.
+    ///
+    /// The command runs until it is stopped. It advertises to the directors in --directors, and to every director that
+    /// those know. Directors do not redirect to the service while its health check fails.
+    #[command(after_help = ADVERTISE_EXAMPLES)]
+    Advertise(Box<RawAdvertise>),
     #[command(flatten)]
     ClientCommand(ClientCommand),
 }
@@ -80,6 +99,7 @@ impl Director {
     pub(super) fn run(self, options: &ClientOptions) -> Result<ExitCode, Failure> {
         match self.verb {
             Verb::Up(raw) => up::director(*raw, self.directors, options.output),
+            Verb::Advertise(raw) => up::advertise(*raw, self.directors, options.output),
             Verb::ClientCommand(call) => runtime()?.block_on(async {
                 call.run(&first_reachable(self.directors, options.output).await?).await.map(|()| ExitCode::SUCCESS)
             }),

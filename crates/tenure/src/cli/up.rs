@@ -1,15 +1,16 @@
-//! `tenure up` and `tenure director up`: the commands that run a long-lived process.
+//! `tenure up`, `tenure director up` and `tenure director advertise`: the commands that run a long-lived process.
 
 use std::{io, process::ExitCode, sync::mpsc, thread, time::Duration};
 
 use tracing::{Level, warn};
 
 use super::{
+    client::TOKEN_VARIABLE,
     failure::{Failure, error},
     format::Format,
 };
 use crate::{
-    config::{Config, LogFormat, RawConfig, RawDirector},
+    config::{LogFormat, RawAdvertise, RawConfig, RawDirector},
     documents::LoadedDocuments,
     runtime::{self, error::StartError, stderr},
 };
@@ -58,7 +59,7 @@ pub(super) fn run(raw: RawConfig, format: Format) -> Result<ExitCode, Failure> {
     if !flows.errors.is_empty() {
         return Err(Failure::Documents(flows.errors));
     }
-    log(&config);
+    log(&config.log, config.log_format);
     config.warnings.iter().for_each(|warning| warn!("{warning}"));
     Ok(finish(config.log_format, runtime::up::run(config, flows), format))
 }
@@ -69,8 +70,19 @@ pub(super) fn director(raw: RawDirector, directors: Vec<String>, format: Format)
         Ok(config) => config,
         Err(problems) => return Ok(reject_settings(&problems)),
     };
-    log(&config.process);
+    log(&config.process.log, config.process.log_format);
     Ok(finish(config.process.log_format, super::runtime()?.block_on(crate::director::up::run(config)), format))
+}
+
+/// Advertises a service, and returns after it has been withdrawn.
+pub(super) fn advertise(raw: RawAdvertise, directors: Vec<String>, format: Format) -> Result<ExitCode, Failure> {
+    let config = raw.check(directors, std::env::var(TOKEN_VARIABLE).ok()).map_err(Failure::Usage)?;
+    log(&config.log, config.log_format);
+    let (log_format, runtime) = (config.log_format, super::runtime()?);
+    let ended = runtime.block_on(crate::director::sidecar::run(config));
+    // Do not wait for a DNS lookup that hangs.
+    runtime.shutdown_background();
+    Ok(finish(log_format, ended, format))
 }
 
 fn reject_settings(problems: &[String]) -> ExitCode {
@@ -101,11 +113,11 @@ fn report(failure: Failure, format: Format) -> ExitCode {
 
 /// Sets up logging. Logs go to standard error, because standard output is reserved for `stdout` sinks. Logging must not
 /// block when standard error is not being read, because that could stall lease renewals or a panicking thread.
-fn log(config: &Config) {
+fn log(filter: &str, format: LogFormat) {
     stderr::install_panic_hook();
-    let filter = tracing_subscriber::EnvFilter::new(&config.log);
+    let filter = tracing_subscriber::EnvFilter::new(filter);
     let lines = tracing_subscriber::fmt().with_env_filter(filter).with_writer(|| stderr::Log);
-    match config.log_format {
+    match format {
         LogFormat::Text => {
             lines.fmt_fields(stderr::PrintableFields).with_ansi(io::IsTerminal::is_terminal(&io::stderr())).init()
         }

@@ -1,63 +1,38 @@
-//! Advertises a node's flows to every director. The node does this itself, so its flows can be located even when no
-//! server is available.
+//! Sends one advertisement to every director, and repeats it. Nodes and `tenure director advertise` both use this.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use reqwest::Method;
 use tenure_core::{
-    director::{Ad, BaseUrl, DirectorSet},
-    flow::spec::Span,
+    director::{ADVERTISE_INTERVAL, Ad, BaseUrl, DirectorSet},
     moment::Moment,
 };
-use tokio::{sync::watch, task::JoinSet, time::sleep};
-use tracing::warn;
+use tokio::{sync::watch, task::JoinSet};
+use tracing::{info, warn};
 
-use super::{client::DirectorClient, discovery, now};
-use crate::{
-    api::{backend::ApiSettings, director::ADS_PATH, views::DirectorsView},
-    config::Config,
-    identity::access::AccessRole,
-    runtime::{data_dir::random_holder, error::StartError, node::NodeHandle},
+use super::{
+    client::{DirectorClient, DirectorError},
+    discovery, now,
 };
+use crate::api::{director::ADS_PATH, views::DirectorsView};
 
-const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// How long a node's advertisement stays valid. If the cluster has no quorum, a dead node's flows are not reassigned.
-/// Directors then learn that the node is gone only because its advertisement expires.
-const AD_TTL: Duration = Duration::from_secs(12);
+/// Maximum delay before a failed request is repeated.
+const RETRY_DELAY: Duration = Duration::from_secs(3);
 
-/// Starts advertising this node, whose API is bound to `api`. Does nothing if no directors are configured.
-///
-/// # Errors
-/// Fails if the node's own address does not form a valid URL.
-pub fn start(config: &Config, api: SocketAddr, settings: &ApiSettings, node: NodeHandle) -> Result<(), StartError> {
-    if config.directors.is_empty() {
-        return Ok(());
-    }
-    let plain = Ad::new(config.url(api).map_err(StartError)?, BTreeSet::new());
-    let advertiser = Advertiser {
-        client: Arc::new(DirectorClient::new(config, settings.identity.clone(), AccessRole::Admin)?),
-        path: format!("{ADS_PATH}{}", config.name),
-        ad: Arc::new(Ad { instance: random_holder().to_string(), ttl: Span(AD_TTL), ..plain }),
-        directors: DirectorSet::default(),
-        sent: BTreeMap::new(),
-        calls: JoinSet::new(),
-    };
-    tokio::spawn(advertiser.run(node, discovery::follow(config.directors.clone()), settings.directors.clone()));
-    Ok(())
-}
-
-struct Advertiser {
+/// Finds directors and advertises to them. It uses the configured directors, those in the configured discovery
+/// documents, and those that any director lists in its response.
+pub(super) struct Advertiser {
     client: Arc<DirectorClient>,
-    path: String,
+    name: String,
+    /// The current advertisement. It is not sent while its `generation` is 0.
     ad: Arc<Ad>,
+    /// The time between two requests to a director that has accepted the advertisement.
+    interval: Duration,
+    configured: watch::Receiver<Vec<BaseUrl>>,
     directors: DirectorSet,
     sent: BTreeMap<BaseUrl, LastRequest>,
-    calls: JoinSet<(BaseUrl, Result<DirectorsView, String>)>,
+    calls: JoinSet<(BaseUrl, Result<DirectorsView, DirectorError>)>,
+    has_been_accepted: bool,
 }
 
 /// The state of the latest request to one director. Each director is tracked separately, so that a hanging request does
@@ -67,44 +42,84 @@ struct LastRequest {
     generation: u64,
     at: Moment,
     is_in_flight: bool,
-    has_failed: bool,
+    /// The result of the latest request that has ended.
+    result: Option<Result<(), DirectorError>>,
 }
 
 impl Advertiser {
-    async fn run(
-        mut self,
-        node: NodeHandle,
-        configured: watch::Receiver<Vec<BaseUrl>>,
-        published: watch::Sender<DirectorsView>,
-    ) {
-        loop {
-            self.collect_responses();
-            self.directors.configure(&configured.borrow());
-            self.directors.forget(now());
-            published.send_replace(self.directors.last_seen(now()).collect());
-            // Advertise only after the node has opened a session. This keeps a second process with the same node name
-            // from advertising, because that process cannot open a session.
-            let started = node.status().borrow().session.map_or(self.ad.started, |session| session.0);
-            let flows = node.held_flows().await;
-            if (started, &flows) != (self.ad.started, &self.ad.flows) {
-                self.ad = Arc::new(Ad { started, flows, generation: self.ad.generation + 1, ..Ad::clone(&self.ad) });
-            }
-            if started > 0 {
-                self.call();
-            }
-            sleep(POLL_INTERVAL).await;
+    /// Starts to resolve `directors`. Nothing is sent before the first call of [`Advertiser::change`].
+    pub(super) fn new(client: DirectorClient, directors: Vec<BaseUrl>, name: &str, ad: Ad) -> Advertiser {
+        Advertiser {
+            client: Arc::new(client),
+            name: name.to_owned(),
+            interval: ADVERTISE_INTERVAL.min(ad.ttl.0 / 4),
+            ad: Arc::new(Ad { generation: 0, ..ad }),
+            configured: discovery::follow(directors),
+            directors: DirectorSet::default(),
+            sent: BTreeMap::new(),
+            calls: JoinSet::new(),
+            has_been_accepted: false,
         }
     }
 
+    /// Changes the advertisement. If it differs from the previous one, the next poll sends it to every director.
+    pub(super) fn change(&mut self, change: impl FnOnce(&mut Ad)) {
+        let mut ad = Ad::clone(&self.ad);
+        change(&mut ad);
+        if ad != *self.ad {
+            self.ad = Arc::new(Ad { generation: ad.generation + 1, ..ad });
+        }
+    }
+
+    /// Processes the responses that have arrived, and starts the requests that are due. Call this at least once a
+    /// second.
+    pub(super) fn poll(&mut self) {
+        self.collect_responses();
+        self.directors.configure(&self.configured.borrow());
+        self.directors.forget(now());
+        if self.ad.generation > 0 {
+            self.call();
+        }
+    }
+
+    /// Returns the directors that other directors have reported.
+    pub(super) fn directors(&self) -> DirectorsView {
+        self.directors.last_seen(now()).collect()
+    }
+
+    /// Returns how many directors have accepted the current advertisement, and how many have yet to respond to it.
+    pub(super) fn accepted_and_pending(&self) -> (usize, usize) {
+        let ended = || self.sent.values().filter(|it| it.generation == self.ad.generation && !it.is_in_flight);
+        (ended().filter(|it| it.result == Some(Ok(()))).count(), self.sent.len() - ended().count())
+    }
+
+    /// Returns whether any director has ever accepted an advertisement from this process.
+    pub(super) fn has_been_accepted(&self) -> bool {
+        self.has_been_accepted
+    }
+
+    /// Returns an error if no director has ever accepted the advertisement, and all of them have rejected it for a
+    /// reason that a retry does not remove.
+    pub(super) fn rejection(&self) -> Option<(&BaseUrl, &DirectorError)> {
+        let errors = self.sent.iter().map(|(director, sent)| {
+            let error = sent.result.as_ref()?.as_ref().err()?;
+            error.is_permanent.then_some((director, error))
+        });
+        errors.collect::<Option<Vec<_>>>()?.pop().filter(|_| !self.has_been_accepted)
+    }
+
     fn call(&mut self) {
-        self.sent.retain(|url, _| self.directors.urls().any(|known| known == url));
+        self.sent.retain(|url, sent| sent.is_in_flight || self.directors.urls().any(|known| known == url));
+        let interval = self.interval;
         for director in self.directors.urls() {
             let sent = self.sent.entry(director.clone()).or_default();
-            if sent.is_in_flight || sent.generation == self.ad.generation && now().since(sent.at) < AD_TTL / 4 {
+            let delay = if sent.result == Some(Ok(())) { interval } else { interval.min(RETRY_DELAY) };
+            if sent.is_in_flight || sent.generation == self.ad.generation && now().since(sent.at) < delay {
                 continue;
             }
             (sent.generation, sent.at, sent.is_in_flight) = (self.ad.generation, now(), true);
-            let (client, path, ad) = (Arc::clone(&self.client), self.path.clone(), Arc::clone(&self.ad));
+            let (client, path, ad) =
+                (Arc::clone(&self.client), format!("{ADS_PATH}{}", self.name), Arc::clone(&self.ad));
             let director = director.clone();
             self.calls.spawn(async move { (director.clone(), client.call(Method::PUT, &director, &path, &ad).await) });
         }
@@ -113,13 +128,19 @@ impl Advertiser {
     fn collect_responses(&mut self) {
         while let Some(Ok((director, response))) = self.calls.try_join_next() {
             let sent = self.sent.entry(director.clone()).or_default();
-            if let (Err(why), false) = (&response, sent.has_failed) {
-                warn!(%director, why, "cannot advertise this node's flows to a director; retrying");
+            let result = response.map(|view| {
+                for other in view.directors {
+                    self.directors.learn(other.url, sent.at.before(Duration::from_millis(other.heard_ms)));
+                }
+            });
+            if sent.result.as_ref() != Some(&result) {
+                match &result {
+                    Ok(()) => info!(name = %self.name, %director, "a director has accepted the advertisement"),
+                    Err(why) => warn!(name = %self.name, %director, %why, "cannot advertise to a director; retrying"),
+                }
             }
-            (sent.is_in_flight, sent.has_failed) = (false, response.is_err());
-            for other in response.unwrap_or_default().directors {
-                self.directors.learn(other.url, sent.at.before(Duration::from_millis(other.heard_ms)));
-            }
+            self.has_been_accepted |= result.is_ok();
+            (sent.is_in_flight, sent.result) = (false, Some(result));
         }
     }
 }

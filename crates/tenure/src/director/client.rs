@@ -1,8 +1,8 @@
-//! The HTTP client with which nodes and other directors call a director.
+//! The HTTP client with which nodes, services and other directors call a director.
 
-use std::{sync::Arc, time::Duration};
+use std::{fmt, sync::Arc, time::Duration};
 
-use reqwest::Method;
+use reqwest::{Client, Method, RequestBuilder, StatusCode, redirect::Policy};
 use serde::{Serialize, de::DeserializeOwned};
 use tenure_core::director::BaseUrl;
 
@@ -11,21 +11,47 @@ use crate::{
     config::Config,
     identity::{
         Identity,
-        access::{Access, AccessRole},
-        http::{NeighbourClients, root_cause},
+        access::{Access, AccessRole, cluster_of},
+        authority::client_of,
+        http::{self, NeighbourClients, root_cause},
     },
     runtime::error::StartError,
 };
 
 /// Maximum time for a request to a director. A complete table of services can be a few megabytes.
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
-pub(super) struct DirectorClient {
-    clients: NeighbourClients,
-    access: Access,
-    /// True if this client may use only HTTPS. This is the case when the client belongs to a director that requires API
-    /// tokens. Such a director trusts only peers that present the cluster's certificate.
-    needs_tls: bool,
+pub(super) enum DirectorClient {
+    /// The client of a node or director, which signs its own API tokens if it has the cluster secret.
+    Member {
+        clients: NeighbourClients,
+        access: Access,
+        /// True if this client may use only HTTPS. This is the case when the client belongs to a director that requires
+        /// API tokens. Such a director trusts only peers that present the cluster's certificate.
+        needs_tls: bool,
+    },
+    /// The client of a service, which may have been given an API token.
+    Service { http: Client, token: Option<String> },
+}
+
+/// Why a request to a director failed.
+#[derive(PartialEq, Eq, Debug)]
+pub(super) struct DirectorError {
+    why: String,
+    /// True if the director rejected the request's content or credentials, so that a retry would fail too.
+    pub(super) is_permanent: bool,
+}
+
+impl DirectorError {
+    fn temporary(why: impl ToString) -> DirectorError {
+        DirectorError { why: why.to_string(), is_permanent: false }
+    }
+}
+
+impl fmt::Display for DirectorError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.why)
+    }
 }
 
 impl DirectorClient {
@@ -37,7 +63,17 @@ impl DirectorClient {
         let clients =
             NeighbourClients::new(config.name.as_str(), identity).map_err(|error| StartError(error.to_string()))?;
         let access = Access { role, name: config.name.as_str().replace('.', "-"), until: String::new() };
-        Ok(DirectorClient { clients, access, needs_tls: role == AccessRole::Director && config.is_protected() })
+        Ok(DirectorClient::Member { clients, access, needs_tls: role == AccessRole::Director && config.is_protected() })
+    }
+
+    /// Creates a service's client. It trusts the system's root certificates, and the cluster that issued `token`.
+    pub(super) fn of_a_service(token: Option<String>) -> Result<DirectorClient, StartError> {
+        let builder = match token.as_deref().and_then(cluster_of) {
+            Some(cluster) => http::client(client_of(&cluster).map_err(|error| StartError(error.to_string()))?),
+            None => http::public(),
+        };
+        let http = builder.redirect(Policy::none()).build().map_err(|error| StartError(error.to_string()))?;
+        Ok(DirectorClient::Service { http, token })
     }
 
     pub(super) async fn call<T: DeserializeOwned>(
@@ -46,29 +82,51 @@ impl DirectorClient {
         director: &BaseUrl,
         path: &str,
         body: &impl Serialize,
-    ) -> Result<T, String> {
-        if self.needs_tls && !director.as_str().starts_with("https:") {
-            return Err(
-                "a director that has a cluster secret can only call other directors at https:// URLs".to_owned()
-            );
+    ) -> Result<T, DirectorError> {
+        let request = self.request(method, director, path)?.json(body).timeout(REQUEST_TIMEOUT);
+        let response = request.send().await.map_err(|error| match root_cause(&error) {
+            why if why.starts_with("invalid peer certificate") => {
+                DirectorError::temporary(format!("{why}; {}", self.certificate_remedy()))
+            }
+            why => DirectorError::temporary(why),
+        })?;
+        let status = response.status();
+        if status.is_success() {
+            return response.json().await.map_err(|error| DirectorError::temporary(root_cause(&error)));
         }
-        let call = self
-            .clients
-            .call(method, director.as_str(), path, Some(&self.access))
-            .map_err(|error| error.to_string())?;
-        let response =
-            call.json(body).timeout(REQUEST_TIMEOUT).send().await.map_err(|error| match root_cause(&error) {
-                why if why.starts_with("invalid peer certificate") => {
-                    format!("{why}; check that both processes have the same TENURE_SECRET")
-                }
-                why => why,
-            })?;
-        match response.status() {
-            status if status.is_success() => response.json().await.map_err(|error| root_cause(&error)),
-            status => Err(response
-                .json()
-                .await
-                .map_or_else(|_| format!("the director responded with {status}"), |it: Problem| it.detail.clone())),
+        let Ok(problem) = response.json::<Problem>().await else {
+            return Err(DirectorError::temporary(format!("the director responded with {status}")));
+        };
+        Err(DirectorError {
+            why: problem.hint.iter().fold(problem.detail.clone(), |why, hint| format!("{why}; {hint}")),
+            is_permanent: status.is_client_error()
+                && ![StatusCode::CONFLICT, StatusCode::REQUEST_TIMEOUT].contains(&status),
+        })
+    }
+
+    fn request(&self, method: Method, director: &BaseUrl, path: &str) -> Result<RequestBuilder, DirectorError> {
+        let is_https = director.as_str().starts_with("https:");
+        match self {
+            DirectorClient::Member { needs_tls: true, .. } if !is_https => Err(DirectorError::temporary(
+                "a director that has a cluster secret can only call other directors at https:// URLs",
+            )),
+            DirectorClient::Member { clients, access, .. } => {
+                clients.call(method, director.as_str(), path, Some(access)).map_err(DirectorError::temporary)
+            }
+            DirectorClient::Service { http, token } => {
+                let request = http.request(method, format!("{director}{path}"));
+                // Never send the token without encryption.
+                Ok(token.iter().filter(|_| is_https).fold(request, RequestBuilder::bearer_auth))
+            }
+        }
+    }
+
+    fn certificate_remedy(&self) -> &'static str {
+        match self {
+            DirectorClient::Member { .. } => "check that both processes have the same TENURE_SECRET",
+            DirectorClient::Service { .. } => {
+                "set TENURE_TOKEN to a token that `tenure token NAME --serves PATH` has created with the directors' secret"
+            }
         }
     }
 }

@@ -110,7 +110,7 @@ async fn sync_with(
         Ok(page) => live.table().merge(now(), &director, page),
         Err(why) => {
             if live.table().failed(now(), &director) && director != request.url {
-                warn!(%director, why, "cannot fetch the list of services from a director; retrying");
+                warn!(%director, %why, "cannot fetch the list of services from a director; retrying");
             }
         }
     }

@@ -4,8 +4,8 @@
 use std::{error::Error, sync::Arc};
 
 use rcgen::{
-    BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, PKCS_ECDSA_P256_SHA256, PKCS_ED25519,
-    SignatureAlgorithm,
+    BasicConstraints, CertificateParams, DnType, IsCa, Issuer, KeyPair, KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
+    PKCS_ED25519, SignatureAlgorithm,
 };
 use ring::hkdf::{HKDF_SHA256, Salt};
 use rustls::{
@@ -64,6 +64,9 @@ fn authority(secret: &[u8]) -> Result<(CertificateParams, KeyPair), IdentityErro
     let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, name_of(key.public_key_raw()));
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
+    // Strict verifiers, such as Python's since version 3.13, require these two extensions.
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign];
+    params.use_authority_key_identifier_extension = true;
     Ok((params, key))
 }
 
@@ -114,6 +117,7 @@ fn certificate(
     let [(first, first_key), others @ ..] = authorities else { return Err("there is no cluster secret".into()) };
     let (mut leaf, key) = (CertificateParams::new(names)?, KeyPair::generate_for(kind)?);
     leaf.distinguished_name.push(DnType::CommonName, node);
+    leaf.use_authority_key_identifier_extension = true;
     let mut chain = vec![leaf.signed_by(&key, &Issuer::from_params(first, first_key))?.der().clone()];
     for (params, key) in others {
         chain.push(first.signed_by(first_key, &Issuer::from_params(params, key))?.der().clone());

@@ -50,10 +50,10 @@ pub struct AdView {
     pub flows: usize,
     /// Milliseconds since a director last received an advertisement from the service.
     pub heard_ms: Option<u64>,
-    /// One of `offered`, `withdrawn`, `silent` or `downtime`.
+    /// One of `offered`, `withdrawn`, `silent`, `unhealthy` or `downtime`.
     pub state: String,
-    /// The reason why clients are not redirected to the service, if it has stopped advertising (`silent`) or is in a
-    /// downtime.
+    /// The reason why clients are not redirected to the service, if it has stopped advertising (`silent`), is
+    /// unhealthy or is in a downtime.
     pub detail: Option<String>,
 }
 

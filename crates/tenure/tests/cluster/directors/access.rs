@@ -12,7 +12,7 @@ use crate::support::{
 const SECRET: &str = "0123456789abcdef0123456789abcdef";
 
 /// Configures two directors with a cluster secret, without starting them. Returns them and their HTTPS URLs.
-fn protected() -> (Federation, Vec<String>) {
+pub(super) fn protected() -> (Federation, Vec<String>) {
     let mut all = Federation::planned(2);
     let secure = Vec::from_iter(all.urls.iter().map(|url| url.replace("http:", "https:")));
     for n in 0..2 {
@@ -26,7 +26,7 @@ fn protected() -> (Federation, Vec<String>) {
     (all, secure)
 }
 
-fn tenure(line: &str) -> String {
+pub(super) fn tenure(line: &str) -> String {
     output(Command::new(TENURE).args(line.split(' ')).env("TENURE_SECRET", SECRET))
 }
 

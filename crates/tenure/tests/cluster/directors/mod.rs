@@ -2,8 +2,11 @@
 //! limits on them, because the simulator checks those limits.
 
 mod access;
+mod advertise;
 mod manual;
 mod nodes;
+mod pelicanfs;
+mod redirects;
 
 use std::{
     collections::BTreeMap,
@@ -139,7 +142,7 @@ async fn of_two_processes_with_equal_names_all_offer_the_same_one() {
     }
     figure(format!("all three: {}; the other process: 409 name_taken", all.ask(2, "/data").await));
     all.advertise(2, "mirror", &behind).await;
-    all.all_say("/data", ".example/data>; rel=duplicate").await;
+    all.all_say("/data", ".example/data>; rel=duplicate; pri=2").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -161,6 +164,11 @@ async fn a_downtime_outlives_all_directors_and_its_end_one_that_was_off() {
     figure(format!("known at all after {:.1?}", all.all_say("/data", "min: disks").await));
     all.restart_all().await;
     all.all_say("/v1/ads", "min: disks").await;
+    // The service has not advertised since the restart.
+    for n in 0..3 {
+        let response = all.ask(n, "/data/a").await;
+        assert!(response.starts_with("503") && response.contains("min: disks"), "{response}");
+    }
     all.advertise(1, "files", &ad("files", "/data")).await;
     all.all_say("/data", "min: disks").await;
 

@@ -1,5 +1,6 @@
 //! Directors can still locate flows when the cluster has lost quorum or all of its servers.
 
+use serde_json::json;
 use tenure_fleet::feeds::FeedPlan;
 
 use crate::support::{
@@ -58,4 +59,25 @@ async fn flows_are_found_without_a_quorum_and_without_any_server() {
     assert!(get(apis[3].clone() + &locate(3)).await.starts_with("307"));
     assert!(get(apis[3].clone() + &locate(2)).await.starts_with("503"));
     figure(format!("all servers killed: 307 to the worker, which responds with {own:.70}"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_service_with_the_name_of_a_node_does_not_hide_its_flows() {
+    let all = Federation::planned(2).started().await;
+    let arguments = vec!["--directors", all.urls[0].clone().leak()].leak();
+    let mut bed = Bed::with_arguments(&["all"], arguments, &FeedPlan::new(1)).await;
+    bed.run_feeds(0..1).await;
+    let flow = bed.flows().await.into_keys().next().unwrap();
+    let (name, locate) = (bed.fleet.name(0), format!("/v1/locate/{flow}"));
+    let holder = format!("307 http://{}/v1/flows/{flow}", bed.fleet.api(0).address());
+    all.all_say(&locate, &holder).await;
+
+    let service = json!({ "url": "http://files.example", "serves": ["/data"], "instance": "a", "started": 1_u64 << 41, "ttl": "10m" });
+    assert!(all.advertise(0, name, &service).await.starts_with("200"));
+    all.all_say("/data", "307 http://files.example/data").await;
+    for n in 0..2 {
+        let response = all.ask(n, &locate).await;
+        assert!(response.starts_with(&holder) && response.contains(&format!(r#""node":"{name}""#)), "{response}");
+    }
+    figure(all.tenure("director ads"));
 }

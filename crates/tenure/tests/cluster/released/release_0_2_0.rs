@@ -112,7 +112,7 @@ async fn a_transfer_is_started_at_one_release_and_continued_and_ended_at_the_oth
 async fn directors_of_both_releases_share_services_and_downtimes() {
     let mut directors = Federation::planned(2);
     directors.fleet.plan_mut(0).program = released(VERSION);
-    let directors = directors.started().await;
+    let mut directors = directors.started().await;
     for at in 0..2 {
         let (name, path) = (format!("service-{at}"), format!("/data/{at}"));
         let advertise = async || directors.advertise(at, &name, &ad(&name, &path)).await;
@@ -122,6 +122,18 @@ async fn directors_of_both_releases_share_services_and_downtimes() {
         downtime.json(&json!({ "for": "1h", "reason": "new disks" })).send().await.expect("a response");
         directors.all_say(&path, "new disks").await;
     }
+
+    // The older director also finds a node that has the name of a service.
+    let flows = json!({ "f": { "lineage": 1, "epoch": 1, "attempt": 0 } });
+    let node = json!({ "url": "http://node.example", "serves": [], "flows": flows });
+    assert!(directors.advertise(1, "service-1", &node).await.starts_with("200"));
+    directors.all_say("/v1/locate/f", "307 http://node.example/v1/flows/f").await;
+
+    // The older release opens the downtimes that this release has saved.
+    directors.processes.fill_with(|| None);
+    directors.fleet.plan_mut(1).program = released(VERSION);
+    directors.restart(1).await;
+    assert!(directors.ask(1, "/v1/ads").await.contains("new disks"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -1,0 +1,96 @@
+//! The health check of a service that `tenure director advertise` advertises.
+
+use std::time::Duration;
+
+use reqwest::{Client, Url, redirect::Policy};
+use tokio::{
+    net::TcpStream,
+    sync::watch,
+    time::{sleep, timeout},
+};
+use tracing::{info, warn};
+
+use crate::{
+    identity::http::{self, root_cause},
+    runtime::error::StartError,
+};
+
+/// What a health check tests.
+#[derive(Debug)]
+pub enum HealthProbe {
+    /// The service accepts a TCP connection at this `HOST:PORT`.
+    Connect(String),
+    /// The service responds to a GET request for this URL with a status from 200 to 299.
+    Get(Url),
+}
+
+/// The settings of a health check.
+#[derive(Debug)]
+pub struct ServiceCheck {
+    /// What the check tests.
+    pub probe: HealthProbe,
+    /// The time between the end of one check and the start of the next.
+    pub interval: Duration,
+    /// The time after which a check fails.
+    pub timeout: Duration,
+    /// The number of consecutive failed checks after which a healthy service counts as unhealthy. At least 1.
+    pub failures: u32,
+}
+
+impl ServiceCheck {
+    /// Starts checking the service, and publishes whether it is healthy. It is unhealthy until a check has passed.
+    pub(super) fn start(self) -> Result<watch::Receiver<bool>, StartError> {
+        // Use a new connection for each check, because an old one can outlive the service's listening socket.
+        let http = http::public().redirect(Policy::none()).pool_max_idle_per_host(0).build();
+        let (sender, receiver) = watch::channel(false);
+        tokio::spawn(self.run(http.map_err(|error| StartError(error.to_string()))?, sender));
+        Ok(receiver)
+    }
+
+    async fn run(self, http: Client, is_healthy: watch::Sender<bool>) {
+        let mut failures = 0_u32;
+        loop {
+            let timed_out = |_| Err(format!("no response within {:?}", self.timeout));
+            let result = timeout(self.timeout, self.check(&http)).await.unwrap_or_else(timed_out);
+            failures = if result.is_ok() { 0 } else { failures.saturating_add(1) };
+            let was_healthy = *is_healthy.borrow();
+            match result {
+                Ok(()) if !was_healthy => {
+                    info!("the health check passes; advertising the service");
+                    is_healthy.send_replace(true);
+                }
+                Err(why) if was_healthy && failures >= self.failures => {
+                    warn!(
+                        why,
+                        failures, "the health check fails; clients are not redirected to the service until it passes"
+                    );
+                    is_healthy.send_replace(false);
+                }
+                Err(why) if was_healthy => warn!(why, failures, "a health check has failed; retrying"),
+                Err(why) if failures == 1 => {
+                    warn!(why, "the health check fails; the service is not advertised until the check passes");
+                }
+                Ok(()) | Err(_) => (),
+            }
+            sleep(self.interval).await;
+        }
+    }
+
+    async fn check(&self, http: &Client) -> Result<(), String> {
+        match &self.probe {
+            HealthProbe::Connect(address) => TcpStream::connect(address)
+                .await
+                .map(drop)
+                .map_err(|error| format!("cannot connect to {address}: {error}")),
+            HealthProbe::Get(url) => {
+                // The rest of the URL may contain credentials.
+                let shown = format!("{}{}", url.origin().ascii_serialization(), url.path());
+                match http.get(url.clone()).send().await {
+                    Ok(response) if response.status().is_success() => Ok(()),
+                    Ok(response) => Err(format!("{shown} responded with {}", response.status())),
+                    Err(error) => Err(format!("cannot request {shown}: {}", root_cause(&error))),
+                }
+            }
+        }
+    }
+}

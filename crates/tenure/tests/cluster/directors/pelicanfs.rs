@@ -1,0 +1,68 @@
+//! Reads files through a director with `pelicanfs`, Pelican's own Python client.
+
+use std::process::Command;
+
+use axum::{Router, http::Uri};
+use tenure_fleet::process::NodeProcess;
+use tokio::net::{TcpListener, TcpSocket};
+
+use super::{
+    access::{protected, tenure},
+    advertise::start_advertiser,
+};
+use crate::support::{
+    cluster::{TIMEOUT, figure, until},
+    federation::output,
+};
+
+const FILES: usize = 100;
+const SCRIPT: &str = include_str!("read_with_pelicanfs.py");
+
+#[tokio::test(flavor = "multi_thread")]
+async fn pelicanfs_reads_every_file_while_one_of_two_services_is_dead() {
+    let python = std::env::var("TENURE_PELICANFS_PYTHON").expect(
+        "this test needs pelicanfs: run `cargo xtask test`, or set TENURE_PELICANFS_PYTHON to a Python interpreter \
+         that has it",
+    );
+    // `pelicanfs` discovers the director by HTTPS only.
+    let (mut all, secure) = protected();
+    all.restart_all().await;
+    let authority = all.dir.path().join("ca.pem");
+    std::fs::write(&authority, tenure("token --ca")).unwrap();
+
+    let mut services: Vec<(_, _, NodeProcess)> = Vec::new();
+    for name in ["alive", "dead"] {
+        let port = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = port.local_addr().unwrap();
+        let files = Router::new().fallback(async |uri: Uri| format!("content of {}", uri.path().replace("%2C", ",")));
+        let server = tokio::spawn(axum::serve(port, files).into_future());
+        let line = format!("{name} --url http://{address} --serves /data/eu --ttl 10m --directors {}", secure[0]);
+        let token = tenure(&format!("token {name} --serves /data/eu"));
+        services.push((address, server, start_advertiser(&all, &line, &token).0));
+        all.all_say("/data/eu", &format!("<http://{address}/")).await;
+    }
+    // Kill the advertiser first, as if the host had failed. The directors then keep offering the service.
+    let (dead, server, advertiser) = services.pop().unwrap();
+    drop(advertiser);
+    server.abort();
+    until("the service has stopped", TIMEOUT, async || server.is_finished()).await;
+    let reserved_port = TcpSocket::new_v4().unwrap();
+    reserved_port.set_reuseaddr(true).unwrap();
+    reserved_port.bind(dead).unwrap();
+
+    let paths = Vec::from_iter((0..FILES).map(|n| format!("/data/eu/{n}{}.csv", if n % 10 == 0 { ",b" } else { "" })));
+    let mut sent_to_the_dead = 0;
+    for path in &paths {
+        sent_to_the_dead += usize::from(all.ask(1, path).await.starts_with(&format!("307 http://{dead}/")));
+    }
+    let mut command = Command::new(python);
+    command.args(["-I", "-c", SCRIPT, secure[1].trim_start_matches("https://")]).args(&paths);
+    command.env_clear().env("HOME", all.dir.path()).env("SSL_CERT_FILE", &authority);
+    let printed = tokio::task::block_in_place(|| output(&mut command));
+    let read = printed.lines().zip(&paths).filter(|(line, path)| *line == format!("content of {path}")).count();
+    figure(format!(
+        "pelicanfs read {read} of {FILES} files; the director chose the dead service for {sent_to_the_dead} of them"
+    ));
+    assert_eq!(read, FILES, "{printed}");
+    assert!((30..70).contains(&sent_to_the_dead));
+}
