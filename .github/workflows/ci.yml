@@ -49,6 +49,10 @@ jobs:
         with:
           path: target/released/tenure-*
           key: released-${{ runner.os }}-${{ hashFiles('xtask/src/released.rs') }}
+      - uses: actions/cache@v4
+        with:
+          path: target/maven
+          key: maven-${{ hashFiles('xtask/src/edc.rs', 'xtask/src/maven.rs') }}
       - name: Allow the user namespaces that some tests create
         run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
       - if: github.event_name != 'schedule'

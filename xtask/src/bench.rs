@@ -1,7 +1,7 @@
 //! Runs the benchmarks, and provides the programs that they need.
 
 use crate::{
-    mongodb,
+    debian, edc, mongodb,
     released::{self, Profile},
     steps::{self, Failed, run_with},
 };
@@ -16,6 +16,8 @@ enum Need {
     MongoDb,
     /// MongoDB, if it is already installed. Otherwise the benchmark reports what it leaves out.
     MongoDbIfInstalled,
+    /// EDC's data plane, which is downloaded if necessary.
+    EdcDataPlane,
 }
 
 /// The release that the benchmarks' goals refer to.
@@ -33,6 +35,7 @@ const BENCHMARKS: &[(&str, &[Need])] = &[
     ("catalog", &[]),
     ("directors", &[]),
     ("dps", &[]),
+    ("edc", &[Need::EdcDataPlane]),
 ];
 
 /// Builds and runs the named benchmark, or all of them.
@@ -65,6 +68,11 @@ fn programs(needs: &[Need], releases: Option<&str>) -> Result<Vec<(String, Strin
             Need::MongoDb => programs.push((mongodb::VARIABLE.to_owned(), mongodb::program()?)),
             Need::MongoDbIfInstalled => {
                 programs.extend(mongodb::installed().map(|path| (mongodb::VARIABLE.to_owned(), path)));
+            }
+            Need::EdcDataPlane => {
+                debian::require(&[debian::POSTGRESQL, debian::IP])?;
+                let program = edc::data_plane();
+                programs.push((program.variable.to_owned(), program.class_path(None)?));
             }
         }
     }

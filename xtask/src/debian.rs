@@ -8,10 +8,10 @@ use crate::steps::{Failed, run_with};
 /// exists.
 pub(crate) type Package = (&'static str, &'static [&'static str]);
 
-const POSTGRESQL: Package = ("postgresql", &["initdb"]);
+pub(crate) const POSTGRESQL: Package = ("postgresql", &["initdb"]);
 const COMPILER: Package = ("gcc", &["cc"]);
 /// Needed by tests that create network namespaces.
-const IP: Package = ("iproute2", &["ip"]);
+pub(crate) const IP: Package = ("iproute2", &["ip"]);
 
 /// The packages that `cargo xtask chaos` needs.
 pub(crate) const FOR_CHAOS: &[Package] = &[POSTGRESQL, COMPILER, IP];
@@ -23,6 +23,7 @@ pub(crate) const FOR_TESTS: &[Package] = &[
     ("pgbouncer", &["pgbouncer"]),
     ("chromium", &["chromium", "chromium-browser", "google-chrome"]),
     ("curl", &["curl"]),
+    ("jq", &["jq"]),
     ("openssl", &["openssl"]),
     ("python3", &["python3"]),
     ("sqlite3", &["sqlite3"]),
@@ -34,17 +35,22 @@ pub(crate) fn require(packages: &[Package]) -> Result<(), Failed> {
     if names.is_empty() {
         return Ok(());
     }
-    let is_ci = env::var("CI").is_ok_and(|value| !["", "0", "false"].contains(&value.as_str()));
-    let may_install = is_ci || env::args().any(|argument| argument == "--install");
-    if !(may_install && on_path("apt-get")) {
-        return Err(Failed(how_to_install(&names)));
-    }
-    apt_get("package lists", &["update", "-q"])?;
-    apt_get("packages", &[&["install", "-y", "-q", "--no-install-recommends"], &names[..]].concat())?;
+    install(&names)?;
     match missing(packages).as_slice() {
         [] => Ok(()),
         still => Err(Failed(format!("installed {}, but still cannot find the programs", still.join(", ")))),
     }
+}
+
+/// Installs the named packages if that is allowed. Otherwise fails with an error that lists them.
+pub(crate) fn install(names: &[&str]) -> Result<(), Failed> {
+    let is_ci = env::var("CI").is_ok_and(|value| !["", "0", "false"].contains(&value.as_str()));
+    let may_install = is_ci || env::args().any(|argument| argument == "--install");
+    if !(may_install && on_path("apt-get")) {
+        return Err(Failed(how_to_install(names)));
+    }
+    apt_get("package lists", &["update", "-q"])?;
+    apt_get("packages", &[&["install", "-y", "-q", "--no-install-recommends"], names].concat())
 }
 
 fn how_to_install(names: &[&str]) -> String {

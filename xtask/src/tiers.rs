@@ -6,7 +6,7 @@
 use std::thread;
 
 use crate::{
-    debian, deploy, dynamodb, mongodb,
+    debian, deploy, dynamodb, edc, mongodb, pelicanfs,
     released::{Profile, RELEASES},
     steps::{self, EVERYTHING, Failed, run_with},
 };
@@ -76,6 +76,10 @@ impl Selection {
         let mut selection = Selection { tier, env: Vec::new(), skipped: Vec::new(), left_out: Vec::new() };
         selection.set("TENURE_CHAOS_PROGRAM", &format!("{}/tenure", steps::target_dir(PROFILE)));
         selection.set("TENURE_TEST_LONG", if tier.is_long { "1" } else { "0" });
+        selection.set(pelicanfs::VARIABLE, &pelicanfs::python()?);
+        let control_plane = edc::control_plane();
+        selection.set(control_plane.variable, &control_plane.class_path(None)?);
+        selection.skip(edc::CONFORMANCE_TESTS, "the official DPS test kit and EDC 0.18: `cargo xtask conformance`");
         if tier.skips_quick {
             selection.left_out.push("the tests that `cargo test` runs".to_owned());
         }

@@ -35,8 +35,9 @@ fn every_command_in_an_example_can_be_typed() {
     for page in &pages() {
         for example in examples(page, "sh") {
             for line in example.replace("\\\n", " ").lines().filter(|line| line.starts_with("tenure ")) {
-                let command =
-                    [" #", " | ", " > ", " < ", " &"].iter().fold(line, |line, end| line.split(end).next().unwrap());
+                let command = [" #", " | ", " > ", " >> ", " < ", " &"]
+                    .iter()
+                    .fold(line, |line, end| line.split(end).next().unwrap());
                 // Clap reports `--help` and `--version` as errors that are printed to standard output.
                 let error = parsed(command).err().filter(clap::Error::use_stderr);
                 assert!(error.is_none(), "{page}: {line}: {}", error.unwrap());

@@ -12,6 +12,7 @@ mod deployment;
 mod deployments;
 mod directors;
 mod dps;
+mod edc;
 mod elsewhere;
 mod founded_anew;
 mod freeze;

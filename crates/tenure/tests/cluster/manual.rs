@@ -1,4 +1,4 @@
-//! Runs the commands of the README and the tutorial, and compares their output with what the pages show.
+//! Runs the commands of the README and the tutorials, and compares their output with what the pages show.
 //!
 //! All `sh` blocks of a page run in order in one shell. If a `text` block follows, it is the expected output. A block
 //! is skipped if a comment that starts with `<!-- not` precedes it and says why. Only the port numbers are changed.
@@ -19,7 +19,10 @@ use tempfile::TempDir;
 use tenure_fleet::ports::Ports;
 use tenure_testbed::server::Postgres;
 
-use crate::support::cluster::{TIMEOUT, program};
+use crate::{
+    edc::{self, rig::sandbox},
+    support::cluster::{TIMEOUT, program},
+};
 
 /// The ports that the pages use. The first two are the defaults of `--api` and `--peer`.
 const PORTS: [u16; 7] = [7070, 7071, 7080, 7081, 7090, 7091, 9001];
@@ -177,4 +180,17 @@ fn the_tutorial_can_be_followed_and_loses_no_record() {
     assert_columns_are_documented(
         &postgres.sql(&url, "select table_name, column_name from information_schema.columns"),
     );
+}
+
+#[test]
+fn the_dataspace_tutorial_can_be_followed_with_a_real_edc() {
+    sandbox::test(async |_| {
+        let (repository, jars) = (repository().display().to_string(), edc::legacy_class_path().replace(':', " "));
+        let options = edc::rig::java::FRUGAL.join(" ");
+        let mut shell = Shell::start(&[("REPO", &repository), ("JARS", &jars), ("JAVA_TOOL_OPTIONS", &options)]);
+        shell.output("mkdir lib && ln -s $JARS lib");
+        let steps = steps("docs/how-to/dataspace-tutorial.md");
+        assert!(steps.iter().any(|step| step.expected.contains("identical")));
+        steps.iter().for_each(|step| shell.follow(step));
+    });
 }

@@ -52,7 +52,11 @@ fn every_kind_of_bad_input_has_its_place_and_exit_code_1() {
         ("malformed", GOOD.replace("{ lines: {} }", "{ lines: {"), "stdin:3:17: malformed document: unclosed bracket"),
         ("unknown key", GOOD.replace("codec", "codex"), "stdin:3:1: unknown key `codex`; did you mean `codec`?"),
         ("bad id", GOOD.replace("id: a", "id: A b"), "stdin:1:5: \"A b\" is not a valid flow ID"),
-        ("unknown codec", GOOD.replace("lines", "csv"), "stdin:3:10: unknown name `csv`; valid names: ndjson, lines, bytes"),
+        (
+            "unknown codec",
+            GOOD.replace("lines", "csv"),
+            "stdin:3:10: unknown name `csv`; valid names: ndjson, lines, bytes",
+        ),
         (
             "negative weight",
             format!("{GOOD}placement: {{ weight: -2 }}\n"),
