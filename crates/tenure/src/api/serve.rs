@@ -136,6 +136,11 @@ async fn respond(outlets: &Outlets, id: &FlowId, request: ReadRequest<'_>) -> Op
         Err(ReadRefusal::BadPosition(why)) => {
             Problem::new(StatusCode::BAD_REQUEST, "bad_position", format!("Last-Event-ID {why}"))
         }
+        Err(ReadRefusal::NeedsEvents) => {
+            let detail = "this feed can be read only as an event stream, because it cannot resume after every record";
+            Problem::new(StatusCode::NOT_ACCEPTABLE, "events_required", detail)
+                .hint("send `Accept: text/event-stream`; in a transfer profile, set `pull.events = true`")
+        }
         Err(ReadRefusal::Busy) => Problem::retry_later("busy", "the flow has too many readers; retry later"),
         Err(ReadRefusal::Replaced) => {
             let detail = "a newer request has replaced this one, because the flow serves one reader at a time";

@@ -74,6 +74,8 @@ pub enum ReadRefusal {
     WrongToken,
     /// `Last-Event-ID` is not an acceptable position. The text continues the sentence "Last-Event-ID ...".
     BadPosition(String),
+    /// The reader does not accept events, and could not tell from the records where it may resume.
+    NeedsEvents,
     /// The flow has as many readers as it allows.
     Busy,
     /// A newer reader arrived before the source was open.
@@ -126,6 +128,11 @@ impl Outlets {
             return Err(ReadRefusal::WrongToken);
         }
         let position = position::parse(&outlet.spec, request.last_event_id).map_err(ReadRefusal::BadPosition)?;
+        // The upstream resumes after a complete message, and only the event format shows where a message ends.
+        let is_split = matches!(&outlet.spec.codec, Codec::Ndjson(it) if it.each.is_some() && it.position.is_some());
+        if is_split && !request.wants_events {
+            return Err(ReadRefusal::NeedsEvents);
+        }
         let wants_events = request.wants_events && !matches!(outlet.spec.codec, Codec::Bytes(_));
         let (sender, mut pieces) = mpsc::channel(MAX_QUEUED_PIECES);
         outlet.readers.try_send(Reader { position, wants_events, pieces: sender }).map_err(|error| match error {

@@ -95,6 +95,8 @@ async fn an_event_has_the_position_after_its_message_as_its_id() {
     let (url, _server) = responding(vec![response("200 OK", messages)]).await;
     let codec = json!({ "ndjson": { "position": "/seq", "each": "", "where": { "/ping": null } } });
     let run = Run::serving(finite(&url), codec).await;
+    // A reader of plain lines could resume in the middle of a message, and would lose the rest of that message.
+    assert_eq!(run.read("").await.err(), Some(ReadRefusal::NeedsEvents));
     let request = ReadRequest { token: TOKEN, last_event_id: b"", wants_events: true };
     let (headers, body) = run.request(request).await.unwrap();
     assert_eq!(headers["content-type"], "text/event-stream");
