@@ -17,8 +17,10 @@ use crate::{
 pub const DEFAULT_FAIL_AFTER: Duration = Duration::from_secs(60);
 /// Minimum number of failed attempts before the control plane is notified, however long each attempt took.
 const MIN_FAILED_ATTEMPTS: u32 = 3;
-/// Time after which a running attempt counts as progress, if the flow has no position to show it.
+/// Time after which an attempt without a position counts as progress, if the upstream then closes the connection.
 const LONG_ATTEMPT: Duration = Duration::from_secs(60);
+/// Time after which an attempt without a position counts as progress, unless the receiver then refuses the data.
+const VERY_LONG_ATTEMPT: Duration = Duration::from_secs(3600);
 
 /// The latest status that the current holder of a flow has reported.
 #[derive(Clone, Copy, Debug)]
@@ -50,8 +52,10 @@ struct FailureStreak {
     position: Option<String>,
     attempts: u32,
     latest: Token,
-    /// Since when the flow has been running again, and whether that has lasted for [`LONG_ATTEMPT`].
-    running: Option<(Moment, bool)>,
+    /// Whether the sink was retrying a batch, rather than the node retrying the flow.
+    is_retrying_batch: bool,
+    /// The first and the latest time at which the flow was seen running since its last failure.
+    running: Option<(Moment, Moment)>,
 }
 
 impl TransferMonitor {
@@ -95,24 +99,41 @@ impl TransferMonitor {
 
     /// Counts a failed attempt. Returns its error if the flow has failed without progress for too long.
     fn lasting_failure<'a>(&mut self, now: Moment, id: &FlowId, seen: FlowObservation<'a>) -> Option<&'a Reason> {
-        if let Some(streak) = self.streaks.get_mut(id).filter(|_| seen.stage == HolderStage::Running) {
-            let since = streak.running.map_or(now, |(since, _)| since);
-            streak.running = Some((since, now.since(since) >= LONG_ATTEMPT));
+        // A sink retries a batch by itself while the flow keeps running, so these attempts cannot be counted.
+        let is_sink_error = seen.reason.is_some_and(|it| matches!(it.code, Code::SinkUnreachable | Code::SinkRefuses));
+        let is_retrying_batch = seen.stage == HolderStage::Running && is_sink_error;
+        if seen.stage == HolderStage::Running && !is_retrying_batch {
+            let streak = self.streaks.remove(id).filter(|it| !(it.is_retrying_batch && it.latest == seen.token))?;
+            let running = Some((streak.running.map_or(now, |(since, _)| since), now));
+            self.streaks.insert(id.clone(), FailureStreak { running, ..streak });
+            return None;
         }
-        let reason = seen.reason.filter(|reason| seen.stage == HolderStage::Waiting && is_failure(reason.code))?;
+        let is_failing = is_retrying_batch || seen.stage == HolderStage::Waiting;
+        let reason = seen.reason.filter(|reason| is_failing && is_failure(reason.code))?;
         let position = seen.position.map(str::to_owned);
-        // An endless stream without a position is interrupted now and then, which must not add up to a failure. A
-        // receiver may refuse a large body after reading all of it, however, so a refusal always counts.
-        let was_interrupted = |streak: &FailureStreak| {
-            position.is_none() && reason.code != Code::SinkRefuses && streak.running.is_some_and(|(_, is_long)| is_long)
+        let earlier = self.streaks.remove(id).filter(|it| it.position == position && !it.was_interrupted(reason.code));
+        let (since, attempts) = match earlier {
+            Some(it) => (it.since, it.attempts + u32::from(it.latest != seen.token)),
+            None => (now, 1),
         };
-        let earlier = self.streaks.remove(id).filter(|streak| streak.position == position && !was_interrupted(streak));
-        let first = FailureStreak { since: now, position, attempts: 1, latest: seen.token, running: None };
-        let mut streak = FailureStreak { running: None, ..earlier.unwrap_or(first) };
-        streak.attempts += u32::from(std::mem::replace(&mut streak.latest, seen.token) != seen.token);
-        let has_lasted = streak.attempts >= MIN_FAILED_ATTEMPTS && now.since(streak.since) >= self.fail_after;
+        let streak = FailureStreak { since, position, attempts, latest: seen.token, is_retrying_batch, running: None };
         self.streaks.insert(id.clone(), streak);
+        let has_lasted = (is_retrying_batch || attempts >= MIN_FAILED_ATTEMPTS) && now.since(since) >= self.fail_after;
         has_lasted.then_some(reason)
+    }
+}
+
+impl FailureStreak {
+    /// True if the attempt that has just failed with `code` was a working stream without a position. Such a stream is
+    /// interrupted now and then, which must not add up to a failure. A large file can also take minutes before it fails.
+    fn was_interrupted(&self, code: Code) -> bool {
+        let lasted = self.running.map_or(Duration::ZERO, |(since, until)| until.since(since));
+        self.position.is_none()
+            && match code {
+                Code::SourceClosed => lasted >= LONG_ATTEMPT,
+                Code::SinkRefuses => false,
+                _ => lasted >= VERY_LONG_ATTEMPT,
+            }
     }
 }
 

@@ -22,6 +22,8 @@ use crate::{
 
 /// The labels that every transfer's flow gets.
 const LABELS: [&str; 3] = ["dataset", "agreement", "counterparty"];
+/// The properties of an asset that hold credentials. Their values are sealed.
+const CREDENTIALS: [&str; 2] = ["authCode", "authorization"];
 const MAX_VALUE_BYTES: usize = 1024;
 /// Timeout for the response headers of an asset that a built-in profile copies. The server may first have to generate
 /// the asset, and the profile has no setting to raise the timeout.
@@ -197,7 +199,10 @@ impl Profile {
             ));
         }
         for name in open {
-            flow.params.insert(name.clone(), Text::Literal { text: external_value(&name, value(&name))? });
+            let text = external_value(&name, value(&name))?;
+            let is_secret = CREDENTIALS.iter().any(|it| it.eq_ignore_ascii_case(&name));
+            flow.params
+                .insert(name, if is_secret { Text::Secret(Secret::Value(text)) } else { Text::Literal { text } });
         }
         for name in LABELS {
             flow.labels.insert(name.to_owned(), external_value(name, value(name))?);

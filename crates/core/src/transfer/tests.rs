@@ -104,10 +104,15 @@ impl Plane {
 
     /// Shows the monitor a status report about the given attempt. The flow is running unless there is an `error`.
     fn observe(&mut self, second: u64, attempt: u32, position: &str, error: Option<Code>) {
+        let stage = if error.is_some() { HolderStage::Waiting } else { HolderStage::Running };
+        self.observe_stage(second, attempt, position, error, stage);
+    }
+
+    fn observe_stage(&mut self, second: u64, attempt: u32, position: &str, error: Option<Code>, stage: HolderStage) {
         let reason = error.map(|code| Reason::new(code, "it failed"));
         let seen = FlowObservation {
             token: Token { attempt, ..Token::first(1, 1) },
-            stage: if error.is_some() { HolderStage::Waiting } else { HolderStage::Running },
+            stage,
             reason: reason.as_ref(),
             position: Some(position).filter(|it| !it.is_empty()),
             has_committed: false,
@@ -226,7 +231,8 @@ fn only_failures_without_progress_are_reported() {
 #[test]
 fn interruptions_of_a_stream_without_a_position_are_reported_only_if_it_never_runs_for_long() {
     for (seconds, code, is_reported) in [
-        (3600, Code::SourceClosed, false),
+        (60, Code::SourceClosed, false),
+        (600, Code::SinkUnreachable, true),
         (3600, Code::SinkUnreachable, false),
         (3600, Code::SinkRefuses, true),
         (30, Code::SourceClosed, true),
@@ -241,6 +247,29 @@ fn interruptions_of_a_stream_without_a_position_are_reported_only_if_it_never_ru
         }
         assert_eq!(plane.notifications(), Vec::from_iter(is_reported.then_some(TransferEvent::Failed(code))));
     }
+}
+
+#[test]
+fn a_batch_that_a_running_flow_keeps_retrying_is_reported() {
+    let (mut plane, error) = (Plane::new(TransferApi::Legacy), Some(Code::SinkUnreachable));
+    plane.push(AnswerWhen::Stored).unwrap();
+    for (second, error) in [(0, error), (50, error), (55, None), (100, error), (159, error)] {
+        plane.observe_stage(second, 0, "", error, HolderStage::Running);
+    }
+    assert_eq!(plane.notifications(), []);
+    plane.observe_stage(160, 0, "", error, HolderStage::Running);
+    assert_eq!(plane.notifications(), [TransferEvent::Failed(Code::SinkUnreachable)]);
+}
+
+#[test]
+fn an_assets_credentials_become_secret_parameters() {
+    let source = json!({ "http": { "url": "https://h/{topic}", "headers": { "x-key": "{authCode}" } } });
+    let profile: Profile =
+        serde_json::from_value(json!({ "send": { "source": source, "codec": { "lines": {} } } })).unwrap();
+    let end = OpenEnd::PushTo(address("https://consumer.example").sink);
+    let params = profile.flow(FlowId::new("f").unwrap(), end, |_| Some("1".to_owned())).unwrap().params;
+    assert_eq!(params["authCode"], Text::Secret(Secret::Value("1".to_owned())));
+    assert_eq!(params["topic"], Text::Literal { text: "1".to_owned() });
 }
 
 #[test]

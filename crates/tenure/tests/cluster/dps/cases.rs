@@ -171,14 +171,22 @@ async fn the_consumer_completes_a_finite_pull_transfer() {
 #[tokio::test]
 async fn a_finite_transfer_that_keeps_failing_is_reported_and_still_retried() {
     let (_bed, plane) = data_plane(&["all"], &FeedPlan::new(1), true).await;
-    let mut start = plane.start_message("t", "");
-    start["profile"] = json!("count-push");
-    plane.partner.state().statuses.insert("t".to_owned(), vec![403; 1000]);
-    plane.ok(0, "start", &start).await;
-    let errored = &plane.partner.gets("transfers/t/dataflow/errored", 1).await[0].1;
-    assert!(errored.contains("sink_refuses") && errored.contains(r#""state":"STARTED""#), "{errored}");
+    // After a 403 the node restarts the flow. After a 503 the flow keeps running, and its sink retries the batch.
+    let cases = [("t", 403, "sink_refuses"), ("u", 503, "sink_unreachable")];
+    for (id, status, _) in cases {
+        let mut start = plane.start_message(id, "");
+        start["profile"] = json!("count-push");
+        plane.partner.state().statuses.insert(id.to_owned(), vec![status; 1000]);
+        plane.ok(0, "start", &start).await;
+    }
+    for (id, _, code) in cases {
+        let errored = &plane.partner.gets(&format!("transfers/{id}/dataflow/errored"), 1).await[0].1;
+        assert!(errored.contains(code) && errored.contains(r#""state":"STARTED""#), "{errored}");
+    }
     plane.partner.state().statuses.clear();
-    plane.partner.gets("transfers/t/dataflow/completed", 1).await;
+    for (id, ..) in cases {
+        plane.partner.gets(&format!("transfers/{id}/dataflow/completed"), 1).await;
+    }
 }
 
 #[tokio::test]
