@@ -18,8 +18,9 @@ use crate::config::DpsConfig;
 const USED: [&str; 6] = ["baseUrl", "path", "queryParams", "method", "authKey", "authCode"];
 /// The properties that need no action. The content type is always the source's, and a request has a `Content-Length`
 /// whenever the length is known.
-const WITHOUT_EFFECT: [&str; 7] =
-    ["type", "@type", "name", "description", "keyName", "contentType", "nonChunkedTransfer"];
+const WITHOUT_EFFECT: [&str; 7] = ["type", "@type", "name", "description", "keyName", "contentType", NON_CHUNKED];
+/// The property with which a destination asks for a `Content-Length` even if the source has none.
+const NON_CHUNKED: &str = "nonChunkedTransfer";
 /// The properties with which a reader could change the request to the source. They are accepted only as `false`.
 const PROXY_OPTIONS: [&str; 4] = ["proxyPath", "proxyQueryParams", "proxyMethod", "proxyBody"];
 /// The headers that describe the connection or the framing of the body, and so cannot be chosen by a message.
@@ -39,30 +40,41 @@ pub(super) struct DataAddress {
 impl DataAddress {
     /// Reads a data address of either kind, given the address object and its properties.
     pub(super) fn of(address: &Message, properties: &Message) -> Result<DataAddress, String> {
-        let local = properties.with_local_names();
+        let (local, mut options) = (properties.with_local_names(), without_namespace(properties));
+        if options.property(NON_CHUNKED).is_some_and(|value| value.eq_ignore_ascii_case("true")) {
+            return Err(format!(
+                "{}{NON_CHUNKED} = true is not supported; without it, the request has a Content-Length whenever the \
+                 source's response has one",
+                properties.place
+            ));
+        }
         let url = match address.required(&["endpoint"]) {
             Ok(url) => url,
             Err(_) if local.member("baseUrl").is_some() => return DataAddress::of_http_data(properties),
             Err(why) => local.text(&["endpoint"])?.ok_or_else(|| format!("{why}, and there is no property baseUrl"))?,
         };
+        let field = format!("{}endpoint", address.place);
+        // An endpoint may have any other properties, but those of an `HttpData` address change the request.
+        options.members.retain(|name, _| changes_request(name));
+        let mut read = DataAddress { url: url.to_owned(), field, method: None, headers: BTreeMap::new() };
+        if !options.members.is_empty() {
+            options.members.insert("baseUrl".to_owned(), url.into());
+            read = DataAddress { field: read.field, ..DataAddress::of_http_data(&options)? };
+        }
         let authorization = match (local.text(&["authorization"])?, local.text(&["authType"])?) {
             (Some(token), Some(kind)) if !token.contains(' ') => {
                 Some(format!("{} {token}", if kind.eq_ignore_ascii_case("bearer") { "Bearer" } else { kind }))
             }
             (value, _) => value.map(str::to_owned),
         };
-        let headers = authorization.into_iter().map(|value| ("authorization".to_owned(), value)).collect();
-        Ok(DataAddress { url: url.to_owned(), field: format!("{}endpoint", address.place), method: None, headers })
+        read.headers.extend(authorization.map(|value| ("authorization".to_owned(), value)));
+        Ok(read)
     }
 
     /// Reads the properties of an `HttpData` address. A property that is not supported is an error, because ignoring it
     /// could send a different request than the asset's owner intended.
     pub(super) fn of_http_data(properties: &Message) -> Result<DataAddress, String> {
-        let place = properties.place;
-        let plain =
-            |name: &str| name.strip_prefix(EDC_NAMESPACE).or(name.strip_prefix("edc:")).unwrap_or(name).to_owned();
-        let members = properties.members.iter().filter(|(_, value)| !value.is_null());
-        let properties = Message { members: members.map(|(name, it)| (plain(name), it.clone())).collect(), place };
+        let (place, properties) = (properties.place, without_namespace(properties));
         check_supported(&properties)?;
 
         let field = format!("{place}baseUrl");
@@ -119,6 +131,19 @@ impl DataAddress {
         }
         Ok(RemoteAddress { sink: HttpSink { url: secret(url), method, headers, tls_ca, reach }, source })
     }
+}
+
+/// Returns the properties that have a value, without EDC's namespace in their names.
+fn without_namespace(properties: &Message) -> Message {
+    let plain = |name: &str| name.strip_prefix(EDC_NAMESPACE).or(name.strip_prefix("edc:")).unwrap_or(name).to_owned();
+    let members = properties.members.iter().filter(|(_, value)| !value.is_null());
+    Message { members: members.map(|(name, it)| (plain(name), it.clone())).collect(), place: properties.place }
+}
+
+/// Whether a property of an `HttpData` address, supported or not, adds something to the request for a URL.
+fn changes_request(name: &str) -> bool {
+    let has_prefix = name.starts_with("header:") || name.starts_with("oauth2:");
+    has_prefix || name == "secretName" || name != "baseUrl" && USED.contains(&name)
 }
 
 fn check_supported(properties: &Message) -> Result<(), String> {
@@ -183,6 +208,20 @@ mod tests {
         let properties = json!({ "authKey": "X-Key", "authCode": "k", "header:Accept": "text/csv", "method": "put" });
         let address = read(properties, "https://h").unwrap();
         assert_eq!(json!([address.method, address.headers]), json!(["PUT", { "accept": "text/csv", "x-key": "k" }]));
+    }
+
+    #[test]
+    fn an_endpoint_uses_or_refuses_the_properties_that_change_the_request() {
+        let read = |properties: Value| {
+            let address = Message::parse(br#"{"endpoint": "https://h/in"}"#).unwrap();
+            DataAddress::of(&address, &Message::parse(properties.to_string().as_bytes()).unwrap())
+        };
+        let it =
+            read(json!({ "authKey": "X-Key", "authCode": "k", "method": "PUT", "path": "a", "other": 1 })).unwrap();
+        assert_eq!(json!([it.url, it.method, it.headers]), json!(["https://h/in/a", "PUT", { "x-key": "k" }]));
+        for name in ["secretName", "oauth2:clientId", NON_CHUNKED] {
+            assert!(read(json!({ name: "true" })).unwrap_err().contains(name), "{name}");
+        }
     }
 
     #[test]
