@@ -118,7 +118,7 @@ async fn stop_with_a_dead_holder(space: &mut Dataspace, transfers: &[&Transfer],
         plane.wait_for(&ids(transfers, *side), &state.to_lowercase()).await;
     }
     for transfer in transfers {
-        transfer.assert_no_access(space).await;
+        transfer.assert_no_access(space, state).await;
     }
     let before = Vec::from_iter(transfers.iter().map(|transfer| transfer.progress(space)));
     for ((_, plane), node) in space.data_planes.iter_mut().zip(dead) {

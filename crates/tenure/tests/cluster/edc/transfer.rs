@@ -145,11 +145,11 @@ impl Transfer {
     }
 
     /// Asserts that the endpoint reference of a stopped transfer gives no access, if the test has one.
-    pub(super) async fn assert_no_access(&self, space: &Dataspace) {
+    pub(super) async fn assert_no_access(&self, space: &Dataspace, state: &str) {
         if self.is_fetched_by_test(space) {
             let request = pull_request(&rig::client(), &space.endpoints, &self.name).expect("an endpoint reference");
             let status = request.send().await.expect("a response").status();
-            assert!(!status.is_success(), "{} is still served", self.name);
+            assert_eq!(status.as_u16(), if state == "SUSPENDED" { 403 } else { 410 }, "{}", self.name);
         }
     }
 
