@@ -50,8 +50,12 @@ fn for_release_candidate(mut message: Value, candidate: usize) -> Value {
 /// Waits until the notification `verb` has been refused once and sent again unchanged, and returns it.
 async fn notification(plane: &ControlPlane, id: &str, verb: &str) -> Value {
     let sent = plane.partner.gets(&format!("transfers/{id}/dataflow/{verb}"), 2).await;
-    assert_eq!(sent[0].1, sent[1].1);
-    let body: Value = serde_json::from_str(&sent[0].1).unwrap();
+    let [body, mut again] = [0, 1].map(|n| serde_json::from_str::<Value>(&sent[n].1).unwrap());
+    // These nodes have no shared `dps.url`, so a new coordinator names its own data port.
+    if let Some(endpoint) = again.pointer_mut("/dataAddress/endpoint") {
+        endpoint.clone_from(&body["dataAddress"]["endpoint"]);
+    }
+    assert_eq!(body, again);
     assert_eq!((&body["state"], &body["dataFlowId"]), (&json!(verb.to_uppercase()), &json!(id)));
     body
 }
