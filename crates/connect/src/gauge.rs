@@ -13,7 +13,7 @@ use tenure_core::{
     moment::Moment,
 };
 
-use crate::{record::Position, sink::FlowSink};
+use crate::{latency::Latencies, record::Position, sink::FlowSink, tap::Tap};
 
 /// Statistics for one run of a flow, written by the pipeline and read by the node. The counters never decrease.
 #[derive(Default)]
@@ -56,16 +56,21 @@ pub struct Gauge {
     /// The number of the first column that has been empty in every record so far, counting from 1. The value is 0 if
     /// there is no such column, or if too few records have arrived to decide.
     pub empty_column: AtomicU64,
+    /// Whether `excerpts` holds a tap. The pipeline reads this for each batch, instead of taking the lock.
+    is_tapped: AtomicBool,
+    /// The node's histogram of commit latencies, if this flow contributes to it.
+    pub(crate) commit_latencies: Option<Arc<Latencies>>,
     sink: OnceLock<Arc<dyn FlowSink>>,
     position: Mutex<Option<Position>>,
     excerpts: Mutex<Option<Box<Excerpts>>>,
 }
 
-/// Excerpts of what the upstream sent, with secrets removed. Most flows have no excerpts.
+/// Excerpts of what the upstream sent, with secrets removed, and the flow's tap. Most flows have neither.
 #[derive(Default)]
 struct Excerpts {
     symptom: Option<(Symptom, Moment)>,
     rejected: Option<String>,
+    tap: Tap,
 }
 
 /// Tracks how long a condition has been true.
@@ -109,6 +114,11 @@ pub enum PipelinePhase {
 }
 
 impl Gauge {
+    /// Creates a gauge whose pipeline adds the duration of each successful write to `commit_latencies`.
+    pub fn new(commit_latencies: Option<Arc<Latencies>>) -> Gauge {
+        Gauge { commit_latencies, ..Gauge::default() }
+    }
+
     /// Sets the current phase. Only the pipeline calls this.
     pub fn enter(&self, phase: PipelinePhase) {
         self.phase.store(phase as u8, Ordering::Release);
@@ -179,6 +189,20 @@ impl Gauge {
 
     pub(crate) fn set_last_rejected(&self, quote: String) {
         self.excerpts().get_or_insert_default().rejected = Some(quote);
+    }
+
+    /// Attaches a tap, which receives every later batch. The default tap detaches the current one.
+    pub fn set_tap(&self, tap: Tap) {
+        let mut excerpts = self.excerpts();
+        self.is_tapped.store(tap.listener().is_some(), Ordering::Relaxed);
+        excerpts.get_or_insert_default().tap = tap;
+    }
+
+    pub(crate) fn tap(&self) -> Tap {
+        if !self.is_tapped.load(Ordering::Relaxed) {
+            return Tap::default();
+        }
+        self.excerpts().as_ref().map(|excerpts| excerpts.tap.clone()).unwrap_or_default()
     }
 
     fn excerpts(&self) -> MutexGuard<'_, Option<Box<Excerpts>>> {

@@ -8,6 +8,8 @@ mod check;
 mod client;
 mod cluster;
 mod completions;
+mod confirm;
+mod credentials;
 mod director;
 mod events;
 mod explain;
@@ -17,7 +19,9 @@ mod flow;
 mod format;
 mod machines;
 mod man;
+mod masking;
 mod health;
+mod init;
 mod node;
 mod local_node;
 mod plan;
@@ -25,8 +29,10 @@ mod problems;
 mod proxy;
 mod schema;
 mod show;
+mod tail;
 mod token;
 mod top;
+mod trial;
 mod up;
 mod verify;
 mod wait;
@@ -44,6 +50,8 @@ const EXAMPLES: &str = "\
 Examples:
   tenure demo --seconds 30           watch a failover in a demo cluster on this machine
   tenure up                          start a single node; no other services are needed
+  tenure init URL > feeds.yaml       sample a feed and write a flow document for it
+  tenure try feeds.yaml              preview a flow's rows, without a cluster
   tenure apply -f feeds.yaml         create or update the flows in a file
   tenure flow ls                     list the flows and their states
   tenure flow why acme.trades        explain where a flow runs, or why it is not running
@@ -123,13 +131,26 @@ enum Command {
     Plan(plan::Compare),
     /// Show a live overview of flows, problems, nodes and recent activity.
     Top(top::Top),
-    /// Print cluster events as they happen.
+    /// Print cluster events as they happen, or recent events.
     #[command(after_help = events::EXAMPLES)]
     Events(events::Events),
+    /// Sample a feed and print a flow document for it.
+    ///
+    /// The document has a column for each common field of the sampled records, and the field that is most likely to be
+    /// the position. No cluster is needed.
+    #[command(after_help = init::EXAMPLES)]
+    Init(init::Init),
+    /// Connect to a flow's source and show what the flow would store, without writing anything.
+    ///
+    /// Shows the conversation with the upstream, the rows, the position, and the records that would be rejected,
+    /// filtered or dropped as repeats. No cluster is needed, and the sink is not opened. Secrets are read on this
+    /// machine, and are hidden in the output.
+    #[command(after_help = trial::EXAMPLES)]
+    Try(trial::Trial),
     /// Validate flow and catalog documents without a cluster.
     #[command(after_help = check::EXAMPLES)]
     Check(check::Check),
-    /// Explain a flow's delivery guarantees, or list all reason codes.
+    /// Explain the delivery guarantees of a flow or catalog, or list all reason codes.
     Explain(explain::Explain),
     /// Check the data in the sinks for gaps, duplicates and fencing violations.
     #[command(after_help = verify::EXAMPLES)]
@@ -173,6 +194,8 @@ fn perform(cli: Cli) -> Result<ExitCode, Failure> {
         Command::Demo(args) => {
             runtime()?.block_on(crate::demo::run(args)).map_err(|e| Failure::failed(format!("{e:?}")))
         }
+        Command::Init(init) => done(runtime()?.block_on(init.run(options.output))),
+        Command::Try(trial) => done(runtime()?.block_on(trial.run(options.output))),
         Command::Check(check) => done(check.run(options.output)),
         Command::Explain(explain) => done(explain.run(&options)),
         Command::Schema(schema) => done(schema.run()),

@@ -17,4 +17,5 @@ pub mod status;
 pub mod read_model;
 pub mod records;
 pub mod runtime;
+pub mod tails;
 pub mod verify;

@@ -66,6 +66,8 @@ pub(super) fn settings() -> ApiSettings {
         directors: Default::default(),
         inlets: Default::default(),
         outlets: Default::default(),
+        tails: Default::default(),
+        metric_labels: None,
         health: Default::default(),
     }
 }

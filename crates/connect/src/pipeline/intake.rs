@@ -60,7 +60,7 @@ pub(super) struct Intake {
     ahead: VecDeque<Rest>,
     /// The number of undecoded bytes in `ahead`.
     ahead_bytes: usize,
-    secrets: Option<SourceSecrets>,
+    pub(super) secrets: Option<SourceSecrets>,
     /// Whether the sink has stored a position, or will store one with the next batch.
     has_position: bool,
     /// True if the flow's status (`parts.gauge`) currently reports a problem with the upstream's messages.

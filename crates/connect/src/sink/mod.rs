@@ -32,7 +32,7 @@ use tenure_core::{
     token::Token,
 };
 
-pub use self::rejected::MAX_REJECTED_PER_FLOW;
+pub use self::rejected::{MAX_REJECTED_PER_FLOW, readable};
 use crate::record::{Batch, Position};
 
 /// Returns the scope of a flow's position. The scope names the flow's table and the record field that positions are

@@ -8,7 +8,10 @@ use std::{
 };
 
 use super::committer::RejectedRow;
-use crate::record::{Cell, Rejected, Row};
+use crate::{
+    record::{Cell, Rejected, Rows},
+    tap::Tap,
+};
 
 /// Number of rejected records that `tenure_rejected` keeps per flow. Older ones are deleted. This is enough for one
 /// night if a feed sends a bad record every half second.
@@ -38,14 +41,18 @@ impl CleanupCounters {
 }
 
 /// Converts a row that the table rejected into a rejected record. If the row's only cell is the entire feed record,
-/// that record is stored. Otherwise the cells are stored as a JSON object.
-pub(super) fn rejected_record(columns: &[Box<str>], row: Row<'_>, rejected: &RejectedRow) -> Rejected {
-    Rejected::valid(rejected.error.clone(), readable(columns, row.iter()).as_bytes())
+/// that record is stored. Otherwise the cells are stored as a JSON object. The record is also reported to `tap`.
+pub(super) fn rejected_record(columns: &[Box<str>], rows: &Rows, rejected: &RejectedRow, tap: &Tap) -> Rejected {
+    let record = Rejected::valid(rejected.error.clone(), readable(columns, rows.row(rejected.row).iter()).as_bytes());
+    if let Some(listener) = tap.listener() {
+        listener.rejected_row(rejected.row, &record);
+    }
+    record
 }
 
 /// Formats a row as text. If the row's only cell is the entire feed record, returns that record. Otherwise returns the
 /// cells as a JSON object.
-pub(super) fn readable<'a>(columns: &[Box<str>], row: impl ExactSizeIterator<Item = Cell<'a>>) -> String {
+pub fn readable<'a>(columns: &[Box<str>], row: impl ExactSizeIterator<Item = Cell<'a>>) -> String {
     let whole_record = columns.is_empty() || matches!(columns, [only] if only.as_ref() == "record");
     let alone = row.len() == 1;
     let mut row = row.peekable();

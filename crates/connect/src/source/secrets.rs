@@ -35,7 +35,10 @@ struct Known {
 
 impl SourceSecrets {
     /// Resolves the secrets of a flow on this node. Files are read on a blocking thread, because that may be slow.
-    pub(super) async fn of(spec: &Spec) -> Result<SourceSecrets, Reason> {
+    ///
+    /// # Errors
+    /// Fails if a secret is not set or cannot be read.
+    pub async fn of(spec: &Spec) -> Result<SourceSecrets, Reason> {
         let path = spec.source.http.as_ref().and_then(|http| http.path.as_ref());
         let places: Vec<(String, Secret)> = spec
             .params
@@ -72,6 +75,11 @@ impl SourceSecrets {
         }
     }
 
+    /// Iterates over the name and the value of each secret.
+    pub fn values(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.0.iter().map(|known| (known.name.as_str(), known.value.as_str()))
+    }
+
     /// Redacts secrets from a flow's error reason. An upstream may echo a secret in its error message, and any API user
     /// can read the reason.
     pub(super) fn redact_reason(&self, reason: Reason) -> Reason {
@@ -93,7 +101,7 @@ impl SourceSecrets {
     }
 
     /// Replaces each secret in `text` with its name in braces.
-    pub(crate) fn redact(&self, text: String) -> String {
+    pub fn redact(&self, text: String) -> String {
         self.without(text, |value| [value, ""])
     }
 

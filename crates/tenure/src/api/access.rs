@@ -16,6 +16,7 @@ use super::{
     ingest::INLETS_PATH,
     listener::ConnectionInfo,
     problem::Problem,
+    tail::{TAILS_PATH, is_tail},
 };
 use crate::identity::{
     Identity,
@@ -43,10 +44,11 @@ pub(super) async fn require_token(State(settings): State<ApiSettings>, mut reque
         Ok(access) => {
             // Log requests that make changes, except for advertisements, director syncs and ingested records. Those
             // arrive constantly and change no setting.
-            let is_routine =
-                [SYNC_PATH, ADS_PATH, INLETS_PATH].iter().any(|path| request.uri().path().starts_with(path));
-            if is_mutating(request.method()) && !is_routine {
-                let (method, path) = (request.method(), request.uri().path());
+            let (method, path) = (request.method(), request.uri().path());
+            let is_routine = [SYNC_PATH, ADS_PATH, INLETS_PATH, TAILS_PATH].iter().any(|start| path.starts_with(start));
+            if is_tail(path) {
+                info!(caller = %access.name, path, "received an API request for live records");
+            } else if is_mutating(method) && !is_routine {
                 info!(caller = %access.name, %method, path, "received an API request to make a change");
             }
             request.extensions_mut().insert(access);
@@ -81,8 +83,10 @@ fn authorize(identity: &Identity, protected: bool, request: &Request) -> Result<
         InvalidToken::Expired(day) => unauthorized(&format!("the API token has expired; it was valid until {day}")),
     })?;
     if access.role == AccessRole::Read && is_mutating(request.method()) {
-        let detail = format!("the API token {} is read-only and cannot make changes", access.name);
-        return Err(Problem::new(StatusCode::FORBIDDEN, "read_only_token", detail));
+        let action = if is_tail(request.uri().path()) { "see a flow's records" } else { "make changes" };
+        let detail = format!("the API token {} is read-only and cannot {action}", access.name);
+        return Err(Problem::new(StatusCode::FORBIDDEN, "read_only_token", detail)
+            .hint("create an API token with `tenure token NAME`, without --read-only"));
     }
     let path = request.uri().path();
     let is_in_scope = match access.advertises() {

@@ -5,7 +5,12 @@
 //! committed to the store, and the call returns only when the local view includes that commit. A client therefore
 //! always reads its own writes.
 
-use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    fmt,
+    sync::Arc,
+    time::Duration,
+};
 
 use futures_util::future::BoxFuture;
 use prometheus_client::registry::Registry;
@@ -24,8 +29,14 @@ use tenure_core::{
 };
 use tokio::sync::watch;
 
-use super::{backup::BackupBackend, condition::IfMatch, readiness::NodeHealth, views::DirectorsView};
-use crate::{identity::Identity, read_model::ReadModel};
+use super::{
+    backup::BackupBackend,
+    condition::IfMatch,
+    labels::LabelSelector,
+    readiness::NodeHealth,
+    views::{DirectorsView, PruneView},
+};
+use crate::{config::MetricLabels, identity::Identity, read_model::ReadModel};
 
 /// The operations that the API needs from a server.
 pub trait Backend: Send + Sync + 'static {
@@ -97,6 +108,14 @@ pub trait CatalogBackend: Send + Sync {
     fn change_catalog(&self, name: CatalogName, change: CatalogChange)
     -> BoxFuture<'_, Result<Revision, BackendError>>;
 
+    /// Reads a catalog's list again, and marks the selected flows for removal if their rows are missing.
+    fn prune_catalog(
+        &self,
+        name: CatalogName,
+        selection: PruneSelection,
+        dry_run: bool,
+    ) -> BoxFuture<'_, Result<PruneView, BackendError>>;
+
     /// Seals the secrets in `specs` in the same way as applying the flows would. A dry run can then compare `specs`
     /// with the stored flows. If the sealing keys are unavailable, `specs` is left unchanged.
     fn seal_for_comparing<'a>(&'a self, specs: &'a mut [Spec]) -> BoxFuture<'a, ()>;
@@ -158,6 +177,17 @@ pub enum CatalogChange {
         /// Whether to remove the catalog's flows too. Otherwise they keep running, unmanaged.
         with_flows: bool,
     },
+}
+
+/// The flows of a catalog to remove if their rows are missing.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum PruneSelection {
+    /// Every flow whose row is missing.
+    All,
+    /// The flows with these IDs.
+    Flows(BTreeSet<FlowId>),
+    /// The flows with these labels.
+    Labelled(LabelSelector),
 }
 
 /// A preview of the changes that applying a catalog would make.
@@ -399,6 +429,10 @@ pub struct ApiSettings {
     pub inlets: Inlets,
     /// The flows with a `serve` sink that run on this node.
     pub outlets: Outlets,
+    /// The viewers of live records on this node.
+    pub tails: crate::tails::Tails,
     /// This node's health. The readiness check uses it together with the state of the node's session.
     pub health: NodeHealth,
+    /// The flow labels that metrics are grouped by, if any.
+    pub metric_labels: Option<MetricLabels>,
 }

@@ -25,7 +25,7 @@ macro_rules! files {
 
 const FILES: &[(&str, &str)] = files! {
     "dashboard.css" "main.js" "actions.js" "address.js" "cluster.js" "dom.js" "events.js" "headline.js" "list.js" "map.js"
-    "compat.js" "panel.js" "problems.js" "search.js" "format.js"
+    "catalogs.js" "compat.js" "panel.js" "problems.js" "search.js" "format.js" "rate.js" "tail.js"
 };
 
 /// Returns the routes for `/` and the dashboard's files.

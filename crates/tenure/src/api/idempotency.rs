@@ -86,7 +86,9 @@ struct Ticket {
 /// Middleware that replays the cached response to a repeated request, and caches the response to a new one.
 pub(super) async fn remember(State(app): State<Shared>, request: Request, next: Next) -> Response {
     let key = request.headers().get("idempotency-key").cloned();
-    let Some(key) = key.filter(|_| is_mutating(request.method())) else { return next.run(request).await };
+    // A stream of live records has no end, so it cannot be stored for a replay.
+    let is_replayable = is_mutating(request.method()) && !super::tail::is_tail(request.uri().path());
+    let Some(key) = key.filter(|_| is_replayable) else { return next.run(request).await };
     let key = match key.to_str() {
         Ok(text) if (1..=MAX_KEY_BYTES).contains(&text.len()) => text.to_owned(),
         _ => {

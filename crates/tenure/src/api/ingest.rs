@@ -26,7 +26,7 @@ use super::{
     backend::{ApiSettings, Backend},
     problem::{MAYBE_CHANGED, Problem},
     request::{self, Path},
-    serve,
+    serve, tail,
     uploads::{MAX_UPLOAD_BYTES, Uploads},
 };
 use crate::{identity::http::NeighbourClients, read_model::ObservedFlow};
@@ -83,6 +83,7 @@ pub(super) fn between_nodes(settings: &ApiSettings) -> Router {
             &format!("{}{{id}}", serve::OUTLETS_PATH),
             get(serve::read_forwarded).with_state(settings.outlets.clone()),
         )
+        .route(&format!("{}{{id}}", tail::TAILS_PATH), post(tail::tail_forwarded).with_state(settings.tails.clone()))
         .route_layer(middleware::from_fn_with_state(settings.clone(), access::require_token))
 }
 

@@ -20,6 +20,8 @@ mod health;
 mod idempotency;
 mod ingest;
 mod uploads;
+mod labelled_flows;
+pub mod labels;
 mod lifecycle;
 mod listener;
 mod locate;
@@ -33,6 +35,7 @@ mod request;
 mod serve;
 pub mod stopping;
 mod stream;
+mod tail;
 pub mod views;
 
 use std::{
@@ -167,10 +170,12 @@ fn documented() -> OpenApiRouter<Shared> {
         .routes(routes!(lifecycle::restart))
         .routes(routes!(lifecycle::move_to))
         .routes(routes!(flows::history))
+        .routes(routes!(tail::tail))
         .routes(routes!(catalogs::list))
         .routes(routes!(catalogs::show, catalogs::put, catalogs::delete))
         .routes(routes!(catalogs::read))
         .routes(routes!(catalogs::approve))
+        .routes(routes!(catalogs::prune))
         .routes(routes!(nodes::list))
         .routes(routes!(nodes::read))
         .routes(routes!(nodes::drain))

@@ -1,5 +1,7 @@
 //! `tenure flow`: lists, inspects and controls flows.
 
+mod control;
+
 use std::time::Duration;
 
 use clap::Subcommand;
@@ -8,8 +10,11 @@ use serde::Serialize;
 use serde_json::{Value, json};
 use tenure_core::flow::reason::Code;
 
+pub(super) use self::control::MAX_CONCURRENT_REQUESTS;
+use self::control::{Action, Selection};
 use super::{
     client::Client,
+    confirm::Confirm,
     failure::{Failure, Failures},
     format::Format,
     problems::{problems, tally},
@@ -21,8 +26,11 @@ pub(super) const EXAMPLES: &str = "\
 Examples:
   tenure flow ls --state waiting,unknown           list flows that are waiting or in an unknown state
   tenure flow ls --label customer=acme --node n2   list one customer's flows on one node
+  tenure flow ls --reason source_unreachable       list flows whose upstream cannot be reached
   tenure flow why acme.trades                      explain where a flow runs, or why it is not running
+  tenure flow tail acme.trades --records 10        print the next ten records of a flow
   tenure flow suspend acme.trades acme.quotes      suspend two flows and wait until they stop writing
+  tenure flow suspend -l customer=acme --dry-run   preview suspending all flows of one customer
   tenure flow restart acme.trades --from-start     discard the position and read from the beginning
   tenure flow move acme.trades --to n3             hand a flow over to the node n3";
 
@@ -35,6 +43,10 @@ pub(super) enum Flow {
         /// suspending, suspended, terminating, terminated.
         #[arg(long, value_name = "STATE,..")]
         state: Option<String>,
+        /// Show only flows whose reason has one of these codes, separated by commas. `tenure explain --reasons` lists
+        /// the codes.
+        #[arg(long, value_name = "CODE,..")]
+        reason: Option<String>,
         /// Show only flows that are assigned to this node.
         #[arg(long)]
         node: Option<String>,
@@ -55,20 +67,29 @@ pub(super) enum Flow {
         /// The ID of the flow.
         id: String,
     },
+    /// Print a flow's records as they arrive, including rejected records and their errors.
+    Tail(super::tail::Tail),
     /// Suspend flows until they are resumed. Once the command succeeds, no more rows are written.
-    Suspend(Stop),
+    Suspend {
+        #[command(flatten)]
+        selection: Selection,
+        #[command(flatten)]
+        force: Force,
+    },
     /// Resume suspended flows from their stored positions.
-    Resume(Ids),
+    Resume(Selection),
     /// Terminate flows, but keep them listed. Once the command succeeds, no more rows are written.
     Terminate(Stop),
     /// Restart flows on the same node.
     Restart {
         #[command(flatten)]
-        ids: Ids,
+        selection: Selection,
         /// Discard the stored position and read the feed from the beginning. Rows that are already in the sink are not
-        /// deleted, so they may be stored twice.
+        /// deleted, so they may be stored twice. On a terminal, the command asks for confirmation.
         #[arg(long)]
         from_start: bool,
+        #[command(flatten)]
+        confirm: Confirm,
     },
     /// Move flows to another node, with a graceful handover.
     Move {
@@ -95,6 +116,13 @@ pub(super) struct Ids {
 pub(super) struct Stop {
     #[command(flatten)]
     ids: Ids,
+    #[command(flatten)]
+    force: Force,
+}
+
+/// The option to stop flows without their sinks' confirmation.
+#[derive(clap::Args)]
+pub(super) struct Force {
     /// Stop the flow even if its sink does not confirm the stop. In that case the fence might not be raised, and a node
     /// that is cut off from the cluster could still write buffered records later.
     #[arg(long)]
@@ -103,17 +131,18 @@ pub(super) struct Stop {
 
 impl Stop {
     async fn each(&self, client: &Client, verb: &str) -> Result<(), Failure> {
-        let options = self.force.then(|| json!({ "force": true }));
-        self.ids.each(client, verb, options).await
+        let options = self.force.force.then(|| json!({ "force": true }));
+        send_to_each(client, verb, &self.ids.ids, options).await
     }
 }
 
 impl Flow {
     pub(super) async fn run(&self, client: &Client) -> Result<(), Failure> {
         match self {
-            Flow::Ls { state, node, labels, wide } => {
+            Flow::Ls { state, reason, node, labels, wide } => {
                 let mut filter = Vec::new();
                 filter.extend(state.clone().map(|state| ("state", state)));
+                filter.extend(reason.clone().map(|reason| ("reason", reason)));
                 filter.extend(node.clone().map(|node| ("node", node)));
                 if !labels.is_empty() {
                     filter.push(("label", labels.join(",")));
@@ -121,31 +150,30 @@ impl Flow {
                 ls(client, &filter, *wide).await
             }
             Flow::Show { id } => show_one(client, id).await,
+            Flow::Tail(tail) => tail.run(client).await,
             Flow::Why { id } => why(client, id).await,
-            Flow::Suspend(stop) => stop.each(client, "suspend").await,
-            Flow::Resume(ids) => ids.each(client, "resume", None).await,
+            Flow::Suspend { selection, force } => selection.run(client, Action::Suspend { force: force.force }).await,
+            Flow::Resume(selection) => selection.run(client, Action::Resume).await,
             Flow::Terminate(stop) => stop.each(client, "terminate").await,
-            Flow::Restart { ids, from_start } => {
-                ids.each(client, "restart", Some(json!({ "from_start": from_start }))).await
+            Flow::Restart { selection, from_start, confirm } => {
+                selection.run(client, Action::Restart { from_start: *from_start, confirm }).await
             }
-            Flow::Move { ids, to } => ids.each(client, "move", Some(json!({ "to": to }))).await,
+            Flow::Move { ids, to } => send_to_each(client, "move", &ids.ids, Some(json!({ "to": to }))).await,
             Flow::Rm(stop) => stop.each(client, "rm").await,
         }
     }
 }
 
-impl Ids {
-    /// Runs the command for each flow in turn and prints each result. A failure does not stop the remaining flows.
-    async fn each(&self, client: &Client, verb: &str, options: Option<Value>) -> Result<(), Failure> {
-        let mut failures = Failures::new(client.format);
-        for id in &self.ids {
-            match send_command(client, verb, id, options.as_ref()).await {
-                Ok(reached) => print_outcome(client.format, verb, &reached)?,
-                Err(failure) => failures.note(id, failure)?,
-            }
+/// Runs the command for each flow in turn and prints each result. A failure does not stop the remaining flows.
+async fn send_to_each(client: &Client, verb: &str, ids: &[String], options: Option<Value>) -> Result<(), Failure> {
+    let mut failures = Failures::new(client.format);
+    for id in ids {
+        match send_command(client, verb, id, options.as_ref()).await {
+            Ok(reached) => print_outcome(client.format, verb, &reached)?,
+            Err(failure) => failures.note(id, failure)?,
         }
-        failures.end()
     }
+    failures.end()
 }
 
 async fn send_command(client: &Client, verb: &str, id: &str, options: Option<&Value>) -> Result<ReachedView, Failure> {
@@ -181,7 +209,7 @@ struct Listed<'a> {
 }
 
 async fn ls(client: &Client, filter: &[(&str, String)], wide: bool) -> Result<(), Failure> {
-    let (revision, mut flows) = client.flows(filter).await?;
+    let (revision, mut flows) = client.flows(filter).await.map_err(|failure| failure.if_unsupported("reason"))?;
     // Hide terminated transfers unless a filter is given. The cluster keeps thousands of them so that control planes
     // can still query them.
     flows.retain(|flow| !filter.is_empty() || flow.transfer.is_none() || flow.state != StateView::Terminated);
@@ -245,6 +273,7 @@ async fn show_one(client: &Client, id: &str) -> Result<(), Failure> {
         facts.push(("last error", format!("{}: {}", error.code, error.detail)));
     }
     facts.extend(flow.line.catalog.clone().map(|catalog| ("catalog", catalog)));
+    facts.extend(flow.missing_row.iter().map(|row| ("row missing", format!("the flow {}", row.detail))));
     facts.push(("document", serde_json::to_string_pretty(&flow.spec).unwrap_or_default()));
     show::facts(&facts)
 }
@@ -273,11 +302,12 @@ async fn why(client: &Client, id: &str) -> Result<(), Failure> {
     match client.format {
         Format::Table => show::line(explanation(&flow)),
         Format::Json | Format::Ndjson => {
-            let FlowView { line, holder, why, past, last_error, state_for_ms, .. } = &flow;
+            let FlowView { line, holder, why, past, last_error, state_for_ms, missing_row, .. } = &flow;
             show::json(
                 client.format,
                 &json!({ "id": line.id, "desired": line.desired, "state": line.state, "reason": line.reason, "holder": holder,
-                         "token": line.token, "why": why, "past": past, "last_error": last_error, "state_for_ms": state_for_ms }),
+                         "token": line.token, "why": why, "past": past, "last_error": last_error, "state_for_ms": state_for_ms,
+                         "missing_row": missing_row }),
             )
         }
     }
@@ -293,6 +323,12 @@ fn explanation(flow: &FlowView) -> String {
     }
     if let Some(error) = flow.last_error.as_ref().filter(|e| line.reason.as_ref() != Some(*e)) {
         lines.push(format!("  last error  {} ({})", error.detail, error.code));
+    }
+    if let (Some(row), Some(catalog)) = (&flow.missing_row, &line.catalog) {
+        lines.push(format!("  catalog     the row is missing from {catalog}; the flow {}", row.detail));
+        if row.due_in_ms.is_some() {
+            lines.push(format!("              to remove it now, run `tenure catalog prune {catalog} {}`", line.id));
+        }
     }
     if let (Some(holder), Some(why)) = (&flow.holder, &flow.why) {
         let token = line.token.as_deref().unwrap_or("-");
@@ -402,8 +438,7 @@ mod tests {
         tokio::spawn(axum::serve(listener, axum::Router::new().fallback(handler)).into_future());
 
         let client = Client::new(&ClientOptions { server: Some(server), output: Format::Table }).unwrap();
-        let ids = Ids { ids: ["a", "b", "c"].map(str::to_owned).to_vec() };
-        let ended = ids.each(&client, "rm", None).await;
+        let ended = send_to_each(&client, "rm", &["a", "b", "c"].map(str::to_owned), None).await;
         assert!(matches!(ended, Err(Failure::Reported(4))), "{ended:?}");
         assert_eq!(*requested.lock().unwrap(), ["a", "b", "c"]);
     }

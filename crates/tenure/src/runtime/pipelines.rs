@@ -27,6 +27,7 @@ use tokio::sync::mpsc;
 use tracing::{info, warn};
 
 use super::metrics::Metrics;
+use crate::tails::Tails;
 
 /// The channel on which pipelines report events to the node state machine.
 pub type ToNode = mpsc::UnboundedSender<Input>;
@@ -77,6 +78,7 @@ pub struct Pipelines {
     to_node: ToNode,
     metrics: Metrics,
     table: Arc<Mutex<Table>>,
+    tails: Tails,
 }
 
 impl Pipelines {
@@ -89,18 +91,29 @@ impl Pipelines {
         to_node: ToNode,
         metrics: Metrics,
     ) -> Pipelines {
-        Pipelines { connectors, control, data, to_node, metrics, table: Arc::default() }
+        Pipelines { connectors, control, data, to_node, metrics, table: Arc::default(), tails: Tails::default() }
+    }
+
+    /// Lets the viewers in `tails` watch the records of these pipelines.
+    #[must_use]
+    pub fn with_tails(self, tails: Tails) -> Pipelines {
+        let table = Arc::clone(&self.table);
+        tails.find_gauges_with(move |flow| {
+            let table = table.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+            table.running.get(flow).map(|running| Arc::clone(&running.gauge))
+        });
+        Pipelines { tails, ..self }
     }
 
     /// Starts one attempt to run a flow's pipeline. The node is notified exactly once when the pipeline ends, even if
     /// the pipeline panics or is aborted.
     pub fn start(&self, grant: Grant, spec: Arc<Spec>) {
         let (flow, token) = (grant.flow.clone(), grant.token);
-        let (stop, gauge) = (StopSignal::default(), Arc::new(Gauge::default()));
+        let (stop, gauge) = (StopSignal::default(), self.metrics.new_gauge(self.control.now(), &spec));
         let mut body =
             self.connectors.run(grant, spec, stop.clone(), Arc::clone(&gauge), self.phase_hook(&flow, token));
         self.metrics.starts.inc();
-        let running = Running { token, stop: stop.clone(), gauge };
+        let running = Running { token, stop: stop.clone(), gauge: Arc::clone(&gauge) };
         {
             let mut table = self.table();
             // If the flow already has an entry, that pipeline was abandoned because it was blocking its thread. Keep
@@ -109,6 +122,7 @@ impl Pipelines {
                 table.ended.add(&stuck.gauge);
             }
         }
+        self.tails.starting(&flow, &gauge);
         let this = self.clone();
         self.data.spawn(Box::pin(async move {
             // This statement also drops the pipeline's future, so its resources are released before the node is told
@@ -190,6 +204,9 @@ impl Pipelines {
                 && let Some(running) = table.running.remove(&flow)
             {
                 table.ended.add(&running.gauge);
+                if let Some(labelled) = &self.metrics.labelled {
+                    labelled.ended(self.control.now(), &flow);
+                }
                 if running.gauge.made_progress.load(Ordering::Relaxed) {
                     drop(self.to_node.send(Input::Progressed(flow.clone(), token)));
                 }

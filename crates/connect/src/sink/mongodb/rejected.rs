@@ -35,7 +35,7 @@ pub(super) async fn store(
     let mut all = Vec::new();
     for Member { submission, rejected_rows, .. } in members {
         let Encoded { batch, shape, .. } = &*submission.load;
-        let refused = rejected_rows.iter().map(|it| rejected_record(&shape.fields, batch.rows.row(it.row), it));
+        let refused = rejected_rows.iter().map(|it| rejected_record(&shape.fields, &batch.rows, it, &batch.tap));
         all.extend(batch.rejected.iter().cloned().chain(refused).map(|rejected| document(submission, &rejected)));
     }
     if !all.is_empty() {

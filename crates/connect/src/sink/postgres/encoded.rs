@@ -14,6 +14,7 @@ use super::{
 use crate::{
     record::{Batch, Cell, Rejected, Row, Rows},
     sink::committer::{Payload, RejectedRow},
+    tap::Tap,
 };
 
 /// An estimate of how many more bytes a cell has in its encoded form than in its text.
@@ -28,6 +29,7 @@ pub(super) struct Encoded {
     position: Option<Box<str>>,
     rejected_before: u32,
     may_wait: bool,
+    pub(super) tap: Tap,
 }
 
 /// Rows encoded for one table layout.
@@ -55,7 +57,7 @@ pub(super) fn prepare(batch: &mut Batch, layout: &Arc<Layout>) {
 
 impl Encoded {
     pub(super) fn of(batch: Batch, layout: Arc<Layout>, rejected_before: u32) -> Result<Encoded, &'static str> {
-        let Batch { rows, rejected, position, ahead, may_wait, message_ends: _ } = batch;
+        let Batch { rows, rejected, position, ahead, may_wait, message_ends: _, tap } = batch;
         let position = position.map(|position| position.0);
         if position.as_ref().is_some_and(|position| position.contains('\0')) {
             return Err("the position contains a NUL character, which PostgreSQL cannot store in text");
@@ -67,7 +69,7 @@ impl Encoded {
         });
         let mut encoding = begun.map_or_else(|| Encoding::new(layout), |encoding| *encoding);
         encoding.encode_new_rows(&rows);
-        Ok(Encoded { rows, encoding, rejected, position, rejected_before, may_wait })
+        Ok(Encoded { rows, encoding, rejected, position, rejected_before, may_wait, tap })
     }
 
     /// Encodes the same batch again for a new table layout.
@@ -81,6 +83,7 @@ impl Encoded {
             position: self.position.clone(),
             rejected_before: self.rejected_before,
             may_wait: false,
+            tap: self.tap.clone(),
         }
     }
 

@@ -28,7 +28,7 @@ pub(super) async fn store(
     for member in members {
         let load = &member.submission.load;
         let of_rows =
-            member.rejected_rows.iter().map(|r| rejected_record(&load.layout().columns, load.rows.row(r.row), r));
+            member.rejected_rows.iter().map(|r| rejected_record(&load.layout().columns, &load.rows, r, &load.tap));
         all.extend(load.rejected.iter().cloned().chain(of_rows).map(|rejected| (member, rejected)));
     }
     if all.is_empty() {

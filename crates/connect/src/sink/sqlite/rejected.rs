@@ -39,7 +39,7 @@ impl RejectedCounts {
             .rejected_rows
             .iter()
             .chain(rejected_rows)
-            .map(|r| rejected_record(&table.columns, batch.rows.row(r.row), r));
+            .map(|r| rejected_record(&table.columns, &batch.rows, r, &batch.tap));
         let all: Vec<Rejected> = batch.rejected.iter().cloned().chain(of_rows).collect();
         if all.is_empty() {
             return Ok(());

@@ -123,6 +123,19 @@ async fn a_token_counts_for_what_it_says_and_nobody_makes_one() {
 }
 
 #[tokio::test]
+async fn a_read_only_token_cannot_see_live_records() {
+    let (addr, client) = (start_api(false).await, client());
+    for (path, for_admin) in [("/v1/flows/missing/tail", 404), ("/internal/tails/f", 200)] {
+        let call = async |role| {
+            let request = client.post(format!("https://{addr}{path}")).header("idempotency-key", "k");
+            request.bearer_auth(token(SECRET, role, &day(0))).send().await.unwrap()
+        };
+        assert_eq!(code(call(AccessRole::Read).await).await, (403, "read_only_token".to_owned()), "{path}");
+        assert_eq!(call(AccessRole::Admin).await.status().as_u16(), for_admin, "{path}");
+    }
+}
+
+#[tokio::test]
 async fn while_a_cluster_gets_its_secret_callers_without_one_are_served_as_before() {
     let addr = start_api(true).await;
     let plain = http::plain().build().unwrap().get(format!("http://{addr}/v1/flows")).send().await.unwrap();

@@ -3,6 +3,7 @@
 
 import { watchActions } from "./actions.js";
 import { address, withParams, withoutPanel } from "./address.js";
+import { showCatalogs, watchCatalogActions } from "./catalogs.js";
 import { cluster, startPolling, summarise } from "./cluster.js";
 import { byId } from "./dom.js";
 import { listen, showActivity } from "./events.js";
@@ -12,6 +13,7 @@ import { COLOURS, showMap, showMapTools, watchMap } from "./map.js";
 import { showPanel } from "./panel.js";
 import { showProblems } from "./problems.js";
 import { search, searchFor } from "./search.js";
+import { watchTail } from "./tail.js";
 
 function render() {
   const params = address();
@@ -25,6 +27,7 @@ function render() {
   const by = params.get("by") ?? "node";
   const colour = COLOURS[params.get("colour")] ? params.get("colour") : "state";
   showHeadline(summary);
+  showCatalogs();
   showProblems();
   showMapTools(summary, colour);
   for (const select of byId("tools").querySelectorAll("select")) select.value = { by, colour }[select.dataset.part];
@@ -49,7 +52,7 @@ addEventListener("hashchange", () => {
 });
 
 byId("search").addEventListener("input", () => {
-  history.replaceState(null, "", withParams({ q: byId("search").value }));
+  history.replaceState(null, "", withParams({ q: byId("search").value, page: null, catalog: null }));
   showFewer();
   render();
 });
@@ -74,6 +77,8 @@ addEventListener("resize", render);
 
 watchMap();
 watchActions();
+watchCatalogActions();
+watchTail();
 setInterval(showFreshness, 1000);
 startPolling(() => {
   listen();

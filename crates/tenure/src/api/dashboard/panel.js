@@ -1,11 +1,13 @@
 // The side panel, which shows the details of one flow or one node.
 
-import { withoutPanel, nodeLink, searchLink, searchable } from "./address.js";
+import { catalogLink, withoutPanel, nodeLink, searchLink, searchable } from "./address.js";
 import { actionButton } from "./actions.js";
 import { request, cluster, nodeNamed, summarise } from "./cluster.js";
 import { byId, element, show, withCode } from "./dom.js";
 import { eventsOf } from "./events.js";
 import { meter } from "./map.js";
+import { noteRate, rateChart } from "./rate.js";
+import { liveRecords } from "./tail.js";
 import { upgradeFlow } from "./compat.js";
 import { FLAGS, age, clock, duration, number, throughput } from "./format.js";
 
@@ -35,6 +37,7 @@ export async function readOpenFlow(id) {
   const read = await request(`/v1/flows/${encodeURIComponent(id)}`).then(upgradeFlow, (error) => ({ id, error: error.message }));
   if (byId("panel").hidden || new URLSearchParams(location.hash.slice(1)).get("flow") !== id) return;
   open = read;
+  noteRate(read);
   show(byId("panel"), flowDetails(read));
 }
 
@@ -54,12 +57,15 @@ function flowDetails(flow) {
       rates && fact("Rate", throughput([flow]).join(", ")),
       rates && fact("Stored", `${number(rates.settled)} on this node`, rates.rejected > 0 && `, ${number(rates.rejected)} rejected`, rates.repeated > 0 && `, ${number(rates.repeated)} repeated`),
       flow.position != null && fact("Position", element("span.id", flow.position)),
-      flow.catalog && fact("Catalog", searchLink(`catalog=${flow.catalog}`, flow.catalog)),
+      flow.catalog && fact("Catalog", catalogLink(flow.catalog, flow.catalog)),
+      flow.missing_row && fact("Row is missing", flow.missing_row.detail),
       flow.token && fact("Fencing token", element("span.id", flow.token)),
       flow.holder?.leaving_to && fact("Moving to", nodeLink(flow.holder.leaving_to)),
       flow.last_error && flow.last_error.detail !== reason?.detail && fact("Last error", flow.last_error.detail),
       labelsFact(flow.labels, (key, value) => searchLink(`${key}=${searchable(value)}`, `${key}=${value}`)),
     ),
+    element("div", rateChart(flow.id)),
+    liveRecords(flow.id),
     element("h3", "Placement history"),
     element("ol.past", [...flow.past].reverse().map((assignment, index) => assignmentItem(assignment, index === 0 && flow.node === assignment.node))),
     latestEvents(flow.id),

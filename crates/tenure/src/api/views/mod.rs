@@ -3,6 +3,7 @@
 
 mod backup;
 mod catalog;
+mod catalog_problem;
 mod cluster;
 mod comparison;
 mod director;
@@ -10,9 +11,12 @@ mod event;
 mod flow;
 mod node;
 mod outcome;
+mod removal;
+mod tail;
 
 pub use backup::*;
 pub use catalog::*;
+pub use catalog_problem::*;
 pub use cluster::*;
 pub use comparison::*;
 pub use director::*;
@@ -20,3 +24,5 @@ pub use event::*;
 pub use flow::*;
 pub use node::*;
 pub use outcome::*;
+pub use removal::*;
+pub use tail::*;

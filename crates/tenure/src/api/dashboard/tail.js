@@ -1,0 +1,89 @@
+// The live records in a flow's panel. They are customers' data, so they are requested only when the user asks for them.
+
+import { address } from "./address.js";
+import { byId, element, show } from "./dom.js";
+import { clock } from "./format.js";
+
+/** The number of lines that the panel keeps, and the number of characters that it shows of one record. */
+const MAX_LINES = 50;
+const MAX_CHARACTERS = 1000;
+/** The minimum time between two updates of the list, in milliseconds. */
+const RENDER_INTERVAL = 200;
+
+/** The latest stream: its flow, its lines (newest first), and the controller that stops it. */
+let tail = null;
+let renderTimer = null;
+
+const isActive = (stream) => stream != null && !stream.controller.signal.aborted;
+
+/** Returns the section with the live records of the flow `id`. */
+export const liveRecords = (id) => element("section", { id: "tail" }, content(tail?.id === id ? tail : null));
+
+function content(stream) {
+  return [
+    element("div.heading", element("h3", "Live records"), element("button", { "data-tail": true }, isActive(stream) ? "Stop watching" : "Watch records")),
+    stream?.error && element("p.box.needs_you", stream.error),
+    stream?.lines.length > 0 && [
+      element("ol", { tabindex: 0, "aria-label": "Live records" }, stream.lines.map(item)),
+      element("small", `Newest first. Only the latest ${MAX_LINES} lines are kept.`),
+    ],
+  ];
+}
+
+function item({ at, record, truncated, error, detail }) {
+  const time = element("time", clock(at));
+  if (record == null) return element("li.notice", time, element("span", detail));
+  const text = record.slice(0, MAX_CHARACTERS) + (truncated || record.length > MAX_CHARACTERS ? " [truncated]" : "");
+  return element("li", time, element("span", error != null && element("span.bad", `Rejected: ${error}`), element("span.id", text)));
+}
+
+function render() {
+  clearTimeout(renderTimer);
+  renderTimer = null;
+  if (byId("tail")) show(byId("tail"), content(tail));
+}
+
+async function read(stream) {
+  const response = await fetch(`/v1/flows/${encodeURIComponent(stream.id)}/tail`, { method: "POST", signal: stream.controller.signal });
+  if (!response.ok) {
+    const problem = await response.json().catch(() => ({}));
+    stream.error = [problem.detail ?? `HTTP ${response.status}`, problem.hint].filter(Boolean).join(" · ");
+    return;
+  }
+  const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
+  let partial = "";
+  while (stream.lines[0]?.kind !== "ended") {
+    const { value, done } = await reader.read();
+    if (done) throw new Error("the node closed the connection");
+    const lines = (partial + value).split("\n");
+    partial = lines.pop();
+    const latest = lines.filter(Boolean).slice(-MAX_LINES).map((line) => JSON.parse(line));
+    stream.lines = [...latest.reverse(), ...stream.lines].slice(0, MAX_LINES);
+    renderTimer ??= setTimeout(render, RENDER_INTERVAL);
+  }
+}
+
+async function start(id) {
+  const stream = { id, lines: [], error: null, controller: new AbortController() };
+  tail = stream;
+  await read(stream).catch((error) => {
+    if (isActive(stream)) stream.error = `The live records were interrupted (${error.message}). Start them again to continue.`;
+  });
+  stream.controller.abort();
+  render();
+}
+
+/** Makes the button start and stop the stream, and discards the records when their panel closes. */
+export function watchTail() {
+  document.addEventListener("click", ({ target }) => {
+    if (target.dataset?.tail == null) return;
+    if (isActive(tail)) tail.controller.abort();
+    else start(address().get("flow"));
+    render();
+  });
+  addEventListener("hashchange", () => {
+    if (tail?.id === address().get("flow")) return;
+    tail?.controller.abort();
+    tail = null;
+  });
+}

@@ -1,0 +1,277 @@
+//! The viewers of `tenure flow tail` on the node that holds a flow, each with a bounded queue of records.
+//!
+//! A flow without viewers has no entry here and no tap. The pipeline of a watched flow only copies records into the
+//! queues, and counts those that do not fit. Formatting and redaction happen when a viewer takes the records.
+
+use std::{
+    collections::{HashMap, HashSet},
+    fmt,
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+};
+
+use tenure_connect::{
+    gauge::Gauge,
+    record::{Batch, Cell, Rejected, Rows},
+    sink::readable,
+    source::SourceSecrets,
+    tap::{Tap, TapListener},
+};
+use tenure_core::{flow::Spec, id::FlowId};
+
+/// Maximum number of viewers on one node. It bounds the memory of their queues and the work of filling them.
+pub const MAX_VIEWERS: usize = 32;
+/// Maximum number of records in a viewer's queue. Rejected records have a second allowance of the same size, so that a
+/// fast feed does not crowd them out.
+const MAX_QUEUED_RECORDS: usize = 1000;
+/// Maximum size of the records in a viewer's queue. The record that crosses the limit is still accepted.
+const MAX_QUEUED_BYTES: usize = 512 * 1024;
+/// Maximum number of bytes that are shown of one record or error.
+const MAX_SHOWN_BYTES: usize = 16 * 1024;
+/// Number of bytes that are copied of one value. It exceeds [`MAX_SHOWN_BYTES`] by the length of the longest character,
+/// so that the copy of a long value is always recognised as too long.
+const MAX_COPIED_BYTES: usize = MAX_SHOWN_BYTES + 4;
+
+/// Returns the gauge of a flow's current pipeline, if the flow has one on this node.
+type FindGauge = Box<dyn Fn(&FlowId) -> Option<Arc<Gauge>> + Send + Sync>;
+
+/// The watched flows of one node. Clones share the same state.
+#[derive(Clone, Default)]
+pub struct Tails {
+    flows: Arc<Mutex<HashMap<FlowId, WatchedFlow>>>,
+    find_gauge: Arc<OnceLock<FindGauge>>,
+}
+
+/// One item that a viewer receives.
+#[derive(PartialEq, Eq, Debug)]
+pub enum TailItem {
+    /// A record, without the source's secrets.
+    Record {
+        /// The record, or its columns as a JSON object.
+        text: String,
+        /// Whether `text` is only the start of the record.
+        is_truncated: bool,
+        /// The reason why the record was rejected, if it was.
+        error: Option<String>,
+    },
+    /// The flow has started a new attempt, which opens a new connection to its source.
+    Connecting,
+    /// This many records did not fit into the viewer's queue.
+    Skipped(u64),
+}
+
+/// A viewer's subscription. The flow's tap is removed when its last viewer is dropped.
+pub struct TailViewer {
+    tails: Tails,
+    flow: FlowId,
+    queue: Arc<Mutex<Queue>>,
+}
+
+#[derive(Clone, Default)]
+struct WatchedFlow(Arc<Mutex<Viewers>>);
+
+#[derive(Default)]
+struct Viewers {
+    queues: Vec<Arc<Mutex<Queue>>>,
+    /// The secrets of the source that the latest batch came from.
+    secrets: Option<SourceSecrets>,
+    /// The rows of the latest batch that were already reported as rejected.
+    rejected_rows: HashSet<usize>,
+}
+
+#[derive(Default)]
+struct Queue {
+    entries: Vec<(Entry, Option<SourceSecrets>)>,
+    accepted: Usage,
+    rejected: Usage,
+    skipped: u64,
+}
+
+enum Entry {
+    Rows(Rows, Arc<Spec>),
+    Rejected { raw: Vec<u8>, is_truncated: bool, error: String },
+    Connecting,
+}
+
+#[derive(Default)]
+struct Usage {
+    records: usize,
+    bytes: usize,
+}
+
+impl Tails {
+    /// Sets the function that finds a running flow. Only the first call has an effect.
+    pub fn find_gauges_with(&self, find: impl Fn(&FlowId) -> Option<Arc<Gauge>> + Send + Sync + 'static) {
+        self.find_gauge.get_or_init(|| Box::new(find));
+    }
+
+    /// Attaches the flow's viewers, if it has any, to a pipeline that is about to start. The function that was passed to
+    /// [`Tails::find_gauges_with`] must already return `gauge`, or a viewer that arrives at this moment would miss it.
+    pub fn starting(&self, flow: &FlowId, gauge: &Gauge) {
+        if let Some(watched) = lock(&self.flows).get(flow) {
+            lock(&watched.0).queues.iter().for_each(|queue| lock(queue).push_connecting());
+            gauge.set_tap(Tap::new(watched.clone()));
+        }
+    }
+
+    /// Adds a viewer of `flow`, which need not be running yet. Returns `None` if the node has [`MAX_VIEWERS`] viewers.
+    pub fn watch(&self, flow: &FlowId) -> Option<TailViewer> {
+        let mut flows = lock(&self.flows);
+        if flows.values().map(|watched| lock(&watched.0).queues.len()).sum::<usize>() >= MAX_VIEWERS {
+            return None;
+        }
+        let (watched, queue) = (flows.entry(flow.clone()).or_default(), Arc::<Mutex<Queue>>::default());
+        lock(&watched.0).queues.push(Arc::clone(&queue));
+        self.set_tap(flow, Tap::new(watched.clone()));
+        Some(TailViewer { tails: self.clone(), flow: flow.clone(), queue })
+    }
+
+    fn set_tap(&self, flow: &FlowId, tap: Tap) {
+        if let Some(gauge) = self.find_gauge.get().and_then(|find| find(flow)) {
+            gauge.set_tap(tap);
+        }
+    }
+}
+
+impl fmt::Debug for Tails {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(lock(&self.flows).keys()).finish()
+    }
+}
+
+impl TailViewer {
+    /// Empties the viewer's queue and returns its contents.
+    pub fn take(&self) -> Vec<TailItem> {
+        let queue = std::mem::take(&mut *lock(&self.queue));
+        let mut items = Vec::new();
+        for (entry, secrets) in queue.entries {
+            let shown = |text: String| {
+                let text = if let Some(secrets) = &secrets { secrets.redact(text) } else { text };
+                prefix(&text, MAX_SHOWN_BYTES).to_owned()
+            };
+            let record = |text: String, is_truncated: bool, error: Option<String>| TailItem::Record {
+                is_truncated: is_truncated || text.len() > MAX_SHOWN_BYTES,
+                text: shown(text),
+                error: error.map(shown),
+            };
+            match entry {
+                Entry::Rows(rows, spec) => {
+                    let names = spec.sink.table().into_iter().flat_map(|table| table.columns.keys());
+                    let columns: Vec<Box<str>> = names.map(|name| name.as_str().into()).collect();
+                    items.extend(rows.iter().map(|row| record(readable(&columns, row.iter()), false, None)));
+                }
+                Entry::Rejected { raw, is_truncated, error } => {
+                    items.push(record(String::from_utf8_lossy(&raw).into_owned(), is_truncated, Some(error)));
+                }
+                Entry::Connecting => items.push(TailItem::Connecting),
+            }
+        }
+        items.extend((queue.skipped > 0).then_some(TailItem::Skipped(queue.skipped)));
+        items
+    }
+}
+
+impl Drop for TailViewer {
+    fn drop(&mut self) {
+        let mut flows = lock(&self.tails.flows);
+        let is_last = flows.get(&self.flow).is_some_and(|watched| {
+            let queues = &mut lock(&watched.0).queues;
+            queues.retain(|queue| !Arc::ptr_eq(queue, &self.queue));
+            queues.is_empty()
+        });
+        if is_last {
+            flows.remove(&self.flow);
+            self.tails.set_tap(&self.flow, Tap::default());
+        }
+    }
+}
+
+impl TapListener for WatchedFlow {
+    fn batch(&self, batch: &Batch, spec: &Arc<Spec>, secrets: Option<&SourceSecrets>) {
+        let mut viewers = lock(&self.0);
+        viewers.secrets = secrets.cloned();
+        viewers.rejected_rows.clear();
+        for queue in &viewers.queues {
+            let mut queue = lock(queue);
+            queue.push_rows(&batch.rows, spec, secrets);
+            batch.rejected.iter().for_each(|rejected| queue.push_rejected(rejected, secrets));
+        }
+    }
+
+    fn rejected_row(&self, row: usize, rejected: &Rejected) {
+        let mut viewers = lock(&self.0);
+        if viewers.rejected_rows.insert(row) {
+            viewers.queues.iter().for_each(|queue| lock(queue).push_rejected(rejected, viewers.secrets.as_ref()));
+        }
+    }
+}
+
+impl Queue {
+    fn push_rows(&mut self, rows: &Rows, spec: &Arc<Spec>, secrets: Option<&SourceSecrets>) {
+        let mut copy = Rows::default();
+        for row in rows.iter() {
+            if self.accepted.is_full() {
+                break;
+            }
+            let before = copy.weight();
+            copy.add(row.iter().len());
+            row.iter().enumerate().for_each(|(column, cell)| copy.set(column, shortened(cell)));
+            self.accepted.add(copy.weight() - before);
+        }
+        self.skipped += (rows.len() - copy.len()) as u64;
+        if !copy.is_empty() {
+            self.entries.push((Entry::Rows(copy, Arc::clone(spec)), secrets.cloned()));
+        }
+    }
+
+    fn push_rejected(&mut self, rejected: &Rejected, secrets: Option<&SourceSecrets>) {
+        if self.rejected.is_full() {
+            self.skipped += 1;
+            return;
+        }
+        let raw = rejected.raw[..rejected.raw.len().min(MAX_COPIED_BYTES)].to_vec();
+        let error = prefix(&rejected.error, MAX_COPIED_BYTES).to_owned();
+        self.rejected.add(raw.len() + error.len());
+        self.entries.push((Entry::Rejected { raw, is_truncated: !rejected.is_complete(), error }, secrets.cloned()));
+    }
+
+    /// Consecutive attempts share one entry, so that a flow that keeps failing cannot grow the queue without limit.
+    fn push_connecting(&mut self) {
+        if !matches!(self.entries.last(), Some((Entry::Connecting, _))) {
+            self.entries.push((Entry::Connecting, None));
+        }
+    }
+}
+
+impl Usage {
+    fn is_full(&self) -> bool {
+        self.records >= MAX_QUEUED_RECORDS || self.bytes >= MAX_QUEUED_BYTES
+    }
+
+    fn add(&mut self, bytes: usize) {
+        self.records += 1;
+        self.bytes += bytes;
+    }
+}
+
+fn shortened(cell: Cell<'_>) -> Cell<'_> {
+    match cell {
+        Cell::Null | Cell::Bool(_) => cell,
+        Cell::Number(text) => Cell::Number(prefix(text, MAX_COPIED_BYTES)),
+        Cell::Text(text) => Cell::Text(prefix(text, MAX_COPIED_BYTES)),
+        Cell::Json(text) => Cell::Json(prefix(text, MAX_COPIED_BYTES)),
+    }
+}
+
+/// Returns the longest start of `text` that has at most `bytes` bytes.
+fn prefix(text: &str, bytes: usize) -> &str {
+    let end = (0..=bytes.min(text.len())).rfind(|at| text.is_char_boundary(*at));
+    &text[..end.unwrap_or_default()]
+}
+
+/// Locks a mutex even if a thread panicked while holding it. At worst, a viewer's counts are then wrong.
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests;

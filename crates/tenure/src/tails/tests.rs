@@ -1,0 +1,80 @@
+use serde_json::json;
+use tenure_core::flow::Document;
+
+use super::*;
+
+fn flow() -> FlowId {
+    FlowId::new("f").unwrap()
+}
+
+fn listener(tails: &Tails) -> WatchedFlow {
+    lock(&tails.flows)[&flow()].clone()
+}
+
+/// Reports a batch of the flow `f`, as its pipeline would.
+fn send(tails: &Tails, records: &[&str], rejected: Vec<Rejected>) {
+    let source = json!({ "tcp": { "address": "127.0.0.1:9000" } });
+    let sink = json!({ "sqlite": { "path": "feeds.db", "table": "t" } });
+    let document = json!({ "id": "f", "source": source, "codec": { "ndjson": {} }, "sink": sink });
+    let spec = Arc::new(serde_json::from_value::<Document>(document).unwrap().check().unwrap());
+    let rows = records.iter().map(|record| [Cell::Json(record)]).collect();
+    listener(tails).batch(&Batch { rows, rejected, ..Batch::default() }, &spec, None);
+}
+
+fn record(text: &str, error: Option<&str>) -> TailItem {
+    TailItem::Record { text: text.to_owned(), is_truncated: false, error: error.map(str::to_owned) }
+}
+
+#[test]
+fn a_slow_viewer_skips_records_but_gets_their_count_and_the_rejected_ones() {
+    let tails = Tails::default();
+    let (slow, fast) = (tails.watch(&flow()).unwrap(), tails.watch(&flow()).unwrap());
+    for _ in 0..5 {
+        send(&tails, &["{}"; 600], Vec::new());
+        assert_eq!(fast.take().len(), 600);
+    }
+    send(&tails, &[], vec![Rejected::new("not JSON", b"x")]);
+    let items = slow.take();
+    assert_eq!(items[MAX_QUEUED_RECORDS..], [record("x", Some("not JSON")), TailItem::Skipped(2000)]);
+    send(&tails, &["[1]"], Vec::new());
+    assert_eq!(slow.take(), [record("[1]", None)]);
+}
+
+#[test]
+fn long_records_are_truncated_and_fill_the_queue_by_size() {
+    let tails = Tails::default();
+    let viewer = tails.watch(&flow()).unwrap();
+    let long = "€".repeat(MAX_SHOWN_BYTES);
+    send(&tails, &[long.as_str(); 100], Vec::new());
+    let items = viewer.take();
+    let text = "€".repeat(MAX_SHOWN_BYTES / 3);
+    assert_eq!(items[0], TailItem::Record { text, is_truncated: true, error: None });
+    assert_eq!(items[MAX_QUEUED_BYTES / MAX_SHOWN_BYTES..], [TailItem::Skipped(68)]);
+}
+
+#[test]
+fn a_row_that_the_table_rejects_is_shown_once_even_if_the_transaction_is_retried() {
+    let tails = Tails::default();
+    let viewer = tails.watch(&flow()).unwrap();
+    for _batch in 0..2 {
+        send(&tails, &["{}"], Vec::new());
+        for _attempt in 0..2 {
+            listener(&tails).rejected_row(0, &Rejected::new("too small", b"{}"));
+        }
+        assert_eq!(viewer.take(), [record("{}", None), record("{}", Some("too small"))]);
+    }
+}
+
+#[test]
+fn viewers_are_limited_and_the_last_one_removes_the_tap() {
+    let (tails, gauge) = (Tails::default(), Arc::new(Gauge::default()));
+    let found = Arc::clone(&gauge);
+    tails.find_gauges_with(move |_| Some(Arc::clone(&found)));
+    let mut viewers: Vec<TailViewer> = std::iter::from_fn(|| tails.watch(&flow())).take(MAX_VIEWERS + 1).collect();
+    assert_eq!(viewers.len(), MAX_VIEWERS);
+    let watched = Arc::downgrade(&listener(&tails).0);
+    viewers.truncate(1);
+    assert_eq!(watched.strong_count(), 2, "the table of flows and the gauge's tap refer to the viewers");
+    viewers.clear();
+    assert_eq!(watched.strong_count(), 0);
+}
