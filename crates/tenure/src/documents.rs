@@ -36,7 +36,7 @@ pub use catalog::LoadedCatalog;
 pub use location::{DocumentError, TextLocation, suggest_name};
 use recovery::Search;
 use split::Piece;
-pub use template::Template;
+pub use template::{SampleFlow, Template};
 use tree::Node;
 
 /// A valid flow document and its location.

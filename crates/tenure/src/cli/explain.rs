@@ -2,6 +2,7 @@
 //! document, so no cluster is needed. If a reachable cluster runs the flow and reports a problem that affects the
 //! delivery guarantee, that problem is printed instead of the guarantee.
 
+mod catalog;
 mod caveats;
 mod unstored;
 
@@ -38,7 +39,11 @@ pub(super) struct Explain {
 /// The explanation of one flow, as `--output json` prints it.
 #[derive(Serialize)]
 struct Explanation {
+    /// The flow's ID, or for a catalog the `id` of its template.
     id: String,
+    /// The catalog whose flows are explained, if the document is a catalog.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    catalog: Option<String>,
     path: String,
     promise: FlowGuarantees,
     on_lease_loss: OnLeaseLoss,
@@ -56,18 +61,15 @@ impl Explain {
         if !all.errors.is_empty() {
             return Err(Failure::Documents(all.errors));
         }
-        if all.flows.is_empty() && !all.catalogs.is_empty() {
-            return Err(Failure::failed(
-                "explain takes flow documents, not catalogs; `tenure catalog check FILE` prints some of a catalog's \
-                 flows, which you can save and explain",
-            ));
-        }
-        if all.flows.is_empty() {
+        if all.flows.is_empty() && all.catalogs.is_empty() {
             return Err(Failure::no_document(&self.files.all()));
         }
         let mut explained: Vec<Explanation> = all.flows.iter().map(|found| explain(&found.spec)).collect();
         for (explained, lease_loss) in explained.iter_mut().zip(caveats::about(ask, &all.flows)) {
             lease_loss.into_iter().for_each(|lease_loss| explained.withdraw(lease_loss));
+        }
+        for found in &all.catalogs {
+            explained.push(catalog::explain_catalog(ask, &found.document)?);
         }
         match format {
             Format::Table => explained.iter().try_for_each(|one| show::line(one.text() + "\n")),
@@ -98,6 +100,7 @@ fn explain(spec: &Spec) -> Explanation {
     ];
     Explanation {
         id: spec.id.to_string(),
+        catalog: None,
         path: path(spec),
         promise,
         on_lease_loss: strict,
@@ -122,7 +125,8 @@ impl Explanation {
     }
 
     fn text(&self) -> String {
-        let mut lines = vec![format!("{}: {}", self.id, self.path)];
+        let catalog = self.catalog.as_ref().map(|name| format!("catalog {name}, flows ")).unwrap_or_default();
+        let mut lines = vec![format!("{catalog}{}: {}", self.id, self.path)];
         let notes = self.notes.iter().map(|note| ("note", note.clone()));
         for (name, text) in self.because.iter().cloned().chain(notes) {
             // The text output labels this entry "lease loss". The JSON output must keep the key `doubt` for

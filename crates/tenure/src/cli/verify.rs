@@ -1,7 +1,8 @@
 //! `tenure verify`: checks the contents of sinks. It queries the databases directly, and contacts the cluster only with
-//! `--cluster`.
+//! `--cluster` or to fetch the flows of a catalog.
 
 mod audit;
+mod catalog;
 mod output;
 mod watch;
 
@@ -15,6 +16,7 @@ use tokio::time::sleep;
 use super::{
     client::Client,
     failure::{Failure, Failures},
+    format::Format,
     show,
 };
 use crate::{
@@ -34,6 +36,7 @@ Examples:
   tenure verify -f feeds.yaml                  check that the rows and the fence rows are consistent
   tenure verify -f feeds.yaml --sequence seq --per feed
                                                also check each feed for gaps and duplicates
+  tenure verify -f catalog.yaml --sequence seq check the flows that the cluster has for a catalog
   tenure verify -f feeds.yaml --cluster        also compare the fences with the cluster's assignments
   tenure verify -f feeds.yaml --watch 60s      check for a minute that no fence or position moves backwards
   tenure verify -f feeds.yaml --install-audit  print the SQL for an audit trail; add --apply to run it
@@ -54,7 +57,8 @@ records that are missing before the first row or after the last one.
 A violation cannot occur in a sink that only Tenure writes to. A note can have a harmless explanation.
 
 Exit codes: 0 no violations; 1 a violation, or a sink rejected a query; 2 invalid usage; 3 a file, table,
-column or secret was not found; 5 a sink or the cluster cannot be reached.";
+column, secret or catalog was not found; 4 a catalog's flows do not have its document's kind of sink;
+5 a sink or the cluster cannot be reached.";
 
 /// The arguments of `tenure verify`.
 #[derive(Args)]
@@ -63,7 +67,8 @@ column or secret was not found; 5 a sink or the cluster cannot be reached.";
     group(ArgGroup::new("mode").args(["watch", "audit", "install_audit", "remove_audit"]))
 )]
 pub(super) struct Verify {
-    /// Check the sinks of these flow documents: files, directories, or - for standard input.
+    /// Check the sinks of these flow or catalog documents: files, directories, or - for standard input. A catalog's
+    /// flows are fetched from the cluster (see --server).
     #[arg(short = 'f', long = "file", num_args = 1.., value_name = "FILE|DIR|-", help_heading = "Selecting sinks")]
     files: Vec<String>,
     /// Check this SQLite file.
@@ -83,7 +88,8 @@ pub(super) struct Verify {
     #[arg(long, value_name = "COLUMN", conflicts_with = "mode", help_heading = "Selecting rows")]
     sequence: Option<String>,
     /// The column that shows which flow wrote each row, if several flows share a table. The column must contain the
-    /// flow's ID or the value of one of the flow's params.
+    /// flow's ID or the value of one of the flow's params. For a catalog, the default is the column that is filled from
+    /// a param and has a different value for each flow, if there is exactly one such column.
     #[arg(long, value_name = "COLUMN", conflicts_with = "mode", help_heading = "Selecting rows")]
     per: Option<String>,
     /// Also compare each fence with the flow's current holder, as reported by the cluster (see --server).
@@ -118,7 +124,7 @@ pub(super) struct Verify {
 
 impl Verify {
     pub(super) async fn run(&self, client: &Client) -> Result<(), Failure> {
-        let targets = self.targets()?;
+        let targets = self.targets(client).await?;
         if self.install_audit || self.remove_audit {
             return audit::script(self, client.format, &targets).await;
         }
@@ -132,7 +138,7 @@ impl Verify {
         }
     }
 
-    fn targets(&self) -> Result<Vec<CheckedSink>, Failure> {
+    async fn targets(&self, client: &Client) -> Result<Vec<CheckedSink>, Failure> {
         let claims = Claims { sequence: self.sequence.clone(), per: self.per.clone(), table: self.table.clone() };
         let bare = [
             self.sqlite.clone().map(Database::Sqlite),
@@ -151,16 +157,14 @@ impl Verify {
         if !all.errors.is_empty() {
             return Err(Failure::Documents(all.errors));
         }
-        if all.flows.is_empty() && !all.catalogs.is_empty() {
-            return Err(Failure::failed(
-                "-f takes flow documents, not catalogs; to check a catalog's table, use --url-env or --sqlite with \
-                 --table, --sequence and --per",
-            ));
-        }
-        if all.flows.is_empty() {
+        if all.flows.is_empty() && all.catalogs.is_empty() {
             return Err(Failure::no_document(&self.files));
         }
-        let targets = CheckedSink::of(all.flows.iter().map(|found| &found.spec), &claims);
+        let mut generated = Vec::new();
+        for found in &all.catalogs {
+            generated.extend(catalog::flows(client, &found.document).await?);
+        }
+        let targets = CheckedSink::with_catalogs(all.flows.iter().map(|found| &found.spec), &generated, &claims);
         if targets.is_empty() {
             let what = self.table.as_ref().map_or("a database sink".to_owned(), |t| format!("a table named {t}"));
             return Err(Failure::NotFound(format!("no flow in {} writes to {what}", self.files.join(", "))));
@@ -177,6 +181,12 @@ impl Verify {
     /// Checks a snapshot of each sink. A sink that cannot be queried does not prevent the others from being checked.
     async fn moment(&self, client: &Client, targets: &[CheckedSink]) -> Result<(), Failure> {
         let (mut reports, mut failures) = (Vec::new(), Failures::new(client.format));
+        if client.format == Format::Table && self.per.is_none() {
+            for table in targets.iter().flat_map(|target| &target.tables) {
+                let Some(per) = &table.per else { continue };
+                show::line(format!("the rows of {} are matched to flows by the column {per}", table.name))?;
+            }
+        }
         for target in targets {
             match self.report(client, target).await {
                 Ok(report) => reports.push(report),

@@ -4,6 +4,7 @@
 mod former;
 mod place;
 mod row;
+mod sample;
 mod slot;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,6 +19,7 @@ use tenure_core::{
     id::FlowId,
 };
 
+pub use self::sample::SampleFlow;
 use self::{
     place::FieldKind,
     row::{Row, is_within},

@@ -102,7 +102,7 @@ pub fn judge(target: &CheckedSink, facts: &SinkFacts, cluster: Option<&KnownClus
             "not_compared",
             fence::TABLE,
             what,
-            "pass the flow documents with -f to identify the position column",
+            "pass the flow or catalog documents with -f to identify the position column",
         ));
     }
     findings.extend(cluster.iter().flat_map(|cluster| roster::compare_with_cluster(cluster, &documented, fences)));

@@ -1,7 +1,7 @@
 //! Determines which sinks to check and what is known about their tables and flows, either from flow documents or from a
 //! database address.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use tenure_connect::sink::position_scope;
 use tenure_core::flow::{
@@ -52,7 +52,7 @@ pub struct Sequence {
 pub struct DocumentedFlow {
     /// The flow's ID.
     pub id: String,
-    /// The values of the flow's parameters.
+    /// The values of the flow's parameters that may identify its rows.
     pub params: Vec<String>,
     /// The column that holds each record's position in the feed, if there is one. Its values can be compared with the
     /// position in the fence row.
@@ -102,6 +102,24 @@ impl CheckedSink {
 
     /// Returns the distinct sinks of the given documents. Sinks that store nothing are omitted.
     pub fn of<'s>(specs: impl IntoIterator<Item = &'s Spec>, claims: &Claims) -> Vec<CheckedSink> {
+        CheckedSink::with_catalogs(specs, &[], claims)
+    }
+
+    /// Like [`CheckedSink::of`], but also includes `generated`, the flows of catalogs. For a table that such flows
+    /// write to, the column that identifies the flow is derived from the documents unless the user has named it.
+    pub fn with_catalogs<'s>(
+        specs: impl IntoIterator<Item = &'s Spec>,
+        generated: &'s [Spec],
+        claims: &Claims,
+    ) -> Vec<CheckedSink> {
+        let generated_ids: BTreeSet<&str> = generated.iter().map(|spec| spec.id.as_str()).collect();
+        // The cluster's document of a catalog's flow takes precedence over a flow document with the same ID.
+        let specs = specs.into_iter().filter(|spec| !generated_ids.contains(spec.id.as_str())).chain(generated);
+        let table = |(name, specs): (&String, &Vec<&Spec>)| {
+            let has_generated = specs.iter().any(|spec| generated_ids.contains(spec.id.as_str()));
+            let per = claims.per.clone().or_else(|| has_generated.then(|| identifying_column(specs)).flatten());
+            CheckedTable::of(name, specs, &Claims { per, ..claims.clone() })
+        };
         let mut sinks: BTreeMap<Database, BTreeMap<String, Vec<&Spec>>> = BTreeMap::new();
         for spec in specs {
             let Some((database, table)) = spec.sink.database().zip(spec.sink.table()) else { continue };
@@ -112,7 +130,7 @@ impl CheckedSink {
             // reported as unknown.
             let others = tables.extract_if(.., |name, _| claims.table.as_ref().is_some_and(|only| only != name));
             let elsewhere = others.flat_map(|(_, specs)| specs).map(|spec| spec.id.to_string()).collect();
-            let tables = tables.iter().map(|(name, specs)| CheckedTable::of(name, specs, claims)).collect();
+            let tables = tables.iter().map(&table).collect();
             CheckedSink { database, tables, elsewhere, documented: true }
         };
         sinks.into_iter().map(target).filter(|target| !target.tables.is_empty()).collect()
@@ -132,18 +150,25 @@ impl CheckedTable {
     }
 
     fn of(name: &str, specs: &[&Spec], claims: &Claims) -> CheckedTable {
-        let mut flows: Vec<DocumentedFlow> = specs.iter().map(|spec| DocumentedFlow::of(spec)).collect();
+        let mut flows: Vec<DocumentedFlow> =
+            specs.iter().map(|spec| DocumentedFlow::of(spec, claims.per.as_deref())).collect();
         flows.sort();
         CheckedTable { name: name.to_owned(), sequence: sequence(specs, claims), per: claims.per.clone(), flows }
     }
 }
 
 impl DocumentedFlow {
-    fn of(spec: &Spec) -> DocumentedFlow {
+    fn of(spec: &Spec, per: Option<&str>) -> DocumentedFlow {
+        // If the `per` column is filled from a parameter, ignore the other parameters. Their values may coincide with
+        // the value that identifies another flow.
+        let params = match per.and_then(|column| param_in(spec, column)) {
+            Some(value) => vec![value.to_owned()],
+            // Leave out secret parameters, because their values never appear in a table's rows.
+            None => spec.params.values().filter_map(Text::plain).map(str::to_owned).collect(),
+        };
         DocumentedFlow {
             id: spec.id.to_string(),
-            // Leave out secret parameters, because their values never appear in a table's rows.
-            params: spec.params.values().filter_map(Text::plain).map(str::to_owned).collect(),
+            params,
             position: position_column(spec).map(str::to_owned),
             about: position_scope(spec).into(),
             rises: spec.codec.position().is_some_and(|position| position.order() == PositionOrder::Increasing),
@@ -152,6 +177,21 @@ impl DocumentedFlow {
             skips: matches!(&spec.codec, Codec::Ndjson(codec) if !codec.only.is_empty()) || spec.resumes_by_event_id(),
         }
     }
+}
+
+/// Returns the value that a flow writes to `column`, if the column is filled from a parameter.
+fn param_in<'s>(spec: &'s Spec, column: &str) -> Option<&'s str> {
+    let Column::Param(column) = spec.sink.table()?.columns.get(column)? else { return None };
+    spec.params.get(&column.param)?.plain()
+}
+
+/// Returns the column to which each flow writes a different parameter value, if there is exactly one such column.
+fn identifying_column(specs: &[&Spec]) -> Option<String> {
+    let is_distinct = |column: &&String| {
+        specs.iter().filter_map(|spec| param_in(spec, column)).collect::<BTreeSet<_>>().len() == specs.len()
+    };
+    let mut columns = specs.first()?.sink.table()?.columns.keys().filter(is_distinct);
+    columns.next().filter(|_| columns.next().is_none()).cloned()
 }
 
 /// Returns the column that holds the sequence numbers. This is the column that the user specified, if any. Otherwise it
@@ -258,6 +298,26 @@ pub(super) mod tests {
         let other = SQLITE.replace("n: /seq", "m: /seq");
         let text = [document("a", "/seq", SQLITE), document("b", "/seq", &other)].concat();
         assert_eq!(CheckedSink::of(&specs(&text), &Claims::default())[0].tables[0].sequence, None);
+    }
+
+    #[test]
+    fn the_column_that_identifies_a_catalogs_flows_is_found_if_it_is_unambiguous() {
+        let flow = |id: &str, feed: u8, customer: u8| {
+            format!(
+                "id: {id}\nparams: {{ feed: \"{feed}\", customer: \"{customer}\" }}\n\
+                 source: {{ tcp: {{ address: \"h:1\" }} }}\ncodec: {{ ndjson: {{}} }}\n\
+                 sink: {{ sqlite: {{ path: f.db, table: t, \
+                 columns: {{ c: {{ param: customer }}, f: {{ param: feed }}, raw: \"\" }} }} }}\n---\n"
+            )
+        };
+        let table =
+            |flows: &[Spec]| CheckedSink::with_catalogs([], flows, &Claims::default()).remove(0).tables.remove(0);
+        let one_customer = specs(&[flow("a", 1, 2), flow("b", 2, 2)].concat());
+        let found = table(&one_customer);
+        assert_eq!(found.per.as_deref(), Some("f"));
+        assert_eq!(found.flows[0].params, ["1"], "customer 2 must not be taken for feed 2");
+        assert_eq!(table(&specs(&[flow("a", 1, 1), flow("b", 2, 2)].concat())).per, None);
+        assert_eq!(CheckedSink::of(&one_customer, &Claims::default())[0].tables[0].per, None);
     }
 
     #[test]

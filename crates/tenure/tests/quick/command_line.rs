@@ -232,12 +232,30 @@ fn check_and_explain_take_files_with_or_without_f() {
     assert_eq!(run(&["explain", "--reasons", "-f", "-"], "").0, 2);
 }
 
+/// Returns a catalog whose flows take their address, table and position from its rows, and write to `url`.
+fn catalog_writing_to(url: &str) -> String {
+    let flow = r#"{ id: "c.${id}", source: { tcp: { address: "${address}", hello: "{position}" } },
+        codec: { ndjson: { position: "${pointer}" } }, sink: { postgres: { url: URL, table: "${table}" } } }"#;
+    format!("catalog: c\nfrom: {{ file: {{ path: c.csv }} }}\nflow: {}\n", flow.replace("URL", url))
+}
+
 #[test]
-fn commands_that_take_only_flows_say_what_to_do_with_a_catalog() {
-    let flow = r#"{ id: "c.${id}", source: { exec: { name: x } }, codec: { lines: {} }, sink: { stdout: {} } }"#;
-    let catalog = format!("catalog: c\nfrom: {{ file: {{ path: c.csv }} }}\nflow: {flow}\n");
-    for (command, remedy) in [("verify", "--url-env"), ("explain", "tenure catalog check")] {
-        let (code, output) = run(&[command, "-f", "-"], &catalog);
-        assert!(code == 1 && output.contains("not catalogs") && output.contains(remedy), "{output}");
+fn explain_takes_a_catalog_and_names_the_values_that_it_assumes() {
+    let catalog = catalog_writing_to(r#"{ value: "${url}" }"#);
+    let (code, output) = run(&["explain", "-", "--server", &unreachable_url()], &catalog);
+    assert!(code == 0 && output.starts_with("catalog c, flows c.${id}: tcp -> ndjson -> postgres"), "{output}");
+    for expected in ["exactly once", "has been missing for 10m", "`codec.ndjson.position` comes from each row"] {
+        assert!(output.contains(expected), "{output}");
+    }
+}
+
+#[test]
+fn verify_says_what_to_do_if_a_catalogs_flows_or_sinks_cannot_be_found() {
+    for (url, exit_code, why) in [
+        ("{ env: PG_URL }", 5, "cannot fetch the flows of the catalog c"),
+        (r#"{ value: "${url}" }"#, 1, "each row has its own connection string"),
+    ] {
+        let (code, output) = run(&["verify", "-f", "-", "--server", &unreachable_url()], &catalog_writing_to(url));
+        assert!(code == exit_code && output.contains(why) && output.contains("--url-env"), "{output}");
     }
 }

@@ -5,8 +5,11 @@ use std::time::Duration;
 use tenure_core::flow::{Spec, reason::Code, spec::Column};
 use tokio::time::timeout;
 
-use super::super::{ClientOptions, with_client};
-use crate::{api::views::FlowView, documents::LoadedFlow};
+use super::super::{ClientOptions, client::Client, failure::Failure, with_client};
+use crate::{
+    api::views::{FlowLine, FlowView},
+    documents::LoadedFlow,
+};
 
 /// Maximum time to wait for the cluster. After that, the flows are explained from their documents alone.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
@@ -44,23 +47,54 @@ pub(super) fn about(ask: &ClientOptions, flows: &[LoadedFlow]) -> Vec<Option<Cav
     let _no_cluster = with_client(ask, async |client| {
         let all = async {
             for (LoadedFlow { spec, .. }, caveat) in flows.iter().zip(&mut caveats) {
-                match client.get::<FlowView>(&["v1", "flows", spec.id.as_str()], &[]).await {
-                    // Use the running flow's status only if that flow has the same codec settings as the document being
-                    // explained. If they differ, the document may already fix the problem that the running flow
-                    // reports.
-                    Ok(view) if serde_json::to_value(&spec.codec).is_ok_and(|it| it == view.spec["codec"]) => {
-                        caveat.take_if(|_| view.position.is_some());
-                        *caveat = reported(&view).map(Caveat::Reported).or(caveat.take());
-                    }
-                    Ok(_) | Err(super::Failure::NotFound(_)) => (),
-                    Err(failure) => return Err(failure),
-                }
+                consult(client, spec.id.as_str(), spec, caveat).await?;
             }
-            Ok(())
+            Ok::<(), Failure>(())
         };
         timeout(CLUSTER_TIMEOUT, all).await.unwrap_or(Ok(()))
     });
     caveats
+}
+
+/// Like [`about`], for the catalog `name` and the example flow of its template. Only one of the catalog's flows is
+/// examined, preferably one that reports a problem.
+pub(super) fn about_catalog(ask: &ClientOptions, name: &str, sample: &Spec) -> Option<Caveat> {
+    let mut caveat = of_document(sample).map(Caveat::Suspected);
+    let _no_cluster = with_client(ask, async |client| {
+        let one = async {
+            let (_, flows) = client.flows(&[]).await?;
+            let urgency = |flow: &&FlowLine| match flow.reason.as_ref().and_then(|reason| Code::named(&reason.code)) {
+                Some(Code::Notice | Code::CountsAnew | Code::Incomplete) => 0,
+                Some(Code::BadRecords) => 1,
+                _ if flow.last_record_age_ms.is_some() => 2,
+                _ => 3,
+            };
+            let own = flows.iter().filter(|flow| flow.catalog.as_deref() == Some(name));
+            let Some(flow) = own.min_by_key(urgency) else { return Ok(()) };
+            consult(client, &flow.id, sample, &mut caveat).await?;
+            if let Some(Caveat::Reported(why)) = &mut caveat {
+                *why = format!("{why} (flow {})", flow.id);
+            }
+            Ok::<(), Failure>(())
+        };
+        timeout(CLUSTER_TIMEOUT, one).await.unwrap_or(Ok(()))
+    });
+    caveat
+}
+
+/// Confirms, replaces or clears `caveat`, according to the status of the flow `id` in the cluster.
+async fn consult(client: &Client, id: &str, spec: &Spec, caveat: &mut Option<Caveat>) -> Result<(), Failure> {
+    match client.get::<FlowView>(&["v1", "flows", id], &[]).await {
+        // Use the running flow's status only if that flow has the same codec settings as the document being explained.
+        // If they differ, the document may already fix the problem that the running flow reports.
+        Ok(view) if serde_json::to_value(&spec.codec).is_ok_and(|it| it == view.spec["codec"]) => {
+            caveat.take_if(|_| view.position.is_some());
+            *caveat = reported(&view).map(Caveat::Reported).or(caveat.take());
+            Ok(())
+        }
+        Ok(_) | Err(Failure::NotFound(_)) => Ok(()),
+        Err(failure) => Err(failure),
+    }
 }
 
 fn reported(view: &FlowView) -> Option<String> {

@@ -1,0 +1,62 @@
+//! Builds an example flow from a catalog's template, for commands that have no rows.
+
+use tenure_core::{
+    catalog::CatalogDocument,
+    flow::{Document, Spec, spec::SpecProblem},
+};
+
+use super::{FieldKind, Shape, Template, Value, are_nested, diagnosis, problem};
+
+/// The flow that a template produces when each placeholder is filled with its default or with a sample value.
+#[derive(Debug)]
+pub struct SampleFlow {
+    /// The flow.
+    pub spec: Spec,
+    /// The fields that are filled from rows, such as `source.tcp.address`, each with the value that it has in `spec`.
+    pub from_rows: Vec<(String, String)>,
+}
+
+impl SampleFlow {
+    /// Builds the example flow of a catalog.
+    ///
+    /// # Errors
+    /// Fails if the template is invalid, or if the sample values do not make a valid flow.
+    pub fn of(catalog: &CatalogDocument) -> Result<SampleFlow, Vec<SpecProblem>> {
+        let mut template = Template::new(catalog)?;
+        let rejected = template.sample_spec().err().unwrap_or_default();
+        let mut from_rows = Vec::new();
+        for part in &mut template.parts {
+            let Shape::Slot(slot) = &part.shape else { continue };
+            let mut value = slot.fill(None).ok().flatten().unwrap_or_default();
+            if rejected.iter().any(|it| are_nested(&it.path, &format!("flow.{}", part.path)))
+                && let Some(valid) = stand_in(&part.path, slot.place)
+            {
+                valid.clone_into(&mut value);
+                part.shape = Shape::Fixed(Value::Text(value.clone()));
+            }
+            from_rows.push((part.path.clone(), value));
+        }
+        Ok(SampleFlow { spec: template.sample_spec()?, from_rows })
+    }
+}
+
+impl Template {
+    fn sample_spec(&self) -> Result<Spec, Vec<SpecProblem>> {
+        let read = self.tree(None).and_then(|tree| diagnosis::read::<Document>(&tree));
+        let document = read.map_err(|fault| vec![problem(&self.parts[fault.spot.line].path, &fault.message)])?;
+        document.check().map_err(|all| all.iter().map(|it| problem(&it.path, &it.message)).collect())
+    }
+}
+
+/// Returns a valid value for a field whose syntax the template's generic sample value does not satisfy.
+fn stand_in(path: &str, place: FieldKind) -> Option<&'static str> {
+    match (path.split('.').collect::<Vec<_>>().as_slice(), place) {
+        (["sink", "mongodb", ..], FieldKind::Connection) => Some("mongodb://host/database"),
+        (_, FieldKind::Connection) => Some("postgres://host/database"),
+        (["source", _, "address"], _) => Some("host:1"),
+        (["sink", _, "table" | "collection"], _) => Some("records"),
+        (["codec", _, "position" | "each"] | ["codec", _, "position", "at" | "session"], _)
+        | (["sink", _, "columns" | "fields", _] | ["sink", _, "columns" | "fields", _, "at"], _) => Some("/field"),
+        _ => None,
+    }
+}
