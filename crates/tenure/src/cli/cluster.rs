@@ -6,12 +6,12 @@ use clap::Subcommand;
 use serde_json::json;
 
 use super::{backup, client::Client, failure::Failure, format::Format, show};
-use crate::api::views::{ClusterView, MemberGoneView, NodePage, RekeyView};
+use crate::api::views::{CatalogPage, CatalogProblemView, ClusterView, MemberGoneView, NodePage, RekeyView};
 
 /// The subcommands of `tenure cluster`.
 #[derive(Subcommand)]
 pub(super) enum ClusterCommand {
-    /// Show the cluster's health and problems, its coordinator, and the status of the store.
+    /// Show the cluster's health and problems, its coordinator, the status of the store, and any problems of catalogs.
     Status,
     /// Wait until the cluster is healthy, no flow is moving and all flows are running (for deployment scripts).
     Wait(super::wait::Wait),
@@ -71,8 +71,22 @@ async fn rekey(client: &Client, force: bool) -> Result<(), Failure> {
     show::line(format!("re-encrypted {} with a new key", show::count(done.records, "record")))
 }
 
+/// Fetches the cluster's status, including the problems of its catalogs.
+pub(super) async fn fetch_status(client: &Client) -> Result<ClusterView, Failure> {
+    let mut cluster: ClusterView = client.get(&["v1", "cluster"], &[]).await?;
+    if cluster.catalog_problems.is_none() {
+        // A server of release 0.2.0 has catalogs but does not report their problems. Release 0.1.0 has no catalogs.
+        let catalogs = match client.get::<CatalogPage>(&["v1", "catalogs"], &[]).await {
+            Err(Failure::NotFound(_)) => Vec::new(),
+            page => page?.catalogs,
+        };
+        cluster.catalog_problems = Some(CatalogProblemView::all(&catalogs));
+    }
+    Ok(cluster)
+}
+
 async fn status(client: &Client) -> Result<(), Failure> {
-    let cluster: ClusterView = client.get(&["v1", "cluster"], &[]).await?;
+    let cluster = fetch_status(client).await?;
     if client.format != Format::Table {
         return show::json(client.format, &cluster);
     }
@@ -113,6 +127,10 @@ async fn status(client: &Client) -> Result<(), Failure> {
             "encrypted, but the keys are in the store unprotected; set TENURE_SECRET to protect them".to_owned(),
         ));
     }
+    let catalogs = cluster.catalog_problems.iter().flatten().map(|problem| {
+        ("warning", format!("{}: {}\n{}", problem.title, show::printable(&problem.detail), problem.remedy))
+    });
+    facts.splice(1..1, catalogs);
     if !cluster.complaints.is_empty() {
         facts.insert(1, ("", cluster.complaints.join("\n")));
     }

@@ -17,7 +17,7 @@ use clap::Args;
 use terminal_size::{Height, Width};
 
 use self::{activity::Activity, painter::Painter, screen::Screen};
-use super::{client::Client, events, failure::Failure, show};
+use super::{client::Client, cluster::fetch_status, events, failure::Failure, show};
 use crate::api::views::{ClusterView, FlowLine, FlowPage, NodePage};
 
 /// The width and height to assume if the terminal does not report its size.
@@ -125,7 +125,7 @@ async fn fetch_screen(
 ) -> Result<Vec<String>, Failure> {
     seen.read(client).await?;
     let nodes: NodePage = client.get(&["v1", "nodes"], &[]).await?;
-    let cluster: ClusterView = client.get(&["v1", "cluster"], &[]).await?;
+    let cluster = fetch_status(client).await?;
     let activity = activity.lock().unwrap_or_else(PoisonError::into_inner);
     Ok(Screen { flows: &seen.flows, nodes: &nodes, cluster: &cluster, activity: &activity }.lines(width, height))
 }

@@ -38,6 +38,28 @@ async fn killed_or_not_whether_everything_runs_is_one_sentence_and_a_dead_nodes_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn lost_quorum_has_a_banner_that_no_other_problem_has() {
+    const BACKGROUND: &str = "getComputedStyle(document.getElementById('headline')).backgroundColor";
+    const TRANSPARENT: &str = "rgba(0, 0, 0, 0)";
+    let mut bed = Bed::new(3, 0, &FeedPlan::new(12)).await;
+    bed.run_feeds(0..12).await;
+    let mut page = page_of(&bed, 0).await;
+    bed.kill(1);
+    page.shows("headline", &["All 12 flows running", "voter n2 is gone"], TIMEOUT).await;
+    assert_eq!(page.eval("document.querySelector('h1').className").await, "notable");
+    assert_eq!(page.eval(BACKGROUND).await, TRANSPARENT);
+
+    bed.kill(2);
+    page.shows("headline", &["No quorum: the cluster cannot make changes", "--force-new-cluster"], TIMEOUT).await;
+    assert_ne!(page.eval(BACKGROUND).await, TRANSPARENT);
+    assert_eq!(page.eval("document.title").await, "NO QUORUM · Tenure");
+
+    bed.start(2).await;
+    page.shows("headline", &["All 12 flows running"], TIMEOUT).await;
+    assert_eq!(page.eval(BACKGROUND).await, TRANSPARENT);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn markup_in_a_label_is_shown_as_it_was_typed() {
     const TYPED: &str = "<img src=x onerror=\"document.title='broken into'\">";
     let mut bed = Bed::new(1, 0, &FeedPlan::new(1)).await;

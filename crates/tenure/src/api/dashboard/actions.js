@@ -110,6 +110,29 @@ function confirmAction(verb, names) {
   go.focus();
 }
 
+/**
+ * Asks for confirmation, and then calls `send`. `send` returns the lines to report to the user; if there are none, the
+ * dialog closes. The focus starts on Cancel, because the request may not be reversible.
+ */
+export function confirmRequest({ title, label, effects }, send) {
+  const [go, cancel] = [element("button.go", label), element("button", "Cancel")];
+  cancel.onclick = () => byId("dialog").close();
+  go.onclick = async () => {
+    go.disabled = true;
+    const [outcome, lines] = await send().then((notes) => ["done", notes], (error) => ["failed", [error.message]]);
+    scheduleRead(0);
+    byId("announcement").textContent = `${label}: ${outcome}`;
+    if (!go.isConnected) return;
+    if (!lines.length) return byId("dialog").close();
+    cancel.textContent = "Close";
+    fillDialog(`${label}: ${outcome}`, lines, element("div.buttons", cancel));
+    if (!byId("dialog").open) byId("dialog").showModal();
+  };
+  fillDialog(title, effects, element("div.buttons", cancel, go));
+  byId("dialog").showModal();
+  cancel.focus();
+}
+
 function fillDialog(title, lines, ...more) {
   const items = lines.filter(Boolean).map((line) => element("li", line));
   byId("dialog").replaceChildren(element("h2", { id: "dialog-title" }, title), element("ul", items), ...more);

@@ -1,5 +1,6 @@
 // The view is stored in the URL fragment, so that it can be shared as a link. The parameters are `q` (the search), `by`
-// (how the map is grouped), `colour`, `sort`, and the `flow` or `node` whose panel is open.
+// (how the map is grouped), `colour`, `sort`, and the `flow` or `node` whose panel is open. `page=catalogs` selects the
+// catalog page, and `catalog` the catalog that it shows.
 
 import { element } from "./dom.js";
 
@@ -18,6 +19,7 @@ export const withoutPanel = (changes) => withParams({ flow: null, node: null, ..
 /** Converts a label value to a search term. Spaces separate terms, so they are replaced with underscores. */
 export const searchable = (text) => String(text).replace(/\s+/g, "_");
 
-export const searchLink = (query, ...content) => element("a", { href: withoutPanel({ q: query }) }, ...content);
+export const searchLink = (query, ...content) => element("a", { href: withoutPanel({ q: query, page: null, catalog: null }) }, ...content);
+export const catalogLink = (name, ...content) => element("a", { href: withoutPanel({ page: "catalogs", catalog: name }) }, ...content);
 export const flowLink = (id, ...content) => element("a.id", { href: withoutPanel({ flow: id }) }, ...(content.length ? content : [id]));
 export const nodeLink = (name) => (name ? element("a.id", { href: withoutPanel({ node: name }) }, name) : "–");

@@ -157,4 +157,6 @@ export function summarise(flows) {
 }
 
 export const conditionRank = (flow) => CONDITIONS.indexOf(flow.condition);
+/** Returns the problems of catalogs, most serious first. Servers before release 0.3.0 do not report them. */
+export const catalogProblems = () => cluster.status?.catalog_problems ?? [];
 export const nodeNamed = (name) => cluster.nodes.find((node) => node.name === name);

@@ -21,6 +21,10 @@ export function summaryLabel(key, flows) {
 /** Formats the result of `summarise` as "2 need attention, 1 waiting, 296 running". */
 export const summaryText = (summary) => summary.map(({ key, flows }) => `${number(flows)} ${summaryLabel(key, flows)}`).join(", ");
 
+/** Returns the condition whose colour a catalog's problem has. A bad row affects only one flow, so it is a warning. */
+export const catalogCondition = (problem) => (problem.code === "bad_rows" ? "notable" : "needs_you");
+
+export const capitalised = (text) => text.charAt(0).toUpperCase() + text.slice(1);
 export const number = (value) => value.toLocaleString("en");
 export const count = (value, one, many = `${one}s`) => `${number(value)} ${value === 1 ? one : many}`;
 

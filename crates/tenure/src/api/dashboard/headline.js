@@ -1,27 +1,49 @@
-// The headline: one sentence on whether all flows are running, the cluster's own problems, and whether the page is current.
+// The headline: one sentence on the most serious problem, the problems of the cluster and its catalogs, and whether the
+// page is current.
 
-import { searchLink } from "./address.js";
-import { cluster } from "./cluster.js";
+import { catalogLink, searchLink } from "./address.js";
+import { catalogProblems, cluster } from "./cluster.js";
 import { byId, element, show } from "./dom.js";
-import { clock, count, summaryLabel, summaryText, throughput } from "./format.js";
+import { capitalised, catalogCondition, clock, count, summaryLabel, summaryText, throughput } from "./format.js";
+
+/** Maximum number of catalog problems below the headline. The Problems section lists all of them. */
+const MAX_CATALOG_PROBLEMS = 3;
 
 /** Shows the headline for `summary`, the result of `summarise` for all flows. */
 export function showHeadline(summary) {
+  const { quorum, complaints } = cluster.status;
   const worst = summary.find(({ condition }) => ["needs_you", "retrying", "starting", "stopping"].includes(condition));
-  const condition = worst?.condition ?? "running";
+  const { condition, sentence, catalogProblem, isAboutFlows } = mainMessage(worst);
   const live = cluster.nodes.filter((node) => node.state === "live").length;
   const facts = [...throughput(cluster.flows), `${live} of ${cluster.nodes.length} nodes live`];
-  const details = cluster.flows.length ? summary.length > 1 && summaryText(summary) : "Write a flow document, then run: tenure apply -f feeds.yaml";
+  const details = cluster.flows.length ? (summary.length > 1 || !isAboutFlows) && summaryText(summary) : isAboutFlows && "Write a flow document, then run: tenure apply -f feeds.yaml";
+  const others = catalogProblems().filter((problem) => problem !== catalogProblem).slice(0, MAX_CATALOG_PROBLEMS);
+  document.body.classList.toggle("no-quorum", !quorum);
   show(
     byId("headline"),
-    element(`h1.${condition}`, { "aria-live": "polite" }, worst ? searchLink(worst.query, problemSentence(worst)) : healthySentence()),
+    element(`h1.${condition}`, { "aria-live": quorum ? "polite" : "assertive" }, sentence),
     element("p", details),
     element("ul", facts.map((fact) => element("li", fact))),
-    cluster.status.complaints.map((problem) => element("p.cluster-problem", problem)),
+    complaints.map((problem) => element("p.cluster-problem", problem)),
+    others.map((problem) => element(`p.catalog-problem.${catalogCondition(problem)}`, catalogSentence(problem))),
   );
-  document.title = (condition === "needs_you" ? `(${worst.flows}) ` : "") + "Tenure";
+  document.title = (!quorum ? "NO QUORUM · " : worst?.condition === "needs_you" ? `(${worst.flows}) ` : "") + "Tenure";
   showIcon(condition);
 }
+
+/** Chooses the headline's sentence and colour. `worst` is the worst group of flows that are not running, if there is one. */
+function mainMessage(worst) {
+  const { quorum, database, complaints } = cluster.status;
+  if (!quorum) return { condition: "needs_you", sentence: database ? "No quorum: the store's database is unavailable" : "No quorum: the cluster cannot make changes" };
+  const [catalogProblem] = catalogProblems();
+  if (catalogProblem && (!worst || (catalogCondition(catalogProblem) === "needs_you" && worst.condition !== "needs_you"))) {
+    return { condition: catalogCondition(catalogProblem), sentence: catalogSentence(catalogProblem), catalogProblem };
+  }
+  if (worst) return { condition: worst.condition, sentence: searchLink(worst.query, problemSentence(worst)), isAboutFlows: true };
+  return { condition: complaints.length ? "notable" : "running", sentence: healthySentence(), isAboutFlows: true };
+}
+
+const catalogSentence = (problem) => catalogLink(problem.catalog, capitalised(problem.title));
 
 function problemSentence({ key, flows }) {
   if (key === "needs_you") return `${count(flows, "flow")} ${summaryLabel(key, flows)}`;

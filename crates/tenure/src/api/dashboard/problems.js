@@ -1,9 +1,10 @@
-// The list of problems: one card per reason, with its duration and remedy. Problems that need attention come first.
+// The list of problems: one card per problem of a catalog, and then one per reason, with its duration and remedy. Reasons
+// that need attention come first.
 
-import { searchLink } from "./address.js";
-import { cluster, conditionRank } from "./cluster.js";
+import { catalogLink, searchLink } from "./address.js";
+import { catalogProblems, cluster, conditionRank } from "./cluster.js";
 import { byId, element, show, withCode } from "./dom.js";
-import { count, number, duration } from "./format.js";
+import { capitalised, catalogCondition, count, number, duration } from "./format.js";
 
 const PROBLEM_CONDITIONS = ["needs_you", "retrying", "notable"];
 /** Whether a flow has a problem to list. That includes a suspending or terminating flow whose stop is blocked. */
@@ -13,9 +14,17 @@ export function showProblems() {
   const byReason = Map.groupBy(cluster.flows.filter(hasProblem), (flow) => flow.reason.code);
   const groups = [...byReason.values()];
   groups.sort((some, others) => conditionRank(some[0]) - conditionRank(others[0]) || others.length - some.length);
-  const cards = groups.length ? element("ul.cards", groups.map(card)) : element("p.muted", "No flow has a problem.");
-  show(byId("problems"), element("h2", "Problems"), cards);
+  const cards = [...catalogProblems().map(catalogCard), ...groups.map(card)];
+  show(byId("problems"), element("h2", "Problems"), cards.length ? element("ul.cards", cards) : element("p.muted", "No flow has a problem."));
 }
+
+const catalogCard = (problem) =>
+  element(
+    `li.${catalogCondition(problem)}`,
+    element("h3", catalogLink(problem.catalog, capitalised(problem.title))),
+    element("p.detail", { title: problem.detail }, problem.detail),
+    element("p.remedy", withCode(`${capitalised(problem.remedy)}.`)),
+  );
 
 function card(flows) {
   const { condition, reason } = flows[0];

@@ -4,7 +4,7 @@ use serde::{Deserialize, Serialize};
 use tenure_core::{id::NodeName, moment::Moment};
 use utoipa::ToSchema;
 
-use super::{ComparisonView, DeadNodeView, ReasonView};
+use super::{CatalogLine, CatalogProblemView, ComparisonView, DeadNodeView, ReasonView};
 use crate::{
     api::{
         backend::{ClusterStatus, PlanPreview},
@@ -43,6 +43,10 @@ pub struct ClusterView {
     /// problem, but does not block one.
     #[serde(default)]
     pub stable: bool,
+    /// The problems of catalogs, most serious first. Like the states of flows, they do not affect `health`,
+    /// `complaints` or `stable`. Servers before release 0.3.0 leave this field out.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub catalog_problems: Option<Vec<CatalogProblemView>>,
     /// The nodes that died within the last hour and have not returned, and any Raft voters that are missing.
     #[serde(default)]
     pub dead_nodes: Vec<DeadNodeView>,
@@ -174,6 +178,7 @@ impl ClusterView {
             health: health.to_owned(),
             complaints: problems,
             stable,
+            catalog_problems: Some(CatalogProblemView::all(&CatalogLine::all(snapshot, now))),
             dead_nodes,
             answered_by: me.to_string(),
         }

@@ -9,7 +9,7 @@ use owo_colors::OwoColorize;
 
 use super::activity::Activity;
 use crate::{
-    api::views::{ClusterView, FlowLine, NodePage, NodeView},
+    api::views::{CatalogProblemView, ClusterView, FlowLine, NodePage, NodeView},
     cli::{
         problems::{Problem, problems, tally},
         show,
@@ -57,11 +57,20 @@ impl Screen<'_> {
     fn head(&self) -> Vec<Line> {
         let flows = self.flows.values();
         let down = flows.clone().filter(|flow| matches!(flow.condition.as_str(), "needs_you" | "retrying")).count();
-        let tone = if down == 0 { Tone::Good } else { Tone::Bad };
+        let catalogs = self.catalog_problems();
+        let tone = match (down, self.cluster.quorum, catalogs.len()) {
+            (0, true, 0) => Tone::Good,
+            (0, true, _) => Tone::Warning,
+            _ => Tone::Bad,
+        };
         let summary = if self.flows.is_empty() {
             "no flows; create some with `tenure apply -f FILE`".to_owned()
         } else {
             format!("{}: {}", show::count(self.flows.len(), "flow"), tally(flows.clone()))
+        };
+        let summary = match catalogs.len() {
+            0 => summary,
+            problems => format!("{summary}; {}", show::count(problems, "catalog problem")),
         };
         let records: f64 = flows.clone().filter_map(|flow| flow.records_per_second).sum();
         let bytes: f64 = flows.filter_map(|flow| flow.bytes_per_second).sum();
@@ -71,12 +80,24 @@ impl Screen<'_> {
         [(tone, summary), (Tone::Dim, facts)].into_iter().chain(complaints).collect()
     }
 
+    fn catalog_problems(&self) -> &[CatalogProblemView] {
+        self.cluster.catalog_problems.as_deref().unwrap_or_default()
+    }
+
     fn problems(&self) -> Vec<Line> {
         let problem_lines = |problem: &Problem<'_>| {
             let tone = if problem.condition == "notable" { Tone::Warning } else { Tone::Bad };
             [(tone, problem.headline()), (Tone::Dim, problem.remedy())]
         };
-        let all: Vec<Line> = problems(self.flows.values()).iter().flat_map(problem_lines).collect();
+        let catalog_lines = |problem: &CatalogProblemView| {
+            let tone = if problem.code == "bad_rows" { Tone::Warning } else { Tone::Bad };
+            [
+                (tone, format!("{}: {}", problem.title, problem.detail)),
+                (Tone::Dim, format!("        {}", problem.remedy)),
+            ]
+        };
+        let mut all: Vec<Line> = problems(self.flows.values()).iter().flat_map(problem_lines).collect();
+        all.extend(self.catalog_problems().iter().flat_map(catalog_lines));
         let gap = (!all.is_empty()).then(|| (Tone::Plain, String::new()));
         gap.into_iter().chain(all).collect()
     }

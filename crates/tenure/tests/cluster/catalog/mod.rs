@@ -4,5 +4,7 @@ mod dynamodb;
 mod fleet;
 #[cfg(feature = "mongodb")]
 mod mongodb;
+mod on_call;
+mod prune;
 mod secrets;
 mod sources;
