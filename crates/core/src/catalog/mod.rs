@@ -29,7 +29,7 @@ pub use fields::ChangedFields;
 pub use listing::{BadRow, Listing};
 pub use placeholder::TemplatePiece;
 pub use record::{Catalog, CatalogSync, ListDigest, Owner, Wave};
-pub use status::{CatalogStatus, HeldFlows};
+pub use status::{CatalogStatus, HeldFlows, MissingRow, MissingRows, RemovalPlan};
 pub use survey::Survey;
 pub use template::TemplateValue;
 pub use waves::Activity;

@@ -2,7 +2,10 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use super::{BadRow, CatalogSync, HeldFlows, ListDigest, MIN_TOLERATED, RemovalPolicy, Survey};
+use super::{
+    BadRow, CatalogDocument, CatalogSync, HeldFlows, ListDigest, MIN_TOLERATED, MissingRow, MissingRows, RemovalPlan,
+    RemovalPolicy, Survey, status::MAX_LISTED,
+};
 use crate::{id::FlowId, moment::Moment};
 
 /// Number of consecutive complete reads in which a row must be missing before its flow is removed. One read is not
@@ -37,6 +40,20 @@ struct Absence {
     is_due: bool,
     /// Whether another catalog lists the flow. If so, it is not removed.
     is_claimed: bool,
+}
+
+impl Absence {
+    /// Estimates the time until the read that makes the removal due, assuming that reads are instantaneous and succeed.
+    fn due_in_ms(&self, now: Moment, next_read: Moment, document: &CatalogDocument) -> u64 {
+        if self.is_due {
+            return 0;
+        }
+        let every = document.every.0.as_millis().max(1);
+        let for_delay = self.since.after(document.removals.after.0).since(next_read).as_millis().div_ceil(every);
+        let for_count = MIN_MISSING_READS.saturating_sub(self.reads.saturating_add(1));
+        let due_in = next_read.since(now).as_millis() + for_delay.max(for_count.into()) * every;
+        u64::try_from(due_in).unwrap_or(u64::MAX)
+    }
 }
 
 /// The decision about the flows that have been missing for long enough to be removed.
@@ -128,6 +145,38 @@ impl Removals {
         let due = self.due();
         let is_held = !due.is_empty() && matches!(self.rule(&due, sync, policy), RemovalDecision::Held);
         is_held.then(|| HeldFlows::new(&due, ListDigest::of(&due)))
+    }
+
+    /// Predicts what will happen to each flow whose row is missing. `next_read` must not be earlier than `now`.
+    pub(super) fn forecast(
+        &self,
+        now: Moment,
+        next_read: Moment,
+        sync: &CatalogSync,
+        document: &CatalogDocument,
+    ) -> MissingRows {
+        let row = |id: &FlowId, absence: &Absence, plan: RemovalPlan| {
+            let due_in_ms = absence.due_in_ms(now, next_read, document);
+            MissingRow { flow: id.clone(), reads: absence.reads, due_in_ms, plan }
+        };
+        let mut oldest_first: Vec<_> = self.unclaimed().collect();
+        oldest_first.sort_by_key(|(_, absence)| absence.since);
+        let (mut flows, mut due) = (Vec::new(), Vec::new());
+        // Rows that disappeared in the same read become due together, and earlier removals count towards their limit.
+        for group in oldest_first.chunk_by(|(_, a), (_, b)| a.since == b.since || (a.is_due && b.is_due)) {
+            due.extend(group.iter().map(|(id, _)| (*id).clone()));
+            let plan = match self.rule(&due, sync, document.removals) {
+                RemovalDecision::Allowed | RemovalDecision::Approved => RemovalPlan::Remove,
+                RemovalDecision::Held => RemovalPlan::Hold,
+            };
+            flows.extend(group.iter().take(MAX_LISTED - flows.len()).map(|(id, absence)| row(id, absence, plan)));
+            if flows.len() == MAX_LISTED {
+                break;
+            }
+        }
+        let claimed = self.missing.iter().filter(|(_, absence)| absence.is_claimed).take(MAX_LISTED - flows.len());
+        flows.extend(claimed.map(|(id, absence)| row(id, absence, RemovalPlan::HandOver)));
+        MissingRows { flows, has_row_without_id: self.has_row_without_id }
     }
 
     fn unclaimed(&self) -> impl Iterator<Item = (&FlowId, &Absence)> {

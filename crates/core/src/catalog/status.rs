@@ -55,6 +55,43 @@ pub struct CatalogStatus {
     /// release 0.2.0 sent the status. That release puts all updates on hold after such a failure.
     #[serde(default)]
     pub held_changes: Option<usize>,
+    /// The flows that `missing` counts. `None` if release 0.2.0 sent the status.
+    #[serde(default)]
+    pub missing_rows: Option<MissingRows>,
+}
+
+/// The flows of a catalog that had no row in the last accepted read.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct MissingRows {
+    /// Up to `MAX_LISTED` flows, starting with those that will be removed first.
+    pub flows: Vec<MissingRow>,
+    /// Whether the read returned a row without an ID, which could be the row of any of these flows.
+    pub has_row_without_id: bool,
+}
+
+/// A flow whose row is missing from its catalog.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct MissingRow {
+    /// The flow's ID.
+    pub flow: FlowId,
+    /// The number of consecutive accepted reads that did not return the row.
+    pub reads: u32,
+    /// The expected time until the read that makes the removal due, in milliseconds. Zero if the removal is due.
+    pub due_in_ms: u64,
+    /// What happens to the flow if the catalog's rows stay as they are.
+    pub plan: RemovalPlan,
+}
+
+/// What a catalog will do with a flow whose row stays missing.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum RemovalPlan {
+    /// The catalog removes the flow once the removal is due.
+    Remove,
+    /// Once the removal is due, the catalog holds it until an operator approves.
+    Hold,
+    /// Another catalog lists the flow, so the flow is handed over instead of removed.
+    HandOver,
 }
 
 /// A set of flows that is waiting for an operator's approval.

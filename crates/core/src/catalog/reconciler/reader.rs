@@ -204,6 +204,7 @@ impl Reader {
         let (failed_waves, held_changes) = self.failed_waves(case);
         let mut failed_waves = failed_waves.into_iter();
         let older = unread_catalog(&catalog.value.document, known.state.versions()).map(|unread| unread.to_string());
+        let next_read = if let Reading::Next(at) = self.reading { at.max(now) } else { now };
         CatalogStatus {
             catalog: self.owner.catalog.clone(),
             leadership: self.leadership.created(),
@@ -222,6 +223,7 @@ impl Reader {
             failed_wave: failed_waves.next(),
             earlier_failed_waves: failed_waves.collect(),
             held_changes: Some(held_changes),
+            missing_rows: Some(self.removals.forecast(now, next_read, sync, &catalog.value.document)),
         }
     }
 }
