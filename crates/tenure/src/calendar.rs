@@ -4,6 +4,7 @@
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use tenure_core::moment::Moment;
+use time::OffsetDateTime;
 
 /// Maps a monotonic `Moment` to wall-clock time.
 #[derive(Clone, Copy, Debug)]
@@ -25,9 +26,21 @@ impl Calendar {
     }
 }
 
+/// Formats a time in Unix milliseconds as in RFC 3339, in UTC and to the second: `2026-03-01T09:30:00Z`.
+pub fn utc(unix_ms: u64) -> String {
+    let time = OffsetDateTime::from_unix_timestamp((unix_ms / 1000) as i64).unwrap_or(OffsetDateTime::UNIX_EPOCH);
+    let ((year, month, day), (hour, minute, second)) = (time.to_calendar_date(), time.to_hms());
+    format!("{year}-{:02}-{day:02}T{hour:02}:{minute:02}:{second:02}Z", u8::from(month))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_time_is_formatted_in_utc() {
+        assert_eq!(utc(1_709_197_445_999), "2024-02-29T09:04:05Z");
+    }
 
     #[test]
     fn what_was_a_second_ago_was_a_second_ago() {

@@ -1,10 +1,11 @@
-//! `tenure events`: prints cluster events as they happen.
+//! `tenure events`: prints cluster events as they happen, or those of a recent period.
 
 use std::time::Duration;
 
 use clap::Args;
 use futures_util::StreamExt;
 use reqwest::{Method, header::ACCEPT};
+use tenure_core::flow::spec::Span;
 
 use super::{
     client::Client,
@@ -12,11 +13,15 @@ use super::{
     format::Format,
     show,
 };
-use crate::api::views::EventView;
+use crate::{
+    api::views::{EVENTS_AFTER_HEADER, EventView},
+    calendar::utc,
+};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
   tenure events                                   print new events until Ctrl-C
+  tenure events --since 12h                       print the events of the last 12 hours, and exit
   tenure events --flow acme.trades                print only the events of one flow
   tenure events --output ndjson | jq .detail      print one JSON object per event, for scripts";
 
@@ -32,21 +37,48 @@ pub(super) struct Events {
     /// Show only the events of this node.
     #[arg(long)]
     node: Option<String>,
-    /// Start with the events after this event ID, if the server still has them. To see all past events that the server
-    /// n1 has kept, use n1:0.
+    /// Print the events of this recent period, such as 30m or 12h, and exit. If the server no longer has all of them,
+    /// the first line reports that.
+    #[arg(long, value_name = "DURATION", conflicts_with = "after")]
+    since: Option<Span>,
+    /// With --since, continue to print new events instead of exiting.
+    #[arg(long, short = 'f')]
+    follow: bool,
+    /// Start with the events after this event ID, if the server still has them. `--output json` shows the IDs.
     #[arg(long, value_name = "ID")]
     after: Option<String>,
 }
 
 impl Events {
-    /// Prints events until standard output is closed.
+    /// Prints the requested past events, and new events until standard output is closed.
     pub(super) async fn run(&self, client: &Client) -> Result<(), Failure> {
         let mut query = Vec::new();
         query.extend(self.flow.clone().map(|flow| ("flow", flow)));
         query.extend(self.node.clone().map(|node| ("node", node)));
-        let lost = |why: &str| error(&format!("{why}; reconnecting"));
-        follow(client, &query, self.after.clone(), lost, |event| show(client.format, &event)).await
+        query.extend(self.since.map(|since| ("since", since.to_string())));
+        let result = match self.since {
+            Some(since) if !self.follow => print_past(client, query, since).await,
+            _ => {
+                let lost = |why: &str| error(&format!("{why}; reconnecting"));
+                follow(client, &query, self.after.clone(), lost, |event| show(client.format, &event)).await
+            }
+        };
+        result.map_err(|failure| failure.if_unsupported("since"))
     }
+}
+
+async fn print_past(client: &Client, mut query: Vec<(&str, String)>, since: Span) -> Result<(), Failure> {
+    query.push(("follow", "false".to_owned()));
+    let mut is_empty = true;
+    let mut print = |event: EventView| {
+        is_empty = false;
+        show(client.format, &event)
+    };
+    listen(client, &query, &mut None, &mut false, &mut print).await?;
+    if is_empty && client.format == Format::Table {
+        return show::line(format!("no events in the last {since}"));
+    }
+    Ok(())
 }
 
 /// Streams events to `on_event` indefinitely. Once the first connection has succeeded, this function reconnects
@@ -78,11 +110,15 @@ async fn listen(
 ) -> Result<(), Failure> {
     let query: Vec<(&str, String)> = query.iter().cloned().chain(after.clone().map(|after| ("after", after))).collect();
     let request = client.request(Method::GET, &["v1", "events"], &query).header(ACCEPT, "text/event-stream");
-    let mut stream = client.send(request).await?.bytes_stream();
+    let response = client.send(request).await?;
+    if after.is_none() {
+        *after = response.headers().get(EVENTS_AFTER_HEADER).and_then(|id| id.to_str().ok()).map(str::to_owned);
+    }
+    let mut stream = response.bytes_stream();
     *has_connected = true;
     let mut text = Vec::new();
     while let Some(part) = stream.next().await {
-        let Ok(part) = part else { return Ok(()) };
+        let part = part.map_err(|_| Failure::Unavailable("the event stream was interrupted".to_owned()))?;
         text.extend_from_slice(&part);
         while let Some(end) = text.iter().position(|b| *b == b'\n') {
             let line: Vec<u8> = text.drain(..=end).collect();
@@ -105,8 +141,10 @@ fn show(format: Format, event: &EventView) -> Result<(), Failure> {
     if format != Format::Table {
         return show::json(Format::Ndjson, event);
     }
-    let at = event.revision.map_or_else(String::new, |r| format!("r{r}"));
+    // A server of release 0.1.0 sends no times.
+    let time = show::or_dash((event.at > 0).then(|| utc(event.at)));
+    let revision = event.revision.map_or_else(String::new, |r| format!("r{r}"));
     let detail = show::with_flag(&event.detail, event.condition.as_deref().unwrap_or_default());
     let about = event.flow.as_deref().or(event.node.as_deref()).unwrap_or("-");
-    show::line(format!("{at:<10} {:<20} {about:<28} {detail}", event.kind))
+    show::line(format!("{time:<20}  {revision:<10} {:<20} {about:<28} {detail}", event.kind))
 }

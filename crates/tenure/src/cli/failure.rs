@@ -44,6 +44,17 @@ impl Failure {
         Failure::Failed(format!("no flow documents found in {}", files.join(", ")))
     }
 
+    /// Explains the error of a server that does not know the query parameter behind `--option`, which release 0.3.0
+    /// added. Returns any other failure unchanged.
+    pub(super) fn if_unsupported(self, option: &str) -> Failure {
+        match self {
+            Failure::Usage(why) if why.contains(&format!("unknown field `{option}`")) => {
+                Failure::Usage(format!("the server is too old for --{option}; upgrade it to release 0.3.0 or later"))
+            }
+            other => other,
+        }
+    }
+
     /// Prints the error and returns the exit code.
     pub(super) fn report(self, format: Format) -> ExitCode {
         ExitCode::from(self.print(format))

@@ -14,12 +14,15 @@ const KINDS = [
   "flow.created", "flow.removed", "flow.desired", "flow.restarted", "flow.wished", "flow.updated", "flow.assigned", "flow.closing",
   "flow.leaving", "flow.released", "flow.suspended", "flow.terminated", "flow.state",
   "node.joined", "node.gone", "node.suspected", "node.heard", "node.leaving", "node.cordoned", "node.draining", "node.uncordoned",
-  "coordinator.elected", "coordinator.vacant",
+  "coordinator.elected", "coordinator.vacant", "events.lost",
 ];
 const MAX_EVENTS = 5000;
 const MAX_LINES = 40;
-/** Events of the same kind and cause are merged into one line if they are less than this many milliseconds apart. */
-const MERGE_WINDOW = 60_000;
+/**
+ * Flows' events of the same kind and cause are merged into one line while each follows the previous one within this many
+ * milliseconds. The events of one command or one failover follow each other more closely than that.
+ */
+const MERGE_WINDOW = 5000;
 
 const events = [];
 const lines = [];
@@ -41,7 +44,8 @@ export function listen() {
 }
 document.addEventListener("visibilitychange", () => (document.hidden ? stream?.close() : listen()));
 
-function onEvent(event) {
+/** Adds an event to the list. */
+export function onEvent(event) {
   lastId = event.id;
   events.push(event);
   if (events.length > MAX_EVENTS) events.splice(0, MAX_EVENTS / 5);
@@ -59,8 +63,8 @@ function onEvent(event) {
 export const eventsOf = (flow) => events.filter((event) => event.flow === flow).slice(-8).reverse();
 
 /**
- * Describes an event: the key under which it is merged, its colour, a function that returns the text for a number of
- * flows, and the cause. Returns null if the event is not shown.
+ * Describes an event: the key under which it is merged (if it can be merged), its colour, a function that returns the
+ * text for a number of flows, and the cause. Returns null if the event is not shown.
  */
 function describe({ kind, flow, node, detail, condition, reason, why }) {
   const flows = (number) => (number === 1 ? flow : count(number, "flow"));
@@ -77,12 +81,13 @@ function describe({ kind, flow, node, detail, condition, reason, why }) {
     const sentence = (number) => `${flows(number)} ${summaryLabel(key, number)}`;
     return { mergeKey: `${key} ${reason?.code}`, colour: condition, sentence, cause: reason?.title };
   }
+  if (kind === "events.lost") return { colour: "stopped", sentence: () => "Earlier events are missing", cause: detail };
   if (kind.startsWith("node.")) {
     const verb = kind === "node.heard" ? "recovered" : kind.slice(5);
-    return { mergeKey: `${kind} ${node}`, colour: kind === "node.gone" ? "needs_you" : "starting", sentence: () => `${node} ${verb}`, cause: detail };
+    return { colour: kind === "node.gone" ? "needs_you" : "starting", sentence: () => `${node} ${verb}`, cause: detail };
   }
   if (kind.startsWith("coordinator.")) {
-    return { mergeKey: kind + node, colour: "starting", sentence: () => (node ? `${node} became the coordinator` : "No coordinator") };
+    return { colour: "starting", sentence: () => (node ? `${node} became the coordinator` : "No coordinator") };
   }
   const verb = /^flow\.(assigned|created|removed|updated|restarted|suspended|terminated)$/.exec(kind)?.[1];
   return verb ? { mergeKey: kind, colour: "stopped", sentence: (number) => `${flows(number)} ${verb}` } : null;
@@ -91,16 +96,21 @@ function describe({ kind, flow, node, detail, condition, reason, why }) {
 function addLine(event) {
   const line = describe(event);
   if (!line) return;
-  const former = lines.findIndex((other) => other.mergeKey === line.mergeKey && Math.abs(event.at - other.at) < MERGE_WINDOW);
-  const flows = (former < 0 ? new Set() : lines.splice(former, 1)[0].flows).add(event.flow);
-  lines.unshift({ ...line, flows, number: flows.size, at: event.at, flow: event.flow });
+  const former = line.mergeKey && lines.find((other) => other.mergeKey === line.mergeKey);
+  // A second event of the same flow is a new occurrence. A merged line keeps its place and the time of its first event.
+  if (former && event.at - former.lastAt < MERGE_WINDOW && !former.flows.has(event.flow)) {
+    former.flows.add(event.flow);
+    former.lastAt = event.at;
+    return;
+  }
+  lines.unshift({ ...line, flows: new Set([event.flow]), at: event.at, lastAt: event.at, flow: event.flow });
   lines.length = Math.min(lines.length, MAX_LINES);
 }
 
 export function showActivity() {
-  const item = ({ colour, sentence, cause, number, at, flow }) => {
-    const text = sentence(number);
-    const about = number === 1 && flow ? flowLink(flow, text) : text;
+  const item = ({ colour, sentence, cause, flows, at, flow }) => {
+    const text = sentence(flows.size);
+    const about = flows.size === 1 && flow ? flowLink(flow, text) : text;
     return element(`li.${colour}`, element("time", clock(at)), element("span", about, cause && element("small", cause)));
   };
   const list = lines.length ? element("ol", lines.map(item)) : element("p.muted", "No events yet.");

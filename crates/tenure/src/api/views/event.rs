@@ -5,12 +5,17 @@ use utoipa::ToSchema;
 
 use super::{ReasonView, WhyView};
 
+/// The response header that gives the event ID after which an event stream starts. A client that is disconnected before
+/// the first event can resume from that ID.
+pub const EVENTS_AFTER_HEADER: &str = "tenure-events-after";
+
 /// An event about a flow, a node or the coordinator.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct EventView {
     /// The event's ID. To resume after a disconnect, send it as `after` or in the `Last-Event-ID` header.
     pub id: String,
-    /// The kind of event, such as `flow.assigned`.
+    /// The kind of event, such as `flow.assigned`. The kind `events.lost` reports that the server cannot send some of
+    /// the requested events.
     pub kind: String,
     /// The store revision at which the event happened; null for events that come from a node's status report.
     pub revision: Option<u64>,

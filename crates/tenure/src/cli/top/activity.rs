@@ -6,7 +6,7 @@ use std::collections::{BTreeSet, VecDeque};
 use crate::{api::views::EventView, cli::show};
 
 /// Events of the same kind and cause are merged into one line if they are less than this many milliseconds apart.
-const MERGE_WINDOW_MS: u64 = 60_000;
+const MERGE_WINDOW_MS: u64 = 5_000;
 const MAX_LINES: usize = 60;
 
 /// The most recent lines of activity, newest first.
