@@ -7,11 +7,12 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::{
     Shared,
-    backend::{ApplyEffect, BackendError, CatalogChange},
+    backend::{ApplyEffect, BackendError, CatalogChange, PruneSelection},
     bulk::ApplyQuery,
+    lifecycle::NoQuery,
     problem::{Problem, ProblemView},
     request::{self, Params, Path},
-    views::{CatalogLine, CatalogOutcomeView, CatalogPage, CatalogView},
+    views::{CatalogLine, CatalogOutcomeView, CatalogPage, CatalogView, PruneView},
 };
 use crate::documents;
 
@@ -33,6 +34,22 @@ pub(super) struct RemoveQuery {
 pub(super) struct Approval {
     /// The `digest` of the catalog's `removals`, of its `failed_wave`, or of one of its `earlier_failed_waves`.
     digest: String,
+}
+
+/// Selects the flows to prune. Exactly one of `flows`, `label` and `all` is required.
+#[derive(Default, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct PruneOptions {
+    /// Select the flows with these IDs.
+    flows: Option<Vec<String>>,
+    /// Select the flows that have all of these labels, written as `key=value` and separated by commas.
+    label: Option<String>,
+    /// Select all flows whose rows are missing.
+    #[serde(default)]
+    all: bool,
+    /// Report which flows would be removed, without removing them.
+    #[serde(default)]
+    dry_run: bool,
 }
 
 /// Lists all catalogs with their status.
@@ -107,6 +124,33 @@ pub(super) async fn read(State(app): State<Shared>, Path(name): Path<String>) ->
 pub(super) async fn approve(State(app): State<Shared>, Path(name): Path<String>, body: Body) -> Outcome {
     let Approval { digest } = request::options(body).await?;
     change(&app, name, CatalogChange::Approve(digest.parse().map_err(BackendError::Invalid)?), "approved").await
+}
+
+/// Removes flows whose rows are missing, without waiting for `removals.after` or for an approval. The list is read again
+/// first, and a flow whose row is present is never removed. The response is 409 if the list cannot be read, is empty,
+/// or has a row without an ID. The response does not wait for the flows to stop.
+#[utoipa::path(post, path = "/v1/catalogs/{name}/prune", tag = "catalogs", operation_id = "prune_catalog", params(("name" = String, Path)),
+    request_body = PruneOptions,
+    responses((status = 200, body = PruneView), (status = 404, body = ProblemView), (status = 409, body = ProblemView), (status = 422, body = ProblemView)))]
+pub(super) async fn prune(
+    State(app): State<Shared>,
+    Path(name): Path<String>,
+    Params(NoQuery {}): Params<NoQuery>,
+    body: Body,
+) -> Result<Json<PruneView>, Problem> {
+    let PruneOptions { flows, label, all, dry_run } = request::options(body).await?;
+    let selection = match (flows, label, all) {
+        (Some(ids), None, false) => {
+            PruneSelection::Flows(ids.iter().map(|id| request::flow_id(id)).collect::<Result<_, _>>()?)
+        }
+        (None, Some(label), false) => PruneSelection::Labelled(label.parse().map_err(BackendError::Invalid)?),
+        (None, None, true) => PruneSelection::All,
+        _ => {
+            let detail = "body: set exactly one of `flows`, `label` and `all`";
+            return Err(Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "bad_options", detail));
+        }
+    };
+    Ok(Json(app.backend.catalogs()?.prune_catalog(catalog_name(&name)?, selection, dry_run).await?))
 }
 
 async fn change(app: &Shared, name: String, change: CatalogChange, outcome: &str) -> Outcome {

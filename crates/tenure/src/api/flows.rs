@@ -1,7 +1,5 @@
 //! Routes to list and read flows, and to apply a single flow.
 
-use std::collections::BTreeMap;
-
 use axum::{
     Json,
     body::Body,
@@ -11,7 +9,7 @@ use axum::{
 };
 use serde::Deserialize;
 use tenure_core::{
-    flow::{Spec, State as FlowState},
+    flow::{Spec, State as FlowState, reason::Code},
     id::{FlowId, NodeName},
     release::unread,
 };
@@ -21,9 +19,10 @@ use super::{
     Shared,
     backend::{ApplyEffect, ApplyOutcome, BackendError},
     condition::{IfMatch, entity_tag},
+    labels::LabelSelector,
     problem::{Problem, ProblemView},
-    request::{self, Params, Path, flow_id},
-    views::{FlowLine, FlowPage, FlowView, HistoryView, OutcomeView, past},
+    request::{self, Params, Path, flow_id, list_items},
+    views::{FlowLine, FlowPage, FlowView, HistoryView, MissingRowView, OutcomeView, past},
 };
 use crate::{
     documents,
@@ -48,6 +47,8 @@ pub(super) struct ListQuery {
     since: Option<String>,
     /// Return only flows in one of these states, separated by commas.
     state: Option<String>,
+    /// Return only flows whose reason has one of these codes, separated by commas, such as `source_unreachable`.
+    reason: Option<String>,
     /// Return only flows that are assigned to this node.
     node: Option<String>,
     /// Return only flows that have all of these labels, written as `key=value` and separated by commas. Write a comma
@@ -59,46 +60,36 @@ pub(super) struct ListQuery {
 struct Filter {
     states: Vec<FlowState>,
     node: Option<NodeName>,
-    labels: BTreeMap<String, String>,
+    labels: LabelSelector,
+    reasons: Vec<Code>,
 }
 
 impl Filter {
     fn of(query: &ListQuery) -> Result<Filter, Problem> {
         let bad = |detail: String| Problem::new(StatusCode::BAD_REQUEST, "bad_query", detail);
-        let states =
-            list_items(query.state.as_deref()).iter().map(|s| s.parse().map_err(bad)).collect::<Result<_, _>>()?;
-        let label = |item: String| match item.split_once('=') {
-            Some((key, value)) => Ok((key.to_owned(), value.to_owned())),
-            None => Err(bad(format!("label: {item:?} must have the form key=value"))),
+        let items = |text: &Option<String>| text.as_deref().map(list_items).unwrap_or_default();
+        let states = items(&query.state).iter().map(|s| s.parse().map_err(bad)).collect::<Result<_, _>>()?;
+        let reason = |name: &String| {
+            let unknown = || bad(format!("reason: {name:?} is not a reason code"));
+            Code::named(name).ok_or_else(|| unknown().hint("`tenure explain --reasons` lists the codes"))
         };
-        let labels = list_items(query.label.as_deref()).into_iter().map(label).collect::<Result<_, _>>()?;
+        let reasons = items(&query.reason).iter().map(reason).collect::<Result<_, _>>()?;
+        let labels = query.label.as_deref().map(str::parse).transpose().map_err(bad)?.unwrap_or_default();
         let node = query.node.as_deref().map(request::node_name).transpose()?;
-        Ok(Filter { states, node, labels })
+        Ok(Filter { states, node, labels, reasons })
     }
 
     fn matches(&self, flow: &ObservedFlow<'_>) -> bool {
-        let labels = &flow.record.value.document.labels;
         self.admits(flow.state, flow.held().map(|held| &held.node))
-            && self.labels.iter().all(|(key, value)| labels.get(key) == Some(value))
+            && self.labels.matches(&flow.record.value.document.labels)
+            && (self.reasons.is_empty() || flow.reason.as_ref().is_some_and(|it| self.reasons.contains(&it.code)))
     }
 
-    /// Returns whether a flow with this state and holder matches, provided that its labels do.
+    /// Returns whether a flow with this state and holder matches, provided that its labels and reason do.
     fn admits(&self, state: FlowState, holder: Option<&NodeName>) -> bool {
         (self.states.is_empty() || self.states.contains(&state))
             && (self.node.is_none() || self.node.as_ref() == holder)
     }
-}
-
-/// Splits `text` at commas, except those escaped with a backslash.
-fn list_items(text: Option<&str>) -> Vec<String> {
-    let mut list_items: Vec<String> = Vec::new();
-    for part in text.into_iter().flat_map(|text| text.split(',')) {
-        match list_items.last_mut().filter(|item| item.ends_with('\\')) {
-            Some(item) => item.replace_range(item.len() - 1.., &format!(",{part}")),
-            None => list_items.push(part.to_owned()),
-        }
-    }
-    list_items
 }
 
 /// Lists flows in order of ID. Each page reflects a single revision of the store.
@@ -158,7 +149,8 @@ pub(super) async fn read(State(app): State<Shared>, Path(id): Path<String>) -> R
     // The ETag reflects only the flow's store entry. The response also contains the observed state, which changes
     // independently, so the response must not be cached.
     let headers = [(header::ETAG, entity_tag(flow.record.modified)), (header::CACHE_CONTROL, "no-store".to_owned())];
-    Ok((headers, Json(FlowView::of(&flow, now, app.backend.read_model().events()))))
+    let missing_row = flow.catalog.and_then(|name| MissingRowView::list(&snapshot, name, now, |it| *it == id).pop());
+    Ok((headers, Json(FlowView { missing_row, ..FlowView::of(&flow, now, app.backend.read_model().events()) })))
 }
 
 /// Creates or replaces one flow. An existing flow keeps its desired state.

@@ -159,3 +159,15 @@ pub(super) async fn options<T: DeserializeOwned + Default>(given: Body) -> Resul
     serde_json::from_slice(&bytes)
         .map_err(|error| Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "bad_options", format!("body: {error}")))
 }
+
+/// Splits the value of a parameter at commas, except those escaped with a backslash.
+pub(super) fn list_items(text: &str) -> Vec<String> {
+    let mut items: Vec<String> = Vec::new();
+    for part in text.split(',') {
+        match items.last_mut().filter(|item| item.ends_with('\\')) {
+            Some(item) => item.replace_range(item.len() - 1.., &format!(",{part}")),
+            None => items.push(part.to_owned()),
+        }
+    }
+    items
+}

@@ -1,6 +1,7 @@
 //! `tenure catalog`: manages catalogs, the lists of feeds that the cluster reads periodically.
 
 mod output;
+mod prune;
 
 use std::time::{Duration, Instant};
 
@@ -27,6 +28,7 @@ Examples:
   tenure catalog check customers.yaml    preview the flows that the rows would create
   tenure apply -f customers.yaml         create the catalog, which runs a flow for each row
   tenure catalog show customers          show bad rows and changes that need approval
+  tenure catalog prune customers --all   remove the flows whose rows are missing, without waiting
 
 Run `tenure schema catalog` for the schema of a catalog document.";
 
@@ -65,6 +67,11 @@ pub(super) enum Catalog {
         /// The digest printed by `tenure catalog show`. It identifies exactly which removals or changes you approve.
         digest: String,
     },
+    /// Remove flows whose rows are missing now, without waiting for the catalog's delay or for an approval.
+    ///
+    /// The list is read again first. A flow whose row is present is never removed, and no flow is removed if the list
+    /// cannot be read. The flows' data stays in the sink.
+    Prune(prune::Prune),
     /// Remove a catalog. Its flows keep running, unmanaged, unless you pass --with-flows.
     #[command(visible_alias = "remove")]
     Rm {
@@ -114,6 +121,7 @@ impl Catalog {
                 let body = json!({ "digest": digest });
                 print_outcome(client.post(&["v1", "catalogs", name, "approve"], Some(&body)).await?, "approved")
             }
+            Catalog::Prune(prune) => prune.run(client).await,
             Catalog::Rm { name, with_flows } => {
                 let outcome =
                     client.delete(&["v1", "catalogs", name], &[("with_flows", with_flows.to_string())]).await?;

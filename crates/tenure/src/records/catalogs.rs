@@ -60,7 +60,7 @@ pub fn put_sync(state: &ClusterState, name: &CatalogName, sync: Option<&CatalogS
 }
 
 /// Starts a transaction that only commits if the catalog's record is still the one in `state`.
-fn guarded_txn(state: &ClusterState, name: &CatalogName) -> Txn {
+pub fn guarded_txn(state: &ClusterState, name: &CatalogName) -> Txn {
     Txn::new().guard(as_seen(keys::catalog(name), state.catalogs.get(name).map(|seen| seen.modified)))
 }
 

@@ -3,6 +3,7 @@
 mod backup;
 mod catalogs;
 mod control_planes;
+mod prune;
 mod transfers;
 
 use std::{sync::Arc, time::Duration};

@@ -2,7 +2,8 @@
 
 use std::{
     fs,
-    process::Command,
+    io::Write,
+    process::{Command, Stdio},
     time::{Duration, Instant},
 };
 
@@ -22,6 +23,17 @@ pub(crate) fn tenure(bed: &mut Bed, line: &str) -> (i32, String) {
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert!(!text.contains(MARKER), "tenure {line}: {text}");
     (output.status.code().expect("an exit code"), text)
+}
+
+/// Runs `tenure` on a pseudo-terminal and types `typed`. Returns the exit code and all output.
+pub(crate) fn on_terminal(bed: &mut Bed, line: &str, typed: &str) -> (i32, String) {
+    let mut command = Command::new("script");
+    command.args(["-qec", &format!("'{}' {line}", env!("CARGO_BIN_EXE_tenure")), "/dev/null"]);
+    command.env("TENURE_SERVER", bed.api().address().to_string()).stdin(Stdio::piped()).stdout(Stdio::piped());
+    let mut child = command.spawn().expect("`script` from util-linux runs");
+    child.stdin.take().expect("a pipe").write_all(typed.as_bytes()).expect("the input is written");
+    let output = child.wait_with_output().expect("the command exits");
+    (output.status.code().expect("an exit code"), String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
 /// Runs `tenure` and asserts that it exits with `code` and that its output contains `expected`.

@@ -11,6 +11,7 @@ use tenure_core::{
 };
 use utoipa::ToSchema;
 
+use super::MissingRowView;
 use crate::{api::backend::CatalogPreview, read_model::ClusterSnapshot, status::MAX_REPORT_AGE};
 
 /// All catalogs, at a single revision of the store.
@@ -74,6 +75,9 @@ pub struct CatalogView {
     /// Warnings about the list as a whole, for example that the template uses a column that no row has.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notices: Vec<String>,
+    /// The first 1,000 flows whose rows are missing, starting with those that will be removed first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub missing_rows: Vec<MissingRowView>,
     /// The flows whose removal is held until an operator approves it.
     pub removals: Option<HeldView>,
     /// The newest failed wave (batch of changes) that is holding back further changes. Lists the flows in that wave
@@ -208,6 +212,7 @@ impl CatalogView {
             spec: serde_json::to_value(document).unwrap_or_default(),
             bad: status.iter().flat_map(|status| &status.bad).map(BadRowView::from).collect(),
             notices: status.map(|status| status.notices.clone()).unwrap_or_default(),
+            missing_rows: MissingRowView::list(snapshot, name, now, |_| true),
             removals: status.and_then(|status| status.held_removals.as_ref()).map(HeldView::from),
             failed_wave: status.and_then(|status| status.failed_wave.as_ref()).map(HeldView::from),
             earlier_failed_waves: status.iter().flat_map(|it| &it.earlier_failed_waves).map(HeldView::from).collect(),

@@ -11,6 +11,7 @@ use tenure_core::{
 };
 use utoipa::ToSchema;
 
+use super::MissingRowView;
 use crate::{calendar::Calendar, events::Events, read_model::ObservedFlow, status::FlowStatus};
 
 /// A page of flows, at a single revision of the store.
@@ -146,6 +147,9 @@ pub struct FlowView {
     /// How long the flow has been in its current state, in milliseconds, as observed by this server. The actual time
     /// may be longer.
     pub state_for_ms: Option<u64>,
+    /// When the flow will be removed. Present only if the flow's row is missing from its catalog.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub missing_row: Option<MissingRowView>,
 }
 
 /// The holder of a flow: the node that it is assigned to.
@@ -278,6 +282,7 @@ impl FlowView {
             position: status.and_then(|status| status.report.position.clone()),
             session: held.map(|assignment| assignment.session.0),
             state_for_ms: status.map(|status| milliseconds(now.since(status.since))),
+            missing_row: None,
         }
     }
 }

@@ -43,6 +43,7 @@ pub(super) fn one(view: &CatalogView) -> Result<(), Failure> {
     );
     facts.extend(view.notices.iter().map(|notice| ("notice", notice.clone())));
     facts.extend(bad(&view.bad, MAX_LISTED));
+    facts.extend(missing(view));
     facts.extend(view.removals.iter().map(|held| {
         let what = format!(
             "removal of {} of {} flows, whose rows are missing: {}",
@@ -100,6 +101,19 @@ fn held(line: &CatalogLine) -> Option<String> {
     let both = [(line.held_removals, "removal"), (line.held_changes, "change")];
     let held: Vec<String> = both.iter().filter(|(number, _)| *number > 0).map(|(n, what)| count(*n, what)).collect();
     (!held.is_empty()).then(|| held.join(", "))
+}
+
+/// Lists the flows whose rows are missing, with one entry for the flows that will be removed at the same time.
+fn missing(view: &CatalogView) -> Vec<(&'static str, String)> {
+    let mut facts = Vec::new();
+    for rows in view.missing_rows.chunk_by(|a, b| a.detail == b.detail).take(MAX_LISTED) {
+        let flows: Vec<String> = rows.iter().map(|row| row.flow.clone()).collect();
+        facts.push(("no row", format!("{} {}: {}", count(rows.len(), "flow"), rows[0].detail, abbreviated(&flows))));
+    }
+    if view.missing_rows.iter().any(|row| row.due_in_ms.is_some()) {
+        facts.push(("", format!("to remove them now: tenure catalog prune {} --all", view.line.name)));
+    }
+    facts
 }
 
 fn bad(rows: &[BadRowView], limit: usize) -> Vec<(&'static str, String)> {

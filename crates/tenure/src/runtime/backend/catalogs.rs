@@ -20,8 +20,8 @@ use tenure_store::Txn;
 use super::{MAX_FLOWS_PER_COMMIT, ServerBackend, has_clear_secret};
 use crate::{
     api::{
-        backend::{ApplyEffect, BackendError, CatalogBackend, CatalogChange, CatalogPreview},
-        views::IMPORT_UNFINISHED,
+        backend::{ApplyEffect, BackendError, CatalogBackend, CatalogChange, CatalogPreview, PruneSelection},
+        views::{IMPORT_UNFINISHED, PruneView},
     },
     read_model::ClusterSnapshot,
     records::{catalogs, core_revision, join, requests},
@@ -76,6 +76,15 @@ impl CatalogBackend for ServerBackend {
         Box::pin(async move { Ok(self.write(|snapshot| Ok(((), changed(snapshot, &name, change)?))).await?.1) })
     }
 
+    fn prune_catalog(
+        &self,
+        name: CatalogName,
+        selection: PruneSelection,
+        dry_run: bool,
+    ) -> BoxFuture<'_, Result<PruneView, BackendError>> {
+        Box::pin(async move { self.prune(&name, &selection, dry_run).await })
+    }
+
     fn seal_for_comparing<'a>(&'a self, specs: &'a mut [Spec]) -> BoxFuture<'a, ()> {
         Box::pin(async move {
             if specs.iter().any(has_clear_secret)
@@ -114,7 +123,7 @@ impl ServerBackend {
 
     /// Commits the transaction that `plan` builds from the current cluster state. Plans again if a concurrent write
     /// conflicts with it.
-    async fn write<T>(
+    pub(super) async fn write<T>(
         &self,
         plan: impl Fn(&ClusterSnapshot) -> Result<(T, Txn), BackendError>,
     ) -> Result<(T, Revision), BackendError> {
