@@ -43,6 +43,7 @@ use crate::{
     source::{
         dial::dial_where,
         tls::{Files, Trust},
+        transcript,
     },
 };
 
@@ -217,6 +218,7 @@ where
 {
     let max_buffer = if is_bulk { MAX_BULK_BUFFER_BYTES } else { MAX_BUFFER_BYTES };
     let (mut sender, driver) = http1::Builder::new().max_buf_size(max_buffer).handshake(TokioIo::new(stream)).await?;
+    transcript::report_request(&request);
     let sending = pin!(sender.send_request(request.map(Full::new)));
     let (response, connection) = if is_bulk {
         let mut driver: BoxFuture<'static, Infallible> = Box::pin(driver.then(|_| pending()));
@@ -227,6 +229,7 @@ where
         task.spawn(driver);
         (sending.await?, ConnectionDriver::Task { _task: task })
     };
+    transcript::report_response(&response);
     Ok(response.map(|body| HttpBody { body, server, connection }))
 }
 

@@ -15,7 +15,11 @@ use tenure_core::flow::{
 };
 use tokio::time::{Instant, Sleep, sleep, timeout_at};
 
-use super::{Chunk, End, Source, read_ahead::ReadAhead};
+use super::{
+    Chunk, End, Source,
+    read_ahead::ReadAhead,
+    transcript::{Transmission, report},
+};
 use crate::codec::{ConditionMatcher, found};
 
 /// A source that can also send messages to its upstream.
@@ -119,6 +123,15 @@ impl Script {
     }
 }
 
+/// Queues a message for the upstream, and reports it to the transcript.
+fn send(line: &mut impl DuplexSource, outgoing: Outgoing) {
+    report(match &outgoing {
+        Outgoing::Text(text) => Transmission::Sent(text),
+        Outgoing::Ping => Transmission::Ping,
+    });
+    line.send(outgoing);
+}
+
 fn ended(mut text: String, ending: &str) -> String {
     if !text.ends_with(ending) {
         text.push_str(ending);
@@ -137,7 +150,7 @@ pub(super) async fn begin<L: DuplexSource + 'static>(line: L, script: Script) ->
     for step in steps {
         match step {
             Turn::Send(text) => {
-                talk.line.send(Outgoing::Text(text));
+                send(&mut talk.line, Outgoing::Text(text));
                 poll_fn(|cx| talk.line.poll_flush(cx)).await?;
                 from = talk.early.len();
             }
@@ -199,6 +212,7 @@ impl<L: DuplexSource> Conversation<L> {
             let Conversation { line, early, read_ahead, .. } = self;
             let mut keep = |message: &[u8], end| {
                 came += message.len();
+                report(Transmission::Received(message));
                 early.push_back((message.to_vec(), end));
             };
             let received = poll_fn(|cx| line.poll_next(cx, &mut |chunk| read_ahead.push(chunk, &mut keep)));
@@ -235,7 +249,7 @@ impl<L: DuplexSource> Conversation<L> {
             };
             let is_alone = auto_reply.as_ref().is_some_and(|auto_reply| auto_reply.is_alone);
             if let Some(text) = auto_reply.and_then(|auto_reply| auto_reply.text) {
-                self.line.send(Outgoing::Text(ended(text, self.ending)));
+                send(&mut self.line, Outgoing::Text(ended(text, self.ending)));
             }
             if is_alone {
                 self.early.remove(at);
@@ -255,7 +269,7 @@ impl<L: DuplexSource> Source for Conversation<L> {
         let Conversation { line, read_ahead, keepalive_timer, replies, names, ending, .. } = self;
         if let Some(keepalive_timer) = keepalive_timer {
             while keepalive_timer.next.as_mut().poll(cx).is_ready() {
-                line.send(keepalive_timer.outgoing.clone());
+                send(line, keepalive_timer.outgoing.clone());
                 keepalive_timer.next.as_mut().reset(Instant::now() + keepalive_timer.every);
             }
         }
@@ -268,6 +282,8 @@ impl<L: DuplexSource> Source for Conversation<L> {
                 let auto_reply = auto_reply(replies, message, names);
                 if auto_reply.as_ref().is_none_or(|auto_reply| !auto_reply.is_alone) {
                     take(Chunk { bytes: message, end });
+                } else {
+                    report(Transmission::Received(message));
                 }
                 answers.extend(auto_reply.and_then(|auto_reply| auto_reply.text).map(|text| ended(text, ending)));
             });
@@ -277,7 +293,7 @@ impl<L: DuplexSource> Source for Conversation<L> {
         }
         // This only queues the replies, and the next poll sends them. The caller polls again immediately, because more
         // data may be ready.
-        answers.into_iter().for_each(|auto_reply| line.send(Outgoing::Text(auto_reply)));
+        answers.into_iter().for_each(|auto_reply| send(line, Outgoing::Text(auto_reply)));
         read
     }
 

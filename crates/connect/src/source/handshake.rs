@@ -12,6 +12,7 @@ use tokio_tungstenite::tungstenite::handshake::{client::generate_key, derive_acc
 
 use super::{
     error_response::{ERROR_BODY_TIMEOUT, HttpErrorResponse, MAX_ERROR_BODY_BYTES},
+    transcript::{Transmission, report},
     upstreams::ConnectionAttempt,
 };
 
@@ -46,7 +47,9 @@ where
         Reason::new(Code::SourceFailed, format!("WebSocket handshake with {place} failed: {detail}"))
     };
     let key = generate_key();
-    stream.write_all(request.text(&key).as_bytes()).await.map_err(|error| failed(&error))?;
+    let head = request.text(&key);
+    report(Transmission::Request(&head));
+    stream.write_all(head.as_bytes()).await.map_err(|error| failed(&error))?;
     stream.flush().await.map_err(|error| failed(&error))?;
     let mut received = Vec::new();
     let end = loop {
@@ -70,6 +73,7 @@ where
         }
     };
     let rest = received.split_off(end);
+    report(Transmission::Response(&String::from_utf8_lossy(&received)));
     let mut headers = [httparse::EMPTY_HEADER; MAX_HEADERS];
     let mut response = httparse::Response::new(&mut headers);
     response.parse(&received).map_err(|error| failed(&error))?;

@@ -32,11 +32,15 @@ mod secrets;
 mod spawner;
 mod tcp;
 pub(crate) mod tls;
+pub mod transcript;
 mod upstreams;
 mod websocket;
 
 /// Timeout for opening a source, including name resolution, handshakes and the `hello` steps.
 pub const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The text encoding that [`Source::charset`] returns.
+pub type Charset = Encoding;
 
 /// An open feed. It is polled rather than awaited, so that an idle feed needs neither a future nor a read buffer.
 pub trait Source: Send {

@@ -27,7 +27,11 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use tenure_core::{
-    flow::{Reason, reason::Code, spec::MongoDbSink},
+    flow::{
+        Reason,
+        reason::Code,
+        spec::{FieldType, MongoDbSink},
+    },
     id::FlowId,
     token::Token,
 };
@@ -43,7 +47,15 @@ use self::{
 };
 pub(crate) use self::{address::parse_url, error::error_message};
 use super::{FlowSink, Hub, committer_task::Group, rejections::RejectionStreaks};
-use crate::world::World;
+use crate::{record::Cell, world::World};
+
+/// Checks, without a server, that `cell` can be stored in a field with the type `wanted`.
+///
+/// # Errors
+/// Returns the reason why the sink would reject the record.
+pub fn check_value(wanted: Option<&str>, cell: Cell<'_>) -> Result<(), String> {
+    value::value(cell, wanted.and_then(FieldType::named)).map(drop)
+}
 
 /// The client and background tasks shared by all flows that write to one database as one user.
 pub(super) struct MongoDbHub {

@@ -63,7 +63,7 @@ impl Download {
     ///
     /// A body that has neither a length nor chunks ends when the upstream closes the connection in an orderly way. A
     /// reset, or a TLS connection that ends without its closing message, is an error.
-    pub(crate) fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Reason>> {
+    pub fn poll_next(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Bytes>, Reason>> {
         if let Some(chunk) = self.available(cx) {
             self.call.received_data();
             self.idle_timer = None;
