@@ -1,0 +1,108 @@
+//! Chooses the names and SQL types of the columns for a feed's fields.
+
+use std::collections::HashSet;
+
+use tenure_connect::{record::Cell, sink::postgres::declared::check_value};
+
+/// Maximum length of a name before a number is appended to make it unique. SQL names have at most 63 characters.
+const MAX_NAME_CHARS: usize = 56;
+/// The column that holds the entire record.
+pub(super) const RAW_COLUMN: &str = "raw";
+/// The names of PostgreSQL's system columns.
+const SYSTEM_COLUMNS: [&str; 6] = ["tableoid", "xmin", "cmin", "xmax", "cmax", "ctid"];
+
+/// Converts any text to an SQL name in lower case, with `_` between its words.
+pub(super) fn sql_name(text: &str) -> String {
+    let (mut spaced, mut previous) = (String::new(), ' ');
+    for c in text.chars() {
+        if c.is_ascii_uppercase() && previous.is_ascii_lowercase() {
+            spaced.push(' ');
+        }
+        spaced.push(if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { ' ' });
+        previous = c;
+    }
+    let mut words: Vec<&str> = spaced.split_whitespace().collect();
+    if words.first().is_none_or(|word| word.starts_with(|c: char| c.is_ascii_digit())) {
+        words.insert(0, "field");
+    }
+    words.join("_").chars().take(MAX_NAME_CHARS).collect()
+}
+
+/// Returns a different column name for each pointer.
+pub(super) fn unique_names<'p>(pointers: impl Iterator<Item = &'p str>) -> Vec<String> {
+    let mut taken: HashSet<String> = SYSTEM_COLUMNS.into_iter().chain([RAW_COLUMN]).map(str::to_owned).collect();
+    let unique = |pointer: &str| {
+        let base = sql_name(&pointer.replace("~1", "/").replace("~0", "~"));
+        let (mut name, mut number) = (base.clone(), 1);
+        while !taken.insert(name.clone()) {
+            number += 1;
+            name = format!("{base}_{number}");
+        }
+        name
+    };
+    pointers.map(unique).collect()
+}
+
+/// Returns the narrowest type that holds all of these JSON values.
+pub(super) fn sql_type(values: &[&str]) -> &'static str {
+    let widest = |one, other| match (one, other) {
+        _ if one == other => one,
+        ("bigint" | "numeric", "bigint" | "numeric") => "numeric",
+        _ => "text",
+    };
+    values.iter().map(|json| type_of(json)).reduce(widest).unwrap_or("text")
+}
+
+fn type_of(json: &str) -> &'static str {
+    match json.as_bytes().first() {
+        Some(b'{' | b'[') => "jsonb",
+        Some(b't' | b'f') => "boolean",
+        Some(b'"') => type_of_string(json.trim_matches('"')),
+        _ if json.parse::<i64>().is_ok() => "bigint",
+        _ => "numeric",
+    }
+}
+
+/// A string of digits stays text, because it may be an identifier with leading zeros.
+fn type_of_string(text: &str) -> &'static str {
+    let starts_like = |pattern: &str| {
+        let matches = |(expected, byte): (u8, u8)| expected == byte || expected == b'0' && byte.is_ascii_digit();
+        text.len() >= pattern.len() && pattern.bytes().zip(text.bytes()).all(matches)
+    };
+    let candidate = match text.len() {
+        _ if starts_like("0000-00-00T00:00") || starts_like("0000-00-00 00:00") => "timestamptz",
+        10 if starts_like("0000-00-00") => "date",
+        36 => "uuid",
+        _ => "text",
+    };
+    if check_value(candidate, Cell::Text(text), false).is_ok() { candidate } else { "text" }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_field_gets_its_own_valid_name() {
+        let names = unique_names(["/tradeId", "/trade id", "/0", "/ü", "/raw", "/xmin", "/a~1b"].into_iter());
+        assert_eq!(names, ["trade_id", "trade_id_2", "field_0", "field", "raw_2", "xmin_2", "a_b"]);
+    }
+
+    #[test]
+    fn a_type_holds_every_sampled_value() {
+        for (values, expected) in [
+            (&["1", "2"][..], "bigint"),
+            (&["1", "2.5"], "numeric"),
+            (&["99999999999999999999"], "numeric"),
+            (&["1", "\"x\""], "text"),
+            (&["\"007\""], "text"),
+            (&["\"2026-01-31T12:00:00Z\""], "timestamptz"),
+            (&["\"2026-01-31\""], "date"),
+            (&["\"00000000-0000-0000-0000-00000000000a\""], "uuid"),
+            (&["[1]", "{}"], "jsonb"),
+            (&[], "text"),
+        ] {
+            assert_eq!(sql_type(values), expected, "{values:?}");
+        }
+    }
+}

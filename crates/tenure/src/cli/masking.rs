@@ -1,0 +1,125 @@
+//! Hides a flow's secrets in the text that `tenure try` and `tenure init` print. A known secret is replaced by its name
+//! in braces, and any other credential by `***`.
+
+use tenure_connect::source::SourceSecrets;
+use tenure_core::flow::{
+    Reason, Spec,
+    spec::{HIDDEN, Secret, Text, leading, placeholders},
+};
+
+use super::credentials::{self, is_sensitive};
+
+/// Response headers whose names suggest a credential, but whose values explain an error.
+const EXPLANATORY_HEADERS: [&str; 2] = ["www-authenticate", "access-control-allow-credentials"];
+
+#[derive(Default)]
+pub(super) struct Masks {
+    secrets: SourceSecrets,
+    /// Whether the source's URL or path is a secret, so that no request target may be shown.
+    hides_targets: bool,
+}
+
+impl Masks {
+    /// Reads the secrets of the flow's source. Credentials that are written in its URL or headers count as secrets too.
+    pub(super) async fn of(spec: &Spec) -> Result<Masks, Reason> {
+        let url = spec.source.url().unwrap_or_default();
+        let mut document = spec.document().clone();
+        for found in credentials::extract(url).1.into_iter().filter(|found| !found.is_guess) {
+            document.params.insert(format!("url.{}", found.name), Text::Secret(Secret::Value(found.value)));
+        }
+        for (name, text) in spec.source.headers().filter(|(name, _)| is_sensitive(name)) {
+            if let Some(value) = text.plain().filter(|value| placeholders(value).next().is_none()) {
+                document.params.insert(name.clone(), Text::Secret(Secret::Value(value.to_owned())));
+            }
+        }
+        let start = leading(url).and_then(|(name, _)| spec.params.get(name));
+        let path = spec.source.http.as_ref().and_then(|http| http.path.as_ref());
+        let hides_targets = start.into_iter().chain(path).any(|text| matches!(text, Text::Secret(_)));
+        Ok(Masks { secrets: SourceSecrets::of(&document.into_fence_spec()).await?, hides_targets })
+    }
+
+    /// Masks text from the upstream.
+    pub(super) fn text(&self, text: &str) -> String {
+        self.secrets.redact(text.to_owned())
+    }
+
+    /// Masks text that Tenure sent. Very short secrets, which [`Masks::text`] leaves alone because they match ordinary
+    /// data, are replaced too where they are not part of a longer word.
+    pub(super) fn sent(&self, text: &str) -> String {
+        let mut text = self.text(text);
+        for (name, value) in self.secrets.values().filter(|(_, value)| !value.is_empty()) {
+            let (mut masked, mut done) = (String::new(), 0);
+            for (at, _) in text.match_indices(value) {
+                let (before, after) = (&text[..at], &text[at + value.len()..]);
+                let is_placeholder = before.ends_with('{') && after.starts_with('}');
+                if !(before.ends_with(char::is_alphanumeric)
+                    || after.starts_with(char::is_alphanumeric)
+                    || is_placeholder)
+                {
+                    masked += &format!("{}{{{name}}}", &text[done..at]);
+                    done = at + value.len();
+                }
+            }
+            text = masked + &text[done..];
+        }
+        text
+    }
+
+    /// Masks a request line and its headers.
+    pub(super) fn request(&self, head: &str) -> String {
+        let mut lines = head.trim_end().lines();
+        let mut words: Vec<String> = lines.next().unwrap_or_default().split(' ').map(str::to_owned).collect();
+        words.iter_mut().skip(1).take(1).for_each(|target| *target = self.target(target));
+        let headers = lines.map(|line| match line.split_once(": ") {
+            Some((name, value)) if is_sensitive(name) && !name.eq_ignore_ascii_case("sec-websocket-key") => {
+                let scheme = ["Basic ", "Bearer "].into_iter().find(|it| value.starts_with(it)).unwrap_or_default();
+                let masked = self.sent(&value[scheme.len()..]);
+                let is_one_secret = self.secrets.values().any(|(name, _)| masked == format!("{{{name}}}"));
+                format!("{name}: {scheme}{}", if is_one_secret { masked.as_str() } else { HIDDEN })
+            }
+            Some((name, value)) => format!("{name}: {}", self.sent(value)),
+            None => self.sent(line),
+        });
+        std::iter::once(words.join(" ")).chain(headers).collect::<Vec<_>>().join("\n")
+    }
+
+    /// Masks a status line and its headers.
+    pub(super) fn response(&self, head: &str) -> String {
+        let lines = head.trim_end().lines().map(|line| {
+            let Some((name, value)) = line.split_once(':') else { return self.text(line) };
+            let value = match name.to_ascii_lowercase().as_str() {
+                "location" | "content-location" | "link" => self.target(value.trim()),
+                name if is_sensitive(name) && !EXPLANATORY_HEADERS.contains(&name) => HIDDEN.to_owned(),
+                _ => value.trim().to_owned(),
+            };
+            self.text(&format!("{name}: {value}"))
+        });
+        lines.collect::<Vec<_>>().join("\n")
+    }
+
+    /// Masks a request target, or the URL of a redirect, which may have credentials that the flow does not know.
+    fn target(&self, target: &str) -> String {
+        if self.hides_targets {
+            return HIDDEN.to_owned();
+        }
+        let mut target = self.sent(target);
+        if let Some((scheme, rest)) = target.split_once("://")
+            && let Some(at) = rest.split(['/', '?']).next().and_then(|authority| authority.rfind('@'))
+        {
+            target = format!("{scheme}://{HIDDEN}{}", &rest[at..]);
+        }
+        let Some((path, query)) = target.split_once('?') else { return target };
+        let pairs = query.split('&').map(|pair| match pair.split_once('=') {
+            Some((name, value)) if is_sensitive(name) && !(value.starts_with('{') && value.ends_with('}')) => {
+                format!("{name}={HIDDEN}")
+            }
+            _ => pair.to_owned(),
+        });
+        format!("{path}?{}", pairs.collect::<Vec<_>>().join("&"))
+    }
+}
+
+/// Cuts text after `max_chars` characters. Mask the text first, because a secret that was cut may not be recognised.
+pub(super) fn shortened(text: &str, max_chars: usize) -> String {
+    text.char_indices().nth(max_chars).map_or_else(|| text.to_owned(), |(end, _)| format!("{}...", &text[..end]))
+}

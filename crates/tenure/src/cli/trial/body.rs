@@ -1,0 +1,31 @@
+//! Feeds the contents of a file to a flow that has an `ingest` source, as if they were the body of one request.
+
+use std::{
+    future::ready,
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use tenure_connect::{
+    record::Position,
+    source::{Chunk, End, Opener, Source},
+};
+use tenure_core::flow::{Reason, Spec, reason::Code};
+
+#[derive(Clone)]
+pub(super) struct RequestBody(pub(super) Bytes);
+
+impl Opener for RequestBody {
+    fn open(&self, _: &Arc<Spec>, _: Option<&Position>) -> BoxFuture<'static, Result<Box<dyn Source>, Reason>> {
+        Box::pin(ready(Ok(Box::new(self.clone()) as Box<dyn Source>)))
+    }
+}
+
+impl Source for RequestBody {
+    fn poll_next(&mut self, _: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>> {
+        take(Chunk { bytes: &self.0, end: End::Record });
+        Poll::Ready(Err(Reason::new(Code::SourceEnded, "the body has ended")))
+    }
+}

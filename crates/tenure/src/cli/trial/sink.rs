@@ -1,0 +1,64 @@
+//! Takes the place of a flow's sink. It checks each row as far as that is possible without the database, and passes the
+//! row to the recorder.
+
+use std::{future::ready, sync::Arc};
+
+use futures_util::future::BoxFuture;
+use tenure_connect::{
+    record::{Batch, Position, Row},
+    sink::{ClaimError, Claimed, FlowSink, Written, postgres::declared, readable},
+};
+use tenure_core::{
+    flow::spec::Sink,
+    grant::{Grant, Permit},
+};
+
+use super::recorder::Recorder;
+
+pub(super) struct RecordingSink {
+    pub(super) recorder: Arc<Recorder>,
+    /// The position that the flow resumes from.
+    pub(super) position: Option<Position>,
+}
+
+impl FlowSink for RecordingSink {
+    fn claim(&self, _: &Grant) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
+        Box::pin(ready(Ok(Claimed { seq: 0, position: self.position.clone() })))
+    }
+
+    fn fence(&self, _: &Grant) -> BoxFuture<'static, Result<(), ClaimError>> {
+        Box::pin(ready(Ok(())))
+    }
+
+    fn write(&self, _: Permit<'_>, _: u64, batch: Batch) -> BoxFuture<'static, Written> {
+        let recorder = &self.recorder;
+        batch.rejected.iter().for_each(|rejected| recorder.rejected(&rejected.raw, &rejected.error));
+        let mut rows = 0;
+        for row in batch.rows.iter() {
+            match check(&recorder.spec.sink, row) {
+                Ok(()) => {
+                    recorder.row(row);
+                    rows += 1;
+                }
+                Err(error) => recorder.rejected(readable(&recorder.columns, row.iter()).as_bytes(), &error),
+            }
+        }
+        let rejected = (batch.rejected.len() + batch.rows.len()) as u64 - rows;
+        Box::pin(ready(Written::Committed { rows, rejected }))
+    }
+}
+
+/// Checks a row against the column types that the document declares. SQLite stores any value in a column of any type.
+fn check(sink: &Sink, row: Row<'_>) -> Result<(), String> {
+    let Some(table) = sink.table() else { return Ok(()) };
+    table.columns.iter().zip(row.iter()).try_for_each(|((name, column), cell)| match (sink, column.sql_type()) {
+        (Sink::Postgres(postgres), Some(sql_type)) => {
+            declared::check_value(sql_type, cell, postgres.empty_as_null).map_err(|why| format!("column {name}: {why}"))
+        }
+        #[cfg(feature = "mongodb")]
+        (Sink::MongoDb(_), wanted) => {
+            tenure_connect::sink::mongodb::check_value(wanted, cell).map_err(|why| format!("field {name}: {why}"))
+        }
+        _ => Ok(()),
+    })
+}

@@ -1,0 +1,125 @@
+//! Wraps a flow's real source, so that the recorder sees each message and can attribute the codec's decisions to it.
+
+use std::{
+    collections::VecDeque,
+    future::poll_fn,
+    sync::{Arc, atomic::Ordering},
+    task::{Context, Poll},
+};
+
+use futures_util::future::BoxFuture;
+use tenure_connect::{
+    record::Position,
+    source::{Charset, Chunk, End, Ending, Opener, Source, SourceSecrets},
+};
+use tenure_core::flow::{Exit, Reason, Spec};
+
+use super::{recorder::Recorder, report::TrialEnd};
+
+/// Number of bytes after which the body of a flow with the `bytes` codec is not read further.
+const MAX_DOWNLOAD_BYTES: u64 = 1024 * 1024;
+
+type Opening = BoxFuture<'static, Result<Box<dyn Source>, Reason>>;
+
+pub(super) struct RecordingOpener {
+    pub(super) opener: Arc<dyn Opener>,
+    pub(super) recorder: Arc<Recorder>,
+}
+
+impl Opener for RecordingOpener {
+    fn open(&self, spec: &Arc<Spec>, position: Option<&Position>) -> Opening {
+        self.open_if_changed(spec, position, None)
+    }
+
+    fn open_if_changed(&self, spec: &Arc<Spec>, position: Option<&Position>, etag: Option<&str>) -> Opening {
+        let (opening, recorder) = (self.opener.open_if_changed(spec, position, etag), Arc::clone(&self.recorder));
+        Box::pin(async move {
+            let source = opening.await?;
+            recorder.recording().was_open = true;
+            Ok(Box::new(RecordingSource { source, recorder, pieces: VecDeque::new(), end: None }) as Box<dyn Source>)
+        })
+    }
+}
+
+/// Delivers at most one line or message for each poll. The pipeline decodes and writes it before it polls again.
+struct RecordingSource {
+    source: Box<dyn Source>,
+    recorder: Arc<Recorder>,
+    /// The data that has been received but not delivered yet.
+    pieces: VecDeque<(Vec<u8>, End)>,
+    /// The reason why the source ended, which is returned after the last piece.
+    end: Option<Reason>,
+}
+
+impl Source for RecordingSource {
+    fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>> {
+        let RecordingSource { source, recorder, pieces, end } = self;
+        recorder.note_outcome();
+        if recorder.has_enough() {
+            // Raising the stop signal wakes the pipeline.
+            recorder.end(TrialEnd::Records);
+            return Poll::Pending;
+        }
+        if let Some((bytes, end)) = pieces.pop_front() {
+            let chunk = Chunk { bytes: &bytes, end };
+            recorder.piece(chunk);
+            take(chunk);
+            return Poll::Ready(Ok(()));
+        }
+        if let Some(reason) = end.take() {
+            if source.ending().is_complete && recorder.next_poll_is_too_late() {
+                recorder.end(TrialEnd::Polled);
+            }
+            return Poll::Ready(Err(reason));
+        }
+        let read = source.poll_next(cx, &mut |chunk| match chunk.end {
+            End::Open => {
+                pieces.extend(chunk.bytes.split_inclusive(|byte| *byte == b'\n').map(|line| (line.to_vec(), End::Open)))
+            }
+            end => pieces.push_back((chunk.bytes.to_vec(), end)),
+        });
+        match read {
+            Poll::Pending if pieces.is_empty() => return Poll::Pending,
+            Poll::Pending | Poll::Ready(Ok(())) => (),
+            Poll::Ready(Err(reason)) => *end = Some(reason),
+        }
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.source.poll_close(cx)
+    }
+
+    fn ending(&self) -> Ending {
+        self.source.ending()
+    }
+
+    fn charset(&self) -> Option<&'static Charset> {
+        self.source.charset()
+    }
+
+    fn secrets(&self) -> Option<SourceSecrets> {
+        self.source.secrets()
+    }
+}
+
+/// Reads the start of the response for a flow with the `bytes` codec, which has no records and no pipeline.
+pub(super) async fn download(opener: &dyn Opener, recorder: &Recorder) -> Exit {
+    let read = async {
+        let mut download = opener.download(&recorder.spec).await?;
+        recorder.recording().was_open = true;
+        while let Some(bytes) = poll_fn(|cx| download.poll_next(cx)).await? {
+            recorder.piece(Chunk { bytes: &bytes, end: End::Open });
+            let length = bytes.len() as u64;
+            if recorder.gauge.bytes.fetch_add(length, Ordering::Relaxed) + length > MAX_DOWNLOAD_BYTES {
+                recorder.end(TrialEnd::Bytes);
+                return Ok(Exit::Stopped);
+            }
+        }
+        Ok::<_, Reason>(Exit::Finished)
+    };
+    tokio::select! {
+        exit = read => exit.unwrap_or_else(Exit::Failed),
+        _ = poll_fn(|cx| recorder.stop.watch(cx).map_or(Poll::Pending, Poll::Ready)) => Exit::Stopped,
+    }
+}

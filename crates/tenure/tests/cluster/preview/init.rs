@@ -1,0 +1,148 @@
+//! `tenure init`. Each document that it prints is checked, and is then tried against the same upstream.
+
+use std::{io::Write as _, net::TcpListener, sync::Arc, thread};
+
+use rustls::{ServerConfig, ServerConnection, StreamOwned, crypto::ring, pki_types::PrivateKeyDer};
+use serde_json::{Value, json};
+use tokio_tungstenite::tungstenite::Message;
+
+use super::{Run, Workspace, records};
+use crate::support::upstream::{Upstream, header};
+
+/// Runs `tenure init`, and returns its output and the report of `tenure try` for the first three records.
+fn init_and_try(workspace: &Workspace, args: &[&str]) -> (Run, Value) {
+    let init = workspace.run(&[&["init", "--records", "3"], args].concat());
+    workspace.write("flow.yaml", &init.expect(0, &[]).stdout);
+    workspace.run(&["check", "flow.yaml"]).expect(0, &["1 document, no errors"]);
+    let report = workspace.run(&["try", "flow.yaml", "--records", "3", "--output", "json"]).expect(0, &[]).json();
+    (init, report)
+}
+
+#[test]
+fn a_tcp_feed_gets_typed_columns_and_a_position() {
+    let upstream = Upstream::start(|mut client| {
+        client.line();
+        for seq in 1..=3 {
+            client.send(format!(
+                "{{\"price\":{seq}.5,\"seq\":{seq},\"at\":\"2026-01-31T12:00:00Z\",\"buyer\":{{\"isMaker\":true}}}}\n"
+            ));
+        }
+        client.wait();
+    });
+    let (workspace, url) = (Workspace::new(), upstream.url("tcp"));
+    let (init, report) = init_and_try(&workspace, &[&url, "--hello", "FROM {position|0}"]);
+    init.expect(0, &["position: { at: /seq, order: increasing }", "price: { at: /price, type: numeric }  # 1.5"]);
+    init.expect(0, &["type: bigint", "type: timestamptz", "type: boolean"]);
+    assert_eq!(report["columns"], json!(["price", "seq", "at", "buyer_is_maker", "raw"]));
+    assert_eq!((&report["position"], &report["warnings"]), (&json!("3"), &json!([])));
+    assert_eq!(upstream.requests(), ["FROM 0\n"; 2]);
+
+    let json = workspace.run(&["init", &url, "--hello", "x", "--records", "3", "--id", "123", "--output", "json"]);
+    workspace.try_flow(json.json(), &["--records", "3"]).expect(0, &["123 (tcp source", "Rows (3)"]);
+}
+
+#[test]
+fn names_and_values_from_the_upstream_stay_text() {
+    let names =
+        ["a\nsink: {}", "x\": 1 # y", "null", "*a, &b", "\u{1b}[2J\u{85}\u{2028}\u{ffff}", "a/b~c", "😀", "", "{k}"];
+    let record: serde_json::Map<String, Value> =
+        names.iter().map(|name| ((*name).to_owned(), json!(format!("{name}\nid: other")))).collect();
+    let upstream = Upstream::sending(format!("{}\n", Value::from(record.clone())).repeat(3));
+    let (init, report) = init_and_try(&Workspace::new(), &[&upstream.url("tcp")]);
+    init.expect_none_of(&["\x1b", "\u{85}", "\u{2028}", "\nid: other"]);
+    assert_eq!(report["flow"], "feed");
+    assert_eq!(report["rows"][0].as_array().unwrap()[..names.len()], record.values().cloned().collect::<Vec<_>>());
+}
+
+#[test]
+fn a_json_array_is_polled_and_credentials_move_to_variables() {
+    let upstream = Upstream::start(|mut client| {
+        let request = client.request();
+        let is_allowed = header(&request, "authorization") == Some("Basic YWxpY2U6cEBzc3cwcmQ=")
+            && header(&request, "x-api-key") == Some("header-secret")
+            && request.starts_with("GET /v1/orders.json?limit=3&token=query-secret ");
+        let items: Vec<Value> = (1..=3).rev().map(|id| json!({ "id": id, "link": "/?token=query-secret" })).collect();
+        let body = serde_json::to_string_pretty(&json!({ "page": 1, "result": { "orders": items } })).unwrap();
+        let status = if is_allowed { "200 OK" } else { "403 Forbidden" };
+        client.respond(&format!("{status}\r\ncontent-type: application/json"), if is_allowed { body } else { request });
+    });
+    let workspace = Workspace::new()
+        .with("FEED_USER", "alice")
+        .with("FEED_PASSWORD", "p@ssw0rd")
+        .with("FEED_TOKEN", "query-secret")
+        .with("FEED_HEADER_X_API_KEY", "header-secret");
+    let url = format!("http://alice:p%40ssw0rd@{}/v1/orders.json?limit=3&token=query-secret", upstream.address);
+    let secrets = ["alice", "ssw0rd", "YWxpY2U6", "query-secret", "header-secret"];
+
+    let (init, report) = init_and_try(&workspace, &[&url, "-H", "X-Api-Key: header-secret"]);
+    init.expect(0, &["id: orders", "each: /result/orders", "every: 30s", "set FEED_"]).expect_none_of(&secrets);
+    assert_eq!((&report["position"], &report["counts"]["rows"]), (&json!("3"), &json!(3)));
+    workspace.run(&["try", "flow.yaml"]).expect(0, &["the next poll is due after the timeout"]);
+    workspace.run(&["init", &url]).expect(1, &["403"]).expect_none_of(&secrets);
+}
+
+#[test]
+fn server_sent_events_resume_by_their_id() {
+    let upstream = Upstream::start(|mut client| {
+        client.request();
+        client.send("HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\n\r\n: comment\n\n");
+        for id in 7..=9 {
+            client.send(format!("id: {id}\ndata: {{\"title\":\"t\"}}\n\n"));
+        }
+        client.wait();
+    });
+    let (init, report) = init_and_try(&Workspace::new(), &[&upstream.url("http")]);
+    init.expect(0, &["events: true", "position: { at: /id, order: increasing }"]);
+    assert_eq!((&report["columns"], &report["position"]), (&json!(["id", "event", "title", "raw"]), &json!("9")));
+}
+
+#[test]
+fn the_arrays_of_a_websocket_are_split_into_records() {
+    let upstream = Upstream::start(|mut client| {
+        let request = client.request();
+        let mut socket = client.upgrade(&request, "");
+        drop(socket.read());
+        for seq in 1..=3 {
+            drop(socket.send(Message::text(json!([{ "seq": seq }]).to_string())));
+        }
+        drop(socket.read());
+    });
+    let (init, report) = init_and_try(&Workspace::new(), &[&upstream.url("ws"), "--hello", "{\"op\": \"subscribe\"}"]);
+    init.expect(0, &["each: \"\""]);
+    assert_eq!(report["rows"][2], json!([3, { "seq": 3 }]));
+}
+
+#[test]
+fn a_tls_feed_of_plain_text_gets_the_lines_codec() {
+    let issued = rcgen::generate_simple_self_signed(["127.0.0.1".to_owned()]).unwrap();
+    let key = PrivateKeyDer::try_from(issued.signing_key.serialize_der()).unwrap();
+    let config = ServerConfig::builder_with_provider(ring::default_provider().into());
+    let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
+    let config = Arc::new(config.with_single_cert(vec![issued.cert.der().clone()], key).unwrap());
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let url = format!("tls://{}", listener.local_addr().unwrap());
+    thread::spawn(move || {
+        for stream in listener.incoming().take(2) {
+            let mut stream = StreamOwned::new(ServerConnection::new(Arc::clone(&config)).unwrap(), stream.unwrap());
+            stream.write_all(b"one\r\ntwo\r\nthree\r\n").and_then(|()| stream.flush()).unwrap();
+        }
+    });
+    let workspace = Workspace::new();
+    workspace.write("ca.pem", issued.cert.pem());
+    let (init, report) = init_and_try(&workspace, &[&url, "--tls-ca", "ca.pem"]);
+    init.expect(0, &["tls: true", "codec: { lines: {} }"]);
+    assert_eq!(report["rows"], json!([["one"], ["two"], ["three"]]));
+}
+
+#[test]
+fn a_silent_feed_or_a_bad_url_prints_no_document() {
+    let (workspace, silent, slow) = (Workspace::new(), Upstream::sending(""), Upstream::sending(records(1..=1)));
+    let run = workspace.run(&["init", &silent.url("tcp"), "--timeout", "2s"]);
+    assert_eq!(run.expect(1, &["no data arrived", "--hello"]).stdout, "");
+    workspace.run(&["init", &slow.url("tcp"), "--timeout", "2s"]).expect(0, &["a sample of 1 record"]);
+    let empty = Upstream::sending("[]\n");
+    workspace.run(&["init", &empty.url("tcp"), "--records", "1"]).expect(1, &["its list of records is empty"]);
+    for url in ["me:hunter2@127.0.0.1", "tcp://me:hunter2@127.0.0.1:1", "http://me:hunter2/x@127.0.0.1/"] {
+        workspace.run(&["init", url]).expect(2, &["the URL"]).expect_none_of(&["hunter2"]);
+    }
+}
