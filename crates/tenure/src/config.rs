@@ -6,6 +6,7 @@ mod director;
 mod dps;
 mod ecs;
 mod file;
+mod metric_labels;
 mod name;
 mod raw;
 mod store;
@@ -32,6 +33,7 @@ pub use self::{
         DpsConfig, FixedHeader, HTTP_DATA_PROFILES, IncomingCredentials, OAuth2Client, OfferedOAuth2,
         OutgoingCredentials, RawDps, RegisterConfig, SignalingApi, TrustedIssuer,
     },
+    metric_labels::{LabelSet, MetricLabels},
     raw::{RawConfig, RawExec},
     store::{DatabaseKind, DynamoDbStore, JournalDatabase, PostgresStore, StoreKind, schema},
 };
@@ -108,6 +110,8 @@ pub struct Config {
     pub log: String,
     /// The format of log lines.
     pub log_format: LogFormat,
+    /// The flow labels that metrics are grouped by, if any.
+    pub metric_labels: Option<MetricLabels>,
     /// Maximum number of flows that the node starts per second.
     pub starts_per_second: u32,
     /// The timing of the session protocol, already validated by [`Timing::check`].
@@ -307,6 +311,8 @@ impl RawConfig {
         let directors = self.directors.iter().flatten().map(|url| BaseUrl::new(url)).collect::<Result<_, _>>();
         let directors =
             or_record_problem(directors.map_err(|why| format!("directors: {why}")), Vec::new(), &mut problems);
+        let metric_labels = MetricLabels::new(self.metric_labels.as_deref().unwrap_or(&[]), self.metric_label_limit);
+        let metric_labels = or_record_problem(metric_labels, None, &mut problems);
         let swap_interval = self.trade_every.map_or(Settings::default().swap_interval, |span| span.0);
         if swap_interval < Duration::from_secs(2) {
             problems.push(
@@ -346,6 +352,7 @@ impl RawConfig {
             insecure,
             log,
             log_format: self.log_format.unwrap_or_default(),
+            metric_labels,
             starts_per_second,
             timing,
             exec,

@@ -177,10 +177,14 @@ impl ReadModel {
     pub fn set_unplaced(&self, unplaced: BTreeMap<FlowId, Reason>) {
         let snapshot = &mut *self.write();
         let is_new = |(id, reason): &(&FlowId, &Reason)| snapshot.unplaced.get(*id) != Some(*reason);
-        unplaced.iter().filter(is_new).for_each(|(id, _)| snapshot.changes.changed(id));
+        let mut changed: Vec<FlowId> = unplaced.iter().filter(is_new).map(|(id, _)| id.clone()).collect();
         let is_placed = |id: &&FlowId| !unplaced.contains_key(*id);
-        snapshot.unplaced.keys().filter(is_placed).for_each(|id| snapshot.changes.changed(id));
+        changed.extend(snapshot.unplaced.keys().filter(is_placed).cloned());
         snapshot.unplaced = unplaced;
+        for id in changed {
+            snapshot.changes.changed(&id);
+            snapshot.recount(&id);
+        }
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, ClusterSnapshot> {
@@ -227,7 +231,7 @@ impl ClusterSnapshot {
         flows.map(move |(id, record)| self.observe(now, id, record))
     }
 
-    /// Counts the flows by state, holder and catalog. Several counts may have the same state, holder and catalog, and
+    /// Counts the flows by state, reason, holder and catalog. Several counts may agree in all of these, and
     /// together they cover every flow once. This is much cheaper than iterating over [`ClusterSnapshot::flows`].
     pub fn counts(&self, now: Moment) -> impl Iterator<Item = FlowCount<'_>> {
         self.census.counts(now, self.records())

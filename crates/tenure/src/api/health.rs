@@ -11,7 +11,11 @@ use axum::{
 };
 use prometheus_client::{
     encoding::EncodeLabelSet,
-    metrics::{counter::Counter, family::Family, gauge::Gauge},
+    metrics::{
+        counter::Counter,
+        family::Family,
+        gauge::{ConstGauge, Gauge},
+    },
     registry::Registry,
 };
 use serde_json::{Value, json};
@@ -20,6 +24,7 @@ use tenure_core::flow::State as FlowState;
 use super::{
     Shared,
     exposition::exposition,
+    labelled_flows,
     problem::{Problem, ProblemView},
     readiness::ReadyQuery,
     views::CatalogLine,
@@ -83,7 +88,15 @@ pub(super) async fn metrics(State(app): State<Shared>, headers: HeaderMap) -> Re
     cluster_state(&app, &mut own);
     nodes(&app, &mut own);
     catalogs(&app, &mut own);
+    if let Some(labels) = &app.settings.metric_labels {
+        labelled_flows::register(app.backend.read_model(), app.backend.now(), labels, &mut own).await;
+    }
     let cluster = super::cluster::view(&app).await;
+    own.register(
+        "cluster_quorum",
+        "1 if the store accepts writes, as far as this server knows, otherwise 0",
+        ConstGauge::new(i64::from(cluster.quorum)),
+    );
     let problems: Gauge = Gauge::default();
     problems.set(cluster.complaints.len() as i64);
     own.register(
@@ -100,7 +113,12 @@ fn cluster_state(app: &Shared, registry: &mut Registry) {
     let now = app.backend.now();
     let snapshot = app.backend.read_model().snapshot();
     let mut states: BTreeMap<&'static str, i64> = FlowState::ALL.iter().map(|s| (s.as_str(), 0)).collect();
+    let reasons = Family::<[(&str, &str); 2], Gauge>::default();
     for count in snapshot.counts(now) {
+        if let Some(reason) = count.reason {
+            let labels = [("state", count.state.as_str()), ("reason", reason.as_str())];
+            reasons.get_or_create(&labels).inc_by(count.flows as i64);
+        }
         *states.entry(count.state.as_str()).or_default() += count.flows as i64;
     }
     let flows = Family::<StateLabels, Gauge>::default();
@@ -113,6 +131,11 @@ fn cluster_state(app: &Shared, registry: &mut Registry) {
         gauge
     };
     registry.register("cluster_flows", "Number of flows in the cluster, by observed state", flows);
+    registry.register(
+        "cluster_flow_reasons",
+        "Number of flows in the cluster that have a reason, by observed state and reason",
+        reasons,
+    );
     registry.register(
         "cluster_nodes",
         "Number of nodes that have a session",

@@ -518,8 +518,8 @@ async fn the_manual_names_no_metric_that_is_not_there() {
     use crate::{director::counters::Counters, manual};
 
     let (backend, router) = fixture();
-    // A metric with labels appears only once it has a sample, so make a request and add a catalog and a certificate.
-    send(&router, "GET", "/v1/flows", "").await;
+    // A metric with labels appears only once it has a sample, so add a flow, a catalog and a certificate.
+    applied(&router, &["a"]).await;
     let catalog = r#"{"document": {"catalog": "c", "from": {"exec": {"name": "x"}}, "flow": {}}}"#;
     let stored = |at| tenure_core::cluster_state::Stored::fresh(serde_json::from_str(catalog).unwrap(), at);
     backend.write(|at| Fact::Catalog("c".parse().unwrap(), Some(stored(at))));
@@ -530,7 +530,10 @@ async fn the_manual_names_no_metric_that_is_not_there() {
     backend.write(|at| Fact::Node("checked".parse().unwrap(), Some(node(at))));
     let body = axum::body::to_bytes(send(&router, "GET", "/metrics", "").await.into_body(), usize::MAX).await.unwrap();
     let mut known = String::from_utf8(body.to_vec()).unwrap();
-    encode(&mut known, &Metrics::default().registry()).unwrap();
+    let metrics = Metrics::new(super::fake::settings().metric_labels, || Moment(0));
+    let flow = Arc::clone(&backend.read_model().snapshot().records().flows.values().next().unwrap().value);
+    metrics.new_gauge(Moment(0), &flow.document);
+    encode(&mut known, &metrics.registry()).unwrap();
     let (director, mut of_directors) = (Counters::default(), String::new());
     director.count_response(307);
     let table = Director::new(Moment(0), 1, "http://127.0.0.1:7072".to_owned().try_into().unwrap());
@@ -543,8 +546,11 @@ async fn the_manual_names_no_metric_that_is_not_there() {
     for word in words.filter(|word| !["tenure_flow_fence", "tenure_rejected"].contains(word)) {
         assert!(nodes.contains(&format!("`{word}`")) || directors.contains(&format!("`{word}`")), "{word}: {known}");
     }
-    let alerts = &manual::examples("docs/how-to/monitor.md", "yaml")[0];
-    assert!(serde_saphyr::from_str::<Value>(alerts).unwrap()["groups"][0]["rules"].is_array());
+    let alerts: Value = serde_saphyr::from_str(&manual::read("deploy/monitoring/alerts.yaml")).unwrap();
+    for rule in alerts["groups"].as_array().unwrap().iter().flat_map(|group| group["rules"].as_array().unwrap()) {
+        let name = rule["alert"].as_str().unwrap();
+        assert!(monitoring.contains(&format!("| `{name}` |")), "the manual does not explain the alert {name}");
+    }
 }
 
 #[tokio::test]

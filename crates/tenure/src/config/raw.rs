@@ -117,6 +117,14 @@ pub struct RawConfig {
     /// The format of log lines [default: text].
     #[arg(long, env = "TENURE_LOG_FORMAT", value_name = "FORMAT")]
     pub log_format: Option<LogFormat>,
+    /// The names of flow labels, such as customer, by which /metrics also reports flows, records and stale feeds. Use
+    /// the same value on every node [default: none].
+    #[arg(long, env = "TENURE_METRIC_LABELS", value_name = "NAME", num_args = 1.., value_delimiter = ',')]
+    pub metric_labels: Option<Vec<String>>,
+    /// Maximum number of combinations of values of --metric-labels that have their own series, from 1 to 100000. All
+    /// other flows are counted together, with the label overflow="true" [default: 1000].
+    #[arg(long, env = "TENURE_METRIC_LABEL_LIMIT", value_name = "N")]
+    pub metric_label_limit: Option<usize>,
     /// Maximum number of flows that this node starts per second, from 1 to 1000000 [default: 500].
     #[arg(long, env = "TENURE_STARTS_PER_SECOND", value_name = "N")]
     pub starts_per_second: Option<u32>,
@@ -246,6 +254,8 @@ impl RawConfig {
             insecure: self.insecure.or(file.insecure),
             log: self.log.or(file.log),
             log_format: self.log_format.or(file.log_format),
+            metric_labels: self.metric_labels.or(file.metric_labels),
+            metric_label_limit: self.metric_label_limit.or(file.metric_label_limit),
             starts_per_second: self.starts_per_second.or(file.starts_per_second),
             session_ttl: self.session_ttl.or(file.session_ttl),
             trade_every: self.trade_every.or(file.trade_every),

@@ -12,7 +12,8 @@ pub(crate) fn metrics(exposition: &str) -> String {
     let help = declared("# HELP ");
     let row = |(family, kind): (&str, &str)| {
         let name = if kind == "counter" { format!("{family}_total") } else { family.to_owned() };
-        let samples = exposition.lines().filter_map(|line| line.strip_prefix(&name)?.strip_prefix('{'));
+        let sample = if kind == "histogram" { format!("{name}_count") } else { name.clone() };
+        let samples = exposition.lines().filter_map(|line| line.strip_prefix(&sample)?.strip_prefix('{'));
         let pairs = samples.flat_map(|labels| labels.split(','));
         let labels: BTreeSet<String> =
             pairs.filter_map(|pair| Some(format!("`{}`", pair.split_once('=')?.0))).collect();

@@ -13,6 +13,7 @@ use tenure_core::{
     cluster_state::ClusterState,
     flow::{
         State,
+        reason::Code,
         state::{Facts, ReportedStatus, observed},
     },
     id::{CatalogName, FlowId, NodeName, Revision},
@@ -21,11 +22,13 @@ use tenure_core::{
 
 use crate::status::{FlowStatus, Series};
 
-/// A number of flows that have the same state, holder and catalog.
+/// A number of flows that have the same state, reason, holder and catalog.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FlowCount<'a> {
     /// The state of the flows.
     pub state: State,
+    /// The reason for that state, if there is one.
+    pub reason: Option<Code>,
     /// The node that the flows are assigned to, even if its session has ended.
     pub node: Option<&'a NodeName>,
     /// The catalog that the flows belong to.
@@ -49,8 +52,8 @@ struct Group {
     /// The ID of the series that delivered the status reports, and the time of their arrival. `None` if the state does
     /// not depend on the age of a report.
     reported: Option<(u64, Moment)>,
-    state_if_fresh: State,
-    state_if_stale: State,
+    state_if_fresh: (State, Option<Code>),
+    state_if_stale: (State, Option<Code>),
     node: Option<NodeName>,
     /// The name of the owning catalog, and the revision at which that catalog was created.
     owner: Option<(CatalogName, Revision)>,
@@ -75,7 +78,8 @@ impl Member {
     pub(super) fn of(facts: &Facts<'_>, status: Option<&FlowStatus>) -> Member {
         let state_if = |fresh| {
             let report = facts.report.map(|report| ReportedStatus { fresh, ..report });
-            observed(&Facts { report, ..*facts }).0
+            let (state, reason) = observed(&Facts { report, ..*facts });
+            (state, reason.map(|reason| reason.code))
         };
         let (state_if_fresh, state_if_stale) = (state_if(true), state_if(false));
         let status = status.filter(|_| state_if_fresh != state_if_stale);
@@ -125,8 +129,10 @@ impl Census {
             let exists = |(name, created): &&(CatalogName, Revision)| {
                 records.catalogs.get(name).is_some_and(|catalog| catalog.created == *created)
             };
+            let (state, reason) = if is_fresh { group.state_if_fresh } else { group.state_if_stale };
             FlowCount {
-                state: if is_fresh { group.state_if_fresh } else { group.state_if_stale },
+                state,
+                reason,
                 node: group.node.as_ref(),
                 catalog: group.owner.as_ref().filter(exists).map(|(name, _)| name),
                 flows: *flows,

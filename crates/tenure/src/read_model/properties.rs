@@ -24,6 +24,7 @@ enum Step {
     Catalog { created: Option<u64> },
     Report { node: u8, flows: Vec<(u8, u64, HolderStage)>, gone: Vec<u8>, lost: bool, confirms: bool, complete: bool },
     Wait(u64),
+    Unplaced(Vec<u8>),
     ListAgain { without: u8 },
 }
 
@@ -53,6 +54,7 @@ fn step() -> impl Strategy<Value = Step> {
         5 => (0..NODES, flows, vec(0..FLOWS, 0..2), weighted(0.2), weighted(0.5), weighted(0.1)).prop_map(
             |(node, flows, gone, lost, confirms, complete)| Step::Report { node, flows, gone, lost, confirms, complete }
         ),
+        1 => vec(0..FLOWS, 0..3).prop_map(Step::Unplaced),
         3 => (0..9000u64).prop_map(Step::Wait),
         1 => (0..FLOWS).prop_map(|without| Step::ListAgain { without }),
     ]
@@ -131,6 +133,10 @@ impl Server {
                 let gone = gone.into_iter().map(flow_id).collect();
                 return self.model.reported(self.now, NodeReport { gone, confirms, complete, ..report });
             }
+            Step::Unplaced(flows) => {
+                let unplaced = |flow| (flow_id(flow), Reason::new(Code::Paced, "no node"));
+                return self.model.set_unplaced(flows.into_iter().map(unplaced).collect());
+            }
             Step::Wait(milliseconds) => return self.now = Moment(self.now.0 + milliseconds),
             Step::ListAgain { without } => return self.list_again(at, &flow_id(without)),
         };
@@ -202,12 +208,12 @@ fn a_node_that_never_confirms_leaves_no_rechecks_behind() {
     }
 }
 
-type Totals<'a> = BTreeMap<(State, Option<&'a NodeName>, Option<&'a CatalogName>), (u64, u64)>;
+type Totals<'a> = BTreeMap<(State, Option<Code>, Option<&'a NodeName>, Option<&'a CatalogName>), (u64, u64)>;
 
 fn totals<'a>(counts: impl Iterator<Item = FlowCount<'a>>) -> Totals<'a> {
     let mut totals = Totals::new();
     for count in counts {
-        let (flows, weight) = totals.entry((count.state, count.node, count.catalog)).or_default();
+        let (flows, weight) = totals.entry((count.state, count.reason, count.node, count.catalog)).or_default();
         (*flows, *weight) = (*flows + count.flows, *weight + count.weight);
     }
     totals
@@ -215,7 +221,8 @@ fn totals<'a>(counts: impl Iterator<Item = FlowCount<'a>>) -> Totals<'a> {
 
 fn count_of<'a>(flow: ObservedFlow<'a>) -> FlowCount<'a> {
     let (node, weight) = (flow.held().map(|held| &held.node), flow.record.value.document.placement.weight as u64);
-    FlowCount { state: flow.state, node, catalog: flow.catalog, flows: 1, weight }
+    let reason = flow.reason.map(|reason| reason.code);
+    FlowCount { state: flow.state, reason, node, catalog: flow.catalog, flows: 1, weight }
 }
 
 proptest! {
@@ -249,6 +256,8 @@ proptest! {
                 }
                 // A node does not keep reporting a flow that was deleted, and does not report without a session.
                 Step::Flow { desired: None, .. } | Step::ListAgain { .. } | Step::Node { session: None, .. } => (),
+                // The planner's reasons change the counts at once, but raise an event only with the flow's next report.
+                Step::Unplaced(_) => (),
                 step => {
                     repeated.perform(step.clone());
                     confirmed.perform(step);

@@ -161,6 +161,9 @@ impl Reporter {
             (self.periodic_report_at, self.pushed_at, self.reported_session) = (now, now, node.session);
             let is_full = self.receivers.as_ref().is_some_and(|receivers| receivers.needs_all_flows()) || is_new;
             self.push_periodic(now, node, is_full);
+            if let Some(labelled) = &self.metrics.labelled {
+                labelled.refresh(now, node.flows);
+            }
         } else if can_push && !self.dirty.is_empty() {
             self.pushed_at = now;
             let dirty = std::mem::take(&mut self.dirty).into_iter();
