@@ -2,7 +2,7 @@
 
 use std::{env, fs, path::Path, process::Command};
 
-use crate::steps::{Failed, run_with};
+use crate::steps::{Failed, output, run_with};
 
 /// A package name and a list of programs. The package, or an equivalent, counts as installed if any of the programs
 /// exists.
@@ -44,13 +44,51 @@ pub(crate) fn require(packages: &[Package]) -> Result<(), Failed> {
 
 /// Installs the named packages if that is allowed. Otherwise fails with an error that lists them.
 pub(crate) fn install(names: &[&str]) -> Result<(), Failed> {
-    let is_ci = env::var("CI").is_ok_and(|value| !["", "0", "false"].contains(&value.as_str()));
-    let may_install = is_ci || env::args().any(|argument| argument == "--install");
-    if !(may_install && on_path("apt-get")) {
+    if !may_install() {
         return Err(Failed(how_to_install(names)));
     }
     apt_get("package lists", &["update", "-q"])?;
     apt_get("packages", &[&["install", "-y", "-q", "--no-install-recommends"], names].concat())
+}
+
+/// Copies `program` into `dir`, from the `PATH` or else from the first of `packages` that apt knows. The package is only
+/// unpacked, because installing it could start a system service.
+pub(crate) fn extract_program(program: &str, packages: &[&str], dir: &Path) -> Result<(), Failed> {
+    let failed = |error| Failed(format!("cannot copy {program} into {}: {error}", dir.display()));
+    let copy = |from: &Path| {
+        // Rename the finished copy, so that an interrupted run leaves no partial program behind.
+        let partial = dir.join(format!("{program}.new"));
+        fs::copy(from.join(program), &partial).and_then(|_| fs::rename(&partial, dir.join(program))).map_err(failed)
+    };
+    if let Some(from) = env::split_paths(&env::var_os("PATH").unwrap_or_default()).find(|it| it.join(program).exists())
+    {
+        return copy(&from);
+    }
+    if may_install() {
+        apt_get("package lists", &["update", "-q"])?;
+    }
+    let scratch = dir.join(format!("{program}.unpacked"));
+    fs::create_dir_all(&scratch).map_err(failed)?;
+    let script = r#"rm -f ./*.deb && apt-get download -q "$1" && dpkg-deb --extract ./*.deb ."#;
+    let mut copied = Ok(());
+    for package in packages {
+        copied = match output(&scratch, "sh", &["-c", script, "sh", package]) {
+            Ok(_) => copy(&scratch.join("usr/bin")),
+            Err(Failed(why)) => Err(Failed(format!(
+                "cannot download {program}; run `sudo apt-get update`, or put {program} on the PATH\n{why}"
+            ))),
+        };
+        if copied.is_ok() {
+            break;
+        }
+    }
+    fs::remove_dir_all(&scratch).map_err(failed)?;
+    copied
+}
+
+fn may_install() -> bool {
+    let is_ci = env::var("CI").is_ok_and(|value| !["", "0", "false"].contains(&value.as_str()));
+    (is_ci || env::args().any(|argument| argument == "--install")) && on_path("apt-get")
 }
 
 fn how_to_install(names: &[&str]) -> String {

@@ -3,17 +3,21 @@
 use std::path::{Path, PathBuf};
 
 use crate::{
-    conda,
+    conda, debian,
     steps::{self, Failed, root, run_with},
 };
 
-/// The environment variable that points to the directory containing the [`PROGRAMS`]. The tests read it too.
+/// The environment variable that points to the directory containing the tools. The tests read it too.
 pub(crate) const VARIABLE: &str = "TENURE_DEPLOY_TOOLS";
+/// The tools that are installed from conda-forge and PyPI.
 const PROGRAMS: [&str; 3] = ["docker-compose", "helm", "cfn-lint"];
 const PACKAGES: [&str; 4] = ["docker-compose=5", "kubernetes-helm=4", "python=3.13", "pip"];
 /// The cfn-lint version to install from AWS's own package on PyPI. The conda-forge builds 1.46 and 1.47 are broken:
 /// their launcher imports a module that does not exist.
 const CFN_LINT: &str = "cfn-lint>=1.40,<2";
+/// The Debian packages that may contain promtool: the first in Debian 13 and later, and the second in Debian 12.
+/// conda-forge's `prometheus` package does not include promtool.
+const PROMTOOL_PACKAGES: [&str; 2] = ["promtool", "prometheus"];
 
 const CHART: &str = "deploy/helm/tenure";
 /// Sets of Helm values that together render every branch of the chart's templates at least once.
@@ -43,6 +47,14 @@ pub(crate) fn check() -> Result<(), Failed> {
     let mut results = vec![
         run("Compose file", "docker-compose", &["--file", "deploy/compose/compose.yaml", "config", "--quiet"]),
         run("CloudFormation template", "cfn-lint", &["--template", "deploy/ecs/tenure.yaml"]),
+        // A full check would also require the token and the CA file, which each cluster creates for itself.
+        run(
+            "scrape configuration",
+            "promtool",
+            &["check", "config", "--syntax-only", "deploy/monitoring/prometheus.yaml"],
+        ),
+        run("alert rules", "promtool", &["check", "rules", "--lint-fatal", "deploy/monitoring/alerts.yaml"]),
+        run("tests of the alert rules", "promtool", &["test", "rules", "deploy/monitoring/alerts.test.yaml"]),
     ];
     let rendered = steps::target_dir("rendered-chart");
     for values in CHART_VALUES {
@@ -59,17 +71,24 @@ pub(crate) fn tools() -> Result<String, Failed> {
         return Ok(tools);
     }
     let what = PROGRAMS.join(", ");
-    conda::install(&what, &PACKAGES, &prefix(), VARIABLE)?;
-    let python = prefix().join("bin/python").to_string_lossy().into_owned();
-    steps::run("cfn-lint", &python, &["-m", "pip", "install", "--quiet", "--root-user-action=ignore", CFN_LINT])?;
+    if !PROGRAMS.into_iter().all(has) {
+        conda::install(&what, &PACKAGES, &prefix(), VARIABLE)?;
+        let python = prefix().join("bin/python").to_string_lossy().into_owned();
+        steps::run("cfn-lint", &python, &["-m", "pip", "install", "--quiet", "--root-user-action=ignore", CFN_LINT])?;
+    }
+    debian::extract_program("promtool", &PROMTOOL_PACKAGES, &prefix().join("bin"))?;
     installed().ok_or_else(|| Failed(format!("installed {what}, but cannot find them in {}", prefix().display())))
 }
 
 /// Returns the directory that contains the tools, if they are installed.
 pub(crate) fn installed() -> Option<String> {
     let dir = prefix().join("bin").canonicalize().ok();
-    let dir = dir.filter(|dir| PROGRAMS.iter().all(|program| dir.join(program).exists()));
+    let dir = dir.filter(|_| PROGRAMS.into_iter().all(has) && has("promtool"));
     std::env::var(VARIABLE).ok().or_else(|| dir.map(|dir| dir.to_string_lossy().into_owned()))
+}
+
+fn has(program: &str) -> bool {
+    prefix().join("bin").join(program).exists()
 }
 
 fn prefix() -> PathBuf {

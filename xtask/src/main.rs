@@ -53,8 +53,8 @@ Development tasks. Plain `cargo test` runs the quick tests; CONTRIBUTING.md desc
                        insert_many, cold_start, dashboard, catalog, directors, dps, edc
   cargo xtask dist     build a tarball, a Debian package and, if possible, an image in target/dist, and run their demos;
                        `--tested` packs the binary that the tests built
-  cargo xtask deploy   check the files in deploy/ with docker-compose, helm and cfn-lint; installs them with micromamba
-                       or conda, unless TENURE_DEPLOY_TOOLS names a directory that has them
+  cargo xtask deploy   check the files in deploy/ with docker-compose, helm, cfn-lint and promtool; gets them with
+                       micromamba or conda and apt, unless TENURE_DEPLOY_TOOLS names a directory that has them
   cargo xtask chaos    run real processes under real faults; see `cargo xtask chaos --help` and chaos/README.md
   cargo xtask fuzz [--seconds 60] [TARGET...]
                        run fuzz targets under libFuzzer (needs a C++ compiler); `cargo run -p tenure-fuzz` lists them

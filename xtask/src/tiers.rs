@@ -112,7 +112,7 @@ impl Selection {
             Some(tools) => selection.set(deploy::VARIABLE, &tools),
             None => selection.skip(
                 "deploy_tools",
-                "the tests of the Compose file and the Helm chart: run `cargo xtask deploy` first",
+                "the tests of the Compose file, the Helm chart and the monitoring files: run `cargo xtask deploy` first",
             ),
         }
 

@@ -1,0 +1,122 @@
+# Alert rules for one Tenure cluster. docs/how-to/monitor.md gives the first step for each alert.
+groups:
+  - name: tenure
+    rules:
+      - alert: FlowsDoNotRun
+        for: 5m
+        expr: 'sum(max by (state) (tenure_cluster_flows{state=~"pending|starting|waiting|unknown"})) > 0'
+        labels: { severity: warning }
+        annotations:
+          summary: 'Flows should be running but are not: {{ $value }}'
+      - alert: ClusterDegraded
+        for: 5m
+        expr: 'max(tenure_cluster_complaints) > 0'
+        labels: { severity: warning }
+        annotations:
+          summary: 'The cluster reports a problem; run `tenure cluster status`'
+      - alert: NoServer
+        for: 1m
+        expr: 'absent(tenure_cluster_nodes)'
+        labels: { severity: critical }
+        annotations:
+          summary: 'Prometheus cannot scrape any server'
+      - alert: NoQuorum
+        for: 1m
+        expr: 'max(tenure_cluster_quorum) == 0'
+        labels: { severity: critical }
+        annotations:
+          summary: 'The store accepts no writes, so flows cannot start or move'
+      - alert: NoCoordinator
+        for: 1m
+        expr: 'sum(tenure_coordinator) != 1'
+        labels: { severity: critical }
+        annotations:
+          summary: 'The cluster has {{ $value }} coordinators instead of one'
+      - alert: NodeWithoutSession
+        for: 1m
+        expr: 'tenure_session_live == 0'
+        labels: { severity: warning }
+        annotations:
+          summary: '{{ $labels.instance }} has no live session'
+      # Replace 3 with the number of nodes that you run.
+      - alert: NodeMissing
+        for: 5m
+        expr: 'max(tenure_cluster_nodes) < 3'
+        labels: { severity: warning }
+        annotations:
+          summary: 'The cluster has only {{ $value }} nodes'
+      - alert: NodeNotScraped
+        for: 5m
+        expr: 'up{job="tenure"} == 0'
+        labels: { severity: warning }
+        annotations:
+          summary: 'Prometheus cannot scrape {{ $labels.instance }}'
+      - alert: StoreUnreachable
+        for: 1m
+        expr: 'tenure_store_up == 0'
+        labels: { severity: warning }
+        annotations:
+          summary: '{{ $labels.instance }} cannot reach the store'
+      - alert: StoreSlow
+        for: 10m
+        expr: 'histogram_quantile(0.99, sum by (instance, le) (rate(tenure_store_request_duration_seconds_bucket{operation="lease"}[5m]))) > 0.5'
+        labels: { severity: warning }
+        annotations:
+          summary: 'The store is slow to renew the session of {{ $labels.instance }}'
+      - alert: CommitsSlow
+        for: 10m
+        expr: 'histogram_quantile(0.99, sum by (instance, le) (rate(tenure_commit_duration_seconds_bucket[5m]))) > 5'
+        labels: { severity: warning }
+        annotations:
+          summary: 'Sinks are slow to commit the records of {{ $labels.instance }}'
+      - alert: OpenFilesNearLimit
+        for: 5m
+        expr: 'process_open_fds{job="tenure"} / process_max_fds{job="tenure"} > 0.9'
+        labels: { severity: warning }
+        annotations:
+          summary: '{{ $labels.instance }} is close to its open file limit'
+      - alert: CatalogNotRead
+        for: 5m
+        expr: 'min by (catalog) (tenure_catalog_read_age_seconds) > 300'
+        labels: { severity: warning }
+        annotations:
+          summary: 'Catalog {{ $labels.catalog }} cannot be read'
+      - alert: CatalogNeedsApproval
+        expr: 'max by (catalog) (tenure_catalog_held) > 0'
+        labels: { severity: warning }
+        annotations:
+          summary: 'Catalog {{ $labels.catalog }} is waiting for approval'
+      - alert: RecordsRejected
+        expr: 'increase(tenure_records_rejected_total[10m]) > 0'
+        labels: { severity: warning }
+        annotations:
+          summary: '{{ $labels.instance }} has rejected records'
+
+  # These rules need `--metric-labels customer` on every node. Most of them raise one alert for each customer.
+  - name: tenure-customers
+    rules:
+      # Add up the states first, because a failing flow alternates between waiting and starting.
+      - alert: CustomerFlowsDoNotRun
+        for: 5m
+        expr: 'max by (customer, overflow) (sum by (instance, customer, overflow) (tenure_cluster_labelled_flows{state=~"pending|starting|waiting|unknown"})) > 0'
+        labels: { severity: warning }
+        annotations:
+          summary: 'Flows of {{ if $labels.customer }}customer {{ $labels.customer }}{{ else if $labels.overflow }}customers above the label limit{{ else }}no customer{{ end }} are not running: {{ $value }}'
+      # Replace 900 with the longest silence, in seconds, that is normal for your feeds.
+      - alert: CustomerFeedStale
+        for: 1m
+        expr: 'max by (customer, overflow) (tenure_labelled_stalest_feed_age_seconds) > 900'
+        labels: { severity: warning }
+        annotations:
+          summary: 'A feed of {{ if $labels.customer }}customer {{ $labels.customer }}{{ else if $labels.overflow }}customers above the label limit{{ else }}no customer{{ end }} has sent no record for {{ $value | humanizeDuration }}'
+      - alert: CustomerRecordsRejected
+        expr: 'sum by (customer, overflow) (increase(tenure_labelled_records_rejected_total[10m])) > 0'
+        labels: { severity: warning }
+        annotations:
+          summary: 'Records of {{ if $labels.customer }}customer {{ $labels.customer }}{{ else if $labels.overflow }}customers above the label limit{{ else }}no customer{{ end }} were rejected'
+      - alert: MetricLabelsOverflow
+        for: 15m
+        expr: 'count(tenure_cluster_labelled_flows{overflow="true"} or tenure_labelled_stalest_feed_age_seconds{overflow="true"}) > 0'
+        labels: { severity: warning }
+        annotations:
+          summary: 'Some customers have no metrics of their own; raise --metric-label-limit or shorten their labels'
