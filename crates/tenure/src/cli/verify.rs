@@ -89,7 +89,7 @@ pub(super) struct Verify {
     sequence: Option<String>,
     /// The column that shows which flow wrote each row, if several flows share a table. The column must contain the
     /// flow's ID or the value of one of the flow's params. For a catalog, the default is the column that is filled from
-    /// a param and has a different value for each flow, if there is exactly one such column.
+    /// a param and has a different value for each flow, if there is such a column.
     #[arg(long, value_name = "COLUMN", conflicts_with = "mode", help_heading = "Selecting rows")]
     per: Option<String>,
     /// Also compare each fence with the flow's current holder, as reported by the cluster (see --server).

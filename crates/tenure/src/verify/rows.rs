@@ -67,36 +67,27 @@ impl<'a> CheckedRows<'a> {
         let all = self.tallies.iter().filter_map(|(group, tally)| Some((self.flow_of(group.as_deref())?, tally)));
         let missing = all.filter(|(flow, tally)| tally.missing > 0 || self.is_short(flow, tally)).map(|(flow, _)| flow);
         let gone = self.gone().into_iter().map(|known| known.id.as_str());
-        let flows = missing.chain(gone).chain(self.unmatched_flows());
-        flows.filter(|flow| self.rejected.get(*flow).is_some_and(|rejected| rejected.count > 0)).collect()
+        missing.chain(gone).filter(|flow| self.rejected.get(*flow).is_some_and(|rejected| rejected.count > 0)).collect()
     }
 
     /// Runs all checks on the rows and returns the findings.
     pub fn judge(&self) -> Vec<Finding> {
-        let unmatched = self.unmatched_flows();
-        let mut findings: Vec<Finding> = self
-            .tallies
-            .iter()
-            .flat_map(|(group, tally)| self.judge_group(group.as_deref(), tally, &unmatched))
-            .collect();
+        let mut findings: Vec<Finding> =
+            self.tallies.iter().flat_map(|(group, tally)| self.judge_group(group.as_deref(), tally)).collect();
         findings.extend(self.unattributed());
         findings.extend(self.without_position());
         findings.extend(self.lost().into_iter().chain(self.not_compared()).chain(self.shared()));
         findings
     }
 
-    fn judge_group(&self, group: Option<&str>, tally: &Tally, unmatched: &[&str]) -> Vec<Finding> {
+    fn judge_group(&self, group: Option<&str>, tally: &Tally) -> Vec<Finding> {
         let Some(flow) = self.flow_of(group) else {
             let found = self.numbers(None, None, tally, &RejectedRecords::default());
             let named = |finding: Finding| match group {
                 Some(group) => finding.of(group),
                 None => finding,
             };
-            let excuse = self.may_be_rejected(unmatched, tally).then_some(
-                "these may be records in tenure_rejected; to be sure, pass the flow or catalog documents with -f",
-            );
-            let excused = |finding: Finding| if finding.code == "hole" { finding.unless(excuse) } else { finding };
-            return found.into_iter().map(excused).map(named).collect();
+            return found.into_iter().map(named).collect();
         };
         let none = RejectedRecords::default();
         let rejected = self.rejected.get(flow).unwrap_or(&none);
@@ -132,24 +123,6 @@ impl<'a> CheckedRows<'a> {
             note(what, "they were not compared with a fence row")
         }));
         notes
-    }
-
-    /// Returns the flows that have rejected records and may have written rows that match no flow. The result is empty
-    /// if documents were given, because they show which flows write to the table.
-    fn unmatched_flows(&self) -> Vec<&'a str> {
-        let has_holes =
-            |(group, tally): (&Option<String>, &Tally)| tally.missing > 0 && self.flow_of(group.as_deref()).is_none();
-        if !self.table.flows.is_empty() || !self.tallies.iter().any(has_holes) {
-            return Vec::new();
-        }
-        let flows = self.rejected.iter().filter(|(_, rejected)| rejected.count > 0).map(|(flow, _)| flow);
-        flows.filter(|flow| !self.tallies.contains_key(&Some((*flow).clone()))).map(String::as_str).collect()
-    }
-
-    /// Returns whether one of the `unmatched` flows has rejected records that can account for every gap in `tally`.
-    fn may_be_rejected(&self, unmatched: &[&str], tally: &Tally) -> bool {
-        let mut all = unmatched.iter().filter_map(|flow| self.rejected.get(*flow));
-        tally.missing > 0 && all.any(|rejected| rejected.may_explain(&[&tally.explained_by(&rejected.numbers)]))
     }
 
     /// Returns a note if the table's rows cannot be checked per flow. This happens when several flows may share the

@@ -185,13 +185,12 @@ fn param_in<'s>(spec: &'s Spec, column: &str) -> Option<&'s str> {
     spec.params.get(&column.param)?.plain()
 }
 
-/// Returns the column to which each flow writes a different parameter value, if there is exactly one such column.
+/// Returns the first column to which each flow writes a different parameter value. Any such column identifies the flow.
 fn identifying_column(specs: &[&Spec]) -> Option<String> {
     let is_distinct = |column: &&String| {
         specs.iter().filter_map(|spec| param_in(spec, column)).collect::<BTreeSet<_>>().len() == specs.len()
     };
-    let mut columns = specs.first()?.sink.table()?.columns.keys().filter(is_distinct);
-    columns.next().filter(|_| columns.next().is_none()).cloned()
+    specs.first()?.sink.table()?.columns.keys().find(is_distinct).cloned()
 }
 
 /// Returns the column that holds the sequence numbers. This is the column that the user specified, if any. Otherwise it
@@ -301,7 +300,7 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn the_column_that_identifies_a_catalogs_flows_is_found_if_it_is_unambiguous() {
+    fn the_column_that_identifies_a_catalogs_flows_is_found() {
         let flow = |id: &str, feed: u8, customer: u8| {
             format!(
                 "id: {id}\nparams: {{ feed: \"{feed}\", customer: \"{customer}\" }}\n\
@@ -316,7 +315,7 @@ pub(super) mod tests {
         let found = table(&one_customer);
         assert_eq!(found.per.as_deref(), Some("f"));
         assert_eq!(found.flows[0].params, ["1"], "customer 2 must not be taken for feed 2");
-        assert_eq!(table(&specs(&[flow("a", 1, 1), flow("b", 2, 2)].concat())).per, None);
+        assert_eq!(table(&specs(&[flow("a", 1, 1), flow("b", 2, 2)].concat())).per.as_deref(), Some("c"));
         assert_eq!(CheckedSink::of(&one_customer, &Claims::default())[0].tables[0].per, None);
     }
 

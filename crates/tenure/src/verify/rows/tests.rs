@@ -368,19 +368,13 @@ fn rows_find_their_flow_by_id_by_a_parameter_of_its_own_or_by_a_fence_row() {
 }
 
 #[test]
-fn without_documents_a_gap_is_a_note_only_if_one_flows_rejected_records_can_explain_it() {
+fn the_rejected_records_of_another_flow_do_not_excuse_a_gap() {
     let (table, fences) = (table(Some("feed"), &[]), at(5));
-    let tallies = [(Some("feed-f".to_owned()), tally(&[1, 3, 5]))].into();
-    let is_violation = |rejected: BTreeMap<String, RejectedRecords>| {
-        let (table, tallies, fences, rejected) = (&table, &tallies, &fences, &rejected);
-        let rows = CheckedRows { table, tallies, fences, rejected, has_other_writers: true, about: &NO_SUBJECTS };
-        assert_eq!(rows.rejected_to_read(), Vec::from_iter(rejected.keys().map(String::as_str)));
-        rows.judge().iter().find(|finding| finding.code == "hole").unwrap().is_violation()
-    };
-    assert!(!is_violation([("f".to_owned(), kept(2, &[2, 4]))].into()));
-    assert!(is_violation([("f".to_owned(), kept(2, &[2, 9]))].into()));
-    assert!(is_violation([("f".to_owned(), kept(1, &[2])), ("g".to_owned(), kept(1, &[4]))].into()));
-    assert!(is_violation(BTreeMap::new()));
+    let tallies = [(Some("feed-g".to_owned()), tally(&[1, 3, 5]))].into();
+    let rejected = [("f".to_owned(), kept(2, &[2, 4]))].into();
+    let (table, tallies, fences, rejected) = (&table, &tallies, &fences, &rejected);
+    let rows = CheckedRows { table, tallies, fences, rejected, has_other_writers: true, about: &NO_SUBJECTS };
+    assert!(rows.judge().iter().find(|finding| finding.code == "hole").unwrap().is_violation());
 }
 
 #[test]
