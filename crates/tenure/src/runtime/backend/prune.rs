@@ -6,7 +6,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use tenure_core::{
-    catalog::{CatalogStatus, MissingRow, RemovalPlan},
+    catalog::{CatalogStatus, MissingRow, Owner, RemovalPlan, Survey},
     id::{CatalogName, FlowId},
     moment::Moment,
     record::Flow,
@@ -38,6 +38,9 @@ impl ServerBackend {
         selection: &PruneSelection,
         dry_run: bool,
     ) -> Result<PruneView, BackendError> {
+        if dry_run {
+            return self.preview_prune(name, selection).await;
+        }
         let deadline = self.world.now().after(READ_TIMEOUT);
         let mut read = self.read_again(name, deadline).await?;
         let is_confirmed = Evidence::of(&self.read_model.snapshot(), name, read)?.is_confirmed();
@@ -48,9 +51,6 @@ impl ServerBackend {
             let snapshot = self.read_model.snapshot();
             Evidence::of(&snapshot, name, read)?.select(selection, dry_run)
         };
-        if dry_run {
-            view.flows.extend(removable.drain(..).map(|id| id.to_string()));
-        }
         while !removable.is_empty() {
             match self.write(|snapshot| Evidence::of(snapshot, name, read)?.removal(&removable)).await {
                 Ok((count, _)) => {
@@ -63,6 +63,30 @@ impl ServerBackend {
             }
         }
         Ok(view)
+    }
+
+    /// Lists the flows that would be removed. This server reads the list itself, because a read by the coordinator would
+    /// count towards the catalog's own removals.
+    async fn preview_prune(&self, name: &CatalogName, selection: &PruneSelection) -> Result<PruneView, BackendError> {
+        let catalog = self.read_model.snapshot().records().catalogs.get(name).cloned();
+        let catalog = catalog.ok_or_else(|| BackendError::NotFound { kind: "catalog", name: name.to_string() })?;
+        let (document, keyring) = (&catalog.value.document, self.keys.for_comparing().await?);
+        let listing = self.lister.list(document.clone(), &keyring).await;
+        let listing = listing.map_err(|error| refusal(name, &unreadable(&error)))?;
+        let (snapshot, owner) = (self.read_model.snapshot(), Owner { catalog: name.clone(), created: catalog.created });
+        let survey = Survey::of(listing, &owner, document.adopt, snapshot.records());
+        if survey.rows == 0 && !survey.missing.is_empty() {
+            return Err(refusal(name, &empty(name)));
+        }
+        let known = snapshot.catalog_status(name).and_then(|(status, _)| status.missing_rows.as_ref());
+        let plans: BTreeMap<_, _> = known.iter().flat_map(|it| &it.flows).map(|row| (&row.flow, row.plan)).collect();
+        let rows = Vec::from_iter(survey.missing.into_iter().map(|flow| {
+            let plan = plans.get(&flow).copied().unwrap_or(RemovalPlan::Remove);
+            MissingRow { flow, reads: MIN_MISSING_READS, due_in_ms: 0, plan }
+        }));
+        let missing = rows.iter().map(|row| (&row.flow, row)).collect();
+        let (removable, view) = Evidence { snapshot: &snapshot, name, missing, unlisted: 0 }.select(selection, true);
+        Ok(PruneView { flows: removable.iter().map(FlowId::to_string).collect(), ..view })
     }
 
     /// Requests a read of the catalog's list and waits for it to finish. Returns the number of the request.
@@ -100,21 +124,18 @@ struct Evidence<'a> {
 
 impl<'a> Evidence<'a> {
     fn of(snapshot: &'a ClusterSnapshot, name: &'a CatalogName, read: u64) -> Result<Evidence<'a>, BackendError> {
-        let refuse = |why: &str| Err(BackendError::WrongState(format!("cannot remove flows of {name}: {why}")));
+        let refuse = |why: &str| Err(refusal(name, why));
         let Some(status) = status_after(snapshot, name, read) else {
             return refuse("the catalog or the coordinator changed during the request; try again");
         };
         if let Some(error) = &status.error {
-            return refuse(&format!("the list cannot be read, so it is unknown which rows are missing: {error}"));
+            return refuse(&unreadable(error));
         }
         let Some(rows) = &status.missing_rows else {
             return refuse("the coordinator runs a release before 0.3.0; upgrade all servers first");
         };
         if status.rows == 0 && status.missing > 0 {
-            return refuse(&format!(
-                "the list is empty, which may be a fault of its source; if you intend to remove all flows, run `tenure \
-                 catalog rm {name} --with-flows`"
-            ));
+            return refuse(&empty(name));
         }
         if rows.has_row_without_id {
             return refuse(&format!(
@@ -200,6 +221,21 @@ impl<'a> Evidence<'a> {
         }
         Ok((count, txn))
     }
+}
+
+fn refusal(name: &CatalogName, why: &str) -> BackendError {
+    BackendError::WrongState(format!("cannot remove flows of {name}: {why}"))
+}
+
+fn unreadable(error: &str) -> String {
+    format!("the list cannot be read, so it is unknown which rows are missing: {error}")
+}
+
+fn empty(name: &CatalogName) -> String {
+    format!(
+        "the list is empty, which may be a fault of its source; if you intend to remove all flows, run `tenure catalog \
+         rm {name} --with-flows`"
+    )
 }
 
 fn kept(id: &FlowId, why: String) -> KeptFlowView {

@@ -53,6 +53,8 @@ async fn flows_without_rows_show_when_they_are_removed_and_are_removed_now_by_la
 
     keep(bed, &[3, 6, 7, 8]);
     says(bed, "catalog prune customers --all --dry-run", 0, "4 flows to remove (dry run)");
+    assert!(!tenure(bed, "flow why c.5").1.contains("missing"), "a dry run must not count as a read");
+    tenure(bed, "catalog read customers");
     says(bed, "flow why c.5", 0, "will need approval");
     says(bed, "catalog prune customers -l customer=nobody", 3, "no flow of customers matches");
     let (code, text) = on_terminal(bed, "catalog prune customers --all", "n\n");
