@@ -25,7 +25,7 @@ pub(super) fn is_sensitive(name: &str) -> bool {
 }
 
 /// Whether `value` looks like a generated key: long, and with a word that mixes letters and digits.
-fn looks_like_key(value: &str) -> bool {
+pub(super) fn looks_like_key(value: &str) -> bool {
     let is_mixed = |word: &str| {
         word.len() >= 8
             && word.contains(|c: char| c.is_ascii_digit())
@@ -58,7 +58,9 @@ pub(super) fn extract(url: &str) -> (String, Vec<UrlCredential>) {
         None => template += authority,
         Some((login, host)) => match login.split_once(':') {
             Some((user, password)) => {
-                template += &format!("{}:{}@{host}", replace("user", user, true), replace("password", password, false));
+                // Without a password, the user name is the key.
+                let user = replace("user", user, !password.is_empty());
+                template += &format!("{user}:{}@{host}", replace("password", password, false));
             }
             None => template += &format!("{}@{host}", replace("user", login, false)),
         },

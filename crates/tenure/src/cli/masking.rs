@@ -7,7 +7,7 @@ use tenure_core::flow::{
     spec::{HIDDEN, Secret, Text, leading, placeholders},
 };
 
-use super::credentials::{self, is_sensitive};
+use super::credentials::{self, is_sensitive, looks_like_key};
 
 /// Response headers whose names suggest a credential, but whose values explain an error.
 const EXPLANATORY_HEADERS: [&str; 2] = ["www-authenticate", "access-control-allow-credentials"];
@@ -24,12 +24,17 @@ impl Masks {
     pub(super) async fn of(spec: &Spec) -> Result<Masks, Reason> {
         let url = spec.source.url().unwrap_or_default();
         let mut document = spec.document().clone();
-        for found in credentials::extract(url).1.into_iter().filter(|found| !found.is_guess) {
+        for found in credentials::extract(url).1.into_iter().filter(|it| !it.is_guess || looks_like_key(&it.value)) {
             document.params.insert(format!("url.{}", found.name), Text::Secret(Secret::Value(found.value)));
         }
         for (name, text) in spec.source.headers().filter(|(name, _)| is_sensitive(name)) {
             if let Some(value) = text.plain().filter(|value| placeholders(value).next().is_none()) {
                 document.params.insert(name.clone(), Text::Secret(Secret::Value(value.to_owned())));
+            }
+        }
+        for name in credential_params(spec) {
+            if let Some(value) = spec.params.get(name).and_then(Text::plain) {
+                document.params.insert(name.to_owned(), Text::Secret(Secret::Value(value.to_owned())));
             }
         }
         let start = leading(url).and_then(|(name, _)| spec.params.get(name));
@@ -119,7 +124,46 @@ impl Masks {
     }
 }
 
+/// Returns the names of the placeholders in the URL's password, and in query parameters and headers with sensitive names.
+fn credential_params(spec: &Spec) -> impl Iterator<Item = &str> {
+    let url = spec.source.url().unwrap_or_default();
+    let (before_query, query) = url.split_once('?').unwrap_or((url, ""));
+    let login = before_query.split('/').nth(2).and_then(|authority| authority.rsplit_once('@'));
+    let password = login.and_then(|(login, _)| login.rsplit(':').next());
+    let pairs = query.split('&').filter_map(|pair| pair.split_once('='));
+    let headers = spec.source.headers().filter_map(|(name, text)| Some((name.as_str(), text.plain()?)));
+    let values = pairs.chain(headers).filter(|(name, _)| is_sensitive(name)).map(|(_, value)| value);
+    values.chain(password).flat_map(placeholders)
+}
+
 /// Cuts text after `max_chars` characters. Mask the text first, because a secret that was cut may not be recognised.
 pub(super) fn shortened(text: &str, max_chars: usize) -> String {
     text.char_indices().nth(max_chars).map_or_else(|| text.to_owned(), |(end, _)| format!("{}...", &text[..end]))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use tenure_core::flow::Document;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_key_is_masked_wherever_the_upstream_repeats_it() {
+        const KEY: &str = "9f8e7d6c5b4a39281706";
+        for source in [
+            json!({ "url": format!("http://h/v3/{KEY}/x") }),
+            json!({ "url": format!("http://{KEY}:@h/") }),
+            json!({ "url": "http://h/?api_key={k}&topic={topic}" }),
+            json!({ "url": "http://me:{k}@h/" }),
+            json!({ "url": "http://h/", "headers": { "Authorization": "Bearer {k}" } }),
+        ] {
+            let params = json!({ "k": KEY, "topic": "ordinary-topic" });
+            let flow = json!({ "id": "f", "params": params, "source": { "http": source }, "codec": { "lines": {} },
+                               "sink": { "stdout": {} } });
+            let spec = serde_json::from_value::<Document>(flow).unwrap().check().unwrap();
+            let text = Masks::of(&spec).await.unwrap().text(&format!("{KEY} ordinary-topic"));
+            assert!(!text.contains(KEY) && text.ends_with(" ordinary-topic"), "{source}: {text}");
+        }
+    }
 }

@@ -95,8 +95,9 @@ fn print_line(format: Format, line: &TailLine) -> Result<(), Failure> {
         return Ok(());
     };
     let end = if line.truncated { " [truncated]" } else { "" };
-    match &line.error {
-        Some(error) => show::line(format!("rejected ({error}): {record}{end}")),
-        None => show::line(format!("{record}{end}")),
-    }
+    // Escape line feeds too, so that a record cannot look like several.
+    show::line(show::printable(&match &line.error {
+        Some(error) => format!("rejected ({error}): {record}{end}"),
+        None => format!("{record}{end}"),
+    }))
 }
