@@ -118,7 +118,7 @@ pub struct RawConfig {
     #[arg(long, env = "TENURE_LOG_FORMAT", value_name = "FORMAT")]
     pub log_format: Option<LogFormat>,
     /// The names of flow labels, such as customer, by which /metrics also reports flows, records and stale feeds. Use
-    /// the same value on every node [default: none].
+    /// the same value on every node.
     #[arg(long, env = "TENURE_METRIC_LABELS", value_name = "NAME", num_args = 1.., value_delimiter = ',')]
     pub metric_labels: Option<Vec<String>>,
     /// Maximum number of combinations of values of --metric-labels that have their own series, from 1 to 100000. All
