@@ -100,6 +100,9 @@ pub(crate) async fn run(
     let asked = people.await.map_err(io::Error::other)?;
     let settled = peace(&bed, &mut accusations).await;
     if pace.sabotage {
+        // Wait until every record is stored. A later write would make its flow claim the deleted fence again, which
+        // hides that damage from `tenure verify`.
+        balance(&bed, &mut accusations).await?;
         bed.sink.damage().await.map_err(io::Error::other)?;
     }
     let (resumable, unrepeatable) = balance(&bed, &mut accusations).await?;
