@@ -1,6 +1,7 @@
 //! Flows: their documents, the guarantees of their connectors, and their state.
 
 pub mod condition;
+pub mod gap;
 pub mod health;
 pub mod guarantees;
 pub mod reason;

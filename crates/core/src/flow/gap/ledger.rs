@@ -1,0 +1,258 @@
+//! Decides how an event changes a flow's gaps.
+
+use std::time::Duration;
+
+use super::{Gap, GapKey, GapKind, GapRecords, Interruption, ResumeEvidence, SinkTime, reasons};
+use crate::{
+    flow::reason::{Cause, Code},
+    id::FlowId,
+    moment::Moment,
+    token::Token,
+};
+
+/// A write that takes at least this long counts as an interruption, even though the flow stays connected.
+pub const STALL_THRESHOLD: Duration = Duration::from_secs(3);
+/// Stalls that are less than this far apart are recorded as one gap.
+const STALL_MERGE_WINDOW: Duration = Duration::from_secs(1);
+
+/// The contents of a fence row before a claim changed it.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct FenceBefore {
+    /// The fencing token.
+    pub token: Token,
+    /// The sequence number of the last batch.
+    pub seq: u64,
+    /// The time of the last commit or claim.
+    pub at: SinkTime,
+    /// The stored position.
+    pub position: Option<String>,
+}
+
+/// Something that happened to a flow, and that may open, change or close a gap.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum GapEvent {
+    /// The fence was raised, to run the flow or to stop it.
+    Claimed {
+        /// The fence row before the claim, or `None` if the claim created the row.
+        before: Option<FenceBefore>,
+        /// Why the flow was not running, oldest first.
+        interruptions: Vec<Interruption>,
+    },
+    /// The flow is reading its feed again. The event is repeated when more evidence has arrived.
+    Resumed {
+        /// When the source was opened.
+        opened: Moment,
+        /// When the first record was committed, or `None` if the source has stayed open without sending one.
+        committed: Option<Moment>,
+        /// The first positions after the gap.
+        evidence: ResumeEvidence,
+    },
+    /// A write took at least [`STALL_THRESHOLD`].
+    Stalled {
+        /// The sequence number of the batch.
+        seq: u64,
+        /// When the write began.
+        from: Moment,
+        /// When the sink confirmed the write.
+        to: Moment,
+        /// The stored position before the write.
+        position_before: Option<String>,
+        /// The stored position after the write.
+        position_after: Option<String>,
+    },
+}
+
+/// One instant, read on the node's clock and on the sink's clock. The ledger uses the sink's clock for all times, so
+/// that gaps from different nodes can be compared.
+#[derive(Clone, Copy, Debug)]
+pub struct SinkClock {
+    /// The time on the node's clock.
+    pub node: Moment,
+    /// The time on the sink's clock.
+    pub sink: SinkTime,
+}
+
+impl SinkClock {
+    fn at(self, moment: Moment) -> SinkTime {
+        self.sink - (self.node.0 as i64 - moment.0 as i64)
+    }
+}
+
+/// Applies an event that happened under `token` to a flow's gaps, which are ordered by key. The caller passes at least
+/// the flow's latest gap, if it has one, and stores the gaps that have changed or were added.
+pub fn record(gaps: &mut Vec<Gap>, flow: &FlowId, token: Token, event: &GapEvent, clock: SinkClock) {
+    if gaps.last().is_some_and(|latest| latest.key.token > token) {
+        return; // A later holder has already written to the ledger.
+    }
+    let mut ledger = FlowGaps { gaps, flow, token, clock };
+    match event {
+        GapEvent::Claimed { before, interruptions } => {
+            if let Some(before) = before {
+                ledger.close_if_outdated(before);
+            }
+            interruptions.iter().for_each(|interruption| ledger.interrupt(before.as_ref(), interruption));
+        }
+        GapEvent::Resumed { opened, committed, evidence } => ledger.resume(*opened, *committed, evidence),
+        GapEvent::Stalled { seq, from, to, position_before, position_after } => {
+            ledger.stall(*seq, (*from, *to), position_before, position_after)
+        }
+    }
+}
+
+struct FlowGaps<'g> {
+    gaps: &'g mut Vec<Gap>,
+    flow: &'g FlowId,
+    token: Token,
+    clock: SinkClock,
+}
+
+impl FlowGaps<'_> {
+    fn open_gap(&mut self) -> Option<&mut Gap> {
+        self.gaps.last_mut().filter(|gap| gap.ended_at.is_none())
+    }
+
+    /// Returns a new gap that follows the existing ones.
+    fn next_gap(&self, seq: u64, interruption: &Interruption, start: SinkTime) -> Gap {
+        let latest = self.gaps.last();
+        let key = match latest.map(|gap| gap.key) {
+            Some(key) if key.token == self.token && key.seq >= seq => GapKey { part: key.part + 1, ..key },
+            _ => GapKey { token: self.token, seq, part: 0 },
+        };
+        Gap {
+            flow: self.flow.clone(),
+            key,
+            kind: interruption.kind,
+            reason: interruption.reason.to_owned(),
+            detail: interruption.detail.clone(),
+            last_error: None,
+            started_at: start.max(latest.and_then(|gap| gap.ended_at).unwrap_or(start)),
+            is_start_exact: interruption.since.is_some(),
+            ended_at: None,
+            last_commit_at: None,
+            position_before: None,
+            position_after: None,
+            records: None,
+            missing: None,
+        }
+    }
+
+    /// Closes the open gap if the flow has stored a position since it began. That happens if a holder is lost between
+    /// its first commit and its write to the ledger, or if a node of an earlier release has run the flow.
+    fn close_if_outdated(&mut self, before: &FenceBefore) {
+        let has_moved = |gap: &&mut Gap| {
+            before.position.as_ref().is_some_and(|it| !it.is_empty())
+                && before.position != gap.position_before
+                && before.seq > gap.key.seq
+        };
+        if let Some(gap) = self.open_gap().filter(has_moved) {
+            (gap.ended_at, gap.records) = (Some(before.at.max(gap.started_at)), Some(GapRecords::Unknown));
+        }
+    }
+
+    fn interrupt(&mut self, before: Option<&FenceBefore>, interruption: &Interruption) {
+        let known_start = interruption.since.map(|since| self.clock.at(since));
+        let start = known_start.or(before.map(|before| before.at)).unwrap_or(self.clock.sink);
+        let mut continued = None;
+        if let Some(open) = self.open_gap() {
+            // Time during which the flow was not meant to run gets a row of its own.
+            let is_split = match (open.kind, interruption.kind) {
+                (GapKind::Stopped, GapKind::Failure) => known_start.is_some(),
+                (GapKind::Failure | GapKind::Planned, GapKind::Stopped) => true,
+                _ => false,
+            };
+            if !is_split {
+                return extend(open, interruption);
+            }
+            open.ended_at = Some(start.max(open.started_at));
+            continued = Some((open.last_commit_at, open.position_before.clone()));
+        }
+        let seq = before.map_or(0, |before| before.seq);
+        let mut gap = self.next_gap(seq, interruption, start);
+        (gap.last_commit_at, gap.position_before) = continued.unwrap_or_else(|| {
+            // A claim also changes the time in the fence row. If no batch was committed since the previous gap, that gap
+            // has the time of the last commit.
+            let unchanged = self.gaps.last().filter(|previous| previous.key.seq == seq);
+            let at = unchanged.map_or(before.map(|before| before.at), |previous| previous.last_commit_at);
+            (at.filter(|_| seq > 0), before.and_then(|before| before.position.clone()))
+        });
+        if interruption.reason == Cause::New.as_str() {
+            self.explain_new_flow(&mut gap, before);
+        }
+        self.gaps.push(gap);
+    }
+
+    /// Distinguishes the first start of a flow from a flow that only this cluster has not run before.
+    fn explain_new_flow(&self, gap: &mut Gap, before: Option<&FenceBefore>) {
+        let (kind, reason, detail) = match before {
+            None => (GapKind::Stopped, reasons::FIRST_START, "the flow started for the first time"),
+            Some(before) if before.token.lineage != self.token.lineage => {
+                (GapKind::Failure, reasons::CLUSTER_REPLACED, "the cluster that ran the flow was replaced or restored")
+            }
+            Some(_) => return,
+        };
+        (gap.kind, gap.reason, gap.detail) = (kind, reason.to_owned(), detail.to_owned());
+        gap.is_start_exact = before.is_none();
+    }
+
+    fn resume(&mut self, opened: Moment, committed: Option<Moment>, evidence: &ResumeEvidence) {
+        let Some(gap) = self.gaps.last_mut().filter(|gap| gap.reason != reasons::SINK_STALLED) else { return };
+        let first = evidence.positions.first();
+        if gap.ended_at.is_none() {
+            // A silent feed accepts connections, so only a record shows that it has recovered.
+            let end = if gap.reason == Code::Quiet.as_str() { committed } else { Some(opened) };
+            let Some(end) = end else { return };
+            gap.ended_at = Some(self.clock.at(end).max(gap.started_at));
+        } else if gap.position_after.is_some() && gap.position_after.as_ref() != first {
+            return;
+        }
+        gap.position_after = first.cloned();
+        if gap.reason != reasons::FIRST_START {
+            let (records, missing) = evidence.judge(gap.position_before.as_deref());
+            (gap.records, gap.missing) = (Some(records), missing);
+        }
+    }
+
+    fn stall(&mut self, seq: u64, (from, to): (Moment, Moment), before: &Option<String>, after: &Option<String>) {
+        let (start, end, token) = (self.clock.at(from), self.clock.at(to), self.token);
+        let merge_from = start - STALL_MERGE_WINDOW.as_millis() as i64;
+        match self.gaps.last_mut() {
+            Some(open) if open.ended_at.is_none() => (),
+            Some(gap) if gap.ended_at >= Some(end) => (),
+            Some(gap)
+                if gap.reason == reasons::SINK_STALLED
+                    && gap.key.token == token
+                    && gap.ended_at >= Some(merge_from) =>
+            {
+                (gap.ended_at, gap.position_after) = (Some(end), after.clone());
+            }
+            _ => {
+                let detail = "the sink was unreachable or slow, and did not confirm a write".to_owned();
+                let stall =
+                    Interruption { kind: GapKind::Failure, reason: reasons::SINK_STALLED, detail, since: Some(from) };
+                let gap = Gap {
+                    ended_at: Some(end),
+                    last_commit_at: Some(end),
+                    position_before: before.clone(),
+                    position_after: after.clone(),
+                    records: Some(GapRecords::Delayed),
+                    ..self.next_gap(seq, &stall, start)
+                };
+                self.gaps.push(gap);
+            }
+        }
+    }
+}
+
+/// Adds a further failure to an open gap. A planned interruption that runs into a failure becomes that failure.
+fn extend(open: &mut Gap, interruption: &Interruption) {
+    match (open.kind, interruption.kind) {
+        (GapKind::Planned, GapKind::Failure) => {
+            (open.kind, open.reason) = (GapKind::Failure, interruption.reason.to_owned());
+            open.detail.clone_from(&interruption.detail);
+        }
+        (GapKind::Failure, GapKind::Failure) if open.detail != interruption.detail => {
+            open.last_error = Some(interruption.detail.clone());
+        }
+        _ => (),
+    }
+}

@@ -1,0 +1,188 @@
+use super::{GapKind::*, GapRecords::*, availability::Uptime, *};
+
+/// A flow's ledger, on a sink whose clock is 1,000,000 ms ahead of the node's.
+#[derive(Default)]
+struct Course {
+    gaps: Vec<Gap>,
+    attempt: u32,
+}
+
+const AHEAD: i64 = 1_000_000;
+
+fn token(attempt: u32) -> Token {
+    Token { lineage: 1, epoch: 1, attempt }
+}
+
+impl Course {
+    fn apply(&mut self, token: Token, event: GapEvent) {
+        let clock = SinkClock { node: Moment(500_000), sink: 500_000 + AHEAD };
+        record(&mut self.gaps, &FlowId::new("f").unwrap(), token, &event, clock);
+    }
+
+    /// Claims a fence row that was last changed at `at`, and holds batch number `seq` with the position `seq`.
+    fn claim(&mut self, (seq, at): (u64, i64), kind: GapKind, reason: &'static str, since: Option<u64>) {
+        let before = FenceBefore { token: token(self.attempt), seq, at: at + AHEAD, position: Some(seq.to_string()) };
+        let interruption = Interruption { kind, reason, detail: reason.to_owned(), since: since.map(Moment) };
+        self.attempt += 1;
+        self.apply(token(self.attempt), GapEvent::Claimed { before: Some(before), interruptions: vec![interruption] });
+    }
+
+    fn resume(&mut self, opened: u64, committed: Option<u64>, from: &str, positions: &[&str]) {
+        let evidence = evidence(true, from, positions);
+        let event = GapEvent::Resumed { opened: Moment(opened), committed: committed.map(Moment), evidence };
+        self.apply(token(self.attempt), event);
+    }
+
+    fn stall(&mut self, seq: u64, from: u64, to: u64) {
+        let (from, to) = (Moment(from), Moment(to));
+        self.apply(
+            token(self.attempt),
+            GapEvent::Stalled { seq, from, to, position_before: None, position_after: None },
+        );
+    }
+
+    fn spans(&self) -> Vec<(&str, i64, Option<i64>)> {
+        assert!(self.gaps.is_sorted_by(|a, b| a.key < b.key));
+        self.gaps.iter().map(|gap| (&*gap.reason, gap.started_at - AHEAD, gap.ended_at.map(|at| at - AHEAD))).collect()
+    }
+}
+
+fn evidence(sends_position: bool, from: &str, positions: &[&str]) -> ResumeEvidence {
+    let positions = positions.iter().map(|it| it.to_string()).collect();
+    ResumeEvidence { sends_position, resumed_from: Some(from.to_owned()), has_overlap: false, positions }
+}
+
+#[test]
+fn retries_and_a_lost_holder_extend_one_gap() {
+    let mut course = Course::default();
+    course.claim((7, 900), Failure, "source_closed", Some(1_000));
+    course.claim((7, 1_100), Failure, "source_unreachable", Some(1_000));
+    course.claim((7, 3_000), Failure, "holder_gone", None);
+    course.claim((7, 4_000), Planned, "balance", Some(5_000));
+    assert_eq!(course.spans(), [("source_closed", 1_000, None)]);
+    course.resume(6_000, Some(6_200), "7", &["8"]);
+    assert_eq!(course.spans(), [("source_closed", 1_000, Some(6_000))]);
+    let gap = &course.gaps[0];
+    assert_eq!((gap.position_before.as_deref(), gap.position_after.as_deref()), (Some("7"), Some("8")));
+    assert_eq!((gap.records, gap.last_commit_at, gap.is_start_exact), (Some(Replayed), Some(900 + AHEAD), true));
+    assert_eq!(gap.last_error.as_deref(), Some("holder_gone"));
+}
+
+#[test]
+fn a_lost_holder_is_dated_from_its_last_commit() {
+    let mut course = Course::default();
+    course.claim((7, 900), Failure, "holder_gone", None);
+    assert_eq!((course.spans(), course.gaps[0].is_start_exact), (vec![("holder_gone", 900, None)], false));
+}
+
+#[test]
+fn suspended_time_has_its_own_row_and_does_not_count_against_availability() {
+    let mut course = Course::default();
+    course.claim((7, 900), Failure, "source_closed", Some(1_000));
+    course.claim((7, 1_100), Stopped, "suspended", Some(2_000));
+    course.claim((7, 2_000), Failure, "new", None);
+    course.claim((7, 7_000), Failure, "source_unreachable", Some(7_000));
+    course.resume(8_000, Some(8_000), "7", &["8"]);
+    let expected = [
+        ("source_closed", 1_000, Some(2_000)),
+        ("suspended", 2_000, Some(7_000)),
+        ("source_unreachable", 7_000, Some(8_000)),
+    ];
+    assert_eq!(course.spans(), expected);
+    assert_eq!(course.gaps[2].last_commit_at, Some(900 + AHEAD));
+    let uptime = Uptime::of(&course.gaps, AHEAD + 1_500, AHEAD + 12_500);
+    assert_eq!(uptime, Uptime { expected_ms: 6_000, failed_ms: 1_500, planned_ms: 0 });
+    assert_eq!(uptime.availability(), Some(0.75));
+}
+
+#[test]
+fn a_move_into_an_outage_becomes_that_outage() {
+    let mut course = Course::default();
+    course.claim((7, 900), Planned, "draining", Some(1_000));
+    course.claim((7, 1_000), Failure, "source_unreachable", Some(1_000));
+    assert_eq!((course.spans(), course.gaps[0].kind), (vec![("source_unreachable", 1_000, None)], Failure));
+}
+
+#[test]
+fn only_a_record_ends_the_gap_of_a_silent_feed() {
+    let mut course = Course::default();
+    course.claim((7, 900), Failure, "quiet", None);
+    course.resume(5_000, None, "7", &[]);
+    assert_eq!(course.spans(), [("quiet", 900, None)]);
+    course.resume(5_000, Some(9_000), "7", &["8"]);
+    assert_eq!(course.spans(), [("quiet", 900, Some(9_000))]);
+}
+
+#[test]
+fn a_slow_feed_is_judged_again_as_its_records_arrive() {
+    let mut course = Course::default();
+    course.claim((63, 900), Failure, "source_closed", Some(1_000));
+    course.resume(2_000, None, "63", &[]);
+    course.resume(2_000, Some(60_000), "63", &["168"]);
+    assert_eq!(course.gaps[0].records, Some(Unknown));
+    course.resume(2_000, Some(60_000), "63", &["168", "169", "170"]);
+    assert_eq!((course.gaps[0].records, course.gaps[0].missing), (Some(Missing), Some(104)));
+    assert_eq!(course.spans(), [("source_closed", 1_000, Some(2_000))]);
+}
+
+#[test]
+fn a_gap_that_its_holder_did_not_close_ends_at_the_last_commit() {
+    let mut course = Course::default();
+    course.claim((7, 900), Failure, "source_closed", Some(1_000));
+    course.claim((8, 2_000), Failure, "holder_gone", None);
+    assert_eq!(course.spans(), [("source_closed", 1_000, Some(2_000)), ("holder_gone", 2_000, None)]);
+    assert_eq!(course.gaps[0].records, Some(Unknown));
+}
+
+#[test]
+fn an_earlier_holder_cannot_close_a_later_gap() {
+    let mut course = Course { attempt: 5, ..Course::default() };
+    course.claim((7, 900), Stopped, "suspended", Some(1_000));
+    course.attempt = 5;
+    course.resume(500, Some(600), "7", &["8"]);
+    assert_eq!(course.spans(), [("suspended", 1_000, None)]);
+}
+
+#[test]
+fn consecutive_stalls_are_one_gap() {
+    let mut course = Course::default();
+    course.stall(3, 1_000, 5_000);
+    course.stall(4, 5_010, 9_000);
+    course.stall(9, 20_000, 24_000);
+    assert_eq!(course.spans(), [("sink_stalled", 1_000, Some(9_000)), ("sink_stalled", 20_000, Some(24_000))]);
+}
+
+#[test]
+fn a_first_start_is_distinguished_from_a_replaced_cluster() {
+    let new = || vec![Interruption { kind: Failure, reason: "new", detail: String::new(), since: None }];
+    let mut course = Course::default();
+    course.apply(token(0), GapEvent::Claimed { before: None, interruptions: new() });
+    course.resume(500_100, Some(500_100), "", &["1"]);
+    let before = FenceBefore { token: token(0), seq: 4, at: 600_000 + AHEAD, position: Some("4".to_owned()) };
+    course.apply(Token::first(2, 1), GapEvent::Claimed { before: Some(before), interruptions: new() });
+    assert_eq!(course.spans(), [("first_start", 500_000, Some(500_100)), ("cluster_replaced", 600_000, None)]);
+    assert_eq!((course.gaps[0].kind, course.gaps[0].records), (Stopped, None));
+}
+
+#[test]
+fn positions_show_what_happened_to_the_records() {
+    for (sends, before, from, after, expected) in [
+        (false, "7", "7", &["8"][..], (Replayed, None)),
+        (false, "7", "7", &["20", "21", "22"], (Missing, Some(12))),
+        (true, "7", "7", &["20", "21", "22"], (Missing, Some(12))),
+        (true, "1000", "1000", &["1250", "1700"], (Replayed, None)),
+        (false, "1000", "1000", &["1250", "1700"], (Unknown, None)),
+        (true, "a7", "a7", &["c1"], (Replayed, None)),
+        (true, "a7", "b9", &["c1"], (Unknown, None)),
+        (true, "100", "500", &["501", "502", "503"], (Missing, Some(400))),
+        (true, "100", "50", &["51"], (Replayed, None)),
+        (true, "100", "100", &["1", "2", "3"], (Unknown, None)),
+        (true, r#"["a,b",7]"#, r#"["a,b",7]"#, &[r#"["a,b",9]"#, r#"["a,b",10]"#, r#"["a,b",11]"#], (Missing, Some(1))),
+        (false, r#"["a",7]"#, r#"["a",7]"#, &[r#"["b",8]"#], (Unknown, None)),
+        (false, "", "", &[], (Unknown, None)),
+    ] {
+        assert_eq!(evidence(sends, from, after).judge(Some(before)), expected, "{before} {from} {after:?}");
+    }
+    let overlap = ResumeEvidence { has_overlap: true, ..evidence(false, "b", &["x"]) };
+    assert_eq!(overlap.judge(Some("b")), (Replayed, None));
+}
