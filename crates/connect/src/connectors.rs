@@ -20,7 +20,7 @@ use crate::{
     gauge::Gauge,
     memory::MemoryBudget,
     pipeline::{self, OnPhase, Parts},
-    sink::{ClaimError, FlowSink, driver::drive},
+    sink::{ClaimError, FlowSink, archive::Archive, driver::drive},
     source::Opener,
     stop::StopSignal,
     world::World,
@@ -133,6 +133,17 @@ impl Connectors {
             let fences = sinks.read_fences(vec![(spec.id.clone(), spec)]).await;
             fences.into_values().try_for_each(|fence| fence.map(drop))
         })
+    }
+
+    /// Opens the flow's database to read gaps and rejected records. Returns `None` if the sink is not a database.
+    ///
+    /// # Errors
+    /// Fails if a secret is not set or an address cannot be parsed.
+    pub fn archive(&self, spec: Arc<Spec>) -> BoxFuture<'static, Result<Option<Arc<dyn Archive>>, Reason>> {
+        if spec.sink.database().is_none() {
+            return Box::pin(ready(Ok(None)));
+        }
+        Box::pin(self.sinks.open(spec).map(|sink| Ok(sink?.archive())))
     }
 
     /// Reads the fences of the given flows from their sinks, without claiming or changing anything.

@@ -9,7 +9,11 @@ use std::{
 };
 
 use tenure_core::{
-    flow::{Reason, symptom::Symptom},
+    flow::{
+        Reason,
+        gap::{Gap, GapKind, SinkClock},
+        symptom::Symptom,
+    },
     moment::Moment,
 };
 
@@ -56,6 +60,10 @@ pub struct Gauge {
     /// The number of the first column that has been empty in every record so far, counting from 1. The value is 0 if
     /// there is no such column, or if too few records have arrived to decide.
     pub empty_column: AtomicU64,
+    /// Whether the sink has a position, so that a requested seek is no longer needed.
+    pub is_seek_done: AtomicBool,
+    /// Whether the requested replay of rejected records has finished.
+    pub is_replay_done: AtomicBool,
     /// Whether `excerpts` holds a tap. The pipeline reads this for each batch, instead of taking the lock.
     is_tapped: AtomicBool,
     /// The node's histogram of commit latencies, if this flow contributes to it.
@@ -63,6 +71,29 @@ pub struct Gauge {
     sink: OnceLock<Arc<dyn FlowSink>>,
     position: Mutex<Option<Position>>,
     excerpts: Mutex<Option<Box<Excerpts>>>,
+    recalled: OnceLock<Recalled>,
+}
+
+/// What the gap ledger knew about a flow's earlier runs when the current run had claimed its fence. The ages can exceed
+/// the uptime of the node, so they are not expressed as moments.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Recalled {
+    /// The time at which the ages were measured.
+    pub at: Moment,
+    /// The age of the flow's last commit, if it has made one.
+    pub last_commit_age: Option<Duration>,
+    /// The kind of the gap that the flow is in.
+    pub kind: GapKind,
+    /// The age of that gap, or `None` if it has ended.
+    pub gap_age: Option<Duration>,
+}
+
+impl Recalled {
+    pub(crate) fn of(gap: &Gap, clock: SinkClock) -> Recalled {
+        let age = |since: i64| Duration::from_millis((clock.sink - since).max(0) as u64);
+        let gap_age = gap.ended_at.is_none().then(|| age(gap.started_at));
+        Recalled { at: clock.node, last_commit_age: gap.last_commit_at.map(age), kind: gap.kind, gap_age }
+    }
 }
 
 /// Excerpts of what the upstream sent, with secrets removed, and the flow's tap. Most flows have neither.
@@ -144,6 +175,17 @@ impl Gauge {
         *self.position.lock().unwrap_or_else(PoisonError::into_inner) = Some(position);
     }
 
+    /// Returns what the gap ledger knows about the flow's earlier runs. It arrives shortly after the claim, and only if
+    /// the sink has a ledger.
+    pub fn recalled(&self) -> Option<Recalled> {
+        self.recalled.get().copied()
+    }
+
+    /// Sets the value that [`Gauge::recalled`] returns. Only the first call has an effect.
+    pub fn set_recalled(&self, recalled: Recalled) {
+        self.recalled.get_or_init(|| recalled);
+    }
+
     /// Returns the time since which the feed has been silent, or 0 if it has not been read yet.
     pub fn silent_since(&self) -> Moment {
         Moment(self.last_record.load(Ordering::Relaxed).max(self.reader_arrived.load(Ordering::Relaxed)))
@@ -223,6 +265,6 @@ impl Gauge {
 
     /// Returns the sink's current warning, if any. See [`FlowSink::warning`].
     pub fn warning(&self) -> Option<Reason> {
-        self.sink.get().and_then(|sink| sink.warning())
+        self.sink.get().and_then(|sink| sink.warning().or_else(|| sink.ledger()?.warning()))
     }
 }

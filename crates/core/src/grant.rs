@@ -7,7 +7,7 @@ use std::sync::{
 };
 
 use crate::{
-    flow::OnLeaseLoss,
+    flow::{OnLeaseLoss, gap::Interruption},
     id::FlowId,
     moment::Moment,
     token::{Holder, Token},
@@ -57,6 +57,19 @@ pub struct Grant {
     pub on_lease_loss: OnLeaseLoss,
     /// The time until which the holder's session is known to be valid.
     pub validity: Validity,
+    /// What is needed only for the first claim under this grant. The pipeline removes it after that claim.
+    pub context: Option<Arc<ClaimContext>>,
+}
+
+/// The events that led to a claim, and the user's requests that the flow has not carried out yet.
+#[derive(Clone, Debug, Default)]
+pub struct ClaimContext {
+    /// Why the flow was not running, oldest first. The sink records this in the gap ledger.
+    pub interruptions: Vec<Interruption>,
+    /// See [`crate::record::Flow::seek`].
+    pub seek: Option<Box<str>>,
+    /// See [`crate::record::Flow::replay`].
+    pub replay: Option<Token>,
 }
 
 /// Permission to make a write under a [`Grant`].
@@ -97,6 +110,7 @@ mod tests {
             token: Token::first(1, 1),
             holder: Holder(1),
             origin: 0,
+            context: None,
             on_lease_loss,
             validity: Validity::until(Moment(100)),
         }

@@ -175,6 +175,7 @@ impl Side {
             token: step.token,
             holder: step.holder,
             origin,
+            context: None,
             validity: Validity::until(Moment(u64::MAX)),
             on_lease_loss: OnLeaseLoss::RideThrough,
         };

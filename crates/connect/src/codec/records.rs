@@ -10,6 +10,7 @@ use super::{
     history::{Fingerprint, context_of},
     ndjson::{self, Read},
     observer::Observer,
+    opening::Opening,
     repeats::{Novelty, Repeats},
     row::{Content, Record, RowReader},
 };
@@ -36,6 +37,8 @@ pub(super) struct Records {
     /// `where` filter and the positions have no declared order.
     latest: Option<Box<Position>>,
     pub(super) observer: Observer,
+    /// Present until the first positions after a gap have been recorded.
+    pub(super) opening: Option<Box<Opening>>,
     /// Maximum size in bytes of one record in a message that contains an array of records.
     max_record: u32,
     /// Whether the source is `ingest`. If so, a message that contains no records is stored as a rejected record instead
@@ -75,6 +78,7 @@ impl Records {
             latest: (filters && repeats.is_none()).then(|| Box::new(stored.unwrap_or_default())),
             repeats,
             observer: Observer::default(),
+            opening: None,
             max_record: spec.codec.max_record(),
             is_ingest: spec.source.ingest.is_some(),
             takes_repeats: spec.sink.database().is_none(),
@@ -143,6 +147,7 @@ impl Records {
 
     /// Applies a position that arrived without a record.
     pub(super) fn position(&mut self, mark: &Mark<'_>, batch: &mut Batch) -> Decoded {
+        self.opening.iter_mut().for_each(|opening| opening.note(mark));
         self.repeats.iter_mut().for_each(|repeats| repeats.pass(mark));
         Decoded { has_moved: self.advance(Some(mark), batch), ..Decoded::default() }
     }
@@ -196,6 +201,9 @@ impl Records {
         if reading.batch.rows.weight() > reading.max_weight {
             reading.is_too_heavy = true;
             return;
+        }
+        if let (Some(opening), Some(mark)) = (&mut self.opening, &mark) {
+            opening.note(mark);
         }
         if !is_wanted || matches!(content, Content::Filtered) {
             self.repeats.iter_mut().zip(&mark).for_each(|(repeats, mark)| repeats.pass(mark));

@@ -92,11 +92,7 @@ impl RowReader {
             let shared = around.iter().flat_map(Row::iter).enumerate().filter(|(_, cell)| *cell != Cell::Null);
             shared.for_each(|(column, cell)| rows.set(column, cell));
         }
-        for (column, value) in &self.params {
-            if rows.weight() <= max_weight {
-                rows.set(*column, Cell::Text(value));
-            }
-        }
+        self.set_params(rows, max_weight);
         let Some(json) = &self.plan.json else {
             for (column, pointer) in self.plan.columns.iter().enumerate() {
                 if pointer.as_deref() == Some("") && rows.weight() <= max_weight {
@@ -114,6 +110,16 @@ impl RowReader {
                 Record { mark, content: self.plan.dates.rewrite(rows).map_or_else(Content::Invalid, |()| content) }
             }
             Err(error) => Record { mark: None, content: Content::Invalid(error) },
+        }
+    }
+
+    /// Sets the columns of the last row that store a flow parameter.
+    #[inline]
+    pub(super) fn set_params(&self, rows: &mut Rows, max_weight: usize) {
+        for (column, value) in &self.params {
+            if rows.weight() <= max_weight {
+                rows.set(*column, Cell::Text(value));
+            }
         }
     }
 

@@ -52,6 +52,9 @@ impl RunningPipeline {
     /// Sends the next request if the source closed only because an HTTP response was complete. All records of that
     /// response are committed by now, so the flow continues from the committed position without a new claim.
     async fn send_next_request(&mut self, exit: Exit) -> Result<(), Exit> {
+        if self.requests.as_ref().is_some_and(|requests| requests.is_complete) {
+            self.confirm_connection(true);
+        }
         let Some(requests) = &mut self.requests else { return Err(exit) };
         let Parts { spec, opener, world, stop, gauge, .. } = &self.parts;
         let position = gauge.position();
@@ -74,8 +77,7 @@ impl RunningPipeline {
         let open = opener.open_if_changed(spec, position.as_ref(), requests.next.etag.as_deref());
         requests.current = Start { at: world.now(), position };
         let source = unless_stopped(stop, open).await?.map_err(Exit::Failed)?;
-        self.intake.start(&*source);
-        (self.source, self.idle_since) = (Some(source), world.now());
+        self.read_from(source);
         Ok(())
     }
 

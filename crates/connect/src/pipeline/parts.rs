@@ -60,12 +60,14 @@ pub(super) struct Settings {
     /// The sink option `linger`.
     pub(super) linger: Option<Duration>,
     pub(super) is_ingest: bool,
+    /// Whether the flow started from the position of a seek, and has not stored a position yet.
+    pub(super) is_seeking: bool,
 }
 
 impl Settings {
     pub(super) fn of(spec: &Spec) -> Settings {
         let (idle_timeout, linger) = (spec.reconnects_after(), spec.sink.linger());
-        Settings { idle_timeout, linger, is_ingest: spec.source.ingest.is_some() }
+        Settings { idle_timeout, linger, is_ingest: spec.source.ingest.is_some(), is_seeking: false }
     }
 }
 

@@ -307,6 +307,7 @@ mod tests {
             token: Token::first(1, 1),
             holder: Holder(1),
             origin: 0,
+            context: None,
             validity: Validity::until(Moment(u64::MAX)),
             on_lease_loss: OnLeaseLoss::RideThrough,
         };

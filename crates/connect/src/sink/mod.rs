@@ -2,6 +2,7 @@
 
 mod rejected;
 mod rejected_file;
+pub mod archive;
 pub mod committer;
 pub mod committer_task;
 pub mod driver;
@@ -9,6 +10,7 @@ pub mod registry;
 pub(crate) mod blocking;
 pub mod http;
 pub mod label;
+pub mod ledger;
 #[cfg(feature = "mongodb")]
 pub mod mongodb;
 pub mod postgres;
@@ -136,6 +138,17 @@ pub trait FlowSink: Send + Sync {
     /// A flow has at most one write in flight. Dropping the future does not cancel the write. To make sure that the
     /// write is not committed later, raise the fence with a claim.
     fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written>;
+
+    /// Returns the gap ledger of the sink's database. Only database sinks have one.
+    fn ledger(&self) -> Option<&ledger::Ledger> {
+        None
+    }
+
+    /// Returns read access to the gaps and rejected records in the sink's database. Only database sinks have it. A sink
+    /// that has it must also support [`Batch::replayed`].
+    fn archive(&self) -> Option<Arc<dyn archive::Archive>> {
+        None
+    }
 
     /// Returns the code that runs the flow in place of the pipeline, for a sink that opens the source itself.
     fn driver(&self) -> Option<Arc<dyn driver::FlowDriver>> {

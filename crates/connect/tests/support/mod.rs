@@ -63,6 +63,7 @@ pub(crate) fn grant(on_lease_loss: OnLeaseLoss, epoch: u64) -> Grant {
         token: Token::first(1, epoch),
         holder: Holder(u128::from(epoch)),
         origin: 0,
+        context: None,
         on_lease_loss,
         validity: Validity::until(Moment(1000)),
     }

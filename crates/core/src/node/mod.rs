@@ -39,12 +39,14 @@ mod stage;
 mod reconcile;
 mod in_flight_writes;
 mod desired;
+mod continuity;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
+pub use continuity::Continuity;
 pub use effect::Effect;
 pub use input::{Closed, CommitResult, FenceReading, Input};
 pub use rate_limit::StartLimit;

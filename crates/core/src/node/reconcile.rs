@@ -23,7 +23,7 @@ impl NodeMachine {
         let (mut local, is_new) = match (self.flows.remove(flow), &want) {
             (Some(local), _) => (local, false),
             (None, DesiredStage::Nothing { .. }) => return,
-            (None, _) => (Local::default(), true),
+            (None, _) => (Local::arrived(now), true),
         };
         let was = discriminant(&local.stage);
         let keep = self.steer(now, flow, &mut local, want);

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use super::in_flight_writes::InFlightWrites;
+use super::{Continuity, in_flight_writes::InFlightWrites};
 use crate::{
     flow::Reason,
     id::Revision,
@@ -95,6 +95,8 @@ pub struct Local {
     /// The time at which the sink last responded to a periodic read of the fence. Before the first response, it is the
     /// time at which those reads began.
     pub last_fence_response: Moment,
+    /// Why the flow is not reading its feed, for the gap ledger.
+    pub continuity: Continuity,
     /// Whether the flow may restart without queueing for the start rate limit. This is set if the flow already waited
     /// in that queue before its old pipeline was stopped.
     pub(super) has_turn: bool,
@@ -145,6 +147,11 @@ pub(super) struct Ended {
 }
 
 impl Local {
+    /// Creates the state of a flow that has just been assigned to this node.
+    pub(super) fn arrived(now: Moment) -> Local {
+        Local { continuity: Continuity::arrived(now), ..Local::default() }
+    }
+
     /// Returns the next unused fencing token of this assignment. Every start and every fence update uses a new token.
     pub(super) fn claim(&mut self, order: &InboxOrder) -> Token {
         self.adopt(&order.assignment);

@@ -207,6 +207,7 @@ impl Trial {
             token: Token::first(1, 1),
             holder: Holder(0),
             origin: 0,
+            context: None,
             on_lease_loss: OnLeaseLoss::RideThrough,
             validity: Validity::default(),
         };

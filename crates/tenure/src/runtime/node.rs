@@ -2,6 +2,7 @@
 
 mod fences;
 mod queries;
+mod requests;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -9,7 +10,7 @@ use tenure_connect::world::World;
 use tenure_core::{
     fitness::SelfCheck,
     flow::{Reason, Spec, reason::Code},
-    grant::{Grant, Validity},
+    grant::{ClaimContext, Grant, Validity},
     id::{FlowId, NodeName, Revision, SessionId},
     node::{CommitResult, Effect, Input, NodeMachine, STRICT_STUCK_TIMEOUT, Setup},
     record::{FencedBefore, InboxOrder, Node},
@@ -461,7 +462,8 @@ impl Shell {
         match order.flow.document.clone().check() {
             Ok(spec) => {
                 self.fence_off_former_sinks(&flow, token, order, fenced_before);
-                self.pipelines.start(self.grant(flow, token, order.flow.origin, &spec), Arc::new(spec));
+                self.pipelines.start(self.grant(flow.clone(), token, order, &spec), Arc::new(spec));
+                self.clear_requests_when_done(flow, token, &order.flow);
             }
             Err(problems) => {
                 let detail = problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ");
@@ -477,14 +479,21 @@ impl Shell {
         }
     }
 
-    fn grant(&self, flow: FlowId, token: Token, origin: u64, spec: &Spec) -> Grant {
+    fn grant(&self, flow: FlowId, token: Token, order: &InboxOrder, spec: &Spec) -> Grant {
+        let local = self.machine.flows().get(&flow);
+        let context = ClaimContext {
+            interruptions: local.map(|local| local.continuity.before_start(order)).unwrap_or_default(),
+            seek: order.flow.seek.clone(),
+            replay: order.flow.replay.as_deref().copied(),
+        };
         Grant {
             flow,
             token,
             holder: self.record.holder,
-            origin,
+            origin: order.flow.origin,
             on_lease_loss: spec.on_lease_loss(),
             validity: self.validity.clone(),
+            context: Some(Arc::new(context)),
         }
     }
 }

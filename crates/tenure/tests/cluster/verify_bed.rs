@@ -215,6 +215,7 @@ pub(crate) async fn held(bed: &dyn Bed, flow: &str, epoch: u64) -> Held {
         token: Token::first(7, epoch),
         holder: Holder(epoch.into()),
         origin: 0,
+        context: None,
         on_lease_loss: OnLeaseLoss::RideThrough,
         validity: Validity::until(Moment(0)),
     };

@@ -93,6 +93,7 @@ impl Holder {
             token: Token::first(1, 1),
             holder: token::Holder(1),
             origin: 0,
+            context: None,
             on_lease_loss: OnLeaseLoss::Stop,
             validity: Validity::until(self.session(timing).valid_until()),
         };

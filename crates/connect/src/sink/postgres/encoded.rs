@@ -57,7 +57,7 @@ pub(super) fn prepare(batch: &mut Batch, layout: &Arc<Layout>) {
 
 impl Encoded {
     pub(super) fn of(batch: Batch, layout: Arc<Layout>, rejected_before: u32) -> Result<Encoded, &'static str> {
-        let Batch { rows, rejected, position, ahead, may_wait, message_ends: _, tap } = batch;
+        let Batch { rows, rejected, position, ahead, may_wait, message_ends: _, replayed: _, tap } = batch;
         let position = position.map(|position| position.0);
         if position.as_ref().is_some_and(|position| position.contains('\0')) {
             return Err("the position contains a NUL character, which PostgreSQL cannot store in text");

@@ -7,7 +7,7 @@ use futures_util::future::join_all;
 use tenure_connect::sink::{ClaimError, label::SinkLabel};
 use tenure_core::{
     flow::{Document, Reason, Spec, reason::Code},
-    grant::{Grant, Validity},
+    grant::{ClaimContext, Grant, Validity},
     id::FlowId,
     node::{Closed, FenceReading, Input},
     record::{FencedBefore, InboxOrder},
@@ -58,7 +58,10 @@ impl Shell {
     pub(super) fn close_fence(&self, flow: FlowId, token: Token, order: &InboxOrder, fenced_before: FencedBefore) {
         let timeout = if order.flow.force { FORCED_RAISE_FENCE_TIMEOUT } else { RAISE_FENCE_TIMEOUT };
         let documents: Vec<Document> = order.flow.active_documents(fenced_before).cloned().collect();
-        let (this, to_node) = (self.closer(order.flow.origin), self.to_node.clone());
+        let local = self.machine.flows().get(&flow);
+        let interruptions = local.map(|it| it.continuity.before_stop(self.world.now(), order)).unwrap_or_default();
+        let context = Some(Arc::new(ClaimContext { interruptions, ..ClaimContext::default() }));
+        let (this, to_node) = (Closer { context, ..self.closer(order.flow.origin) }, self.to_node.clone());
         self.pipelines.spawn(Box::pin(async move {
             let closings = documents.iter().map(|document| this.close(&flow, token, document, timeout));
             let mut closed = join_all(closings).await.into_iter();
@@ -72,7 +75,7 @@ impl Shell {
 
     fn closer(&self, origin: u64) -> Closer {
         let (holder, validity) = (self.record.holder, self.validity.clone());
-        Closer { pipelines: self.pipelines.clone(), holder, origin, validity }
+        Closer { pipelines: self.pipelines.clone(), holder, origin, validity, context: None }
     }
 
     pub(super) fn query_fences(&self, flows: Vec<(FlowId, Arc<InboxOrder>)>) {
@@ -102,6 +105,8 @@ struct Closer {
     /// restart therefore takes effect even if the flow is removed before its next holder claims the fence.
     origin: u64,
     validity: Validity,
+    /// What the sink records in the gap ledger.
+    context: Option<Arc<ClaimContext>>,
 }
 
 impl Closer {
@@ -125,7 +130,8 @@ impl Closer {
         let sink = SinkLabel(&spec.sink).to_string();
         let (on_lease_loss, validity) = (spec.on_lease_loss(), self.validity.clone());
         let (holder, origin) = (self.holder, self.origin);
-        let grant = Grant { flow: flow.clone(), token, holder, origin, on_lease_loss, validity };
+        let grant =
+            Grant { flow: flow.clone(), token, holder, origin, on_lease_loss, validity, context: self.context.clone() };
         let closing = self.pipelines.connectors().close(grant, Arc::new(spec));
         match self.pipelines.data().timeout(timeout, closing).await {
             Some(Ok(())) => Closed::Done,

@@ -1,0 +1,272 @@
+//! Decodes stored rejected records again, with the flow's current document.
+//!
+//! A record that the codec rejected is stored as the upstream sent it. A row that the table rejected is stored as a JSON
+//! object of its columns, because the original record is gone by then. Nothing marks which of the two a stored record is,
+//! so this module decides that from the record's error and its form.
+
+use tenure_core::flow::spec::{Codec, Spec, envelope_pointer};
+
+use super::{
+    ndjson::{self, PointerTree, Read, ValueTarget},
+    row::{Content, RowReader},
+};
+use crate::record::{Batch, Cell, Rejected, Rows};
+
+/// Parts of the error messages of the codec, in this release and in earlier ones.
+const CODEC_ERRORS: &[&str] = &[
+    "not JSON",
+    "unsupported JSON",
+    "the position at ",
+    "the record contains none of the fields",
+    "the record is an array",
+    "the record has ",
+    "the message has no records",
+    "the rows of this message",
+    "so this record may be a duplicate",
+    "is not a valid date when read with",
+    CUT_OFF,
+];
+/// The error for a record that was received only in part.
+pub(super) const CUT_OFF: &str = "the connection ended in the middle of this record";
+/// The start of an explanation that is appended to a record's error if the record cannot be replayed.
+const NOT_REPLAYED: &str = "; not replayed: ";
+/// Maximum memory for the rows of one replayed message.
+const MAX_REPLAYED_ROW_BYTES: usize = 96 * 1024 * 1024;
+
+/// Turns the rejected records of one flow into rows.
+pub(crate) struct Replayer {
+    reader: RowReader,
+    /// The names of the table's columns, in the order of the cells.
+    columns: Vec<String>,
+    /// Reads a row that was stored as a JSON object of its columns.
+    stored_row: PointerTree,
+    /// Whether a column or a filter takes a value from the message that contains a record.
+    uses_envelope: bool,
+}
+
+/// Why a stored record did not become a row.
+enum ReplayError {
+    /// The current document rejects the record, with this error.
+    Invalid(String),
+    /// The stored record lacks something that the current document needs.
+    Incomplete(&'static str),
+}
+
+impl Replayer {
+    pub(crate) fn new(spec: &Spec) -> Replayer {
+        let reader = RowReader::new(spec);
+        let columns: Vec<String> = spec.sink.table().iter().flat_map(|table| table.columns.keys().cloned()).collect();
+        let mut stored_row = PointerTree::default();
+        for (at, name) in columns.iter().enumerate() {
+            stored_row.add(&format!("/{}", name.replace('~', "~0").replace('/', "~1")), ValueTarget::Column(at));
+        }
+        let is_of_envelope = |pointer: &str| envelope_pointer(pointer).is_some();
+        let uses_envelope = reader.plan.columns.iter().flatten().any(|pointer| is_of_envelope(pointer))
+            || matches!(&spec.codec, Codec::Ndjson(codec) if codec.only.iter().any(|(at, _)| is_of_envelope(at)));
+        Replayer { reader, columns, stored_row, uses_envelope }
+    }
+
+    /// Adds a stored record to `batch`, as rows or as a rejected record. Returns the number of records that the
+    /// document's filter excludes. The batch's position is not changed, and records are not checked for repeats.
+    pub(crate) fn replay(&self, stored: Rejected, batch: &mut Batch) -> usize {
+        let is_complete = stored.is_complete() && !stored.error.starts_with(CUT_OFF);
+        let error = stored.error.split(NOT_REPLAYED).next().unwrap_or_default();
+        let result = match std::str::from_utf8(&stored.raw) {
+            Ok(text) if is_complete => self.decode(text, error, batch),
+            _ => Err(ReplayError::Invalid(error.to_owned())),
+        };
+        let error = match result {
+            Ok(filtered) => return filtered,
+            Err(ReplayError::Invalid(error)) => error,
+            Err(ReplayError::Incomplete(why)) => format!("{error}{NOT_REPLAYED}{why}"),
+        };
+        batch.rejected.push(Rejected { error: error.into(), ..stored });
+        0
+    }
+
+    fn decode(&self, text: &str, error: &str, batch: &mut Batch) -> Result<usize, ReplayError> {
+        if !CODEC_ERRORS.iter().any(|known| error.contains(known)) {
+            if let Some(stored) = self.stored_columns(text) {
+                return self.row(text, &stored, &mut batch.rows).map(|()| 0);
+            }
+            if matches!(&*self.reader.plan.columns, [Some(pointer)] if !pointer.is_empty()) {
+                // A row whose only cell is a JSON object or array is stored as that value.
+                batch.rows.add(1);
+                batch.rows.set(0, Cell::Json(text));
+                return Ok(0);
+            }
+        }
+        let Some(each) = &self.reader.plan.each else { return self.record(text, None, &mut batch.rows) };
+        let mut envelope = Rows::default();
+        let message = each.read(text, &mut envelope, MAX_REPLAYED_ROW_BYTES).map_err(ReplayError::Invalid)?;
+        let mut records = Vec::new();
+        if let Read { position: Some(array), .. } = message {
+            ndjson::elements(array, |record| records.push(record));
+        }
+        // A record that is itself an array of plain values is not a message, even if `each` selects the whole text.
+        let is_message = records.iter().any(|record| record.starts_with(['{', '[']));
+        match (is_message, message.is_wanted) {
+            (true, true) => self.message(&records, &envelope, batch),
+            (true, false) => Ok(records.len()),
+            (false, _) if self.uses_envelope => Err(ReplayError::Incomplete(
+                "the document takes values from the enclosing message, which was not stored with this record",
+            )),
+            (false, _) => self.record(text, None, &mut batch.rows),
+        }
+    }
+
+    fn message(&self, records: &[&str], envelope: &Rows, batch: &mut Batch) -> Result<usize, ReplayError> {
+        let (extent, rejected) = (batch.rows.extent(), batch.rejected.len());
+        let mut filtered = 0;
+        for record in records {
+            match self.record(record, Some(envelope), &mut batch.rows) {
+                Ok(count) => filtered += count,
+                Err(ReplayError::Invalid(error)) => batch.rejected.push(Rejected::valid(error, record.as_bytes())),
+                Err(incomplete @ ReplayError::Incomplete(_)) => {
+                    batch.rows.truncate(extent);
+                    batch.rejected.truncate(rejected);
+                    return Err(incomplete);
+                }
+            }
+        }
+        Ok(filtered)
+    }
+
+    fn record(&self, text: &str, envelope: Option<&Rows>, rows: &mut Rows) -> Result<usize, ReplayError> {
+        let result = match self.reader.read(text, envelope, rows, MAX_REPLAYED_ROW_BYTES).content {
+            _ if rows.weight() > MAX_REPLAYED_ROW_BYTES => Err(ReplayError::Incomplete("its rows are too large")),
+            Content::Row | Content::NullRow => return Ok(0),
+            Content::Filtered => Ok(1),
+            Content::Invalid(error) => Err(ReplayError::Invalid(error)),
+        };
+        rows.pop();
+        result
+    }
+
+    /// Returns the keys of `text` if it is a JSON object with at least one of the table's columns, and so is a stored row.
+    fn stored_columns(&self, text: &str) -> Option<serde_json::Map<String, serde_json::Value>> {
+        // The only cell of such a row is the record itself.
+        if self.reader.is_json() && matches!(&*self.reader.plan.columns, [Some(pointer)] if pointer.is_empty()) {
+            return None;
+        }
+        let stored: serde_json::Map<_, _> = serde_json::from_str(text).ok()?;
+        self.columns.iter().any(|name| stored.contains_key(name)).then_some(stored)
+    }
+
+    fn row(
+        &self,
+        text: &str,
+        stored: &serde_json::Map<String, serde_json::Value>,
+        rows: &mut Rows,
+    ) -> Result<(), ReplayError> {
+        let mapped = self.columns.iter().zip(&self.reader.plan.columns).filter(|(_, pointer)| pointer.is_some());
+        let lacks_column = mapped.clone().any(|(name, _)| !stored.contains_key(name));
+        if lacks_column && stored.keys().any(|key| !self.columns.contains(key)) {
+            return Err(ReplayError::Incomplete(
+                "only the row was stored, and a column seems to have been renamed since, so its value would be lost",
+            ));
+        }
+        rows.add(self.columns.len());
+        self.reader.set_params(rows, MAX_REPLAYED_ROW_BYTES);
+        let read = self.stored_row.read(text, &[], rows, MAX_REPLAYED_ROW_BYTES);
+        if read.and_then(|_| self.reader.plan.dates.rewrite(rows)).is_err() {
+            rows.pop();
+            return Err(ReplayError::Incomplete("the row does not fit the document's `date_order`, or is too large"));
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tenure_core::flow::Document;
+
+    use super::*;
+    use crate::{codec::Decoder, sink::readable};
+
+    const COLUMNS: &str = r#"{"n": "/seq", "v": "/data/v"}"#;
+    const FROM_TABLE: &str = "violates check constraint";
+
+    fn spec(codec: &str, columns: &str) -> Spec {
+        let json = format!(
+            r#"{{"id": "f", "source": {{"tcp": {{"address": "h:1"}}}}, "codec": {codec},
+                 "sink": {{"sqlite": {{"path": "x", "table": "t", "columns": {columns}}}}}}}"#
+        );
+        serde_json::from_str::<Document>(&json).unwrap().check().unwrap()
+    }
+
+    /// Returns the rows, the errors of the records that are rejected again, and the number of filtered records.
+    fn replayed(codec: &str, columns: &str, stored: Rejected) -> (Vec<String>, Vec<String>, usize) {
+        let (replayer, mut batch) = (Replayer::new(&spec(codec, columns)), Batch::default());
+        let filtered = replayer.replay(stored, &mut batch);
+        assert_eq!(batch.position, None);
+        let names: Vec<Box<str>> = replayer.columns.iter().map(|name| name.as_str().into()).collect();
+        let rows = batch.rows.iter().map(|row| readable(&names, row.iter())).collect();
+        (rows, batch.rejected.iter().map(|it| it.error.to_string()).collect(), filtered)
+    }
+
+    fn rejected_by_codec(codec: &str, columns: &str, line: &str) -> Rejected {
+        let mut batch = Batch::default();
+        Decoder::new(&spec(codec, columns), None).next(
+            &mut format!(
+                "{line}
+"
+            )
+            .as_bytes(),
+            &mut batch,
+        );
+        batch.rejected.pop().expect("the record is rejected")
+    }
+
+    fn only_rows(rows: &[&str]) -> (Vec<String>, Vec<String>, usize) {
+        (rows.iter().map(|row| row.to_string()).collect(), vec![], 0)
+    }
+
+    #[test]
+    fn a_record_goes_through_the_corrected_document() {
+        let ndjson = r#"{"ndjson": {}}"#;
+        let stored = rejected_by_codec(ndjson, r#"{"n": "/sq"}"#, r#"{"n":9,"seq":1,"data":{"v":"a"}}"#);
+        assert_eq!(replayed(ndjson, COLUMNS, stored.clone()), only_rows(&[r#"{"n":1,"v":"a"}"#]));
+        assert_eq!(replayed(ndjson, r#"{"n": "/sq"}"#, stored.clone()).1, [&*stored.error]);
+        assert_eq!(replayed(r#"{"ndjson": {"where": {"/seq": 2}}}"#, COLUMNS, stored), (vec![], vec![], 1));
+    }
+
+    #[test]
+    fn a_message_is_split_once_the_document_has_each() {
+        let stored = rejected_by_codec(r#"{"ndjson": {}}"#, COLUMNS, r#"{"items":[{"seq":1},{"x":0},{"seq":2}]}"#);
+        let (rows, errors, _) = replayed(r#"{"ndjson": {"each": "/items"}}"#, COLUMNS, stored);
+        assert_eq!((rows.len(), errors.len()), (2, 1));
+    }
+
+    #[test]
+    fn a_record_that_lost_its_message_stays_rejected() {
+        let (each, columns) = (r#"{"ndjson": {"each": "/items"}}"#, r#"{"n": "/seq", "v": "^/v"}"#);
+        let stored = rejected_by_codec(each, r#"{"n": "/sq"}"#, r#"{"v":1,"items":[{"seq":1}]}"#);
+        assert_eq!(replayed(each, r#"{"n": "/seq"}"#, stored.clone()), only_rows(&[r#"{"n":1}"#]));
+        let (rows, errors, _) = replayed(each, columns, stored);
+        assert!(rows.is_empty() && errors[0].contains("enclosing message"), "{errors:?}");
+    }
+
+    #[test]
+    fn a_row_that_the_table_rejected_is_stored_by_column_name() {
+        let (ndjson, stored) = (r#"{"ndjson": {}}"#, Rejected::valid(FROM_TABLE, br#"{"n":1.50,"v":"a\"b"}"#));
+        assert_eq!(replayed(ndjson, COLUMNS, stored.clone()), only_rows(&[r#"{"n":1.50,"v":"a\"b"}"#]));
+        assert_eq!(replayed(ndjson, r#"{"n": "/seq"}"#, stored.clone()), only_rows(&[r#"{"n":1.50}"#]));
+        let (rows, errors, _) = replayed(ndjson, r#"{"n": "/seq", "value": "/data/v"}"#, stored);
+        assert!(rows.is_empty() && errors[0].starts_with(FROM_TABLE) && errors[0].contains("renamed"), "{errors:?}");
+    }
+
+    #[test]
+    fn a_row_with_only_the_record_is_decoded_as_that_record() {
+        let stored = Rejected::valid(FROM_TABLE, br#"{"raw":1,"seq":2}"#);
+        assert_eq!(replayed(r#"{"ndjson": {}}"#, r#"{"raw": ""}"#, stored), only_rows(&[r#"{"raw":1,"seq":2}"#]));
+    }
+
+    #[test]
+    fn part_of_a_record_never_becomes_a_row() {
+        for stored in [Rejected::valid(CUT_OFF, b"half a li"), Rejected::too_long(b"the start", 1 << 30, "max_line")] {
+            let (rows, errors, _) = replayed(r#"{"lines": {}}"#, r#"{"record": ""}"#, stored.clone());
+            assert_eq!((rows, errors), (vec![], vec![stored.error.to_string()]));
+        }
+    }
+}

@@ -1,0 +1,232 @@
+//! Writes the gap ledger of one database in the background, for all of a node's flows that use that database.
+//!
+//! Claims and commits only queue events here, and never wait for the ledger. [`tenure_core::flow::gap`] decides how each
+//! event changes the gaps.
+
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use futures_util::future::BoxFuture;
+use tenure_core::{
+    flow::{
+        Reason,
+        gap::{self, FenceBefore, Gap, GapEvent, SinkClock, SinkTime},
+        reason::Code,
+    },
+    grant::Grant,
+    id::FlowId,
+    token::Token,
+};
+use tracing::{info, warn};
+
+use crate::{
+    gauge::{Gauge, Recalled},
+    world::World,
+};
+
+/// Maximum number of events that wait for the ledger. Beyond that, the oldest events are dropped.
+const MAX_QUEUED_EVENTS: usize = 100_000;
+/// Maximum number of events that one read and one write of the ledger handle.
+const MAX_EVENTS_PER_ROUND: usize = 1_000;
+/// Pause between two rounds, in which the events of many flows accumulate.
+const ROUND_INTERVAL: Duration = Duration::from_millis(100);
+/// Delay before a failed round is repeated.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long failed rounds are repeated after the last flow has left the database.
+const ABANDON_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often an unusable table is checked again.
+const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The table `tenure_gaps` of one database. Each method has a timeout, and must keep working after all flows have
+/// dropped their handles to the sink.
+pub trait GapTable: Send + Sync {
+    /// Returns the current time on the sink's clock, and the gap with the highest key for each of `flows` that has one.
+    /// Creates the table if it is missing, even if `flows` is empty.
+    fn latest(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<(SinkTime, Vec<Gap>), LedgerError>>;
+
+    /// Inserts the gaps, or replaces the rows that have the same flow and key. Then deletes the oldest gaps of these
+    /// flows, beyond [`MAX_GAPS_PER_FLOW`](gap::MAX_GAPS_PER_FLOW) for each. No flow and key occurs twice in `gaps`.
+    fn write(&self, gaps: Vec<Gap>) -> BoxFuture<'static, Result<(), LedgerError>>;
+}
+
+/// Why the table `tenure_gaps` could not be read or written.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum LedgerError {
+    /// The table cannot be used until an operator acts, for example because the sink's role may not create it. The text
+    /// names the cause and the remedy.
+    Unavailable(String),
+    /// The database is unreachable or busy, and a retry may succeed.
+    Failed(Reason),
+}
+
+/// A handle to the gap ledger of one database. It is cheap to clone.
+#[derive(Clone)]
+pub struct Ledger(Arc<LedgerState>);
+
+struct LedgerState {
+    table: Box<dyn GapTable>,
+    world: Arc<dyn World>,
+    queue: Mutex<EventQueue>,
+    /// Whether `queue.unavailable` is set. Status reports read this for every flow, instead of taking the lock.
+    is_unavailable: AtomicBool,
+}
+
+#[derive(Default)]
+struct EventQueue {
+    jobs: VecDeque<(FlowId, LedgerJob)>,
+    is_draining: bool,
+    dropped: u64,
+    unavailable: Option<String>,
+}
+
+enum LedgerJob {
+    Record(Token, GapEvent),
+    Recall(Weak<Gauge>),
+}
+
+impl Ledger {
+    /// Creates the ledger. A background task runs only while there are events to write.
+    pub fn new(table: Box<dyn GapTable>, world: Arc<dyn World>) -> Ledger {
+        Ledger(Arc::new(LedgerState { table, world, queue: Mutex::default(), is_unavailable: AtomicBool::new(false) }))
+    }
+
+    /// Records the interruptions in the grant's context. A sink calls this after each successful claim, and before it
+    /// returns the claim's result. `before` is the fence row as the claim found it.
+    pub fn claimed(&self, grant: &Grant, before: Option<FenceBefore>) {
+        if let Some(context) = grant.context.as_ref().filter(|context| !context.interruptions.is_empty()) {
+            self.record(grant, GapEvent::Claimed { before, interruptions: context.interruptions.clone() });
+        }
+    }
+
+    /// Records an event of the flow that runs under `grant`.
+    pub fn record(&self, grant: &Grant, event: GapEvent) {
+        self.push(grant.flow.clone(), LedgerJob::Record(grant.token, event));
+    }
+
+    /// Copies what the ledger knows about the flow's earlier runs to `gauge`, once the queued events are written.
+    pub(crate) fn recall(&self, flow: &FlowId, gauge: &Arc<Gauge>) {
+        self.push(flow.clone(), LedgerJob::Recall(Arc::downgrade(gauge)));
+    }
+
+    /// Returns a warning if gaps are not being recorded.
+    pub(crate) fn warning(&self) -> Option<Reason> {
+        if !self.0.is_unavailable.load(Ordering::Relaxed) {
+            return None;
+        }
+        let why = self.queue().unavailable.clone()?;
+        Some(Reason::new(Code::Notice, format!("the flow is running, but its gaps are not recorded: {why}")))
+    }
+
+    fn queue(&self) -> MutexGuard<'_, EventQueue> {
+        self.0.queue.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn push(&self, flow: FlowId, job: LedgerJob) {
+        let mut queue = self.queue();
+        if queue.unavailable.is_some() {
+            return;
+        }
+        if queue.jobs.len() >= MAX_QUEUED_EVENTS {
+            queue.jobs.pop_front();
+            queue.dropped += 1;
+        }
+        queue.jobs.push_back((flow, job));
+        if !std::mem::replace(&mut queue.is_draining, true) {
+            drop(queue);
+            self.0.world.spawn(Box::pin(self.clone().drain()));
+        }
+    }
+
+    fn is_abandoned(&self) -> bool {
+        Arc::strong_count(&self.0) == 1
+    }
+
+    /// Writes the queued events until none is left.
+    async fn drain(self) {
+        let world = Arc::clone(&self.0.world);
+        while let Some(jobs) = self.next_jobs() {
+            let mut wanted_at = world.now();
+            while let Err(error) = self.round(&jobs).await {
+                match error {
+                    LedgerError::Unavailable(why) => {
+                        self.wait_for_table(why).await;
+                        break;
+                    }
+                    LedgerError::Failed(_) if !self.is_abandoned() => wanted_at = world.now(),
+                    LedgerError::Failed(reason) if world.now().since(wanted_at) >= ABANDON_TIMEOUT => {
+                        return warn!(%reason, "cannot write to tenure_gaps; the latest gaps are not recorded");
+                    }
+                    LedgerError::Failed(_) => (),
+                }
+                world.sleep(RETRY_DELAY).await;
+            }
+            world.sleep(ROUND_INTERVAL).await;
+        }
+    }
+
+    fn next_jobs(&self) -> Option<Vec<(FlowId, LedgerJob)>> {
+        let mut queue = self.queue();
+        if let dropped @ 1.. = std::mem::take(&mut queue.dropped) {
+            warn!(dropped, "tenure_gaps could not be written for a long time; some gaps are not recorded");
+        }
+        if queue.jobs.is_empty() {
+            (queue.jobs, queue.is_draining) = (VecDeque::new(), false);
+            return None;
+        }
+        let count = queue.jobs.len().min(MAX_EVENTS_PER_ROUND);
+        Some(queue.jobs.drain(..count).collect())
+    }
+
+    /// Discards events until the table can be used again, or until no flow uses the database.
+    async fn wait_for_table(&self, why: String) {
+        warn!(why, "cannot record gaps; the flows keep running without the gap ledger");
+        self.set_unavailable(Some(why));
+        while !self.is_abandoned() {
+            self.0.world.sleep(RECHECK_INTERVAL).await;
+            if self.is_abandoned() {
+                return;
+            }
+            match self.0.table.latest(Vec::new()).await {
+                Ok(_) => {
+                    info!("the table tenure_gaps is available; recording gaps from now on");
+                    return self.set_unavailable(None);
+                }
+                Err(LedgerError::Unavailable(why)) => self.set_unavailable(Some(why)),
+                Err(LedgerError::Failed(_)) => (),
+            }
+        }
+    }
+
+    fn set_unavailable(&self, why: Option<String>) {
+        let mut queue = self.queue();
+        self.0.is_unavailable.store(why.is_some(), Ordering::Relaxed);
+        (queue.unavailable, queue.jobs) = (why, VecDeque::new());
+    }
+
+    async fn round(&self, jobs: &[(FlowId, LedgerJob)]) -> Result<(), LedgerError> {
+        let flows: BTreeSet<&FlowId> = jobs.iter().map(|(flow, _)| flow).collect();
+        let (sink, latest) = self.0.table.latest(flows.into_iter().cloned().collect()).await?;
+        let clock = SinkClock { node: self.0.world.now(), sink };
+        let stored: BTreeMap<FlowId, Gap> = latest.into_iter().map(|gap| (gap.flow.clone(), gap)).collect();
+        let mut all: BTreeMap<&FlowId, Vec<Gap>> = BTreeMap::new();
+        for (flow, job) in jobs {
+            let gaps = all.entry(flow).or_insert_with(|| stored.get(flow).cloned().into_iter().collect());
+            match job {
+                LedgerJob::Record(token, event) => gap::record(gaps, flow, *token, event, clock),
+                LedgerJob::Recall(gauge) => {
+                    if let Some((gauge, gap)) = gauge.upgrade().zip(gaps.last()) {
+                        gauge.set_recalled(Recalled::of(gap, clock));
+                    }
+                }
+            }
+        }
+        let changed: Vec<Gap> = all.into_values().flatten().filter(|gap| stored.get(&gap.flow) != Some(gap)).collect();
+        if changed.is_empty() { Ok(()) } else { self.0.table.write(changed).await }
+    }
+}

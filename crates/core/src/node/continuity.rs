@@ -1,0 +1,216 @@
+//! Remembers why a flow is not reading its feed, so that the next claim can record that in the gap ledger.
+
+use crate::{
+    flow::{
+        Exit, Reason,
+        gap::{GapKind, Interruption, reasons},
+        reason::Code,
+    },
+    moment::Moment,
+    record::{Desired, InboxOrder, Phase, Purpose, Why},
+};
+
+/// Whether a flow is reading its feed on this node, and if not, why.
+#[derive(Clone, Debug)]
+pub struct Continuity(Reading);
+
+#[derive(Clone, Debug)]
+enum Reading {
+    /// The flow was assigned to this node at this time, and no pipeline has opened its source or exited since.
+    NotYet(Moment),
+    Open,
+    Interrupted(Box<Interruption>),
+}
+
+impl Default for Continuity {
+    fn default() -> Continuity {
+        Continuity::arrived(Moment(0))
+    }
+}
+
+impl Continuity {
+    pub(super) fn arrived(now: Moment) -> Continuity {
+        Continuity(Reading::NotYet(now))
+    }
+
+    pub(super) fn opened(&mut self) {
+        self.0 = Reading::Open;
+    }
+
+    /// Notes the exit of a pipeline that was carrying out `ran`. `wanted` is the node's current instruction.
+    pub(super) fn exited(&mut self, now: Moment, exit: &Exit, ran: &InboxOrder, wanted: Option<&InboxOrder>) {
+        let new = match exit {
+            Exit::Failed(reason) if reason.code == Code::Paced && !matches!(self.0, Reading::Open) => return,
+            // A flow stops storing records well before it gives up on a sink or on a silent feed.
+            Exit::Failed(reason) if is_noticed_late(reason.code) => Interruption::failure(reason, None),
+            Exit::Failed(reason) => Interruption::failure(reason, Some(now)),
+            Exit::Finished => completed(now),
+            Exit::Stopped => requested(now, ran, wanted),
+            Exit::Fenced { .. } | Exit::Regressed { .. } | Exit::OrphanEnded => {
+                Interruption::failure(&Reason::new(Code::Fenced, "the node lost the right to write to the sink"), None)
+            }
+        };
+        let next = match self.pending(ran) {
+            None => new,
+            Some(earlier) => match (earlier.kind, new.kind) {
+                (GapKind::Stopped, GapKind::Failure) => Interruption { since: Some(now), ..new },
+                // The sink may also have kept the previous holder from writing, so its last commit is the safer start.
+                (GapKind::Planned, GapKind::Failure) if new.since.is_none() => new,
+                (_, GapKind::Failure) => Interruption { since: earlier.since, ..new },
+                (_, GapKind::Planned | GapKind::Stopped) => earlier,
+            },
+        };
+        self.0 = Reading::Interrupted(Box::new(next));
+    }
+
+    /// Returns what a claim that starts the flow must record.
+    pub fn before_start(&self, order: &InboxOrder) -> Vec<Interruption> {
+        let stuck = || Interruption::failure(&Reason::new(Code::Stuck, "the flow's pipeline was abandoned"), None);
+        vec![self.pending(order).unwrap_or_else(stuck)]
+    }
+
+    /// Returns what a claim that stops the flow must record.
+    pub fn before_stop(&self, now: Moment, order: &InboxOrder) -> Vec<Interruption> {
+        match self.pending(order) {
+            Some(stop) if stop.kind == GapKind::Stopped => vec![stop],
+            earlier => earlier.into_iter().chain([stopped(now, order)]).collect(),
+        }
+    }
+
+    fn pending(&self, order: &InboxOrder) -> Option<Interruption> {
+        match &self.0 {
+            Reading::NotYet(arrived) => Some(assigned(*arrived, order)),
+            Reading::Open => None,
+            Reading::Interrupted(interruption) => Some(Interruption::clone(interruption)),
+        }
+    }
+}
+
+fn is_noticed_late(code: Code) -> bool {
+    matches!(code, Code::SinkUnreachable | Code::SinkRefuses | Code::Quiet)
+}
+
+/// Describes the interruption that ended with the flow's assignment to this node.
+fn assigned(arrived: Moment, order: &InboxOrder) -> Interruption {
+    let why = &order.assignment.why;
+    let of = |kind, detail, since| Interruption { kind, reason: why.cause().0.as_str(), detail, since };
+    match why {
+        Why::New => of(GapKind::Failure, "the flow was created again".to_owned(), None),
+        Why::HolderGone { .. } => of(GapKind::Failure, why.to_string(), None),
+        Why::Close => of(GapKind::Failure, "the flow's holder was lost or unresponsive".to_owned(), None),
+        Why::Released => of(GapKind::Planned, "the previous holder shut down or released the flow".to_owned(), None),
+        Why::Resumed => Interruption { reason: reasons::SUSPENDED, ..of(GapKind::Stopped, SUSPENDED.to_owned(), None) },
+        // The previous holder read the feed until just before it handed the flow over.
+        Why::Draining { .. } | Why::Balance { .. } | Why::Requirement { .. } | Why::Requested => {
+            of(GapKind::Planned, format!("the flow was moved: {why}"), Some(arrived))
+        }
+    }
+}
+
+const SUSPENDED: &str = "the flow was suspended";
+
+/// Describes why the node stopped a pipeline.
+fn requested(now: Moment, ran: &InboxOrder, wanted: Option<&InboxOrder>) -> Interruption {
+    let planned = |reason, detail: &str| Interruption {
+        kind: GapKind::Planned,
+        reason,
+        detail: detail.to_owned(),
+        since: Some(now),
+    };
+    let unconfirmed = || {
+        Interruption::failure(&Reason::new(Code::LeaseDoubtful, "the node could not confirm its session"), Some(now))
+    };
+    let Some(wanted) = wanted else { return unconfirmed() };
+    let (old, new) = (&ran.flow, &wanted.flow);
+    match &wanted.assignment.phase {
+        _ if wanted.assignment.purpose == Purpose::Close => stopped(now, wanted),
+        Phase::Stopping => stopped(now, wanted),
+        Phase::Leaving { why, .. } => planned(why.cause().0.as_str(), &format!("the flow was to be moved: {why}")),
+        _ if old.origin != new.origin => planned(reasons::SEEK, "a user changed the flow's position"),
+        _ if old.document != new.document => planned(reasons::UPDATED, "the flow's document was changed"),
+        _ if old.restarts != new.restarts && new.replay.is_some() => {
+            planned(reasons::RESTARTED, "the flow was restarted to replay its rejected records")
+        }
+        _ if old.restarts != new.restarts => planned(reasons::RESTARTED, "a user restarted the flow"),
+        Phase::Held | Phase::Released => unconfirmed(),
+    }
+}
+
+fn stopped(now: Moment, order: &InboxOrder) -> Interruption {
+    let (reason, detail) = match order.flow.desired {
+        Desired::Terminated if order.flow.completed => return completed(now),
+        Desired::Terminated if order.flow.forget => (reasons::TERMINATED, "the flow was removed"),
+        Desired::Terminated => (reasons::TERMINATED, "the flow was terminated"),
+        Desired::Suspended | Desired::Run => (reasons::SUSPENDED, SUSPENDED),
+    };
+    Interruption { kind: GapKind::Stopped, reason, detail: detail.to_owned(), since: Some(now) }
+}
+
+fn completed(now: Moment) -> Interruption {
+    let detail = "the flow reached the end of its finite feed".to_owned();
+    Interruption { kind: GapKind::Stopped, reason: Code::Completed.as_str(), detail, since: Some(now) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        id::{NodeName, Revision, SessionId},
+        record::{Assignment, Flow},
+    };
+
+    fn order(why: Why) -> InboxOrder {
+        let document = r#"{"id":"a","source":{"tcp":{"address":"h:1"}},"codec":{"lines":{}},"sink":{"stdout":{}}}"#;
+        let assignment =
+            Assignment::first(NodeName::new("n").unwrap(), SessionId(1), 1, Purpose::Run, Revision(1), why);
+        InboxOrder { assignment, flow: Flow::new(serde_json::from_str(document).unwrap()) }
+    }
+
+    fn failed(code: Code) -> Exit {
+        Exit::Failed(Reason::new(code, "x"))
+    }
+
+    fn summary(interruptions: Vec<Interruption>) -> Vec<(&'static str, Option<u64>)> {
+        interruptions.into_iter().map(|it| (it.reason, it.since.map(|since| since.0))).collect()
+    }
+
+    #[test]
+    fn retries_keep_the_time_of_the_first_failure() {
+        let (mut continuity, order) = (Continuity(Reading::Open), order(Why::New));
+        continuity.exited(Moment(10), &failed(Code::SourceClosed), &order, Some(&order));
+        continuity.exited(Moment(20), &failed(Code::SourceUnreachable), &order, Some(&order));
+        continuity.exited(Moment(25), &failed(Code::Paced), &order, Some(&order));
+        assert_eq!(summary(continuity.before_start(&order)), [("source_unreachable", Some(10))]);
+        let stop = [("source_unreachable", Some(10)), ("suspended", Some(30))];
+        assert_eq!(summary(continuity.before_stop(Moment(30), &order)), stop);
+    }
+
+    #[test]
+    fn a_handover_is_dated_from_its_arrival_unless_the_sink_is_down() {
+        let (mut continuity, order) = (Continuity::arrived(Moment(5)), order(Why::Requested));
+        assert_eq!(summary(continuity.before_start(&order)), [("asked", Some(5))]);
+        continuity.exited(Moment(20), &failed(Code::SinkUnreachable), &order, Some(&order));
+        assert_eq!(summary(continuity.before_start(&order)), [("sink_unreachable", None)]);
+    }
+
+    #[test]
+    fn a_failure_after_a_resume_does_not_include_the_suspended_time() {
+        let (mut continuity, order) = (Continuity::arrived(Moment(5)), order(Why::Resumed));
+        continuity.exited(Moment(20), &failed(Code::SinkUnreachable), &order, Some(&order));
+        assert_eq!(summary(continuity.before_start(&order)), [("sink_unreachable", Some(20))]);
+    }
+
+    #[test]
+    fn a_requested_stop_is_explained_by_the_new_instruction() {
+        let ran = order(Why::New);
+        let reason = |change: fn(&mut InboxOrder)| {
+            let mut wanted = ran.clone();
+            change(&mut wanted);
+            requested(Moment(1), &ran, Some(&wanted)).reason
+        };
+        assert_eq!(reason(|it| it.flow.restarts += 1), "restarted");
+        assert_eq!(reason(|it| (it.flow.restarts, it.flow.origin) = (1, 1)), "seek");
+        assert_eq!(reason(|it| it.assignment.phase = Phase::Stopping), "suspended");
+        assert_eq!(reason(|_| ()), "lease_doubtful");
+    }
+}

@@ -1,0 +1,63 @@
+//! Removes a seek or a replay from a flow's record once the flow's pipeline has carried it out.
+//!
+//! This is best effort. A request that stays in the record has no further effect, and the flow's next run clears it.
+
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use tenure_connect::world::World;
+use tenure_core::{id::FlowId, record::Flow, token::Token};
+use tenure_store::Store;
+use tracing::debug;
+
+use super::{super::calls, Shell};
+use crate::{
+    api::backend::BackendError,
+    records::{keys, requests},
+};
+
+/// How often a pipeline with an unfinished request is checked.
+const REQUEST_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+
+impl Shell {
+    /// Watches the pipeline that was just started for `record`, if the record has a seek or a replay.
+    pub(super) fn clear_requests_when_done(&self, flow: FlowId, token: Token, record: &Flow) {
+        let (mut seek, mut replay) = (record.seek.as_ref().map(|_| record.origin), record.replay.as_deref().copied());
+        if seek.is_none() && replay.is_none() {
+            return;
+        }
+        let Some((_, gauge)) = self.pipelines.gauge(&flow) else { return };
+        let (store, pipelines) = (Arc::clone(&self.store), self.pipelines.clone());
+        let world: Arc<dyn World> = self.world.clone();
+        self.world.spawn(Box::pin(async move {
+            let mut is_running = true;
+            while is_running && (seek.is_some() || replay.is_some()) {
+                world.sleep(REQUEST_CHECK_INTERVAL).await;
+                is_running = pipelines.gauge(&flow).is_some_and(|(runs, _)| runs == token);
+                let origin = seek.filter(|_| gauge.is_seek_done.load(Ordering::Relaxed));
+                let replayed = replay.filter(|_| gauge.is_replay_done.load(Ordering::Relaxed));
+                if origin.is_none() && replayed.is_none() {
+                    continue;
+                }
+                match clear(&*world, &*store, &flow, origin, replayed).await {
+                    Ok(()) => (seek, replay) = (seek.xor(origin), replay.xor(replayed)),
+                    Err(error) => debug!(%flow, %error, "cannot clear a finished seek or replay; retrying"),
+                }
+            }
+        }));
+    }
+}
+
+async fn clear(
+    world: &dyn World,
+    store: &dyn Store,
+    flow: &FlowId,
+    origin: Option<u64>,
+    replayed: Option<Token>,
+) -> Result<(), BackendError> {
+    let Some(stored) = calls::read::<Flow>(world, store, keys::flow(flow)).await? else { return Ok(()) };
+    let Some(cleared) = stored.value.without_finished_requests(origin, replayed) else { return Ok(()) };
+    calls::commit(world, store, requests::put_flow(flow, Some(stored.modified), &cleared)).await.map(drop)
+}
