@@ -4,7 +4,7 @@
 //!
 //! | key | record | written by |
 //! | --- | --- | --- |
-//! | `flow/ID` | [`Flow`](tenure_core::record::Flow) | users through the API, its catalog or its control plane; the holder marks it complete; the coordinator deletes it |
+//! | `flow/ID` | [`Flow`](tenure_core::record::Flow) | users through the API, its catalog or its control plane; the holder marks it complete, and clears a finished seek or replay; the coordinator deletes it |
 //! | `node/NAME` | [`Node`](tenure_core::record::Node), tied to the node's lease | the node |
 //! | `cordon/NAME` | [`Cordon`](tenure_core::record::Cordon) | operators |
 //! | `office` | the coordinator's name, tied to its lease | the server that wins the election |
