@@ -94,7 +94,7 @@ codes! {
             "Contact the upstream's operator, or raise `freshness` if such pauses are normal for this feed."
         BadRecords "bad_records" "Records are being rejected"
             "Some records were rejected in the last minute. The flow keeps running."
-            "Look up the records and their errors in the sink's `tenure_rejected` table. For `http`, `serve` and `stdout` sinks, they are under `rejected/` in the node's data directory."
+            "Run `tenure flow rejected ID` to see the records and their errors. After fixing the flow or its table, add `--replay` to store them. For `http`, `serve` and `stdout` sinks, the records are under `rejected/` in the node's data directory."
         Paced "paced" "Queued to start"
             "The flow is queued because one of these limits was reached: flow starts per second, connections to its upstream, or open files on the node."
             "Wait for the flow to start. The reason's detail names the limit."
