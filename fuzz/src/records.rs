@@ -195,6 +195,7 @@ pub(crate) fn news_seeds() -> Vec<Vec<u8>> {
         number,
         complete,
         flows,
+        facts: Vec::new(),
         gone: Vec::new(),
         confirms: number == 2,
     };

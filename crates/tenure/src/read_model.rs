@@ -2,11 +2,12 @@
 //! nodes. Every cluster-wide API response and decision reads from here.
 
 mod census;
+mod memories;
 #[cfg(test)]
 mod properties;
 
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
+    collections::{BTreeMap, BTreeSet},
     ops::Bound,
     sync::{Arc, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard},
     time::Duration,
@@ -17,7 +18,8 @@ use tenure_core::{
     cluster_state::{ClusterState, Fact, Stored},
     flow::{
         FlowCondition, Health, Reason, State,
-        state::{Facts, observed},
+        memory::{FlowMemory, RunningFlow},
+        state::{Facts, ReportedStatus, observed},
     },
     id::{CatalogName, FlowId, NodeName, Revision},
     mirror::{Mirror, WatchEvent},
@@ -28,7 +30,10 @@ use tenure_core::{
 use tokio::sync::watch;
 
 pub use self::census::FlowCount;
-use self::census::{Census, Member};
+use self::{
+    census::{Census, Member},
+    memories::Memories,
+};
 use crate::{
     changes::Changes,
     events::{Event, Events},
@@ -56,7 +61,7 @@ pub struct ClusterSnapshot {
     mirror: Mirror<ClusterState>,
     statuses: Statuses,
     unplaced: BTreeMap<FlowId, Reason>,
-    healths: HashMap<FlowId, Health>,
+    memories: Memories,
     /// The flows whose health may change without another report about them, by the node that last reported them. They
     /// are examined when that node next confirms its statuses.
     rechecks: BTreeMap<NodeName, BTreeSet<FlowId>>,
@@ -95,8 +100,24 @@ pub struct ObservedFlow<'a> {
     pub reason: Option<Reason>,
     /// The flow's condition, which includes whether it needs attention.
     pub condition: FlowCondition,
-    /// If the flow is not running, the time since it last ran normally, as far as this server knows.
+    /// If the flow is not running, the time since it last ran normally.
     pub down_for: Option<Duration>,
+    /// The time since the flow's last record, under any holder.
+    pub last_record_age: Option<Duration>,
+    /// How long the feed has been silent. Time during which the flow was stopped does not count.
+    pub silent_for: Option<Duration>,
+    /// The last known position, under any holder.
+    pub position: Option<&'a str>,
+}
+
+/// The result of examining a flow.
+struct Examined<'a> {
+    health: &'a mut Health,
+    condition: FlowCondition,
+    state: State,
+    reason: Option<Reason>,
+    /// Whether the flow's health can change without another report about it.
+    needs_recheck: bool,
 }
 
 impl ReadModel {
@@ -138,18 +159,21 @@ impl ReadModel {
         let (node, covers_all_flows) = (report.node.clone(), report.confirms || report.complete);
         let mut flows: Vec<FlowId> = report.flows.iter().map(|flow| flow.flow.clone()).collect();
         let mut snapshot = self.write();
-        let Received { changed, discarded } = snapshot.statuses.receive(now, report);
-        changed.iter().for_each(|id| snapshot.changes.changed(id));
-        discarded.iter().for_each(|id| snapshot.recount(id));
+        let received = snapshot.statuses.receive(now, report);
+        snapshot.remember(now, &node, &flows, &received);
+        received.changed.iter().for_each(|id| snapshot.changes.changed(id));
+        received.discarded.iter().for_each(|id| snapshot.recount(id));
         if covers_all_flows {
             flows.extend(snapshot.take_confirmed(now, &node));
         }
         for id in flows {
-            let Some((health, condition, state, reason)) = snapshot.examine(now, &id) else { continue };
+            let Some(Examined { health, condition, state, reason, needs_recheck }) = snapshot.examine(now, &id) else {
+                continue;
+            };
             if health.should_report(condition, reason.as_ref().map(|reason| reason.code)) {
                 self.0.events.publish(Event::flow_reported(now, &id, &node, condition, state, reason));
             }
-            if health.is_recovering() {
+            if needs_recheck {
                 snapshot.schedule_recheck(&id);
             }
         }
@@ -304,6 +328,18 @@ impl ClusterSnapshot {
         }
     }
 
+    /// Keeps the facts that a node has just reported. `listed` has the flows whose status was in the report.
+    fn remember(&mut self, now: Moment, node: &NodeName, listed: &[FlowId], received: &Received) {
+        let statuses = listed.iter().filter_map(|id| self.statuses.flow(id));
+        statuses.filter(|it| it.received_at == now && it.series.node == *node).for_each(|it| self.memories.note(it));
+        for facts in &received.facts {
+            self.memories.note_facts(now, facts, self.statuses.flow(&facts.flow));
+        }
+        // A node may have reported a flow after its deletion.
+        let deleted = received.discarded.iter().filter(|id| !self.mirror.latest().flows.contains_key(*id));
+        deleted.for_each(|id| self.memories.forget(id));
+    }
+
     /// Discards what is known about a deleted flow.
     fn forget(&mut self, id: &FlowId) {
         for rechecks in self.rechecks.values_mut() {
@@ -320,7 +356,10 @@ impl ClusterSnapshot {
             self.statuses.forget(id);
         }
         self.census.remove(id);
-        self.healths.remove(id);
+        self.memories.forget(id);
+        if let Some(status) = self.statuses.flow(id) {
+            self.memories.note(status);
+        }
         self.changes.removed(id);
     }
 
@@ -361,65 +400,103 @@ impl ClusterSnapshot {
         rechecks.filter(|id| self.statuses.flow(id).is_some_and(is_confirmed)).collect()
     }
 
-    /// Computes a flow's current condition, and records it in the flow's health history and in the census.
-    fn examine(&mut self, now: Moment, id: &FlowId) -> Option<(&mut Health, FlowCondition, State, Option<Reason>)> {
-        let (id, record) = self.mirror.latest().flows.get_key_value(id)?;
-        let status = self.statuses.flow(id);
-        let (facts, _) = self.facts(now, id, record, status);
+    /// Computes a flow's current condition, and records it in the flow's memory and in the census.
+    fn examine(&mut self, now: Moment, id: &FlowId) -> Option<Examined<'_>> {
+        let records = self.mirror.latest();
+        let (id, record) = records.flows.get_key_value(id)?;
+        let (status, memory) = (self.statuses.flow(id), self.memories.entry(id));
+        let (facts, _) = gather(now, records, id, record, self.unplaced.get(id), status);
         let (state, reason) = observed(&facts);
+        let running = status.filter(|_| state == State::Running).map(|status| RunningFlow {
+            lasted: now.since(status.since),
+            has_record: status.report.last_record_age_ms.is_some(),
+            code: reason.as_ref().map(|reason| reason.code),
+        });
+        let had_own_reason = remembered_reason(now, &facts, Some(memory)).is_some();
         let condition = FlowCondition::of(record.value.desired, state, reason.as_ref());
-        let member = Member::of(&facts, status);
-        self.census.set(id, member);
-        let health = self.healths.entry(id.clone()).or_default();
-        health.observe(now, condition);
-        Some((health, condition, state, reason))
+        let may_become_quiet = memory.observe(now, &record.value, condition, running);
+
+        let own_reason = remembered_reason(now, &facts, Some(memory));
+        if had_own_reason != own_reason.is_some() {
+            self.changes.changed(id);
+        }
+        let facts = with_reason(facts, own_reason.as_ref());
+        let (state, reason) = if own_reason.is_some() { observed(&facts) } else { (state, reason) };
+        let condition = FlowCondition::of(record.value.desired, state, reason.as_ref());
+        self.census.set(id, Member::of(&facts, status));
+        let needs_recheck = may_become_quiet || memory.health.is_recovering();
+        Some(Examined { health: &mut memory.health, condition, state, reason, needs_recheck })
     }
 
     /// Updates a flow's entry in the census.
     fn recount(&mut self, id: &FlowId) {
-        let Some((id, record)) = self.mirror.latest().flows.get_key_value(id) else { return };
-        let status = self.statuses.flow(id);
+        let records = self.mirror.latest();
+        let Some((id, record)) = records.flows.get_key_value(id) else { return };
         // The census does not depend on the current time.
-        let member = Member::of(&self.facts(Moment(0), id, record, status).0, status);
-        self.census.set(id, member);
-    }
-
-    /// Gathers the facts that determine a flow's state. Also returns the flow's holder, if its session is alive.
-    fn facts<'a>(
-        &'a self,
-        now: Moment,
-        id: &FlowId,
-        record: &'a Stored<Arc<Flow>>,
-        status: Option<&'a FlowStatus>,
-    ) -> (Facts<'a>, Option<&'a Node>) {
-        let records = self.records();
-        let assignment = records.assignments.get(id).map(|assignment| &*assignment.value);
-        let holder = assignment.and_then(|a| records.incarnation(&a.node, a.session)).map(|node| &*node.value);
-        let facts = Facts {
-            flow: &record.value,
-            generation: record.modified,
-            stop_record: self.stop_record(id),
-            assignment,
-            holder_live: holder.is_some(),
-            holder_suspected: holder.is_some_and(|node| node.suspected),
-            unplaced: self.unplaced.get(id),
-            report: status.map(|status| status.to_reported_status(now)),
-        };
-        (facts, holder)
+        let (now, status) = (Moment(0), self.statuses.flow(id));
+        let (facts, _) = gather(now, records, id, record, self.unplaced.get(id), status);
+        let own_reason = remembered_reason(now, &facts, self.memories.get(id));
+        self.census.set(id, Member::of(&with_reason(facts, own_reason.as_ref()), status));
     }
 
     fn observe<'a>(&'a self, now: Moment, id: &'a FlowId, record: &'a Stored<Arc<Flow>>) -> ObservedFlow<'a> {
-        let status = self.statuses.flow(id);
-        let (facts, holder) = self.facts(now, id, record, status);
-        let (state, reason) = observed(&facts);
+        let (status, memory) = (self.statuses.flow(id), self.memories.get(id));
+        let (facts, holder) = gather(now, self.records(), id, record, self.unplaced.get(id), status);
+        let (state, reason) = observed(&with_reason(facts, remembered_reason(now, &facts, memory).as_ref()));
         let condition = FlowCondition::of(record.value.desired, state, reason.as_ref());
         // If the holder has stopped reporting, measure the outage from its last report. No event marks the exact moment
         // at which it stopped.
-        let silent_for = || status.filter(|_| condition.is_failing()).map(|status| now.since(status.accurate_at()));
-        let down_for = self.healths.get(id).and_then(|health| health.down_for(now)).or_else(silent_for);
-        let (assignment, catalog) = (facts.assignment, self.owner_of(&record.value));
-        ObservedFlow { id, record, assignment, holder, catalog, status, state, reason, condition, down_for }
+        let unreported_for = || status.filter(|_| condition.is_failing()).map(|status| now.since(status.accurate_at()));
+        ObservedFlow {
+            id,
+            record,
+            assignment: facts.assignment,
+            holder,
+            catalog: self.owner_of(&record.value),
+            status,
+            state,
+            reason,
+            condition,
+            down_for: memory.and_then(|memory| memory.health.down_for(now)).or_else(unreported_for),
+            last_record_age: memory.and_then(|memory| memory.last_record_age(now)),
+            silent_for: memory.and_then(|memory| memory.silent_for(now, &record.value.document)),
+            position: memory.and_then(|memory| memory.position(&record.value)),
+        }
     }
+}
+
+/// Gathers the facts that determine a flow's state. Also returns the flow's holder, if its session is alive.
+fn gather<'a>(
+    now: Moment,
+    records: &'a ClusterState,
+    id: &FlowId,
+    record: &'a Stored<Arc<Flow>>,
+    unplaced: Option<&'a Reason>,
+    status: Option<&'a FlowStatus>,
+) -> (Facts<'a>, Option<&'a Node>) {
+    let assignment = records.assignments.get(id).map(|assignment| &*assignment.value);
+    let holder = assignment.and_then(|a| records.incarnation(&a.node, a.session)).map(|node| &*node.value);
+    let facts = Facts {
+        flow: &record.value,
+        generation: record.modified,
+        stop_record: records.stop_records.get(id).map(|stop_record| &stop_record.value),
+        assignment,
+        holder_live: holder.is_some(),
+        holder_suspected: holder.is_some_and(|node| node.suspected),
+        unplaced,
+        report: status.map(|status| status.to_reported_status(now)),
+    };
+    (facts, holder)
+}
+
+/// Returns the reason that replaces the reported one, if this server knows of a longer silence than the holder does.
+fn remembered_reason(now: Moment, facts: &Facts<'_>, memory: Option<&FlowMemory>) -> Option<Reason> {
+    let report = facts.report?;
+    memory?.reason(now, &facts.flow.document, report.stage, report.reason)
+}
+
+fn with_reason<'a>(facts: Facts<'a>, reason: Option<&'a Reason>) -> Facts<'a> {
+    Facts { report: facts.report.map(|report| ReportedStatus { reason: reason.or(report.reason), ..report }), ..facts }
 }
 
 impl<'a> ObservedFlow<'a> {

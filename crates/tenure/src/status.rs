@@ -16,7 +16,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use tenure_core::{
-    flow::{HolderStage, Reason, state::ReportedStatus},
+    flow::{HolderStage, Reason, memory::HolderFacts, state::ReportedStatus},
     id::{FlowId, NodeName, SessionId},
     moment::Moment,
     placement::measured::{CounterSample, ProcessorTime, Processors},
@@ -45,6 +45,10 @@ pub struct NodeReport {
     pub time: Option<ProcessorTime>,
     /// The flows whose status changed, or all of the node's flows if `complete` is set.
     pub flows: Vec<FlowReport>,
+    /// Facts about the past of some of `flows`, and of the flows that have just left the node. Release 0.2.0 neither
+    /// sends nor reads this field.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub facts: Vec<HolderFacts>,
     /// The flows that the node reported earlier and has since stopped holding.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub gone: Vec<FlowId>,
@@ -57,7 +61,8 @@ pub struct NodeReport {
 impl NodeReport {
     /// Creates a report about the given flows that implies nothing about the node's other flows.
     pub fn partial(node: NodeName, session: SessionId, number: u64, flows: Vec<FlowReport>) -> NodeReport {
-        NodeReport { node, session, number, complete: false, time: None, flows, gone: Vec::new(), confirms: false }
+        let (facts, gone) = (Vec::new(), Vec::new());
+        NodeReport { node, session, number, complete: false, time: None, flows, facts, gone, confirms: false }
     }
 }
 
@@ -77,7 +82,7 @@ pub struct FlowReport {
     /// The flow's throughput and counters.
     pub rates: Rates,
     /// Milliseconds since data last arrived from the upstream, at the time of the report. `None` if no data has arrived
-    /// yet.
+    /// on this node yet.
     pub last_record_age_ms: Option<u64>,
     /// The feed's position as stored in the sink, if the feed has positions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -140,6 +145,8 @@ pub struct Received {
     pub changed: Vec<FlowId>,
     /// The flows whose status was discarded, because the node has stopped holding them.
     pub discarded: Vec<FlowId>,
+    /// The report's facts about the past of flows, which [`Statuses`] does not store.
+    pub facts: Vec<HolderFacts>,
 }
 
 /// The latest status report for every flow. This type only stores reports; a flow's state is derived from them by
@@ -167,7 +174,7 @@ impl Statuses {
     /// Stores a node's status report. A report that arrives out of order is ignored. A flow's entry is ignored if a
     /// higher fencing token is already known for that flow.
     pub fn receive(&mut self, now: Moment, push: NodeReport) -> Received {
-        let NodeReport { node, session, number, complete, time, flows, gone, confirms } = push;
+        let NodeReport { node, session, number, complete, time, flows, facts, gone, confirms } = push;
         if self.nodes.get(&node).is_some_and(|known| (known.session, known.number) >= (session, number)) {
             return Received::default();
         }
@@ -193,7 +200,7 @@ impl Statuses {
         discarded.retain(|id| self.discard(id, &node));
         let changed = flows.into_iter().filter_map(|report| self.receive_flow(now, report, &series)).collect();
         self.nodes.insert(node, LastNodeReport { session, number, series, at: now, time: time.or(before), processors });
-        Received { changed, discarded }
+        Received { changed, discarded, facts }
     }
 
     /// Discards the status of a flow if it came from `node`, and returns whether it did.

@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use super::{condition::FlowCondition, reason::Code};
+use super::{condition::FlowCondition, memory::PastMoment, reason::Code};
 use crate::moment::Moment;
 
 /// How long a flow must run before its outage counts as over. Many upstreams accept a connection and close it
@@ -14,7 +14,9 @@ pub const RECOVERY_PERIOD: Duration = Duration::from_secs(5);
 /// The recent history of one flow: when its outage began, and which condition was last reported.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub struct Health {
-    down_since: Option<Moment>,
+    down_since: Option<PastMoment>,
+    /// Whether the flow was seen running normally or stopped, so that the start of any later outage was seen too.
+    has_been_up: bool,
     runs_since: Option<Moment>,
     last_reported: Option<(FlowCondition, Option<Code>)>,
 }
@@ -27,14 +29,23 @@ impl Health {
             FlowCondition::Running | FlowCondition::Notable => {
                 let since = *self.runs_since.get_or_insert(now);
                 if now.since(since) >= RECOVERY_PERIOD {
-                    self.down_since = None;
+                    (self.down_since, self.has_been_up) = (None, true);
                 }
             }
-            FlowCondition::Stopping | FlowCondition::Stopped => (self.down_since, self.runs_since) = (None, None),
+            FlowCondition::Stopping | FlowCondition::Stopped => {
+                (self.down_since, self.runs_since, self.has_been_up) = (None, None, true);
+            }
             FlowCondition::NeedsYou | FlowCondition::Retrying | FlowCondition::Starting => {
                 self.runs_since = None;
-                self.down_since.get_or_insert(now);
+                self.down_since.get_or_insert(now.into());
             }
+        }
+    }
+
+    /// Moves the start of the current outage back to `start`, if the flow was already down when it was first observed.
+    pub fn backdate(&mut self, start: PastMoment) {
+        if !self.has_been_up {
+            self.down_since = self.down_since.map(|since| since.min(start));
         }
     }
 
@@ -57,7 +68,7 @@ impl Health {
 
     /// Returns the duration of the current outage, or `None` if the flow is running or was stopped on request.
     pub fn down_for(&self, now: Moment) -> Option<Duration> {
-        self.down_since.filter(|_| self.runs_since.is_none()).map(|since| now.since(since))
+        self.down_since.filter(|_| self.runs_since.is_none()).map(|since| since.age(now))
     }
 }
 

@@ -10,7 +10,7 @@ pub const STALL_REPORT_DELAY: Duration = Duration::from_secs(10);
 /// The holder's observations of a flow whose source is open. All durations are measured up to now.
 #[derive(Clone, Debug, Default)]
 pub struct Vitals {
-    /// The time since the last record arrived.
+    /// The time since the last record arrived, or else since the holder first opened the source.
     pub silent: Duration,
     /// The flow's `freshness` threshold, if it has one.
     pub freshness: Option<Duration>,
@@ -88,16 +88,11 @@ impl Vitals {
             return Some(Reason::new(Code::Quiet, detail));
         }
         let expected = self.freshness.filter(|expected| self.silent >= *expected)?;
-        let then = self.reconnects_after.map_or(String::new(), |after| {
-            format!("; it will be reopened after {} s without a record", after.as_secs_f64())
-        });
-        let sent = self.symptom.as_ref().map_or(String::new(), |(it, _)| format!("; the upstream sent: {}", it.sample));
-        let detail = format!(
-            "no record for {} s (expected within {} s); the connection is open{then}{sent}",
-            self.silent.as_secs(),
-            expected.as_secs_f64()
-        );
-        Some(Reason::new(Code::Quiet, detail))
+        let mut reason = quiet(self.silent, expected, self.reconnects_after);
+        if let Some((symptom, _)) = &self.symptom {
+            reason.detail.push_str(&format!("; the upstream sent: {}", symptom.sample));
+        }
+        Some(reason)
     }
 
     /// Returns true if there is a warning that the upstream is sending unusable messages.
@@ -125,6 +120,28 @@ impl Vitals {
         let remark = self.remark.clone().filter(|remark| remark.code == Code::Notice);
         self.symptom_notice().or(remark).or_else(order).or_else(column)
     }
+}
+
+/// Returns the warning about an open connection that has had no record for longer than the flow's `freshness`.
+pub(super) fn quiet(silent: Duration, freshness: Duration, reconnects_after: Option<Duration>) -> Reason {
+    let then = reconnects_after.map_or(String::new(), |after| {
+        format!("; it will be reopened after {} s without a record", after.as_secs_f64())
+    });
+    let detail = format!(
+        "no record for {} s (expected within {} s); the connection is open{then}",
+        silent.as_secs(),
+        freshness.as_secs_f64()
+    );
+    Reason::new(Code::Quiet, detail)
+}
+
+/// Returns a copy of a `quiet` reason that states `silent` as the length of the silence. Returns `None` if the reason
+/// states no length, or one that is at least as long.
+pub(super) fn with_total_silence(reason: &Reason, silent: Duration) -> Option<Reason> {
+    let (subject, rest) = reason.detail.split_once(" for ").filter(|(subject, _)| subject.starts_with("no record"))?;
+    let (stated, rest) = rest.split_once(' ')?;
+    let seconds = silent.as_secs();
+    (stated.parse::<u64>().ok()? < seconds).then(|| Reason::new(Code::Quiet, format!("{subject} for {seconds} {rest}")))
 }
 
 #[cfg(test)]

@@ -208,6 +208,60 @@ fn a_node_that_never_confirms_leaves_no_rechecks_behind() {
     }
 }
 
+/// Delivers a report in the format of release 0.2.0, about a running flow.
+fn report_running(server: &mut Server, node: u8, epoch: u64, last_record_age_ms: Option<u64>) {
+    let flow = json!({
+        "flow": "f0", "token": Token::first(1, epoch), "stage": "running", "reason": null, "last_error": null,
+        "rates": Rates::default(), "last_record_age_ms": last_record_age_ms, "position": "63",
+    });
+    let number = &mut server.numbers[usize::from(node)];
+    *number += 1;
+    let report = json!({"node": node_name(node), "session": 1, "number": number, "complete": false, "flows": [flow]});
+    server.model.reported(server.now, serde_json::from_value(report).unwrap());
+}
+
+#[test]
+fn a_silence_that_began_under_an_earlier_holder_makes_an_idle_flow_quiet() {
+    let mut server = server_with_a_running_flow();
+    let mut flow = Flow::clone(&server.model.snapshot().records().flows[&flow_id(0)].value);
+    let mut document = serde_json::to_value(&flow.document).unwrap();
+    document["supervision"] = json!({"freshness": "30s"});
+    flow.document = serde_json::from_value(document).unwrap();
+    let fact = Fact::Flow(flow_id(0), Some(Stored::fresh(Arc::new(flow), Revision(server.revision))));
+    server.model.watched(server.now, vec![WatchEvent::Changed(fact)]);
+    report_running(&mut server, 0, 1, Some(20_000));
+    server.perform(assign(2));
+    report_running(&mut server, 0, 2, None);
+    let codes = |server: &Server| {
+        let snapshot = server.model.snapshot();
+        let shown = snapshot.flow(server.now, &flow_id(0)).unwrap().reason.map(|reason| reason.code);
+        [shown, snapshot.counts(server.now).next().unwrap().reason]
+    };
+    for expected in [None, None, Some(Code::Quiet), Some(Code::Quiet)] {
+        server.perform(Step::Wait(5000));
+        server.report(Vec::new(), true);
+        assert_eq!(codes(&server), [expected; 2]);
+    }
+    report_running(&mut server, 0, 2, Some(0));
+    assert_eq!(codes(&server), [None; 2]);
+}
+
+#[test]
+fn a_flow_keeps_its_facts_without_a_holder_until_it_is_deleted() {
+    let mut server = server_with_a_running_flow();
+    report_running(&mut server, 0, 1, Some(1000));
+    let gone = Step::Report { node: 0, flows: Vec::new(), gone: vec![0], lost: false, confirms: true, complete: false };
+    [gone, Step::Wait(2000)].into_iter().for_each(|step| server.perform(step));
+    let facts = |server: &Server| {
+        let snapshot = server.model.snapshot();
+        let flow = snapshot.flow(server.now, &flow_id(0)).unwrap();
+        (flow.last_record_age, flow.position.map(str::to_owned))
+    };
+    assert_eq!(facts(&server), (Some(Duration::from_secs(3)), Some("63".to_owned())));
+    [DELETE, CREATE].into_iter().for_each(|step| server.perform(step));
+    assert_eq!(facts(&server), (None, None));
+}
+
 type Totals<'a> = BTreeMap<(State, Option<Code>, Option<&'a NodeName>, Option<&'a CatalogName>), (u64, u64)>;
 
 fn totals<'a>(counts: impl Iterator<Item = FlowCount<'a>>) -> Totals<'a> {

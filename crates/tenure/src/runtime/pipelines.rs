@@ -26,7 +26,7 @@ use tenure_core::{
 use tokio::sync::mpsc;
 use tracing::{info, warn};
 
-use super::metrics::Metrics;
+use super::{metrics::Metrics, reporter::EndedRun};
 use crate::tails::Tails;
 
 /// The channel on which pipelines report events to the node state machine.
@@ -34,6 +34,7 @@ pub type ToNode = mpsc::UnboundedSender<Input>;
 
 struct Running {
     token: Token,
+    origin: u64,
     stop: StopSignal,
     gauge: Arc<Gauge>,
 }
@@ -67,6 +68,16 @@ impl Totals {
 struct Table {
     running: HashMap<FlowId, Running>,
     ended: Totals,
+    /// The runs that have ended since the reporter last took them.
+    ended_runs: Vec<EndedRun>,
+}
+
+impl Table {
+    /// Keeps the counters and the facts of a pipeline that was removed from the table.
+    fn retire(&mut self, flow: &FlowId, pipeline: &Running) {
+        self.ended.add(&pipeline.gauge);
+        self.ended_runs.push(EndedRun::new(flow.clone(), pipeline.token, pipeline.origin, &pipeline.gauge));
+    }
 }
 
 /// A node's table of running pipelines. It has one entry per flow, for the flow's current attempt.
@@ -108,18 +119,18 @@ impl Pipelines {
     /// Starts one attempt to run a flow's pipeline. The node is notified exactly once when the pipeline ends, even if
     /// the pipeline panics or is aborted.
     pub fn start(&self, grant: Grant, spec: Arc<Spec>) {
-        let (flow, token) = (grant.flow.clone(), grant.token);
+        let (flow, token, origin) = (grant.flow.clone(), grant.token, grant.origin);
         let (stop, gauge) = (StopSignal::default(), self.metrics.new_gauge(self.control.now(), &spec));
         let mut body =
             self.connectors.run(grant, spec, stop.clone(), Arc::clone(&gauge), self.phase_hook(&flow, token));
         self.metrics.starts.inc();
-        let running = Running { token, stop: stop.clone(), gauge: Arc::clone(&gauge) };
+        let running = Running { token, origin, stop: stop.clone(), gauge: Arc::clone(&gauge) };
         {
             let mut table = self.table();
             // If the flow already has an entry, that pipeline was abandoned because it was blocking its thread. Keep
             // its counters in the totals.
             if let Some(stuck) = table.running.insert(flow.clone(), running) {
-                table.ended.add(&stuck.gauge);
+                table.retire(&flow, &stuck);
             }
         }
         self.tails.starting(&flow, &gauge);
@@ -164,6 +175,11 @@ impl Pipelines {
         self.table().running.get(flow).map(|r| (r.token, Arc::clone(&r.gauge)))
     }
 
+    /// Returns the runs that have ended since the last call, oldest first.
+    pub fn take_ended(&self) -> Vec<EndedRun> {
+        std::mem::take(&mut self.table().ended_runs)
+    }
+
     /// Returns the totals over all past and current pipelines.
     pub fn totals(&self) -> Totals {
         let table = self.table();
@@ -203,7 +219,7 @@ impl Pipelines {
             if table.running.get(&flow).is_some_and(|r| r.token == token)
                 && let Some(running) = table.running.remove(&flow)
             {
-                table.ended.add(&running.gauge);
+                table.retire(&flow, &running);
                 if let Some(labelled) = &self.metrics.labelled {
                     labelled.ended(self.control.now(), &flow);
                 }

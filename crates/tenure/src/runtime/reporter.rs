@@ -7,6 +7,7 @@
 //! | Full | For a new session or server, and instead of a periodic report if a server needs it | All |
 
 mod flow;
+mod memory;
 #[cfg(test)]
 mod tests;
 
@@ -18,7 +19,7 @@ use std::{
 
 use tenure_connect::gauge::Gauge;
 use tenure_core::{
-    flow::{Document, Reason},
+    flow::{Document, Reason, memory::HolderFacts},
     id::{FlowId, NodeName, SessionId},
     moment::Moment,
     node::Local,
@@ -26,6 +27,7 @@ use tenure_core::{
 };
 
 use self::flow::Tracked;
+pub use self::memory::EndedRun;
 use super::{metrics::Metrics, pipelines::Totals, processors::ProcessorMeter};
 use crate::status::{FlowReport, NodeReport, REPORT_INTERVAL};
 
@@ -66,6 +68,8 @@ pub struct ReportInput<'a> {
     pub flows: &'a BTreeMap<FlowId, Local>,
     /// Returns the gauge of a flow's current pipeline.
     pub gauge: &'a dyn Fn(&FlowId) -> Option<Arc<Gauge>>,
+    /// Returns the runs of pipelines that have ended since the last call, oldest first.
+    pub take_ended: &'a dyn Fn() -> Vec<EndedRun>,
     /// Returns the reason why a flow cannot open its source yet.
     pub blocker: &'a dyn Fn(&Document) -> Option<Reason>,
     /// Returns the totals over all of the node's pipelines.
@@ -92,10 +96,15 @@ pub struct Reporter {
     dirty: BTreeSet<FlowId>,
     /// The flows that the node has stopped holding since the last periodic report.
     gone: BTreeSet<FlowId>,
+    /// The last facts about the flows that the node has stopped holding since its last report.
+    final_facts: Vec<HolderFacts>,
     /// The number of unchanged flows that each periodic report repeats, and the index of the next flow to repeat.
     repeated_flows: usize,
     next_repeated: usize,
 }
+
+/// What a report says about one flow.
+type FlowEntry = (Option<FlowReport>, Option<HolderFacts>);
 
 /// The parts of a periodic or full report that concern the node as a whole.
 #[derive(Default)]
@@ -124,6 +133,7 @@ impl Reporter {
             flows: BTreeMap::new(),
             dirty: BTreeSet::new(),
             gone: BTreeSet::new(),
+            final_facts: Vec::new(),
             repeated_flows: MAX_REPEATED_FLOWS,
             next_repeated: 0,
         }
@@ -148,7 +158,9 @@ impl Reporter {
     /// A full report is sent as soon as this node starts a session, so that the servers can match the node's connection
     /// to that session.
     pub fn push_due(&mut self, now: Moment, node: &ReportInput<'_>, changed: BTreeSet<FlowId>) {
-        changed.into_iter().for_each(|flow| self.update(now, flow, node));
+        if !changed.is_empty() {
+            self.update_all(now, changed, node);
+        }
         if now >= self.swept_at.after(SWEEP_INTERVAL) {
             self.swept_at = now;
             self.sweep(now, node);
@@ -164,26 +176,49 @@ impl Reporter {
             if let Some(labelled) = &self.metrics.labelled {
                 labelled.refresh(now, node.flows);
             }
-        } else if can_push && !self.dirty.is_empty() {
+        } else if can_push && !(self.dirty.is_empty() && self.final_facts.is_empty()) {
             self.pushed_at = now;
             let dirty = std::mem::take(&mut self.dirty).into_iter();
             let reports =
-                dirty.filter_map(|flow| self.flows.get_mut(&flow)?.report_to_send(now, &flow, node)).collect();
+                dirty.filter_map(|flow| self.flows.get_mut(&flow)?.entry_to_send(now, &flow, node, false)).collect();
             self.send(node, reports, Summary::default());
         }
     }
 
-    /// Returns the current status of one flow, without sending it.
-    pub(super) fn flow_report(&self, now: Moment, flow: &FlowId, node: &ReportInput<'_>) -> Option<FlowReport> {
-        self.flows.get(flow)?.report(now, flow, node)
+    /// Returns a report about one flow, without sending it.
+    pub(super) fn flow_report(
+        &mut self,
+        now: Moment,
+        flow: &FlowId,
+        session: SessionId,
+        node: &ReportInput<'_>,
+    ) -> NodeReport {
+        let mut report = NodeReport::partial(self.node.clone(), session, 1, Vec::new());
+        if let Some(tracked) = self.flows.get_mut(flow) {
+            report.flows.extend(tracked.report(now, flow, node));
+            report.facts.extend(tracked.facts(now, flow));
+        }
+        report
     }
 
-    fn update(&mut self, now: Moment, flow: FlowId, node: &ReportInput<'_>) {
+    fn update_all(&mut self, now: Moment, changed: BTreeSet<FlowId>, node: &ReportInput<'_>) {
+        // Read the gauges first. A pipeline that has no gauge any more is then certain to be among the ended runs.
+        let gauges = Vec::from_iter(changed.iter().map(node.gauge));
+        for run in (node.take_ended)() {
+            if self.flows.contains_key(&run.flow) || changed.contains(&run.flow) {
+                self.flows.entry(run.flow.clone()).or_insert_with(Tracked::new).run_ended(now, run);
+            }
+        }
+        changed.into_iter().zip(gauges).for_each(|(flow, gauge)| self.update(now, flow, gauge, node));
+    }
+
+    fn update(&mut self, now: Moment, flow: FlowId, gauge: Option<Arc<Gauge>>, node: &ReportInput<'_>) {
         if let Some(local) = node.flows.get(&flow) {
-            self.flows.entry(flow.clone()).or_default().update(now, local, (node.gauge)(&flow));
+            self.flows.entry(flow.clone()).or_insert_with(Tracked::new).update(now, local, gauge);
             self.gone.remove(&flow);
             self.dirty.insert(flow);
-        } else if self.flows.remove(&flow).is_some() {
+        } else if let Some(mut tracked) = self.flows.remove(&flow) {
+            self.final_facts.extend(tracked.facts(now, &flow));
             self.gone.insert(flow);
         }
     }
@@ -197,7 +232,7 @@ impl Reporter {
             let is_repeated = (index + count - first) % count < self.repeated_flows;
             tracked.measure(now);
             if is_full || is_repeated || !tracked.is_unchanged(now) || dirty.contains(flow) {
-                reports.extend(tracked.report_to_send(now, flow, node));
+                reports.extend(tracked.entry_to_send(now, flow, node, is_full));
             }
         }
         let gone = std::mem::take(&mut self.gone).into_iter().collect();
@@ -205,12 +240,18 @@ impl Reporter {
         self.send(node, reports, Summary { time, gone, confirms: true, is_full });
     }
 
-    fn send(&mut self, node: &ReportInput<'_>, flows: Vec<FlowReport>, mut summary: Summary) {
+    fn send(&mut self, node: &ReportInput<'_>, mut flows: Vec<FlowEntry>, mut summary: Summary) {
+        flows.extend(std::mem::take(&mut self.final_facts).into_iter().map(|facts| (None, Some(facts))));
         let Some(session) = node.session else { return };
         let pushes = flows.len().max(summary.gone.len()).div_ceil(MAX_FLOWS_PER_PUSH).max(1);
         let (mut flows, mut gone) = (flows.into_iter(), summary.gone.into_iter());
         for push in 1..=pushes {
             self.number += 1;
+            let (mut reports, mut facts) = (Vec::with_capacity(flows.len().min(MAX_FLOWS_PER_PUSH)), Vec::new());
+            for (report, of_flow) in flows.by_ref().take(MAX_FLOWS_PER_PUSH) {
+                reports.extend(report);
+                facts.extend(of_flow);
+            }
             (self.push)(NodeReport {
                 node: self.node.clone(),
                 session,
@@ -218,7 +259,8 @@ impl Reporter {
                 // Mark a report as covering all of the node's flows only if it fits in a single push.
                 complete: summary.is_full && pushes == 1,
                 time: summary.time.take(),
-                flows: flows.by_ref().take(MAX_FLOWS_PER_PUSH).collect(),
+                flows: reports,
+                facts,
                 gone: gone.by_ref().take(MAX_FLOWS_PER_PUSH).collect(),
                 // The earlier statuses are all accurate only once the last changed flow has been sent.
                 confirms: summary.confirms && push == pushes,

@@ -61,12 +61,11 @@ pub struct FlowLine {
     /// warning), `starting`, `stopping`, `stopped` or `running`.
     #[serde(default)]
     pub condition: String,
-    /// Milliseconds since the flow last ran normally, as far as this server knows. Retries and moves do not reset this
-    /// time. Null if the flow is running.
+    /// Milliseconds since the flow last ran normally. Retries, moves and restarts of nodes do not reset this time.
+    /// Null if the flow is running.
     #[serde(default)]
     pub down_for_ms: Option<u64>,
-    /// Milliseconds since the last record arrived; null before the first record, or if the flow's node has not reported
-    /// recently.
+    /// Milliseconds since the last record arrived, on any node; null if no record is known.
     #[serde(default)]
     pub last_record_age_ms: Option<u64>,
     /// Records committed per second.
@@ -139,13 +138,13 @@ pub struct FlowView {
     pub rates: Option<RatesView>,
     /// The last error on the flow's current node, even if the flow has recovered since.
     pub last_error: Option<ReasonView>,
-    /// The position stored in the sink, if the feed has positions and the flow's node has reported one.
+    /// The position stored in the sink, if the feed has positions and any of the flow's holders has reported one.
     #[serde(default)]
     pub position: Option<String>,
     /// The session ID of the flow's node.
     pub session: Option<u64>,
     /// How long the flow has been in its current state, in milliseconds, as observed by this server. The actual time
-    /// may be longer.
+    /// may be longer. For a flow that is down, this covers the whole outage, like `down_for_ms`.
     pub state_for_ms: Option<u64>,
     /// When the flow will be removed. Present only if the flow's row is missing from its catalog.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -261,7 +260,7 @@ impl FlowLine {
             transfer: flow.record.value.transfer.as_ref().map(|transfer| transfer.id.clone()),
             condition: flow.condition.as_str().to_owned(),
             down_for_ms: flow.down_for.map(milliseconds),
-            last_record_age_ms: status.and_then(|status| status.last_record_age(now)).map(milliseconds),
+            last_record_age_ms: flow.last_record_age.map(milliseconds),
             records_per_second: rates.map(|rates| rates.records_per_second),
             bytes_per_second: rates.map(|rates| rates.bytes_per_second),
         }
@@ -271,17 +270,18 @@ impl FlowLine {
 impl FlowView {
     pub(in crate::api) fn of(flow: &ObservedFlow<'_>, now: Moment, events: &Events) -> FlowView {
         let (held, status) = (flow.held(), flow.holder_status());
+        let outage = flow.down_for.filter(|_| flow.state != State::Running);
         FlowView {
             line: FlowLine::of(flow, now),
             spec: serde_json::to_value(flow.record.value.document.hidden()).unwrap_or_default(),
             holder: held.map(|assignment| holder(assignment, flow.holder)),
             why: flow.assignment.map(|assignment| WhyView::from(&assignment.why)),
             past: flow.assignment.map(|assignment| past(flow.id, assignment, now, events)).unwrap_or_default(),
-            rates: status.map(|status| rates(status, now)),
+            rates: status.map(|status| rates(status, flow.last_record_age)),
             last_error: status.and_then(|status| status.report.last_error.as_ref()).map(ReasonView::from),
-            position: status.and_then(|status| status.report.position.clone()),
+            position: flow.position.map(str::to_owned),
             session: held.map(|assignment| assignment.session.0),
-            state_for_ms: status.map(|status| milliseconds(now.since(status.since))),
+            state_for_ms: status.map(|status| now.since(status.since)).max(outage).map(milliseconds),
             missing_row: None,
         }
     }
@@ -326,7 +326,7 @@ fn milliseconds(span: Duration) -> u64 {
     span.as_millis() as u64
 }
 
-fn rates(status: &FlowStatus, now: Moment) -> RatesView {
+fn rates(status: &FlowStatus, last_record_age: Option<Duration>) -> RatesView {
     let rates = status.report.rates;
     RatesView {
         bytes_per_second: rates.bytes_per_second,
@@ -336,7 +336,7 @@ fn rates(status: &FlowStatus, now: Moment) -> RatesView {
         rejected: rates.rejected,
         repeated: rates.repeated,
         unwanted: rates.filtered,
-        last_record_age_ms: status.last_record_age(now).map(milliseconds),
+        last_record_age_ms: last_record_age.map(milliseconds),
     }
 }
 

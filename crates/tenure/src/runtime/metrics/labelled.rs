@@ -1,4 +1,4 @@
-//! Counts this node's records, and finds its stalest feeds, for each label set of `--metric-labels`.
+//! Counts this node's records for each label set of `--metric-labels`.
 //!
 //! A counter covers only the records that this node has processed, and keeps them when a flow restarts, moves away or
 //! changes its labels. The sum of the nodes' rates is therefore correct while flows move. Pipelines do no extra work:
@@ -20,11 +20,11 @@ use std::{
 use prometheus_client::{
     collector::Collector,
     encoding::DescriptorEncoder,
-    metrics::{counter::Counter, family::Family, gauge},
+    metrics::{counter::Counter, family::Family},
 };
 use tenure_connect::gauge::Gauge;
 use tenure_core::{
-    flow::{Document, spec::Sink},
+    flow::Document,
     id::FlowId,
     moment::Moment,
     node::{Local, Stage},
@@ -58,8 +58,6 @@ struct Table {
 struct SetTotals {
     committed: AtomicU64,
     rejected: AtomicU64,
-    /// The earliest time at which one of the flows last received a record, or `u64::MAX`. Each scrape computes it.
-    stalest: AtomicU64,
     /// When the label set was last seen to have a flow.
     used_at: AtomicU64,
 }
@@ -71,9 +69,6 @@ struct Followed {
     gauge: Option<Arc<Gauge>>,
     /// The numbers of committed and rejected records in `gauge` that `totals` already includes.
     counted: [u64; 2],
-    /// When the flow last received a record in any of its pipelines, or else when it first started on this node. It is
-    /// `None` for a flow with a `serve` sink, whose feed is read only on demand.
-    silent_since: Option<Moment>,
     /// The instruction whose labels were last examined.
     order: Option<Arc<InboxOrder>>,
 }
@@ -84,7 +79,6 @@ struct Reading {
     labels: Vec<(String, String)>,
     committed: u64,
     rejected: u64,
-    age: Option<Duration>,
 }
 
 impl LabelledFlows {
@@ -96,16 +90,11 @@ impl LabelledFlows {
     /// Starts counting the records of a flow's new pipeline.
     pub fn started(&self, now: Moment, document: &Document, gauge: Arc<Gauge>) {
         let table = &mut *self.table();
-        let earlier = table.flows.remove(&document.id).and_then(|mut earlier| {
+        if let Some(mut earlier) = table.flows.remove(&document.id) {
             earlier.count(now);
-            earlier.silent_since
-        });
-        let silent_since = (!matches!(document.sink, Sink::Serve(_))).then(|| earlier.unwrap_or(now));
+        }
         let totals = totals_for(&mut table.series, &self.labels, document).unwrap_or_else(|| table.overflow.clone());
-        table.flows.insert(
-            document.id.clone(),
-            Followed { totals, gauge: Some(gauge), counted: [0; 2], silent_since, order: None },
-        );
+        table.flows.insert(document.id.clone(), Followed { totals, gauge: Some(gauge), counted: [0; 2], order: None });
     }
 
     /// Counts the last records of a flow's pipeline, and releases its gauge, which would keep the flow's sink open.
@@ -155,19 +144,13 @@ impl LabelledFlows {
 
     fn read(&self, now: Moment) -> Vec<Reading> {
         let Table { series, overflow, flows } = &mut *self.table();
-        let all = || series.iter().map(|(set, totals)| (Some(set), totals)).chain([(None, &*overflow)]);
-        all().for_each(|(_, totals)| totals.stalest.store(u64::MAX, Ordering::Relaxed));
-        for followed in flows.values_mut() {
-            followed.count(now);
-            followed.totals.stalest.fetch_min(followed.silent_since.map_or(u64::MAX, |at| at.0), Ordering::Relaxed);
-        }
+        flows.values_mut().for_each(|followed| followed.count(now));
         let reading = |(set, totals): (Option<&LabelSet>, &Arc<SetTotals>)| {
-            let [committed, rejected, stalest] =
-                [&totals.committed, &totals.rejected, &totals.stalest].map(|value| value.load(Ordering::Relaxed));
-            let age = (stalest != u64::MAX).then(|| now.since(Moment(stalest)));
-            Reading { labels: self.labels.pairs(set), committed, rejected, age }
+            let [committed, rejected] =
+                [&totals.committed, &totals.rejected].map(|value| value.load(Ordering::Relaxed));
+            Reading { labels: self.labels.pairs(set), committed, rejected }
         };
-        all().map(reading).collect()
+        series.iter().map(|(set, totals)| (Some(set), totals)).chain([(None, &*overflow)]).map(reading).collect()
     }
 
     fn table(&self) -> MutexGuard<'_, Table> {
@@ -194,27 +177,20 @@ impl Followed {
         let before = std::mem::replace(&mut self.counted, counts);
         self.totals.committed.fetch_add(counts[0] - before[0], Ordering::Relaxed);
         self.totals.rejected.fetch_add(counts[1] - before[1], Ordering::Relaxed);
-        self.silent_since = self.silent_since.map(|since| since.max(gauge.silent_since()));
     }
 }
 
 impl Collector for LabelledFlows {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> fmt::Result {
         let [settled, rejections] = [(); 2].map(|()| Family::<Vec<(String, String)>, Counter>::default());
-        let ages = Family::<Vec<(String, String)>, gauge::Gauge<f64, AtomicU64>>::default();
-        for Reading { labels, committed, rejected, age } in self.read(self.clock.now()) {
+        for Reading { labels, committed, rejected } in self.read(self.clock.now()) {
             settled.get_or_create(&labels).inc_by(committed);
             rejections.get_or_create(&labels).inc_by(rejected);
-            if let Some(age) = age {
-                ages.get_or_create(&labels).set(age.as_secs_f64());
-            }
         }
         let help = "Records that this node has durably committed, by --metric-labels.";
         encode(&mut encoder, "labelled_records_settled", help, &settled)?;
         let help = "Bad records that this node has rejected, by --metric-labels.";
-        encode(&mut encoder, "labelled_records_rejected", help, &rejections)?;
-        let help = "Time since the stalest feed on this node last sent a record, by --metric-labels.";
-        encode(&mut encoder, "labelled_stalest_feed_age_seconds", help, &ages)
+        encode(&mut encoder, "labelled_records_rejected", help, &rejections)
     }
 }
 

@@ -15,7 +15,7 @@ use tenure_core::{
 use tokio::sync::oneshot;
 
 use super::{NodeHandle, Shell};
-use crate::{read_model::ReadModel, status::NodeReport};
+use crate::read_model::ReadModel;
 
 pub(super) type Query = Box<dyn FnOnce(&mut Shell) + Send>;
 
@@ -71,8 +71,7 @@ impl Shell {
             now,
             [WatchEvent::Begin].into_iter().chain(facts.map(WatchEvent::Has)).chain([WatchEvent::Ready(at)]).collect(),
         );
-        let flows = Vec::from_iter(self.with_reporter(|reporter, node| reporter.flow_report(now, &id, node)));
-        known.reported(now, NodeReport::partial(self.name.clone(), session, 1, flows));
+        known.reported(now, self.with_reporter(|reporter, node| reporter.flow_report(now, &id, session, node)));
         Some((now, known))
     }
 }

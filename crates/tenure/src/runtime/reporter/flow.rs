@@ -10,13 +10,16 @@ use tenure_connect::{
     sink::MAX_REJECTED_PER_FLOW,
 };
 use tenure_core::{
-    flow::{HolderStage, Reason, Vitals, reason::Code},
+    flow::{Document, HolderStage, Reason, Vitals, memory::HolderFacts, reason::Code, spec::Sink},
     id::FlowId,
     moment::Moment,
     node::{Local, Stage},
 };
 
-use super::ReportInput;
+use super::{
+    FlowEntry, ReportInput,
+    memory::{EndedRun, Remembered, last_record, run_facts},
+};
 use crate::status::{FlowReport, Rates};
 
 /// How long a flow keeps showing the reason `bad_records` after it last rejected a record.
@@ -31,6 +34,8 @@ pub(super) struct Tracked {
     /// The gauge of the flow's current pipeline.
     gauge: Option<Arc<Gauge>>,
     open: Option<OpenSource>,
+    /// The facts from earlier runs, until the current run has made them redundant.
+    remembered: Option<Box<Remembered>>,
     /// The problem that the latest check found.
     problem: Option<Code>,
     /// The number of records that the flow has rejected in its current attempt, and when that number last changed.
@@ -44,7 +49,8 @@ pub(super) struct Tracked {
 
 #[derive(Clone, Copy)]
 struct OpenSource {
-    since: Moment,
+    /// The time from which silence counts, unless the current run has received a record.
+    silent_since: Moment,
     freshness: Option<Duration>,
 }
 
@@ -58,6 +64,16 @@ struct Sample {
 }
 
 impl Tracked {
+    /// Starts to track a flow that has just arrived on this node.
+    pub(super) fn new() -> Tracked {
+        Tracked { remembered: Some(Box::default()), ..Tracked::default() }
+    }
+
+    /// Keeps the facts of a run that has ended, however short it was.
+    pub(super) fn run_ended(&mut self, now: Moment, run: EndedRun) {
+        self.remembered.get_or_insert_with(Remembered::recovered).run_ended(now, run);
+    }
+
     /// Returns whether the flow's source is open.
     pub(super) fn is_open(&self) -> bool {
         self.open.is_some()
@@ -66,10 +82,16 @@ impl Tracked {
     /// Notes the flow's current stage and pipeline. Call this whenever the node state machine reports a change.
     pub(super) fn update(&mut self, now: Moment, local: &Local, gauge: Option<Arc<Gauge>>) {
         self.idle_at = None;
+        let remembered = self.remembered.get_or_insert_with(Remembered::recovered);
+        remembered.memory.observe(now, local);
+        remembered.has_news = true;
         self.open = match &local.stage {
             Stage::Running { order, open_since: Some(since), .. } => {
                 let freshness = order.flow.document.supervision.freshness.map(|span| span.0);
-                Some(OpenSource { since: *since, freshness })
+                // The feed of a `serve` sink is read only on demand, so each run starts without a silence.
+                let is_served = matches!(order.flow.document.sink, Sink::Serve(_));
+                let silent_since = remembered.memory.silent_since().filter(|_| !is_served).unwrap_or(*since);
+                Some(OpenSource { silent_since, freshness })
             }
             _ => None,
         };
@@ -79,8 +101,8 @@ impl Tracked {
         }
     }
 
-    /// Checks for changes that raise no event: a problem that has appeared or cleared, or newly rejected records.
-    /// Returns true if there is such a change.
+    /// Checks for changes that raise no event: a problem that has appeared or cleared, newly rejected records, or new
+    /// facts about the flow's past. Returns true if there is such a change.
     ///
     /// Querying the sink takes a lock, so it is skipped for a flow that is running normally. If such a flow's sink is
     /// blocked, the next periodic report shows it.
@@ -90,20 +112,31 @@ impl Tracked {
         if has_rejected {
             self.rejected_at = now;
         }
+        let has_new_facts = self.check_memory(now);
         let gauge = self.gauge.as_deref().filter(|_| self.problem.is_some() || !self.is_running_normally(now));
         let problem = gauge.and_then(|_| {
             let local = node.flows.get(flow)?;
-            vitals(now, local, gauge).and_then(|vitals| vitals.problem()).or_else(|| blocker(local, gauge, node))
+            self.vitals(now, local).and_then(|vitals| vitals.problem()).or_else(|| blocker(local, gauge, node))
         });
         let problem = problem.map(|reason| reason.code);
-        std::mem::replace(&mut self.problem, problem) != problem || has_rejected
+        std::mem::replace(&mut self.problem, problem) != problem || has_rejected || has_new_facts
+    }
+
+    /// Returns true if there are new facts to report. Drops the memory once the flow is healthy.
+    fn check_memory(&mut self, now: Moment) -> bool {
+        let (Some(remembered), gauge) = (&mut self.remembered, self.gauge.as_deref()) else { return false };
+        let has_new_facts = remembered.check(gauge);
+        if !remembered.has_news && remembered.memory.is_redundant(now, gauge.and_then(last_record).is_some()) {
+            self.remembered = None;
+        }
+        has_new_facts
     }
 
     /// Returns true if the flow's source is open, and no condition holds that becomes a problem by lasting too long.
     fn is_running_normally(&self, now: Moment) -> bool {
         let (Some(gauge), Some(open)) = (&self.gauge, self.open) else { return false };
         let timers = [&gauge.writing, &gauge.slow, &gauge.repeating, &gauge.incomplete_record];
-        let silent = now.since(gauge.silent_since().max(open.since));
+        let silent = now.since(gauge.silent_since().max(open.silent_since));
         timers.iter().all(|timer| timer.elapsed(now).is_none()) && open.freshness.is_none_or(|limit| silent < limit)
     }
 
@@ -127,8 +160,28 @@ impl Tracked {
         self.sample = Sample { at: now, bytes, committed, rates };
     }
 
+    /// Returns the facts about the flow's past, unless the flow is healthy.
+    pub(super) fn facts(&mut self, now: Moment, flow: &FlowId) -> Option<HolderFacts> {
+        self.remembered.as_mut()?.facts(now, flow, self.gauge.as_deref())
+    }
+
+    /// Builds the flow's part of a report. The facts about a running flow are included only if they have changed, or if
+    /// the report is a full one.
+    pub(super) fn entry_to_send(
+        &mut self,
+        now: Moment,
+        flow: &FlowId,
+        node: &ReportInput<'_>,
+        is_full: bool,
+    ) -> Option<FlowEntry> {
+        let report = self.report_to_send(now, flow, node)?;
+        let has_news = self.remembered.as_mut().is_some_and(|remembered| std::mem::take(&mut remembered.has_news));
+        let facts = if has_news || is_full || !self.is_open() { self.facts(now, flow) } else { None };
+        Some((Some(report), facts))
+    }
+
     /// Builds a report that will be sent to the servers, and notes whether later periodic reports can omit the flow.
-    pub(super) fn report_to_send(&mut self, now: Moment, flow: &FlowId, node: &ReportInput<'_>) -> Option<FlowReport> {
+    fn report_to_send(&mut self, now: Moment, flow: &FlowId, node: &ReportInput<'_>) -> Option<FlowReport> {
         // Read the activity first, so that anything that happens while the report is being built counts as a change.
         let (before, is_running_normally) = (self.gauge.as_deref().map(activity), self.is_running_normally(now));
         let report = self.report(now, flow, node);
@@ -152,7 +205,7 @@ impl Tracked {
         let stage = holder_stage(local, gauge);
         let reason = match stage {
             HolderStage::Running => {
-                let vitals = vitals(now, local, gauge);
+                let vitals = self.vitals(now, local);
                 let problem = vitals.as_ref().and_then(Vitals::problem);
                 // A flow reports only one problem. If the upstream is sending unusable messages, that takes priority
                 // over rejected records.
@@ -164,7 +217,10 @@ impl Tracked {
             HolderStage::Starting => blocker(local, gauge, node).or_else(|| local.reason.clone()),
             HolderStage::Waiting | HolderStage::Stopping | HolderStage::Ended => local.reason.clone(),
         };
-        let last = gauge.map_or(0, |gauge| gauge.last_record.load(Ordering::Relaxed));
+        let run = gauge.map(run_facts).unwrap_or_default();
+        let memory = self.remembered.as_ref().map(|remembered| &remembered.memory);
+        let last = run.last_record.or_else(|| memory?.last_record());
+        let position = if run.has_claimed { run.position } else { memory.and_then(|it| it.position()).map(Box::from) };
         Some(FlowReport {
             flow: flow.clone(),
             token,
@@ -172,9 +228,21 @@ impl Tracked {
             reason,
             last_error: local.last_error.clone(),
             rates: gauge.map(|gauge| self.rates(gauge)).unwrap_or_default(),
-            last_record_age_ms: (last > 0).then(|| now.since(Moment(last)).as_millis() as u64),
-            position: gauge.and_then(Gauge::position).map(|position| position.0.into()),
+            last_record_age_ms: last.map(|at| now.since(at).as_millis() as u64),
+            position: position.map(String::from),
         })
+    }
+
+    /// Collects the health measurements of a flow whose source is open.
+    fn vitals(&self, now: Moment, local: &Local) -> Option<Vitals> {
+        let (Stage::Running { order, .. }, Some(gauge)) = (&local.stage, self.gauge.as_deref()) else { return None };
+        let silent_since = match self.open {
+            Some(open) => open.silent_since,
+            // The source is open, but the node state machine has not been notified yet.
+            None if gauge.phase() == PipelinePhase::Running => self.remembered.as_ref()?.memory.silent_since()?,
+            None => return None,
+        };
+        Some(vitals(now, &order.flow.document, gauge, silent_since))
     }
 
     fn bad_records(&self, now: Moment, flow: &FlowId, local: &Local) -> Option<Reason> {
@@ -256,14 +324,11 @@ fn holder_stage(local: &Local, gauge: Option<&Gauge>) -> HolderStage {
     }
 }
 
-/// Collects the health measurements of a flow whose source is open.
-fn vitals(now: Moment, local: &Local, gauge: Option<&Gauge>) -> Option<Vitals> {
-    let Stage::Running { order, open_since: Some(open), .. } = &local.stage else { return None };
-    let (gauge, document) = (gauge?, &order.flow.document);
-    let last = gauge.silent_since().max(*open);
+fn vitals(now: Moment, document: &Document, gauge: &Gauge, silent_since: Moment) -> Vitals {
+    let last = gauge.silent_since().max(silent_since);
     let columns = document.sink.table().map(|table| table.columns);
     let empty = gauge.empty_column.load(Ordering::Relaxed).checked_sub(1);
-    Some(Vitals {
+    Vitals {
         silent: now.since(last),
         freshness: document.supervision.freshness.map(|span| span.0),
         reconnects_after: document.reconnects_after(),
@@ -280,5 +345,5 @@ fn vitals(now: Moment, local: &Local, gauge: Option<&Gauge>) -> Option<Vitals> {
         blocked: gauge.blocked(),
         remark: gauge.warning(),
         empty_column: empty.and_then(|at| columns?.keys().nth(at as usize).cloned()),
-    })
+    }
 }

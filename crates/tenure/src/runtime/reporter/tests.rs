@@ -7,11 +7,13 @@ use futures_util::future::BoxFuture;
 use proptest::prelude::*;
 use serde_json::json;
 use tenure_connect::{
+    gauge::{PipelinePhase, Recalled},
     record::{Batch, Position},
     sink::{ClaimError, Claimed, FlowSink, Written},
 };
 use tenure_core::{
     flow::{
+        gap::GapKind,
         reason::Code,
         symptom::{Symptom, SymptomKind},
     },
@@ -51,6 +53,7 @@ struct Link {
     statuses: Statuses,
     is_losing: bool,
     flows_sent: usize,
+    facts: Vec<HolderFacts>,
 }
 
 impl Link {
@@ -60,7 +63,15 @@ impl Link {
         let push: Push = Arc::new(move |report| queue.lock().unwrap().push(report));
         let reporter = Reporter::new(name(), push, Metrics::default()).with_receivers(servers.clone());
         let reporter = Reporter { repeated_flows, ..reporter };
-        Link { reporter, servers, sent, statuses: Statuses::default(), is_losing: false, flows_sent: 0 }
+        Link {
+            reporter,
+            servers,
+            sent,
+            statuses: Statuses::default(),
+            is_losing: false,
+            flows_sent: 0,
+            facts: Vec::new(),
+        }
     }
 
     /// Returns the server's status of a flow, with the age of its last record as of `now`, and whether it is fresh.
@@ -112,6 +123,7 @@ struct Node {
     gauges: BTreeMap<FlowId, Arc<Gauge>>,
     sinks: BTreeMap<FlowId, Arc<Sink>>,
     changed: BTreeSet<FlowId>,
+    ended: Mutex<Vec<EndedRun>>,
     epoch: u64,
 }
 
@@ -147,6 +159,22 @@ impl Node {
         self.changed.insert(id(flow));
     }
 
+    /// Ends the flow's pipeline and starts the next attempt, without a pause in which the reporter could run.
+    fn reconnect(&mut self, flow: usize) {
+        let Stage::Running { token, open_since, .. } = &mut self.flows.get_mut(&id(flow)).unwrap().stage else {
+            return;
+        };
+        let gauge = self.gauges.insert(id(flow), Arc::default()).unwrap();
+        self.ended.lock().unwrap().push(EndedRun::new(id(flow), *token, 0, &gauge));
+        (*token, *open_since) = (token.next_attempt(), Some(self.now));
+        self.changed.insert(id(flow));
+    }
+
+    fn commit(&mut self, flow: usize, position: &str) {
+        self.gauges[&id(flow)].last_record.store(self.now.0, Ordering::Relaxed);
+        self.gauges[&id(flow)].set_position(Position(position.into()));
+    }
+
     fn remove(&mut self, flow: usize) {
         self.flows.remove(&id(flow));
         self.gauges.remove(&id(flow));
@@ -164,6 +192,7 @@ impl Node {
                 is_starting: false,
                 flows: &self.flows,
                 gauge: &|flow| self.gauges.get(flow).cloned(),
+                take_ended: &|| std::mem::take(&mut *self.ended.lock().unwrap()),
                 blocker: &|_| None,
                 totals: &Totals::default,
             };
@@ -171,7 +200,7 @@ impl Node {
                 link.reporter.push_due(self.now, &view, changed.clone());
                 for report in link.sent.lock().unwrap().drain(..).filter(|_| !link.is_losing) {
                     link.flows_sent += report.flows.len();
-                    link.statuses.receive(self.now, report);
+                    link.facts.extend(link.statuses.receive(self.now, report).facts);
                 }
             }
         }
@@ -242,6 +271,51 @@ fn a_position_that_is_set_just_after_a_report_is_sent_with_the_next_one() {
     node.gauges[&id(0)].set_position(Position("7".into()));
     node.run(REPORT_INTERVAL, &mut [&mut link]);
     assert_eq!(link.status(node.now, 0).unwrap().0.position.as_deref(), Some("7"));
+}
+
+#[test]
+fn the_facts_of_a_run_that_the_reporter_never_saw_are_kept_and_the_flow_stays_quiet() {
+    let (mut node, mut link) = (Node { now: Moment(1000), ..Node::default() }, Link::new(0));
+    node.start(0, true, true);
+    node.commit(0, "63");
+    node.reconnect(0);
+    node.run(Duration::from_secs(10), &mut [&mut link]);
+    node.reconnect(0);
+    node.run(Duration::from_millis(500), &mut [&mut link]);
+    let (report, _) = link.status(node.now, 0).unwrap();
+    assert_eq!((report.position.as_deref(), report.last_record_age_ms), (Some("63"), Some(10_500)));
+    assert!(report.reason.unwrap().detail.starts_with("no record for 10 s"));
+}
+
+#[test]
+fn a_healthy_flow_sends_no_facts_until_it_leaves_the_node() {
+    let (mut node, mut link) = (Node::with_idle_flows(1), Link::new(10));
+    node.run(SWEEP_INTERVAL, &mut [&mut link]);
+    node.commit(0, "1");
+    node.run(REPORT_INTERVAL * 2, &mut [&mut link]);
+    link.facts.clear();
+    link.servers.needs_all.store(true, Ordering::Relaxed);
+    node.run(REPORT_INTERVAL * 2, &mut [&mut link]);
+    assert_eq!(link.facts, []);
+    node.commit(0, "2");
+    node.reconnect(0);
+    node.remove(0);
+    node.run(Duration::from_millis(500), &mut [&mut link]);
+    assert_eq!((link.facts[0].position.as_deref(), link.facts[0].last_record_ms), (Some("2"), Some(500)));
+}
+
+#[test]
+fn the_ledger_is_read_even_if_the_run_ends_before_it_responds() {
+    let (mut node, mut link) = (Node::with_idle_flows(1), Link::new(0));
+    node.gauges[&id(0)].enter(PipelinePhase::Opening);
+    let slot = Arc::downgrade(node.gauges[&id(0)].recall_slot());
+    node.reconnect(0);
+    node.run(SWEEP_INTERVAL, &mut [&mut link]);
+    let last_commit_age = Some(Duration::from_secs(3600));
+    let recalled = Recalled { at: node.now, last_commit_age, kind: GapKind::Failure, gap_age: None };
+    slot.upgrade().unwrap().set(recalled).unwrap();
+    node.run(SWEEP_INTERVAL, &mut [&mut link]);
+    assert_eq!(link.facts.last().unwrap().last_commit_ms, Some(3_601_000));
 }
 
 #[derive(Clone, Copy, Debug)]

@@ -35,10 +35,9 @@ fn hold(flows: &LabelledFlows, at: u64, orders: &[&Arc<InboxOrder>]) {
     flows.refresh_with(Moment(at), |id| orders.iter().find(|it| it.flow.document.id == *id).map(|it| Some(*it)));
 }
 
-/// Returns the committed records and the age in milliseconds for a customer, or for `true`, which is the overflow.
-fn values(flows: &LabelledFlows, at: u64, customer: &str) -> Option<(u64, Option<u128>)> {
-    let reading = flows.read(Moment(at)).into_iter().find(|reading| reading.labels[0].1 == customer)?;
-    Some((reading.committed, reading.age.map(|age| age.as_millis())))
+/// Returns the committed records for a customer, or for `true`, which is the overflow.
+fn values(flows: &LabelledFlows, at: u64, customer: &str) -> Option<u64> {
+    flows.read(Moment(at)).into_iter().find(|reading| reading.labels[0].1 == customer).map(|reading| reading.committed)
 }
 
 #[test]
@@ -46,13 +45,13 @@ fn a_labelled_counter_keeps_its_records_when_a_flow_restarts_leaves_and_returns(
     let (flows, a) = (by_customer(9), order("a", "acme"));
     start(&flows, 0, &a, 5);
     let gauge = start(&flows, 0, &a, 2);
-    assert_eq!(values(&flows, 0, "acme"), Some((7, Some(0))));
+    assert_eq!(values(&flows, 0, "acme"), Some(7));
     gauge.committed.store(3, Ordering::Relaxed);
     gauge.rejected.store(4, Ordering::Relaxed);
     hold(&flows, 0, &[]);
-    assert_eq!(values(&flows, 0, "acme"), Some((8, None)));
+    assert_eq!(values(&flows, 0, "acme"), Some(8));
     start(&flows, 0, &a, 1);
-    assert_eq!(values(&flows, 0, "acme"), Some((9, Some(0))));
+    assert_eq!(values(&flows, 0, "acme"), Some(9));
     assert_eq!(flows.read(Moment(0))[0].rejected, 4);
 }
 
@@ -62,22 +61,15 @@ fn a_relabelled_flow_takes_none_of_its_earlier_records_to_the_new_label_set() {
     let gauge = start(&flows, 0, &order("a", "acme"), 5);
     hold(&flows, 0, &[&order("a", "globex")]);
     gauge.committed.store(6, Ordering::Relaxed);
-    assert_eq!([values(&flows, 0, "acme"), values(&flows, 0, "globex")], [Some((5, None)), Some((1, Some(0)))]);
+    assert_eq!([values(&flows, 0, "acme"), values(&flows, 0, "globex")], [Some(5), Some(1)]);
 }
 
 #[test]
-fn the_age_of_the_stalest_feed_keeps_growing_through_reconnects() {
+fn the_gauge_of_a_pipeline_that_has_ended_is_released() {
     let (flows, a) = (by_customer(9), order("a", "acme"));
-    let (silent, busy) = (start(&flows, 100, &a, 0), start(&flows, 100, &order("b", "acme"), 0));
-    busy.last_record.store(900, Ordering::Relaxed);
-    assert_eq!(values(&flows, 1000, "acme"), Some((0, Some(900))));
-    silent.last_record.store(300, Ordering::Relaxed);
-    flows.ended(Moment(1200), &a.flow.document.id);
-    assert_eq!(Arc::strong_count(&silent), 1);
-    let reconnected = start(&flows, 1500, &a, 0);
-    assert_eq!(values(&flows, 2000, "acme"), Some((0, Some(1700))));
-    reconnected.last_record.store(2000, Ordering::Relaxed);
-    assert_eq!(values(&flows, 2000, "acme"), Some((0, Some(1100))));
+    let gauge = start(&flows, 0, &a, 2);
+    flows.ended(Moment(0), &a.flow.document.id);
+    assert_eq!((Arc::strong_count(&gauge), values(&flows, 0, "acme")), (1, Some(2)));
 }
 
 #[test]
@@ -88,7 +80,7 @@ fn flows_above_the_limit_are_counted_as_overflow_until_a_label_set_expires() {
     let ttl = UNUSED_SERIES_TTL.as_millis() as u64;
     hold(&flows, 0, &[&b]);
     hold(&flows, ttl - 1, &[&b]);
-    let all = || ["acme", "globex", "true"].map(|customer| values(&flows, ttl, customer).map(|values| values.0));
+    let all = || ["acme", "globex", "true"].map(|customer| values(&flows, ttl, customer));
     assert_eq!(all(), [Some(1), None, Some(2)]);
     hold(&flows, ttl, &[&b]);
     gauge.committed.store(5, Ordering::Relaxed);
