@@ -3,6 +3,8 @@
 //! A claim may find its fence row locked by the previous holder, whose process is frozen in the middle of a
 //! transaction. That transaction might never end. After waiting half a second, the task therefore terminates the
 //! PostgreSQL backends that block the claim.
+//!
+//! Between claims, the task runs the statements of the gap ledger on the same connection.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -10,7 +12,13 @@ use std::{
     time::Duration,
 };
 
-use tenure_core::{flow::Reason, grant::Grant, id::FlowId, moment::Moment, sharing};
+use tenure_core::{
+    flow::{Reason, gap::FenceBefore},
+    grant::Grant,
+    id::FlowId,
+    moment::Moment,
+    sharing,
+};
 use tokio::sync::{mpsc, oneshot};
 use tokio_postgres::types::Type;
 
@@ -18,6 +26,7 @@ use super::{
     CLAIMER, QUERY_TIMEOUT,
     check::{CheckRequest, check_on},
     fence,
+    gap_requests::GapRequest,
     session::{Purpose, Session, error_message, unreachable},
     shared::Shared,
     sqlstate::{ErrorClass, error_class},
@@ -28,12 +37,19 @@ use crate::{
     sink::{
         ClaimError, Claimed,
         committer::{MAX_TABLES, RETRY_TIMEOUT},
+        ledger::Ledger,
     },
     world::World,
 };
 
 /// Maximum number of claims in one statement. Their fence rows are locked together.
 const MAX_CLAIMS: usize = 500;
+
+/// While claims keep arriving, one request of the gap ledger is served at this interval, so that the ledger cannot
+/// starve.
+const LEDGER_TURN_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the connection stays open without a request once only the gap ledger needs it.
+const LEDGER_IDLE_TIMEOUT: Duration = Duration::from_millis(500);
 
 const SHORT_LOCK_TIMEOUT_SQL: &str = "SET LOCAL lock_timeout = '300ms';";
 
@@ -49,6 +65,8 @@ pub(super) struct Claim {
     /// The flow's table. `None` if this claim just raises the fence and will not write rows.
     pub(super) wanted: Option<sharing::Shared<TableSpec>>,
     pub(super) since: Moment,
+    /// The ledger that records the claim. The task has no handle of its own, because the ledger keeps the task running.
+    pub(super) ledger: Ledger,
     pub(super) reply: oneshot::Sender<ClaimResult>,
 }
 
@@ -69,6 +87,7 @@ pub(super) struct Claims {
     pub(super) shared: Arc<Shared>,
     pub(super) claims: mpsc::UnboundedReceiver<Claim>,
     pub(super) checks: mpsc::UnboundedReceiver<CheckRequest>,
+    pub(super) gap_requests: mpsc::UnboundedReceiver<GapRequest>,
     pub(super) session: Option<Session>,
     /// Flows whose fence row stayed locked for too long. They are claimed one at a time, so that they do not delay
     /// other flows.
@@ -76,27 +95,83 @@ pub(super) struct Claims {
 }
 
 impl Claims {
-    /// Processes claim requests and check requests until the sender of the claims is dropped.
+    /// Processes claims, checks and the requests of the gap ledger, until the hub and the ledger have been dropped.
     pub(super) async fn run(mut self) {
-        let mut waiting = Vec::new();
+        while let Some(first) = self.next_claim().await {
+            let (mut waiting, mut ledger_turn) = (vec![first], self.shared.world.now());
+            while !waiting.is_empty() {
+                while let Ok(request) = self.checks.try_recv() {
+                    self.check(request).await;
+                }
+                self.take_claims(&mut waiting);
+                waiting = self.serve(waiting).await;
+                if self.shared.world.now().since(ledger_turn) >= LEDGER_TURN_INTERVAL
+                    && let Some(session) = self.session.as_ref().filter(|session| !session.is_closed())
+                    && let Ok(request) = self.gap_requests.try_recv()
+                {
+                    request.run(&self.shared, session).await;
+                    ledger_turn = self.shared.world.now();
+                }
+                self.take_claims(&mut waiting);
+            }
+        }
+        while let Some(request) = self.next_gap_request().await {
+            self.serve_ledger(request).await;
+        }
+    }
+
+    fn take_claims(&mut self, waiting: &mut Vec<Claim>) {
+        while let Ok(claim) = self.claims.try_recv() {
+            waiting.push(claim);
+        }
+    }
+
+    /// Serves other requests until a claim arrives. Returns `None` once the hub has been dropped.
+    async fn next_claim(&mut self) -> Option<Claim> {
         loop {
-            while waiting.is_empty() {
-                tokio::select! {
-                    claim = self.claims.recv() => {
-                        let Some(claim) = claim else { return };
-                        waiting.push(claim);
+            tokio::select! {
+                biased;
+                claim = self.claims.recv() => return claim,
+                Some(request) = self.checks.recv() => self.check(request).await,
+                Some(request) = self.gap_requests.recv() => {
+                    if let Some(claim) = self.serve_ledger(request).await {
+                        return Some(claim);
                     }
-                    Some(request) = self.checks.recv() => self.check(request).await,
                 }
             }
-            while let Ok(request) = self.checks.try_recv() {
-                self.check(request).await;
-            }
-            while let Ok(claim) = self.claims.try_recv() {
-                waiting.push(claim);
-            }
-            waiting = self.serve(waiting).await;
         }
+    }
+
+    /// Waits for a request of a ledger that has outlived its hub, and closes the connection if that takes long.
+    async fn next_gap_request(&mut self) -> Option<GapRequest> {
+        tokio::select! {
+            request = self.gap_requests.recv() => return request,
+            () = self.shared.world.sleep(LEDGER_IDLE_TIMEOUT) => self.session = None,
+        }
+        self.gap_requests.recv().await
+    }
+
+    /// Runs a request of the gap ledger. If a claim arrives while the connection is being opened, the request fails and
+    /// the claim is returned. An unresponsive server would otherwise make the claim wait for two timeouts.
+    async fn serve_ledger(&mut self, request: GapRequest) -> Option<Claim> {
+        let session = match self.session.take().filter(|session| !session.is_closed()) {
+            Some(session) => Ok(session),
+            None => tokio::select! {
+                opened = open(&self.shared) => opened,
+                Some(claim) = self.claims.recv() => {
+                    request.fail(self.shared.reason("not connected"));
+                    return Some(claim);
+                }
+            },
+        };
+        match session {
+            Ok(session) => {
+                request.run(&self.shared, &session).await;
+                self.session = Some(session).filter(|session| !session.is_closed());
+            }
+            Err(reason) => request.fail(reason),
+        }
+        None
     }
 
     async fn check(&mut self, CheckRequest { table, reply }: CheckRequest) {
@@ -132,22 +207,7 @@ impl Claims {
             return Ok(());
         }
         self.session = None;
-        let session = self.shared.connect(Purpose::Claim).await?;
-        let ensured = tokio::select! {
-            ensured = fence::ensure(&session.client) => ensured,
-            () = self.shared.world.sleep(RETRY_TIMEOUT) => return Err(self.shared.reason(
-                "timed out while checking or creating Tenure's tables",
-            )),
-        };
-        ensured.map_err(|error| match error_class(&error) {
-            ErrorClass::Lost | ErrorClass::Server => unreachable(&self.shared.address, &error),
-            _ => {
-                let what = "cannot create tenure_flow_fence, tenure_rejected and tenure_fence_advance_v1";
-                let remedy = "grant the sink's role CREATE on its schema, or create them once as another role";
-                self.shared.sink_error(&format!("{what} ({}); {remedy}", error_message(&error)))
-            }
-        })?;
-        self.session = Some(session);
+        self.session = Some(open(&self.shared).await?);
         Ok(())
     }
 
@@ -261,7 +321,10 @@ impl Claims {
             self.slow.remove(&claim.grant.flow);
             let flow = &claim.grant.flow;
             let result = match (outcome.claimed.remove(flow), outcome.higher.get(flow)) {
-                (Some(claimed), _) => Ok((claimed, layout)),
+                (Some((claimed, before)), _) => {
+                    claim.ledger.claimed(&claim.grant, before);
+                    Ok((claimed, layout))
+                }
                 (None, Some(stored)) => Err(ClaimError::Higher(stored.token)),
                 (None, None) => {
                     Err(ClaimError::Failed(self.shared.sink_error("the fence row was deleted during the claim")))
@@ -314,12 +377,33 @@ impl Claims {
     }
 }
 
+/// Opens a connection for claims, and creates the tables that claims and writes need.
+async fn open(shared: &Shared) -> Result<Session, Reason> {
+    let session = shared.connect(Purpose::Claim).await?;
+    let ensured = tokio::select! {
+        ensured = fence::ensure(&session.client) => ensured,
+        () = shared.world.sleep(RETRY_TIMEOUT) => return Err(shared.reason(
+            "timed out while checking or creating Tenure's tables",
+        )),
+    };
+    ensured.map_err(|error| match error_class(&error) {
+        ErrorClass::Lost | ErrorClass::Server => unreachable(&shared.address, &error),
+        _ => {
+            let what = "cannot create tenure_flow_fence, tenure_rejected and tenure_fence_advance_v1";
+            let remedy = "grant the sink's role CREATE on its schema, or create them once as another role";
+            shared.sink_error(&format!("{what} ({}); {remedy}", error_message(&error)))
+        }
+    })?;
+    Ok(session)
+}
+
 fn claims(batch: Vec<Ready>) -> Vec<Claim> {
     batch.into_iter().map(|(claim, _)| claim).collect()
 }
 
 struct Outcome {
-    claimed: BTreeMap<FlowId, Claimed>,
+    /// The successful claims, each with its fence as it was before the claim.
+    claimed: BTreeMap<FlowId, (Claimed, Option<FenceBefore>)>,
     higher: BTreeMap<FlowId, crate::sink::committer::StoredFence>,
 }
 
@@ -346,7 +430,7 @@ async fn raise(session: &Session, batch: &[Ready], slow: bool) -> Result<Outcome
         let position: Option<String> = row.get(2);
         let here = Claimed { seq: row.get::<_, i64>(1) as u64, position: position.map(|p| Position(p.into())) };
         if let Ok(flow) = FlowId::new(row.get(0)) {
-            claimed.insert(flow, here);
+            claimed.insert(flow, (here, fence::before(row)));
         }
     }
     let all = batch.iter().map(|(claim, _)| &claim.grant.flow);

@@ -12,7 +12,7 @@ use super::{
     text,
 };
 use crate::{
-    record::{Batch, Cell, Rejected, Row, Rows},
+    record::{Batch, Cell, Rejected, RejectedId, Row, Rows},
     sink::committer::{Payload, RejectedRow},
     tap::Tap,
 };
@@ -26,6 +26,8 @@ pub(super) struct Encoded {
     pub(super) rows: Rows,
     encoding: Encoding,
     pub(super) rejected: Vec<Rejected>,
+    /// See [`Batch::replayed`].
+    pub(super) replayed: Box<[RejectedId]>,
     position: Option<Box<str>>,
     rejected_before: u32,
     may_wait: bool,
@@ -57,7 +59,7 @@ pub(super) fn prepare(batch: &mut Batch, layout: &Arc<Layout>) {
 
 impl Encoded {
     pub(super) fn of(batch: Batch, layout: Arc<Layout>, rejected_before: u32) -> Result<Encoded, &'static str> {
-        let Batch { rows, rejected, position, ahead, may_wait, message_ends: _, replayed: _, tap } = batch;
+        let Batch { rows, rejected, position, ahead, may_wait, message_ends: _, replayed, tap } = batch;
         let position = position.map(|position| position.0);
         if position.as_ref().is_some_and(|position| position.contains('\0')) {
             return Err("the position contains a NUL character, which PostgreSQL cannot store in text");
@@ -69,7 +71,7 @@ impl Encoded {
         });
         let mut encoding = begun.map_or_else(|| Encoding::new(layout), |encoding| *encoding);
         encoding.encode_new_rows(&rows);
-        Ok(Encoded { rows, encoding, rejected, position, rejected_before, may_wait, tap })
+        Ok(Encoded { rows, encoding, rejected, replayed, position, rejected_before, may_wait, tap })
     }
 
     /// Encodes the same batch again for a new table layout.
@@ -80,6 +82,7 @@ impl Encoded {
             rows: self.rows.clone(),
             encoding,
             rejected: self.rejected.clone(),
+            replayed: self.replayed.clone(),
             position: self.position.clone(),
             rejected_before: self.rejected_before,
             may_wait: false,

@@ -3,12 +3,14 @@
 use std::collections::BTreeMap;
 
 use tenure_core::{
+    flow::gap::FenceBefore,
     grant::Grant,
     id::FlowId,
     token::{Holder, Token},
 };
 use tokio_postgres::{Client, Row, SimpleQueryMessage};
 
+use super::gaps::sink_time;
 use crate::sink::committer::{Nonce, StoredFence};
 
 /// Key of the advisory lock that is held while tables are created, so that nodes do not race each other.
@@ -85,7 +87,10 @@ END $tenure$;
 /// than the row, the stored position is discarded. The `about` column says what the position refers to. If the claim
 /// changes `about`, the position is also discarded, and the origin is incremented. The last batch's sequence number and
 /// nonce are always kept, because they prove that the batch was committed.
+///
+/// The outer query does not see the changes of the claim, so it returns each row as it was before. See [`before`].
 pub(super) const CLAIM: &str = "
+WITH claimed AS (
 INSERT INTO tenure_flow_fence AS x (flow, lineage, epoch, attempt, holder, seq, nonce, origin, about)
 SELECT w.flow, w.lineage, w.epoch, w.attempt, w.holder, 0, 0, w.origin, w.about
   FROM unnest($1::text[], $2::bigint[], $3::bigint[], $4::bigint[], $5::text[], $6::bigint[], $7::text[])
@@ -99,7 +104,9 @@ ON CONFLICT (flow) DO UPDATE
  WHERE (x.lineage, x.epoch, x.attempt) < (excluded.lineage, excluded.epoch, excluded.attempt)
     OR ((x.lineage, x.epoch, x.attempt) = (excluded.lineage, excluded.epoch, excluded.attempt)
         AND x.holder = excluded.holder)
-RETURNING flow, seq, position";
+RETURNING flow, seq, position, at)
+SELECT c.flow, c.seq, c.position, c.at, was.* FROM claimed c LEFT JOIN LATERAL (
+    SELECT lineage, epoch, attempt, seq, position, at FROM tenure_flow_fence f WHERE f.flow = c.flow LIMIT 1) was ON true";
 
 /// Query that takes a list of flow IDs and returns the IDs whose fence rows are not locked.
 pub(super) const SELECT_UNLOCKED: &str =
@@ -154,6 +161,20 @@ impl<'g> ClaimArrays<'g> {
         }
         arrays
     }
+}
+
+/// Returns the fence as it was before a claim, given a row that [`CLAIM`] returned. Returns `None` if the claim created
+/// the fence.
+pub(super) fn before(row: &Row) -> Option<FenceBefore> {
+    let number = |at: usize| row.get::<_, Option<i64>>(at).map(|number| number as u64);
+    let token = Token { lineage: number(4)?, epoch: number(5)?, attempt: number(6)? as u32 };
+    let seq = number(1)?;
+    // If the claim had to wait for a commit, the previous values are from before that commit, which ended just now.
+    let (position, at) = match number(7)? == seq {
+        true => (row.get(8), row.try_get(9)),
+        false => (row.get::<_, Option<String>>(2).or_else(|| row.get(8)), row.try_get(3)),
+    };
+    Some(FenceBefore { token, seq, at: sink_time(at.ok()?), position })
 }
 
 /// Parses the rows returned by the fence query.

@@ -16,13 +16,17 @@ use tokio::sync::oneshot;
 
 use super::{
     PostgresHub,
+    archive::PostgresArchive,
     claims::{Claim, ClaimResult},
     encoded::{self, Encoded},
     table::{Layout, TableSpec},
 };
 use crate::{
     record::Batch,
-    sink::{ClaimError, Claimed, FlowSink, Written, committer::Payload, rejections::RejectionStreaks},
+    sink::{
+        ClaimError, Claimed, FlowSink, Written, archive::Archive, committer::Payload, ledger::Ledger,
+        rejections::RejectionStreaks,
+    },
 };
 
 /// Maximum number of times that a batch is retried because its table was altered. A small limit is enough, because a
@@ -54,7 +58,8 @@ impl State {
     fn raise(&self, grant: &Grant, wanted: Option<Shared<TableSpec>>) -> impl Future<Output = ClaimResult> + use<> {
         let (reply, receiver) = oneshot::channel::<ClaimResult>();
         let since = self.hub.shared.world.now();
-        let sent = self.hub.claims.send(Claim { grant: grant.clone(), wanted, since, reply });
+        let ledger = self.hub.ledger.clone();
+        let sent = self.hub.claims.send(Claim { grant: grant.clone(), wanted, since, ledger, reply });
         let hub = Arc::clone(&self.hub);
         async move {
             let gone = || {
@@ -83,7 +88,9 @@ impl State {
             ));
         };
         let (flow, already_rejected) = (&permit.grant.flow, batch.rejected.len() as u64);
-        let mut load = match Encoded::of(batch, layout, self.rejections.of(flow)) {
+        let is_replay = !batch.replayed.is_empty();
+        let rejected_before = if is_replay { 0 } else { self.rejections.of(flow) };
+        let mut load = match Encoded::of(batch, layout, rejected_before) {
             Ok(load) => Arc::new(load),
             Err(detail) => return Written::Failed(self.hub.shared.sink_error(detail)),
         };
@@ -95,7 +102,9 @@ impl State {
             let target = Arc::clone(&load.layout().target);
             let again = Permit { grant: permit.grant, until: permit.until };
             let written = self.hub.group.write(again, seq, target, Arc::clone(&load)).await;
-            self.rejections.note(flow, &written, already_rejected);
+            if !is_replay {
+                self.rejections.note(flow, &written, already_rejected);
+            }
             let failed = matches!(written, Written::Failed(_));
             if failed && !load.invalid_rows().is_empty() {
                 self.hub.shared.layouts.evict(load.layout());
@@ -144,6 +153,14 @@ impl FlowSink for PostgresSink {
     fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written> {
         let (sink, grant, until) = (Arc::clone(&self.0), permit.grant.clone(), permit.until.cloned());
         Box::pin(async move { sink.write_batch(Permit { grant: &grant, until: until.as_ref() }, seq, batch).await })
+    }
+
+    fn ledger(&self) -> Option<&Ledger> {
+        Some(&self.0.hub.ledger)
+    }
+
+    fn archive(&self) -> Option<Arc<dyn Archive>> {
+        Some(Arc::new(PostgresArchive(Arc::clone(&self.0.hub))))
     }
 
     fn hurry(&self, flow: &FlowId) {

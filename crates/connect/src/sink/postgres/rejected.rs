@@ -1,4 +1,5 @@
-//! Stores rejected records, in the same transaction as the batch that they came with.
+//! Stores rejected records, in the same transaction as the batch that they came with, and deletes the records that
+//! a batch replays.
 
 use tokio_postgres::types::Type;
 
@@ -18,6 +19,7 @@ const INSERT_REJECTED: &str = "INSERT INTO tenure_rejected (flow, lineage, epoch
 const DELETE_OLDEST: &str = "DELETE FROM tenure_rejected WHERE id IN (
     SELECT old.id FROM unnest($1::text[]) AS f(flow), LATERAL (
         SELECT id FROM tenure_rejected r WHERE r.flow = f.flow ORDER BY id DESC OFFSET $2 FOR UPDATE SKIP LOCKED) old)";
+const DELETE_REPLAYED: &str = "DELETE FROM tenure_rejected WHERE id = ANY ($2::bigint[]) AND flow = $1";
 
 pub(super) async fn store(
     shared: &Shared,
@@ -27,6 +29,11 @@ pub(super) async fn store(
     let mut all: Vec<(&Member<Encoded>, Rejected)> = Vec::new();
     for member in members {
         let load = &member.submission.load;
+        if !load.replayed.is_empty() {
+            let ids: Vec<i64> = load.replayed.iter().filter_map(|id| id.0.parse().ok()).collect();
+            let flow = member.submission.flow.as_str();
+            session.client.execute_typed(DELETE_REPLAYED, &[(&flow, Type::TEXT), (&ids, Type::INT8_ARRAY)]).await?;
+        }
         let of_rows =
             member.rejected_rows.iter().map(|r| rejected_record(&load.layout().columns, &load.rows, r, &load.tap));
         all.extend(load.rejected.iter().cloned().chain(of_rows).map(|rejected| (member, rejected)));
@@ -68,7 +75,10 @@ pub(super) async fn store(
 
 /// Escapes any characters that the database cannot store. An error message can contain them, because it may quote a
 /// value that was rejected for containing them.
-fn storable(error: &str, holds_unicode: bool) -> String {
+pub(super) fn storable(text: &str, holds_unicode: bool) -> String {
     let keeps = |c: &char| *c != '\0' && (holds_unicode || c.is_ascii());
-    error.chars().map(|c| if keeps(&c) { c.to_string() } else { c.escape_unicode().to_string() }).collect()
+    if text.chars().all(|c| keeps(&c)) {
+        return text.to_owned();
+    }
+    text.chars().map(|c| if keeps(&c) { c.to_string() } else { c.escape_unicode().to_string() }).collect()
 }

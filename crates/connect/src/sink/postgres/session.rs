@@ -36,6 +36,8 @@ pub(super) enum Purpose {
     Claim,
     /// Runs short queries and terminates blocking transactions.
     Auxiliary,
+    /// Reads gaps and rejected records.
+    Read,
 }
 
 /// Timeouts for the connections that write batches. If a client freezes inside a transaction, the server terminates the
@@ -49,6 +51,11 @@ const WRITER_TIMEOUTS_SQL: &str =
 /// role may lack the privilege to terminate the writer.
 const CLAIMER_TIMEOUTS_SQL: &str = "SET LOCAL lock_timeout = '2500ms'; SET LOCAL statement_timeout = '10s';";
 const AUXILIARY_TIMEOUTS_SQL: &str = "SET LOCAL statement_timeout = '2s';";
+const READER_TIMEOUTS_SQL: &str = "SET LOCAL lock_timeout = '2s'; SET LOCAL statement_timeout = '10s';";
+/// Makes the planner use an index, whatever the table's statistics are. Also disables just-in-time compilation if the
+/// server has it, because that takes longer than these statements.
+const BY_INDEX_SQL: &str = "SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off;
+    SET LOCAL enable_indexscan = on; SELECT set_config('jit', 'off', true) WHERE current_setting('jit', true) = 'on';";
 /// Begins a transaction at `READ COMMITTED`, so that the transaction sees concurrent changes to a fence row. At
 /// stricter isolation levels, such a change would cause a serialisation failure.
 const BEGIN: &str = "BEGIN ISOLATION LEVEL READ COMMITTED READ WRITE;";
@@ -137,6 +144,7 @@ impl Session {
             Purpose::Write => WRITER_TIMEOUTS_SQL,
             Purpose::Claim => CLAIMER_TIMEOUTS_SQL,
             Purpose::Auxiliary => AUXILIARY_TIMEOUTS_SQL,
+            Purpose::Read => READER_TIMEOUTS_SQL,
         });
         session.begin.push_str(DURABLE);
         for optional in OPTIONAL_SETTINGS {
@@ -205,6 +213,16 @@ impl Session {
         ended.map(|()| rows)
     }
 
+    /// Like [`Session::query_with`], for a statement that must find its rows through an index.
+    pub(super) async fn query_by_index(
+        &self,
+        settings: &str,
+        sql: &str,
+        values: &Values<'_>,
+    ) -> Result<Vec<Row>, tokio_postgres::Error> {
+        self.query_with(&format!("{settings} {BY_INDEX_SQL}"), sql, values).await
+    }
+
     /// Runs a read-only query once for each value of its text parameter, in one transaction and two round trips.
     pub(super) async fn query_each(&self, sql: &str, values: &[&str]) -> Result<Vec<Vec<Row>>, tokio_postgres::Error> {
         if values.is_empty() {
@@ -235,6 +253,7 @@ fn name_for(application_name: &str, purpose: Purpose) -> String {
         Purpose::Write => application_name.to_owned(),
         Purpose::Claim => format!("tenure-claims{}", application_name.trim_start_matches("tenure")),
         Purpose::Auxiliary => format!("tenure-looks{}", application_name.trim_start_matches("tenure")),
+        Purpose::Read => format!("tenure-reads{}", application_name.trim_start_matches("tenure")),
     };
     name.chars().take(63).collect()
 }

@@ -6,6 +6,8 @@ mod database;
 mod mongodb;
 mod many_tables;
 mod postgres;
+mod postgres_gaps;
+mod postgres_replay;
 mod fences;
 mod proxy;
 mod takeover;
