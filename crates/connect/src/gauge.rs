@@ -71,8 +71,11 @@ pub struct Gauge {
     sink: OnceLock<Arc<dyn FlowSink>>,
     position: Mutex<Option<Position>>,
     excerpts: Mutex<Option<Box<Excerpts>>>,
-    recalled: OnceLock<Recalled>,
+    recalled: Arc<RecallSlot>,
 }
+
+/// Receives what the gap ledger knows. It can outlive its gauge, because a run may end before the ledger is read.
+pub type RecallSlot = OnceLock<Recalled>;
 
 /// What the gap ledger knew about a flow's earlier runs when the current run had claimed its fence. The ages can exceed
 /// the uptime of the node, so they are not expressed as moments.
@@ -181,9 +184,9 @@ impl Gauge {
         self.recalled.get().copied()
     }
 
-    /// Sets the value that [`Gauge::recalled`] returns. Only the first call has an effect.
-    pub fn set_recalled(&self, recalled: Recalled) {
-        self.recalled.get_or_init(|| recalled);
+    /// Returns the place where the value of [`Gauge::recalled`] arrives.
+    pub fn recall_slot(&self) -> &Arc<RecallSlot> {
+        &self.recalled
     }
 
     /// Returns the time since which the feed has been silent, or 0 if it has not been read yet.

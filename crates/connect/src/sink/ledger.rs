@@ -26,7 +26,7 @@ use tenure_core::{
 use tracing::{info, warn};
 
 use crate::{
-    gauge::{Gauge, Recalled},
+    gauge::{Gauge, RecallSlot, Recalled},
     world::World,
 };
 
@@ -87,7 +87,7 @@ struct EventQueue {
 
 enum LedgerJob {
     Record(Token, GapEvent),
-    Recall(Weak<Gauge>),
+    Recall(Weak<RecallSlot>),
 }
 
 impl Ledger {
@@ -111,7 +111,7 @@ impl Ledger {
 
     /// Copies what the ledger knows about the flow's earlier runs to `gauge`, once the queued events are written.
     pub(crate) fn recall(&self, flow: &FlowId, gauge: &Arc<Gauge>) {
-        self.push(flow.clone(), LedgerJob::Recall(Arc::downgrade(gauge)));
+        self.push(flow.clone(), LedgerJob::Recall(Arc::downgrade(gauge.recall_slot())));
     }
 
     /// Returns a warning if gaps are not being recorded.
@@ -219,9 +219,9 @@ impl Ledger {
             let gaps = all.entry(flow).or_insert_with(|| stored.get(flow).cloned().into_iter().collect());
             match job {
                 LedgerJob::Record(token, event) => gap::record(gaps, flow, *token, event, clock),
-                LedgerJob::Recall(gauge) => {
-                    if let Some((gauge, gap)) = gauge.upgrade().zip(gaps.last()) {
-                        gauge.set_recalled(Recalled::of(gap, clock));
+                LedgerJob::Recall(slot) => {
+                    if let Some((slot, gap)) = slot.upgrade().zip(gaps.last()) {
+                        slot.get_or_init(|| Recalled::of(gap, clock));
                     }
                 }
             }

@@ -4,6 +4,7 @@ pub mod condition;
 pub mod gap;
 pub mod health;
 pub mod guarantees;
+pub mod memory;
 pub mod reason;
 pub mod spec;
 pub mod state;

@@ -233,6 +233,7 @@ impl Shell {
             is_starting: machine.is_starting(),
             flows: machine.flows(),
             gauge: &|flow| pipelines.gauge(flow).map(|(_, gauge)| gauge),
+            take_ended: &|| pipelines.take_ended(),
             blocker: &|document| pipelines.connectors().blocker(document),
             totals: &|| pipelines.totals(),
         };
