@@ -3,6 +3,7 @@
 
 #![allow(dead_code, reason = "each binary uses a part of it")]
 
+pub(crate) mod archive;
 pub(crate) mod fence;
 pub(crate) mod sinks;
 

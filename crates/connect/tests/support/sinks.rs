@@ -103,6 +103,25 @@ pub(crate) trait Database {
         true
     }
 
+    /// Creates a table that has one column and one row.
+    fn create_table(&self, name: &str) {
+        self.run(&format!("CREATE TABLE {name} (mine bigint); INSERT INTO {name} VALUES (1)"));
+    }
+
+    fn drop_table(&self, name: &str) {
+        self.run(&format!("DROP TABLE {name}"));
+    }
+
+    /// Changes `t` so that every write to it fails, without any row being at fault.
+    fn break_table(&self) {
+        self.run("ALTER TABLE t RENAME COLUMN n TO renamed");
+    }
+
+    /// Makes `t` reject a row whose `n` is already stored.
+    fn reject_duplicates(&self) {
+        self.run("CREATE UNIQUE INDEX unique_n ON t (n)");
+    }
+
     /// Copies the `origin` column of the only fence row into `t`, so that `numbers` can read it.
     fn store_origin(&self) {
         self.run("INSERT INTO t (n) SELECT origin FROM tenure_flow_fence");

@@ -30,8 +30,8 @@ const FEATURE_NOT_SUPPORTED: i32 = 303;
 const COMMANDS: &str = "abortTransaction aggregate commitTransaction create createIndexes delete endSessions find \
     getMore hello insert isMaster killCursors killSessions listCollections listIndexes ping update";
 const STAGES: &str = "$addFields $count $group $limit $match $project $skip $sort";
-const OPERATORS: &str = "$and $cond $convert $currentDate $eq $exists $gt $gte $in $lt $lte $max $min $ne $or $set \
-    $setOnInsert $strLenBytes $subtract $sum $toInt $toLong $toString";
+const OPERATORS: &str = "$and $cond $convert $currentDate $eq $exists $first $gt $gte $in $lt $lte $max $min $ne $or \
+    $set $setOnInsert $strLenBytes $subtract $sum $toInt $toLong $toString";
 const VARIABLES: &str = "$$DESCEND $$KEEP $$PRUNE $$ROOT";
 
 /// A proxy that makes `mongod` look like DocumentDB. It stops accepting connections when it is dropped.

@@ -12,7 +12,7 @@ use mongodb::{
     error::Error,
 };
 use tenure_core::{
-    flow::{Reason, reason::Code},
+    flow::{Reason, gap::FenceBefore, reason::Code},
     grant::Grant,
     id::FlowId,
     moment::Moment,
@@ -28,7 +28,7 @@ use super::{
     rejected,
     shared::{Connected, Shared},
 };
-use crate::sink::{ClaimError, Claimed, committer::RETRY_TIMEOUT};
+use crate::sink::{ClaimError, Claimed, committer::RETRY_TIMEOUT, ledger::Ledger};
 
 /// Maximum number of claims that are processed together.
 const MAX_CLAIMS: usize = 200;
@@ -42,6 +42,8 @@ pub(super) struct Claim {
     pub(super) grant: Grant,
     /// The flow's collection and fields. `None` if this claim just raises the fence and will not write documents.
     pub(super) shape: Option<Arc<Shape>>,
+    /// Receives the claim if it succeeds.
+    pub(super) ledger: Ledger,
     pub(super) reply: oneshot::Sender<Result<Claimed, ClaimError>>,
     pub(super) progress: Progress,
 }
@@ -58,6 +60,9 @@ pub(super) struct Progress {
     aborted_at_seq: Option<u64>,
     /// The time at which the claim first failed to make progress.
     failing_since: Option<Moment>,
+    /// The fence as it was before this claim changed it. The inner value is `None` if there was no fence, and the outer
+    /// one if the fence has not been read yet.
+    before: Option<Option<FenceBefore>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -69,7 +74,19 @@ enum Outcome {
 impl Claim {
     /// Sends the result to the caller. The result is discarded if the caller has dropped its future.
     fn reply(self, reply: Result<Claimed, ClaimError>) {
+        if reply.is_ok() {
+            self.ledger.claimed(&self.grant, self.progress.before.flatten());
+        }
         drop(self.reply.send(reply));
+    }
+
+    /// Remembers the fence for the gap ledger, unless this claim may already have changed it.
+    fn note(&mut self, fence: Option<&Fence>) {
+        match (&mut self.progress.before, fence.filter(|fence| fence.is_held_by(&self.grant))) {
+            (Some(Some(before)), Some(claimed)) => claimed.add_late_commits(before),
+            (Some(None), Some(_)) => (),
+            (before, _) => *before = Some(fence.map(Fence::before)),
+        }
     }
 
     fn has_timed_out(&mut self, now: Moment) -> bool {
@@ -119,7 +136,9 @@ async fn round(shared: &Shared, connected: &Connected, claims: &mut Vec<Claim>) 
     let (mut ahead, mut again) = (Vec::new(), Vec::new());
     let mut blocking_sessions: Vec<&Bson> = Vec::new();
     for mut claim in std::mem::take(claims) {
-        let (fence, about) = (found.get(&claim.grant.flow), claim.shape.as_ref().map(|shape| &*shape.about));
+        let fence = found.get(&claim.grant.flow);
+        claim.note(fence);
+        let about = claim.shape.as_ref().map(|shape| &*shape.about);
         match (fence::claim(fence, &claim.grant, about, &connected.session_id), claim.progress.last_write) {
             (Step::Done(reply), _) => claim.reply(reply),
             (Step::Write(statement), None) => ahead.push((claim, statement)),
@@ -186,7 +205,7 @@ async fn make_collections(connected: &Connected, claims: &mut Vec<Claim>) -> Res
 /// `on_conflict`.
 async fn prepare_collection(connected: &Connected, name: &str, claims: &mut Vec<Claim>) -> Result<(), Error> {
     let client = &connected.client;
-    collections::ensure(&client.database, name, None).await?;
+    collections::ensure(&client.database, name, &[]).await?;
     let needs_keys =
         |claim: &Claim| claim.shape.clone().filter(|it| *it.collection == *name && it.on_conflict.is_some());
     if !claims.iter().any(|claim| needs_keys(claim).is_some()) {

@@ -12,9 +12,9 @@ use super::error::{NAMESPACE_EXISTS, UNAUTHORIZED, code};
 /// The fields of a unique index, as paths such as `data.id`.
 pub(super) type UniqueKey = Vec<String>;
 
-/// Creates the collection, with `index`, if it does not exist. Fails if an existing collection does not support
+/// Creates the collection, with `indexes`, if it does not exist. Fails if an existing collection does not support
 /// transactions.
-pub(super) async fn ensure(database: &Database, name: &str, index: Option<Document>) -> Result<(), Error> {
+pub(super) async fn ensure(database: &Database, name: &str, indexes: &[Document]) -> Result<(), Error> {
     let listed = match database.run_command(doc! { "listCollections": 1, "filter": { "name": name } }).await {
         // If the database user has limited privileges, assume that the collection was created in advance. If it was
         // not, the first write reports the problem.
@@ -30,9 +30,9 @@ pub(super) async fn ensure(database: &Database, name: &str, index: Option<Docume
             ))),
         };
     }
-    let create = match index {
-        Some(key) => doc! { "createIndexes": name, "indexes": [{ "name": name, "key": key }] },
-        None => doc! { "create": name },
+    let create = match indexes {
+        [] => doc! { "create": name },
+        indexes => doc! { "createIndexes": name, "indexes": indexes },
     };
     match database.run_command(create).await {
         Err(error) if code(&error) != Some(NAMESPACE_EXISTS) => Err(error),

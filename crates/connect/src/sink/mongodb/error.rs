@@ -6,6 +6,7 @@ use mongodb::{
 };
 
 pub(super) const UNAUTHORIZED: i32 = 13;
+pub(super) const NAMESPACE_NOT_FOUND: i32 = 26;
 pub(super) const NAMESPACE_EXISTS: i32 = 48;
 pub(super) const DUPLICATE_KEY: i32 = 11000;
 

@@ -14,16 +14,17 @@ use std::collections::BTreeMap;
 use futures_util::TryStreamExt as _;
 use mongodb::{
     Database,
-    bson::{Bson, Document, doc},
+    bson::{Bson, DateTime, Document, doc},
     error::Error,
 };
 use tenure_core::{
+    flow::gap::{FenceBefore, SinkTime},
     grant::Grant,
     id::FlowId,
     token::{Holder, Token},
 };
 
-use super::encoded::Encoded;
+use super::{encoded::Encoded, fields};
 use crate::{
     record::Position,
     sink::{
@@ -41,6 +42,26 @@ pub(super) struct Fence {
     origin: u64,
     about: Option<String>,
     position: Option<String>,
+    at: SinkTime,
+}
+
+impl Fence {
+    pub(super) fn is_held_by(&self, grant: &Grant) -> bool {
+        (self.stored.token, self.stored.holder) == (grant.token, grant.holder)
+    }
+
+    /// Returns what the gap ledger needs to know about a fence that is about to be claimed.
+    pub(super) fn before(&self) -> FenceBefore {
+        FenceBefore { token: self.stored.token, seq: self.stored.seq, at: self.at, position: self.position.clone() }
+    }
+
+    /// Updates `before` from the claimed fence, if the previous holder committed between the claim's read and its write.
+    pub(super) fn add_late_commits(&self, before: &mut FenceBefore) {
+        if self.stored.seq != before.seq {
+            (before.seq, before.at) = (self.stored.seq, self.at);
+            before.position = self.position.clone().or(before.position.take());
+        }
+    }
 }
 
 /// Reads the fences of these flows with majority read concern, because only majority-committed data cannot be rolled
@@ -52,12 +73,9 @@ pub(super) async fn read(database: &Database, flows: &[FlowId]) -> Result<BTreeM
 }
 
 fn parsed(document: &Document) -> Option<(FlowId, Fence)> {
-    // MongoDB has no unsigned integers, so each `u64` is stored as an `i64` with the same bits. Accept an `i32` too,
-    // because exporting and importing the database may convert small values to that type.
-    let number =
-        |name| document.get_i64(name).or_else(|_| document.get_i32(name).map(i64::from)).ok().map(|n| n as u64);
+    let number = |name| fields::number(document, name);
     let text = |name| document.get_str(name).ok().map(str::to_owned);
-    let token = Token { lineage: number("lineage")?, epoch: number("epoch")?, attempt: number("attempt")? as u32 };
+    let token = fields::token(document)?;
     let holder = Holder(u128::from_str_radix(&text("holder")?, 16).ok()?);
     let fence = Fence {
         stored: StoredFence { token, holder, seq: number("seq")?, nonce: Nonce(number("nonce")?) },
@@ -65,6 +83,7 @@ fn parsed(document: &Document) -> Option<(FlowId, Fence)> {
         origin: number("origin")?,
         about: text("about"),
         position: text("position"),
+        at: document.get_datetime("at").copied().unwrap_or_else(|_| DateTime::now()).timestamp_millis(),
     };
     Some((FlowId::new(&text("_id")?).ok()?, fence))
 }
@@ -97,7 +116,7 @@ pub(super) fn claim(found: Option<&Fence>, grant: &Grant, about: Option<&str>, s
         return Step::Write(create);
     };
     let StoredFence { token, holder, seq, .. } = found.stored;
-    let is_ours = (token, holder) == (grant.token, grant.holder);
+    let is_ours = found.is_held_by(grant);
     if token >= grant.token && !is_ours {
         return Step::Done(Err(ClaimError::Higher(token)));
     }

@@ -12,12 +12,13 @@ use tokio::sync::oneshot;
 
 use super::{
     MongoDbHub,
+    archive::MongoDbArchive,
     claims::{Claim, Progress},
     encoded::{Encoded, Shape},
 };
 use crate::{
     record::Batch,
-    sink::{ClaimError, Claimed, FlowSink, Written, rejections::RejectionStreaks},
+    sink::{ClaimError, Claimed, FlowSink, Written, archive::Archive, ledger::Ledger, rejections::RejectionStreaks},
 };
 
 #[derive(Clone)]
@@ -31,7 +32,8 @@ impl SinkHandle {
     /// Queues a claim immediately, and returns a future for its result.
     fn raise(&self, grant: &Grant, shape: Option<Arc<Shape>>) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
         let (reply, receiver) = oneshot::channel();
-        drop(self.hub.claims.send(Claim { grant: grant.clone(), shape, reply, progress: Progress::default() }));
+        let (grant, ledger) = (grant.clone(), self.hub.ledger.clone());
+        drop(self.hub.claims.send(Claim { grant, shape, ledger, reply, progress: Progress::default() }));
         let gone = |_| {
             Err(ClaimError::Failed(Reason::new(
                 Code::SinkUnreachable,
@@ -56,11 +58,22 @@ impl FlowSink for SinkHandle {
             (self.clone(), permit.grant.clone(), permit.until.cloned());
         Box::pin(async move {
             let (collection, unreadable) = (Arc::clone(&shape.collection), batch.rejected.len() as u64);
-            let load = Encoded::of(batch, shape, rejections.of(&grant.flow));
+            let is_replay = !batch.replayed.is_empty();
+            let load = Encoded::of(batch, shape, if is_replay { 0 } else { rejections.of(&grant.flow) });
             let written = hub.group.write(Permit { grant: &grant, until: until.as_ref() }, seq, collection, load).await;
-            rejections.note(&grant.flow, &written, unreadable);
+            if !is_replay {
+                rejections.note(&grant.flow, &written, unreadable);
+            }
             written
         })
+    }
+
+    fn ledger(&self) -> Option<&Ledger> {
+        Some(&self.hub.ledger)
+    }
+
+    fn archive(&self) -> Option<Arc<dyn Archive>> {
+        Some(Arc::new(MongoDbArchive(Arc::clone(&self.hub.shared))))
     }
 
     fn hurry(&self, flow: &FlowId) {

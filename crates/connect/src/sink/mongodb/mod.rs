@@ -10,6 +10,7 @@
 //! therefore cannot succeed after a later one.
 
 mod address;
+mod archive;
 mod rejected;
 mod claims;
 mod collections;
@@ -19,6 +20,9 @@ mod handle;
 mod encoded;
 mod error;
 mod fence;
+mod fields;
+mod gaps;
+mod ledger;
 mod shared;
 mod value;
 mod writer;
@@ -43,10 +47,11 @@ use self::{
     claims::Claim,
     encoded::{Encoded, Shape},
     handle::SinkHandle,
+    ledger::MongoDbGaps,
     shared::Shared,
 };
 pub(crate) use self::{address::parse_url, error::error_message};
-use super::{FlowSink, Hub, committer_task::Group, rejections::RejectionStreaks};
+use super::{FlowSink, Hub, committer_task::Group, ledger::Ledger, rejections::RejectionStreaks};
 use crate::{record::Cell, world::World};
 
 /// Checks, without a server, that `cell` can be stored in a field with the type `wanted`.
@@ -62,6 +67,7 @@ pub(super) struct MongoDbHub {
     shared: Arc<Shared>,
     claims: mpsc::UnboundedSender<Claim>,
     group: Group<Encoded>,
+    ledger: Ledger,
 }
 
 impl MongoDbHub {
@@ -75,7 +81,8 @@ impl MongoDbHub {
         let (claims, waiting) = mpsc::unbounded_channel();
         tokio::spawn(claims::run(Arc::clone(&shared), waiting));
         let writer = Box::new(move |command| drop(to_writer.send(command)));
-        MongoDbHub { shared, claims, group: Group::start(world, super::nonce_rng(), vec![writer], results) }
+        let ledger = Ledger::new(Box::new(MongoDbGaps(Arc::clone(&shared))), Arc::clone(&world));
+        MongoDbHub { shared, claims, ledger, group: Group::start(world, super::nonce_rng(), vec![writer], results) }
     }
 
     /// Creates the sink handle for one flow.

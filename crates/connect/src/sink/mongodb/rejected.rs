@@ -1,14 +1,16 @@
-//! Stores rejected records, in the same transaction as the batch that they came with.
+//! Stores rejected records and deletes replayed ones, in the same transaction as the batch that they came with.
+
+use std::sync::atomic::Ordering;
 
 use mongodb::{
     ClientSession, Collection, Database,
-    bson::{Binary, Bson, DateTime, Document, doc, spec::BinarySubtype},
+    bson::{Binary, Bson, DateTime, Document, doc, oid::ObjectId, spec::BinarySubtype},
     error::Error,
 };
 use tenure_core::{id::FlowId, token::Token};
 use tracing::warn;
 
-use super::{collections, encoded::Encoded, error::error_message, shared::Shared};
+use super::{collections, encoded::Encoded, error::error_message, fields::sorted_by, shared::Shared};
 use crate::{
     record::Rejected,
     sink::{
@@ -22,11 +24,36 @@ pub const REJECTED: &str = "tenure_rejected";
 /// Maximum length of a stored error message, in bytes. The limit is needed because a validation error quotes the
 /// rejected document, which may already be as large as MongoDB allows.
 const MAX_ERROR_BYTES: usize = 4096;
+/// The fields that order a flow's rejected records, from the oldest to the newest.
+pub(super) const TOKEN_ORDER: [&str; 6] = ["flow", "lineage", "epoch", "attempt", "seq", "_id"];
 
 pub(super) async fn make_collection(database: &Database) -> Result<(), Error> {
-    collections::ensure(database, REJECTED, Some(doc! { "flow": 1, "_id": 1 })).await
+    let by_id = doc! { "name": REJECTED, "key": { "flow": 1, "_id": 1 } };
+    collections::ensure(database, REJECTED, &[by_id, token_index()]).await
 }
 
+fn token_index() -> Document {
+    doc! { "name": "tenure_rejected_token", "key": sorted_by(&TOKEN_ORDER, 1) }
+}
+
+/// Creates the index that a replay reads through, in a background task, after the first replayed batch. A collection
+/// that release 0.1.0 or 0.2.0 created does not have that index.
+pub(super) fn index_for_replay(shared: &Shared, database: &Database, members: &[Member<Encoded>]) {
+    let has_replay = members.iter().any(|member| !member.submission.load.batch.replayed.is_empty());
+    if has_replay && !shared.has_requested_index.swap(true, Ordering::Relaxed) {
+        let (database, create) = (database.clone(), doc! { "createIndexes": REJECTED, "indexes": [token_index()] });
+        shared.world.spawn(Box::pin(async move {
+            if let Err(error) = database.run_command(create).await {
+                warn!(
+                    error = error_message(&error),
+                    "cannot create an index on {REJECTED}; the replay continues more slowly"
+                );
+            }
+        }));
+    }
+}
+
+/// Deletes the records that the batches replay, and then stores their rejected records.
 pub(super) async fn store(
     database: &Database,
     session: &mut ClientSession,
@@ -35,6 +62,11 @@ pub(super) async fn store(
     let mut all = Vec::new();
     for Member { submission, rejected_rows, .. } in members {
         let Encoded { batch, shape, .. } = &*submission.load;
+        if !batch.replayed.is_empty() {
+            let ids: Vec<ObjectId> = batch.replayed.iter().filter_map(|id| ObjectId::parse_str(&*id.0).ok()).collect();
+            let replayed = doc! { "flow": submission.flow.as_str(), "_id": { "$in": ids } };
+            database.collection::<Document>(REJECTED).delete_many(replayed).session(&mut *session).await?;
+        }
         let refused = rejected_rows.iter().map(|it| rejected_record(&shape.fields, &batch.rows, it, &batch.tap));
         all.extend(batch.rejected.iter().cloned().chain(refused).map(|rejected| document(submission, &rejected)));
     }

@@ -2,7 +2,7 @@
 //! operations.
 
 use std::{
-    sync::{Arc, Mutex, PoisonError, Weak},
+    sync::{Arc, Mutex, PoisonError, Weak, atomic::AtomicBool},
     time::Duration,
 };
 
@@ -24,6 +24,8 @@ const WATCHDOG_INTERVAL: Duration = Duration::from_secs(3);
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(70);
 /// Timeout for resolving the host name, finding the primary and logging in.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
+/// Timeout for one read or write of the gap ledger, or one read of rejected records.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 
 const STANDALONE: &str = "a standalone server does not support transactions. A replica set with one member is \
     enough: start it with `mongod --replSet rs0`, then run rs.initiate()";
@@ -33,6 +35,8 @@ pub(super) struct Shared {
     application_name: Box<str>,
     pub(super) world: Arc<dyn World>,
     pub(super) rejected_counts: CleanupCounters,
+    /// Whether the index for replays has been requested from the server.
+    pub(super) has_requested_index: AtomicBool,
     connected: OnceCell<Connected>,
     /// The reason why the current operation is slow. It is set only while `Shared::watch` is monitoring that operation.
     slow_reason: Mutex<Weak<Reason>>,
@@ -56,6 +60,7 @@ impl Shared {
             application_name,
             world,
             rejected_counts: CleanupCounters::default(),
+            has_requested_index: AtomicBool::new(false),
             connected: OnceCell::new(),
             slow_reason: Mutex::default(),
         }
@@ -114,6 +119,20 @@ impl Shared {
             *self.slow_reason.lock().unwrap_or_else(PoisonError::into_inner) = Arc::downgrade(&slow);
         }
         client.reason(Code::SinkUnreachable, "the server is not responding")
+    }
+
+    /// Awaits a request that is not part of a claim or a batch. Fails if the request times out.
+    pub(super) fn in_time<T>(
+        &self,
+        client: &MongoDbClient,
+        request: impl Future<Output = T>,
+    ) -> impl Future<Output = Result<T, Reason>> {
+        // The driver's futures are large.
+        let request = Box::pin(request);
+        async move {
+            let result = self.world.timeout(REQUEST_TIMEOUT, request).await;
+            result.ok_or_else(|| client.reason(Code::SinkUnreachable, "the server did not respond in time"))
+        }
     }
 
     /// Returns the reason why an operation is slow, if the watchdog is tracking one.

@@ -124,6 +124,7 @@ impl Writer<'_> {
             .await
             .map_err(|error| WorkResult::Ambiguous(self.client.error_reason(&error)))?;
         rejected::prune(self.shared, &self.client.database, members);
+        rejected::index_for_replay(self.shared, &self.client.database, members);
         Ok(())
     }
 

@@ -15,14 +15,14 @@ use tenure_core::{
 use super::{
     Rows,
     fault::ErrorClass,
-    fence,
+    fence::{self, ClaimOutcome},
     insert::{InsertError, insert},
-    rejected::RejectedCounts,
+    rejected::{RejectedCounts, delete_replayed},
     table::{Layout, Table, ensure_own, has_own},
     thread::Claim,
 };
 use crate::sink::{
-    ClaimError, Claimed,
+    ClaimError,
     committer::{
         Fault, Member, Nonce, Payload, RejectedRow, RowRejection, Target, WorkResult, all_rejected_reason,
         too_many_rejected,
@@ -42,9 +42,13 @@ pub(super) struct Tables {
 }
 
 /// Returns an error if all rows of the batch were rejected and the flow has reached its limit of consecutive
-/// rejections. Committing the batch would only advance the position past rows that are not stored.
+/// rejections. Committing the batch would only advance the position past rows that are not stored. A replay has no
+/// position, so the limit does not apply to it.
 fn check_rejected_limit(member: &Member<Rows>, refused: &[RejectedRow]) -> Option<InsertError> {
     let load = &member.submission.load;
+    if !load.batch.replayed.is_empty() {
+        return None;
+    }
     let all = member.rejected_rows.len() + refused.len();
     let last = refused.last().or(member.rejected_rows.last())?;
     too_many_rejected(load.rejected_before(), load.rows() - all, all).then(|| {
@@ -89,11 +93,7 @@ impl Tables {
         Ok(())
     }
 
-    pub(super) fn claim(
-        &mut self,
-        db: &Connection,
-        claims: &[Claim],
-    ) -> rusqlite::Result<Vec<Result<Claimed, ClaimError>>> {
+    pub(super) fn claim(&mut self, db: &Connection, claims: &[Claim]) -> rusqlite::Result<Vec<ClaimOutcome>> {
         if !self.has_own_tables {
             ensure_own(db)?;
             self.has_own_tables = true;
@@ -147,6 +147,7 @@ impl Tables {
             if let Some(halt) = check_rejected_limit(member, &refused) {
                 return self.error_result(halt, member, members.len() == 1);
             }
+            delete_replayed(db, member)?;
             self.rejected_counts.store(db, member, &refused)?;
             rejected_counts.push((member.submission.ticket, refused.len() as u64));
         }

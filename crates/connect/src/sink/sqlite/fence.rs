@@ -3,18 +3,23 @@
 
 use rusqlite::{Connection, OptionalExtension, Row, params};
 use tenure_core::{
+    flow::gap::FenceBefore,
     grant::Grant,
     id::FlowId,
     token::{Holder, Token},
 };
 
-use super::super::{
-    ClaimError, Claimed,
-    committer::{Nonce, StoredFence, Submission},
+use super::time::{NOW, to_millis};
+use crate::{
+    record::Position,
+    sink::{
+        ClaimError, Claimed,
+        committer::{Nonce, StoredFence, Submission},
+    },
 };
-use crate::record::Position;
 
-const NOW: &str = "strftime('%Y-%m-%dT%H:%M:%fZ', 'now')";
+/// The result of a claim. If it succeeded, the result includes the fence row as the claim found it.
+pub(super) type ClaimOutcome = Result<(Claimed, Option<FenceBefore>), ClaimError>;
 
 /// Reads the fence row of a flow.
 pub(super) fn read(db: &Connection, flow: &FlowId) -> rusqlite::Result<Option<StoredFence>> {
@@ -40,19 +45,17 @@ fn stored(row: &Row<'_>) -> rusqlite::Result<StoredFence> {
 /// cases:
 /// - `grant` has a higher `origin`, which means that the flow was restarted from the beginning.
 /// - The position now applies to a different table or record field (`about`). This also increments `origin`.
-pub(super) fn claim(
-    db: &Connection,
-    grant: &Grant,
-    about: Option<&str>,
-) -> rusqlite::Result<Result<Claimed, ClaimError>> {
+pub(super) fn claim(db: &Connection, grant: &Grant, about: Option<&str>) -> rusqlite::Result<ClaimOutcome> {
     let Token { lineage, epoch, attempt } = grant.token;
     let (flow, holder, origin) = (grant.flow.as_str(), grant.holder.to_string(), grant.origin as i64);
     let values = params![flow, lineage as i64, epoch as i64, attempt, holder, origin, about];
+    let mut before = None;
     if let Some(stored) = read(db, &grant.flow)? {
         let mine = stored.token == grant.token && stored.holder == grant.holder;
         if stored.token >= grant.token && !mine {
             return Ok(Err(ClaimError::Higher(stored.token)));
         }
+        before = Some(read_before(db, &grant.flow, stored)?);
         let sql = format!(
             "UPDATE tenure_flow_fence SET lineage = ?2, epoch = ?3, attempt = ?4, holder = ?5, at = {NOW},
              position = CASE WHEN ?6 > origin OR ?7 <> about THEN NULL ELSE position END,
@@ -72,7 +75,16 @@ pub(super) fn claim(
         let position: Option<String> = row.get(1)?;
         Ok(Claimed { seq: row.get::<_, i64>(0)? as u64, position: position.map(|p| Position(p.into())) })
     })?;
-    Ok(Ok(claimed))
+    Ok(Ok((claimed, before)))
+}
+
+/// Reads what the gap ledger needs from an existing fence row. An unreadable value does not fail the claim.
+fn read_before(db: &Connection, flow: &FlowId, stored: StoredFence) -> rusqlite::Result<FenceBefore> {
+    let (at, now) = (to_millis("at"), to_millis("'now'"));
+    let sql = format!("SELECT coalesce({at}, {now}), position FROM tenure_flow_fence WHERE flow = ?");
+    db.prepare_cached(&sql)?.query_row([flow.as_str()], |row| {
+        Ok(FenceBefore { token: stored.token, seq: stored.seq, at: row.get(0)?, position: row.get(1).ok() })
+    })
 }
 
 /// Advances a flow's fence row by one batch. Returns false, and changes nothing, if the row does not have exactly the

@@ -55,6 +55,7 @@ type Identity = (u64, u64);
 const WAL_SUFFIXES: [&str; 2] = ["-wal", "-shm"];
 
 impl File {
+    /// Opens the file, and creates it if it is missing.
     pub(super) fn open(path: &Path) -> rusqlite::Result<File> {
         let disk = Disk::under(path);
         if disk == Disk::Network {
@@ -64,8 +65,17 @@ impl File {
         File::open_on(path, disk)
     }
 
+    /// Opens the file. Fails if it is missing.
+    pub(super) fn open_existing(path: &Path) -> rusqlite::Result<File> {
+        let db = Connection::open_with_flags(path, OpenFlags::default() - OpenFlags::SQLITE_OPEN_CREATE)?;
+        File::configure(db, path, Disk::under(path))
+    }
+
     fn open_on(path: &Path, disk: Disk) -> rusqlite::Result<File> {
-        let mut db = Connection::open(path)?;
+        File::configure(Connection::open(path)?, path, disk)
+    }
+
+    fn configure(mut db: Connection, path: &Path, disk: Disk) -> rusqlite::Result<File> {
         db.busy_handler(Some(busy_handler))?;
         db.set_prepared_statement_cache_capacity(256);
         let pages: i64 = db.query_row("PRAGMA page_count", [], |row| row.get(0))?;

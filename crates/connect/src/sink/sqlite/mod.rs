@@ -10,14 +10,18 @@
 //! currently at the path, and the fence rows in that file decide what is written next (see `thread`).
 
 mod rejected;
+mod archive;
 mod batch;
 mod column;
 mod fault;
 mod fence;
 mod file;
+mod gaps;
 mod insert;
+mod ledger;
 mod table;
 mod thread;
+mod time;
 
 use std::{
     collections::BTreeMap,
@@ -39,13 +43,17 @@ use tenure_core::{
 use tokio::sync::{mpsc, oneshot};
 
 use self::{
+    archive::SqliteArchive,
+    ledger::SqliteGaps,
     table::Table,
     thread::{Claim, Job},
 };
 use super::{
     ClaimError, Claimed, FlowSink, Hub, Written,
+    archive::Archive,
     committer::Payload,
     committer_task::{Group, WriterCommand},
+    ledger::Ledger,
     rejections::RejectionStreaks,
 };
 use crate::{record::Batch, world::World};
@@ -62,6 +70,8 @@ pub struct SqliteHub {
     jobs: std_mpsc::Sender<Job>,
     group: Group<Rows>,
     closing: Arc<AtomicBool>,
+    ledger: Ledger,
+    archive: Arc<SqliteArchive>,
 }
 
 /// One flow's batch, as it is passed to the writer thread.
@@ -118,8 +128,11 @@ impl SqliteHub {
             // long as this sender exists.
             drop(to_thread.send(Job::Command(command)));
         });
+        let gaps = SqliteGaps { path: path.clone(), jobs: jobs.clone(), world: Arc::clone(&world) };
+        let ledger = Ledger::new(Box::new(gaps), Arc::clone(&world));
+        let archive = Arc::new(SqliteArchive { path: path.clone(), world: Arc::clone(&world) });
         let group = Group::start(world, super::nonce_rng(), vec![writer], results);
-        SqliteHub { path, jobs, group, closing }
+        SqliteHub { path, jobs, group, closing, ledger, archive }
     }
 
     /// Creates the sink handle for one flow.
@@ -163,7 +176,8 @@ impl SqliteSink {
         table: Option<Arc<Table>>,
     ) -> impl Future<Output = Result<Claimed, ClaimError>> + use<> {
         let (reply, receiver) = oneshot::channel();
-        let sent = self.hub.jobs.send(Job::Claim(Claim { grant: grant.clone(), table, reply }));
+        let claim = Claim { grant: grant.clone(), table, ledger: self.hub.ledger.clone(), reply };
+        let sent = self.hub.jobs.send(Job::Claim(claim));
         // Hold a reference to the shared `SqliteHub`, so that its writer thread keeps running until the claim has
         // completed.
         let hub = Arc::clone(&self.hub);
@@ -195,13 +209,24 @@ impl FlowSink for SqliteSink {
         let (hub, table) = (Arc::clone(&self.hub), Arc::clone(&self.table));
         let (grant, until, rejections) = (permit.grant.clone(), permit.until.cloned(), self.rejections.clone());
         Box::pin(async move {
-            let (already_rejected, rejected_before) = (batch.rejected.len() as u64, rejections.of(&grant.flow));
+            let (already_rejected, is_replay) = (batch.rejected.len() as u64, !batch.replayed.is_empty());
+            let rejected_before = if is_replay { 0 } else { rejections.of(&grant.flow) };
             let load = Rows { batch, table: Arc::clone(&table), rejected_before };
             let permit = Permit { grant: &grant, until: until.as_ref() };
             let written = hub.group.write(permit, seq, Arc::clone(&table.target), load).await;
-            rejections.note(&grant.flow, &written, already_rejected);
+            if !is_replay {
+                rejections.note(&grant.flow, &written, already_rejected);
+            }
             written
         })
+    }
+
+    fn ledger(&self) -> Option<&Ledger> {
+        Some(&self.hub.ledger)
+    }
+
+    fn archive(&self) -> Option<Arc<dyn Archive>> {
+        Some(self.hub.archive.clone())
     }
 
     fn hurry(&self, flow: &FlowId) {

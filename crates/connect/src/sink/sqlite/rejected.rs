@@ -1,4 +1,4 @@
-//! Stores rejected records, in the same transaction as the batch that they came with.
+//! Stores rejected records and deletes replayed ones, in the same transaction as the batch that they came with.
 
 use std::collections::HashMap;
 
@@ -66,6 +66,22 @@ impl RejectedCounts {
         }
         Ok(())
     }
+}
+
+/// Deletes the rejected records that the batch replays.
+pub(super) fn delete_replayed(db: &Connection, member: &Member<Rows>) -> rusqlite::Result<()> {
+    let replayed = &member.submission.load.batch.replayed;
+    if replayed.is_empty() {
+        return Ok(());
+    }
+    // A replay reads the records in the order of their tokens. The first replay creates the index for that order, so
+    // that other files do not have to build or maintain it.
+    db.execute_batch(
+        "CREATE INDEX IF NOT EXISTS tenure_rejected_token ON tenure_rejected (flow, lineage, epoch, attempt)",
+    )?;
+    let mut delete = db.prepare_cached("DELETE FROM tenure_rejected WHERE id = ? AND flow = ?")?;
+    let mut ids = replayed.iter().filter_map(|id| id.0.parse::<i64>().ok());
+    ids.try_for_each(|id| delete.execute(params![id, member.submission.flow.as_str()]).map(drop))
 }
 
 fn delete_oldest(db: &Connection, flow: &str) -> rusqlite::Result<()> {

@@ -1,7 +1,8 @@
-//! The thread that owns the database file. It runs claims, batches and fence queries one at a time.
+//! The thread that owns the database file. It runs claims, batches, fence queries and the work of the gap ledger, one
+//! at a time.
 
 use std::{
-    path::PathBuf,
+    path::{Path, PathBuf},
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -16,7 +17,7 @@ use tenure_core::{
     flow::{Reason, reason::Code},
     grant::Grant,
 };
-use tokio::sync::oneshot;
+use tokio::{runtime::Handle, sync::oneshot};
 use tracing::warn;
 
 use super::{
@@ -24,6 +25,7 @@ use super::{
     batch::Tables,
     fault::ErrorClass,
     file::{File, is_busy},
+    ledger::LedgerWork,
     table::Table,
 };
 use crate::{
@@ -32,6 +34,7 @@ use crate::{
         ClaimError, Claimed,
         committer::{Deadlines, Work, WorkResult},
         committer_task::{ResultSender, WriterCommand},
+        ledger::Ledger,
     },
     world::World,
 };
@@ -40,12 +43,16 @@ use crate::{
 pub(super) enum Job {
     Command(WriterCommand<Rows>),
     Claim(Claim),
+    Ledger(LedgerWork),
 }
 
 pub(super) struct Claim {
     pub(super) grant: Grant,
     /// The flow's table, or `None` if this claim just raises the fence and will not write rows.
     pub(super) table: Option<Arc<Table>>,
+    /// Receives the claim if it succeeds. The thread must not keep a ledger of its own, because the ledger keeps the
+    /// thread running.
+    pub(super) ledger: Ledger,
     pub(super) reply: oneshot::Sender<Result<Claimed, ClaimError>>,
 }
 
@@ -67,7 +74,8 @@ const READER_WAIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long to wait before retrying the transaction, so that blocked readers can finish.
 const READER_YIELD_DELAY: Duration = Duration::from_millis(100);
 
-/// Starts the writer thread. It exits when all senders of `jobs` have been dropped.
+/// Starts the writer thread. It exits when all senders of `jobs` have been dropped. Must be called inside a Tokio
+/// runtime.
 pub(super) fn start(
     path: PathBuf,
     world: Arc<dyn World>,
@@ -77,7 +85,12 @@ pub(super) fn start(
 ) {
     let tables = Tables::of(path.display().to_string());
     let writer = FileWriter { path, world, results, closing, file: None, tables };
-    let spawned = thread::Builder::new().name("tenure-sqlite".to_owned()).spawn(move || writer.run(&jobs));
+    let runtime = Handle::current();
+    let spawned = thread::Builder::new().name("tenure-sqlite".to_owned()).spawn(move || {
+        // Reporting a claim to the ledger may spawn a task.
+        let _guard = runtime.enter();
+        writer.run(&jobs);
+    });
     if let Err(error) = spawned {
         warn!(%error, "cannot start the writer thread of an SQLite sink; its flows will fail and be restarted");
     }
@@ -124,12 +137,14 @@ impl FileWriter {
             };
             let mut claims = Vec::new();
             let mut commands = Vec::new();
+            let mut ledger_work = Vec::new();
             // Collect all queued claims so that they share one transaction. A node sends hundreds of claims when it
             // starts.
             for job in std::iter::once(job).chain(jobs.try_iter()) {
                 match job {
                     Job::Claim(claim) => claims.push(claim),
                     Job::Command(command) => commands.push(command),
+                    Job::Ledger(work) => ledger_work.push(work),
                 }
             }
             if !claims.is_empty() {
@@ -146,6 +161,7 @@ impl FileWriter {
                     WriterCommand::Cancel(_) => {}
                 }
             }
+            ledger_work.into_iter().for_each(|work| self.work_for_ledger(work));
         }
     }
 
@@ -177,7 +193,21 @@ impl FileWriter {
                 Some(reason) => Err(ClaimError::Failed(reason.clone())),
                 None => results.next().unwrap_or_else(|| Err(ClaimError::Failed(self.closed()))),
             };
+            let result = result.map(|(claimed, before)| {
+                claim.ledger.claimed(&claim.grant, before);
+                claimed
+            });
             drop(claim.reply.send(result));
+        }
+    }
+
+    /// Runs work for the gap ledger. Unlike a claim, it never creates the file, and it also runs while the sink is
+    /// closing.
+    fn work_for_ledger(&mut self, work: LedgerWork) {
+        self.close_if_moved();
+        work(self.open_with(File::open_existing).map(|(_, file)| file));
+        if self.file.as_ref().is_some_and(|file| !file.db.is_autocommit()) {
+            self.roll_back();
         }
     }
 
@@ -314,11 +344,15 @@ impl FileWriter {
     // ---- the file ----
 
     fn open(&mut self) -> rusqlite::Result<(&mut Tables, &mut File)> {
+        self.open_with(File::open)
+    }
+
+    fn open_with(&mut self, open: fn(&Path) -> rusqlite::Result<File>) -> rusqlite::Result<(&mut Tables, &mut File)> {
         let file = match self.file.take() {
             Some(file) => file,
             None => {
                 self.tables.forget();
-                File::open(&self.path)?
+                open(&self.path)?
             }
         };
         Ok((&mut self.tables, self.file.insert(file)))

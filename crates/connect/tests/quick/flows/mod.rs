@@ -4,6 +4,7 @@ mod accounting;
 mod connectors;
 mod conversation;
 mod http_data;
+mod interruptions;
 mod linger;
 mod model;
 mod pipeline;

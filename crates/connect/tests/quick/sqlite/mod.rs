@@ -2,6 +2,7 @@
 
 mod column;
 mod fault;
+mod gaps;
 mod moved;
 mod processes;
 
@@ -28,6 +29,7 @@ use crate::support::{
 };
 
 crate::fence_contract!(super::File::new());
+crate::archive_contract!(super::File::new());
 
 /// A temporary database file for one test.
 pub(crate) struct File {

@@ -2,6 +2,7 @@
 
 mod conflicts;
 mod documentdb;
+mod gaps;
 mod holders;
 mod records;
 mod servers;
@@ -31,6 +32,7 @@ struct Mongo {
 }
 
 crate::fence_contract!(super::Mongo::on(&super::SERVER));
+crate::archive_contract!(super::Mongo::on(&super::SERVER));
 
 impl Mongo {
     fn on(server: &MongoDb) -> Mongo {
@@ -95,6 +97,23 @@ impl Database for Mongo {
     fn drop_tables(&self) -> bool {
         self.run(r#"{"dropDatabase": 1}"#);
         false
+    }
+
+    fn create_table(&self, name: &str) {
+        self.command(doc! { "insert": name, "documents": [{ "mine": 1 }] });
+    }
+
+    fn drop_table(&self, name: &str) {
+        self.command(doc! { "drop": name });
+    }
+
+    fn break_table(&self) {
+        self.drop_table("t");
+        self.run(r#"{"create": "t", "capped": true, "size": 4096}"#);
+    }
+
+    fn reject_duplicates(&self) {
+        self.run(r#"{"createIndexes": "t", "indexes": [{"name": "unique_n", "key": {"n": 1}, "unique": true}]}"#);
     }
 
     fn store_origin(&self) {
