@@ -1,5 +1,8 @@
 //! Tests the dashboard in a real browser against a real cluster.
 
+mod gaps;
+mod repairs;
+
 use std::process::Command;
 
 use serde_json::json;
@@ -7,8 +10,12 @@ use tenure_fleet::feeds::FeedPlan;
 
 use crate::support::{
     cluster::{Bed, TIMEOUT, figure},
+    node::{Node, flow},
     page::Page,
+    person::{customers, rows, says, write},
 };
+
+const MARKUP: &str = "<img src=x onerror=alert(1)><u>x</u>";
 
 async fn page_of(bed: &Bed, node: usize) -> Page {
     Page::open(&format!("http://{}/", bed.fleet.api(node).address())).await
@@ -17,6 +24,16 @@ async fn page_of(bed: &Bed, node: usize) -> Page {
 /// Asserts that the browser reported no errors, such as a script blocked by the content security policy.
 fn assert_no_browser_errors(page: &Page) {
     assert!(page.complaints.is_empty(), "{:?}", page.complaints);
+}
+
+/// Asserts that no part of [`MARKUP`] has become an element.
+async fn assert_no_markup(page: &mut Page) {
+    assert_eq!(page.eval("document.querySelectorAll('img, u').length").await, 0);
+}
+
+/// Clicks the first element that matches a CSS selector.
+async fn click(page: &mut Page, selector: &str) {
+    page.eval(&format!("document.querySelector({}).click()", json!(selector))).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -52,6 +69,7 @@ async fn lost_quorum_has_a_banner_that_no_other_problem_has() {
     bed.kill(2);
     page.shows("headline", &["No quorum: the cluster cannot make changes", "--force-new-cluster"], TIMEOUT).await;
     assert_ne!(page.eval(BACKGROUND).await, TRANSPARENT);
+    assert!(!page.text("headline").await.contains('`'));
     assert_eq!(page.eval("document.title").await, "NO QUORUM · Tenure");
 
     bed.start(2).await;
@@ -189,4 +207,37 @@ async fn on_a_phone_what_a_search_finds_is_suspended_together_and_top_says_the_s
     let server = bed.api().address().to_string();
     let top = Command::new(env!("CARGO_BIN_EXE_tenure")).args(["top", "--server", &server]).output().expect("it runs");
     assert!(String::from_utf8_lossy(&top.stdout).starts_with("4 flows: 2 running, 2 suspended"), "{top:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn failing_neighbours_stay_separate_squares_and_their_error_is_shown_in_full() {
+    let variable = format!("UNSET_{}", "X".repeat(80));
+    let mut document = flow(json!({ "ingest": { "token": { "env": variable } } }), json!({}), json!({ "seq": "/seq" }));
+    let node = Node::running(&document).await;
+    document["id"] = json!("g");
+    node.apply(&document).await;
+    let mut page = Page::open(&format!("http://{}/", node.plan.api)).await;
+    page.shows("problems", &[&variable], TIMEOUT).await;
+    page.shows("headline", &["2 flows need attention"], TIMEOUT).await;
+    let space = "(([one, other]) => other.getBoundingClientRect().left - one.getBoundingClientRect().right)
+        (document.querySelectorAll('.cells > .needs_you'))";
+    assert!(page.eval(space).await.as_f64() >= Some(1.0));
+    let hidden = "(({ scrollWidth, clientWidth }) => scrollWidth - clientWidth)(problems.querySelector('.detail'))";
+    assert_eq!(page.eval(hidden).await, 0);
+    assert!(!page.text("problems").await.contains('`'));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_panel_of_a_flow_without_a_row_says_when_the_flow_will_be_removed() {
+    let bed = &mut Bed::new(1, 0, &FeedPlan::new(12)).await;
+    let mut catalog = customers(bed, json!({ "file": { "path": write(bed, "rows.json", json!(rows(bed, 12))) } }));
+    catalog["removals"]["after"] = json!("10m");
+    write(bed, "customers.json", catalog);
+    says(bed, "apply -f customers.json", 0, "12 flows");
+    let mut page = Page::open(&format!("http://{}/#flow=c.12", bed.api().address())).await;
+    page.shows("panel", &["running", "Catalog customers"], TIMEOUT).await;
+    write(bed, "rows.json", json!(rows(bed, 11)));
+    page.shows("panel", &["row is missing from its catalog", "The flow will be removed in about"], TIMEOUT).await;
+    click(&mut page, "#panel .box a[href*=catalog]").await;
+    page.shows("catalogs", &["Flows without a row", "c.12"], TIMEOUT).await;
 }

@@ -2,7 +2,7 @@
 
 import { address } from "./address.js";
 import { request, cluster, nodeNamed, scheduleRead } from "./cluster.js";
-import { byId, element } from "./dom.js";
+import { byId, element, errorText } from "./dom.js";
 import { openFlow, readOpenFlow } from "./panel.js";
 import { search } from "./search.js";
 import { count, number } from "./format.js";
@@ -112,14 +112,17 @@ function confirmAction(verb, names) {
 
 /**
  * Asks for confirmation, and then calls `send`. `send` returns the lines to report to the user; if there are none, the
- * dialog closes. The focus starts on Cancel, because the request may not be reversible.
+ * dialog closes. The focus starts on Cancel, because the request may not be reversible. If `choice` contains an input
+ * field, the focus starts there instead, and the field must be valid before the request is sent.
  */
-export function confirmRequest({ title, label, effects }, send) {
+export function confirmRequest({ title, label, effects, choice }, send) {
   const [go, cancel] = [element("button.go", label), element("button", "Cancel")];
+  const field = choice?.querySelector("input");
   cancel.onclick = () => byId("dialog").close();
   go.onclick = async () => {
+    if (field && !field.reportValidity()) return;
     go.disabled = true;
-    const [outcome, lines] = await send().then((notes) => ["done", notes], (error) => ["failed", [error.message]]);
+    const [outcome, lines] = await send().then((notes) => ["done", notes], (error) => ["failed", [errorText(error)]]);
     scheduleRead(0);
     byId("announcement").textContent = `${label}: ${outcome}`;
     if (!go.isConnected) return;
@@ -128,9 +131,9 @@ export function confirmRequest({ title, label, effects }, send) {
     fillDialog(`${label}: ${outcome}`, lines, element("div.buttons", cancel));
     if (!byId("dialog").open) byId("dialog").showModal();
   };
-  fillDialog(title, effects, element("div.buttons", cancel, go));
+  fillDialog(title, effects, choice ?? "", element("div.buttons", cancel, go));
   byId("dialog").showModal();
-  cancel.focus();
+  (field ?? cancel).focus();
 }
 
 function fillDialog(title, lines, ...more) {
@@ -145,7 +148,7 @@ async function requestForEach(verb, names, body, isStillOpen, onProgress) {
   const work = async () => {
     while (waiting.length && isStillOpen()) {
       const name = waiting.shift();
-      await request(`/v1/${kind}/${encodeURIComponent(name)}/${verb}`, body).catch((error) => failures.push(`${name}: ${error.message}`));
+      await request(`/v1/${kind}/${encodeURIComponent(name)}/${verb}`, body).catch((error) => failures.push([`${name}: `, errorText(error)]));
       onProgress(waiting.length);
     }
   };

@@ -1,6 +1,6 @@
 // The view is stored in the URL fragment, so that it can be shared as a link. The parameters are `q` (the search), `by`
-// (how the map is grouped), `colour`, `sort`, and the `flow` or `node` whose panel is open. `page=catalogs` selects the
-// catalog page, and `catalog` the catalog that it shows.
+// (how the map is grouped), `colour`, `sort`, `period` (of gaps and availability), and the `flow` or `node` whose panel
+// is open. `page=catalogs` selects the catalog page, and `catalog` the catalog that it shows.
 
 import { element } from "./dom.js";
 

@@ -3,7 +3,7 @@
 import { confirmRequest } from "./actions.js";
 import { address, catalogLink, flowLink, searchLink } from "./address.js";
 import { catalogProblems, request } from "./cluster.js";
-import { byId, element, show } from "./dom.js";
+import { byId, element, show, withCode } from "./dom.js";
 import { catalogCondition, count, duration, number } from "./format.js";
 
 /** Maximum number of flows that a confirmation dialog names. The page behind the dialog lists more. */
@@ -74,7 +74,7 @@ function details(catalog) {
   return [
     element("div.bar", element("h2", catalog.name), searchLink(`catalog=${catalog.name}`, `Show ${count(catalog.flows, "flow")}`), !catalog.removing && button("read", "Read now …")),
     readState(catalog),
-    catalog.notices?.map((notice) => element("p.box.notable", notice)),
+    catalog.notices?.map((notice) => element("p.box.notable", withCode(notice))),
     catalog.removals && heldRemovals(catalog),
     failedWaves(catalog).map(heldChanges),
     missingRows(catalog),

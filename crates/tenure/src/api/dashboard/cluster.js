@@ -36,16 +36,18 @@ const FULL_READ_FACTOR = 60;
 /** The page is marked as stale once a poll is overdue by this many milliseconds. */
 const STALE_THRESHOLD = 8000;
 
-/** Sends a GET request to the API, or a POST if there is a body. On failure, throws an error with the API's message. */
-export async function request(path, body) {
+/** Sends a GET request to the API, or a POST if there is a body. On failure, throws the result of `apiError`. */
+export async function request(path, body, timeout = body ? 120_000 : 10_000) {
   const post = body && { method: "POST", headers: { "content-type": "application/json" }, body: JSON.stringify(body) };
-  const response = await fetch(path, { ...post, signal: AbortSignal.timeout(body ? 120_000 : 10_000) });
-  const result = await response.json().catch(() => ({}));
-  if (!response.ok) {
-    const parts = [result.detail ?? `HTTP ${response.status}`, result.changed, result.hint];
-    throw new Error(parts.filter(Boolean).join(" · "));
-  }
-  return result;
+  const response = await fetch(path, { ...post, signal: AbortSignal.timeout(timeout) });
+  if (!response.ok) throw await apiError(response);
+  return response.json().catch(() => ({}));
+}
+
+/** Returns an error with the API's message and `code` for a failed response. */
+export async function apiError(response) {
+  const { code, detail, changed, hint } = await response.json().catch(() => ({}));
+  return Object.assign(new Error([detail ?? `HTTP ${response.status}`, changed, hint].filter(Boolean).join(" · ")), { code });
 }
 
 let mark = null;

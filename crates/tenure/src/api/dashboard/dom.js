@@ -11,7 +11,7 @@ export function element(tagAndClasses, ...content) {
   const created = document.createElement(tag);
   if (classes.length) created.className = classes.join(" ");
   for (const [name, value] of Object.entries(attributes)) {
-    if (name === "width") created.style.width = value; // The content security policy forbids style attributes, but allows this.
+    if (name === "width" || name === "left") created.style[name] = value; // The content security policy forbids style attributes, but allows this.
     else if (value != null && value !== false) created.setAttribute(name, value === true ? "" : value);
   }
   created.append(...renderable(content));
@@ -19,7 +19,10 @@ export function element(tagAndClasses, ...content) {
 }
 
 /** Splits a text into plain parts and `code` elements for the parts in backticks. */
-export const withCode = (text) => (text ?? "").split("`").map((part, index) => (index % 2 ? element("code", part) : part));
+export const withCode = (text) => (text ?? "").split(/`([^`]+)`/).map((part, index) => (index % 2 ? element("code", part) : part));
+
+/** Formats the message of an error. The API's messages put commands in backticks. */
+export const errorText = (error) => withCode(error.message);
 
 /** Updates the children of `parent` to match `content`, changing only the nodes that differ. */
 export function show(parent, ...content) {

@@ -46,6 +46,22 @@ export function duration(milliseconds) {
   return seconds < 129_600 ? `${Math.round(seconds / 3600)} h` : `${Math.round(seconds / 86_400)} days`;
 }
 
+/** Formats a duration more precisely than `duration`: "340 ms", "4.2 s", "2 min 5 s" or "3 h 10 min". */
+export function exactDuration(milliseconds) {
+  if (milliseconds < 1000) return `${milliseconds} ms`;
+  if (milliseconds < 59_950) return `${(milliseconds / 1000).toFixed(1)} s`;
+  const seconds = Math.round(milliseconds / 1000);
+  const parts = [[seconds / 86_400, "d"], [(seconds / 3600) % 24, "h"], [(seconds / 60) % 60, "min"], [seconds % 60, "s"]];
+  const largest = parts.findIndex(([value]) => value >= 1);
+  return parts.slice(largest, largest + 2).filter(([value]) => value >= 1).map(([value, unit]) => `${Math.floor(value)} ${unit}`).join(" ");
+}
+
+/** Formats a share from 0 to 1. It is rounded down, so that only a flow without any gap shows 100 %. */
+export function percentage(share) {
+  if (share == null) return "–";
+  return share >= 1 ? "100 %" : `${Math.min(99.999, Math.floor(share * 1e5 + 1e-6) / 1e3).toFixed(3)} %`;
+}
+
 /** Formats the age of a record. Nodes report only every 5 s, so ages below 10 s are shown as "just now". */
 export function age(milliseconds) {
   if (milliseconds == null) return "none yet";
@@ -55,8 +71,16 @@ export function age(milliseconds) {
 /** Formats a time of day, with the date if it is more than 12 hours ago. */
 export function clock(at) {
   const isRecent = Date.now() - at < 43_200_000;
-  const parts = isRecent ? { timeStyle: "medium" } : { day: "numeric", month: "short", hour: "2-digit", minute: "2-digit" };
-  return new Date(at).toLocaleString("en-GB", parts);
+  return isRecent ? new Date(at).toLocaleString("en-GB", { timeStyle: "medium" }) : dayAndTime(at);
+}
+
+export const dayAndTime = (at) => new Date(at).toLocaleString("en-GB", { day: "numeric", month: "short", hour: "2-digit", minute: "2-digit" });
+
+/** Formats a time to the second, with the date unless it is today. */
+export function exactTime(at) {
+  const date = new Date(at);
+  const day = date.toDateString() === new Date().toDateString() ? {} : { day: "numeric", month: "short" };
+  return date.toLocaleString("en-GB", { ...day, hour: "2-digit", minute: "2-digit", second: "2-digit" });
 }
 
 /** Returns the total record rate and byte rate of `flows`, as two strings. */

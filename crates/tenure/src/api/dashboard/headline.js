@@ -3,7 +3,7 @@
 
 import { catalogLink, searchLink } from "./address.js";
 import { catalogProblems, cluster } from "./cluster.js";
-import { byId, element, show } from "./dom.js";
+import { byId, element, show, withCode } from "./dom.js";
 import { capitalised, catalogCondition, clock, count, summaryLabel, summaryText, throughput } from "./format.js";
 
 /** Maximum number of catalog problems below the headline. The Problems section lists all of them. */
@@ -24,7 +24,7 @@ export function showHeadline(summary) {
     element(`h1.${condition}`, { "aria-live": quorum ? "polite" : "assertive" }, sentence),
     element("p", details),
     element("ul", facts.map((fact) => element("li", fact))),
-    complaints.map((problem) => element("p.cluster-problem", problem)),
+    complaints.map((problem) => element("p.cluster-problem", withCode(problem))),
     others.map((problem) => element(`p.catalog-problem.${catalogCondition(problem)}`, catalogSentence(problem))),
   );
   document.title = (!quorum ? "NO QUORUM · " : worst?.condition === "needs_you" ? `(${worst.flows}) ` : "") + "Tenure";

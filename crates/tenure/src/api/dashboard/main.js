@@ -3,16 +3,20 @@
 
 import { watchActions } from "./actions.js";
 import { address, withParams, withoutPanel } from "./address.js";
+import { showAvailability, watchAvailability } from "./availability.js";
 import { showCatalogs, watchCatalogActions } from "./catalogs.js";
 import { cluster, startPolling, summarise } from "./cluster.js";
 import { byId } from "./dom.js";
 import { listen, showActivity } from "./events.js";
+import { watchGaps } from "./gaps.js";
 import { showFreshness, showHeadline } from "./headline.js";
 import { showFewer, showList, showMore } from "./list.js";
 import { COLOURS, showMap, showMapTools, watchMap } from "./map.js";
 import { showPanel } from "./panel.js";
 import { showProblems } from "./problems.js";
+import { watchRejected } from "./rejected.js";
 import { search, searchFor } from "./search.js";
+import { watchSeek } from "./seek.js";
 import { watchTail } from "./tail.js";
 
 function render() {
@@ -29,7 +33,8 @@ function render() {
   showHeadline(summary);
   showCatalogs();
   showProblems();
-  showMapTools(summary, colour);
+  showAvailability(params.get("page") ? "" : query);
+  showMapTools(summary, by, colour);
   for (const select of byId("tools").querySelectorAll("select")) select.value = { by, colour }[select.dataset.part];
   showMap(by, colour);
   showActivity();
@@ -79,6 +84,10 @@ watchMap();
 watchActions();
 watchCatalogActions();
 watchTail();
+watchGaps();
+watchRejected();
+watchSeek();
+watchAvailability(render);
 setInterval(showFreshness, 1000);
 startPolling(() => {
   listen();

@@ -1,6 +1,7 @@
 // The map: one cell per flow, grouped by node or by a label.
 
 import { address, withoutPanel, nodeLink, searchLink, searchable } from "./address.js";
+import { groupAvailability, groupAvailabilityTool } from "./availability.js";
 import { cluster, nodeNamed, summarise } from "./cluster.js";
 import { byId, element, show } from "./dom.js";
 import { search } from "./search.js";
@@ -18,7 +19,7 @@ export const COLOURS = {
 };
 
 /** Shows the legend and the controls for grouping and colouring the map. */
-export function showMapTools(summary, colour) {
+export function showMapTools(summary, by, colour) {
   const uses = new Map();
   for (const flow of cluster.flows) for (const label of Object.keys(flow.labels)) uses.set(label, (uses.get(label) ?? 0) + 1);
   const commonLabels = [...uses].filter(([, times]) => times > cluster.flows.length / 2).map(([label]) => label).slice(0, 4);
@@ -29,6 +30,7 @@ export function showMapTools(summary, colour) {
     element("ul.legend", colour === "state" ? stateLegend(summary) : scaleLegend(colour === "rate" ? RATES : AGES)),
     choice("Group", "by", ["node", ...commonLabels]),
     choice("Colour", "colour", Object.keys(COLOURS)),
+    groupAvailabilityTool(by),
   );
 }
 
@@ -130,7 +132,7 @@ function groupHeader(by, name, flows, failing) {
   return [
     element("h2", title(by, name, node), " ", element("small", number(flows.length)), badges.map((badge) => [" ", element(`em.${badge}`, badge)])),
     failing && element("b.bad", failing),
-    node && meter(node),
+    node ? meter(node) : groupAvailability(name),
   ];
 }
 

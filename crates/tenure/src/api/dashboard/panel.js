@@ -3,10 +3,13 @@
 import { catalogLink, withoutPanel, nodeLink, searchLink, searchable } from "./address.js";
 import { actionButton } from "./actions.js";
 import { request, cluster, nodeNamed, summarise } from "./cluster.js";
-import { byId, element, show, withCode } from "./dom.js";
+import { byId, element, errorText, show, withCode } from "./dom.js";
 import { eventsOf } from "./events.js";
+import { followGaps, gapSection } from "./gaps.js";
 import { meter } from "./map.js";
 import { noteRate, rateChart } from "./rate.js";
+import { rejectedRecords } from "./rejected.js";
+import { seekButton } from "./seek.js";
 import { liveRecords } from "./tail.js";
 import { upgradeFlow } from "./compat.js";
 import { FLAGS, age, clock, duration, number, throughput } from "./format.js";
@@ -24,33 +27,41 @@ export function showPanel(flow, node) {
   byId("panel").hidden = !flow && !node;
   if (flow) {
     if (open?.id !== flow) open = null;
+    followGaps(open?.error ? null : open);
     show(byId("panel"), open ? flowDetails(open) : panelHeader(flow, "Flow"));
     readOpenFlow(flow);
   } else {
     open = null;
+    followGaps(null);
     if (node) show(byId("panel"), nodeDetails(node));
   }
 }
 
 /** Fetches a flow's details, and shows them if its panel is still open. */
 export async function readOpenFlow(id) {
-  const read = await request(`/v1/flows/${encodeURIComponent(id)}`).then(upgradeFlow, (error) => ({ id, error: error.message }));
+  const read = await request(`/v1/flows/${encodeURIComponent(id)}`).then(upgradeFlow, (error) => ({ id, error }));
   if (byId("panel").hidden || new URLSearchParams(location.hash.slice(1)).get("flow") !== id) return;
   open = read;
   noteRate(read);
+  followGaps(read.error ? null : read);
   show(byId("panel"), flowDetails(read));
 }
 
 function flowDetails(flow) {
-  if (flow.error) return [panelHeader(flow.id, "Flow"), element("p.box.needs_you", flow.error)];
+  if (flow.error) return [panelHeader(flow.id, "Flow"), element("p.box.needs_you", errorText(flow.error))];
   const { condition, reason, rates } = flow;
   const since = flow.down_for_ms > 1000 ? flow.down_for_ms : flow.state === "running" && flow.state_for_ms;
   const runs = flow.desired === "run";
   return [
     panelHeader(flow.id, "Flow"),
     element(`p.state.${condition}`, element(`i.${condition}`), flow.state, flow.node && [" on ", nodeLink(flow.node)], since > 0 && element("small", ` for ${duration(since)}`), FLAGS[condition] && [" ", element("em", FLAGS[condition])]),
-    reason && element(`div.box.${condition}`, element("b", reason.title), element("p.detail", reason.detail), element("p.remedy", withCode(reason.remedy))),
-    element("div.buttons", actionButton(runs ? "suspend" : "resume"), runs && [actionButton("restart"), actionButton("move")]),
+    // The boxes have a parent of their own, so that the sections below keep their focus when a box appears.
+    element(
+      "div",
+      reason && element(`div.box.${condition}`, element("b", reason.title), element("p.detail", reason.detail), element("p.remedy", withCode(reason.remedy))),
+      flow.missing_row && missingRow(flow),
+    ),
+    element("div.buttons", actionButton(runs ? "suspend" : "resume"), runs && [actionButton("restart"), actionButton("move")], seekButton(flow)),
     element(
       "dl",
       fact("Last record", age(flow.last_record_age_ms)),
@@ -58,20 +69,28 @@ function flowDetails(flow) {
       rates && fact("Stored", `${number(rates.settled)} on this node`, rates.rejected > 0 && `, ${number(rates.rejected)} rejected`, rates.repeated > 0 && `, ${number(rates.repeated)} repeated`),
       flow.position != null && fact("Position", element("span.id", flow.position)),
       flow.catalog && fact("Catalog", catalogLink(flow.catalog, flow.catalog)),
-      flow.missing_row && fact("Row is missing", flow.missing_row.detail),
       flow.token && fact("Fencing token", element("span.id", flow.token)),
       flow.holder?.leaving_to && fact("Moving to", nodeLink(flow.holder.leaving_to)),
       flow.last_error && flow.last_error.detail !== reason?.detail && fact("Last error", flow.last_error.detail),
       labelsFact(flow.labels, (key, value) => searchLink(`${key}=${searchable(value)}`, `${key}=${value}`)),
     ),
     element("div", rateChart(flow.id)),
+    gapSection(),
     liveRecords(flow.id),
+    rejectedRecords(flow.id),
     element("h3", "Placement history"),
     element("ol.past", [...flow.past].reverse().map((assignment, index) => assignmentItem(assignment, index === 0 && flow.node === assignment.node))),
     latestEvents(flow.id),
     element("details", element("summary", "Document"), element("pre", JSON.stringify(flow.spec, null, 2))),
   ];
 }
+
+const missingRow = ({ catalog, missing_row: { detail } }) =>
+  element(
+    "div.box.notable",
+    element("b", "The flow's row is missing from its catalog"),
+    element("p.remedy", `The flow ${detail}. To keep the flow, restore the row. `, catalogLink(catalog, `Open the catalog ${catalog}`)),
+  );
 
 const labelsFact = (labels, content) => {
   const all = Object.entries(labels);

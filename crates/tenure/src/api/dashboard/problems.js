@@ -22,7 +22,7 @@ const catalogCard = (problem) =>
   element(
     `li.${catalogCondition(problem)}`,
     element("h3", catalogLink(problem.catalog, capitalised(problem.title))),
-    element("p.detail", { title: problem.detail }, problem.detail),
+    element("p.detail", problem.detail),
     element("p.remedy", withCode(`${capitalised(problem.remedy)}.`)),
   );
 

@@ -1,7 +1,8 @@
 // The live records in a flow's panel. They are customers' data, so they are requested only when the user asks for them.
 
 import { address } from "./address.js";
-import { byId, element, show } from "./dom.js";
+import { apiError } from "./cluster.js";
+import { byId, element, errorText, show } from "./dom.js";
 import { clock } from "./format.js";
 
 /** The number of lines that the panel keeps, and the number of characters that it shows of one record. */
@@ -22,7 +23,7 @@ export const liveRecords = (id) => element("section", { id: "tail" }, content(ta
 function content(stream) {
   return [
     element("div.heading", element("h3", "Live records"), element("button", { "data-tail": true }, isActive(stream) ? "Stop watching" : "Watch records")),
-    stream?.error && element("p.box.needs_you", stream.error),
+    stream?.error && element("p.box.needs_you", errorText(stream.error)),
     stream?.lines.length > 0 && [
       element("ol", { tabindex: 0, "aria-label": "Live records" }, stream.lines.map(item)),
       element("small", `Newest first. Only the latest ${MAX_LINES} lines are kept.`),
@@ -46,8 +47,7 @@ function render() {
 async function read(stream) {
   const response = await fetch(`/v1/flows/${encodeURIComponent(stream.id)}/tail`, { method: "POST", signal: stream.controller.signal });
   if (!response.ok) {
-    const problem = await response.json().catch(() => ({}));
-    stream.error = [problem.detail ?? `HTTP ${response.status}`, problem.hint].filter(Boolean).join(" · ");
+    stream.error = await apiError(response);
     return;
   }
   const reader = response.body.pipeThrough(new TextDecoderStream()).getReader();
@@ -67,7 +67,7 @@ async function start(id) {
   const stream = { id, lines: [], error: null, controller: new AbortController() };
   tail = stream;
   await read(stream).catch((error) => {
-    if (isActive(stream)) stream.error = `The live records were interrupted (${error.message}). Start them again to continue.`;
+    if (isActive(stream)) stream.error = new Error(`The live records were interrupted (${error.message}). Start them again to continue.`);
   });
   stream.controller.abort();
   render();
