@@ -67,6 +67,7 @@ pub(super) fn settings() -> ApiSettings {
         inlets: Default::default(),
         outlets: Default::default(),
         tails: Default::default(),
+        archives: Default::default(),
         metric_labels: None,
         health: Default::default(),
     }

@@ -10,12 +10,14 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use tracing::{info, warn};
 
 use super::{
+    archives::ARCHIVES_PATH,
     backend::ApiSettings,
     director::{ADS_PATH, SYNC_PATH},
     guard::is_mutating,
     ingest::INLETS_PATH,
     listener::ConnectionInfo,
     problem::Problem,
+    request::flow_action,
     tail::{TAILS_PATH, is_tail},
 };
 use crate::identity::{
@@ -45,9 +47,12 @@ pub(super) async fn require_token(State(settings): State<ApiSettings>, mut reque
             // Log requests that make changes, except for advertisements, director syncs and ingested records. Those
             // arrive constantly and change no setting.
             let (method, path) = (request.method(), request.uri().path());
-            let is_routine = [SYNC_PATH, ADS_PATH, INLETS_PATH, TAILS_PATH].iter().any(|start| path.starts_with(start));
+            let routine = [SYNC_PATH, ADS_PATH, INLETS_PATH, TAILS_PATH, ARCHIVES_PATH];
+            let is_routine = routine.iter().any(|start| path.starts_with(start));
             if is_tail(path) {
                 info!(caller = %access.name, path, "received an API request for live records");
+            } else if shows_records(path) {
+                info!(caller = %access.name, path, "received an API request for rejected records");
             } else if is_mutating(method) && !is_routine {
                 info!(caller = %access.name, %method, path, "received an API request to make a change");
             }
@@ -82,13 +87,13 @@ fn authorize(identity: &Identity, protected: bool, request: &Request) -> Result<
         InvalidToken::Foreign => unauthorized("the API token was not signed with this cluster's secret"),
         InvalidToken::Expired(day) => unauthorized(&format!("the API token has expired; it was valid until {day}")),
     })?;
-    if access.role == AccessRole::Read && is_mutating(request.method()) {
-        let action = if is_tail(request.uri().path()) { "see a flow's records" } else { "make changes" };
+    let path = request.uri().path();
+    if access.role == AccessRole::Read && (is_mutating(request.method()) || shows_records(path)) {
+        let action = if shows_records(path) { "see a flow's records" } else { "make changes" };
         let detail = format!("the API token {} is read-only and cannot {action}", access.name);
         return Err(Problem::new(StatusCode::FORBIDDEN, "read_only_token", detail)
             .hint("create an API token with `tenure token NAME`, without --read-only"));
     }
-    let path = request.uri().path();
     let is_in_scope = match access.advertises() {
         Some((service, _)) => path.strip_prefix(ADS_PATH) == Some(&service),
         None => (access.role == AccessRole::Director) == (path == SYNC_PATH),
@@ -100,6 +105,11 @@ fn authorize(identity: &Identity, protected: bool, request: &Request) -> Result<
         warn!(caller = %access.name, until = %access.until, "an API token expires soon; create a new one with `tenure token`");
     }
     Ok(access)
+}
+
+/// Returns whether the response for `path` contains a flow's records, which are customers' data.
+fn shows_records(path: &str) -> bool {
+    matches!(flow_action(path), Some("tail" | "rejected"))
 }
 
 /// Extracts the API token from a `Bearer` header, or from the password of the `Basic` header that a browser sends.

@@ -21,7 +21,8 @@ use tenure_core::{
     id::{CatalogName, FlowId, NodeName, Revision},
     moment::Moment,
     record::Cordon,
-    release::Unread,
+    release::{Release, Unread},
+    token::Token,
     transfer::{
         TransferState,
         rules::{Denial, Signal},
@@ -30,6 +31,7 @@ use tenure_core::{
 use tokio::sync::watch;
 
 use super::{
+    archives::{Archives, FIRST_RELEASE},
     backup::BackupBackend,
     condition::IfMatch,
     labels::LabelSelector,
@@ -217,10 +219,20 @@ pub enum FlowChange {
         force: bool,
     },
     /// Restart the flow, which increments the attempt number in its fencing token. Fails unless the desired state is
-    /// running.
+    /// running. Cancels a replay that has not finished.
     Restart {
         /// Discard the position, so that the feed is read from its start.
         from_start: bool,
+    },
+    /// Restart the flow from another position. A flow that is not running starts from there when it is resumed.
+    Seek {
+        /// The new position.
+        position: String,
+    },
+    /// Restart the flow, and replay its rejected records. Fails unless the desired state is running.
+    Replay {
+        /// The fencing token of the newest record to replay.
+        through: Token,
     },
     /// Move the flow to another node. Fails with the reason if that node cannot take the flow.
     Move {
@@ -232,6 +244,27 @@ pub enum FlowChange {
         /// Stop the flow even if its sink does not confirm the stop.
         force: bool,
     },
+}
+
+impl FlowChange {
+    /// Checks that each of `nodes` (name and version) knows this kind of change.
+    ///
+    /// # Errors
+    /// Names the nodes that run an earlier release, and would ignore a part of the change.
+    pub fn check_releases<'n>(&self, nodes: impl Iterator<Item = (&'n NodeName, &'n str)>) -> Result<(), BackendError> {
+        let place = match self {
+            FlowChange::Seek { .. } => "a request to seek",
+            FlowChange::Replay { .. } => "a request to replay rejected records",
+            _ => return Ok(()),
+        };
+        let older = nodes.filter(|(_, version)| Release::of(version) < FIRST_RELEASE);
+        let nodes: Vec<_> = older.map(|(node, version)| (node.clone(), version.to_owned())).collect();
+        if nodes.is_empty() {
+            Ok(())
+        } else {
+            Err(BackendError::OlderNode(Unread { place, since: FIRST_RELEASE, nodes }))
+        }
+    }
 }
 
 /// The outcome of applying one flow.
@@ -431,6 +464,8 @@ pub struct ApiSettings {
     pub outlets: Outlets,
     /// The viewers of live records on this node.
     pub tails: crate::tails::Tails,
+    /// This node's access to the gaps and rejected records in the flows' databases.
+    pub archives: Archives,
     /// This node's health. The readiness check uses it together with the state of the node's session.
     pub health: NodeHealth,
     /// The flow labels that metrics are grouped by, if any.

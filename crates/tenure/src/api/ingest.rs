@@ -22,8 +22,9 @@ use tenure_core::{id::FlowId, record::Desired};
 use tokio::time::{Instant, sleep};
 
 use super::{
-    access,
+    access, archives,
     backend::{ApiSettings, Backend},
+    guard,
     problem::{MAYBE_CHANGED, Problem},
     request::{self, Path},
     serve, tail,
@@ -77,13 +78,17 @@ pub(super) fn wrong_method() -> Problem {
 }
 
 pub(super) fn between_nodes(settings: &ApiSettings) -> Router {
+    // These routes return records without checking a flow's own token, so web pages must not reach them on loopback.
+    let records = archives::between_nodes(&settings.archives)
+        .route(&format!("{}{{id}}", tail::TAILS_PATH), post(tail::tail_forwarded).with_state(settings.tails.clone()))
+        .route_layer(middleware::from_fn_with_state(settings.loopback_only, guard::check_origin));
     Router::new()
         .route(&format!("{INLETS_PATH}{{id}}"), post(receive_forwarded).with_state(settings.inlets.clone()))
         .route(
             &format!("{}{{id}}", serve::OUTLETS_PATH),
             get(serve::read_forwarded).with_state(settings.outlets.clone()),
         )
-        .route(&format!("{}{{id}}", tail::TAILS_PATH), post(tail::tail_forwarded).with_state(settings.tails.clone()))
+        .merge(records)
         .route_layer(middleware::from_fn_with_state(settings.clone(), access::require_token))
 }
 

@@ -20,7 +20,7 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::{
     App, Shared,
-    backend::FlowChange,
+    backend::{BackendError, FlowChange},
     condition::IfMatch,
     flows::not_found,
     problem::{Problem, ProblemView},
@@ -127,7 +127,7 @@ pub(super) async fn resume(
     change(&app, &id, &headers, FlowChange::Resume).await
 }
 
-/// Restarts a flow on the same node.
+/// Restarts a flow on the same node. This cancels a replay of rejected records that has not finished.
 #[utoipa::path(post, path = "/v1/flows/{id}/restart", tag = "flows", operation_id = "restart_flow", params(("id" = String, Path)),
     request_body = RestartOptions,
     responses((status = 200, body = ReachedView), (status = 404, body = ProblemView), (status = 409, body = ProblemView)))]
@@ -218,6 +218,11 @@ fn reached(id: &FlowId, state: &str, revision: Revision) -> Json<ReachedView> {
 }
 
 impl App {
+    /// Checks that every live node knows this kind of change.
+    pub(super) fn check_releases(&self, change: &FlowChange) -> Result<(), BackendError> {
+        change.check_releases(self.backend.read_model().snapshot().records().versions())
+    }
+
     /// Waits until `check` returns a value for the current cluster state, for at most the stop timeout.
     async fn wait_until<T>(&self, check: impl Fn(&ClusterSnapshot) -> Option<T>) -> Option<T> {
         // Subscribe before the first check, so that no change is missed in between.

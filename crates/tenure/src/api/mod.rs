@@ -2,6 +2,7 @@
 //! through a single [`backend::Backend`]. A worker has no cluster state, and relays every request to a server.
 
 mod access;
+pub mod archives;
 mod bulk;
 mod catalogs;
 mod cluster;
@@ -15,6 +16,7 @@ pub mod director;
 pub mod dps;
 mod exposition;
 mod flows;
+mod gaps;
 mod guard;
 mod health;
 mod idempotency;
@@ -30,8 +32,10 @@ pub mod openapi;
 pub mod problem;
 pub mod proxy;
 pub mod readiness;
+pub mod rejected;
 pub mod relay;
 mod request;
+pub mod seek;
 mod serve;
 pub mod stopping;
 mod stream;
@@ -171,6 +175,11 @@ fn documented() -> OpenApiRouter<Shared> {
         .routes(routes!(lifecycle::move_to))
         .routes(routes!(flows::history))
         .routes(routes!(tail::tail))
+        .routes(routes!(gaps::gaps))
+        .routes(routes!(gaps::availability))
+        .routes(routes!(rejected::list))
+        .routes(routes!(rejected::progress, rejected::replay))
+        .routes(routes!(seek::seek))
         .routes(routes!(catalogs::list))
         .routes(routes!(catalogs::show, catalogs::put, catalogs::delete))
         .routes(routes!(catalogs::read))

@@ -24,6 +24,7 @@ use tenure_core::{
 
 use super::{
     MAX_BODY_BYTES, access,
+    archives::reads_a_database,
     backend::ApiSettings,
     dashboard, director,
     exposition::exposition,
@@ -190,7 +191,7 @@ impl Relay {
                 for server in &servers {
                     // Check that the server is alive before sending it a change. A frozen server still accepts
                     // connections, so the change would time out and its outcome would be unknown.
-                    if guard::is_mutating(&parts.method) && !self.is_alive(server).await {
+                    if may_be_slow(&parts.method, &parts.uri) && !self.is_alive(server).await {
                         continue;
                     }
                     let send =
@@ -236,9 +237,14 @@ impl Relay {
         let path = uri.path_and_query().map_or("/", |p| p.as_str());
         let call = self.neighbours.call(method.clone(), server, path, caller);
         let call = call.map_err(|error| ForwardError { sent: false, why: error.to_string() })?;
-        let timeout = if guard::is_mutating(method) { CHANGE_TIMEOUT } else { READ_TIMEOUT };
+        let timeout = if may_be_slow(method, uri) { CHANGE_TIMEOUT } else { READ_TIMEOUT };
         forward_request(call.header(RELAYED_HEADER, "1"), headers, body, timeout).await
     }
+}
+
+/// Returns whether a healthy server may need longer than [`READ_TIMEOUT`] for a request.
+fn may_be_slow(method: &Method, uri: &Uri) -> bool {
+    guard::is_mutating(method) || reads_a_database(uri.path())
 }
 
 /// Forwards a request with the caller's headers, and streams the response back.

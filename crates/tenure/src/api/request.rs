@@ -85,6 +85,11 @@ pub(super) fn flow_id(given: &str) -> Result<FlowId, Problem> {
     FlowId::new(given).map_err(|error| Problem::bad_name(&error))
 }
 
+/// Returns the last segment of a path of the form `/v1/flows/ID/ACTION`.
+pub(super) fn flow_action(path: &str) -> Option<&str> {
+    Some(path.strip_prefix("/v1/flows/")?.split_once('/')?.1)
+}
+
 /// Parses a node name from a path.
 pub(super) fn node_name(given: &str) -> Result<NodeName, Problem> {
     NodeName::new(given).map_err(|error| Problem::bad_name(&error))

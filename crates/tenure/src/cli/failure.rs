@@ -55,6 +55,18 @@ impl Failure {
         }
     }
 
+    /// Explains the error of a server that lacks a route that release 0.3.0 added. `action` is what the route does.
+    /// Returns any other failure unchanged.
+    pub(super) fn if_no_route(self, action: &str) -> Failure {
+        match self {
+            Failure::NotFound(message) if message.contains("(path_not_found)") => Failure::Conflict(format!(
+                "the server runs a release that cannot {action}\n  upgrade it to release 0.3.0 or later, or choose an \
+                 upgraded server with --server"
+            )),
+            other => other,
+        }
+    }
+
     /// Prints the error and returns the exit code.
     pub(super) fn report(self, format: Format) -> ExitCode {
         ExitCode::from(self.print(format))

@@ -1,6 +1,10 @@
 //! `tenure flow`: lists, inspects and controls flows.
 
 mod control;
+mod history;
+mod rejected;
+mod replay;
+mod seek;
 
 use std::time::Duration;
 
@@ -29,6 +33,11 @@ Examples:
   tenure flow ls --reason source_unreachable       list flows whose upstream cannot be reached
   tenure flow why acme.trades                      explain where a flow runs, or why it is not running
   tenure flow tail acme.trades --records 10        print the next ten records of a flow
+  tenure flow history acme.trades --since 12h      list a flow's gaps in the last 12 hours
+  tenure flow history -l customer=acme             show the availability of one customer's flows
+  tenure flow rejected acme.trades                 list the newest rejected records and their errors
+  tenure flow rejected acme.trades --replay        store the rejected records, after fixing their cause
+  tenure flow seek acme.trades 100                 read the feed again from position 100
   tenure flow suspend acme.trades acme.quotes      suspend two flows and wait until they stop writing
   tenure flow suspend -l customer=acme --dry-run   preview suspending all flows of one customer
   tenure flow restart acme.trades --from-start     discard the position and read from the beginning
@@ -69,6 +78,15 @@ pub(super) enum Flow {
     },
     /// Print a flow's records as they arrive, including rejected records and their errors.
     Tail(super::tail::Tail),
+    /// Show a flow's gaps and availability, or the availability of all flows with a label.
+    History(history::History),
+    /// List a flow's rejected records with their errors, or replay them.
+    Rejected(rejected::Rejections),
+    /// Rewind a flow, or skip ahead, by changing its position.
+    ///
+    /// No rows are deleted, so a rewind can store records twice. A suspended flow starts from the new position when it
+    /// is resumed. On a terminal, the command asks for confirmation.
+    Seek(seek::Seek),
     /// Suspend flows until they are resumed. Once the command succeeds, no more rows are written.
     Suspend {
         #[command(flatten)]
@@ -80,7 +98,7 @@ pub(super) enum Flow {
     Resume(Selection),
     /// Terminate flows, but keep them listed. Once the command succeeds, no more rows are written.
     Terminate(Stop),
-    /// Restart flows on the same node.
+    /// Restart flows on the same node. This cancels a replay of rejected records.
     Restart {
         #[command(flatten)]
         selection: Selection,
@@ -151,6 +169,9 @@ impl Flow {
             }
             Flow::Show { id } => show_one(client, id).await,
             Flow::Tail(tail) => tail.run(client).await,
+            Flow::History(history) => history.run(client).await,
+            Flow::Rejected(rejected) => rejected.run(client).await,
+            Flow::Seek(seek) => seek.run(client).await,
             Flow::Why { id } => why(client, id).await,
             Flow::Suspend { selection, force } => selection.run(client, Action::Suspend { force: force.force }).await,
             Flow::Resume(selection) => selection.run(client, Action::Resume).await,
@@ -264,11 +285,13 @@ async fn show_one(client: &Client, id: &str) -> Result<(), Failure> {
     if let Some(rates) = &flow.rates {
         facts.push(("rates", rates_line(rates)));
         facts.push(("totals", totals_line(rates)));
-        facts.push((
-            "last data",
-            rates.last_record_age_ms.map_or("none yet".into(), |ms| format!("{} ago", ms_span(ms))),
-        ));
     }
+    let last_record = flow.line.last_record_age_ms.or_else(|| flow.rates.as_ref()?.last_record_age_ms);
+    if last_record.is_some() || flow.rates.is_some() {
+        facts.push(("last data", last_record.map_or("none yet".into(), |ms| format!("{} ago", ms_span(ms)))));
+    }
+    facts.extend(flow.position.as_ref().map(|position| ("position", position.escape_debug().to_string())));
+    facts.extend(flow.line.down_for_ms.map(|ms| ("down for", ms_span(ms))));
     if let Some(error) = &flow.last_error {
         facts.push(("last error", format!("{}: {}", error.code, error.detail)));
     }

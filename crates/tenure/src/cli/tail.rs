@@ -52,12 +52,7 @@ impl Tail {
     async fn connect(&self, client: &Client) -> Result<Response, Failure> {
         let request = client.request(Method::POST, &["v1", "flows", &self.id, "tail"], &[]);
         match timeout(SILENCE_TIMEOUT, client.send(request)).await {
-            Ok(Err(Failure::NotFound(message))) if message.contains("(path_not_found)") => Err(Failure::Conflict(
-                "the server runs a release that cannot show live records\n  upgrade it to release 0.3.0 or later, or \
-                 choose an upgraded server with --server"
-                    .to_owned(),
-            )),
-            Ok(sent) => sent,
+            Ok(sent) => sent.map_err(|failure| failure.if_no_route("show live records")),
             Err(_) => Err(Failure::Unavailable(format!(
                 "the node did not respond within {SILENCE_TIMEOUT:?}\n  choose another node with --server"
             ))),

@@ -33,6 +33,11 @@ fn every_command_says_what_it_does() {
 }
 
 #[test]
+fn a_negative_number_is_a_position() {
+    assert!(Cli::try_parse_from(["tenure", "flow", "seek", "f", "-1", "--yes"]).is_ok());
+}
+
+#[test]
 fn server_and_output_may_stand_anywhere() {
     for words in [["tenure", "--output", "json", "flow", "ls"], ["tenure", "flow", "ls", "--output", "json"]] {
         assert_eq!(Cli::try_parse_from(words).unwrap().client_options.output, Format::Json);

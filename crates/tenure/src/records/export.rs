@@ -136,7 +136,7 @@ pub(super) fn flow_difference(a: &Flow, b: &Flow) -> Option<&'static str> {
         ((a.desired, a.completed, a.forget) != (b.desired, b.completed, b.forget), "desired state"),
         (a.owner != b.owner, "catalog"),
         (transfer(a) != transfer(b), "transfer"),
-        (a.origin != b.origin, "last restart from the start"),
+        (a.origin != b.origin, "last seek or restart from the start"),
     ];
     differences.into_iter().find_map(|(differs, what)| differs.then_some(what))
 }

@@ -76,10 +76,12 @@ prop_compose! {
         document in any_document(), desired in select(vec![Desired::Run, Desired::Suspended, Desired::Terminated]),
         (origin, restarts, forget, force) in (any::<u64>(), any::<u64>(), any::<bool>(), any::<bool>()),
         requested_node in option::of(a_node_name()), former_documents in vec((any_document(), any::<u64>()), 0..3),
+        seek in option::of("\\PC{1,12}"), replay in option::of(a_token()),
     ) -> Flow {
         let form = |(document, until)| FormerDocument { document: From::from(document), until: Revision(until) };
         let former_documents = former_documents.into_iter().map(form).collect();
-        Flow { desired, origin, restarts, requested_node, forget, force, former_documents, ..Flow::new(document) }
+        let (seek, replay) = (seek.map(Into::into), replay.map(Box::new));
+        Flow { desired, origin, restarts, seek, replay, requested_node, forget, force, former_documents, ..Flow::new(document) }
     }
 }
 

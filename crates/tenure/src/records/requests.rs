@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use tenure_connect::sink::position_scope;
 use tenure_core::{
     cluster_state::{ClusterState, Stored},
     flow::{Document, guarantees::stops_on_lease_loss, state::is_stop_confirmed},
@@ -12,7 +13,11 @@ use tenure_core::{
 use tenure_store::{MAX_VALUE_BYTES, Txn, state::MAX_IDS_PER_SECOND};
 
 use super::{encode, keys};
-use crate::api::backend::{ApplyEffect, BackendError, FlowChange};
+use crate::api::{
+    backend::{ApplyEffect, BackendError, FlowChange},
+    rejected::check_replay,
+    seek::check_seek,
+};
 
 /// Maximum size of a flow's store entry, in bytes. It is below the store's limit for a value, to leave room for the
 /// flow's assignment. Both are copied into a single value that instructs a node to run the flow.
@@ -80,7 +85,15 @@ pub fn applied(seen: Option<FlowAsRead<'_>>, document: &Document) -> Result<Opti
         return Ok(None);
     }
     let former_documents = if is_stopped { Vec::new() } else { former_documents(seen, document)? };
-    let flow = Flow { document: document.clone().into(), former_documents, requested_node: None, ..existing.clone() };
+    let is_same_database = existing.document.sink.database() == document.sink.database();
+    let flow = Flow {
+        document: document.clone().into(),
+        former_documents,
+        requested_node: None,
+        seek: existing.seek.clone().filter(|_| is_same_database && has_same_positions(&existing.document, document)),
+        replay: existing.replay.clone().filter(|_| is_same_database),
+        ..existing.clone()
+    };
     if encode(&flow).len() > MAX_RECORD_BYTES {
         return Err(BackendError::WrongState(format!(
             "the document of {} is too large: together with the earlier versions that are kept because its \
@@ -89,6 +102,12 @@ pub fn applied(seen: Option<FlowAsRead<'_>>, document: &Document) -> Result<Opti
         )));
     }
     Ok(Some((ApplyEffect::Updated, flow)))
+}
+
+/// Returns whether a position means the same under both documents.
+fn has_same_positions(a: &Document, b: &Document) -> bool {
+    let scope = |document: &Document| document.clone().check().ok().map(|spec| position_scope(&spec));
+    a.sink.kind() == b.sink.kind() && scope(a) == scope(b)
 }
 
 /// Returns the flow's earlier documents that must be remembered when its document changes to `next`. A holder may still
@@ -131,7 +150,7 @@ fn fresh_origin(existing: &Flow, lineage: u64, now: Revision) -> u64 {
 /// Returns the flow's new store entry for a requested change, or `None` if the change is already in effect.
 ///
 /// `lineage` is the first component of the cluster's fencing tokens, and `now` is a revision of the cluster state. Both
-/// are needed only to restart a flow from the start of its feed.
+/// are needed only to discard the flow's position.
 pub fn changed(
     id: &FlowId,
     seen: FlowAsRead<'_>,
@@ -170,7 +189,17 @@ pub fn changed(
         }
         FlowChange::Restart { from_start } => {
             let origin = if *from_start { fresh_origin(existing, lineage, now) } else { existing.origin };
-            Ok(Some(Flow { restarts: existing.restarts + 1, origin, requested_node: None, ..existing.clone() }))
+            let seek = existing.seek.clone().filter(|_| !from_start);
+            Ok(Some(Flow { origin, seek, replay: None, ..restarted(existing) }))
+        }
+        FlowChange::Seek { position } => {
+            check_seek(existing, position)?;
+            let (origin, seek) = (fresh_origin(existing, lineage, now), Some(position.as_str().into()));
+            Ok(Some(Flow { origin, seek, ..restarted(existing) }))
+        }
+        FlowChange::Replay { through } => {
+            check_replay(existing)?;
+            Ok(Some(Flow { replay: Some(Box::new(*through)), ..restarted(existing) }))
         }
         // Always write a new revision of the flow, even if the same move was requested before. Each revision triggers
         // at most one attempt to move the flow. The caller checks whether the flow is already on the target node.
@@ -180,12 +209,16 @@ pub fn changed(
     }
 }
 
+fn restarted(existing: &Flow) -> Flow {
+    Flow { restarts: existing.restarts + 1, requested_node: None, ..existing.clone() }
+}
+
 /// Returns whether users may make this change to a flow that belongs to a transfer. They may move the flow, restart it,
-/// and force a stop that is already in progress.
+/// replay its rejected records, and force a stop that is already in progress.
 fn is_allowed_on_transfer(existing: &Flow, change: &FlowChange) -> bool {
     matches!(
         (change, existing.desired),
-        (FlowChange::Move { .. } | FlowChange::Restart { .. }, _)
+        (FlowChange::Move { .. } | FlowChange::Restart { .. } | FlowChange::Replay { .. }, _)
             | (FlowChange::Suspend { force: true }, Desired::Suspended)
             | (FlowChange::Terminate { force: true }, Desired::Terminated)
     )
@@ -389,6 +422,47 @@ mod tests {
         // wall clock at the time of the restore. So is its lineage, the first component of its fencing tokens.
         let restored = restarted(2_000, 2_000 * MAX_IDS_PER_SECOND + 7);
         assert!(rebuilt < restored && restored < restarted(2_001, 3));
+    }
+
+    /// Returns a flow with a position, a pending seek and a pending replay.
+    fn with_requests() -> Flow {
+        let mut flow = flow(ONE);
+        flow.document.codec = serde_json::from_str(r#"{"ndjson": {"position": "/seq"}}"#).unwrap();
+        let sought = change(&flow, &FlowChange::Seek { position: "-5".to_owned() }).unwrap().unwrap();
+        change(&sought, &FlowChange::Replay { through: tenure_core::token::Token::first(1, 1) }).unwrap().unwrap()
+    }
+
+    #[test]
+    fn a_restart_cancels_a_replay_and_only_a_restart_from_the_start_cancels_a_seek() {
+        let flow = with_requests();
+        assert_eq!((flow.seek.as_deref(), flow.replay.is_some(), flow.origin, flow.restarts), (Some("-5"), true, 5, 2));
+        let after = |from_start| change(&flow, &FlowChange::Restart { from_start }).unwrap().unwrap();
+        assert_eq!((after(false).seek, after(false).replay, after(false).origin), (flow.seek.clone(), None, 5));
+        assert_eq!((after(true).seek, after(true).replay, after(true).origin), (None, None, 6));
+    }
+
+    #[test]
+    fn a_suspended_flow_accepts_a_seek_but_no_replay() {
+        let suspended = Flow { desired: Desired::Suspended, ..with_requests() };
+        let sought = change(&suspended, &FlowChange::Seek { position: "7".to_owned() }).unwrap().unwrap();
+        assert_eq!(change(&sought, &FlowChange::Resume).unwrap().unwrap().seek.as_deref(), Some("7"));
+        let refused = change(&suspended, &FlowChange::Replay { through: *suspended.replay.clone().unwrap() });
+        assert!(refused.unwrap_err().to_string().contains("resume it first"));
+    }
+
+    #[test]
+    fn an_update_keeps_a_request_only_if_the_request_means_the_same_afterwards() {
+        let existing = with_requests();
+        let kept = |from: &str, to: &str| {
+            let document = serde_json::to_string(&existing.document).unwrap().replace(from, to);
+            let (_, flow) =
+                applied(Some(running(&existing)), &serde_json::from_str(&document).unwrap()).unwrap().unwrap();
+            (flow.seek.is_some(), flow.replay.is_some())
+        };
+        assert_eq!(kept("h:1", "h:2"), (true, true));
+        assert_eq!(kept("/seq", "/id"), (false, true));
+        assert_eq!(kept(r#""t""#, r#""u""#), (false, true));
+        assert_eq!(kept("x.db", "y.db"), (false, false));
     }
 
     #[test]

@@ -287,6 +287,7 @@ impl ServerBackend {
                 let seen = requests::FlowAsRead::from_state(snapshot.records(), id, &existing);
                 let lineage = snapshot.records().cluster.as_ref().map_or(0, |cluster| cluster.value.lineage);
                 let changed = requests::changed(id, seen, change, lineage, now)?;
+                change.check_releases(snapshot.records().versions())?;
                 if let FlowChange::Move { to } = change {
                     if is_on(snapshot.records(), id, to) {
                         return Ok(existing.modified);

@@ -82,8 +82,8 @@ impl Fence {
             (*seq == 0 && position.is_some(), "the row has a position although no batch was written".to_owned()),
             (*origin < 0, format!("{origin} is not a valid origin (the counter of restarts from scratch)")),
         ];
-        let remedy =
-            "Tenure never writes such a row; find out who changed it, and restart the flow from a known position";
+        let remedy = "Tenure never writes such a row; find out who changed it, and set a known position with \
+             `tenure flow seek`";
         wrong
             .into_iter()
             .filter(|(is, _)| *is)

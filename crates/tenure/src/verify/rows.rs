@@ -195,7 +195,7 @@ impl<'a> CheckedRows<'a> {
             );
         }
         found.extend(repetitions(&place, fence, tally, unknown.or(repeated)));
-        found.extend(holes(&place, tally, rejected, unknown.or(missed)));
+        found.extend(holes(&place, fence, tally, rejected, unknown.or(missed)));
         found
     }
 }
@@ -205,14 +205,21 @@ fn repetitions(place: &str, fence: Option<&Fence>, tally: &Tally, excuse: Option
     let what = format!("{}, the first at {first}", count(tally.repeated, "duplicate row"));
     let again = fence.is_some_and(|fence| fence.origin > 0);
     let again = again.then_some(
-        "the flow started again from scratch (see docs/how-to/verify-a-sink.md), which may store records again",
+        "the flow was rewound or started again from scratch (see docs/how-to/verify-a-sink.md), which may store \
+         records again",
     );
     let remedy = "the feed sent a record twice or gave two records the same number, a writer bypassed the fence, or \
         another application writes to this table";
     Some(Finding::violation("duplicate", place, what, remedy).unless(again.or(excuse)))
 }
 
-fn holes(place: &str, tally: &Tally, rejected: &RejectedRecords, excuse: Option<&str>) -> Vec<Finding> {
+fn holes(
+    place: &str,
+    fence: Option<&Fence>,
+    tally: &Tally,
+    rejected: &RejectedRecords,
+    excuse: Option<&str>,
+) -> Vec<Finding> {
     if tally.missing == 0 {
         return Vec::new();
     }
@@ -220,14 +227,26 @@ fn holes(place: &str, tally: &Tally, rejected: &RejectedRecords, excuse: Option<
     let mut found = Vec::new();
     if left.missing < tally.missing {
         let what = format!("{} missing here", is_are(tally.missing - left.missing, "number"));
-        found.push(Finding::note("kept_aside", place, what, "their records were rejected and are in tenure_rejected"));
+        found.push(Finding::note(
+            "kept_aside",
+            place,
+            what,
+            "their records were rejected and are in tenure_rejected; `tenure flow rejected` lists and replays them",
+        ));
     }
     if left.missing > 0 {
         let first: Vec<String> = left.holes.iter().take(3).map(|hole| span(*hole.start(), *hole.end())).collect();
         let more = left.holes.len() - first.len() + left.more_holes;
         let what = format!("missing: {} ({})", first_of(first, more, "hole"), count(left.missing, "number"));
-        let remedy =
-            "check with the feed's provider: either the feed never sent them, or the rows were deleted or lost";
+        let remedy = match fence.is_some_and(|fence| fence.origin > 0) {
+            true => {
+                "`tenure flow history` shows whether a seek skipped them; otherwise the feed never sent them, or the \
+                 rows were deleted or lost"
+            }
+            false => {
+                "check with the feed's provider: either the feed never sent them, or the rows were deleted or lost"
+            }
+        };
         let unread = rejected.may_explain(&[&left]).then_some(
             "these may be among the flow's rejected records whose sequence number cannot be read; see \
              tenure_rejected",

@@ -136,6 +136,40 @@ async fn a_read_only_token_cannot_see_live_records() {
 }
 
 #[tokio::test]
+async fn a_read_only_token_sees_gaps_but_no_rejected_records_and_cannot_seek_or_replay() {
+    let (addr, client) = (start_api(false).await, client());
+    for (method, path, for_reader, for_admin) in [
+        (Method::GET, "/v1/flows/f/gaps", 404, 404),
+        (Method::GET, "/v1/availability", 200, 200),
+        (Method::GET, "/v1/flows/f/replay", 404, 404),
+        (Method::GET, "/v1/flows/rejected", 404, 404),
+        (Method::GET, "/v1/flows/f/rejected?limit=1", 403, 404),
+        (Method::HEAD, "/v1/flows/f/rejected", 403, 404),
+        (Method::POST, "/v1/flows/f/replay", 403, 404),
+        (Method::POST, "/v1/flows/f/seek", 403, 422),
+        (Method::POST, "/internal/archives/rejected", 403, 422),
+        (Method::POST, "/internal/archives/gaps", 403, 422),
+    ] {
+        for (role, expected) in [(AccessRole::Read, for_reader), (AccessRole::Admin, for_admin)] {
+            let request = client.request(method.clone(), format!("https://{addr}{path}"));
+            let response = request.bearer_auth(token(SECRET, role, &day(0))).send().await.unwrap();
+            assert_eq!(response.status().as_u16(), expected, "{method} {path}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_web_page_cannot_use_the_routes_that_return_records_to_other_nodes() {
+    let (addr, client) = (start_api_with(false, true).await, http::plain().build().unwrap());
+    for path in ["/internal/archives/rejected", "/internal/tails/f"] {
+        for (name, code_name) in [(header::ORIGIN, "origin_not_allowed"), (header::HOST, "host_not_allowed")] {
+            let response = client.post(format!("http://{addr}{path}")).header(name, "example.org").send().await;
+            assert_eq!(code(response.unwrap()).await, (403, code_name.to_owned()), "{path}");
+        }
+    }
+}
+
+#[tokio::test]
 async fn while_a_cluster_gets_its_secret_callers_without_one_are_served_as_before() {
     let addr = start_api(true).await;
     let plain = http::plain().build().unwrap().get(format!("http://{addr}/v1/flows")).send().await.unwrap();

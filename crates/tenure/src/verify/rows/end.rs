@@ -81,8 +81,8 @@ impl<'a> CheckedRows<'a> {
             let remedy = "a writer bypassed the fence, or the fence row was rolled back";
             let over = self.fences.get(flow).is_some_and(|fence| fence.origin > 0);
             let over = over.then_some(
-                "the flow started again from scratch (see docs/how-to/verify-a-sink.md), and these rows are from \
-                 before that",
+                "the flow was rewound or started again from scratch (see docs/how-to/verify-a-sink.md), and these rows \
+                 are from before that",
             );
             let opaque = (!known.rises).then_some(
                 "the feed may have gone back to an earlier position; if its positions increase, set `order: \

@@ -1,0 +1,129 @@
+//! API types for the gaps in a flow's feed, and for availability.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// A flow's gaps and availability in a period of time. Times are on the sink's clock.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct GapsView {
+    /// The flow's ID.
+    pub flow: String,
+    /// The start of the period, in RFC 3339.
+    pub from: String,
+    /// The start of the period, in Unix milliseconds.
+    pub from_ms: i64,
+    /// The end of the period, which is the current time, in RFC 3339.
+    pub to: String,
+    /// The end of the period, in Unix milliseconds.
+    pub to_ms: i64,
+    /// The time from which the flow's gaps are known, in RFC 3339. If it is later than `from`, availability covers only
+    /// the time since then. Null if nothing is recorded.
+    pub recorded_since: Option<String>,
+    /// `recorded_since` in Unix milliseconds.
+    pub recorded_since_ms: Option<i64>,
+    /// The share of `expected_ms` during which the flow was reading its feed, from 0 to 1. Null if nothing is recorded,
+    /// or if the flow was not meant to run at all.
+    pub availability: Option<f64>,
+    /// The time during which the flow was meant to run.
+    pub expected_ms: u64,
+    /// The part of `expected_ms` that was lost to failures.
+    pub failed_ms: u64,
+    /// The part of `expected_ms` that was lost to moves, updates and restarts.
+    pub planned_ms: u64,
+    /// True if the period had more gaps than the ledger keeps for one flow, so that the oldest ones are not listed.
+    pub is_truncated: bool,
+    /// Why no gaps are recorded or why they cannot be read, and what to do. Null if the ledger was read.
+    pub not_recorded: Option<String>,
+    /// The gaps that overlap the period, oldest first.
+    pub gaps: Vec<GapView>,
+}
+
+/// One interruption of a flow.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct GapView {
+    /// `failure`, `planned` (a move, update or restart) or `stopped` (the flow was not meant to run).
+    pub kind: String,
+    /// A stable code, such as `source_unreachable`, `holder_gone` or `suspended`.
+    pub reason: String,
+    /// A short title for the reason.
+    pub title: String,
+    /// A human-readable description of the cause.
+    pub detail: String,
+    /// The error of the latest attempt to run the flow during the gap, if it differs from `detail`.
+    pub last_error: Option<String>,
+    /// When the gap began, in RFC 3339.
+    pub started_at: String,
+    /// `started_at` in Unix milliseconds.
+    pub started_at_ms: i64,
+    /// False if `started_at` is an estimate, usually the time of the last commit before the gap.
+    pub is_start_exact: bool,
+    /// When the gap ended, in RFC 3339. Null if the gap is ongoing.
+    pub ended_at: Option<String>,
+    /// `ended_at` in Unix milliseconds.
+    pub ended_at_ms: Option<i64>,
+    /// The length of the gap so far, including any part before the requested period.
+    pub duration_ms: u64,
+    /// The position that was stored when the gap began.
+    pub position_before: Option<String>,
+    /// The position of the first new record after the gap.
+    pub position_after: Option<String>,
+    /// What happened to the records of the gap: `replayed`, `missing`, `unknown` or `delayed`. Null if the gap is
+    /// ongoing, or is directly followed by another one.
+    pub records: Option<String>,
+    /// The number of missing records, if `records` is `missing`.
+    pub missing: Option<u64>,
+}
+
+/// The availability of a set of flows in a period of time.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct AvailabilityView {
+    /// The start of the period, in RFC 3339.
+    pub from: String,
+    /// The start of the period, in Unix milliseconds.
+    pub from_ms: i64,
+    /// The end of the period, which is the current time, in RFC 3339.
+    pub to: String,
+    /// The end of the period, in Unix milliseconds.
+    pub to_ms: i64,
+    /// The share of `expected_ms` during which the flows were reading their feeds, from 0 to 1. It does not cover the
+    /// flows that `flows_not_recorded` counts. Null if `expected_ms` is 0.
+    pub availability: Option<f64>,
+    /// The time during which the flows were meant to run, summed over all flows.
+    pub expected_ms: u64,
+    /// The part of `expected_ms` that was lost to failures.
+    pub failed_ms: u64,
+    /// The part of `expected_ms` that was lost to moves, updates and restarts.
+    pub planned_ms: u64,
+    /// The number of flows whose availability is unknown.
+    pub flows_not_recorded: usize,
+    /// The flows: first those whose availability is unknown, then the others from the lowest availability upwards.
+    pub flows: Vec<FlowAvailabilityView>,
+}
+
+/// The availability of one flow.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct FlowAvailabilityView {
+    /// The flow's ID.
+    pub flow: String,
+    /// The share of `expected_ms` during which the flow was reading its feed, from 0 to 1. Null if nothing is recorded,
+    /// or if the flow was not meant to run at all.
+    pub availability: Option<f64>,
+    /// The number of gaps.
+    pub gaps: usize,
+    /// The time during which the flow was meant to run.
+    pub expected_ms: u64,
+    /// The part of `expected_ms` that was lost to failures.
+    pub failed_ms: u64,
+    /// The part of `expected_ms` that was lost to moves, updates and restarts.
+    pub planned_ms: u64,
+    /// The number of records that are known to be missing.
+    pub missing: u64,
+    /// Whether the flow has an ongoing gap although it should be running.
+    pub is_down: bool,
+    /// True if the flow's gaps are known for only a part of the period.
+    pub is_partial: bool,
+    /// True if the period had more gaps than the ledger keeps for one flow.
+    pub is_truncated: bool,
+    /// Why no gaps are recorded or why they cannot be read, and what to do. Null if the ledger was read.
+    pub not_recorded: Option<String>,
+}

@@ -1,0 +1,71 @@
+//! API types for a flow's rejected records and their replay.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// A page of a flow's rejected records.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct RejectedPage {
+    /// The flow's ID.
+    pub flow: String,
+    /// The number of rejected records that the sink keeps for the flow.
+    pub total: u64,
+    /// The replay that is in progress, if any.
+    pub replay: Option<PendingReplayView>,
+    /// The records, newest first.
+    pub records: Vec<RejectedView>,
+    /// Pass this value as `before` to get older records; null on the last page.
+    pub next: Option<String>,
+}
+
+/// A replay that has not finished.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct PendingReplayView {
+    /// The number of records that have not been replayed yet.
+    pub remaining: u64,
+}
+
+/// A record that could not be stored as a row.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct RejectedView {
+    /// The record's ID in `tenure_rejected`.
+    pub id: String,
+    /// When the record was rejected, in RFC 3339.
+    pub at: String,
+    /// `at` in Unix milliseconds.
+    pub at_ms: i64,
+    /// The reason why the record was rejected.
+    pub error: String,
+    /// The record as text. A byte that is not valid UTF-8 is written as `\xNN`.
+    pub record: String,
+    /// The full length of the record in bytes.
+    pub length: u64,
+    /// False if the sink kept only the start of a long record.
+    pub is_complete: bool,
+}
+
+/// A replay that was requested.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct ReplayView {
+    /// The flow's ID.
+    pub flow: String,
+    /// The number of records to replay. If it is 0, nothing was changed.
+    pub records: u64,
+    /// The fencing token of the newest record to replay. Pass it as `through` to follow the replay. Null if there is
+    /// nothing to replay.
+    pub through: Option<String>,
+}
+
+/// The progress of a replay.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+pub struct ReplayProgressView {
+    /// The flow's ID.
+    pub flow: String,
+    /// Whether the flow has a replay that has neither finished nor been cancelled.
+    pub is_pending: bool,
+    /// The number of records that have not been replayed.
+    pub remaining: u64,
+    /// The number of the flow's rejected records, including those that were rejected again or for the first time since
+    /// the replay began.
+    pub total: u64,
+}
