@@ -5,6 +5,8 @@
 //! What a statement does is restated here from the product's own SQL (`connect::sink::postgres::fence`);
 //! that the SQL does the same is shown against a real server by the connectors' tests.
 
+mod archive;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Arc, Mutex},
@@ -13,11 +15,14 @@ use std::{
 
 use tenure_connect::sink::committer::{Nonce, StoredFence};
 use tenure_core::{
+    flow::gap::FenceBefore,
     id::FlowId,
     moment::Rng,
     token::{Holder, Token},
 };
 
+use self::archive::GapRows;
+pub use self::archive::RejectedRecord;
 use crate::{
     event::{Event, FenceRow},
     executor::{Executor, lock},
@@ -58,6 +63,8 @@ pub struct Part {
     pub records: Vec<u64>,
     /// The numbers of those that are kept aside.
     pub aside: Vec<u64>,
+    /// The IDs of the rejected records that the batch replays.
+    pub replayed: Vec<usize>,
     /// The position after them.
     pub position: Option<Box<str>>,
 }
@@ -97,6 +104,8 @@ pub enum Claim {
         seq: u64,
         /// The position stored with it.
         position: Option<Box<str>>,
+        /// The fence row as the claim found it.
+        before: Option<FenceBefore>,
     },
     /// It holds that one.
     Higher(Token),
@@ -125,6 +134,7 @@ struct Inner {
     dice: Rng,
     rows: BTreeMap<FlowId, Row>,
     tables: BTreeMap<FlowId, Table>,
+    gaps: GapRows,
     /// Records that a flow's table refuses, and whether the server says which one it is.
     poison: BTreeMap<FlowId, BTreeMap<u64, bool>>,
     locked: BTreeMap<FlowId, Backend>,
@@ -143,21 +153,29 @@ struct Inner {
 /// What is in the sink of a flow, in the order of the commits.
 #[derive(Clone, Debug, Default)]
 struct Table {
+    /// The rows from the live feed.
     records: Vec<u64>,
-    aside: Vec<u64>,
+    /// The rows from replays.
+    replayed: Vec<u64>,
+    /// All records that were ever rejected.
+    aside: Vec<RejectedRecord>,
+    /// The IDs of the rejected records that replays have deleted.
+    deleted: Vec<usize>,
 }
 
-/// How many records are in the table, and how many aside.
-type Lengths = (usize, usize);
+/// The lengths of a table's lists. The lists only grow, so their lengths identify an earlier state of the table.
+type Lengths = [usize; 4];
 
 impl Table {
     fn lengths(&self) -> Lengths {
-        (self.records.len(), self.aside.len())
+        [self.records.len(), self.replayed.len(), self.aside.len(), self.deleted.len()]
     }
 
-    fn truncate(&mut self, (records, aside): Lengths) {
+    fn truncate(&mut self, [records, replayed, aside, deleted]: Lengths) {
         self.records.truncate(records);
+        self.replayed.truncate(replayed);
         self.aside.truncate(aside);
+        self.deleted.truncate(deleted);
     }
 }
 
@@ -169,9 +187,16 @@ struct Row {
     nonce: Nonce,
     position: Option<Box<str>>,
     origin: u64,
+    /// The time of the last commit or claim.
+    at: Time,
 }
 
 impl Row {
+    fn before_claim(&self) -> FenceBefore {
+        let position = self.position.as_deref().map(str::to_owned);
+        FenceBefore { token: self.token, seq: self.seq, at: self.at.on_sink_clock(), position }
+    }
+
     fn stored(&self) -> StoredFence {
         StoredFence { token: self.token, holder: self.holder, seq: self.seq, nonce: self.nonce }
     }
@@ -324,6 +349,7 @@ impl Database {
             dice,
             rows: BTreeMap::new(),
             tables: BTreeMap::new(),
+            gaps: GapRows::default(),
             poison: BTreeMap::new(),
             locked: BTreeMap::new(),
             idle: BTreeMap::new(),
@@ -345,7 +371,7 @@ impl Database {
 
     /// The numbers of those that were kept aside.
     pub fn aside(&self, flow: &FlowId) -> Vec<u64> {
-        lock(&self.inner).tables.get(flow).map(|table| table.aside.clone()).unwrap_or_default()
+        self.rejected(flow).iter().map(|row| row.record).collect()
     }
 
     /// From now on a flow's table refuses that record, and says which one it is, or does not.
@@ -534,6 +560,7 @@ impl Database {
             let lag = inner.dice.jitter(REPLICATION_LAG);
             let cutoff = self.executor.now().0.saturating_sub(lag.as_micros() as u64);
             let keep = inner.undo.partition_point(|(at, ..)| at.0 <= cutoff);
+            let lost_gaps = inner.gaps.rewind(Time(cutoff)).into_iter().map(Event::GapsLost);
             let mut flows = BTreeSet::new();
             for (_, flow, row, records) in inner.undo.split_off(keep).into_iter().rev() {
                 match row {
@@ -550,7 +577,7 @@ impl Database {
                 let records = inner.tables.get(&flow).map_or(0, |table| table.records.len());
                 Event::Rewound { sink: self.number, flow, row, records }
             };
-            flows.into_iter().map(known).collect::<Vec<_>>()
+            flows.into_iter().map(known).chain(lost_gaps).collect::<Vec<_>>()
         };
         forgotten.into_iter().for_each(|event| self.history.record(event));
     }
@@ -642,20 +669,22 @@ impl Database {
     }
 
     fn write(&self, nonce: Nonce, part: Part) {
-        let Part { flow, token, holder, seq, records, aside, position } = part;
-        let noted = number(position.as_deref());
-        {
+        let now = self.executor.now();
+        let replay = {
             let inner = &mut *lock(&self.inner);
-            self.remember(inner, &flow);
-            let table = inner.tables.entry(flow.clone()).or_default();
-            table.records.extend(&records);
-            table.aside.extend(&aside);
-            if let Some(row) = inner.rows.get_mut(&flow) {
-                (row.seq, row.nonce) = (seq, nonce);
-                row.position = position.or(row.position.take());
+            self.remember(inner, &part.flow);
+            if let Some(row) = inner.rows.get_mut(&part.flow) {
+                (row.seq, row.nonce, row.at) = (part.seq, nonce, now);
+                row.position = part.position.clone().or(row.position.take());
             }
+            inner.tables.entry(part.flow.clone()).or_default().store(now, &part)
+        };
+        if let Some(event) = replay {
+            self.history.record(event);
         }
-        let (sink, position) = (self.number, noted);
+        let Part { flow, token, holder, seq, records, replayed, position, .. } = part;
+        let records = if replayed.is_empty() { records } else { Vec::new() };
+        let (sink, position) = (self.number, number(position.as_deref()));
         self.history.record(Event::Committed { sink, flow, token, holder, seq, records, position });
     }
 
@@ -670,17 +699,17 @@ impl Database {
     }
 
     fn raise(&self, flow: &FlowId, token: Token, holder: Holder, origin: u64) -> Claim {
-        let (seq, position) = {
+        let (seq, position, before) = {
             let inner = &mut *lock(&self.inner);
             self.remember(inner, flow);
-            let row = raised(inner.rows.get(flow).cloned(), token, holder, origin);
-            inner.rows.insert(flow.clone(), row.clone());
-            (row.seq, row.position)
+            let row = raised(inner.rows.get(flow).cloned(), token, holder, origin, self.executor.now());
+            let before = inner.rows.insert(flow.clone(), row.clone());
+            (row.seq, row.position, before.as_ref().map(Row::before_claim))
         };
         let noted = number(position.as_deref());
         let (sink, flow) = (self.number, flow.clone());
         self.history.record(Event::Claimed { sink, flow, token, holder, seq, position: noted, origin });
-        Claim::Raised { seq, position }
+        Claim::Raised { seq, position, before }
     }
 
     /// A backend is told to end, and does where it can hear it.
@@ -729,12 +758,12 @@ fn expects(part: &Part, row: &Row) -> bool {
     (row.token, row.holder, row.seq + 1) == (part.token, part.holder, part.seq)
 }
 
-fn raised(there: Option<Row>, token: Token, holder: Holder, origin: u64) -> Row {
+fn raised(there: Option<Row>, token: Token, holder: Holder, origin: u64, at: Time) -> Row {
     match there {
-        None => Row { token, holder, seq: 0, nonce: Nonce(0), position: None, origin },
+        None => Row { token, holder, seq: 0, nonce: Nonce(0), position: None, origin, at },
         Some(row) => {
             let position = if origin > row.origin { None } else { row.position };
-            Row { token, holder, position, origin: row.origin.max(origin), ..row }
+            Row { token, holder, position, origin: row.origin.max(origin), at, ..row }
         }
     }
 }

@@ -4,6 +4,8 @@
 pub mod fitness;
 mod flows;
 mod judge;
+pub mod on_call;
+mod scenes;
 mod stage;
 mod trouble;
 
@@ -92,6 +94,10 @@ pub fn run(seed: u64, options: &Options) -> Report {
     if fitness::SEEDS.contains(&seed) {
         size = Size { servers: 3, workers: 3, flows: 30, chaos: size.chaos / 5, faults: size.faults / 5 };
     }
+    let is_on_call = on_call::SEEDS.contains(&seed);
+    if is_on_call {
+        size = Size { servers: 3, workers: 2, flows: 12, chaos: size.chaos / 5, faults: size.faults / 3 };
+    }
     if let Some(flows) = options.flows {
         size.flows = flows.min(size.flows);
     }
@@ -102,6 +108,8 @@ pub fn run(seed: u64, options: &Options) -> Report {
     faults.retain(|fault| !has_catalog || !matches!(fault.what, What::Jump(..) | What::Remove(..)));
     // Receivers check no token, so they depend on clocks; and a restored store has forgotten what it answered.
     faults.retain(|fault| !has_transfers || !matches!(fault.what, What::Pause(..) | What::Restore));
+    // Without these faults, the times in the gap ledger can be checked for the entire run.
+    faults.retain(|fault| !(is_on_call && seed.is_multiple_of(3) && on_call::distorts_times(fault)));
     let stage = Stage::build(&dice, size, seed, options.keep);
     // Who names the faults wants no other trouble.
     stage.around.neighbours.iter().filter(|_| options.faults.is_some()).for_each(NoisyNeighbours::leave);
@@ -143,6 +151,9 @@ impl Stage {
         let peace = faults.iter().map(over).max().unwrap_or_default().max(Time::default().after(SETTLING));
         let scenario = Scenario::begin(&self.around, &self.cluster, peace);
         let control_plane = ControlPlane::begin(&self.around, &self.cluster, peace);
+        // A run with a given list of faults has no further random events.
+        let has_replays = self.around.is_on_call && options.faults.is_none();
+        let replays = has_replays.then(|| self.schedule_replays(faults, peace, dice.fork("replays")));
         if !self.until(peace) {
             return;
         }
@@ -158,6 +169,10 @@ impl Stage {
             return;
         }
         self.judge_running();
+        if self.around.is_on_call {
+            self.play_on_call(faults, &replays.unwrap_or_default(), dice);
+            return;
+        }
         if self.around.nodes_check_themselves && self.play_fitness(dice).is_none() {
             return;
         }

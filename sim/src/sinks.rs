@@ -1,9 +1,11 @@
 //! One process's handles to the databases: the product's group committer, with writers that speak to
 //! the modelled servers through the network.
 
+mod archive;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, Weak},
+    sync::{Arc, Mutex, OnceLock, Weak},
     time::Duration,
 };
 
@@ -13,11 +15,13 @@ use tenure_connect::{
     record::{Batch, Cell, Position, Row},
     sink::{
         ClaimError, Claimed, FlowSink, Written,
+        archive::Archive,
         committer::{
             BatchId, Deadlines, Fault, MAX_COMMIT_INTERVAL, MIN_COMMIT_INTERVAL, Member, Nonce, Payload, RETRY_TIMEOUT,
             RowRejection, Target, Ticket, Work, WorkResult,
         },
         committer_task::{Group, ResultSender, ToWriter, WriterCommand},
+        ledger::Ledger,
     },
     world::World,
 };
@@ -30,10 +34,11 @@ use tenure_core::{
     grant::{Grant, Permit},
     id::FlowId,
     moment::Rng,
-    token::Token,
+    token::{Holder, Token},
 };
 use tokio::sync::{mpsc, oneshot};
 
+use self::archive::{SimArchive, SimGapTable, row_id};
 use crate::{
     database::{Backend, Claim, Database, Done, Part, Taken},
     event::Event,
@@ -46,6 +51,8 @@ use crate::{
 
 /// Where everything goes.
 const TABLE: &str = "t";
+/// The error with which a table rejects a row.
+const REJECTION: &str = "the table refuses a row";
 /// How many connections a process writes through.
 const WRITERS: usize = 2;
 /// A batch without an answer for this long is in doubt.
@@ -117,6 +124,7 @@ pub struct SimSinks {
 struct Hub {
     shared: Arc<Shared>,
     group: Group<Rows>,
+    ledger: OnceLock<Ledger>,
 }
 
 /// What a hub's writers and claims share.
@@ -227,11 +235,19 @@ impl SimSinks {
                 Arc::new(Shared { number, database, line, world: Arc::clone(world), own, batches: Mutex::default() });
             let writers = (0..WRITERS).map(|_| writer(&shared, &answers)).collect();
             let group = Group::start(Arc::clone(world), dice.fork(&format!("nonces{number}")), writers, answered);
-            Arc::new(Hub { shared, group })
+            Arc::new(Hub { shared, group, ledger: OnceLock::new() })
         };
         let hubs = databases.iter().enumerate().map(hub).collect();
         let terminal = SimStdout { line: line.clone(), world: Arc::clone(world), paper: paper.clone() };
         SimSinks { line: line.clone(), terminal, hubs }
+    }
+
+    /// Makes the process `writer` keep a gap ledger in each database.
+    pub fn record_gaps(&self, writer: Holder) {
+        for hub in &self.hubs {
+            let table = SimGapTable { shared: Arc::clone(&hub.shared), writer };
+            hub.ledger.get_or_init(|| Ledger::new(Box::new(table), Arc::clone(&hub.shared.world)));
+        }
     }
 
     fn hub(&self, spec: &Spec) -> Result<Arc<Hub>, Reason> {
@@ -363,12 +379,7 @@ async fn take(shared: &Shared, backend: Backend, members: &[Member<Rows>]) -> Re
         Some(Taken::Refused(place)) => {
             let row = place.and_then(|place| places.get(place).copied());
             let target = row.map(|_| Target::from(TABLE));
-            Err(WorkResult::Rejected(RowRejection {
-                error: "the table refuses a row".into(),
-                target,
-                row,
-                fault: Fault::Row,
-            }))
+            Err(WorkResult::Rejected(RowRejection { error: REJECTION.into(), target, row, fault: Fault::Row }))
         }
         Some(Taken::Away) | None => Err(again("the database is away")),
     }
@@ -408,6 +419,7 @@ fn part(member: &Member<Rows>) -> Part {
         seq: what.seq,
         records: records.map(number).collect(),
         aside: aside.map(number).collect(),
+        replayed: batch.replayed.iter().map(row_id).collect(),
         position: batch.position.as_ref().map(|position| position.0.clone()),
     }
 }
@@ -474,14 +486,17 @@ struct SinkHandle {
 impl SinkHandle {
     /// As the product's claimer does, but each flow by itself.
     fn raise(&self, grant: &Grant, runs: bool) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
-        let (shared, grant) = (Arc::clone(&self.hub.shared), grant.clone());
+        let (shared, grant, ledger) = (Arc::clone(&self.hub.shared), grant.clone(), self.ledger().cloned());
         Box::pin(async move {
             let Line { pid, history, .. } = &shared.line;
             history.record(Event::ClaimSent { pid: *pid, flow: grant.flow.clone(), token: grant.token, runs });
             let (since, mut patience) = (shared.world.now(), PATIENT);
             loop {
                 let failed = match claim(&shared, &grant, patience).await {
-                    Some(Claim::Raised { seq, position }) => {
+                    Some(Claim::Raised { seq, position, before }) => {
+                        if let Some(ledger) = &ledger {
+                            ledger.claimed(&grant, before);
+                        }
                         return Ok(Claimed { seq, position: position.map(Position) });
                     }
                     Some(Claim::Higher(token)) => return Err(ClaimError::Higher(token)),
@@ -538,7 +553,8 @@ impl FlowSink for SinkHandle {
         Box::pin(async move {
             let until = strict.then_some(&grant.validity);
             let (all, database) = (batch.rows.len() as u64, &hub.shared.database);
-            let bad = batch.rows.iter().filter(|row| database.refuses(&grant.flow, number(*row))).count() as u64;
+            let is_bad = |record: &u64| database.refuses(&grant.flow, *record);
+            let bad_records: Vec<u64> = batch.rows.iter().map(number).filter(is_bad).collect();
             let permit = Permit { grant: &grant, until };
             let caller = Arc::new(());
             if !strict {
@@ -549,7 +565,10 @@ impl FlowSink for SinkHandle {
             }
             let written = hub.group.write(permit, seq, Target::from(TABLE), Rows(batch)).await;
             if let Written::Committed { rows, rejected } = written {
-                if (rows, rejected) != (all - bad, bad) {
+                // The table may have been repaired during the write.
+                let (bad, still_bad) =
+                    (bad_records.len() as u64, bad_records.into_iter().filter(is_bad).count() as u64);
+                if rows + rejected != all || !(still_bad..=bad).contains(&rejected) {
                     let detail =
                         format!("{}: {rows} rows and {rejected} aside, and {bad} of {all} are bad", grant.flow);
                     hub.shared.line.history.accuse(Violation { rule: "exactly_once", detail });
@@ -560,6 +579,14 @@ impl FlowSink for SinkHandle {
             }
             written
         })
+    }
+
+    fn ledger(&self) -> Option<&Ledger> {
+        self.hub.ledger.get()
+    }
+
+    fn archive(&self) -> Option<Arc<dyn Archive>> {
+        Some(Arc::new(SimArchive(Arc::clone(&self.hub.shared))))
     }
 
     fn hurry(&self, flow: &FlowId) {

@@ -2,7 +2,7 @@
 
 use std::{fmt, time::Duration};
 
-use tenure_core::moment::Moment;
+use tenure_core::{flow::gap::SinkTime, moment::Moment};
 
 /// Microseconds since the simulation began.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
@@ -18,6 +18,11 @@ impl Time {
     /// How long ago `earlier` was; zero if it is still to come.
     pub fn since(self, earlier: Time) -> Duration {
         Duration::from_micros(self.0.saturating_sub(earlier.0))
+    }
+
+    /// Returns this time as a database's clock shows it. The clocks of the databases are exact.
+    pub fn on_sink_clock(self) -> SinkTime {
+        (self.0 / 1000) as SinkTime
     }
 }
 

@@ -37,9 +37,16 @@ impl Invariant for HistoryIsLinear {
                 at.last = records.last().copied().or(at.last);
                 at.records.extend(records);
             }
+            // A seek may make the flow store its records again.
+            Event::Claimed { sink, flow, origin, .. } => {
+                let at = self.at.entry((*sink, flow.clone())).or_default();
+                if *origin > at.origin {
+                    (at.origin, at.last) = (*origin, None);
+                }
+            }
             Event::Rewound { sink, flow, row, records } => {
                 let at = self.at.entry((*sink, flow.clone())).or_default();
-                at.seq = row.map_or(0, |row| row.seq);
+                (at.seq, at.origin) = row.map_or((0, 0), |row| (row.seq, row.origin));
                 at.records.truncate(*records);
                 at.last = at.records.last().copied();
             }
@@ -52,6 +59,7 @@ impl Invariant for HistoryIsLinear {
 #[derive(Default)]
 struct At {
     seq: u64,
+    origin: u64,
     last: Option<u64>,
     records: Vec<u64>,
 }
@@ -59,7 +67,7 @@ struct At {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::invariant::test_events::{accuses, acquits, committed, rewound};
+    use crate::invariant::test_events::{accuses, acquits, committed, flow, holder, rewound, token};
 
     #[test]
     fn batches_and_records_follow_one_another() {
@@ -68,6 +76,16 @@ mod tests {
         accuses::<HistoryIsLinear>([committed(1, 1, 1, &[1]), committed(1, 1, 1, &[2])]);
         accuses::<HistoryIsLinear>([committed(1, 1, 1, &[1, 2]), committed(1, 1, 2, &[2, 3])]);
         accuses::<HistoryIsLinear>([committed(1, 1, 1, &[2, 1])]);
+    }
+
+    #[test]
+    fn records_come_again_once_for_each_seek() {
+        let (token, holder) = (token(1), holder(1));
+        let claim = |origin| Event::Claimed { sink: 0, flow: flow(), token, holder, seq: 1, position: None, origin };
+        let sought = [committed(1, 1, 1, &[1, 2]), claim(1), committed(1, 1, 2, &[2])];
+        acquits::<HistoryIsLinear>(sought.clone());
+        accuses::<HistoryIsLinear>(sought.into_iter().chain([claim(1), committed(1, 1, 3, &[2])]));
+        accuses::<HistoryIsLinear>([committed(1, 1, 1, &[1, 2]), claim(0), committed(1, 1, 2, &[2])]);
     }
 
     #[test]

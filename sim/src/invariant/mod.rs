@@ -20,12 +20,14 @@ mod writes_are_guarded;
 mod epoch_grows;
 mod fence_grows;
 mod fence_before_reading;
+mod gaps_are_true;
 mod history_is_linear;
 mod lost_is_final;
 mod no_overlap;
 mod nobody_gives_up;
 mod one_office;
 mod one_writer;
+mod replays_are_exact;
 mod session_outlives_validity;
 mod settled_is_kept;
 mod stopped_is_silent;
@@ -76,6 +78,8 @@ pub const AT_THE_END: &[(&str, &str)] = &[
     ("repaired_nodes_are_fit", "When its route is back, the node is fit again."),
     ("shared_failures_move_nothing", "A database that is down for all nodes makes none unfit, and moves no flow."),
     ("suspend_always_fences", "A suspension raises the fence even if the flow was never placed."),
+    ("replays_finish", "Once the faults have ended, a requested replay covers all of its records and is cleared."),
+    ("seeks_are_exact", "After a seek, each record after the position is stored once more, and the seek is cleared."),
 ];
 
 /// One sentence.
@@ -133,5 +137,7 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::<verdicts_are_true::VerdictsAreTrue>::default(),
         Box::<writes_are_guarded::WritesAreGuarded>::default(),
         Box::<stops_are_answered::StopsAreAnswered>::default(),
+        Box::<replays_are_exact::ReplaysAreExact>::default(),
+        Box::<gaps_are_true::GapsAreTrue>::default(),
     ]
 }

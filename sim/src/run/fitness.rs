@@ -3,7 +3,7 @@
 //! The scenes are played after the usual faults, when everything runs again, so that each move has only one possible
 //! cause.
 
-use std::{collections::BTreeMap, ops::Range, time::Duration};
+use std::{ops::Range, time::Duration};
 
 use tenure::{
     api::backend::{Backend, FlowChange},
@@ -11,28 +11,20 @@ use tenure::{
 };
 use tenure_core::{
     fitness::SelfCheck,
-    flow::{
-        Spec, State,
-        spec::{Secret, Sink},
-    },
+    flow::{Spec, State},
     id::{FlowId, NodeName},
     moment::Rng,
     record::Node,
 };
 
-use super::{flows::SINKS, stage::Stage};
-use crate::{invariant::Violation, net::Place};
+use super::{flows::SINKS, scenes::sink_of, stage::Stage};
+use crate::net::Place;
 
 /// The seeds of these runs.
 pub const SEEDS: Range<u64> = 3_000_000..4_000_000;
 
-/// Covers the pause of the quietest feed, the timeout of its write, the checks and the hand-over.
-const TIMEOUT: Duration = Duration::from_secs(120);
 /// How long a state is watched that must not change.
 const WATCH: Duration = Duration::from_secs(40);
-const POLL_INTERVAL: Duration = Duration::from_millis(250);
-
-type Holders = BTreeMap<FlowId, NodeName>;
 
 impl Stage {
     /// Plays every scene once. Returns None after a violation.
@@ -137,14 +129,6 @@ impl Stage {
         self.documents.iter().filter(move |spec| sink_of(spec) == Some(sink)).map(|spec| &spec.id)
     }
 
-    fn holders(&self) -> Holders {
-        let holders = self.cluster.look(|backend| {
-            let snapshot = backend.read_model.snapshot();
-            snapshot.records().assignments.iter().map(|(flow, it)| (flow.clone(), it.value.node.clone())).collect()
-        });
-        holders.unwrap_or_default()
-    }
-
     fn all_run(&self) -> bool {
         let all_run = self.cluster.look(|backend| {
             let snapshot = backend.read_model.snapshot();
@@ -168,39 +152,4 @@ impl Stage {
             self.cluster.look(|it| it.read_model.snapshot().records().nodes.get(name)?.value.self_check.clone());
         self_check.flatten().is_some_and(|it| it.own_fault().is_some())
     }
-
-    fn eventually(&self, rule: &'static str, what: &str, holds: impl Fn() -> bool) -> Option<()> {
-        if self.reaches(TIMEOUT, holds)? {
-            Some(())
-        } else {
-            self.fail(rule, format!("not within {TIMEOUT:?}: {what}"))
-        }
-    }
-
-    fn constantly(&self, rule: &'static str, what: &str, span: Duration, holds: impl Fn() -> bool) -> Option<()> {
-        if self.reaches(span, || !holds())? { self.fail(rule, format!("no longer true: {what}")) } else { Some(()) }
-    }
-
-    /// Lets time pass until the condition holds, for `span` at most. None if an invariant is violated meanwhile.
-    fn reaches(&self, span: Duration, condition: impl Fn() -> bool) -> Option<bool> {
-        let (executor, end) = (&self.around.executor, self.around.executor.now().after(span));
-        while !condition() {
-            if executor.now() >= end {
-                return Some(false);
-            }
-            self.until(executor.now().after(POLL_INTERVAL).min(end)).then_some(())?;
-        }
-        Some(true)
-    }
-
-    fn fail(&self, rule: &'static str, detail: String) -> Option<()> {
-        self.around.history.accuse(Violation { rule, detail });
-        None
-    }
-}
-
-fn sink_of(spec: &Spec) -> Option<usize> {
-    let Sink::Postgres(sink) = &spec.sink else { return None };
-    let Secret::Env(name) = &sink.url else { return None };
-    name.strip_prefix("DB")?.parse().ok()
 }

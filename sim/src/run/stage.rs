@@ -15,6 +15,7 @@ use tenure_core::{
 use super::{
     fitness,
     flows::{SINKS, flow},
+    on_call,
 };
 use crate::{
     catalog::{
@@ -92,7 +93,11 @@ impl Stage {
         let database = |n| Database::new(n, executor.clone(), history.clone(), dice.fork(&format!("db{n}")));
         let databases: Vec<Database> = (0..SINKS).map(database).collect();
         let mut kinds = dice.fork("flows");
-        let flows: Vec<(Spec, Feed)> = (0..size.flows).map(|n| flow(n, &mut kinds)).collect();
+        let mut flows: Vec<(Spec, Feed)> = (0..size.flows).map(|n| flow(n, &mut kinds)).collect();
+        let is_on_call = on_call::SEEDS.contains(&seed);
+        if is_on_call {
+            on_call::prepare_feeds(&mut flows, &databases, dice.fork("rejections"));
+        }
         let mut feeds: BTreeMap<FlowId, Feed> = flows.iter().map(|(spec, feed)| (spec.id.clone(), *feed)).collect();
         let list = has_catalog.then(|| Arc::new(Mutex::new(List::new(dice.fork("list")))));
         for n in list::FEEDS.filter(|_| has_catalog) {
@@ -119,6 +124,7 @@ impl Stage {
             partners,
             neighbours: NoisyNeighbours::of(seed),
             nodes_check_themselves: fitness::SEEDS.contains(&seed),
+            is_on_call,
         };
         let mut machines = dice.fork("machines");
         let servers_run_flows = size.workers == 0 || machines.below(2) == 0;

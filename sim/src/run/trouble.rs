@@ -66,7 +66,7 @@ impl Stage {
         n % self.cluster.len()
     }
 
-    fn flow(&self, n: usize) -> Option<&Spec> {
+    pub(super) fn flow(&self, n: usize) -> Option<&Spec> {
         self.documents.get(n % self.documents.len().max(1))
     }
 

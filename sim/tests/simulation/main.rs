@@ -1,5 +1,6 @@
 //! The simulator. Part of `cargo xtask test`.
 
 mod database;
+mod gaps;
 mod outage;
 mod seeds;

@@ -1,0 +1,103 @@
+//! Reads rejected records and writes the gap ledger, through the simulated network.
+
+use std::{future::ready, sync::Arc};
+
+use futures_util::future::BoxFuture;
+use tenure_connect::{
+    record::{Rejected, RejectedId},
+    sink::{
+        archive::{Archive, RejectedOrder, StoredGaps, StoredRejected},
+        ledger::{GapTable, LedgerError},
+    },
+};
+use tenure_core::{
+    flow::{
+        Reason,
+        gap::{Gap, SinkTime},
+    },
+    id::FlowId,
+    token::{Holder, Token},
+};
+
+use super::{REJECTION, Shared, unreachable};
+use crate::database::{Database, RejectedRecord};
+
+/// Runs `query` on the server. After an error, the query may or may not have run.
+fn request<T: Send + 'static>(
+    shared: &Shared,
+    query: impl FnOnce(&Database) -> T + Send + 'static,
+) -> BoxFuture<'static, Result<T, Reason>> {
+    let (line, place, database) = (shared.line.clone(), shared.place(), shared.database.clone());
+    Box::pin(async move {
+        let response = line.ask(place, move |reply| reply(database.is_up().then(|| query(&database)))).await;
+        response.flatten().ok_or_else(|| unreachable("the database did not respond"))
+    })
+}
+
+/// One process's access to `tenure_gaps`.
+pub(super) struct SimGapTable {
+    pub(super) shared: Arc<Shared>,
+    pub(super) writer: Holder,
+}
+
+impl GapTable for SimGapTable {
+    fn latest(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<(SinkTime, Vec<Gap>), LedgerError>> {
+        let response = request(&self.shared, move |database| database.latest_gaps(&flows));
+        Box::pin(async move { response.await.map_err(LedgerError::Failed) })
+    }
+
+    fn write(&self, gaps: Vec<Gap>) -> BoxFuture<'static, Result<(), LedgerError>> {
+        let writer = self.writer;
+        let response = request(&self.shared, move |database| database.write_gaps(writer, gaps));
+        Box::pin(async move { response.await.map_err(LedgerError::Failed) })
+    }
+}
+
+/// One process's access to `tenure_rejected`.
+pub(super) struct SimArchive(pub(super) Arc<Shared>);
+
+impl Archive for SimArchive {
+    fn gaps(&self, _: Vec<FlowId>, _: u64, _: usize) -> BoxFuture<'static, Result<StoredGaps, LedgerError>> {
+        Box::pin(ready(Err(LedgerError::Unavailable("`flow history` is not simulated".to_owned()))))
+    }
+
+    fn rejected(
+        &self,
+        flow: &FlowId,
+        order: RejectedOrder,
+        limit: usize,
+    ) -> BoxFuture<'static, Result<Vec<StoredRejected>, Reason>> {
+        let flow = flow.clone();
+        request(&self.0, move |database| {
+            let mut rows = database.rejected(&flow);
+            match order {
+                RejectedOrder::OldestFirst => rows.sort_by_key(|row| row.token),
+                RejectedOrder::NewestFirst { before } => {
+                    rows.retain(|row| before.as_ref().is_none_or(|before| row.id < row_id(before)));
+                    rows.reverse();
+                }
+            }
+            rows.into_iter().take(limit).map(stored).collect()
+        })
+    }
+
+    fn count_rejected(&self, flow: &FlowId, through: Option<Token>) -> BoxFuture<'static, Result<u64, Reason>> {
+        let flow = flow.clone();
+        let is_counted = move |row: &RejectedRecord| through.is_none_or(|through| row.token <= through);
+        request(&self.0, move |database| database.rejected(&flow).into_iter().filter(is_counted).count() as u64)
+    }
+}
+
+/// A row that the table rejected is stored as a JSON object of its columns.
+fn stored(row: RejectedRecord) -> StoredRejected {
+    StoredRejected {
+        id: RejectedId(row.id.to_string().into()),
+        token: row.token,
+        at: row.at.on_sink_clock(),
+        record: Rejected::valid(REJECTION, format!(r#"{{"n":{}}}"#, row.record).as_bytes()),
+    }
+}
+
+pub(super) fn row_id(id: &RejectedId) -> usize {
+    id.0.parse().expect("an ID that the archive returned")
+}
