@@ -162,6 +162,20 @@ impl Bed {
         std::fs::remove_dir_all(&self.fleet.plan_of(node).data).expect("the data directory is deleted");
     }
 
+    /// Kills all nodes, deletes their data directories, and bootstraps an empty cluster at the same addresses. All nodes
+    /// must be servers.
+    pub(crate) async fn replace_cluster(&mut self) {
+        let nodes = self.fleet.all();
+        for node in nodes.clone() {
+            self.kill(node);
+        }
+        for node in nodes.clone() {
+            self.discard(node);
+            self.start(node).await;
+        }
+        self.fleet.voters(nodes.len(), TIMEOUT).await.expect("all servers vote");
+    }
+
     /// Returns the flow document for a feed.
     pub(crate) fn document(&self, feed: usize) -> Value {
         documents::flow(&self.server, feed, Way::Tcp, &documents::postgres(PG_URL))

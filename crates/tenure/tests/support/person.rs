@@ -15,14 +15,28 @@ use super::cluster::{Bed, TIMEOUT, figure};
 /// A string that occurs in every test secret and nowhere else, so that leaks can be detected.
 pub(crate) const MARKER: &str = "MARKER";
 
+/// Prepares a `tenure` command that runs in the cluster's directory, and sends its requests to the given node.
+pub(crate) fn command(bed: &Bed, node: usize, line: &str) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_tenure"));
+    command.args(line.split_whitespace()).env("TENURE_SERVER", bed.fleet.api(node).address().to_string());
+    command.env("PG_URL", &bed.url).current_dir(bed.fleet.dir());
+    command
+}
+
 /// Runs `tenure` in the cluster's directory, and returns its exit code and all its output.
 pub(crate) fn tenure(bed: &mut Bed, line: &str) -> (i32, String) {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_tenure"));
-    command.args(line.split_whitespace()).env("TENURE_SERVER", bed.api().address().to_string());
-    let output = command.env("PG_URL", &bed.url).current_dir(bed.fleet.dir()).output().expect("it runs");
+    let node = *bed.fleet.awake().first().expect("a node that is awake");
+    let output = command(bed, node, line).output().expect("it runs");
     let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
     assert!(!text.contains(MARKER), "tenure {line}: {text}");
     (output.status.code().expect("an exit code"), text)
+}
+
+/// Runs `tenure` with `--output json`, asserts that it succeeds, and returns the object that it prints.
+pub(crate) fn json_of(bed: &mut Bed, line: &str) -> Value {
+    let (code, text) = tenure(bed, &format!("{line} --output json"));
+    assert_eq!(code, 0, "tenure {line}: {text}");
+    serde_json::from_str(&text).unwrap_or_else(|error| panic!("tenure {line}: {error}: {text}"))
 }
 
 /// Runs `tenure` on a pseudo-terminal and types `typed`. Returns the exit code and all output.

@@ -4,4 +4,5 @@ mod busy;
 mod demo;
 mod drain;
 mod failover;
+mod history;
 mod join;
