@@ -32,10 +32,12 @@ pub(crate) fn tenure(bed: &mut Bed, line: &str) -> (i32, String) {
     (output.status.code().expect("an exit code"), text)
 }
 
-/// Runs `tenure` with `--output json`, asserts that it succeeds, and returns the object that it prints.
+/// Runs `tenure` with `--output json`, asserts that it succeeds, and returns the object on its standard output.
 pub(crate) fn json_of(bed: &mut Bed, line: &str) -> Value {
-    let (code, text) = tenure(bed, &format!("{line} --output json"));
-    assert_eq!(code, 0, "tenure {line}: {text}");
+    let node = *bed.fleet.awake().first().expect("a node that is awake");
+    let output = command(bed, node, line).args(["--output", "json"]).output().expect("it runs");
+    let text = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && !text.contains(MARKER), "tenure {line}: {output:?}");
     serde_json::from_str(&text).unwrap_or_else(|error| panic!("tenure {line}: {error}: {text}"))
 }
 
