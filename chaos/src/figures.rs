@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use tenure_core::{id::FlowId, token::Holder};
-use tenure_fleet::feeds::{Gap, GapStats};
+use tenure_fleet::feeds::{GapStats, ReaderGap};
 use tenure_sim::{event::Event, time::Time};
 
 use crate::{fault::Kind, faults_at_work::Done};
@@ -78,7 +78,7 @@ pub(crate) fn told(lengths: &[Duration]) -> String {
 
 /// How many gaps of each length: the upper end of the step in milliseconds (none: longer than all),
 /// and the count.
-pub(crate) fn histogram(gaps: &[Gap]) -> Vec<(Option<u64>, usize)> {
+pub(crate) fn histogram(gaps: &[ReaderGap]) -> Vec<(Option<u64>, usize)> {
     let mut counts: Vec<(Option<u64>, usize)> = STEPS.iter().map(|step| (Some(*step), 0)).chain([(None, 0)]).collect();
     for gap in gaps {
         let ms = gap.length.as_millis() as u64;
@@ -133,8 +133,12 @@ mod tests {
 
     #[test]
     fn every_gap_is_in_one_step() {
-        let gap =
-            |ms| Gap { feed: 0, from: tenure_core::moment::Moment(0), until: None, length: Duration::from_millis(ms) };
+        let gap = |ms| ReaderGap {
+            feed: 0,
+            from: tenure_core::moment::Moment(0),
+            until: None,
+            length: Duration::from_millis(ms),
+        };
         let counts = histogram(&[gap(1), gap(50), gap(51), gap(999_999)]);
         assert_eq!(counts.first(), Some(&(Some(50), 2)));
         assert_eq!((counts[1], counts.last()), ((Some(100), 1), Some(&(None, 1))));

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, net::IpAddr, time::Duration};
 
 use tenure_core::id::FlowId;
-use tenure_fleet::feeds::Ledger;
+use tenure_fleet::feeds::VisitLedger;
 use tenure_sim::{event::Event, executor::Pid, time::Time};
 
 use crate::{
@@ -65,7 +65,7 @@ fn may_be_late(troubles: &[Trouble], place: Place, on: Time, off: Time) -> bool 
 }
 
 /// The events of all visits.
-pub(crate) fn events(bed: &Testbed, ledger: &Ledger, lives: &Lives, durable: &Durable) -> Read {
+pub(crate) fn events(bed: &Testbed, ledger: &VisitLedger, lives: &Lives, durable: &Durable) -> Read {
     let mut read = Read::default();
     let troubles = lock(&bed.feed_trouble).clone();
     let machines: BTreeMap<Place, &str> = bed.machines.iter().map(|m| (m.place, m.name.as_str())).collect();

@@ -59,7 +59,7 @@ pub(crate) struct Report {
     pub(crate) done: Vec<faults_at_work::Done>,
     pub(crate) asked: Asked,
     pub(crate) failovers: BTreeMap<Kind, Vec<Duration>>,
-    pub(crate) gaps: Vec<tenure_fleet::feeds::Gap>,
+    pub(crate) gaps: Vec<tenure_fleet::feeds::ReaderGap>,
     pub(crate) settled: Option<Duration>,
     pub(crate) resumable: Balance,
     pub(crate) unrepeatable: Balance,

@@ -21,7 +21,7 @@ pub struct Visit {
 
 /// A period in which no client was connected to a feed, either between two connections or after the last one.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct Gap {
+pub struct ReaderGap {
     /// The index of the feed.
     pub feed: usize,
     /// The time at which the previous client disconnected.
@@ -45,14 +45,14 @@ pub struct Overlap {
 
 /// The history of all client connections, by feed.
 #[derive(Clone, Debug)]
-pub struct Ledger {
+pub struct VisitLedger {
     visits: Vec<Vec<Visit>>,
 }
 
-impl Ledger {
+impl VisitLedger {
     /// Creates an empty ledger for the given number of feeds.
-    pub fn new(feeds: usize) -> Ledger {
-        Ledger { visits: vec![Vec::new(); feeds] }
+    pub fn new(feeds: usize) -> VisitLedger {
+        VisitLedger { visits: vec![Vec::new(); feeds] }
     }
 
     pub(super) fn opened(&mut self, feed: usize, visit: Visit) {
@@ -98,7 +98,7 @@ impl Ledger {
 
     /// Returns the periods in which a feed had no client, for all feeds. Only the time between a feed's first
     /// connection and `end` is considered. A gap that lasts beyond `end` is truncated.
-    pub fn gaps(&self, end: Moment) -> Vec<Gap> {
+    pub fn gaps(&self, end: Moment) -> Vec<ReaderGap> {
         (0..self.visits.len()).flat_map(|feed| gaps_of(feed, &self.visits[feed], end)).collect()
     }
 
@@ -108,7 +108,7 @@ impl Ledger {
     }
 }
 
-fn gaps_of(feed: usize, visits: &[Visit], end: Moment) -> Vec<Gap> {
+fn gaps_of(feed: usize, visits: &[Visit], end: Moment) -> Vec<ReaderGap> {
     let mut gaps = Vec::new();
     let Some(first) = visits.first() else { return gaps };
     // `covered` is the time until which a client was connected to the feed without interruption. A client that is still
@@ -119,12 +119,12 @@ fn gaps_of(feed: usize, visits: &[Visit], end: Moment) -> Vec<Gap> {
             break;
         }
         if visit.from > covered {
-            gaps.push(Gap { feed, from: covered, until: Some(visit.from), length: visit.from.since(covered) });
+            gaps.push(ReaderGap { feed, from: covered, until: Some(visit.from), length: visit.from.since(covered) });
         }
         covered = covered.max(visit.until.unwrap_or(end));
     }
     if covered < end {
-        gaps.push(Gap { feed, from: covered, until: None, length: end.since(covered) });
+        gaps.push(ReaderGap { feed, from: covered, until: None, length: end.since(covered) });
     }
     gaps
 }
@@ -189,8 +189,8 @@ mod tests {
     const END: Moment = Moment(10_000);
 
     /// Builds a ledger for one feed from `(from, until)` pairs in milliseconds. An `until` of 0 means still connected.
-    fn ledger(visits: &[(u64, u64)]) -> Ledger {
-        let mut ledger = Ledger::new(1);
+    fn ledger(visits: &[(u64, u64)]) -> VisitLedger {
+        let mut ledger = VisitLedger::new(1);
         for (connection, (from, until)) in (1..).zip(visits) {
             let peer = SocketAddr::from(([127, 0, 0, 1], 1000));
             ledger.opened(0, Visit { connection, peer, from: Moment(*from), until: None, after: 0 });

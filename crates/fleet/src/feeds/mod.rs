@@ -34,7 +34,7 @@ use tenure_core::moment::Moment;
 use tokio::net::TcpSocket;
 
 pub use behaviour::FeedBehaviour;
-pub use ledger::{Gap, GapStats, Ledger, Overlap, Visit};
+pub use ledger::{GapStats, Overlap, ReaderGap, Visit, VisitLedger};
 use server::{Shared, lock};
 
 /// Length of the listen queue. It is large because all the flows of a cluster connect at once.
@@ -142,7 +142,7 @@ impl FeedServer {
     }
 
     /// Returns a copy of the log of client connections to this feed server.
-    pub fn ledger(&self) -> Ledger {
+    pub fn ledger(&self) -> VisitLedger {
         lock(&self.shared.ledger).clone()
     }
 
@@ -198,7 +198,7 @@ pub struct FeedReport {
     pub never_read: usize,
     /// Every period in which no client was reading a feed. The time before a feed's first client connected is not
     /// included.
-    pub gaps: Vec<Gap>,
+    pub gaps: Vec<ReaderGap>,
     /// Every period in which two clients were reading the same feed.
     pub overlaps: Vec<Overlap>,
 }
