@@ -284,6 +284,10 @@ fn word(event: &Event) -> &'static str {
         | Event::Printed { .. }
         | Event::Shown { .. }
         | Event::GaveUp { .. }
+        | Event::Replayed { .. }
+        | Event::GapWritten { .. }
+        | Event::GapsLost(_)
+        | Event::GapAudit { .. }
         | Event::Rewound { .. } => "other",
     }
 }

@@ -36,12 +36,15 @@ pub(crate) const TRANSFER_SEED: u64 = 2_000_000;
 /// In the main simulator (`tenure-sim`), runs with this seed or a higher one make the nodes check whether they are fit
 /// to run flows.
 pub(crate) const FITNESS_SEED: u64 = 3_000_000;
+/// In the main simulator (`tenure-sim`), runs with this seed or a higher one include replays, seeks and the gap ledger.
+pub(crate) const ON_CALL_SEED: u64 = 4_000_000;
 
 const BANKS: &[Bank] = &[
     Bank { dir: "sim/bugs", package: "tenure-sim", run: &["run", "--no-shrink"], first: 0 },
     Bank { dir: "sim/catalog/bugs", package: "tenure-sim", run: &["run", "--no-shrink"], first: CATALOG_SEED },
     Bank { dir: "sim/transfers/bugs", package: "tenure-sim", run: &["run", "--no-shrink"], first: TRANSFER_SEED },
     Bank { dir: "sim/fitness/bugs", package: "tenure-sim", run: &["run", "--no-shrink"], first: FITNESS_SEED },
+    Bank { dir: "sim/on-call/bugs", package: "tenure-sim", run: &["run", "--no-shrink"], first: ON_CALL_SEED },
     Bank { dir: "sim/directors/bugs", package: "tenure-sim-directors", run: &[], first: 0 },
     Bank {
         dir: "sim/embedded/bugs",

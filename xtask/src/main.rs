@@ -228,6 +228,8 @@ fn sim(seeds: &str) -> Result<(), Failed> {
     run_it("unreliable catalog sources", &["run", "--seeds", &seeds_from(bank::CATALOG_SEED, 200)])?;
     run_it("determinism with faulty nodes", &["twice", "--seeds", &seeds_from(bank::FITNESS_SEED, 2)])?;
     run_it("faulty nodes", &["run", "--seeds", &seeds_from(bank::FITNESS_SEED, 200)])?;
+    run_it("determinism with replays", &["twice", "--seeds", &seeds_from(bank::ON_CALL_SEED, 2)])?;
+    run_it("replays, seeks and gaps", &["run", "--seeds", &seeds_from(bank::ON_CALL_SEED, 200)])?;
     run_it("determinism with transfers", &["twice", "--seeds", &seeds_from(bank::TRANSFER_SEED, 2)])?;
     run_it("transfers", &["run", "--seeds", &seeds_from(bank::TRANSFER_SEED, 200)])
 }
