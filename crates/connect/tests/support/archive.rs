@@ -410,6 +410,11 @@ pub(crate) async fn rows_that_are_rejected_again_neither_fail_the_flow_nor_count
     assert_eq!(write(&sink, &g, 5, duplicates(1)).await, committed(0, 1), "the replay did not extend the streak");
     let written = write(&sink, &g, 6, duplicates(1)).await;
     assert!(matches!(written, Written::Failed(_)), "the replay did not end the streak: {written:?}");
+
+    // One stored message can expand to any number of rows.
+    let (g, many) = (grant("f", 3, 1), MAX_CONSECUTIVE_REJECTED + 20);
+    sink.claim(&g).await.unwrap();
+    assert_eq!(write(&sink, &g, 6, replaying(&stored[7..8], duplicates(many))).await, committed(0, many as u64));
     assert_eq!(database.numbers(), [1, 2]);
 }
 

@@ -51,6 +51,8 @@ pub(super) struct Bisection {
     rechecked: bool,
     /// Whether a bad row is currently being rechecked.
     rechecking: bool,
+    /// Whether the search continues even if the table has accepted none of many rows.
+    pub(super) may_reject_all: bool,
 }
 
 impl Bisection {
@@ -65,6 +67,7 @@ impl Bisection {
             last_error: error.into(),
             rechecked: false,
             rechecking: false,
+            may_reject_all: false,
         };
         // If there is only one range of rows, the sink has just rejected exactly that range. Split it without trying it
         // again.
@@ -117,7 +120,7 @@ impl Bisection {
         // If the table has rejected many rows and accepted none, assume that the whole flow is at fault, and stop
         // searching for individual bad rows.
         let rejects_all = self.good.is_empty() && self.found.len() >= MAX_CONSECUTIVE_REJECTED;
-        if rejects_all || self.probes >= MAX_PROBES {
+        if rejects_all && !self.may_reject_all || self.probes >= MAX_PROBES {
             return Next::GiveUp(self.last_error.clone());
         }
         self.probes += 1;

@@ -36,6 +36,11 @@ pub trait Payload: Send + Sync + 'static {
     fn rejected_before(&self) -> u32 {
         0
     }
+    /// Returns whether the batch replays rejected records. Such a batch may have any number of rejected rows, because it
+    /// does not advance the flow's position.
+    fn is_replay(&self) -> bool {
+        false
+    }
 }
 
 /// One flow's batch, as submitted by a call to `write`.
@@ -141,8 +146,8 @@ impl<P: Payload> Entry<P> {
     /// Returns true if the batch must not be committed because too many rows were rejected. Committing the batch would
     /// store no rows in the table, but would still advance the flow's position.
     pub(super) fn has_too_many_rejected(&self) -> bool {
-        let rejected = self.rejected_rows.len();
-        too_many_rejected(self.submission.load.rejected_before(), self.submission.load.rows() - rejected, rejected)
+        let (load, rejected) = (&self.submission.load, self.rejected_rows.len());
+        too_many_rejected(load.rejected_before(), load.rows() - rejected, rejected) && !load.is_replay()
     }
 
     pub(super) fn all_rejected_result(&self) -> Written {
@@ -187,7 +192,9 @@ impl<P: Payload> Entry<P> {
     pub(super) fn start_bisection(&mut self, rejection: &RowRejection) {
         let rows = all_but(self.submission.load.rows(), &self.rejected_rows);
         let suspect = rejection.row.map(|(_, row)| row);
-        self.bisection = Some(Box::new(Bisection::start(rows, &rejection.error, suspect)));
+        let mut bisection = Box::new(Bisection::start(rows, &rejection.error, suspect));
+        bisection.may_reject_all = self.submission.load.is_replay();
+        self.bisection = Some(bisection);
     }
 
     pub(super) fn reject_rows(&mut self, rows: Vec<RejectedRow>) {

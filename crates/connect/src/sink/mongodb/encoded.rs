@@ -131,4 +131,8 @@ impl Payload for Encoded {
     fn rejected_before(&self) -> u32 {
         self.rejected_before
     }
+
+    fn is_replay(&self) -> bool {
+        !self.batch.replayed.is_empty()
+    }
 }

@@ -98,6 +98,10 @@ impl Payload for Rows {
     fn rejected_before(&self) -> u32 {
         self.rejected_before
     }
+
+    fn is_replay(&self) -> bool {
+        !self.batch.replayed.is_empty()
+    }
 }
 
 impl SqliteHub {
