@@ -10,7 +10,7 @@ use super::{
     ndjson::{self, PointerTree, Read, ValueTarget},
     row::{Content, RowReader},
 };
-use crate::record::{Batch, Cell, Rejected, Rows};
+use crate::record::{Batch, Rejected, Rows, SECRETS_HIDDEN};
 
 /// Parts of the error messages of the codec, in this release and in earlier ones.
 const CODEC_ERRORS: &[&str] = &[
@@ -30,6 +30,7 @@ const CODEC_ERRORS: &[&str] = &[
 pub(super) const CUT_OFF: &str = "the connection ended in the middle of this record";
 /// The start of an explanation that is appended to a record's error if the record cannot be replayed.
 const NOT_REPLAYED: &str = "; not replayed: ";
+const AMBIGUOUS: &str = "Tenure cannot determine whether this text is a whole record, a row or one value of a row";
 /// Maximum memory for the rows of one replayed message.
 const MAX_REPLAYED_ROW_BYTES: usize = 96 * 1024 * 1024;
 
@@ -72,6 +73,7 @@ impl Replayer {
         let is_complete = stored.is_complete() && !stored.error.starts_with(CUT_OFF);
         let error = stored.error.split(NOT_REPLAYED).next().unwrap_or_default();
         let result = match std::str::from_utf8(&stored.raw) {
+            Ok(_) if error.contains(SECRETS_HIDDEN) => Err(ReplayError::Incomplete("its values would be changed")),
             Ok(text) if is_complete => self.decode(text, error, batch),
             _ => Err(ReplayError::Invalid(error.to_owned())),
         };
@@ -86,14 +88,14 @@ impl Replayer {
 
     fn decode(&self, text: &str, error: &str, batch: &mut Batch) -> Result<usize, ReplayError> {
         if !CODEC_ERRORS.iter().any(|known| error.contains(known)) {
-            if let Some(stored) = self.stored_columns(text) {
-                return self.row(text, &stored, &mut batch.rows).map(|()| 0);
+            let stored = self.stored_columns(text);
+            // A row whose only cell is a JSON object or array is stored as that value, which can look like anything.
+            let has_one_field = matches!(&*self.reader.plan.columns, [Some(pointer)] if !pointer.is_empty());
+            if has_one_field && stored.as_ref().is_none_or(|stored| stored.len() > 1) {
+                return Err(ReplayError::Incomplete(AMBIGUOUS));
             }
-            if matches!(&*self.reader.plan.columns, [Some(pointer)] if !pointer.is_empty()) {
-                // A row whose only cell is a JSON object or array is stored as that value.
-                batch.rows.add(1);
-                batch.rows.set(0, Cell::Json(text));
-                return Ok(0);
+            if let Some(stored) = stored {
+                return self.row(text, &stored, &mut batch.rows).map(|()| 0);
             }
         }
         let Some(each) = &self.reader.plan.each else { return self.record(text, None, &mut batch.rows) };
@@ -159,9 +161,10 @@ impl Replayer {
         stored: &serde_json::Map<String, serde_json::Value>,
         rows: &mut Rows,
     ) -> Result<(), ReplayError> {
-        let mapped = self.columns.iter().zip(&self.reader.plan.columns).filter(|(_, pointer)| pointer.is_some());
-        let lacks_column = mapped.clone().any(|(name, _)| !stored.contains_key(name));
-        if lacks_column && stored.keys().any(|key| !self.columns.contains(key)) {
+        let mut mapped = self.columns.iter().zip(&self.reader.plan.columns).filter(|(_, pointer)| pointer.is_some());
+        let lacks_column = mapped.any(|(name, _)| !stored.contains_key(name));
+        let has_other_keys = stored.keys().any(|key| !self.columns.contains(key));
+        if lacks_column && has_other_keys {
             return Err(ReplayError::Incomplete(
                 "only the row was stored, and a column seems to have been renamed since, so its value would be lost",
             ));
@@ -172,6 +175,15 @@ impl Replayer {
         if read.and_then(|_| self.reader.plan.dates.rewrite(rows)).is_err() {
             rows.pop();
             return Err(ReplayError::Incomplete("the row does not fit the document's `date_order`, or is too large"));
+        }
+        // Other keys belong to columns that were removed, or show that the text is a whole record.
+        let mut as_record = Rows::default();
+        if has_other_keys
+            && matches!(self.record(text, None, &mut as_record), Ok(0))
+            && !as_record.row(0).iter().eq(rows.row(rows.len() - 1).iter())
+        {
+            rows.pop();
+            return Err(ReplayError::Incomplete(AMBIGUOUS));
         }
         Ok(())
     }
@@ -251,7 +263,8 @@ mod tests {
     fn a_row_that_the_table_rejected_is_stored_by_column_name() {
         let (ndjson, stored) = (r#"{"ndjson": {}}"#, Rejected::valid(FROM_TABLE, br#"{"n":1.50,"v":"a\"b"}"#));
         assert_eq!(replayed(ndjson, COLUMNS, stored.clone()), only_rows(&[r#"{"n":1.50,"v":"a\"b"}"#]));
-        assert_eq!(replayed(ndjson, r#"{"n": "/seq"}"#, stored.clone()), only_rows(&[r#"{"n":1.50}"#]));
+        let more = r#"{"n": "/seq", "v": "/data/v", "new": "/new"}"#;
+        assert_eq!(replayed(ndjson, more, stored.clone()), only_rows(&[r#"{"n":1.50,"v":"a\"b","new":null}"#]));
         let (rows, errors, _) = replayed(ndjson, r#"{"n": "/seq", "value": "/data/v"}"#, stored);
         assert!(rows.is_empty() && errors[0].starts_with(FROM_TABLE) && errors[0].contains("renamed"), "{errors:?}");
     }
@@ -260,6 +273,26 @@ mod tests {
     fn a_row_with_only_the_record_is_decoded_as_that_record() {
         let stored = Rejected::valid(FROM_TABLE, br#"{"raw":1,"seq":2}"#);
         assert_eq!(replayed(r#"{"ndjson": {}}"#, r#"{"raw": ""}"#, stored), only_rows(&[r#"{"raw":1,"seq":2}"#]));
+    }
+
+    #[test]
+    fn a_text_that_could_be_stored_in_two_ways_stays_rejected() {
+        for (columns, text) in [
+            (r#"{"payload": "/data"}"#, r#"{"payload":1,"x":2}"#),
+            (r#"{"value": "/data/v"}"#, r#"{"v":"abc"}"#),
+            (r#"{"id": "/data/id", "v": "/v"}"#, r#"{"id":1,"v":2,"data":{"id":3}}"#),
+        ] {
+            let (rows, errors, _) =
+                replayed(r#"{"ndjson": {}}"#, columns, Rejected::valid(FROM_TABLE, text.as_bytes()));
+            assert!(rows.is_empty() && errors[0].ends_with(AMBIGUOUS), "{text}: {rows:?} {errors:?}");
+        }
+    }
+
+    #[test]
+    fn a_record_whose_secrets_were_hidden_stays_rejected() {
+        let stored = Rejected::valid(format!("the record is an array{SECRETS_HIDDEN}"), br#"{"seq":"{account}"}"#);
+        let (rows, errors, _) = replayed(r#"{"ndjson": {}}"#, COLUMNS, stored);
+        assert_eq!((rows.len(), errors.len()), (0, 1));
     }
 
     #[test]

@@ -95,9 +95,10 @@ impl SourceSecrets {
             raw.extend(self.without(chunk.valid().to_owned(), credentials).as_bytes());
             raw.extend(chunk.invalid());
         }
+        let notice = if raw == rejected.raw { "" } else { crate::record::SECRETS_HIDDEN };
         rejected.length = rejected.length - rejected.raw.len() as u64 + raw.len() as u64;
         rejected.raw = raw.into();
-        rejected.error = self.redact(std::mem::take(&mut rejected.error).into()).into();
+        rejected.error = (self.redact(std::mem::take(&mut rejected.error).into()) + notice).into();
     }
 
     /// Replaces each secret in `text` with its name in braces.
@@ -243,7 +244,8 @@ mod tests {
         }
         let mut rejected = Rejected::new("not JSON", b"ERR \xff bad login: AUTH hunter2-secret");
         secrets.redact_rejected(&mut rejected);
-        assert_eq!(rejected, Rejected::new("not JSON", b"ERR \xff bad login: AUTH {pw}"));
+        let error = "not JSON; secrets are hidden in the stored record";
+        assert_eq!(rejected, Rejected::new(error, b"ERR \xff bad login: AUTH {pw}"));
     }
 
     #[test]
