@@ -21,6 +21,7 @@ use tenure_core::{
     },
     grant::Grant,
     id::FlowId,
+    moment::Moment,
     token::Token,
 };
 use tracing::{info, warn};
@@ -42,6 +43,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const ABANDON_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often an unusable table is checked again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(30);
+/// Allowance for the error of converting a time from a node's clock to the sink's clock.
+const CLOCK_MARGIN_MS: i64 = 1_000;
 
 /// The table `tenure_gaps` of one database. Each method has a timeout, and must keep working after all flows have
 /// dropped their handles to the sink.
@@ -86,7 +89,8 @@ struct EventQueue {
 }
 
 enum LedgerJob {
-    Record(Token, GapEvent),
+    /// Records an event that was queued at the given time.
+    Record(Token, GapEvent, Moment),
     Recall(Weak<RecallSlot>),
 }
 
@@ -106,7 +110,7 @@ impl Ledger {
 
     /// Records an event of the flow that runs under `grant`.
     pub fn record(&self, grant: &Grant, event: GapEvent) {
-        self.push(grant.flow.clone(), LedgerJob::Record(grant.token, event));
+        self.push(grant.flow.clone(), LedgerJob::Record(grant.token, event, self.0.world.now()));
     }
 
     /// Copies what the ledger knows about the flow's earlier runs to `gauge`, once the queued events are written.
@@ -129,7 +133,7 @@ impl Ledger {
 
     fn push(&self, flow: FlowId, job: LedgerJob) {
         let mut queue = self.queue();
-        if queue.unavailable.is_some() {
+        if queue.unavailable.is_some() && matches!(job, LedgerJob::Recall(_)) {
             return;
         }
         if queue.jobs.len() >= MAX_QUEUED_EVENTS {
@@ -151,12 +155,13 @@ impl Ledger {
     async fn drain(self) {
         let world = Arc::clone(&self.0.world);
         while let Some(jobs) = self.next_jobs() {
-            let mut wanted_at = world.now();
-            while let Err(error) = self.round(&jobs).await {
+            let (mut wanted_at, mut attempted) = (world.now(), BTreeMap::new());
+            while let Err(error) = self.round(&jobs, &mut attempted).await {
                 match error {
                     LedgerError::Unavailable(why) => {
-                        self.wait_for_table(why).await;
-                        break;
+                        if !self.wait_for_table(why).await {
+                            return;
+                        }
                     }
                     LedgerError::Failed(_) if !self.is_abandoned() => wanted_at = world.now(),
                     LedgerError::Failed(reason) if world.now().since(wanted_at) >= ABANDON_TIMEOUT => {
@@ -183,19 +188,21 @@ impl Ledger {
         Some(queue.jobs.drain(..count).collect())
     }
 
-    /// Discards events until the table can be used again, or until no flow uses the database.
-    async fn wait_for_table(&self, why: String) {
+    /// Waits until the table can be used again, so that the queued events are written late. Returns false if no flow uses
+    /// the database any more.
+    async fn wait_for_table(&self, why: String) -> bool {
         warn!(why, "cannot record gaps; the flows keep running without the gap ledger");
         self.set_unavailable(Some(why));
-        while !self.is_abandoned() {
+        loop {
             self.0.world.sleep(RECHECK_INTERVAL).await;
             if self.is_abandoned() {
-                return;
+                return false;
             }
             match self.0.table.latest(Vec::new()).await {
                 Ok(_) => {
-                    info!("the table tenure_gaps is available; recording gaps from now on");
-                    return self.set_unavailable(None);
+                    info!("the table tenure_gaps is available; recording gaps again");
+                    self.set_unavailable(None);
+                    return true;
                 }
                 Err(LedgerError::Unavailable(why)) => self.set_unavailable(Some(why)),
                 Err(LedgerError::Failed(_)) => (),
@@ -206,10 +213,16 @@ impl Ledger {
     fn set_unavailable(&self, why: Option<String>) {
         let mut queue = self.queue();
         self.0.is_unavailable.store(why.is_some(), Ordering::Relaxed);
-        (queue.unavailable, queue.jobs) = (why, VecDeque::new());
+        queue.unavailable = why;
     }
 
-    async fn round(&self, jobs: &[(FlowId, LedgerJob)]) -> Result<(), LedgerError> {
+    /// Applies the jobs to the table. `attempted` has each flow's latest gap from an earlier attempt at the same jobs. That
+    /// attempt may have been written although it failed, and its events must not be applied twice.
+    async fn round(
+        &self,
+        jobs: &[(FlowId, LedgerJob)],
+        attempted: &mut BTreeMap<FlowId, Gap>,
+    ) -> Result<(), LedgerError> {
         let flows: BTreeSet<&FlowId> = jobs.iter().map(|(flow, _)| flow).collect();
         let (sink, latest) = self.0.table.latest(flows.into_iter().cloned().collect()).await?;
         let clock = SinkClock { node: self.0.world.now(), sink };
@@ -217,8 +230,11 @@ impl Ledger {
         let mut all: BTreeMap<&FlowId, Vec<Gap>> = BTreeMap::new();
         for (flow, job) in jobs {
             let gaps = all.entry(flow).or_insert_with(|| stored.get(flow).cloned().into_iter().collect());
+            let is_written = stored.get(flow).zip(attempted.get(flow)).is_some_and(|(a, b)| is_same_state(a, b));
             match job {
-                LedgerJob::Record(token, event) => gap::record(gaps, flow, *token, event, clock),
+                LedgerJob::Record(..) if is_written => (),
+                LedgerJob::Record(_, GapEvent::Claimed { .. }, at) if has_resumed_since(gaps, *at, clock) => (),
+                LedgerJob::Record(token, event, _) => gap::record(gaps, flow, *token, event, clock),
                 LedgerJob::Recall(slot) => {
                     if let Some((slot, gap)) = slot.upgrade().zip(gaps.last()) {
                         slot.get_or_init(|| Recalled::of(gap, clock));
@@ -227,6 +243,79 @@ impl Ledger {
             }
         }
         let changed: Vec<Gap> = all.into_values().flatten().filter(|gap| stored.get(&gap.flow) != Some(gap)).collect();
+        attempted.extend(changed.iter().map(|gap| (gap.flow.clone(), gap.clone())));
         if changed.is_empty() { Ok(()) } else { self.0.table.write(changed).await }
+    }
+}
+
+/// Compares two gaps without their texts, which a database may have escaped.
+fn is_same_state(a: &Gap, b: &Gap) -> bool {
+    let state = |gap: &Gap| (gap.key, gap.kind, gap.ended_at, gap.records, gap.position_after.is_some());
+    state(a) == state(b)
+}
+
+/// Returns whether the flow's latest gap ended after a claim that was made at `claimed`. That happens if a node cannot
+/// record its claim until a successor is running the flow. The claim must then not open a gap, because no node would
+/// close it. The gap's key does not reveal this case, because a successor that continues a gap keeps that gap's key.
+fn has_resumed_since(gaps: &[Gap], claimed: Moment, clock: SinkClock) -> bool {
+    let claimed_at = clock.sink - clock.node.since(claimed).as_millis() as i64;
+    gaps.last().and_then(|gap| gap.ended_at).is_some_and(|end| end > claimed_at + CLOCK_MARGIN_MS)
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::{FutureExt as _, future::ready};
+    use tenure_core::flow::gap::{GapKind, Interruption, ResumeEvidence};
+
+    use super::*;
+
+    /// A table that stores every write, and then reports that it failed.
+    struct LosesResponses(Arc<Mutex<Vec<Gap>>>);
+
+    impl GapTable for LosesResponses {
+        fn latest(&self, _: Vec<FlowId>) -> BoxFuture<'static, Result<(SinkTime, Vec<Gap>), LedgerError>> {
+            Box::pin(ready(Ok((9_000, self.0.lock().unwrap().last().cloned().into_iter().collect()))))
+        }
+
+        fn write(&self, gaps: Vec<Gap>) -> BoxFuture<'static, Result<(), LedgerError>> {
+            self.0.lock().unwrap().extend(gaps);
+            Box::pin(ready(Err(LedgerError::Failed(Reason::new(Code::SinkUnreachable, "no response")))))
+        }
+    }
+
+    struct StoppedClock;
+
+    impl World for StoppedClock {
+        fn now(&self) -> Moment {
+            Moment(9_000)
+        }
+
+        fn sleep(&self, _: Duration) -> BoxFuture<'static, ()> {
+            Box::pin(ready(()))
+        }
+
+        fn spawn(&self, _: BoxFuture<'static, ()>) {}
+    }
+
+    #[test]
+    fn a_write_whose_response_was_lost_records_its_gap_once() {
+        let stored = Arc::new(Mutex::new(Vec::new()));
+        let ledger = Ledger::new(Box::new(LosesResponses(Arc::clone(&stored))), Arc::new(StoppedClock));
+        let closed = Interruption {
+            kind: GapKind::Failure,
+            reason: "source_closed",
+            detail: String::new(),
+            since: Some(Moment(1)),
+        };
+        let events = [
+            GapEvent::Claimed { before: None, interruptions: vec![closed] },
+            GapEvent::Resumed { opened: Moment(8_900), committed: None, evidence: ResumeEvidence::default() },
+        ];
+        let jobs =
+            events.map(|it| (FlowId::new("f").unwrap(), LedgerJob::Record(Token::first(1, 1), it, Moment(8_800))));
+        let mut attempted = BTreeMap::new();
+        assert!(ledger.round(&jobs, &mut attempted).now_or_never().unwrap().is_err());
+        assert_eq!(ledger.round(&jobs, &mut attempted).now_or_never(), Some(Ok(())));
+        assert_eq!(stored.lock().unwrap().len(), 1);
     }
 }

@@ -128,6 +128,7 @@ pub(super) async fn upsert(shared: &Shared, session: &Session, gaps: &[Gap]) -> 
                 is_start_exact = excluded.is_start_exact, ended_at = excluded.ended_at,
                 last_commit_at = excluded.last_commit_at, position_before = excluded.position_before,
                 position_after = excluded.position_after, records = excluded.records, missing = excluded.missing
+          WHERE tenure_gaps.ended_at IS NULL OR excluded.ended_at IS NOT NULL
          RETURNING flow::text, xmax = 0"
     );
     let texts = |of: fn(&Gap) -> Option<&str>| -> Vec<Option<String>> {

@@ -205,7 +205,7 @@ async fn a_role_without_create_writes_rows_and_records_gaps_after_the_sql_in_the
     assert!(why.contains("no_create lacks privileges"), "{why}");
     owner.sql(&grant.replace("TO tenure;", "TO no_create;"));
 
-    // The ledger discards events until it checks the table again, which it does every 30 seconds.
+    // The ledger writes nothing until it checks the table again, which it does every 30 seconds.
     let start = Instant::now();
     for epoch in 3.. {
         sink.claim(&after_failure("f", epoch, "lost")).await.unwrap();
