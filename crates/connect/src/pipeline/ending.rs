@@ -19,6 +19,7 @@ impl RunningPipeline {
     /// request instead.
     pub(super) async fn finish(&mut self, exit: Exit) -> Option<Exit> {
         let exit = self.send_next_request(exit).await.err()?;
+        self.report_lasting_silence();
         self.leave_for_next_attempt();
         if let Some(rest) = self.parts.sink.finish() {
             (self.source, self.closing, self.writing) = (None, None, None);
@@ -52,6 +53,7 @@ impl RunningPipeline {
     /// Sends the next request if the source closed only because an HTTP response was complete. All records of that
     /// response are committed by now, so the flow continues from the committed position without a new claim.
     async fn send_next_request(&mut self, exit: Exit) -> Result<(), Exit> {
+        self.pause_replay();
         if self.requests.as_ref().is_some_and(|requests| requests.is_complete) {
             self.confirm_connection(true);
         }

@@ -1,4 +1,5 @@
-//! Reports to the gap ledger when a flow is reading its feed again, and when its sink has stalled.
+//! Reports to the gap ledger when a flow is reading its feed again, when its sink has stalled, and when its feed has
+//! been silent.
 
 use std::task::Context;
 
@@ -66,7 +67,7 @@ impl RunningPipeline {
         recovery.first_commit.get_or_insert(now);
         (recovery.timer, recovery.reported) = (None, positions);
         self.report_recovery();
-        if positions == 0 || positions >= SAMPLED_POSITIONS {
+        if self.parts.spec.codec.position().is_none() || positions >= SAMPLED_POSITIONS {
             self.recovery = None;
             self.intake.decoder.collect_evidence(None);
         }
@@ -78,6 +79,32 @@ impl RunningPipeline {
         let (position_before, position_after) = (text(before), text(self.parts.gauge.position()));
         let stall = GapEvent::Stalled { seq: self.seq, from: self.since, to: now, position_before, position_after };
         ledger.record(&self.parts.grant, stall);
+    }
+
+    /// Records the silence that a record has ended, if there was one. `position` was stored during the silence.
+    pub(super) fn report_ended_silence(&mut self, position: Option<Position>) {
+        if let Some((from, to)) = self.intake.silence.take().map(|silence| *silence) {
+            self.report_silence(from, to, true, position);
+        }
+    }
+
+    /// Records a silence that lasts until the end of this run, because the flow's next run cannot see its start.
+    pub(super) fn report_lasting_silence(&mut self) {
+        self.report_ended_silence(self.parts.gauge.position());
+        // A flow that stopped reading because its sink failed says nothing about its feed.
+        if !self.intake.has_discarded {
+            let (gauge, now) = (&self.parts.gauge, self.parts.world.now());
+            self.report_silence(gauge.silent_since(), now, false, gauge.position());
+        }
+    }
+
+    fn report_silence(&self, from: Moment, to: Moment, has_recovered: bool, position: Option<Position>) {
+        let Some(ledger) = self.parts.sink.ledger() else { return };
+        let from = from.max(self.started.at);
+        if self.intake.freshness.get().is_some_and(|limit| to.since(from) >= limit) {
+            let silent = GapEvent::Silent { seq: self.seq, from, to, has_recovered, position: text(position) };
+            ledger.record(&self.parts.grant, silent);
+        }
     }
 
     fn report_recovery(&self) {

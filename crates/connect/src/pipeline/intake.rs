@@ -8,7 +8,7 @@ use tenure_core::{
     moment::Moment,
 };
 
-use super::parts::Parts;
+use super::parts::{CompactSpan, Parts};
 use crate::{
     codec::{Decoded, Decoder, sample},
     memory::Share,
@@ -69,6 +69,10 @@ pub(super) struct Intake {
     pub(super) has_discarded: bool,
     /// The last position that was reached without producing a row, and the time at which it was reached.
     passed: Option<Box<(Moment, Position)>>,
+    /// The flow's `supervision.freshness`.
+    pub(super) freshness: CompactSpan,
+    /// The start and end of a silence that exceeded `freshness`, until it has been recorded in the gap ledger.
+    pub(super) silence: Option<Box<(Moment, Moment)>>,
 }
 
 /// A chunk, or its remainder, that is waiting to be decoded.
@@ -99,6 +103,8 @@ impl Intake {
             has_symptom: false,
             has_discarded: false,
             passed: None,
+            freshness: CompactSpan::of(spec.supervision.freshness.map(|span| span.0)),
+            silence: None,
         }
     }
 
@@ -311,7 +317,11 @@ impl Intake {
         // Rejected records do not count as activity. They may be `pong` messages, which show that the upstream is alive
         // but not that it is still sending data.
         if rows + repeated + behind > 0 {
-            gauge.last_record.store(parts.world.now().0, Ordering::Relaxed);
+            let (last, now) = (Moment(gauge.last_record.load(Ordering::Relaxed)), parts.world.now());
+            gauge.last_record.store(now.0, Ordering::Relaxed);
+            if self.freshness.get().is_some_and(|limit| now.since(last) >= limit) {
+                self.silence = Some(Box::new((last, now)));
+            }
         }
         gauge.repeated.fetch_add(repeated as u64, Ordering::Relaxed);
         gauge.filtered.fetch_add(unwanted as u64, Ordering::Relaxed);

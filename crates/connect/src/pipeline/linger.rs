@@ -15,7 +15,7 @@ impl RunningPipeline {
     /// Returns true while the next batch, which is not empty, must be held back because of the option `linger`.
     pub(super) fn lingers(&mut self, cx: &mut Context<'_>) -> bool {
         let world = &self.parts.world;
-        let Some(linger) = self.settings.linger.filter(|linger| !linger.is_zero()) else { return false };
+        let Some(linger) = self.settings.linger.get().filter(|linger| !linger.is_zero()) else { return false };
         if self.is_urgent() || self.ending.is_some() {
             return false;
         }
@@ -29,7 +29,7 @@ impl RunningPipeline {
 
     /// Whether the sink may delay the next batch to commit it together with other flows' batches.
     pub(super) fn may_wait(&self) -> bool {
-        self.settings.linger.is_none() && !self.is_urgent()
+        self.settings.linger.get().is_none() && !self.is_urgent()
     }
 
     /// Tells the sink if the write in flight was allowed to wait, but has become urgent.

@@ -56,18 +56,31 @@ impl Parts {
 /// them from the document would miss the processor's cache each time.
 pub(super) struct Settings {
     /// See [`Document::reconnects_after`](tenure_core::flow::Document::reconnects_after).
-    pub(super) idle_timeout: Option<Duration>,
+    pub(super) idle_timeout: CompactSpan,
     /// The sink option `linger`.
-    pub(super) linger: Option<Duration>,
+    pub(super) linger: CompactSpan,
     pub(super) is_ingest: bool,
-    /// Whether the flow started from the position of a seek, and has not stored a position yet.
-    pub(super) is_seeking: bool,
 }
 
 impl Settings {
     pub(super) fn of(spec: &Spec) -> Settings {
-        let (idle_timeout, linger) = (spec.reconnects_after(), spec.sink.linger());
-        Settings { idle_timeout, linger, is_ingest: spec.source.ingest.is_some(), is_seeking: false }
+        let (idle_timeout, linger) = (CompactSpan::of(spec.reconnects_after()), CompactSpan::of(spec.sink.linger()));
+        Settings { idle_timeout, linger, is_ingest: spec.source.ingest.is_some() }
+    }
+}
+
+/// An optional duration in a quarter of the memory, because a node has thousands of pipelines. It counts milliseconds,
+/// and a duration of 49 days or more counts as absent.
+#[derive(Clone, Copy)]
+pub(super) struct CompactSpan(u32);
+
+impl CompactSpan {
+    pub(super) fn of(span: Option<Duration>) -> CompactSpan {
+        CompactSpan(span.and_then(|span| span.as_millis().try_into().ok()).unwrap_or(u32::MAX))
+    }
+
+    pub(super) fn get(self) -> Option<Duration> {
+        (self.0 != u32::MAX).then(|| Duration::from_millis(self.0.into()))
     }
 }
 

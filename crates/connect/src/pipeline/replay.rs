@@ -13,6 +13,7 @@ use std::{
 use futures_util::future::BoxFuture;
 use tenure_core::{
     flow::{Exit, Reason, reason::Code},
+    moment::Moment,
     token::Token,
 };
 use tracing::{info, warn};
@@ -21,16 +22,12 @@ use super::{Parts, RunningPipeline};
 use crate::{
     codec::Replayer,
     record::Batch,
-    sink::{
-        archive::{Archive, RejectedOrder, StoredRejected},
-        committer::MAX_CONSECUTIVE_REJECTED,
-    },
+    sink::archive::{Archive, RejectedOrder, StoredRejected},
 };
 
-/// Number of rejected records that one transaction replays. A batch whose rows are all rejected again must stay below
-/// the number that fails a flow.
+/// Number of rejected records that one transaction replays. It is small because the live feed waits for the transaction,
+/// and a sink needs a trial insert for each row that the table rejects again.
 const REPLAY_BATCH_RECORDS: usize = 64;
-const _: () = assert!(REPLAY_BATCH_RECORDS < MAX_CONSECUTIVE_REJECTED);
 /// Delay before the rejected records are read again after an error.
 const READ_RETRY_DELAY: Duration = Duration::from_secs(5);
 
@@ -42,6 +39,8 @@ pub(super) struct RejectedReplay {
     through: Token,
     step: ReplayStep,
     has_committed: bool,
+    /// When the replay began to delay the flow's next HTTP request.
+    alone_since: Option<Moment>,
 }
 
 enum ReplayStep {
@@ -60,7 +59,7 @@ impl RejectedReplay {
             return None;
         };
         let (step, replayer) = (read(&*archive, parts), Replayer::new(&parts.spec));
-        Some(Box::new(RejectedReplay { archive, replayer, through, step, has_committed: false }))
+        Some(Box::new(RejectedReplay { archive, replayer, through, step, has_committed: false, alone_since: None }))
     }
 
     fn decode(&self, stored: Vec<StoredRejected>) -> Option<ReplayStep> {
@@ -83,10 +82,7 @@ fn read(archive: &dyn Archive, parts: &Parts) -> ReplayStep {
 impl RunningPipeline {
     /// Advances the replay, and returns its next batch if that batch must be written now.
     pub(super) fn poll_replay(&mut self, cx: &mut Context<'_>) -> Option<Batch> {
-        if self.replay.is_some() && !self.is_replay_writing() && self.must_leave_replay() {
-            self.replay = None;
-        }
-        let (replay, parts) = (self.replay.as_mut()?, &self.parts);
+        let (replay, parts) = (self.replay.as_mut().filter(|_| self.ending != Some(Exit::Stopped))?, &self.parts);
         loop {
             replay.step = match &mut replay.step {
                 ReplayStep::Reading(reading) => match reading.as_mut().poll(cx) {
@@ -133,20 +129,31 @@ impl RunningPipeline {
         true
     }
 
-    fn is_replay_writing(&self) -> bool {
-        self.writing.is_some() && self.replay.as_ref().is_some_and(|it| matches!(it.step, ReplayStep::Writing(_)))
+    /// Whether the pipeline keeps replaying although its source has ended.
+    ///
+    /// A stop does not wait for the replay. A feed that was delivering records reconnects after one batch, because it
+    /// might not send the missed records again. A polled feed delays its next request by at most one interval.
+    pub(super) fn waits_for_replay(&mut self) -> bool {
+        let (Some(replay), Some(exit)) = (&mut self.replay, &self.ending) else { return false };
+        let (Parts { spec, world, gauge, .. }, requests) = (&self.parts, &self.requests);
+        match exit {
+            Exit::Stopped => false,
+            Exit::Failed(reason) if reason.code != Code::SourceEnded && replay.has_committed => {
+                if !requests.as_ref().is_some_and(|requests| requests.is_complete) {
+                    return gauge.last_record.load(Ordering::Relaxed) == 0;
+                }
+                let interval = spec.source.http.as_ref().and_then(|http| http.every).map(|every| every.0);
+                let now = world.now();
+                now.since(*replay.alone_since.get_or_insert(now)) < interval.unwrap_or_default()
+            }
+            _ => true,
+        }
     }
 
-    /// Whether the rest of the replay is left to the flow's next run. A stop does not wait for the replay. Nor does the
-    /// reconnect of a stream that was delivering records, because the feed might not send the missed records again.
-    fn must_leave_replay(&self) -> bool {
-        match &self.ending {
-            Some(Exit::Stopped) => true,
-            Some(Exit::Failed(reason)) if reason.code != Code::SourceEnded && self.requests.is_none() => {
-                self.parts.gauge.last_record.load(Ordering::Relaxed) > 0
-                    && self.replay.as_ref().is_some_and(|replay| replay.has_committed)
-            }
-            _ => false,
+    /// Abandons the replay's read, so that it holds no connection while the flow waits for its next HTTP request.
+    pub(super) fn pause_replay(&mut self) {
+        if let Some(replay) = &mut self.replay {
+            (replay.step, replay.alone_since) = (ReplayStep::Pausing(Box::pin(std::future::ready(()))), None);
         }
     }
 }

@@ -100,9 +100,10 @@ fn assigned(arrived: Moment, order: &InboxOrder) -> Interruption {
         Why::Close => of(GapKind::Failure, "the flow's holder was lost or unresponsive".to_owned(), None),
         Why::Released => of(GapKind::Planned, "the previous holder shut down or released the flow".to_owned(), None),
         Why::Resumed => Interruption { reason: reasons::SUSPENDED, ..of(GapKind::Stopped, SUSPENDED.to_owned(), None) },
-        // The previous holder read the feed until just before it handed the flow over.
+        // The previous holder read the feed until just before it handed the flow over, unless its last write failed.
         Why::Draining { .. } | Why::Balance { .. } | Why::Requirement { .. } | Why::Requested => {
-            of(GapKind::Planned, format!("the flow was moved: {why}"), Some(arrived))
+            let since = Some(arrived).filter(|_| order.assignment.fenced_before.alone);
+            of(GapKind::Planned, format!("the flow was moved: {why}"), since)
         }
     }
 }
@@ -189,6 +190,9 @@ mod tests {
     fn a_handover_is_dated_from_its_arrival_unless_the_sink_is_down() {
         let (mut continuity, order) = (Continuity::arrived(Moment(5)), order(Why::Requested));
         assert_eq!(summary(continuity.before_start(&order)), [("asked", Some(5))]);
+        let mut after_failed_write = order.clone();
+        after_failed_write.assignment.fenced_before.alone = false;
+        assert_eq!(summary(continuity.before_start(&after_failed_write)), [("asked", None)]);
         continuity.exited(Moment(20), &failed(Code::SinkUnreachable), &order, Some(&order));
         assert_eq!(summary(continuity.before_start(&order)), [("sink_unreachable", None)]);
     }

@@ -216,21 +216,19 @@ async fn the_gap_of_a_silent_feed_ends_when_it_connected_and_is_judged_by_its_ne
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_seek_applies_until_a_position_is_stored() {
+async fn a_seek_stores_its_position_at_once_and_applies_only_once() {
     let bed = Bed::new().await;
     bed.first_run(1..=10).await;
     let seek = |epoch| {
         let context = ClaimContext { seek: Some("4".into()), ..because(GapKind::Planned, "seek") };
         bed.start(bed.flow(), Grant { origin: 1, ..grant(epoch, context) })
     };
-    let (run, _silent) = (seek(2), bed.accept(4).await);
-    assert!(!run.gauge.is_seek_done.load(Ordering::Relaxed));
-    run.stop().await;
-
     let (run, mut stream) = (seek(3), bed.accept(4).await);
+    assert!(run.gauge.is_seek_done.load(Ordering::Relaxed));
+    let stored = bed.db().query_row("SELECT position FROM tenure_flow_fence", [], |row| row.get::<_, String>(0));
+    assert_eq!(stored.unwrap(), "4");
     send(&mut stream, 4..=7).await;
     run.has_committed(3).await;
-    assert!(run.gauge.is_seek_done.load(Ordering::Relaxed));
     let gap = bed.gap_with(GapRecords::Replayed, Some("5")).await;
     assert_eq!((&*gap.reason, gap.position_before.as_deref()), ("seek", Some("10")));
     run.stop().await;

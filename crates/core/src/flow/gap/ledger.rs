@@ -4,7 +4,10 @@ use std::time::Duration;
 
 use super::{Gap, GapKey, GapKind, GapRecords, Interruption, ResumeEvidence, SinkTime, reasons};
 use crate::{
-    flow::reason::{Cause, Code},
+    flow::{
+        Reason,
+        reason::{Cause, Code},
+    },
     id::FlowId,
     moment::Moment,
     token::Token,
@@ -60,6 +63,19 @@ pub enum GapEvent {
         /// The stored position after the write.
         position_after: Option<String>,
     },
+    /// The flow stayed connected, but received no record for longer than its `freshness` allows.
+    Silent {
+        /// The sequence number of the last batch.
+        seq: u64,
+        /// When the last record before the silence arrived.
+        from: Moment,
+        /// When the next record arrived, or when the flow's run ended.
+        to: Moment,
+        /// Whether a record ended the silence.
+        has_recovered: bool,
+        /// The stored position during the silence.
+        position: Option<String>,
+    },
 }
 
 /// One instant, read on the node's clock and on the sink's clock. The ledger uses the sink's clock for all times, so
@@ -95,6 +111,9 @@ pub fn record(gaps: &mut Vec<Gap>, flow: &FlowId, token: Token, event: &GapEvent
         GapEvent::Resumed { opened, committed, evidence } => ledger.resume(*opened, *committed, evidence),
         GapEvent::Stalled { seq, from, to, position_before, position_after } => {
             ledger.stall(*seq, (*from, *to), position_before, position_after)
+        }
+        GapEvent::Silent { seq, from, to, has_recovered, position } => {
+            ledger.silence(*seq, (*from, *to), *has_recovered, position)
         }
     }
 }
@@ -156,7 +175,7 @@ impl FlowGaps<'_> {
         if let Some(open) = self.open_gap() {
             // Time during which the flow was not meant to run gets a row of its own.
             let is_split = match (open.kind, interruption.kind) {
-                (GapKind::Stopped, GapKind::Failure) => known_start.is_some(),
+                (GapKind::Stopped, GapKind::Failure) => known_start.is_some() || has_run(open, before, interruption),
                 (GapKind::Failure | GapKind::Planned, GapKind::Stopped) => true,
                 _ => false,
             };
@@ -212,6 +231,27 @@ impl FlowGaps<'_> {
         }
     }
 
+    fn silence(&mut self, seq: u64, (from, to): (Moment, Moment), has_recovered: bool, position: &Option<String>) {
+        let (start, end) = (self.clock.at(from), self.clock.at(to));
+        // An open gap or a stalled write may already cover this time.
+        let uncovered_from = end - STALL_MERGE_WINDOW.as_millis() as i64;
+        if self.gaps.last().is_some_and(|gap| gap.ended_at.is_none_or(|ended| ended > uncovered_from.max(start))) {
+            return;
+        }
+        let reason = Reason::new(Code::Quiet, "the flow was connected, but received no records");
+        let unchanged = self.gaps.last().filter(|previous| previous.key.seq == seq);
+        let last_commit_at = unchanged.map_or(Some(start), |previous| previous.last_commit_at);
+        let gap = Gap {
+            // Only a record ends a silence, so the gap stays open through the flow's next run.
+            ended_at: has_recovered.then_some(end),
+            last_commit_at: if has_recovered { Some(end) } else { last_commit_at }.filter(|_| seq > 0),
+            position_before: position.clone(),
+            records: has_recovered.then_some(GapRecords::Unknown),
+            ..self.next_gap(seq, &Interruption::failure(&reason, Some(from)), start)
+        };
+        self.gaps.push(gap);
+    }
+
     fn stall(&mut self, seq: u64, (from, to): (Moment, Moment), before: &Option<String>, after: &Option<String>) {
         let (start, end, token) = (self.clock.at(from), self.clock.at(to), self.token);
         let merge_from = start - STALL_MERGE_WINDOW.as_millis() as i64;
@@ -241,6 +281,13 @@ impl FlowGaps<'_> {
             }
         }
     }
+}
+
+/// Returns whether a failure of unknown start shows that the flow was started after the stopped gap `open` began. The
+/// failure is then dated from the flow's last claim.
+fn has_run(open: &Gap, before: Option<&FenceBefore>, failure: &Interruption) -> bool {
+    let is_of_a_run = ![Cause::New.as_str(), Cause::Close.as_str()].contains(&failure.reason);
+    is_of_a_run && (open.reason == reasons::FIRST_START || before.is_some_and(|before| before.token > open.key.token))
 }
 
 /// Adds a further failure to an open gap. A planned interruption that runs into a failure becomes that failure.

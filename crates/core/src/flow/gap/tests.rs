@@ -96,6 +96,40 @@ fn suspended_time_has_its_own_row_and_does_not_count_against_availability() {
 }
 
 #[test]
+fn a_failure_right_after_a_first_start_or_a_resume_is_not_stopped_time() {
+    let mut course = Course::default();
+    let new = vec![Interruption { kind: Failure, reason: "new", detail: String::new(), since: None }];
+    course.apply(token(0), GapEvent::Claimed { before: None, interruptions: new });
+    course.claim((0, 500_000), Failure, "source_unreachable", None);
+    assert_eq!(course.spans(), [("first_start", 500_000, Some(500_000)), ("source_unreachable", 500_000, None)]);
+
+    let mut course = Course::default();
+    course.claim((7, 900), Stopped, "suspended", Some(1_000));
+    course.claim((7, 1_000), Failure, "close", None);
+    course.claim((7, 2_000), Stopped, "suspended", None);
+    course.claim((7, 5_000), Failure, "sink_refuses", None);
+    assert_eq!(course.spans(), [("suspended", 1_000, Some(5_000)), ("sink_refuses", 5_000, None)]);
+}
+
+#[test]
+fn a_silence_is_a_gap_even_without_a_reconnect() {
+    let silent = |from, to, has_recovered| GapEvent::Silent {
+        seq: 7,
+        from: Moment(from),
+        to: Moment(to),
+        has_recovered,
+        position: Some("7".to_owned()),
+    };
+    let mut course = Course::default();
+    course.apply(token(0), silent(1_000, 40_000, true));
+    course.apply(token(0), silent(50_000, 90_000, false));
+    course.claim((7, 50_000), Planned, "restarted", Some(90_000));
+    course.resume(91_000, Some(99_000), "7", &["8"]);
+    course.apply(token(1), silent(91_000, 98_990, true));
+    assert_eq!(course.spans(), [("quiet", 1_000, Some(40_000)), ("quiet", 50_000, Some(99_000))]);
+}
+
+#[test]
 fn a_move_into_an_outage_becomes_that_outage() {
     let mut course = Course::default();
     course.claim((7, 900), Planned, "draining", Some(1_000));

@@ -58,7 +58,9 @@ impl Period {
 impl GapSubject {
     /// Takes a flow's live state. Long texts are left out unless `is_listed` is set.
     pub(super) fn of(flow: &ObservedFlow<'_>, is_listed: bool) -> GapSubject {
-        let outage = flow.down_for.filter(|_| flow.record.value.desired == Desired::Run).map(|lasted| LiveOutage {
+        let is_quiet = flow.reason.as_ref().is_some_and(|reason| reason.code == Code::Quiet);
+        let lasted = flow.down_for.or(flow.silent_for.filter(|_| is_quiet));
+        let outage = lasted.filter(|_| flow.record.value.desired == Desired::Run).map(|lasted| LiveOutage {
             kind: if flow.condition == FlowCondition::Starting { GapKind::Planned } else { GapKind::Failure },
             reason: flow.reason.as_ref().map_or(Code::Starting, |reason| reason.code).as_str().to_owned(),
             detail: flow.reason.as_ref().filter(|_| is_listed).map(|reason| reason.detail.clone()).unwrap_or_default(),

@@ -1,0 +1,34 @@
+//! Starts a flow from the position that `flow seek` has requested.
+
+use std::sync::atomic::Ordering;
+
+use tenure_core::flow::Exit;
+
+use super::{Parts, lease_unconfirmed, unless_stopped};
+use crate::{
+    record::{Batch, Position},
+    sink::{Claimed, Written},
+};
+
+/// Puts the requested position in place of the stored one, which the claim has discarded. If the claim did return a
+/// position, an earlier run has already carried out the seek.
+pub(super) async fn apply(parts: &Parts, claimed: &mut Claimed, seek: Option<&str>) -> Result<(), Exit> {
+    if let Some(position) = seek.filter(|_| claimed.position.is_none()) {
+        claimed.position = Some(Position(position.into()));
+        // A sink that is not a database stores its position some time after a commit. Only a later claim shows that it
+        // has, so the request must stay in the flow's record until then.
+        if parts.spec.sink.database().is_none() {
+            return Ok(());
+        }
+        // Store the position at once, so that it outlives the cluster even if the feed sends nothing.
+        let permit = parts.grant.permit(parts.world.now()).ok_or_else(lease_unconfirmed)?;
+        let batch = Batch { position: claimed.position.clone(), ..Batch::default() };
+        match unless_stopped(&parts.stop, parts.sink.write(permit, claimed.seq + 1, batch)).await? {
+            Written::Committed { .. } => claimed.seq += 1,
+            Written::Fenced { by } => return Err(Exit::Fenced { by }),
+            Written::Failed(reason) => return Err(Exit::Failed(reason)),
+        }
+    }
+    parts.gauge.is_seek_done.store(true, Ordering::Relaxed);
+    Ok(())
+}
