@@ -201,7 +201,7 @@ fn bad_query(detail: String) -> Problem {
 }
 
 fn window_ms(since: Option<&str>) -> Result<u64, Problem> {
-    let since = since.map(str::parse::<Span>).transpose().map_err(|why| bad_query(format!("since: {why}")))?;
+    let since = since.map(Span::period).transpose().map_err(|why| bad_query(format!("since: {why}")))?;
     Ok(since.map_or(DEFAULT_PERIOD, |since| since.0).min(MAX_PERIOD).as_millis() as u64)
 }
 

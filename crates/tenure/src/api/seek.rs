@@ -116,8 +116,12 @@ pub fn check_seek(flow: &Flow, position: &str) -> Result<(), BackendError> {
 }
 
 fn preview(flow: &Flow, position: &str, reported: Option<String>) -> SeekView {
-    let previous = flow.seek.as_deref().map(str::to_owned).or(reported).filter(|it| !it.is_empty());
-    let order = previous.as_deref().and_then(|previous| compare(&flow.document, position, previous));
+    let previous = reported.or_else(|| flow.seek.as_deref().map(str::to_owned)).filter(|it| !it.is_empty());
+    // While an earlier seek is pending, the reported position may be that seek's, which says nothing about the table.
+    let order = previous
+        .as_deref()
+        .filter(|_| flow.seek.is_none())
+        .and_then(|previous| compare(&flow.document, position, previous));
     let (direction, warnings) = match order {
         Some(Ordering::Less) => ("rewind", &[DUPLICATES][..]),
         Some(Ordering::Greater) => ("forward", &[SKIPPED][..]),

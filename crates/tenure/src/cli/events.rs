@@ -39,7 +39,7 @@ pub(super) struct Events {
     node: Option<String>,
     /// Print the events of this recent period, such as 30m or 12h, and exit. If the server no longer has all of them,
     /// the first line reports that.
-    #[arg(long, value_name = "DURATION", conflicts_with = "after")]
+    #[arg(long, value_name = "DURATION", conflicts_with = "after", value_parser = Span::period)]
     since: Option<Span>,
     /// With --since, continue to print new events instead of exiting.
     #[arg(long, short = 'f')]

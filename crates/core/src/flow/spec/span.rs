@@ -14,6 +14,18 @@ use serde::{
 #[schemars(with = "String")]
 pub struct Span(pub Duration);
 
+impl Span {
+    /// Parses the length of a past period, as in `--since`. Unlike a duration in a document, it may be given in days.
+    ///
+    /// # Errors
+    /// Returns a message that shows the accepted forms.
+    pub fn period(text: &str) -> Result<Span, String> {
+        let days = text.strip_suffix('d').and_then(|days| days.parse::<u32>().ok());
+        let parsed = days.map(|days| Span(Duration::from_secs(u64::from(days) * 24 * 3600))).or(text.parse().ok());
+        parsed.ok_or_else(|| format!("{text:?} is not a duration; write one such as 30m, 12h or 7d"))
+    }
+}
+
 impl FromStr for Span {
     type Err = String;
 
@@ -77,5 +89,17 @@ impl fmt::Display for Span {
         } else {
             write!(f, "{ms}ms")
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_period_may_be_given_in_days() {
+        assert_eq!(Span::period("7d"), "168h".parse());
+        assert_eq!(Span::period("30m"), "30m".parse());
+        assert!(Span::period("d").is_err() && "7d".parse::<Span>().is_err());
     }
 }

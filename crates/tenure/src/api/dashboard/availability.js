@@ -77,7 +77,7 @@ function report(result) {
       recorded.length > 0 && element("small", facts.filter(Boolean).join(" · ")),
     ),
     unrecorded.length > 0 &&
-      element("div.box.notable", element("b", `No record of gaps for ${count(unrecorded.length, "flow")}`), reasons.map((reason) => element("p.remedy", withCode(capitalised(reason))))),
+      element("div.box.notable", element("b", `Gaps are unknown for ${count(unrecorded.length, "flow")}`), reasons.map((reason) => element("p.remedy", withCode(capitalised(reason))))),
     affected.length > 0 && table(affected.slice(0, MAX_LISTED_FLOWS)),
     affected.length > MAX_LISTED_FLOWS && element("small", `These are the worst ${MAX_LISTED_FLOWS}. `, element("code", "tenure flow history --label"), " lists all flows."),
   ];

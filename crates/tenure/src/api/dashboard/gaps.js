@@ -39,7 +39,7 @@ function report(history) {
   const { gaps, not_recorded: notRecorded } = history;
   const unlisted = gaps.length - listed;
   return [
-    notRecorded ? element("div.box.notable", element("b", "No record of gaps"), element("p.remedy", withCode(capitalised(notRecorded)))) : [summary(history), timeline(history)],
+    notRecorded ? element("div.box.notable", element("b", "Gaps are unknown"), element("p.remedy", withCode(capitalised(notRecorded)))) : [summary(history), timeline(history)],
     history.is_truncated && element("p.box.notable", "The period had more gaps than the sink keeps for one flow, so the oldest are not shown."),
     element("ol", gaps.slice(-listed).reverse().map(item)),
     unlisted > 0 && element("button", { "data-more-gaps": true }, `Show ${count(Math.min(unlisted, GAPS_PER_BATCH), "older gap")}`),

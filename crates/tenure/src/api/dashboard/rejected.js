@@ -138,6 +138,7 @@ function confirmReplay(shown) {
     "The flow reconnects once, and passes its rejected records through its current document. Fix the document or the table first.",
     "Each record that is stored is deleted from the rejected records. A record that fails again stays there, with its new error.",
     "Replayed records are stored after newer records of the feed.",
+    "Records that were rejected as possible duplicates are stored too, so they may be stored twice.",
   ];
   confirmRequest({ title: `Replay ${count(shown.page.total, "rejected record")} of ${shown.id}?`, label: "Replay", effects }, async () => {
     const { records: all, through } = await request(`${flowPath(shown.id)}/replay`, {});

@@ -7,7 +7,12 @@ use tenure_core::flow::{gap::MAX_GAPS_PER_FLOW, spec::Span};
 
 use crate::{
     api::views::{AvailabilityView, FlowAvailabilityView, GapView, GapsView},
-    cli::{client::Client, failure::Failure, format::Format, show},
+    cli::{
+        client::Client,
+        failure::{Failure, note},
+        format::Format,
+        show,
+    },
 };
 
 /// Maximum number of flows in the table, unless `--wide` is given.
@@ -25,8 +30,8 @@ pub(in crate::cli) struct History {
     /// all of the labels. Write a comma in a value as `\,`.
     #[arg(long = "label", short = 'l', value_name = "K=V")]
     labels: Vec<String>,
-    /// The length of the period, such as 30m or 12h.
-    #[arg(long, value_name = "DURATION", default_value = "24h")]
+    /// The length of the period, such as 30m, 12h or 7d.
+    #[arg(long, value_name = "DURATION", default_value = "24h", value_parser = Span::period)]
     since: Span,
     /// Also show the details of each gap. With --label, list every flow instead of the worst 50.
     #[arg(long)]
@@ -45,6 +50,9 @@ impl History {
     async fn show_gaps(&self, client: &Client, id: &str) -> Result<(), Failure> {
         let view: GapsView = client.get(&["v1", "flows", id, "gaps"], &[("since", self.since.to_string())]).await?;
         if client.format != Format::Table {
+            if let Some(why) = &view.not_recorded {
+                note(&format!("the gaps of {id} are unknown: {why}"));
+            }
             return show::list(client.format, &view, &view.gaps);
         }
         if !view.gaps.is_empty() {

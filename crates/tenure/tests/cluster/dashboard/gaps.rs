@@ -121,8 +121,8 @@ async fn a_flow_without_a_ledger_says_so_and_claims_no_availability() {
     (document["sink"], document["labels"]) = (json!({ "stdout": {} }), json!({ "customer": "acme" }));
     let node = Node::running(&document).await;
     let mut page = Page::open(&format!("http://{}/#flow=f&q=customer%3Dacme", node.plan.api)).await;
-    page.shows("gaps", &["No record of gaps", "stdout"], TIMEOUT).await;
-    page.shows("availability", &["No record of gaps for 1 flow", "stdout"], TIMEOUT).await;
+    page.shows("gaps", &["Gaps are unknown", "stdout"], TIMEOUT).await;
+    page.shows("availability", &["Gaps are unknown for 1 flow", "stdout"], TIMEOUT).await;
     for id in ["gaps", "availability"] {
         let text = page.text(id).await;
         assert!(!text.contains('%') && !text.contains('`'), "{text}");
