@@ -50,7 +50,8 @@ impl History {
     async fn show_gaps(&self, client: &Client, id: &str) -> Result<(), Failure> {
         let view: GapsView = client.get(&["v1", "flows", id, "gaps"], &[("since", self.since.to_string())]).await?;
         if client.format != Format::Table {
-            if let Some(why) = &view.not_recorded {
+            // This format prints only the gaps, so an empty output would look like a flow without any.
+            if let Some(why) = view.not_recorded.as_ref().filter(|_| client.format == Format::Ndjson) {
                 note(&format!("the gaps of {id} are unknown: {why}"));
             }
             return show::list(client.format, &view, &view.gaps);
