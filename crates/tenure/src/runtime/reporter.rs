@@ -206,7 +206,7 @@ impl Reporter {
         let gauges = Vec::from_iter(changed.iter().map(node.gauge));
         for run in (node.take_ended)() {
             if self.flows.contains_key(&run.flow) || changed.contains(&run.flow) {
-                self.flows.entry(run.flow.clone()).or_insert_with(Tracked::new).run_ended(now, run);
+                self.flows.entry(run.flow.clone()).or_insert_with(Tracked::newly_assigned).run_ended(now, run);
             }
         }
         changed.into_iter().zip(gauges).for_each(|(flow, gauge)| self.update(now, flow, gauge, node));
@@ -214,7 +214,7 @@ impl Reporter {
 
     fn update(&mut self, now: Moment, flow: FlowId, gauge: Option<Arc<Gauge>>, node: &ReportInput<'_>) {
         if let Some(local) = node.flows.get(&flow) {
-            self.flows.entry(flow.clone()).or_insert_with(Tracked::new).update(now, local, gauge);
+            self.flows.entry(flow.clone()).or_insert_with(Tracked::newly_assigned).update(now, local, gauge);
             self.gone.remove(&flow);
             self.dirty.insert(flow);
         } else if let Some(mut tracked) = self.flows.remove(&flow) {

@@ -65,7 +65,7 @@ struct Sample {
 
 impl Tracked {
     /// Starts to track a flow that has just arrived on this node.
-    pub(super) fn new() -> Tracked {
+    pub(super) fn newly_assigned() -> Tracked {
         Tracked { remembered: Some(Box::default()), ..Tracked::default() }
     }
 
