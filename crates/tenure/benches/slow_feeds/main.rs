@@ -44,8 +44,9 @@ use crate::{
 };
 
 const SHAPES: [&str; 4] = ["postgres", "wss", "sqlite", "mongodb"];
-/// Time for which records flow before the measurement. It is long enough for every feed to send its first record.
-const WARM_UP_PERIOD: Duration = Duration::from_millis(1500);
+/// Time for which records flow before the measurement. It is long enough for every feed to send its first record, and
+/// for the node to write the start of every flow to the gap ledger, which is a cost that does not recur.
+const WARM_UP_PERIOD: Duration = Duration::from_secs(15);
 /// The interval between the baseline's transactions.
 const BASELINE_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of the baseline's transactions before the measurement.
