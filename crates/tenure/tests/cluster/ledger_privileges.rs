@@ -46,12 +46,11 @@ async fn flows_run_without_the_gap_ledger_and_report_it_until_the_role_may_creat
 
     sql(bed, "GRANT CREATE ON SCHEMA public TO writer");
     becomes(bed, "/v1/flows/f000", json!({ "state": "running", "reason": null })).await;
-    says(bed, "flow restart f000", 0, "restarting");
     let recorded = "SELECT reason FROM tenure_gaps WHERE reason <> 'sink_stalled' ORDER BY started_at";
-    until("the gaps from before and after the fix are recorded", TIMEOUT, || async {
-        sql(bed, recorded) == "holder_gone\nrestarted"
-    })
-    .await;
+    until("the gap from before the fix is recorded", TIMEOUT, || async { sql(bed, recorded) == "holder_gone" }).await;
+    says(bed, "flow restart f000", 0, "restarting");
+    until("the gap after the fix is recorded", TIMEOUT, || async { sql(bed, recorded) == "holder_gone\nrestarted" })
+        .await;
     assert!(json_of(bed, "flow history f000")["not_recorded"].is_null());
     let feeds = bed.all_feeds();
     bed.close(&feeds).await;
