@@ -92,6 +92,9 @@ impl Bed {
         let run = self.start(self.flow(), grant(1, because(GapKind::Planned, "new")));
         send(&mut self.accept(0).await, records).await;
         let Exit::Failed(reason) = run.exit().await else { panic!("the upstream closed the connection") };
+        // The next run gets a ledger of its own, which could overtake this run's last write.
+        let sink: Arc<dyn FlowSink> = self.sinks.handle(&self.flow()).unwrap();
+        gaps_when(&sink, &["f"], |gaps| matches!(gaps, [first] if first.ended_at.is_some())).await;
         ClaimContext { interruptions: vec![Interruption::failure(&reason, Some(world().now()))], ..Default::default() }
     }
 
