@@ -21,7 +21,7 @@ use tenure_core::{
     flow::{
         Reason, Spec,
         reason::Code,
-        spec::{Secret, Text},
+        spec::{Secret, Tcp, Text},
     },
     id::FlowId,
     moment::Rng,
@@ -235,7 +235,7 @@ impl Opener for Dialer {
     ) -> BoxFuture<'static, Result<Box<dyn Source>, Reason>> {
         let (upstream, pid, machine) = (self.upstream.clone(), self.pid, self.machine);
         let (flow, position) = (spec.id.clone(), position.and_then(|p| p.0.parse().ok()));
-        let is_wrong = spec.source.tcp.as_ref().is_some_and(|tcp| tcp.address != "up:1")
+        let is_wrong = spec.source.get::<Tcp>().is_some_and(|tcp| tcp.address != "up:1")
             || spec
                 .params
                 .values()

@@ -9,7 +9,7 @@ use tenure_core::{
     flow::{
         Document, Reason,
         reason::Code,
-        spec::{Secret, Sink, SourceKind, Text},
+        spec::{HasSecrets, Secret, Sink},
     },
 };
 
@@ -37,31 +37,17 @@ impl FlowAccess {
     /// Checks the variables and files used by a flow's parameters and source. Like the other checks, this may block on
     /// the file system.
     pub(crate) fn check_source(&self, flow: &Document) -> Result<(), Reason> {
-        flow.params.iter().chain(flow.source.headers()).try_for_each(|(_, text)| self.text(text))?;
-        flow.source.given().try_for_each(|source| match source {
-            SourceKind::Tcp(it) => self.files([&it.tls_ca, &it.tls_cert, &it.tls_key]),
-            SourceKind::WebSocket(it) => self.files([&it.tls_ca, &it.tls_cert, &it.tls_key]),
-            SourceKind::Http(it) => {
-                it.path.iter().try_for_each(|path| self.text(path))?;
-                self.files([&it.tls_ca, &it.tls_cert, &it.tls_key])
-            }
-            SourceKind::Ingest(it) => self.secret(&it.token),
-            SourceKind::Exec(_) => Ok(()),
-        })
+        flow.source_secrets().iter().try_for_each(|(_, secret)| self.secret(secret))?;
+        flow.source.files().into_iter().try_for_each(|path| self.file(path))
     }
 
     pub(crate) fn check_sink(&self, sink: &Sink) -> Result<(), Reason> {
-        match sink {
-            Sink::Postgres(it) => self.connection(&it.url),
-            Sink::MongoDb(it) => self.connection(&it.url),
-            Sink::Sqlite(it) => self.file(&it.path),
-            Sink::Http(it) => {
-                it.headers.values().chain([&it.url]).try_for_each(|text| self.text(text))?;
-                self.files([&it.tls_ca])
-            }
-            Sink::Serve(it) => self.secret(&it.token),
-            Sink::Stdout(_) => Ok(()),
-        }
+        // The only secret of a database sink is its connection string.
+        let check = if sink.database().is_some() { FlowAccess::connection } else { FlowAccess::secret };
+        let mut secrets = Vec::new();
+        sink.clone().change_secrets(&mut |secret| secrets.push(secret.clone()));
+        secrets.iter().try_for_each(|secret| check(self, secret))?;
+        sink.settings().files().into_iter().try_for_each(|path| self.file(path))
     }
 
     pub(crate) fn check_rows(&self, source: &RowSource) -> Result<(), Reason> {
@@ -72,10 +58,6 @@ impl FlowAccess {
             RowSource::File(it) => self.file(&it.path),
             RowSource::DynamoDb(_) | RowSource::Exec(_) => Ok(()),
         }
-    }
-
-    fn text(&self, text: &Text) -> Result<(), Reason> {
-        if let Text::Secret(secret) = text { self.secret(secret) } else { Ok(()) }
     }
 
     fn secret(&self, secret: &Secret) -> Result<(), Reason> {

@@ -42,3 +42,4 @@ pub mod text;
 pub mod token;
 pub mod transfer;
 pub mod upstream;
+mod version;

@@ -4,114 +4,42 @@
 //! that an older node does not know, the flow would stop on that node. Such a document is therefore rejected while the
 //! older node is in the cluster.
 
-use std::fmt;
+use std::{fmt, sync::LazyLock};
 
 use serde_json::Value;
 
+pub use crate::version::Release;
 use crate::{
     catalog::{CatalogDocument, RowSource},
-    flow::Document,
+    flow::{
+        Document,
+        spec::{Additions, Codec, Column, Sink, Source},
+    },
     id::NodeName,
     record::Flow,
 };
 
-/// The additions to flow documents since the first release (0.1.0), each with the release that introduced it. To
-/// register a new field or a new value of an existing field, add one line here.
-///
-/// Each entry is a path of keys in the document's JSON form. `*` matches any key. If the field is old and only a value
-/// is new, the last part of the path describes the value. `[]` matches a list, and `~TEXT` matches a string that
-/// contains `TEXT`.
-pub const LATER: &[(&str, Release)] = &[
-    ("codec.ndjson.each", Release(0, 2, 0)),
-    ("codec.ndjson.position.session", Release(0, 2, 0)),
-    ("codec.ndjson.where", Release(0, 2, 0)),
+/// The additions to flow documents that do not belong to one source, codec, sink or column.
+const ADDED: Additions = &[
     ("params.*.env", Release(0, 2, 0)),
     ("params.*.file", Release(0, 2, 0)),
     ("params.*.sealed", Release(0, 2, 0)),
     ("params.*.text", Release(0, 2, 0)),
     ("params.*.value", Release(0, 2, 0)),
-    ("sink.http", Release(0, 2, 0)),
-    ("sink.mongodb", Release(0, 2, 0)),
-    ("sink.postgres.columns.*.param", Release(0, 2, 0)),
-    ("sink.postgres.url.sealed", Release(0, 2, 0)),
-    ("sink.postgres.url.value", Release(0, 2, 0)),
-    ("sink.postgres.on_conflict", Release(0, 2, 0)),
-    ("sink.postgres.empty_as_null", Release(0, 2, 0)),
-    ("sink.sqlite.columns.*.param", Release(0, 2, 0)),
-    ("sink.sqlite.on_conflict", Release(0, 2, 0)),
-    ("sink.sqlite.empty_as_null", Release(0, 2, 0)),
-    ("source.exec.hello.[]", Release(0, 2, 0)),
-    ("source.exec.hello.~{position|", Release(0, 2, 0)),
     ("source.finite", Release(0, 2, 0)),
-    ("source.http", Release(0, 2, 0)),
-    ("source.ingest", Release(0, 2, 0)),
-    ("source.tcp.answers", Release(0, 2, 0)),
-    ("source.tcp.hello.[]", Release(0, 2, 0)),
-    ("source.tcp.hello.~{position|", Release(0, 2, 0)),
-    ("source.tcp.keepalive", Release(0, 2, 0)),
-    ("source.tcp.tls_cert", Release(0, 2, 0)),
-    ("source.tcp.tls_key", Release(0, 2, 0)),
-    ("source.websocket.answers", Release(0, 2, 0)),
-    ("source.websocket.headers", Release(0, 2, 0)),
-    ("source.websocket.hello.[]", Release(0, 2, 0)),
-    ("source.websocket.hello.~{position|", Release(0, 2, 0)),
-    ("source.websocket.keepalive", Release(0, 2, 0)),
-    ("source.websocket.subprotocol", Release(0, 2, 0)),
-    ("source.websocket.tls_cert", Release(0, 2, 0)),
-    ("source.websocket.tls_key", Release(0, 2, 0)),
-    ("source.websocket.url.~{position|", Release(0, 2, 0)),
     ("supervision.reconnect", Release(0, 2, 0)),
-    ("codec.bytes", Release(0, 3, 0)),
-    ("sink.*.columns.*.type.~.", Release(0, 3, 0)),
-    ("sink.*.columns.*.type.~-", Release(0, 3, 0)),
-    ("sink.*.columns.*.type.~[", Release(0, 3, 0)),
-    ("sink.http.method", Release(0, 3, 0)),
-    ("sink.mongodb.fields.*.date_order", Release(0, 3, 0)),
-    ("sink.mongodb.linger", Release(0, 3, 0)),
-    ("sink.mongodb.on_conflict", Release(0, 3, 0)),
-    ("sink.postgres.columns.*.date_order", Release(0, 3, 0)),
-    ("sink.postgres.linger", Release(0, 3, 0)),
-    ("sink.serve", Release(0, 3, 0)),
-    ("sink.sqlite.columns.*.date_order", Release(0, 3, 0)),
-    ("sink.sqlite.linger", Release(0, 3, 0)),
-    ("source.http.method", Release(0, 3, 0)),
-    ("source.http.path", Release(0, 3, 0)),
-    ("source.http.reach", Release(0, 3, 0)),
-    ("source.http.response_timeout", Release(0, 3, 0)),
-    ("source.websocket.subprotocol.[]", Release(0, 3, 0)),
-    ("source.websocket.subprotocol.~,", Release(0, 3, 0)),
-    ("source.websocket.subprotocol.~{", Release(0, 3, 0)),
 ];
 
-/// Combinations of fields that an earlier release could read, but did not accept together. Each entry consists of paths
-/// as in [`LATER`], joined by ` with `.
-const LATER_COMBINATIONS: &[(&str, Release)] = &[("source.finite with source.http", Release(0, 3, 0))];
+/// All [additions](Additions) to flow documents since the first release, oldest first. Each connector lists its own.
+pub static LATER: LazyLock<Vec<(&str, Release)>> = LazyLock::new(|| {
+    let connectors = [Source::ALL, Codec::ALL, Sink::ALL].into_iter().flatten().map(|info| info.added);
+    let mut all: Vec<_> = connectors.chain([Column::ADDED, ADDED]).flatten().copied().collect();
+    all.sort_by_key(|(place, since)| (*since, place.contains(" with "), *place));
+    all
+});
 
 /// Maximum number of nodes listed in an error message.
 const MAX_LISTED_NODES: usize = 3;
-
-/// A release of Tenure; later ones compare greater.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
-pub struct Release(pub u16, pub u16, pub u16);
-
-impl Release {
-    /// Parses the version in a node's record. A pre-release or build suffix is ignored, so `0.3.0-rc1` is 0.3.0.
-    ///
-    /// A malformed version counts as the oldest release. Underestimating a node only delays the use of a new field,
-    /// whereas overestimating it stops a flow.
-    pub fn of(version: &str) -> Release {
-        let version = match version.split_once(['-', '+']) {
-            Some((numbers, suffix)) if !suffix.is_empty() => numbers,
-            _ => version,
-        };
-        let parts: Vec<u16> = version.split('.').map_while(|part| part.parse().ok()).collect();
-        match parts[..] {
-            [major, minor, patch] => Some(Release(major, minor, patch)).filter(|it| it.to_string() == version),
-            _ => None,
-        }
-        .unwrap_or_default()
-    }
-}
 
 /// A part of a document that some nodes cannot read.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -189,8 +117,7 @@ pub fn needed(document: &Document, known: Release) -> Release {
 /// Returns the document's features that are newer than the release `known`. Skips inspecting the document if no feature
 /// has been added since that release.
 fn used(document: &Document, known: Release) -> Vec<(&'static str, Release)> {
-    let mut places: Vec<_> =
-        LATER.iter().chain(LATER_COMBINATIONS).copied().filter(|(_, since)| *since > known).collect();
+    let mut places: Vec<_> = LATER.iter().copied().filter(|(_, since)| *since > known).collect();
     if !places.is_empty() {
         // A document is plain data with string keys, so serialising it to memory cannot fail.
         let json = serde_json::to_value(document).expect("a flow document always serialises to JSON");
@@ -209,12 +136,6 @@ fn is_there(value: &Value, place: &str) -> bool {
         Value::String(text) => rest.is_none() && key.strip_prefix('~').map_or(text == key, |part| text.contains(part)),
         Value::Array(_) => key == "[]",
         Value::Null | Value::Bool(_) | Value::Number(_) => false,
-    }
-}
-
-impl fmt::Display for Release {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}.{}.{}", self.0, self.1, self.2)
     }
 }
 

@@ -187,7 +187,9 @@ impl Scenario {
             .find(|it| office.as_ref().is_some_and(|office| office.value.node == self.cluster.name(*it)));
         reader.into_iter().for_each(|machine| self.cluster.leave(machine, Duration::from_secs(1)));
         pass(WATCHED);
-        let broken = self.flows(|flow| flow.document.source.tcp.as_ref().is_some_and(|tcp| tcp.address != "up:1"));
+        let broken = self.flows(|flow| {
+            flow.document.source.get::<tenure_core::flow::spec::Tcp>().is_some_and(|tcp| tcp.address != "up:1")
+        });
         if broken.len() != 4 {
             self.accuse("changes_go_in_waves", format!("a wrong port has reached {} flows", broken.len()));
         }

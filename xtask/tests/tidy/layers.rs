@@ -33,7 +33,9 @@ fn the_arrows_between_crates_are_the_ones_of_the_architecture() {
 #[test]
 fn core_has_no_runtime_clock_socket_or_dice_in_its_manifest() {
     let allowed: BTreeSet<String> =
-        ["indexmap", "percent-encoding", "schemars", "serde", "serde_json"].map(String::from).into();
+        ["encoding_rs", "indexmap", "percent-encoding", "regex-lite", "schemars", "serde", "serde_json", "time"]
+            .map(String::from)
+            .into();
     let extra: Vec<_> = dependencies("crates/core").difference(&allowed).cloned().collect();
     assert!(
         extra.is_empty(),

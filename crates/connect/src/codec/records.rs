@@ -1,7 +1,7 @@
 //! Classifies each record of a message as a row to store, a duplicate, a filtered record or a rejected record.
 
 use tenure_core::flow::{
-    spec::{Codec, Sink, Spec},
+    spec::{Sink, Spec},
     symptom::SymptomKind,
 };
 
@@ -71,7 +71,7 @@ impl Records {
     pub(super) fn new(spec: &Spec, stored: Option<Position>) -> Records {
         let rows = RowReader::new(spec);
         let repeats = Repeats::above(spec, stored.clone());
-        let filters = matches!(&spec.codec, Codec::Ndjson(codec) if !codec.only.is_empty());
+        let filters = spec.codec.filters();
         Records {
             envelope: rows.plan.each.as_ref().map(|_| Box::default()),
             rows,
@@ -80,7 +80,7 @@ impl Records {
             observer: Observer::default(),
             opening: None,
             max_record: spec.codec.max_record(),
-            is_ingest: spec.source.ingest.is_some(),
+            is_ingest: spec.source.capabilities().is_pushed,
             takes_repeats: spec.sink.database().is_none(),
             notes_message_ends: matches!(spec.sink, Sink::Serve(_)),
         }

@@ -150,8 +150,8 @@ impl Repeats {
             before_message: Connection::default(),
             shares_positions: false,
             lowest: [None, None],
-            is_ingest: spec.source.ingest.is_some(),
-            is_polled: spec.source.http.as_ref().is_some_and(|http| http.every.is_some()),
+            is_ingest: spec.source.capabilities().is_pushed,
+            is_polled: spec.source.capabilities().poll_interval.is_some(),
             sends_position: sends_position(spec),
         }))
     }

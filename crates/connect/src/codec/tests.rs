@@ -311,7 +311,7 @@ fn kept_of(source: &str, stored: Option<&str>, messages: &[&str]) -> (String, us
     for message in messages {
         let record =
             |name: &str| format!(r#"{{"seq":{},"name":"{name}"}}"#, name.trim_end_matches(char::is_alphabetic));
-        if spec.source.http.is_some() {
+        if spec.source.capabilities().repeats_requests {
             decoder.reconnect(None);
         }
         let array = format!("[{}]", message.split(' ').map(record).collect::<Vec<_>>().join(","));

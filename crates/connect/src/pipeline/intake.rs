@@ -306,7 +306,7 @@ impl Intake {
         }
         // Report records that arrive out of order, because the flow could miss such records when it resumes from its
         // position. An `ingest` source is exempt, because its sender does not resume from a position.
-        if late > 0 && parts.spec.source.ingest.is_none() {
+        if late > 0 && !parts.spec.source.capabilities().is_pushed {
             gauge.is_out_of_order.store(true, Ordering::Relaxed);
         }
         if self.decoder.unfinished() == 0 || decoded.records() > 0 {

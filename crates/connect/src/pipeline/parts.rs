@@ -65,7 +65,7 @@ pub(super) struct Settings {
 impl Settings {
     pub(super) fn of(spec: &Spec) -> Settings {
         let (idle_timeout, linger) = (CompactSpan::of(spec.reconnects_after()), CompactSpan::of(spec.sink.linger()));
-        Settings { idle_timeout, linger, is_ingest: spec.source.ingest.is_some() }
+        Settings { idle_timeout, linger, is_ingest: spec.source.capabilities().acknowledges }
     }
 }
 

@@ -142,7 +142,7 @@ impl RunningPipeline {
                 if !requests.as_ref().is_some_and(|requests| requests.is_complete) {
                     return gauge.last_record.load(Ordering::Relaxed) == 0;
                 }
-                let interval = spec.source.http.as_ref().and_then(|http| http.every).map(|every| every.0);
+                let interval = spec.source.capabilities().poll_interval;
                 let now = world.now();
                 now.since(*replay.alone_since.get_or_insert(now)) < interval.unwrap_or_default()
             }

@@ -26,7 +26,7 @@ use tenure_core::{
     flow::{
         Reason, Spec,
         reason::Code,
-        spec::{Codec, Database, Secret},
+        spec::{Database, Secret},
     },
     grant::{Grant, Permit},
     id::FlowId,
@@ -46,10 +46,7 @@ pub fn position_scope(spec: &Spec) -> Box<str> {
     let table = spec.sink.table().map_or("", |table| table.name);
     let pointer = spec.codec.position().map_or("", |position| position.pointer());
     let session = spec.codec.position().and_then(|position| position.session()).unwrap_or_default();
-    let each = match &spec.codec {
-        Codec::Ndjson(codec) if !pointer.is_empty() => codec.each.as_deref().unwrap_or_default(),
-        _ => "",
-    };
+    let each = spec.codec.each().filter(|_| !pointer.is_empty()).unwrap_or_default();
     format!("{table} {each}{session}{pointer}").trim_end().into()
 }
 

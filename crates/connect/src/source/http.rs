@@ -16,7 +16,7 @@ use hyper::{
 use tenure_core::flow::{
     Reason,
     reason::Code,
-    spec::{Codec, Document, HttpSource, PositionOrder, Text},
+    spec::{Codec, Document, HttpSource, PositionOrder, RecordForm, Text},
 };
 use url::Url;
 
@@ -261,7 +261,7 @@ impl<'d> Get<'d> {
         }
         let (codec, kind) =
             (&self.document.codec, header(CONTENT_TYPE).unwrap_or_else(|| "no content type".to_owned()));
-        let (max_bytes, wants_json) = (codec.max_message() as usize, matches!(codec, Codec::Ndjson(_)));
+        let (max_bytes, wants_json) = (codec.max_message() as usize, codec.capabilities().input == RecordForm::Json);
         let ends = self.http.every.is_some() || meaning == BodyEnd::Feed || headers.contains_key(CONTENT_LENGTH);
         match (self.http.events, kind == EVENT_STREAM) {
             (true, true) => {

@@ -7,7 +7,7 @@ use tenure_core::{
     flow::{
         Reason, Spec,
         reason::Code,
-        spec::{Document, Secret, SourceKind, Text},
+        spec::{Document, HttpSource, Secret, SourceKind, Text},
     },
     upstream::Limit,
 };
@@ -90,8 +90,8 @@ impl Opener for Sources {
         Box::pin(async move {
             all.check_access(&spec).await?;
             SourceSecrets::of(&spec).await?;
-            spec.source.exec.iter().try_for_each(|exec| all.exec.command(&exec.name).map(drop))?;
-            for path in spec.source.tls_files() {
+            spec.source.command().into_iter().try_for_each(|name| all.exec.command(name).map(drop))?;
+            for path in spec.source.files() {
                 let missing = |error| {
                     Reason::new(Code::SecretMissing, format!("cannot find the file {path} on this node: {error}"))
                 };
@@ -121,7 +121,7 @@ impl Opener for Sources {
         let (all, spec) = (self.clone(), Arc::clone(spec));
         Box::pin(async move {
             let no_http = || Reason::new(Code::SourceFailed, "the codec bytes requires an http source");
-            let http = spec.source.http.as_deref().ok_or_else(no_http)?;
+            let http = spec.source.get::<HttpSource>().ok_or_else(no_http)?;
             all.with_timeout(all.check_access(&spec)).await?;
             let secrets = all.with_timeout(SourceSecrets::of(&spec)).await?;
             let names = names(&spec, &secrets, None);
@@ -134,7 +134,7 @@ impl Opener for Sources {
 
     fn blocker(&self, document: &Document) -> Option<Reason> {
         let plain = |name: &str| document.params.get(name)?.plain().map(str::to_owned);
-        let address = document.source.tcp.as_ref().map(|tcp| tcp.address.clone());
+        let address = document.source.settings()?.address().map(str::to_owned);
         let address =
             address.or_else(|| request::address(&request::uri(document, document.source.url()?, plain).ok()?));
         self.upstreams.blocker(&address?, &document.id)

@@ -39,19 +39,7 @@ impl SourceSecrets {
     /// # Errors
     /// Fails if a secret is not set or cannot be read.
     pub async fn of(spec: &Spec) -> Result<SourceSecrets, Reason> {
-        let path = spec.source.http.as_ref().and_then(|http| http.path.as_ref());
-        let places: Vec<(String, Secret)> = spec
-            .params
-            .iter()
-            .chain(spec.source.headers())
-            .map(|(name, text)| (name.as_str(), text))
-            .chain(path.map(|path| ("path", path)))
-            .filter_map(|(name, text)| match text {
-                Text::Secret(place) => Some((name.to_owned(), place.clone())),
-                Text::Plain(_) | Text::Literal { .. } => None,
-            })
-            .chain(spec.source.ingest.iter().map(|ingest| ("token".to_owned(), ingest.token.clone())))
-            .collect();
+        let places = spec.source_secrets();
         let has_files = places.iter().any(|(_, place)| matches!(place, Secret::File(_)));
         let read = || {
             let known = |(name, place)| Ok(Known { value: secret::resolve(&place)?, name, place });

@@ -6,7 +6,7 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::spec::{Codec, Document, Hello, Readers, Sink, placeholders};
+use super::spec::{Document, PositionStore, Readers, RecordForm};
 
 /// The delivery guarantee of a flow across a handover or a crash.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
@@ -64,21 +64,28 @@ pub struct FlowGuarantees {
 
 /// Derives the guarantees of a flow from its document.
 pub fn guarantees(document: &Document) -> FlowGuarantees {
-    let keeps_position = !matches!(document.sink, Sink::Stdout(_));
-    let is_fenced = document.sink.database().is_some();
-    let replay = match (keeps_position && document.codec.position().is_some(), sends_position(document)) {
-        _ if document.source.ingest.is_some() => Replay::Depends,
-        // Each attempt sends the source's response from its first byte.
-        _ if document.is_upload() && document.source.finite => Replay::Repeats,
-        _ if matches!(document.codec, Codec::Bytes(_)) => Replay::Depends,
-        // The reader keeps the position, and decides where the feed resumes.
-        (true, _) if matches!(document.sink, Sink::Serve(_)) => Replay::Depends,
-        (true, true) if !is_fenced => Replay::Repeats,
-        (true, true) => Replay::Resumes,
-        (true, false) => Replay::Depends,
-        (false, _) => Replay::FireAndForget,
+    let (source, sink) = (document.source.capabilities(), document.sink.capabilities());
+    let replay = if source.is_pushed {
+        Replay::Depends
+    } else if document.codec.capabilities().records == RecordForm::Bytes {
+        // Each attempt to upload a finite body sends it from its first byte.
+        if sink.position == PositionStore::Checkpoint && document.source.finite {
+            Replay::Repeats
+        } else {
+            Replay::Depends
+        }
+    } else {
+        match sink.position {
+            _ if document.codec.position().is_none() => Replay::FireAndForget,
+            PositionStore::Nowhere => Replay::FireAndForget,
+            // The reader keeps the position, and decides where the feed resumes.
+            PositionStore::Reader => Replay::Depends,
+            _ if !sends_position(document) => Replay::Depends,
+            PositionStore::Checkpoint => Replay::Repeats,
+            PositionStore::Fenced => Replay::Resumes,
+        }
     };
-    let fencing = if is_fenced { Fencing::Enforced } else { Fencing::LeaseOnly };
+    let fencing = if sink.is_fenced() { Fencing::Enforced } else { Fencing::LeaseOnly };
     let one_reader = document.source.readers == Some(Readers::One);
     let on_lease_loss = match (fencing, one_reader) {
         (Fencing::Enforced, false) => OnLeaseLoss::RideThrough,
@@ -95,11 +102,7 @@ pub fn stops_on_lease_loss(document: &Document) -> bool {
 
 /// True if the flow sends its resume position to the upstream.
 pub fn sends_position(document: &Document) -> bool {
-    let source = &document.source;
-    let hello = source.control_messages().hello.into_iter().flat_map(Hello::texts);
-    hello.chain(source.url()).any(|text| placeholders(text).any(|name| name == "position"))
-        || source.has_position_in_a_header()
-        || document.resumes_by_event_id()
+    document.source.settings().is_some_and(|source| source.sends_position(&document.codec))
 }
 
 impl fmt::Display for Replay {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::{
     guarantees::sends_position,
     reason::{Code, Reason},
-    spec::{Document, MIN_REPEAT_INTERVAL},
+    spec::{Document, FeedEnd, MIN_REPEAT_INTERVAL},
 };
 use crate::{moment::Rng, token::Token};
 
@@ -56,7 +56,8 @@ impl Exit {
     /// Returns the `Exit` for a pipeline whose source has ended and whose records are all committed. For an `exec`
     /// source, `SourceClosed` means that the command exited successfully.
     pub fn of_source(flow: &Document, end: Reason) -> Exit {
-        let is_sure = end.code == Code::SourceEnded || end.code == Code::SourceClosed && flow.source.exec.is_some();
+        let is_sure = end.code == Code::SourceEnded
+            || end.code == Code::SourceClosed && flow.source.capabilities().end == FeedEnd::CleanClose;
         if flow.source.finite && is_sure { Exit::Finished } else { Exit::Failed(end) }
     }
 }
@@ -139,8 +140,9 @@ pub fn after(exit: Exit, of: &Circumstances) -> Next {
 /// - The next request would be identical.
 /// - Neither the flow nor the upstream specified a delay.
 pub fn next_request(flow: &Document, retry: Duration, has_advanced: bool, lasted: Duration) -> Option<Duration> {
-    match flow.source.http.as_ref()?.every {
-        Some(every) => Some(every.0.max(retry)),
+    let source = flow.source.capabilities();
+    match source.repeats_requests.then_some(source.poll_interval)? {
+        Some(every) => Some(every.max(retry)),
         None if has_advanced && sends_position(flow) || lasted >= HEALTHY_THRESHOLD => Some(retry),
         None => (!retry.is_zero()).then(|| retry.max(MIN_REPEAT_INTERVAL)),
     }

@@ -16,7 +16,7 @@ mod tests;
 pub use self::stored::{Transfer, TransferApi, TransferState};
 use crate::{
     cluster_state::ClusterState,
-    flow::spec::{Secret, Sink},
+    flow::spec::{Ingest, Secret, Sink},
     id::{FlowId, Revision},
     lifecycle::{Lifecycle, Records},
     record::{Desired, Flow, StopRecord},
@@ -101,7 +101,7 @@ pub struct TransferUpdate {
 /// Returns the token that the other participant must present, if it connects to this cluster: as the provider of a
 /// push transfer, or as the consumer of a pull transfer.
 pub fn access_token(flow: &Flow) -> Option<&Secret> {
-    match (&flow.document.source.ingest, &flow.document.sink) {
+    match (flow.document.source.get::<Ingest>(), &flow.document.sink) {
         (Some(ingest), _) => Some(&ingest.token),
         (None, Sink::Serve(serve)) => Some(&serve.token),
         (None, _) => None,

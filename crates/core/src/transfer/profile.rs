@@ -112,7 +112,7 @@ impl PullOptions {
         let PullOptions { url, finite, events, every, response_timeout } = self;
         let url = url.unwrap_or_else(|| NO_ADDRESS.to_owned());
         let http = HttpSource { url, events, every, response_timeout, ..HttpSource::default() };
-        Source { http: Some(Box::new(http)), finite, ..Source::default() }
+        Source::from(http).with_finite(finite)
     }
 }
 
@@ -137,7 +137,7 @@ impl Profile {
         let send = ProfileFlow {
             labels: BTreeMap::new(),
             params: BTreeMap::new(),
-            source: Some(Source { http: Some(Box::new(source)), finite, ..Source::default() }),
+            source: Some(Source::from(source).with_finite(finite)),
             pull: None,
             codec: Codec::Bytes(BytesCodec::default()),
             sink: None,
@@ -160,16 +160,16 @@ impl Profile {
             return Err("`pull` is allowed only in the `receive` section of a pull profile".to_owned());
         }
         let (source, sink) = match (end, source, sink) {
-            (OpenEnd::PushTo(sink), Some(source), None) if source.ingest.is_none() => (source, Sink::Http(sink)),
-            (OpenEnd::Serve(token), Some(source), None) if source.ingest.is_none() => {
+            (OpenEnd::PushTo(sink), Some(source), None) if !source.capabilities().is_pushed => {
+                (source, Sink::Http(sink))
+            }
+            (OpenEnd::Serve(token), Some(source), None) if !source.capabilities().is_pushed => {
                 (source, Sink::Serve(Serve { token }))
             }
             (OpenEnd::Ingest(_) | OpenEnd::Pull, _, Some(Sink::Serve(_))) => {
                 return Err("`receive` cannot have the sink `serve`, because that sink stores nothing".to_owned());
             }
-            (OpenEnd::Ingest(token), None, Some(sink)) => {
-                (Source { ingest: Some(Ingest { token }), ..Source::default() }, sink)
-            }
+            (OpenEnd::Ingest(token), None, Some(sink)) => (Ingest { token }.into(), sink),
             (OpenEnd::Pull, None, Some(sink)) => (pull.unwrap_or_default().source(), sink),
             _ => {
                 return Err(
@@ -186,7 +186,7 @@ impl Profile {
                 .to_owned());
         }
         let needs_header = pulls && flow.codec.position().is_some() && !flow.resumes_by_event_id();
-        if let Some(http) = flow.source.http.as_mut().filter(|_| needs_header) {
+        if let Some(http) = flow.source.get_mut::<HttpSource>().filter(|_| needs_header) {
             http.headers.insert(POSITION_HEADER.to_owned(), Text::Plain("{position}".to_owned()));
         }
         let open = open_names(&flow);

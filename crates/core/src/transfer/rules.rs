@@ -159,7 +159,7 @@ fn respond(found: FoundTransfer<'_>, state: TransferState) -> SignalDecision {
 
 /// Returns the state with which to respond to the request that creates a transfer.
 fn first_state(document: &Document, transfer: &Transfer) -> TransferState {
-    match (transfer.pulls || document.source.ingest.is_some(), transfer.is_start_unreported) {
+    match (transfer.pulls || document.source.capabilities().is_pushed, transfer.is_start_unreported) {
         (true, true) => Preparing,
         (true, false) => Prepared,
         (false, true) => Starting,
@@ -218,16 +218,16 @@ fn changed(found: FoundTransfer<'_>, signal: &Signal, next: TransferState) -> Re
 /// other side ignores the address, which is its own.
 fn set_address(flow: &mut Flow, transfer: &Transfer, verb: &Verb) -> Result<(), String> {
     let checked = |address: &Result<RemoteAddress, String>| address.clone()?.in_profile(&transfer.profile);
-    let pushes =
-        !transfer.pulls && flow.document.source.ingest.is_none() && matches!(flow.document.sink, Sink::Http(_));
+    let pushes = !transfer.pulls
+        && !flow.document.source.capabilities().is_pushed
+        && matches!(flow.document.sink, Sink::Http(_));
     match verb {
         Verb::Resume(Some(address)) if pushes => flow.document.sink = Sink::Http(checked(address)?.sink),
         Verb::Started(Some(address)) | Verb::Resume(Some(address)) if transfer.pulls => {
             let HttpSource { url, path, method, mut headers, tls_ca, reach, .. } = checked(address)?.source;
-            let mut http = flow.document.source.http.clone().unwrap_or_default();
+            let http = flow.document.source.get_mut::<HttpSource>().ok_or("a pull transfer requires an http source")?;
             headers.extend(http.headers.remove_entry(POSITION_HEADER));
-            flow.document.source.http =
-                Some(Box::new(HttpSource { url, path, method, headers, tls_ca, reach, ..*http }));
+            *http = HttpSource { url, path, method, headers, tls_ca, reach, ..std::mem::take(http) };
         }
         Verb::Started(None) if transfer.pulls && flow.document.source.url() == Some(NO_ADDRESS) => {
             return Err("dataAddress is missing, and the transfer profile has no `pull.url` to use instead".to_owned());

@@ -217,7 +217,7 @@ impl Endpoint {
         let is_current = self.backend.ready().is_ok();
         let snapshot = self.backend.read_model().snapshot();
         let Some(flow) =
-            snapshot.flow(self.backend.now(), id).filter(|it| it.record.value.document.source.ingest.is_some())
+            snapshot.flow(self.backend.now(), id).filter(|it| it.record.value.document.source.capabilities().is_pushed)
         else {
             return if is_current {
                 Err(Problem::new(

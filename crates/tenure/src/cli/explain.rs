@@ -8,13 +8,12 @@ mod unstored;
 
 use clap::{ArgGroup, Args};
 use serde::Serialize;
-use tenure_connect::sink::sqlite::ONE_MACHINE;
 use tenure_core::{
     flow::{
         Fencing, FlowGuarantees, OnLeaseLoss, Replay, Spec,
         guarantees::guarantees,
         reason::{self, CodeDescription},
-        spec::{Codec, OnConflict, PositionOrder, Sink},
+        spec::{Position, PositionOrder, PositionStore},
     },
     session::Timing,
 };
@@ -93,7 +92,7 @@ fn explain(spec: &Spec) -> Explanation {
     let strict = spec.on_lease_loss();
     let because = vec![
         ("data", unstored::data(spec).unwrap_or_else(|| data(spec, promise))),
-        ("stale holder", format!("{}\nbecause {}", promise.fencing, fencing_because(spec))),
+        ("stale holder", format!("{}\nbecause {}", promise.fencing, spec.sink.settings().fencing_reason())),
         ("readers", readers(promise.one_reader).to_owned()),
         ("doubt", lease_loss(strict, spec, promise)),
         ("gaps", gaps(strict)),
@@ -105,7 +104,7 @@ fn explain(spec: &Spec) -> Explanation {
         promise,
         on_lease_loss: strict,
         because,
-        notes: unstored::notes(spec).unwrap_or_else(|| notes(spec, promise)),
+        notes: unstored::notes(spec, promise).unwrap_or_else(|| notes(spec, promise)),
     }
 }
 
@@ -153,19 +152,13 @@ fn wrapped(text: &str) -> Vec<String> {
 }
 
 fn path(spec: &Spec) -> String {
-    let tls = if spec.source.tcp.as_ref().is_some_and(|tcp| tcp.tls) { " with TLS" } else { "" };
-    format!("{}{tls} -> {} -> {}", spec.source.kind(), spec.codec.kind(), spec.sink.kind())
-}
-
-fn pointer(spec: &Spec) -> Option<&str> {
-    match &spec.codec {
-        Codec::Ndjson(codec) => codec.position.as_ref().map(|p| p.pointer()),
-        Codec::Lines(_) | Codec::Bytes(_) => None,
-    }
+    let qualifier = spec.source.settings().and_then(|source| source.qualifier());
+    let qualifier = qualifier.map_or_else(String::new, |words| format!(" {words}"));
+    format!("{}{qualifier} -> {} -> {}", spec.source.kind(), spec.codec.kind(), spec.sink.kind())
 }
 
 fn data(spec: &Spec, promise: FlowGuarantees) -> String {
-    if spec.source.ingest.is_none() {
+    if !spec.source.capabilities().is_pushed {
         return format!("{}\nbecause {}", promise.replay, replay_because(spec, promise));
     }
     let (how_often, repeats) = match (promise.fencing, order(spec)) {
@@ -187,17 +180,18 @@ fn data(spec: &Spec, promise: FlowGuarantees) -> String {
 }
 
 fn replay_because(spec: &Spec, promise: FlowGuarantees) -> String {
-    match (pointer(spec), &spec.sink) {
-        (Some(at), Sink::Http(_)) => format!(
+    match (spec.codec.position().map(Position::pointer), spec.sink.capabilities().position) {
+        (Some(at), PositionStore::Checkpoint) => format!(
             "each record has its position at {at:?}, and the position that the receiver has accepted is \
              saved in the cluster's store once a second"
         ),
-        (_, Sink::Stdout(_)) => {
-            "the stdout sink stores no position, so a new holder cannot know where the previous one stopped".to_owned()
-        }
+        (_, PositionStore::Nowhere) => format!(
+            "the {} sink stores no position, so a new holder cannot know where the previous one stopped",
+            spec.sink.kind()
+        ),
         (Some(at), _) if promise.replay == Replay::Depends => format!(
             "each record has its position at {at:?}, but {} does not use {{position}}; {}",
-            ask(spec),
+            position_settings(spec),
             match order(spec) {
                 PositionOrder::Increasing =>
                     "positions increase, so repeated records are dropped, and each record that the feed \
@@ -216,18 +210,6 @@ fn replay_because(spec: &Spec, promise: FlowGuarantees) -> String {
             "the codec defines no position; set `codec: { ndjson: { position: POINTER } }` if the feed has one"
                 .to_owned()
         }
-    }
-}
-
-fn fencing_because(spec: &Spec) -> &'static str {
-    match spec.sink {
-        Sink::Postgres(_) | Sink::Sqlite(_) | Sink::MongoDb(_) => {
-            "every transaction checks and advances this flow's row in tenure_flow_fence, and a new holder \
-             raises the token in that row before it reads the feed"
-        }
-        Sink::Http(_) => "an HTTP receiver does not check the fencing token",
-        Sink::Serve(_) => "a reader does not check the fencing token",
-        Sink::Stdout(_) => "standard output cannot reject a writer",
     }
 }
 
@@ -281,8 +263,9 @@ fn gaps(on: OnLeaseLoss) -> String {
 
 fn notes(spec: &Spec, promise: FlowGuarantees) -> Vec<String> {
     let mut notes = Vec::new();
-    if promise.replay == Replay::Depends && spec.source.ingest.is_none() {
-        notes.push(format!("if the feed can resume from a position, put {{position}} into {}", ask(spec)));
+    if promise.replay == Replay::Depends && !spec.source.capabilities().is_pushed {
+        notes
+            .push(format!("if the feed can resume from a position, put {{position}} into {}", position_settings(spec)));
     }
     if promise.replay == Replay::Resumes && order(spec) == PositionOrder::Opaque {
         notes.push(
@@ -297,40 +280,10 @@ fn notes(spec: &Spec, promise: FlowGuarantees) -> Vec<String> {
                 .to_owned(),
         );
     }
-    match &spec.sink {
-        Sink::Sqlite(sqlite) => notes.extend([
-            format!(
-                "{} is a single file: a process that freezes inside a transaction blocks every other writer, \
-                 and no other node can end that transaction",
-                sqlite.path
-            ),
-            ONE_MACHINE.to_owned(),
-        ]),
-        Sink::Postgres(_) => {
-            notes.push("if a holder freezes inside a transaction, the next holder's claim terminates that transaction \
-                within half a second".to_owned());
-            notes.push("`sslmode` in the connection string works as in psql: `verify-full` verifies the server's \
-                identity; with `require` or no `sslmode`, the identity is verified only if `sslrootcert` is \
-                given".to_owned());
-        }
-        Sink::MongoDb(sink) => notes.extend([
-            "this sink requires transactions: a replica set (one member is enough), a sharded cluster, or \
-             Amazon DocumentDB 5.0 or later (not elastic)",
-            "if a holder freezes inside a transaction, the next holder's claim aborts that transaction \
-             within two seconds, provided that all nodes log in as the same user; otherwise the server aborts \
-             it after a minute",
-            match sink.on_conflict {
-                None => "a record whose `_id` or unique key is already stored is rejected, and 100 such records in a \
-                    row stop the flow; set `on_conflict: skip` or `update` to change that",
-                Some(OnConflict::Skip) => "`on_conflict: skip`: a record whose `_id` or unique key is already stored is skipped",
-                Some(OnConflict::Update) if sink.fields.is_empty() => "`on_conflict: update`: a record replaces the document with the same `_id` or unique key",
-                Some(OnConflict::Update) => "`on_conflict: update`: a record sets the flow's fields in the document with the same `_id` or unique key, and keeps the others",
-            },
-        ].map(str::to_owned)),
-        Sink::Http(_) | Sink::Serve(_) => notes.push("records that the codec cannot read are not sent, and are kept in `rejected/` in the data directory of the node".to_owned()),
-        Sink::Stdout(_) => notes.push("the records go to the standard output of the node that runs the flow".to_owned()),
-    }
-    if let Some(linger) = spec.sink.linger().filter(|linger| !linger.is_zero() && spec.source.ingest.is_none()) {
+    notes.extend(spec.sink.settings().notes());
+    if let Some(linger) =
+        spec.sink.linger().filter(|linger| !linger.is_zero() && !spec.source.capabilities().acknowledges)
+    {
         let after_crash = match promise.replay {
             Replay::Resumes => "the next holder reads those records again",
             _ => "those records are lost unless the feed sends them again",
@@ -341,25 +294,7 @@ fn notes(spec: &Spec, promise: FlowGuarantees) -> Vec<String> {
             show::span(linger)
         ));
     }
-    if spec.resumes_by_event_id() {
-        notes.push(
-            "the position is sent as Last-Event-ID; if the upstream no longer knows that ID, it reports no \
-             error; events without an ID of their own may be stored again"
-                .to_owned(),
-        );
-    } else if spec.source.http.is_some() && promise.replay == Replay::FireAndForget {
-        notes.push(
-            "when a response ends, the request is repeated, and records that the upstream sends again are stored again"
-                .to_owned(),
-        );
-    }
-    if spec.source.exec.is_some() {
-        notes.push(
-            "the command must be listed in the tenure.toml of every node that may run the flow; each holder \
-             starts it again"
-                .to_owned(),
-        );
-    }
+    notes.extend(source_notes(spec, promise));
     if spec.supervision.freshness.is_none() {
         notes.push(
             "`supervision.freshness` is not set, so a feed that is connected but sends nothing gets no warning"
@@ -370,19 +305,16 @@ fn notes(spec: &Spec, promise: FlowGuarantees) -> Vec<String> {
 }
 
 fn order(spec: &Spec) -> PositionOrder {
-    match &spec.codec {
-        Codec::Ndjson(codec) => codec.position.as_ref().map(|p| p.order()).unwrap_or_default(),
-        Codec::Lines(_) | Codec::Bytes(_) => PositionOrder::Opaque,
-    }
+    spec.codec.position().map(Position::order).unwrap_or_default()
 }
 
 /// Returns the parts of the source where `{position}` can be used.
-fn ask(spec: &Spec) -> &'static str {
-    match spec.source.kind() {
-        "websocket" => "the url or the hello",
-        "http" => "the url or a header",
-        _ => "the hello",
-    }
+fn position_settings(spec: &Spec) -> &'static str {
+    spec.source.settings().map_or("", |source| source.position_settings())
+}
+
+fn source_notes(spec: &Spec, promise: FlowGuarantees) -> Vec<String> {
+    spec.source.settings().map(|source| source.notes(spec, promise.replay)).unwrap_or_default()
 }
 
 #[cfg(test)]

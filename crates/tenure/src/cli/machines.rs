@@ -3,7 +3,7 @@
 
 use std::net::SocketAddr;
 
-use tenure_connect::sink::sqlite::ONE_MACHINE;
+use tenure_core::flow::spec::ONE_MACHINE;
 use tenure_core::flow::{Spec, spec::Sink};
 
 use super::{client::Client, failure::note};

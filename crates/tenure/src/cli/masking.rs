@@ -4,7 +4,7 @@
 use tenure_connect::source::SourceSecrets;
 use tenure_core::flow::{
     Reason, Spec,
-    spec::{HIDDEN, Secret, Text, leading, placeholders},
+    spec::{HIDDEN, HttpSource, Secret, Text, leading, placeholders},
 };
 
 use super::credentials::{self, is_sensitive, looks_like_key};
@@ -38,7 +38,7 @@ impl Masks {
             }
         }
         let start = leading(url).and_then(|(name, _)| spec.params.get(name));
-        let path = spec.source.http.as_ref().and_then(|http| http.path.as_ref());
+        let path = spec.source.get::<HttpSource>().and_then(|http| http.path.as_ref());
         let hides_targets = start.into_iter().chain(path).any(|text| matches!(text, Text::Secret(_)));
         Ok(Masks { secrets: SourceSecrets::of(&document.into_fence_spec()).await?, hides_targets })
     }

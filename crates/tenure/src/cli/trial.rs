@@ -97,10 +97,10 @@ impl Trial {
     pub(super) async fn run(&self, format: Format) -> Result<(), Failure> {
         let spec = Arc::new(without_linger(self.flow().await?)?);
         let opener = self.opener(&spec)?;
-        let masks = match spec.source.ingest {
+        let masks = match spec.source.capabilities().is_pushed {
             // The token authenticates senders, and this command receives no request.
-            Some(_) => Masks::default(),
-            None => Masks::of(&spec).await.map_err(|reason| {
+            true => Masks::default(),
+            false => Masks::of(&spec).await.map_err(|reason| {
                 Failure::failed(format!("{}; `tenure try` reads the source's secrets on this machine", reason.detail))
             })?,
         };
@@ -149,7 +149,7 @@ impl Trial {
         if self.position.is_some() && spec.codec.position().is_none() {
             return usage(format!("--position has no effect, because the codec of {id} has no `position`"));
         }
-        match (&self.body, source.ingest.is_some()) {
+        match (&self.body, source.capabilities().is_pushed) {
             (Some(path), true) => return Ok(Arc::new(RequestBody(read_body(path)?.into()))),
             (None, true) => {
                 return usage(format!(
@@ -168,13 +168,13 @@ impl Trial {
                  records; make sure that the flow is not running, and pass --force"
             ));
         }
-        let Some(exec) = &source.exec else { return Ok(Arc::new(Sources::new(ExecList::default()))) };
+        let Some(command) = source.command() else { return Ok(Arc::new(Sources::new(ExecList::default()))) };
         let commands = self.commands()?;
-        if !commands.names().any(|name| name == exec.name) {
+        if !commands.names().any(|name| name == command) {
             return Err(Failure::failed(format!(
                 "the command {0:?} is not configured; add [exec.{0}] to tenure.toml in this directory, or pass a \
                  node's settings file with --config FILE",
-                exec.name
+                command
             )));
         }
         Ok(Arc::new(Sources::new(commands)))
@@ -185,7 +185,7 @@ impl Trial {
         let read = async {
             match recorder.spec.codec {
                 Codec::Bytes(_) => source::download(&*opener, recorder).await,
-                Codec::Ndjson(_) | Codec::Lines(_) => pipeline::run(self.parts(opener, recorder)).await,
+                _ => pipeline::run(self.parts(opener, recorder)).await,
             }
         };
         let listening = Arc::clone(recorder);

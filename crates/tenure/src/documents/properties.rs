@@ -8,6 +8,7 @@ use proptest::{
     prelude::*,
     sample::{Index, select},
 };
+use serde_json::json;
 use tenure_core::flow::{
     guarantees::OnLeaseLoss,
     spec::{
@@ -98,24 +99,19 @@ fn a_source() -> BoxedStrategy<Source> {
     let exec = (prop_oneof!["[a-z]{1,3}", a_text()], a_talk()).prop_map(|(name, (hello, ..))| Exec { name, hello });
     let readers = option::weighted(0.2, select(vec![Readers::One, Readers::Many]));
     prop_oneof![
-        (tcp.clone(), readers.clone()).prop_map(|(tcp, readers)| Source {
-            tcp: Some(tcp),
-            readers,
-            ..Source::default()
-        }),
-        websocket.clone().prop_map(|websocket| Source { websocket: Some(websocket.into()), ..Source::default() }),
-        exec.prop_map(|exec| Source { exec: Some(exec), ..Source::default() }),
-        (option::of(tcp), option::of(websocket), readers).prop_map(|(tcp, websocket, readers)| Source {
-            tcp,
-            websocket: websocket.map(Box::new),
-            http: None,
-            ingest: None,
-            finite: false,
-            exec: None,
-            readers
-        }),
+        (tcp.clone(), readers.clone()).prop_map(|(tcp, readers)| source(json!({ "tcp": tcp, "readers": readers }))),
+        websocket.clone().prop_map(Source::from),
+        exec.prop_map(Source::from),
+        (option::of(tcp), option::of(websocket), readers).prop_map(|(tcp, websocket, readers)| source(
+            json!({ "tcp": tcp, "websocket": websocket, "readers": readers })
+        )),
     ]
     .boxed()
+}
+
+/// Builds a source section, which unlike a valid one may have no kind of source or several.
+fn source(section: serde_json::Value) -> Source {
+    serde_json::from_value(section).unwrap()
 }
 
 fn a_codec() -> BoxedStrategy<Codec> {

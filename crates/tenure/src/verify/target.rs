@@ -7,7 +7,7 @@ use tenure_connect::sink::position_scope;
 use tenure_core::flow::{
     Spec,
     guarantees::{Replay, guarantees},
-    spec::{Codec, Column, Database, PositionOrder, Sink, Text},
+    spec::{Column, Database, PositionOrder, Sink, Text},
 };
 
 /// One sink to check.
@@ -174,7 +174,7 @@ impl DocumentedFlow {
             rises: spec.codec.position().is_some_and(|position| position.order() == PositionOrder::Increasing),
             resumes: guarantees(spec).replay == Replay::Resumes,
             has_position: spec.codec.position().is_some(),
-            skips: matches!(&spec.codec, Codec::Ndjson(codec) if !codec.only.is_empty()) || spec.resumes_by_event_id(),
+            skips: spec.codec.filters() || spec.resumes_by_event_id(),
         }
     }
 }

@@ -116,7 +116,7 @@ impl PushSink {
             flow,
             about: position_scope(spec),
             resumes,
-            is_redelivered: resumes || spec.source.ingest.is_some(),
+            is_redelivered: resumes || spec.source.capabilities().acknowledges,
             is_finite: spec.source.finite,
             has_gap: AtomicBool::new(false),
             receiver,

@@ -10,7 +10,7 @@ use tenure_core::{
     flow::{
         Reason,
         reason::Code,
-        spec::{Codec, HttpSink, Secret, Text},
+        spec::{Codec, HttpSink, RecordForm, Secret, Text},
     },
     grant::Validity,
 };
@@ -74,10 +74,10 @@ impl HttpReceiver {
         trust: Trust,
         world: Arc<dyn World>,
     ) -> Result<HttpReceiver, Reason> {
-        let content_type = match codec {
-            Codec::Ndjson(_) => "application/x-ndjson",
-            Codec::Lines(_) => "text/plain; charset=utf-8",
-            Codec::Bytes(_) => "application/octet-stream",
+        let content_type = match codec.capabilities().records {
+            RecordForm::Json => "application/x-ndjson",
+            RecordForm::Text => "text/plain; charset=utf-8",
+            RecordForm::Bytes => "application/octet-stream",
         };
         // Resolve the secrets now, so that a flow with a missing secret does not start reading.
         Target::of(sink, content_type)?;

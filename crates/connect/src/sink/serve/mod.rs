@@ -56,7 +56,7 @@ impl ServeSink {
         let sending = async {
             match parts.spec.codec {
                 Codec::Bytes(_) => self.send_bytes(parts, &reader).await?,
-                Codec::Ndjson(_) | Codec::Lines(_) => self.send_records(parts, &reader).await?,
+                _ => self.send_records(parts, &reader).await?,
             }
             reader.send(Piece::End).await;
             Ok::<(), Reason>(())

@@ -129,7 +129,7 @@ impl Outlets {
         }
         let position = position::parse(&outlet.spec, request.last_event_id).map_err(ReadRefusal::BadPosition)?;
         // The upstream resumes after a complete message, and only the event format shows where a message ends.
-        let is_split = matches!(&outlet.spec.codec, Codec::Ndjson(it) if it.each.is_some() && it.position.is_some());
+        let is_split = outlet.spec.codec.each().is_some() && outlet.spec.codec.position().is_some();
         if is_split && !request.wants_events {
             return Err(ReadRefusal::NeedsEvents);
         }

@@ -61,8 +61,8 @@ fn is_inserted_unescaped(flow: &Document) -> bool {
         Text::Plain(template) if template != "{position}" => Some(template.as_str()),
         _ => None,
     });
-    let subprotocols = flow.source.websocket.iter().flat_map(|it| &it.subprotocol).flat_map(|it| it.names());
-    let templates = hello.chain(keepalive).chain(replies).chain(headers).chain(subprotocols);
+    let others = flow.source.settings().into_iter().flat_map(|source| source.other_templates());
+    let templates = hello.chain(keepalive).chain(replies).chain(headers).chain(others);
     templates.flat_map(placeholders).any(|name| matches!(name, "position" | "session"))
 }
 

@@ -11,7 +11,7 @@ use hyper::{
     header::{CONTENT_TYPE, HeaderValue},
 };
 use tenure_core::{
-    flow::{Exit, Reason, reason::Code, spec::Codec},
+    flow::{Exit, Reason, reason::Code, spec::RecordForm},
     grant::{Grant, Permit},
 };
 
@@ -34,10 +34,10 @@ impl ServeSink {
     /// Sends records until the feed ends. Succeeds only if the feed is finite and all of its records were sent.
     pub(super) async fn send_records(&self, parts: &Parts, reader: &Reader) -> Result<(), Reason> {
         let Parts { grant, spec, opener, world, memory, gauge, .. } = parts;
-        let content_type = match spec.codec {
+        let content_type = match spec.codec.capabilities().records {
             _ if reader.wants_events => "text/event-stream",
-            Codec::Lines(_) => "text/plain; charset=utf-8",
-            Codec::Ndjson(_) | Codec::Bytes(_) => "application/x-ndjson",
+            RecordForm::Text => "text/plain; charset=utf-8",
+            RecordForm::Json | RecordForm::Bytes => "application/x-ndjson",
         };
         let (status, waiting) = (Arc::clone(&self.status), reader.clone());
         let on_phase = move |phase: PipelinePhase| {

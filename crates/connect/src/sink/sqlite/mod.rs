@@ -58,12 +58,6 @@ use super::{
 };
 use crate::{record::Batch, world::World};
 
-/// The warning for a flow with an SQLite sink that may run on several machines. The fence in one file cannot stop a
-/// node that writes to another file.
-pub const ONE_MACHINE: &str = "an SQLite file belongs to one machine: a node on another machine writes its own file \
-    and stores all records again; keep the flow on one machine with `placement.require`, \
-    or use PostgreSQL";
-
 /// The writer thread and other state shared by all flows that write to one database file.
 pub struct SqliteHub {
     path: PathBuf,

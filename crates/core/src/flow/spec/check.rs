@@ -1,15 +1,14 @@
 //! Validates a flow document and collects all of its problems in one pass.
 
-mod bytes;
 mod http;
-mod sink;
 mod source;
-mod sql_type;
+pub(super) mod sql_type;
 
-use super::{
-    Codec, Document, MAX_POINTER_PARTS, MAX_WEIGHT, MAX_WHERE_CONDITIONS, MIN_FRESHNESS_THRESHOLD, Ndjson, Placement,
-    Span, Spec, SpecProblem, envelope_pointer,
+pub(super) use self::{
+    http::{check_method, check_reach},
+    source::{check_interval, check_own_certificate, is_host_port},
 };
+use super::{Document, MAX_POINTER_PARTS, MAX_WEIGHT, MIN_FRESHNESS_THRESHOLD, Placement, Span, Spec, SpecProblem};
 use crate::{
     flow::guarantees::{Fencing, OnLeaseLoss, guarantees, stops_on_lease_loss},
     sharing::Shared,
@@ -19,9 +18,9 @@ impl Shared<Document> {
     /// Like [`Document::check`], but the spec shares the memory of this document.
     pub fn check(self) -> Result<Spec, Vec<SpecProblem>> {
         let mut problems = ProblemList::default();
-        self.check_source(&mut problems);
-        self.check_codec(&mut problems);
-        self.check_sink(&mut problems);
+        self.source.check(&self, &mut problems);
+        self.codec.check(&self, &mut problems);
+        self.sink.check(&self, &mut problems);
         self.check_placement(&mut problems);
         self.check_freshness(&mut problems);
         let flow_guarantees = guarantees(&self);
@@ -58,57 +57,6 @@ impl Document {
     /// possible to stop, replace or remove that flow.
     pub fn into_fence_spec(self) -> Spec {
         Shared::from(self).into_fence_spec()
-    }
-
-    fn check_codec(&self, problems: &mut ProblemList) {
-        let (name, max_line) = match &self.codec {
-            Codec::Ndjson(c) => {
-                if let Some(position) = &c.position {
-                    check_pointer("codec.ndjson.position", position.pointer(), problems);
-                    if let Some(session) = position.session() {
-                        check_pointer("codec.ndjson.position.session", session, problems);
-                    }
-                }
-                if let Some(each) = &c.each {
-                    check_pointer("codec.ndjson.each", each, problems);
-                }
-                c.only.keys().for_each(|place| self.check_place("codec.ndjson.where", place, problems));
-                if c.only.len() > MAX_WHERE_CONDITIONS {
-                    problems.add("codec.ndjson.where", format!("has more than {MAX_WHERE_CONDITIONS} conditions"));
-                }
-                ("ndjson", c.max_line)
-            }
-            Codec::Lines(c) => ("lines", c.max_line),
-            Codec::Bytes(_) => return self.check_bytes(problems),
-        };
-        if max_line.is_some_and(|n| !(1..=64 * 1024 * 1024).contains(&n)) {
-            problems.add(format!("codec.{name}.max_line"), "must be between 1 and 67108864 bytes");
-        }
-    }
-
-    /// Validates a JSON pointer. A pointer normally refers to a value in the record. If it starts with `^`, it refers
-    /// to a value in the message that contains the record.
-    fn check_place(&self, path: &str, place: &str, problems: &mut ProblemList) {
-        let has_messages = matches!(&self.codec, Codec::Ndjson(Ndjson { each: Some(_), .. }));
-        if envelope_pointer(place).is_some() && !has_messages {
-            problems.add(
-                path,
-                format!(
-                    "{place:?} points into the message that contains the record, which requires `each` in codec.ndjson"
-                ),
-            );
-        } else if matches!(self.codec, Codec::Lines(_)) && place.starts_with('/') {
-            let fix = "use the codec ndjson, or \"\" for the whole line";
-            problems.add(
-                path,
-                format!(
-                    "{place:?} would always be NULL, because the `lines` codec reads plain text, which has no \
-                     fields; {fix}"
-                ),
-            );
-        } else {
-            check_pointer(path, envelope_pointer(place).unwrap_or(place), problems);
-        }
     }
 
     fn check_freshness(&self, problems: &mut ProblemList) {
@@ -150,17 +98,17 @@ const MAX_PROBLEMS: usize = 100;
 
 /// The problems found so far, and the number of placeholders seen.
 #[derive(Default)]
-struct ProblemList(Vec<SpecProblem>, usize);
+pub struct ProblemList(Vec<SpecProblem>, usize);
 
 impl ProblemList {
-    fn add(&mut self, path: impl Into<String>, message: impl Into<String>) {
+    pub(super) fn add(&mut self, path: impl Into<String>, message: impl Into<String>) {
         if self.0.len() < MAX_PROBLEMS {
             self.0.push(SpecProblem { path: path.into(), message: message.into() });
         }
     }
 }
 
-fn check_pointer(path: &str, pointer: &str, problems: &mut ProblemList) {
+pub(super) fn check_pointer(path: &str, pointer: &str, problems: &mut ProblemList) {
     if !(pointer.is_empty() || pointer.starts_with('/')) {
         problems.add(
             path,

@@ -2,6 +2,8 @@
 
 mod check;
 mod codec;
+mod column;
+mod connector;
 mod pool;
 mod secret;
 mod sink;
@@ -19,15 +21,15 @@ use serde::{Deserialize, Serialize};
 use super::guarantees::OnLeaseLoss;
 use crate::{id::FlowId, sharing::Shared};
 
-pub use codec::{BytesCodec, Codec, Lines, Ndjson, OrderedPosition, Position, PositionOrder, envelope_pointer};
+pub use check::ProblemList;
+pub use codec::*;
+pub use column::*;
+pub use connector::{Additions, ConnectorInfo, RowField};
 pub use messages::{AnswerRule, Condition, ControlMessages, Hello, Keepalive, Step, Text};
 pub use pool::DocumentPool;
 pub use secret::{HIDDEN, HasSecrets, Sealed, Secret};
-pub use sink::{
-    Column, Database, DateOrder, FieldType, HttpSink, MAX_LINGER_PERIOD, MongoDbSink, OnConflict, ParamColumn,
-    Postgres, Serve, Sink, Sqlite, Stdout, Table, TypedColumn,
-};
-pub use source::{Exec, HttpSource, Ingest, Readers, Source, SourceKind, Subprotocols, Tcp, WebSocket};
+pub use sink::*;
+pub use source::*;
 pub use span::Span;
 pub use template::{MessageKind, fill, fill_message, leading, placeholders};
 pub use values::{Value, Values};
@@ -155,9 +157,7 @@ impl Document {
 
     /// True if the flow's position is the ID of a server-sent event, which is sent back as `Last-Event-ID`.
     pub fn resumes_by_event_id(&self) -> bool {
-        let is_id = |position: &Position| position.pointer() == "/id" && position.session().is_none();
-        self.source.http.as_ref().is_some_and(|http| http.events)
-            && matches!(&self.codec, Codec::Ndjson(Ndjson { each: None, position: Some(position), .. }) if is_id(position))
+        self.source.get::<HttpSource>().is_some_and(|http| http.resumes_by_event_id(&self.codec))
     }
 
     /// True if the flow copies the body of its source's response to an `http` sink, in one request.
@@ -171,10 +171,11 @@ impl Document {
     pub fn reconnects_after(&self) -> Option<Duration> {
         let Supervision { freshness, reconnect, .. } = self.supervision;
         let usual = || self.codec.position().and(freshness).map(|span| (span.0 * 4).max(Duration::from_secs(60)));
-        let polled = self.source.http.as_ref().filter(|http| http.every.is_some());
-        let polled =
-            polled.map(|http| http.response_timeout.map_or(Duration::ZERO, |it| it.0).max(Duration::from_secs(60)));
-        reconnect.map(|span| span.0).or(polled).or_else(usual).filter(|after| !after.is_zero())
+        reconnect
+            .map(|span| span.0)
+            .or(self.source.capabilities().idle_timeout)
+            .or_else(usual)
+            .filter(|after| !after.is_zero())
     }
 }
 

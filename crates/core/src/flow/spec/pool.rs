@@ -6,7 +6,7 @@
 use indexmap::IndexMap;
 use serde::Serialize;
 
-use super::{Column, Document, Sink};
+use super::{Column, Document};
 use crate::{
     id::FlowId,
     sharing::{Pool, Shared},
@@ -29,13 +29,7 @@ impl DocumentPool {
             *document = known;
             return;
         }
-        let columns = match &mut document.sink {
-            Sink::Postgres(sink) => Some(&mut sink.columns),
-            Sink::Sqlite(sink) => Some(&mut sink.columns),
-            Sink::MongoDb(sink) => Some(&mut sink.fields),
-            Sink::Stdout(_) | Sink::Http(_) | Sink::Serve(_) => None,
-        };
-        if let Some(columns) = columns
+        if let Some(columns) = document.sink.settings_mut().columns_mut()
             && let Some(text) = json(columns)
         {
             *columns = self.columns.get_or_insert_with(text, || columns.clone());

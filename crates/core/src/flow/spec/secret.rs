@@ -9,7 +9,7 @@ use std::{
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Document, HttpSink, Sink, Text};
+use super::{Document, HttpSink, Sink, SinkSettings, Text};
 use crate::sharing::Shared;
 
 /// The text that API responses show in place of a secret.
@@ -91,11 +91,30 @@ pub trait HasSecrets: Clone {
     }
 }
 
+impl Document {
+    /// Returns the secrets of the parameters and of the source, each with the name that replaces it in messages.
+    pub fn source_secrets(&self) -> Vec<(String, Secret)> {
+        let mut found = Vec::new();
+        let mut add = |name: &str, secret: &mut Secret| found.push((name.to_owned(), secret.clone()));
+        self.params.iter().for_each(|(name, text)| text.clone().visit_secret(name, &mut add));
+        self.source.clone().visit_secrets(&mut add);
+        found
+    }
+}
+
+impl Text {
+    /// Calls `visit` with `name` if this text is a secret.
+    pub(super) fn visit_secret(&mut self, name: &str, visit: &mut dyn FnMut(&str, &mut Secret)) {
+        if let Text::Secret(secret) = self {
+            visit(name, secret);
+        }
+    }
+}
+
 impl HasSecrets for Document {
     fn change_secrets(&mut self, change: &mut dyn FnMut(&mut Secret)) {
-        self.params.values_mut().chain(self.source.headers_mut()).for_each(|text| text.change_secrets(change));
-        self.source.http.iter_mut().flat_map(|http| &mut http.path).for_each(|path| path.change_secrets(change));
-        self.source.ingest.iter_mut().for_each(|ingest| change(&mut ingest.token));
+        self.params.values_mut().for_each(|text| text.change_secrets(change));
+        self.source.visit_secrets(&mut |_, secret| change(secret));
         self.sink.change_secrets(change);
     }
 }
@@ -116,19 +135,13 @@ impl HasSecrets for Text {
 
 impl HasSecrets for HttpSink {
     fn change_secrets(&mut self, change: &mut dyn FnMut(&mut Secret)) {
-        self.headers.values_mut().chain([&mut self.url]).for_each(|text| text.change_secrets(change));
+        self.visit_secrets(&mut |_, secret| change(secret));
     }
 }
 
 impl HasSecrets for Sink {
     fn change_secrets(&mut self, change: &mut dyn FnMut(&mut Secret)) {
-        match self {
-            Sink::Postgres(sink) => change(&mut sink.url),
-            Sink::MongoDb(sink) => change(&mut sink.url),
-            Sink::Http(sink) => sink.change_secrets(change),
-            Sink::Serve(sink) => change(&mut sink.token),
-            Sink::Sqlite(_) | Sink::Stdout(_) => (),
-        }
+        self.settings_mut().visit_secrets(&mut |_, secret| change(secret));
     }
 }
 

@@ -11,7 +11,10 @@ use tenure_core::{
     },
     cluster_state::{ClusterState, CoordinatorRecord, Stored},
     coordinator::BatchResult,
-    flow::{Document, spec::Span},
+    flow::{
+        Document,
+        spec::{Span, Tcp},
+    },
     id::{CatalogName, FlowId, NodeName, Revision, SessionId},
     moment::Moment,
     record::{Desired, Flow},
@@ -169,7 +172,7 @@ impl World {
 
     fn step(&mut self, input: Input) {
         let runs =
-            |flow: &Flow| flow.desired == Desired::Run && flow.document.source.tcp.as_ref().unwrap().address != "h:2";
+            |flow: &Flow| flow.desired == Desired::Run && flow.document.source.get::<Tcp>().unwrap().address != "h:2";
         let activity = |id: &FlowId| match self.state.flows.get(id) {
             Some(flow) if runs(&flow.value) => Activity::Steady,
             _ => Activity::Idle,

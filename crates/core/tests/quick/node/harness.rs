@@ -3,7 +3,11 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use tenure_core::{
-    flow::{Document, Exit, Reason, reason::Code, spec::Sink},
+    flow::{
+        Document, Exit, Reason,
+        reason::Code,
+        spec::{Sink, Tcp},
+    },
     id::{FlowId, NodeName, Revision, SessionId},
     moment::{Moment, Rng},
     node::{Closed, CommitResult, Effect, FenceReading, Input, Local, NodeMachine, Setup, Stage},
@@ -504,11 +508,11 @@ fn record(flow: &str, strict: bool) -> Flow {
 }
 
 fn update(order: &mut InboxOrder) {
-    order.flow.document.source.tcp.as_mut().unwrap().address += "1";
+    order.flow.document.source.get_mut::<Tcp>().unwrap().address += "1";
 }
 
 fn revert(order: &mut InboxOrder) {
-    order.flow.document.source.tcp.as_mut().unwrap().address.pop();
+    order.flow.document.source.get_mut::<Tcp>().unwrap().address.pop();
 }
 
 /// Changes the flow's sink, as a user would. The previous flow document is added to `former_documents`, and marked as

@@ -1,33 +1,33 @@
 //! Explains the flows for which Tenure stores no position by design: those with the `bytes` codec or a `serve` sink.
 
 use tenure_core::flow::{
-    Spec,
+    FlowGuarantees, Spec,
     guarantees::sends_position,
-    spec::{Codec, Sink},
+    spec::{PositionStore, RecordForm},
 };
 
 /// Returns the delivery guarantee and its reason, or `None` for any other kind of flow.
 pub(super) fn data(spec: &Spec) -> Option<String> {
-    let (guarantee, because) = match (&spec.codec, &spec.sink) {
-        (Codec::Bytes(_), Sink::Serve(_)) => (
+    let (guarantee, because) = match (spec.codec.capabilities().records, spec.sink.capabilities().position) {
+        (RecordForm::Bytes, PositionStore::Reader) => (
             "each request gets the source's response from the first byte, and a response that is incomplete is aborted",
             "nothing is stored, and each reader causes its own request to the source",
         ),
-        (Codec::Bytes(_), _) if spec.source.finite => (
+        (RecordForm::Bytes, _) if spec.source.finite => (
             "at least once: a takeover, a move, a retry or a resume sends the body again from the first byte",
             "bytes have no position; an interrupted request is aborted, and only a 2xx response after the entire body \
              completes the flow",
         ),
-        (Codec::Bytes(_), _) => (
+        (RecordForm::Bytes, _) => (
             "depends on the feed: a takeover, a move, a retry or a resume starts a new request to the receiver, from \
              the first byte of a new response",
             "bytes have no position, so the upstream decides what a new response repeats or skips",
         ),
-        (codec, Sink::Serve(_)) if codec.position().is_some() && sends_position(spec) => (
+        (_, PositionStore::Reader) if spec.codec.position().is_some() && sends_position(spec) => (
             "no record is lost, if the reader reconnects with the position of its last record as Last-Event-ID",
             "nothing is stored, and the source is opened at the position that each reader sends",
         ),
-        (_, Sink::Serve(_)) => (
+        (_, PositionStore::Reader) => (
             "depends on the feed: records that the upstream sends while no reader is connected may be lost",
             "nothing is stored, and a reader can resume only if the codec has a `position` and the source uses \
              {position}",
@@ -38,10 +38,10 @@ pub(super) fn data(spec: &Spec) -> Option<String> {
 }
 
 /// Returns the notes about the flow, or `None` for any other kind of flow.
-pub(super) fn notes(spec: &Spec) -> Option<Vec<String>> {
-    let (is_bytes, is_served) = (matches!(spec.codec, Codec::Bytes(_)), matches!(spec.sink, Sink::Serve(_)));
+pub(super) fn notes(spec: &Spec, promise: FlowGuarantees) -> Option<Vec<String>> {
+    let is_bytes = spec.codec.capabilities().records == RecordForm::Bytes;
+    let is_served = spec.sink.capabilities().position == PositionStore::Reader;
     let notes = [
-        (is_served, "the source is open only while a reader is connected; until then the flow shows `no_reader`"),
         (is_served && !is_bytes, "the flow serves one reader at a time, and a new reader replaces the previous one"),
         (
             is_served && !is_bytes,
@@ -53,12 +53,9 @@ pub(super) fn notes(spec: &Spec) -> Option<Vec<String>> {
             "a source's response with neither Content-Length nor chunked encoding counts as complete when the upstream \
              closes the connection, even if the upstream was killed",
         ),
-        (
-            spec.source.exec.is_some(),
-            "the command must be listed in the tenure.toml of every node that may run the flow; it is started for each \
-             reader",
-        ),
     ];
     let notes = notes.into_iter().filter(|(applies, _)| *applies).map(|(_, note)| note.to_owned());
-    (is_bytes || is_served).then(|| notes.collect())
+    let of_sink = if is_served { spec.sink.settings().notes() } else { Vec::new() };
+    (is_bytes || is_served)
+        .then(|| of_sink.into_iter().chain(notes).chain(super::source_notes(spec, promise)).collect())
 }

@@ -131,8 +131,8 @@ impl Recorder {
 
     /// Whether the source polls a URL, and its next request would be sent after the timeout.
     pub(super) fn next_poll_is_too_late(&self) -> bool {
-        let every = self.spec.source.http.as_ref().and_then(|http| http.every);
-        every.is_some_and(|every| every.0 >= self.timeout.saturating_sub(self.started.elapsed()))
+        let every = self.spec.source.capabilities().poll_interval;
+        every.is_some_and(|every| every >= self.timeout.saturating_sub(self.started.elapsed()))
     }
 
     pub(super) fn transmission(&self, transmission: Transmission<'_>) {

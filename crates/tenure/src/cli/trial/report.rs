@@ -6,7 +6,7 @@ use serde::Serialize;
 use tenure_core::flow::{
     Exit, Spec,
     guarantees::sends_position,
-    spec::{Codec, Ndjson, Span},
+    spec::{Codec, Span},
 };
 
 use super::recorder::{Lists, Recorder, Recording};
@@ -68,7 +68,7 @@ impl TrialReport {
         let mut recording = recorder.finish();
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let (ended, ended_detail) = match (recording.end, exit) {
-            (None, Exit::Failed(reason)) if spec.source.ingest.is_none() => {
+            (None, Exit::Failed(reason)) if !spec.source.capabilities().is_pushed => {
                 (TrialEnd::Source, masks.text(&reason.to_string()))
             }
             (end, _) => {
@@ -127,8 +127,8 @@ impl TrialReport {
                 format!("no row would be stored, and {rejected} would be rejected; the first error is: {first}")
             }
             _ if repeated > 0 => "every record repeats one at or before the position given with --position".to_owned(),
-            Codec::Ndjson(Ndjson { only, each, .. }) if filtered > 0 => {
-                let settings = match (only.is_empty(), each.is_some()) {
+            codec if filtered > 0 => {
+                let settings = match (!codec.filters(), codec.each().is_some()) {
                     (true, _) => "`each`",
                     (false, true) => "`each` and `where`",
                     (false, false) => "`where`",
@@ -151,7 +151,7 @@ impl TrialReport {
         let mut warnings: Vec<String> = empty
             .map(|(name, at, _)| format!("the column {name} is NULL in every row; check its pointer {at}"))
             .collect();
-        let resumes = spec.source.ingest.is_none();
+        let resumes = !spec.source.capabilities().is_pushed;
         match spec.codec.position() {
             Some(position) if self.position.is_none() => warnings.push(format!(
                 "no record has a position at {}, so the flow could not resume; check the codec's `position`",

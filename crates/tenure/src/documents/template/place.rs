@@ -1,5 +1,7 @@
-//! Decides which fields of a flow document may be filled from a catalog row. This is an allowlist: if flow documents
-//! gain a new field, rows cannot set it until it is added here.
+//! Decides which fields of a flow document may be filled from a catalog row. This is an allowlist, to which each
+//! connector contributes its own `row_fields`. Rows cannot set a field that is not listed.
+
+use tenure_core::flow::spec::{Codec, Column, ConnectorInfo, RowField, Sink, Source};
 
 /// The kind of field that a row's value is substituted into.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -20,42 +22,43 @@ pub(super) enum FieldKind {
 impl FieldKind {
     /// Returns the kind of the field at `path`, or the reason why that field may not be filled from a catalog row.
     pub(super) fn of(path: &[&str]) -> Result<FieldKind, &'static str> {
-        match path {
-            ["id"] => Ok(FieldKind::Id),
-            ["params", _] => Ok(FieldKind::Param),
-            ["params", _, "value"] | ["source", "ingest", "token", "value"] => Ok(FieldKind::Secret),
-            ["sink", _, "url", "value"] => Ok(FieldKind::Connection),
-            ["labels" | "codec" | "placement" | "supervision", ..]
-            | ["params", _, "text"]
-            | ["source", "readers"]
-            | ["source", _, "address" | "tls" | "events" | "every" | "response_timeout"]
-            | ["source", _, "keepalive", "every"]
-            | ["source", _, "hello", _, "expect", ..]
-            | ["source", _, "answers", _, "to", ..]
-            | ["sink", _, "table" | "collection" | "on_conflict" | "empty_as_null" | "linger"]
-            | ["sink", _, "columns" | "fields", _]
-            | ["sink", _, "columns" | "fields", _, "at" | "date_order"] => Ok(FieldKind::Plain),
-            ["source", _, "hello" | "keepalive" | "answers" | "url" | "headers", ..] => {
+        match (path, row_field(path)) {
+            (["id"], _) => Ok(FieldKind::Id),
+            (["params", _], _) => Ok(FieldKind::Param),
+            (_, Some(RowField::Plain(_))) => Ok(FieldKind::Plain),
+            (_, Some(RowField::Secret)) => Ok(FieldKind::Secret),
+            (_, Some(RowField::Connection)) => Ok(FieldKind::Connection),
+            (_, Some(RowField::ThroughParam)) => {
                 Err("a column cannot be used directly in text that is sent upstream; write `params: { name: \
-                    \"${column}\" }` and use {name} here, so that the value is escaped")
+                 \"${column}\" }` and use {name} here, so that the value is escaped")
             }
-            _ => Err("a column is not allowed here, because a row must not choose the node's files, variables, \
-                commands or SQL"),
+            (_, None) => Err(
+                "a column is not allowed here, because a row must not choose the node's files, variables, commands or \
+                 SQL",
+            ),
         }
+    }
+}
+
+fn row_field(path: &[&str]) -> Option<RowField> {
+    let of = |all: &[&ConnectorInfo], key: &str, rest| all.iter().find(|info| info.key == key)?.row_field(rest);
+    match path {
+        ["params", _, "value"] => Some(RowField::Secret),
+        ["supervision", "freshness" | "reconnect"] => Some(RowField::SPAN),
+        ["supervision", "on_lease_loss"] => Some(RowField::Plain("stop")),
+        ["labels" | "placement" | "supervision", ..] | ["params", _, "text"] => Some(RowField::TEXT),
+        ["source", "readers"] => Some(RowField::Plain("many")),
+        ["source", key, rest @ ..] => of(Source::ALL, key, rest),
+        ["codec", key, rest @ ..] => of(Codec::ALL, key, rest),
+        ["sink", _, "columns" | "fields", _, rest @ ..] => Column::row_field(rest),
+        ["sink", key, rest @ ..] => of(Sink::ALL, key, rest),
+        _ => None,
     }
 }
 
 /// Returns a valid sample value for the field at `path`, used to validate a template before there are any rows.
 pub(super) fn sample(path: &[&str]) -> &'static str {
-    match path.last().copied() {
-        Some("freshness" | "reconnect" | "every" | "response_timeout" | "linger") => "1s",
-        Some("readers") => "many",
-        Some("on_lease_loss") => "stop",
-        Some("on_conflict") => "skip",
-        Some("date_order") => "dmy",
-        Some("order") => "increasing",
-        _ => "1",
-    }
+    if let Some(RowField::Plain(sample)) = row_field(path) { sample } else { "1" }
 }
 
 /// Checks a connection string that contains values from a catalog row. The string must name a host, so that it cannot

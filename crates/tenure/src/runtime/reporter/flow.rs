@@ -341,7 +341,7 @@ fn vitals(now: Moment, document: &Document, gauge: &Gauge, silent_since: Moment)
         unended: gauge.incomplete_record.elapsed(now),
         is_out_of_order: gauge.is_out_of_order.load(Ordering::Relaxed),
         symptom: gauge.symptom(now),
-        is_polled: document.source.http.as_ref().is_some_and(|http| !http.events),
+        is_polled: document.source.capabilities().reads_bodies,
         blocked: gauge.blocked(),
         remark: gauge.warning(),
         empty_column: empty.and_then(|at| columns?.keys().nth(at as usize).cloned()),

@@ -60,8 +60,8 @@ fn every_new_field_of_flow_documents_is_listed_with_the_release_that_added_it() 
         let unknown: Vec<&String> =
             now.difference(&before).filter(|place| !later().any(|(known, _)| is_in(place, known))).collect();
         assert!(unknown.is_empty(), "tenure_core::release::LATER must list these as newer than {version}: {unknown:?}");
-        // A schema does not describe the contents of strings.
-        for (place, since) in later().filter(|(place, _)| !place.contains('~')) {
+        // A schema does not describe the contents of strings, or which fields go together.
+        for (place, since) in later().filter(|(place, _)| !place.contains(['~', ' '])) {
             assert!(now.contains(*place) && !before.contains(*place), "{place} is listed for {since}, but is not new");
         }
     }

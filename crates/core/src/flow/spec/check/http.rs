@@ -2,13 +2,18 @@
 
 use super::ProblemList;
 
-pub(super) fn check_method(path: &str, method: Option<&str>, allowed: &[&str], problems: &mut ProblemList) {
+pub(in crate::flow::spec) fn check_method(
+    path: &str,
+    method: Option<&str>,
+    allowed: &[&str],
+    problems: &mut ProblemList,
+) {
     if let Some(method) = method.filter(|method| !allowed.iter().any(|it| it.eq_ignore_ascii_case(method))) {
         problems.add(path, format!("{method:?} is not supported; use one of {}", allowed.join(", ")));
     }
 }
 
-pub(super) fn check_reach(path: &str, networks: Option<&[String]>, problems: &mut ProblemList) {
+pub(in crate::flow::spec) fn check_reach(path: &str, networks: Option<&[String]>, problems: &mut ProblemList) {
     for network in networks.into_iter().flatten().filter(|network| !is_network(network)) {
         problems.add(path, format!("{network:?} is not a network such as 10.0.0.0/8"));
     }

@@ -12,7 +12,7 @@ const FORBIDDEN_WORDS: [&str; 7] = ["as", "check", "conflict", "default", "gener
 /// True if `text` is an acceptable SQL type. A type consists of words, such as `double precision` or `bigint primary
 /// key`. It may also have a schema before the first word, one list of modifiers such as `(10,2)` or `(Point,4326)`, and
 /// array brackets.
-pub(super) fn is_valid(text: &str) -> bool {
+pub(in crate::flow::spec) fn is_valid(text: &str) -> bool {
     let (name, modifiers, rest) = match text.split_once('(') {
         None => (text, None, ""),
         Some((name, rest)) => match rest.split_once(')') {

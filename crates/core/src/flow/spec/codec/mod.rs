@@ -1,0 +1,29 @@
+//! The `codec` section of a flow document. Each codec is described in a file of its own.
+
+mod bytes;
+mod lines;
+mod ndjson;
+mod position;
+mod settings;
+
+pub use self::{
+    bytes::BytesCodec,
+    lines::Lines,
+    ndjson::Ndjson,
+    position::{OrderedPosition, Position, PositionOrder, envelope_pointer},
+    settings::{CodecCapabilities, CodecSettings, RecordForm},
+};
+use super::{ConnectorInfo, connector::connector_enum};
+
+connector_enum! {
+    /// The codec, which splits the feed's bytes into records. Set exactly one.
+    Codec: CodecSettings {
+        /// Each line or WebSocket message is one JSON value. Columns can select its fields with JSON pointers.
+        Ndjson(Ndjson),
+        /// Each line is one record of plain UTF-8 text. Such records have no fields and no position.
+        Lines(Lines),
+        /// The body of an `http` source's response goes unchanged, with its content type, to an `http` or `serve` sink.
+        /// There are no records and no position, so every retry, move or resume starts again from the first byte.
+        Bytes(BytesCodec),
+    }
+}

@@ -1,0 +1,79 @@
+//! The `position` setting of a codec.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+/// The field of each record that holds its position: a JSON pointer, or `{ at: POINTER, order: increasing }`. If you
+/// change the pointer or the sink's table, the stored position no longer applies and the feed is read from the start.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(untagged)]
+pub enum Position {
+    /// A JSON pointer, such as `/seq`. The position is opaque: it is stored and sent back, but never used to drop
+    /// duplicates.
+    At(String),
+    /// A JSON pointer with options for ordering and feed sessions.
+    Ordered(OrderedPosition),
+}
+
+/// A position with options for ordering and feed sessions.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct OrderedPosition {
+    /// A JSON pointer (RFC 6901) to the position within each record, for example `/seq`.
+    pub at: String,
+    /// How positions compare. With `increasing`, records that the feed sends again are dropped and counted as repeats.
+    /// If you point such a flow at another feed, whose positions may be lower, run `tenure flow restart ID
+    /// --from-start`. Default: `opaque`.
+    #[serde(default)]
+    pub order: PositionOrder,
+    /// For feeds that restart their numbering each day or on each start: a JSON pointer to the field that identifies
+    /// the feed session, for example `/day`. Positions are then compared within a session. Sessions must increase too,
+    /// as dates and counters do. The `{session}` placeholder holds the session of the stored position. Default: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub session: Option<String>,
+}
+
+/// How the positions of a feed compare.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+#[schemars(rename = "Order")]
+pub enum PositionOrder {
+    /// Positions are not compared, so no record is dropped as a duplicate.
+    #[default]
+    Opaque,
+    /// Positions increase from message to message, so records that are sent again can be dropped. Numbers are compared
+    /// by value, also inside strings (`9-a` is before `10-a`), ISO 8601 times chronologically, and other strings byte
+    /// by byte. Records within one message may be in any order.
+    Increasing,
+}
+
+impl Position {
+    /// Returns the JSON pointer to the position.
+    pub fn pointer(&self) -> &str {
+        match self {
+            Position::At(at) => at,
+            Position::Ordered(p) => &p.at,
+        }
+    }
+
+    /// Returns the JSON pointer to the feed session, if there is one.
+    pub fn session(&self) -> Option<&str> {
+        match self {
+            Position::At(_) => None,
+            Position::Ordered(p) => p.session.as_deref(),
+        }
+    }
+
+    /// Returns how positions compare.
+    pub fn order(&self) -> PositionOrder {
+        match self {
+            Position::At(_) => PositionOrder::Opaque,
+            Position::Ordered(p) => p.order,
+        }
+    }
+}
+
+/// If `place` starts with `^` and so refers to the enclosing message, returns the pointer without that prefix.
+pub fn envelope_pointer(place: &str) -> Option<&str> {
+    place.strip_prefix('^')
+}

@@ -1,0 +1,139 @@
+//! The interface through which a codec describes itself to the rest of Tenure.
+
+use std::collections::BTreeMap;
+
+use super::{Codec, Position, envelope_pointer};
+use crate::flow::spec::{
+    DEFAULT_MAX_LINE_BYTES, DEFAULT_MAX_MESSAGE_BYTES, Document, MAX_WHERE_CONDITIONS, ProblemList, Values,
+    check::check_pointer,
+};
+
+/// The settings of one codec.
+pub trait CodecSettings {
+    /// Returns what the codec reads and what it produces.
+    fn capabilities(&self) -> CodecCapabilities;
+
+    /// Adds the problems of the settings that are particular to this codec. The settings that this trait returns are
+    /// validated in the same way for all codecs.
+    fn check(&self, document: &Document, problems: &mut ProblemList);
+
+    /// Returns the reason why a record of this codec can never have a value at the JSON pointer, and the fix.
+    fn missing_field(&self, _pointer: &str) -> Option<String> {
+        None
+    }
+
+    /// Returns the `max_line` setting.
+    fn max_line(&self) -> Option<u32> {
+        None
+    }
+
+    /// Returns the `position` setting.
+    fn position(&self) -> Option<&Position> {
+        None
+    }
+
+    /// Returns the `each` setting.
+    fn each(&self) -> Option<&str> {
+        None
+    }
+
+    /// Returns the `where` setting.
+    fn conditions(&self) -> Option<&BTreeMap<String, Values>> {
+        None
+    }
+}
+
+/// What a codec reads and what it produces.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct CodecCapabilities {
+    /// The form in which the upstream sends its records.
+    pub input: RecordForm,
+    /// The form in which a sink gets an entire record.
+    pub records: RecordForm,
+}
+
+/// The form of a record.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RecordForm {
+    /// A JSON value.
+    Json,
+    /// A line of text.
+    Text,
+    /// A body that is not split into records.
+    Bytes,
+}
+
+impl Codec {
+    /// Returns what the codec reads and what it produces.
+    pub fn capabilities(&self) -> CodecCapabilities {
+        self.settings().capabilities()
+    }
+
+    /// Returns the maximum size of a record, in bytes.
+    pub fn max_record(&self) -> u32 {
+        self.settings().max_line().unwrap_or(DEFAULT_MAX_LINE_BYTES)
+    }
+
+    /// Returns the maximum size of a line or message, in bytes. With `each`, a message contains many records.
+    pub fn max_message(&self) -> u32 {
+        if self.each().is_some() { self.max_record().max(DEFAULT_MAX_MESSAGE_BYTES) } else { self.max_record() }
+    }
+
+    /// Returns the `position` setting, if the codec has one.
+    pub fn position(&self) -> Option<&Position> {
+        self.settings().position()
+    }
+
+    /// Returns the JSON pointer to the array of records within each message, if the codec has one.
+    pub fn each(&self) -> Option<&str> {
+        self.settings().each()
+    }
+
+    /// Iterates over the conditions of the `where` setting.
+    pub fn conditions(&self) -> impl Iterator<Item = (&String, &Values)> + Clone {
+        self.settings().conditions().into_iter().flatten()
+    }
+
+    /// True if the codec has a `where` setting.
+    pub fn filters(&self) -> bool {
+        self.conditions().next().is_some()
+    }
+
+    pub(in crate::flow::spec) fn check(&self, document: &Document, problems: &mut ProblemList) {
+        let path = |setting: &str| format!("codec.{}.{setting}", self.kind());
+        if let Some(position) = self.position() {
+            check_pointer(&path("position"), position.pointer(), problems);
+            if let Some(session) = position.session() {
+                check_pointer(&path("position.session"), session, problems);
+            }
+        }
+        if let Some(each) = self.each() {
+            check_pointer(&path("each"), each, problems);
+        }
+        self.conditions().for_each(|(place, _)| self.check_place(&path("where"), place, problems));
+        if self.conditions().count() > MAX_WHERE_CONDITIONS {
+            problems.add(path("where"), format!("has more than {MAX_WHERE_CONDITIONS} conditions"));
+        }
+        if self.settings().max_line().is_some_and(|n| !(1..=64 * 1024 * 1024).contains(&n)) {
+            problems.add(path("max_line"), "must be between 1 and 67108864 bytes");
+        }
+        self.settings().check(document, problems);
+    }
+
+    /// Validates a JSON pointer. A pointer normally refers to a value in the record. If it starts with `^`, it refers
+    /// to a value in the message that contains the record.
+    pub(in crate::flow::spec) fn check_place(&self, path: &str, place: &str, problems: &mut ProblemList) {
+        if envelope_pointer(place).is_some() && self.each().is_none() {
+            problems.add(
+                path,
+                format!(
+                    "{place:?} points into the message that contains the record, which requires `each` in codec.ndjson"
+                ),
+            );
+        } else if let Some(why) = place.starts_with('/').then(|| self.settings().missing_field(place)).flatten() {
+            problems.add(path, format!("{place:?} would always be NULL, because {why}"));
+        } else {
+            check_pointer(path, envelope_pointer(place).unwrap_or(place), problems);
+        }
+    }
+}

@@ -1,0 +1,89 @@
+//! The `http` sink.
+
+use std::collections::BTreeMap;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{PositionStore, SinkCapabilities, SinkSettings};
+use crate::{
+    flow::spec::{
+        ConnectorInfo, Document, ProblemList, RowField, SINK_METHODS, Secret, Text,
+        check::{check_method, check_reach},
+        placeholders,
+    },
+    version::Release,
+};
+
+/// A sink that sends each batch as one POST request, with one record per line. Any 2xx response accepts the batch.
+/// After 408, 425, 429, 5xx or a lost connection, the batch is sent again with the same `Idempotency-Key`. With the
+/// `bytes` codec, the source's entire response body is sent as one request.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct HttpSink {
+    /// The receiver's URL, starting with `http://` or `https://`, as a string or a secret. Placeholders are not
+    /// supported, and redirects are not followed.
+    pub url: Text,
+    /// The request method: `POST`, `PUT` or `PATCH`. Default: `POST`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub method: Option<String>,
+    /// Headers to send with each request, such as `Authorization`. Each value is a string or a secret. Placeholders are
+    /// not supported. Default: none.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub headers: BTreeMap<String, Text>,
+    /// Path of a PEM file with certificate authorities to trust in addition to the system's.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tls_ca: Option<String>,
+    /// Restricts the addresses that the sink may connect to. Use this if the URL comes from an external party. If set,
+    /// the sink may connect only to public addresses and to the listed networks, such as `10.0.0.0/8`. Public addresses
+    /// require https, and the listed networks also allow http. Default: no restriction.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reach: Option<Vec<String>>,
+}
+
+impl HttpSink {
+    pub(super) const INFO: ConnectorInfo = ConnectorInfo {
+        key: "http",
+        added: &[("sink.http", Release(0, 2, 0)), ("sink.http.method", Release(0, 3, 0))],
+        row_fields: &[("url.value", RowField::Connection)],
+    };
+}
+
+impl SinkSettings for HttpSink {
+    fn capabilities(&self) -> SinkCapabilities {
+        SinkCapabilities { position: PositionStore::Checkpoint, takes_bytes: true }
+    }
+
+    fn check(&self, document: &Document, problems: &mut ProblemList) {
+        self.url.plain().into_iter().for_each(|url| document.check_url("sink.http.url", "http", url, problems));
+        document.check_headers("sink.http", &self.headers, problems);
+        let has_name = |text: &Text| matches!(text, Text::Plain(text) if placeholders(text).next().is_some());
+        if self.headers.values().chain([&self.url]).any(has_name) {
+            problems.add(
+                "sink.http",
+                "placeholders are not supported in a sink's url and headers; write the complete value, or use a secret",
+            );
+        }
+        check_method("sink.http.method", self.method.as_deref(), &SINK_METHODS, problems);
+        check_reach("sink.http.reach", self.reach.as_deref(), problems);
+    }
+
+    fn visit_secrets(&mut self, visit: &mut dyn FnMut(&str, &mut Secret)) {
+        self.headers.iter_mut().for_each(|(name, value)| value.visit_secret(name, visit));
+        self.url.visit_secret("url", visit);
+    }
+
+    fn files(&self) -> Vec<&str> {
+        self.tls_ca.as_deref().into_iter().collect()
+    }
+
+    fn fencing_reason(&self) -> &'static str {
+        "an HTTP receiver does not check the fencing token"
+    }
+
+    fn notes(&self) -> Vec<String> {
+        let rejected = "records that the codec cannot read are not sent, and are kept in `rejected/` in the data \
+            directory of the node";
+        vec![rejected.to_owned()]
+    }
+}

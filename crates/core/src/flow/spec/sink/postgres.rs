@@ -1,0 +1,111 @@
+//! The `postgres` sink.
+
+use indexmap::IndexMap;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    Database, OnConflict, SinkCapabilities, SinkSettings, Table,
+    table::{FENCE_ROW_REASON, TableNaming},
+};
+use crate::{
+    flow::spec::{Column, ConnectorInfo, Document, ProblemList, RowField, Secret, Span, is_default},
+    sharing::Shared,
+    version::Release,
+};
+
+/// A sink that writes rows to a PostgreSQL table.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Postgres {
+    /// The PostgreSQL connection string, given as a secret: `{ env: NAME }`, `{ file: PATH }` or `{ value: URL }`.
+    pub url: Secret,
+    /// The table, as `name` or `schema.name`. It is created if it does not exist. Each name has at most 63 letters,
+    /// digits and `_`, and does not start with a digit. Table names that start with `tenure_` are reserved.
+    pub table: String,
+    /// Maps each column name to the source of its value, for example `{ price: /price, raw: "" }`. PostgreSQL allows at
+    /// most 1,600 columns. Default: a single column, `record`, that holds the entire record.
+    #[serde(default, skip_serializing_if = "IndexMap::is_empty")]
+    pub columns: Shared<IndexMap<String, Column>>,
+    /// How to handle a row whose key already exists in the table. `update` matches rows by the primary key, or by the
+    /// table's only unique index. Default: the record is rejected and kept in `tenure_rejected`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub on_conflict: Option<OnConflict>,
+    /// Whether to store an empty string as NULL in columns that do not hold text, such as numbers and timestamps.
+    /// Default: `false`, which rejects such a record.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub empty_as_null: bool,
+    /// How long rows may wait so that they are committed together, such as `2s`. At most `60s`. A longer time costs the
+    /// database less, and `0s` gives the lowest latency. A full batch, an `ingest` source and a stop never wait.
+    /// Default: up to `150ms`, depending on the cost of a commit. A row can wait for two such intervals (`300ms`).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub linger: Option<Span>,
+}
+
+impl Postgres {
+    pub(super) const INFO: ConnectorInfo = ConnectorInfo {
+        key: "postgres",
+        added: &[
+            ("sink.postgres.url.sealed", Release(0, 2, 0)),
+            ("sink.postgres.url.value", Release(0, 2, 0)),
+            ("sink.postgres.on_conflict", Release(0, 2, 0)),
+            ("sink.postgres.empty_as_null", Release(0, 2, 0)),
+            ("sink.postgres.linger", Release(0, 3, 0)),
+        ],
+        row_fields: &[
+            ("url.value", RowField::Connection),
+            ("table", RowField::TEXT),
+            ("empty_as_null", RowField::TEXT),
+            ("on_conflict", RowField::Plain("skip")),
+            ("linger", RowField::SPAN),
+        ],
+    };
+}
+
+impl SinkSettings for Postgres {
+    fn capabilities(&self) -> SinkCapabilities {
+        SinkCapabilities::DATABASE
+    }
+
+    fn check(&self, document: &Document, problems: &mut ProblemList) {
+        // Table names are case-sensitive, because Tenure quotes them.
+        let naming = TableNaming { has_schemas: true, ignores_case: false };
+        Table { name: &self.table, columns: &self.columns }.check_sql("postgres", naming, document, problems);
+    }
+
+    fn visit_secrets(&mut self, visit: &mut dyn FnMut(&str, &mut Secret)) {
+        visit("url", &mut self.url);
+    }
+
+    fn files(&self) -> Vec<&str> {
+        Vec::new()
+    }
+
+    fn database(&self) -> Option<Database> {
+        Some(Database::Postgres(self.url.clone()))
+    }
+
+    fn table(&self) -> Option<Table<'_>> {
+        Some(Table { name: &self.table, columns: &self.columns })
+    }
+
+    fn columns_mut(&mut self) -> Option<&mut Shared<IndexMap<String, Column>>> {
+        Some(&mut self.columns)
+    }
+
+    fn linger(&self) -> Option<Span> {
+        self.linger
+    }
+
+    fn fencing_reason(&self) -> &'static str {
+        FENCE_ROW_REASON
+    }
+
+    fn notes(&self) -> Vec<String> {
+        let frozen = "if a holder freezes inside a transaction, the next holder's claim terminates that transaction \
+            within half a second";
+        let tls = "`sslmode` in the connection string works as in psql: `verify-full` verifies the server's identity; \
+            with `require` or no `sslmode`, the identity is verified only if `sslrootcert` is given";
+        vec![frozen.to_owned(), tls.to_owned()]
+    }
+}

@@ -1,0 +1,135 @@
+//! The interface through which a sink describes itself to the rest of Tenure.
+
+use std::time::Duration;
+
+use indexmap::IndexMap;
+
+use super::{Sink, Table};
+use crate::{
+    flow::spec::{Column, Document, MAX_COLUMNS, ProblemList, Secret, Span},
+    sharing::Shared,
+};
+
+/// Maximum value of a sink's `linger`. Rows that are waiting exist only in the node's memory.
+pub const MAX_LINGER_PERIOD: Duration = Duration::from_secs(60);
+
+/// The settings of one kind of sink. Guarantees, `tenure explain`, catalogs and the handling of secrets all get their
+/// knowledge of a sink from this trait.
+pub trait SinkSettings {
+    /// Returns how the sink behaves.
+    fn capabilities(&self) -> SinkCapabilities;
+
+    /// Adds the problems of these settings, which are part of `document`.
+    fn check(&self, document: &Document, problems: &mut ProblemList);
+
+    /// Calls `visit` for each secret in the settings, with its name. Only these secrets are sealed and hidden. A test
+    /// compares them with the schema, so none can be forgotten.
+    fn visit_secrets(&mut self, visit: &mut dyn FnMut(&str, &mut Secret));
+
+    /// Returns the paths of the files that the sink uses on the node, other than secrets.
+    fn files(&self) -> Vec<&str>;
+
+    /// Returns the database that stores the flow's fence and position, if the sink is a database.
+    fn database(&self) -> Option<Database> {
+        None
+    }
+
+    /// Returns the sink's table or collection, if it has one.
+    fn table(&self) -> Option<Table<'_>> {
+        None
+    }
+
+    /// Returns the columns of [`SinkSettings::table`], so that flows can share one copy of them.
+    fn columns_mut(&mut self) -> Option<&mut Shared<IndexMap<String, Column>>> {
+        None
+    }
+
+    /// Returns how long rows may wait to be committed together, if the document sets that time.
+    fn linger(&self) -> Option<Span> {
+        None
+    }
+
+    /// Returns the reason for the sink's fencing guarantee, for `tenure explain`.
+    fn fencing_reason(&self) -> &'static str;
+
+    /// Returns the notes that `tenure explain` prints about the sink.
+    fn notes(&self) -> Vec<String>;
+}
+
+/// How a sink behaves.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct SinkCapabilities {
+    /// Where the flow's position is kept.
+    pub position: PositionStore,
+    /// Whether the sink accepts a response body that is not split into records.
+    pub takes_bytes: bool,
+}
+
+impl SinkCapabilities {
+    /// A database, which checks the fence and stores the position in the transaction that writes the rows.
+    pub const DATABASE: SinkCapabilities = SinkCapabilities { position: PositionStore::Fenced, takes_bytes: false };
+
+    /// True if the sink rejects the writes of a former holder.
+    pub fn is_fenced(self) -> bool {
+        self.position == PositionStore::Fenced
+    }
+}
+
+/// Where a sink keeps the flow's position.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum PositionStore {
+    /// In the sink's fence row, which is checked and updated in the transaction that writes the data.
+    Fenced,
+    /// In a checkpoint in the cluster's store, which may lag behind the data.
+    Checkpoint,
+    /// With the reader, which sends it when it connects. The flow runs only while a reader is connected.
+    Reader,
+    /// The position is not kept.
+    Nowhere,
+}
+
+/// Identifies a database as it is written in a flow document. A secret URL is identified by the name of its environment
+/// variable or the path of its file. The URL itself is known only to the node that runs the flow.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub enum Database {
+    /// A database file, relative to the working directory.
+    Sqlite(String),
+    /// A PostgreSQL database, by its connection string.
+    Postgres(Secret),
+    /// A MongoDB database, by its connection string.
+    MongoDb(Secret),
+}
+
+impl Sink {
+    /// Returns how the sink behaves.
+    pub fn capabilities(&self) -> SinkCapabilities {
+        self.settings().capabilities()
+    }
+
+    /// Returns the database that stores the flow's fence and position, or `None` if the sink is not a database.
+    pub fn database(&self) -> Option<Database> {
+        self.settings().database()
+    }
+
+    /// Returns how long rows may wait to be committed together, if the document sets that time.
+    pub fn linger(&self) -> Option<Duration> {
+        self.settings().linger().map(|linger| linger.0)
+    }
+
+    /// Returns the sink's table or collection, if it has one.
+    pub fn table(&self) -> Option<Table<'_>> {
+        self.settings().table()
+    }
+
+    pub(in crate::flow::spec) fn check(&self, document: &Document, problems: &mut ProblemList) {
+        if let Some(linger) = self.linger().filter(|linger| *linger > MAX_LINGER_PERIOD) {
+            let message = format!("{} is too long; it must be at most {}", Span(linger), Span(MAX_LINGER_PERIOD));
+            problems.add(format!("sink.{}.linger", self.kind()), message);
+        }
+        if let Some(table) = self.table().filter(|table| table.columns.len() > MAX_COLUMNS) {
+            let message = format!("has {} columns; the limit is {MAX_COLUMNS}", table.columns.len());
+            return problems.add(format!("sink.{}", self.kind()), message);
+        }
+        self.settings().check(document, problems);
+    }
+}

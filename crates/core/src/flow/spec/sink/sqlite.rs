@@ -1,0 +1,116 @@
+//! The `sqlite` sink.
+
+use indexmap::IndexMap;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    Database, OnConflict, SinkCapabilities, SinkSettings, Table,
+    table::{FENCE_ROW_REASON, TableNaming},
+};
+use crate::{
+    flow::spec::{Column, ConnectorInfo, Document, ProblemList, RowField, Secret, Span, is_default},
+    sharing::Shared,
+    version::Release,
+};
+
+/// The warning for a flow with an SQLite sink that may run on several machines. The fence in one file cannot stop a
+/// node that writes to another file.
+pub const ONE_MACHINE: &str = "an SQLite file belongs to one machine: a node on another machine writes its own file \
+    and stores all records again; keep the flow on one machine with `placement.require`, \
+    or use PostgreSQL";
+
+/// A sink that writes rows to a table in an SQLite file.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Sqlite {
+    /// Path of the database file, which is created if it does not exist. A relative path is resolved against the node's
+    /// working directory.
+    pub path: String,
+    /// The table, which is created if it does not exist. The name has at most 63 letters, digits and `_`, and does not
+    /// start with a digit. Names that start with `tenure_` are reserved.
+    pub table: String,
+    /// Maps each column name to the source of its value, for example `{ price: /price, raw: "" }`. At most 2,000
+    /// columns. Default: a single column, `record`, that holds the entire record.
+    #[serde(default, skip_serializing_if = "IndexMap::is_empty")]
+    pub columns: Shared<IndexMap<String, Column>>,
+    /// How to handle a row whose key already exists in the table. Default: the record is rejected and kept in
+    /// `tenure_rejected`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub on_conflict: Option<OnConflict>,
+    /// Whether to store an empty string as NULL in columns that do not hold text, such as numbers and timestamps.
+    /// Default: `false`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub empty_as_null: bool,
+    /// How long rows may wait so that they are committed together, such as `2s`. At most `60s`. A longer time costs the
+    /// database less, and `0s` gives the lowest latency. A full batch, an `ingest` source and a stop never wait.
+    /// Default: up to `150ms`, depending on the cost of a commit. A row can wait for two such intervals (`300ms`).
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub linger: Option<Span>,
+}
+
+impl Sqlite {
+    pub(super) const INFO: ConnectorInfo = ConnectorInfo {
+        key: "sqlite",
+        added: &[
+            ("sink.sqlite.on_conflict", Release(0, 2, 0)),
+            ("sink.sqlite.empty_as_null", Release(0, 2, 0)),
+            ("sink.sqlite.linger", Release(0, 3, 0)),
+        ],
+        row_fields: &[
+            ("table", RowField::TEXT),
+            ("empty_as_null", RowField::TEXT),
+            ("on_conflict", RowField::Plain("skip")),
+            ("linger", RowField::SPAN),
+        ],
+    };
+}
+
+impl SinkSettings for Sqlite {
+    fn capabilities(&self) -> SinkCapabilities {
+        SinkCapabilities::DATABASE
+    }
+
+    fn check(&self, document: &Document, problems: &mut ProblemList) {
+        if self.path.is_empty() {
+            problems.add("sink.sqlite.path", "must not be empty");
+        }
+        let naming = TableNaming { has_schemas: false, ignores_case: true };
+        Table { name: &self.table, columns: &self.columns }.check_sql("sqlite", naming, document, problems);
+    }
+
+    fn visit_secrets(&mut self, _visit: &mut dyn FnMut(&str, &mut Secret)) {}
+
+    fn files(&self) -> Vec<&str> {
+        vec![&self.path]
+    }
+
+    fn database(&self) -> Option<Database> {
+        Some(Database::Sqlite(self.path.clone()))
+    }
+
+    fn table(&self) -> Option<Table<'_>> {
+        Some(Table { name: &self.table, columns: &self.columns })
+    }
+
+    fn columns_mut(&mut self) -> Option<&mut Shared<IndexMap<String, Column>>> {
+        Some(&mut self.columns)
+    }
+
+    fn linger(&self) -> Option<Span> {
+        self.linger
+    }
+
+    fn fencing_reason(&self) -> &'static str {
+        FENCE_ROW_REASON
+    }
+
+    fn notes(&self) -> Vec<String> {
+        let frozen = format!(
+            "{} is a single file: a process that freezes inside a transaction blocks every other writer, and no other \
+             node can end that transaction",
+            self.path
+        );
+        vec![frozen, ONE_MACHINE.to_owned()]
+    }
+}

@@ -1,0 +1,67 @@
+//! The `exec` source.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{FeedEnd, SourceCapabilities, SourceSettings};
+use crate::{
+    flow::{
+        guarantees::Replay,
+        spec::{ConnectorInfo, ControlMessages, Document, Hello, PositionStore, ProblemList, RowField, Secret},
+    },
+    version::Release,
+};
+
+/// A source that runs a command and reads its standard output.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Exec {
+    /// The name of the command, as configured by `[exec.NAME]` in the `tenure.toml` of every node that may run the
+    /// flow.
+    pub name: String,
+    /// Written to the command's standard input when it starts: a string, or a list of `send` and `expect` steps. It may
+    /// contain `{position}`, `{position|DEFAULT}` and parameters. Default: nothing is written.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hello: Option<Hello>,
+}
+
+impl Exec {
+    pub(super) const INFO: ConnectorInfo = ConnectorInfo {
+        key: "exec",
+        added: &[("source.exec.hello.[]", Release(0, 2, 0)), ("source.exec.hello.~{position|", Release(0, 2, 0))],
+        row_fields: &[("hello.*.expect.**", RowField::TEXT), ("hello.**", RowField::ThroughParam)],
+    };
+}
+
+impl SourceSettings for Exec {
+    fn capabilities(&self) -> SourceCapabilities {
+        SourceCapabilities { end: FeedEnd::CleanClose, ..SourceCapabilities::STREAM }
+    }
+
+    fn check(&self, document: &Document, problems: &mut ProblemList) {
+        if self.name.is_empty() || !self.name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_' || b == b'-') {
+            problems.add("source.exec.name", format!("{:?} is not the name of an [exec.NAME] table", self.name));
+        }
+        document.check_control_messages("source.exec", self.control_messages(), problems);
+    }
+
+    fn visit_secrets(&mut self, _visit: &mut dyn FnMut(&str, &mut Secret)) {}
+
+    fn files(&self) -> Vec<&str> {
+        Vec::new()
+    }
+
+    fn command(&self) -> Option<&str> {
+        Some(&self.name)
+    }
+
+    fn control_messages(&self) -> ControlMessages<'_> {
+        ControlMessages { hello: self.hello.as_ref(), ..ControlMessages::default() }
+    }
+
+    fn notes(&self, document: &Document, _replay: Replay) -> Vec<String> {
+        let is_served = document.sink.capabilities().position == PositionStore::Reader;
+        let started = if is_served { "it is started for each reader" } else { "each holder starts it again" };
+        vec![format!("the command must be listed in the tenure.toml of every node that may run the flow; {started}")]
+    }
+}

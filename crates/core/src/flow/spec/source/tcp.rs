@@ -1,0 +1,115 @@
+//! The `tcp` source.
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{SourceCapabilities, SourceSettings};
+use crate::{
+    flow::spec::{
+        AnswerRule, ConnectorInfo, ControlMessages, Document, Hello, Keepalive, ProblemList, RowField, Secret,
+        check::{check_own_certificate, is_host_port},
+        is_default,
+    },
+    version::Release,
+};
+
+/// A source that reads from a TCP connection, with or without TLS.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct Tcp {
+    /// The upstream's address as `host:port`, for example `feed.example.com:9001`.
+    pub address: String,
+    /// Sent on every connection: a string, which is sent as written, or a list of `send` and `expect` steps.
+    /// `{position}` is the last committed position. It is empty on the first connection unless you give a default, as
+    /// in `{position|0}`. `{name}` is the parameter with that name. Connecting and all steps must finish within 10
+    /// seconds. Default: nothing is sent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hello: Option<Hello>,
+    /// A message that is sent periodically so that the upstream keeps the connection open. For TCP, `send` is required.
+    /// Default: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keepalive: Option<Keepalive>,
+    /// Automatic replies to messages within the feed, such as application-level pings. A matching message is not stored
+    /// as a record. Requires the `ndjson` codec. Default: none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub answers: Vec<AnswerRule>,
+    /// Whether to encrypt the connection with TLS. The server's certificate is verified against the system's
+    /// certificate authorities and `tls_ca`. Default: `false`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub tls: bool,
+    /// Path of a PEM file with additional certificate authorities to trust, or with the server's own certificate.
+    /// Requires `tls: true`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tls_ca: Option<String>,
+    /// Path of a PEM file with the client certificate, for upstreams that require one. Requires `tls: true`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tls_cert: Option<String>,
+    /// Path of a PEM file with the private key for `tls_cert`. Default: the key is read from the `tls_cert` file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tls_key: Option<String>,
+}
+
+impl Tcp {
+    pub(super) const INFO: ConnectorInfo = ConnectorInfo {
+        key: "tcp",
+        added: &[
+            ("source.tcp.answers", Release(0, 2, 0)),
+            ("source.tcp.hello.[]", Release(0, 2, 0)),
+            ("source.tcp.hello.~{position|", Release(0, 2, 0)),
+            ("source.tcp.keepalive", Release(0, 2, 0)),
+            ("source.tcp.tls_cert", Release(0, 2, 0)),
+            ("source.tcp.tls_key", Release(0, 2, 0)),
+        ],
+        row_fields: &[
+            ("address", RowField::TEXT),
+            ("tls", RowField::TEXT),
+            ("keepalive.every", RowField::SPAN),
+            ("hello.*.expect.**", RowField::TEXT),
+            ("answers.*.to.**", RowField::TEXT),
+            ("hello.**", RowField::ThroughParam),
+            ("keepalive.**", RowField::ThroughParam),
+            ("answers.**", RowField::ThroughParam),
+        ],
+    };
+}
+
+impl SourceSettings for Tcp {
+    fn capabilities(&self) -> SourceCapabilities {
+        SourceCapabilities::STREAM
+    }
+
+    fn check(&self, document: &Document, problems: &mut ProblemList) {
+        if !is_host_port(&self.address) {
+            let scheme = self.address.split_once("://").map_or("", |_| "; remove the scheme and ://");
+            problems.add("source.tcp.address", format!("{:?} is not host:port{scheme}", self.address));
+        }
+        for (name, given) in [("tls_ca", &self.tls_ca), ("tls_cert", &self.tls_cert), ("tls_key", &self.tls_key)] {
+            if given.is_some() && !self.tls {
+                problems.add(format!("source.tcp.{name}"), "has no effect without tls: true");
+            }
+        }
+        check_own_certificate("source.tcp", self.tls_cert.as_ref(), self.tls_key.as_ref(), problems);
+        document.check_control_messages("source.tcp", self.control_messages(), problems);
+        if self.keepalive.as_ref().is_some_and(|keepalive| keepalive.send.is_none()) {
+            problems.add("source.tcp.keepalive", "requires `send`; only a WebSocket has built-in pings");
+        }
+    }
+
+    fn visit_secrets(&mut self, _visit: &mut dyn FnMut(&str, &mut Secret)) {}
+
+    fn files(&self) -> Vec<&str> {
+        [&self.tls_ca, &self.tls_cert, &self.tls_key].into_iter().filter_map(Option::as_deref).collect()
+    }
+
+    fn address(&self) -> Option<&str> {
+        Some(&self.address)
+    }
+
+    fn control_messages(&self) -> ControlMessages<'_> {
+        ControlMessages { hello: self.hello.as_ref(), keepalive: self.keepalive.as_ref(), answers: &self.answers }
+    }
+
+    fn qualifier(&self) -> Option<&'static str> {
+        self.tls.then_some("with TLS")
+    }
+}

@@ -1,0 +1,151 @@
+//! The `websocket` source.
+
+use std::collections::BTreeMap;
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{FeedEnd, SourceCapabilities, SourceSettings};
+use crate::{
+    flow::spec::{
+        AnswerRule, ConnectorInfo, ControlMessages, Document, Hello, Keepalive, ProblemList, RowField, Secret, Text,
+        check::check_own_certificate,
+    },
+    version::Release,
+};
+
+/// A source that reads from a WebSocket. Compression is not supported.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct WebSocket {
+    /// The URL, starting with `ws://` or `wss://`. It may contain `{position}` and parameters. `user:{password}@` in
+    /// the URL is sent as basic authorization.
+    pub url: String,
+    /// Sent on every connection: a text message, or a list of `send` and `expect` steps. It may contain `{position}`,
+    /// `{position|DEFAULT}` and parameters. Connecting and all steps must finish within 10 seconds. Default: nothing is
+    /// sent.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub hello: Option<Hello>,
+    /// A message that is sent periodically so that the upstream keeps the connection open. Without `send`, a WebSocket
+    /// ping is sent. Default: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub keepalive: Option<Keepalive>,
+    /// Automatic replies to messages within the feed, such as application-level pings. A matching message is not stored
+    /// as a record. WebSocket ping frames are always answered and need no entry. Requires the `ndjson` codec. Default:
+    /// none.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub answers: Vec<AnswerRule>,
+    /// Headers for the request that opens the WebSocket, such as `Authorization`. Each value is a secret, or a string
+    /// that may contain `{position}` and parameters. `Host`, `Connection`, `Upgrade`, `Content-Length` and
+    /// `Sec-WebSocket-*` cannot be set. Default: none.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub headers: BTreeMap<String, Text>,
+    /// The subprotocol to request, or a list of subprotocols to offer. A name may contain parameters. Default: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub subprotocol: Option<Subprotocols>,
+    /// Path of a PEM file with additional certificate authorities to trust, or with the server's own certificate.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tls_ca: Option<String>,
+    /// Path of a PEM file with the client certificate, for upstreams that require one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tls_cert: Option<String>,
+    /// Path of a PEM file with the private key for `tls_cert`. Default: the key is read from the `tls_cert` file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tls_key: Option<String>,
+}
+
+impl WebSocket {
+    pub(super) const INFO: ConnectorInfo = ConnectorInfo {
+        key: "websocket",
+        added: &[
+            ("source.websocket.answers", Release(0, 2, 0)),
+            ("source.websocket.headers", Release(0, 2, 0)),
+            ("source.websocket.hello.[]", Release(0, 2, 0)),
+            ("source.websocket.hello.~{position|", Release(0, 2, 0)),
+            ("source.websocket.keepalive", Release(0, 2, 0)),
+            ("source.websocket.subprotocol", Release(0, 2, 0)),
+            ("source.websocket.tls_cert", Release(0, 2, 0)),
+            ("source.websocket.tls_key", Release(0, 2, 0)),
+            ("source.websocket.url.~{position|", Release(0, 2, 0)),
+            ("source.websocket.subprotocol.[]", Release(0, 3, 0)),
+            ("source.websocket.subprotocol.~,", Release(0, 3, 0)),
+            ("source.websocket.subprotocol.~{", Release(0, 3, 0)),
+        ],
+        row_fields: &[
+            ("keepalive.every", RowField::SPAN),
+            ("hello.*.expect.**", RowField::TEXT),
+            ("answers.*.to.**", RowField::TEXT),
+            ("hello.**", RowField::ThroughParam),
+            ("keepalive.**", RowField::ThroughParam),
+            ("answers.**", RowField::ThroughParam),
+            ("url", RowField::ThroughParam),
+            ("headers.**", RowField::ThroughParam),
+        ],
+    };
+}
+
+impl SourceSettings for WebSocket {
+    fn capabilities(&self) -> SourceCapabilities {
+        SourceCapabilities { end: FeedEnd::Announced, ..SourceCapabilities::STREAM }
+    }
+
+    fn check(&self, document: &Document, problems: &mut ProblemList) {
+        document.check_url("source.websocket.url", "ws", &self.url, problems);
+        document.check_template("source.websocket.url", &self.url, problems);
+        check_own_certificate("source.websocket", self.tls_cert.as_ref(), self.tls_key.as_ref(), problems);
+        document.check_control_messages("source.websocket", self.control_messages(), problems);
+        document.check_headers("source.websocket", &self.headers, problems);
+        for name in self.other_templates() {
+            document.check_template("source.websocket.subprotocol", name, problems);
+            if !name.bytes().all(|b| b.is_ascii_graphic()) {
+                problems.add("source.websocket.subprotocol", "is not a valid subprotocol name");
+            }
+        }
+    }
+
+    fn visit_secrets(&mut self, visit: &mut dyn FnMut(&str, &mut Secret)) {
+        self.headers.iter_mut().for_each(|(name, value)| value.visit_secret(name, visit));
+    }
+
+    fn files(&self) -> Vec<&str> {
+        [&self.tls_ca, &self.tls_cert, &self.tls_key].into_iter().filter_map(Option::as_deref).collect()
+    }
+
+    fn request(&self) -> Option<(&str, &BTreeMap<String, Text>)> {
+        Some((&self.url, &self.headers))
+    }
+
+    fn control_messages(&self) -> ControlMessages<'_> {
+        ControlMessages { hello: self.hello.as_ref(), keepalive: self.keepalive.as_ref(), answers: &self.answers }
+    }
+
+    fn other_templates(&self) -> Vec<&str> {
+        self.subprotocol.iter().flat_map(Subprotocols::names).collect()
+    }
+
+    fn position_settings(&self) -> &'static str {
+        "the url or the hello"
+    }
+}
+
+/// The subprotocols to offer in the WebSocket handshake, in order of preference.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(untagged, expecting = "expected a name, or a list of names")]
+#[schemars(inline)]
+pub enum Subprotocols {
+    /// One name, or several names separated by commas.
+    Text(String),
+    /// A list of names.
+    List(Vec<String>),
+}
+
+impl Subprotocols {
+    /// Returns the subprotocol names in order of preference.
+    pub fn names(&self) -> impl Iterator<Item = &str> {
+        let texts = match self {
+            Subprotocols::Text(text) => std::slice::from_ref(text),
+            Subprotocols::List(texts) => texts,
+        };
+        texts.iter().flat_map(|text| text.split(',')).map(str::trim).filter(|name| !name.is_empty())
+    }
+}
