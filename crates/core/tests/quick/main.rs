@@ -4,3 +4,4 @@ mod catalog;
 mod coordinator;
 mod golden;
 mod node;
+mod secrets;
