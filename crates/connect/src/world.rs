@@ -1,6 +1,9 @@
 //! An abstraction over the clock, timers and task spawning.
 
-use std::{pin::pin, time::Duration};
+use std::{
+    pin::pin,
+    time::{Duration, SystemTime, UNIX_EPOCH},
+};
 
 use futures_util::future::{BoxFuture, Either, select};
 use tenure_core::moment::Moment;
@@ -9,6 +12,10 @@ use tenure_core::moment::Moment;
 pub trait World: Send + Sync + 'static {
     /// Returns the current time on the node's boot-time clock.
     fn now(&self) -> Moment;
+    /// Returns the wall-clock time in microseconds since 1970. It may jump, so use it only for values that are stored.
+    fn unix_micros(&self) -> i64 {
+        SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_micros() as i64
+    }
     /// Returns a future that completes after `span`.
     fn sleep(&self, span: Duration) -> BoxFuture<'static, ()>;
     /// Runs `task` in the background, detached from the caller.

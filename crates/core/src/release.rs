@@ -23,6 +23,8 @@ use crate::{
 const ADDED: Additions = &[
     ("params.*.env", Release(0, 2, 0)),
     ("params.*.file", Release(0, 2, 0)),
+    ("params.*.hmac", Release(0, 3, 0)),
+    ("params.*.oauth2", Release(0, 3, 0)),
     ("params.*.sealed", Release(0, 2, 0)),
     ("params.*.text", Release(0, 2, 0)),
     ("params.*.value", Release(0, 2, 0)),
@@ -122,6 +124,10 @@ fn used(document: &Document, known: Release) -> Vec<(&'static str, Release)> {
         // A document is plain data with string keys, so serialising it to memory cannot fail.
         let json = serde_json::to_value(document).expect("a flow document always serialises to JSON");
         places.retain(|(place, _)| place.split(" with ").all(|place| is_there(&json, place)));
+    }
+    // `LATER` cannot describe these additions: `{now}`, for example, is not new if a parameter has that name.
+    if known < Release(0, 3, 0) {
+        places.extend(document.placeholder_since_0_3().map(|placeholder| (placeholder, Release(0, 3, 0))));
     }
     places
 }

@@ -6,13 +6,21 @@ use serde::{Deserialize, Serialize};
 use super::TemplatePiece;
 use crate::flow::spec::{HasSecrets, Sealed, Secret, Value};
 
-/// The paths at which a flow document can contain secrets. `*` matches any key.
-const SECRET_PLACES: [&[&str]; 5] = [
+/// The paths at which a flow document can contain secrets. `*` matches any key. A test compares this list with the
+/// schema of flow documents.
+const SECRET_PLACES: &[&[&str]] = &[
     &["source", "ingest", "token"],
     &["sink", "*", "headers", "*"],
     &["params", "*"],
     &["source", "*", "headers", "*"],
     &["sink", "*", "url"],
+    &["params", "*", "oauth2", "client_id"],
+    &["params", "*", "oauth2", "client_secret"],
+    &["params", "*", "hmac", "key"],
+    &["source", "*", "proxy"],
+    &["source", "http", "path"],
+    &["source", "ingest", "signature", "secret"],
+    &["sink", "serve", "token"],
 ];
 
 /// A template, or a part of one. Keys keep their order, because it determines the order of a table's columns.

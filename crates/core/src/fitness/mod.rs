@@ -136,7 +136,7 @@ impl Needs {
         let mut parts = BTreeSet::from([format!("{} {database}", document.sink.kind())]);
         document.clone().change_secrets(&mut |secret| parts.extend([format!("secret {}", secret.origin())]));
         parts.extend(document.source.command().map(|name| format!("command {name}")));
-        parts.extend(document.source.files().iter().map(|path| format!("file {path}")));
+        parts.extend(document.source_files().iter().map(|path| format!("file {path}")));
         Needs(parts.iter().fold(Rng::from_seed(1), |digest, part| digest.fork(part)).next_u64())
     }
 }

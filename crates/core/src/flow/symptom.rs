@@ -11,6 +11,9 @@ const IMMEDIATE_NOTICE_COUNT: u64 = 100;
 /// Minimum number of consecutive bad records that triggers a warning for a flow that has had good records. Fewer are
 /// tolerated, because many feeds include occasional status messages.
 const MIN_CONSECUTIVE_BAD_RECORDS: u64 = 10;
+/// Describes a paged API whose next page cannot be requested.
+pub const STUCK_PAGING: &str = "the response announces another page, but the position did not change, so the same \
+    page is requested again; check the source's `has_more` and the codec's `position`";
 
 /// The kind of problem with a message.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -23,6 +26,8 @@ pub enum SymptomKind {
     NoArray,
     /// The record was filtered out by `where`.
     Filtered,
+    /// The response announced another page, but did not advance the position.
+    StuckPaging,
 }
 
 /// A summary of the bad messages since the last good record.
@@ -48,6 +53,7 @@ impl Symptom {
         let Symptom { kind, count, sample, follows_good_records } = self;
         let (is_long, is_many) = (lasted >= STALL_REPORT_DELAY, *count >= IMMEDIATE_NOTICE_COUNT);
         let is_due = match (kind, follows_good_records) {
+            (SymptomKind::StuckPaging, _) => true,
             (SymptomKind::Filtered, false) => is_many || is_long && is_polled,
             (SymptomKind::Filtered, true) => false,
             (_, false) => is_many || is_long,
@@ -57,6 +63,7 @@ impl Symptom {
             }
         };
         let what = match kind {
+            SymptomKind::StuckPaging => return Some(Reason::new(Code::Notice, STUCK_PAGING)),
             SymptomKind::NoPosition => {
                 "records have no value at the codec's `position`, so each reconnect can store them again"
             }

@@ -9,7 +9,7 @@ use serde::Deserialize;
 use tenure_connect::secret;
 use tenure_core::{
     director::BaseUrl,
-    flow::spec::{HttpSink, Secret, Span, Text},
+    flow::spec::{BodyLayout, HttpSink, Secret, Span, Text},
     id::FlowId,
     transfer::{
         ID_PREFIX,
@@ -191,7 +191,14 @@ impl DpsConfig {
 
     fn sample_sink(&self) -> HttpSink {
         let (url, reach) = (Text::Secret(Secret::Value(String::new())), Some(self.reach.clone()));
-        HttpSink { url, method: None, headers: BTreeMap::new(), tls_ca: self.tls_ca.clone(), reach }
+        HttpSink {
+            url,
+            method: None,
+            headers: BTreeMap::new(),
+            tls_ca: self.tls_ca.clone(),
+            reach,
+            body: BodyLayout::Lines,
+        }
     }
 }
 

@@ -13,7 +13,7 @@ use tenure_connect::{
     source::{Chunk, End, transcript::Transmission},
     stop::{Stop, StopSignal},
 };
-use tenure_core::flow::Spec;
+use tenure_core::flow::{Spec, spec::HttpSource};
 
 use super::report::TrialEnd;
 use crate::cli::masking::{Masks, shortened};
@@ -131,6 +131,11 @@ impl Recorder {
 
     /// Whether the source polls a URL, and its next request would be sent after the timeout.
     pub(super) fn next_poll_is_too_late(&self) -> bool {
+        // A paged API may begin with empty pages, and the next page is requested without a delay.
+        let is_paged = self.spec.source.get::<HttpSource>().is_some_and(|http| http.has_more.is_some());
+        if is_paged && self.gauge.committed.load(Ordering::Relaxed) == 0 {
+            return false;
+        }
         let every = self.spec.source.capabilities().poll_interval;
         every.is_some_and(|every| every >= self.timeout.saturating_sub(self.started.elapsed()))
     }
@@ -140,6 +145,7 @@ impl Recorder {
             Transmission::Request(head) => (EntryKind::Request, self.masks.request(head)),
             Transmission::Response(head) => (EntryKind::Response, self.masks.response(head)),
             Transmission::Sent(text) => (EntryKind::Sent, self.masks.sent(text)),
+            Transmission::Credential { name, value } => return self.masks.learn(name, value),
             Transmission::Ping => (EntryKind::Sent, "(WebSocket ping)".to_owned()),
             Transmission::Received(bytes) if bytes.trim_ascii().is_empty() => return,
             Transmission::Received(bytes) => (EntryKind::Received, self.excerpt(bytes.trim_ascii_end())),
