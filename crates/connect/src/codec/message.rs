@@ -1,7 +1,7 @@
 //! Splits a message that contains several records, and extracts the message's values that apply to all of those
 //! records.
 
-use tenure_core::flow::spec::{self, Values, envelope_pointer};
+use tenure_core::flow::spec::{Codec, Values, envelope_pointer};
 
 use super::ndjson::{PointerTree, Read, ValueTarget};
 use crate::record::Rows;
@@ -18,8 +18,8 @@ pub(super) struct Message {
 impl Message {
     /// Creates the splitter, or returns `None` if the codec has no `each` setting. Without `each`, every message is a
     /// single record.
-    pub(super) fn new(codec: &spec::Ndjson, columns: &[Option<Box<str>>]) -> Option<Message> {
-        let mut places = PointerTree::of(codec.each.as_ref()?, ValueTarget::Position);
+    pub(super) fn new(codec: &Codec, columns: &[Option<Box<str>>]) -> Option<Message> {
+        let mut places = PointerTree::of(codec.each()?, ValueTarget::Position);
         let shared =
             columns.iter().enumerate().filter_map(|(column, place)| Some((column, envelope_pointer(place.as_ref()?)?)));
         let mut width = 0;
@@ -27,7 +27,7 @@ impl Message {
             places.add_column(pointer, column);
             width = columns.len();
         }
-        let only = codec.only.iter().filter_map(|(place, values)| Some((envelope_pointer(place)?, values)));
+        let only = codec.conditions().filter_map(|(place, values)| Some((envelope_pointer(place)?, values)));
         for (at, (pointer, _)) in only.clone().enumerate() {
             places.add(pointer, ValueTarget::Condition(at));
         }

@@ -4,17 +4,26 @@
 use std::sync::{Mutex, PoisonError};
 
 use tenure_core::{
-    flow::spec::{Codec, Sink, Spec},
+    flow::spec::{Codec, RecordForm, Sink, Spec},
     sharing::{Pool, Shared},
 };
 
-use super::{date_columns::DateColumns, message::Message, row::Json};
+use super::{
+    date_columns::DateColumns,
+    format::{self, Format},
+    message::Message,
+};
 
 /// Describes how to turn a flow's messages into rows.
 #[derive(Debug)]
 pub(super) struct Plan {
-    /// The JSON parser, or `None` for plain text.
-    pub(super) json: Option<Json>,
+    pub(super) format: Box<dyn Format>,
+    /// Whether the upstream sends JSON.
+    pub(super) is_json: bool,
+    /// Whether any column maps to a field of the record.
+    pub(super) has_fields: bool,
+    /// Whether each record is expected to have a position.
+    pub(super) has_positions: bool,
     /// Splits a message into several records. Present only if the codec has the `each` setting.
     pub(super) each: Option<Message>,
     /// The JSON pointer of each column. An empty pointer selects the entire record. `None` marks a parameter column.
@@ -34,11 +43,15 @@ impl Plan {
     }
 
     fn compile(codec: &Codec, columns: Box<[Option<Box<str>>]>, dates: DateColumns) -> Plan {
-        match codec {
-            Codec::Lines(_) | Codec::Bytes(_) => Plan { json: None, each: None, columns, dates },
-            Codec::Ndjson(codec) => {
-                Plan { json: Some(Json::new(&columns, codec)), each: Message::new(codec, &columns), columns, dates }
-            }
+        let forms = codec.capabilities();
+        Plan {
+            format: format::compile(codec, &columns),
+            is_json: forms.input == RecordForm::Json,
+            has_fields: forms.records == RecordForm::Json && columns.iter().flatten().any(|at| at.starts_with('/')),
+            has_positions: codec.position().is_some(),
+            each: Message::new(codec, &columns),
+            columns,
+            dates,
         }
     }
 }

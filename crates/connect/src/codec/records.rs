@@ -7,12 +7,13 @@ use tenure_core::flow::{
 
 use super::{
     Decoded, Mark,
+    format::{Content, Record},
     history::{Fingerprint, context_of},
     ndjson::{self, Read},
     observer::Observer,
     opening::Opening,
     repeats::{Novelty, Repeats},
-    row::{Content, Record, RowReader},
+    row::RowReader,
 };
 use crate::record::{Batch, Position, Rejected, Rows};
 

@@ -4,11 +4,12 @@
 //! object of its columns, because the original record is gone by then. Nothing marks which of the two a stored record is,
 //! so this module decides that from the record's error and its form.
 
-use tenure_core::flow::spec::{Codec, Spec, envelope_pointer};
+use tenure_core::flow::spec::{Spec, envelope_pointer};
 
 use super::{
+    format::Content,
     ndjson::{self, PointerTree, Read, ValueTarget},
-    row::{Content, RowReader},
+    row::RowReader,
 };
 use crate::record::{Batch, Rejected, Rows, SECRETS_HIDDEN};
 
@@ -63,7 +64,7 @@ impl Replayer {
         }
         let is_of_envelope = |pointer: &str| envelope_pointer(pointer).is_some();
         let uses_envelope = reader.plan.columns.iter().flatten().any(|pointer| is_of_envelope(pointer))
-            || matches!(&spec.codec, Codec::Ndjson(codec) if codec.only.iter().any(|(at, _)| is_of_envelope(at)));
+            || spec.codec.conditions().any(|(at, _)| is_of_envelope(at));
         Replayer { reader, columns, stored_row, uses_envelope }
     }
 

@@ -1,13 +1,9 @@
 //! Converts a record to a row.
 
-use tenure_core::{
-    flow::spec::{Ndjson, Spec, Values, envelope_pointer},
-    sharing::Shared,
-};
+use tenure_core::{flow::spec::Spec, sharing::Shared};
 
 use super::{
-    Mark,
-    ndjson::{self, Fields, PointerTree, ValueTarget},
+    format::{Content, Record},
     plan::Plan,
 };
 use crate::record::{Cell, Row, Rows};
@@ -27,36 +23,6 @@ pub(super) struct RowReader {
     rows: u32,
 }
 
-/// Extracts the values of a row from a JSON record.
-#[derive(Debug)]
-pub(super) struct Json {
-    places: PointerTree,
-    /// The pointer to the position, if the flow has one.
-    position: Option<Box<str>>,
-    has_sessions: bool,
-    conditions: Box<[Values]>,
-    /// Whether any column maps to a field of the record.
-    has_field_columns: bool,
-    /// Whether any column stores the entire record or the entire message.
-    has_record_column: bool,
-}
-
-/// The result of parsing one record.
-pub(super) struct Record<'t> {
-    pub(super) mark: Option<Mark<'t>>,
-    pub(super) content: Content,
-}
-
-pub(super) enum Content {
-    Row,
-    /// A row in which every column that maps to a field is null.
-    NullRow,
-    /// The record is filtered out by `where`.
-    Filtered,
-    /// The record cannot be converted to a row. Contains the error message.
-    Invalid(String),
-}
-
 impl RowReader {
     pub(super) fn new(spec: &Spec) -> RowReader {
         let plan = Plan::of(spec);
@@ -65,16 +31,16 @@ impl RowReader {
     }
 
     pub(super) fn is_json(&self) -> bool {
-        self.plan.json.is_some()
+        self.plan.is_json
     }
 
     /// True if any column maps to a field of the record.
     pub(super) fn has_fields(&self) -> bool {
-        self.plan.json.as_ref().is_some_and(|json| json.has_field_columns)
+        self.plan.has_fields
     }
 
     pub(super) fn has_positions(&self) -> bool {
-        self.plan.json.as_ref().is_some_and(|json| json.position.is_some())
+        self.plan.has_positions
     }
 
     /// Parses a record and appends a row to `rows`. A row is appended even if the record is filtered or invalid.
@@ -93,18 +59,7 @@ impl RowReader {
             shared.for_each(|(column, cell)| rows.set(column, cell));
         }
         self.set_params(rows, max_weight);
-        let Some(json) = &self.plan.json else {
-            for (column, pointer) in self.plan.columns.iter().enumerate() {
-                if pointer.as_deref() == Some("") && rows.weight() <= max_weight {
-                    rows.set(column, Cell::Text(text));
-                }
-            }
-            return Record {
-                mark: None,
-                content: self.plan.dates.rewrite(rows).map_or_else(Content::Invalid, |()| Content::Row),
-            };
-        };
-        match json.read(text, rows, max_weight) {
+        match self.plan.format.read(text, rows, max_weight) {
             Ok(record @ Record { content: Content::Filtered, .. }) => record,
             Ok(Record { mark, content }) => {
                 Record { mark, content: self.plan.dates.rewrite(rows).map_or_else(Content::Invalid, |()| content) }
@@ -135,69 +90,6 @@ impl RowReader {
     /// Returns the first column that has been empty in so many rows that its JSON pointer may be wrong.
     pub(super) fn empty_column(&self) -> Option<usize> {
         (self.empty != 0 && self.rows >= EMPTY_COLUMN_THRESHOLD).then(|| self.empty.trailing_zeros() as usize)
-    }
-}
-
-impl Json {
-    pub(super) fn new(columns: &[Option<Box<str>>], codec: &Ndjson) -> Json {
-        let mut places = PointerTree::default();
-        let own = columns.iter().enumerate().filter_map(|(column, place)| Some((column, place.as_ref()?)));
-        let own = own.filter(|(_, place)| envelope_pointer(place).is_none());
-        own.for_each(|(column, pointer)| places.add_column(pointer, column));
-        let position = codec.position.as_ref().map(|position| position.pointer());
-        if let Some(pointer) = position {
-            places.add(pointer, ValueTarget::Position);
-        }
-        let session = codec.position.as_ref().and_then(|position| position.session());
-        if let Some(pointer) = session {
-            places.add(pointer, ValueTarget::Session);
-        }
-        let only = codec.only.iter().filter(|(place, _)| envelope_pointer(place).is_none());
-        for (at, (pointer, _)) in only.clone().enumerate() {
-            places.add(pointer, ValueTarget::Condition(at));
-        }
-        Json {
-            places,
-            position: position.map(Box::from),
-            has_sessions: session.is_some(),
-            conditions: only.map(|(_, values)| values.clone()).collect(),
-            has_field_columns: columns.iter().flatten().any(|place| place.starts_with('/')),
-            has_record_column: columns.iter().flatten().any(|place| matches!(&**place, "" | "^")),
-        }
-    }
-
-    fn read<'t>(&self, text: &'t str, rows: &mut Rows, max_weight: usize) -> Result<Record<'t>, String> {
-        let read = self.places.read(text, &self.conditions, rows, max_weight)?;
-        let pointer = self.position.as_deref().unwrap_or_default();
-        let mark = match read.position {
-            Some(raw) if self.has_sessions => ndjson::mark_in_session(read.session, raw, pointer),
-            Some(raw) => ndjson::mark(raw, pointer),
-            None => Ok(None),
-        };
-        if !read.is_wanted {
-            return Ok(Record { mark: mark.unwrap_or_default(), content: Content::Filtered });
-        }
-        let mark = mark?;
-        let content = match read.fields {
-            _ if !self.has_field_columns => Content::Row,
-            Fields::Present => Content::Row,
-            Fields::Null => Content::NullRow,
-            Fields::Missing if text.starts_with('[') => Content::Invalid(
-                "the record is an array and contains none of the fields that the columns map to; if its \
-                 elements are the records, set `each: \"\"` in the codec"
-                    .to_owned(),
-            ),
-            // The record has none of the mapped fields. Keep it anyway if a column stores the entire record. The
-            // exception is a record without a position in a flow that uses positions: it is probably an error message,
-            // so it is rejected.
-            Fields::Missing if self.has_record_column && (mark.is_some() || self.position.is_none()) => {
-                Content::NullRow
-            }
-            Fields::Missing => {
-                Content::Invalid("the record contains none of the fields that the columns map to".to_owned())
-            }
-        };
-        Ok(Record { mark, content })
     }
 }
 
