@@ -1,8 +1,10 @@
 //! The AWS settings of a process: its environment variables and the addresses of the local metadata services.
 
+pub(crate) mod profile;
+
 use std::{fmt, sync::Arc};
 
-use crate::profile::Profile;
+use self::profile::Profile;
 
 type Lookup = dyn Fn(&str) -> Option<String> + Send + Sync;
 

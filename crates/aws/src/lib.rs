@@ -10,7 +10,6 @@ mod endpoint;
 mod environment;
 #[cfg(test)]
 mod mock;
-mod profile;
 mod provider;
 pub mod rds;
 mod rejection;

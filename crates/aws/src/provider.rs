@@ -1,5 +1,7 @@
 //! Caches AWS credentials and refreshes temporary ones before they expire.
 
+mod role;
+
 use std::{
     collections::BTreeMap,
     fmt,
@@ -18,7 +20,7 @@ use crate::{
     clients::Clients,
     credentials::Credentials,
     environment::{Environment, Misconfigured},
-    search::{FoundCredentials, NoCredentials, role, search},
+    search::{FoundCredentials, NoCredentials, search},
 };
 
 /// Credentials are refreshed this long before they expire. AWS has already made new credentials available by then.

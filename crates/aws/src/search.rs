@@ -2,8 +2,7 @@
 
 mod container;
 mod instance;
-pub(crate) mod role;
-mod sts;
+pub(crate) mod sts;
 mod web_identity;
 
 use std::{
@@ -17,7 +16,10 @@ use serde::Deserialize;
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
 use crate::{
-    clients::Clients, credentials::Credentials, environment::Environment, profile::Profile, rejection::root_cause,
+    clients::Clients,
+    credentials::Credentials,
+    environment::{Environment, profile::Profile},
+    rejection::root_cause,
 };
 
 /// Credentials and their expiry time. Static keys from variables or files do not expire.

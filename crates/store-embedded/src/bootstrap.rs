@@ -1,34 +1,27 @@
 //! Server startup: loads or creates this server's identity, and checks that the data directory is consistent with it.
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, OnceLock},
-    time::Duration,
-};
+use std::{collections::BTreeMap, sync::OnceLock, time::Duration};
 
 use tokio::time::Instant;
 use tracing::warn;
 
 use crate::{
-    config::EngineConfig,
+    config::{EngineConfig, rpc_pool},
     data_dir::{DataDir, Identity, random_id},
-    discovery::{self, StartAction},
+    discovery::{self, StartAction, WAIT_LOG_INTERVAL, format_errors},
     error::EngineError,
-    handshake::{Channel, Dialer, SharedClusterId},
+    handshake::SharedClusterId,
     log::{
         WriterMode,
         disk::{Disk, Loaded},
     },
     recovery, rejoin,
-    rpc::{Rpc, RpcError, RpcPool},
+    rpc::{Rpc, RpcError},
     snapshot::Snapshots,
     state_machine::StateMachine,
     transport::Listener,
     wire::{Request, RequestEnvelope, Response},
 };
-
-/// Interval between log messages while the server waits to bootstrap or join a cluster.
-pub(crate) const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Advice appended to a join error when the cluster has no leader that could add this server.
 const NO_LEADER_ADVICE: &str =
@@ -141,11 +134,6 @@ async fn resume_or_rejoin(
     Ok((another, disk, Loaded::default()))
 }
 
-pub(crate) fn rpc_pool(config: &EngineConfig, cluster: SharedClusterId) -> RpcPool<RequestEnvelope, Response> {
-    let dialer = Dialer::new(Arc::clone(&config.transport), config.timing.connect);
-    RpcPool::new(dialer, cluster, Channel::Store, config.timing.rpc)
-}
-
 fn log_lost_error(path: &std::path::Path, identity: &Identity) -> EngineError {
     let what = format!(
         "the log is missing or empty, but this directory belongs to member {} of cluster {:032x}; that \
@@ -222,14 +210,6 @@ pub(crate) async fn resolve_all(config: &EngineConfig, name: &str) -> Vec<String
         Ok(found) if found.len() > 1 => found,
         Ok(_) | Err(_) => vec![name.to_owned()],
     }
-}
-
-pub(crate) fn format_errors(errors: &BTreeMap<String, String>) -> String {
-    // Some errors already include the address, so do not repeat it.
-    let details = errors
-        .iter()
-        .map(|(addr, why)| if why.contains(addr.as_str()) { why.clone() } else { format!("{addr}: {why}") });
-    details.collect::<Vec<_>>().join("; ")
 }
 
 enum JoinError {

@@ -3,17 +3,20 @@
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
 use openraft::SnapshotPolicy;
+use tenure_store::{Snapshot, Txn};
 
 use crate::{
     datagram::AppInlet,
     error::EngineError,
     fatal::FatalHook,
     filesystem::{Filesystem, System},
+    handshake::{Channel, Dialer, SharedClusterId},
     log::{WriterMode, disk::LogBackend},
-    recovery::ForcedRecovery,
+    rpc::RpcPool,
     timing::RaftTiming,
     transport::{TcpTransport, Transport},
     waiting::WaitHook,
+    wire::{RequestEnvelope, Response},
 };
 
 /// Configuration of an embedded store server.
@@ -111,4 +114,20 @@ pub(crate) fn raft_config(config: &EngineConfig, cluster: u128) -> Result<openra
         ..openraft::Config::default()
     };
     raft.validate().map_err(|e| EngineError::Config { why: e.to_string() })
+}
+
+pub(crate) fn rpc_pool(config: &EngineConfig, cluster: SharedClusterId) -> RpcPool<RequestEnvelope, Response> {
+    let dialer = Dialer::new(Arc::clone(&config.transport), config.timing.connect);
+    RpcPool::new(dialer, cluster, Channel::Store, config.timing.rpc)
+}
+
+/// Parameters for bootstrapping a new cluster from an old cluster's data.
+#[derive(Clone, Copy, Debug)]
+pub struct ForcedRecovery {
+    /// The wall-clock time in Unix seconds. Used to start the new cluster's revisions and IDs above the old cluster's.
+    pub clock: u64,
+    /// Time to wait before recovering, so that every node session that the old cluster granted has expired.
+    pub silence: Duration,
+    /// Computes the new cluster's first transactions from the store's full contents and the wall-clock time.
+    pub begin: fn(&Snapshot, u64) -> Result<Vec<Txn>, String>,
 }

@@ -1,5 +1,9 @@
 //! Request handling of one server. The leader handles requests itself; other servers forward them to the leader.
 
+pub(crate) mod members;
+mod status;
+pub(crate) mod survey;
+
 use std::{
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
@@ -17,18 +21,17 @@ use tokio::{
     time::Instant,
 };
 
+use self::{members::Members, survey::Survey};
 use crate::{
     accept,
     lessor::{Lessor, NotRenewed},
     log::Log,
-    members::Members,
-    raft::{Leadership, LogId, Metrics, Outcome, Proposal, Raft},
+    raft::{Leadership, LogId, Metrics, Outcome, Proposal},
     read_index::{ReadIndexError, ReadIndexQueue},
     rpc::{RpcError, RpcPool},
     snapshot::Snapshots,
-    state_machine::{Progress, Shared},
+    state_machine::{Progress, Raft, Shared},
     status::EngineStatus,
-    survey::Survey,
     timing::RaftTiming,
     transport::Transport,
     wire::{Request, RequestEnvelope, Response},

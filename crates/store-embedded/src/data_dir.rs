@@ -11,10 +11,10 @@ use crate::{
     checksum,
     error::EngineError,
     filesystem::{self, DirLock, Filesystem},
-    log::disk::{self, Stamp},
 };
 
 const IDENTITY_FILE: &str = "member.id";
+const LOG_FILE: &str = "raft.redb";
 
 /// The identity of the member that owns a data directory. Written once per directory.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -53,7 +53,7 @@ impl DataDir {
     }
 
     pub(crate) fn log_path(&self) -> PathBuf {
-        self.path.join(disk::FILE)
+        self.path.join(LOG_FILE)
     }
 
     fn identity_path(&self) -> PathBuf {
@@ -105,4 +105,12 @@ pub(crate) fn random_id() -> Result<u128, EngineError> {
     getrandom::fill(&mut bytes)
         .map_err(|e| EngineError::io("the system's random number generator", std::io::Error::other(e.to_string())))?;
     Ok(u128::from_le_bytes(bytes).max(1))
+}
+
+/// Identifies the cluster, member and data directory that a log belongs to. Written once, before any other record.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Stamp {
+    pub(crate) cluster: u128,
+    pub(crate) member: u64,
+    pub(crate) dir_id: u128,
 }

@@ -15,7 +15,6 @@ use tokio::{sync::watch, time::Instant};
 use tracing::{info, warn};
 
 use crate::{
-    bootstrap::{WAIT_LOG_INTERVAL, format_errors},
     bootstrap_guard::{Blockers, BootstrapGuard},
     config::EngineConfig,
     formation::{Formation, Introduction, MAX_INTRODUCTION_AGE},
@@ -27,6 +26,8 @@ use crate::{
 
 /// Interval between rounds of probes.
 const PROBE_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval between log messages while the server waits to bootstrap or join a cluster.
+pub(crate) const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(3);
 
 /// Whether a fresh server bootstraps a cluster or joins one.
 pub(crate) enum StartAction {
@@ -204,6 +205,14 @@ async fn send_introduction(mut stream: Box<dyn Stream>, introduction: Introducti
     let refused = Some("it has no cluster yet".to_owned());
     frame::send(&mut stream, &Welcome { cluster: Welcome::NO_CLUSTER, refused }).await?;
     frame::send(&mut stream, &introduction).await
+}
+
+pub(crate) fn format_errors(errors: &BTreeMap<String, String>) -> String {
+    // Some errors already include the address, so do not repeat it.
+    let details = errors
+        .iter()
+        .map(|(addr, why)| if why.contains(addr.as_str()) { why.clone() } else { format!("{addr}: {why}") });
+    details.collect::<Vec<_>>().join("; ")
 }
 
 #[cfg(test)]

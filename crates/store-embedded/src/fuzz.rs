@@ -10,9 +10,10 @@ use tenure_store::state::{Command, StoreState};
 
 use crate::{
     checksum::{seal, seal_payload, unseal},
+    data_dir::Stamp,
     frame,
     handshake::{Handshake, Host, Welcome},
-    log::disk::{COMMITTED, PURGED, Stamp, VOTE, seal_entry, seal_meta},
+    log::disk::{COMMITTED, PURGED, VOTE, seal_entry, seal_meta},
     raft::{Entry, LogId, Proposal, Vote},
     rpc::{Body, Numbered},
     snapshot::{self, Content},

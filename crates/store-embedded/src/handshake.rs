@@ -15,7 +15,6 @@ use tracing::warn;
 
 use crate::{
     frame::{self, MAX_HANDSHAKE_BYTES},
-    probe::{describe, is_rejection},
     transport::{LinkPurpose, Stream, Transport},
 };
 
@@ -252,6 +251,31 @@ impl Handshake {
             | (Channel::NewData, Host::Gate)
             | (Channel::Store | Channel::Watch | Channel::App, _) => None,
         }
+    }
+}
+
+/// Whether a handshake error means that a peer was reached but rejected the connection.
+pub(crate) fn is_rejection(error: &io::Error) -> bool {
+    match error.kind() {
+        // If the operating system reports a permission error, the local firewall blocked the connection. That is not a
+        // rejection by the peer.
+        io::ErrorKind::PermissionDenied => error.raw_os_error().is_none(),
+        io::ErrorKind::InvalidData => true,
+        kind => is_closed(kind),
+    }
+}
+
+fn is_closed(kind: io::ErrorKind) -> bool {
+    use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
+    matches!(kind, UnexpectedEof | ConnectionReset | ConnectionAborted | BrokenPipe)
+}
+
+/// Describes a failed handshake for the operator.
+pub(crate) fn describe(error: &io::Error) -> String {
+    match error.kind() {
+        io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
+        kind if is_closed(kind) => "it closed the connection during the handshake".to_owned(),
+        _ => error.to_string(),
     }
 }
 

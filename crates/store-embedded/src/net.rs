@@ -16,14 +16,14 @@ use openraft::{
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 
 use crate::{
+    core::survey::Survey,
     frame::{self, MAX_HANDSHAKE_BYTES},
     handshake::{Channel, Dialer, SharedClusterId},
     log::WriterMode,
-    raft::{Member, Raft, Types, Vote},
+    raft::{Member, Types, Vote},
     rpc::{HEARTBEAT_INTERVAL, Rpc, RpcError},
     snapshot::{SnapshotFile, Snapshots},
-    state_machine::Shared,
-    survey::Survey,
+    state_machine::{Raft, Shared},
     timing::RaftTiming,
     transport::Stream,
     wire::{RaftRequest, RaftResponse, SnapshotRequest, SnapshotResult},

@@ -5,7 +5,7 @@ use std::{io, time::Duration};
 use crate::{
     formation::Introduction,
     frame::{self, MAX_HANDSHAKE_BYTES},
-    handshake::{Handshake, Welcome},
+    handshake::{Handshake, Welcome, describe, is_rejection},
     transport::{LinkPurpose, Stream, Transport},
 };
 
@@ -60,31 +60,6 @@ pub(crate) async fn greet(transport: &dyn Transport, addr: &str, timeout: Durati
     };
     let timed_out = |_| io::Error::new(io::ErrorKind::TimedOut, format!("no response within {timeout:?}"));
     tokio::time::timeout(timeout, exchange).await.map_err(timed_out)?
-}
-
-/// Whether a handshake error means that a peer was reached but rejected the connection.
-pub(crate) fn is_rejection(error: &io::Error) -> bool {
-    match error.kind() {
-        // If the operating system reports a permission error, the local firewall blocked the connection. That is not a
-        // rejection by the peer.
-        io::ErrorKind::PermissionDenied => error.raw_os_error().is_none(),
-        io::ErrorKind::InvalidData => true,
-        kind => is_closed(kind),
-    }
-}
-
-fn is_closed(kind: io::ErrorKind) -> bool {
-    use io::ErrorKind::{BrokenPipe, ConnectionAborted, ConnectionReset, UnexpectedEof};
-    matches!(kind, UnexpectedEof | ConnectionReset | ConnectionAborted | BrokenPipe)
-}
-
-/// Describes a failed handshake for the operator.
-pub(crate) fn describe(error: &io::Error) -> String {
-    match error.kind() {
-        io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
-        kind if is_closed(kind) => "it closed the connection during the handshake".to_owned(),
-        _ => error.to_string(),
-    }
 }
 
 #[cfg(test)]

@@ -23,7 +23,6 @@ pub(crate) type SnapshotMeta = openraft::alias::SnapshotMetaOf<Types>;
 /// re-elected gets a different value.
 pub(crate) type Leadership = openraft::alias::CommittedLeaderIdOf<Types>;
 pub(crate) type Metrics = openraft::RaftMetrics<Types>;
-pub(crate) type Raft = openraft::Raft<Types, crate::state_machine::StateMachine>;
 
 /// A server of the cluster, as recorded in the log.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

@@ -9,7 +9,7 @@ use openraft::{
 };
 use tokio::sync::{mpsc, oneshot};
 
-use crate::raft::{LogId, Raft};
+use crate::{raft::LogId, state_machine::Raft};
 
 const QUEUE_CAPACITY: usize = 4096;
 

@@ -8,24 +8,22 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     io,
     sync::Arc,
-    time::Duration,
 };
 
 use openraft::{Membership, StoredMembership};
 use tenure_store::{
-    Committed, Snapshot, Txn,
+    Committed,
     prefixes::Prefixes,
     state::{Command, StoreState},
 };
 use tracing::{info, warn};
 
 use crate::{
-    bootstrap::rpc_pool,
-    config::EngineConfig,
-    data_dir::{DataDir, Identity, random_id},
+    config::{EngineConfig, ForcedRecovery, rpc_pool},
+    data_dir::{DataDir, Identity, Stamp, random_id},
     error::EngineError,
     handshake::{Channel, Dialer, SharedClusterId},
-    log::disk::{Disk, Loaded, Stamp},
+    log::disk::{Disk, Loaded},
     raft::{LogId, Member, Vote},
     rpc::Rpc,
     snapshot::{Content, Snapshots},
@@ -33,17 +31,6 @@ use crate::{
     timing::RaftTiming,
     wire::{Request, RequestEnvelope, Response},
 };
-
-/// Parameters for bootstrapping a new cluster from an old cluster's data.
-#[derive(Clone, Copy, Debug)]
-pub struct ForcedRecovery {
-    /// The wall-clock time in Unix seconds. Used to start the new cluster's revisions and IDs above the old cluster's.
-    pub clock: u64,
-    /// Time to wait before recovering, so that every node session that the old cluster granted has expired.
-    pub silence: Duration,
-    /// Computes the new cluster's first transactions from the store's full contents and the wall-clock time.
-    pub begin: fn(&Snapshot, u64) -> Result<Vec<Txn>, String>,
-}
 
 /// Whether a recovery of this data directory was started but not completed.
 pub(crate) fn is_half_done(stamp: &Stamp, identity: &Identity) -> bool {
@@ -148,7 +135,9 @@ async fn has_quorum(rpc: &Rpc<RequestEnvelope, Response>, timing: &RaftTiming) -
 
 #[cfg(test)]
 mod tests {
-    use std::path::Path;
+    use std::{path::Path, time::Duration};
+
+    use tenure_store::{Snapshot, Txn};
 
     use super::*;
     use crate::{Embedded, filesystem::System, log::disk::LogBackend};

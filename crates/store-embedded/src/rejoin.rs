@@ -9,9 +9,9 @@ use openraft::EntryPayload;
 use tokio::time::Instant;
 
 use crate::{
-    data_dir::{DataDir, Identity},
+    data_dir::{DataDir, Identity, Stamp},
     error::EngineError,
-    log::disk::{Disk, Loaded, Stamp},
+    log::disk::{Disk, Loaded},
     raft::{Member, Membership},
     rpc::{Rpc, RpcPool},
     snapshot::Snapshots,

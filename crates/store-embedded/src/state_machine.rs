@@ -20,6 +20,7 @@ use crate::{
     snapshot::{self, Content, SnapshotFile, Snapshots},
 };
 
+pub(crate) type Raft = openraft::Raft<Types, StateMachine>;
 type Snapshot = openraft::alias::SnapshotOf<Types, SnapshotFile>;
 
 /// This server's progress in applying the log. Published to the tasks that wait for it.

@@ -12,12 +12,11 @@ use tenure_store::state::Command;
 use tokio::time::{Instant, MissedTickBehavior};
 
 use crate::{
-    core::{Core, Proposed},
+    core::{Core, Proposed, survey},
     fatal::FatalHook,
     raft::{Leadership, Member, Proposal},
     rejoin,
     status::EngineStatus,
-    survey,
     wire::{Request, RequestEnvelope, Response},
 };
 

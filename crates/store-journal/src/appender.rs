@@ -1,6 +1,9 @@
 //! The appender: the one task on each server that appends entries to the journal and applies them. It runs one
 //! operation at a time, and batches all commands that arrive in the meantime into the next entry.
 
+mod recovery;
+mod snapshot;
+
 use std::{fmt, sync::Arc};
 
 use tenure_store::{
@@ -12,14 +15,14 @@ use tokio::{
     time::{Instant, sleep, sleep_until},
 };
 
+use self::recovery::RecoveryWait;
 use crate::{
     driver::{DriverError, If, JournalRow, Space},
     entry::{Entry, Unreadable, decode, encode},
     pieces,
-    recovery::RecoveryWait,
+    random::random_u64,
     replica::{Continuation, Mark, Replica, estimated_size},
-    shared::{Shared, random_u64},
-    snapshot,
+    shared::Shared,
 };
 
 /// Maximum size of the commands batched into one entry. A larger command gets an entry of its own.

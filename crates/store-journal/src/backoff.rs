@@ -12,7 +12,7 @@ use tokio::{
     time::{Instant, timeout_at},
 };
 
-use crate::{health::RequestKind, shared::random_u64};
+use crate::{health::RequestKind, random::random_u64};
 
 /// Number of consecutive failures after which requests of one kind are delayed.
 const FAILURES_BEFORE_BACKOFF: u32 = 3;

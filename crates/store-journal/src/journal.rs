@@ -1,5 +1,8 @@
 //! The journal's implementation of the store, as used by a server.
 
+pub(crate) mod leases;
+mod observer;
+
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
@@ -10,13 +13,13 @@ use tenure_store::{
 };
 use tokio::sync::{mpsc, oneshot, watch};
 
+use self::observer::{observe, report_progress};
 use crate::{
     appender::{Appender, AppenderError, AppenderRequest, CommandFailure},
     database::Database,
     driver::Driver,
     expiry::ServerLease,
     health::DatabaseHealth,
-    observer::{observe, report_progress},
     settings::Settings,
     shared::Shared,
 };

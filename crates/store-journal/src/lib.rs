@@ -50,20 +50,19 @@ mod expiry;
 mod health;
 mod journal;
 mod appender;
-mod leases;
-mod observer;
 mod pieces;
-mod recovery;
+mod random;
 mod replica;
 mod settings;
 mod shared;
-mod snapshot;
 
 pub use crate::{
     entry::Unreadable,
     expiry::ServerLease,
     health::DatabaseHealth,
-    journal::{Journal, OpenError},
-    leases::{lease_tags, servers},
+    journal::{
+        Journal, OpenError,
+        leases::{lease_tags, servers},
+    },
     settings::{Hooks, Recovery, Settings},
 };

@@ -9,7 +9,7 @@ use crate::{
     database::Database,
     driver::{DriverError, JournalRow, MAX_BODY_BYTES, Space},
     entry::{Entry, encode},
-    shared::random_u64,
+    random::random_u64,
 };
 
 /// Number of bytes stored in each row when data is split across rows. This fits in a DynamoDB item, with room to spare

@@ -1,15 +1,18 @@
 //! State shared by the journal's tasks on one server.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Mutex, MutexGuard, PoisonError},
+};
 
-use tenure_store::{Snapshot, Unavailable, feed::WatchHub, prefixes::Prefixes, state::Reply};
+use tenure_store::{LeaseId, Snapshot, Unavailable, feed::WatchHub, prefixes::Prefixes, state::Reply};
 use tokio::sync::{Notify, watch};
 use tracing::warn;
 
 use crate::{
     database::Database,
     entry::Entry,
-    leases::LeaseCache,
+    expiry::ServerLease,
     replica::{Mark, Replica},
     settings::Settings,
 };
@@ -52,11 +55,6 @@ pub(crate) struct Missing {
     /// entries already used.
     pub(crate) clock: u64,
     pub(crate) cluster: u128,
-}
-
-/// Returns a random number, for use as a unique tag or ID.
-pub(crate) fn random_u64() -> u64 {
-    getrandom::u64().expect("the operating system provides random numbers")
 }
 
 impl Shared {
@@ -151,5 +149,24 @@ impl AppliedState {
             self.before_missing = Some(self.replica.state.read(&Prefixes::all()));
         }
         self.replace(surviving);
+    }
+}
+
+/// This server's cached knowledge of the lease rows.
+#[derive(Default)]
+pub(crate) struct LeaseCache {
+    /// For each lease, the tag (version marker) that this server last wrote to the lease's row.
+    tags: Mutex<BTreeMap<LeaseId, u64>>,
+    /// The servers that were renewing leases when the lease rows were last polled.
+    servers: Mutex<BTreeSet<ServerLease>>,
+}
+
+impl LeaseCache {
+    pub(crate) fn tags(&self) -> MutexGuard<'_, BTreeMap<LeaseId, u64>> {
+        self.tags.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(crate) fn servers(&self) -> MutexGuard<'_, BTreeSet<ServerLease>> {
+        self.servers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

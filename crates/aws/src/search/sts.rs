@@ -8,22 +8,22 @@ use super::{FoundCredentials, date, send_request};
 use crate::{credentials::Credentials, endpoint::Endpoint, environment::Environment, signature::query};
 
 const TIMEOUT: Duration = Duration::from_secs(5);
-pub(super) const CONTENT_TYPE: (&str, &str) = ("content-type", "application/x-www-form-urlencoded");
+pub(crate) const CONTENT_TYPE: (&str, &str) = ("content-type", "application/x-www-form-urlencoded");
 
-pub(super) fn endpoint(environment: &Environment) -> Result<Endpoint, String> {
+pub(crate) fn endpoint(environment: &Environment) -> Result<Endpoint, String> {
     Endpoint::new(environment, "sts", None, None).map_err(|error| error.to_string())
 }
 
 /// Builds the form body of a request to assume a role. Tokens go in the body, because URLs are more likely to be
 /// logged.
-pub(super) fn form(environment: &Environment, action: &str, role: &str, extra: &[(&str, &str)]) -> String {
+pub(crate) fn form(environment: &Environment, action: &str, role: &str, extra: &[(&str, &str)]) -> String {
     let session = environment.get("AWS_ROLE_SESSION_NAME").unwrap_or_else(|| "tenure".to_owned());
     let common = [("Action", action), ("Version", "2011-06-15"), ("RoleArn", role), ("RoleSessionName", &session)];
     query(&[&common[..], extra].concat())
 }
 
 /// Sends a request to assume a role. The error may quote secrets from the request, which the caller must redact.
-pub(super) async fn send(request: RequestBuilder, endpoint: &Endpoint) -> Result<FoundCredentials, String> {
+pub(crate) async fn send(request: RequestBuilder, endpoint: &Endpoint) -> Result<FoundCredentials, String> {
     let host = &endpoint.host;
     let (status, text) = send_request(request, TIMEOUT).await.map_err(|why| format!("{host}: {why}"))?;
     if !status.is_success() {

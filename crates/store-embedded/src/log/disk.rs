@@ -15,18 +15,17 @@ use std::{
 };
 
 use redb::{Database, DatabaseError, Durability, ReadableDatabase, ReadableTable, StorageBackend, TableDefinition};
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 
 use crate::{
     checksum,
+    data_dir::Stamp,
     error::EngineError,
     raft::{Entry, LogId, Vote},
 };
 
 /// Length of the magic number at the start of a redb file, in bytes.
 const MAGIC_LEN: usize = 9;
-/// The log's file name in the data directory.
-pub(crate) const FILE: &str = "raft.redb";
 /// Maximum size of redb's page cache. The log's entries are kept in memory and are read from the file only at startup,
 /// so a larger cache would just hold a second copy of them.
 const MAX_CACHE_BYTES: usize = 1024 * 1024;
@@ -89,14 +88,6 @@ impl fmt::Debug for LogBackend {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("LogBackend")
     }
-}
-
-/// Identifies the cluster, member and data directory that a log belongs to. Written once, before any other record.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct Stamp {
-    pub(crate) cluster: u128,
-    pub(crate) member: u64,
-    pub(crate) dir_id: u128,
 }
 
 /// The contents of the log file, as read at startup.

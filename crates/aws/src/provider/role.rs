@@ -2,8 +2,11 @@
 
 use reqwest::Client;
 
-use super::{FoundCredentials, NoCredentials, sts};
-use crate::{environment::Misconfigured, provider::Provider};
+use super::Provider;
+use crate::{
+    environment::Misconfigured,
+    search::{FoundCredentials, NoCredentials, sts},
+};
 
 pub(crate) fn check_arn(arn: &str) -> Result<(), Misconfigured> {
     match arn.splitn(6, ':').collect::<Vec<_>>()[..] {

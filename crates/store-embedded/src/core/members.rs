@@ -24,8 +24,8 @@ use tenure_store::{
 };
 use tokio::{sync::Mutex, time::Instant};
 
+use super::{Core, Proposed};
 use crate::{
-    core::{Core, Proposed},
     raft::{Leadership, Member, Metrics, Outcome},
     votes::{self, MemberView, Step},
     wire::{Request, Response},

@@ -15,10 +15,11 @@ use futures_util::future::join_all;
 use tokio::time::Instant;
 use tracing::{error, info};
 
+use super::Core;
 use crate::{
-    core::Core,
     frame::{self, MAX_FRAME_BYTES},
-    probe::{Greeting, Probed, describe, greet},
+    handshake::describe,
+    probe::{Greeting, Probed, greet},
     rpc::Numbered,
     status::{EngineStatus, MemberStatus},
     transport::Stream,

@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::Arc,
     time::Duration,
 };
 
@@ -10,34 +10,15 @@ use tenure_store::{LeaseId, Renewal, TimeoutScale, Unavailable, state::Command};
 use tokio::time::Instant;
 use tracing::debug;
 
+use super::Journal;
 use crate::{
     database::Database,
     driver::{Driver, DriverError, If, JournalRow, Space},
     entry::{decode, encode},
     expiry::{LeaseRow, LeaseRowStatus, ServerLease},
-    journal::Journal,
+    random::random_u64,
     settings::REQUEST_TIMEOUT,
-    shared::random_u64,
 };
-
-/// This server's cached knowledge of the lease rows.
-#[derive(Default)]
-pub(crate) struct LeaseCache {
-    /// For each lease, the tag (version marker) that this server last wrote to the lease's row.
-    tags: Mutex<BTreeMap<LeaseId, u64>>,
-    /// The servers that were renewing leases when the lease rows were last polled.
-    servers: Mutex<BTreeSet<ServerLease>>,
-}
-
-impl LeaseCache {
-    pub(crate) fn tags(&self) -> MutexGuard<'_, BTreeMap<LeaseId, u64>> {
-        self.tags.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub(crate) fn servers(&self) -> MutexGuard<'_, BTreeSet<ServerLease>> {
-        self.servers.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
 
 pub(crate) fn unavailable(failed: DriverError) -> Unavailable {
     Unavailable { why: failed.why().to_owned() }

@@ -13,8 +13,8 @@ use tenure_store::{prefixes::Prefixes, state::Command};
 use tokio::time::Instant;
 use tracing::{debug, error, warn};
 
+use super::{Appender, AppenderError, Draft, Placed};
 use crate::{
-    appender::{Appender, AppenderError, Draft, Placed},
     entry::{Entry, Unreadable},
     pieces,
     replica::Mark,

@@ -9,12 +9,14 @@ use tokio::{
 };
 use tracing::debug;
 
+use super::{
+    Journal,
+    leases::{rows, unavailable},
+};
 use crate::{
     appender::AppenderRequest,
     driver::{DriverError, If, Space},
     expiry::{Expiry, LeaseAction, LeaseRow, LeaseRowStatus},
-    journal::Journal,
-    leases::{rows, unavailable},
     shared::Shared,
 };
 

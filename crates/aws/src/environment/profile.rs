@@ -2,10 +2,8 @@
 
 use std::{collections::BTreeMap, fs, io, path::PathBuf};
 
-use crate::{
-    credentials::Credentials,
-    environment::{Environment, Misconfigured},
-};
+use super::{Environment, Misconfigured};
+use crate::credentials::Credentials;
 
 /// The settings of one profile, merged from both files. The credentials file takes precedence over the config file.
 #[derive(Clone)]

@@ -6,13 +6,14 @@ use std::sync::Arc;
 use tokio::time::Instant;
 use tracing::{debug, warn};
 
+use super::AppenderError;
 use crate::{
-    appender::AppenderError,
     driver::{DriverError, JournalRow, Space},
     entry::{decode, encode},
     pieces::{self, SnapshotManifest},
+    random::random_u64,
     replica::Replica,
-    shared::{Shared, random_u64},
+    shared::Shared,
 };
 
 /// Saves a snapshot and trims the log. Every server calls this at the same log entry and with the same state, but only
