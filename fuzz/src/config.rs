@@ -2,10 +2,8 @@
 
 use tenure::config::{Config, RawConfig};
 use tenure_core::{
-    flow::{
-        State,
-        spec::{Span, fill, placeholders},
-    },
+    flow::spec::{Span, fill, placeholders},
+    flow_status::State,
     id::{FlowId, NodeName},
 };
 
@@ -68,7 +66,7 @@ fn template(data: &[u8]) {
     let mut draw = Draw::new(data);
     let [value, template] = [draw.text(), draw.text()];
     let names: Vec<&str> = placeholders(&template).collect();
-    if template.contains("{position|") {
+    if template.contains("{position|") || template.contains("{position?") {
         // What it puts there by itself, the sums below do not know.
         assert!(fill(&template, |_| Some(value.clone())).len() <= template.len() + names.len() * value.len());
         return;

@@ -7,7 +7,8 @@ use tenure::{
 };
 use tenure_core::{
     cluster_state::{ClusterState, CoordinatorRecord},
-    flow::{Document, HolderStage},
+    flow::Document,
+    flow_status::HolderStage,
     id::{FlowId, NodeName, Revision, SessionId},
     mirror::Absorb,
     moment::Moment,

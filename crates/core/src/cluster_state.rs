@@ -6,10 +6,12 @@ use std::{collections::BTreeMap, fmt, sync::Arc};
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    catalog::{Catalog, CatalogSync, Owner},
     id::{CatalogName, FlowId, NodeName, Revision, SessionId},
     mirror::Absorb,
-    record::{Assignment, ClusterRecord, Cordon, Flow, Node, SealingRecord, StopRecord},
+    record::{
+        Assignment, ClusterRecord, Cordon, Flow, Node, SealingRecord, StopRecord,
+        catalog::{Catalog, CatalogSync, Owner},
+    },
 };
 
 /// A value from the store, with the revisions at which it was created and last modified.

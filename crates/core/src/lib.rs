@@ -5,7 +5,7 @@
 //! Suggested reading order:
 //!
 //! 1. [`id`], [`token`], [`moment`]: the basic types that everything else uses.
-//! 2. [`flow`]: flow documents, flow states, and what happens when a pipeline exits.
+//! 2. [`flow`]: flow documents, and what happens when a pipeline exits; [`flow_status`]: the states of a flow.
 //! 3. [`record`]: the records in the store; [`release`]: which releases can read them.
 //! 4. [`session`], [`grant`]: whether a node may still act, and its right to write.
 //! 5. [`placement`]: which node runs each flow, and why; [`fitness`]: whether a node is to blame for failing flows.
@@ -18,11 +18,13 @@
 //! 12. [`control_plane`]: which control planes the cluster knows, and when it registers with one.
 
 pub mod catalog;
+mod catalog_document;
 pub mod checkpoint;
 pub mod control_plane;
 pub mod director;
 pub mod fitness;
 pub mod flow;
+pub mod flow_status;
 pub mod grant;
 pub mod session;
 pub mod sharing;

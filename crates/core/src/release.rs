@@ -10,7 +10,7 @@ use serde_json::Value;
 
 pub use crate::version::Release;
 use crate::{
-    catalog::{CatalogDocument, RowSource},
+    catalog_document::{CatalogDocument, RowSource},
     flow::{
         Document,
         spec::{Additions, Codec, Column, Sink, Source},

@@ -16,8 +16,9 @@ use std::{
 use tenure_core::{
     catalog::{Activity, CatalogStatus},
     cluster_state::{ClusterState, Fact, Stored},
-    flow::{
-        FlowCondition, Health, Reason, State,
+    flow::Reason,
+    flow_status::{
+        FlowCondition, Health, State,
         memory::{FlowMemory, RunningFlow},
         state::{Facts, ReportedStatus, observed},
     },

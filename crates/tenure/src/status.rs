@@ -16,7 +16,8 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 use tenure_core::{
-    flow::{HolderStage, Reason, memory::HolderFacts, state::ReportedStatus},
+    flow::Reason,
+    flow_status::{HolderStage, memory::HolderFacts, state::ReportedStatus},
     id::{FlowId, NodeName, SessionId},
     moment::Moment,
     placement::measured::{CounterSample, ProcessorTime, Processors},
@@ -150,7 +151,7 @@ pub struct Received {
 }
 
 /// The latest status report for every flow. This type only stores reports; a flow's state is derived from them by
-/// [`tenure_core::flow::state::observed`].
+/// [`tenure_core::flow_status::state::observed`].
 #[derive(Debug, Default)]
 pub struct Statuses {
     flows: HashMap<FlowId, FlowStatus>,
@@ -282,7 +283,7 @@ impl FlowStatus {
         self.series.accurate_at(self.received_at)
     }
 
-    /// Converts the report into the input that [`tenure_core::flow::state::observed`] requires.
+    /// Converts the report into the input that [`tenure_core::flow_status::state::observed`] requires.
     pub fn to_reported_status(&self, now: Moment) -> ReportedStatus<'_> {
         let FlowReport { token, stage, reason, .. } = &self.report;
         ReportedStatus {

@@ -9,30 +9,28 @@
 //! The external system may return wrong data. Changes are therefore applied in groups of flows, called waves, and never
 //! to all flows at once.
 
-mod document;
-mod fields;
 mod listing;
-mod placeholder;
 pub mod reconciler;
-mod record;
 mod removals;
 mod status;
 mod survey;
-mod template;
 mod waves;
 
-pub use document::{
-    CatalogDocument, DynamoDbRows, ExecRows, FileRows, HttpRows, MongoDbRows, Percent, PostgresRows, RemovalPolicy,
-    RowFormat, RowSource,
-};
-pub use fields::ChangedFields;
 pub use listing::{BadRow, Listing};
-pub use placeholder::TemplatePiece;
-pub use record::{Catalog, CatalogSync, ListDigest, Owner, Wave};
 pub use status::{CatalogStatus, HeldFlows, MissingRow, MissingRows, RemovalPlan};
 pub use survey::Survey;
-pub use template::TemplateValue;
 pub use waves::Activity;
+
+pub use crate::{
+    catalog_document::{
+        CatalogDocument, DynamoDbRows, ExecRows, FileRows, HttpRows, MongoDbRows, Percent, PostgresRows, RemovalPolicy,
+        RowFormat, RowSource, TemplatePiece, TemplateValue,
+    },
+    record::{
+        catalog::{Catalog, CatalogSync, ListDigest, Owner, Wave},
+        changed_fields::ChangedFields,
+    },
+};
 
 /// A catalog always tolerates this number of bad rows, removed flows or failed flows. Its other limits are
 /// proportional, and would be too strict for a small catalog.

@@ -3,9 +3,10 @@
 
 use std::time::Duration;
 
-use super::{ListDigest, MIN_TOLERATED, Wave};
+use super::{MIN_TOLERATED, Wave};
 use crate::{
-    flow::{Document, FlowCondition, guarantees::stops_on_lease_loss, health::RECOVERY_PERIOD, reason::Code},
+    flow::{Document, guarantees::stops_on_lease_loss, reason::Code},
+    flow_status::{FlowCondition, health::RECOVERY_PERIOD},
     id::{FlowId, Revision},
     record::Desired,
 };
@@ -81,11 +82,6 @@ pub(super) enum WaveOutcome {
 }
 
 impl Wave {
-    /// Returns a digest of the wave's flow IDs. An approval uses this digest to identify the wave.
-    pub(super) fn digest(&self) -> ListDigest {
-        ListDigest::of(&self.flows)
-    }
-
     /// Decides whether the wave (batch of flow changes) has succeeded, based on how many of its flows are running.
     ///
     /// A flow that was stopped or removed counts as not running. Otherwise, stopping a broken flow would let the next

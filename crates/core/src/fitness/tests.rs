@@ -5,7 +5,8 @@ use serde_json::json;
 use super::*;
 use crate::{
     cluster_state::{ClusterState, Stored},
-    id::{Revision, SessionId},
+    flow::Reason,
+    id::{NodeName, Revision, SessionId},
     moment::Moment,
     placement::{Policy, preview},
     record::{Assignment, Flow, Node, Purpose, Why},

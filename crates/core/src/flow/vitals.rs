@@ -123,7 +123,7 @@ impl Vitals {
 }
 
 /// Returns the warning about an open connection that has had no record for longer than the flow's `freshness`.
-pub(super) fn quiet(silent: Duration, freshness: Duration, reconnects_after: Option<Duration>) -> Reason {
+pub(crate) fn quiet(silent: Duration, freshness: Duration, reconnects_after: Option<Duration>) -> Reason {
     let then = reconnects_after.map_or(String::new(), |after| {
         format!("; it will be reopened after {} s without a record", after.as_secs_f64())
     });
@@ -137,7 +137,7 @@ pub(super) fn quiet(silent: Duration, freshness: Duration, reconnects_after: Opt
 
 /// Returns a copy of a `quiet` reason that states `silent` as the length of the silence. Returns `None` if the reason
 /// states no length, or one that is at least as long.
-pub(super) fn with_total_silence(reason: &Reason, silent: Duration) -> Option<Reason> {
+pub(crate) fn with_total_silence(reason: &Reason, silent: Duration) -> Option<Reason> {
     let (subject, rest) = reason.detail.split_once(" for ").filter(|(subject, _)| subject.starts_with("no record"))?;
     let (stated, rest) = rest.split_once(' ')?;
     let seconds = silent.as_secs();

@@ -19,7 +19,7 @@ use prometheus_client::{
     registry::Registry,
 };
 use serde_json::{Value, json};
-use tenure_core::flow::State as FlowState;
+use tenure_core::flow_status::State as FlowState;
 
 use super::{
     Shared,
@@ -48,7 +48,7 @@ struct StateLabels {
 
 /// Liveness check. Succeeds whenever the process can respond.
 #[utoipa::path(get, path = "/healthz", tag = "health", operation_id = "healthz", responses((status = 200)))]
-pub(super) async fn alive() -> Json<Value> {
+pub(crate) async fn alive() -> Json<Value> {
     Json(json!({ "alive": true }))
 }
 

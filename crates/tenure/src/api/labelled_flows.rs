@@ -14,7 +14,8 @@ use prometheus_client::{
     registry::Registry,
 };
 use tenure_core::{
-    flow::{State, reason::Code, spec::Sink},
+    flow::{reason::Code, spec::Sink},
+    flow_status::State,
     id::Revision,
     moment::Moment,
     record::Desired,

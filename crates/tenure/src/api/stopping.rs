@@ -2,7 +2,7 @@
 //! its sink.
 
 use tenure_core::{
-    flow::state::is_stop_confirmed,
+    flow_status::state::is_stop_confirmed,
     id::{FlowId, Revision},
     record::Outcome,
 };

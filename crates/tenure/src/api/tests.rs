@@ -12,7 +12,8 @@ use prometheus_client::encoding::text::encode;
 use serde_json::Value;
 use tenure_core::{
     cluster_state::Fact,
-    flow::{HolderStage, Reason, reason::Code},
+    flow::{Reason, reason::Code},
+    flow_status::HolderStage,
     id::{FlowId, NodeName, SessionId},
     moment::Moment,
     record::Phase,

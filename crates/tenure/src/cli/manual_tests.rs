@@ -155,7 +155,7 @@ fn the_manual_has_every_field_of_flows_and_catalogs() {
 #[test]
 fn the_manual_explains_every_state() {
     let page = read("docs/concepts/flow-states.md");
-    for state in tenure_core::flow::State::ALL {
+    for state in tenure_core::flow_status::State::ALL {
         assert!(page.contains(&format!("\n| `{}` |", state.as_str())), "{state} has no row in the table");
     }
 }

@@ -3,14 +3,14 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
-use tenure_core::flow::FlowCondition;
+use tenure_core::flow_status::FlowCondition;
 
 use super::show;
 use crate::api::views::{FlowLine, ReasonView};
 
 /// A group of flows that have the same reason code.
 pub(super) struct Problem<'a> {
-    /// The flows' condition; see [`tenure_core::flow::FlowCondition`].
+    /// The flows' condition; see [`tenure_core::flow_status::FlowCondition`].
     pub(super) condition: &'a str,
     reason: &'a ReasonView,
     flows: usize,

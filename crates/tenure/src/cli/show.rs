@@ -10,7 +10,7 @@ use std::{
 use comfy_table::{Attribute, Cell, Color, ContentArrangement, Table, presets};
 use serde::Serialize;
 use tenure_core::{
-    flow::FlowCondition,
+    flow_status::FlowCondition,
     text::{self, printable_json, printable_lines},
 };
 

@@ -11,9 +11,9 @@ use std::{
 
 use tenure_core::{
     cluster_state::ClusterState,
-    flow::{
+    flow::reason::Code,
+    flow_status::{
         State,
-        reason::Code,
         state::{Facts, ReportedStatus, observed},
     },
     id::{CatalogName, FlowId, NodeName, Revision},

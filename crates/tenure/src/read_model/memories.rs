@@ -3,7 +3,7 @@
 use std::{collections::HashMap, time::Duration};
 
 use tenure_core::{
-    flow::memory::{FlowMemory, HolderFacts, PastMoment},
+    flow_status::memory::{FlowMemory, HolderFacts, PastMoment},
     id::FlowId,
     moment::Moment,
 };

@@ -4,7 +4,8 @@ use proptest::prelude::*;
 use serde_json::json;
 use tenure_core::{
     catalog::Owner,
-    flow::{HolderStage, reason::Code},
+    flow::reason::Code,
+    flow_status::HolderStage,
     id::SessionId,
     record::{Desired, Outcome, Phase, Purpose, Why},
 };

@@ -6,18 +6,15 @@ use std::sync::Arc;
 use tenure_connect::sink::position_scope;
 use tenure_core::{
     cluster_state::{ClusterState, Stored},
-    flow::{Document, guarantees::stops_on_lease_loss, state::is_stop_confirmed},
+    flow::{Document, guarantees::stops_on_lease_loss},
+    flow_status::state::is_stop_confirmed,
     id::{FlowId, NodeName, Revision},
     record::{Assignment, Cordon, Desired, FencedBefore, Flow, FormerDocument, MAX_FORMER_DOCUMENTS, StopRecord},
 };
 use tenure_store::{MAX_VALUE_BYTES, Txn, state::MAX_IDS_PER_SECOND};
 
 use super::{encode, keys};
-use crate::api::{
-    backend::{ApplyEffect, BackendError, FlowChange},
-    rejected::check_replay,
-    seek::check_seek,
-};
+use crate::backend::{ApplyEffect, BackendError, FlowChange, check_replay, check_seek};
 
 /// Maximum size of a flow's store entry, in bytes. It is below the store's limit for a value, to leave room for the
 /// flow's assignment. Both are copied into a single value that instructs a node to run the flow.

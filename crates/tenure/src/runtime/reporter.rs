@@ -19,7 +19,8 @@ use std::{
 
 use tenure_connect::gauge::Gauge;
 use tenure_core::{
-    flow::{Document, Reason, memory::HolderFacts},
+    flow::{Document, Reason},
+    flow_status::memory::HolderFacts,
     id::{FlowId, NodeName, SessionId},
     moment::Moment,
     node::Local,

@@ -5,10 +5,8 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use super::{CatalogCase, Effect, Input, ReaderId};
 use crate::{
-    catalog::{
-        BadRow, Catalog, CatalogStatus, Listing, Owner, Survey, document::MIN_READ_INTERVAL, removals::Removals,
-        status::MAX_LISTED,
-    },
+    catalog::{BadRow, Catalog, CatalogStatus, Listing, Owner, Survey, removals::Removals, status::MAX_LISTED},
+    catalog_document::MIN_READ_INTERVAL,
     cluster_state::Stored,
     coordinator::{BatchResult, Leadership},
     id::{FlowId, Revision},

@@ -3,10 +3,10 @@
 use serde::{Deserialize, Serialize};
 use tenure_core::{
     flow::{
-        FlowCondition,
         gap::{Gap, GapKey, GapKind, MAX_GAPS_PER_FLOW, SinkTime, availability::Uptime, reasons},
         reason::{self, Cause, Code},
     },
+    flow_status::FlowCondition,
     id::FlowId,
     record::Desired,
     token::Token,

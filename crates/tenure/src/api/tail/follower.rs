@@ -7,7 +7,8 @@ use axum::{
     http::{Method, StatusCode},
 };
 use tenure_core::{
-    flow::{reason::Code, spec::Codec, state::State},
+    flow::{reason::Code, spec::Codec},
+    flow_status::state::State,
     id::{FlowId, NodeName},
     record::Purpose,
     release::Release,

@@ -5,14 +5,15 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use tenure_core::{
     catalog::{BadRow, CatalogStatus, HeldFlows},
-    flow::{State, spec::HasSecrets},
+    flow::spec::HasSecrets,
+    flow_status::State,
     id::{CatalogName, FlowId},
     moment::Moment,
 };
 use utoipa::ToSchema;
 
 use super::MissingRowView;
-use crate::{api::backend::CatalogPreview, read_model::ClusterSnapshot, status::MAX_REPORT_AGE};
+use crate::{backend::CatalogPreview, read_model::ClusterSnapshot, status::MAX_REPORT_AGE};
 
 /// All catalogs, at a single revision of the store.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]

@@ -4,7 +4,8 @@ use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Serialize};
 use tenure_core::{
-    flow::{Reason, State, reason::CodeDescription, spec::HasSecrets},
+    flow::{Reason, reason::CodeDescription, spec::HasSecrets},
+    flow_status::State,
     id::{FlowId, NodeName},
     moment::Moment,
     record::{self, Assignment, Desired, Node, Phase, Purpose, Why},

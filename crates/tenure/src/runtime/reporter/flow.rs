@@ -10,7 +10,8 @@ use tenure_connect::{
     sink::MAX_REJECTED_PER_FLOW,
 };
 use tenure_core::{
-    flow::{Document, HolderStage, Reason, Vitals, memory::HolderFacts, reason::Code, spec::Sink},
+    flow::{Document, Reason, Vitals, reason::Code, spec::Sink},
+    flow_status::{HolderStage, memory::HolderFacts},
     id::FlowId,
     moment::Moment,
     node::{Local, Stage},

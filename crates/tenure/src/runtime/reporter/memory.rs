@@ -4,7 +4,7 @@ use std::sync::{Arc, atomic::Ordering};
 
 use tenure_connect::gauge::{Gauge, PipelinePhase, RecallSlot, Recalled};
 use tenure_core::{
-    flow::memory::{HolderFacts, HolderMemory, LedgerFacts, PastMoment, RunFacts},
+    flow_status::memory::{HolderFacts, HolderMemory, LedgerFacts, PastMoment, RunFacts},
     id::FlowId,
     moment::Moment,
     token::Token,

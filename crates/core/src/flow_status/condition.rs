@@ -3,11 +3,11 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::{
-    reason::{Code, Reason},
-    state::State,
+use super::state::State;
+use crate::{
+    flow::reason::{Code, Reason},
+    record::Desired,
 };
-use crate::record::Desired;
 
 /// The overall health of a flow, ordered from worst to best.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]

@@ -20,7 +20,7 @@ pub struct ChangedFields(BTreeSet<String>);
 
 impl ChangedFields {
     /// Returns the fields that differ between two documents, considering only fields that can restart or move a flow.
-    pub(super) fn between(old: &Document, new: &Document) -> ChangedFields {
+    pub(crate) fn between(old: &Document, new: &Document) -> ChangedFields {
         let mut fields = ChangedFields::default();
         let params = old.params.keys().chain(new.params.keys());
         let changed = params.filter(|name| old.params.get(*name) != new.params.get(*name));
@@ -34,7 +34,7 @@ impl ChangedFields {
     }
 
     /// Combines the fields of several changes.
-    pub(super) fn union<'a>(all: impl Iterator<Item = &'a ChangedFields>) -> ChangedFields {
+    pub(crate) fn union<'a>(all: impl Iterator<Item = &'a ChangedFields>) -> ChangedFields {
         let paths: BTreeSet<&str> = all.flat_map(ChangedFields::paths).collect();
         let are_too_many = paths.len() > MAX_FIELDS;
         let recorded = |path: &str| match path.split_once('.') {
@@ -45,7 +45,7 @@ impl ChangedFields {
     }
 
     /// True if a field of one set equals or contains a field of the other.
-    pub(super) fn overlaps(&self, other: &ChangedFields) -> bool {
+    pub(crate) fn overlaps(&self, other: &ChangedFields) -> bool {
         let contains = |outer: &str, inner: &str| {
             inner.strip_prefix(outer).is_some_and(|rest| rest.is_empty() || rest.starts_with('.'))
         };

@@ -4,8 +4,8 @@
 
 use std::time::Duration;
 
-use super::{condition::FlowCondition, memory::PastMoment, reason::Code};
-use crate::moment::Moment;
+use super::{condition::FlowCondition, memory::PastMoment};
+use crate::{flow::reason::Code, moment::Moment};
 
 /// How long a flow must run before its outage counts as over. Many upstreams accept a connection and close it
 /// immediately, so a successful start is not enough.

@@ -4,7 +4,8 @@ use std::time::Duration;
 
 use super::{HolderFacts, PastMoment, earliest};
 use crate::{
-    flow::{gap::GapKind, health::RECOVERY_PERIOD},
+    flow::gap::GapKind,
+    flow_status::health::RECOVERY_PERIOD,
     id::FlowId,
     moment::Moment,
     node::{Local, Stage},

@@ -4,7 +4,8 @@ use serde_json::json;
 
 use super::*;
 use crate::{
-    flow::{FlowCondition, HolderStage, Reason, gap::GapKind, reason::Code},
+    flow::{Reason, gap::GapKind, reason::Code},
+    flow_status::{FlowCondition, HolderStage},
     id::{NodeName, Revision, SessionId},
     node::{Local, Stage},
     record::{Assignment, Desired, Flow, InboxOrder, Purpose, Why},

@@ -1,18 +1,21 @@
 //! The catalog document, as the user writes it.
 
+mod placeholder;
+mod template;
+
 use std::{collections::BTreeMap, time::Duration};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::TemplateValue;
+pub use self::{placeholder::TemplatePiece, template::TemplateValue};
 use crate::{
     flow::spec::{HasSecrets, Secret, Span, SpecProblem, Values},
     id::CatalogName,
 };
 
 /// Minimum interval between two reads.
-pub(super) const MIN_READ_INTERVAL: Span = Span(Duration::from_secs(1));
+pub(crate) const MIN_READ_INTERVAL: Span = Span(Duration::from_secs(1));
 
 /// A catalog: a list of feeds that Tenure reads from an external system, and a template that turns each row of the list
 /// into a flow.

@@ -5,8 +5,8 @@ use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
-use super::reason::{Code, Reason};
 use crate::{
+    flow::reason::{Code, Reason},
     id::Revision,
     record::{Assignment, Desired, Flow, Outcome, Phase, Purpose, StopRecord},
     token::Token,

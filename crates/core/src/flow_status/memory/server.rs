@@ -5,11 +5,12 @@ use std::time::Duration;
 use super::{HolderFacts, PastMoment};
 use crate::{
     flow::{
-        Document, FlowCondition, Health, HolderStage, Reason,
+        Document, Reason,
         reason::Code,
         spec::Sink,
         vitals::{quiet, with_total_silence},
     },
+    flow_status::{FlowCondition, Health, HolderStage},
     moment::Moment,
     record::{Desired, Flow},
     token::Token,

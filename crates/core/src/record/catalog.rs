@@ -4,8 +4,9 @@ use std::{fmt, str::FromStr};
 
 use serde::{Deserialize, Serialize};
 
-use super::{CatalogDocument, ChangedFields};
+use super::changed_fields::ChangedFields;
 use crate::{
+    catalog_document::CatalogDocument,
     id::{CatalogName, FlowId, Revision},
     moment::Rng,
 };
@@ -72,6 +73,13 @@ pub struct Wave {
     /// The flow document fields that the catalog changes in this group of flows.
     #[serde(default, skip_serializing_if = "ChangedFields::is_unknown")]
     pub fields: ChangedFields,
+}
+
+impl Wave {
+    /// Returns a digest of the wave's flow IDs. An approval uses this digest to identify the wave.
+    pub(crate) fn digest(&self) -> ListDigest {
+        ListDigest::of(&self.flows)
+    }
 }
 
 /// Identifies a set of flows by the sum of the hashes of their IDs.

@@ -1,0 +1,10 @@
+//! The state and health of a flow as users see them, derived from the flow's records and its holder's reports.
+
+pub mod condition;
+pub mod health;
+pub mod memory;
+pub mod state;
+
+pub use condition::FlowCondition;
+pub use health::Health;
+pub use state::{HolderStage, State};
