@@ -27,7 +27,7 @@ use tenure_core::{
 
 use self::raw::LABEL_SYNTAX;
 pub use self::{
-    advertise::{AdvertiseConfig, RawAdvertise},
+    advertise::{AdvertiseConfig, HealthProbe, RawAdvertise, ServiceCheck},
     director::{DEFAULT_DIRECTOR_ADDRESS, DirectorConfig, RawDirector},
     dps::{
         DpsConfig, FixedHeader, HTTP_DATA_PROFILES, IncomingCredentials, OAuth2Client, OfferedOAuth2,

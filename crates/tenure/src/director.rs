@@ -7,8 +7,9 @@ mod client;
 pub(crate) mod counters;
 pub mod discovery;
 mod downtime_file;
-pub mod health;
+mod health;
 pub mod node;
+mod routes;
 pub mod sidecar;
 pub mod up;
 
@@ -23,20 +24,20 @@ use self::{counters::Counters, downtime_file::DowntimeFile};
 use crate::{calendar::Calendar, runtime::clock};
 
 /// The state shared by a director's tasks.
-pub struct LiveDirector {
+struct LiveDirector {
     table: Mutex<Director>,
     file: tokio::sync::Mutex<DowntimeFile>,
-    pub(crate) counters: Counters,
+    counters: Counters,
 }
 
 impl LiveDirector {
     /// Locks the director's table of services. Release the guard promptly, and never hold it across an await.
-    pub(crate) fn table(&self) -> MutexGuard<'_, Director> {
+    fn table(&self) -> MutexGuard<'_, Director> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Saves the downtimes to disk if they have changed.
-    pub(crate) async fn save(&self) -> Result<(), String> {
+    async fn save(&self) -> Result<(), String> {
         let mut file = self.file.lock().await;
         let version = self.table().downtimes_version();
         if file.version != Some(version) {
@@ -50,11 +51,11 @@ impl LiveDirector {
 
 /// Returns the machine's clock plus a large offset. The offset prevents underflow when an age that another director
 /// reported is subtracted from this time.
-pub(crate) fn now() -> Moment {
+fn now() -> Moment {
     clock::now().after(MAX_DOWNTIME_PERIOD * 10)
 }
 
 /// Returns the wall-clock time in Unix milliseconds.
-pub(crate) fn time_of_day() -> u64 {
+fn time_of_day() -> u64 {
     Calendar::new(Moment(0)).unix_ms(Moment(0))
 }

@@ -10,11 +10,9 @@ use std::{
 use futures_util::future::{BoxFuture, ready};
 use prometheus_client::registry::Registry;
 use tenure::{
-    api::{
-        backend::{
-            ApiSettings, ApplyEffect, ApplyOutcome, Backend, BackendError, ClusterStatus, FlowChange, PlanPreview, Raft,
-        },
-        condition::IfMatch,
+    api::ApiSettings,
+    backend::{
+        ApplyEffect, ApplyOutcome, Backend, BackendError, ClusterStatus, FlowChange, IfMatch, PlanPreview, Raft,
     },
     read_model::ReadModel,
     records::{core_revision, decode_watch, encode, keys, requests},

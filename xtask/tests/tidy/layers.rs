@@ -67,24 +67,15 @@ fn the_pipeline_and_the_committer_are_free_of_a_runtime() {
 
 #[test]
 fn the_shells_that_the_simulator_drives_are_free_of_a_runtime() {
-    let real = [
-        "clock.rs",
-        "engine.rs",
-        "journal.rs",
-        "journal/",
-        "critical_task.rs",
-        "servers.rs",
-        "signals.rs",
-        "status_push.rs",
-        "tokio_world.rs",
-        "up.rs",
-    ]
-    .map(|module| format!("crates/tenure/src/runtime/{module}"));
-    Rule::within(&["crates/tenure/src/runtime/"]).except(&real.each_ref().map(String::as_str)).refuse(&[
-        ("tokio::spawn", "use the World, so that the simulator can run this code"),
-        ("tokio::time", "use the World, so that the simulator can run this code"),
-        ("clock::", "use the World, so that the simulator can run this code"),
-    ]);
+    let real = ["clock.rs", "engine.rs", "journal.rs", "journal/", "signals.rs", "status_push.rs", "tokio_world.rs"]
+        .map(|module| format!("crates/tenure/src/runtime/{module}"));
+    Rule::within(&["crates/tenure/src/runtime/", "crates/tenure/src/node/builder.rs"])
+        .except(&real.each_ref().map(String::as_str))
+        .refuse(&[
+            ("tokio::spawn", "use the World, so that the simulator can run this code"),
+            ("tokio::time", "use the World, so that the simulator can run this code"),
+            ("clock::", "use the World, so that the simulator can run this code"),
+        ]);
 }
 
 #[test]
@@ -112,13 +103,24 @@ fn the_command_line_and_the_api_keep_to_their_interfaces() {
         .except(&["crates/tenure/src/cli/up.rs"])
         .refuse(&[
             ("crate::runtime", "use the public HTTP API"),
+            ("crate::node", "use the public HTTP API"),
             ("crate::records", "use the public HTTP API"),
             ("tenure_store", "use the public HTTP API"),
         ]);
-    Rule::within(&["crates/tenure/src/api/"]).refuse(&[
+    Rule::within(&["crates/tenure/src/api/", "crates/tenure/src/backend"]).refuse(&[
         ("crate::runtime", "go through the Backend"),
         ("crate::records", "go through the Backend"),
         ("tenure_store", "go through the Backend"),
+    ]);
+}
+
+#[test]
+fn a_node_leaves_the_process_to_its_host() {
+    Rule::within(&["crates/tenure/src/node/"]).refuse(&[
+        ("Signals", "handle signals in up.rs"),
+        ("stderr", "use the log, or print the message in up.rs"),
+        ("abort_process", "call the fatal error hook"),
+        ("tokio::spawn", "use the World, so that the task stops with the node"),
     ]);
 }
 
@@ -132,10 +134,12 @@ fn the_tested_code_is_the_shipped_code() {
 
 #[test]
 fn only_one_place_reads_the_clock_for_decisions() {
-    Rule::within(&["crates/tenure/src/runtime/"]).except(&["crates/tenure/src/runtime/clock.rs"]).refuse(&[
-        ("Instant::now", "use runtime::clock::now, which keeps counting while the machine is suspended"),
-        ("clock_gettime", "runtime::clock::now"),
-    ]);
+    Rule::within(&["crates/tenure/src/runtime/", "crates/tenure/src/node/"])
+        .except(&["crates/tenure/src/runtime/clock.rs"])
+        .refuse(&[
+            ("Instant::now", "use runtime::clock::now, which keeps counting while the machine is suspended"),
+            ("clock_gettime", "runtime::clock::now"),
+        ]);
 }
 
 #[test]

@@ -10,8 +10,8 @@ use base64::{Engine as _, prelude::BASE64_STANDARD};
 use tracing::{info, warn};
 
 use super::{
+    ApiSettings,
     archives::ARCHIVES_PATH,
-    backend::ApiSettings,
     director::{ADS_PATH, SYNC_PATH},
     guard::is_mutating,
     ingest::INLETS_PATH,
@@ -33,7 +33,7 @@ const CHALLENGE: HeaderValue = HeaderValue::from_static("Basic realm=\"tenure: a
 /// Middleware that rejects requests which the caller is not permitted to make. No API token is needed if the API
 /// listens only on loopback. Plain HTTP requests also need none if the node is configured to accept unprotected
 /// connections.
-pub(super) async fn require_token(State(settings): State<ApiSettings>, mut request: Request, next: Next) -> Response {
+pub(crate) async fn require_token(State(settings): State<ApiSettings>, mut request: Request, next: Next) -> Response {
     let Some(identity) = settings.identity.as_deref().filter(|_| !settings.loopback_only) else {
         return next.run(request).await;
     };

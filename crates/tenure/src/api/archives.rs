@@ -30,14 +30,13 @@ use tokio::{sync::Semaphore, time::timeout};
 
 use super::{App, gaps::GapQuery, problem::Problem, rejected::RejectedQuery, request};
 use crate::{
+    backend::FIRST_RELEASE,
     identity::http::{NeighbourClients, root_cause},
     read_model::{ClusterSnapshot, ObservedFlow},
 };
 
 /// The path prefix at which a node reads a database for a server.
 pub(super) const ARCHIVES_PATH: &str = "/internal/archives/";
-/// The first release that reads gaps and rejected records, and that carries out a seek or a replay.
-pub(super) const FIRST_RELEASE: Release = Release(0, 3, 0);
 /// Maximum number of reads that one node runs at a time, so that they cannot overload the flows' databases.
 const MAX_CONCURRENT_READS: usize = 8;
 /// Maximum time for one read, including the wait for other reads.

@@ -7,28 +7,15 @@ use axum::{
     http::{StatusCode, header},
     response::{IntoResponse, Response},
 };
-use futures_util::future::BoxFuture;
 use serde::Deserialize;
 
 use super::{
     Shared,
-    backend::BackendError,
     problem::{Problem, ProblemView},
     request,
     views::{AcknowledgedView, ExportHeader, ExportView, ImportRequest, ImportView},
 };
-
-/// The operations that the API needs from a server for backups.
-pub trait BackupBackend: Send + Sync {
-    /// Reads all flows and catalogs at one revision.
-    fn export(&self) -> BoxFuture<'_, Result<ExportView, BackendError>>;
-
-    /// Creates the imported flows and catalogs that do not exist yet. Safe to retry after any error.
-    fn import(&self, request: ImportRequest) -> BoxFuture<'_, Result<ImportView, BackendError>>;
-
-    /// Clears the marker which says that the store has lost data. Returns false if the marker was not set.
-    fn acknowledge_loss(&self) -> BoxFuture<'_, Result<bool, BackendError>>;
-}
+use crate::backend::BackendError;
 
 /// Exports all flows and catalogs at one revision, with their secrets sealed (encrypted). The request changes nothing,
 /// but is a POST so that read-only API tokens cannot use it.

@@ -20,13 +20,15 @@ use utoipa::IntoParams;
 
 use super::{
     MAX_BODY_BYTES, MAX_BULK_BYTES, Shared,
-    condition::IfMatch,
     flows::forecast,
     problem::{Problem, ProblemView},
     request::{self, Params},
     views::{ApplyView, OutcomeView},
 };
-use crate::documents::{self, MAX_DOCUMENTS};
+use crate::{
+    backend::IfMatch,
+    documents::{self, MAX_DOCUMENTS},
+};
 
 /// Maximum number of flows passed to the backend at a time.
 const MAX_CHUNK_FLOWS: usize = 512;

@@ -7,14 +7,16 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::{
     Shared,
-    backend::{ApplyEffect, BackendError, CatalogChange, PruneSelection},
     bulk::ApplyQuery,
     lifecycle::NoQuery,
     problem::{Problem, ProblemView},
     request::{self, Params, Path},
     views::{CatalogLine, CatalogOutcomeView, CatalogPage, CatalogView, PruneView},
 };
-use crate::documents;
+use crate::{
+    backend::{ApplyEffect, BackendError, CatalogChange, PruneSelection},
+    documents,
+};
 
 type Outcome = Result<Json<CatalogOutcomeView>, Problem>;
 

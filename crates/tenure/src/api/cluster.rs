@@ -7,11 +7,11 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::{
     Shared,
-    backend::BackendError,
     problem::{Problem, ProblemView},
     request::{self, Params, Path, node_name},
     views::{ClusterView, CompareWith, ComparisonView, MemberGoneView, PlanView, RekeyView},
 };
+use crate::backend::BackendError;
 
 /// Returns the cluster's status: the store engine and its members, the coordinator, the current revision and the
 /// overall health.

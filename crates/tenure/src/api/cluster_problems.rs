@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use tenure_core::{cluster_state::ClusterState, fitness::SelfCheck, id::NodeName, record::Loss};
 
-use super::{
+use super::readiness::own_fault;
+use crate::{
     backend::{ClusterStatus, Raft},
-    readiness::own_fault,
+    identity::certificates,
 };
-use crate::identity::certificates;
 
 /// Maximum number of nodes listed for one kind of problem.
 const MAX_NAMED_NODES: usize = 5;

@@ -5,21 +5,8 @@ use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use tenure_core::id::Revision;
 
 use super::problem::Problem;
-
-/// The precondition of a request that changes a store entry. An entry that does not exist is treated as having revision
-/// 0.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct IfMatch {
-    any_of: Option<Tags>,
-    none_of: Option<Tags>,
-}
-
-#[derive(Clone, PartialEq, Eq, Debug)]
-enum Tags {
-    /// `*`: matches any store entry that exists.
-    Any,
-    These(Vec<Revision>),
-}
+pub use crate::backend::IfMatch;
+use crate::backend::Tags;
 
 impl IfMatch {
     pub(super) fn of(headers: &HeaderMap) -> Result<IfMatch, Problem> {
@@ -27,26 +14,6 @@ impl IfMatch {
             any_of: tags(headers, header::IF_MATCH, "bad_if_match")?,
             none_of: tags(headers, header::IF_NONE_MATCH, "bad_if_none_match")?,
         })
-    }
-
-    /// Returns a precondition that requires the store entry to be at revision `at`.
-    pub fn revision(at: Revision) -> IfMatch {
-        IfMatch { any_of: Some(Tags::These(vec![at])), none_of: None }
-    }
-
-    /// Returns whether the precondition holds for a store entry at revision `now`.
-    pub fn allows(&self, now: Revision) -> bool {
-        self.any_of.as_ref().is_none_or(|tags| tags.include(now))
-            && !self.none_of.as_ref().is_some_and(|tags| tags.include(now))
-    }
-}
-
-impl Tags {
-    fn include(&self, now: Revision) -> bool {
-        match self {
-            Tags::Any => now != Revision(0),
-            Tags::These(tags) => tags.contains(&now),
-        }
     }
 }
 

@@ -15,7 +15,7 @@ const OPEN_METRICS_CONTENT_TYPE: &str = "application/openmetrics-text; version=1
 const TEXT_CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 /// Encodes the registries as one response, in the format that the caller accepts.
-pub(super) fn exposition(headers: &HeaderMap, registries: &[&Registry]) -> Response {
+pub(crate) fn exposition(headers: &HeaderMap, registries: &[&Registry]) -> Response {
     let mut body = String::new();
     // Writing to a `String` cannot fail.
     for registry in registries {

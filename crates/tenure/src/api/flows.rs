@@ -17,14 +17,16 @@ use utoipa::IntoParams;
 
 use super::{
     Shared,
-    backend::{ApplyEffect, ApplyOutcome, BackendError},
-    condition::{IfMatch, entity_tag},
-    labels::LabelSelector,
+    condition::entity_tag,
     problem::{Problem, ProblemView},
-    request::{self, Params, Path, flow_id, list_items},
+    request::{self, Params, Path, flow_id},
     views::{FlowLine, FlowPage, FlowView, HistoryView, MissingRowView, OutcomeView, past},
 };
 use crate::{
+    backend::{
+        ApplyEffect, ApplyOutcome, BackendError, IfMatch,
+        labels::{LabelSelector, list_items},
+    },
     documents,
     read_model::{ClusterSnapshot, ObservedFlow},
 };

@@ -26,12 +26,11 @@ use super::{
     App, Shared,
     archives::{ArchiveLocation, ArchiveQuery, timestamp},
     flows::not_found,
-    labels::LabelSelector,
     problem::{Problem, ProblemView},
     request::{Params, Path, flow_id},
     views::{AvailabilityView, FlowAvailabilityView, GapsView},
 };
-use crate::calendar::Calendar;
+use crate::{backend::labels::LabelSelector, calendar::Calendar};
 
 /// The period that is shown if the request names none.
 const DEFAULT_PERIOD: Duration = Duration::from_secs(24 * 3600);

@@ -12,7 +12,7 @@ use super::{MAX_BODY_BYTES, MAX_BULK_BYTES, problem::Problem, request};
 
 /// Reads a small HTTP/2 request body completely, even if the request will be rejected or redirected. Responding before
 /// the body has arrived would reset the stream. Some versions of curl then show the reset instead of the response.
-pub(super) async fn buffer_small_body(request: Request, next: Next) -> Response {
+pub(crate) async fn buffer_small_body(request: Request, next: Next) -> Response {
     const MAX_BUFFERED_BYTES: u64 = 64 * 1024;
     if request.version() != Version::HTTP_2
         || !matches!(request.body().size_hint().exact(), Some(1..=MAX_BUFFERED_BYTES))
@@ -28,7 +28,7 @@ pub(super) async fn buffer_small_body(request: Request, next: Next) -> Response 
 
 /// Blocks requests from other websites. Any web page can make a browser call a loopback address, either through DNS
 /// rebinding (detected by the `Host` header) or with a cross-origin request (detected by the `Origin` header).
-pub(super) async fn check_origin(State(loopback_only): State<bool>, request: Request, next: Next) -> Response {
+pub(crate) async fn check_origin(State(loopback_only): State<bool>, request: Request, next: Next) -> Response {
     let requested_host = host(&request);
     if loopback_only && requested_host.as_deref().is_some_and(|host| !is_loopback(host)) {
         let detail = format!(

@@ -20,15 +20,16 @@ use utoipa::{IntoParams, ToSchema};
 
 use super::{
     App, Shared,
-    backend::{BackendError, FlowChange},
-    condition::IfMatch,
     flows::not_found,
     problem::{Problem, ProblemView},
     request::{self, Params, Path, flow_id},
     stopping::{Stopped, forgotten, stopped},
     views::ReachedView,
 };
-use crate::read_model::ClusterSnapshot;
+use crate::{
+    backend::{BackendError, FlowChange, IfMatch},
+    read_model::ClusterSnapshot,
+};
 
 /// Options for stopping a flow.
 #[derive(Deserialize, Default, ToSchema, IntoParams)]

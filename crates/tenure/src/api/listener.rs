@@ -32,7 +32,7 @@ const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 const MAX_HEAD_BYTES: usize = 128 * 1024;
 
 /// Accepts API connections, with or without TLS.
-pub(super) struct Listener {
+pub(crate) struct Listener {
     gate: TlsGate,
     connections: Connections,
     idle_timeout: Duration,
@@ -40,10 +40,10 @@ pub(super) struct Listener {
 
 /// Information about a client's connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) struct ConnectionInfo {
+pub(crate) struct ConnectionInfo {
     from: SocketAddr,
     /// Whether the connection uses TLS.
-    pub(super) protected: bool,
+    pub(crate) protected: bool,
 }
 
 impl Connected<serve::IncomingStream<'_, Listener>> for ConnectionInfo {
@@ -57,7 +57,7 @@ impl Listener {
     ///
     /// `longest` is the maximum time that a handler may take to respond. The idle timeout allows for this time, because
     /// a connection carries no traffic while its handler runs.
-    pub(super) fn on(port: TcpListener, longest: Duration, identity: Option<Arc<Identity>>) -> io::Result<Listener> {
+    pub(crate) fn on(port: TcpListener, longest: Duration, identity: Option<Arc<Identity>>) -> io::Result<Listener> {
         let gate = TlsGate::start(port, move |stream| handshake(stream, identity.clone()))?;
         let connections = Connections::up_to(descriptors::connections_per_port());
         Ok(Listener { gate, connections, idle_timeout: IDLE_TIMEOUT.max(longest * 2) })
@@ -98,7 +98,7 @@ impl serve::Listener for Listener {
 }
 
 /// A connection that closes when it is idle for too long, or when it is evicted to make room for another.
-pub(super) struct HttpConnection<S> {
+pub(crate) struct HttpConnection<S> {
     stream: S,
     slot: Arc<Slot>,
     idle_timeout: Duration,

@@ -1,7 +1,7 @@
 //! The HTTP API, which has its own request and response types. It reads this node's cluster state and makes changes
-//! through a single [`backend::Backend`]. A worker has no cluster state, and relays every request to a server.
+//! through a single [`Backend`]. A worker has no cluster state, and relays every request to a server.
 
-mod access;
+pub(crate) mod access;
 pub mod archives;
 mod bulk;
 mod catalogs;
@@ -10,33 +10,32 @@ mod cluster_problems;
 mod dashboard;
 pub mod condition;
 mod connections;
-pub mod backend;
-pub mod backup;
+mod backup;
 pub mod director;
 pub mod dps;
-mod exposition;
+pub(crate) mod exposition;
 mod flows;
 mod gaps;
-mod guard;
-mod health;
+pub(crate) mod guard;
+pub(crate) mod health;
 mod idempotency;
 mod ingest;
 mod uploads;
 mod labelled_flows;
-pub mod labels;
 mod lifecycle;
-mod listener;
+pub(crate) mod listener;
 mod locate;
 mod nodes;
 pub mod openapi;
 pub mod problem;
 pub mod proxy;
 pub mod readiness;
-pub mod rejected;
+mod rejected;
 pub mod relay;
-mod request;
-pub mod seek;
+pub(crate) mod request;
+mod seek;
 mod serve;
+mod settings;
 pub mod stopping;
 mod stream;
 mod tail;
@@ -60,13 +59,15 @@ use tokio::net::TcpListener;
 use tower::ServiceExt as _;
 use utoipa_axum::{router::OpenApiRouter, routes};
 
-use backend::{ApiSettings, Backend};
 use health::RequestCounters;
 use idempotency::ResponseCache;
 use listener::{ConnectionInfo, Listener};
 use problem::Problem;
 use readiness::NodeHealth;
 use relay::Relay;
+pub use settings::ApiSettings;
+
+use crate::backend::Backend;
 
 /// Maximum size of a request body, in bytes.
 pub const MAX_BODY_BYTES: usize = 2 * 1024 * 1024;
@@ -217,3 +218,9 @@ async fn unknown_method(method: axum::http::Method, uri: axum::http::Uri) -> Pro
 mod fake;
 #[cfg(test)]
 mod tests;
+
+/// The former paths of these items.
+pub mod backend {
+    pub use super::ApiSettings;
+    pub use crate::backend::*;
+}

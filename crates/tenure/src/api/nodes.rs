@@ -7,11 +7,11 @@ use tenure_core::{flow::State as FlowState, id::NodeName, record::Cordon};
 
 use super::{
     Shared,
-    backend::BackendError,
     problem::{Problem, ProblemView},
     request::{Path, node_name},
     views::{CordonView, DeadNodeView, NodePage, NodeView, cordon_name},
 };
+use crate::backend::BackendError;
 
 /// Lists all nodes, at a single revision of the store.
 #[utoipa::path(get, path = "/v1/nodes", tag = "nodes", operation_id = "list_nodes", responses((status = 200, body = NodePage)))]

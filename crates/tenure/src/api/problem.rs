@@ -10,8 +10,7 @@ use axum::{
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
-use super::backend::BackendError;
-use crate::documents::DocumentError;
+use crate::{backend::BackendError, documents::DocumentError};
 
 /// An API error. It is boxed to keep the `Result` of every handler small.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -17,7 +17,7 @@ use tenure_connect::{
 use tenure_core::{
     flow::{Reason, spec::Sink},
     id::FlowId,
-    record::{Desired, Flow},
+    record::Flow,
     token::Token,
 };
 use utoipa::{IntoParams, ToSchema};
@@ -25,14 +25,13 @@ use utoipa::{IntoParams, ToSchema};
 use super::{
     App, Shared,
     archives::{ArchiveLocation, ArchiveQuery, timestamp},
-    backend::{BackendError, FlowChange},
-    condition::IfMatch,
     flows::not_found,
     lifecycle::NoQuery,
     problem::{Problem, ProblemView},
     request::{self, Params, Path, flow_id},
     views::{PendingReplayView, RejectedPage, RejectedView, ReplayProgressView, ReplayView},
 };
+use crate::backend::{FlowChange, IfMatch, check_replay};
 
 /// Number of records in a page when the request sets no `limit`.
 const DEFAULT_PAGE_SIZE: usize = 20;
@@ -163,19 +162,6 @@ pub(super) async fn progress(
     let query = RejectedQuery { through: through.or(flow.replay.as_deref().copied()), ..RejectedQuery::default() };
     let RejectedReply { total, remaining, .. } = app.read_rejected(&id, &location, &query).await?;
     Ok(Json(ReplayProgressView { flow: id.to_string(), is_pending: flow.replay.is_some(), remaining, total }))
-}
-
-/// Checks that a flow can replay its rejected records now.
-///
-/// # Errors
-/// Fails if the flow's sink is not a database, or if the flow is not meant to run.
-pub fn check_replay(flow: &Flow) -> Result<(), BackendError> {
-    let why = match flow.desired {
-        _ if flow.document.sink.database().is_none() => "has no database sink, so it cannot replay rejected records",
-        Desired::Run => return Ok(()),
-        Desired::Suspended | Desired::Terminated => "is suspended or terminated; resume it first",
-    };
-    Err(BackendError::WrongState(format!("{} {why}", flow.document.id)))
 }
 
 /// Returns whether `id` has the form of the sink's IDs: an ObjectId in MongoDB, and otherwise an integer.

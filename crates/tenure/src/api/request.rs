@@ -68,7 +68,7 @@ impl<S: Sync, T: DeserializeOwned> FromRequestParts<S> for Params<T> {
 }
 
 /// Extracts a path parameter.
-pub(super) struct Path<T>(pub(super) T);
+pub(crate) struct Path<T>(pub(crate) T);
 
 impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for Path<T> {
     type Rejection = Problem;
@@ -81,7 +81,7 @@ impl<S: Send + Sync, T: DeserializeOwned + Send> FromRequestParts<S> for Path<T>
 }
 
 /// Parses a flow ID from a path.
-pub(super) fn flow_id(given: &str) -> Result<FlowId, Problem> {
+pub(crate) fn flow_id(given: &str) -> Result<FlowId, Problem> {
     FlowId::new(given).map_err(|error| Problem::bad_name(&error))
 }
 
@@ -96,12 +96,12 @@ pub(super) fn node_name(given: &str) -> Result<NodeName, Problem> {
 }
 
 /// Reads a complete body, up to the default size limit.
-pub(super) async fn body(body: Body) -> Result<Bytes, Problem> {
+pub(crate) async fn body(body: Body) -> Result<Bytes, Problem> {
     body_up_to(body, MAX_BODY_BYTES).await
 }
 
 /// Reads a complete body of up to `limit` bytes.
-pub(super) async fn body_up_to(body: Body, limit: usize) -> Result<Bytes, Problem> {
+pub(crate) async fn body_up_to(body: Body, limit: usize) -> Result<Bytes, Problem> {
     let declared = body.size_hint().upper().and_then(|length| usize::try_from(length).ok()).unwrap_or(limit);
     let read = async {
         let (mut parts, mut all) = (body.into_data_stream(), Reserved { bytes: Vec::new(), permits: None });
@@ -150,7 +150,7 @@ pub(super) fn incomplete_body(error: &axum::Error) -> Problem {
 }
 
 /// Validates a body as UTF-8.
-pub(super) fn text(bytes: &[u8]) -> Result<&str, Problem> {
+pub(crate) fn text(bytes: &[u8]) -> Result<&str, Problem> {
     std::str::from_utf8(bytes)
         .map_err(|e| Problem::new(StatusCode::BAD_REQUEST, "not_utf8", format!("the body is not UTF-8 text: {e}")))
 }
@@ -163,16 +163,4 @@ pub(super) async fn options<T: DeserializeOwned + Default>(given: Body) -> Resul
     }
     serde_json::from_slice(&bytes)
         .map_err(|error| Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "bad_options", format!("body: {error}")))
-}
-
-/// Splits the value of a parameter at commas, except those escaped with a backslash.
-pub(super) fn list_items(text: &str) -> Vec<String> {
-    let mut items: Vec<String> = Vec::new();
-    for part in text.split(',') {
-        match items.last_mut().filter(|item| item.ends_with('\\')) {
-            Some(item) => item.replace_range(item.len() - 1.., &format!(",{part}")),
-            None => items.push(part.to_owned()),
-        }
-    }
-    items
 }

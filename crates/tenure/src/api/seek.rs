@@ -9,32 +9,30 @@ use axum::{
     http::{HeaderMap, StatusCode},
 };
 use serde::Deserialize;
-use serde_json::{Number, Value};
+use serde_json::Number;
 use tenure_connect::{
-    codec::{MAX_POSITION_BYTES, Mark, PositionKind},
+    codec::{Mark, PositionKind},
     record::Position,
 };
 use tenure_core::{
     flow::{
         Document,
         guarantees::sends_position,
-        spec::{self, OrderedPosition, PositionOrder, Sink},
+        spec::{self, OrderedPosition, PositionOrder},
     },
     record::{Desired, Flow},
-    text::is_unprintable,
 };
 use utoipa::ToSchema;
 
 use super::{
     Shared,
-    backend::{BackendError, FlowChange},
-    condition::IfMatch,
     flows::not_found,
     lifecycle::NoQuery,
     problem::{Problem, ProblemView},
     request::{self, Params, Path, flow_id},
     views::{FlowView, SeekView},
 };
+use crate::backend::{FlowChange, IfMatch, check_seek};
 
 const DUPLICATES: &str = "a rewind deletes no rows, so records that the upstream sends again can be stored twice, as \
     duplicates";
@@ -86,35 +84,6 @@ pub(super) async fn seek(
     Ok(Json(view))
 }
 
-/// Checks that a flow can resume from `position`.
-///
-/// # Errors
-/// Fails with the cause if the flow has no position that could be changed, or if `position` is not valid for the flow.
-pub fn check_seek(flow: &Flow, position: &str) -> Result<(), BackendError> {
-    let Document { id, codec, sink, .. } = &*flow.document;
-    let refused = |why: &str| Err(BackendError::WrongState(format!("cannot change the position of {id}: {why}")));
-    let invalid = |why: &str| Err(BackendError::Invalid(format!("the position {why}")));
-    if flow.transfer.is_some() {
-        return refused("it is a dataspace transfer, and the other participant would lose or repeat records");
-    }
-    let Some(field) = codec.position() else {
-        return refused("the flow has no position; set `position` in its `ndjson` codec");
-    };
-    match sink {
-        Sink::Stdout(_) => refused("a `stdout` sink keeps no position"),
-        Sink::Serve(_) => refused("with a `serve` sink, the reader keeps the position and sends it when it connects"),
-        _ if position.trim().is_empty() => {
-            invalid(&format!("is empty; to discard the position, run `tenure flow restart {id} --from-start`"))
-        }
-        _ if position.len() > MAX_POSITION_BYTES => invalid(&format!("is longer than {MAX_POSITION_BYTES} bytes")),
-        _ if position.contains(is_unprintable) => invalid("contains a control character"),
-        _ if field.session().is_some() && serde_json::from_str::<[Value; 2]>(position).is_err() => invalid(
-            r#"must be a JSON array of a session and a position, such as ["2026-03-01",100], because the flow sets `position.session`"#,
-        ),
-        _ => Ok(()),
-    }
-}
-
 fn preview(flow: &Flow, position: &str, reported: Option<String>) -> SeekView {
     let previous = reported.or_else(|| flow.seek.as_deref().map(str::to_owned)).filter(|it| !it.is_empty());
     // While an earlier seek is pending, the reported position may be that seek's, which says nothing about the table.
@@ -154,7 +123,8 @@ fn compare(document: &Document, position: &str, previous: &str) -> Option<Orderi
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
+    use tenure_connect::codec::MAX_POSITION_BYTES;
 
     use super::*;
 

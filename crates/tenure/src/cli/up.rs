@@ -12,7 +12,7 @@ use super::{
 use crate::{
     config::{LogFormat, RawAdvertise, RawConfig, RawDirector},
     documents::LoadedDocuments,
-    runtime::{self, error::StartError, stderr},
+    runtime::{error::StartError, stderr},
 };
 
 pub(super) const EXAMPLES: &str = "\
@@ -61,7 +61,7 @@ pub(super) fn run(raw: RawConfig, format: Format) -> Result<ExitCode, Failure> {
     }
     log(&config.log, config.log_format);
     config.warnings.iter().for_each(|warning| warn!("{warning}"));
-    Ok(finish(config.log_format, runtime::up::run(config, flows), format))
+    Ok(finish(config.log_format, crate::up::run(&config, flows), format))
 }
 
 /// Runs a director, and returns after it has shut down.

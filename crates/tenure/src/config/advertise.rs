@@ -11,10 +11,7 @@ use tenure_core::{
 };
 
 use super::{DEFAULT_DIRECTOR_ADDRESS, LogFormat, log_filter};
-use crate::{
-    director::health::{HealthProbe, ServiceCheck},
-    identity::access::cluster_of,
-};
+use crate::identity::access::cluster_of;
 
 /// The allowed interval and timeout of a health check.
 const HEALTH_SPAN_RANGE: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(600);
@@ -126,4 +123,26 @@ fn probe(service: &BaseUrl, health: Option<&str>) -> Result<HealthProbe, String>
     url.map(HealthProbe::Get).ok_or_else(|| {
         "--health: write a path such as /healthz, or a URL such as http://127.0.0.1:9000/healthz".to_owned()
     })
+}
+
+/// What a health check tests.
+#[derive(Debug)]
+pub enum HealthProbe {
+    /// The service accepts a TCP connection at this `HOST:PORT`.
+    Connect(String),
+    /// The service responds to a GET request for this URL with a status from 200 to 299.
+    Get(Url),
+}
+
+/// The settings of a health check.
+#[derive(Debug)]
+pub struct ServiceCheck {
+    /// What the check tests.
+    pub probe: HealthProbe,
+    /// The time between the end of one check and the start of the next.
+    pub interval: Duration,
+    /// The time after which a check fails.
+    pub timeout: Duration,
+    /// The number of consecutive failed checks after which a healthy service counts as unhealthy. At least 1.
+    pub failures: u32,
 }

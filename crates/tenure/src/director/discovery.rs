@@ -56,7 +56,7 @@ pub(super) fn follow(given: Vec<BaseUrl>) -> watch::Receiver<Vec<BaseUrl>> {
     let (sender, receiver) = watch::channel(given.iter().filter(|url| !url.has_path()).cloned().collect());
     tokio::spawn(async move {
         let mut known = BTreeMap::new();
-        loop {
+        while !sender.is_closed() {
             for (at, read) in join_all(given.iter().map(resolve)).await.into_iter().enumerate() {
                 known.extend(
                     read.map(|urls| (at, urls))

@@ -1,8 +1,6 @@
 //! The health check of a service that `tenure director advertise` advertises.
 
-use std::time::Duration;
-
-use reqwest::{Client, Url, redirect::Policy};
+use reqwest::{Client, redirect::Policy};
 use tokio::{
     net::TcpStream,
     sync::watch,
@@ -11,31 +9,10 @@ use tokio::{
 use tracing::{info, warn};
 
 use crate::{
+    config::{HealthProbe, ServiceCheck},
     identity::http::{self, root_cause},
     runtime::error::StartError,
 };
-
-/// What a health check tests.
-#[derive(Debug)]
-pub enum HealthProbe {
-    /// The service accepts a TCP connection at this `HOST:PORT`.
-    Connect(String),
-    /// The service responds to a GET request for this URL with a status from 200 to 299.
-    Get(Url),
-}
-
-/// The settings of a health check.
-#[derive(Debug)]
-pub struct ServiceCheck {
-    /// What the check tests.
-    pub probe: HealthProbe,
-    /// The time between the end of one check and the start of the next.
-    pub interval: Duration,
-    /// The time after which a check fails.
-    pub timeout: Duration,
-    /// The number of consecutive failed checks after which a healthy service counts as unhealthy. At least 1.
-    pub failures: u32,
-}
 
 impl ServiceCheck {
     /// Starts checking the service, and publishes whether it is healthy. It is unhealthy until a check has passed.

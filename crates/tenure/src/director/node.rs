@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
+use tenure_connect::world::World;
 use tenure_core::{
     director::{Ad, NODE_INSTANCE_PREFIX},
     flow::spec::Span,
@@ -11,7 +12,7 @@ use tokio::{sync::watch, time::sleep};
 
 use super::{advertise::Advertiser, client::DirectorClient};
 use crate::{
-    api::{backend::ApiSettings, views::DirectorsView},
+    api::{ApiSettings, views::DirectorsView},
     config::Config,
     identity::access::AccessRole,
     runtime::{data_dir::random_holder, error::StartError, node::NodeHandle},
@@ -26,7 +27,13 @@ const AD_TTL: Duration = Duration::from_secs(12);
 ///
 /// # Errors
 /// Fails if the node's own address does not form a valid URL.
-pub fn start(config: &Config, api: SocketAddr, settings: &ApiSettings, node: NodeHandle) -> Result<(), StartError> {
+pub fn start(
+    config: &Config,
+    api: SocketAddr,
+    settings: &ApiSettings,
+    node: NodeHandle,
+    world: &dyn World,
+) -> Result<(), StartError> {
     if config.directors.is_empty() {
         return Ok(());
     }
@@ -34,7 +41,7 @@ pub fn start(config: &Config, api: SocketAddr, settings: &ApiSettings, node: Nod
     let ad = Ad { instance: format!("{NODE_INSTANCE_PREFIX}{}", random_holder()), ttl: Span(AD_TTL), ..plain };
     let client = DirectorClient::new(config, settings.identity.clone(), AccessRole::Admin)?;
     let advertiser = Advertiser::new(client, config.directors.clone(), config.name.as_str(), ad);
-    tokio::spawn(run(advertiser, node, settings.directors.clone()));
+    world.spawn(Box::pin(run(advertiser, node, settings.directors.clone())));
     Ok(())
 }
 

@@ -7,22 +7,21 @@ use tenure_connect::descriptors::raise_limit;
 use tenure_core::director::{BaseUrl, Director, DirectorSyncRequest, SYNC_INTERVAL};
 use tokio::{
     net::TcpSocket,
+    runtime::Handle,
     sync::watch,
     time::{sleep, timeout},
 };
 use tracing::{Level, error, warn};
 
-use super::{LiveDirector, client::DirectorClient, counters::Counters, discovery, downtime_file::DowntimeFile, now};
+use super::{
+    LiveDirector, client::DirectorClient, counters::Counters, discovery, downtime_file::DowntimeFile, now, routes,
+};
 use crate::{
-    api::{self, director::SYNC_PATH},
+    api::{ApiSettings, director::SYNC_PATH},
     config::DirectorConfig,
     identity::access::AccessRole,
     runtime::{
-        data_dir::random_holder,
-        error::StartError,
-        signals::Signals,
-        stderr,
-        up::{api_settings, identify},
+        data_dir::random_holder, error::StartError, identify, signals::Signals, stderr, tokio_world::TokioWorld,
     },
 };
 
@@ -48,7 +47,7 @@ pub async fn run(DirectorConfig { process: config, url }: DirectorConfig) -> Res
     };
     let (socket, bound) = bind(config.api).map_err(no_port)?;
     let url = url.map_or_else(|| config.url(bound), Ok).map_err(StartError)?;
-    let identity = config.secret.as_ref().map(|secret| identify(&config, secret)).transpose()?;
+    let identity = identify::load(&config, &TokioWorld::on(Handle::current()))?;
     let client = Arc::new(DirectorClient::new(&config, identity.clone(), AccessRole::Director)?);
 
     let mut configured = discovery::follow(config.directors.clone());
@@ -63,7 +62,7 @@ pub async fn run(DirectorConfig { process: config, url }: DirectorConfig) -> Res
         let _or_without = timeout(FIRST_TABLE_TIMEOUT, first_table(&live)).await;
         let port = socket.listen(LISTEN_BACKLOG)?;
         stderr::write_line(Level::INFO, format_args!("director is up on {url}"));
-        api::director::serve(port, Arc::clone(&live), api_settings(&config, &identity)).await
+        routes::serve(port, Arc::clone(&live), ApiSettings::new(&config, identity)).await
     };
     tokio::select! {
         biased;

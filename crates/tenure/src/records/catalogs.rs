@@ -14,7 +14,7 @@ use super::{
     as_seen, encode, join, keys, plans,
     requests::{self, FlowAsRead},
 };
-use crate::api::backend::{ApplyEffect, BackendError};
+use crate::backend::{ApplyEffect, BackendError};
 
 /// Returns the effect of applying a catalog document to the current state, and the transaction that applies it.
 pub fn applied(state: &ClusterState, document: &CatalogDocument) -> Result<(ApplyEffect, Txn), BackendError> {

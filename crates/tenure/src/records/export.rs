@@ -18,7 +18,7 @@ use tenure_core::{
 use tenure_store::{Entry, Key, Snapshot};
 
 use super::{KeyKind, Undecodable, control_planes, core_revision, decode, keys};
-use crate::api::views::{EXPORT_FORMAT, EXPORT_VERSION, ExportView, ExportedKeys, ExportedRecord};
+use crate::backend::backup::{EXPORT_FORMAT, EXPORT_VERSION, ExportView, ExportedKeys, ExportedRecord};
 
 /// Returns the key prefixes of all records that an export contains.
 pub fn prefixes() -> Vec<Key> {

@@ -25,7 +25,7 @@ use super::{
     export::{self, entry},
     handover, join, keys, requests,
 };
-use crate::api::views::{ExportView, ExportedRecord};
+use crate::backend::backup::{ExportView, ExportedRecord};
 
 /// Placeholder for a secret that the export's keys cannot decrypt. No key can decrypt the placeholder either.
 const LOST_SECRET: &str = "lost";

@@ -35,12 +35,9 @@ use super::{
     preview, standing,
 };
 use crate::{
-    api::{
-        backend::{
-            ApplyEffect, ApplyOutcome, Backend, BackendError, CatalogBackend, ClusterStatus, FlowChange, PlanPreview,
-        },
-        backup::BackupBackend,
-        condition::IfMatch,
+    backend::{
+        ApplyEffect, ApplyOutcome, Backend, BackendError, CatalogBackend, ClusterStatus, FlowChange, IfMatch,
+        PlanPreview, backup::BackupBackend,
     },
     read_model::{ClusterSnapshot, ReadModel},
     records::{encode, join, keys, requests},

@@ -23,9 +23,9 @@ use super::{
     cluster_keys::ClusterKeys,
 };
 use crate::{
-    api::{
-        backend::BackendError,
-        views::{ExportView, ExportedKeys, ImportConflict, ImportCounts, ImportRequest, ImportView},
+    backend::{
+        BackendError,
+        backup::{ExportView, ExportedKeys, ImportConflict, ImportCounts, ImportRequest, ImportView},
     },
     documents::{self, DocumentError},
     records::{

@@ -9,7 +9,7 @@ use tenure_core::{cluster_state::Stored, id::Revision};
 use tenure_store::{Committed, Key, Snapshot, Store, Txn};
 
 use crate::{
-    api::backend::BackendError,
+    backend::BackendError,
     records::{core_revision, decode_watch},
 };
 

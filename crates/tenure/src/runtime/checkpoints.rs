@@ -20,7 +20,7 @@ use tokio::sync::{Notify, watch};
 
 use super::calls;
 use crate::{
-    api::backend::BackendError,
+    backend::BackendError,
     records::{handover, join, keys},
 };
 

@@ -14,7 +14,7 @@ use tracing::{error, info};
 
 use super::calls::{self, MAX_ATTEMPTS, STORE_TIMEOUT};
 use crate::{
-    api::backend::BackendError,
+    backend::BackendError,
     records::{
         keys,
         sealing::{self, WrappingKeys},

@@ -8,16 +8,13 @@ use tracing::{error, info, warn};
 
 use super::backend::ServerBackend;
 use crate::{
-    api::{
-        backend::{Backend, BackendError, CatalogBackend},
-        condition::IfMatch,
-    },
+    backend::{Backend, BackendError, CatalogBackend, IfMatch},
     documents::LoadedDocuments,
 };
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) async fn apply(server: Arc<ServerBackend>, all: LoadedDocuments) {
+pub(crate) async fn apply(server: Arc<ServerBackend>, all: LoadedDocuments) {
     while server.ready().is_err() {
         server.world.sleep(Duration::from_millis(100)).await;
     }

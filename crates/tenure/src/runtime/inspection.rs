@@ -24,7 +24,7 @@ use super::{
     watcher::Watcher,
 };
 use crate::{
-    api::backend::BackendError,
+    backend::BackendError,
     records::{decode, decode_watch, keys, sessions},
 };
 

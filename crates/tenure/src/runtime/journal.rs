@@ -19,7 +19,7 @@ use tenure_store_journal::{Hooks, Journal, Recovery, Settings};
 use tokio::time::sleep;
 use tracing::warn;
 
-use super::{critical_task, data_dir, engine, error::StartError};
+use super::{critical_task::Process, data_dir, engine, error::StartError};
 use crate::{
     config,
     records::{lineage, restore},
@@ -60,6 +60,7 @@ impl JournalServer {
         transport: Arc<dyn Transport>,
         capacity: usize,
         waiting: &WaitHook,
+        world: Arc<dyn Process>,
     ) -> Result<(Arc<JournalServer>, AppInbox), StartError> {
         let peer = options.peer.to_string();
         let listener = transport.listen(&peer).await.map_err(|error| match error.kind() {
@@ -77,7 +78,7 @@ impl JournalServer {
         let settings = Settings {
             hooks: Hooks {
                 appended: Arc::new(move || hook_notifier.notify()),
-                unreadable: Arc::new(|why| critical_task::end(&why.to_string())),
+                unreadable: Arc::new(move |why| world.end(&why.to_string())),
             },
             ..Settings::new(options.name.as_str(), addr, recovery(&options.timing))
         };

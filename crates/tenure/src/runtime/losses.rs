@@ -14,7 +14,7 @@ use super::{
     engine::Engine,
 };
 use crate::{
-    api::{backend::BackendError, views::ImportView},
+    backend::{BackendError, backup::ImportView},
     records::{keys, losses},
 };
 
@@ -25,7 +25,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 const MAX_LOGGED_CONFLICTS: usize = 100;
 
 /// Handles every data loss that this server detects. Returns immediately unless the store is in an external database.
-pub(super) async fn watch(server: Arc<ServerBackend>) {
+pub(crate) async fn watch(server: Arc<ServerBackend>) {
     let Engine::Journal(engine) = &server.engine else { return };
     let backups = Backups::of(&server);
     loop {

@@ -48,7 +48,7 @@ impl Recipients {
     }
 
     /// Tracks the releases of the servers until the process exits. `watcher` must cover the node records.
-    pub(super) async fn follow(self: Arc<Self>, mut watcher: Watcher) {
+    pub(crate) async fn follow(self: Arc<Self>, mut watcher: Watcher) {
         loop {
             for event in watcher.next().await.into_iter().filter_map(watch_event) {
                 if let WatchEvent::Has(Fact::Node(_, Some(node))) | WatchEvent::Changed(Fact::Node(_, Some(node))) =

@@ -5,16 +5,18 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
+use tenure_connect::world::World;
 use tenure_core::{cluster_state::Fact, id::NodeName, mirror::WatchEvent};
 
 use super::watcher::Watcher;
-use crate::{api::relay::Servers, records::decode_watch::watch_event};
+use crate::records::decode_watch::watch_event;
 
-/// Tracks the node records until the process exits. The known addresses are kept while the store is unavailable.
-pub fn follow(mut watcher: Watcher) -> Servers {
+/// Tracks the node records in a task of `world`, and returns a function that lists the servers' addresses. The known
+/// addresses are kept while the store is unavailable.
+pub fn follow(mut watcher: Watcher, world: &dyn World) -> impl Fn() -> Vec<String> + Send + Sync + use<> {
     let known: Arc<Mutex<BTreeMap<NodeName, String>>> = Arc::default();
     let list = Arc::clone(&known);
-    tokio::spawn(async move {
+    world.spawn(Box::pin(async move {
         loop {
             for event in watcher.next().await.into_iter().filter_map(watch_event) {
                 // Keep the address of a server that is gone, because it may come back. Trying it is cheap, and it may
@@ -27,9 +29,6 @@ pub fn follow(mut watcher: Watcher) -> Servers {
                 }
             }
         }
-    });
-    Arc::new(move || {
-        let servers = list.lock().unwrap_or_else(PoisonError::into_inner).values().cloned().collect();
-        Box::pin(std::future::ready(servers))
-    })
+    }));
+    move || list.lock().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
 }

@@ -9,7 +9,7 @@ use super::{engine::Engine, node::NodeHandle};
 /// - The node has a live session.
 /// - The node has become a Raft voter, if it should be one.
 /// - No `--join` address has turned out to belong to another cluster.
-pub(super) fn check(node: &NodeHandle, engine: &Engine) -> Result<(), String> {
+pub(crate) fn check(node: &NodeHandle, engine: &Engine) -> Result<(), String> {
     if let Some(address) = engine.other_cluster() {
         return Err(format!("the --join address {address} belongs to another cluster; see `tenure cluster status`"));
     }

@@ -56,17 +56,17 @@ pub fn start_sending(
 ) -> (Push, Arc<Recipients>, Neighbourhood) {
     let recipients = Arc::<Recipients>::default();
     let neighbourhood = Neighbourhood { engine: engine.clone(), recipients: Arc::clone(&recipients) };
-    tokio::spawn(keep_connected(engine, Arc::clone(&recipients)));
+    world.spawn(Box::pin(keep_connected(engine, Arc::clone(&recipients))));
     let (line, mut pushes) = mpsc::channel::<NodeReport>(PUSH_QUEUE_CAPACITY);
-    let servers = Arc::clone(&recipients);
-    tokio::spawn(async move {
+    let (servers, clock) = (Arc::clone(&recipients), Arc::clone(&world));
+    world.spawn(Box::pin(async move {
         while let Some(push) = pushes.recv().await {
             servers.send(&push);
             if let Some(read_model) = &read_model {
-                read_model.reported(world.now(), push);
+                read_model.reported(clock.now(), push);
             }
         }
-    });
+    }));
     // Queue the report, so that the node's main loop does not have to serialise it or wait for the lock on the cached
     // cluster state.
     let servers = Arc::clone(&recipients);

@@ -25,11 +25,8 @@ use super::{
     message::{Message, flow_id, hashed, own_address, own_endpoint, status},
 };
 use crate::{
-    api::{
-        backend::{SignalError, SignalOutcome, TransferBackend},
-        problem::Problem,
-        request,
-    },
+    api::{problem::Problem, request},
+    backend::{SignalError, SignalOutcome, TransferBackend},
     config::DpsConfig,
 };
 

@@ -5,17 +5,12 @@ pub(super) mod routes;
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
-use tenure_core::{
-    control_plane::registry::{ControlPlaneRegistry, RegistryChange, RegistryDenial, Requester},
-    flow::spec::Secret,
-};
+use tenure_core::control_plane::registry::{ControlPlaneRegistry, RegistryChange, RegistryDenial, Requester};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
-    api::{
-        backend::{Backend, BackendError},
-        problem::Problem,
-    },
+    api::problem::Problem,
+    backend::{BackendError, ControlPlaneBackend},
     config::DpsConfig,
 };
 
@@ -24,23 +19,6 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for one attempt. It limits the wait for a request that was sent to a store leader that has since failed.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
-
-/// The store operations for the registrations of control planes.
-pub trait ControlPlaneBackend: Backend {
-    /// Reads the registrations from the store, with their secrets sealed. The result includes every change that any
-    /// server has confirmed.
-    fn control_planes(&self) -> BoxFuture<'_, Result<ControlPlaneRegistry, BackendError>>;
-
-    /// Makes one attempt to change a registration. The inner error means that `requester` may not make the change.
-    fn change_control_plane<'a>(
-        &'a self,
-        requester: &'a Requester,
-        change: &'a RegistryChange,
-    ) -> BoxFuture<'a, Result<Result<(), RegistryDenial>, BackendError>>;
-
-    /// Decrypts a secret in a registration.
-    fn open_secret(&self, secret: Secret) -> BoxFuture<'_, Result<String, String>>;
-}
 
 /// The control planes that this cluster knows from its settings and from registrations.
 pub struct ControlPlanes {

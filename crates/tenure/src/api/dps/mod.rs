@@ -25,15 +25,10 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpListener;
 use tower::ServiceExt as _;
 
-pub use self::control_planes::{ControlPlaneBackend, ControlPlanes};
+pub use self::control_planes::ControlPlanes;
 use self::{auth::Authenticator, calls::DataPlane};
-use super::{
-    backend::{ApiSettings, TransferBackend},
-    guard, health, ingest,
-    listener::Listener,
-    problem::Problem,
-};
-use crate::config::DpsConfig;
+use super::{ApiSettings, guard, health, ingest, listener::Listener, problem::Problem};
+use crate::{backend::TransferBackend, config::DpsConfig};
 
 /// The configured listeners of the data plane.
 pub struct DataPlanePorts {

@@ -6,10 +6,8 @@ use utoipa::ToSchema;
 
 use super::{CatalogLine, CatalogProblemView, ComparisonView, DeadNodeView, ReasonView};
 use crate::{
-    api::{
-        backend::{ClusterStatus, PlanPreview},
-        cluster_problems,
-    },
+    api::cluster_problems,
+    backend::{ClusterStatus, PlanPreview},
     calendar::Calendar,
     read_model::ClusterSnapshot,
 };
@@ -154,7 +152,7 @@ impl ClusterView {
             (true, false) => "degraded",
             (true, true) => "ok",
         };
-        let raft = |raft: crate::api::backend::Raft| RaftView {
+        let raft = |raft: crate::backend::Raft| RaftView {
             leader: raft.leader,
             term: raft.term,
             voters: raft.voters,

@@ -12,7 +12,8 @@ use tenure_core::{
 use utoipa::ToSchema;
 
 use crate::{
-    api::{backend::ClusterStatus, cluster_problems::dead_voters, readiness::own_fault},
+    api::{cluster_problems::dead_voters, readiness::own_fault},
+    backend::ClusterStatus,
     read_model::ClusterSnapshot,
 };
 

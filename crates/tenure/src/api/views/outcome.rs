@@ -5,7 +5,7 @@ use tenure_core::id::Revision;
 use utoipa::ToSchema;
 
 use super::ReasonView;
-use crate::api::backend::{ApplyEffect, ApplyOutcome};
+use crate::backend::{ApplyEffect, ApplyOutcome};
 
 /// The result of applying many flows.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]

@@ -8,6 +8,7 @@ use tenure_core::{
 };
 use utoipa::ToSchema;
 
+pub use crate::backend::{KeptFlowView, PruneView};
 use crate::{read_model::ClusterSnapshot, status::MAX_REPORT_AGE};
 
 /// A flow whose row is missing from its catalog's list.
@@ -23,30 +24,6 @@ pub struct MissingRowView {
     pub due_in_ms: Option<u64>,
     /// A human-readable description of the plan and its time, such as `will be removed in about 10 minutes`.
     pub detail: String,
-}
-
-/// The result of pruning a catalog.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
-pub struct PruneView {
-    /// The catalog's name.
-    pub name: String,
-    /// True if nothing was removed, because the request was a dry run.
-    pub dry_run: bool,
-    /// The IDs of the flows that are being removed, or that would be removed. Each flow is deleted once it has stopped.
-    pub flows: Vec<String>,
-    /// The selected flows that are not removed.
-    pub kept: Vec<KeptFlowView>,
-    /// The number of further flows without a row. One request examines only the first 1,000.
-    pub unexamined: usize,
-}
-
-/// A flow that was selected for pruning, but is not removed.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
-pub struct KeptFlowView {
-    /// The flow's ID.
-    pub flow: String,
-    /// The reason why the flow is not removed.
-    pub why: String,
 }
 
 impl MissingRowView {

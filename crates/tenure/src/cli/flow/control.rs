@@ -8,10 +8,8 @@ use serde_json::{Value, json};
 
 use super::{outcome_line, print_outcome, send_command, send_to_each};
 use crate::{
-    api::{
-        labels::LabelSelector,
-        views::{FlowLine, StateView},
-    },
+    api::views::{FlowLine, StateView},
+    backend::labels::LabelSelector,
     cli::{
         client::Client,
         confirm::Confirm,

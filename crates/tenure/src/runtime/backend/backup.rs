@@ -6,10 +6,9 @@ use futures_util::future::BoxFuture;
 
 use super::ServerBackend;
 use crate::{
-    api::{
-        backend::BackendError,
-        backup::BackupBackend,
-        views::{ExportView, ImportRequest, ImportView},
+    backend::{
+        BackendError,
+        backup::{BackupBackend, ExportView, ImportRequest, ImportView},
     },
     records::{core_revision, keys, losses},
     runtime::backup::Backups,

@@ -19,9 +19,9 @@ use tenure_store::Txn;
 
 use super::{MAX_FLOWS_PER_COMMIT, ServerBackend, has_clear_secret};
 use crate::{
-    api::{
-        backend::{ApplyEffect, BackendError, CatalogBackend, CatalogChange, CatalogPreview, PruneSelection},
-        views::{IMPORT_UNFINISHED, PruneView},
+    backend::{
+        ApplyEffect, BackendError, CatalogBackend, CatalogChange, CatalogPreview, PruneSelection, PruneView,
+        backup::IMPORT_UNFINISHED,
     },
     read_model::ClusterSnapshot,
     records::{catalogs, core_revision, join, requests},

@@ -10,7 +10,7 @@ use tenure_store::Snapshot;
 
 use super::{ServerBackend, calls, catalogs::resealed};
 use crate::{
-    api::{backend::BackendError, dps::ControlPlaneBackend},
+    backend::{BackendError, ControlPlaneBackend},
     records::{control_planes, core_revision, keys},
     runtime::backup::Backups,
 };

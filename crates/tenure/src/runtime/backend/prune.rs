@@ -16,10 +16,7 @@ use tracing::info;
 
 use super::{MAX_FLOWS_PER_COMMIT, ServerBackend};
 use crate::{
-    api::{
-        backend::{BackendError, CatalogBackend, CatalogChange, PruneSelection},
-        views::{KeptFlowView, PruneView},
-    },
+    backend::{BackendError, CatalogBackend, CatalogChange, KeptFlowView, PruneSelection, PruneView},
     read_model::ClusterSnapshot,
     records::{catalogs, join, requests},
 };

@@ -19,7 +19,7 @@ use tenure_core::{
 
 use super::{ServerBackend, calls};
 use crate::{
-    api::backend::{BackendError, SignalError, SignalOutcome, TransferBackend},
+    backend::{BackendError, SignalError, SignalOutcome, TransferBackend},
     records::{keys, requests},
 };
 

@@ -5,9 +5,9 @@ use tenure_store::Txn;
 
 use super::{Backups, MAX_ATTEMPTS};
 use crate::{
-    api::{
-        backend::BackendError,
-        views::{ImportConflict, ImportCounts},
+    backend::{
+        BackendError,
+        backup::{ImportConflict, ImportCounts},
     },
     records::{control_planes, keys},
 };

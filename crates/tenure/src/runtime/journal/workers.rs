@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use tenure_connect::world::World;
 use tenure_store::TimeoutScale;
 use tenure_store_embedded::{Remote, Transport, WaitHook};
 use tenure_store_journal::servers;
@@ -30,10 +31,11 @@ pub async fn remote(
     database: &config::JournalDatabase,
     transport: Arc<dyn Transport>,
     waiting: &WaitHook,
+    world: &dyn World,
 ) -> Result<Remote, StartError> {
     let found = find(options, database, &mut WaitReporter::new(waiting)).await?;
     let remote = Remote::connect_by(transport, found, raft_timing(&options.timing));
-    tokio::spawn(find_again(remote.clone(), options.clone(), database.clone()));
+    world.spawn(Box::pin(find_again(remote.clone(), options.clone(), database.clone())));
     Ok(remote)
 }
 

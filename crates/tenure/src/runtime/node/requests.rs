@@ -14,7 +14,7 @@ use tracing::debug;
 
 use super::{super::calls, Shell};
 use crate::{
-    api::backend::BackendError,
+    backend::BackendError,
     records::{keys, requests},
 };
 

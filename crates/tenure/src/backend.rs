@@ -5,18 +5,23 @@
 //! committed to the store, and the call returns only when the local view includes that commit. A client therefore
 //! always reads its own writes.
 
+pub mod backup;
+mod condition;
+pub mod labels;
+mod position;
+mod prune;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt,
-    sync::Arc,
     time::Duration,
 };
 
 use futures_util::future::BoxFuture;
 use prometheus_client::registry::Registry;
-use tenure_connect::{sink::serve::Outlets, source::ingest::Inlets};
 use tenure_core::{
     catalog::{CatalogDocument, ListDigest, Survey},
+    control_plane::registry::{ControlPlaneRegistry, RegistryChange, RegistryDenial, Requester},
     flow::{Document, Reason, Spec, spec::Secret},
     id::{CatalogName, FlowId, NodeName, Revision},
     moment::Moment,
@@ -28,17 +33,18 @@ use tenure_core::{
         rules::{Denial, Signal},
     },
 };
-use tokio::sync::watch;
 
-use super::{
-    archives::{Archives, FIRST_RELEASE},
-    backup::BackupBackend,
+pub(crate) use self::condition::Tags;
+use self::{backup::BackupBackend, labels::LabelSelector};
+pub use self::{
     condition::IfMatch,
-    labels::LabelSelector,
-    readiness::NodeHealth,
-    views::{DirectorsView, PruneView},
+    position::{check_replay, check_seek},
+    prune::{KeptFlowView, PruneView},
 };
-use crate::{config::MetricLabels, identity::Identity, read_model::ReadModel};
+use crate::read_model::ReadModel;
+
+/// The first release that reads gaps and rejected records, and that carries out a seek or a replay.
+pub(crate) const FIRST_RELEASE: Release = Release(0, 3, 0);
 
 /// The operations that the API needs from a server.
 pub trait Backend: Send + Sync + 'static {
@@ -138,6 +144,23 @@ pub trait TransferBackend: Backend {
         signal: Signal,
         stop_timeout: Duration,
     ) -> BoxFuture<'_, Result<SignalOutcome, SignalError>>;
+}
+
+/// The store operations for the registrations of control planes.
+pub trait ControlPlaneBackend: Backend {
+    /// Reads the registrations from the store, with their secrets sealed. The result includes every change that any
+    /// server has confirmed.
+    fn control_planes(&self) -> BoxFuture<'_, Result<ControlPlaneRegistry, BackendError>>;
+
+    /// Makes one attempt to change a registration. The inner error means that `requester` may not make the change.
+    fn change_control_plane<'a>(
+        &'a self,
+        requester: &'a Requester,
+        change: &'a RegistryChange,
+    ) -> BoxFuture<'a, Result<Result<(), RegistryDenial>, BackendError>>;
+
+    /// Decrypts a secret in a registration.
+    fn open_secret(&self, secret: Secret) -> BoxFuture<'_, Result<String, String>>;
 }
 
 /// The result of a successful control plane request.
@@ -443,31 +466,4 @@ pub struct PlannedMove {
     /// Whether the move must wait for other flows to leave the target node. If the moves between full nodes all block
     /// each other, the coordinator breaks the deadlock by starting one of them anyway.
     pub waits_for_room: bool,
-}
-
-/// The settings and shared handles that the API is started with.
-#[derive(Clone, Debug)]
-pub struct ApiSettings {
-    /// Maximum time that suspend, terminate and delete wait for the flow to stop: twice the session TTL.
-    pub stop_timeout: Duration,
-    /// Whether the API is bound to a loopback address. If so, it serves only requests whose `Host` is a loopback host,
-    /// so that a web page cannot reach it through DNS rebinding.
-    pub loopback_only: bool,
-    /// The identity derived from the cluster secret, if there is one. Unless the API is bound to loopback, callers must
-    /// present an API token signed with that secret.
-    pub identity: Option<Arc<Identity>>,
-    /// The directors to which this node sends its advertisements.
-    pub directors: watch::Sender<DirectorsView>,
-    /// The flows with an `ingest` source that run on this node.
-    pub inlets: Inlets,
-    /// The flows with a `serve` sink that run on this node.
-    pub outlets: Outlets,
-    /// The viewers of live records on this node.
-    pub tails: crate::tails::Tails,
-    /// This node's access to the gaps and rejected records in the flows' databases.
-    pub archives: Archives,
-    /// This node's health. The readiness check uses it together with the state of the node's session.
-    pub health: NodeHealth,
-    /// The flow labels that metrics are grouped by, if any.
-    pub metric_labels: Option<MetricLabels>,
 }

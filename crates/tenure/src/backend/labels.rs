@@ -2,8 +2,6 @@
 
 use std::{collections::BTreeMap, str::FromStr};
 
-use super::request::list_items;
-
 /// The labels that a flow must all have, written as `key=value` and separated by commas. The default selects every
 /// flow.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -26,6 +24,18 @@ impl FromStr for LabelSelector {
         };
         list_items(text).into_iter().map(label).collect::<Result<_, _>>().map(LabelSelector)
     }
+}
+
+/// Splits the value of a parameter at commas, except those escaped with a backslash.
+pub(crate) fn list_items(text: &str) -> Vec<String> {
+    let mut items: Vec<String> = Vec::new();
+    for part in text.split(',') {
+        match items.last_mut().filter(|item| item.ends_with('\\')) {
+            Some(item) => item.replace_range(item.len() - 1.., &format!(",{part}")),
+            None => items.push(part.to_owned()),
+        }
+    }
+    items
 }
 
 #[cfg(test)]

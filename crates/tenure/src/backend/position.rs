@@ -1,0 +1,53 @@
+//! Checks whether a flow can seek to another position, or replay its rejected records.
+
+use serde_json::Value;
+use tenure_connect::codec::MAX_POSITION_BYTES;
+use tenure_core::{
+    flow::{Document, spec::Sink},
+    record::{Desired, Flow},
+    text::is_unprintable,
+};
+
+use super::BackendError;
+
+/// Checks that a flow can resume from `position`.
+///
+/// # Errors
+/// Fails with the cause if the flow has no position that could be changed, or if `position` is not valid for the flow.
+pub fn check_seek(flow: &Flow, position: &str) -> Result<(), BackendError> {
+    let Document { id, codec, sink, .. } = &*flow.document;
+    let refused = |why: &str| Err(BackendError::WrongState(format!("cannot change the position of {id}: {why}")));
+    let invalid = |why: &str| Err(BackendError::Invalid(format!("the position {why}")));
+    if flow.transfer.is_some() {
+        return refused("it is a dataspace transfer, and the other participant would lose or repeat records");
+    }
+    let Some(field) = codec.position() else {
+        return refused("the flow has no position; set `position` in its `ndjson` codec");
+    };
+    match sink {
+        Sink::Stdout(_) => refused("a `stdout` sink keeps no position"),
+        Sink::Serve(_) => refused("with a `serve` sink, the reader keeps the position and sends it when it connects"),
+        _ if position.trim().is_empty() => {
+            invalid(&format!("is empty; to discard the position, run `tenure flow restart {id} --from-start`"))
+        }
+        _ if position.len() > MAX_POSITION_BYTES => invalid(&format!("is longer than {MAX_POSITION_BYTES} bytes")),
+        _ if position.contains(is_unprintable) => invalid("contains a control character"),
+        _ if field.session().is_some() && serde_json::from_str::<[Value; 2]>(position).is_err() => invalid(
+            r#"must be a JSON array of a session and a position, such as ["2026-03-01",100], because the flow sets `position.session`"#,
+        ),
+        _ => Ok(()),
+    }
+}
+
+/// Checks that a flow can replay its rejected records now.
+///
+/// # Errors
+/// Fails if the flow's sink is not a database, or if the flow is not meant to run.
+pub fn check_replay(flow: &Flow) -> Result<(), BackendError> {
+    let why = match flow.desired {
+        _ if flow.document.sink.database().is_none() => "has no database sink, so it cannot replay rejected records",
+        Desired::Run => return Ok(()),
+        Desired::Suspended | Desired::Terminated => "is suspended or terminated; resume it first",
+    };
+    Err(BackendError::WrongState(format!("{} {why}", flow.document.id)))
+}
