@@ -38,7 +38,7 @@ impl FlowAccess {
     /// the file system.
     pub(crate) fn check_source(&self, flow: &Document) -> Result<(), Reason> {
         flow.source_secrets().iter().try_for_each(|(_, secret)| self.secret(secret))?;
-        flow.source.files().into_iter().try_for_each(|path| self.file(path))
+        flow.source_files().into_iter().try_for_each(|path| self.file(path))
     }
 
     pub(crate) fn check_sink(&self, sink: &Sink) -> Result<(), Reason> {

@@ -1,13 +1,17 @@
 //! Opens the source that a flow document specifies.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
 
 use futures_util::future::BoxFuture;
 use tenure_core::{
     flow::{
         Reason, Spec,
         reason::Code,
-        spec::{Document, HttpSource, Secret, SourceKind, Text},
+        spec::{Document, HttpSource, LoginParam, SourceKind},
     },
     upstream::Limit,
 };
@@ -19,14 +23,20 @@ use super::{
     exec::{self, ExecList},
     http::Get,
     ingest::Inlets,
+    oauth2::TokenRequest,
+    placeholders::{add_time_and_signatures, fixed_values},
+    proxy::Proxy,
     request,
     secrets::SourceSecrets,
     tcp,
     tls::Trust,
-    upstreams::Upstreams,
+    token_cache::TokenCache,
+    transcript::{Transmission, report},
+    unauthorized,
+    upstreams::{ConnectionAttempt, Upstreams},
     websocket::{self, WebSocketTarget},
 };
-use crate::{access::FlowAccess, codec::split_session_position, descriptors, record::Position};
+use crate::{access::FlowAccess, descriptors, record::Position};
 
 /// The opener for all source types in this build.
 #[derive(Clone)]
@@ -36,10 +46,19 @@ pub struct Sources {
     trust: Trust,
     inlets: Inlets,
     upstreams: Arc<Upstreams>,
+    tokens: Arc<TokenCache>,
     timeout_after: Duration,
 }
 
 type Opening = BoxFuture<'static, Result<Box<dyn Source>, Reason>>;
+
+/// The inputs of one attempt to connect.
+struct Attempt {
+    values: PlaceholderValues,
+    secrets: SourceSecrets,
+    /// The flow's turn to connect to its upstream, if the flow has already waited for it.
+    call: Option<ConnectionAttempt>,
+}
 
 impl Sources {
     /// Creates an opener that may run the given `exec` commands.
@@ -51,6 +70,7 @@ impl Sources {
             trust: Trust::default(),
             inlets: Inlets::default(),
             upstreams,
+            tokens: Arc::default(),
             timeout_after: OPEN_TIMEOUT,
         }
     }
@@ -91,7 +111,7 @@ impl Opener for Sources {
             all.check_access(&spec).await?;
             SourceSecrets::of(&spec).await?;
             spec.source.command().into_iter().try_for_each(|name| all.exec.command(name).map(drop))?;
-            for path in spec.source.files() {
+            for path in spec.source_files() {
                 let missing = |error| {
                     Reason::new(Code::SecretMissing, format!("cannot find the file {path} on this node: {error}"))
                 };
@@ -108,12 +128,7 @@ impl Opener for Sources {
     fn open_if_changed(&self, spec: &Arc<Spec>, position: Option<&Position>, etag: Option<&str>) -> Opening {
         let (all, spec, position, etag) = (self.clone(), Arc::clone(spec), position.cloned(), etag.map(str::to_owned));
         Box::pin(async move {
-            all.with_timeout(all.check_access(&spec)).await?;
-            let secrets = all.with_timeout(SourceSecrets::of(&spec)).await?;
-            match all.open(&spec, &secrets, position, etag.as_deref()).await {
-                Ok(source) => Ok(secrets.guard(source)),
-                Err(reason) => Err(secrets.redact_reason(reason)),
-            }
+            all.prepare(&spec, position.as_ref(), |attempt| all.connect(&spec, attempt, etag.as_deref())).await
         })
     }
 
@@ -122,60 +137,137 @@ impl Opener for Sources {
         Box::pin(async move {
             let no_http = || Reason::new(Code::SourceFailed, "the codec bytes requires an http source");
             let http = spec.source.get::<HttpSource>().ok_or_else(no_http)?;
-            all.with_timeout(all.check_access(&spec)).await?;
-            let secrets = all.with_timeout(SourceSecrets::of(&spec)).await?;
-            let names = names(&spec, &secrets, None);
-            let get = Get::new(&spec, http, &names, &secrets, None).map_err(|reason| secrets.redact_reason(reason))?;
-            let call = all.upstreams.call(&get.address, &spec.id).await;
-            let download = Box::pin(get.download(all.trust.clone(), call, all.timeout_after)).await;
-            download.map_err(|reason| secrets.redact_reason(reason))
+            all.prepare(&spec, None, |attempt| all.start_download(&spec, http, attempt)).await
         })
     }
 
     fn blocker(&self, document: &Document) -> Option<Reason> {
         let plain = |name: &str| document.params.get(name)?.plain().map(str::to_owned);
-        let address = document.source.settings()?.address().map(str::to_owned);
-        let address =
-            address.or_else(|| request::address(&request::uri(document, document.source.url()?, plain).ok()?));
-        self.upstreams.blocker(&address?, &document.id)
+        self.upstreams.blocker(&upstream_address(document, plain)?, &document.id)
     }
 }
 
 impl Sources {
-    async fn open(
+    /// Resolves the flow's secrets and placeholders, and passes them to `connect`. Secrets are redacted from the error.
+    async fn prepare<T, F: Future<Output = Result<T, Reason>>>(
         &self,
         spec: &Arc<Spec>,
+        position: Option<&Position>,
+        connect: impl Fn(Attempt) -> F,
+    ) -> Result<T, Reason> {
+        self.with_timeout(self.check_access(spec)).await?;
+        let secrets = self.with_timeout(SourceSecrets::of(spec)).await?;
+        let outcome = if spec.logins().next().is_some() || spec.uses_clock() {
+            Box::pin(self.log_in(spec, &secrets, position, connect)).await
+        } else {
+            let values = fixed_values(spec, &secrets, position)?;
+            connect(Attempt { values, secrets: secrets.clone(), call: None }).await
+        };
+        outcome.map_err(|reason| secrets.redact_reason(reason))
+    }
+
+    /// Calls `connect` with the current time, access tokens and signatures. If the upstream responds with 401 and a new
+    /// token is available, calls `connect` once more.
+    async fn log_in<T, F: Future<Output = Result<T, Reason>>>(
+        &self,
+        document: &Document,
         secrets: &SourceSecrets,
-        position: Option<Position>,
-        etag: Option<&str>,
-    ) -> Result<Box<dyn Source>, Reason> {
-        let document = spec.document();
-        let names = names(document, secrets, position);
+        position: Option<&Position>,
+        connect: impl Fn(Attempt) -> F,
+    ) -> Result<T, Reason> {
+        let mut requests = Vec::new();
+        for (name, login) in document.logins() {
+            let LoginParam::Oauth2(login) = login else { continue };
+            requests.push((name, TokenRequest::new(document, login, secrets)?));
+        }
+        // Get the tokens before waiting for a turn to connect. Otherwise, all flows that had their turn during a token
+        // request would connect at once.
+        for (_, request) in &requests {
+            self.token(request, None).await?;
+        }
+        let mut may_retry = true;
+        loop {
+            let mut values = fixed_values(document, secrets, position)?;
+            // The wait for a turn can outlast a token or a signature, so these are filled in afterwards.
+            let call = match upstream_address(document, |name| values.value(name)) {
+                Some(address) => Some(self.upstreams.call(&address, &document.id).await),
+                None => None,
+            };
+            let mut tokens = Vec::new();
+            for (name, request) in &requests {
+                let token = self.token(request, None).await?;
+                values.params.insert((*name).to_owned(), token.to_string());
+                tokens.push((request, token));
+            }
+            add_time_and_signatures(&mut values, document, secrets, SystemTime::now())?;
+            let secrets = with_credentials(secrets, document, &values);
+            let attempt = Attempt { values, secrets: secrets.clone(), call };
+            let (outcome, was_unauthorized) = unauthorized::detect(connect(attempt)).await;
+            let mut has_new_token = false;
+            if outcome.is_err() && was_unauthorized && std::mem::take(&mut may_retry) {
+                for (request, token) in tokens {
+                    has_new_token |= self.token(request, Some(&token)).await? != token;
+                }
+            }
+            if !has_new_token {
+                return outcome.map_err(|reason| secrets.redact_reason(reason));
+            }
+        }
+    }
+
+    async fn token(&self, request: &TokenRequest<'_>, rejected: Option<&str>) -> Result<Arc<str>, Reason> {
+        self.tokens.get(request.key, rejected, request.send(&self.trust, self.timeout_after)).await
+    }
+
+    async fn connect(&self, spec: &Arc<Spec>, attempt: Attempt, etag: Option<&str>) -> Result<Box<dyn Source>, Reason> {
+        let (document, Attempt { values, secrets, call }) = (spec.document(), attempt);
         // Make the `hello` steps time out shortly before the overall timeout for opening the source. The user then sees
         // the more specific `hello` error.
-        let script = |names, ending| Script::of(document, names, ending, Instant::now() + self.timeout_after * 9 / 10);
-        match document.source.given().next() {
+        let script =
+            |values, ending| Script::of(document, values, ending, Instant::now() + self.timeout_after * 9 / 10);
+        let source = match document.source.given().next() {
             Some(SourceKind::Tcp(tcp)) => {
-                let call = self.upstreams.call(&tcp.address, &document.id).await;
-                self.with_timeout(tcp::open(tcp, script(names, "\n"), self.trust.clone(), call)).await
+                let proxy = Proxy::of(document, &secrets)?;
+                let call = self.turn(call, &tcp.address, document).await;
+                self.with_timeout(tcp::open(tcp, proxy, script(values, "\n"), self.trust.clone(), call)).await
             }
             Some(SourceKind::WebSocket(ws)) => {
-                let invitation = WebSocketTarget::new(document, ws, &names, secrets)?;
-                let call = self.upstreams.call(&invitation.address, &document.id).await;
-                self.with_timeout(websocket::open(invitation, script(names, ""), self.trust.clone(), call)).await
+                let target = WebSocketTarget::new(document, ws, &values, &secrets)?;
+                let call = self.turn(call, &target.address, document).await;
+                self.with_timeout(websocket::open(target, script(values, ""), self.trust.clone(), call)).await
             }
             Some(SourceKind::Http(http)) => {
-                let get = Get::new(document, http, &names, secrets, etag)?;
-                let call = self.upstreams.call(&get.address, &document.id).await;
+                let get = Get::new(document, http, &values, &secrets, etag)?;
+                let call = self.turn(call, &get.address, document).await;
                 Box::pin(get.open(self.trust.clone(), call, self.timeout_after)).await
             }
-            Some(SourceKind::Ingest(ingest)) => Ok(self.inlets.open(spec, &ingest.token)),
+            Some(SourceKind::Ingest(ingest)) => Ok(self.inlets.open(spec, ingest)),
             Some(SourceKind::Exec(command)) => {
-                self.with_timeout(exec::open(self.exec.clone(), &command.name, script(names, "\n"), secrets)).await
+                self.with_timeout(exec::open(self.exec.clone(), &command.name, script(values, "\n"), &secrets)).await
             }
             // A validated spec always has a source, so this can only happen with a spec that was written by a different
             // build of Tenure.
             None => Err(Reason::new(Code::SourceFailed, "the flow has no source that this build supports")),
+        };
+        Ok(secrets.guard(source?))
+    }
+
+    async fn start_download(
+        &self,
+        document: &Document,
+        http: &HttpSource,
+        attempt: Attempt,
+    ) -> Result<Download, Reason> {
+        let get = Get::new(document, http, &attempt.values, &attempt.secrets, None)?;
+        let call = self.turn(attempt.call, &get.address, document).await;
+        Box::pin(get.download(self.trust.clone(), call, self.timeout_after)).await
+    }
+
+    /// Waits until the flow may connect to `address`, unless it has its turn already.
+    async fn turn(&self, call: Option<ConnectionAttempt>, address: &str, document: &Document) -> ConnectionAttempt {
+        match call {
+            Some(call) => call,
+            None => self.upstreams.call(address, &document.id).await,
         }
     }
 
@@ -198,18 +290,17 @@ impl Sources {
     }
 }
 
-/// Collects the values for the placeholders in the flow's templates.
-fn names(document: &Document, secrets: &SourceSecrets, position: Option<Position>) -> PlaceholderValues {
-    let mut position = position.map_or_else(String::new, |position| position.0.into());
-    let mut session = None;
-    if document.codec.position().is_some_and(|it| it.session().is_some()) {
-        let [feed_session, number] = split_session_position(&position).unwrap_or_default();
-        (session, position) = (Some(feed_session), number);
-    }
-    let params = document.params.iter().map(|(name, text)| (name.clone(), secrets.text(text))).collect();
-    let opaque = document
-        .params
-        .iter()
-        .filter(|(_, text)| matches!(text, Text::Literal { .. } | Text::Secret(Secret::Value(_))));
-    PlaceholderValues { position, session, params, opaque: opaque.map(|(name, _)| name.clone()).collect() }
+/// Returns the `host:port` of the flow's upstream, if it has one. `value` looks up the placeholders in its URL.
+fn upstream_address(document: &Document, value: impl Fn(&str) -> Option<String>) -> Option<String> {
+    let address = document.source.settings()?.address().map(str::to_owned);
+    address.or_else(|| request::address(&request::uri(document, document.source.url()?, value).ok()?))
+}
+
+/// Returns `secrets` together with the flow's access tokens and signatures, and reports those to the transcript.
+fn with_credentials(secrets: &SourceSecrets, document: &Document, values: &PlaceholderValues) -> SourceSecrets {
+    let credentials = document.logins().filter_map(|(name, _)| Some((name, values.params.get(name)?)));
+    credentials.fold(secrets.clone(), |secrets, (name, value)| {
+        report(Transmission::Credential { name, value });
+        secrets.with_credential(name, value)
+    })
 }

@@ -7,7 +7,7 @@ use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 use tenure_core::flow::{
     Reason,
     reason::Code,
-    spec::{Document, Text, fill, leading},
+    spec::{Document, Param, Text, fill, leading},
 };
 
 use super::{conversation::PlaceholderValues, secrets::SourceSecrets};
@@ -24,8 +24,8 @@ const FORBIDDEN: &AsciiSet =
 /// - The placeholder is at the very start of the URL.
 pub(super) fn uri(document: &Document, url: &str, value: impl Fn(&str) -> Option<String>) -> Result<Uri, InvalidUri> {
     let encode_value = |name: &str| {
-        let is_part =
-            !matches!(name, "position" | "session") && matches!(document.params.get(name), Some(Text::Plain(_)));
+        let is_part = !matches!(name, "position" | "session")
+            && matches!(document.params.get(name), Some(Param::Text(Text::Plain(_))));
         value(name).map(|value| if is_part { value } else { percent::component(&value) })
     };
     let begun = leading(url).and_then(|(name, rest)| Some((value(name)?, rest)));
@@ -69,7 +69,7 @@ pub(super) fn headers(
     let header = |(name, value): (&String, &Text)| {
         let value = match value {
             Text::Plain(template) => fill(template, |name| names.value(name)),
-            Text::Literal { .. } | Text::Secret(_) => secrets.text(value),
+            Text::Literal { .. } | Text::Secret(_) => secrets.resolve(value)?,
         };
         match value.contains(['\r', '\n', '\0']) {
             true => Err(Reason::new(
@@ -84,6 +84,7 @@ pub(super) fn headers(
 
 /// Returns a URL for display, without its credentials and query string.
 pub(super) fn shown(url: &str) -> String {
+    let url = url.split("{position?").next().unwrap_or_default();
     let url = url.split(['?', '#']).next().unwrap_or_default().trim();
     let Some((scheme, place)) = url.split_once("://") else { return url.to_owned() };
     let (host, path) = place.split_at(place.find('/').unwrap_or(place.len()));
@@ -103,6 +104,7 @@ mod tests {
     fn what_is_shown_of_a_url_holds_no_secret() {
         assert_eq!(shown("wss://me:geheim@h:1/{key}/x?token=geheim"), "wss://h:1/{key}/x");
         assert_eq!(shown("ws://h?token={key}"), "ws://h");
+        assert_eq!(shown("ws://h/a{position??from=$}"), "ws://h/a");
     }
 
     #[test]

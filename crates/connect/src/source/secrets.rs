@@ -16,7 +16,7 @@ use tenure_core::flow::{
     spec::{Secret, Text},
 };
 
-use super::{Chunk, Ending, Source};
+use super::{Chunk, Ending, MessageSource, Source};
 use crate::{percent, record::Rejected, secret};
 
 /// Minimum length at which a prefix of a secret is redacted, in bytes.
@@ -26,10 +26,12 @@ const MIN_SECRET_PREFIX_BYTES: usize = 8;
 #[derive(Clone, Default)]
 pub struct SourceSecrets(Arc<[Known]>);
 
+#[derive(Clone)]
 struct Known {
     /// The name of the parameter or header that holds the secret.
     name: String,
-    place: Secret,
+    /// Where the value comes from, unless it is an access token or a signature.
+    place: Option<Secret>,
     value: String,
 }
 
@@ -42,7 +44,7 @@ impl SourceSecrets {
         let places = spec.source_secrets();
         let has_files = places.iter().any(|(_, place)| matches!(place, Secret::File(_)));
         let read = || {
-            let known = |(name, place)| Ok(Known { value: secret::resolve(&place)?, name, place });
+            let known = |(name, place)| Ok(Known { value: secret::resolve(&place)?, name, place: Some(place) });
             places.into_iter().map(known).collect::<Result<_, _>>().map(SourceSecrets)
         };
         if !has_files {
@@ -53,14 +55,29 @@ impl SourceSecrets {
     }
 
     /// Returns the value of `text`, resolving it if it is a secret.
-    pub(super) fn text(&self, text: &Text) -> String {
+    pub(super) fn resolve(&self, text: &Text) -> Result<String, Reason> {
         match text {
-            Text::Plain(text) | Text::Literal { text } => text.clone(),
-            Text::Secret(place) => {
-                let known = self.0.iter().find(|known| known.place == *place);
-                known.map_or_else(String::new, |known| known.value.clone())
-            }
+            Text::Plain(text) | Text::Literal { text } => Ok(text.clone()),
+            Text::Secret(place) => self.value(place).map(str::to_owned),
         }
+    }
+
+    /// Returns the value of one of the source's secrets. Fails if the source's `visit_secrets` does not list the secret,
+    /// because such a secret is not sealed, redacted or checked against `[flow-access]`.
+    pub(super) fn value(&self, place: &Secret) -> Result<&str, Reason> {
+        let known = self.0.iter().find(|known| known.place.as_ref() == Some(place));
+        known.map(|known| known.value.as_str()).ok_or_else(|| {
+            let detail = format!("the source does not declare its secret {}; this is a bug in Tenure", place.origin());
+            Reason::new(Code::SourceFailed, detail)
+        })
+    }
+
+    /// Returns these secrets together with the access token or signature of the parameter `name`.
+    #[must_use]
+    pub fn with_credential(&self, name: &str, value: &str) -> SourceSecrets {
+        let is_new = self.0.iter().all(|known| known.value != value);
+        let added = is_new.then(|| Known { name: name.to_owned(), place: None, value: value.to_owned() });
+        SourceSecrets(self.0.iter().cloned().chain(added).collect())
     }
 
     /// Iterates over the name and the value of each secret.
@@ -70,7 +87,7 @@ impl SourceSecrets {
 
     /// Redacts secrets from a flow's error reason. An upstream may echo a secret in its error message, and any API user
     /// can read the reason.
-    pub(super) fn redact_reason(&self, reason: Reason) -> Reason {
+    pub(crate) fn redact_reason(&self, reason: Reason) -> Reason {
         Reason::new(reason.code, self.redact(reason.detail))
     }
 
@@ -101,9 +118,11 @@ impl SourceSecrets {
         for Known { name, value, .. } in self.0.iter().filter(|known| known.value.len() >= 4) {
             let in_json = serde_json::Value::from(value.as_str()).to_string();
             // An upstream may echo only part of a secret, such as one segment of a URL or the `KEY` in `Bearer KEY`.
-            let parts = pieces(value).into_iter().flat_map(|piece| piece.split([' ', '/', '?', '&', '=', ':', '@']));
+            // The host of a proxy is left intact, so that errors can name it.
+            let pieces = if name == "proxy" { credentials(value) } else { pieces(value) };
+            let parts = pieces.into_iter().flat_map(|piece| piece.split([' ', '/', '?', '&', '=', ':', '@']));
             let parts = parts.filter(|part| part.len() >= MIN_SECRET_PREFIX_BYTES);
-            for value in [&percent::component(value), &in_json[1..in_json.len() - 1], value] {
+            for value in [&percent::component(value), &in_json[1..in_json.len() - 1], &xml_escaped(value), value] {
                 text = text.replace(value, &format!("{{{name}}}"));
             }
             for part in parts {
@@ -118,6 +137,12 @@ impl SourceSecrets {
     pub(super) fn guard(self, source: Box<dyn Source>) -> Box<dyn Source> {
         if self.0.is_empty() { source } else { Box::new(Guarded { source, secrets: self }) }
     }
+}
+
+/// Escapes `text` for use in XML.
+pub(super) fn xml_escaped(text: &str) -> String {
+    let entities = [('&', "&amp;"), ('<', "&lt;"), ('>', "&gt;"), ('"', "&quot;"), ('\'', "&apos;")];
+    entities.into_iter().fold(text.to_owned(), |text, (character, entity)| text.replace(character, entity))
 }
 
 /// Returns the sensitive parts of a secret. For a URL, these are the credentials and the query string. For any other
@@ -186,8 +211,8 @@ impl Source for Guarded {
         self.source.poll_close(cx)
     }
 
-    fn committed(&mut self) {
-        self.source.committed();
+    fn messages(&mut self) -> Option<&mut dyn MessageSource> {
+        self.source.messages()
     }
 
     fn ending(&self) -> Ending {
@@ -212,19 +237,23 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_secret_that_the_source_does_not_declare_is_an_error() {
+        let reason = SourceSecrets::default().resolve(&Text::Secret(Secret::Env("KEY".to_owned()))).unwrap_err();
+        assert!(reason.detail.contains("does not declare its secret KEY"), "{reason}");
+    }
+
+    #[test]
     fn a_part_of_a_secret_is_hidden_too() {
-        let value = "wss://h/v1?token=0123456789abcdef".to_owned();
-        let secrets =
-            SourceSecrets([Known { name: "url".to_owned(), place: Secret::Value(value.clone()), value }].into());
+        let value = "wss://h/v1?token=0123456789abcdef";
+        let secrets = SourceSecrets::default().with_credential("url", value);
         let redacted = secrets.redact("no /v1?token=0123456789abcdef, no 0123456789a..".to_owned());
         assert_eq!(redacted, "no /v1?token={url}, no {url}..");
     }
 
     #[test]
     fn a_password_is_hidden_in_base64_and_in_rejected_records() {
-        let value = "hunter2-secret".to_owned();
-        let secrets =
-            SourceSecrets([Known { name: "pw".to_owned(), place: Secret::Value(value.clone()), value }].into());
+        let value = "hunter2-secret";
+        let secrets = SourceSecrets::default().with_credential("pw", value);
         for user in ["a", "ab", "abc"] {
             let header = base64::prelude::BASE64_STANDARD.encode(format!("{user}:hunter2-secret"));
             let redacted = secrets.redact(format!("401 (bad header: Basic {header})"));
@@ -238,9 +267,8 @@ mod tests {
 
     #[test]
     fn a_rejected_record_keeps_the_words_of_a_secret_url() {
-        let value = "https://api.example.com/v1/instruments?key=k3y-0123456789".to_owned();
-        let secrets =
-            SourceSecrets([Known { name: "u".to_owned(), place: Secret::Value(value.clone()), value }].into());
+        let value = "https://api.example.com/v1/instruments?key=k3y-0123456789";
+        let secrets = SourceSecrets::default().with_credential("u", value);
         let mut rejected = Rejected::new("x", b"instruments of api.example.com, k3y-0123456789");
         secrets.redact_rejected(&mut rejected);
         assert_eq!(&*rejected.raw, b"instruments of api.example.com, {u}");

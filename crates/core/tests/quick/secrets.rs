@@ -2,9 +2,12 @@
 //! that is not found would be stored in plain text, and shown by the API.
 
 use serde_json::{Map, Value, json};
-use tenure_core::flow::{
-    Document,
-    spec::{HasSecrets, Secret},
+use tenure_core::{
+    catalog::TemplateValue,
+    flow::{
+        Document,
+        spec::{HasSecrets, Secret},
+    },
 };
 
 const PASSWORD: &str = "correct-horse";
@@ -73,10 +76,14 @@ fn every_secret_in_the_schema_is_hidden_and_resolved() {
     let instances = Instances(schemars::schema_for!(Document).to_value());
     let documents = instances.with_a_secret(&instances.0);
     assert!(documents.iter().any(|json| json["source"]["ingest"]["token"]["value"] == PASSWORD), "{documents:?}");
+    assert!(documents.iter().any(|json| json["params"]["key"]["hmac"]["key"]["value"] == PASSWORD), "{documents:?}");
     for json in documents {
         let document: Document = serde_json::from_value(json.clone()).unwrap_or_else(|error| panic!("{json}: {error}"));
         let shown = serde_json::to_string(&document.hidden()).unwrap();
         assert!(!shown.contains(PASSWORD), "the connector's visit_secrets misses the secret in {json}");
+        let template: TemplateValue = serde_json::from_value(json.clone()).unwrap();
+        let shown = serde_json::to_string(&template.hidden()).unwrap();
+        assert!(!shown.contains(PASSWORD), "SECRET_PLACES of a catalog's template misses the secret in {json}");
         let is_resolved = document.source_secrets().iter().any(|(_, it)| *it == Secret::Value(PASSWORD.to_owned()));
         assert_eq!(is_resolved, !json["sink"].to_string().contains(PASSWORD), "{json}");
     }

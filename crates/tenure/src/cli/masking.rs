@@ -1,10 +1,12 @@
 //! Hides a flow's secrets in the text that `tenure try` and `tenure init` print. A known secret is replaced by its name
 //! in braces, and any other credential by `***`.
 
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
 use tenure_connect::source::SourceSecrets;
 use tenure_core::flow::{
     Reason, Spec,
-    spec::{HIDDEN, HttpSource, Secret, Text, leading, placeholders},
+    spec::{HIDDEN, HttpSource, Param, Secret, Text, leading, placeholders},
 };
 
 use super::credentials::{self, is_sensitive, looks_like_key};
@@ -14,45 +16,60 @@ const EXPLANATORY_HEADERS: [&str; 2] = ["www-authenticate", "access-control-allo
 
 #[derive(Default)]
 pub(super) struct Masks {
-    secrets: SourceSecrets,
+    secrets: Mutex<SourceSecrets>,
     /// Whether the source's URL or path is a secret, so that no request target may be shown.
     hides_targets: bool,
 }
 
 impl Masks {
-    /// Reads the secrets of the flow's source. Credentials that are written in its URL or headers count as secrets too.
+    /// Reads the secrets of the flow's source. Credentials that are written in its URL, headers or body count as secrets too.
     pub(super) async fn of(spec: &Spec) -> Result<Masks, Reason> {
         let url = spec.source.url().unwrap_or_default();
         let mut document = spec.document().clone();
         for found in credentials::extract(url).1.into_iter().filter(|it| !it.is_guess || looks_like_key(&it.value)) {
-            document.params.insert(format!("url.{}", found.name), Text::Secret(Secret::Value(found.value)));
+            document.params.insert(format!("url.{}", found.name), Text::Secret(Secret::Value(found.value)).into());
         }
         for (name, text) in spec.source.headers().filter(|(name, _)| is_sensitive(name)) {
             if let Some(value) = text.plain().filter(|value| placeholders(value).next().is_none()) {
-                document.params.insert(name.clone(), Text::Secret(Secret::Value(value.to_owned())));
+                document.params.insert(name.clone(), Text::Secret(Secret::Value(value.to_owned())).into());
+            }
+        }
+        for (name, value) in body_fields(spec).filter(|(name, _)| is_sensitive(name)) {
+            if placeholders(value).next().is_none() {
+                document.params.insert(format!("body.{name}"), Text::Secret(Secret::Value(value.to_owned())).into());
             }
         }
         for name in credential_params(spec) {
-            if let Some(value) = spec.params.get(name).and_then(Text::plain) {
-                document.params.insert(name.to_owned(), Text::Secret(Secret::Value(value.to_owned())));
+            if let Some(value) = spec.params.get(name).and_then(Param::plain) {
+                document.params.insert(name.to_owned(), Text::Secret(Secret::Value(value.to_owned())).into());
             }
         }
-        let start = leading(url).and_then(|(name, _)| spec.params.get(name));
+        let start = leading(url).and_then(|(name, _)| spec.params.get(name)?.text());
         let path = spec.source.get::<HttpSource>().and_then(|http| http.path.as_ref());
         let hides_targets = start.into_iter().chain(path).any(|text| matches!(text, Text::Secret(_)));
-        Ok(Masks { secrets: SourceSecrets::of(&document.into_fence_spec()).await?, hides_targets })
+        Ok(Masks { secrets: Mutex::new(SourceSecrets::of(&document.into_fence_spec()).await?), hides_targets })
+    }
+
+    /// Masks the access token or signature of the parameter `name` from now on.
+    pub(super) fn learn(&self, name: &str, value: &str) {
+        let mut secrets = self.secrets();
+        *secrets = secrets.with_credential(name, value);
+    }
+
+    fn secrets(&self) -> MutexGuard<'_, SourceSecrets> {
+        self.secrets.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Masks text from the upstream.
     pub(super) fn text(&self, text: &str) -> String {
-        self.secrets.redact(text.to_owned())
+        self.secrets().redact(text.to_owned())
     }
 
     /// Masks text that Tenure sent. Very short secrets, which [`Masks::text`] leaves alone because they match ordinary
     /// data, are replaced too where they are not part of a longer word.
     pub(super) fn sent(&self, text: &str) -> String {
         let mut text = self.text(text);
-        for (name, value) in self.secrets.values().filter(|(_, value)| !value.is_empty()) {
+        for (name, value) in self.secrets().values().filter(|(_, value)| !value.is_empty()) {
             let (mut masked, mut done) = (String::new(), 0);
             for (at, _) in text.match_indices(value) {
                 let (before, after) = (&text[..at], &text[at + value.len()..]);
@@ -79,7 +96,7 @@ impl Masks {
             Some((name, value)) if is_sensitive(name) && !name.eq_ignore_ascii_case("sec-websocket-key") => {
                 let scheme = ["Basic ", "Bearer "].into_iter().find(|it| value.starts_with(it)).unwrap_or_default();
                 let masked = self.sent(&value[scheme.len()..]);
-                let is_one_secret = self.secrets.values().any(|(name, _)| masked == format!("{{{name}}}"));
+                let is_one_secret = self.secrets().values().any(|(name, _)| masked == format!("{{{name}}}"));
                 format!("{name}: {scheme}{}", if is_one_secret { masked.as_str() } else { HIDDEN })
             }
             Some((name, value)) => format!("{name}: {}", self.sent(value)),
@@ -124,7 +141,8 @@ impl Masks {
     }
 }
 
-/// Returns the names of the placeholders in the URL's password, and in query parameters and headers with sensitive names.
+/// Returns the names of the placeholders in the URL's password, and in query parameters, headers and fields of the
+/// body that have sensitive names.
 fn credential_params(spec: &Spec) -> impl Iterator<Item = &str> {
     let url = spec.source.url().unwrap_or_default();
     let (before_query, query) = url.split_once('?').unwrap_or((url, ""));
@@ -132,8 +150,18 @@ fn credential_params(spec: &Spec) -> impl Iterator<Item = &str> {
     let password = login.and_then(|(login, _)| login.rsplit(':').next());
     let pairs = query.split('&').filter_map(|pair| pair.split_once('='));
     let headers = spec.source.headers().filter_map(|(name, text)| Some((name.as_str(), text.plain()?)));
-    let values = pairs.chain(headers).filter(|(name, _)| is_sensitive(name)).map(|(_, value)| value);
+    let values =
+        pairs.chain(headers).chain(body_fields(spec)).filter(|(name, _)| is_sensitive(name)).map(|(_, value)| value);
     values.chain(password).flat_map(placeholders)
+}
+
+/// Returns the names and values in the request's body: the string fields of JSON, or the fields of a form.
+fn body_fields(spec: &Spec) -> impl Iterator<Item = (&str, &str)> {
+    let body = spec.source.get::<HttpSource>().and_then(|http| http.body.as_deref()).unwrap_or_default();
+    let parts = || body.split('"');
+    let triples = parts().zip(parts().skip(1)).zip(parts().skip(2));
+    let in_json = triples.filter(|((_, between), _)| between.trim() == ":").map(|((name, _), value)| (name, value));
+    in_json.chain(body.split('&').filter(|pair| !pair.contains('"')).filter_map(|pair| pair.split_once('=')))
 }
 
 /// Cuts text after `max_chars` characters. Mask the text first, because a secret that was cut may not be recognised.
@@ -157,6 +185,8 @@ mod tests {
             json!({ "url": "http://h/?api_key={k}&topic={topic}" }),
             json!({ "url": "http://me:{k}@h/" }),
             json!({ "url": "http://h/", "headers": { "Authorization": "Bearer {k}" } }),
+            json!({ "url": "http://h/", "method": "POST", "body": r#"{"q": "{topic}", "login": {"token": "{k}"}}"# }),
+            json!({ "url": "http://h/", "method": "POST", "body": format!("topic={{topic}}&api_key={KEY}") }),
         ] {
             let params = json!({ "k": KEY, "topic": "ordinary-topic" });
             let flow = json!({ "id": "f", "params": params, "source": { "http": source }, "codec": { "lines": {} },

@@ -162,16 +162,13 @@ impl<'t> Reader<'t> {
         }
     }
 
-    /// Improves the error for a `Position` or `Column`, each of which can be written as a JSON pointer or as a mapping.
-    /// Serde's error for an untagged enum does not say which variant failed or why.
+    /// Improves the error for a `Position`, which can be written as a JSON pointer or as a mapping. Serde's error for an
+    /// untagged enum does not say which variant failed or why.
     fn explain_untagged(&self, error: ReadError) -> ReadError {
-        let known: &'static [&'static str] = if error.message.ends_with("untagged enum Position") {
-            &["at", "order", "session"]
-        } else if error.message.ends_with("untagged enum Column") {
-            &["at", "type", "param", "date_order"]
-        } else {
+        if !error.message.ends_with("untagged enum Position") {
             return error;
-        };
+        }
+        let known = &["at", "order", "session"];
         let Value::Map(entries) = &self.0.value else {
             let message =
                 format!("expected a JSON pointer such as /seq, or a mapping with {}", known[..2].join(" and "));
@@ -185,12 +182,6 @@ impl<'t> Reader<'t> {
             (Some((key, value)), _) => ReadError::new(format!("expected a string for `{}`", key.name)).at(value.spot),
             (None, Some((_, order))) if entries.iter().any(|(key, _)| key.name == "at") => {
                 ReadError::new("expected opaque or increasing").at(order.spot)
-            }
-            (None, None) if entries.iter().any(|(key, _)| key.name == "param") => {
-                ReadError::new("give `at` or `param`, not both; a `param` takes only a `type`")
-            }
-            (None, None) if entries.iter().any(|(key, _)| key.name == "at") => {
-                ReadError::new("`date_order` must be dmy or mdy")
             }
             (None, _) => ReadError::new("the key `at` is missing"),
         }

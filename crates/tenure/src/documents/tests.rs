@@ -23,6 +23,10 @@ fn only(text: &str) -> String {
     all[0].clone()
 }
 
+fn codec_names() -> String {
+    tenure_core::flow::spec::Codec::ALL.iter().map(|info| info.key).collect::<Vec<_>>().join(", ")
+}
+
 #[test]
 fn the_contracts_example_is_read() {
     let all = LoadedDocuments::from_text("f.yaml", GOOD);
@@ -40,6 +44,7 @@ fn yaml_and_json_say_the_same() {
 
 #[test]
 fn every_mistake_has_its_place_and_its_remedy() {
+    let codecs = codec_names();
     let changed = |from: &str, to: &str| {
         assert!(GOOD.contains(from), "{from}");
         only(&GOOD.replace(from, to))
@@ -63,16 +68,16 @@ fn every_mistake_has_its_place_and_its_remedy() {
         ),
         (
             ("ndjson:", "ndjsn:"),
-            "f.yaml:6:10: unknown name `ndjsn`; did you mean `ndjson`? Valid names: ndjson, lines, bytes",
+            &*format!("f.yaml:6:10: unknown name `ndjsn`; did you mean `ndjson`? Valid names: {codecs}"),
         ),
         (("{ ndjson: { position: /seq } }", "ndjson"), "f.yaml:6:8: `ndjson` takes options; write { ndjson: {} }"),
         (
             ("{ ndjson: { position: /seq } }", "{ ndjson: {}, lines: {} }"),
-            "f.yaml:6:22: expected a mapping with exactly one of ndjson, lines, bytes",
+            &*format!("f.yaml:6:22: expected a mapping with exactly one of {codecs}"),
         ),
         (
             ("{ ndjson: { position: /seq } }", "{}"),
-            "f.yaml:6:8: expected a mapping with exactly one of ndjson, lines, bytes",
+            &*format!("f.yaml:6:8: expected a mapping with exactly one of {codecs}"),
         ),
         (("weight: 1", "weight: -1"), "f.yaml:9:22: placement.weight: -1 is out of range; it must be 1 to 1000000"),
         (("weight: 1", "weight: heavy"), "f.yaml:9:22: expected a whole number, found string \"heavy\""),
@@ -87,11 +92,11 @@ fn every_mistake_has_its_place_and_its_remedy() {
         (("position: /seq", "position: { at: /seq, order: rising }"), "f.yaml:6:49: expected opaque or increasing"),
         (
             ("seq: /seq, price", "seq: { at: /seq, typ: bigint }, price"),
-            "f.yaml:8:80: unknown key `typ`; did you mean `type`? Valid names: at, type, param, date_order",
+            "f.yaml:8:80: unknown key `typ`; did you mean `type`? Valid names: at, type, param, date_order, epoch, format, time_at, meta, header",
         ),
         (
             ("seq: /seq, price", "seq: 7, price"),
-            "f.yaml:8:68: expected a JSON pointer such as /seq, or a mapping with at and type",
+            "f.yaml:8:68: expected a JSON pointer such as /seq, or a mapping with at and type, found integer `7`",
         ),
         (
             ("{ env: PG_URL }", "postgres://u:p@h/d"),
@@ -122,6 +127,22 @@ fn every_mistake_has_its_place_and_its_remedy() {
 }
 
 #[test]
+fn a_mistake_in_a_login_is_located() {
+    for (login, expected) in [
+        ("{ oauth: {} }", "3:22: unknown name `oauth`; did you mean `oauth2`?"),
+        ("{ oauth2: { clientid: a } }", "3:32: unknown key `clientid`; did you mean `client_id`?"),
+        ("{ hmac: { key: hunter2 } }", "3:35: a secret is given as { env: NAME }"),
+        ("{ hmac: { key: { env: K }, message: m, encoding: base46 } }", "3:69: unknown name `base46`; did you mean"),
+        ("{ hmac: { key: { env: K }, message: m } }", "3:28: the key `encoding` is missing"),
+        ("{ hmac: { key: { env: K }, message: m, encoding: hex }, x: y }", "3:20: the key `x` is beside `hmac`"),
+        ("{ hmac: { key: { env: K }, message: '{t}', encoding: hex } }", "3:56: params.channel.hmac.message: {t}"),
+    ] {
+        let found = errors(&GOOD.replace("BTC-USD", login));
+        assert!(found.iter().any(|error| error.starts_with(&format!("f.yaml:{expected}"))), "{found:?}");
+    }
+}
+
+#[test]
 fn a_malformed_file_is_told_with_its_place() {
     assert!(
         only("id: a\nlabels: { a: 1\nsource: x\n").starts_with("f.yaml:3:"),
@@ -144,7 +165,7 @@ fn a_wrong_document_does_not_hide_the_others() {
     assert_eq!(all.flows[1].location.to_string(), "f.yaml:17:5");
     let messages: Vec<String> = all.errors.iter().map(DocumentError::to_string).collect();
     assert!(messages.len() == 2 && messages[0].starts_with("f.yaml:13:1: source: "), "{messages:?}");
-    assert_eq!(messages[1], "f.yaml:14:10: unknown name `xml`; valid names: ndjson, lines, bytes");
+    assert_eq!(messages[1], format!("f.yaml:14:10: unknown name `xml`; valid names: {}", codec_names()));
 }
 
 #[test]

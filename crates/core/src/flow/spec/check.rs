@@ -18,6 +18,7 @@ impl Shared<Document> {
     /// Like [`Document::check`], but the spec shares the memory of this document.
     pub fn check(self) -> Result<Spec, Vec<SpecProblem>> {
         let mut problems = ProblemList::default();
+        self.check_params(&mut problems);
         self.source.check(&self, &mut problems);
         self.codec.check(&self, &mut problems);
         self.sink.check(&self, &mut problems);

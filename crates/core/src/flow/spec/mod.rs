@@ -4,6 +4,8 @@ mod check;
 mod codec;
 mod column;
 mod connector;
+mod login;
+mod param;
 mod pool;
 mod secret;
 mod sink;
@@ -25,7 +27,9 @@ pub use check::ProblemList;
 pub use codec::*;
 pub use column::*;
 pub use connector::{Additions, ConnectorInfo, RowField};
+pub use login::{BinaryEncoding, ClientAuth, HmacLogin, LoginParam, OAuth2Login};
 pub use messages::{AnswerRule, Condition, ControlMessages, Hello, Keepalive, Step, Text};
+pub use param::{CLOCK_PLACEHOLDERS, Param};
 pub use pool::DocumentPool;
 pub use secret::{HIDDEN, HasSecrets, Sealed, Secret};
 pub use sink::*;
@@ -75,9 +79,11 @@ pub struct Document {
     /// Named values. Use one as `{name}` in a source's `url`, `headers` and outgoing messages, or as `{ param: NAME }`
     /// in a sink's columns. A value is a string, `{ text: TEXT }` or a secret. Use `{ text: TEXT }` for text that must
     /// be escaped or percent-encoded. The secrets `{ env: NAME }` and `{ file: PATH }` are read on the node that runs
-    /// the flow. The secret `{ value: SECRET }` is stored sealed (encrypted). Default: none.
+    /// the flow. The secret `{ value: SECRET }` is stored sealed (encrypted). `{ oauth2: ... }` is an access token, and
+    /// `{ hmac: ... }` is a signature. `{now}` and `{now_ms}` need no parameter: they are the time of the connection or
+    /// request, in seconds and in milliseconds since 1970. Default: none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
-    pub params: BTreeMap<String, Text>,
+    pub params: BTreeMap<String, Param>,
     /// The source that the feed is read from.
     pub source: Source,
     /// The codec that splits the feed into records and finds their position.

@@ -96,7 +96,7 @@ impl Document {
     pub fn source_secrets(&self) -> Vec<(String, Secret)> {
         let mut found = Vec::new();
         let mut add = |name: &str, secret: &mut Secret| found.push((name.to_owned(), secret.clone()));
-        self.params.iter().for_each(|(name, text)| text.clone().visit_secret(name, &mut add));
+        self.params.iter().for_each(|(name, param)| param.clone().visit_secrets(name, &mut add));
         self.source.clone().visit_secrets(&mut add);
         found
     }
@@ -113,7 +113,7 @@ impl Text {
 
 impl HasSecrets for Document {
     fn change_secrets(&mut self, change: &mut dyn FnMut(&mut Secret)) {
-        self.params.values_mut().for_each(|text| text.change_secrets(change));
+        self.params.iter_mut().for_each(|(name, param)| param.visit_secrets(name, &mut |_, secret| change(secret)));
         self.source.visit_secrets(&mut |_, secret| change(secret));
         self.sink.change_secrets(change);
     }

@@ -1,6 +1,7 @@
-//! Templates with placeholders in braces: `{channel}`, `{position|0}` and, in replies, `{/pointer}`.
+//! Templates with placeholders in braces: `{channel}`, `{position|0}`, `{position?FROM $|LIVE}` and, in replies,
+//! `{/pointer}`.
 
-use std::ops::Range;
+use std::{borrow::Cow, ops::Range};
 
 use serde::de::IgnoredAny;
 
@@ -22,11 +23,43 @@ pub fn leading(template: &str) -> Option<(&str, &str)> {
 /// Fills in a template, calling `value` for each placeholder. `{position|0}` becomes 0 while there is no position. A
 /// placeholder without a value is left unchanged.
 pub fn fill(template: &str, value: impl Fn(&str) -> Option<String>) -> String {
+    let template = with_alternatives_chosen(template, &value);
     let put = |piece| match piece {
         Piece::Text(text) => text.to_owned(),
         Piece::Name { raw, .. } => piece.filled(&value).unwrap_or_else(|| raw.to_owned()),
     };
-    pieces(template, false).map(put).collect()
+    pieces(&template, false).map(put).collect()
+}
+
+/// The start of `{position?WITH|WITHOUT}`, which is one text if there is a position and another if there is none.
+const OPTIONAL_POSITION: &str = "{position?";
+
+/// Splits the placeholder `{position?WITH|WITHOUT}` into its alternatives. `WITH` must contain `$`, which stands for
+/// the position. `|WITHOUT` is optional.
+fn alternatives(placeholder: &str) -> Option<(&str, &str)> {
+    let inner = placeholder.strip_prefix(OPTIONAL_POSITION)?.strip_suffix('}').filter(|inner| !inner.contains('{'))?;
+    Some(inner.split_once('|').unwrap_or((inner, ""))).filter(|(with, _)| with.contains('$'))
+}
+
+/// True if the template contains `{position?WITH|WITHOUT}`.
+pub(super) fn has_optional_position(template: &str) -> bool {
+    pieces(template, false).any(|piece| matches!(piece, Piece::Name { raw, .. } if alternatives(raw).is_some()))
+}
+
+/// Replaces each `{position?WITH|WITHOUT}` with the alternative that applies. `$` becomes `{position}`, so that the
+/// position is escaped as it is everywhere else.
+fn with_alternatives_chosen<'t>(template: &'t str, value: &impl Fn(&str) -> Option<String>) -> Cow<'t, str> {
+    let position = template.contains(OPTIONAL_POSITION).then(|| value("position")).flatten();
+    let Some(position) = position else { return template.into() };
+    let choose = |piece| match piece {
+        Piece::Text(text) => Cow::from(text),
+        Piece::Name { raw, .. } => match alternatives(raw) {
+            Some((_, without)) if position.is_empty() => without.into(),
+            Some((with, _)) => with.replacen('$', "{position}", 1).into(),
+            None => raw.into(),
+        },
+    };
+    pieces(template, false).map(choose).collect::<String>().into()
 }
 
 /// The kind of an outgoing message, which determines how inserted values are escaped.
@@ -53,6 +86,7 @@ pub fn fill_message(
     value: impl Fn(&str) -> Option<String>,
     is_opaque: impl Fn(&str) -> bool,
 ) -> String {
+    let template = &*with_alternatives_chosen(template, &value);
     let pointers = kind == MessageKind::Reply;
     let any = |piece| if let Piece::Text(text) = piece { text } else { "0" };
     let shape: String = pieces(template, pointers).map(any).collect();
@@ -163,6 +197,7 @@ fn name(text: &str, pointers: bool) -> Option<Piece<'_>> {
     // if any name could have a default, literal text such as `{A|B}` would be mistaken for a placeholder.
     let (name, default) = match inner.strip_prefix("position|") {
         Some(default) if !default.contains(['{', '"']) => ("position", Some(default)),
+        _ if alternatives(raw).is_some() => ("position", None),
         _ => (inner, None),
     };
     let plain = !name.is_empty() && name.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_');
@@ -203,6 +238,22 @@ mod tests {
     fn what_follows_a_bar_is_for_a_position_that_is_empty() {
         assert_eq!(fill("FROM {position|0} {n|1} {nobody}", value), "FROM 0 {n|1} {nobody}");
         assert_eq!(placeholders("{position|2026-01-01T00:00:00Z}").collect::<Vec<_>>(), ["position"]);
+    }
+
+    #[test]
+    fn text_can_depend_on_whether_there_is_a_position() {
+        for (template, first, later) in [
+            ("{position?pitr $|live} now", "live now", "pitr a\"b now"),
+            ("/filings{position??from=$&$}", "/filings", "/filings?from=a\"b&$"),
+            (r#"{"op":1{position?,"from":"$"}}"#, r#"{"op":1}"#, r#"{"op":1,"from":"a\"b"}"#),
+        ] {
+            let filled = |at: &str| fill_message(template, MessageKind::Step, |_| Some(at.to_owned()), |_| false);
+            assert_eq!([filled(""), filled("a\"b")], [first, later]);
+            assert_eq!(fill(template, value), first);
+            assert_eq!(fill(template, |_| None), template);
+            assert_eq!(placeholders(template).collect::<Vec<_>>(), ["position"]);
+        }
+        assert_eq!(fill("{position?} {position?a|$}", value), "{position?} {position?a|$}");
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Decides which fields of a flow document may be filled from a catalog row. This is an allowlist, to which each
 //! connector contributes its own `row_fields`. Rows cannot set a field that is not listed.
 
-use tenure_core::flow::spec::{Codec, Column, ConnectorInfo, RowField, Sink, Source};
+use tenure_core::flow::spec::{Codec, Column, ConnectorInfo, LoginParam, RowField, Sink, Source};
 
 /// The kind of field that a row's value is substituted into.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -47,6 +47,7 @@ fn row_field(path: &[&str]) -> Option<RowField> {
         ["supervision", "freshness" | "reconnect"] => Some(RowField::SPAN),
         ["supervision", "on_lease_loss"] => Some(RowField::Plain("stop")),
         ["labels" | "placement" | "supervision", ..] | ["params", _, "text"] => Some(RowField::TEXT),
+        ["params", _, rest @ ..] => LoginParam::row_field(rest),
         ["source", "readers"] => Some(RowField::Plain("many")),
         ["source", key, rest @ ..] => of(Source::ALL, key, rest),
         ["codec", key, rest @ ..] => of(Codec::ALL, key, rest),

@@ -106,6 +106,37 @@ fn lower_works_for_ids_pointers_defaults_and_secrets() {
 }
 
 #[test]
+fn a_row_may_fill_a_logins_credentials_but_not_choose_where_they_come_from_or_go() {
+    let keys = |oauth2: &Value, hmac: &Value| {
+        json!({ "params": { "token": { "oauth2": oauth2 }, "sign": { "hmac": hmac } },
+                "source": { "http": { "url": "https://h/?a={token}&b={sign}" } } })
+    };
+    let oauth2 = json!({ "url": "https://h/token", "client_id": "${id}", "client_secret": { "value": "${key}" },
+                         "scope": "read:${id}" });
+    let hmac = json!({ "key": { "value": "${key}" }, "message": "{now}", "encoding": "hex" });
+    let params = &flow(keys(&oauth2, &hmac), r#"{"id": 7, "key": "k"}"#)["params"];
+    let expected = json!({ "url": "https://h/token", "client_id": "7", "client_secret": { "value": "k" },
+                           "scope": "read:7" });
+    assert_eq!((&params["token"]["oauth2"], &params["sign"]["hmac"]["key"]), (&expected, &json!({ "value": "k" })));
+
+    for (key, value) in [
+        ("url", json!("https://${id}/token")),
+        ("tls_ca", json!("${id}")),
+        ("client_id", json!({ "file": "${id}" })),
+        ("client_secret", json!({ "env": "${id}" })),
+        ("scope", json!("${key}")),
+        ("key", json!({ "file": "${id}" })),
+        ("message", json!("${id}")),
+    ] {
+        let (mut oauth2, mut hmac) = (oauth2.clone(), hmac.clone());
+        let login = if hmac.get(key).is_some() { &mut hmac } else { &mut oauth2 };
+        login[key] = value;
+        let problems = Template::new(&serde_json::from_value(catalog(keys(&oauth2, &hmac))).unwrap()).unwrap_err();
+        assert!(problems[0].path.contains(&format!(".{key}")), "{problems:?}");
+    }
+}
+
+#[test]
 fn where_knows_the_ways_in_which_truth_is_written() {
     let mut catalog = catalog(json!({}));
     catalog["where"] = json!({ "enabled": true });

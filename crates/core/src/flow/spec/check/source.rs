@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use super::{ProblemList, check_pointer};
 use crate::flow::spec::{
-    ControlMessages, Document, Hello, Keepalive, MIN_REPEAT_INTERVAL, RecordForm, Span, Step, Text, leading,
-    placeholders,
+    CLOCK_PLACEHOLDERS, ControlMessages, Document, Hello, Keepalive, MIN_REPEAT_INTERVAL, Param, RecordForm, Span,
+    Step, Text, leading, placeholders,
 };
 
 /// Maximum number of placeholders in a flow. This limits the size of outgoing messages, because each placeholder can
@@ -22,12 +22,15 @@ impl Document {
     /// - If the placeholder names a secret, the URL is not validated until the flow connects.
     pub(in crate::flow::spec) fn check_url(&self, path: &str, scheme: &str, url: &str, problems: &mut ProblemList) {
         let (path, url) = match leading(url).and_then(|(name, _)| self.params.get_key_value(name)) {
-            Some((_, Text::Secret(_))) => return,
-            Some((name, Text::Literal { text })) => (format!("params.{name}"), text.as_str()),
-            Some((_, Text::Plain(_))) | None => (path.to_owned(), url),
+            Some((_, Param::Text(Text::Secret(_)))) => return,
+            Some((name, Param::Text(Text::Literal { text }))) => (format!("params.{name}"), text.as_str()),
+            Some((_, Param::Text(Text::Plain(_)) | Param::Login(_))) | None => (path.to_owned(), url),
         };
         if !url.strip_prefix(scheme).is_some_and(|rest| rest.starts_with("://") || rest.starts_with("s://")) {
             problems.add(&path, format!("{url:?} must start with {scheme}:// or {scheme}s://"));
+        }
+        if url.split('/').nth(2).is_some_and(|server| server.contains("{position?")) {
+            problems.add(&path, "{position?...} must not be part of the host; put a `/` before it");
         }
         if !has_good_port(url) {
             problems.add(path, format!("{url:?} has an invalid port"));
@@ -68,7 +71,7 @@ impl Document {
                     format!("uses more than {MAX_ANSWER_POINTERS} values from the message that it replies to"),
                 );
             }
-            if self.codec.capabilities().input == RecordForm::Text {
+            if self.codec.capabilities().records == RecordForm::Text {
                 problems.add(&path, "requires JSON records; use the codec ndjson");
             }
         }
@@ -115,7 +118,11 @@ impl Document {
                 return problems.add(path, format!("the flow has more than {MAX_PLACEHOLDERS} placeholders"));
             }
             let is_session = name == "session" && self.codec.position().is_some_and(|it| it.session().is_some());
-            if name != "position" && !is_session && !self.params.contains_key(name) {
+            if name != "position"
+                && !is_session
+                && !CLOCK_PLACEHOLDERS.contains(&name)
+                && !self.params.contains_key(name)
+            {
                 let known: Vec<&str> = self.params.keys().map(String::as_str).take(50).collect();
                 problems.add(
                     path,
