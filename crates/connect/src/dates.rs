@@ -3,8 +3,7 @@
 use std::ops::Range;
 
 use tenure_core::flow::spec::DateOrder;
-
-use crate::timestamp;
+use time::{Date, Month};
 
 /// The result of interpreting the date in a text.
 #[derive(PartialEq, Eq, Debug)]
@@ -42,7 +41,10 @@ fn read_one(text: &str, order: Option<DateOrder>) -> Option<Reading> {
     let [first, second, year]: [u32; 3] = [first, second, year].map(|digits| digits.parse().unwrap_or_default());
     // PostgreSQL uses the same cut-off for two-digit years.
     let year = if has_century { year } else { year + if year < 70 { 2000 } else { 1900 } };
-    let iso = |day, month| Some(format!("{year:04}-{month:02}-{day:02}")).filter(|it| timestamp::date(it).is_some());
+    let iso = |day: u32, month: u32| {
+        let date = Date::from_calendar_date(year as i32, Month::try_from(month as u8).ok()?, day as u8);
+        (year >= 1 && date.is_ok()).then(|| format!("{year:04}-{month:02}-{day:02}"))
+    };
     let date =
         match (if separator == '.' { Some(DateOrder::Dmy) } else { order }, iso(first, second), iso(second, first)) {
             (Some(DateOrder::Dmy), date, _) | (Some(DateOrder::Mdy), _, date) => date,
