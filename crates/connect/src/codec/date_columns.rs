@@ -1,39 +1,168 @@
-//! Columns with a `date_order`: their dates are rewritten as ISO 8601 before any sink sees them.
+//! Columns with a `date_order`, an `epoch` or a `format`: their values are rewritten as ISO 8601 before any sink sees
+//! them.
 
-use tenure_core::flow::spec::{DateOrder, Sink};
+use std::borrow::Cow;
 
+use tenure_core::flow::spec::{Column, DateOrder, EpochUnit, Sink};
+
+use super::{
+    column_epoch,
+    column_format::{ColumnFormat, start},
+    column_time::IsoTime,
+};
 use crate::{
     dates::{self, Reading},
     record::{Cell, Rows},
 };
 
-/// The index and date order of each column that has a `date_order`.
+/// Part of every error for a value that does not fit its column's `epoch` or `format`.
+pub(super) const NOT_A_TIME: &str = "cannot be read as a time";
+
+/// The index and conversion of each column whose values are rewritten.
 #[derive(Debug)]
-pub(super) struct DateColumns(Box<[(usize, DateOrder)]>);
+pub(super) struct DateColumns {
+    columns: Box<[(usize, Conversion)]>,
+    /// The `time_at` pointers. Their values are read into extra cells, which follow the cells of the table's columns.
+    time_pointers: Box<[Box<str>]>,
+}
+
+#[derive(Debug)]
+enum Conversion {
+    Order(DateOrder),
+    Time(TimeColumn),
+}
+
+/// A column with an `epoch` or a `format`.
+#[derive(Debug)]
+struct TimeColumn {
+    name: Box<str>,
+    notation: Notation,
+    /// The index of the extra cell that holds the value at `time_at`.
+    time_cell: Option<usize>,
+    empty_as_null: bool,
+}
+
+#[derive(Debug)]
+enum Notation {
+    Epoch(EpochUnit),
+    Format(ColumnFormat),
+}
 
 impl DateColumns {
     pub(super) fn of(sink: &Sink) -> DateColumns {
-        let columns = sink.table().into_iter().flat_map(|table| table.columns.values().enumerate());
-        DateColumns(columns.filter_map(|(at, column)| Some((at, column.date_order()?))).collect())
-    }
-
-    /// Rewrites the dates in the last row as ISO 8601, including dates inside an array or a range.
-    pub(super) fn rewrite(&self, rows: &mut Rows) -> Result<(), String> {
-        for &(column, order) in &self.0 {
-            match rows.row(rows.len() - 1).cell(column) {
-                Cell::Text(text) => {
-                    let iso = as_iso(text, order)?;
-                    rows.set(column, Cell::Text(&iso));
-                }
-                Cell::Json(json) if json.starts_with('[') => {
-                    let array = as_iso(&json.replace("\\/", "/"), order)?;
-                    rows.set(column, Cell::Json(&array));
-                }
-                Cell::Null | Cell::Bool(_) | Cell::Number(_) | Cell::Json(_) => (),
+        let (mut columns, mut time_pointers) = (Vec::new(), Vec::new());
+        if let Some(table) = sink.table() {
+            for (at, (name, column)) in table.columns.iter().enumerate() {
+                let notation = match column {
+                    Column::Epoch(column) => Notation::Epoch(column.epoch),
+                    Column::Format(column) => Notation::Format(ColumnFormat::new(&column.format)),
+                    other => {
+                        columns.extend(other.date_order().map(|order| (at, Conversion::Order(order))));
+                        continue;
+                    }
+                };
+                let time_cell = column.time_pointer().map(|_| table.columns.len() + time_pointers.len());
+                time_pointers.extend(column.time_pointer().map(Box::from));
+                let (name, empty_as_null) = (name.as_str().into(), table.empty_as_null);
+                columns.push((at, Conversion::Time(TimeColumn { name, notation, time_cell, empty_as_null })));
             }
         }
+        DateColumns { columns: columns.into(), time_pointers: time_pointers.into() }
+    }
+
+    /// Returns the JSON pointer of each extra cell that [`DateColumns::rewrite`] needs.
+    pub(super) fn extra_pointers(&self) -> impl Iterator<Item = &str> {
+        self.time_pointers.iter().map(|pointer| &**pointer)
+    }
+
+    /// Returns the number of extra cells.
+    #[inline]
+    pub(super) fn extra(&self) -> usize {
+        self.time_pointers.len()
+    }
+
+    /// Rewrites the dates and times in the last row, which must include the extra cells.
+    #[inline]
+    pub(super) fn rewrite(&self, rows: &mut Rows) -> Result<(), String> {
+        self.columns.iter().try_for_each(|(at, conversion)| match conversion {
+            Conversion::Order(order) => rewrite_dates(rows, *at, *order),
+            Conversion::Time(column) => column.rewrite(rows, *at, column.time_cell),
+        })
+    }
+
+    /// Rewrites the last row, which the table rejected earlier and which has no extra cells. Its times are normally
+    /// converted already. They are not if the column's `epoch` or `format` was added after the row was rejected.
+    pub(super) fn rewrite_stored(&self, rows: &mut Rows) -> Result<(), String> {
+        self.columns.iter().try_for_each(|(at, conversion)| match (conversion, rows.last_cell(*at)) {
+            (Conversion::Order(order), _) => rewrite_dates(rows, *at, *order),
+            (Conversion::Time(column), Cell::Text(text)) if IsoTime::matches(text, column.is_date()) => Ok(()),
+            (Conversion::Time(column), _) => column.rewrite(rows, *at, None),
+        })
+    }
+}
+
+impl TimeColumn {
+    /// True if the values have no time of day.
+    fn is_date(&self) -> bool {
+        matches!(&self.notation, Notation::Format(format) if !format.has_time)
+    }
+
+    fn rewrite(&self, rows: &mut Rows, at: usize, time_cell: Option<usize>) -> Result<(), String> {
+        let time = self.convert(text_of(rows.last_cell(at)), time_cell.map(|at| text_of(rows.last_cell(at))))?;
+        let text = time.as_ref().map(|time| if self.is_date() { time.date() } else { time.as_str() });
+        rows.set(at, text.map_or(Cell::Null, Cell::Text));
         Ok(())
     }
+
+    /// Returns `None` for NULL. `time_of_day` is present if the column has `time_at`.
+    fn convert(&self, value: Option<&str>, time_of_day: Option<Option<&str>>) -> Result<Option<IsoTime>, String> {
+        let error =
+            |text: &str, reason: &str| format!("column {}: {:?} {NOT_A_TIME}: {reason}", self.name, start(text));
+        let text = match (value, time_of_day) {
+            (None, None | Some(None)) => return Ok(None),
+            (Some(text), None) => Cow::Borrowed(text),
+            (date, Some(time)) => match (date.unwrap_or_default(), time.unwrap_or_default()) {
+                ("", "") => Cow::Borrowed(""),
+                (date, "") => return Err(error(date, "the record has no time of day at `time_at`")),
+                ("", time) => return Err(error(time, "the record has no date at `at`")),
+                (date, time) => Cow::Owned([date, time].join(" ")),
+            },
+        };
+        let time = match &self.notation {
+            _ if text.is_empty() && self.empty_as_null => return Ok(None),
+            _ if text.is_empty() => Err("set `empty_as_null: true` in the sink to store NULL instead".to_owned()),
+            Notation::Epoch(unit) => column_epoch::convert(&text, *unit),
+            Notation::Format(format) => format.convert(&text),
+        };
+        time.map(Some).map_err(|reason| error(&text, &reason))
+    }
+}
+
+/// Returns a cell's value without the whitespace around it, or `None` for NULL.
+fn text_of(cell: Cell<'_>) -> Option<&str> {
+    match cell {
+        Cell::Null | Cell::Json("null") => None,
+        Cell::Bool(value) => Some(if value { "true" } else { "false" }),
+        Cell::Number(text) | Cell::Text(text) => Some(text.trim_ascii()),
+        // The entire record, which may be a single JSON string.
+        Cell::Json(json) => Some(json.trim_matches('"').trim_ascii()),
+    }
+}
+
+/// Rewrites the dates in one cell of the last row, including dates inside an array or a range.
+fn rewrite_dates(rows: &mut Rows, column: usize, order: DateOrder) -> Result<(), String> {
+    match rows.last_cell(column) {
+        Cell::Text(text) => {
+            let iso = as_iso(text, order)?;
+            rows.set(column, Cell::Text(&iso));
+        }
+        Cell::Json(json) if json.starts_with('[') => {
+            let array = as_iso(&json.replace("\\/", "/"), order)?;
+            rows.set(column, Cell::Json(&array));
+        }
+        Cell::Null | Cell::Bool(_) | Cell::Number(_) | Cell::Json(_) => (),
+    }
+    Ok(())
 }
 
 fn as_iso(text: &str, order: DateOrder) -> Result<String, String> {
@@ -42,10 +171,7 @@ fn as_iso(text: &str, order: DateOrder) -> Result<String, String> {
         None => Ok(text.to_owned()),
         Some(Reading::Ambiguous | Reading::Impossible) => {
             let first = if order == DateOrder::Dmy || text.contains('.') { "day" } else { "month" };
-            Err(format!(
-                "{:?} is not a valid date when read with the {first} first",
-                &text[..text.floor_char_boundary(60)]
-            ))
+            Err(format!("{:?} is not a valid date when read with the {first} first", start(text)))
         }
     }
 }

@@ -1,14 +1,30 @@
 //! The columns of a sink's table, and where each column gets its value.
 
+mod arrival;
+mod parse;
+#[cfg(test)]
+mod tests;
+mod time;
+mod time_format;
+
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{Additions, Document, ProblemList, RowField, Text};
+use super::{Additions, Document, ProblemList, RowField};
 use crate::version::Release;
 
-/// The source of a column's value: a JSON pointer (`""` is the entire record), `{ at: POINTER, type: SQLTYPE }`, or `{
-/// param: NAME }`.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
+pub use self::{
+    arrival::{HeaderColumn, MetaColumn, MetaName},
+    time::{EpochColumn, EpochUnit, FormatColumn},
+    time_format::{MAX_TIME_FORMAT_BYTES, TimeFormat, TimeMismatch},
+};
+
+/// The default type of a column that holds a time. Every database sink accepts this name.
+const TIME_TYPE: &str = "timestamptz";
+
+/// The source of a column's value: a JSON pointer (`""` is the entire record), `{ at: POINTER, type: SQLTYPE }`,
+/// `{ param: NAME }`, `{ meta: received_at }` or `{ header: NAME }`.
+#[derive(Clone, PartialEq, Debug, Serialize, JsonSchema)]
 #[serde(untagged)]
 pub enum Column {
     /// A JSON pointer into the record, such as `/price`. If Tenure creates the table, the column is `text` in
@@ -18,6 +34,14 @@ pub enum Column {
     Typed(TypedColumn),
     /// A parameter of the flow, which has the same value in every row.
     Param(ParamColumn),
+    /// A time that the record holds as a number, such as milliseconds since 1970.
+    Epoch(Box<EpochColumn>),
+    /// A time that the record holds in a format other than ISO 8601.
+    Format(Box<FormatColumn>),
+    /// The time at which the record arrived.
+    Meta(MetaColumn),
+    /// A header of the message in which the record arrived.
+    Header(HeaderColumn),
 }
 
 /// A column that stores a parameter of the flow, for example to tell feeds apart in a shared table.
@@ -33,7 +57,7 @@ pub struct ParamColumn {
 }
 
 /// A column that takes its value from the record, with a type or a date order.
-#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct TypedColumn {
     /// A JSON pointer (RFC 6901) to the value, such as `/price`. `""` is the entire record. If the codec has `each`, a
@@ -73,13 +97,30 @@ impl Column {
         ("sink.mongodb.fields.*.date_order", Release(0, 3, 0)),
         ("sink.postgres.columns.*.date_order", Release(0, 3, 0)),
         ("sink.sqlite.columns.*.date_order", Release(0, 3, 0)),
+        ("sink.mongodb.fields.*.epoch", Release(0, 3, 0)),
+        ("sink.mongodb.fields.*.format", Release(0, 3, 0)),
+        ("sink.mongodb.fields.*.header", Release(0, 3, 0)),
+        ("sink.mongodb.fields.*.meta", Release(0, 3, 0)),
+        ("sink.mongodb.fields.*.time_at", Release(0, 3, 0)),
+        ("sink.postgres.columns.*.epoch", Release(0, 3, 0)),
+        ("sink.postgres.columns.*.format", Release(0, 3, 0)),
+        ("sink.postgres.columns.*.header", Release(0, 3, 0)),
+        ("sink.postgres.columns.*.meta", Release(0, 3, 0)),
+        ("sink.postgres.columns.*.time_at", Release(0, 3, 0)),
+        ("sink.sqlite.columns.*.epoch", Release(0, 3, 0)),
+        ("sink.sqlite.columns.*.format", Release(0, 3, 0)),
+        ("sink.sqlite.columns.*.header", Release(0, 3, 0)),
+        ("sink.sqlite.columns.*.meta", Release(0, 3, 0)),
+        ("sink.sqlite.columns.*.time_at", Release(0, 3, 0)),
     ];
 
     /// Returns how the setting at `path`, relative to a column, may be filled from a catalog's row.
     pub fn row_field(path: &[&str]) -> Option<RowField> {
         match path {
-            [] | ["at"] => Some(RowField::TEXT),
+            [] | ["at" | "time_at"] => Some(RowField::TEXT),
             ["date_order"] => Some(RowField::Plain("dmy")),
+            ["epoch"] => Some(RowField::Plain("s")),
+            ["format"] => Some(RowField::Plain("%F %T")),
             _ => None,
         }
     }
@@ -87,9 +128,21 @@ impl Column {
     /// Validates the source of the column's value. The sink validates the column's name and type.
     pub(super) fn check(&self, document: &Document, path: &str, problems: &mut ProblemList) {
         self.pointer().into_iter().for_each(|place| document.codec.check_place(path, place, problems));
+        if let Some(place) = self.time_pointer() {
+            document.codec.check_place(&format!("{path}.time_at"), place, problems);
+        }
+        match self {
+            Column::Format(column) => column.check(path, problems),
+            Column::Header(column) => column.check(document, path, problems),
+            Column::At(_) | Column::Typed(_) | Column::Param(_) | Column::Epoch(_) | Column::Meta(_) => (),
+        }
+        if self.is_time() && self.sql_type().is_some_and(time::is_numeric) {
+            let message = "is a numeric type, but this column holds a timestamp; remove `type`, or use timestamptz";
+            problems.add(format!("{path}.type"), message);
+        }
         match self.param().map(|name| (name, document.params.get(name))) {
             Some((name, None)) => problems.add(path, format!("there is no parameter {name}; add it under params")),
-            Some((name, Some(Text::Secret(_)))) => {
+            Some((name, Some(param))) if param.plain().is_none() => {
                 problems.add(path, format!("the parameter {name} is a secret, and cannot be stored in a column"))
             }
             Some((_, Some(_))) | None => (),
@@ -100,7 +153,33 @@ impl Column {
     pub fn pointer(&self) -> Option<&str> {
         match self {
             Column::At(at) | Column::Typed(TypedColumn { at, .. }) => Some(at),
-            Column::Param(_) => None,
+            Column::Epoch(column) => Some(&column.at),
+            Column::Format(column) => Some(&column.at),
+            Column::Param(_) | Column::Meta(_) | Column::Header(_) => None,
+        }
+    }
+
+    /// Returns the JSON pointer to the time of day, if the record has it in a separate field.
+    pub fn time_pointer(&self) -> Option<&str> {
+        if let Column::Format(column) = self { column.time_at.as_deref() } else { None }
+    }
+
+    /// Returns the JSON pointer, unless the column stores a timestamp in place of the value that it points to.
+    pub fn verbatim_pointer(&self) -> Option<&str> {
+        self.pointer().filter(|_| !self.is_time())
+    }
+
+    /// Returns the header's name as it is written in the document, if the value comes from a header.
+    pub fn header(&self) -> Option<&str> {
+        if let Column::Header(column) = self { Some(&column.header) } else { None }
+    }
+
+    /// True if the codec produces a timestamp for this column.
+    fn is_time(&self) -> bool {
+        match self {
+            Column::Epoch(_) | Column::Format(_) => true,
+            Column::Meta(column) => column.meta.is_time(),
+            Column::At(_) | Column::Typed(_) | Column::Param(_) | Column::Header(_) => false,
         }
     }
 
@@ -114,12 +193,17 @@ impl Column {
         if let Column::Typed(column) = self { column.date_order } else { None }
     }
 
-    /// Returns the SQL type, if one was given.
+    /// Returns the SQL type, if one was given or the column holds a time.
     pub fn sql_type(&self) -> Option<&str> {
-        match self {
+        let given = match self {
             Column::At(_) => None,
             Column::Typed(c) => c.sql_type.as_deref(),
             Column::Param(c) => c.sql_type.as_deref(),
-        }
+            Column::Epoch(c) => c.sql_type.as_deref(),
+            Column::Format(c) => c.sql_type.as_deref(),
+            Column::Meta(c) => c.sql_type.as_deref(),
+            Column::Header(c) => c.sql_type.as_deref(),
+        };
+        given.or(self.is_time().then_some(TIME_TYPE))
     }
 }

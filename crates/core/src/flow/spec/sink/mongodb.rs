@@ -95,7 +95,7 @@ impl SinkSettings for MongoDbSink {
     }
 
     fn table(&self) -> Option<Table<'_>> {
-        Some(Table { name: &self.collection, columns: &self.fields })
+        Some(Table { name: &self.collection, columns: &self.fields, empty_as_null: true })
     }
 
     fn columns_mut(&mut self) -> Option<&mut Shared<IndexMap<String, Column>>> {

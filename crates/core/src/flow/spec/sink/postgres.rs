@@ -70,7 +70,8 @@ impl SinkSettings for Postgres {
     fn check(&self, document: &Document, problems: &mut ProblemList) {
         // Table names are case-sensitive, because Tenure quotes them.
         let naming = TableNaming { has_schemas: true, ignores_case: false };
-        Table { name: &self.table, columns: &self.columns }.check_sql("postgres", naming, document, problems);
+        let table = Table { name: &self.table, columns: &self.columns, empty_as_null: self.empty_as_null };
+        table.check_sql("postgres", naming, document, problems);
     }
 
     fn visit_secrets(&mut self, visit: &mut dyn FnMut(&str, &mut Secret)) {
@@ -86,7 +87,7 @@ impl SinkSettings for Postgres {
     }
 
     fn table(&self) -> Option<Table<'_>> {
-        Some(Table { name: &self.table, columns: &self.columns })
+        Some(Table { name: &self.table, columns: &self.columns, empty_as_null: self.empty_as_null })
     }
 
     fn columns_mut(&mut self) -> Option<&mut Shared<IndexMap<String, Column>>> {

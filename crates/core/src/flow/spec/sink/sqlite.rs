@@ -76,7 +76,8 @@ impl SinkSettings for Sqlite {
             problems.add("sink.sqlite.path", "must not be empty");
         }
         let naming = TableNaming { has_schemas: false, ignores_case: true };
-        Table { name: &self.table, columns: &self.columns }.check_sql("sqlite", naming, document, problems);
+        let table = Table { name: &self.table, columns: &self.columns, empty_as_null: self.empty_as_null };
+        table.check_sql("sqlite", naming, document, problems);
     }
 
     fn visit_secrets(&mut self, _visit: &mut dyn FnMut(&str, &mut Secret)) {}
@@ -90,7 +91,7 @@ impl SinkSettings for Sqlite {
     }
 
     fn table(&self) -> Option<Table<'_>> {
-        Some(Table { name: &self.table, columns: &self.columns })
+        Some(Table { name: &self.table, columns: &self.columns, empty_as_null: self.empty_as_null })
     }
 
     fn columns_mut(&mut self) -> Option<&mut Shared<IndexMap<String, Column>>> {

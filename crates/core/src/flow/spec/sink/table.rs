@@ -17,6 +17,8 @@ pub struct Table<'s> {
     pub name: &'s str,
     /// Maps each column name to the source of its value. If it is empty, there is a single column, `record`.
     pub columns: &'s IndexMap<String, Column>,
+    /// Whether an empty string is stored as NULL in a column that does not hold text.
+    pub empty_as_null: bool,
 }
 
 /// How to handle a row whose key already exists in the table.
@@ -38,7 +40,7 @@ pub(super) struct TableNaming {
 impl Table<'_> {
     /// Validates the table of the SQL sink with the key `sink`.
     pub(super) fn check_sql(self, sink: &str, naming: TableNaming, document: &Document, problems: &mut ProblemList) {
-        let Table { name: table, columns } = self;
+        let Table { name: table, columns, .. } = self;
         let parts: Vec<&str> = table.split('.').collect();
         let parts_max = if naming.has_schemas { 2 } else { 1 };
         if parts.len() > parts_max || !parts.iter().all(|p| is_sql_name(p)) {

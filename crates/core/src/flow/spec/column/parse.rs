@@ -1,0 +1,96 @@
+//! Deserialises a [`Column`]. A derived untagged enum would not report which key or value is wrong.
+
+use std::fmt;
+
+use serde::{
+    Deserialize, Deserializer,
+    de::{self, MapAccess, Visitor, value::MapAccessDeserializer},
+};
+
+use super::{
+    Column, DateOrder, EpochColumn, EpochUnit, FormatColumn, HeaderColumn, MetaColumn, MetaName, ParamColumn,
+    TypedColumn,
+};
+
+/// The keys of all forms of a column.
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Keys {
+    at: Option<String>,
+    #[serde(rename = "type")]
+    sql_type: Option<String>,
+    param: Option<String>,
+    date_order: Option<DateOrder>,
+    epoch: Option<EpochUnit>,
+    format: Option<String>,
+    time_at: Option<String>,
+    meta: Option<MetaName>,
+    header: Option<String>,
+}
+
+impl Keys {
+    fn into_column<E: de::Error>(self) -> Result<Column, E> {
+        let Keys { at, sql_type, param, date_order, epoch, format, time_at, meta, header } = self;
+        let origin = at_most_one([
+            ("at", at.is_some()),
+            ("param", param.is_some()),
+            ("meta", meta.is_some()),
+            ("header", header.is_some()),
+        ])?;
+        let conversion = at_most_one([
+            ("date_order", date_order.is_some()),
+            ("epoch", epoch.is_some()),
+            ("format", format.is_some()),
+        ])?;
+        if let (Some(origin), Some(conversion), None) = (origin, conversion, &at) {
+            return Err(E::custom(format!("`{conversion}` requires `at`; a `{origin}` column takes only a `type`")));
+        }
+        if time_at.is_some() && format.is_none() {
+            return Err(E::custom("`time_at` requires a `format`, such as \"%Y-%m-%d %H:%M:%S\""));
+        }
+        Ok(match (at, param, meta, header) {
+            (Some(at), ..) => match (epoch, format) {
+                (Some(epoch), _) => Column::Epoch(Box::new(EpochColumn { at, sql_type, epoch })),
+                (_, Some(format)) => Column::Format(Box::new(FormatColumn { at, time_at, sql_type, format })),
+                (None, None) => Column::Typed(TypedColumn { at, sql_type, date_order }),
+            },
+            (_, Some(param), ..) => Column::Param(ParamColumn { param, sql_type }),
+            (_, _, Some(meta), _) => Column::Meta(MetaColumn { meta, sql_type }),
+            (.., Some(header)) => Column::Header(HeaderColumn { header, sql_type }),
+            (None, None, None, None) => return Err(E::custom("the key `at` is missing")),
+        })
+    }
+}
+
+/// Returns the key that is present, or an error if several are.
+fn at_most_one<E: de::Error, const N: usize>(keys: [(&'static str, bool); N]) -> Result<Option<&'static str>, E> {
+    let mut present = keys.into_iter().filter_map(|(key, is_present)| is_present.then_some(key));
+    match (present.next(), present.next()) {
+        (Some(one), Some(other)) => Err(E::custom(format!("give `{one}` or `{other}`, not both"))),
+        (only, _) => Ok(only),
+    }
+}
+
+struct ColumnVisitor;
+
+impl<'de> Visitor<'de> for ColumnVisitor {
+    type Value = Column;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a JSON pointer such as /seq, or a mapping with at and type")
+    }
+
+    fn visit_str<E: de::Error>(self, pointer: &str) -> Result<Column, E> {
+        Ok(Column::At(pointer.to_owned()))
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Column, A::Error> {
+        Keys::deserialize(MapAccessDeserializer::new(map))?.into_column()
+    }
+}
+
+impl<'de> Deserialize<'de> for Column {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Column, D::Error> {
+        deserializer.deserialize_any(ColumnVisitor)
+    }
+}

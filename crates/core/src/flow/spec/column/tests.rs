@@ -1,0 +1,68 @@
+use serde_json::{Value, json};
+
+use super::*;
+use crate::release;
+
+fn document(source: &Value, column: &Value) -> Result<Document, String> {
+    let sink = json!({ "sqlite": { "path": "x.db", "table": "t", "columns": { "c": column } } });
+    serde_json::from_value(json!({ "id": "f", "source": source, "codec": { "ndjson": {} }, "sink": sink }))
+        .map_err(|error| error.to_string())
+}
+
+fn ingest() -> Value {
+    json!({ "ingest": { "token": { "env": "TOKEN" } } })
+}
+
+fn problem(source: &Value, column: &Value) -> Option<String> {
+    document(source, column).and_then(|document| document.check().map_err(|all| all[0].to_string())).err()
+}
+
+#[test]
+fn every_new_form_survives_a_round_trip_and_needs_release_0_3_0() {
+    for (column, sql_type) in [
+        (json!({ "at": "/t", "epoch": "us" }), Some("timestamptz")),
+        (json!({ "at": "/t", "type": "date", "format": "%F" }), Some("date")),
+        (json!({ "at": "/d", "time_at": "/t", "format": "%F %T" }), Some("timestamptz")),
+        (json!({ "meta": "received_at" }), Some("timestamptz")),
+        (json!({ "header": "Idempotency-Key" }), None),
+    ] {
+        let spec = document(&ingest(), &column).unwrap().check().unwrap();
+        let parsed = &spec.sink.table().unwrap().columns["c"];
+        assert_eq!((serde_json::to_value(parsed).unwrap(), parsed.sql_type()), (column, sql_type));
+        assert_eq!(release::needed(&spec, Release(0, 2, 0)), Release(0, 3, 0));
+    }
+}
+
+#[test]
+fn a_mistake_in_a_column_is_named() {
+    for (column, expected) in [
+        (json!({ "at": "/t", "epoc": "s" }), "unknown field `epoc`"),
+        (json!({ "at": "/t", "epoch": "sec" }), "unknown variant `sec`"),
+        (json!({ "meta": "topic" }), "unknown variant `topic`"),
+        (json!({ "at": "/t", "epoch": "s", "format": "%F" }), "give `epoch` or `format`, not both"),
+        (json!({ "at": "/t", "epoch": "s", "date_order": "dmy" }), "give `date_order` or `epoch`, not both"),
+        (json!({ "at": "/t", "meta": "received_at" }), "give `at` or `meta`, not both"),
+        (json!({ "header": "Date", "format": "%F" }), "`format` requires `at`"),
+        (json!({ "at": "/d", "time_at": "/t" }), "`time_at` requires a `format`"),
+        (json!({ "epoch": "s" }), "the key `at` is missing"),
+        (json!({ "at": "/t", "format": "%F %Q" }), "columns.c.format: %Q is not"),
+        (json!({ "at": "/d", "time_at": "/t", "format": "%F" }), "columns.c.format: has no time of day"),
+        (json!({ "at": "/d", "time_at": "t", "format": "%F %T" }), "columns.c.time_at: "),
+        (json!({ "at": "/t", "type": "BIGINT not null", "epoch": "s" }), "columns.c.type: is a numeric type"),
+        (json!({ "header": "X Event" }), "columns.c.header: is not a header name"),
+    ] {
+        let problem = problem(&ingest(), &column).unwrap_or_default();
+        assert!(problem.contains(expected), "{column}: {problem}");
+    }
+}
+
+#[test]
+fn a_header_needs_a_source_with_headers_and_must_not_carry_credentials() {
+    let tcp = json!({ "tcp": { "address": "h:1" } });
+    assert!(problem(&tcp, &json!({ "header": "X-Event" })).unwrap().contains("no message headers"));
+    assert_eq!(problem(&tcp, &json!({ "meta": "received_at" })), None);
+    for name in ["AUTHORIZATION", "Proxy-Authorization", "cookie", "X-Api-Key", "x_api_key", "X-Gitlab-Token"] {
+        assert!(problem(&ingest(), &json!({ "header": name })).unwrap().contains("credentials"), "{name}");
+    }
+    assert_eq!(problem(&ingest(), &json!({ "header": "X-Author" })), None);
+}
