@@ -5,14 +5,16 @@
 //!
 //! This module does not depend on an async runtime, so it also runs in the simulator.
 
+mod body;
 mod connection;
 mod receiver;
+mod single_records;
 mod upload;
 
 use std::{
     sync::{
         Arc,
-        atomic::{AtomicBool, Ordering},
+        atomic::{AtomicBool, AtomicU64, Ordering},
     },
     time::Duration,
 };
@@ -25,6 +27,7 @@ use tenure_core::{
         Reason, Spec,
         guarantees::{Replay, guarantees},
         reason::Code,
+        spec::{BodyLayout, Sink},
         supervisor::backoff,
     },
     grant::{Grant, Permit, Validity},
@@ -34,7 +37,7 @@ use tenure_core::{
 use tokio::sync::watch;
 
 pub(super) use self::{receiver::HttpReceiver, upload::Upload};
-use super::{ClaimError, Claimed, FlowSink, Written, position_scope, rejected::readable, stdout::validity_ended};
+use super::{ClaimError, Claimed, FlowSink, Written, position_scope, stdout::validity_ended};
 use crate::{
     record::{Batch, Position},
     world::World,
@@ -86,15 +89,21 @@ pub struct PushSink(Arc<Push>);
 struct Push {
     flow: FlowId,
     about: Box<str>,
+    layout: BodyLayout,
     /// Whether records that were not accepted can be read from the upstream again.
     resumes: bool,
     /// Whether the flow will receive records again if the HTTP receiver did not accept them. This is true if the flow
     /// resumes from a stored position. It is also true for an `ingest` source, whose sender still has the records.
+    ///
+    /// A flow that resumes does not read single records again, because a smaller batch would not change their requests.
     is_redelivered: bool,
     is_finite: bool,
     /// Set when a finite feed contained a record that cannot be sent. The checkpoint then stops advancing. A restarted
     /// flow therefore reads that record again, instead of skipping it and finishing as if the feed were complete.
     has_gap: AtomicBool,
+    /// The number of checkpoints that were made in the middle of a batch. It is added to the sequence number of each
+    /// checkpoint, because a checkpoint replaces only those with a lower number.
+    partial_checkpoints: AtomicU64,
     receiver: Box<dyn Receiver>,
     checkpoints: Arc<dyn Checkpoints>,
     world: Arc<dyn World>,
@@ -112,13 +121,16 @@ impl PushSink {
     ) -> PushSink {
         let (flow, resumes, (stops, last_error)) =
             (spec.id.clone(), guarantees(spec).replay == Replay::Repeats, Default::default());
+        let layout = if let Sink::Http(sink) = &spec.sink { sink.body } else { BodyLayout::Lines };
         PushSink(Arc::new(Push {
             flow,
             about: position_scope(spec),
+            layout,
             resumes,
-            is_redelivered: resumes || spec.source.capabilities().acknowledges,
+            is_redelivered: resumes && layout != BodyLayout::Record || spec.source.capabilities().acknowledges,
             is_finite: spec.source.finite,
             has_gap: AtomicBool::new(false),
+            partial_checkpoints: AtomicU64::new(0),
             receiver,
             checkpoints,
             world,
@@ -156,16 +168,14 @@ impl FlowSink for PushSink {
                     Err(Reason::new(Code::LeaseDoubtful, "the node could not renew its session in time; the request \
                         was abandoned before the receiver responded"))
                 }
-                delivered = push.deliver(&grant, seq, lines(&batch)) => delivered,
+                delivered = push.deliver_batch(&grant, seq, &batch) => delivered,
             };
             if let Err(reason) = delivered {
                 return Written::Failed(reason);
             }
             push.has_gap.fetch_or(push.is_finite && !batch.rejected.is_empty(), Ordering::Relaxed);
-            if let Some(Position(position)) = batch.position.filter(|_| !push.has_gap.load(Ordering::Relaxed)) {
-                let (about, position) = (push.about.to_string(), position.into());
-                push.checkpoints
-                    .committed(&grant, Checkpoint { token: grant.token, seq, origin: grant.origin, about, position });
+            if let Some(position) = batch.position {
+                push.checkpoint(&grant, seq, position);
             }
             Written::Committed { rows: batch.rows.len() as u64, rejected: batch.rejected.len() as u64 }
         })
@@ -186,10 +196,29 @@ impl FlowSink for PushSink {
 }
 
 impl Push {
-    /// Sends the batch, with retries. A batch that the receiver has rejected is retried only if the source cannot
+    async fn deliver_batch(&self, grant: &Grant, seq: u64, batch: &Batch) -> Result<(), Reason> {
+        let body = match self.layout {
+            BodyLayout::Lines => body::lines(&batch.rows),
+            BodyLayout::Array => body::array(&batch.rows),
+            BodyLayout::Record => return self.deliver_singly(grant, seq, batch).await,
+        };
+        self.deliver(grant, batch_key(grant, seq), body).await
+    }
+
+    /// Queues a checkpoint, because the receiver has accepted every record up to `position`.
+    fn checkpoint(&self, grant: &Grant, seq: u64, Position(position): Position) {
+        if self.has_gap.load(Ordering::Relaxed) {
+            return;
+        }
+        let seq = seq + self.partial_checkpoints.load(Ordering::Relaxed);
+        let (about, position) = (self.about.to_string(), position.into());
+        self.checkpoints
+            .committed(grant, Checkpoint { token: grant.token, seq, origin: grant.origin, about, position });
+    }
+
+    /// Sends one request, with retries. A request that the receiver has rejected is retried only if the source does not
     /// supply its records again.
-    async fn deliver(&self, grant: &Grant, seq: u64, body: Bytes) -> Result<(), Reason> {
-        let key = format!("{}:{}:{seq}", grant.flow, grant.token);
+    async fn deliver(&self, grant: &Grant, key: String, body: Bytes) -> Result<(), Reason> {
         let (mut rng, mut stops) = (Rng::from_seed(0).fork(&key), self.stops.subscribe());
         for failures in (1..).take_while(|_| !body.is_empty()) {
             let response =
@@ -219,13 +248,7 @@ impl Push {
     }
 }
 
-/// Encodes the batch with one record per line. Line breaks inside a record, which JSON allows between tokens, become
-/// spaces.
-fn lines(batch: &Batch) -> Bytes {
-    let mut body = Vec::with_capacity(batch.rows.weight());
-    for record in batch.rows.iter().map(|row| readable(&[], row.iter())) {
-        body.extend(record.bytes().map(|byte| if byte == b'\n' { b' ' } else { byte }));
-        body.push(b'\n');
-    }
-    body.into()
+/// Returns the `Idempotency-Key` of a batch.
+fn batch_key(grant: &Grant, seq: u64) -> String {
+    format!("{}:{}:{seq}", grant.flow, grant.token)
 }

@@ -10,7 +10,7 @@ use tenure_core::{
     flow::{
         Reason,
         reason::Code,
-        spec::{Codec, HttpSink, RecordForm, Secret, Text},
+        spec::{BodyLayout, Codec, HttpSink, RecordForm, Secret, Text},
     },
     grant::Validity,
 };
@@ -75,6 +75,7 @@ impl HttpReceiver {
         world: Arc<dyn World>,
     ) -> Result<HttpReceiver, Reason> {
         let content_type = match codec.capabilities().records {
+            _ if sink.body != BodyLayout::Lines => "application/json",
             RecordForm::Json => "application/x-ndjson",
             RecordForm::Text => "text/plain; charset=utf-8",
             RecordForm::Bytes => "application/octet-stream",

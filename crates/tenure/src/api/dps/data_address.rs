@@ -6,7 +6,7 @@ use axum::http::HeaderName;
 use base64::{Engine as _, prelude::BASE64_STANDARD};
 use tenure_connect::percent;
 use tenure_core::{
-    flow::spec::{HttpSink, HttpSource, Secret, Text},
+    flow::spec::{BodyLayout, HttpSink, HttpSource, Secret, Text},
     transfer::address::RemoteAddress,
 };
 use url::{Position, Url};
@@ -129,7 +129,8 @@ impl DataAddress {
             let basic = secret(format!("Basic {}", BASE64_STANDARD.encode(pair)));
             source.headers.entry("authorization".to_owned()).or_insert(basic);
         }
-        Ok(RemoteAddress { sink: HttpSink { url: secret(url), method, headers, tls_ca, reach }, source })
+        let sink = HttpSink { url: secret(url), method, body: BodyLayout::Lines, headers, tls_ca, reach };
+        Ok(RemoteAddress { sink, source })
     }
 }
 

@@ -8,16 +8,16 @@ use serde::{Deserialize, Serialize};
 use super::{PositionStore, SinkCapabilities, SinkSettings};
 use crate::{
     flow::spec::{
-        ConnectorInfo, Document, ProblemList, RowField, SINK_METHODS, Secret, Text,
+        ConnectorInfo, Document, ProblemList, RecordForm, RowField, SINK_METHODS, Secret, Text,
         check::{check_method, check_reach},
-        placeholders,
+        is_default, placeholders,
     },
     version::Release,
 };
 
-/// A sink that sends each batch as one POST request, with one record per line. Any 2xx response accepts the batch.
-/// After 408, 425, 429, 5xx or a lost connection, the batch is sent again with the same `Idempotency-Key`. With the
-/// `bytes` codec, the source's entire response body is sent as one request.
+/// A sink that sends records in POST requests, by default one request per batch with one record per line. Any 2xx
+/// response accepts the request. After 408, 425, 429, 5xx or a lost connection, the request is sent again with the same
+/// `Idempotency-Key`. With the `bytes` codec, the source's entire response body is sent as one request.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct HttpSink {
@@ -27,6 +27,9 @@ pub struct HttpSink {
     /// The request method: `POST`, `PUT` or `PATCH`. Default: `POST`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub method: Option<String>,
+    /// How records are put into requests. Not supported with the `bytes` codec. Default: `lines`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub body: BodyLayout,
     /// Headers to send with each request, such as `Authorization`. Each value is a string or a secret. Placeholders are
     /// not supported. Default: none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
@@ -41,10 +44,32 @@ pub struct HttpSink {
     pub reach: Option<Vec<String>>,
 }
 
+/// How an `http` sink puts records into requests. In `array` and `record`, a text record becomes a JSON string.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum BodyLayout {
+    /// One request per batch, with one record per line.
+    #[default]
+    Lines,
+    /// One request per batch, with the records in a JSON array.
+    Array,
+    /// One request per record, with the record as JSON. The requests are sent in order, one at a time.
+    Record,
+}
+
 impl HttpSink {
+    /// True if each record is sent in a request of its own, so that a batch can be delivered in part.
+    pub fn sends_single_records(&self) -> bool {
+        self.body == BodyLayout::Record
+    }
+
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "http",
-        added: &[("sink.http", Release(0, 2, 0)), ("sink.http.method", Release(0, 3, 0))],
+        added: &[
+            ("sink.http", Release(0, 2, 0)),
+            ("sink.http.body", Release(0, 3, 0)),
+            ("sink.http.method", Release(0, 3, 0)),
+        ],
         row_fields: &[("url.value", RowField::Connection)],
     };
 }
@@ -63,6 +88,9 @@ impl SinkSettings for HttpSink {
                 "sink.http",
                 "placeholders are not supported in a sink's url and headers; write the complete value, or use a secret",
             );
+        }
+        if self.body != BodyLayout::Lines && document.codec.capabilities().records == RecordForm::Bytes {
+            problems.add("sink.http.body", "is not supported with the codec bytes, which has no records; remove it");
         }
         check_method("sink.http.method", self.method.as_deref(), &SINK_METHODS, problems);
         check_reach("sink.http.reach", self.reach.as_deref(), problems);

@@ -10,7 +10,7 @@ mod stdout;
 mod table;
 
 pub use self::{
-    http::HttpSink,
+    http::{BodyLayout, HttpSink},
     mongodb::{FieldType, MongoDbSink},
     postgres::Postgres,
     serve::Serve,
