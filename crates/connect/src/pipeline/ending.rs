@@ -1,13 +1,17 @@
 //! Handles the end of a source, either by sending the next HTTP request or by ending this run of the flow.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use tenure_core::flow::{
     Exit, Reason,
     guarantees::sends_position,
     reason::Code,
     spec::Sink,
-    supervisor::{made_progress, next_request},
+    supervisor::{AfterPage, after_page, made_progress, next_request},
+    symptom::{Symptom, SymptomKind},
 };
 use tenure_core::moment::Moment;
 
@@ -69,8 +73,20 @@ impl RunningPipeline {
         if !(std::mem::take(&mut requests.is_complete) && has_ended) {
             return Err(exit);
         }
-        let pause = next_request(spec, requests.next.retry, has_advanced, world.now().since(requests.current.at))
-            .ok_or(exit)?;
+        let has_more = self.intake.decoder.has_more();
+        let page = after_page(spec, has_more, has_advanced);
+        // A response without a page, such as a 304, does not show whether paging works again.
+        if page.is_some() && has_more.is_some() {
+            report_stuck_paging(&self.parts, page == Some(AfterPage::Stuck));
+        }
+        let lasted = world.now().since(requests.current.at);
+        let pause = match page {
+            Some(AfterPage::End(exit)) => return Err(self.explained(exit)),
+            Some(AfterPage::NextPage) => Duration::ZERO,
+            Some(AfterPage::Poll | AfterPage::Stuck) | None => {
+                next_request(spec, requests.next.retry, has_advanced, lasted).ok_or(exit)?
+            }
+        };
         if !self.intake.decoder.is_behind() {
             gauge.repeating.clear();
         }
@@ -103,5 +119,14 @@ impl RunningPipeline {
                 repeats,
             });
         }
+    }
+}
+
+/// Raises or clears the warning that the next page of a paged API cannot be requested.
+fn report_stuck_paging(Parts { gauge, world, .. }: &Parts, is_stuck: bool) {
+    let (now, kind) = (world.now(), SymptomKind::StuckPaging);
+    if is_stuck || gauge.symptom(now).is_some_and(|(symptom, _)| symptom.kind == kind) {
+        let symptom = Symptom { kind, count: 1, sample: String::new(), follows_good_records: false };
+        gauge.set_symptom(now, is_stuck.then_some(symptom));
     }
 }

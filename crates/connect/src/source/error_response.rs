@@ -27,6 +27,7 @@ pub(crate) struct HttpErrorResponse<'a> {
 impl HttpErrorResponse<'_> {
     /// Slows down new connections to the server if this response asks the client to back off.
     pub(super) fn apply_backoff(&self, call: &ConnectionAttempt, flow: &FlowId) {
+        super::unauthorized::report_status(self.status);
         if let Some(wait) = self.wait() {
             if self.status == 429 { call.was_rate_limited(flow, wait) } else { call.was_refused(wait) }
         }

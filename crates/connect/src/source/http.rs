@@ -2,6 +2,8 @@
 
 mod body;
 mod download;
+mod error_body;
+mod request_body;
 
 use std::time::Duration;
 
@@ -16,7 +18,7 @@ use hyper::{
 use tenure_core::flow::{
     Reason,
     reason::Code,
-    spec::{Codec, Document, HttpSource, PositionOrder, RecordForm, Text},
+    spec::{Codec, Compression, Document, HttpSource, PositionOrder, RecordForm, Text},
 };
 use url::Url;
 
@@ -25,15 +27,20 @@ pub use self::download::Download;
 use super::{
     End, Source,
     conversation::PlaceholderValues,
-    error_response::{ERROR_BODY_TIMEOUT, HttpErrorResponse, MAX_ERROR_BODY_BYTES},
+    error_response::HttpErrorResponse,
     events::Events,
+    proxy::Proxy,
     request,
     secrets::SourceSecrets,
     tls::{Files, Trust},
+    transcript::ShownBody,
     upstreams::ConnectionAttempt,
 };
 use crate::{
-    http::{HttpBody, HttpClient, Timeouts, basic_auth, charset, content_coding, header_map, method},
+    compression::Decompressor,
+    http::{
+        HttpBody, HttpClient, Timeouts, basic_auth, charset, content_coding, content_compression, header_map, method,
+    },
     reach::Reach,
 };
 
@@ -52,6 +59,9 @@ pub(super) struct Get<'d> {
     public: HeaderMap,
     /// Headers that are sent only to the server in the flow's own URL.
     private: HeaderMap,
+    /// The request body, which is sent only to the server in the flow's own URL.
+    body: Option<Bytes>,
+    proxy: Option<Proxy>,
     last_id: &'d str,
     /// The `ETag` of the previous response to the same request.
     etag: Option<&'d str>,
@@ -70,14 +80,14 @@ impl<'d> Get<'d> {
         let uri = request::uri(document, &http.url, |name| names.value(name)).map_err(|error| unusable(&error))?;
         let address = request::address(&uri).ok_or_else(|| unusable(&"it has no host"))?;
         let uri = match &http.path {
-            Some(path) => request::with_path(&uri, &secrets.text(path)).map_err(|error| unusable(&error))?,
+            Some(path) => request::with_path(&uri, &secrets.resolve(path)?).map_err(|error| unusable(&error))?,
             None => uri,
         };
         let last_id = if document.resumes_by_event_id() { &names.position } else { "" };
         let accept = if http.events { EVENT_STREAM } else { "*/*" };
         let public = [
             (ACCEPT, accept),
-            (ACCEPT_ENCODING, "identity"),
+            (ACCEPT_ENCODING, if requests_compression(document, http) { "gzip" } else { "identity" }),
             // Send `max-age=0` with an ETag, because some servers never respond with 304 to `no-cache`. Both values
             // make a cache revalidate with the server.
             (CACHE_CONTROL, if etag.is_some() { "max-age=0" } else { "no-cache" }),
@@ -88,9 +98,13 @@ impl<'d> Get<'d> {
         let mut written = request::headers(&http.headers, names, secrets)?;
         // A client that has not seen an event yet sends no `Last-Event-ID`, and some servers refuse an empty one.
         written.retain(|(name, value)| !(value.is_empty() && name.eq_ignore_ascii_case(LAST_EVENT_ID)));
-        let private =
-            header_map(basic_auth(&uri).map(|user| (AUTHORIZATION.to_string(), user)).into_iter().chain(written))?;
-        Ok(Get { document, http, uri, address, public, private, last_id, etag })
+        let body = http.body.as_ref().zip(http.body_type());
+        let derived = basic_auth(&uri).map(|user| (AUTHORIZATION.to_string(), user));
+        let content_type = body.map(|(_, content_type)| (CONTENT_TYPE.to_string(), content_type.to_owned()));
+        let private = header_map(derived.into_iter().chain(content_type).chain(written))?;
+        let body = body.map(|(template, kind)| request_body::filled(template, kind, |name| names.value(name)).into());
+        let proxy = Proxy::of(document, secrets)?;
+        Ok(Get { document, http, uri, address, public, private, body, proxy, last_id, etag })
     }
 
     /// Sends the request, and checks the status and headers of the response.
@@ -111,9 +125,12 @@ impl<'d> Get<'d> {
         let is_chunked = header(TRANSFER_ENCODING).is_some_and(|it| it.to_ascii_lowercase().ends_with("chunked"));
         let meaning = match (is_finite, body.length().is_some() || is_chunked) {
             (false, _) => BodyEnd::Response,
+            (true, true) if self.http.has_more.is_some() && head.status == StatusCode::OK => BodyEnd::Response,
             (true, true) => BodyEnd::Feed,
             (true, false) => BodyEnd::Unproven,
         };
+        let compression = if head.status == StatusCode::OK { self.compression(&head.headers)? } else { None };
+        let decompressor = compression.map(|format| Box::new(Decompressor::for_feed(format, &self.document.codec)));
         let framing = match head.status {
             StatusCode::OK => self.framing(&head.headers, meaning)?,
             StatusCode::NO_CONTENT if self.http.events && !is_polled && !is_finite => {
@@ -135,10 +152,12 @@ impl<'d> Get<'d> {
         let etag = etag.filter(|_| is_polled && !self.http.events).map(Box::from);
         // An event stream is always UTF-8.
         let charset = header(CONTENT_TYPE).and_then(charset).filter(|_| !self.http.events);
-        let transcoder = charset.filter(|it| !it.is_ascii_compatible()).map(|it| Box::new(it.new_decoder()));
-        let charset = charset.filter(|_| transcoder.is_none());
+        let transcoder = charset.filter(|it| !it.is_ascii_compatible() && !self.document.codec.reads_raw_bytes());
+        let transcoder = transcoder.map(|it| Box::new(it.new_decoder()));
+        let charset = charset.filter(|it| it.is_ascii_compatible());
         Ok(Box::new(ResponseBody {
             body,
+            decompressor,
             framing,
             end,
             meaning,
@@ -187,7 +206,7 @@ impl<'d> Get<'d> {
         if is_accepted(reply.status()) {
             return Ok(reply);
         }
-        let (head, mut body) = reply.into_parts();
+        let (head, body) = reply.into_parts();
         let header = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
         // Error pages and redirects often repeat the path, in spellings that redaction would not recognise.
         let may_quote = !matches!(self.http.path, Some(Text::Secret(_)));
@@ -198,9 +217,10 @@ impl<'d> Get<'d> {
             location: header(LOCATION).filter(|_| may_quote),
         };
         rejection.apply_backoff(call, &self.document.id);
-        let quote =
-            if may_quote { body.read_prefix(MAX_ERROR_BODY_BYTES, ERROR_BODY_TIMEOUT).await } else { Vec::new() };
-        Err(self.failed(&format!("responded with {}", rejection.describe(quote))))
+        let quote = if may_quote { error_body::start(&head.headers, body).await } else { Vec::new() };
+        // The response may be the proxy's own.
+        let route = self.proxy.as_ref().map(|proxy| format!(" (through {proxy})")).unwrap_or_default();
+        Err(self.failed(&format!("responded with {}{route}", rejection.describe(quote))))
     }
 
     /// Follows redirects and returns the final response. After a redirect to another server, the flow's headers and
@@ -209,20 +229,15 @@ impl<'d> Get<'d> {
         let is_bulk = matches!(self.document.codec, Codec::Bytes(_));
         let mut client = HttpClient { reach: Reach::of(self.http.reach.as_deref()), trust, is_bulk };
         let (mut uri, mut is_own) = (self.uri.clone(), true);
-        let mut method = method(self.http.method.as_deref(), Method::GET);
+        let mut body = self.body.as_ref();
+        let mut method = method(self.http.method.as_deref(), if body.is_some() { Method::POST } else { Method::GET });
         for _ in 0..=MAX_REDIRECTS {
-            let (mut request, mut files) =
-                (Request::new(Bytes::new()), Files { ca: self.http.tls_ca.clone(), ..Files::default() });
-            (*request.uri_mut(), *request.headers_mut()) = (uri.clone(), self.public.clone());
-            if method != Method::GET {
-                *request.method_mut() = method.clone();
-                request.headers_mut().insert(CONTENT_LENGTH, HeaderValue::from_static("0"));
-            }
+            let mut files = Files { ca: self.http.tls_ca.clone(), ..Files::default() };
             if is_own {
-                request.headers_mut().extend(self.private.clone());
                 (files.certificate, files.key) = (self.http.tls_cert.clone(), self.http.tls_key.clone());
             }
-            let reply = client.send_with(request, files, Some(timeouts)).await?;
+            let request = self.request(&method, &uri, body, is_own);
+            let reply = client.send_through(self.proxy.as_ref(), request, files, Some(timeouts)).await?;
             let Some(next) = redirect(&uri, &reply) else { return Ok(reply) };
             if request::is_secure(&uri) && !request::is_secure(&next) {
                 return Err(self.failed("redirects from https to http, which is not allowed"));
@@ -242,27 +257,71 @@ impl<'d> Get<'d> {
                     None => Reach::redirected_by(reply.body().server),
                 };
             }
-            if matches!((reply.status().as_u16(), &method), (303, _) | (301 | 302, &Method::POST)) {
-                method = Method::GET;
+            match (reply.status().as_u16(), &method) {
+                (301 | 302, &Method::POST) if body.is_some() && self.http.has_position_in_body() => {
+                    return Err(self.failed(
+                        "redirects to a GET request, which would omit the body with the position; set the URL to the \
+                         target of the redirect instead",
+                    ));
+                }
+                (303, _) | (301 | 302, &Method::POST) => (method, body) = (Method::GET, None),
+                _ if body.is_some() && !is_own => {
+                    return Err(self.failed(
+                        "redirects to another server, but the body is sent only to the server in the flow's URL; set \
+                         the URL to the other server instead",
+                    ));
+                }
+                _ => (),
             }
             uri = next;
         }
         Err(self.failed(&format!("redirects more than {MAX_REDIRECTS} times")))
     }
 
-    /// Chooses how to split the body into records. Fails if the content type or encoding does not suit the flow.
+    /// Builds the first request, or one that follows a redirect. `is_own` is true for the server in the flow's URL.
+    fn request(&self, method: &Method, uri: &Uri, body: Option<&Bytes>, is_own: bool) -> Request<Bytes> {
+        let mut headers = self.public.clone();
+        if method != Method::GET {
+            // For any other method, a matching tag would make the request fail with 412.
+            headers.remove(IF_NONE_MATCH);
+        }
+        if is_own {
+            headers.extend(self.private.clone());
+        }
+        if method != Method::GET || body.is_some() {
+            headers.insert(CONTENT_LENGTH, HeaderValue::from(body.map_or(0, Bytes::len)));
+        } else if self.body.is_some() {
+            headers.remove(CONTENT_TYPE);
+        }
+        let mut request = Request::new(body.cloned().unwrap_or_default());
+        (*request.method_mut(), *request.uri_mut(), *request.headers_mut()) = (method.clone(), uri.clone(), headers);
+        if let Some(body) = body {
+            request.extensions_mut().insert(ShownBody(body.clone()));
+        }
+        request
+    }
+
+    /// Returns the format in which a response body is compressed. The header takes precedence over the setting, because
+    /// servers often declare a compressed file's own format as its encoding.
+    fn compression(&self, headers: &HeaderMap) -> Result<Option<Compression>, Reason> {
+        let declared = content_compression(headers).map_err(|encoding| {
+            self.failed(&format!("responded with the encoding {encoding}; only gzip, deflate and zstd are supported"))
+        })?;
+        Ok(declared.or(self.http.compression))
+    }
+
+    /// Chooses how to split the body into records. Fails if the content type does not suit the flow.
     fn framing(&self, headers: &HeaderMap, meaning: BodyEnd) -> Result<Framing, Reason> {
         let header = |name| Some(headers.get(name)?.to_str().ok()?.split(';').next()?.trim().to_ascii_lowercase());
-        if let Some(encoding) = content_coding(headers) {
-            return Err(self.failed(&format!(
-                "responded with the encoding {encoding}, which is not supported; fetch it with an `exec` \
-                 source instead"
-            )));
-        }
         let (codec, kind) =
             (&self.document.codec, header(CONTENT_TYPE).unwrap_or_else(|| "no content type".to_owned()));
         let (max_bytes, wants_json) = (codec.max_message() as usize, codec.capabilities().input == RecordForm::Json);
-        let ends = self.http.every.is_some() || meaning == BodyEnd::Feed || headers.contains_key(CONTENT_LENGTH);
+        let is_page = self.http.every.is_some() || self.http.has_more.is_some();
+        let ends = is_page || meaning == BodyEnd::Feed || headers.contains_key(CONTENT_LENGTH);
+        // The content type of a compressed file names the compression, and not the format of the data.
+        let is_json_file =
+            self.http.compression.is_some() && content_coding(headers).is_none() && codec.each().is_some();
+        let is_json = is_json_file || kind.ends_with("/json") || kind.ends_with("+json");
         match (self.http.events, kind == EVENT_STREAM) {
             (true, true) => {
                 let rises = codec.position().is_some_and(|it| it.order() == PositionOrder::Increasing);
@@ -275,7 +334,7 @@ impl<'d> Get<'d> {
             (false, true) if wants_json => {
                 Err(self.failed("responded with an event stream; set `events: true` in the source"))
             }
-            (false, _) if wants_json && ends && (kind.ends_with("/json") || kind.ends_with("+json")) => {
+            (false, _) if wants_json && ends && is_json && codec.framing().is_none() => {
                 Ok(Framing::Message { gathered: Vec::new(), max_bytes })
             }
             (false, _) => Ok(Framing::Lines),
@@ -285,6 +344,13 @@ impl<'d> Get<'d> {
     fn failed(&self, what: &str) -> Reason {
         Reason::new(Code::SourceFailed, format!("{} {what}", request::shown(&self.http.url)))
     }
+}
+
+/// Whether to ask for a compressed response. That is done only if the response is known to end, because a server that
+/// compresses a stream may hold records back. A polled URL may be such a stream.
+fn requests_compression(document: &Document, http: &HttpSource) -> bool {
+    let is_parsed = document.codec.capabilities().records != RecordForm::Bytes;
+    (http.has_more.is_some() || document.source.finite) && is_parsed && !http.events && http.compression.is_none()
 }
 
 fn redirect(from: &Uri, reply: &Response<HttpBody>) -> Option<Uri> {

@@ -6,7 +6,8 @@ use std::time::Duration;
 use super::{
     guarantees::sends_position,
     reason::{Code, Reason},
-    spec::{Document, FeedEnd, MIN_REPEAT_INTERVAL},
+    spec::{Document, FeedEnd, HttpSource, MIN_REPEAT_INTERVAL},
+    symptom::STUCK_PAGING,
 };
 use crate::{moment::Rng, token::Token};
 
@@ -148,6 +149,36 @@ pub fn next_request(flow: &Document, retry: Duration, has_advanced: bool, lasted
     }
 }
 
+/// The action to take after a complete response, for an `http` source that has `has_more`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum AfterPage {
+    /// Request the next page immediately.
+    NextPage,
+    /// Wait for the delay that [`next_request`] returns, because the last page has been read.
+    Poll,
+    /// Wait for the delay that [`next_request`] returns, and warn that the next page cannot be requested.
+    Stuck,
+    /// End the pipeline.
+    End(Exit),
+}
+
+/// Decides what follows a complete response. Returns `None` if the source has no `has_more`.
+///
+/// `has_more` is whether the response met the condition, or `None` if the response was not a page. A page that announces
+/// another page without advancing the position is never requested again immediately, and never completes the flow.
+pub fn after_page(flow: &Document, has_more: Option<bool>, has_advanced: bool) -> Option<AfterPage> {
+    flow.source.get::<HttpSource>()?.has_more.as_ref()?;
+    let failed = |detail| AfterPage::End(Exit::Failed(Reason::new(Code::SourceFailed, detail)));
+    Some(match (has_more, flow.source.finite) {
+        (Some(true), _) if has_advanced => AfterPage::NextPage,
+        (Some(true), false) => AfterPage::Stuck,
+        (Some(false) | None, false) => AfterPage::Poll,
+        (Some(true), true) => failed(STUCK_PAGING),
+        (Some(false), true) => AfterPage::End(Exit::Finished),
+        (None, true) => failed("the response is not a page of records, so the feed may be incomplete"),
+    })
+}
+
 /// True if a pipeline whose source was open for `lasted` before it ended counts as healthy, which resets the backoff.
 ///
 /// The duration says nothing about an upload with the `bytes` codec, because the receiver may refuse a large body after
@@ -273,6 +304,27 @@ mod tests {
         );
         assert_eq!([pause(told, 1, false, 5), pause(untold, 0, false, 10_000)], [Some(1000), Some(0)]);
         assert_eq!(pause(r#"{"url":"http://h/","every":"5s"}"#, 0, true, 5), Some(5000));
+    }
+
+    #[test]
+    fn only_a_page_that_advances_the_position_is_followed_at_once_and_only_the_last_page_completes() {
+        let next = |finite: bool, has_more, has_advanced| {
+            let http = r#"{"url":"http://h/{position}","has_more":{"at":"/more"}}"#;
+            let flow = format!(
+                r#"{{"id":"a","source":{{"http":{http},"finite":{finite}}},"codec":{{"ndjson":{{}}}},"sink":{{"stdout":{{}}}}}}"#
+            );
+            after_page(&serde_json::from_str(&flow).unwrap(), has_more, has_advanced).unwrap()
+        };
+        assert_eq!(
+            [next(false, Some(true), true), next(true, Some(true), true)],
+            [AfterPage::NextPage, AfterPage::NextPage]
+        );
+        assert_eq!([next(false, Some(false), true), next(false, None, true)], [AfterPage::Poll, AfterPage::Poll]);
+        assert_eq!(next(false, Some(true), false), AfterPage::Stuck);
+        assert_eq!(next(true, Some(false), false), AfterPage::End(Exit::Finished));
+        for outcome in [next(true, Some(true), false), next(true, None, true)] {
+            assert!(matches!(outcome, AfterPage::End(Exit::Failed(_))), "{outcome:?}");
+        }
     }
 
     #[test]

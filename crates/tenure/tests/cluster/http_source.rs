@@ -194,7 +194,7 @@ async fn an_answer_that_is_no_feed_is_named_and_204_is_not_asked_again() {
         ("401 Unauthorized", true, "responded with 401 Unauthorized (no {x-key})"),
         ("200 OK\r\nContent-Type: text/html", true, "responded with text/html"),
         (EVENTS, false, "`events: true`"),
-        ("200 OK\r\nContent-Encoding: gzip", false, "responded with the encoding gzip"),
+        ("200 OK\r\nContent-Encoding: br", false, "responded with the encoding br"),
         ("302 Found\r\nLocation: /5", false, "redirects more than 5 times"),
         ("200 OK\r\nContent-Type: application/json", false, "raise the codec's max_line"),
         (HANGS, true, "connected, but no response within 10s"),

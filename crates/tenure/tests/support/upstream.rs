@@ -106,10 +106,15 @@ impl Client {
 
     /// Reads an HTTP request and returns its request line and headers.
     pub(crate) fn request(&mut self) -> String {
+        self.request_with_body().0
+    }
+
+    /// Reads an HTTP request. Returns its request line and headers, and its body.
+    pub(crate) fn request_with_body(&mut self) -> (String, String) {
         let head = self.read_until("\r\n\r\n");
-        let length = header(&head, "content-length").and_then(|it| it.parse().ok()).unwrap_or(0);
-        drop(self.stream.read_exact(&mut vec![0; length]));
-        head
+        let mut body = vec![0; header(&head, "content-length").and_then(|it| it.parse().ok()).unwrap_or(0)];
+        drop(self.stream.read_exact(&mut body));
+        (head, String::from_utf8_lossy(&body).into_owned())
     }
 
     pub(crate) fn send(&mut self, bytes: impl AsRef<[u8]>) -> &mut Client {

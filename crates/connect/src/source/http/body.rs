@@ -7,12 +7,15 @@ use serde::de::IgnoredAny;
 use tenure_core::flow::{Reason, reason::Code};
 
 use crate::{
+    compression::{DecompressError, Decompressor},
     http::HttpBody,
     source::{Chunk, End, Ending, Source, events::Events, upstreams::ConnectionAttempt},
 };
 
 pub(super) struct ResponseBody {
     pub(super) body: HttpBody,
+    /// Present if the body is compressed.
+    pub(super) decompressor: Option<Box<Decompressor>>,
     pub(super) framing: Framing,
     /// How to treat the last line if the body ends normally but has no final line break.
     pub(super) end: End,
@@ -33,7 +36,7 @@ pub(super) struct ResponseBody {
 /// What the normal end of a body means for the flow.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum BodyEnd {
-    /// Only this response has ended, because the source is not finite.
+    /// Only this response has ended, because the source is not finite, or because more pages may follow.
     Response,
     /// The finite feed is complete: the declared length or the last chunk has arrived.
     Feed,
@@ -55,21 +58,29 @@ pub(super) enum Framing {
 
 impl Source for ResponseBody {
     fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>> {
+        let ResponseBody { decompressor, transcoder, framing, place, .. } = self;
+        let corrupt = |error: DecompressError| Reason::new(Code::SourceFailed, format!("{place}: {error}"));
+        let mut read = |bytes: &[u8]| {
+            let text = transcoder.as_mut().map(|decoder| transcoded(decoder, bytes));
+            let read = framing.read(text.as_ref().map_or(bytes, String::as_bytes), take);
+            Poll::Ready(read.map_err(|why| Reason::new(Code::SourceFailed, format!("{place} {why}"))))
+        };
+        if let Some(decompressor) = decompressor
+            && let Some(bytes) = ready!(decompressor.poll_step(cx)).map_err(corrupt)?
+        {
+            return read(bytes);
+        }
         let detail = match ready!(self.body.poll_next(cx)) {
             Ok(Some(bytes)) => {
                 self.call.received_data();
-                let transcoded = self.transcoder.as_mut().map(|decoder| {
-                    let mut text =
-                        String::with_capacity(decoder.max_utf8_buffer_length(bytes.len()).unwrap_or_default());
-                    let _has_room = decoder.decode_to_string(&bytes, &mut text, false);
-                    text
-                });
-                let read = self.framing.read(transcoded.as_ref().map_or(&bytes[..], String::as_bytes), take);
-                return Poll::Ready(
-                    read.map_err(|why| Reason::new(Code::SourceFailed, format!("{} {why}", self.place))),
-                );
+                let Some(decompressor) = decompressor else { return read(&bytes) };
+                decompressor.push(&bytes);
+                return Poll::Ready(Ok(()));
             }
             Ok(None) => {
+                if let Some(decompressor) = decompressor {
+                    decompressor.finish().map_err(corrupt)?;
+                }
                 self.has_ended = self.meaning != BodyEnd::Unproven;
                 if let (Framing::Events(events), BodyEnd::Feed) = (&mut self.framing, self.meaning) {
                     // The last event counts even without its blank line.
@@ -115,6 +126,12 @@ impl Source for ResponseBody {
     fn charset(&self) -> Option<&'static Encoding> {
         self.charset
     }
+}
+
+fn transcoded(decoder: &mut encoding_rs::Decoder, bytes: &[u8]) -> String {
+    let mut text = String::with_capacity(decoder.max_utf8_buffer_length(bytes.len()).unwrap_or_default());
+    let _has_room = decoder.decode_to_string(bytes, &mut text, false);
+    text
 }
 
 impl Framing {

@@ -83,12 +83,12 @@ async fn a_charset_is_decoded_and_an_unchanged_response_is_stored_once() {
 }
 
 #[tokio::test]
-async fn a_compressed_response_is_refused_by_its_name() {
+async fn an_unsupported_encoding_is_refused_by_its_name() {
     let upstream = Upstream::start(|mut client| {
         client.request();
-        client.respond("200 OK\r\ncontent-encoding: x-gzip", b"\x1f\x8b\x08\n");
+        client.respond("200 OK\r\ncontent-encoding: br", b"\x1f\x8b\x08\n");
     });
     let node = Node::running(&polled(&upstream, json!({}))).await;
-    node.reports("x-gzip").await;
+    node.reports("the encoding br").await;
     assert_eq!(node.rejected(), [""; 0]);
 }

@@ -1,19 +1,25 @@
 //! The `http` source.
 
+mod request_body;
+
 use std::{collections::BTreeMap, time::Duration};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{FeedEnd, SourceCapabilities, SourceSettings, settings::has_position_placeholder};
+use super::{
+    Compression, FeedEnd, SourceCapabilities, SourceSettings,
+    proxy::{check_proxy, proxy_note},
+    settings::has_position_placeholder,
+};
 use crate::{
     flow::{
         guarantees::Replay,
         spec::{
-            Codec, ConnectorInfo, Document, Position, PositionStore, ProblemList, RecordForm, RowField, SOURCE_METHODS,
-            Secret, Span, Text,
-            check::{check_interval, check_method, check_own_certificate, check_reach},
-            is_default,
+            Codec, Condition, ConnectorInfo, Document, Position, PositionStore, ProblemList, RecordForm, RowField,
+            SOURCE_METHODS, Secret, Span, Text,
+            check::{check_interval, check_method, check_own_certificate, check_pointer, check_reach},
+            is_default, placeholders,
         },
     },
     version::Release,
@@ -22,8 +28,8 @@ use crate::{
 /// The shortest default for `supervision.reconnect` of a source that polls.
 const MIN_POLL_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// A source that reads the response to an HTTP/1.1 request. Up to five redirects are followed. Compression and
-/// proxies are not supported.
+/// A source that reads the response to an HTTP/1.1 request. Up to five redirects are followed. A response with a
+/// `Content-Encoding` of `gzip`, `deflate` or `zstd` is decompressed.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct HttpSource {
@@ -34,19 +40,30 @@ pub struct HttpSource {
     /// not filled in, and percent-escapes are kept as written. The path cannot change the URL's host. Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path: Option<Text>,
-    /// The request method: `GET`, `POST`, `PUT`, `PATCH` or `DELETE`. The request has no body. Default: `GET`.
+    /// The request method: `GET`, `POST`, `PUT`, `PATCH` or `DELETE`. Default: `POST` if `body` is set, and otherwise
+    /// `GET`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub method: Option<String>,
+    /// The request body, which may contain `{position}` and parameters. Inserted values are escaped for JSON, a form or
+    /// XML. `Content-Type` is derived from the body unless `headers` sets it. The body is never sent to another server
+    /// after a redirect. Default: no body.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub body: Option<String>,
     /// Whether the response is a stream of server-sent events. Each event becomes a record with the fields `id`,
     /// `event` and `data`. If the codec's position is `/id`, it is sent as `Last-Event-ID` when reconnecting. Default:
     /// `false`, which reads the body itself as the feed.
     #[serde(default, skip_serializing_if = "is_default")]
     pub events: bool,
     /// Polls the URL: the delay between the end of one response and the next request, such as `10s`. At least `1s`. The
-    /// previous response's `ETag` is sent as `If-None-Match`. Default: no polling; the response is expected to be a
-    /// long-lived stream.
+    /// previous response's `ETag` is sent as `If-None-Match` if the request is the same GET request. Default: no
+    /// polling; the response is expected to be a long-lived stream.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub every: Option<Span>,
+    /// A condition on the response which means that another page follows, such as `{ at: /has_more, is: true }`. The
+    /// next page is then requested immediately, with the new position. After the last page, the flow waits for `every`,
+    /// or completes if the source is `finite`. Default: each response is the last page.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub has_more: Option<Box<Condition>>,
     /// Timeout for the response headers once the connection is made, from `1s` to `1h`. Raise it for a long poll, for
     /// example to `90s`. Default: `10s`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -55,6 +72,14 @@ pub struct HttpSource {
     /// parameters. The headers are not sent if a redirect leads to another server. Default: none.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub headers: BTreeMap<String, Text>,
+    /// The format of a compressed file that is served without `Content-Encoding`: `gzip`, `deflate` or `zstd`. If a
+    /// response has that header, the header applies instead. Default: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub compression: Option<Compression>,
+    /// The URL of an HTTP or SOCKS5 proxy, such as `http://proxy.example.com:3128`, as a string or a secret.
+    /// Cannot be combined with `reach`. Default: connect directly.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub proxy: Option<Text>,
     /// Path of a PEM file with additional certificate authorities to trust, or with the server's own certificate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_ca: Option<String>,
@@ -77,17 +102,23 @@ impl HttpSource {
         key: "http",
         added: &[
             ("source.http", Release(0, 2, 0)),
+            ("source.http.body", Release(0, 3, 0)),
+            ("source.http.compression", Release(0, 3, 0)),
+            ("source.http.has_more", Release(0, 3, 0)),
             ("source.http.method", Release(0, 3, 0)),
             ("source.http.path", Release(0, 3, 0)),
+            ("source.http.proxy", Release(0, 3, 0)),
             ("source.http.reach", Release(0, 3, 0)),
             ("source.http.response_timeout", Release(0, 3, 0)),
             ("source.finite with source.http", Release(0, 3, 0)),
         ],
         row_fields: &[
+            ("compression", RowField::Plain("gzip")),
             ("events", RowField::TEXT),
             ("every", RowField::SPAN),
             ("response_timeout", RowField::SPAN),
             ("url", RowField::ThroughParam),
+            ("body", RowField::ThroughParam),
             ("headers.**", RowField::ThroughParam),
         ],
     };
@@ -97,6 +128,53 @@ impl HttpSource {
         let is_id = |position: &Position| position.pointer() == "/id" && position.session().is_none();
         self.events && codec.each().is_none() && codec.position().is_some_and(is_id)
     }
+
+    /// True if the request body contains the `{position}` placeholder.
+    pub fn has_position_in_body(&self) -> bool {
+        self.body.iter().flat_map(|body| placeholders(body)).any(|name| name == "position")
+    }
+
+    /// Describes when the flow stores a record again, for `tenure explain`.
+    fn repeat_note(&self, document: &Document, replay: Replay) -> Option<&'static str> {
+        let is_served = document.sink.capabilities().position == PositionStore::Reader;
+        if is_served || document.codec.capabilities().records == RecordForm::Bytes {
+            None
+        } else if self.resumes_by_event_id(&document.codec) {
+            Some(
+                "the position is sent as Last-Event-ID; if the upstream no longer knows that ID, it reports no error; \
+                 events without an ID of their own may be stored again",
+            )
+        } else if document.codec.position().is_some_and(Position::is_cursor) {
+            Some(
+                "if the last page has no cursor, a later request reads that page again; use a primary key and \
+                 `on_conflict: skip` for such an API",
+            )
+        } else {
+            (replay == Replay::FireAndForget).then_some(
+                "when a response ends, the request is repeated, and records that the upstream sends again are stored again",
+            )
+        }
+    }
+
+    fn check_paging(&self, document: &Document, problems: &mut ProblemList) {
+        const PATH: &str = "source.http.has_more";
+        let Some(condition) = &self.has_more else { return };
+        check_pointer(PATH, &condition.at, problems);
+        let problem = if self.events {
+            "cannot be combined with `events`, because an event stream has no pages; remove one of them"
+        } else if document.codec.capabilities().input != RecordForm::Json {
+            "requires JSON responses; use the codec ndjson"
+        } else if document.codec.position().is_none() {
+            "requires a position to request the next page with; set the codec's `position`, such as ^/next or /id"
+        } else if !self.sends_position(&document.codec) {
+            "would request the same page again; put {position} into the url, a header or the body"
+        } else if self.every.is_none() && !document.source.finite {
+            "requires `every` to keep polling after the last page, or `source.finite: true` to complete the flow"
+        } else {
+            return;
+        };
+        problems.add(PATH, problem);
+    }
 }
 
 impl SourceSettings for HttpSource {
@@ -105,7 +183,8 @@ impl SourceSettings for HttpSource {
         SourceCapabilities {
             repeats_requests: true,
             poll_interval: self.every.map(|every| every.0),
-            idle_timeout: self.every.map(|_| response_timeout.max(MIN_POLL_IDLE_TIMEOUT)),
+            idle_timeout: (self.every.is_some() || self.has_more.is_some())
+                .then(|| response_timeout.max(MIN_POLL_IDLE_TIMEOUT)),
             reads_bodies: !self.events,
             end: FeedEnd::Announced,
             ..SourceCapabilities::STREAM
@@ -118,7 +197,21 @@ impl SourceSettings for HttpSource {
         check_own_certificate("source.http", self.tls_cert.as_ref(), self.tls_key.as_ref(), problems);
         document.check_headers("source.http", &self.headers, problems);
         check_method("source.http.method", self.method.as_deref(), &SOURCE_METHODS, problems);
+        self.check_body(document, problems);
+        self.check_paging(document, problems);
         check_reach("source.http.reach", self.reach.as_deref(), problems);
+        check_proxy("source.http.proxy", self.proxy.as_ref(), problems);
+        if self.proxy.is_some() && self.reach.is_some() {
+            problems.add(
+                "source.http.proxy",
+                "cannot be combined with `reach`: the proxy resolves host names, so Tenure cannot check the \
+                 addresses; restrict them in the proxy instead",
+            );
+        }
+        if self.compression.is_some() && document.codec.capabilities().records == RecordForm::Bytes {
+            let message = "has no effect with the codec bytes, which copies the body unchanged; remove it";
+            problems.add("source.http.compression", message);
+        }
         if self.path.as_ref().and_then(Text::plain).is_some_and(|path| path.contains(char::is_control)) {
             problems.add("source.http.path", "contains a control character, such as a line break");
         }
@@ -138,6 +231,15 @@ impl SourceSettings for HttpSource {
     fn visit_secrets(&mut self, visit: &mut dyn FnMut(&str, &mut Secret)) {
         self.headers.iter_mut().for_each(|(name, value)| value.visit_secret(name, visit));
         self.path.iter_mut().for_each(|path| path.visit_secret("path", visit));
+        self.proxy.iter_mut().for_each(|proxy| proxy.visit_secret("proxy", visit));
+    }
+
+    fn proxy(&self) -> Option<&Text> {
+        self.proxy.as_ref()
+    }
+
+    fn compression(&self) -> Option<Compression> {
+        self.compression
     }
 
     fn files(&self) -> Vec<&str> {
@@ -148,26 +250,23 @@ impl SourceSettings for HttpSource {
         Some((&self.url, &self.headers))
     }
 
+    fn other_templates(&self) -> Vec<&str> {
+        self.body.as_deref().into_iter().collect()
+    }
+
     fn sends_position(&self, codec: &Codec) -> bool {
-        has_position_placeholder(self) || self.resumes_by_event_id(codec)
+        has_position_placeholder(self) || self.has_position_in_body() || self.resumes_by_event_id(codec)
     }
 
     fn position_settings(&self) -> &'static str {
-        "the url or a header"
+        if self.body.is_some() { "the url, a header or the body" } else { "the url or a header" }
     }
 
     fn notes(&self, document: &Document, replay: Replay) -> Vec<String> {
-        let is_served = document.sink.capabilities().position == PositionStore::Reader;
-        let note = if is_served || document.codec.capabilities().records == RecordForm::Bytes {
-            return Vec::new();
-        } else if self.resumes_by_event_id(&document.codec) {
-            "the position is sent as Last-Event-ID; if the upstream no longer knows that ID, it reports no error; \
-             events without an ID of their own may be stored again"
-        } else if replay == Replay::FireAndForget {
-            "when a response ends, the request is repeated, and records that the upstream sends again are stored again"
-        } else {
-            return Vec::new();
-        };
-        vec![note.to_owned()]
+        self.repeat_note(document, replay)
+            .map(str::to_owned)
+            .into_iter()
+            .chain(proxy_note(self.proxy.as_ref()))
+            .collect()
     }
 }

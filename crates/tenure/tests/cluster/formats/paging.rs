@@ -1,0 +1,150 @@
+//! Tests of the `http` source and sink with APIs: pages, `ETag`, request bodies, compression and the sink's layouts.
+
+mod compressed;
+mod request_bodies;
+mod sink_bodies;
+
+use std::{
+    io::Write as _,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use flate2::write::GzEncoder;
+use serde_json::{Value, json};
+
+use crate::support::{
+    node::{Node, flow, program},
+    upstream::{Upstream, header},
+};
+
+const JSON: &str = "200 OK\r\ncontent-type: application/json";
+/// The number of pages of the test API. Every fourth page is empty, and the others have ten records each.
+const PAGES: u64 = 39;
+const RECORDS: u64 = 290;
+
+fn gzip(data: impl AsRef<[u8]>) -> Vec<u8> {
+    let mut encoder = GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    encoder.write_all(data.as_ref()).unwrap();
+    encoder.finish().unwrap()
+}
+
+/// Returns the page with this number. Beyond the last page, the API returns an empty page with the same cursor.
+fn page(number: u64) -> String {
+    let first = (number - number.div_ceil(4)) * 10 + 1;
+    let is_empty = number.is_multiple_of(4) || number >= PAGES;
+    let items: Vec<Value> = (first..first + 10).filter(|_| !is_empty).map(|seq| json!({ "seq": seq })).collect();
+    let next = format!("c{}", (number + 1).min(PAGES));
+    serde_json::to_string_pretty(&json!({ "items": items, "next": next, "has_more": number + 1 < PAGES })).unwrap()
+}
+
+fn requested_page(request: &str) -> u64 {
+    let cursor = request.split_once("cursor=c").and_then(|(_, rest)| rest.split(' ').next());
+    cursor.map_or(0, |number| number.parse().unwrap())
+}
+
+/// Returns a flow that polls at the interval `every`, or a finite flow if there is no interval.
+fn paged(upstream: &Upstream, every: Option<&str>) -> Value {
+    let url = format!("{}?cursor={{position}}", upstream.url("http"));
+    let http = json!({ "url": url, "every": every, "has_more": { "at": "/has_more", "is": true } });
+    let source = json!({ "http": http, "finite": every.is_none() });
+    flow(source, json!({ "each": "/items", "position": "^/next" }), json!({ "seq": "/seq" }))
+}
+
+fn numbers(last: u64) -> Vec<String> {
+    (1..=last).map(|seq| seq.to_string()).collect()
+}
+
+async fn completes(node: &Node) {
+    node.until("the flow completes", async || node.view().await["reason"]["code"] == "completed").await;
+}
+
+#[tokio::test]
+async fn all_pages_are_read_once_without_waiting_for_every_or_linger() {
+    let upstream = Upstream::start(|mut client| {
+        let number = requested_page(&client.request());
+        client.respond(JSON, page(number));
+    });
+    let mut document = paged(&upstream, Some("1h"));
+    document["sink"]["sqlite"]["linger"] = json!("60s");
+    let node = Node::running(&document).await;
+    assert_eq!(node.rows("seq", RECORDS as usize).await, numbers(RECORDS));
+    let requested: Vec<u64> = upstream.requests().iter().map(|request| requested_page(request)).collect();
+    assert_eq!(requested, Vec::from_iter(0..PAGES));
+    assert_eq!(node.view().await["state"], "running");
+}
+
+#[tokio::test]
+async fn a_finite_flow_resumes_after_an_empty_page_when_its_node_is_killed_and_completes_after_the_last() {
+    let has_hung = AtomicBool::new(false);
+    let upstream = Upstream::start(move |mut client| match requested_page(&client.request()) {
+        21 if !has_hung.swap(true, Ordering::Relaxed) => client.wait(),
+        number => client.respond(&format!("{JSON}\r\ncontent-encoding: gzip"), gzip(page(number))),
+    });
+    let mut document = paged(&upstream, None);
+    document["source"]["http"]["response_timeout"] = json!("1h");
+    let mut node = Node::running(&document).await;
+    node.until("page 21 is requested", async || upstream.requests().len() == 22).await;
+    node.restart_as(program()).await;
+    completes(&node).await;
+    assert_eq!(node.select("seq", "t"), numbers(RECORDS));
+    let requests = upstream.requests();
+    assert!(requests.iter().map(|request| requested_page(request)).eq((0..=21).chain(21..PAGES)), "{requests:?}");
+    assert_eq!(header(&requests[0], "accept-encoding"), Some("gzip"));
+}
+
+#[tokio::test]
+async fn a_cursor_that_does_not_move_is_polled_at_the_normal_interval_with_a_notice() {
+    let is_fixed = Arc::new(AtomicBool::new(false));
+    let has_end = Arc::clone(&is_fixed);
+    let upstream = Upstream::start(move |mut client| {
+        client.request();
+        let page = json!({ "items": [], "next": "c1", "has_more": !has_end.load(Ordering::Relaxed) });
+        client.respond(JSON, page.to_string());
+    });
+    let node = Node::running(&paged(&upstream, Some("1s"))).await;
+    assert_eq!(node.reports("the position did not change").await["code"], "notice");
+    node.until("the fourth request", async || upstream.times().len() >= 4).await;
+    let times = upstream.times();
+    assert!(times[1..].windows(2).all(|pair| pair[1] - pair[0] > Duration::from_millis(900)), "{times:?}");
+    is_fixed.store(true, Ordering::Relaxed);
+    node.until("the notice is cleared", async || node.view().await["reason"].is_null()).await;
+}
+
+#[tokio::test]
+async fn a_finite_flow_does_not_complete_on_a_stuck_cursor_or_an_error_with_status_200() {
+    for (body, expected) in [
+        (json!({ "items": [], "next": "c1", "has_more": true }), "the position did not change"),
+        (json!({ "ok": false, "error": "token_revoked" }), "not a page of records"),
+    ] {
+        let upstream = Upstream::start(move |mut client| {
+            client.request();
+            client.respond(JSON, body.to_string());
+        });
+        let node = Node::running(&paged(&upstream, None)).await;
+        assert_eq!(node.reports(expected).await["code"], "source_failed");
+    }
+}
+
+#[tokio::test]
+async fn a_weak_etag_is_sent_only_with_the_cursor_that_it_belongs_to() {
+    let upstream = Upstream::start(|mut client| {
+        let request = client.request();
+        let head = "etag: W/\"1\"\r\ncontent-encoding: gzip";
+        if header(&request, "if-none-match") == Some("W/\"1\"") {
+            return client.respond(&format!("304 Not Modified\r\n{head}"), "");
+        }
+        let page = match requested_page(&request) {
+            0 => json!({ "items": [{ "seq": 1 }], "next": "c1", "has_more": true }),
+            _ => json!({ "items": [{ "seq": 2 }], "next": null, "has_more": false }),
+        };
+        client.respond(&format!("{JSON}\r\n{head}"), gzip(page.to_string()));
+    });
+    let node = Node::running(&paged(&upstream, Some("1s"))).await;
+    node.until("the fifth request", async || upstream.requests().len() >= 5).await;
+    assert_eq!(node.select("seq", "t"), numbers(2));
+    assert_eq!(node.view().await["last_error"], Value::Null);
+}

@@ -1,0 +1,83 @@
+//! Tests of compressed responses.
+
+use std::io::Write as _;
+
+use flate2::write::{GzEncoder, ZlibEncoder};
+use ruzstd::encoding::{CompressionLevel, compress_to_vec};
+use serde_json::{Value, json};
+
+use super::{completes, gzip, numbers};
+use crate::support::{
+    node::{Node, flow, records},
+    upstream::{Upstream, header},
+};
+
+fn reading(source: Value) -> Value {
+    flow(source, json!({ "position": { "at": "/seq", "order": "increasing" } }), json!({ "seq": "/seq" }))
+}
+
+#[tokio::test]
+async fn each_poll_is_decompressed_as_its_header_says() {
+    let upstream = Upstream::start(|mut client| {
+        client.request();
+        let text = records([client.number as u64 + 1]);
+        let mut zlib = ZlibEncoder::new(Vec::new(), flate2::Compression::fast());
+        zlib.write_all(text.as_bytes()).unwrap();
+        let (encoding, body) = match client.number {
+            0 => ("X-GZIP", gzip(text)),
+            1 => ("deflate", zlib.finish().unwrap()),
+            2 => ("zstd", compress_to_vec(text.as_bytes(), CompressionLevel::Fastest)),
+            3 => ("identity", text.into_bytes()),
+            _ => ("gzip", Vec::new()),
+        };
+        client.respond(&format!("200 OK\r\ncontent-encoding: {encoding}"), body);
+    });
+    let node = Node::running(&reading(json!({ "http": { "url": upstream.url("http"), "every": "1s" } }))).await;
+    node.until("the sixth poll", async || upstream.requests().len() >= 6).await;
+    assert_eq!((node.select("seq", "t"), node.view().await["last_error"].take()), (numbers(4), Value::Null));
+    assert_eq!(header(&upstream.requests()[0], "accept-encoding"), Some("identity"));
+}
+
+#[tokio::test]
+async fn a_compressed_event_is_stored_while_its_stream_is_still_open() {
+    let upstream = Upstream::start(|mut client| {
+        client.request();
+        let mut encoder = GzEncoder::new(Vec::new(), flate2::Compression::fast());
+        encoder.write_all(b"id: 1\ndata: a\n\n").unwrap();
+        encoder.flush().unwrap();
+        client.send("HTTP/1.1 200 OK\r\ncontent-type: text/event-stream\r\ncontent-encoding: gzip\r\n\r\n");
+        client.send(encoder.get_ref()).wait();
+    });
+    let source = json!({ "http": { "url": upstream.url("http"), "events": true } });
+    let node = Node::running(&flow(source, json!({ "position": "/id" }), json!({ "data": "/data" }))).await;
+    assert_eq!(node.rows("data", 1).await, ["a"]);
+    assert_eq!(header(&upstream.requests()[0], "accept-encoding"), Some("identity"));
+}
+
+#[tokio::test]
+async fn a_truncated_file_does_not_complete_a_finite_flow() {
+    let upstream = Upstream::start(|mut client| {
+        client.request();
+        let file = gzip(records(1..=20_000));
+        match client.number {
+            0 => client.respond("200 OK\r\ncontent-type: application/gzip", &file[..file.len() / 2]),
+            1 => client.respond("200 OK\r\ncontent-type: application/gzip", &file[..file.len() - 1]),
+            _ => client.respond("200 OK\r\ncontent-encoding: gzip", file),
+        }
+    });
+    let url = format!("{}?after={{position}}", upstream.url("http"));
+    let node = Node::running(&reading(json!({ "http": { "url": url, "compression": "gzip" }, "finite": true }))).await;
+    completes(&node).await;
+    assert_eq!((upstream.requests().len(), node.rejected()), (3, Vec::new()));
+    assert_eq!(node.select("seq", "t"), numbers(20_000));
+}
+
+#[tokio::test]
+async fn a_compressed_error_is_quoted_as_text() {
+    let upstream = Upstream::start(|mut client| {
+        client.request();
+        client.respond("403 Forbidden\r\ncontent-encoding: gzip", gzip("the quota is used up ".repeat(100_000)));
+    });
+    let node = Node::running(&reading(json!({ "http": { "url": upstream.url("http") } }))).await;
+    node.reports("403 Forbidden (the quota is used up").await;
+}
