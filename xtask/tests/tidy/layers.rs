@@ -149,6 +149,7 @@ fn the_time_of_day_is_read_only_where_the_architecture_says() {
         "crates/fleet/",                               // May read the clock, because it never runs inside a node.
         "crates/connect/src/sink/rejected_file.rs",    // Reads the clock to timestamp rejected records.
         "crates/connect/src/source/error_response.rs", // Reads the clock to convert a `Retry-After` date.
+        "crates/connect/src/source/opener.rs",         // Reads the clock for `{now}` and signed logins.
         "crates/connect/src/world.rs",                 // Reads the clock to record when a record arrived.
         "crates/tenure/src/calendar.rs",               // Reads the clock to show times and record downtime.
         "crates/tenure/src/cli/",                      // Reads the clock to show times to users.
