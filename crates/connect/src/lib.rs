@@ -18,6 +18,7 @@ mod attempts;
 pub mod bounded;
 mod certificate;
 pub mod codec;
+pub mod compression;
 pub mod connectors;
 mod dates;
 pub mod descriptors;
