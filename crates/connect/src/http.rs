@@ -1,7 +1,8 @@
 //! The HTTP client that the connectors use. It resolves the host, checks that the address is allowed, connects to
 //! exactly that address, sets up TLS and sends one request.
 //!
-//! It follows no redirects and uses no proxy, because either would lead to an address that has not been checked.
+//! It follows no redirects, because a redirect would lead to an address that has not been checked. It uses a proxy only
+//! if the caller passes one, and never because of an environment variable.
 
 use std::{
     convert::Infallible,
@@ -23,14 +24,14 @@ use futures_util::{
 };
 use http_body_util::Full;
 use hyper::{
-    HeaderMap, Method, Request, Response, Uri,
+    HeaderMap, Method, Request, Response, StatusCode, Uri,
     body::{Body as _, Incoming},
     client::conn::http1,
     header::{CONNECTION, CONTENT_ENCODING, HOST, HeaderName, HeaderValue, USER_AGENT},
 };
 use hyper_util::rt::TokioIo;
 use percent_encoding::percent_decode_str;
-use tenure_core::flow::{Reason, reason::Code};
+use tenure_core::flow::{Reason, reason::Code, spec::Compression};
 use tokio::{
     io::{AsyncRead, AsyncWrite},
     net::TcpStream,
@@ -42,6 +43,7 @@ use crate::{
     reach::Reach,
     source::{
         dial::dial_where,
+        proxy::Proxy,
         tls::{Files, Trust},
         transcript,
     },
@@ -68,8 +70,8 @@ pub struct HttpClient {
 /// A streaming response body. Dropping it closes the connection.
 pub struct HttpBody {
     body: Incoming,
-    /// The IP address of the server that sent the response.
-    pub(crate) server: IpAddr,
+    /// The IP address of the server that sent the response, or `None` if a proxy resolved the server's name.
+    pub(crate) server: Option<IpAddr>,
     connection: ConnectionDriver,
 }
 
@@ -102,6 +104,17 @@ impl HttpClient {
     /// errors as a [`Reason`] for a source.
     pub(crate) async fn send_with(
         &self,
+        request: Request<Bytes>,
+        files: Files,
+        timeouts: Option<Timeouts>,
+    ) -> Result<Response<HttpBody>, Reason> {
+        self.send_through(None, request, files, timeouts).await
+    }
+
+    /// Like `send_with`, but connects through `proxy` if there is one.
+    pub(crate) async fn send_through(
+        &self,
+        proxy: Option<&Proxy>,
         mut request: Request<Bytes>,
         files: Files,
         timeouts: Option<Timeouts>,
@@ -109,12 +122,26 @@ impl HttpClient {
         let to = take_destination(&mut request)?;
         request.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
         let Destination { address, is_encrypted } = &to;
-        let failed = |code, error: &dyn fmt::Display| Reason::new(code, format!("{address}: {error}"));
+        let failed = |code, error: &dyn fmt::Display| match proxy {
+            Some(proxy) => Reason::new(code, format!("{address} (through {proxy}): {error}")),
+            None => Reason::new(code, format!("{address}: {error}")),
+        };
         let Timeouts { connect, response } =
             timeouts.unwrap_or(Timeouts { connect: Duration::MAX, response: Duration::MAX });
         let not_connected = |_| failed(Code::SourceUnreachable, &format_args!("no connection within {connect:?}"));
-        let stream = timeout(connect, self.dial(&to)).await.map_err(not_connected)??;
-        let server = stream.peer_addr().map_err(|error| failed(Code::SourceClosed, &error))?.ip();
+        let forwarder = proxy.filter(|proxy| proxy.forwards_requests() && !is_encrypted);
+        let (stream, server) = match proxy {
+            Some(proxy) => {
+                forwarder.map_or(Ok(()), |proxy| proxy.prepare_request(&mut request))?;
+                let dialling = Box::pin(self.dial_through(proxy, &to, forwarder.is_some()));
+                (timeout(connect, dialling).await.map_err(not_connected)??, to.host().parse().ok())
+            }
+            None => {
+                let stream = timeout(connect, self.dial(&to)).await.map_err(not_connected)??;
+                let server = stream.peer_addr().map_err(|error| failed(Code::SourceClosed, &error))?.ip();
+                (stream, Some(server))
+            }
+        };
         let outcome = if *is_encrypted {
             let encrypted = timeout(connect, self.trust.encrypt(files, address, stream, || ())).await;
             timeout(response, exchange(encrypted.map_err(not_connected)??, request, server, self.is_bulk)).await
@@ -125,7 +152,25 @@ impl HttpClient {
         let no_response =
             |_| failed(Code::SourceUnreachable, &format_args!("connected, but no response within {response:?}; {fix}"));
         let outcome = outcome.map_err(no_response)?;
-        outcome.map_err(|error| failed(if error.is_parse() { Code::SourceFailed } else { Code::SourceClosed }, &error))
+        let reply = outcome
+            .map_err(|error| failed(if error.is_parse() { Code::SourceFailed } else { Code::SourceClosed }, &error))?;
+        match forwarder {
+            Some(proxy) if reply.status() == StatusCode::PROXY_AUTHENTICATION_REQUIRED => Err(proxy.login_refused()),
+            _ => Ok(reply),
+        }
+    }
+
+    /// Connects to a proxy, and opens a tunnel unless the proxy forwards the request itself.
+    async fn dial_through(&self, proxy: &Proxy, to: &Destination, is_forwarded: bool) -> Result<TcpStream, Reason> {
+        if !self.reach.allows_through_proxy(to.host(), to.is_encrypted) {
+            let detail = format!(
+                "cannot connect to {} through {proxy}: the address may be outside the allowed networks; a redirect to \
+                 another server must lead to a public https address",
+                to.address
+            );
+            return Err(Reason::new(Code::SourceUnreachable, detail));
+        }
+        if is_forwarded { proxy.dial().await } else { proxy.tunnel(&to.address).await }
     }
 
     pub(crate) async fn dial(&self, to: &Destination) -> Result<TcpStream, Reason> {
@@ -147,6 +192,13 @@ pub(crate) struct Destination {
     /// The server's address as `host:port`.
     pub(crate) address: String,
     pub(crate) is_encrypted: bool,
+}
+
+impl Destination {
+    /// Returns the host name, or the IP address without brackets.
+    fn host(&self) -> &str {
+        self.address.rsplit_once(':').map_or(&*self.address, |(host, _)| host).trim_matches(['[', ']'])
+    }
 }
 
 /// Extracts the destination from a request's absolute URL, and rewrites the request into the form that is sent: a path
@@ -191,13 +243,29 @@ pub fn charset(content_type: &str) -> Option<&'static Encoding> {
     Encoding::for_label_no_replacement(label.trim().trim_matches('"').as_bytes()).filter(|it| *it != UTF_8)
 }
 
-/// Returns the `Content-Encoding` of a body, if it has one. Tenure does not decompress bodies.
+/// Returns the first `Content-Encoding` of a body, if it has one.
 pub(crate) fn content_coding(headers: &HeaderMap) -> Option<String> {
+    content_codings(headers).next()
+}
+
+/// Returns the compression that a body's `Content-Encoding` declares, if any.
+///
+/// # Errors
+/// Returns the declared encodings if there are several, or if the encoding is not supported.
+pub fn content_compression(headers: &HeaderMap) -> Result<Option<Compression>, String> {
+    match &content_codings(headers).collect::<Vec<_>>()[..] {
+        [] => Ok(None),
+        [coding] => Compression::from_content_coding(coding).map(Some).ok_or_else(|| coding.clone()),
+        several => Err(several.join(", ")),
+    }
+}
+
+fn content_codings(headers: &HeaderMap) -> impl Iterator<Item = String> {
     let values = headers.get_all(CONTENT_ENCODING).into_iter().filter_map(|value| value.to_str().ok());
-    let mut codings = values.flat_map(|value| value.split(',')).map(|coding| coding.trim().to_ascii_lowercase());
+    let codings = values.flat_map(|value| value.split(',')).map(|coding| coding.trim().to_ascii_lowercase());
     // Ignore values that do not mean compression. Some servers use this header to say that there is no encoding, and
     // others put a character set in it.
-    codings.find(|coding| !["", "identity", "none", "utf-8", "utf8"].contains(&coding.as_str()))
+    codings.filter(|coding| !["", "identity", "none", "utf-8", "utf8"].contains(&coding.as_str()))
 }
 
 /// Returns the `Authorization` header value for the `user:password@` part of a URL, if it has one.
@@ -210,7 +278,7 @@ pub(crate) fn basic_auth(uri: &Uri) -> Option<String> {
 async fn exchange<S>(
     stream: S,
     request: Request<Bytes>,
-    server: IpAddr,
+    server: Option<IpAddr>,
     is_bulk: bool,
 ) -> hyper::Result<Response<HttpBody>>
 where

@@ -49,9 +49,26 @@ impl Reach {
     }
 
     /// Returns the addresses that `server` may redirect to. A public server may not redirect into a private network.
-    pub fn redirected_by(server: IpAddr) -> Reach {
-        let server = server.to_canonical();
-        if is_public(server) { Reach::PublicAnd(vec![server.into()]) } else { Reach::Anywhere }
+    /// A server whose address is unknown, because a proxy resolved its name, counts as public.
+    pub fn redirected_by(server: impl Into<Option<IpAddr>>) -> Reach {
+        match server.into().map(|server| server.to_canonical()) {
+            Some(server) if !is_public(server) => Reach::Anywhere,
+            server => Reach::PublicAnd(server.into_iter().map(IpNet::from).collect()),
+        }
+    }
+
+    /// Returns whether the client may ask a proxy to connect to `host`.
+    ///
+    /// Only the proxy learns the address of a name, so a name is treated as public: it requires TLS, which proves that
+    /// the server holds a certificate for the name. That is too weak for the `reach` option, which therefore cannot be
+    /// combined with a proxy.
+    pub(crate) fn allows_through_proxy(&self, host: &str, is_encrypted: bool) -> bool {
+        let is_local =
+            host.trim_end_matches('.').rsplit('.').next().is_some_and(|it| it.eq_ignore_ascii_case("localhost"));
+        match host.parse() {
+            Ok(address) => self.allows(address, is_encrypted),
+            Err(_) => matches!(self, Reach::Anywhere) || is_encrypted && !is_local,
+        }
     }
 
     /// Returns whether the client may connect to `address`. `is_encrypted` is true if the connection uses TLS.
@@ -96,7 +113,20 @@ mod tests {
 
     #[test]
     fn a_public_server_redirects_nobody_into_a_private_network() {
-        let allows = |from: &str| Reach::redirected_by(from.parse().unwrap()).allows("10.0.0.2".parse().unwrap(), true);
+        let allows = |from: &str| {
+            Reach::redirected_by(from.parse::<IpAddr>().unwrap()).allows("10.0.0.2".parse().unwrap(), true)
+        };
         assert_eq!((allows("11.0.0.1"), allows("10.0.0.1")), (false, true));
+    }
+
+    #[test]
+    fn behind_a_proxy_a_redirect_needs_tls_and_a_host_that_is_not_evidently_private() {
+        let ways = |host| [false, true].map(|tls| Reach::redirected_by(None).allows_through_proxy(host, tls));
+        for public in ["cdn.example.com", "11.0.0.1"] {
+            assert_eq!(ways(public), [false, true], "{public}");
+        }
+        for private in ["10.0.0.1", "::1", "localhost", "api.LOCALHOST."] {
+            assert_eq!(ways(private), [false, false], "{private}");
+        }
     }
 }

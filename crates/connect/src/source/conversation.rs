@@ -11,33 +11,18 @@ use std::{
 use tenure_core::flow::{
     Reason,
     reason::Code,
-    spec::{ControlMessages, Document, Hello, MessageKind, Step, fill_message},
+    spec::{Codec, Compression, ControlMessages, Document, Hello, MessageKind, Step, fill_message},
 };
 use tokio::time::{Instant, Sleep, sleep, timeout_at};
 
 use super::{
     Chunk, End, Source,
-    read_ahead::ReadAhead,
+    decompressed::Decompressed,
+    duplex::{DuplexSource, Outgoing},
+    read_ahead::{ReadAhead, Received},
     transcript::{Transmission, report},
 };
 use crate::codec::{ConditionMatcher, found};
-
-/// A source that can also send messages to its upstream.
-pub(super) trait DuplexSource: Source {
-    /// Queues a message. It is sent while the source is being polled.
-    fn send(&mut self, outgoing: Outgoing);
-
-    /// Ready when all queued messages have been sent.
-    fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Reason>>;
-}
-
-/// A message to send to the upstream.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum Outgoing {
-    Text(String),
-    /// A protocol-level ping, such as a WebSocket ping frame.
-    Ping,
-}
 
 /// The values for the placeholders in a flow's message templates.
 pub(super) struct PlaceholderValues {
@@ -70,6 +55,8 @@ pub(super) struct Script {
     /// The terminator appended to each message.
     ending: &'static str,
     read_ahead: ReadAhead,
+    /// The upstream's compression, with the codec whose limits apply to the decompressed data.
+    compression: Option<(Compression, Box<Codec>)>,
     /// Deadline for completing the `hello` steps.
     deadline: Instant,
 }
@@ -117,7 +104,8 @@ impl Script {
             replies,
             names,
             ending,
-            read_ahead: ReadAhead::new(document.codec.max_record()),
+            read_ahead: ReadAhead::new(&document.codec),
+            compression: document.source.compression().map(|format| (format, Box::new(Codec::clone(&document.codec)))),
             deadline,
         }
     }
@@ -140,9 +128,16 @@ fn ended(mut text: String, ending: &str) -> String {
 }
 
 /// Runs the `hello` steps and returns the source to read from. The source is `line` itself, unless a wrapper is needed
-/// for keepalives, automatic replies or buffered data.
-pub(super) async fn begin<L: DuplexSource + 'static>(line: L, script: Script) -> Result<Box<dyn Source>, Reason> {
-    let Script { steps, keepalive, replies, names, ending, read_ahead, deadline } = script;
+/// for decompression, keepalives, automatic replies or buffered data.
+pub(super) async fn begin<L: DuplexSource + 'static>(line: L, mut script: Script) -> Result<Box<dyn Source>, Reason> {
+    match script.compression.take() {
+        Some((format, codec)) => Box::pin(run_hello(Decompressed::new(Box::new(line), format, &codec), script)).await,
+        None => run_hello(line, script).await,
+    }
+}
+
+async fn run_hello<L: DuplexSource + 'static>(line: L, script: Script) -> Result<Box<dyn Source>, Reason> {
+    let Script { steps, keepalive, replies, names, ending, read_ahead, compression: _, deadline } = script;
     let mut talk =
         Conversation { line, early: VecDeque::new(), read_ahead, keepalive_timer: None, replies, names, ending };
     // Look for an expected response only among the messages received after the last send.
@@ -160,7 +155,7 @@ pub(super) async fn begin<L: DuplexSource + 'static>(line: L, script: Script) ->
     if talk.replies.is_empty() {
         // The flow has no automatic replies, so there is no need to wait for complete messages. Pass on the buffered
         // partial line as ordinary data.
-        talk.early.extend(talk.read_ahead.rest().map(|rest| (rest, End::Open)));
+        talk.early.extend(talk.read_ahead.rest().map(|bytes| EarlyMessage { bytes, text: None, end: End::Open }));
     }
     if keepalive.is_none() && talk.replies.is_empty() && talk.early.is_empty() {
         return Ok(Box::new(talk.line));
@@ -180,12 +175,30 @@ const MAX_EARLY_BYTES: usize = 8 * 1024 * 1024;
 struct Conversation<L> {
     line: L,
     /// Data that arrived during the `hello` steps.
-    early: VecDeque<(Vec<u8>, End)>,
+    early: VecDeque<EarlyMessage>,
     read_ahead: ReadAhead,
     keepalive_timer: Option<KeepaliveTimer>,
     replies: Vec<Reply>,
     names: PlaceholderValues,
     ending: &'static str,
+}
+
+/// An owned copy of a [`Received`].
+struct EarlyMessage {
+    bytes: Vec<u8>,
+    text: Option<Box<[u8]>>,
+    end: End,
+}
+
+impl EarlyMessage {
+    /// Returns the start of the message for an error message, or the reason why it could not be read.
+    fn quote(&self) -> String {
+        if let End::Undecodable(error) = self.end {
+            return error.to_string();
+        }
+        let text = self.text.as_deref().unwrap_or(&self.bytes);
+        String::from_utf8_lossy(&text[..text.len().min(MAX_QUOTED_BYTES)]).trim().to_owned()
+    }
 }
 
 struct KeepaliveTimer {
@@ -201,7 +214,7 @@ impl<L: DuplexSource> Conversation<L> {
         let (mut seen, mut came) = (from, 0);
         loop {
             for at in seen..self.early.len() {
-                if let Some(found) = test.find(&self.early[at].0) {
+                if let Some(found) = self.early[at].text.as_deref().and_then(|text| test.find(text)) {
                     if found.is_alone {
                         self.early.remove(at);
                     }
@@ -210,10 +223,10 @@ impl<L: DuplexSource> Conversation<L> {
             }
             seen = self.early.len();
             let Conversation { line, early, read_ahead, .. } = self;
-            let mut keep = |message: &[u8], end| {
-                came += message.len();
-                report(Transmission::Received(message));
-                early.push_back((message.to_vec(), end));
+            let mut keep = |Received { bytes, text, end }: Received<'_>| {
+                came += bytes.len();
+                report(Transmission::Received(text.unwrap_or(bytes)));
+                early.push_back(EarlyMessage { bytes: bytes.to_vec(), text: text.map(Box::from), end });
             };
             let received = poll_fn(|cx| line.poll_next(cx, &mut |chunk| read_ahead.push(chunk, &mut keep)));
             let error = match timeout_at(deadline, received).await {
@@ -228,13 +241,11 @@ impl<L: DuplexSource> Conversation<L> {
                 Ok(Err(reason)) => reason,
                 Err(_) => Reason::new(Code::SourceFailed, "the upstream did not send the expected response in time"),
             };
-            let last = self.early.iter().skip(from).last().map_or_else(
-                || "received nothing".to_owned(),
-                |(message, _)| {
-                    let words = &message[..message.len().min(MAX_QUOTED_BYTES)];
-                    format!("last message received: {}", String::from_utf8_lossy(words).trim())
-                },
-            );
+            let last =
+                self.early.iter().skip(from).rfind(|message| !message.bytes.trim_ascii().is_empty()).map_or_else(
+                    || "received nothing".to_owned(),
+                    |message| format!("last message received: {}", message.quote()),
+                );
             return Err(Reason::new(error.code, format!("{}; the flow was waiting for {test}; {last}", error.detail)));
         }
     }
@@ -242,11 +253,9 @@ impl<L: DuplexSource> Conversation<L> {
     /// Replies to the messages that arrived during a `hello` step, because the upstream may wait for a reply before it
     /// continues.
     fn reply_from(&mut self, mut at: usize, awaited: &mut ConditionMatcher) {
-        while let Some((message, _)) = self.early.get(at) {
-            let auto_reply = match awaited.find(message) {
-                Some(_) => None,
-                None => auto_reply(&mut self.replies, message, &self.names),
-            };
+        while let Some(message) = self.early.get(at) {
+            let text = message.text.as_deref().filter(|text| awaited.find(text).is_none());
+            let auto_reply = text.and_then(|text| auto_reply(&mut self.replies, text, &self.names));
             let is_alone = auto_reply.as_ref().is_some_and(|auto_reply| auto_reply.is_alone);
             if let Some(text) = auto_reply.and_then(|auto_reply| auto_reply.text) {
                 send(&mut self.line, Outgoing::Text(ended(text, self.ending)));
@@ -262,7 +271,7 @@ impl<L: DuplexSource> Conversation<L> {
 
 impl<L: DuplexSource> Source for Conversation<L> {
     fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>> {
-        if let Some((bytes, end)) = self.early.pop_front() {
+        if let Some(EarlyMessage { bytes, end, .. }) = self.early.pop_front() {
             take(Chunk { bytes: &bytes, end });
             return Poll::Ready(Ok(()));
         }
@@ -278,12 +287,12 @@ impl<L: DuplexSource> Source for Conversation<L> {
         }
         let mut answers = Vec::new();
         let read = line.poll_next(cx, &mut |chunk| {
-            read_ahead.push(chunk, &mut |message, end| {
-                let auto_reply = auto_reply(replies, message, names);
+            read_ahead.push(chunk, &mut |Received { bytes, text, end }| {
+                let auto_reply = text.and_then(|text| auto_reply(replies, text, names));
                 if auto_reply.as_ref().is_none_or(|auto_reply| !auto_reply.is_alone) {
-                    take(Chunk { bytes: message, end });
+                    take(Chunk { bytes, end });
                 } else {
-                    report(Transmission::Received(message));
+                    report(Transmission::Received(text.unwrap_or(bytes)));
                 }
                 answers.extend(auto_reply.and_then(|auto_reply| auto_reply.text).map(|text| ended(text, ending)));
             });

@@ -21,7 +21,8 @@ use tracing::info;
 use super::{
     Chunk, End, Source,
     bytes::poll_read,
-    conversation::{DuplexSource, Outgoing, Script, begin},
+    conversation::{Script, begin},
+    duplex::{DuplexSource, Outgoing},
     secrets::SourceSecrets,
     spawner,
     tcp::poll_send,

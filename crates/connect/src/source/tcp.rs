@@ -12,8 +12,9 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use super::{
     Chunk, End, Source,
     bytes::poll_read,
-    conversation::{DuplexSource, Outgoing, Script, begin},
-    dial::dial,
+    conversation::{Script, begin},
+    duplex::{DuplexSource, Outgoing},
+    proxy::{Proxy, connect},
     tls::{Files, Trust},
     upstreams::ConnectionAttempt,
 };
@@ -21,11 +22,12 @@ use super::{
 /// Connects, performs the TLS handshake if configured, and runs the `hello` steps.
 pub(super) async fn open(
     tcp: &Tcp,
+    proxy: Option<Proxy>,
     script: Script,
     trust: Trust,
     call: ConnectionAttempt,
 ) -> Result<Box<dyn Source>, Reason> {
-    let stream = dial(&tcp.address).await?;
+    let stream = connect(proxy.as_ref(), &tcp.address).await?;
     if !tcp.tls {
         return begin(Connection { stream, call, close: End::Closed, out: Vec::new() }, script).await;
     }

@@ -5,7 +5,9 @@
 
 use std::sync::Arc;
 
-use hyper::{HeaderMap, Request, Response};
+use bytes::Bytes;
+use hyper::{HeaderMap, Request, Response, header::PROXY_AUTHORIZATION};
+use tenure_core::flow::spec::HIDDEN;
 
 /// One part of the conversation with an upstream. **The text may contain secrets.**
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -20,7 +22,18 @@ pub enum Transmission<'a> {
     Ping,
     /// A message that arrived during the `hello` steps, or that an automatic reply consumed.
     Received(&'a [u8]),
+    /// An access token or a signature that is about to be sent. The listener must mask it from now on.
+    Credential {
+        /// The name of the parameter.
+        name: &'a str,
+        /// The token or the signature.
+        value: &'a str,
+    },
 }
+
+/// A request extension with the body to show. Requests without it, such as logins, are reported without their body.
+#[derive(Clone)]
+pub(crate) struct ShownBody(pub(crate) Bytes);
 
 /// A callback for each [`Transmission`]. Must not block.
 pub type TranscriptListener = Arc<dyn Fn(Transmission<'_>) + Send + Sync>;
@@ -47,6 +60,9 @@ pub(crate) fn report_request<B>(request: &Request<B>) {
     with_listener(|listener| {
         let line = format!("{} {} {:?}", request.method(), request.uri(), request.version());
         listener(Transmission::Request(&head(line, request.headers())));
+        if let Some(ShownBody(body)) = request.extensions().get() {
+            listener(Transmission::Sent(&String::from_utf8_lossy(body)));
+        }
     });
 }
 
@@ -58,7 +74,9 @@ pub(crate) fn report_response<B>(response: &Response<B>) {
 }
 
 fn head(first_line: String, headers: &HeaderMap) -> String {
-    let headers =
-        headers.iter().map(|(name, value)| format!("\n{name}: {}", String::from_utf8_lossy(value.as_bytes())));
+    let headers = headers.iter().map(|(name, value)| {
+        let shown = if name == PROXY_AUTHORIZATION { HIDDEN.as_bytes() } else { value.as_bytes() };
+        format!("\n{name}: {}", String::from_utf8_lossy(shown))
+    });
     std::iter::once(first_line).chain(headers).collect()
 }

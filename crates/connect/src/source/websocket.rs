@@ -13,7 +13,7 @@ use tenure_core::{
     flow::{
         Reason,
         reason::Code,
-        spec::{DEFAULT_MAX_MESSAGE_BYTES, Document, Subprotocols, WebSocket, fill},
+        spec::{Document, Subprotocols, WebSocket, fill},
     },
     id::FlowId,
 };
@@ -30,16 +30,20 @@ use tokio_tungstenite::{
 
 use super::{
     Chunk, End, Source,
-    conversation::{DuplexSource, Outgoing, PlaceholderValues, Script, begin},
-    dial::dial,
+    conversation::{PlaceholderValues, Script, begin},
+    duplex::{DuplexSource, Outgoing},
     frame_limit::FrameLimit,
     handshake::{Request, perform},
+    proxy::{Proxy, connect},
     request::{address, headers, is_secure, shown, uri},
     secrets::SourceSecrets,
     tls::{Files, Trust},
     upstreams::ConnectionAttempt,
 };
-use crate::http::{DEFAULT_USER_AGENT, basic_auth};
+use crate::{
+    compression::max_message_bytes,
+    http::{DEFAULT_USER_AGENT, basic_auth},
+};
 
 /// Delay before reconnecting to a server that reported a restart or overload (close code 1012 or 1013).
 const RESTART_DELAY: Duration = Duration::from_secs(5);
@@ -59,6 +63,7 @@ pub(super) struct WebSocketTarget {
     subprotocols: Vec<String>,
     flow: FlowId,
     files: Files,
+    proxy: Option<Proxy>,
     max_message: u32,
     is_finite: bool,
 }
@@ -99,8 +104,8 @@ impl WebSocketTarget {
             subprotocols,
             flow: document.id.clone(),
             files: Files { ca: ws.tls_ca.clone(), certificate: ws.tls_cert.clone(), key: ws.tls_key.clone() },
-            // A message may contain many lines, so it may be larger than one record.
-            max_message: document.codec.max_record().max(DEFAULT_MAX_MESSAGE_BYTES),
+            proxy: Proxy::of(document, secrets)?,
+            max_message: max_message_bytes(&document.codec),
             is_finite: document.source.finite,
         })
     }
@@ -113,8 +118,8 @@ pub(super) async fn open(
     trust: Trust,
     call: ConnectionAttempt,
 ) -> Result<Box<dyn Source>, Reason> {
-    let WebSocketTarget { uri, address, files, .. } = &target;
-    let stream = dial(address).await?;
+    let WebSocketTarget { uri, address, files, proxy, .. } = &target;
+    let stream = connect(proxy.as_ref(), address).await?;
     if is_secure(uri) {
         let stream = trust.encrypt(files.clone(), address, stream, || call.was_closed()).await?;
         greet(stream, &target, script, call).await
@@ -221,6 +226,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin + Send> DuplexSource for Socket<S> {
         }
         let flushed = ready!(socket.poll_flush(cx));
         Poll::Ready(flushed.map_err(|error| self.connection_failed(&error)))
+    }
+
+    fn has_messages(&self) -> bool {
+        true
     }
 }
 

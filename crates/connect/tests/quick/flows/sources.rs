@@ -127,14 +127,14 @@ async fn a_connection_that_breaks_is_told_from_one_that_ends() {
 
 // TLS
 
-struct Authority {
+pub(crate) struct Authority {
     directory: tempfile::TempDir,
-    acceptor: TlsAcceptor,
+    pub(crate) acceptor: TlsAcceptor,
 }
 
 impl Authority {
     /// Creates a new CA, writes its certificate to a file, and sets up a TLS acceptor with a certificate for `name`.
-    fn for_server(name: &str) -> Authority {
+    pub(crate) fn for_server(name: &str) -> Authority {
         let mut ca = rcgen::CertificateParams::new(Vec::new()).unwrap();
         ca.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
         let ca = rcgen::CertifiedIssuer::self_signed(ca, rcgen::KeyPair::generate().unwrap()).unwrap();
@@ -155,7 +155,7 @@ impl Authority {
         Authority { directory, acceptor: TlsAcceptor::from(Arc::new(config)) }
     }
 
-    fn file(&self) -> PathBuf {
+    pub(crate) fn file(&self) -> PathBuf {
         self.directory.path().join("ca.pem")
     }
 }

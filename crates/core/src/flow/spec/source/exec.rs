@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{FeedEnd, SourceCapabilities, SourceSettings};
+use super::{Compression, FeedEnd, SourceCapabilities, SourceSettings};
 use crate::{
     flow::{
         guarantees::Replay,
@@ -23,13 +23,24 @@ pub struct Exec {
     /// contain `{position}`, `{position|DEFAULT}` and parameters. Default: nothing is written.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub hello: Option<Hello>,
+    /// The format in which the command compresses its standard output: `gzip`, `deflate` or `zstd`. Default: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub compression: Option<Compression>,
 }
 
 impl Exec {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "exec",
-        added: &[("source.exec.hello.[]", Release(0, 2, 0)), ("source.exec.hello.~{position|", Release(0, 2, 0))],
-        row_fields: &[("hello.*.expect.**", RowField::TEXT), ("hello.**", RowField::ThroughParam)],
+        added: &[
+            ("source.exec.hello.[]", Release(0, 2, 0)),
+            ("source.exec.hello.~{position|", Release(0, 2, 0)),
+            ("source.exec.compression", Release(0, 3, 0)),
+        ],
+        row_fields: &[
+            ("compression", RowField::Plain("gzip")),
+            ("hello.*.expect.**", RowField::TEXT),
+            ("hello.**", RowField::ThroughParam),
+        ],
     };
 }
 
@@ -53,6 +64,10 @@ impl SourceSettings for Exec {
 
     fn command(&self) -> Option<&str> {
         Some(&self.name)
+    }
+
+    fn compression(&self) -> Option<Compression> {
+        self.compression
     }
 
     fn control_messages(&self) -> ControlMessages<'_> {

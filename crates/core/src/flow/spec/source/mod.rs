@@ -1,17 +1,21 @@
 //! The `source` section of a flow document. Each kind of source is described in a file of its own.
 
+mod compression;
 mod exec;
 mod http;
 mod ingest;
+mod proxy;
 mod section;
 mod settings;
 mod tcp;
 mod websocket;
 
 pub use self::{
+    compression::Compression,
     exec::Exec,
     http::HttpSource,
-    ingest::Ingest,
+    ingest::{Ingest, IngestSignature, IngestSignatureEncoding},
+    proxy::{ProxyProtocol, ProxyUrl},
     section::Readers,
     settings::{FeedEnd, SourceCapabilities, SourceSettings},
     tcp::Tcp,

@@ -3,12 +3,19 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{SourceCapabilities, SourceSettings};
+use super::{
+    Compression, SourceCapabilities, SourceSettings,
+    proxy::{check_proxy, proxy_note},
+};
 use crate::{
-    flow::spec::{
-        AnswerRule, ConnectorInfo, ControlMessages, Document, Hello, Keepalive, ProblemList, RowField, Secret,
-        check::{check_own_certificate, is_host_port},
-        is_default,
+    flow::{
+        guarantees::Replay,
+        spec::{
+            AnswerRule, ConnectorInfo, ControlMessages, Document, Hello, Keepalive, ProblemList, RowField, Secret,
+            Text,
+            check::{check_own_certificate, is_host_port},
+            is_default,
+        },
     },
     version::Release,
 };
@@ -47,6 +54,16 @@ pub struct Tcp {
     /// Path of a PEM file with the private key for `tls_cert`. Default: the key is read from the `tls_cert` file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_key: Option<String>,
+    /// The format in which the upstream compresses everything that it sends: `gzip`, `deflate` or `zstd`. The stream is
+    /// decompressed before `expect` and `answers` see it. What Tenure sends is not compressed. Default: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub compression: Option<Compression>,
+    /// The proxy to connect through, as a string or a secret: `http://host:port` or `socks5://host:port`, with
+    /// `user:password@` before the host if the proxy requires a login. An HTTP proxy must allow `CONNECT` to the
+    /// upstream's port. Default: none; variables such as `HTTPS_PROXY` are used only if named, as in
+    /// `{ env: HTTPS_PROXY }`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub proxy: Option<Text>,
 }
 
 impl Tcp {
@@ -59,8 +76,11 @@ impl Tcp {
             ("source.tcp.keepalive", Release(0, 2, 0)),
             ("source.tcp.tls_cert", Release(0, 2, 0)),
             ("source.tcp.tls_key", Release(0, 2, 0)),
+            ("source.tcp.compression", Release(0, 3, 0)),
+            ("source.tcp.proxy", Release(0, 3, 0)),
         ],
         row_fields: &[
+            ("compression", RowField::Plain("gzip")),
             ("address", RowField::TEXT),
             ("tls", RowField::TEXT),
             ("keepalive.every", RowField::SPAN),
@@ -89,13 +109,16 @@ impl SourceSettings for Tcp {
             }
         }
         check_own_certificate("source.tcp", self.tls_cert.as_ref(), self.tls_key.as_ref(), problems);
+        check_proxy("source.tcp.proxy", self.proxy.as_ref(), problems);
         document.check_control_messages("source.tcp", self.control_messages(), problems);
         if self.keepalive.as_ref().is_some_and(|keepalive| keepalive.send.is_none()) {
             problems.add("source.tcp.keepalive", "requires `send`; only a WebSocket has built-in pings");
         }
     }
 
-    fn visit_secrets(&mut self, _visit: &mut dyn FnMut(&str, &mut Secret)) {}
+    fn visit_secrets(&mut self, visit: &mut dyn FnMut(&str, &mut Secret)) {
+        self.proxy.iter_mut().for_each(|proxy| proxy.visit_secret("proxy", visit));
+    }
 
     fn files(&self) -> Vec<&str> {
         [&self.tls_ca, &self.tls_cert, &self.tls_key].into_iter().filter_map(Option::as_deref).collect()
@@ -105,11 +128,23 @@ impl SourceSettings for Tcp {
         Some(&self.address)
     }
 
+    fn proxy(&self) -> Option<&Text> {
+        self.proxy.as_ref()
+    }
+
+    fn compression(&self) -> Option<Compression> {
+        self.compression
+    }
+
     fn control_messages(&self) -> ControlMessages<'_> {
         ControlMessages { hello: self.hello.as_ref(), keepalive: self.keepalive.as_ref(), answers: &self.answers }
     }
 
     fn qualifier(&self) -> Option<&'static str> {
         self.tls.then_some("with TLS")
+    }
+
+    fn notes(&self, _document: &Document, _replay: Replay) -> Vec<String> {
+        proxy_note(self.proxy.as_ref()).into_iter().collect()
     }
 }

@@ -5,16 +5,22 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{FeedEnd, SourceCapabilities, SourceSettings};
+use super::{
+    Compression, FeedEnd, SourceCapabilities, SourceSettings,
+    proxy::{check_proxy, proxy_note},
+};
 use crate::{
-    flow::spec::{
-        AnswerRule, ConnectorInfo, ControlMessages, Document, Hello, Keepalive, ProblemList, RowField, Secret, Text,
-        check::check_own_certificate,
+    flow::{
+        guarantees::Replay,
+        spec::{
+            AnswerRule, ConnectorInfo, ControlMessages, Document, Hello, Keepalive, ProblemList, RowField, Secret,
+            Text, check::check_own_certificate,
+        },
     },
     version::Release,
 };
 
-/// A source that reads from a WebSocket. Compression is not supported.
+/// A source that reads from a WebSocket. The extension `permessage-deflate` is not supported.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct WebSocket {
@@ -52,6 +58,18 @@ pub struct WebSocket {
     /// Path of a PEM file with the private key for `tls_cert`. Default: the key is read from the `tls_cert` file.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_key: Option<String>,
+    /// The format in which the upstream compresses each message: `gzip`, `deflate` or `zstd`. Messages are decompressed
+    /// before `expect` and `answers` see them, and a message that is plain text is read as it is. A message that is
+    /// corrupt, or larger than the limit for one message once decompressed, is rejected. What Tenure sends is not
+    /// compressed. Default: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub compression: Option<Compression>,
+    /// The proxy to connect through, as a string or a secret: `http://host:port` or `socks5://host:port`, with
+    /// `user:password@` before the host if the proxy requires a login. An HTTP proxy must allow `CONNECT` to the
+    /// upstream's port. Default: none; variables such as `HTTPS_PROXY` are used only if named, as in
+    /// `{ env: HTTPS_PROXY }`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub proxy: Option<Text>,
 }
 
 impl WebSocket {
@@ -70,8 +88,11 @@ impl WebSocket {
             ("source.websocket.subprotocol.[]", Release(0, 3, 0)),
             ("source.websocket.subprotocol.~,", Release(0, 3, 0)),
             ("source.websocket.subprotocol.~{", Release(0, 3, 0)),
+            ("source.websocket.compression", Release(0, 3, 0)),
+            ("source.websocket.proxy", Release(0, 3, 0)),
         ],
         row_fields: &[
+            ("compression", RowField::Plain("gzip")),
             ("keepalive.every", RowField::SPAN),
             ("hello.*.expect.**", RowField::TEXT),
             ("answers.*.to.**", RowField::TEXT),
@@ -93,6 +114,7 @@ impl SourceSettings for WebSocket {
         document.check_url("source.websocket.url", "ws", &self.url, problems);
         document.check_template("source.websocket.url", &self.url, problems);
         check_own_certificate("source.websocket", self.tls_cert.as_ref(), self.tls_key.as_ref(), problems);
+        check_proxy("source.websocket.proxy", self.proxy.as_ref(), problems);
         document.check_control_messages("source.websocket", self.control_messages(), problems);
         document.check_headers("source.websocket", &self.headers, problems);
         for name in self.other_templates() {
@@ -105,6 +127,7 @@ impl SourceSettings for WebSocket {
 
     fn visit_secrets(&mut self, visit: &mut dyn FnMut(&str, &mut Secret)) {
         self.headers.iter_mut().for_each(|(name, value)| value.visit_secret(name, visit));
+        self.proxy.iter_mut().for_each(|proxy| proxy.visit_secret("proxy", visit));
     }
 
     fn files(&self) -> Vec<&str> {
@@ -113,6 +136,14 @@ impl SourceSettings for WebSocket {
 
     fn request(&self) -> Option<(&str, &BTreeMap<String, Text>)> {
         Some((&self.url, &self.headers))
+    }
+
+    fn proxy(&self) -> Option<&Text> {
+        self.proxy.as_ref()
+    }
+
+    fn compression(&self) -> Option<Compression> {
+        self.compression
     }
 
     fn control_messages(&self) -> ControlMessages<'_> {
@@ -125,6 +156,10 @@ impl SourceSettings for WebSocket {
 
     fn position_settings(&self) -> &'static str {
         "the url or the hello"
+    }
+
+    fn notes(&self, _document: &Document, _replay: Replay) -> Vec<String> {
+        proxy_note(self.proxy.as_ref()).into_iter().collect()
     }
 }
 
