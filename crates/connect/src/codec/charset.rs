@@ -3,21 +3,50 @@
 use std::borrow::Cow;
 
 use encoding_rs::Encoding;
+use tenure_core::flow::spec::Codec;
+
+/// The start of the error for a record that is not UTF-8, in a flow without a `charset`.
+pub(super) const NOT_UTF8: &str = "not UTF-8: ";
+/// The start of the error for a record that is invalid in the flow's `charset`.
+pub(super) const NOT_IN_CHARSET: &str = "not valid text in the charset ";
 
 /// The character encoding of a flow's records.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Charset {
+    /// The codec's `charset` setting, which overrides `declared`.
+    own: Option<&'static Encoding>,
     /// The encoding that the source declared, if any.
-    pub(super) declared: Option<&'static Encoding>,
+    declared: Option<&'static Encoding>,
 }
 
 impl Charset {
-    /// Decodes `bytes` as UTF-8, and falls back to the declared charset. UTF-8 is tried first because servers often
-    /// declare a legacy encoding but send UTF-8, whereas legacy text is hardly ever valid UTF-8.
+    pub(crate) fn of(codec: &Codec) -> Charset {
+        Charset { own: codec.charset(), declared: None }
+    }
+
+    pub(super) fn with_declared(self, declared: Option<&'static Encoding>) -> Charset {
+        Charset { declared, ..self }
+    }
+
+    /// Decodes `bytes` as UTF-8, and falls back to the charset. UTF-8 is tried first because feeds with a legacy
+    /// encoding often contain UTF-8 too, whereas legacy text is hardly ever valid UTF-8. That does not hold for short
+    /// texts in multi-byte encodings such as GBK, so a codec with such a `charset` uses nothing else.
+    #[inline]
     pub(crate) fn decode(self, bytes: &[u8]) -> Result<Cow<'_, str>, String> {
-        std::str::from_utf8(bytes).map(Cow::Borrowed).or_else(|error| {
-            let text = self.declared.and_then(|it| it.decode_without_bom_handling_and_without_replacement(bytes));
-            text.ok_or_else(|| format!("not UTF-8: {error}"))
-        })
+        let decode = |charset: &'static Encoding| charset.decode_without_bom_handling_and_without_replacement(bytes);
+        match (std::str::from_utf8(bytes), self.own) {
+            (Ok(text), own) if own.is_none_or(Encoding::is_single_byte) => Ok(text.into()),
+            (Err(error), None) => self.declared.and_then(decode).ok_or_else(|| {
+                let fix = if Encoding::for_bom(bytes).is_some() && bytes.contains(&0) {
+                    "the feed seems to be UTF-16, so convert it or declare that charset in its Content-Type"
+                } else {
+                    "if the feed uses another encoding, set `charset` in the codec"
+                };
+                format!("{NOT_UTF8}{error}; {fix}")
+            }),
+            (_, own) => {
+                own.and_then(decode).ok_or_else(|| format!("{NOT_IN_CHARSET}{}", own.map_or("", Encoding::name)))
+            }
+        }
     }
 }

@@ -84,7 +84,7 @@ fn value<'t>(text: &'t str, place: &PointerTree) -> Option<Raw<'t>> {
     place.value(text).ok()?
 }
 
-fn plain(raw: Raw<'_>) -> Option<String> {
+pub(super) fn plain(raw: Raw<'_>) -> Option<String> {
     match raw.text.as_bytes().first()? {
         b'n' => None,
         b'"' => unquoted(raw).map(Into::into),

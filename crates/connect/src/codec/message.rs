@@ -1,10 +1,19 @@
 //! Splits a message that contains several records, and extracts the message's values that apply to all of those
 //! records.
 
+use std::borrow::Cow;
+
 use tenure_core::flow::spec::{Codec, Values, envelope_pointer};
 
-use super::ndjson::{PointerTree, Read, ValueTarget};
+use super::{
+    embedded::EmbeddedJson,
+    ndjson::{self, PointerTree, Read, ValueTarget},
+    position::Mark,
+};
 use crate::record::Rows;
+
+/// The target of the cursor. A message has no session, and its array of records occupies [`ValueTarget::Position`].
+const CURSOR: ValueTarget = ValueTarget::Session;
 
 /// Splits messages into records, for a codec whose `each` setting points to an array of records.
 #[derive(Debug)]
@@ -13,6 +22,9 @@ pub(super) struct Message {
     conditions: Box<[Values]>,
     /// The number of columns in a row, or 0 if no column takes its value from the enclosing message (`^/`).
     width: usize,
+    /// The pointer to the position, if it is a cursor beside the records.
+    cursor: Option<Box<str>>,
+    embedded: EmbeddedJson,
 }
 
 impl Message {
@@ -32,7 +44,26 @@ impl Message {
             places.add(pointer, ValueTarget::Condition(at));
         }
         let conditions = only.map(|(_, values)| values.clone()).collect();
-        Some(Message { places, conditions, width })
+        let cursor = codec.position().and_then(|position| envelope_pointer(position.pointer()));
+        cursor.into_iter().for_each(|pointer| places.add(pointer, CURSOR));
+        let embedded = EmbeddedJson::new(codec.settings().parse_json().iter().filter_map(|at| envelope_pointer(at)));
+        Some(Message { places, conditions, width, cursor: cursor.map(Box::from), embedded })
+    }
+
+    /// Applies the `parse_json` pointers that refer to the message.
+    pub(super) fn expand<'t>(&self, text: &'t str) -> Cow<'t, str> {
+        self.embedded.expand(text)
+    }
+
+    /// Returns the cursor of a parsed message. Some APIs send an empty cursor with the last page, which counts as none.
+    pub(super) fn cursor<'t>(&self, message: &Read<'t>) -> Result<Option<Mark<'t>>, String> {
+        let Some((raw, pointer)) = message.session.zip(self.cursor.as_ref()) else { return Ok(None) };
+        Ok(ndjson::mark(raw, pointer)?.filter(|mark| !mark.text.is_empty()))
+    }
+
+    /// True if the flow has a cursor, and the message does not even have a `null` in its place.
+    pub(super) fn lacks_cursor(&self, message: &Read<'_>) -> bool {
+        self.cursor.is_some() && message.session.is_none()
     }
 
     /// Parses a message, and returns the location of its records. Replaces the contents of `envelope` with one row that

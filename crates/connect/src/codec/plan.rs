@@ -9,6 +9,7 @@ use tenure_core::{
 };
 
 use super::{
+    charset::Charset,
     date_columns::DateColumns,
     format::{self, Format},
     message::Message,
@@ -17,6 +18,7 @@ use super::{
 /// Describes how to turn a flow's messages into rows.
 #[derive(Debug)]
 pub(super) struct Plan {
+    pub(super) charset: Charset,
     pub(super) format: Box<dyn Format>,
     /// Whether the upstream sends JSON.
     pub(super) is_json: bool,
@@ -26,7 +28,8 @@ pub(super) struct Plan {
     pub(super) has_positions: bool,
     /// Splits a message into several records. Present only if the codec has the `each` setting.
     pub(super) each: Option<Message>,
-    /// The JSON pointer of each column. An empty pointer selects the entire record. `None` marks a parameter column.
+    /// The JSON pointer of each column. An empty pointer selects the entire record. `None` marks a column whose
+    /// value does not come from the record.
     pub(super) columns: Box<[Option<Box<str>>]>,
     pub(super) dates: DateColumns,
 }
@@ -44,12 +47,15 @@ impl Plan {
 
     fn compile(codec: &Codec, columns: Box<[Option<Box<str>>]>, dates: DateColumns) -> Plan {
         let forms = codec.capabilities();
+        let extra = dates.extra_pointers().map(|pointer| Some(Box::from(pointer)));
+        let cells: Vec<_> = columns.iter().cloned().chain(extra).collect();
         Plan {
-            format: format::compile(codec, &columns),
+            charset: Charset::of(codec),
+            format: format::compile(codec, &cells),
             is_json: forms.input == RecordForm::Json,
             has_fields: forms.records == RecordForm::Json && columns.iter().flatten().any(|at| at.starts_with('/')),
-            has_positions: codec.position().is_some(),
-            each: Message::new(codec, &columns),
+            has_positions: codec.position().is_some_and(|position| !position.is_cursor()),
+            each: Message::new(codec, &cells),
             columns,
             dates,
         }

@@ -12,6 +12,7 @@ use super::{
     ndjson::{self, Read},
     observer::Observer,
     opening::Opening,
+    paging::MorePages,
     repeats::{Novelty, Repeats},
     row::RowReader,
 };
@@ -29,9 +30,10 @@ const ROW_BYTES_PER_BYTE: usize = 3;
 #[derive(Debug)]
 pub(super) struct Records {
     pub(super) rows: RowReader,
-    /// Column values that come from the latest message rather than from one of its records. Present only if the codec
-    /// has the `each` setting.
-    envelope: Option<Box<Rows>>,
+    /// Present only if the codec has the `each` setting.
+    envelope: Option<Box<Envelope>>,
+    /// Present only if the source has the `has_more` setting.
+    pub(super) pages: Option<Box<MorePages>>,
     /// Detects duplicate records. `None` if the flow document does not declare how positions are ordered.
     pub(super) repeats: Option<Box<Repeats>>,
     /// The latest position, or an empty position if none has been seen yet. It is only tracked if the codec has a
@@ -49,8 +51,17 @@ pub(super) struct Records {
     /// Whether the sink is at-least-once. If so, a record that might be a duplicate is sent to the sink rather than
     /// rejected.
     takes_repeats: bool,
-    /// Whether the sink needs to know where each message ends, because its reader can resume within a batch.
+    /// Whether the sink needs to know where each message ends, because it can store a position within a batch.
     notes_message_ends: bool,
+}
+
+/// The state of a flow whose messages contain several records.
+#[derive(Debug)]
+struct Envelope {
+    /// Column values that come from the latest message rather than from one of its records.
+    values: Rows,
+    /// Whether a cursor has been stored or received. From then on, a message without one is merely the last page.
+    has_had_cursor: bool,
 }
 
 /// The state of the message being decoded.
@@ -66,6 +77,10 @@ struct Reading<'b, 't> {
     /// A hash of the values that all records of this message share. It lets duplicate detection tell apart identical
     /// records from different messages.
     context: u64,
+    /// Whether a record without a position suggests that the codec's `position` is wrong.
+    expects_position: bool,
+    /// False if the codec has `each`, and the message has neither records nor a cursor.
+    is_page: bool,
 }
 
 impl Records {
@@ -74,7 +89,12 @@ impl Records {
         let repeats = Repeats::above(spec, stored.clone());
         let filters = spec.codec.filters();
         Records {
-            envelope: rows.plan.each.as_ref().map(|_| Box::default()),
+            envelope: rows
+                .plan
+                .each
+                .as_ref()
+                .map(|_| Box::new(Envelope { values: Rows::default(), has_had_cursor: stored.is_some() })),
+            pages: MorePages::of(spec),
             rows,
             latest: (filters && repeats.is_none()).then(|| Box::new(stored.unwrap_or_default())),
             repeats,
@@ -83,7 +103,8 @@ impl Records {
             max_record: spec.codec.max_record(),
             is_ingest: spec.source.capabilities().is_pushed,
             takes_repeats: spec.sink.database().is_none(),
-            notes_message_ends: matches!(spec.sink, Sink::Serve(_)),
+            notes_message_ends: matches!(spec.sink, Sink::Serve(_))
+                || matches!(&spec.sink, Sink::Http(http) if http.sends_single_records()),
         }
     }
 
@@ -92,6 +113,8 @@ impl Records {
         let (extent, rejected) = (batch.rows.extent(), batch.rejected.len());
         let limit = MAX_MESSAGE_ROW_BYTES + ROW_BYTES_PER_BYTE * text.len();
         let max_weight = batch.rows.weight() + limit;
+        let expanded = self.rows.plan.each.as_ref().map(|each| each.expand(text));
+        let json = expanded.as_deref().unwrap_or(text);
         let mut reading = Reading {
             batch,
             decoded: Decoded::default(),
@@ -99,15 +122,17 @@ impl Records {
             is_too_heavy: false,
             last_mark: None,
             context: 0,
+            expects_position: self.rows.has_positions(),
+            is_page: self.envelope.is_none(),
         };
         match self.envelope.take() {
             Some(mut envelope) => {
-                self.elements(&mut envelope, text, limit, &mut reading);
+                self.elements(&mut envelope, json, limit, &mut reading);
                 self.envelope = Some(envelope);
             }
             None => self.record(text, None, true, &mut reading),
         }
-        let Reading { batch, mut decoded, is_too_heavy, last_mark, .. } = reading;
+        let Reading { batch, mut decoded, is_too_heavy, last_mark, expects_position, is_page, .. } = reading;
         let must_read_again = self.repeats.as_ref().is_some_and(|repeats| repeats.must_read_again());
         if is_too_heavy || must_read_again {
             batch.rows.truncate(extent);
@@ -126,11 +151,15 @@ impl Records {
             );
             return self.unreadable(Rejected::new(error, text.as_bytes()), batch);
         }
+        self.rows.annotate(&mut batch.rejected[rejected..]);
+        if let Some(pages) = &mut self.pages {
+            pages.note(json, is_page);
+        }
         decoded.has_moved = self.advance(last_mark.as_ref(), batch);
         if self.notes_message_ends && decoded.rows > 0 {
             batch.end_message(decoded.has_moved);
         }
-        decoded.lacks_position = decoded.rows > 0 && last_mark.is_none() && self.rows.has_positions();
+        decoded.lacks_position = decoded.rows > 0 && last_mark.is_none() && expects_position;
         // Count the message as good only if at least one column reads a field of the record. Without such a column,
         // every line becomes a row, even an error message from the upstream. A stored row then proves nothing.
         let is_good =
@@ -140,7 +169,8 @@ impl Records {
     }
 
     /// Adds a message without any readable record to the batch's rejected records.
-    pub(super) fn unreadable(&mut self, rejected: Rejected, batch: &mut Batch) -> Decoded {
+    pub(super) fn unreadable(&mut self, mut rejected: Rejected, batch: &mut Batch) -> Decoded {
+        self.rows.annotate(std::slice::from_mut(&mut rejected));
         self.observer.message(&rejected.raw, false, false);
         batch.rejected.push(rejected);
         Decoded::REJECTED
@@ -162,10 +192,27 @@ impl Records {
         position.map(|position| batch.position.get_or_insert_default().set(position)).is_some()
     }
 
-    fn elements<'t>(&mut self, around: &mut Rows, text: &'t str, limit: usize, reading: &mut Reading<'_, 't>) {
+    fn elements<'t>(&mut self, envelope: &mut Envelope, text: &'t str, limit: usize, reading: &mut Reading<'_, 't>) {
         let Some(each) = &self.rows.plan.each else { return };
-        match each.read(text, around, limit) {
-            Ok(Read { position: Some(records), is_wanted, .. }) if records.text != "null" => {
+        let Envelope { values: around, has_had_cursor } = envelope;
+        let (message, cursor) = match each.read(text, around, limit).and_then(|it| Ok((each.cursor(&it)?, it))) {
+            Ok((cursor, message)) => (message, cursor),
+            Err(error) => {
+                reading.is_too_heavy = around.weight() > limit;
+                return reading.reject(Rejected::new(error, text.as_bytes()));
+            }
+        };
+        *has_had_cursor |= cursor.is_some();
+        reading.expects_position |= each.lacks_cursor(&message) && !*has_had_cursor;
+        reading.is_page = message.position.is_some() || cursor.is_some();
+        let has_cursor = cursor.is_some();
+        // A message's rows and its position always go into the same batch, so the cursor cannot be stored first.
+        if let Some(cursor) = cursor {
+            self.opening.iter_mut().for_each(|opening| opening.note(&cursor));
+            reading.last_mark = Some(cursor);
+        }
+        match message {
+            Read { position: Some(records), is_wanted, .. } if records.text != "null" => {
                 self.observer.array_found();
                 reading.context = context_of(around);
                 ndjson::elements_while(records, |record| {
@@ -177,7 +224,9 @@ impl Records {
                     !reading.is_too_heavy
                 });
             }
-            Ok(Read { is_wanted: true, position, .. }) => {
+            // Some APIs leave out the array of an empty page.
+            Read { is_wanted: true, .. } if has_cursor && !self.is_ingest => self.observer.array_found(),
+            Read { is_wanted: true, position, .. } => {
                 if self.is_ingest {
                     let error = "the message has no records in the field that the codec's `each` setting points to";
                     return reading.reject(Rejected::valid(error, text.as_bytes()));
@@ -185,13 +234,9 @@ impl Records {
                 reading.decoded.filtered += usize::from(position.is_none());
                 self.observer.note_symptom(SymptomKind::NoArray, text.as_bytes());
             }
-            Ok(_) => {
+            Read { .. } => {
                 reading.decoded.filtered += 1;
                 self.observer.note_symptom(SymptomKind::Filtered, text.as_bytes());
-            }
-            Err(error) => {
-                reading.is_too_heavy = around.weight() > limit;
-                reading.reject(Rejected::new(error, text.as_bytes()));
             }
         }
     }
@@ -245,7 +290,7 @@ impl Records {
             ),
             (_, content) => {
                 match (mark, content) {
-                    (None, _) if self.rows.has_positions() => {
+                    (None, _) if reading.expects_position => {
                         self.observer.note_symptom(SymptomKind::NoPosition, text.as_bytes())
                     }
                     (_, Content::NullRow) => self.observer.note_symptom(SymptomKind::NullRow, text.as_bytes()),

@@ -4,14 +4,19 @@
 //! object of its columns, because the original record is gone by then. Nothing marks which of the two a stored record is,
 //! so this module decides that from the record's error and its form.
 
-use tenure_core::flow::spec::{Spec, envelope_pointer};
+use std::borrow::Cow;
+
+use tenure_core::flow::spec::{RecordForm, Spec, envelope_pointer};
 
 use super::{
-    format::Content,
+    charset::{NOT_IN_CHARSET, NOT_UTF8},
+    column_arrival::{NOT_STORED, without_arrival_note},
+    date_columns::NOT_A_TIME,
+    format::{Content, UNREADABLE},
     ndjson::{self, PointerTree, Read, ValueTarget},
     row::RowReader,
 };
-use crate::record::{Batch, Rejected, Rows, SECRETS_HIDDEN};
+use crate::record::{Batch, Cell, Rejected, Rows, SECRETS_HIDDEN};
 
 /// Parts of the error messages of the codec, in this release and in earlier ones.
 const CODEC_ERRORS: &[&str] = &[
@@ -26,9 +31,15 @@ const CODEC_ERRORS: &[&str] = &[
     "so this record may be a duplicate",
     "is not a valid date when read with",
     CUT_OFF,
+    NOT_A_TIME,
+    NOT_IN_CHARSET,
+    NOT_UTF8,
+    UNREADABLE,
 ];
 /// The error for a record that was received only in part.
 pub(super) const CUT_OFF: &str = "the connection ended in the middle of this record";
+/// The start of the error for a message of which only a part could be decompressed.
+const NOT_DECOMPRESSED: &str = "cannot decompress";
 /// The start of an explanation that is appended to a record's error if the record cannot be replayed.
 const NOT_REPLAYED: &str = "; not replayed: ";
 const AMBIGUOUS: &str = "Tenure cannot determine whether this text is a whole record, a row or one value of a row";
@@ -44,6 +55,8 @@ pub(crate) struct Replayer {
     stored_row: PointerTree,
     /// Whether a column or a filter takes a value from the message that contains a record.
     uses_envelope: bool,
+    /// Whether the codec turns lines of text into JSON objects, so that a stored row is never in the feed's format.
+    converts_records: bool,
 }
 
 /// Why a stored record did not become a row.
@@ -64,31 +77,57 @@ impl Replayer {
         }
         let is_of_envelope = |pointer: &str| envelope_pointer(pointer).is_some();
         let uses_envelope = reader.plan.columns.iter().flatten().any(|pointer| is_of_envelope(pointer))
+            || reader.plan.dates.extra_pointers().any(is_of_envelope)
             || spec.codec.conditions().any(|(at, _)| is_of_envelope(at));
-        Replayer { reader, columns, stored_row, uses_envelope }
+        let converts_records = !reader.is_json() && spec.codec.capabilities().records == RecordForm::Json;
+        Replayer { reader, columns, stored_row, uses_envelope, converts_records }
     }
 
     /// Adds a stored record to `batch`, as rows or as a rejected record. Returns the number of records that the
     /// document's filter excludes. The batch's position is not changed, and records are not checked for repeats.
-    pub(crate) fn replay(&self, stored: Rejected, batch: &mut Batch) -> usize {
-        let is_complete = stored.is_complete() && !stored.error.starts_with(CUT_OFF);
+    pub(crate) fn replay(&mut self, stored: Rejected, batch: &mut Batch) -> usize {
+        let is_complete =
+            stored.is_complete() && ![CUT_OFF, NOT_DECOMPRESSED].iter().any(|it| stored.error.starts_with(it));
         let error = stored.error.split(NOT_REPLAYED).next().unwrap_or_default();
-        let result = match std::str::from_utf8(&stored.raw) {
+        // A record is stored in the feed's charset only if it was rejected before it was converted to UTF-8.
+        let text = std::str::from_utf8(&stored.raw)
+            .map(Cow::Borrowed)
+            .or_else(|_| self.reader.plan.charset.decode(&stored.raw));
+        let is_of_codec = CODEC_ERRORS.iter().any(|known| without_arrival_note(error).contains(known));
+        let before = batch.rejected.len();
+        let result = match text {
             Ok(_) if error.contains(SECRETS_HIDDEN) => Err(ReplayError::Incomplete("its values would be changed")),
-            Ok(text) if is_complete => self.decode(text, error, batch),
-            _ => Err(ReplayError::Invalid(error.to_owned())),
+            Ok(text) if is_complete => {
+                match self.reader.arrival_mut().filter(|_| is_of_codec).map(|arrival| arrival.restore(error)) {
+                    Some(Err(why)) => Err(ReplayError::Incomplete(why)),
+                    Some(Ok(())) | None => self.decode(&text, is_of_codec, batch),
+                }
+            }
+            _ => {
+                batch.rejected.push(Rejected { error: error.into(), ..stored });
+                return 0;
+            }
         };
-        let error = match result {
-            Ok(filtered) => return filtered,
-            Err(ReplayError::Invalid(error)) => error,
-            Err(ReplayError::Incomplete(why)) => format!("{error}{NOT_REPLAYED}{why}"),
+        let filtered = match result {
+            Ok(filtered) => filtered,
+            Err(ReplayError::Invalid(error)) => {
+                batch.rejected.push(Rejected { error: error.into(), ..stored });
+                0
+            }
+            Err(ReplayError::Incomplete(why)) => {
+                batch.rejected.push(Rejected { error: format!("{error}{NOT_REPLAYED}{why}").into(), ..stored });
+                return 0;
+            }
         };
-        batch.rejected.push(Rejected { error: error.into(), ..stored });
-        0
+        self.reader.annotate(&mut batch.rejected[before..]);
+        filtered
     }
 
-    fn decode(&self, text: &str, error: &str, batch: &mut Batch) -> Result<usize, ReplayError> {
-        if !CODEC_ERRORS.iter().any(|known| error.contains(known)) {
+    fn decode(&self, text: &str, is_of_codec: bool, batch: &mut Batch) -> Result<usize, ReplayError> {
+        if !is_of_codec {
+            if self.converts_records && self.stores_only_the_record() {
+                return self.converted_record(text, &mut batch.rows).map(|()| 0);
+            }
             let stored = self.stored_columns(text);
             // A row whose only cell is a JSON object or array is stored as that value, which can look like anything.
             let has_one_field = matches!(&*self.reader.plan.columns, [Some(pointer)] if !pointer.is_empty());
@@ -98,10 +137,22 @@ impl Replayer {
             if let Some(stored) = stored {
                 return self.row(text, &stored, &mut batch.rows).map(|()| 0);
             }
+            if self.converts_records {
+                return Err(ReplayError::Incomplete(AMBIGUOUS));
+            }
+            if self.reader.arrival().is_some() {
+                return Err(ReplayError::Incomplete(NOT_STORED));
+            }
+        }
+        if self.reader.plan.format.depends_on_header() {
+            return Err(ReplayError::Incomplete(
+                "the header row was not stored with this record; set `fields` in the codec",
+            ));
         }
         let Some(each) = &self.reader.plan.each else { return self.record(text, None, &mut batch.rows) };
+        let expanded = each.expand(text);
         let mut envelope = Rows::default();
-        let message = each.read(text, &mut envelope, MAX_REPLAYED_ROW_BYTES).map_err(ReplayError::Invalid)?;
+        let message = each.read(&expanded, &mut envelope, MAX_REPLAYED_ROW_BYTES).map_err(ReplayError::Invalid)?;
         let mut records = Vec::new();
         if let Read { position: Some(array), .. } = message {
             ndjson::elements(array, |record| records.push(record));
@@ -146,10 +197,24 @@ impl Replayer {
         result
     }
 
+    fn stores_only_the_record(&self) -> bool {
+        matches!(&*self.reader.plan.columns, [Some(pointer)] if pointer.is_empty())
+    }
+
+    /// Restores a row whose only cell is the JSON form of a line.
+    fn converted_record(&self, text: &str, rows: &mut Rows) -> Result<(), ReplayError> {
+        if !ndjson::is_complete(text.as_bytes()) {
+            return Err(ReplayError::Incomplete(AMBIGUOUS));
+        }
+        rows.add(1);
+        rows.set(0, Cell::Json(text));
+        Ok(())
+    }
+
     /// Returns the keys of `text` if it is a JSON object with at least one of the table's columns, and so is a stored row.
     fn stored_columns(&self, text: &str) -> Option<serde_json::Map<String, serde_json::Value>> {
         // The only cell of such a row is the record itself.
-        if self.reader.is_json() && matches!(&*self.reader.plan.columns, [Some(pointer)] if pointer.is_empty()) {
+        if self.reader.is_json() && self.stores_only_the_record() {
             return None;
         }
         let stored: serde_json::Map<_, _> = serde_json::from_str(text).ok()?;
@@ -170,16 +235,22 @@ impl Replayer {
                 "only the row was stored, and a column seems to have been renamed since, so its value would be lost",
             ));
         }
+        if self.reader.arrival().is_some_and(|it| it.columns().any(|at| !stored.contains_key(&self.columns[at]))) {
+            return Err(ReplayError::Incomplete(NOT_STORED));
+        }
         rows.add(self.columns.len());
         self.reader.set_params(rows, MAX_REPLAYED_ROW_BYTES);
         let read = self.stored_row.read(text, &[], rows, MAX_REPLAYED_ROW_BYTES);
-        if read.and_then(|_| self.reader.plan.dates.rewrite(rows)).is_err() {
+        if read.and_then(|_| self.reader.plan.dates.rewrite_stored(rows)).is_err() {
             rows.pop();
-            return Err(ReplayError::Incomplete("the row does not fit the document's `date_order`, or is too large"));
+            return Err(ReplayError::Incomplete(
+                "the row does not fit the document's `date_order`, `epoch` or `format`, or is too large",
+            ));
         }
         // Other keys belong to columns that were removed, or show that the text is a whole record.
         let mut as_record = Rows::default();
         if has_other_keys
+            && !self.converts_records
             && matches!(self.record(text, None, &mut as_record), Ok(0))
             && !as_record.row(0).iter().eq(rows.row(rows.len() - 1).iter())
         {
@@ -210,7 +281,7 @@ mod tests {
 
     /// Returns the rows, the errors of the records that are rejected again, and the number of filtered records.
     fn replayed(codec: &str, columns: &str, stored: Rejected) -> (Vec<String>, Vec<String>, usize) {
-        let (replayer, mut batch) = (Replayer::new(&spec(codec, columns)), Batch::default());
+        let (mut replayer, mut batch) = (Replayer::new(&spec(codec, columns)), Batch::default());
         let filtered = replayer.replay(stored, &mut batch);
         assert_eq!(batch.position, None);
         let names: Vec<Box<str>> = replayer.columns.iter().map(|name| name.as_str().into()).collect();
@@ -294,6 +365,34 @@ mod tests {
         let stored = Rejected::valid(format!("the record is an array{SECRETS_HIDDEN}"), br#"{"seq":"{account}"}"#);
         let (rows, errors, _) = replayed(r#"{"ndjson": {}}"#, COLUMNS, stored);
         assert_eq!((rows.len(), errors.len()), (0, 1));
+    }
+
+    #[test]
+    fn a_csv_line_is_replayed_only_if_its_field_names_are_known() {
+        let (header, columns) = (r#"{"csv": {"header": true}}"#, r#"{"n": "/a", "v": "/b"}"#);
+        let fields = r#"{"csv": {"fields": ["a", "b"], "delimiter": ";"}}"#;
+        let stored = rejected_by_codec(header, columns, "1;x");
+        assert_eq!(replayed(fields, columns, stored.clone()), only_rows(&[r#"{"n":"1","v":"x"}"#]));
+        assert!(replayed(header, columns, stored).1[0].ends_with("set `fields` in the codec"));
+        assert_eq!(replayed(fields, columns, rejected_by_codec(header, columns, "a;b")), (vec![], vec![], 1));
+    }
+
+    #[test]
+    fn a_row_from_csv_that_the_table_rejected_is_not_read_as_csv() {
+        let (csv, row) = (r#"{"csv": {"header": true}}"#, r#"{"n":"1","v":"x"}"#);
+        for columns in [r#"{"n": "/a", "v": "/b"}"#, r#"{"raw": ""}"#] {
+            assert_eq!(replayed(csv, columns, Rejected::valid(FROM_TABLE, row.as_bytes())), only_rows(&[row]));
+        }
+        let (csv, columns) = (r#"{"csv": {"fields": ["a", "b"]}}"#, r#"{"x": "/a", "y": "/b"}"#);
+        assert!(replayed(csv, columns, Rejected::valid(FROM_TABLE, row.as_bytes())).1[0].ends_with(AMBIGUOUS));
+    }
+
+    #[test]
+    fn a_record_is_replayed_once_the_document_has_its_charset() {
+        let stored = Rejected::new(format!("{NOT_UTF8}invalid"), b"{\"seq\":\"K\xf6ln\"}");
+        assert_eq!(replayed(r#"{"ndjson": {}}"#, COLUMNS, stored.clone()).1, [&*stored.error]);
+        let latin = r#"{"ndjson": {"charset": "latin1"}}"#;
+        assert_eq!(replayed(latin, COLUMNS, stored), only_rows(&[r#"{"n":"Köln","v":null}"#]));
     }
 
     #[test]

@@ -3,10 +3,11 @@
 use tenure_core::{flow::spec::Spec, sharing::Shared};
 
 use super::{
-    format::{Content, Record},
+    column_arrival::ArrivalColumns,
+    format::{Content, Layout, Record},
     plan::Plan,
 };
-use crate::record::{Cell, Row, Rows};
+use crate::record::{Cell, Rejected, Row, Rows};
 
 /// Number of rows for which a column must stay empty before its JSON pointer is suspected to be wrong.
 const EMPTY_COLUMN_THRESHOLD: u32 = 1_000;
@@ -15,19 +16,70 @@ const EMPTY_COLUMN_THRESHOLD: u32 = 1_000;
 #[derive(Debug)]
 pub(super) struct RowReader {
     pub(super) plan: Shared<Plan>,
-    /// The columns that store a flow parameter, as pairs of column index and parameter value.
-    params: Box<[(usize, Box<str>)]>,
+    extras: Option<Box<RowExtras>>,
     /// A bit set of the columns that have been empty in every row so far. Only the first 64 columns are tracked. The
     /// field `rows` counts the rows checked so far.
     empty: u64,
     rows: u32,
 }
 
+/// The parts of a [`RowReader`] that many flows do not need.
+#[derive(Debug)]
+struct RowExtras {
+    /// The columns that store a flow parameter, as pairs of column index and parameter value.
+    params: Box<[(usize, Box<str>)]>,
+    arrival: Option<Box<ArrivalColumns>>,
+    /// The header of the current connection or body, once it has been read.
+    header: Option<Box<Layout>>,
+}
+
 impl RowReader {
     pub(super) fn new(spec: &Spec) -> RowReader {
         let plan = Plan::of(spec);
         let empty = u64::MAX.checked_shr(64_u32.saturating_sub(plan.columns.len() as u32)).unwrap_or(0);
-        RowReader { plan, params: params(spec), empty, rows: 0 }
+        let (params, arrival) = (params(spec), ArrivalColumns::of(&spec.sink));
+        // A message header may rightly be missing from every message.
+        let of_arrival = arrival.iter().flat_map(|arrival| arrival.columns()).filter(|column| *column < 64);
+        let empty = of_arrival.fold(empty, |empty, column| empty & !(1 << column));
+        let has_extras = !params.is_empty() || arrival.is_some() || plan.format.has_header();
+        let extras = has_extras.then(|| Box::new(RowExtras { params, arrival, header: None }));
+        RowReader { plan, extras, empty, rows: 0 }
+    }
+
+    /// Returns the columns that store the time of arrival or a header of the message, if there are any.
+    pub(super) fn arrival(&self) -> Option<&ArrivalColumns> {
+        self.extras.as_ref()?.arrival.as_deref()
+    }
+
+    pub(super) fn arrival_mut(&mut self) -> Option<&mut ArrivalColumns> {
+        self.extras.as_mut()?.arrival.as_deref_mut()
+    }
+
+    /// Adds the values of the arrival columns to the errors of rejected records, so that a replay can restore them.
+    pub(super) fn annotate(&self, rejected: &mut [Rejected]) {
+        if let Some(arrival) = self.arrival() {
+            rejected.iter_mut().for_each(|rejected| arrival.annotate(rejected));
+        }
+    }
+
+    /// True if the next line is a header rather than a record.
+    #[inline]
+    pub(super) fn awaits_header(&self) -> bool {
+        self.extras.as_ref().is_some_and(|extras| extras.header.is_none() && self.plan.format.has_header())
+    }
+
+    /// Reads a line as the header. `text` is `None` if the line is unreadable.
+    pub(super) fn read_header(&mut self, text: Option<&str>) -> Result<(), String> {
+        let header = self.plan.format.header(text)?;
+        if let Some(extras) = &mut self.extras {
+            extras.header = header.map(Box::new);
+        }
+        Ok(())
+    }
+
+    /// Starts a connection or a body, which has a header of its own.
+    pub(super) fn forget_header(&mut self) {
+        self.extras.iter_mut().for_each(|extras| extras.header = None);
     }
 
     pub(super) fn is_json(&self) -> bool {
@@ -54,24 +106,35 @@ impl RowReader {
     ) -> Record<'t> {
         rows.reserve_first(text.len());
         rows.add(self.plan.columns.len());
+        let extra = self.plan.dates.extra();
+        if extra > 0 {
+            rows.widen(extra);
+        }
         if let Some(around) = around {
             let shared = around.iter().flat_map(Row::iter).enumerate().filter(|(_, cell)| *cell != Cell::Null);
             shared.for_each(|(column, cell)| rows.set(column, cell));
         }
         self.set_params(rows, max_weight);
-        match self.plan.format.read(text, rows, max_weight) {
+        if let Some(arrival) = self.arrival() {
+            arrival.fill(rows, max_weight);
+        }
+        let header = self.extras.as_ref().and_then(|extras| extras.header.as_deref());
+        let record = match self.plan.format.read(text, header, rows, max_weight) {
             Ok(record @ Record { content: Content::Filtered, .. }) => record,
             Ok(Record { mark, content }) => {
                 Record { mark, content: self.plan.dates.rewrite(rows).map_or_else(Content::Invalid, |()| content) }
             }
             Err(error) => Record { mark: None, content: Content::Invalid(error) },
-        }
+        };
+        rows.narrow(extra);
+        record
     }
 
     /// Sets the columns of the last row that store a flow parameter.
     #[inline]
     pub(super) fn set_params(&self, rows: &mut Rows, max_weight: usize) {
-        for (column, value) in &self.params {
+        let Some(extras) = &self.extras else { return };
+        for (column, value) in &extras.params {
             if rows.weight() <= max_weight {
                 rows.set(*column, Cell::Text(value));
             }

@@ -1,11 +1,14 @@
 //! The format of the `ndjson` codec.
 
+use std::borrow::Cow;
+
 use tenure_core::flow::spec::{Ndjson, Spec, Values, envelope_pointer};
 
-use super::{Content, Format, Record};
+use super::{Content, Format, Layout, Record};
 use crate::{
     codec::{
-        lines::Framer,
+        embedded::EmbeddedJson,
+        framing::Framer,
         ndjson::{self, Fields, PointerTree, ValueTarget},
     },
     record::Rows,
@@ -15,7 +18,8 @@ use crate::{
 #[derive(Debug)]
 pub(super) struct Json {
     places: PointerTree,
-    /// The pointer to the position, if the flow has one.
+    embedded: EmbeddedJson,
+    /// The pointer to the position, if each record has one.
     position: Option<Box<str>>,
     has_sessions: bool,
     conditions: Box<[Values]>,
@@ -31,7 +35,8 @@ impl Json {
         let own = columns.iter().enumerate().filter_map(|(column, place)| Some((column, place.as_ref()?)));
         let own = own.filter(|(_, place)| envelope_pointer(place).is_none());
         own.for_each(|(column, pointer)| places.add_column(pointer, column));
-        let position = codec.position.as_ref().map(|position| position.pointer());
+        let position =
+            codec.position.as_ref().filter(|position| !position.is_cursor()).map(|position| position.pointer());
         if let Some(pointer) = position {
             places.add(pointer, ValueTarget::Position);
         }
@@ -45,6 +50,9 @@ impl Json {
         }
         Json {
             places,
+            embedded: EmbeddedJson::new(
+                codec.parse_json.iter().map(String::as_str).filter(|at| envelope_pointer(at).is_none()),
+            ),
             position: position.map(Box::from),
             has_sessions: session.is_some(),
             conditions: only.map(|(_, values)| values.clone()).collect(),
@@ -52,14 +60,7 @@ impl Json {
             has_record_column: columns.iter().flatten().any(|place| matches!(&**place, "" | "^")),
         }
     }
-}
-
-impl Format for Json {
-    fn framer(&self, spec: &Spec) -> Framer {
-        Framer::of_json(spec.codec.max_message())
-    }
-
-    fn read<'t>(&self, text: &'t str, rows: &mut Rows, max_weight: usize) -> Result<Record<'t>, String> {
+    fn parse<'t>(&self, text: &'t str, rows: &mut Rows, max_weight: usize) -> Result<Record<'t>, String> {
         let read = self.places.read(text, &self.conditions, rows, max_weight)?;
         let pointer = self.position.as_deref().unwrap_or_default();
         let mark = match read.position {
@@ -91,5 +92,24 @@ impl Format for Json {
             }
         };
         Ok(Record { mark, content })
+    }
+}
+
+impl Format for Json {
+    fn framer(&self, spec: &Spec) -> Framer {
+        Framer::of_json(spec.codec.max_message())
+    }
+
+    fn read<'t>(
+        &self,
+        text: &'t str,
+        _: Option<&Layout>,
+        rows: &mut Rows,
+        max_weight: usize,
+    ) -> Result<Record<'t>, String> {
+        match self.embedded.expand(text) {
+            Cow::Borrowed(text) => self.parse(text, rows, max_weight),
+            Cow::Owned(text) => self.parse(&text, rows, max_weight).map(Record::into_owned),
+        }
     }
 }

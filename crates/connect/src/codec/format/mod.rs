@@ -4,16 +4,21 @@ use std::fmt::Debug;
 
 use tenure_core::flow::spec::{Codec, Spec};
 
-use super::{Mark, lines::Framer};
+use super::{Mark, framing::Framer};
 use crate::record::Rows;
 
+mod csv;
+mod fields;
 mod json;
 mod text;
+
+pub(super) use fields::{Layout, UNREADABLE};
 
 /// Compiles the format of a codec. `columns` has the JSON pointer of each cell that comes from the record.
 pub(super) fn compile(codec: &Codec, columns: &[Option<Box<str>>]) -> Box<dyn Format> {
     match codec {
         Codec::Ndjson(codec) => Box::new(json::Json::new(columns, codec)),
+        Codec::Csv(settings) => Box::new(csv::CsvFormat::new(codec, settings, columns)),
         Codec::Lines(_) | Codec::Bytes(_) => Box::new(text::PlainText::new(columns)),
     }
 }
@@ -22,11 +27,33 @@ pub(super) fn compile(codec: &Codec, columns: &[Option<Box<str>>]) -> Box<dyn Fo
 pub(super) trait Format: Debug + Send + Sync {
     /// Returns the framer that finds the ends of this format's records.
     fn framer(&self, spec: &Spec) -> Framer {
-        Framer::new(spec.codec.max_message())
+        Framer::of_text(spec.codec.max_message())
+    }
+
+    /// True if each connection or body starts with a header, which is not a record.
+    fn has_header(&self) -> bool {
+        false
+    }
+
+    /// Parses the header. `text` is `None` if the line was too long or not valid text. Returns `Ok(None)` if the line
+    /// is empty, and an error if it is not a header. In both cases the next line is tried.
+    fn header(&self, _text: Option<&str>) -> Result<Option<Layout>, String> {
+        Ok(None)
+    }
+
+    /// True if a record cannot be read without the header that preceded it.
+    fn depends_on_header(&self) -> bool {
+        false
     }
 
     /// Parses a record into the last row of `rows`. Stops adding values once the rows use more than `max_weight` bytes.
-    fn read<'t>(&self, text: &'t str, rows: &mut Rows, max_weight: usize) -> Result<Record<'t>, String>;
+    fn read<'t>(
+        &self,
+        text: &'t str,
+        header: Option<&Layout>,
+        rows: &mut Rows,
+        max_weight: usize,
+    ) -> Result<Record<'t>, String>;
 }
 
 /// The result of parsing one record.
@@ -35,11 +62,19 @@ pub(super) struct Record<'t> {
     pub(super) content: Content,
 }
 
+impl Record<'_> {
+    const FILTERED: Record<'static> = Record { mark: None, content: Content::Filtered };
+
+    fn into_owned(self) -> Record<'static> {
+        Record { mark: self.mark.map(Mark::into_owned), content: self.content }
+    }
+}
+
 pub(super) enum Content {
     Row,
     /// A row in which every column that maps to a field is null.
     NullRow,
-    /// The record is filtered out by `where`.
+    /// The record is filtered out, for example by `where`.
     Filtered,
     /// The record cannot be converted to a row. Contains the error message.
     Invalid(String),

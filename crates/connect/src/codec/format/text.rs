@@ -1,6 +1,6 @@
 //! The format of the `lines` codec.
 
-use super::{Content, Format, Record};
+use super::{Content, Format, Layout, Record};
 use crate::record::{Cell, Rows};
 
 /// Copies a line, which has no fields, into the columns that store the entire record.
@@ -16,7 +16,13 @@ impl PlainText {
 }
 
 impl Format for PlainText {
-    fn read<'t>(&self, text: &'t str, rows: &mut Rows, max_weight: usize) -> Result<Record<'t>, String> {
+    fn read<'t>(
+        &self,
+        text: &'t str,
+        _: Option<&Layout>,
+        rows: &mut Rows,
+        max_weight: usize,
+    ) -> Result<Record<'t>, String> {
         for column in &self.columns {
             if rows.weight() <= max_weight {
                 rows.set(*column, Cell::Text(text));

@@ -128,11 +128,10 @@ impl TrialReport {
             }
             _ if repeated > 0 => "every record repeats one at or before the position given with --position".to_owned(),
             codec if filtered > 0 => {
-                let settings = match (!codec.filters(), codec.each().is_some()) {
-                    (true, _) => "`each`",
-                    (false, true) => "`each` and `where`",
-                    (false, false) => "`where`",
-                };
+                let used = [codec.each().map(|_| "each"), codec.conditions().next().map(|_| "where")];
+                let used = used.into_iter().chain([codec.settings().other_filter()]).flatten();
+                let used: Vec<String> = used.map(|setting| format!("`{setting}`")).collect();
+                let settings = if used.is_empty() { "settings".to_owned() } else { used.join(" and ") };
                 format!("every record was filtered out; check the codec's {settings}{quote}")
             }
             _ if has_failed => ended.clone(),

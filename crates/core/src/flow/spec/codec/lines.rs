@@ -3,8 +3,11 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{CodecCapabilities, CodecSettings, RecordForm};
-use crate::flow::spec::{ConnectorInfo, Document, ProblemList, RowField};
+use super::{CodecCapabilities, CodecSettings, RecordForm, RecordFraming};
+use crate::{
+    flow::spec::{ConnectorInfo, Document, ProblemList, RowField},
+    version::Release,
+};
 
 /// Options of the `lines` codec.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
@@ -14,11 +17,27 @@ pub struct Lines {
     /// MiB).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_line: Option<u32>,
+    /// The character encoding of the feed, such as `latin1`, `windows-1251` or `shift_jis`. It overrides the charset
+    /// that an HTTP message declares. A record that is invalid in this encoding is rejected. UTF-16 is not supported
+    /// here. Default: UTF-8, or the charset that an HTTP message declares.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub charset: Option<Box<str>>,
+    /// How the feed marks the end of a record: `{ delimiter: TEXT }` or `{ length_prefix: { bytes: 4, order: big } }`.
+    /// Default: a record ends with its line or message.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub framing: Option<Box<RecordFraming>>,
 }
 
 impl Lines {
-    pub(super) const INFO: ConnectorInfo =
-        ConnectorInfo { key: "lines", added: &[], row_fields: &[("**", RowField::TEXT)] };
+    pub(super) const INFO: ConnectorInfo = ConnectorInfo {
+        key: "lines",
+        added: &[("codec.lines.charset", Release(0, 3, 0)), ("codec.lines.framing", Release(0, 3, 0))],
+        row_fields: &[
+            ("charset", RowField::Plain("utf-8")),
+            ("framing.length_prefix.order", RowField::Plain("big")),
+            ("**", RowField::TEXT),
+        ],
+    };
 }
 
 impl CodecSettings for Lines {
@@ -35,5 +54,13 @@ impl CodecSettings for Lines {
 
     fn max_line(&self) -> Option<u32> {
         self.max_line
+    }
+
+    fn charset(&self) -> Option<&str> {
+        self.charset.as_deref()
+    }
+
+    fn framing(&self) -> Option<&RecordFraming> {
+        self.framing.as_deref()
     }
 }

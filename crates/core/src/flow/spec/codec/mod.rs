@@ -1,6 +1,9 @@
 //! The `codec` section of a flow document. Each codec is described in a file of its own.
 
 mod bytes;
+mod csv;
+mod fields;
+mod framing;
 mod lines;
 mod ndjson;
 mod position;
@@ -8,8 +11,11 @@ mod settings;
 
 pub use self::{
     bytes::BytesCodec,
+    csv::CsvCodec,
+    fields::field_name,
+    framing::{ByteOrder, LengthPrefix, MAX_DELIMITER_BYTES, RecordFraming},
     lines::Lines,
-    ndjson::Ndjson,
+    ndjson::{MAX_PARSE_JSON_POINTERS, Ndjson},
     position::{OrderedPosition, Position, PositionOrder, envelope_pointer},
     settings::{CodecCapabilities, CodecSettings, RecordForm},
 };
@@ -20,8 +26,10 @@ connector_enum! {
     Codec: CodecSettings {
         /// Each line or WebSocket message is one JSON value. Columns can select its fields with JSON pointers.
         Ndjson(Ndjson),
-        /// Each line is one record of plain UTF-8 text. Such records have no fields and no position.
+        /// Each line is one record of plain text. Such records have no fields and no position.
         Lines(Lines),
+        /// Each row of comma-separated values is one record. Columns can select its fields by name.
+        Csv(CsvCodec),
         /// The body of an `http` source's response goes unchanged, with its content type, to an `http` or `serve` sink.
         /// There are no records and no position, so every retry, move or resume starts again from the first byte.
         Bytes(BytesCodec),

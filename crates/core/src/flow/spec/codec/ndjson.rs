@@ -5,11 +5,14 @@ use std::collections::BTreeMap;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::{CodecCapabilities, CodecSettings, Position, RecordForm};
+use super::{CodecCapabilities, CodecSettings, Position, RecordForm, RecordFraming};
 use crate::{
     flow::spec::{ConnectorInfo, Document, ProblemList, RowField, Values},
     version::Release,
 };
+
+/// Maximum number of pointers in `parse_json`. Each costs one more pass over the record.
+pub const MAX_PARSE_JSON_POINTERS: usize = 16;
 
 /// Options of the `ndjson` codec.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, JsonSchema)]
@@ -17,8 +20,8 @@ use crate::{
 pub struct Ndjson {
     /// The field of each record that holds its position in the feed: a JSON pointer such as `/seq`, or `{ at: /seq,
     /// order: increasing }`. Tenure stores the position with the data, and sends it as `{position}` when it reconnects.
-    /// A position is a string or a number of at most 4,096 bytes. Default: none, so the flow cannot resume where it
-    /// left off.
+    /// A position is a string or a number of at most 4,096 bytes. With `each`, a pointer such as `^/next` selects a
+    /// cursor beside the records. Default: none, so the flow cannot resume where it left off.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub position: Option<Position>,
     /// A JSON pointer to an array within each message, for example `/items`. Each element of the array is a separate
@@ -39,6 +42,20 @@ pub struct Ndjson {
     /// 1048576 (1 MiB).
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_line: Option<u32>,
+    /// JSON pointers to strings that contain JSON, such as `[/payload]`. If such a string holds an object or an array,
+    /// it is read as that value, so that `/payload/id` finds a field in it. Any other string stays unchanged. With
+    /// `each`, a pointer that starts with `^` refers to the enclosing message. At most 16 pointers. Default: none.
+    #[serde(default, skip_serializing_if = "<[_]>::is_empty")]
+    pub parse_json: Box<[String]>,
+    /// The character encoding of the feed, such as `latin1`, `windows-1251` or `shift_jis`. It overrides the charset
+    /// that an HTTP message declares. A record that is invalid in this encoding is rejected. UTF-16 is not supported
+    /// here. Default: UTF-8, or the charset that an HTTP message declares.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub charset: Option<Box<str>>,
+    /// How the feed marks the end of a record: `{ delimiter: TEXT }` or `{ length_prefix: { bytes: 4, order: big } }`.
+    /// Default: a record ends with its line or message.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub framing: Option<Box<RecordFraming>>,
 }
 
 impl Ndjson {
@@ -48,8 +65,18 @@ impl Ndjson {
             ("codec.ndjson.each", Release(0, 2, 0)),
             ("codec.ndjson.position.session", Release(0, 2, 0)),
             ("codec.ndjson.where", Release(0, 2, 0)),
+            ("codec.ndjson.charset", Release(0, 3, 0)),
+            ("codec.ndjson.framing", Release(0, 3, 0)),
+            ("codec.ndjson.parse_json", Release(0, 3, 0)),
+            ("codec.ndjson.position.~^/", Release(0, 3, 0)),
+            ("codec.ndjson.position.at.~^/", Release(0, 3, 0)),
         ],
-        row_fields: &[("position.order", RowField::Plain("increasing")), ("**", RowField::TEXT)],
+        row_fields: &[
+            ("position.order", RowField::Plain("increasing")),
+            ("charset", RowField::Plain("utf-8")),
+            ("framing.length_prefix.order", RowField::Plain("big")),
+            ("**", RowField::TEXT),
+        ],
     };
 }
 
@@ -58,14 +85,32 @@ impl CodecSettings for Ndjson {
         CodecCapabilities { input: RecordForm::Json, records: RecordForm::Json }
     }
 
-    fn check(&self, _document: &Document, _problems: &mut ProblemList) {}
+    fn check(&self, document: &Document, problems: &mut ProblemList) {
+        let path = "codec.ndjson.parse_json";
+        self.parse_json.iter().for_each(|place| document.codec.check_place(path, place, problems));
+        if self.parse_json.len() > MAX_PARSE_JSON_POINTERS {
+            problems.add(path, format!("has more than {MAX_PARSE_JSON_POINTERS} pointers"));
+        }
+    }
 
     fn max_line(&self) -> Option<u32> {
         self.max_line
     }
 
+    fn charset(&self) -> Option<&str> {
+        self.charset.as_deref()
+    }
+
+    fn framing(&self) -> Option<&RecordFraming> {
+        self.framing.as_deref()
+    }
+
     fn position(&self) -> Option<&Position> {
         self.position.as_ref()
+    }
+
+    fn parse_json(&self) -> &[String] {
+        &self.parse_json
     }
 
     fn each(&self) -> Option<&str> {

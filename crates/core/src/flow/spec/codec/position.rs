@@ -56,6 +56,11 @@ impl Position {
         }
     }
 
+    /// True if the position is a cursor in the enclosing message, such as `^/next`, rather than a field of each record.
+    pub fn is_cursor(&self) -> bool {
+        self.pointer().starts_with("^/")
+    }
+
     /// Returns the JSON pointer to the feed session, if there is one.
     pub fn session(&self) -> Option<&str> {
         match self {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Codec, Position, envelope_pointer};
+use super::{Codec, Position, PositionOrder, RecordFraming, envelope_pointer};
 use crate::flow::spec::{
     DEFAULT_MAX_LINE_BYTES, DEFAULT_MAX_MESSAGE_BYTES, Document, MAX_WHERE_CONDITIONS, ProblemList, Values,
     check::check_pointer,
@@ -39,6 +39,26 @@ pub trait CodecSettings {
 
     /// Returns the `where` setting.
     fn conditions(&self) -> Option<&BTreeMap<String, Values>> {
+        None
+    }
+
+    /// Returns the name of a setting other than `where` that filters records out, if that setting is in use.
+    fn other_filter(&self) -> Option<&'static str> {
+        None
+    }
+
+    /// Returns the `parse_json` setting.
+    fn parse_json(&self) -> &[String] {
+        &[]
+    }
+
+    /// Returns the `charset` setting.
+    fn charset(&self) -> Option<&str> {
+        None
+    }
+
+    /// Returns the `framing` setting.
+    fn framing(&self) -> Option<&RecordFraming> {
         None
     }
 }
@@ -94,18 +114,15 @@ impl Codec {
         self.settings().conditions().into_iter().flatten()
     }
 
-    /// True if the codec has a `where` setting.
+    /// True if the codec has a `where` setting or another filter.
     pub fn filters(&self) -> bool {
-        self.conditions().next().is_some()
+        self.conditions().next().is_some() || self.settings().other_filter().is_some()
     }
 
     pub(in crate::flow::spec) fn check(&self, document: &Document, problems: &mut ProblemList) {
         let path = |setting: &str| format!("codec.{}.{setting}", self.kind());
         if let Some(position) = self.position() {
-            check_pointer(&path("position"), position.pointer(), problems);
-            if let Some(session) = position.session() {
-                check_pointer(&path("position.session"), session, problems);
-            }
+            self.check_position(&path("position"), position, problems);
         }
         if let Some(each) = self.each() {
             check_pointer(&path("each"), each, problems);
@@ -117,7 +134,28 @@ impl Codec {
         if self.settings().max_line().is_some_and(|n| !(1..=64 * 1024 * 1024).contains(&n)) {
             problems.add(path("max_line"), "must be between 1 and 67108864 bytes");
         }
+        self.check_charset(&path("charset"), problems);
+        self.check_framing(&path("framing"), problems);
         self.settings().check(document, problems);
+    }
+
+    fn check_position(&self, path: &str, position: &Position, problems: &mut ProblemList) {
+        if position.is_cursor() {
+            self.check_place(path, position.pointer(), problems);
+            if position.order() == PositionOrder::Increasing || position.session().is_some() {
+                let why = "a cursor belongs to a page rather than to a record, so it cannot identify repeated records";
+                problems.add(path, format!("{why}; remove `order` and `session`"));
+            }
+            return;
+        }
+        let session = position.session().map(|session| (format!("{path}.session"), session));
+        for (path, pointer) in [(path.to_owned(), position.pointer())].into_iter().chain(session) {
+            if pointer.starts_with('/') {
+                self.check_place(&path, pointer, problems);
+            } else {
+                check_pointer(&path, pointer, problems);
+            }
+        }
     }
 
     /// Validates a JSON pointer. A pointer normally refers to a value in the record. If it starts with `^`, it refers

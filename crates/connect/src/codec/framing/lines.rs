@@ -4,12 +4,14 @@ use std::borrow::Cow;
 
 use memchr::{memchr, memchr2, memrchr3};
 
-use super::ndjson::{SEPARATOR, is_complete};
-use crate::record::MAX_REJECTED_BYTES;
+use crate::{
+    codec::ndjson::{SEPARATOR, is_complete},
+    record::MAX_REJECTED_BYTES,
+};
 
-/// One line, without its terminator.
+/// One line or frame, without its terminator or prefix.
 #[derive(PartialEq, Eq, Debug)]
-pub(super) enum Line<'a> {
+pub(in crate::codec) enum Line<'a> {
     /// A line within the length limit. The bytes are borrowed if the line was contained in one chunk.
     Complete(Cow<'a, [u8]>),
     /// A line that exceeds the length limit. Only its start is kept.
@@ -23,14 +25,21 @@ pub(super) enum Line<'a> {
 
 impl Line<'_> {
     /// Creates an oversized line of `length` bytes that begins with `start`.
-    pub(super) fn cut(start: &[u8], length: u64) -> Line<'static> {
+    pub(in crate::codec) fn cut(start: &[u8], length: u64) -> Line<'static> {
         Line::Long { head: start[..start.len().min(MAX_REJECTED_BYTES)].to_vec(), length }
+    }
+
+    pub(super) fn into_owned(self) -> Line<'static> {
+        match self {
+            Line::Complete(line) => Line::Complete(line.into_owned().into()),
+            Line::Long { head, length } => Line::Long { head, length },
+        }
     }
 }
 
 /// Splits a stream into lines. Buffers nothing between lines, and never more than the maximum line length.
 #[derive(Debug)]
-pub(super) struct Framer {
+pub(in crate::codec) struct LineFramer {
     /// The start of a line whose terminator has not arrived yet.
     head: Vec<u8>,
     /// The number of bytes received for the current line if it is already too long. Otherwise 0.
@@ -44,27 +53,27 @@ pub(super) struct Framer {
     backlog: Option<u32>,
 }
 
-impl Framer {
+impl LineFramer {
     /// Creates a framer for text lines of up to `max` bytes, excluding the terminator. Carriage returns count as line
     /// terminators only as long as the stream has contained no line feed.
-    pub(super) fn new(max: u32) -> Framer {
-        Framer { head: Vec::new(), skipped: 0, max: max as usize, end: None, is_json: false, backlog: None }
+    pub(in crate::codec) fn new(max: u32) -> LineFramer {
+        LineFramer { head: Vec::new(), skipped: 0, max: max as usize, end: None, is_json: false, backlog: None }
     }
 
     /// Creates a framer for JSON. Some feeds end their records with a carriage return, a NUL or a record separator, so
     /// the terminator is detected from the first record.
-    pub(super) fn of_json(max: u32) -> Framer {
-        Framer { is_json: true, ..Framer::new(max) }
+    pub(in crate::codec) fn of_json(max: u32) -> LineFramer {
+        LineFramer { is_json: true, ..LineFramer::new(max) }
     }
 
     /// Starts a new stream.
-    pub(super) fn reset(&mut self) {
-        *self = Framer { is_json: self.is_json, ..Framer::new(self.max as u32) };
+    pub(in crate::codec) fn reset(&mut self) {
+        *self = LineFramer { is_json: self.is_json, ..LineFramer::new(self.max as u32) };
     }
 
     /// Starts a message or a request body. The line terminator is detected again every time, because the sender may be
     /// different.
-    pub(super) fn start_message(&mut self, bytes: &[u8]) {
+    pub(in crate::codec) fn start_message(&mut self, bytes: &[u8]) {
         if self.unfinished() == 0 {
             // A text record may contain carriage returns, as in HL7. Carriage returns therefore terminate lines only if
             // the message's last byte is a carriage return.
@@ -75,7 +84,7 @@ impl Framer {
 
     /// Checks upcoming text for a line feed. Once the stream is known to contain one, carriage returns no longer
     /// terminate lines.
-    pub(super) fn look_ahead(&mut self, bytes: &[u8]) {
+    pub(in crate::codec) fn look_ahead(&mut self, bytes: &[u8]) {
         if !self.is_json && self.end.is_none() && memchr(b'\n', bytes).is_some() {
             self.end = Some(b'\n');
         }
@@ -83,7 +92,7 @@ impl Framer {
 
     /// Removes and returns the next line of `input`. Returns `None`, having consumed all of `input`, if the line is not
     /// complete yet.
-    pub(super) fn next<'a>(&mut self, input: &mut &'a [u8]) -> Option<Line<'a>> {
+    pub(in crate::codec) fn next<'a>(&mut self, input: &mut &'a [u8]) -> Option<Line<'a>> {
         let end =
             self.end.or_else(|| if self.is_json { self.detect_terminator(input) } else { self.end_of_text(input) });
         if self.backlog.is_some()
@@ -163,22 +172,22 @@ impl Framer {
     }
 
     /// Treats an entire message as one line.
-    pub(super) fn line_of<'a>(&self, bytes: &'a [u8]) -> Line<'a> {
+    pub(in crate::codec) fn line_of<'a>(&self, bytes: &'a [u8]) -> Line<'a> {
         if bytes.len() <= self.max { Line::Complete(bytes.into()) } else { Line::cut(bytes, bytes.len() as u64) }
     }
 
     /// Returns the buffered start of the incomplete line.
-    pub(super) fn head(&self) -> &[u8] {
+    pub(in crate::codec) fn head(&self) -> &[u8] {
         &self.head
     }
 
     /// Ends the incomplete line and returns it. Called at the end of a message.
-    pub(super) fn end(&mut self) -> Option<Line<'static>> {
+    pub(in crate::codec) fn end(&mut self) -> Option<Line<'static>> {
         if self.unfinished() == 0 { None } else { Some(self.take()) }
     }
 
     /// Returns the number of bytes received so far for the incomplete line.
-    pub(super) fn unfinished(&self) -> u64 {
+    pub(in crate::codec) fn unfinished(&self) -> u64 {
         self.skipped.max(self.head.len() as u64)
     }
 
@@ -238,14 +247,11 @@ mod tests {
 
     use super::*;
 
-    fn cut(framer: &mut Framer, chunks: &[&[u8]]) -> Vec<Line<'static>> {
+    fn cut(framer: &mut LineFramer, chunks: &[&[u8]]) -> Vec<Line<'static>> {
         let mut lines = Vec::new();
         for mut chunk in chunks.iter().copied() {
             while let Some(line) = framer.next(&mut chunk) {
-                lines.push(match line {
-                    Line::Complete(line) => Line::Complete(line.into_owned().into()),
-                    Line::Long { head, length } => Line::Long { head, length },
-                });
+                lines.push(line.into_owned());
             }
         }
         lines
@@ -258,7 +264,7 @@ mod tests {
     #[test]
     fn a_line_within_one_chunk_is_not_copied() {
         let mut input = &b"one\r\ntwo\nthr"[..];
-        let mut framer = Framer::of_json(10);
+        let mut framer = LineFramer::of_json(10);
         assert!(matches!(framer.next(&mut input), Some(Line::Complete(Cow::Borrowed(b"one")))));
         assert!(matches!(framer.next(&mut input), Some(Line::Complete(Cow::Borrowed(b"two")))));
         assert_eq!(framer.next(&mut input), None);
@@ -267,7 +273,7 @@ mod tests {
 
     #[test]
     fn the_end_of_a_message_ends_a_line() {
-        let mut framer = Framer::new(10);
+        let mut framer = LineFramer::new(10);
         assert_eq!(cut(&mut framer, &[b"one\ntw", b"o"]), [complete("one")]);
         assert_eq!(framer.end(), Some(complete("two")));
         assert_eq!(framer.end(), None);
@@ -277,13 +283,13 @@ mod tests {
     fn a_line_of_the_longest_length_fits_with_its_carriage_return() {
         for chunks in [&[&b"1234\r\n12345\n1234\n"[..]][..], &[b"1234", b"\r\n123", b"45\n1234\n"]] {
             let long = Line::Long { head: b"12345".to_vec(), length: 5 };
-            assert_eq!(cut(&mut Framer::of_json(4), chunks), [complete("1234"), long, complete("1234")]);
+            assert_eq!(cut(&mut LineFramer::of_json(4), chunks), [complete("1234"), long, complete("1234")]);
         }
     }
 
     #[test]
     fn ten_mebibytes_without_an_end_cost_no_more_than_what_is_kept() {
-        let mut framer = Framer::new(1024);
+        let mut framer = LineFramer::new(1024);
         let chunk = vec![b'x'; 64 * 1024];
         for _ in 0..160 {
             assert_eq!(cut(&mut framer, &[&chunk]), []);
@@ -299,8 +305,8 @@ mod tests {
 
     #[test]
     fn text_lines_end_with_a_carriage_return_until_a_line_feed_arrives() {
-        assert_eq!(cut(&mut Framer::new(10), &[b"one\rtw", b"o\r"]), [complete("one"), complete("two")]);
-        assert_eq!(cut(&mut Framer::new(10), &[b"one\na\rb\r\n"]), [complete("one"), complete("a\rb")]);
+        assert_eq!(cut(&mut LineFramer::new(10), &[b"one\rtw", b"o\r"]), [complete("one"), complete("two")]);
+        assert_eq!(cut(&mut LineFramer::new(10), &[b"one\na\rb\r\n"]), [complete("one"), complete("a\rb")]);
     }
 
     proptest! {
@@ -319,7 +325,7 @@ mod tests {
                 from = at;
             }
             chunks.push(&text[from..]);
-            let (mut one, mut many) = (Framer::new(max), Framer::new(max));
+            let (mut one, mut many) = (LineFramer::new(max), LineFramer::new(max));
             prop_assert_eq!(cut(&mut one, &[&text]), cut(&mut many, &chunks));
             prop_assert_eq!(one.unfinished(), many.unfinished());
             prop_assert_eq!(one.end(), many.end());
