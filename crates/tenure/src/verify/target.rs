@@ -7,7 +7,7 @@ use tenure_connect::sink::position_scope;
 use tenure_core::flow::{
     Spec,
     guarantees::{Replay, guarantees},
-    spec::{Column, Database, PositionOrder, Sink, Text},
+    spec::{Column, Database, Param, PositionOrder, RecordForm, Sink},
 };
 
 /// One sink to check.
@@ -69,6 +69,8 @@ pub struct DocumentedFlow {
     /// Whether the flow's position can advance without a row being stored. This happens when a record is filtered out,
     /// or when an event has an ID but no data.
     pub skips: bool,
+    /// Whether a record that the codec rejected may hold its position in a form other than plain JSON.
+    pub has_opaque_records: bool,
 }
 
 /// What the user has stated on the command line about the sink's rows.
@@ -164,7 +166,7 @@ impl DocumentedFlow {
         let params = match per.and_then(|column| param_in(spec, column)) {
             Some(value) => vec![value.to_owned()],
             // Leave out secret parameters, because their values never appear in a table's rows.
-            None => spec.params.values().filter_map(Text::plain).map(str::to_owned).collect(),
+            None => spec.params.values().filter_map(Param::plain).map(str::to_owned).collect(),
         };
         DocumentedFlow {
             id: spec.id.to_string(),
@@ -175,6 +177,8 @@ impl DocumentedFlow {
             resumes: guarantees(spec).replay == Replay::Resumes,
             has_position: spec.codec.position().is_some(),
             skips: spec.codec.filters() || spec.resumes_by_event_id(),
+            has_opaque_records: spec.codec.capabilities().input != RecordForm::Json
+                || !spec.codec.settings().parse_json().is_empty(),
         }
     }
 }
@@ -213,18 +217,23 @@ fn all_the_same<T: PartialEq>(mut items: impl Iterator<Item = T>) -> Option<T> {
 }
 
 fn pointer_of<'s>(spec: &'s Spec, column: &str) -> Option<&'s str> {
-    spec.sink.table()?.columns.get(column).and_then(Column::pointer)
+    spec.sink.table()?.columns.get(column).and_then(Column::verbatim_pointer)
 }
 
 /// Returns the column that holds the position. Returns `None` if the feed restarts its numbering with each feed
-/// session.
+/// session, or if the position is a cursor, which all rows of a page share.
 fn position_column(spec: &Spec) -> Option<&str> {
-    let at = spec.codec.position().filter(|position| position.session().is_none())?.pointer();
+    let at = spec.codec.position().filter(|position| position.session().is_none() && !position.is_cursor())?.pointer();
     if matches!(&spec.sink, Sink::MongoDb(sink) if sink.fields.is_empty()) {
         // Each record is stored as a MongoDB document, so each top-level member of the record becomes a field.
         return at.strip_prefix('/').filter(|name| !name.is_empty() && !name.contains(['/', '~', '.', '$']));
     }
-    spec.sink.table()?.columns.iter().find(|(_, column)| column.pointer() == Some(at)).map(|(name, _)| name.as_str())
+    spec.sink
+        .table()?
+        .columns
+        .iter()
+        .find(|(_, column)| column.verbatim_pointer() == Some(at))
+        .map(|(name, _)| name.as_str())
 }
 
 #[cfg(test)]
@@ -273,7 +282,8 @@ pub(super) mod tests {
                 rises: true,
                 resumes: false,
                 has_position: true,
-                skips: false
+                skips: false,
+                has_opaque_records: false,
             }
         );
         let opaque = &targets[1].tables[0].flows[0];

@@ -88,12 +88,17 @@ fn is_event_id(position: &LikelyPosition, sample: &Sample, shape: &Shape<'_>) ->
 
 fn codec(sample: &Sample, shape: &Shape<'_>) -> Vec<String> {
     if !shape.is_json {
-        return [
-            "# The feed is not JSON, so each line is one record, without fields or a position.",
-            "codec: { lines: {} }",
-        ]
-        .map(str::to_owned)
-        .into();
+        let mut lines = vec![
+            "# The feed is not JSON, so each line is one record, without fields or a position.".to_owned(),
+            "codec: { lines: {} }".to_owned(),
+        ];
+        if let Some(delimiter) = csv_delimiter(&sample.messages) {
+            lines
+                .push("# The lines look like CSV. To store fields, use this codec and columns such as `a: /a`.".into());
+            lines.push("# If the first row has the names of the fields, replace `fields` with `header: true`.".into());
+            lines.push(format!("# codec: {{ csv: {{ fields: [a, b], delimiter: {delimiter:?} }} }}"));
+        }
+        return lines;
     }
     let mut lines = Vec::new();
     if let Some(each) = &shape.each {
@@ -123,6 +128,15 @@ fn codec(sample: &Sample, shape: &Shape<'_>) -> Vec<String> {
         lines.push(format!("position: {{ at: {} }}", scalar(&position.pointer)));
     }
     section("codec", "ndjson", lines)
+}
+
+/// Returns a delimiter that occurs equally often outside the quotes of every line.
+fn csv_delimiter(lines: &[String]) -> Option<&'static str> {
+    [",", ";", "\t", "|"].into_iter().find(|delimiter| {
+        let count =
+            |line: &String| line.split('"').step_by(2).map(|part| part.matches(delimiter).count()).sum::<usize>();
+        lines.len() > 1 && lines.iter().all(|line| count(line) > 0 && count(line) == count(&lines[0]))
+    })
 }
 
 fn sink(id: &FlowId, sample: &Sample, shape: &Shape<'_>) -> Vec<String> {

@@ -100,7 +100,8 @@ impl<'a> CheckedRows<'a> {
         tail.hole(if sequence.gapless && known.resumes { last + 1 } else { end }..=end);
         let tail = tail.explained_by(&rejected.numbers);
         let what = format!("the rows end at {last}, but the fence's position is {end}");
-        let excused = rejected.may_hold(end) && rejected.may_explain(&[&tail, &tally.explained_by(&rejected.numbers)]);
+        let excused = rejected.may_hold(end, known.has_opaque_records)
+            && rejected.may_explain(&[&tail, &tally.explained_by(&rejected.numbers)]);
         (tail.missing > 0).then(|| {
             Finding::violation("short_of_the_fence", &place, what, LOST_ROWS_REMEDY)
                 .unless(excused.then_some(REJECTED_EXPLANATION))
@@ -139,7 +140,10 @@ impl<'a> CheckedRows<'a> {
                 // restarted from the start of its feed (`origin` is above 0), because earlier batches may have gone to
                 // another table.
                 let ever_refused = fence.origin > 0 || rejected.may_be_all(fence.seq);
-                ever_refused && self.end(known).is_none_or(|end| end.map_or(true, |(_, end)| rejected.may_hold(end)))
+                ever_refused
+                    && self
+                        .end(known)
+                        .is_none_or(|end| end.map_or(true, |(_, end)| rejected.may_hold(end, known.has_opaque_records)))
             });
             let finding = Finding::violation("short_of_the_fence", &self.table.name, what, LOST_ROWS_REMEDY);
             Some(finding.unless(excused.then_some(REJECTED_EXPLANATION)).of(&known.id))

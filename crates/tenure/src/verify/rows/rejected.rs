@@ -29,8 +29,9 @@ impl RejectedRecords {
     ///
     /// The record advanced the position, so the codec parsed it, and only the sink's table could have rejected it. In
     /// that case `numbers` contains the record's sequence number, unless the saved copy of the record was truncated.
-    pub(super) fn may_hold(&self, position: i64) -> bool {
-        self.cut > 0 || self.numbers.contains(&position)
+    /// If `are_opaque` is true, any record whose number could not be read may be the one.
+    pub(super) fn may_hold(&self, position: i64, are_opaque: bool) -> bool {
+        self.cut > 0 || are_opaque && self.count > self.numbers.len() as i64 || self.numbers.contains(&position)
     }
 
     /// Returns true if it is possible that all of the flow's records were rejected. That requires at least one rejected

@@ -19,6 +19,7 @@ fn table(per: Option<&str>, flows: &[&str]) -> CheckedTable {
         resumes: true,
         has_position: true,
         skips: false,
+        has_opaque_records: false,
     };
     CheckedTable {
         name: "t".into(),
