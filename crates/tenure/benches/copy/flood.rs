@@ -17,6 +17,13 @@ pub(crate) const FIRST_SEQ: u64 = 1_000_000_000;
 /// Number of pre-generated records: one for each value of the last three digits of the sequence number.
 const PREGENERATED_RECORDS: u64 = 1000;
 
+/// The format of the records.
+#[derive(Clone, Copy, PartialEq)]
+pub(crate) enum FeedFormat {
+    Ndjson,
+    Csv,
+}
+
 /// A running server with one thread for each reader. It stops accepting readers when dropped.
 pub(crate) struct Flood {
     address: SocketAddr,
@@ -25,10 +32,10 @@ pub(crate) struct Flood {
 }
 
 impl Flood {
-    pub(crate) async fn start() -> Flood {
+    pub(crate) async fn start(format: FeedFormat) -> Flood {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("the feed server listens");
         let (address, first_connection) = (listener.local_addr().expect("an address"), Arc::new(OnceLock::new()));
-        let acceptor = tokio::spawn(accept(listener, Records::new(), first_connection.clone()));
+        let acceptor = tokio::spawn(accept(listener, Records::new(format), first_connection.clone()));
         Flood { address, first_connection, acceptor }
     }
 
@@ -66,22 +73,29 @@ struct Records {
     text: Vec<u8>,
     /// The offset in `text` of each record, followed by the end offset of the last record.
     starts: Vec<usize>,
+    /// The offset of the sequence number in a record.
+    seq_offset: usize,
 }
 
 impl Records {
-    fn new() -> Records {
+    fn new(format: FeedFormat) -> Records {
         let (mut text, mut starts) = (Vec::new(), vec![0]);
         for n in 0..PREGENERATED_RECORDS {
             let (seq, second, price, amount) = (FIRST_SEQ + n, n % 60, 64_000.0 + n as f64 / 4.0, n * 7919 % 100_000);
-            let record = format!(
-                r#"{{"seq":{seq},"at":"2026-01-31T12:00:{second:02}.{n:06}Z","pair":"BTC-USD.frankfurt","price":{price:.2},"amount":{}.{amount:08}}}"#,
-                n % 10
-            );
+            let (at, amount) = (format!("2026-01-31T12:00:{second:02}.{n:06}Z"), format!("{}.{amount:08}", n % 10));
+            let record = match format {
+                FeedFormat::Ndjson => {
+                    format!(
+                        r#"{{"seq":{seq},"at":"{at}","pair":"BTC-USD.frankfurt","price":{price:.2},"amount":{amount}}}"#
+                    )
+                }
+                FeedFormat::Csv => format!("{seq},{at},BTC-USD.frankfurt,{price:.2},{amount}"),
+            };
             text.extend_from_slice(record.as_bytes());
             text.push(b'\n');
             starts.push(text.len());
         }
-        Records { text, starts }
+        Records { text, starts, seq_offset: if format == FeedFormat::Csv { 0 } else { r#"{"seq":"#.len() } }
     }
 
     /// Sends the range of records that the reader requests, then waits for the reader to disconnect.
@@ -106,7 +120,7 @@ impl Records {
     fn renumber(&mut self, thousands: u64) {
         let digits = thousands.to_string();
         for start in &self.starts[..PREGENERATED_RECORDS as usize] {
-            let at = start + r#"{"seq":"#.len();
+            let at = start + self.seq_offset;
             self.text[at..at + digits.len()].copy_from_slice(digits.as_bytes());
         }
     }

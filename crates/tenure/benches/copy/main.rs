@@ -1,5 +1,5 @@
 //! Benchmarks the throughput of one node that stores fast TCP feeds in PostgreSQL, exactly once. The baseline is a
-//! binary `\copy` of the same rows.
+//! binary `\copy` of the same rows, or a `\copy` from a CSV file if the feeds send CSV.
 //!
 //! ```console
 //! $ cargo xtask bench copy
@@ -8,6 +8,8 @@
 //! In addition to the variables in `harness/mod.rs`, these environment variables apply:
 //!
 //! - `TENURE_BENCH_FEEDS`: the numbers of feeds, separated by commas. The default is `1,100`.
+//! - `TENURE_BENCH_FORMATS`: the formats of the feeds, separated by commas. The default is `ndjson,csv`. Only the
+//!   current build reads CSV.
 //! - `TENURE_BENCH_ROWS`: the number of rows in one run, summed over all feeds. The default is 2,000,000.
 
 #[path = "../harness/mod.rs"]
@@ -23,7 +25,7 @@ use serde_json::{Value, json};
 use tenure_testbed::server::Postgres;
 
 use crate::{
-    flood::{FIRST_SEQ, Flood},
+    flood::{FIRST_SEQ, FeedFormat, Flood},
     harness::{
         contestants::{BASELINE, Contestant, in_turn},
         cpu,
@@ -45,11 +47,17 @@ type Figures = Vec<(&'static str, f64)>;
 
 #[derive(Clone, Copy)]
 struct Shape {
+    format: FeedFormat,
     feeds: u64,
     rows_per_feed: u64,
 }
 
 impl Shape {
+    /// Returns the format of the file that the baseline loads.
+    fn copy_format(self) -> &'static str {
+        if self.format == FeedFormat::Csv { "csv" } else { "binary" }
+    }
+
     fn rows(self) -> u64 {
         self.feeds * self.rows_per_feed
     }
@@ -72,15 +80,17 @@ async fn main() {
         return;
     }
     let (rows, rounds) = (harness::positive("TENURE_BENCH_ROWS", 2_000_000) as u64, harness::rounds());
-    let contestants = Contestant::all(&[]);
+    let all = Contestant::all(&[]);
     let mut database = SinkDatabase::new(Postgres::start_durable()).await;
-    for feeds in harness::sizes("TENURE_BENCH_FEEDS", &[1, 100]) {
-        let shape = Shape { feeds: feeds as u64, rows_per_feed: (rows / feeds as u64).max(1) };
-        let title = format!("{} records into PostgreSQL, number of TCP feeds: {feeds}", shape.rows());
+    let sizes = harness::sizes("TENURE_BENCH_FEEDS", &[1, 100]);
+    for (format, feeds) in formats().into_iter().flat_map(|format| sizes.iter().map(move |feeds| (format, *feeds))) {
+        let (contestants, kind) = if format == FeedFormat::Csv { (&all[..1], "CSV ") } else { (&all[..], "") };
+        let shape = Shape { format, feeds: feeds as u64, rows_per_feed: (rows / feeds as u64).max(1) };
+        let title = format!("{} {kind}records into PostgreSQL, number of TCP feeds: {feeds}", shape.rows());
         let mut results = Results::default();
         for round in 0..rounds {
             eprintln!("{title}: round {} of {rounds}", round + 1);
-            for (turn, contestant) in in_turn(&contestants, round).enumerate() {
+            for (turn, contestant) in in_turn(contestants, round).enumerate() {
                 database.reset().await;
                 results.record(&contestant.name, &run_node(&database, shape, contestant).await);
                 // The baseline loads the rows that the round's first contestant has stored.
@@ -89,13 +99,22 @@ async fn main() {
                 }
             }
         }
-        results.print(&format!("{title}; baseline: psql's \\copy from a binary file"), GOALS);
+        results.print(&format!("{title}; baseline: psql's \\copy from a {} file", shape.copy_format()), GOALS);
     }
+}
+
+fn formats() -> Vec<FeedFormat> {
+    let format = |name: &str| match name.trim() {
+        "ndjson" => FeedFormat::Ndjson,
+        "csv" => FeedFormat::Csv,
+        other => panic!("TENURE_BENCH_FORMATS has the unknown format {other:?}; the formats are ndjson and csv"),
+    };
+    std::env::var("TENURE_BENCH_FORMATS").as_deref().unwrap_or("ndjson,csv").split(',').map(format).collect()
 }
 
 /// Measures from the first connection to a feed until the last row is committed.
 async fn run_node(database: &SinkDatabase, shape: Shape, contestant: &Contestant) -> Figures {
-    let flood = Flood::start().await;
+    let flood = Flood::start(shape.format).await;
     let mut nodes = Nodes::single(contestant, &database.url).await;
     // The backend that serves this benchmark's polling does not count as the database's cost.
     let poller = database.number("SELECT pg_backend_pid()::bigint").await as u32;
@@ -116,10 +135,17 @@ async fn run_node(database: &SinkDatabase, shape: Shape, contestant: &Contestant
 fn flow(flood: &Flood, shape: Shape, feed: u64) -> Value {
     let seqs = shape.seqs(feed);
     let hello = format!("FROM {} TO {} AFTER {{position}}\n", seqs.start, seqs.end - 1);
+    let position = json!({ "at": "/seq", "order": "increasing" });
+    let codec = match shape.format {
+        FeedFormat::Ndjson => json!({ "ndjson": { "position": position } }),
+        FeedFormat::Csv => {
+            json!({ "csv": { "fields": ["seq", "at", "pair", "price", "amount"], "position": position } })
+        }
+    };
     json!({
         "id": format!("feed-{feed}"),
         "source": { "tcp": { "address": flood.address().to_string(), "hello": hello } },
-        "codec": { "ndjson": { "position": { "at": "/seq", "order": "increasing" } } },
+        "codec": codec,
         "sink": { "postgres": { "url": { "env": URL_VARIABLE }, "table": "trades", "columns": {
             "seq": { "at": "/seq", "type": "bigint" },
             "pair": { "at": "/pair", "type": "text" },
@@ -133,8 +159,11 @@ fn flow(flood: &Flood, shape: Shape, feed: u64) -> Value {
 /// Exports the table `trades`, and measures loading the file into an identical table.
 async fn run_baseline(database: &SinkDatabase, shape: Shape) -> Figures {
     let file = database.server.data_dir().with_file_name("trades.copy");
-    let copy =
-        |what| database.server.sql(&database.url, &format!("\\copy {what} '{}' (FORMAT binary)", file.display()));
+    let copy = |what| {
+        database
+            .server
+            .sql(&database.url, &format!("\\copy {what} '{}' (FORMAT {})", file.display(), shape.copy_format()))
+    };
     copy("trades TO");
     database.execute("CREATE TABLE copied (LIKE trades)").await;
     database.execute("CHECKPOINT").await;
