@@ -50,7 +50,7 @@ fn spec(codec: &str) -> Spec {
     serde_json::from_str::<Document>(&json).expect("a document").check().expect("a spec")
 }
 
-fn decoded<'d>(spec: &Spec, chunks: impl IntoIterator<Item = &'d [u8]>) -> (Vec<Decoded>, Batch) {
+pub(crate) fn decoded<'d>(spec: &Spec, chunks: impl IntoIterator<Item = &'d [u8]>) -> (Vec<Decoded>, Batch) {
     let (mut decoder, mut batch) = (Decoder::new(spec, None), Batch::default());
     let mut records = Vec::new();
     for mut chunk in chunks {
@@ -64,7 +64,7 @@ fn decoded<'d>(spec: &Spec, chunks: impl IntoIterator<Item = &'d [u8]>) -> (Vec<
 
 /// Between two chunks no more is held than the longest line, or what is kept of a longer one; the highest
 /// position is held beside it.
-fn is_bounded<'d>(spec: &Spec, chunks: impl IntoIterator<Item = &'d [u8]>, max_line: u32) {
+pub(crate) fn is_bounded<'d>(spec: &Spec, chunks: impl IntoIterator<Item = &'d [u8]>, max_line: u32) {
     let mut decoder = Decoder::new(spec, None);
     let before = memory::held();
     for mut chunk in chunks {
@@ -88,10 +88,10 @@ fn sound(rejected: &Rejected) {
 }
 
 /// Cuts bytes into chunks of these sizes, over and over.
-struct Chunks<'d> {
-    rest: &'d [u8],
-    sizes: &'d [usize],
-    next: usize,
+pub(crate) struct Chunks<'d> {
+    pub(crate) rest: &'d [u8],
+    pub(crate) sizes: &'d [usize],
+    pub(crate) next: usize,
 }
 
 impl<'d> Iterator for Chunks<'d> {
