@@ -10,6 +10,7 @@ use crate::record::Rows;
 mod csv;
 mod fields;
 mod json;
+mod regex;
 mod text;
 
 pub(super) use fields::{Layout, UNREADABLE};
@@ -19,6 +20,7 @@ pub(super) fn compile(codec: &Codec, columns: &[Option<Box<str>>]) -> Box<dyn Fo
     match codec {
         Codec::Ndjson(codec) => Box::new(json::Json::new(columns, codec)),
         Codec::Csv(settings) => Box::new(csv::CsvFormat::new(codec, settings, columns)),
+        Codec::Regex(settings) => Box::new(regex::RegexFormat::new(codec, settings, columns)),
         Codec::Lines(_) | Codec::Bytes(_) => Box::new(text::PlainText::new(columns)),
     }
 }

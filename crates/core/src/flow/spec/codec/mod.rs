@@ -7,6 +7,7 @@ mod framing;
 mod lines;
 mod ndjson;
 mod position;
+mod regex;
 mod settings;
 
 pub use self::{
@@ -17,6 +18,7 @@ pub use self::{
     lines::Lines,
     ndjson::{MAX_PARSE_JSON_POINTERS, Ndjson},
     position::{OrderedPosition, Position, PositionOrder, envelope_pointer},
+    regex::RegexCodec,
     settings::{CodecCapabilities, CodecSettings, RecordForm},
 };
 use super::{ConnectorInfo, connector::connector_enum};
@@ -30,6 +32,8 @@ connector_enum! {
         Lines(Lines),
         /// Each row of comma-separated values is one record. Columns can select its fields by name.
         Csv(CsvCodec),
+        /// Each line is matched against a regular expression. Columns can select its named groups.
+        Regex(RegexCodec),
         /// The body of an `http` source's response goes unchanged, with its content type, to an `http` or `serve` sink.
         /// There are no records and no position, so every retry, move or resume starts again from the first byte.
         Bytes(BytesCodec),
