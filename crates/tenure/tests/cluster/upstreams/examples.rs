@@ -1,5 +1,5 @@
-//! Runs each document in `examples/feeds` against a mock server that enforces the real feed's rules. No record may be
-//! lost and no client may be banned.
+//! Runs five documents of `examples/feeds` against mock servers that enforce the real feeds' rules. No record may be
+//! lost and no client may be banned. The module `public` runs the other documents.
 
 use std::{fs, path::Path, sync::Arc};
 

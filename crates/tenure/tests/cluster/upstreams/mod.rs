@@ -4,5 +4,6 @@ mod crowd;
 mod examples;
 mod hang;
 mod host;
+mod public;
 mod rules;
 mod told;
