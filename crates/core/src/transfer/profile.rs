@@ -13,8 +13,8 @@ use crate::{
     flow::{
         Document,
         spec::{
-            BytesCodec, Codec, Hello, HttpSink, HttpSource, Ingest, Placement, Secret, Serve, Sink, Source, Span,
-            Supervision, Text, placeholders,
+            BytesCodec, CLOCK_PLACEHOLDERS, Codec, Hello, HttpSink, HttpSource, Ingest, Param, Placement, Secret,
+            Serve, Sink, Source, Span, Supervision, Text, placeholders,
         },
     },
     id::FlowId,
@@ -84,7 +84,7 @@ pub struct ProfileFlow {
     labels: BTreeMap<String, String>,
     /// Parameters set by the operator. A control plane's message cannot override them.
     #[serde(default)]
-    params: BTreeMap<String, Text>,
+    params: BTreeMap<String, Param>,
     source: Option<Source>,
     pull: Option<PullOptions>,
     codec: Codec,
@@ -169,7 +169,7 @@ impl Profile {
             (OpenEnd::Ingest(_) | OpenEnd::Pull, _, Some(Sink::Serve(_))) => {
                 return Err("`receive` cannot have the sink `serve`, because that sink stores nothing".to_owned());
             }
-            (OpenEnd::Ingest(token), None, Some(sink)) => (Ingest { token }.into(), sink),
+            (OpenEnd::Ingest(token), None, Some(sink)) => (Ingest { token: Some(token), signature: None }.into(), sink),
             (OpenEnd::Pull, None, Some(sink)) => (pull.unwrap_or_default().source(), sink),
             _ => {
                 return Err(
@@ -201,8 +201,8 @@ impl Profile {
         for name in open {
             let text = external_value(&name, value(&name))?;
             let is_secret = CREDENTIALS.iter().any(|it| it.eq_ignore_ascii_case(&name));
-            flow.params
-                .insert(name, if is_secret { Text::Secret(Secret::Value(text)) } else { Text::Literal { text } });
+            let text = if is_secret { Text::Secret(Secret::Value(text)) } else { Text::Literal { text } };
+            flow.params.insert(name, Param::from(text));
         }
         for name in LABELS {
             flow.labels.insert(name.to_owned(), external_value(name, value(name))?);
@@ -222,10 +222,16 @@ fn open_names(flow: &Document) -> BTreeSet<String> {
         .chain(talk.answers.iter().map(|it| &it.send))
         .filter_map(Option::as_deref);
     let requested = flow.source.headers().filter_map(|(_, text)| text.plain()).chain(flow.source.url());
-    let texts = talk.hello.into_iter().flat_map(Hello::texts).chain(sent).chain(requested);
+    let signed = flow.params.values().filter_map(Param::template);
+    let others = flow.source.settings().into_iter().flat_map(|source| source.other_templates());
+    let texts = talk.hello.into_iter().flat_map(Hello::texts).chain(sent).chain(requested).chain(signed).chain(others);
     let columns =
         flow.sink.table().into_iter().flat_map(|table| table.columns.values()).filter_map(|column| column.param());
-    let is_open = |name: &&str| !matches!(*name, "position" | "session") && !flow.params.contains_key(*name);
+    let is_open = |name: &&str| {
+        !matches!(*name, "position" | "session")
+            && !CLOCK_PLACEHOLDERS.contains(name)
+            && !flow.params.contains_key(*name)
+    };
     texts.flat_map(placeholders).chain(columns).filter(is_open).map(str::to_owned).collect()
 }
 

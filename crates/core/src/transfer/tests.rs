@@ -268,8 +268,8 @@ fn an_assets_credentials_become_secret_parameters() {
         serde_json::from_value(json!({ "send": { "source": source, "codec": { "lines": {} } } })).unwrap();
     let end = OpenEnd::PushTo(address("https://consumer.example").sink);
     let params = profile.flow(FlowId::new("f").unwrap(), end, |_| Some("1".to_owned())).unwrap().params;
-    assert_eq!(params["authCode"], Text::Secret(Secret::Value("1".to_owned())));
-    assert_eq!(params["topic"], Text::Literal { text: "1".to_owned() });
+    assert_eq!(params["authCode"].text(), Some(&Text::Secret(Secret::Value("1".to_owned()))));
+    assert_eq!(params["topic"].text(), Some(&Text::Literal { text: "1".to_owned() }));
 }
 
 #[test]
