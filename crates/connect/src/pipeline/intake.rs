@@ -10,10 +10,10 @@ use tenure_core::{
 
 use super::parts::{CompactSpan, Parts};
 use crate::{
-    codec::{Decoded, Decoder, sample},
+    codec::{Arrival, Decoded, Decoder, MessageMetadata, sample},
     memory::Share,
     record::{Batch, Extent, Position},
-    source::{Chunk, End, Source, SourceSecrets},
+    source::{Chunk, End, Source, SourceMessage, SourceSecrets},
 };
 
 /// The default batch size limit (window), in records. A flow stops reading while this many records are waiting for the
@@ -83,6 +83,9 @@ struct Rest {
     end: End,
     /// True if decoding of the chunk has started.
     begun: bool,
+    /// The wall-clock time at which the chunk was read, in microseconds since 1970. Present only if a column needs it,
+    /// and the decoder has not received it yet.
+    arrived: Option<i64>,
 }
 
 impl Intake {
@@ -191,25 +194,62 @@ impl Intake {
     /// Decodes a chunk into the next batch, and buffers whatever does not fit.
     pub(super) fn take(&mut self, chunk: Chunk<'_>, parts: &Parts) {
         parts.gauge.bytes.fetch_add(chunk.bytes.len() as u64, Ordering::Relaxed);
+        // An empty chunk only ends a record, whose bytes arrived earlier.
+        let arrived = self.arrival_time(parts).filter(|_| !chunk.bytes.is_empty());
         if self.is_full() || !self.ahead.is_empty() {
-            self.keep(chunk.bytes, chunk.end, false);
+            self.keep(Rest { bytes: chunk.bytes.to_vec(), done: 0, end: chunk.end, begun: false, arrived });
         } else {
-            self.take_in(chunk, parts);
+            self.arrive(arrived, None);
+            self.take_in(chunk, true, parts);
         }
     }
 
-    fn take_in(&mut self, Chunk { bytes, end }: Chunk<'_>, parts: &Parts) {
+    /// True if a chunk or a message is waiting to be decoded, completely or in part.
+    pub(super) fn has_undecoded(&self) -> bool {
+        !self.ahead.is_empty()
+    }
+
+    pub(super) fn accepts_message(&self) -> bool {
+        !self.is_full() && !self.has_undecoded()
+    }
+
+    /// Decodes a message into the next batch. If `may_split` is true, buffers whatever does not fit. Call this only if
+    /// [`Intake::accepts_message`] is true.
+    pub(super) fn take_message(&mut self, message: SourceMessage<'_>, may_split: bool, parts: &Parts) {
+        parts.gauge.bytes.fetch_add(message.bytes.len() as u64, Ordering::Relaxed);
+        self.arrive(self.arrival_time(parts), message.metadata);
+        self.take_in(Chunk { bytes: message.bytes, end: End::Record }, may_split, parts);
+    }
+
+    /// Stores the source's own position with the next batch. `has_rows` is true if rows were read on the way to it.
+    pub(super) fn set_position(&mut self, position: Position, has_rows: bool, parts: &Parts) {
+        self.pending.position = Some(position);
+        self.note_position(Decoded { has_moved: true, rows: has_rows.into(), ..Decoded::default() }, parts);
+    }
+
+    fn arrival_time(&self, parts: &Parts) -> Option<i64> {
+        self.decoder.wants_arrival().then(|| parts.world.unix_micros())
+    }
+
+    fn arrive(&mut self, arrived: Option<i64>, metadata: Option<&dyn MessageMetadata>) {
+        if let Some(unix_micros) = arrived {
+            self.decoder.arrive(Arrival { unix_micros, metadata });
+        }
+    }
+
+    fn take_in(&mut self, Chunk { bytes, end }: Chunk<'_>, may_split: bool, parts: &Parts) {
         let complete = match end {
             End::Record => self.decoder.message(bytes, &mut self.pending),
             End::Oversized(length) => Some(self.decoder.reject_oversized(bytes, length, &mut self.pending)),
+            End::Undecodable(error) => Some(self.decoder.reject_undecodable(bytes, error, &mut self.pending)),
             End::Position => Some(self.decoder.position(bytes, &mut self.pending)),
             End::Open | End::Closed | End::Broken => None,
         };
         if let Some(decoded) = complete {
             self.weigh(decoded);
             self.note(decoded, parts);
-        } else if let Some(done) = self.decode(bytes, end, parts) {
-            self.keep(&bytes[done..], end, true);
+        } else if let Some(done) = self.decode(bytes, end, may_split, parts) {
+            self.keep(Rest { bytes: bytes[done..].to_vec(), done: 0, end, begun: true, arrived: None });
         }
     }
 
@@ -217,9 +257,9 @@ impl Intake {
         self.ahead_bytes < MAX_READ_AHEAD_BYTES && self.share.may_read_ahead()
     }
 
-    fn keep(&mut self, bytes: &[u8], end: End, begun: bool) {
-        self.ahead_bytes += bytes.len();
-        self.ahead.push_back(Rest { bytes: bytes.to_vec(), done: 0, end, begun });
+    fn keep(&mut self, rest: Rest) {
+        self.ahead_bytes += rest.bytes.len();
+        self.ahead.push_back(rest);
         self.share.set(self.sent + self.weight() + self.ahead_bytes);
     }
 
@@ -231,14 +271,15 @@ impl Intake {
         let Some(mut rest) = self.ahead.pop_front() else { return false };
         self.ahead_bytes -= rest.bytes.len() - rest.done;
         if rest.begun {
-            if let Some(more) = self.decode(&rest.bytes[rest.done..], rest.end, parts) {
+            if let Some(more) = self.decode(&rest.bytes[rest.done..], rest.end, true, parts) {
                 rest.done += more;
                 self.ahead_bytes += rest.bytes.len() - rest.done;
                 self.ahead.push_front(rest);
             }
         } else {
             let before = self.ahead.len();
-            self.take_in(Chunk { bytes: &rest.bytes, end: rest.end }, parts);
+            self.arrive(rest.arrived, None);
+            self.take_in(Chunk { bytes: &rest.bytes, end: rest.end }, true, parts);
             // Move the undecoded remainder of the chunk back to the front of the queue.
             let left = self.ahead.len() - before;
             self.ahead.rotate_right(left);
@@ -249,26 +290,27 @@ impl Intake {
         true
     }
 
-    /// Decodes `bytes`. Returns `None` if all were consumed, or the number consumed if the batch filled up first.
-    fn decode(&mut self, bytes: &[u8], end: End, parts: &Parts) -> Option<usize> {
+    /// Decodes `bytes`. Returns `None` if all were consumed, or the number consumed if the batch filled up first and
+    /// `may_split` is true.
+    fn decode(&mut self, bytes: &[u8], end: End, may_split: bool, parts: &Parts) -> Option<usize> {
         let mut total = Decoded::default();
-        let done = self.records(bytes, end, &mut total);
+        let done = self.records(bytes, end, may_split, &mut total);
         self.note(total, parts);
         done
     }
 
-    fn records(&mut self, bytes: &[u8], end: End, total: &mut Decoded) -> Option<usize> {
+    fn records(&mut self, bytes: &[u8], end: End, may_split: bool, total: &mut Decoded) -> Option<usize> {
         let mut input = bytes;
         self.decoder.look_ahead(bytes);
         while let Some(decoded) = self.decoder.next(&mut input, &mut self.pending) {
             *total += decoded;
             self.weigh(decoded);
-            if self.is_full() && (end != End::Open || !input.is_empty()) {
+            if self.is_full() && may_split && (end != End::Open || !input.is_empty()) {
                 return Some(bytes.len() - input.len());
             }
         }
         let last = match end {
-            End::Open | End::Oversized(_) | End::Position => None,
+            End::Open | End::Oversized(_) | End::Undecodable(_) | End::Position => None,
             End::Broken => self.decoder.reject_unfinished(&mut self.pending),
             End::Record => self.decoder.end_record(&mut self.pending),
             End::Closed => self.decoder.close(&mut self.pending),

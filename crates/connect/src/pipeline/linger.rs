@@ -43,7 +43,7 @@ impl RunningPipeline {
     /// Whether a delay would hold up anything other than the rows themselves: a sender that is waiting for its
     /// acknowledgement, a feed that is not read because the next batch is full, a stop or a reconnect.
     fn is_urgent(&self) -> bool {
-        self.settings.is_ingest || self.intake.is_full() || self.ending.is_some() && !self.is_idle_poll()
+        self.settings.acknowledges || self.intake.is_full() || self.ending.is_some() && !self.is_idle_poll()
     }
 
     /// Whether an HTTP source has received a complete response with only a few records. A larger response suggests that
@@ -51,6 +51,7 @@ impl RunningPipeline {
     fn is_idle_poll(&self) -> bool {
         self.requests.as_ref().is_some_and(|requests| requests.is_complete)
             && self.ending != Some(Exit::Stopped)
+            && self.intake.decoder.has_more() != Some(true)
             && self.intake.pending.rows.len().max(self.intake.sent_records) < MIN_WINDOW_RECORDS
     }
 }

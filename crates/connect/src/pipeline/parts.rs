@@ -59,13 +59,14 @@ pub(super) struct Settings {
     pub(super) idle_timeout: CompactSpan,
     /// The sink option `linger`.
     pub(super) linger: CompactSpan,
-    pub(super) is_ingest: bool,
+    /// Whether the upstream waits for acknowledgements.
+    pub(super) acknowledges: bool,
 }
 
 impl Settings {
     pub(super) fn of(spec: &Spec) -> Settings {
         let (idle_timeout, linger) = (CompactSpan::of(spec.reconnects_after()), CompactSpan::of(spec.sink.linger()));
-        Settings { idle_timeout, linger, is_ingest: spec.source.capabilities().acknowledges }
+        Settings { idle_timeout, linger, acknowledges: spec.source.capabilities().acknowledges }
     }
 }
 

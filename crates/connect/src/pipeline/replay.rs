@@ -62,7 +62,7 @@ impl RejectedReplay {
         Some(Box::new(RejectedReplay { archive, replayer, through, step, has_committed: false, alone_since: None }))
     }
 
-    fn decode(&self, stored: Vec<StoredRejected>) -> Option<ReplayStep> {
+    fn decode(&mut self, stored: Vec<StoredRejected>) -> Option<ReplayStep> {
         let (mut batch, mut replayed, mut filtered) = (Batch::default(), Vec::new(), 0);
         for StoredRejected { id, record, .. } in stored.into_iter().filter(|stored| stored.token <= self.through) {
             filtered += self.replayer.replay(record, &mut batch);

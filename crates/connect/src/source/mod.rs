@@ -11,12 +11,15 @@ use futures_util::future::BoxFuture;
 use tenure_core::flow::{Reason, Spec, reason::Code, spec::Document};
 
 pub use self::{http::Download, secrets::SourceSecrets};
+pub use self::messages::{MessageSource, SourceMessage};
 use crate::record::Position;
 
 mod admission;
 mod bytes;
 mod conversation;
+mod decompressed;
 pub(crate) mod dial;
+mod duplex;
 mod read_ahead;
 mod events;
 mod frame_limit;
@@ -24,15 +27,21 @@ pub mod exec;
 mod handshake;
 mod http;
 pub mod ingest;
+mod messages;
 mod names;
+mod oauth2;
 pub mod opener;
+mod placeholders;
 pub(crate) mod error_response;
+pub(crate) mod proxy;
 mod request;
 mod secrets;
 mod spawner;
 mod tcp;
 pub(crate) mod tls;
+mod token_cache;
 pub mod transcript;
+mod unauthorized;
 mod upstreams;
 mod websocket;
 
@@ -57,8 +66,11 @@ pub trait Source: Send {
         Poll::Ready(())
     }
 
-    /// Notifies the source that everything it has delivered so far is durable.
-    fn committed(&mut self) {}
+    /// Returns the source's message interface, if it has one. The pipeline then uses that interface instead of
+    /// [`Source::poll_next`]. A type that wraps another source must forward this method.
+    fn messages(&mut self) -> Option<&mut dyn MessageSource> {
+        None
+    }
 
     /// Returns how the response ended, which affects the next request. Call this after the source has ended.
     fn ending(&self) -> Ending {
@@ -117,6 +129,8 @@ pub enum End {
     Broken,
     /// The bytes are the start of a message that was too long to receive. Contains the message's full length.
     Oversized(u64),
+    /// The bytes are the start of a message that could not be decompressed.
+    Undecodable(crate::compression::DecompressError),
     /// The bytes are not data, but a position that arrived without a record.
     Position,
 }

@@ -6,7 +6,7 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::spec::{Document, PositionStore, Readers, RecordForm};
+use super::spec::{Codec, Document, PositionStore, Readers, RecordForm, SourceSettings};
 
 /// The delivery guarantee of a flow across a handover or a crash.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
@@ -75,15 +75,7 @@ pub fn guarantees(document: &Document) -> FlowGuarantees {
             Replay::Depends
         }
     } else {
-        match sink.position {
-            _ if document.codec.position().is_none() => Replay::FireAndForget,
-            PositionStore::Nowhere => Replay::FireAndForget,
-            // The reader keeps the position, and decides where the feed resumes.
-            PositionStore::Reader => Replay::Depends,
-            _ if !sends_position(document) => Replay::Depends,
-            PositionStore::Checkpoint => Replay::Repeats,
-            PositionStore::Fenced => Replay::Resumes,
-        }
+        document.source.settings().map_or(Replay::FireAndForget, |it| replay_of(it, &document.codec, sink.position))
     };
     let fencing = if sink.is_fenced() { Fencing::Enforced } else { Fencing::LeaseOnly };
     let one_reader = document.source.readers == Some(Readers::One);
@@ -92,6 +84,19 @@ pub fn guarantees(document: &Document) -> FlowGuarantees {
         (Fencing::Enforced, true) | (Fencing::LeaseOnly, _) => OnLeaseLoss::Stop,
     };
     FlowGuarantees { replay, fencing, one_reader, on_lease_loss }
+}
+
+/// Returns the delivery guarantee of a feed of records.
+fn replay_of(source: &dyn SourceSettings, codec: &Codec, store: PositionStore) -> Replay {
+    match store {
+        _ if !source.capabilities().keeps_position && codec.position().is_none() => Replay::FireAndForget,
+        PositionStore::Nowhere => Replay::FireAndForget,
+        // The reader keeps the position, and decides where the feed resumes.
+        PositionStore::Reader => Replay::Depends,
+        _ if !source.sends_position(codec) => Replay::Depends,
+        PositionStore::Checkpoint => Replay::Repeats,
+        PositionStore::Fenced => Replay::Resumes,
+    }
 }
 
 /// True if the flow stops while its node's session is unconfirmed. Uses the document's setting, or else the default for
@@ -145,6 +150,32 @@ impl fmt::Display for OnLeaseLoss {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::flow::spec::{ProblemList, Secret, SourceCapabilities};
+
+    /// A source that keeps its own position.
+    struct Log;
+
+    impl SourceSettings for Log {
+        fn capabilities(&self) -> SourceCapabilities {
+            SourceCapabilities { keeps_position: true, ..SourceCapabilities::STREAM }
+        }
+
+        fn check(&self, _: &Document, _: &mut ProblemList) {}
+
+        fn visit_secrets(&mut self, _: &mut dyn FnMut(&str, &mut Secret)) {}
+
+        fn files(&self) -> Vec<&str> {
+            Vec::new()
+        }
+    }
+
+    #[test]
+    fn a_source_that_keeps_its_own_position_resumes_without_one_in_the_codec() {
+        let codec = serde_json::from_str(r#"{"ndjson":{}}"#).unwrap();
+        assert_eq!(replay_of(&Log, &codec, PositionStore::Fenced), Replay::Resumes);
+        assert_eq!(replay_of(&Log, &codec, PositionStore::Checkpoint), Replay::Repeats);
+        assert_eq!(replay_of(&Log, &codec, PositionStore::Nowhere), Replay::FireAndForget);
+    }
 
     fn replay(source: &str) -> Replay {
         let text = format!(

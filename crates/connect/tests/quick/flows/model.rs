@@ -48,6 +48,8 @@ struct Model {
     held: bool,
     waiting: VecDeque<Waiting>,
     claims_fail: bool,
+    /// Whether a stopping flow may discard its queued records, as with an `http` sink.
+    allows_discard: bool,
     /// Whether the sink is currently allowed to delay the most recent write.
     may_delay: bool,
     table_allowance: Duration,
@@ -80,6 +82,10 @@ impl ModelSink {
 
     pub(crate) fn claims_fail(&self) {
         self.0.lock().unwrap().claims_fail = true;
+    }
+
+    pub(crate) fn allow_discard(&self) {
+        self.0.lock().unwrap().allows_discard = true;
     }
 
     pub(crate) fn may_delay(&self) -> bool {
@@ -216,6 +222,10 @@ impl FlowSink for ModelSink {
         let (reply, outcome) = oneshot::channel();
         model.waiting.push_back(Waiting { flow, token, seq, batch, reply });
         Box::pin(async move { outcome.await.expect("the model sends a result") })
+    }
+
+    fn begin_stop(&self) -> bool {
+        self.0.lock().unwrap().allows_discard
     }
 
     fn hurry(&self, _: &FlowId) {

@@ -48,6 +48,10 @@ impl World for Clock {
         Moment(self.0.load(Ordering::SeqCst))
     }
 
+    fn unix_micros(&self) -> i64 {
+        self.now().0 as i64 * 1000
+    }
+
     fn sleep(&self, span: Duration) -> BoxFuture<'static, ()> {
         let (sleeper, over) = oneshot::channel();
         self.1.lock().unwrap().push((self.now().after(span).0, sleeper));
@@ -155,6 +159,8 @@ pub(crate) struct ScriptedOpener {
     pub(crate) log: Log,
     pub(crate) script: Script,
     pub(crate) never: AtomicBool,
+    /// A source to open instead of the scripted feed.
+    pub(crate) other: Mutex<Option<Box<dyn Source>>>,
 }
 
 impl Opener for ScriptedOpener {
@@ -162,6 +168,9 @@ impl Opener for ScriptedOpener {
         self.log.push(format!("open from {}", position.map_or("the start", |p| &p.0)));
         if self.never.load(Ordering::SeqCst) {
             return Box::pin(std::future::pending());
+        }
+        if let Some(source) = self.other.lock().unwrap().take() {
+            return Box::pin(std::future::ready(Ok(source)));
         }
         self.script.0.lock().unwrap().open = true;
         let source: Box<dyn Source> = Box::new(ScriptedSource(self.script.clone()));
@@ -215,8 +224,12 @@ impl Stage {
     /// same node.
     pub(crate) fn on_node(spec: Arc<Spec>, grant: Grant, log: Log, sink: ModelSink, memory: MemoryBudget) -> Stage {
         let script = Script::default();
-        let opens =
-            Arc::new(ScriptedOpener { log: log.clone(), script: script.clone(), never: AtomicBool::new(false) });
+        let opens = Arc::new(ScriptedOpener {
+            log: log.clone(),
+            script: script.clone(),
+            never: AtomicBool::new(false),
+            other: Mutex::default(),
+        });
         let (clock, stop, gauge) = (Arc::new(Clock::default()), StopSignal::new(), Arc::new(Gauge::default()));
         let phase_log = log.clone();
         let parts = Parts {

@@ -177,6 +177,12 @@ impl Source {
                  the upstream finished or was killed",
             );
         }
+        if self.capabilities().keeps_position && document.codec.position().is_some() {
+            problems.add(
+                format!("codec.{}.position", document.codec.kind()),
+                format!("the {} source keeps the feed's position itself; remove `position`", self.kind()),
+            );
+        }
         self.given().for_each(|source| source.settings().check(document, problems));
     }
 }

@@ -2,6 +2,7 @@
 
 use std::{any::Any, collections::BTreeMap, time::Duration};
 
+use super::Compression;
 use crate::flow::{
     guarantees::Replay,
     spec::{Codec, ControlMessages, Document, Hello, ProblemList, Secret, Text, placeholders},
@@ -38,6 +39,16 @@ pub trait SourceSettings: Any {
         None
     }
 
+    /// Returns the proxy through which the source connects, if it has one.
+    fn proxy(&self) -> Option<&Text> {
+        None
+    }
+
+    /// Returns the format in which the upstream compresses the feed, if the document names one.
+    fn compression(&self) -> Option<Compression> {
+        None
+    }
+
     /// Returns the `hello`, `keepalive` and `answers` settings.
     fn control_messages(&self) -> ControlMessages<'_> {
         ControlMessages::default()
@@ -49,9 +60,9 @@ pub trait SourceSettings: Any {
     }
 
     /// True if the source asks the upstream to resume at the stored position. By default, that is the case if the
-    /// `hello`, the URL or a header contains `{position}`.
+    /// source keeps its own position, or if the `hello`, the URL or a header contains `{position}`.
     fn sends_position(&self, _codec: &Codec) -> bool {
-        has_position_placeholder(self)
+        self.capabilities().keeps_position || has_position_placeholder(self)
     }
 
     /// Names the settings in which `{position}` can be used, for `tenure explain`.
@@ -89,6 +100,11 @@ pub struct SourceCapabilities {
     pub is_pushed: bool,
     /// The upstream waits for each message to be acknowledged, and sends it again if it is not.
     pub acknowledges: bool,
+    /// The source supplies the feed's position itself, such as a broker's offsets, and resumes from the stored one. The
+    /// codec then needs no `position`.
+    pub keeps_position: bool,
+    /// Each message has headers, which `{ header: NAME }` columns can store.
+    pub has_headers: bool,
     /// The feed is a series of responses. When one is complete, the flow may send the next request.
     pub repeats_requests: bool,
     /// The time between the end of one response and the next request, if the source polls.
@@ -106,6 +122,8 @@ impl SourceCapabilities {
     pub const STREAM: SourceCapabilities = SourceCapabilities {
         is_pushed: false,
         acknowledges: false,
+        keeps_position: false,
+        has_headers: false,
         repeats_requests: false,
         poll_interval: None,
         idle_timeout: None,
