@@ -16,6 +16,10 @@ pub enum BodyRejection {
     TooLarge(String),
     /// The body has unreadable records, and the sink cannot keep them as rejected records.
     Unreadable(String),
+    /// The body's `Content-Encoding` is not supported.
+    UnknownEncoding(String),
+    /// The body is not valid data of its `Content-Encoding`.
+    Corrupt(String),
 }
 
 /// Whether the body must be checked. False if [`admit`] is certain to accept it.

@@ -102,7 +102,7 @@ pub struct TransferUpdate {
 /// push transfer, or as the consumer of a pull transfer.
 pub fn access_token(flow: &Flow) -> Option<&Secret> {
     match (flow.document.source.get::<Ingest>(), &flow.document.sink) {
-        (Some(ingest), _) => Some(&ingest.token),
+        (Some(ingest), _) => ingest.token.as_ref(),
         (None, Sink::Serve(serve)) => Some(&serve.token),
         (None, _) => None,
     }

@@ -1,5 +1,6 @@
 //! Receives POST requests for flows with an `ingest` source. Any server accepts a request and forwards it to the flow's
-//! holder, which checks the flow's ingest token. GET requests to the same path are handled in [`super::serve`].
+//! holder, which checks the request's token or signature. GET requests to the same path are handled in
+//! [`super::serve`].
 
 use std::{
     sync::{Arc, OnceLock},
@@ -10,15 +11,21 @@ use axum::{
     Router,
     body::{Body, Bytes, HttpBody as _},
     extract::State,
-    http::{HeaderMap, Method, StatusCode, header},
+    http::{HeaderMap, HeaderName, Method, StatusCode, header},
     middleware,
     routing::{get, post},
 };
-use tenure_connect::{
-    http::charset,
-    source::ingest::{BodyRejection, Ingested, Inlets},
+use tenure_connect::source::ingest::{
+    BodyRejection, IngestRequest, Ingested, Inlets, as_utf8, has_signature, is_compressed,
 };
-use tenure_core::{id::FlowId, record::Desired};
+use tenure_core::{
+    flow::{
+        Document,
+        spec::{Ingest, IngestSignature},
+    },
+    id::FlowId,
+    record::Desired,
+};
 use tokio::time::{Instant, sleep};
 
 use super::{
@@ -37,6 +44,11 @@ pub(super) const INLETS_PATH: &str = "/internal/inlets/";
 /// The header that carries the sender's ingest token in a forwarded request. `Authorization` cannot be used, because it
 /// carries the forwarding server's API token.
 const INGEST_TOKEN_HEADER: &str = "tenure-ingest-token";
+/// Follows the flow's ID in the path of a forwarded request that has some of the sender's headers. Release 0.2.0 would
+/// ignore those headers, and so misread a compressed body. It does not have this path.
+const WITH_HEADERS_PATH: &str = "/with-headers";
+/// Precedes the name of each of the sender's headers in a forwarded request.
+const SENDER_HEADER_PREFIX: &str = "tenure-sender-";
 /// Maximum size of a body that is read before its ingest token is checked. Before reading a larger body, the server
 /// checks the token by sending an empty body to the flow's holder.
 const MAX_UNCHECKED_BYTES: u64 = 64 * 1024;
@@ -49,7 +61,7 @@ const STORE_TIMEOUT: Duration = Duration::from_secs(20);
 const STATUSES: [(Ingested, StatusCode); 4] = [
     (Ingested::Stored, StatusCode::NO_CONTENT),
     (Ingested::NotHere, StatusCode::MISDIRECTED_REQUEST),
-    (Ingested::WrongToken, StatusCode::PROXY_AUTHENTICATION_REQUIRED),
+    (Ingested::Unauthorised, StatusCode::PROXY_AUTHENTICATION_REQUIRED),
     (Ingested::Busy, StatusCode::TOO_MANY_REQUESTS),
 ];
 
@@ -58,14 +70,22 @@ pub(super) struct Endpoint {
     pub(super) backend: Arc<dyn Backend>,
     pub(super) settings: ApiSettings,
     uploads: Uploads,
+    /// A signature can be checked only after the body has been read. Signed bodies therefore have a budget of their
+    /// own, so that unauthenticated senders cannot use up the budget of the flows that have a token.
+    signed_uploads: Uploads,
     /// The clients for other nodes, created on first use.
     neighbours: OnceLock<Option<NeighbourClients>>,
 }
 
-/// Returns the `/data/FLOW` route. It requires the flow's own token, and no API token.
+/// Returns the `/data/FLOW` route. It requires the flow's own token or signature, and no API token.
 pub(super) fn public(backend: Arc<dyn Backend>, settings: &ApiSettings) -> Router {
-    let endpoint =
-        Endpoint { backend, settings: settings.clone(), uploads: Uploads::new(), neighbours: OnceLock::new() };
+    let endpoint = Endpoint {
+        backend,
+        settings: settings.clone(),
+        uploads: Uploads::new(),
+        signed_uploads: Uploads::new(),
+        neighbours: OnceLock::new(),
+    };
     // HEAD is refused, because it would otherwise be handled as a GET and replace the flow's reader.
     let methods = post(receive).get(serve::read).head(async || wrong_method()).fallback(async || wrong_method());
     Router::new().route("/data/{id}", methods).with_state(Arc::new(endpoint))
@@ -82,8 +102,10 @@ pub(super) fn between_nodes(settings: &ApiSettings) -> Router {
     let records = archives::between_nodes(&settings.archives)
         .route(&format!("{}{{id}}", tail::TAILS_PATH), post(tail::tail_forwarded).with_state(settings.tails.clone()))
         .route_layer(middleware::from_fn_with_state(settings.loopback_only, guard::check_origin));
+    let inlet = post(receive_forwarded).with_state(settings.inlets.clone());
     Router::new()
-        .route(&format!("{INLETS_PATH}{{id}}"), post(receive_forwarded).with_state(settings.inlets.clone()))
+        .route(&format!("{INLETS_PATH}{{id}}"), inlet.clone())
+        .route(&format!("{INLETS_PATH}{{id}}{WITH_HEADERS_PATH}"), inlet)
         .route(
             &format!("{}{{id}}", serve::OUTLETS_PATH),
             get(serve::read_forwarded).with_state(settings.outlets.clone()),
@@ -99,7 +121,12 @@ async fn receive_forwarded(
     body: Body,
 ) -> Result<StatusCode, Problem> {
     let token = headers.get(INGEST_TOKEN_HEADER).and_then(|token| token.to_str().ok()).unwrap_or_default();
-    let outcome = inlets.post(&id, token, request::body_up_to(body, MAX_UPLOAD_BYTES).await?).await;
+    let of_sender = headers.iter().filter_map(|(name, value)| {
+        Some((name.as_str().strip_prefix(SENDER_HEADER_PREFIX)?.parse::<HeaderName>().ok()?, value.clone()))
+    });
+    let (token, headers) = (token.to_owned(), of_sender.collect());
+    let body = request::body_up_to(body, MAX_UPLOAD_BYTES).await?;
+    let outcome = inlets.post(&id, IngestRequest { token, headers, body }).await;
     if let Ingested::Refused(error) = outcome {
         return Err(to_problem(error));
     }
@@ -110,6 +137,8 @@ fn to_problem(error: BodyRejection) -> Problem {
     match error {
         BodyRejection::TooLarge(why) => Problem::new(StatusCode::PAYLOAD_TOO_LARGE, "body_too_large", why),
         BodyRejection::Unreadable(why) => Problem::new(StatusCode::UNPROCESSABLE_ENTITY, "bad_records", why),
+        BodyRejection::UnknownEncoding(why) => Problem::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, "compressed", why),
+        BodyRejection::Corrupt(why) => Problem::new(StatusCode::BAD_REQUEST, "bad_compression", why),
     }
 }
 
@@ -118,18 +147,53 @@ async fn of_response(response: reqwest::Response) -> Ingested {
     let error = match response.status() {
         StatusCode::PAYLOAD_TOO_LARGE => BodyRejection::TooLarge,
         StatusCode::UNPROCESSABLE_ENTITY => BodyRejection::Unreadable,
+        StatusCode::UNSUPPORTED_MEDIA_TYPE => BodyRejection::UnknownEncoding,
+        StatusCode::BAD_REQUEST => BodyRejection::Corrupt,
         status => return STATUSES.into_iter().find(|(_, it)| *it == status).map_or(Ingested::Unknown, |(it, _)| it),
     };
-    response
-        .json::<Problem>()
-        .await
-        .map_or(Ingested::Unknown, |problem| Ingested::Refused(error(problem.detail.clone())))
+    // A 400 with another code means that the forwarded request was cut off, which is not the sender's fault.
+    let problem = response.json::<Problem>().await.ok().filter(|it| it.status != 400 || it.code == "bad_compression");
+    problem.map_or(Ingested::Unknown, |problem| Ingested::Refused(error(problem.detail.clone())))
 }
 
-/// Converts the body to UTF-8 if its byte order mark or `Content-Type` indicates another encoding.
-fn as_utf8(body: Bytes, headers: &HeaderMap) -> Bytes {
-    let named = headers.get(header::CONTENT_TYPE).and_then(|value| charset(value.to_str().ok()?));
-    tenure_connect::encoding::to_utf8(&body, named).map_or(body, Bytes::from)
+/// The parts of a request, besides its token and its body, that a flow depends on.
+struct RequestNeeds {
+    signature: Option<IngestSignature>,
+    /// The headers that the flow's columns store.
+    columns: Vec<HeaderName>,
+    /// Whether the codec needs the body in its original character set.
+    reads_raw_bytes: bool,
+}
+
+impl RequestNeeds {
+    fn of(document: &Document) -> Option<RequestNeeds> {
+        let signature = document.source.get::<Ingest>()?.signature.clone();
+        let columns = document.sink.table().into_iter().flat_map(|table| table.columns.values());
+        let columns = columns.filter_map(|column| column.header()?.parse().ok()).collect();
+        Some(RequestNeeds { signature, columns, reads_raw_bytes: document.codec.reads_raw_bytes() })
+    }
+
+    /// Builds the request for the holder. It has no headers if it needs none, so that any release can receive it.
+    fn request(&self, token: &str, sent: &HeaderMap, body: Bytes) -> IngestRequest {
+        let token = token.to_owned();
+        if self.signature.is_none() && self.columns.is_empty() && !self.reads_raw_bytes && !is_compressed(sent) {
+            return IngestRequest { token, headers: HeaderMap::new(), body: as_utf8(body, sent) };
+        }
+        let is_needed = |name: &HeaderName| {
+            [header::CONTENT_ENCODING, header::CONTENT_TYPE].contains(name)
+                || self.columns.contains(name)
+                || self.signature.as_ref().is_some_and(|it| it.header.eq_ignore_ascii_case(name.as_str()))
+        };
+        let headers = sent.iter().filter(|(name, _)| is_needed(name));
+        IngestRequest { token, headers: headers.map(|(name, value)| (name.clone(), value.clone())).collect(), body }
+    }
+
+    fn unauthorised(&self) -> Problem {
+        let Some(IngestSignature { header, .. }) = &self.signature else { return wrong_token() };
+        let detail = format!("the header {header} is missing, or is not the HMAC-SHA256 of the body");
+        Problem::new(StatusCode::UNAUTHORIZED, "bad_signature", detail)
+            .hint("sign the body exactly as it is sent, and compare the flow's `secret`, `prefix` and `encoding`")
+    }
 }
 
 async fn receive(
@@ -138,21 +202,26 @@ async fn receive(
     headers: HeaderMap,
     body: Body,
 ) -> Result<StatusCode, Problem> {
-    let token = flow_token(&headers)?;
-    if headers.get(header::CONTENT_ENCODING).is_some_and(|encoding| encoding != "identity") {
-        return Err(Problem::new(
-            StatusCode::UNSUPPORTED_MEDIA_TYPE,
-            "compressed",
-            "compressed bodies are not supported; send the records uncompressed",
-        ));
-    }
-    endpoint.wait_for(&id).await?;
-    if body.size_hint().upper().is_some_and(|length| length <= MAX_UNCHECKED_BYTES) {
-        return deliver(&endpoint, &id, token, as_utf8(request::body(body).await?, &headers)).await;
-    }
-    deliver(&endpoint, &id, token, Bytes::new()).await?;
-    let body = endpoint.uploads.read(&id, body).await?;
-    deliver(&endpoint, &id, token, as_utf8(body, &headers)).await
+    let needs = match endpoint.wait_for(&id).await {
+        // A sender without a token is not told whether a flow exists.
+        Err(problem) if problem.status == 404 => return Err(flow_token(&headers).err().unwrap_or(problem)),
+        needs => needs?,
+    };
+    let token = match &needs.signature {
+        Some(signature) if has_signature(signature, &headers) => "",
+        Some(_) => return Err(needs.unauthorised()),
+        None => flow_token(&headers)?,
+    };
+    endpoint.holder(&id)?;
+    let body = if body.size_hint().upper().is_some_and(|length| length <= MAX_UNCHECKED_BYTES) {
+        request::body(body).await?
+    } else if needs.signature.is_some() {
+        endpoint.signed_uploads.read(&id, body).await?
+    } else {
+        deliver(&endpoint, &id, &needs, IngestRequest { token: token.to_owned(), ..IngestRequest::default() }).await?;
+        endpoint.uploads.read(&id, body).await?
+    };
+    deliver(&endpoint, &id, &needs, needs.request(token, &headers, body)).await
 }
 
 /// Returns the token in the `Authorization` header, which may be given with or without `Bearer`.
@@ -167,11 +236,20 @@ pub(super) fn wrong_token() -> Problem {
     Problem::new(StatusCode::UNAUTHORIZED, "token_required", "send the flow's token as `Authorization: Bearer TOKEN`")
 }
 
-async fn deliver(endpoint: &Endpoint, id: &FlowId, token: &str, body: Bytes) -> Result<StatusCode, Problem> {
+fn not_running() -> Problem {
+    Problem::retry_later("no_home", "the flow is not running at the moment")
+}
+
+async fn deliver(
+    endpoint: &Endpoint,
+    id: &FlowId,
+    needs: &RequestNeeds,
+    request: IngestRequest,
+) -> Result<StatusCode, Problem> {
     let until = Instant::now() + HOLDER_TIMEOUT;
     loop {
         let outcome = match endpoint.holder(id)? {
-            Some(holder) => tokio::time::timeout(STORE_TIMEOUT, endpoint.forward_to(holder, id, token, body.clone()))
+            Some(holder) => tokio::time::timeout(STORE_TIMEOUT, endpoint.forward_to(holder, id, &request))
                 .await
                 .unwrap_or(Ingested::Unknown),
             None => Ingested::NotHere,
@@ -179,8 +257,8 @@ async fn deliver(endpoint: &Endpoint, id: &FlowId, token: &str, body: Bytes) -> 
         match outcome {
             Ingested::Stored => return Ok(StatusCode::NO_CONTENT),
             Ingested::NotHere if Instant::now() < until => sleep(POLL_INTERVAL).await,
-            Ingested::NotHere => return Err(Problem::retry_later("no_home", "the flow is not running at the moment")),
-            Ingested::WrongToken => return Err(wrong_token()),
+            Ingested::NotHere => return Err(not_running()),
+            Ingested::Unauthorised => return Err(needs.unauthorised()),
             Ingested::Busy => {
                 return Err(Problem::retry_later("busy", "too many requests are queued for this flow; retry later"));
             }
@@ -205,12 +283,23 @@ pub(super) enum Holder {
 impl Endpoint {
     /// Waits briefly for an unknown flow to appear. A client may send records to a new flow just before this server
     /// learns that the flow exists.
-    async fn wait_for(&self, id: &FlowId) -> Result<(), Problem> {
-        let until = Instant::now() + HOLDER_TIMEOUT / 5;
-        while Instant::now() < until && self.holder(id).is_err_and(|problem| problem.status == 404) {
-            sleep(POLL_INTERVAL).await;
+    async fn wait_for(&self, id: &FlowId) -> Result<RequestNeeds, Problem> {
+        let began = Instant::now();
+        loop {
+            if let Some(needs) = self.needs(id) {
+                return Ok(needs);
+            }
+            match self.holder(id) {
+                Err(problem) if began.elapsed() >= HOLDER_TIMEOUT / 5 => return Err(problem),
+                // This server is not up to date, so it cannot tell whether the flow exists.
+                _ if began.elapsed() >= HOLDER_TIMEOUT => return Err(not_running()),
+                _ => sleep(POLL_INTERVAL).await,
+            }
         }
-        self.holder(id).map(drop)
+    }
+
+    fn needs(&self, id: &FlowId) -> Option<RequestNeeds> {
+        RequestNeeds::of(&self.backend.read_model().snapshot().records().flows.get(id)?.value.document)
     }
 
     fn holder(&self, id: &FlowId) -> Result<Option<Holder>, Problem> {
@@ -249,12 +338,22 @@ impl Endpoint {
         self.neighbours.get_or_init(make).as_ref()
     }
 
-    async fn forward_to(&self, holder: Holder, id: &FlowId, token: &str, body: Bytes) -> Ingested {
-        let Holder::At(api) = holder else { return self.settings.inlets.post(id, token, body).await };
+    async fn forward_to(&self, holder: Holder, id: &FlowId, request: &IngestRequest) -> Ingested {
+        let Holder::At(api) = holder else { return self.settings.inlets.post(id, request.clone()).await };
         let Some(neighbours) = self.neighbours() else { return Ingested::NotHere };
+        let has_headers = !request.headers.is_empty();
+        let path = format!("{INLETS_PATH}{id}{}", if has_headers { WITH_HEADERS_PATH } else { "" });
         for node in neighbours.urls(&api) {
-            let Ok(call) = neighbours.call(Method::POST, &node, &format!("{INLETS_PATH}{id}"), None) else { continue };
-            match call.header(INGEST_TOKEN_HEADER, token).body(body.clone()).send().await {
+            let Ok(mut call) = neighbours.call(Method::POST, &node, &path, None) else { continue };
+            for (name, value) in &request.headers {
+                call = call.header(format!("{SENDER_HEADER_PREFIX}{name}"), value);
+            }
+            match call.header(INGEST_TOKEN_HEADER, &request.token).body(request.body.clone()).send().await {
+                Ok(response) if has_headers && response.status() == StatusCode::NOT_FOUND => {
+                    let why = "the flow runs on a node of an older release, which does not support compressed bodies; \
+                        send the records uncompressed until that node is upgraded";
+                    return Ingested::Refused(BodyRejection::UnknownEncoding(why.to_owned()));
+                }
                 Ok(response) => return of_response(response).await,
                 Err(error) if error.is_connect() => (),
                 Err(_) => return Ingested::Unknown,

@@ -288,6 +288,8 @@ impl<'a> Shape<'a> {
             || self.kind == "anything"
             || self.kind == "number" && other.kind == "integer"
             || self.kind == "string" && is_text
+            // An object with one required field looks like a tagged variant until it gets a second field.
+            || self.kind == "object" && other.kind.starts_with('{')
     }
 
     fn is_closed(&self) -> bool {
