@@ -30,13 +30,14 @@ const STORY: usize = 40;
 /// What is not seen from outside: renewals and their answers, claims before they are made, on what a
 /// commit stood; stops at peace, which nobody asks for here; and who ends itself, which the harness judges by
 /// exit codes. This test also requests no replays, and does not read the gap ledger. The simulator judges these.
-pub(crate) const LEFT_TO_THE_SIMULATOR: [&str; 11] = [
+pub(crate) const LEFT_TO_THE_SIMULATOR: [&str; 12] = [
     "claims_are_fresh",
     "claims_are_own",
     "doubt_comes_in_time",
     "gaps_are_true",
     "lost_is_final",
     "nobody_gives_up",
+    "only_commits_are_acknowledged",
     "replays_are_exact",
     "session_outlives_validity",
     "starts_are_paced",
@@ -286,6 +287,7 @@ fn word(event: &Event) -> &'static str {
         | Event::Printed { .. }
         | Event::Shown { .. }
         | Event::GaveUp { .. }
+        | Event::Acknowledged { .. }
         | Event::Replayed { .. }
         | Event::GapWritten { .. }
         | Event::GapsLost(_)

@@ -1,6 +1,7 @@
 //! One seed: a cluster comes up, flows are applied, trouble comes, trouble ends, and everything has
 //! to be well again within a bound.
 
+pub mod acknowledgements;
 pub mod fitness;
 mod flows;
 mod judge;
@@ -98,6 +99,9 @@ pub fn run(seed: u64, options: &Options) -> Report {
     if is_on_call {
         size = Size { servers: 3, workers: 2, flows: 12, chaos: size.chaos / 5, faults: size.faults / 3 };
     }
+    if acknowledgements::SEEDS.contains(&seed) {
+        size = Size { servers: 3, workers: 2, flows: 16, chaos: size.chaos / 5, faults: size.faults / 3 };
+    }
     if let Some(flows) = options.flows {
         size.flows = flows.min(size.flows);
     }
@@ -182,6 +186,7 @@ impl Stage {
             return;
         }
         self.documents.iter().for_each(|spec| self.judge_records(&spec.id));
+        self.documents.iter().for_each(|spec| self.judge_acknowledgements(&spec.id));
         if let Some(scenario) = scenario {
             let flows = scenario.conclude(|span| _ = self.until(executor.now().after(span)));
             flows.iter().for_each(|id| self.judge_records(id));

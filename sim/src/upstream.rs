@@ -3,6 +3,8 @@
 //! A feed that resumes continues after the position it is given. A feed that overlaps sends the last few records again.
 //! A feed that forgets sends only the records that arrive while a reader is connected.
 
+mod broker;
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     fmt::Write as _,
@@ -27,6 +29,7 @@ use tenure_core::{
     moment::Rng,
 };
 
+use self::broker::BrokerConnection;
 use crate::{
     catalog::list::MARKER,
     event::Event,
@@ -62,6 +65,8 @@ pub struct Feed {
     pub first: Duration,
     /// A record that its table refuses.
     pub poison: Option<u64>,
+    /// Whether the feed consists of messages, which are sent again until they are acknowledged.
+    pub is_acknowledged: bool,
 }
 
 /// Records in one chunk.
@@ -91,6 +96,8 @@ struct Changing {
     connected: BTreeMap<u64, FlowId>,
     /// How much had come of a feed that forgets when its last reader came.
     forgotten: BTreeMap<FlowId, u64>,
+    /// For each feed of messages, the last record that is known to be acknowledged.
+    acknowledged: BTreeMap<FlowId, u64>,
     /// How many reasons there are to take no connection.
     down: u32,
     /// No record comes after this.
@@ -128,6 +135,7 @@ impl Upstream {
             hung_up: BTreeSet::new(),
             connected: BTreeMap::new(),
             forgotten: BTreeMap::new(),
+            acknowledged: BTreeMap::new(),
             down: 0,
             end: None,
         };
@@ -239,7 +247,7 @@ impl Opener for Dialer {
             || spec
                 .params
                 .values()
-                .any(|key| !matches!(key, Text::Secret(Secret::Value(key)) if key.starts_with(MARKER)));
+                .any(|key| !matches!(key.text(), Some(Text::Secret(Secret::Value(key))) if key.starts_with(MARKER)));
         Box::pin(async move {
             if is_wrong {
                 return Err(Reason::new(Code::SourceUnreachable, "a wrong port, or a wrong key"));
@@ -252,6 +260,9 @@ impl Opener for Dialer {
             };
             upstream.0.executor.sleep(there + back).await;
             let connection = upstream.connect(&flow, pid, position, machine)?;
+            if connection.feed.is_acknowledged {
+                return Ok(Box::new(BrokerConnection::new(connection, flow, position)) as Box<dyn Source>);
+            }
             Ok(Box::new(connection) as Box<dyn Source>)
         })
     }

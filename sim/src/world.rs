@@ -38,6 +38,10 @@ impl World for Body {
         lock(&self.clock).look(self.executor.now())
     }
 
+    fn unix_micros(&self) -> i64 {
+        self.executor.now().0 as i64
+    }
+
     fn sleep(&self, span: Duration) -> BoxFuture<'static, ()> {
         let truly = lock(&self.clock).truly(span);
         Box::pin(self.executor.sleep(truly))

@@ -38,6 +38,8 @@ pub(crate) const TRANSFER_SEED: u64 = 2_000_000;
 pub(crate) const FITNESS_SEED: u64 = 3_000_000;
 /// In the main simulator (`tenure-sim`), runs with this seed or a higher one include replays, seeks and the gap ledger.
 pub(crate) const ON_CALL_SEED: u64 = 4_000_000;
+/// In the main simulator (`tenure-sim`), runs with this seed or a higher one include acknowledgements.
+pub(crate) const ACK_SEED: u64 = 5_000_000;
 
 const BANKS: &[Bank] = &[
     Bank { dir: "sim/bugs", package: "tenure-sim", run: &["run", "--no-shrink"], first: 0 },
@@ -45,6 +47,7 @@ const BANKS: &[Bank] = &[
     Bank { dir: "sim/transfers/bugs", package: "tenure-sim", run: &["run", "--no-shrink"], first: TRANSFER_SEED },
     Bank { dir: "sim/fitness/bugs", package: "tenure-sim", run: &["run", "--no-shrink"], first: FITNESS_SEED },
     Bank { dir: "sim/on-call/bugs", package: "tenure-sim", run: &["run", "--no-shrink"], first: ON_CALL_SEED },
+    Bank { dir: "sim/acknowledgements/bugs", package: "tenure-sim", run: &["run", "--no-shrink"], first: ACK_SEED },
     Bank { dir: "sim/directors/bugs", package: "tenure-sim-directors", run: &[], first: 0 },
     Bank {
         dir: "sim/embedded/bugs",
@@ -69,7 +72,7 @@ const UNOPTIMISED: [&str; 4] =
 const MAX_SEEDS: u64 = 1_000;
 
 /// Minimum total number of bug patches for all simulators. A lower count means that a patch was deleted by accident.
-const MIN_BUGS: usize = 148;
+const MIN_BUGS: usize = 150;
 
 struct Bug {
     name: String,

@@ -230,6 +230,8 @@ fn sim(seeds: &str) -> Result<(), Failed> {
     run_it("faulty nodes", &["run", "--seeds", &seeds_from(bank::FITNESS_SEED, 200)])?;
     run_it("determinism with replays", &["twice", "--seeds", &seeds_from(bank::ON_CALL_SEED, 2)])?;
     run_it("replays, seeks and gaps", &["run", "--seeds", &seeds_from(bank::ON_CALL_SEED, 200)])?;
+    run_it("determinism with acknowledgements", &["twice", "--seeds", &seeds_from(bank::ACK_SEED, 2)])?;
+    run_it("acknowledgements", &["run", "--seeds", &seeds_from(bank::ACK_SEED, 200)])?;
     run_it("determinism with transfers", &["twice", "--seeds", &seeds_from(bank::TRANSFER_SEED, 2)])?;
     run_it("transfers", &["run", "--seeds", &seeds_from(bank::TRANSFER_SEED, 200)])
 }

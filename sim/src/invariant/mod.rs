@@ -27,6 +27,7 @@ mod no_overlap;
 mod nobody_gives_up;
 mod one_office;
 mod one_writer;
+mod only_commits_are_acknowledged;
 mod replays_are_exact;
 mod session_outlives_validity;
 mod settled_is_kept;
@@ -78,6 +79,7 @@ pub const AT_THE_END: &[(&str, &str)] = &[
     ("repaired_nodes_are_fit", "When its route is back, the node is fit again."),
     ("shared_failures_move_nothing", "A database that is down for all nodes makes none unfit, and moves no flow."),
     ("suspend_always_fences", "A suspension raises the fence even if the flow was never placed."),
+    ("everything_is_acknowledged", "Once the faults and the feeds have ended, every message is acknowledged."),
     ("replays_finish", "Once the faults have ended, a requested replay covers all of its records and is cleared."),
     ("seeks_are_exact", "After a seek, each record after the position is stored once more, and the seek is cleared."),
 ];
@@ -139,5 +141,6 @@ pub fn all() -> Vec<Box<dyn Invariant>> {
         Box::<stops_are_answered::StopsAreAnswered>::default(),
         Box::<replays_are_exact::ReplaysAreExact>::default(),
         Box::<gaps_are_true::GapsAreTrue>::default(),
+        Box::<only_commits_are_acknowledged::OnlyCommitsAreAcknowledged>::default(),
     ]
 }

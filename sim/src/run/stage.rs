@@ -13,7 +13,7 @@ use tenure_core::{
 };
 
 use super::{
-    fitness,
+    acknowledgements, fitness,
     flows::{SINKS, flow},
     on_call,
 };
@@ -97,6 +97,9 @@ impl Stage {
         let is_on_call = on_call::SEEDS.contains(&seed);
         if is_on_call {
             on_call::prepare_feeds(&mut flows, &databases, dice.fork("rejections"));
+        }
+        if acknowledgements::SEEDS.contains(&seed) {
+            acknowledgements::prepare_feeds(&mut flows, dice.fork("messages"));
         }
         let mut feeds: BTreeMap<FlowId, Feed> = flows.iter().map(|(spec, feed)| (spec.id.clone(), *feed)).collect();
         let list = has_catalog.then(|| Arc::new(Mutex::new(List::new(dice.fork("list")))));

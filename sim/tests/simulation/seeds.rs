@@ -46,3 +46,8 @@ fn seeds_with_faulty_nodes_pass() {
 fn seeds_with_replays_seeks_and_gaps_pass() {
     passes(&["run", "--no-shrink", "--seeds", &sample(4_000_000, 4)]);
 }
+
+#[test]
+fn seeds_with_acknowledgements_pass() {
+    passes(&["run", "--no-shrink", "--seeds", &sample(5_000_000, 4)]);
+}
