@@ -12,7 +12,7 @@ source:
     hello: "user {callsign} pass -1 vers tenure-example 1.0 filter r/59.9/10.7/200\r\n"
 codec:
   regex:
-    # Packets have no declared encoding, and many are not valid UTF-8. Every byte is valid in Latin-1.
+    # Packets have no declared encoding. A packet that is not valid UTF-8 is read as Latin-1.
     charset: latin1
     # The server's greeting, its response to the login and its heartbeats start with #.
     ignore: "^#"
