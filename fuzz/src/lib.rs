@@ -11,13 +11,18 @@ mod records;
 mod catalog;
 mod codecs;
 mod config;
+mod csv;
+mod decompression;
 mod documents;
 mod draw;
 mod durable;
+mod framing;
 pub mod memory;
 mod messages;
 mod placement;
 mod postgres;
+mod regex;
+mod times;
 mod wire;
 
 /// One boundary.
@@ -88,6 +93,11 @@ targets! {
     "lines of JSON, in any chunks": codecs::ndjson, ndjson_seeds;
     "messages with many records, filters and dates": messages::messages, seeds;
     "resume positions": codecs::position, position_seeds;
+    "times with an epoch or in any format": times::times, seeds;
+    "frames in any charset and any chunks": framing::framing, seeds;
+    "CSV, in any chunks": csv::csv, seeds;
+    "patterns, and lines to match": regex::regex, seeds;
+    "compressed streams and messages, in any chunks": decompression::decompression, seeds;
     "rows for PostgreSQL": postgres::postgres_row, row_seeds;
     "times for PostgreSQL": postgres::postgres_time, time_seeds;
     "a PostgreSQL connection string": postgres::postgres_address, address_seeds;

@@ -80,6 +80,7 @@ fn a_source() -> BoxedStrategy<Source> {
             tls_ca,
             tls_cert,
             tls_key,
+            ..Tcp::default()
         })
         .boxed();
     let headers = btree_map(prop_oneof!["[a-z]{1,3}", a_text()], a_secret(), 0..2);
@@ -94,9 +95,10 @@ fn a_source() -> BoxedStrategy<Source> {
             tls_ca,
             tls_cert,
             tls_key,
+            ..WebSocket::default()
         })
         .boxed();
-    let exec = (prop_oneof!["[a-z]{1,3}", a_text()], a_talk()).prop_map(|(name, (hello, ..))| Exec { name, hello });
+    let exec = (prop_oneof!["[a-z]{1,3}", a_text()], a_talk()).prop_map(|(name, (hello, ..))| Exec { name, hello, ..Exec::default() });
     let readers = option::weighted(0.2, select(vec![Readers::One, Readers::Many]));
     prop_oneof![
         (tcp.clone(), readers.clone()).prop_map(|(tcp, readers)| source(json!({ "tcp": tcp, "readers": readers }))),
@@ -128,8 +130,8 @@ fn a_codec() -> BoxedStrategy<Codec> {
     let max_line = || option::of(prop_oneof![Just(0), 1..100_000u32, any::<u32>()]);
     prop_oneof![
         (option::of(position), option::weighted(0.3, a_text()), btree_map(a_text(), a_value(), 0..2), max_line())
-            .prop_map(|(position, each, only, max_line)| Codec::Ndjson(Ndjson { position, each, only, max_line })),
-        max_line().prop_map(|max_line| Codec::Lines(Lines { max_line })),
+            .prop_map(|(position, each, only, max_line)| Codec::Ndjson(Ndjson { position, each, only, max_line, ..Ndjson::default() })),
+        max_line().prop_map(|max_line| Codec::Lines(Lines { max_line, ..Lines::default() })),
         Just(Codec::Bytes(BytesCodec {})),
     ]
     .boxed()
@@ -142,7 +144,7 @@ fn a_sink() -> BoxedStrategy<Sink> {
         (a_text(), option::of(a_text())).prop_map(|(at, sql_type)| Column::Typed(TypedColumn {
             at,
             sql_type,
-            date_order: None
+            ..TypedColumn::default()
         })),
     ];
     let columns = move || {
@@ -178,7 +180,7 @@ fn a_supervision() -> BoxedStrategy<Supervision> {
 prop_compose! {
     pub(crate) fn any_document()(
         id in "[a-z0-9][a-z0-9._-]{0,9}",
-        labels in a_map(), params in btree_map(a_text(), a_secret(), 0..3), source in a_source(), codec in a_codec(), sink in a_sink(),
+        labels in a_map(), params in btree_map(a_text(), a_secret().prop_map(spec::Param::from), 0..3), source in a_source(), codec in a_codec(), sink in a_sink(),
         weight in prop_oneof![3 => 1..9i64, 1 => any::<i64>()], require in a_map(), spread in option::weighted(0.2, a_text()),
         supervision in a_supervision(),
     ) -> Document {

@@ -17,6 +17,7 @@ mod edc;
 mod elsewhere;
 mod events;
 mod facts;
+mod formats;
 mod founded_anew;
 mod freeze;
 mod gap_commands;

@@ -1,15 +1,20 @@
 //! Tests of a single flow: pipeline transcripts, sources, and complete runs with real sockets and files.
 
 mod accounting;
+mod acks;
 mod connectors;
 mod conversation;
 mod http_data;
 mod interruptions;
 mod linger;
+mod logins;
 mod model;
 mod pipeline;
 mod push;
 mod sources;
 mod stage;
 mod tcp_to_sqlite;
+mod text_codecs;
+mod times;
 mod upstream;
+mod wire;

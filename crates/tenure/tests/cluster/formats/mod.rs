@@ -1,0 +1,10 @@
+//! Formats, logins and transports of real feeds, tested through running nodes.
+
+mod acks;
+mod adapter;
+mod embedded_node;
+mod logins;
+mod paging;
+mod text_codecs;
+mod times;
+mod wire;
