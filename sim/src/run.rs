@@ -12,7 +12,7 @@ mod trouble;
 
 use std::{collections::BTreeSet, time::Duration};
 
-use tenure::api::backend::FlowChange;
+use tenure::backend::FlowChange;
 use tenure_core::{id::FlowId, moment::Rng};
 
 pub use self::stage::Size;

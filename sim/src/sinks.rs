@@ -11,10 +11,9 @@ use std::{
 
 use futures_util::future::{BoxFuture, ready};
 use tenure_connect::{
-    connectors::{FenceTokens, SinkOpener},
     record::{Batch, Cell, Position, Row},
     sink::{
-        ClaimError, Claimed, FlowSink, Written,
+        ClaimError, Claimed, FenceTokens, FlowSink, SinkOpener, Written,
         archive::Archive,
         committer::{
             BatchId, Deadlines, Fault, MAX_COMMIT_INTERVAL, MIN_COMMIT_INTERVAL, Member, Nonce, Payload, RETRY_TIMEOUT,

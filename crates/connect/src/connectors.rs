@@ -1,6 +1,6 @@
 //! The node's entry point to this crate. It can run a flow, raise the token in a flow's fence, or read fences.
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::sync::Arc;
 
 use futures_util::{
     FutureExt,
@@ -13,14 +13,12 @@ use tenure_core::{
     },
     grant::Grant,
     id::FlowId,
-    token::Token,
 };
 
 use crate::{
-    gauge::Gauge,
-    memory::MemoryBudget,
-    pipeline::{self, OnPhase, Parts},
-    sink::{ClaimError, FlowSink, archive::Archive, driver::drive},
+    gauge::{Gauge, OnPhase},
+    pipeline::{self, Parts, drive, memory::MemoryBudget},
+    sink::{ClaimError, FenceTokens, SinkOpener, archive::Archive},
     source::Opener,
     stop::StopSignal,
     world::World,
@@ -35,25 +33,6 @@ pub struct Setup {
     /// Opens sinks.
     pub sinks: Arc<dyn SinkOpener>,
 }
-
-/// Opens the sinks of flows. It is implemented for the real sinks and for simulated ones.
-pub trait SinkOpener: Send + Sync {
-    /// Returns the flow's handle to its sink, without connecting yet.
-    ///
-    /// This may read files such as secrets and certificates. They are read on another thread, so that other async tasks
-    /// are not blocked. No work happens until the future is polled.
-    ///
-    /// # Errors
-    /// Fails if a secret is not set or an address cannot be parsed.
-    fn open(&self, spec: Arc<Spec>) -> BoxFuture<'static, Result<Arc<dyn FlowSink>, Reason>>;
-
-    /// Reads the fences of the given flows, with one statement per sink. The result is `None` for a flow that has no
-    /// fence row. No work happens until the future is polled.
-    fn read_fences(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, FenceTokens>;
-}
-
-/// For each flow, the fencing token stored in its sink, or the reason why it could not be read.
-pub type FenceTokens = BTreeMap<FlowId, Result<Option<Token>, Reason>>;
 
 /// Runs flows and accesses their fences. Each node has one instance, which is cheap to clone.
 #[derive(Clone)]

@@ -17,7 +17,10 @@ use tenure_core::{
     moment::Moment,
 };
 
-use crate::{latency::Latencies, record::Position, sink::FlowSink, tap::Tap};
+use crate::{
+    latency::Latencies,
+    record::{Position, tap::Tap},
+};
 
 /// Statistics for one run of a flow, written by the pipeline and read by the node. The counters never decrease.
 #[derive(Default)]
@@ -68,11 +71,22 @@ pub struct Gauge {
     is_tapped: AtomicBool,
     /// The node's histogram of commit latencies, if this flow contributes to it.
     pub(crate) commit_latencies: Option<Arc<Latencies>>,
-    sink: OnceLock<Arc<dyn FlowSink>>,
+    sink: OnceLock<Arc<dyn SinkStatus>>,
     position: Mutex<Option<Position>>,
     excerpts: Mutex<Option<Box<Excerpts>>>,
     recalled: Arc<RecallSlot>,
 }
+
+/// The part of a sink that a gauge queries. Every [`FlowSink`](crate::sink::FlowSink) implements it.
+pub trait SinkStatus: Send + Sync {
+    /// See [`Gauge::blocked`].
+    fn current_blocker(&self) -> Option<Reason>;
+    /// See [`Gauge::warning`].
+    fn current_warning(&self) -> Option<Reason>;
+}
+
+/// Callback for each new phase of a pipeline. Must not block.
+pub type OnPhase = Arc<dyn Fn(PipelinePhase) + Send + Sync>;
 
 /// Receives what the gap ledger knows. It can outlive its gauge, because a run may end before the ledger is read.
 pub type RecallSlot = OnceLock<Recalled>;
@@ -255,19 +269,19 @@ impl Gauge {
     }
 
     /// Sets the sink that [`Gauge::blocked`] and [`Gauge::warning`] query.
-    pub fn set_sink(&self, sink: &Arc<dyn FlowSink>) {
+    pub fn set_sink(&self, sink: Arc<dyn SinkStatus>) {
         // A gauge belongs to one run of a flow, which has one sink, so the sink is only ever set once.
-        let _first = self.sink.set(Arc::clone(sink));
+        let _first = self.sink.set(sink);
     }
 
     /// Returns the problem, if any, that currently prevents the sink from writing the flow's rows. See
-    /// [`FlowSink::blocked`].
+    /// [`FlowSink::blocked`](crate::sink::FlowSink::blocked).
     pub fn blocked(&self) -> Option<Reason> {
-        self.sink.get().and_then(|sink| sink.blocked())
+        self.sink.get().and_then(|sink| sink.current_blocker())
     }
 
-    /// Returns the sink's current warning, if any. See [`FlowSink::warning`].
+    /// Returns the sink's current warning, if any. See [`FlowSink::warning`](crate::sink::FlowSink::warning).
     pub fn warning(&self) -> Option<Reason> {
-        self.sink.get().and_then(|sink| sink.warning().or_else(|| sink.ledger()?.warning()))
+        self.sink.get().and_then(|sink| sink.current_warning())
     }
 }

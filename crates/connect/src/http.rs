@@ -40,13 +40,13 @@ use tokio::{
 };
 
 use crate::{
-    reach::Reach,
-    source::{
+    net::{
         dial::dial_where,
         proxy::Proxy,
         tls::{Files, Trust},
         transcript,
     },
+    reach::Reach,
 };
 
 /// Maximum size of a connection's read buffer, which also limits the response headers. It is small because a node has

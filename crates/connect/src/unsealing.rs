@@ -13,10 +13,9 @@ use tenure_core::{
 };
 
 use crate::{
-    connectors::{FenceTokens, SinkOpener},
     keyring::{self, KeySource},
     record::Position,
-    sink::FlowSink,
+    sink::{FenceTokens, FlowSink, SinkOpener},
     source::{Download, Opener, Source},
 };
 

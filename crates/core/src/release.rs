@@ -16,7 +16,6 @@ use crate::{
         spec::{Additions, Codec, Column, Sink, Source},
     },
     id::NodeName,
-    record::Flow,
 };
 
 /// The additions to flow documents that do not belong to one source, codec, sink or column.
@@ -92,15 +91,7 @@ pub fn unread_catalog<'n>(
     })
 }
 
-/// Returns the first part of a transfer's flow that any of `nodes` cannot read, together with those nodes.
-pub fn unread_transfer<'n>(flow: &Flow, nodes: impl Iterator<Item = (&'n NodeName, &'n str)>) -> Option<Unread> {
-    let nodes: Vec<_> = nodes.collect();
-    let feature = flow.transfer.as_ref().and_then(|transfer| transfer.feature_since_0_3());
-    let transfer = feature.and_then(|feature| unread_since(feature, Release(0, 3, 0), nodes.iter().copied()));
-    transfer.or_else(|| unread(&flow.document, nodes.into_iter()))
-}
-
-fn unread_since<'n>(
+pub(crate) fn unread_since<'n>(
     place: &'static str,
     since: Release,
     nodes: impl Iterator<Item = (&'n NodeName, &'n str)>,

@@ -84,8 +84,8 @@ mod txn;
 mod value_bytes;
 
 pub use change::Change;
-pub use entry::{Entry, Key, Revision, Snapshot, Value};
-pub use lease::{LeaseId, Renewal};
+pub use entry::{Entry, Key, LeaseId, Revision, Snapshot, Value};
+pub use lease::Renewal;
 pub use timeout::TimeoutScale;
 pub use txn::{
     Committed, Guard, MAX_KEY_BYTES, MAX_TXN_BYTES, MAX_TXN_GUARDS, MAX_TXN_OPS, MAX_VALUE_BYTES, Op, Txn, Unavailable,

@@ -11,10 +11,11 @@ use std::{
 
 use tenure_connect::{
     gauge::Gauge,
-    record::{Batch, Cell, Rejected, Rows},
+    record::{
+        Batch, Cell, Rejected, Rows,
+        tap::{Redactor, Tap, TapListener},
+    },
     sink::readable,
-    source::SourceSecrets,
-    tap::{Tap, TapListener},
 };
 use tenure_core::{flow::Spec, id::FlowId};
 
@@ -72,15 +73,15 @@ struct WatchedFlow(Arc<Mutex<Viewers>>);
 #[derive(Default)]
 struct Viewers {
     queues: Vec<Arc<Mutex<Queue>>>,
-    /// The secrets of the source that the latest batch came from.
-    secrets: Option<SourceSecrets>,
+    /// Hides the secrets of the source that the latest batch came from.
+    redactor: Option<Redactor>,
     /// The rows of the latest batch that were already reported as rejected.
     rejected_rows: HashSet<usize>,
 }
 
 #[derive(Default)]
 struct Queue {
-    entries: Vec<(Entry, Option<SourceSecrets>)>,
+    entries: Vec<(Entry, Option<Redactor>)>,
     accepted: Usage,
     rejected: Usage,
     skipped: u64,
@@ -143,9 +144,9 @@ impl TailViewer {
     pub fn take(&self) -> Vec<TailItem> {
         let queue = std::mem::take(&mut *lock(&self.queue));
         let mut items = Vec::new();
-        for (entry, secrets) in queue.entries {
+        for (entry, redactor) in queue.entries {
             let shown = |text: String| {
-                let text = if let Some(secrets) = &secrets { secrets.redact(text) } else { text };
+                let text = if let Some(redact) = &redactor { redact(text) } else { text };
                 prefix(&text, MAX_SHOWN_BYTES).to_owned()
             };
             let record = |text: String, is_truncated: bool, error: Option<String>| TailItem::Record {
@@ -186,27 +187,27 @@ impl Drop for TailViewer {
 }
 
 impl TapListener for WatchedFlow {
-    fn batch(&self, batch: &Batch, spec: &Arc<Spec>, secrets: Option<&SourceSecrets>) {
+    fn batch(&self, batch: &Batch, spec: &Arc<Spec>, redactor: Option<&Redactor>) {
         let mut viewers = lock(&self.0);
-        viewers.secrets = secrets.cloned();
+        viewers.redactor = redactor.cloned();
         viewers.rejected_rows.clear();
         for queue in &viewers.queues {
             let mut queue = lock(queue);
-            queue.push_rows(&batch.rows, spec, secrets);
-            batch.rejected.iter().for_each(|rejected| queue.push_rejected(rejected, secrets));
+            queue.push_rows(&batch.rows, spec, redactor);
+            batch.rejected.iter().for_each(|rejected| queue.push_rejected(rejected, redactor));
         }
     }
 
     fn rejected_row(&self, row: usize, rejected: &Rejected) {
         let mut viewers = lock(&self.0);
         if viewers.rejected_rows.insert(row) {
-            viewers.queues.iter().for_each(|queue| lock(queue).push_rejected(rejected, viewers.secrets.as_ref()));
+            viewers.queues.iter().for_each(|queue| lock(queue).push_rejected(rejected, viewers.redactor.as_ref()));
         }
     }
 }
 
 impl Queue {
-    fn push_rows(&mut self, rows: &Rows, spec: &Arc<Spec>, secrets: Option<&SourceSecrets>) {
+    fn push_rows(&mut self, rows: &Rows, spec: &Arc<Spec>, redactor: Option<&Redactor>) {
         let mut copy = Rows::default();
         for row in rows.iter() {
             if self.accepted.is_full() {
@@ -219,11 +220,11 @@ impl Queue {
         }
         self.skipped += (rows.len() - copy.len()) as u64;
         if !copy.is_empty() {
-            self.entries.push((Entry::Rows(copy, Arc::clone(spec)), secrets.cloned()));
+            self.entries.push((Entry::Rows(copy, Arc::clone(spec)), redactor.cloned()));
         }
     }
 
-    fn push_rejected(&mut self, rejected: &Rejected, secrets: Option<&SourceSecrets>) {
+    fn push_rejected(&mut self, rejected: &Rejected, redactor: Option<&Redactor>) {
         if self.rejected.is_full() {
             self.skipped += 1;
             return;
@@ -231,7 +232,7 @@ impl Queue {
         let raw = rejected.raw[..rejected.raw.len().min(MAX_COPIED_BYTES)].to_vec();
         let error = prefix(&rejected.error, MAX_COPIED_BYTES).to_owned();
         self.rejected.add(raw.len() + error.len());
-        self.entries.push((Entry::Rejected { raw, is_truncated: !rejected.is_complete(), error }, secrets.cloned()));
+        self.entries.push((Entry::Rejected { raw, is_truncated: !rejected.is_complete(), error }, redactor.cloned()));
     }
 
     /// Consecutive attempts share one entry, so that a flow that keeps failing cannot grow the queue without limit.

@@ -12,16 +12,13 @@ use std::{
 
 use serde_json::json;
 use tenure::{
-    api::{
-        backend::{Backend, CatalogBackend, CatalogChange, FlowChange},
-        condition::IfMatch,
-    },
+    backend::{Backend, CatalogBackend, CatalogChange, FlowChange, IfMatch},
     records::sealing::WrappingKeys,
     runtime::backend::ServerBackend,
 };
 use tenure_core::{
     catalog::CatalogDocument,
-    flow::State,
+    flow_status::State,
     id::FlowId,
     moment::Rng,
     record::{Desired, Flow},

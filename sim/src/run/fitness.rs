@@ -6,12 +6,13 @@
 use std::{ops::Range, time::Duration};
 
 use tenure::{
-    api::backend::{Backend, FlowChange},
+    backend::{Backend, FlowChange},
     runtime::backend::ServerBackend,
 };
 use tenure_core::{
     fitness::SelfCheck,
-    flow::{Spec, State},
+    flow::Spec,
+    flow_status::State,
     id::{FlowId, NodeName},
     moment::Rng,
     record::Node,

@@ -1,9 +1,9 @@
 //! What is judged by looking at servers and sinks, because no event tells it.
 
-use tenure::{api::backend::Backend, read_model::ObservedFlow, runtime::backend::ServerBackend};
+use tenure::{backend::Backend, read_model::ObservedFlow, runtime::backend::ServerBackend};
 use tenure_core::{
     cluster_state::ClusterState,
-    flow::State,
+    flow_status::State,
     id::FlowId,
     placement::{Policy, plan::preview},
 };

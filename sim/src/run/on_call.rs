@@ -10,10 +10,7 @@ use std::{
     time::Duration,
 };
 
-use tenure::api::{
-    backend::{Backend, FlowChange},
-    condition::IfMatch,
-};
+use tenure::backend::{Backend, FlowChange, IfMatch};
 use tenure_core::{flow::Spec, id::FlowId, moment::Rng, record::Flow, token::Token};
 
 use super::{scenes::sink_of, stage::Stage, trouble::over};

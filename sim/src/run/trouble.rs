@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use tenure::api::backend::FlowChange;
+use tenure::backend::FlowChange;
 use tenure_core::{
     flow::Spec,
     id::FlowId,

@@ -11,10 +11,10 @@ use bytes::Bytes;
 use futures_util::{FutureExt as _, future::BoxFuture};
 use tenure::runtime::checkpoints::CheckpointWriter;
 use tenure_connect::{
-    connectors::{FenceTokens, Setup, SinkOpener},
+    connectors::Setup,
     record::Position,
     sink::{
-        FlowSink,
+        FenceTokens, FlowSink, SinkOpener,
         http::{NotAccepted, PushSink, Receiver},
     },
     source::{Chunk, End, Opener, Source},

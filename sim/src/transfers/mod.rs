@@ -12,7 +12,7 @@ use futures_util::{
 };
 use serde_json::json;
 use tenure::{
-    api::backend::{FlowChange, SignalError, TransferBackend},
+    backend::{FlowChange, SignalError, TransferBackend},
     records::{
         decode,
         keys::{self, KeyKind},

@@ -10,9 +10,8 @@ use std::{
 use serde_json::json;
 use tenure::runtime::tokio_world::TokioWorld;
 use tenure_connect::{
-    connectors::SinkOpener,
     record::{Batch, Cell, Position},
-    sink::{ClaimError, FlowSink, Written, registry::Sinks},
+    sink::{ClaimError, FlowSink, SinkOpener, Written, registry::Sinks},
     world::World,
 };
 use tenure_core::{

@@ -8,8 +8,8 @@ use tenure_core::{
     flow::{
         gap::{GapEvent, ResumeEvidence, SAMPLED_POSITIONS},
         guarantees::sends_position,
-        health::RECOVERY_PERIOD,
     },
+    flow_status::health::RECOVERY_PERIOD,
     moment::Moment,
 };
 

@@ -8,10 +8,12 @@ use tenure_core::{
     moment::Moment,
 };
 
-use super::parts::{CompactSpan, Parts};
+use super::{
+    memory::Share,
+    parts::{CompactSpan, Parts},
+};
 use crate::{
     codec::{Arrival, Decoded, Decoder, MessageMetadata, sample},
-    memory::Share,
     record::{Batch, Extent, Position},
     source::{Chunk, End, Source, SourceMessage, SourceSecrets},
 };

@@ -3,14 +3,14 @@
 use std::{sync::Arc, time::Duration};
 
 use tenure_core::{
-    flow::{Exit, Reason, Spec, reason::Code},
+    flow::{Exit, Spec},
     grant::Grant,
 };
 
+use super::memory::MemoryBudget;
 use crate::{
-    gauge::{Gauge, PipelinePhase},
-    memory::MemoryBudget,
-    sink::FlowSink,
+    gauge::{Gauge, OnPhase, PipelinePhase},
+    sink::{FlowSink, driver::lease_unconfirmed},
     source::Opener,
     stop::StopSignal,
     world::World,
@@ -37,9 +37,6 @@ pub struct Parts {
     /// Called on each new phase, from within the pipeline.
     pub on_phase: OnPhase,
 }
-
-/// Callback for each new phase of a pipeline. Must not block.
-pub type OnPhase = Arc<dyn Fn(PipelinePhase) + Send + Sync>;
 
 impl Parts {
     pub(crate) fn enter(&self, phase: PipelinePhase) {
@@ -83,11 +80,4 @@ impl CompactSpan {
     pub(super) fn get(self) -> Option<Duration> {
         (self.0 != u32::MAX).then(|| Duration::from_millis(self.0.into()))
     }
-}
-
-pub(crate) fn lease_unconfirmed() -> Exit {
-    Exit::Failed(Reason::new(
-        Code::LeaseDoubtful,
-        "this node's session was not renewed in time; the flow is strict, so it stops until the session is renewed",
-    ))
 }

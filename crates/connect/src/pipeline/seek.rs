@@ -4,10 +4,10 @@ use std::sync::atomic::Ordering;
 
 use tenure_core::flow::Exit;
 
-use super::{Parts, lease_unconfirmed, unless_stopped};
+use super::{Parts, unless_stopped};
 use crate::{
     record::{Batch, Position},
-    sink::{Claimed, Written},
+    sink::{Claimed, Written, driver::lease_unconfirmed},
 };
 
 /// Puts the requested position in place of the stored one, which the claim has discarded. If the claim did return a

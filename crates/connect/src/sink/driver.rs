@@ -1,27 +1,25 @@
 //! Support for sinks that run their flow themselves, instead of receiving batches from one pipeline.
 
-use std::{
-    future::{poll_fn, ready},
-    sync::Arc,
-    task::Poll,
-};
+use std::{future::ready, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use tenure_core::{
-    flow::{Exit, Reason, reason::Code},
+    flow::{Exit, Reason, Spec, reason::Code},
     grant::{Grant, Permit},
 };
 
-use super::{ClaimError, Claimed, FlowSink, Written, stdout::validity_ended};
+use super::{ClaimError, Claimed, FlowSink, Written};
 use crate::{
-    pipeline::{Parts, lease_unconfirmed},
+    gauge::{Gauge, OnPhase, PipelinePhase},
     record::Batch,
+    source::Opener,
+    world::World,
 };
 
 /// Runs a flow in place of [`pipeline::run`](crate::pipeline::run). Such a flow has no fence, so it is always strict.
 pub trait FlowDriver: Send + Sync {
     /// Runs the flow once. The flow is stopped by dropping the future, after which it must send nothing more.
-    fn run<'a>(&'a self, parts: &'a Parts) -> BoxFuture<'a, Exit>;
+    fn run<'a>(&'a self, flow: &'a DrivenFlow) -> BoxFuture<'a, Exit>;
 
     /// Returns the reason why the running flow is moving no data, if there is one. Must not block.
     fn status(&self) -> Option<Reason> {
@@ -29,15 +27,33 @@ pub trait FlowDriver: Send + Sync {
     }
 }
 
-/// Runs `driver` until it ends, the flow is asked to stop, or the node's session may have expired.
-pub(crate) async fn drive(driver: Arc<dyn FlowDriver>, parts: Parts) -> Exit {
-    parts.gauge.set_sink(&parts.sink);
-    tokio::select! {
-        biased;
-        _ = poll_fn(|cx| parts.stop.watch(cx).map_or(Poll::Pending, Poll::Ready)) => Exit::Stopped,
-        () = validity_ended(&*parts.world, Some(&parts.grant.validity)) => lease_unconfirmed(),
-        exit = driver.run(&parts) => exit,
+/// The flow that a [`FlowDriver`] runs.
+pub struct DrivenFlow {
+    pub(crate) grant: Grant,
+    pub(crate) spec: Arc<Spec>,
+    pub(crate) opener: Arc<dyn Opener>,
+    pub(crate) world: Arc<dyn World>,
+    pub(crate) gauge: Arc<Gauge>,
+    pub(crate) on_phase: OnPhase,
+    pub(crate) run_pipeline: RunPipeline,
+}
+
+/// Runs the flow's ordinary pipeline with the given sink. The pipeline is stopped by dropping the future.
+type RunPipeline = Box<dyn Fn(Arc<dyn FlowSink>, OnPhase) -> BoxFuture<'static, Exit> + Send + Sync>;
+
+impl DrivenFlow {
+    pub(super) fn enter(&self, phase: PipelinePhase) {
+        self.gauge.enter(phase);
+        (self.on_phase)(phase);
     }
+}
+
+/// Returns the exit of a strict flow whose node's session may have expired.
+pub(crate) fn lease_unconfirmed() -> Exit {
+    Exit::Failed(Reason::new(
+        Code::LeaseDoubtful,
+        "this node's session was not renewed in time; the flow is strict, so it stops until the session is renewed",
+    ))
 }
 
 /// The sink handle of a flow that a [`FlowDriver`] runs. There is no fence to raise and no position to resume from.

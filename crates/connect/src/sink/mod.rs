@@ -34,8 +34,11 @@ use tenure_core::{
     token::Token,
 };
 
-pub use self::rejected::{MAX_REJECTED_PER_FLOW, readable};
-use crate::record::{Batch, Position};
+pub use self::rejected::readable;
+use crate::{
+    gauge::SinkStatus,
+    record::{Batch, Position},
+};
 
 /// Returns the scope of a flow's position. The scope names the flow's table and the record field that positions are
 /// read from.
@@ -111,8 +114,37 @@ pub enum Written {
     Failed(Reason),
 }
 
+/// Opens the sinks of flows. It is implemented for the real sinks and for simulated ones.
+pub trait SinkOpener: Send + Sync {
+    /// Returns the flow's handle to its sink, without connecting yet.
+    ///
+    /// This may read files such as secrets and certificates. They are read on another thread, so that other async tasks
+    /// are not blocked. No work happens until the future is polled.
+    ///
+    /// # Errors
+    /// Fails if a secret is not set or an address cannot be parsed.
+    fn open(&self, spec: Arc<Spec>) -> BoxFuture<'static, Result<Arc<dyn FlowSink>, Reason>>;
+
+    /// Reads the fences of the given flows, with one statement per sink. The result is `None` for a flow that has no
+    /// fence row. No work happens until the future is polled.
+    fn read_fences(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, FenceTokens>;
+}
+
+/// For each flow, the fencing token stored in its sink, or the reason why it could not be read.
+pub type FenceTokens = BTreeMap<FlowId, Result<Option<Token>, Reason>>;
+
+impl<S: FlowSink> SinkStatus for S {
+    fn current_blocker(&self) -> Option<Reason> {
+        self.blocked()
+    }
+
+    fn current_warning(&self) -> Option<Reason> {
+        self.warning().or_else(|| self.ledger()?.warning())
+    }
+}
+
 /// One flow's handle to its sink. All methods may be called again after an error.
-pub trait FlowSink: Send + Sync {
+pub trait FlowSink: SinkStatus {
     /// Raises the fence to the grant's token and returns the point to resume from. Idempotent for the same token and
     /// holder.
     ///

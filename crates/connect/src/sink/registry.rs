@@ -23,7 +23,7 @@ use tokio::runtime::Handle;
 #[cfg(feature = "mongodb")]
 use super::mongodb::MongoDbHub;
 use super::{
-    FlowSink, Hub,
+    FenceTokens, FlowSink, Hub, SinkOpener,
     blocking::BlockingPool,
     driver::Driven,
     http::{Checkpoints, HttpReceiver, PushSink, Upload},
@@ -36,12 +36,7 @@ use super::{
     sqlite::SqliteHub,
     stdout::StdoutHub,
 };
-use crate::{
-    access::FlowAccess,
-    connectors::{FenceTokens, SinkOpener},
-    source::tls::Trust,
-    world::World,
-};
+use crate::{access::FlowAccess, net::tls::Trust, world::World};
 
 /// Timeout for reading a sink's address from its files before a fence query. The timeout is short because fence queries
 /// can be frequent: a node that cannot confirm its session repeats them every second.

@@ -8,14 +8,7 @@ use std::{
 };
 
 use super::committer::RejectedRow;
-use crate::{
-    record::{Cell, Rejected, Rows},
-    tap::Tap,
-};
-
-/// Number of rejected records that `tenure_rejected` keeps per flow. Older ones are deleted. This is enough for one
-/// night if a feed sends a bad record every half second.
-pub const MAX_REJECTED_PER_FLOW: usize = 100_000;
+use crate::record::{Cell, Rejected, Rows, tap::Tap};
 
 /// Number of records that a flow rejects between two cleanups. A cleanup deletes the flow's oldest rejected records.
 const RECORDS_PER_CLEANUP: u32 = 1_000;

@@ -3,7 +3,10 @@
 
 use tenure_core::flow::Spec;
 
-use crate::{codec::Decoder, record::Batch, sink::MAX_REJECTED_PER_FLOW};
+use crate::{
+    codec::Decoder,
+    record::{Batch, MAX_REJECTED_PER_FLOW},
+};
 
 /// Maximum size of a body that a flow with a database sink accepts without checking it. A body this small can be stored
 /// in full, even if all of its records are rejected.

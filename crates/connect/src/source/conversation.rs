@@ -20,9 +20,11 @@ use super::{
     decompressed::Decompressed,
     duplex::{DuplexSource, Outgoing},
     read_ahead::{ReadAhead, Received},
-    transcript::{Transmission, report},
 };
-use crate::codec::{ConditionMatcher, found};
+use crate::{
+    codec::{ConditionMatcher, found},
+    net::transcript::{Transmission, report},
+};
 
 /// The values for the placeholders in a flow's message templates.
 pub(super) struct PlaceholderValues {

@@ -12,9 +12,9 @@ use tokio_tungstenite::tungstenite::handshake::{client::generate_key, derive_acc
 
 use super::{
     error_response::{ERROR_BODY_TIMEOUT, HttpErrorResponse, MAX_ERROR_BODY_BYTES},
-    transcript::{Transmission, report},
     upstreams::ConnectionAttempt,
 };
+use crate::net::transcript::{Transmission, report};
 
 /// Maximum size of the response headers, in bytes.
 const MAX_HEAD_BYTES: usize = 64 * 1024;

@@ -25,21 +25,18 @@ use url::Url;
 use self::body::{BodyEnd, Framing, ResponseBody};
 pub use self::download::Download;
 use super::{
-    End, Source,
-    conversation::PlaceholderValues,
-    error_response::HttpErrorResponse,
-    events::Events,
-    proxy::Proxy,
-    request,
-    secrets::SourceSecrets,
-    tls::{Files, Trust},
-    transcript::ShownBody,
-    upstreams::ConnectionAttempt,
+    End, Source, conversation::PlaceholderValues, error_response::HttpErrorResponse, events::Events, request,
+    secrets::SourceSecrets, upstreams::ConnectionAttempt,
 };
 use crate::{
     compression::Decompressor,
     http::{
         HttpBody, HttpClient, Timeouts, basic_auth, charset, content_coding, content_compression, header_map, method,
+    },
+    net::{
+        proxy::Proxy,
+        tls::{Files, Trust},
+        transcript::ShownBody,
     },
     reach::Reach,
 };
@@ -103,7 +100,7 @@ impl<'d> Get<'d> {
         let content_type = body.map(|(_, content_type)| (CONTENT_TYPE.to_string(), content_type.to_owned()));
         let private = header_map(derived.into_iter().chain(content_type).chain(written))?;
         let body = body.map(|(template, kind)| request_body::filled(template, kind, |name| names.value(name)).into());
-        let proxy = Proxy::of(document, secrets)?;
+        let proxy = secrets.proxy(document)?;
         Ok(Get { document, http, uri, address, public, private, body, proxy, last_id, etag })
     }
 

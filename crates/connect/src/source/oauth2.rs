@@ -19,13 +19,19 @@ use tenure_core::flow::{
 
 use super::{
     error_response::HttpErrorResponse,
-    proxy::Proxy,
     request::shown,
     secrets::SourceSecrets,
-    tls::{Files, Trust},
     token_cache::{IssuedToken, TokenError, TokenKey},
 };
-use crate::{http::HttpClient, percent, reach::Reach};
+use crate::{
+    http::HttpClient,
+    net::{
+        proxy::Proxy,
+        tls::{Files, Trust},
+    },
+    percent,
+    reach::Reach,
+};
 
 /// Maximum size of the body of a token endpoint's response.
 const MAX_TOKEN_RESPONSE_BYTES: usize = 64 * 1024;
@@ -65,7 +71,7 @@ impl<'d> TokenRequest<'d> {
         let identity = json!([url, client_id, client_secret, scope, audience, client_auth, tls_ca, reach, proxy_url]);
         let mut key = TokenKey::default();
         key.copy_from_slice(digest(&SHA256, identity.to_string().as_bytes()).as_ref());
-        Ok(TokenRequest { login, client_id, client_secret, reach, proxy: Proxy::of(document, secrets)?, key })
+        Ok(TokenRequest { login, client_id, client_secret, reach, proxy: secrets.proxy(document)?, key })
     }
 
     /// Sends the request. The reason of an error may contain the flow's secrets.

@@ -25,18 +25,23 @@ use super::{
     ingest::Inlets,
     oauth2::TokenRequest,
     placeholders::{add_time_and_signatures, fixed_values},
-    proxy::Proxy,
     request,
     secrets::SourceSecrets,
     tcp,
-    tls::Trust,
     token_cache::TokenCache,
-    transcript::{Transmission, report},
     unauthorized,
     upstreams::{ConnectionAttempt, Upstreams},
     websocket::{self, WebSocketTarget},
 };
-use crate::{access::FlowAccess, descriptors, record::Position};
+use crate::{
+    access::FlowAccess,
+    descriptors,
+    net::{
+        tls::Trust,
+        transcript::{Transmission, report},
+    },
+    record::Position,
+};
 
 /// The opener for all source types in this build.
 #[derive(Clone)]
@@ -227,7 +232,7 @@ impl Sources {
             |values, ending| Script::of(document, values, ending, Instant::now() + self.timeout_after * 9 / 10);
         let source = match document.source.given().next() {
             Some(SourceKind::Tcp(tcp)) => {
-                let proxy = Proxy::of(document, &secrets)?;
+                let proxy = secrets.proxy(document)?;
                 let call = self.turn(call, &tcp.address, document).await;
                 self.with_timeout(tcp::open(tcp, proxy, script(values, "\n"), self.trust.clone(), call)).await
             }

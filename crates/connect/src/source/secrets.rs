@@ -11,13 +11,18 @@ use base64::{
 };
 use encoding_rs::Encoding;
 use tenure_core::flow::{
-    Reason, Spec,
+    Document, Reason, Spec,
     reason::Code,
-    spec::{Secret, Text},
+    spec::{ProxyUrl, Secret, Text},
 };
 
 use super::{Chunk, Ending, MessageSource, Source};
-use crate::{percent, record::Rejected, secret};
+use crate::{
+    net::proxy::Proxy,
+    percent,
+    record::{Rejected, tap::Redactor},
+    secret,
+};
 
 /// Minimum length at which a prefix of a secret is redacted, in bytes.
 const MIN_SECRET_PREFIX_BYTES: usize = 8;
@@ -104,6 +109,19 @@ impl SourceSecrets {
         rejected.length = rejected.length - rejected.raw.len() as u64 + raw.len() as u64;
         rejected.raw = raw.into();
         rejected.error = (self.redact(std::mem::take(&mut rejected.error).into()) + notice).into();
+    }
+
+    /// Returns the proxy that the flow's source names, if any.
+    pub(super) fn proxy(&self, document: &Document) -> Result<Option<Proxy>, Reason> {
+        let Some(setting) = document.source.proxy() else { return Ok(None) };
+        let invalid = |problem| Reason::new(Code::SourceFailed, format!("the URL in `proxy` {problem}"));
+        ProxyUrl::parse(&self.resolve(setting)?).map(|url| Some(Proxy(url))).map_err(invalid)
+    }
+
+    /// Returns a function that applies [`SourceSecrets::redact`].
+    pub(crate) fn redactor(&self) -> Redactor {
+        let secrets = self.clone();
+        Arc::new(move |text| secrets.redact(text))
     }
 
     /// Replaces each secret in `text` with its name in braces.

@@ -14,9 +14,11 @@ use super::{
     bytes::poll_read,
     conversation::{Script, begin},
     duplex::{DuplexSource, Outgoing},
+    upstreams::ConnectionAttempt,
+};
+use crate::net::{
     proxy::{Proxy, connect},
     tls::{Files, Trust},
-    upstreams::ConnectionAttempt,
 };
 
 /// Connects, performs the TLS handshake if configured, and runs the `hello` steps.

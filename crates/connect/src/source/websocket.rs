@@ -34,15 +34,17 @@ use super::{
     duplex::{DuplexSource, Outgoing},
     frame_limit::FrameLimit,
     handshake::{Request, perform},
-    proxy::{Proxy, connect},
     request::{address, headers, is_secure, shown, uri},
     secrets::SourceSecrets,
-    tls::{Files, Trust},
     upstreams::ConnectionAttempt,
 };
 use crate::{
     compression::max_message_bytes,
     http::{DEFAULT_USER_AGENT, basic_auth},
+    net::{
+        proxy::{Proxy, connect},
+        tls::{Files, Trust},
+    },
 };
 
 /// Delay before reconnecting to a server that reported a restart or overload (close code 1012 or 1013).
@@ -104,7 +106,7 @@ impl WebSocketTarget {
             subprotocols,
             flow: document.id.clone(),
             files: Files { ca: ws.tls_ca.clone(), certificate: ws.tls_cert.clone(), key: ws.tls_key.clone() },
-            proxy: Proxy::of(document, secrets)?,
+            proxy: secrets.proxy(document)?,
             max_message: max_message_bytes(&document.codec),
             is_finite: document.source.finite,
         })

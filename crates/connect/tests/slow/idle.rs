@@ -9,8 +9,7 @@ use std::{
 use futures_util::future::{BoxFuture, join_all};
 use tenure_connect::{
     gauge::{Gauge, PipelinePhase},
-    memory::MemoryBudget,
-    pipeline::{self, Parts},
+    pipeline::{self, Parts, memory::MemoryBudget},
     record::Batch,
     sink::{ClaimError, Claimed, FlowSink, Written},
     source::{exec::ExecList, opener::Sources},

@@ -6,9 +6,8 @@ use bytes::Bytes;
 use futures_util::future::join_all;
 use serde_json::{Value, json};
 use tenure_connect::{
-    connectors::SinkOpener,
     record::{Batch, Cell, Position, Rejected},
-    sink::{ClaimError, Claimed, FlowSink, Written, registry::Sinks},
+    sink::{ClaimError, Claimed, FlowSink, SinkOpener, Written, registry::Sinks},
 };
 use tenure_core::{
     flow::{OnLeaseLoss, Spec},

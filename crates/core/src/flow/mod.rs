@@ -13,5 +13,3 @@ pub use reason::Reason;
 pub use spec::{Document, Spec, SpecProblem};
 pub use supervisor::Exit;
 pub use vitals::Vitals;
-
-pub use crate::flow_status::{FlowCondition, Health, HolderStage, State, health, state};

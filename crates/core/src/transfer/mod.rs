@@ -9,11 +9,10 @@ pub mod monitor;
 pub mod notifications;
 pub mod profile;
 pub mod rules;
-pub(crate) mod stored;
 #[cfg(test)]
 mod tests;
 
-pub use self::stored::{Transfer, TransferApi, TransferState};
+pub use crate::record::transfer::{Transfer, TransferApi, TransferState};
 use crate::{
     cluster_state::ClusterState,
     flow::spec::{Ingest, Secret, Sink},

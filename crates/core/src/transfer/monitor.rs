@@ -6,7 +6,8 @@ use std::{collections::BTreeMap, time::Duration};
 use super::{FoundTransfer, TransferApi, TransferState, TransferUpdate};
 use crate::{
     cluster_state::ClusterState,
-    flow::{Reason, reason::Code, spec::Sink, state::HolderStage},
+    flow::{Reason, reason::Code, spec::Sink},
+    flow_status::state::HolderStage,
     id::FlowId,
     moment::Moment,
     record::{Desired, Flow},

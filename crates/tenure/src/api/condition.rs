@@ -5,8 +5,7 @@ use axum::http::{HeaderMap, HeaderName, StatusCode, header};
 use tenure_core::id::Revision;
 
 use super::problem::Problem;
-pub use crate::backend::IfMatch;
-use crate::backend::Tags;
+use crate::backend::{IfMatch, Tags};
 
 impl IfMatch {
     pub(super) fn of(headers: &HeaderMap) -> Result<IfMatch, Problem> {

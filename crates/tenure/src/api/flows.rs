@@ -9,7 +9,8 @@ use axum::{
 };
 use serde::Deserialize;
 use tenure_core::{
-    flow::{Spec, State as FlowState, reason::Code},
+    flow::{Spec, reason::Code},
+    flow_status::State as FlowState,
     id::{FlowId, NodeName},
     release::unread,
 };

@@ -29,15 +29,13 @@ use tenure_core::{
 use tokio::time::{Instant, sleep};
 
 use super::{
-    access, archives,
-    backend::{ApiSettings, Backend},
-    guard,
+    ApiSettings, access, archives, guard,
     problem::{MAYBE_CHANGED, Problem},
     request::{self, Path},
     serve, tail,
     uploads::{MAX_UPLOAD_BYTES, Uploads},
 };
-use crate::{identity::http::NeighbourClients, read_model::ObservedFlow};
+use crate::{backend::Backend, identity::http::NeighbourClients, read_model::ObservedFlow};
 
 /// The path prefix at which a flow's holder receives the ingest requests that servers forward to it.
 pub(super) const INLETS_PATH: &str = "/internal/inlets/";

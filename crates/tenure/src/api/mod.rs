@@ -8,7 +8,7 @@ mod catalogs;
 mod cluster;
 mod cluster_problems;
 mod dashboard;
-pub mod condition;
+mod condition;
 mod connections;
 mod backup;
 pub mod director;
@@ -218,9 +218,3 @@ async fn unknown_method(method: axum::http::Method, uri: axum::http::Uri) -> Pro
 mod fake;
 #[cfg(test)]
 mod tests;
-
-/// The former paths of these items.
-pub mod backend {
-    pub use super::ApiSettings;
-    pub use crate::backend::*;
-}

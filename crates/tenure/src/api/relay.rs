@@ -23,9 +23,8 @@ use tenure_core::{
 };
 
 use super::{
-    MAX_BODY_BYTES, access,
+    ApiSettings, MAX_BODY_BYTES, access,
     archives::reads_a_database,
-    backend::ApiSettings,
     dashboard, director,
     exposition::exposition,
     guard, health, openapi,

@@ -21,10 +21,10 @@ use clap::{Args, builder::RangedI64ValueParser};
 use indicatif::ProgressBar;
 use tenure_connect::{
     bounded,
-    memory::MemoryBudget,
-    pipeline::{self, Parts},
+    net::transcript,
+    pipeline::{self, Parts, memory::MemoryBudget},
     record::Position,
-    source::{Opener, exec::ExecList, opener::Sources, transcript},
+    source::{Opener, exec::ExecList, opener::Sources},
 };
 use tenure_core::{
     catalog::RowSource,

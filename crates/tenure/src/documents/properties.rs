@@ -98,7 +98,11 @@ fn a_source() -> BoxedStrategy<Source> {
             ..WebSocket::default()
         })
         .boxed();
-    let exec = (prop_oneof!["[a-z]{1,3}", a_text()], a_talk()).prop_map(|(name, (hello, ..))| Exec { name, hello, ..Exec::default() });
+    let exec = (prop_oneof!["[a-z]{1,3}", a_text()], a_talk()).prop_map(|(name, (hello, ..))| Exec {
+        name,
+        hello,
+        ..Exec::default()
+    });
     let readers = option::weighted(0.2, select(vec![Readers::One, Readers::Many]));
     prop_oneof![
         (tcp.clone(), readers.clone()).prop_map(|(tcp, readers)| source(json!({ "tcp": tcp, "readers": readers }))),
@@ -130,7 +134,13 @@ fn a_codec() -> BoxedStrategy<Codec> {
     let max_line = || option::of(prop_oneof![Just(0), 1..100_000u32, any::<u32>()]);
     prop_oneof![
         (option::of(position), option::weighted(0.3, a_text()), btree_map(a_text(), a_value(), 0..2), max_line())
-            .prop_map(|(position, each, only, max_line)| Codec::Ndjson(Ndjson { position, each, only, max_line, ..Ndjson::default() })),
+            .prop_map(|(position, each, only, max_line)| Codec::Ndjson(Ndjson {
+                position,
+                each,
+                only,
+                max_line,
+                ..Ndjson::default()
+            })),
         max_line().prop_map(|max_line| Codec::Lines(Lines { max_line, ..Lines::default() })),
         Just(Codec::Bytes(BytesCodec {})),
     ]

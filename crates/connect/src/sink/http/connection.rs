@@ -44,7 +44,7 @@ use tokio::{
 
 use crate::{
     http::{Destination, HttpClient},
-    source::tls::Files,
+    net::tls::Files,
     world::World,
 };
 

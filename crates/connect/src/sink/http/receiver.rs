@@ -21,12 +21,10 @@ use super::{
 };
 use crate::{
     http::{Destination, HttpClient, basic_auth, header_map, method, take_destination},
+    net::tls::{Files, Trust},
     reach::Reach,
     secret,
-    source::{
-        error_response::HttpErrorResponse,
-        tls::{Files, Trust},
-    },
+    source::error_response::HttpErrorResponse,
     world::World,
 };
 

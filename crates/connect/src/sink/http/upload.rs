@@ -26,8 +26,7 @@ use super::{
 };
 use crate::{
     gauge::{Gauge, PipelinePhase},
-    pipeline::{Parts, lease_unconfirmed},
-    sink::driver::FlowDriver,
+    sink::driver::{DrivenFlow, FlowDriver, lease_unconfirmed},
     source::{Download, OPEN_TIMEOUT},
     world::World,
 };
@@ -39,28 +38,28 @@ pub(super) const RECEIVER_TIMEOUT: Duration = Duration::from_secs(60);
 pub(in crate::sink) struct Upload(pub(in crate::sink) HttpReceiver);
 
 impl FlowDriver for Upload {
-    fn run<'a>(&'a self, parts: &'a Parts) -> BoxFuture<'a, Exit> {
+    fn run<'a>(&'a self, flow: &'a DrivenFlow) -> BoxFuture<'a, Exit> {
         Box::pin(async move {
-            parts.enter(PipelinePhase::Opening);
-            let download = match parts.opener.download(&parts.spec).await {
+            flow.enter(PipelinePhase::Opening);
+            let download = match flow.opener.download(&flow.spec).await {
                 Ok(download) => download,
                 Err(reason) => return Exit::Failed(reason),
             };
-            let (place, is_stream, began) = (download.place.clone(), download.length.is_none(), parts.world.now());
-            let reason = match Box::pin(self.send(download, parts)).await {
-                Ok(()) if parts.spec.source.finite => return Exit::Finished,
+            let (place, is_stream, began) = (download.place.clone(), download.length.is_none(), flow.world.now());
+            let reason = match Box::pin(self.send(download, flow)).await {
+                Ok(()) if flow.spec.source.finite => return Exit::Finished,
                 Ok(()) => {
                     let detail = format!("{place} ended its response; set `source.finite` to copy it only once");
                     Reason::new(Code::SourceClosed, detail)
                 }
-                Err(_) if parts.grant.permit(parts.world.now()).is_none() => return lease_unconfirmed(),
+                Err(_) if flow.grant.permit(flow.world.now()).is_none() => return lease_unconfirmed(),
                 Err(reason) => reason,
             };
             // A stream that flowed for a while and was then ended by its upstream is reopened without a long backoff.
             // Bytes that the receiver refused, or that belong to an incomplete file, are not progress.
-            let has_lasted = parts.world.now().since(began) >= HEALTHY_THRESHOLD;
+            let has_lasted = flow.world.now().since(began) >= HEALTHY_THRESHOLD;
             let is_progress = is_stream && has_lasted && reason.code == Code::SourceClosed;
-            parts.gauge.made_progress.store(is_progress, Ordering::Relaxed);
+            flow.gauge.made_progress.store(is_progress, Ordering::Relaxed);
             Exit::Failed(reason)
         })
     }
@@ -68,8 +67,8 @@ impl FlowDriver for Upload {
 
 impl Upload {
     /// Sends the request. Succeeds only if the receiver's 2xx response ends after the entire body was sent.
-    async fn send(&self, download: Download, parts: &Parts) -> Result<(), Reason> {
-        let Parts { world, gauge, grant, .. } = parts;
+    async fn send(&self, download: Download, flow: &DrivenFlow) -> Result<(), Reason> {
+        let DrivenFlow { world, gauge, grant, .. } = flow;
         let unreachable = |detail: String| Reason::new(Code::SinkUnreachable, detail);
         let target = self.0.target().await?;
         let (mut request, server) = self.0.request(&target).map_err(|reason| unreachable(reason.detail))?;
@@ -86,7 +85,7 @@ impl Upload {
         let connected = tokio::time::timeout(OPEN_TIMEOUT, connecting).await;
         let connected = connected.map_err(|_| unreachable(format!("{address}: no connection within {OPEN_TIMEOUT:?}")));
         let mut connection = connected?.map_err(|reason| unreachable(reason.detail))?;
-        parts.enter(PipelinePhase::Running);
+        flow.enter(PipelinePhase::Running);
 
         let source_error = Arc::new(OnceLock::new());
         if download.length == Some(0) {

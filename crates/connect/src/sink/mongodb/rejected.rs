@@ -12,10 +12,10 @@ use tracing::warn;
 
 use super::{collections, encoded::Encoded, error::error_message, fields::sorted_by, shared::Shared};
 use crate::{
-    record::Rejected,
+    record::{MAX_REJECTED_PER_FLOW, Rejected},
     sink::{
         committer::{Member, Submission},
-        rejected::{MAX_REJECTED_PER_FLOW, rejected_record},
+        rejected::rejected_record,
     },
 };
 

@@ -12,9 +12,8 @@ use super::{
     text,
 };
 use crate::{
-    record::{Batch, Cell, Rejected, RejectedId, Row, Rows},
+    record::{Batch, Cell, Rejected, RejectedId, Row, Rows, tap::Tap},
     sink::committer::{Payload, RejectedRow},
-    tap::Tap,
 };
 
 /// An estimate of how many more bytes a cell has in its encoded form than in its text.

@@ -5,11 +5,8 @@ use tokio_postgres::types::Type;
 
 use super::{encoded::Encoded, session::Session, shared::Shared};
 use crate::{
-    record::Rejected,
-    sink::{
-        committer::Member,
-        rejected::{MAX_REJECTED_PER_FLOW, rejected_record},
-    },
+    record::{MAX_REJECTED_PER_FLOW, Rejected},
+    sink::{committer::Member, rejected::rejected_record},
 };
 
 const INSERT_REJECTED: &str = "INSERT INTO tenure_rejected (flow, lineage, epoch, attempt, seq, error, raw, length)

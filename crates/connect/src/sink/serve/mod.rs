@@ -23,8 +23,8 @@ use self::{
     outlets::{Piece, Reader},
     status::Status,
 };
-use super::driver::FlowDriver;
-use crate::{gauge::PipelinePhase, pipeline::Parts, secret, world::World};
+use super::driver::{DrivenFlow, FlowDriver};
+use crate::{gauge::PipelinePhase, secret, world::World};
 
 /// Maximum number of simultaneous readers of a flow with the `bytes` codec. Each has its own connection to the upstream.
 const MAX_BYTES_READERS: usize = 16;
@@ -50,13 +50,13 @@ impl ServeSink {
     }
 
     /// Serves one reader until its response is complete, its source fails or it disconnects.
-    async fn serve(&self, parts: &Parts, reader: Reader) {
+    async fn serve(&self, flow: &DrivenFlow, reader: Reader) {
         let _present = self.status.reader();
-        parts.gauge.begin_reader(parts.world.now());
+        flow.gauge.begin_reader(flow.world.now());
         let sending = async {
-            match parts.spec.codec {
-                Codec::Bytes(_) => self.send_bytes(parts, &reader).await?,
-                _ => self.send_records(parts, &reader).await?,
+            match flow.spec.codec {
+                Codec::Bytes(_) => self.send_bytes(flow, &reader).await?,
+                _ => self.send_records(flow, &reader).await?,
             }
             reader.send(Piece::End).await;
             Ok::<(), Reason>(())
@@ -70,14 +70,14 @@ impl ServeSink {
             Ok(()) => (),
             Err(reason) if reason.code == Code::LeaseDoubtful => reader.refuse(ReadRefusal::NotHere),
             Err(reason) => {
-                self.status.failed(&parts.spec.id, reason);
+                self.status.failed(&flow.spec.id, reason);
                 reader.refuse(ReadRefusal::SourceFailed);
             }
         }
     }
 
-    async fn send_bytes(&self, parts: &Parts, reader: &Reader) -> Result<(), Reason> {
-        let mut download = parts.opener.download(&parts.spec).await?;
+    async fn send_bytes(&self, flow: &DrivenFlow, reader: &Reader) -> Result<(), Reason> {
+        let mut download = flow.opener.download(&flow.spec).await?;
         let mut headers = download.headers.clone();
         if let Some(length) = download.length {
             headers.insert(CONTENT_LENGTH, length.into());
@@ -85,7 +85,7 @@ impl ServeSink {
         self.status.opened();
         reader.begin(headers);
         while let Some(chunk) = poll_fn(|cx| download.poll_next(cx)).await? {
-            parts.gauge.copied(chunk.len(), parts.world.now());
+            flow.gauge.copied(chunk.len(), flow.world.now());
             reader.send(Piece::Data(chunk)).await;
         }
         Ok(())
@@ -93,20 +93,20 @@ impl ServeSink {
 }
 
 impl FlowDriver for ServeSink {
-    fn run<'a>(&'a self, parts: &'a Parts) -> BoxFuture<'a, Exit> {
+    fn run<'a>(&'a self, flow: &'a DrivenFlow) -> BoxFuture<'a, Exit> {
         Box::pin(async move {
             // Report a missing secret or command at once, rather than when the first reader arrives.
-            parts.enter(PipelinePhase::Opening);
-            if let Err(reason) = parts.opener.check(&parts.spec).await {
+            flow.enter(PipelinePhase::Opening);
+            if let Err(reason) = flow.opener.check(&flow.spec).await {
                 return Exit::Failed(reason);
             }
-            let is_bytes = matches!(parts.spec.codec, Codec::Bytes(_));
-            let max_readers = if parts.spec.source.readers == Some(Readers::One) { 1 } else { MAX_BYTES_READERS };
+            let is_bytes = matches!(flow.spec.codec, Codec::Bytes(_));
+            let max_readers = if flow.spec.source.readers == Some(Readers::One) { 1 } else { MAX_BYTES_READERS };
             let mut readers = FuturesUnordered::new();
             // Declared after `readers`, so that it is dropped first. The readers then see that the flow has stopped,
             // and not that they were replaced.
-            let mut outlet = self.outlets.open(parts, &self.token);
-            parts.enter(PipelinePhase::Running);
+            let mut outlet = self.outlets.open(flow, &self.token);
+            flow.enter(PipelinePhase::Running);
             loop {
                 let reader = tokio::select! {
                     biased;
@@ -118,7 +118,7 @@ impl FlowDriver for ServeSink {
                     readers.clear();
                 }
                 if readers.len() < max_readers {
-                    readers.push(Box::pin(self.serve(parts, reader)));
+                    readers.push(Box::pin(self.serve(flow, reader)));
                 } else {
                     reader.refuse(ReadRefusal::Busy);
                 }

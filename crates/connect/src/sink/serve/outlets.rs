@@ -25,9 +25,9 @@ use tokio::{sync::mpsc, time::timeout};
 
 use super::position;
 use crate::{
-    pipeline::Parts,
     record::Position,
     secret::{self, is_same},
+    sink::driver::DrivenFlow,
     world::World,
 };
 
@@ -147,17 +147,17 @@ impl Outlets {
         }
     }
 
-    pub(super) fn open(&self, parts: &Parts, token: &Secret) -> OpenOutlet {
+    pub(super) fn open(&self, flow: &DrivenFlow, token: &Secret) -> OpenOutlet {
         let (readers, waiting) = mpsc::channel(MAX_QUEUED_READERS);
         let outlet = Arc::new(Outlet {
-            spec: Arc::clone(&parts.spec),
+            spec: Arc::clone(&flow.spec),
             token: token.clone(),
             readers,
             has_stopped: AtomicBool::new(false),
-            validity: parts.grant.validity.clone(),
-            world: Arc::clone(&parts.world),
+            validity: flow.grant.validity.clone(),
+            world: Arc::clone(&flow.world),
         });
-        self.all().insert(parts.spec.id.clone(), Arc::clone(&outlet));
+        self.all().insert(flow.spec.id.clone(), Arc::clone(&outlet));
         OpenOutlet { outlets: self.clone(), outlet, waiting }
     }
 

@@ -21,10 +21,10 @@ use super::{
 };
 use crate::{
     gauge::{Gauge, PipelinePhase},
-    pipeline::{self, Parts},
     record::{Batch, Position},
-    sink::{ClaimError, Claimed, FlowSink, Written, rejected::readable, rejected_file::WithRejectedFile},
-    stop::StopSignal,
+    sink::{
+        ClaimError, Claimed, FlowSink, Written, driver::DrivenFlow, rejected::readable, rejected_file::WithRejectedFile,
+    },
 };
 
 /// Size at which the encoded records are passed on to the reader, even if their batch has more.
@@ -32,8 +32,8 @@ const PIECE_BYTES: usize = 64 * 1024;
 
 impl ServeSink {
     /// Sends records until the feed ends. Succeeds only if the feed is finite and all of its records were sent.
-    pub(super) async fn send_records(&self, parts: &Parts, reader: &Reader) -> Result<(), Reason> {
-        let Parts { grant, spec, opener, world, memory, gauge, .. } = parts;
+    pub(super) async fn send_records(&self, flow: &DrivenFlow, reader: &Reader) -> Result<(), Reason> {
+        let DrivenFlow { spec, gauge, run_pipeline, .. } = flow;
         let content_type = match spec.codec.capabilities().records {
             _ if reader.wants_events => "text/event-stream",
             RecordForm::Text => "text/plain; charset=utf-8",
@@ -51,18 +51,7 @@ impl ServeSink {
         if let Some(dir) = &self.rejected_dir {
             sink = Arc::new(WithRejectedFile::new(sink, dir, &spec.id));
         }
-        let exit = pipeline::run(Parts {
-            grant: grant.clone(),
-            spec: Arc::clone(spec),
-            sink,
-            opener: Arc::clone(opener),
-            world: Arc::clone(world),
-            memory: memory.clone(),
-            // This signal is never raised. The pipeline is dropped instead, so that a stop does not wait for the reader.
-            stop: StopSignal::new(),
-            gauge: Arc::clone(gauge),
-            on_phase: Arc::new(on_phase),
-        });
+        let exit = run_pipeline(sink, Arc::new(on_phase));
         match exit.await {
             Exit::Finished => Ok(()),
             Exit::Failed(reason) => Err(reason),

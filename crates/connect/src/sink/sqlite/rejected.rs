@@ -10,10 +10,10 @@ use tenure_core::{id::FlowId, token::Token};
 
 use super::Rows;
 use crate::{
-    record::Rejected,
+    record::{MAX_REJECTED_PER_FLOW, Rejected},
     sink::{
         committer::{Member, RejectedRow},
-        rejected::{MAX_REJECTED_PER_FLOW, rejected_record},
+        rejected::rejected_record,
     },
 };
 

@@ -10,7 +10,7 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-use tenure_connect::memory::MemoryBudget;
+use tenure_connect::pipeline::memory::MemoryBudget;
 use tenure_core::{
     flow::{OnLeaseLoss::RideThrough, Spec},
     moment::Rng,

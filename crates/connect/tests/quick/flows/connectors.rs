@@ -7,10 +7,10 @@ use std::{
 
 use futures_util::future::{BoxFuture, ready};
 use tenure_connect::{
-    connectors::{Connectors, FenceTokens, Setup, SinkOpener},
+    connectors::{Connectors, Setup},
     gauge::{Gauge, PipelinePhase},
     pipeline::{BATCH_RECORDS, MAX_WINDOW_FACTOR},
-    sink::{ClaimError, FlowSink},
+    sink::{ClaimError, FenceTokens, FlowSink, SinkOpener},
     source::{exec::ExecList, opener::Sources},
     stop::{Stop, StopSignal},
 };

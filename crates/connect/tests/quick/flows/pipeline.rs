@@ -7,8 +7,7 @@ use std::{
 
 use tenure_connect::{
     gauge::PipelinePhase,
-    memory::MemoryBudget,
-    pipeline::{self, BATCH_BYTES, BATCH_RECORDS, Parts},
+    pipeline::{self, BATCH_BYTES, BATCH_RECORDS, Parts, memory::MemoryBudget},
     stop::Stop,
 };
 use tenure_core::{

@@ -14,8 +14,7 @@ use std::{
 use futures_util::future::BoxFuture;
 use tenure_connect::{
     gauge::Gauge,
-    memory::MemoryBudget,
-    pipeline::{self, Parts},
+    pipeline::{self, Parts, memory::MemoryBudget},
     record::Position,
     source::{Chunk, End, Opener, Source},
     stop::StopSignal,

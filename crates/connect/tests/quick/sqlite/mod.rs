@@ -11,8 +11,8 @@ use std::sync::Arc;
 use rusqlite::Connection;
 use serde_json::{Value, json};
 use tenure_connect::{
-    record::{Batch, Cell},
-    sink::{ClaimError, FlowSink, MAX_REJECTED_PER_FLOW, Written, registry::Sinks},
+    record::{Batch, Cell, MAX_REJECTED_PER_FLOW},
+    sink::{ClaimError, FlowSink, Written, registry::Sinks},
     world::World,
 };
 use tenure_core::{

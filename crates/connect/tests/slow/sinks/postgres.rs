@@ -5,8 +5,8 @@ use std::sync::Arc;
 use futures_util::future::join_all;
 use serde_json::json;
 use tenure_connect::{
-    record::{Batch, Cell},
-    sink::{ClaimError, MAX_REJECTED_PER_FLOW, Written},
+    record::{Batch, Cell, MAX_REJECTED_PER_FLOW},
+    sink::{ClaimError, Written},
 };
 use tenure_core::flow::reason::Code;
 use tenure_testbed::server::Postgres;

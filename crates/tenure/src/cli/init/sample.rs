@@ -7,11 +7,9 @@ use std::{
 };
 
 use serde::de::IgnoredAny;
-use tenure_connect::source::{
-    Chunk, End, Opener as _, Source,
-    exec::ExecList,
-    opener::Sources,
-    transcript::{self, TranscriptListener, Transmission},
+use tenure_connect::{
+    net::transcript::{self, TranscriptListener, Transmission},
+    source::{Chunk, End, Opener as _, Source, exec::ExecList, opener::Sources},
 };
 use tenure_core::flow::{
     Reason,

@@ -9,8 +9,9 @@ use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
 use tenure_connect::{
     gauge::Gauge,
+    net::transcript::Transmission,
     record::{Cell, Row},
-    source::{Chunk, End, transcript::Transmission},
+    source::{Chunk, End},
     stop::{Stop, StopSignal},
 };
 use tenure_core::flow::{Spec, spec::HttpSource};

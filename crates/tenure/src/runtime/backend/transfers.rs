@@ -9,8 +9,7 @@ use tenure_core::{
     flow::spec::{Secret, Text},
     id::{FlowId, Revision},
     lifecycle::Records,
-    record::Flow,
-    release::unread_transfer,
+    record::{Flow, unread_transfer},
     transfer::{
         TransferState, access_token,
         rules::{Denial, Signal, SignalDecision, Verb, decide},

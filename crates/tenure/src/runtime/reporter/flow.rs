@@ -7,7 +7,7 @@ use std::{
 
 use tenure_connect::{
     gauge::{Gauge, PipelinePhase},
-    sink::MAX_REJECTED_PER_FLOW,
+    record::MAX_REJECTED_PER_FLOW,
 };
 use tenure_core::{
     flow::{Document, Reason, Vitals, reason::Code, spec::Sink},

@@ -153,7 +153,7 @@ impl Node {
         let (token, open_since) = (Token::first(1, self.epoch), is_open.then_some(self.now));
         self.flows.entry(id(flow)).or_default().stage = Stage::Running { token, order, open_since };
         let (gauge, sink) = (Arc::<Gauge>::default(), Arc::<Sink>::default());
-        gauge.set_sink(&(sink.clone() as Arc<dyn FlowSink>));
+        gauge.set_sink(sink.clone());
         self.gauges.insert(id(flow), gauge);
         self.sinks.insert(id(flow), sink);
         self.changed.insert(id(flow));

@@ -8,9 +8,9 @@ use std::{
 
 use futures_util::SinkExt as _;
 use serde_json::{Value, json};
-use tenure_connect::source::{
-    Opener as _,
-    transcript::{self, Transmission},
+use tenure_connect::{
+    net::transcript::{self, Transmission},
+    source::Opener as _,
 };
 use tenure_core::{
     flow::{Reason, reason::Code},

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use mongodb::bson::{Decimal128, doc};
 use serde_json::json;
 use tenure_connect::{
-    record::{Batch, Cell},
-    sink::{ClaimError, FlowSink, MAX_REJECTED_PER_FLOW, Written, registry::Sinks},
+    record::{Batch, Cell, MAX_REJECTED_PER_FLOW},
+    sink::{ClaimError, FlowSink, Written, registry::Sinks},
 };
 
 use super::{Mongo, SERVER};

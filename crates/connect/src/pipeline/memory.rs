@@ -10,7 +10,7 @@ use std::{
 
 use tenure_core::id::FlowId;
 
-use crate::pipeline::CarryOvers;
+use super::carry_over::CarryOvers;
 
 /// Maximum total bytes of records that the flows of a node may buffer. Encoded copies of the records double the real
 /// memory use. Each flow also has a much smaller limit of its own, so this total only matters when many flows wait for
@@ -67,7 +67,7 @@ impl MemoryBudget {
         self.between_attempts.narrowed.lock().unwrap_or_else(PoisonError::into_inner).remove(flow)
     }
 
-    pub(crate) fn carry_overs(&self) -> &CarryOvers {
+    pub(super) fn carry_overs(&self) -> &CarryOvers {
         &self.between_attempts.carry_overs
     }
 

@@ -52,7 +52,7 @@ fn with_listener(report: impl FnOnce(&TranscriptListener)) {
     let _no_listener = LISTENER.try_with(report);
 }
 
-pub(super) fn report(transmission: Transmission<'_>) {
+pub(crate) fn report(transmission: Transmission<'_>) {
     with_listener(|listener| listener(transmission));
 }
 

@@ -4,7 +4,13 @@ use std::fmt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{director::BaseUrl, flow::Reason, id::Revision};
+use super::Flow;
+use crate::{
+    director::BaseUrl,
+    flow::Reason,
+    id::{NodeName, Revision},
+    release::{Release, Unread, unread, unread_since},
+};
 
 /// The states of a transfer, as defined by the Data Plane Signaling protocol.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -115,4 +121,12 @@ impl fmt::Display for TransferState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&format!("{self:?}").to_uppercase())
     }
+}
+
+/// Returns the first part of a transfer's flow that any of `nodes` cannot read, together with those nodes.
+pub fn unread_transfer<'n>(flow: &Flow, nodes: impl Iterator<Item = (&'n NodeName, &'n str)>) -> Option<Unread> {
+    let nodes: Vec<_> = nodes.collect();
+    let feature = flow.transfer.as_ref().and_then(|transfer| transfer.feature_since_0_3());
+    let transfer = feature.and_then(|feature| unread_since(feature, Release(0, 3, 0), nodes.iter().copied()));
+    transfer.or_else(|| unread(&flow.document, nodes.into_iter()))
 }

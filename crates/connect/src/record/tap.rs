@@ -4,15 +4,16 @@ use std::{fmt, sync::Arc};
 
 use tenure_core::flow::Spec;
 
-use crate::{
-    record::{Batch, Rejected},
-    source::SourceSecrets,
-};
+use super::{Batch, Rejected};
+
+/// Hides a source's secrets in a text.
+pub type Redactor = Arc<dyn Fn(String) -> String + Send + Sync>;
 
 /// Receives a flow's records. The methods are called by the pipeline and the sink, so they must not block.
 pub trait TapListener: Send + Sync {
-    /// Receives a batch just before it is passed to the sink. Its rows may contain any of the source's `secrets`.
-    fn batch(&self, batch: &Batch, spec: &Arc<Spec>, secrets: Option<&SourceSecrets>);
+    /// Receives a batch just before it is passed to the sink. Its rows may contain the source's secrets, which
+    /// `redactor` hides.
+    fn batch(&self, batch: &Batch, spec: &Arc<Spec>, redactor: Option<&Redactor>);
 
     /// Receives the row at index `row` of the latest batch, which the table rejected. If the sink retries the
     /// transaction, it reports the row again.

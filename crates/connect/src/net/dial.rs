@@ -23,7 +23,7 @@ const MAX_KEEPALIVE_PROBES: u32 = 3;
 const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
 /// Connects to `host:port`, using the first of its addresses that accepts.
-pub(super) async fn dial(address: &str) -> Result<TcpStream, Reason> {
+pub(crate) async fn dial(address: &str) -> Result<TcpStream, Reason> {
     dial_where(address, |_| true).await
 }
 

@@ -22,7 +22,7 @@ use hyper_util::{
 use tenure_core::flow::{
     Reason,
     reason::Code,
-    spec::{Document, ProxyProtocol, ProxyUrl},
+    spec::{ProxyProtocol, ProxyUrl},
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
@@ -31,7 +31,7 @@ use tokio::{
 };
 use tower::{ServiceExt as _, service_fn};
 
-use super::{dial::dial, secrets::SourceSecrets};
+use super::dial::dial;
 
 /// Timeout for connecting to a proxy and opening a tunnel. It is shorter than the timeout for opening a source, so that
 /// the error names the proxy.
@@ -41,10 +41,10 @@ const STATUS_BYTES: usize = "HTTP/1.1 200".len();
 
 /// The proxy of a source. Its `Display` form names the proxy's address, and never its login.
 #[derive(Clone, Debug)]
-pub(crate) struct Proxy(ProxyUrl);
+pub(crate) struct Proxy(pub(crate) ProxyUrl);
 
 /// Connects to `host:port`, through the proxy if there is one.
-pub(super) async fn connect(proxy: Option<&Proxy>, address: &str) -> Result<TcpStream, Reason> {
+pub(crate) async fn connect(proxy: Option<&Proxy>, address: &str) -> Result<TcpStream, Reason> {
     match proxy {
         Some(proxy) => Box::pin(proxy.tunnel(address)).await,
         None => dial(address).await,
@@ -52,13 +52,6 @@ pub(super) async fn connect(proxy: Option<&Proxy>, address: &str) -> Result<TcpS
 }
 
 impl Proxy {
-    /// Returns the proxy that the flow's source names, if any.
-    pub(crate) fn of(document: &Document, secrets: &SourceSecrets) -> Result<Option<Proxy>, Reason> {
-        let Some(setting) = document.source.proxy() else { return Ok(None) };
-        let invalid = |problem| Reason::new(Code::SourceFailed, format!("the URL in `proxy` {problem}"));
-        ProxyUrl::parse(&secrets.resolve(setting)?).map(|url| Some(Proxy(url))).map_err(invalid)
-    }
-
     /// True if `http://` requests are sent to the proxy itself instead of through a tunnel. HTTP proxies commonly allow
     /// tunnels only to port 443.
     pub(crate) fn forwards_requests(&self) -> bool {
