@@ -4,24 +4,10 @@ use indexmap::IndexMap;
 use serde::{Deserialize, Serialize};
 
 use super::TemplatePiece;
-use crate::flow::spec::{HasSecrets, Sealed, Secret, Value};
+use crate::flow::spec::{HasSecrets, Sealed, Secret, Sink, Source, Value};
 
-/// The paths at which a flow document can contain secrets. `*` matches any key. A test compares this list with the
-/// schema of flow documents.
-const SECRET_PLACES: &[&[&str]] = &[
-    &["source", "ingest", "token"],
-    &["sink", "*", "headers", "*"],
-    &["params", "*"],
-    &["source", "*", "headers", "*"],
-    &["sink", "*", "url"],
-    &["params", "*", "oauth2", "client_id"],
-    &["params", "*", "oauth2", "client_secret"],
-    &["params", "*", "hmac", "key"],
-    &["source", "*", "proxy"],
-    &["source", "http", "path"],
-    &["source", "ingest", "signature", "secret"],
-    &["sink", "serve", "token"],
-];
+/// The paths within a parameter that can hold a secret. Sources and sinks list their own.
+const PARAM_SECRETS: [&[&str]; 4] = [&[], &["oauth2", "client_id"], &["oauth2", "client_secret"], &["hmac", "key"]];
 
 /// A template, or a part of one. Keys keep their order, because it determines the order of a table's columns.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
@@ -92,7 +78,15 @@ impl TemplateValue {
 
 impl HasSecrets for TemplateValue {
     fn change_secrets(&mut self, change: &mut dyn FnMut(&mut Secret)) {
-        SECRET_PLACES.iter().for_each(|place| self.change_at(place, change));
+        for path in PARAM_SECRETS {
+            self.change_at(&[&["params", "*"], path].concat(), change);
+        }
+        for (section, connectors) in [("source", Source::ALL), ("sink", Sink::ALL)] {
+            for (key, path) in connectors.iter().flat_map(|info| info.secret_fields.iter().map(|path| (info.key, path)))
+            {
+                self.change_at(&[section, key].into_iter().chain(path.split('.')).collect::<Vec<_>>(), change);
+            }
+        }
     }
 }
 

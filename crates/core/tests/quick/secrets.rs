@@ -83,7 +83,7 @@ fn every_secret_in_the_schema_is_hidden_and_resolved() {
         assert!(!shown.contains(PASSWORD), "the connector's visit_secrets misses the secret in {json}");
         let template: TemplateValue = serde_json::from_value(json.clone()).unwrap();
         let shown = serde_json::to_string(&template.hidden()).unwrap();
-        assert!(!shown.contains(PASSWORD), "SECRET_PLACES of a catalog's template misses the secret in {json}");
+        assert!(!shown.contains(PASSWORD), "the connector's secret_fields miss the secret in {json}");
         let is_resolved = document.source_secrets().iter().any(|(_, it)| *it == Secret::Value(PASSWORD.to_owned()));
         assert_eq!(is_resolved, !json["sink"].to_string().contains(PASSWORD), "{json}");
     }

@@ -15,8 +15,12 @@ use crate::{
 pub struct BytesCodec {}
 
 impl BytesCodec {
-    pub(super) const INFO: ConnectorInfo =
-        ConnectorInfo { key: "bytes", added: &[("codec.bytes", Release(0, 3, 0))], row_fields: &[] };
+    pub(super) const INFO: ConnectorInfo = ConnectorInfo {
+        key: "bytes",
+        added: &[("codec.bytes", Release(0, 3, 0))],
+        secret_fields: &[],
+        row_fields: &[],
+    };
 }
 
 impl CodecSettings for BytesCodec {

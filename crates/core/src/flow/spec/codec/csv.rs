@@ -57,6 +57,7 @@ impl CsvCodec {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "csv",
         added: &[("codec.csv", Release(0, 3, 0))],
+        secret_fields: &[],
         row_fields: &[
             ("header", RowField::Plain("true")),
             ("delimiter", RowField::Plain(",")),

@@ -32,6 +32,7 @@ impl Lines {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "lines",
         added: &[("codec.lines.charset", Release(0, 3, 0)), ("codec.lines.framing", Release(0, 3, 0))],
+        secret_fields: &[],
         row_fields: &[
             ("charset", RowField::Plain("utf-8")),
             ("framing.length_prefix.order", RowField::Plain("big")),

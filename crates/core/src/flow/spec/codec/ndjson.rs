@@ -71,6 +71,7 @@ impl Ndjson {
             ("codec.ndjson.position.~^/", Release(0, 3, 0)),
             ("codec.ndjson.position.at.~^/", Release(0, 3, 0)),
         ],
+        secret_fields: &[],
         row_fields: &[
             ("position.order", RowField::Plain("increasing")),
             ("charset", RowField::Plain("utf-8")),

@@ -68,6 +68,7 @@ impl RegexCodec {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "regex",
         added: &[("codec.regex", Release(0, 3, 0))],
+        secret_fields: &[],
         row_fields: &[
             ("position.order", RowField::Plain("increasing")),
             ("position.**", RowField::TEXT),

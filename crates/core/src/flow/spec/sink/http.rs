@@ -70,6 +70,7 @@ impl HttpSink {
             ("sink.http.body", Release(0, 3, 0)),
             ("sink.http.method", Release(0, 3, 0)),
         ],
+        secret_fields: &["headers.*", "url"],
         row_fields: &[("url.value", RowField::Connection)],
     };
 }

@@ -45,6 +45,7 @@ impl MongoDbSink {
             ("sink.mongodb.linger", Release(0, 3, 0)),
             ("sink.mongodb.on_conflict", Release(0, 3, 0)),
         ],
+        secret_fields: &["url"],
         row_fields: &[
             ("url.value", RowField::Connection),
             ("collection", RowField::TEXT),

@@ -52,6 +52,7 @@ impl Postgres {
             ("sink.postgres.empty_as_null", Release(0, 2, 0)),
             ("sink.postgres.linger", Release(0, 3, 0)),
         ],
+        secret_fields: &["url"],
         row_fields: &[
             ("url.value", RowField::Connection),
             ("table", RowField::TEXT),

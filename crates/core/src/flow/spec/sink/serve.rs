@@ -20,8 +20,12 @@ pub struct Serve {
 }
 
 impl Serve {
-    pub(super) const INFO: ConnectorInfo =
-        ConnectorInfo { key: "serve", added: &[("sink.serve", Release(0, 3, 0))], row_fields: &[] };
+    pub(super) const INFO: ConnectorInfo = ConnectorInfo {
+        key: "serve",
+        added: &[("sink.serve", Release(0, 3, 0))],
+        secret_fields: &["token"],
+        row_fields: &[],
+    };
 }
 
 impl SinkSettings for Serve {

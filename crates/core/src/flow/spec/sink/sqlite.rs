@@ -57,6 +57,7 @@ impl Sqlite {
             ("sink.sqlite.empty_as_null", Release(0, 2, 0)),
             ("sink.sqlite.linger", Release(0, 3, 0)),
         ],
+        secret_fields: &[],
         row_fields: &[
             ("table", RowField::TEXT),
             ("empty_as_null", RowField::TEXT),

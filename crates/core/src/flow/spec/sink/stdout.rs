@@ -12,7 +12,8 @@ use crate::flow::spec::{ConnectorInfo, Document, ProblemList, Secret};
 pub struct Stdout {}
 
 impl Stdout {
-    pub(super) const INFO: ConnectorInfo = ConnectorInfo { key: "stdout", added: &[], row_fields: &[] };
+    pub(super) const INFO: ConnectorInfo =
+        ConnectorInfo { key: "stdout", added: &[], secret_fields: &[], row_fields: &[] };
 }
 
 impl SinkSettings for Stdout {

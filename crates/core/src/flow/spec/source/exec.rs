@@ -36,6 +36,7 @@ impl Exec {
             ("source.exec.hello.~{position|", Release(0, 2, 0)),
             ("source.exec.compression", Release(0, 3, 0)),
         ],
+        secret_fields: &[],
         row_fields: &[
             ("compression", RowField::Plain("gzip")),
             ("hello.*.expect.**", RowField::TEXT),

@@ -112,6 +112,7 @@ impl HttpSource {
             ("source.http.response_timeout", Release(0, 3, 0)),
             ("source.finite with source.http", Release(0, 3, 0)),
         ],
+        secret_fields: &["headers.*", "path", "proxy"],
         row_fields: &[
             ("compression", RowField::Plain("gzip")),
             ("events", RowField::TEXT),

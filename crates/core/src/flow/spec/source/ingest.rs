@@ -56,6 +56,7 @@ impl Ingest {
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "ingest",
         added: &[("source.ingest", Release(0, 2, 0)), ("source.ingest.signature", Release(0, 3, 0))],
+        secret_fields: &["token", "signature.secret"],
         row_fields: &[
             ("token.value", RowField::Secret),
             ("signature.secret.value", RowField::Secret),

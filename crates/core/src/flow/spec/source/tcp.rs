@@ -79,6 +79,7 @@ impl Tcp {
             ("source.tcp.compression", Release(0, 3, 0)),
             ("source.tcp.proxy", Release(0, 3, 0)),
         ],
+        secret_fields: &["proxy"],
         row_fields: &[
             ("compression", RowField::Plain("gzip")),
             ("address", RowField::TEXT),

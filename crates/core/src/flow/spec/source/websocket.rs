@@ -91,6 +91,7 @@ impl WebSocket {
             ("source.websocket.compression", Release(0, 3, 0)),
             ("source.websocket.proxy", Release(0, 3, 0)),
         ],
+        secret_fields: &["headers.*", "proxy"],
         row_fields: &[
             ("compression", RowField::Plain("gzip")),
             ("keepalive.every", RowField::SPAN),
