@@ -85,7 +85,10 @@ pub fn unread_catalog<'n>(
             RowSource::DynamoDb(from) if from.role_arn.is_some() => "from.dynamodb.role_arn",
             RowSource::Http(from) if from.paged.is_some() => "from.http.paged",
             _ if document.flow.uses_lower() => "`lower` in a template",
-            _ => return None,
+            _ => {
+                let template = serde_json::to_value(&document.flow).ok()?;
+                LATER.iter().find(|(place, added)| *added >= since && is_used(&template, place))?.0
+            }
         };
         unread_since(place, since, older.iter().copied())
     })
@@ -114,13 +117,18 @@ fn used(document: &Document, known: Release) -> Vec<(&'static str, Release)> {
     if !places.is_empty() {
         // A document is plain data with string keys, so serialising it to memory cannot fail.
         let json = serde_json::to_value(document).expect("a flow document always serialises to JSON");
-        places.retain(|(place, _)| place.split(" with ").all(|place| is_there(&json, place)));
+        places.retain(|(place, _)| is_used(&json, place));
     }
     // `LATER` cannot describe these additions: `{now}`, for example, is not new if a parameter has that name.
     if known < Release(0, 3, 0) {
         places.extend(document.placeholder_since_0_3().map(|placeholder| (placeholder, Release(0, 3, 0))));
     }
     places
+}
+
+/// True if a document or a template uses the addition `place`.
+fn is_used(json: &Value, place: &str) -> bool {
+    place.split(" with ").all(|place| is_there(json, place))
 }
 
 fn is_there(value: &Value, place: &str) -> bool {
@@ -227,6 +235,18 @@ mod tests {
         assert_eq!(unread(None, "$${lower(a)}", "0.2.0"), None);
         assert_eq!(unread(None, "${a}", "0.1.0"), Some("catalogs"));
         assert_eq!(unread(Some("arn"), "${lower(a)}", "0.3.0"), None);
+    }
+
+    #[test]
+    fn a_catalog_whose_template_has_a_new_field_waits_for_its_release() {
+        let node = NodeName::new("n1").unwrap();
+        let unread = |codec: &str, version: &str| {
+            let catalog =
+                json!({ "catalog": "c", "from": { "file": { "path": "f" } }, "flow": { "codec": { codec: {} } } });
+            unread_catalog(&serde_json::from_value(catalog).unwrap(), [(&node, version)].into_iter()).map(|it| it.place)
+        };
+        assert_eq!([unread("csv", "0.2.0"), unread("csv", "0.3.0")], [Some("codec.csv"), None]);
+        assert_eq!(unread("ndjson", "0.2.0"), None);
     }
 
     #[test]
