@@ -112,7 +112,8 @@ impl Table {
             on => conflict_clause(on, &self.key(db)?, &self.columns),
         };
         let insert = format!("INSERT INTO {} ({}) VALUES ({marks}){conflict}", quoted(&self.name), names.join(", "));
-        db.prepare_cached(&insert)?;
+        // A statement from the cache would not be checked against the current definition of the table.
+        db.prepare(&insert)?;
         Ok(Layout { insert, affinity, has_foreign_keys })
     }
 
@@ -263,6 +264,15 @@ mod tests {
             let error = after(Some(OnConflict::Update), create).unwrap_err().to_string();
             assert!(error.contains("t has no primary key among the flow's columns"), "{error}");
         }
+    }
+
+    #[test]
+    fn a_renamed_column_is_noticed_although_its_insert_is_cached() {
+        let (db, table) = (Connection::open_in_memory().unwrap(), table(None));
+        let insert = table.ensure(&db).unwrap().insert;
+        drop(db.prepare_cached(&insert).unwrap());
+        db.execute_batch(&format!("ALTER TABLE {} RENAME COLUMN {} TO other", table.name, table.columns[0])).unwrap();
+        assert!(table.ensure(&db).is_err_and(|error| error.to_string().contains("no column named")));
     }
 
     #[test]
