@@ -85,7 +85,11 @@ impl Inlet {
     async fn authenticate(&self, request: &IngestRequest) -> Result<(), Ingested> {
         // If the secret cannot be read, perhaps because its file is being replaced, return `NotHere` so that the sender
         // retries.
-        let resolve = async |secret| secret::resolve_async(secret).await.map_err(|_| Ingested::NotHere);
+        let resolve = async |secret| match secret::resolve_async(secret).await {
+            // Anyone could present an empty token, or sign with an empty key.
+            Ok(value) if value.trim().is_empty() => Err(Ingested::Unauthorised),
+            value => value.map_err(|_| Ingested::NotHere),
+        };
         let is_valid = match (&self.settings.token, &self.settings.signature) {
             (Some(token), _) => is_same(&request.token, &resolve(token).await?),
             (None, Some(settings)) => {

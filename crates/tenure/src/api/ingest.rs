@@ -100,7 +100,7 @@ pub(super) fn between_nodes(settings: &ApiSettings) -> Router {
     let records = archives::between_nodes(&settings.archives)
         .route(&format!("{}{{id}}", tail::TAILS_PATH), post(tail::tail_forwarded).with_state(settings.tails.clone()))
         .route_layer(middleware::from_fn_with_state(settings.loopback_only, guard::check_origin));
-    let inlet = post(receive_forwarded).with_state(settings.inlets.clone());
+    let inlet = post(receive_forwarded).with_state((settings.inlets.clone(), Arc::new(Uploads::new())));
     Router::new()
         .route(&format!("{INLETS_PATH}{{id}}"), inlet.clone())
         .route(&format!("{INLETS_PATH}{{id}}{WITH_HEADERS_PATH}"), inlet)
@@ -113,7 +113,7 @@ pub(super) fn between_nodes(settings: &ApiSettings) -> Router {
 }
 
 async fn receive_forwarded(
-    State(inlets): State<Inlets>,
+    State((inlets, signed_uploads)): State<(Inlets, Arc<Uploads>)>,
     Path(id): Path<FlowId>,
     headers: HeaderMap,
     body: Body,
@@ -123,7 +123,13 @@ async fn receive_forwarded(
         Some((name.as_str().strip_prefix(SENDER_HEADER_PREFIX)?.parse::<HeaderName>().ok()?, value.clone()))
     });
     let (token, headers) = (token.to_owned(), of_sender.collect());
-    let body = request::body_up_to(body, MAX_UPLOAD_BYTES).await?;
+    // A request without a token is signed, and nobody has checked its signature yet. It must not use the memory that
+    // the rest of the API depends on.
+    let body = if token.is_empty() {
+        signed_uploads.read_unauthenticated(&id, body).await?
+    } else {
+        request::body_up_to(body, MAX_UPLOAD_BYTES).await?
+    };
     let outcome = inlets.post(&id, IngestRequest { token, headers, body }).await;
     if let Ingested::Refused(error) = outcome {
         return Err(to_problem(error));
@@ -214,7 +220,7 @@ async fn receive(
     let body = if body.size_hint().upper().is_some_and(|length| length <= MAX_UNCHECKED_BYTES) {
         request::body(body).await?
     } else if needs.signature.is_some() {
-        endpoint.signed_uploads.read(&id, body).await?
+        endpoint.signed_uploads.read_unauthenticated(&id, body).await?
     } else {
         deliver(&endpoint, &id, &needs, IngestRequest { token: token.to_owned(), ..IngestRequest::default() }).await?;
         endpoint.uploads.read(&id, body).await?

@@ -7,6 +7,7 @@ use std::{
 };
 
 use axum::body::{Body, Bytes, HttpBody as _};
+use futures_util::StreamExt as _;
 use tenure_core::id::FlowId;
 use tokio::{
     sync::{OwnedSemaphorePermit, Semaphore},
@@ -58,12 +59,37 @@ impl Uploads {
             return Err(Problem::too_large(MAX_UPLOAD_BYTES));
         }
         let Ok(Some(mut room)) = timeout(RESERVE_TIMEOUT, self.room(flow, max_length as u32)).await else {
-            return Err(Problem::retry_later("busy", "too many large requests are in progress; retry later"));
+            return Err(busy());
         };
         let read = timeout(request::BODY_TIMEOUT, request::unreserved_body(body, MAX_UPLOAD_BYTES));
         let bytes = read.await.map_err(|_| request::too_slow())??;
         room.iter_mut().for_each(|permit| drop(permit.split(permit.num_permits().saturating_sub(bytes.len()))));
         Ok(Bytes::from_owner(Upload { bytes, _reservation: room }))
+    }
+
+    /// Reads a body whose sender is not authenticated yet. Memory is reserved only for bytes that have arrived, so that
+    /// a connection which merely stays open cannot block other senders.
+    pub(super) async fn read_unauthenticated(&self, flow: &FlowId, body: Body) -> Result<Bytes, Problem> {
+        if body.size_hint().lower() > MAX_UPLOAD_BYTES as u64 {
+            return Err(Problem::too_large(MAX_UPLOAD_BYTES));
+        }
+        let read = async {
+            let mut room = self.room(flow, 0).await.ok_or_else(busy)?;
+            let (mut parts, mut bytes) = (body.into_data_stream(), Vec::new());
+            while let Some(part) = parts.next().await {
+                let part = part.map_err(|error| request::incomplete_body(&error))?;
+                if bytes.len() + part.len() > MAX_UPLOAD_BYTES {
+                    return Err(Problem::too_large(MAX_UPLOAD_BYTES));
+                }
+                for permit in &mut room {
+                    let more = Arc::clone(permit.semaphore()).try_acquire_many_owned(part.len() as u32);
+                    permit.merge(more.map_err(|_| busy())?);
+                }
+                bytes.extend_from_slice(&part);
+            }
+            Ok(Bytes::from_owner(Upload { bytes: bytes.into_boxed_slice().into(), _reservation: room }))
+        };
+        timeout(request::BODY_TIMEOUT, read).await.map_err(|_| request::too_slow())?
     }
 
     async fn room(&self, flow: &FlowId, bytes: u32) -> Option<Reservation> {
@@ -80,6 +106,10 @@ impl Uploads {
                 .or_insert_with(|| Arc::new(Semaphore::new(MAX_UPLOADS_PER_FLOW * MAX_UPLOAD_BYTES))),
         )
     }
+}
+
+fn busy() -> Problem {
+    Problem::retry_later("busy", "too many large requests are in progress; retry later")
 }
 
 #[cfg(test)]
@@ -101,6 +131,18 @@ mod tests {
             let (hung, other) = tokio::join!(join_all((0..MAX_UPLOADS).map(hangs)), send(99, "row".into()));
             assert_eq!((&hung[0], other), (&Err("body_broken".to_owned()), expected), "{flows} flows");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unauthenticated_senders_hold_only_the_memory_of_what_they_have_sent() {
+        let (uploads, id) = (Uploads::new(), flow(0));
+        let send = |body| uploads.read_unauthenticated(&id, body);
+        let hangs = |_| send(Body::from_stream(stream::pending::<std::io::Result<Bytes>>()));
+        let (_, first) = tokio::join!(join_all((0..MAX_UPLOADS).map(hangs)), send(vec![0; MAX_UPLOAD_BYTES].into()));
+        let held = [first.unwrap(), send(vec![0; MAX_UPLOAD_BYTES].into()).await.unwrap()];
+        assert_eq!(send("row".into()).await.unwrap_err().code, "busy");
+        drop(held);
+        assert_eq!(send("row".into()).await.unwrap(), "row");
     }
 
     #[tokio::test]

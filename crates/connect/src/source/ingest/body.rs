@@ -89,8 +89,8 @@ pub(super) async fn prepare(
         None => convert(body.clone()),
     };
     if admission::is_needed(spec, &body) {
-        let (spec, body) = (Arc::clone(spec), body.clone());
-        in_turn(move || admission::admit(&spec, &body)).await?;
+        let (spec, headers, body) = (Arc::clone(spec), headers.clone(), body.clone());
+        in_turn(move || admission::admit(&spec, &headers, &body)).await?;
     }
     Ok(body)
 }
