@@ -24,7 +24,7 @@ pub(crate) fn csv(data: &[u8]) {
     let lines = feed.split(|byte| matches!(byte, b'\r' | b'\n'));
     let lines = lines.filter(|line| line.len() > trial.max_line || !line.trim_ascii().is_empty()).count();
     assert!(counted <= lines);
-    assert!(counted == lines || names < 2 || feed.contains(&b'"'), "every line is counted");
+    assert!(counted == lines || names == 0 || feed.contains(&b'"'), "every line is counted");
     survives_quoting(trial, &String::from_utf8_lossy(feed), delimiter);
 }
 

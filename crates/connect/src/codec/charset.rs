@@ -10,6 +10,15 @@ pub(super) const NOT_UTF8: &str = "not UTF-8: ";
 /// The start of the error for a record that is invalid in the flow's `charset`.
 pub(super) const NOT_IN_CHARSET: &str = "not valid text in the charset ";
 
+/// The end of the error for a record of a feed in UTF-16.
+pub(super) const SEEMS_UTF16: &str =
+    "the feed seems to be UTF-16, so convert it or declare that charset in its Content-Type";
+
+/// True if `bytes` are the start of a text in UTF-16.
+pub(super) fn starts_utf16(bytes: &[u8]) -> bool {
+    matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) && bytes.contains(&0)
+}
+
 /// The character encoding of a flow's records.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Charset {
@@ -37,8 +46,8 @@ impl Charset {
         match (std::str::from_utf8(bytes), self.own) {
             (Ok(text), own) if own.is_none_or(Encoding::is_single_byte) => Ok(text.into()),
             (Err(error), None) => self.declared.and_then(decode).ok_or_else(|| {
-                let fix = if Encoding::for_bom(bytes).is_some() && bytes.contains(&0) {
-                    "the feed seems to be UTF-16, so convert it or declare that charset in its Content-Type"
+                let fix = if starts_utf16(bytes) {
+                    SEEMS_UTF16
                 } else {
                     "if the feed uses another encoding, set `charset` in the codec"
                 };

@@ -55,9 +55,11 @@ impl Message {
         self.embedded.expand(text)
     }
 
-    /// Returns the cursor of a parsed message. Some APIs send an empty cursor with the last page, which counts as none.
+    /// Returns the cursor of a parsed message. Some APIs end with an empty cursor or `false`, which count as none.
     pub(super) fn cursor<'t>(&self, message: &Read<'t>) -> Result<Option<Mark<'t>>, String> {
-        let Some((raw, pointer)) = message.session.zip(self.cursor.as_ref()) else { return Ok(None) };
+        let Some((raw, pointer)) = message.session.filter(|raw| raw.text != "false").zip(self.cursor.as_ref()) else {
+            return Ok(None);
+        };
         Ok(ndjson::mark(raw, pointer)?.filter(|mark| !mark.text.is_empty()))
     }
 

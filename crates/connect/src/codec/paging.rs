@@ -1,8 +1,12 @@
 //! Evaluates the `has_more` condition of an `http` source on the messages of a response.
 
-use tenure_core::flow::spec::{HttpSource, Spec, Values};
+use tenure_core::flow::{
+    spec::{HttpSource, Spec, Values},
+    supervisor::PageOutcome,
+};
 
 use super::{
+    Decoder,
     condition::plain,
     ndjson::{PointerTree, ValueTarget},
 };
@@ -10,28 +14,131 @@ use super::{
 #[derive(Debug)]
 pub(super) struct MorePages {
     place: PointerTree,
-    /// The accepted values. `None` accepts any value except `null`.
+    /// The accepted values. `None` accepts any value except `null`, `false` and an empty string.
     values: Option<Values>,
     /// The result for the last page of the current response.
     pub(super) has_more: Option<bool>,
+    empty_pages: u32,
+}
+
+/// What the codec found in a message.
+#[derive(Clone, Copy)]
+pub(super) struct PageContent {
+    /// The message has an array of records or a position, which an error message would not have.
+    pub(super) is_page: bool,
+    pub(super) has_records: bool,
+    pub(super) has_cursor: bool,
+}
+
+impl Decoder {
+    /// Returns what the current response says about the next page.
+    pub fn page(&self) -> PageOutcome {
+        let empty_pages = self.records.pages.as_ref().map_or(0, |pages| pages.empty_pages);
+        PageOutcome { has_more: self.has_more(), empty_pages }
+    }
 }
 
 impl MorePages {
     pub(super) fn of(spec: &Spec) -> Option<Box<MorePages>> {
         let condition = spec.source.get::<HttpSource>()?.has_more.as_ref()?;
         let place = PointerTree::of(&condition.at, ValueTarget::Position);
-        Some(Box::new(MorePages { place, values: condition.is.clone(), has_more: None }))
+        Some(Box::new(MorePages { place, values: condition.is.clone(), has_more: None, empty_pages: 0 }))
     }
 
-    /// Evaluates the condition on a message. A message that has neither the tested value nor a place for records
-    /// (`is_page`) is probably an error, and does not count.
-    pub(super) fn note(&mut self, text: &str, is_page: bool) {
-        if let Ok(raw) = self.place.value(text)
-            && (is_page || raw.is_some())
-        {
-            let value = raw.and_then(plain);
-            self.has_more =
-                Some(self.values.as_ref().map_or(value.is_some(), |values| values.include(value.as_deref())));
+    /// Evaluates the condition on a message. A message that is not a page counts only if it has the tested value.
+    pub(super) fn note(&mut self, text: &str, content: PageContent) {
+        let Ok(raw) = self.place.value(text) else { return };
+        if !content.is_page && raw.is_none() {
+            return;
         }
+        let value = raw.and_then(plain);
+        self.empty_pages = if content.has_records { 0 } else { self.empty_pages.saturating_add(1) };
+        self.has_more = Some(match &self.values {
+            None => value.is_some_and(|value| !value.is_empty() && value != "false"),
+            // If the tested value is missing, its pointer may be wrong. Follow the cursor, so that no page is lost.
+            Some(values) => {
+                values.include(value.as_deref()) || raw.is_none() && content.has_records && content.has_cursor
+            }
+        });
+    }
+}
+
+/// True if a JSON text contains an array whose first element is an object or an array.
+pub(super) fn has_array_of_records(json: &str) -> bool {
+    let (mut bytes, mut previous) = (json.bytes().filter(|byte| !byte.is_ascii_whitespace()), 0);
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'{' | b'[' if previous == b'[' => return true,
+            b'"' => {
+                while let Some(byte) = bytes.next().filter(|byte| *byte != b'"') {
+                    if byte == b'\\' {
+                        bytes.next();
+                    }
+                }
+            }
+            _ => (),
+        }
+        previous = byte;
+    }
+    false
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use tenure_core::flow::Document;
+
+    use super::*;
+    use crate::record::Batch;
+
+    /// Decodes one response. Returns whether there are more pages, the stored cursor, and the number of rejections.
+    fn read(
+        has_more: serde_json::Value,
+        codec: serde_json::Value,
+        page: &str,
+    ) -> (Option<bool>, Option<String>, usize) {
+        let http = json!({ "url": "http://h/{position}", "every": "1s", "has_more": has_more });
+        let flow =
+            json!({ "id": "a", "source": { "http": http }, "codec": { "ndjson": codec }, "sink": { "stdout": {} } });
+        let spec = serde_json::from_value::<Document>(flow).unwrap().check().unwrap();
+        let (mut decoder, mut batch) = (Decoder::new(&spec, None), Batch::default());
+        decoder.next(&mut format!("{page}\n").as_bytes(), &mut batch).unwrap();
+        (decoder.page().has_more, batch.position.map(|position| position.0.into()), batch.rejected.len())
+    }
+
+    fn with_cursor() -> serde_json::Value {
+        json!({ "each": "/items", "position": "^/next" })
+    }
+
+    #[test]
+    fn a_page_whose_records_are_elsewhere_is_rejected_and_not_skipped() {
+        let read = |page| read(json!({ "at": "/next" }), with_cursor(), page);
+        assert_eq!(read(r#"{"data": [ {"a":1}], "next": "c"}"#), (None, None, 1));
+        assert_eq!(read(r#"{"note": "\"[{", "tags": ["x"], "next": "c"}"#), (Some(true), Some("c".to_owned()), 0));
+    }
+
+    #[test]
+    fn an_empty_or_false_cursor_marks_the_last_page() {
+        for next in ["\"\"", "false", "null"] {
+            let page = format!(r#"{{"items": [{{"a":1}}], "next": {next}}}"#);
+            assert_eq!(read(json!({ "at": "/next" }), with_cursor(), &page), (Some(false), None, 0), "{next}");
+        }
+    }
+
+    #[test]
+    fn an_error_is_not_the_last_page() {
+        for codec in [with_cursor(), json!({ "position": "/id" })] {
+            assert_eq!(
+                read(json!({ "at": "/more", "is": true }), codec, r#"{"error": "slow", "items": null}"#).0,
+                None
+            );
+        }
+    }
+
+    #[test]
+    fn a_cursor_is_followed_if_the_tested_value_is_missing() {
+        let has_more = |page| read(json!({ "at": "/hasMore", "is": true }), with_cursor(), page).0;
+        assert_eq!(has_more(r#"{"items": [{"a":1}], "next": "c", "has_more": true}"#), Some(true));
+        assert_eq!(has_more(r#"{"items": [], "next": "c"}"#), Some(false));
     }
 }

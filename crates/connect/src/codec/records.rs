@@ -12,7 +12,7 @@ use super::{
     ndjson::{self, Read},
     observer::Observer,
     opening::Opening,
-    paging::MorePages,
+    paging::{MorePages, PageContent, has_array_of_records},
     repeats::{Novelty, Repeats},
     row::RowReader,
 };
@@ -79,8 +79,9 @@ struct Reading<'b, 't> {
     context: u64,
     /// Whether a record without a position suggests that the codec's `position` is wrong.
     expects_position: bool,
-    /// False if the codec has `each`, and the message has neither records nor a cursor.
-    is_page: bool,
+    /// Whether the message has an array of records. `None` if it must not count as a page at all.
+    is_page: Option<bool>,
+    has_cursor: bool,
 }
 
 impl Records {
@@ -123,7 +124,8 @@ impl Records {
             last_mark: None,
             context: 0,
             expects_position: self.rows.has_positions(),
-            is_page: self.envelope.is_none(),
+            is_page: Some(false),
+            has_cursor: false,
         };
         match self.envelope.take() {
             Some(mut envelope) => {
@@ -132,7 +134,8 @@ impl Records {
             }
             None => self.record(text, None, true, &mut reading),
         }
-        let Reading { batch, mut decoded, is_too_heavy, last_mark, expects_position, is_page, .. } = reading;
+        let Reading { batch, mut decoded, is_too_heavy, last_mark, expects_position, is_page, has_cursor, .. } =
+            reading;
         let must_read_again = self.repeats.as_ref().is_some_and(|repeats| repeats.must_read_again());
         if is_too_heavy || must_read_again {
             batch.rows.truncate(extent);
@@ -152,8 +155,9 @@ impl Records {
             return self.unreadable(Rejected::new(error, text.as_bytes()), batch);
         }
         self.rows.annotate(&mut batch.rejected[rejected..]);
-        if let Some(pages) = &mut self.pages {
-            pages.note(json, is_page);
+        if let (Some(pages), Some(is_page)) = (&mut self.pages, is_page) {
+            let has_records = decoded.records() > decoded.repeated;
+            pages.note(json, PageContent { is_page: is_page || last_mark.is_some(), has_records, has_cursor });
         }
         decoded.has_moved = self.advance(last_mark.as_ref(), batch);
         if self.notes_message_ends && decoded.rows > 0 {
@@ -202,10 +206,17 @@ impl Records {
                 return reading.reject(Rejected::new(error, text.as_bytes()));
             }
         };
-        *has_had_cursor |= cursor.is_some();
+        let (has_array, has_cursor) = (message.position.is_some_and(|raw| raw.text != "null"), cursor.is_some());
+        // Storing the cursor of a page whose records were not found would skip those records for good.
+        if has_cursor && !has_array && message.is_wanted && has_array_of_records(text) {
+            reading.is_page = None;
+            let error = "the message has no records in the field that the codec's `each` setting points to, but has \
+                an array elsewhere; its cursor is not stored until `each` is corrected";
+            return reading.reject(Rejected::valid(error, text.as_bytes()));
+        }
+        *has_had_cursor |= has_cursor;
         reading.expects_position |= each.lacks_cursor(&message) && !*has_had_cursor;
-        reading.is_page = message.position.is_some() || cursor.is_some();
-        let has_cursor = cursor.is_some();
+        (reading.is_page, reading.has_cursor) = (Some(has_array), has_cursor);
         // A message's rows and its position always go into the same batch, so the cursor cannot be stored first.
         if let Some(cursor) = cursor {
             self.opening.iter_mut().for_each(|opening| opening.note(&cursor));

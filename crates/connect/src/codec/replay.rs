@@ -9,7 +9,7 @@ use std::borrow::Cow;
 use tenure_core::flow::spec::{RecordForm, Spec, envelope_pointer};
 
 use super::{
-    charset::{NOT_IN_CHARSET, NOT_UTF8},
+    charset::{NOT_IN_CHARSET, NOT_UTF8, SEEMS_UTF16},
     column_arrival::{NOT_STORED, without_arrival_note},
     date_columns::NOT_A_TIME,
     format::{Content, UNREADABLE},
@@ -38,6 +38,8 @@ const CODEC_ERRORS: &[&str] = &[
 ];
 /// The error for a record that was received only in part.
 pub(super) const CUT_OFF: &str = "the connection ended in the middle of this record";
+/// Appended to the error of a line that was rejected while the codec was waiting for a header.
+pub(super) const IN_PLACE_OF_HEADER: &str = "; this line was in place of the header row";
 /// The start of the error for a message of which only a part could be decompressed.
 const NOT_DECOMPRESSED: &str = "cannot decompress";
 /// The start of an explanation that is appended to a record's error if the record cannot be replayed.
@@ -95,7 +97,16 @@ impl Replayer {
             .or_else(|_| self.reader.plan.charset.decode(&stored.raw));
         let is_of_codec = CODEC_ERRORS.iter().any(|known| without_arrival_note(error).contains(known));
         let before = batch.rejected.len();
+        let format = &self.reader.plan.format;
+        let may_be_header =
+            error.contains(IN_PLACE_OF_HEADER) && !format.depends_on_header() && !format.is_record_after_all(error);
         let result = match text {
+            Ok(_) if is_of_codec && error.contains(SEEMS_UTF16) => {
+                Err(ReplayError::Incomplete("it is a fragment of UTF-16 text"))
+            }
+            Ok(_) if is_of_codec && may_be_header => {
+                Err(ReplayError::Incomplete("it may be a title or a header rather than a record"))
+            }
             Ok(_) if error.contains(SECRETS_HIDDEN) => Err(ReplayError::Incomplete("its values would be changed")),
             Ok(text) if is_complete => {
                 match self.reader.arrival_mut().filter(|_| is_of_codec).map(|arrival| arrival.restore(error)) {
@@ -375,6 +386,21 @@ mod tests {
         assert_eq!(replayed(fields, columns, stored.clone()), only_rows(&[r#"{"n":"1","v":"x"}"#]));
         assert!(replayed(header, columns, stored).1[0].ends_with("set `fields` in the codec"));
         assert_eq!(replayed(fields, columns, rejected_by_codec(header, columns, "a;b")), (vec![], vec![], 1));
+    }
+
+    #[test]
+    fn a_title_a_header_or_utf16_is_not_replayed_as_a_row() {
+        let (header, columns) = (r#"{"csv": {"header": true}}"#, r#"{"n": "/a", "v": "/b"}"#);
+        let fields = r#"{"csv": {"fields": ["a", "b"], "charset": "latin1"}}"#;
+        for stored in [
+            rejected_by_codec(header, columns, "Daily report"),
+            rejected_by_codec(header, columns, "Report; daily"),
+            Rejected::new(format!("{NOT_UTF8}invalid{IN_PLACE_OF_HEADER}"), b"H\xf6he,b"),
+            Rejected::new(format!("{NOT_UTF8}{SEEMS_UTF16}"), b"\0x\0,\0y\0"),
+        ] {
+            let (rows, errors, _) = replayed(fields, columns, stored);
+            assert!(rows.is_empty() && errors[0].contains(NOT_REPLAYED), "{rows:?} {errors:?}");
+        }
     }
 
     #[test]

@@ -77,6 +77,19 @@ impl RowReader {
         Ok(())
     }
 
+    /// Reads a line as the header if that shows the current header to be a preamble. Returns true if it did.
+    #[inline]
+    pub(super) fn replace_header(&mut self, text: &str) -> bool {
+        let Some(header) = self.extras.as_mut().and_then(|extras| extras.header.as_deref_mut()) else { return false };
+        if header.may_be_replaced()
+            && let Some(better) = self.plan.format.better_header(text, header)
+        {
+            *header = better;
+            return true;
+        }
+        false
+    }
+
     /// Starts a connection or a body, which has a header of its own.
     pub(super) fn forget_header(&mut self) {
         self.extras.iter_mut().for_each(|extras| extras.header = None);

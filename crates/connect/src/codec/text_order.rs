@@ -17,6 +17,38 @@ pub(super) fn compare(a: &str, b: &str) -> Ordering {
     by_value.unwrap_or(Ordering::Equal).then_with(|| a.cmp(b))
 }
 
+/// The form of a text, as far as it shows which texts belong to the same sequence.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TextForm {
+    Number,
+    Time,
+    Other,
+}
+
+impl TextForm {
+    fn of(text: &str) -> TextForm {
+        if is_decimal(text) { TextForm::Number } else { instant(text).map_or(TextForm::Other, |_| TextForm::Time) }
+    }
+}
+
+/// True if the texts can belong to the same sequence. A hexadecimal ID may happen to have only decimal digits.
+fn are_alike(a: &str, b: &str) -> bool {
+    a.len() == b.len() && a.bytes().chain(b.bytes()).all(|byte| byte.is_ascii_hexdigit())
+        || TextForm::of(a) == TextForm::of(b)
+}
+
+/// Compares two fields that have no type. Returns `None` if only one is a number, or only one is a timestamp.
+pub(super) fn compare_fields(a: &str, b: &str) -> Option<Ordering> {
+    let (a, b) = (a.trim_ascii(), b.trim_ascii());
+    are_alike(a, b).then(|| compare(a, b))
+}
+
+/// True if `last` is a number or a timestamp, and `field` is something else.
+pub(super) fn is_stray_field(field: &str, last: &str) -> bool {
+    let (field, last) = (field.trim_ascii(), last.trim_ascii());
+    !are_alike(field, last) && TextForm::of(last) != TextForm::Other
+}
+
 /// Whether `text` is a decimal number. Exponents are not accepted, because `12e4` may be hexadecimal.
 fn is_decimal(text: &str) -> bool {
     let is_digits = |part: &str| !part.is_empty() && part.bytes().all(|b| b.is_ascii_digit());

@@ -1,9 +1,6 @@
 //! Handles the end of a source, either by sending the next HTTP request or by ending this run of the flow.
 
-use std::{
-    sync::{Arc, atomic::Ordering},
-    time::Duration,
-};
+use std::sync::{Arc, atomic::Ordering};
 
 use tenure_core::flow::{
     Exit, Reason,
@@ -73,16 +70,16 @@ impl RunningPipeline {
         if !(std::mem::take(&mut requests.is_complete) && has_ended) {
             return Err(exit);
         }
-        let has_more = self.intake.decoder.has_more();
-        let page = after_page(spec, has_more, has_advanced);
+        let outcome = self.intake.decoder.page();
+        let page = after_page(spec, outcome, has_advanced);
         // A response without a page, such as a 304, does not show whether paging works again.
-        if page.is_some() && has_more.is_some() {
+        if page.is_some() && outcome.has_more.is_some() {
             report_stuck_paging(&self.parts, page == Some(AfterPage::Stuck));
         }
         let lasted = world.now().since(requests.current.at);
         let pause = match page {
             Some(AfterPage::End(exit)) => return Err(self.explained(exit)),
-            Some(AfterPage::NextPage) => Duration::ZERO,
+            Some(AfterPage::NextPage(delay)) => delay,
             Some(AfterPage::Poll | AfterPage::Stuck) | None => {
                 next_request(spec, requests.next.retry, has_advanced, lasted).ok_or(exit)?
             }

@@ -211,6 +211,11 @@ impl Intake {
         !self.ahead.is_empty()
     }
 
+    /// True if complete lines may be left waiting for a closing quote once all chunks have been decoded.
+    pub(super) fn may_hold_lines(&self) -> bool {
+        self.ahead.back().is_none_or(|rest| rest.end == End::Open) && self.decoder.may_hold_lines(self.has_undecoded())
+    }
+
     pub(super) fn accepts_message(&self) -> bool {
         !self.is_full() && !self.has_undecoded()
     }
@@ -304,10 +309,19 @@ impl Intake {
     fn records(&mut self, bytes: &[u8], end: End, may_split: bool, total: &mut Decoded) -> Option<usize> {
         let mut input = bytes;
         self.decoder.look_ahead(bytes);
-        while let Some(decoded) = self.decoder.next(&mut input, &mut self.pending) {
+        loop {
+            let Some(decoded) = self.decoder.next(&mut input, &mut self.pending) else {
+                if end == End::Record && self.decoder.release_lines() {
+                    continue;
+                }
+                break;
+            };
             *total += decoded;
             self.weigh(decoded);
-            if self.is_full() && may_split && (end != End::Open || !input.is_empty()) {
+            if self.is_full()
+                && may_split
+                && (end != End::Open || !input.is_empty() || self.decoder.has_released_lines())
+            {
                 return Some(bytes.len() - input.len());
             }
         }

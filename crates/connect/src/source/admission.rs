@@ -1,10 +1,11 @@
 //! Checks a POST body before any of it is accepted, to ensure that the flow can store every record in full, either as a
 //! row or as a rejected record.
 
+use hyper::HeaderMap;
 use tenure_core::flow::Spec;
 
 use crate::{
-    codec::Decoder,
+    codec::{Arrival, Decoder},
     record::{Batch, MAX_REJECTED_PER_FLOW},
 };
 
@@ -31,8 +32,10 @@ pub(super) fn is_needed(spec: &Spec, body: &[u8]) -> bool {
 }
 
 /// Checks a body by decoding it as the flow would, and discards the rows.
-pub(super) fn admit(spec: &Spec, body: &[u8]) -> Result<(), BodyRejection> {
+pub(super) fn admit(spec: &Spec, headers: &HeaderMap, body: &[u8]) -> Result<(), BodyRejection> {
     let (mut decoder, mut batch, mut rejected) = (Decoder::new(spec, None), Batch::default(), 0);
+    // Columns with headers or the time of arrival count towards the size of the rows. All times have the same length.
+    decoder.arrive(Arrival { unix_micros: 1, metadata: Some(headers) });
     let mut check = |batch: &mut Batch, line: usize| {
         let all = std::mem::take(batch).rejected;
         rejected += all.len();
@@ -57,10 +60,40 @@ pub(super) fn admit(spec: &Spec, body: &[u8]) -> Result<(), BodyRejection> {
         return check(&mut batch, 1);
     }
     let (mut rest, mut line) = (body, 1);
-    while decoder.next(&mut rest, &mut batch).is_some() {
-        check(&mut batch, line)?;
-        line += 1;
+    loop {
+        if decoder.next(&mut rest, &mut batch).is_some() {
+            check(&mut batch, line)?;
+            line += 1;
+        } else if !decoder.release_lines() {
+            break;
+        }
     }
     decoder.end_record(&mut batch);
     check(&mut batch, line)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+    use tenure_core::flow::Document;
+
+    use super::*;
+
+    #[test]
+    fn header_columns_count_towards_the_size_of_a_body() {
+        let flow = json!({
+            "id": "a",
+            "source": { "ingest": { "token": { "env": "T" } } },
+            "codec": { "ndjson": { "each": "" } },
+            "sink": { "sqlite": { "path": "f", "table": "t", "columns": { "raw": "", "kind": { "header": "x-kind" } } } },
+        });
+        let spec = serde_json::from_value::<Document>(flow).unwrap().check().unwrap();
+        let body = json!(vec!["x".repeat(100); 12_000]).to_string();
+        let admitted = |length| {
+            let headers = HeaderMap::from_iter([("x-kind".parse().unwrap(), "k".repeat(length).parse().unwrap())]);
+            admit(&spec, &headers, body.as_bytes())
+        };
+        assert_eq!(admitted(10), Ok(()));
+        assert!(matches!(admitted(4_000), Err(BodyRejection::TooLarge(_))));
+    }
 }

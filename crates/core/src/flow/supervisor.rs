@@ -6,7 +6,7 @@ use std::time::Duration;
 use super::{
     guarantees::sends_position,
     reason::{Code, Reason},
-    spec::{Document, FeedEnd, HttpSource, MIN_REPEAT_INTERVAL},
+    spec::{Document, FeedEnd, MIN_REPEAT_INTERVAL},
     symptom::STUCK_PAGING,
 };
 use crate::{moment::Rng, token::Token};
@@ -149,11 +149,26 @@ pub fn next_request(flow: &Document, retry: Duration, has_advanced: bool, lasted
     }
 }
 
+/// The number of consecutive empty pages that are followed without a delay. Some APIs return a new cursor with every
+/// response, even when they have no more records.
+const MAX_PROMPT_EMPTY_PAGES: u32 = 20;
+/// The delay after the next empty page. It doubles with each further one, up to the source's poll interval.
+const EMPTY_PAGE_DELAY: Duration = Duration::from_millis(50);
+
+/// What a response says about the next page.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub struct PageOutcome {
+    /// Whether the response met the source's condition, or `None` if the response was not a page.
+    pub has_more: Option<bool>,
+    /// The number of consecutive pages without records, up to and including this one.
+    pub empty_pages: u32,
+}
+
 /// The action to take after a complete response, for an `http` source that has `has_more`.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum AfterPage {
-    /// Request the next page immediately.
-    NextPage,
+    /// Request the next page after this delay, which is zero unless many pages in a row were empty.
+    NextPage(Duration),
     /// Wait for the delay that [`next_request`] returns, because the last page has been read.
     Poll,
     /// Wait for the delay that [`next_request`] returns, and warn that the next page cannot be requested.
@@ -164,13 +179,17 @@ pub enum AfterPage {
 
 /// Decides what follows a complete response. Returns `None` if the source has no `has_more`.
 ///
-/// `has_more` is whether the response met the condition, or `None` if the response was not a page. A page that announces
-/// another page without advancing the position is never requested again immediately, and never completes the flow.
-pub fn after_page(flow: &Document, has_more: Option<bool>, has_advanced: bool) -> Option<AfterPage> {
-    flow.source.get::<HttpSource>()?.has_more.as_ref()?;
+/// A page that announces another page without advancing the position is never requested again immediately, and never
+/// completes the flow.
+pub fn after_page(flow: &Document, page: PageOutcome, has_advanced: bool) -> Option<AfterPage> {
+    let source = Some(flow.source.capabilities()).filter(|source| source.has_pages)?;
+    let delay = page.empty_pages.checked_sub(MAX_PROMPT_EMPTY_PAGES + 1).map_or(Duration::ZERO, |doublings| {
+        let longest = source.poll_interval.unwrap_or(MIN_REPEAT_INTERVAL);
+        EMPTY_PAGE_DELAY.saturating_mul(2_u32.saturating_pow(doublings)).min(longest)
+    });
     let failed = |detail| AfterPage::End(Exit::Failed(Reason::new(Code::SourceFailed, detail)));
-    Some(match (has_more, flow.source.finite) {
-        (Some(true), _) if has_advanced => AfterPage::NextPage,
+    Some(match (page.has_more, flow.source.finite) {
+        (Some(true), _) if has_advanced => AfterPage::NextPage(delay),
         (Some(true), false) => AfterPage::Stuck,
         (Some(false) | None, false) => AfterPage::Poll,
         (Some(true), true) => failed(STUCK_PAGING),
@@ -193,9 +212,10 @@ pub fn was_healthy(flow: &Document, lasted: Duration) -> bool {
 /// stayed connected for a minimum time. A few rows may be just an error message, or a snapshot that the upstream sends
 /// on every connection.
 pub fn made_progress(flow: &Document, position_moved: bool, stored: u64, lasted: Duration) -> bool {
-    match flow.codec.position() {
-        Some(_) => position_moved,
-        None => stored > super::symptom::MAX_GREETING_RECORDS && lasted >= MIN_REPEAT_INTERVAL,
+    if flow.has_position() {
+        position_moved
+    } else {
+        stored > super::symptom::MAX_GREETING_RECORDS && lasted >= MIN_REPEAT_INTERVAL
     }
 }
 
@@ -313,17 +333,32 @@ mod tests {
             let flow = format!(
                 r#"{{"id":"a","source":{{"http":{http},"finite":{finite}}},"codec":{{"ndjson":{{}}}},"sink":{{"stdout":{{}}}}}}"#
             );
-            after_page(&serde_json::from_str(&flow).unwrap(), has_more, has_advanced).unwrap()
+            after_page(&serde_json::from_str(&flow).unwrap(), PageOutcome { has_more, empty_pages: 0 }, has_advanced)
+                .unwrap()
         };
         assert_eq!(
             [next(false, Some(true), true), next(true, Some(true), true)],
-            [AfterPage::NextPage, AfterPage::NextPage]
+            [AfterPage::NextPage(Duration::ZERO), AfterPage::NextPage(Duration::ZERO)]
         );
         assert_eq!([next(false, Some(false), true), next(false, None, true)], [AfterPage::Poll, AfterPage::Poll]);
         assert_eq!(next(false, Some(true), false), AfterPage::Stuck);
         assert_eq!(next(true, Some(false), false), AfterPage::End(Exit::Finished));
         for outcome in [next(true, Some(true), false), next(true, None, true)] {
             assert!(matches!(outcome, AfterPage::End(Exit::Failed(_))), "{outcome:?}");
+        }
+    }
+
+    #[test]
+    fn endless_empty_pages_slow_down_to_the_poll_interval() {
+        let flow = r#"{"id":"a","source":{"http":{"url":"http://h/{position}","every":"1m","has_more":{"at":"/next"}}},
+                       "codec":{"ndjson":{}},"sink":{"stdout":{}}}"#;
+        for (empty_pages, millis) in [(20, 0), (21, 50), (23, 200), (40, 60_000), (u32::MAX, 60_000)] {
+            let next = after_page(
+                &serde_json::from_str(flow).unwrap(),
+                PageOutcome { has_more: Some(true), empty_pages },
+                true,
+            );
+            assert_eq!(next, Some(AfterPage::NextPage(Duration::from_millis(millis))), "{empty_pages}");
         }
     }
 

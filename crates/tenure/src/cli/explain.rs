@@ -206,6 +206,9 @@ fn replay_because(spec: &Spec, promise: FlowGuarantees) -> String {
              the data; a record without a position can be stored twice",
             spec.sink.kind()
         ),
+        (None, _) if spec.has_position() => {
+            format!("the {} source reports its own position, and resumes from the stored one", spec.source.kind())
+        }
         (None, _) => {
             "the codec defines no position; set `codec: { ndjson: { position: POINTER } }` if the feed has one"
                 .to_owned()
@@ -267,7 +270,7 @@ fn notes(spec: &Spec, promise: FlowGuarantees) -> Vec<String> {
         notes
             .push(format!("if the feed can resume from a position, put {{position}} into {}", position_settings(spec)));
     }
-    if promise.replay == Replay::Resumes && order(spec) == PositionOrder::Opaque {
+    if promise.replay == Replay::Resumes && spec.codec.position().map(Position::order) == Some(PositionOrder::Opaque) {
         notes.push(
             "positions are opaque: if the feed sends the record at {position} again, it is stored again; set \
              `position: { at: .., order: increasing }` if positions increase"

@@ -146,7 +146,7 @@ impl Trial {
     fn opener(&self, spec: &Spec) -> Result<Arc<dyn Opener>, Failure> {
         let (id, source) = (&spec.id, &spec.source);
         let usage = |message: String| Err(Failure::Usage(message));
-        if self.position.is_some() && spec.codec.position().is_none() {
+        if self.position.is_some() && !spec.has_position() {
             return usage(format!("--position has no effect, because the codec of {id} has no `position`"));
         }
         match (&self.body, source.capabilities().is_pushed) {

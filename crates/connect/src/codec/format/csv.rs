@@ -55,6 +55,8 @@ struct SplitRecord<'t, 's> {
     ends: &'s [usize],
     /// The number of bytes between two fields in `text`.
     gap: usize,
+    /// Whether a field that is not blank follows the last one in `ends`.
+    has_more: bool,
 }
 
 impl CsvFormat {
@@ -69,6 +71,7 @@ impl CsvFormat {
         &self,
         layout: &Layout,
         record: SplitRecord<'t, '_>,
+        starts_with_quote: bool,
         rows: &mut Rows,
         max_weight: usize,
     ) -> Result<Record<'t>, String> {
@@ -78,20 +81,26 @@ impl CsvFormat {
         if (self.has_header || names.len() > 1) && !names.is_empty() && (0..names.len()).all(is_name) {
             return Ok(Record::FILTERED);
         }
-        if record.ends.len() == 1 && names.len() > 1 && record.gap > 0 {
+        if record.ends.len() == 1 && names.len() > 1 && !starts_with_quote {
             let separates = |other: &char| record.text.split(*other).nth(names.len() - 1).is_some();
             if let Some(other) = COMMON_DELIMITERS.into_iter().find(separates) {
-                return Err(format!(
-                    "{UNREADABLE}its fields seem to be separated by {other:?}; set the codec's `delimiter`"
-                ));
+                return Err(format!("{UNREADABLE}{}", separated_by(other)));
             }
+        }
+        if record.has_more && self.fixed.is_none() && !names.is_empty() {
+            return Err(format!(
+                "{UNREADABLE}it has more fields than the header row; if the feed starts with a title, set `fields` in \
+                 the codec, and otherwise check its `delimiter`"
+            ));
         }
         self.uses.read(layout, |at| record.field(at), rows, max_weight)
     }
 
-    /// True for an empty row as a spreadsheet writes it.
-    fn is_empty(&self, text: &str) -> bool {
-        text.bytes().all(|byte| byte == self.delimiter)
+    /// Returns the delimiter that a line seems to use, if the line lacks the configured one.
+    fn other_delimiter(&self, text: &str) -> Option<char> {
+        let is_one_field = !text.starts_with('"') && !text.as_bytes().contains(&self.delimiter);
+        let used = COMMON_DELIMITERS.into_iter().filter(|other| is_one_field && text.contains(*other));
+        used.max_by_key(|other| text.matches(*other).count())
     }
 
     fn names(&self, text: &str) -> Result<Box<[String]>, String> {
@@ -121,18 +130,36 @@ impl Format for CsvFormat {
 
     fn header(&self, text: Option<&str>) -> Result<Option<Layout>, String> {
         let text = text.map(chomp);
-        if text.is_some_and(|text| self.is_empty(text)) {
+        if text.is_some_and(|text| is_blank(text.as_bytes(), self.delimiter) || is_delimiter_hint(text)) {
             return Ok(None);
         }
         if let Some(fixed) = &self.fixed {
             return Ok(Some(fixed.clone()));
+        }
+        let other = text.and_then(|text| self.other_delimiter(text)).map(separated_by);
+        if let Some(problem) = other.as_ref().filter(|_| self.uses.is_empty()) {
+            return Ok(Some(Layout::unusable(format!("the header row is unreadable, because {problem}"))));
         }
         let header = match text.map_or_else(|| Err("it is too long or not valid text".to_owned()), |it| self.names(it))
         {
             Ok(names) => self.uses.layout(names),
             Err(why) => Layout::unusable(format!("the header row is unreadable, because {why}")),
         };
-        self.uses.check_header(&header).map(|()| Some(header))
+        match (self.uses.check_header(&header), other) {
+            (Ok(()), _) => Ok(Some(header)),
+            (Err(error), None) => Err(error),
+            (Err(_), Some(problem)) => Err(format!("{UNREADABLE}expected a header row, but {problem}")),
+        }
+    }
+
+    fn better_header(&self, text: &str, current: &Layout) -> Option<Layout> {
+        let names = self.names(chomp(text)).ok().filter(|_| self.fixed.is_none())?;
+        Some(self.uses.layout(names)).filter(|header| header.found() > current.found())
+    }
+
+    /// With a wrong delimiter no header is found, so the records were rejected together with it.
+    fn is_record_after_all(&self, error: &str) -> bool {
+        error.contains(&separated_by(char::from(self.delimiter)))
     }
 
     fn depends_on_header(&self) -> bool {
@@ -148,15 +175,15 @@ impl Format for CsvFormat {
     ) -> Result<Record<'t>, String> {
         let layout = self.fixed.as_ref().or(header).ok_or_else(|| format!("{UNREADABLE}there is no header row"))?;
         let (text, limit) = (chomp(text), layout.names.len().max(1));
-        if self.is_empty(text) {
+        if is_blank(text.as_bytes(), self.delimiter) || limit > 1 && is_delimiter_hint(text) {
             return Ok(Record::FILTERED);
         }
         SPLITTER.with_borrow_mut(|splitter| {
             if memchr(b'"', text.as_bytes()).is_none() {
-                return self.fill(layout, splitter.split(text, self.delimiter, limit), rows, max_weight);
+                return self.fill(layout, splitter.split(text, self.delimiter, limit), false, rows, max_weight);
             }
             let record = splitter.unquote(text, self.delimiter, limit).map_err(|why| format!("{UNREADABLE}{why}"))?;
-            let result = self.fill(layout, record, rows, max_weight).map(Record::into_owned);
+            let result = self.fill(layout, record, text.starts_with('"'), rows, max_weight).map(Record::into_owned);
             splitter.unquoted.clear();
             splitter.unquoted.shrink_to(MAX_SPARE_BYTES);
             result
@@ -169,7 +196,8 @@ impl Splitter {
     fn split<'t>(&mut self, text: &'t str, delimiter: u8, limit: usize) -> SplitRecord<'t, '_> {
         self.ends.clear();
         self.ends.extend(memchr_iter(delimiter, text.as_bytes()).chain([text.len()]).take(limit));
-        SplitRecord { text, ends: &self.ends, gap: 1 }
+        let has_more = self.ends.last().is_some_and(|end| !is_blank(&text.as_bytes()[*end..], delimiter));
+        SplitRecord { text, ends: &self.ends, gap: 1, has_more }
     }
 
     /// Parses the first `limit` fields of any record.
@@ -193,13 +221,15 @@ impl Splitter {
         parser.reset();
         self.unquoted.resize(text.len() + 1, 0);
         self.ends.resize(limit, 0);
-        let (result, _, written, mut fields) = parser.read_record(text.as_bytes(), &mut self.unquoted, &mut self.ends);
+        let (result, read, written, mut fields) =
+            parser.read_record(text.as_bytes(), &mut self.unquoted, &mut self.ends);
         if result == ReadRecordResult::InputEmpty && fields < limit {
             self.ends[fields] = written;
             fields += 1;
         }
+        let has_more = !is_blank(&text.as_bytes()[read..], delimiter);
         let text = std::str::from_utf8(&self.unquoted[..written]).map_err(|error| error.to_string())?;
-        Ok(SplitRecord { text, ends: &self.ends[..fields], gap: 0 })
+        Ok(SplitRecord { text, ends: &self.ends[..fields], gap: 0, has_more })
     }
 }
 
@@ -212,7 +242,25 @@ impl<'t> SplitRecord<'t, '_> {
     }
 }
 
-/// Removes the line break that remains at the end of a frame if the codec has a `framing` setting.
+/// Removes the byte order mark of a concatenated file, and the line break that remains at the end of a frame if the
+/// codec has a `framing` setting.
 fn chomp(text: &str) -> &str {
-    text.trim_end_matches(['\r', '\n'])
+    text.trim_start_matches('\u{feff}').trim_end_matches(['\r', '\n'])
+}
+
+/// True if no field has anything but white space, as in the empty rows of a spreadsheet.
+fn is_blank(text: &[u8], delimiter: u8) -> bool {
+    text.split(|byte| *byte == delimiter).all(|field| match field.trim_ascii() {
+        [b'"', quoted @ .., b'"'] => quoted.trim_ascii().is_empty(),
+        field => field.is_empty(),
+    })
+}
+
+/// True for a line such as `sep=;`, which names the delimiter for Excel.
+fn is_delimiter_hint(text: &str) -> bool {
+    matches!(text.trim_matches('"').as_bytes(), [b's', b'e', b'p', b'=', _])
+}
+
+fn separated_by(delimiter: char) -> String {
+    format!("its fields seem to be separated by {delimiter:?}; set the codec's `delimiter`")
 }

@@ -16,6 +16,9 @@ use crate::{
 /// The start of every error of a format with named fields. Replay recognises the codec's errors by it.
 pub(in crate::codec) const UNREADABLE: &str = "cannot read the record: ";
 
+/// Number of rows that may replace a header which lacks some of the flow's fields.
+const MAX_PREAMBLE_ROWS: u8 = 100;
+
 /// What a flow does with the fields of a record.
 #[derive(Debug)]
 pub(super) struct FieldUses {
@@ -37,12 +40,27 @@ pub(in crate::codec) struct Layout {
     keys: Box<[String]>,
     /// The reason why no record can be read with this layout.
     problem: Option<String>,
+    /// The number of further rows that may turn out to be the real header.
+    preamble_rows: u8,
 }
 
 impl Layout {
     /// Returns a layout with which every record is rejected.
     pub(super) fn unusable(problem: String) -> Layout {
-        Layout { names: [].into(), indices: [].into(), keys: [].into(), problem: Some(problem) }
+        Layout { names: [].into(), indices: [].into(), keys: [].into(), problem: Some(problem), preamble_rows: 0 }
+    }
+
+    /// Counts a row, and returns true if that row may be the real header, with this one being part of a preamble.
+    #[inline]
+    pub(in crate::codec) fn may_be_replaced(&mut self) -> bool {
+        let left = self.preamble_rows;
+        self.preamble_rows = left.saturating_sub(1);
+        left > 0
+    }
+
+    /// Returns how many of the flow's uses have a field.
+    pub(super) fn found(&self) -> usize {
+        self.indices.iter().filter(|at| **at != usize::MAX).count()
     }
 }
 
@@ -81,12 +99,18 @@ impl FieldUses {
             }
         }
         let keys = if self.record_columns.is_empty() { [].into() } else { keys(&names) };
-        Layout { names, indices: indices.into(), keys, problem: None }
+        let preamble_rows = if indices.contains(&usize::MAX) { MAX_PREAMBLE_ROWS } else { 0 };
+        Layout { names, indices: indices.into(), keys, problem: None, preamble_rows }
+    }
+
+    /// True if the flow uses only the entire record.
+    pub(super) fn is_empty(&self) -> bool {
+        self.uses.is_empty()
     }
 
     /// Fails if the flow uses fields, and a header has none of them.
     pub(super) fn check_header(&self, header: &Layout) -> Result<(), String> {
-        let has_none = header.problem.is_none() && header.indices.iter().all(|at| *at == usize::MAX);
+        let has_none = header.problem.is_none() && header.found() == 0;
         let Some((name, _)) = self.uses.last().filter(|_| has_none) else { return Ok(()) };
         Err(format!(
             "{UNREADABLE}expected a header row with fields such as {name:?}; check the codec's `delimiter` and the pointers"
@@ -144,11 +168,10 @@ impl FieldUses {
                 "{UNREADABLE}its position is longer than {MAX_POSITION_BYTES} bytes or contains a NUL character"
             ));
         }
-        // Text positions that spell numbers are compared by value.
         Ok(if self.has_sessions {
-            Mark { kind: PositionKind::Pair, text: serde_json::json!([session, position]).to_string().into() }
+            Mark { kind: PositionKind::FieldPair, text: serde_json::json!([session, position]).to_string().into() }
         } else {
-            Mark { kind: PositionKind::Text, text: position.into() }
+            Mark { kind: PositionKind::Field, text: position.into() }
         })
     }
 }

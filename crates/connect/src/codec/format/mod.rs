@@ -38,9 +38,19 @@ pub(super) trait Format: Debug + Send + Sync {
     }
 
     /// Parses the header. `text` is `None` if the line was too long or not valid text. Returns `Ok(None)` if the line
-    /// is empty, and an error if it is not a header. In both cases the next line is tried.
+    /// is to be filtered out, and an error if it is not a header. In both cases the next line is tried.
     fn header(&self, _text: Option<&str>) -> Result<Option<Layout>, String> {
         Ok(None)
+    }
+
+    /// Parses a line as a header, if it has more of the flow's fields than the current header.
+    fn better_header(&self, _text: &str, _current: &Layout) -> Option<Layout> {
+        None
+    }
+
+    /// True if a line that was rejected with `error` in place of a header can now be read as a record.
+    fn is_record_after_all(&self, _error: &str) -> bool {
+        true
     }
 
     /// True if a record cannot be read without the header that preceded it.

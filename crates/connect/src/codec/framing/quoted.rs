@@ -94,11 +94,20 @@ impl QuotedLines {
     }
 
     pub(super) fn end(&mut self) -> Option<Line<'static>> {
+        self.finish();
+        self.next_ready()
+    }
+
+    /// Turns everything that is buffered into frames, because the message has ended.
+    pub(in crate::codec) fn finish(&mut self) {
         if let Some(line) = self.lines.end().and_then(|line| self.accept(line, b"")) {
             self.ready.push_back(line);
         }
         self.release();
-        self.next_ready()
+    }
+
+    pub(in crate::codec) fn has_ready(&self) -> bool {
+        !self.ready.is_empty()
     }
 
     pub(super) fn take_unfinished(&mut self) -> Option<Line<'static>> {
@@ -110,7 +119,7 @@ impl QuotedLines {
         Some(Line::Complete(all.into()))
     }
 
-    pub(super) fn holds_lines(&self) -> bool {
+    pub(in crate::codec) fn holds_lines(&self) -> bool {
         !self.held.is_empty()
     }
 

@@ -91,7 +91,10 @@ fn csv_is_read_alike_however_a_program_saved_it() {
         "id,name\r1,Köln\r2\r",
         "\u{feff}\"id\",\"name\"\r\n\"1\",\"Köln\"\r\n\"2\",\"\"\r\n",
         "\n,,\n ID , Name ,\n\n1,Köln,\n,,\n2,,\n",
-        "name,other,id\nKöln,x,1,further\n,y,2\n",
+        "name,other,id\nKöln,x,1, \n,y,2\n",
+        "sep=,\nid,name\n\"1\",Köln,\"\"\n\"\",\"\"\n , \n\u{feff}id,name\n2,\n",
+        "name,Station 7\nid,name\n1,Köln\n2,\n",
+        "# fields: id, name\nname,id\nKöln,1\n,2\n",
         "id,name\n1,Köln\nid,name\n2,\n",
     ] {
         let feed = Feed::of(with_header(), &["/id", "/name"], text);
@@ -141,6 +144,66 @@ fn an_unexpected_header_or_delimiter_is_named() {
     Feed::of(with_header(), &["/id"], "id,id\n1,2\n").assert_rejected(&[(b"1,2", "several fields named")]);
     Feed::of(with_header(), &[""], b"K\xf6ln\n1\n").assert_rejected(&[(b"K\xf6ln", "`charset`"), (b"1", "header row")]);
     assert_eq!(Feed::of(with_header(), &[""], "a,a,\n1,2,3\n").rows(), [r#"{"a":"1","a_2":"2","_3":"3"}"#]);
+}
+
+#[test]
+fn fields_that_the_header_does_not_name_are_not_lost() {
+    Feed::of(with_header(), &[""], "Daily report\na,b\n\"1\",2\n")
+        .assert_rejected(&[(b"a,b", "a title"), (b"\"1\",2", "a title")]);
+    let semicolons = Feed::of(with_header(), &[""], "sep=;\na;b;c\n1;2;3\n");
+    semicolons.assert_rejected(&[(b"1;2;3", "separated by ';'")]);
+    assert_eq!(semicolons.total.filtered, 1);
+    Feed::of(two_fields(), &["/a"], "1;\"x\"\n\"a\";\"b\"\n\"c;d\"\n")
+        .assert_rejected(&[(b"1;\"x\"", "separated by ';'"), (b"\"a\";\"b\"", "`delimiter`")]);
+}
+
+#[test]
+fn a_skipped_header_is_counted_and_is_not_a_symptom() {
+    let feed = Feed::of(json!({ "csv": { "header": true, "fields": ["a"] } }), &["/a"], "name\n");
+    assert_eq!((feed.total.filtered, feed.total.records(), feed.decoder.symptom()), (1, 1, None));
+}
+
+#[test]
+fn a_title_or_a_footer_does_not_hold_the_position() {
+    for (session, lines, rows, last) in [
+        (None, "Report\n008\n009\nTotal\n009\n010\nTotal\n", "Report 008 009 Total 010", "010"),
+        (
+            None,
+            "2026-01-01T00:00:00Z\nTotal\n9\n2026-01-02T00:00:00Z\n",
+            "2026-01-01T00:00:00Z Total 9 2026-01-02T00:00:00Z",
+            "2026-01-02T00:00:00Z",
+        ),
+        (None, "0999\n099a\n0999\n", "0999 099a", "099a"),
+        (Some("/b"), "1,7\nTotal,7\n2,7\n", "1 Total 2", r#"["7","2"]"#),
+    ] {
+        let mut position = json!({ "at": "/a", "order": "increasing" });
+        if let Some(session) = session {
+            position["session"] = json!(session);
+        }
+        let feed = Feed::of(json!({ "csv": { "fields": ["a", "b"], "position": position } }), &["/a"], lines);
+        assert_eq!((feed.rows().join(" ").as_str(), feed.position()), (rows, Some(last)));
+    }
+}
+
+#[test]
+fn lines_behind_a_stray_quote_are_released_one_at_a_time() {
+    let mut feed = Feed::new(tcp(), two_fields(), &["/a"]);
+    feed.send("1,\"open\n2,x\n3,y");
+    assert!(feed.decoder.release_lines());
+    let counts = std::iter::from_fn(|| feed.decoder.next(&mut &b""[..], &mut feed.batch)).map(|it| it.records());
+    assert_eq!(counts.collect::<Vec<_>>(), [1, 1, 1]);
+    assert!(!feed.decoder.release_lines());
+}
+
+#[test]
+fn every_line_after_a_utf16_byte_order_mark_is_rejected() {
+    for codec in [two_fields(), with_header(), json!({ "lines": {} })] {
+        let mut feed = Feed::of(codec, &[""], b"\xfe\xff\0a\0\n\0b\0\n");
+        feed.assert_rejected(&[(b"\xfe\xff\0a\0", "UTF-16"), (b"\0b\0", "UTF-16")]);
+        feed.decoder.reconnect(None);
+        feed.send("x,y\n1,2\n");
+        assert!(feed.total.rows > 0 && feed.total.rejected == 2);
+    }
 }
 
 #[test]

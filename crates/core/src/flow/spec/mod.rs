@@ -161,6 +161,11 @@ impl Document {
         (id, params, source, codec, sink) == (&other.id, &other.params, &other.source, &other.codec, &other.sink)
     }
 
+    /// True if the flow has a position, which either its codec or its source supplies.
+    pub fn has_position(&self) -> bool {
+        self.codec.position().is_some() || self.source.capabilities().keeps_position
+    }
+
     /// True if the flow's position is the ID of a server-sent event, which is sent back as `Last-Event-ID`.
     pub fn resumes_by_event_id(&self) -> bool {
         self.source.get::<HttpSource>().is_some_and(|http| http.resumes_by_event_id(&self.codec))
@@ -176,7 +181,7 @@ impl Document {
     /// detect records that the feed sends again after a reconnect.
     pub fn reconnects_after(&self) -> Option<Duration> {
         let Supervision { freshness, reconnect, .. } = self.supervision;
-        let usual = || self.codec.position().and(freshness).map(|span| (span.0 * 4).max(Duration::from_secs(60)));
+        let usual = || freshness.filter(|_| self.has_position()).map(|span| (span.0 * 4).max(Duration::from_secs(60)));
         reconnect
             .map(|span| span.0)
             .or(self.source.capabilities().idle_timeout)

@@ -146,10 +146,12 @@ impl HttpSource {
                  events without an ID of their own may be stored again",
             )
         } else if document.codec.position().is_some_and(Position::is_cursor) {
-            Some(
+            Some(if document.sink.table().is_some() {
                 "if the last page has no cursor, a later request reads that page again; use a primary key and \
-                 `on_conflict: skip` for such an API",
-            )
+                 `on_conflict: skip` for such an API"
+            } else {
+                "if the last page has no cursor, each poll reads that page again, and this sink gets its records again"
+            })
         } else {
             (replay == Replay::FireAndForget).then_some(
                 "when a response ends, the request is repeated, and records that the upstream sends again are stored again",
@@ -183,6 +185,7 @@ impl SourceSettings for HttpSource {
         let response_timeout = self.response_timeout.map_or(Duration::ZERO, |span| span.0);
         SourceCapabilities {
             repeats_requests: true,
+            has_pages: self.has_more.is_some(),
             poll_interval: self.every.map(|every| every.0),
             idle_timeout: (self.every.is_some() || self.has_more.is_some())
                 .then(|| response_timeout.max(MIN_POLL_IDLE_TIMEOUT)),

@@ -107,6 +107,8 @@ pub struct SourceCapabilities {
     pub has_headers: bool,
     /// The feed is a series of responses. When one is complete, the flow may send the next request.
     pub repeats_requests: bool,
+    /// Each response says whether another page follows.
+    pub has_pages: bool,
     /// The time between the end of one response and the next request, if the source polls.
     pub poll_interval: Option<Duration>,
     /// The default for `supervision.reconnect`, if the source has one of its own.
@@ -125,6 +127,7 @@ impl SourceCapabilities {
         keeps_position: false,
         has_headers: false,
         repeats_requests: false,
+        has_pages: false,
         poll_interval: None,
         idle_timeout: None,
         reads_bodies: false,
