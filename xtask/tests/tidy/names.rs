@@ -25,7 +25,7 @@ fn defined(line: &str) -> Option<(bool, &str)> {
     let line = line.trim_start();
     let rest = ["pub ", "pub(crate) ", "pub(super) ", ""].into_iter().find_map(|it| line.strip_prefix(it))?;
     let (kind, rest) = rest.split_once(' ')?;
-    let name = rest.split(|c: char| !c.is_alphanumeric()).next()?;
+    let name = rest.split(|c: char| !c.is_alphanumeric()).next().filter(|name| !name.is_empty())?;
     let is_public = line.starts_with("pub ");
     // A private `type` is usually an associated type, whose name is dictated by its trait.
     (matches!(kind, "struct" | "enum" | "trait") || kind == "type" && line.starts_with("pub"))

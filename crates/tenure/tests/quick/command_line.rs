@@ -54,8 +54,8 @@ fn every_kind_of_bad_input_has_its_place_and_exit_code_1() {
         ("bad id", GOOD.replace("id: a", "id: A b"), "stdin:1:5: \"A b\" is not a valid flow ID"),
         (
             "unknown codec",
-            GOOD.replace("lines", "csv"),
-            "stdin:3:10: unknown name `csv`; valid names: ndjson, lines, bytes",
+            GOOD.replace("lines", "avro"),
+            "stdin:3:10: unknown name `avro`; valid names: ndjson, lines, csv, regex, bytes",
         ),
         (
             "negative weight",

@@ -119,6 +119,8 @@ async fn the_page_of_a_new_worker_understands_a_server_of_the_first_release() {
     page.shows("activity", &["12 flows assigned"], PATIENCE).await;
     page.eval("location.hash = 'node=n1'").await;
     page.shows("panel", &["0.1.0"], PATIENCE).await;
+    // The browser logs each 404, and the first release has no routes for gaps and rejected records.
+    page.complaints.retain(|it| !(it.contains("status of 404") && (it.contains("/gaps?") || it.contains("/rejected"))));
     assert!(page.complaints.is_empty(), "{:?}", page.complaints);
 }
 
