@@ -82,8 +82,9 @@ async fn a_table_that_is_broken_stops_its_flows_and_loses_nothing() {
     assert_eq!(reason.code, Code::SinkRefuses);
     assert!(reason.detail.contains("no such table: main.log"), "{reason}");
     assert_eq!(written, committed(3, 0));
-    assert_eq!(sink.claim(&g).await, claimed(0, None), "the flow continues where it stopped");
+    assert!(sink.claim(&g).await.is_err(), "the flow does not start while its table is broken");
     file.run("CREATE TABLE log (n)");
+    assert_eq!(sink.claim(&g).await, claimed(0, None), "the flow continues where it stopped");
     assert_eq!(write(&sink, &g, 1, rows(0..3)).await, committed(3, 0));
     assert_eq!(file.numbers(), [0, 1, 2]);
 }
