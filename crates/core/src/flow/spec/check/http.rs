@@ -1,4 +1,4 @@
-//! Validates the settings that `http` sources and `http` sinks have in common.
+//! Validates the HTTP settings that several connectors have in common.
 
 use super::ProblemList;
 
@@ -17,6 +17,11 @@ pub(in crate::flow::spec) fn check_reach(path: &str, networks: Option<&[String]>
     for network in networks.into_iter().flatten().filter(|network| !is_network(network)) {
         problems.add(path, format!("{network:?} is not a network such as 10.0.0.0/8"));
     }
+}
+
+/// True if `name` is a token, which is what HTTP requires of a header's name.
+pub(in crate::flow::spec) fn is_header_name(name: &str) -> bool {
+    !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte))
 }
 
 fn is_network(text: &str) -> bool {

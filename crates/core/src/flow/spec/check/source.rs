@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{ProblemList, check_pointer};
+use super::{ProblemList, check_pointer, is_header_name};
 use crate::flow::spec::{
     CLOCK_PLACEHOLDERS, ControlMessages, Document, Hello, Keepalive, MIN_REPEAT_INTERVAL, Param, RecordForm, Span,
     Step, Text, leading, placeholders,
@@ -85,8 +85,7 @@ impl Document {
     ) {
         for (name, value) in headers {
             let path = format!("{owner}.headers.{name}");
-            let is_token = |b: u8| b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b);
-            if name.is_empty() || !name.bytes().all(is_token) {
+            if !is_header_name(name) {
                 problems.add(&path, "is not a valid header name");
             }
             let lower = name.to_ascii_lowercase();

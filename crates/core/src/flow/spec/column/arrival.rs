@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::flow::spec::{Document, ProblemList};
+use crate::flow::spec::{Document, ProblemList, check::is_header_name};
 
 /// Maximum length of the name in a `header` column, in bytes.
 const MAX_HEADER_NAME_BYTES: usize = 128;
@@ -72,11 +72,10 @@ pub struct HeaderColumn {
 impl HeaderColumn {
     pub(super) fn check(&self, document: &Document, path: &str, problems: &mut ProblemList) {
         let (path, name) = (format!("{path}.header"), &self.header);
-        let is_allowed = |b: u8| b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b);
         if !document.source.capabilities().has_headers {
             problems
                 .add(path, "would always be NULL, because this source has no message headers; use an ingest source");
-        } else if name.is_empty() || name.len() > MAX_HEADER_NAME_BYTES || !name.bytes().all(is_allowed) {
+        } else if name.len() > MAX_HEADER_NAME_BYTES || !is_header_name(name) {
             let rule = format!("use at most {MAX_HEADER_NAME_BYTES} letters, digits and '-', as in X-Request-Id");
             problems.add(path, format!("is not a header name: {rule}"));
         } else if carries_credentials(name) {

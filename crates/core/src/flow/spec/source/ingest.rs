@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{SourceCapabilities, SourceSettings};
 use crate::{
-    flow::spec::{ConnectorInfo, Document, ProblemList, RowField, Secret},
+    flow::spec::{ConnectorInfo, Document, ProblemList, RowField, Secret, check::is_header_name},
     version::Release,
 };
 
@@ -68,8 +68,7 @@ impl Ingest {
 
 impl IngestSignature {
     fn check(&self, problems: &mut ProblemList) {
-        let is_token = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte);
-        if !(1..=MAX_NAME_BYTES).contains(&self.header.len()) || !self.header.bytes().all(is_token) {
+        if self.header.len() > MAX_NAME_BYTES || !is_header_name(&self.header) {
             problems.add(
                 "source.ingest.signature.header",
                 "is not a valid header name; give only the name, such as X-Hub-Signature-256",
