@@ -4,9 +4,19 @@
 //! dropped, and also when the test process is killed.
 
 pub mod browser;
+#[cfg(any(feature = "kafka", feature = "mqtt", feature = "nats"))]
+pub mod certificates;
+#[cfg(any(feature = "kafka", feature = "mqtt", feature = "nats"))]
+mod daemon;
 pub mod dynamodb;
 mod installed;
+#[cfg(feature = "kafka")]
+pub mod kafka;
 pub mod mongodb;
+#[cfg(feature = "mqtt")]
+pub mod mosquitto;
+#[cfg(feature = "nats")]
+pub mod nats;
 pub mod network;
 pub mod pooler;
 pub mod port;
