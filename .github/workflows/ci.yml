@@ -52,7 +52,7 @@ jobs:
       - uses: actions/cache@v4
         with:
           path: target/maven
-          key: maven-${{ hashFiles('xtask/src/edc.rs', 'xtask/src/maven.rs') }}
+          key: maven-${{ hashFiles('xtask/src/brokers.rs', 'xtask/src/edc.rs', 'xtask/src/maven.rs') }}
       - name: Allow the user namespaces that some tests create
         run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
       - if: github.event_name != 'schedule'

@@ -5,20 +5,34 @@ use std::{env, fs, path::Path, process::Command};
 use crate::steps::{Failed, output, run_with};
 
 /// A package name and a list of programs. The package, or an equivalent, counts as installed if any of the programs
-/// exists.
+/// exists. A package without programs lists the absolute path of one of its files.
 pub(crate) type Package = (&'static str, &'static [&'static str]);
 
 pub(crate) const POSTGRESQL: Package = ("postgresql", &["initdb"]);
 const COMPILER: Package = ("gcc", &["cc"]);
 /// Needed by tests that create network namespaces.
 pub(crate) const IP: Package = ("iproute2", &["ip"]);
+const MAKE: Package = ("make", &["make"]);
+/// librdkafka's build also compiles its C++ interface.
+const CPP_COMPILER: Package = ("g++", &["c++"]);
+/// Packages that would start a system service of the same name. The tests start their own servers instead.
+const SERVICES: [&str; 2] = ["mosquitto", "nats-server"];
 
+/// The packages that a build with all features needs, when it links the system's OpenSSL.
+pub(crate) const FOR_BUILD: &[Package] =
+    &[COMPILER, CPP_COMPILER, MAKE, ("pkg-config", &["pkg-config"]), ("libssl-dev", &["/usr/include/openssl/ssl.h"])];
+/// The message brokers that Debian packages, and their command-line clients.
+pub(crate) const BROKERS: &[Package] = &[
+    ("mosquitto", &["mosquitto"]),
+    ("mosquitto-clients", &["mosquitto_sub"]),
+    ("nats-server", &["nats-server"]),
+    ("kcat", &["kcat"]),
+];
 /// The packages that `cargo xtask chaos` needs.
 pub(crate) const FOR_CHAOS: &[Package] = &[POSTGRESQL, COMPILER, IP];
-/// The packages that `cargo xtask test` needs.
+/// The packages that `cargo xtask test` needs, besides [`FOR_BUILD`] and [`BROKERS`].
 pub(crate) const FOR_TESTS: &[Package] = &[
     POSTGRESQL,
-    COMPILER,
     IP,
     ("pgbouncer", &["pgbouncer"]),
     ("chromium", &["chromium", "chromium-browser", "google-chrome"]),
@@ -48,7 +62,28 @@ pub(crate) fn install(names: &[&str]) -> Result<(), Failed> {
         return Err(Failed(how_to_install(names)));
     }
     apt_get("package lists", &["update", "-q"])?;
-    apt_get("packages", &[&["install", "-y", "-q", "--no-install-recommends"], names].concat())
+    let install = ["install", "-y", "-q", "--no-install-recommends"];
+    let (services, others): (Vec<&str>, Vec<&str>) = names.iter().partition(|name| SERVICES.contains(name));
+    if !others.is_empty() {
+        apt_get("packages", &[&install[..], &others].concat())?;
+    }
+    if !services.is_empty() {
+        // With this variable, systemctl ignores the packages' requests to start their services.
+        as_root("servers", &[&["SYSTEMD_OFFLINE=1", "apt-get"], &install[..], &services].concat())?;
+    }
+    services.into_iter().try_for_each(disable_service)
+}
+
+/// Stops the service of a package that has just been installed, and keeps it from starting at boot.
+fn disable_service(name: &str) -> Result<(), Failed> {
+    let step = format!("disable the service {name}");
+    if Path::new("/run/systemd/system").exists() {
+        as_root(&step, &["systemctl", "disable", "--now", name])?;
+    } else if Path::new("/etc/init.d").join(name).exists() {
+        as_root(&step, &["invoke-rc.d", name, "stop"])?;
+        as_root(&step, &["update-rc.d", name, "disable"])?;
+    }
+    Ok(())
 }
 
 /// Copies `program` into `dir`, from the `PATH` or else from the first of `packages` that apt knows. The package is only
@@ -113,7 +148,12 @@ fn is_installed(program: &str) -> bool {
 }
 
 fn apt_get(step: &str, arguments: &[&str]) -> Result<(), Failed> {
-    let line = [&["DEBIAN_FRONTEND=noninteractive", "apt-get"], arguments].concat();
+    as_root(step, &[&["apt-get"], arguments].concat())
+}
+
+/// Runs a command line, which may start with variable assignments, as root and without prompts from packages.
+fn as_root(step: &str, line: &[&str]) -> Result<(), Failed> {
+    let line = [&["DEBIAN_FRONTEND=noninteractive"], line].concat();
     run_with(step, if is_root() { "env" } else { "sudo" }, &line, &[])
 }
 
@@ -134,6 +174,7 @@ mod tests {
     fn a_package_is_missing_if_none_of_its_programs_is_found() {
         let names = missing(&[("a", &["no-such-program"]), ("b", &["no-such-program", "sh"]), ("c", &["nor-this"])]);
         assert_eq!(names, ["a", "c"]);
+        assert_eq!(missing(&[("d", &["/etc/passwd"]), ("e", &["/no/such/header.h"])]), ["e"]);
         assert!(how_to_install(&names).contains("sudo apt-get install --no-install-recommends a c\n"));
     }
 }

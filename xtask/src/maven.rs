@@ -44,6 +44,11 @@ impl JavaProgram {
         Ok(format!("{}/*", dir.join("lib").canonicalize().map_err(failed)?.display()))
     }
 
+    /// Prints the assignment of the program's variable for a shell, and downloads the program if necessary.
+    pub(crate) fn print_variable(&self) -> Result<(), Failed> {
+        self.class_path(None).map(|class_path| println!("{}='{class_path}'", self.variable))
+    }
+
     fn download(&self, dir: &Path) -> Result<(), Failed> {
         let (pom, partial) = (dir.join("pom.xml"), dir.join("partial"));
         fs::create_dir_all(dir).and_then(|()| fs::write(&pom, self.pom())).map_err(failed)?;

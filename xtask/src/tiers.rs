@@ -6,7 +6,7 @@
 use std::thread;
 
 use crate::{
-    debian, deploy, dynamodb, edc, mongodb, pelicanfs,
+    brokers, debian, deploy, dynamodb, edc, mongodb, pelicanfs,
     released::{Profile, RELEASES},
     steps::{self, EVERYTHING, Failed, run_with},
 };
@@ -41,6 +41,9 @@ const ALREADY_TESTED: &[&str] = &[
     "xtask",
 ];
 
+/// All cargo features of the `tenure` package.
+const TENURE_FEATURES: &str = "tenure/kafka,tenure/mongodb,tenure/mqtt,tenure/nats";
+
 /// The cargo profile for these tiers. Without optimisation, cluster tests and simulators need several times the CPU
 /// time, which outweighs the cost of a second build.
 pub(crate) const PROFILE: &str = "optimised";
@@ -71,14 +74,15 @@ pub(crate) struct Selection {
 impl Selection {
     /// Checks for the packages that the tests need, and finds the optional servers and earlier releases.
     pub(crate) fn prepare(tier: Tier) -> Result<Selection, Failed> {
-        debian::require(debian::FOR_TESTS)?;
+        debian::require(&[debian::FOR_BUILD, debian::FOR_TESTS, debian::BROKERS].concat())?;
         steps::check_open_files_limit();
         let mut selection = Selection { tier, env: Vec::new(), skipped: Vec::new(), left_out: Vec::new() };
         selection.set("TENURE_CHAOS_PROGRAM", &format!("{}/tenure", steps::target_dir(PROFILE)));
         selection.set("TENURE_TEST_LONG", if tier.is_long { "1" } else { "0" });
         selection.set(pelicanfs::VARIABLE, &pelicanfs::python()?);
-        let control_plane = edc::control_plane();
-        selection.set(control_plane.variable, &control_plane.class_path(None)?);
+        for program in [edc::control_plane(), brokers::kafka()] {
+            selection.set(program.variable, &program.class_path(None)?);
+        }
         selection.skip(edc::CONFORMANCE_TESTS, "the official DPS test kit and EDC 0.18: `cargo xtask conformance`");
         if tier.skips_quick {
             selection.left_out.push("the tests that `cargo test` runs".to_owned());
@@ -170,9 +174,9 @@ impl Selection {
         let mut options = vec!["--lib", "--bins"];
         if self.tier.skips_quick {
             options.extend(ALREADY_TESTED.iter().flat_map(|name| ["--exclude", name]));
-            // `--all-features` does not apply to the excluded `tenure` package. Enable its `mongodb` feature
-            // explicitly, or cargo would rebuild the package without that feature.
-            options.extend(["--features", "tenure/mongodb"]);
+            // `--all-features` does not apply to the excluded `tenure` package. Enable its features explicitly, or
+            // cargo would rebuild the package without them.
+            options.extend(["--features", TENURE_FEATURES]);
         } else {
             options.extend(binaries(QUICK));
         }
@@ -224,6 +228,7 @@ fn binaries<'n>(names: &[&'n str]) -> Vec<&'n str> {
 
 /// Runs the cluster tests whose names contain `filter`, one at a time, and shows their output.
 pub(crate) fn show(step: &str, filter: &str, env: &[(&str, &str)]) -> Result<(), Failed> {
+    debian::require(debian::FOR_BUILD)?;
     let harness = ["--test", CLUSTER[0], "--", "--test-threads=1", "--nocapture", filter];
     run_with(step, "cargo", &[&["test", "--profile", PROFILE], EVERYTHING, &harness].concat(), env)
 }
@@ -263,6 +268,15 @@ mod tests {
                 );
             }
         }
+    }
+
+    #[test]
+    fn the_list_of_features_is_complete() {
+        let manifest: toml::Table = include_str!("../../crates/tenure/Cargo.toml").parse().unwrap();
+        let mut features =
+            Vec::from_iter(manifest["features"].as_table().unwrap().keys().map(|it| format!("tenure/{it}")));
+        features.sort();
+        assert_eq!(features.join(","), TENURE_FEATURES);
     }
 
     /// Each tier selects test binaries by name, so a binary with an unknown name would never be run.
