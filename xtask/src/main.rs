@@ -15,6 +15,7 @@ mod maven;
 mod mongodb;
 mod notices;
 mod pelicanfs;
+mod pypi;
 mod released;
 mod steps;
 mod tiers;

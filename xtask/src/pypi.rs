@@ -1,0 +1,35 @@
+//! Installs Python packages from PyPI, each into a virtual environment in `target/`.
+
+use std::path::Path;
+
+use crate::{
+    debian,
+    steps::{self, Failed, root},
+};
+
+/// Returns a Python interpreter that can import `module`: the one that the environment variable `variable` names, or
+/// else that of a virtual environment with the package `name`, which is installed if necessary.
+pub(crate) fn python_with(name: &str, version: &str, module: &str, variable: &str) -> Result<String, Failed> {
+    if let Ok(python) = std::env::var(variable) {
+        return Ok(python);
+    }
+    let dir = Path::new(root()).join(format!("target/{name}-{version}")).to_string_lossy().into_owned();
+    let python = format!("{dir}/bin/python");
+    if steps::output(root(), &python, &["-c", &format!("import {module}")]).is_ok() {
+        return Ok(python);
+    }
+    if steps::output(root(), "python3", &["-c", "import ensurepip, venv"]).is_err() {
+        // Debian packages the module `ensurepip` separately. No program shows whether that package is installed.
+        debian::install(&["python3", "python3-venv"])?;
+    }
+    let package = format!("{name}=={version}");
+    steps::run(&format!("virtual environment for {name}"), "python3", &["-m", "venv", "--clear", &dir])
+        .and_then(|()| steps::run(name, &python, &["-m", "pip", "install", "--quiet", &package]))
+        .map_err(|Failed(why)| {
+            Failed(format!(
+                "{why}\nThis task needs {package} from PyPI, and Python 3.11 or later. To use your own \
+                 installation, set {variable} to its Python interpreter."
+            ))
+        })?;
+    Ok(python)
+}
