@@ -45,7 +45,7 @@ jobs:
           version=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
           rustup toolchain install "$version" --profile minimal
           rustup default "$version"
-      - run: cargo xtask dist
+      - run: cargo xtask dist --install
       - uses: actions/upload-artifact@v4
         with:
           name: packages-${{ matrix.runner }}

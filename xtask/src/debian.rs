@@ -13,7 +13,7 @@ const COMPILER: Package = ("gcc", &["cc"]);
 /// Needed by tests that create network namespaces.
 pub(crate) const IP: Package = ("iproute2", &["ip"]);
 const MAKE: Package = ("make", &["make"]);
-/// librdkafka's build also compiles its C++ interface.
+/// librdkafka's configure script fails without a C++ compiler.
 const CPP_COMPILER: Package = ("g++", &["c++"]);
 /// Packages that would start a system service of the same name. The tests start their own servers instead.
 const SERVICES: [&str; 2] = ["mosquitto", "nats-server"];
@@ -21,6 +21,9 @@ const SERVICES: [&str; 2] = ["mosquitto", "nats-server"];
 /// The packages that a build with all features needs, when it links the system's OpenSSL.
 pub(crate) const FOR_BUILD: &[Package] =
     &[COMPILER, CPP_COMPILER, MAKE, ("pkg-config", &["pkg-config"]), ("libssl-dev", &["/usr/include/openssl/ssl.h"])];
+/// The packages that the release build needs. It compiles OpenSSL, for which Debian's minimal `perl-base` is not
+/// enough, so look for a program that only the complete Perl has.
+pub(crate) const FOR_RELEASE: &[Package] = &[COMPILER, CPP_COMPILER, MAKE, ("perl", &["pod2man"])];
 /// The message brokers that Debian packages, and their command-line clients.
 pub(crate) const BROKERS: &[Package] = &[
     ("mosquitto", &["mosquitto"]),
