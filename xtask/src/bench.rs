@@ -1,7 +1,7 @@
 //! Runs the benchmarks, and provides the programs that they need.
 
 use crate::{
-    debian, edc, mongodb,
+    brokers, debian, edc, mongodb,
     released::{self, Profile},
     steps::{self, Failed, run_with},
 };
@@ -18,6 +18,8 @@ enum Need {
     MongoDbIfInstalled,
     /// EDC's data plane, which is downloaded if necessary.
     EdcDataPlane,
+    /// The message brokers and their own clients, which are installed if necessary.
+    Brokers,
 }
 
 /// The release that the benchmarks' goals refer to.
@@ -36,6 +38,7 @@ const BENCHMARKS: &[(&str, &[Need])] = &[
     ("directors", &[]),
     ("dps", &[]),
     ("edc", &[Need::EdcDataPlane]),
+    ("brokers", &[Need::Brokers]),
 ];
 
 /// Builds and runs the named benchmark, or all of them.
@@ -70,6 +73,7 @@ fn programs(needs: &[Need], releases: Option<&str>) -> Result<Vec<(String, Strin
             Need::MongoDbIfInstalled => {
                 programs.extend(mongodb::installed().map(|path| (mongodb::VARIABLE.to_owned(), path)));
             }
+            Need::Brokers => programs.extend(brokers::for_benchmark()?),
             Need::EdcDataPlane => {
                 debian::require(&[debian::POSTGRESQL, debian::IP])?;
                 let program = edc::data_plane();

@@ -147,8 +147,7 @@ impl KafkaCluster {
         command.args([&TIMEOUT.as_secs().to_string(), "kcat", "-C", "-e", "-q", "-o", "beginning", "-t", topic]);
         command.args(["-X", "isolation.level=read_committed", "-X", "fetch.wait.max.ms=20"]);
         command.args(["-b", &self.running_brokers(), "-f", &format!("{format}\n")]);
-        // Cargo adds the directory of the librdkafka that it has built, but kcat must use the system's library.
-        let output = command.env_remove("LD_LIBRARY_PATH").output().expect("timeout runs");
+        let output = command.output().expect("timeout runs");
         assert!(output.status.success(), "kcat: {}: {}", output.status, String::from_utf8_lossy(&output.stderr));
         String::from_utf8_lossy(&output.stdout).lines().map(str::to_owned).collect()
     }

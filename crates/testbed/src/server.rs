@@ -219,11 +219,16 @@ impl Postgres {
     ///
     /// If `psql` cannot be started.
     pub fn psql(&self, url: &str, sql: &str) -> Result<String, String> {
-        let mut psql = self.program("psql");
-        psql.args(["-XAtq", "-v", "ON_ERROR_STOP=1", "-d", url, "-c", sql]);
-        let out = psql.output().expect("psql runs");
+        let out = self.psql_command(url, sql).output().expect("psql runs");
         let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).trim_end().to_owned();
         if out.status.success() { Ok(text(&out.stdout)) } else { Err(text(&out.stderr)) }
+    }
+
+    /// Returns the command that [`Postgres::psql`] runs, so that the caller can redirect its input or output.
+    pub fn psql_command(&self, url: &str, sql: &str) -> Command {
+        let mut psql = self.program("psql");
+        psql.args(["-XAtq", "-v", "ON_ERROR_STOP=1", "-d", url, "-c", sql]);
+        psql
     }
 
     /// Kills every process of the server with SIGKILL, like a crash of its container.
