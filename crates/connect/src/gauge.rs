@@ -11,6 +11,7 @@ use std::{
 use tenure_core::{
     flow::{
         Reason,
+        broker::LOSS_WARNING_PERIOD,
         gap::{Gap, GapKind, SinkClock},
         symptom::Symptom,
     },
@@ -69,6 +70,10 @@ pub struct Gauge {
     pub is_replay_done: AtomicBool,
     /// Whether `excerpts` holds a tap. The pipeline reads this for each batch, instead of taking the lock.
     is_tapped: AtomicBool,
+    /// Whether `excerpts` holds a loss. Status reports read this for every flow, instead of taking the lock.
+    has_loss: AtomicBool,
+    /// One more than the value of [`Gauge::lag`], or 0 if there is none.
+    lag: AtomicU64,
     /// The node's histogram of commit latencies, if this flow contributes to it.
     pub(crate) commit_latencies: Option<Arc<Latencies>>,
     sink: OnceLock<Arc<dyn SinkStatus>>,
@@ -118,6 +123,7 @@ impl Recalled {
 struct Excerpts {
     symptom: Option<(Symptom, Moment)>,
     rejected: Option<String>,
+    loss: Option<(Reason, Moment)>,
     tap: Tap,
 }
 
@@ -239,6 +245,31 @@ impl Gauge {
             |new: &Symptom| known.as_ref().filter(|(old, _)| old.kind == new.kind && old.count <= new.count);
         let since = symptom.as_ref().and_then(continues).map_or(now, |(_, since)| *since);
         *known = symptom.map(|symptom| (symptom, since));
+    }
+
+    /// Returns the number of messages that the flow's broker is known to have, and that are not committed yet. Returns
+    /// `None` if the source is not a broker, or is not open yet.
+    pub fn lag(&self) -> Option<u64> {
+        self.lag.load(Ordering::Relaxed).checked_sub(1)
+    }
+
+    /// Sets the value of [`Gauge::lag`]. Only the pipeline calls this.
+    pub fn set_lag(&self, messages: u64) {
+        self.lag.store(messages.saturating_add(1), Ordering::Relaxed);
+    }
+
+    /// Returns the warning about the latest messages that the flow's broker has lost, if that happened recently.
+    pub fn loss(&self, now: Moment) -> Option<Reason> {
+        if !self.has_loss.load(Ordering::Relaxed) {
+            return None;
+        }
+        let (reason, at) = self.excerpts().as_ref()?.loss.clone()?;
+        (now.since(at) < LOSS_WARNING_PERIOD).then_some(reason)
+    }
+
+    pub(crate) fn set_loss(&self, now: Moment, reason: Reason) {
+        self.excerpts().get_or_insert_default().loss = Some((reason, now));
+        self.has_loss.store(true, Ordering::Relaxed);
     }
 
     /// Returns the latest record that the codec rejected, with its error.

@@ -57,7 +57,7 @@ impl MessageSource for BrokerConnection {
         self.send_acknowledgements();
         ready!(self.connection.poll_next(cx, &mut |_| ()))?;
         self.unacknowledged.push_back(self.connection.sent);
-        Poll::Ready(Ok(SourceMessage { bytes: self.connection.text.as_bytes(), metadata: None }))
+        Poll::Ready(Ok(SourceMessage::new(self.connection.text.as_bytes(), None)))
     }
 
     /// A feed that resumes exactly keeps its own position. For other feeds, only the codec supplies one.

@@ -3,11 +3,12 @@
 //! A rejected record is stored without its message. So that it can be replayed with the same values, those values are
 //! appended to its error as a note.
 
-use std::{borrow::Cow, collections::BTreeMap, fmt::Write as _};
+use std::{collections::BTreeMap, fmt::Write as _};
 
+use base64::{Engine as _, engine::general_purpose::STANDARD};
 use tenure_core::flow::spec::{Column, MetaName, Sink};
 
-use super::column_time::IsoTime;
+use super::{BrokerFacts, MessageMetadata, column_time::IsoTime};
 use crate::record::{Cell, Rejected, Rows};
 
 /// The start of the note. A JSON object follows, which contains only ASCII and no semicolon.
@@ -17,24 +18,8 @@ const MAX_NOTE_BYTES: usize = 2048;
 /// The reason why a record is not replayed if its note lacks a value.
 pub(super) const NOT_STORED: &str = "the document has a `meta` or `header` column whose value was not stored with \
     this record; to replay the record, remove that column from the document";
-
-/// The data that a source provides about a message, apart from the message's bytes.
-pub trait MessageMetadata {
-    /// Returns the value of a header. `name` is in lower case, and matches in any letter case. The values of a repeated
-    /// header are joined with `, `.
-    fn header(&self, name: &str) -> Option<Cow<'_, str>>;
-}
-
-impl MessageMetadata for hyper::HeaderMap {
-    fn header(&self, name: &str) -> Option<Cow<'_, str>> {
-        let values = self.get_all(name).iter().map(|value| match std::str::from_utf8(value.as_bytes()) {
-            Ok(text) => Cow::Borrowed(text),
-            // The traditional encoding of HTTP headers is Latin-1.
-            Err(_) => Cow::Owned(value.as_bytes().iter().copied().map(char::from).collect()),
-        });
-        values.reduce(|all, value| format!("{all}, {value}").into())
-    }
-}
+/// Part of the error for a record whose key or header cannot be stored as text.
+pub(super) const NEEDS_BASE64: &str = "is not UTF-8 text; set `base64: true` in its column";
 
 /// When and how a message arrived.
 #[derive(Clone, Copy)]
@@ -53,35 +38,124 @@ pub(super) struct ArrivalColumns(Box<[ArrivalColumn]>);
 struct ArrivalColumn {
     index: usize,
     origin: Origin,
-    value: Option<String>,
+    wants_base64: bool,
+    /// The value for the current message. The buffer is reused, because a broker's messages are often small.
+    value: String,
+    form: ValueForm,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum ValueForm {
+    Null,
+    Plain,
+    /// The column asks for Base64, or the value is not text. In the latter case the record is rejected, and its note
+    /// allows a replay once the column has `base64: true`.
+    Base64,
 }
 
 #[derive(Clone, Debug)]
 enum Origin {
     Meta(MetaName),
+    /// One part of the topic, counted from 1.
+    TopicLevel(u8),
     /// The name of a header, in lower case.
     Header(Box<str>),
 }
 
 impl Origin {
     /// Returns the key in a note. It does not depend on the column's name, which may change before a replay.
-    fn key(&self) -> Cow<'static, str> {
+    fn key(&self, is_base64: bool) -> String {
+        let form = if is_base64 { "base64 " } else { "" };
         match self {
-            Origin::Meta(name) => name.key().into(),
-            Origin::Header(name) => format!("header {name}").into(),
+            Origin::Meta(name) => format!("{form}{}", name.key()),
+            Origin::TopicLevel(level) => format!("topic level {level}"),
+            Origin::Header(name) => format!("{form}header {name}"),
         }
     }
+}
+
+impl ArrivalColumn {
+    /// Writes the message's value to `self.value`, and returns its form. Returns `None` if the message has no value.
+    fn read(&mut self, arrival: Arrival<'_>, facts: &BrokerFacts<'_>) -> Option<ValueForm> {
+        let value = &mut self.value;
+        value.clear();
+        value.shrink_to(MAX_NOTE_BYTES);
+        match &self.origin {
+            Origin::Meta(MetaName::ReceivedAt) => *value += IsoTime::from_unix_micros(arrival.unix_micros)?.as_str(),
+            Origin::Meta(MetaName::Time) => *value += IsoTime::from_unix_micros(facts.unix_micros?)?.as_str(),
+            Origin::Meta(MetaName::Topic) => *value += facts.topic?.0,
+            Origin::TopicLevel(level) => {
+                let (topic, separator) = facts.topic?;
+                *value += topic.split(separator).nth(usize::from(level.checked_sub(1)?))?;
+            }
+            Origin::Meta(MetaName::Partition) => write!(value, "{}", facts.partition?).ok()?,
+            Origin::Meta(MetaName::Offset) => write!(value, "{}", facts.offset?).ok()?,
+            Origin::Meta(MetaName::Key) => return Some(encode(facts.key?, self.wants_base64, value)),
+            Origin::Meta(MetaName::Headers) => return all_headers(arrival.metadata?, self.wants_base64, value),
+            Origin::Header(wanted) => {
+                let mut joined = None;
+                arrival.metadata?.visit_headers(&mut |name, value| {
+                    if name.eq_ignore_ascii_case(wanted.as_bytes()) {
+                        join(&mut joined, value);
+                    }
+                });
+                return Some(encode(&joined?, self.wants_base64, value));
+            }
+        }
+        Some(ValueForm::Plain)
+    }
+
+    fn value(&self) -> Option<&str> {
+        (self.form != ValueForm::Null).then_some(&self.value)
+    }
+}
+
+/// Adds a value of a header that may be repeated.
+fn join(joined: &mut Option<Vec<u8>>, value: Option<&[u8]>) {
+    match (joined.as_mut(), value) {
+        (Some(joined), Some(value)) => joined.extend(b", ".iter().chain(value)),
+        (None, value) => *joined = value.map(<[u8]>::to_vec),
+        (Some(_), None) => (),
+    }
+}
+
+/// Returns `bytes` as text, unless they are binary. Small binary integers are valid UTF-8, but contain NUL.
+fn as_text(bytes: &[u8]) -> Option<&str> {
+    std::str::from_utf8(bytes).ok().filter(|text| !text.contains('\0'))
+}
+
+fn encode(bytes: &[u8], wants_base64: bool, out: &mut String) -> ValueForm {
+    if let Some(text) = as_text(bytes).filter(|_| !wants_base64) {
+        *out += text;
+        return ValueForm::Plain;
+    }
+    STANDARD.encode_string(bytes, out);
+    ValueForm::Base64
+}
+
+/// Writes a message's headers as a JSON object, in which either all values or none are in Base64.
+fn all_headers(metadata: &dyn MessageMetadata, wants_base64: bool, out: &mut String) -> Option<ValueForm> {
+    let mut headers: BTreeMap<String, Option<Vec<u8>>> = BTreeMap::new();
+    metadata.visit_headers(&mut |name, value| {
+        join(headers.entry(String::from_utf8_lossy(name).into()).or_default(), value)
+    });
+    let is_base64 = wants_base64 || headers.values().flatten().any(|value| as_text(value).is_none());
+    let text = |bytes: &Vec<u8>| if is_base64 { STANDARD.encode(bytes) } else { String::from_utf8_lossy(bytes).into() };
+    let object: BTreeMap<_, _> = headers.iter().map(|(name, value)| (name, value.as_ref().map(text))).collect();
+    *out = serde_json::to_string(&object).ok()?;
+    Some(if is_base64 { ValueForm::Base64 } else { ValueForm::Plain })
 }
 
 impl ArrivalColumns {
     /// Returns `None` if the sink has no such columns.
     pub(super) fn of(sink: &Sink) -> Option<Box<ArrivalColumns>> {
         let columns = sink.table()?.columns.values().enumerate().filter_map(|(index, column)| {
-            let origin = match column {
-                Column::Meta(column) => Origin::Meta(column.meta),
-                other => Origin::Header(other.header()?.to_ascii_lowercase().into()),
+            let (origin, wants_base64) = match column {
+                Column::Meta(it) => (it.level.map_or(Origin::Meta(it.meta), Origin::TopicLevel), it.base64),
+                Column::Header(it) => (Origin::Header(it.header.to_ascii_lowercase().into()), it.base64),
+                _ => return None,
             };
-            Some(ArrivalColumn { index, origin, value: None })
+            Some(ArrivalColumn { index, origin, wants_base64, value: String::new(), form: ValueForm::Null })
         });
         let columns: Box<[_]> = columns.collect();
         (!columns.is_empty()).then(|| Box::new(ArrivalColumns(columns)))
@@ -94,23 +168,28 @@ impl ArrivalColumns {
 
     /// Takes the values for all records that are decoded until the next call.
     pub(super) fn arrive(&mut self, arrival: Arrival<'_>) {
+        let facts = arrival.metadata.map(MessageMetadata::facts).unwrap_or_default();
         for column in &mut self.0 {
-            column.value = match &column.origin {
-                Origin::Meta(MetaName::ReceivedAt) => {
-                    IsoTime::from_unix_micros(arrival.unix_micros).map(|time| time.as_str().to_owned())
-                }
-                Origin::Header(name) => arrival.metadata.and_then(|it| it.header(name)).map(Cow::into_owned),
-            };
+            column.form = column.read(arrival, &facts).unwrap_or(ValueForm::Null);
         }
     }
 
-    /// Sets the cells of the last row.
-    pub(super) fn fill(&self, rows: &mut Rows, max_weight: usize) {
+    /// Sets the cells of the last row. Fails if the record must be rejected because a value is not text.
+    pub(super) fn fill(&self, rows: &mut Rows, max_weight: usize) -> Result<(), String> {
         for column in &self.0 {
-            if let Some(value) = column.value.as_ref().filter(|_| rows.weight() <= max_weight) {
-                rows.set(column.index, Cell::Text(value));
+            if column.form == ValueForm::Base64 && !column.wants_base64 {
+                return Err(format!("the value of the message's {} {NEEDS_BASE64}", column.origin.key(false)));
+            }
+            if let Some(value) = column.value().filter(|_| rows.weight() <= max_weight) {
+                let cell = match column.origin {
+                    Origin::Meta(MetaName::Headers) => Cell::Json(value),
+                    Origin::Meta(name) if name.is_number() => Cell::Number(value),
+                    _ => Cell::Text(value),
+                };
+                rows.set(column.index, cell);
             }
         }
+        Ok(())
     }
 
     /// Appends the current values to the error of a rejected record.
@@ -121,7 +200,7 @@ impl ArrivalColumns {
 
     /// Returns the current values as JSON, or `None` if they are too long.
     fn note(&self) -> Option<String> {
-        let values = self.0.iter().map(|column| (column.origin.key(), column.value.as_deref()));
+        let values = self.0.iter().map(|column| (column.origin.key(column.form == ValueForm::Base64), column.value()));
         let values: BTreeMap<_, _> = values.collect();
         if values.values().flatten().any(|value| value.len() > MAX_NOTE_BYTES) {
             return None;
@@ -142,7 +221,15 @@ impl ArrivalColumns {
         let note = error.rsplit_once(NOTE).and_then(|(_, note)| note.split(';').next()).ok_or(NOT_STORED)?;
         let values: BTreeMap<String, Option<String>> = serde_json::from_str(note).map_err(|_| NOT_STORED)?;
         for column in &mut self.0 {
-            column.value.clone_from(values.get(&*column.origin.key()).ok_or(NOT_STORED)?);
+            let stored = |is_base64| values.get(&column.origin.key(is_base64));
+            (column.value, column.form) = match (stored(false), stored(true)) {
+                (Some(None), _) => (String::new(), ValueForm::Null),
+                (Some(Some(text)), _) if !column.wants_base64 => (text.clone(), ValueForm::Plain),
+                (_, Some(Some(encoded))) if column.wants_base64 || error.contains(NEEDS_BASE64) => {
+                    (encoded.clone(), ValueForm::Base64)
+                }
+                _ => return Err(NOT_STORED),
+            };
         }
         Ok(())
     }

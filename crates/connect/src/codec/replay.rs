@@ -6,11 +6,14 @@
 
 use std::borrow::Cow;
 
-use tenure_core::flow::spec::{RecordForm, Spec, envelope_pointer};
+use tenure_core::flow::{
+    broker::Loss,
+    spec::{RecordForm, Spec, envelope_pointer},
+};
 
 use super::{
     charset::{NOT_IN_CHARSET, NOT_UTF8, SEEMS_UTF16},
-    column_arrival::{NOT_STORED, without_arrival_note},
+    column_arrival::{NEEDS_BASE64, NOT_STORED, without_arrival_note},
     date_columns::NOT_A_TIME,
     format::{Content, UNREADABLE},
     ndjson::{self, PointerTree, Read, ValueTarget},
@@ -31,6 +34,7 @@ const CODEC_ERRORS: &[&str] = &[
     "so this record may be a duplicate",
     "is not a valid date when read with",
     CUT_OFF,
+    NEEDS_BASE64,
     NOT_A_TIME,
     NOT_IN_CHARSET,
     NOT_UTF8,
@@ -42,11 +46,19 @@ pub(super) const CUT_OFF: &str = "the connection ended in the middle of this rec
 pub(super) const IN_PLACE_OF_HEADER: &str = "; this line was in place of the header row";
 /// The start of the error for a message of which only a part could be decompressed.
 const NOT_DECOMPRESSED: &str = "cannot decompress";
+/// The start of the error of an entry that stands for messages which a broker has lost.
+const LOSS: &str = "gap: ";
 /// The start of an explanation that is appended to a record's error if the record cannot be replayed.
 const NOT_REPLAYED: &str = "; not replayed: ";
 const AMBIGUOUS: &str = "Tenure cannot determine whether this text is a whole record, a row or one value of a row";
 /// Maximum memory for the rows of one replayed message.
 const MAX_REPLAYED_ROW_BYTES: usize = 96 * 1024 * 1024;
+
+/// Returns the entry that records a loss among the rejected records. A replay leaves it unchanged.
+pub(crate) fn loss_record(loss: &Loss) -> Rejected {
+    let range = serde_json::json!({ "missing": loss.count, "from": loss.position_before, "to": loss.position_after });
+    Rejected::new(format!("{LOSS}{}", loss.detail), range.to_string().as_bytes())
+}
 
 /// Turns the rejected records of one flow into rows.
 pub(crate) struct Replayer {
@@ -89,7 +101,7 @@ impl Replayer {
     /// document's filter excludes. The batch's position is not changed, and records are not checked for repeats.
     pub(crate) fn replay(&mut self, stored: Rejected, batch: &mut Batch) -> usize {
         let is_complete =
-            stored.is_complete() && ![CUT_OFF, NOT_DECOMPRESSED].iter().any(|it| stored.error.starts_with(it));
+            stored.is_complete() && ![CUT_OFF, LOSS, NOT_DECOMPRESSED].iter().any(|it| stored.error.starts_with(it));
         let error = stored.error.split(NOT_REPLAYED).next().unwrap_or_default();
         // A record is stored in the feed's charset only if it was rejected before it was converted to UTF-8.
         let text = std::str::from_utf8(&stored.raw)

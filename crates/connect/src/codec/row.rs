@@ -128,14 +128,13 @@ impl RowReader {
             shared.for_each(|(column, cell)| rows.set(column, cell));
         }
         self.set_params(rows, max_weight);
-        if let Some(arrival) = self.arrival() {
-            arrival.fill(rows, max_weight);
-        }
+        let arrival = self.arrival().map_or(Ok(()), |arrival| arrival.fill(rows, max_weight));
         let header = self.extras.as_ref().and_then(|extras| extras.header.as_deref());
         let record = match self.plan.format.read(text, header, rows, max_weight) {
             Ok(record @ Record { content: Content::Filtered, .. }) => record,
             Ok(Record { mark, content }) => {
-                Record { mark, content: self.plan.dates.rewrite(rows).map_or_else(Content::Invalid, |()| content) }
+                let filled = arrival.and_then(|()| self.plan.dates.rewrite(rows));
+                Record { mark, content: filled.map_or_else(Content::Invalid, |()| content) }
             }
             Err(error) => Record { mark: None, content: Content::Invalid(error) },
         };

@@ -1,5 +1,5 @@
-//! Reports to the gap ledger when a flow is reading its feed again, when its sink has stalled, and when its feed has
-//! been silent.
+//! Reports to the gap ledger when a flow is reading its feed again, when its sink has stalled, when its feed has been
+//! silent, and when its broker has lost messages.
 
 use std::task::Context;
 
@@ -12,6 +12,7 @@ use tenure_core::{
     flow_status::health::RECOVERY_PERIOD,
     moment::Moment,
 };
+use tracing::warn;
 
 use super::RunningPipeline;
 use crate::record::Position;
@@ -73,6 +74,18 @@ impl RunningPipeline {
         }
     }
 
+    /// Reports the losses of the batch that the sink has just confirmed.
+    pub(super) fn report_losses(&mut self, now: Moment) {
+        for loss in self.messages.iter_mut().flat_map(|progress| progress.take_committed_losses()) {
+            let reason = loss.reason();
+            warn!(flow = %self.parts.grant.flow, %reason, "messages were lost at the broker; the flow continues");
+            self.parts.gauge.set_loss(now, reason);
+            if let Some(ledger) = self.parts.sink.ledger() {
+                ledger.record(&self.parts.grant, GapEvent::Lost { seq: self.seq, at: now, loss });
+            }
+        }
+    }
+
     /// Records a write that began at `self.since`, and that the sink has just confirmed.
     pub(super) fn report_stall(&self, now: Moment, before: Option<Position>) {
         let Some(ledger) = self.parts.sink.ledger() else { return };
@@ -109,7 +122,9 @@ impl RunningPipeline {
 
     fn report_recovery(&self) {
         let (Some(recovery), Some(ledger)) = (&self.recovery, self.parts.sink.ledger()) else { return };
-        let evidence = self.intake.decoder.evidence().cloned().unwrap_or_default();
+        // After a loss, the records of the gap do not count as replayed, although the flow has sent its position.
+        let has_losses = self.messages.as_ref().is_some_and(|progress| progress.has_losses());
+        let evidence = self.intake.decoder.evidence().filter(|_| !has_losses).cloned().unwrap_or_default();
         let resumed = GapEvent::Resumed { opened: recovery.opened, committed: recovery.first_commit, evidence };
         ledger.record(&self.parts.grant, resumed);
     }

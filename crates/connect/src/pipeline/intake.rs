@@ -13,9 +13,9 @@ use super::{
     parts::{CompactSpan, Parts},
 };
 use crate::{
-    codec::{Arrival, Decoded, Decoder, MessageMetadata, sample},
+    codec::{Arrival, Decoded, Decoder, MessageMetadata, loss_record, sample},
     record::{Batch, Extent, Position},
-    source::{Chunk, End, Source, SourceMessage, SourceSecrets},
+    source::{Chunk, End, MessageContent, Source, SourceMessage, SourceSecrets},
 };
 
 /// The default batch size limit (window), in records. A flow stops reading while this many records are waiting for the
@@ -225,7 +225,18 @@ impl Intake {
     pub(super) fn take_message(&mut self, message: SourceMessage<'_>, may_split: bool, parts: &Parts) {
         parts.gauge.bytes.fetch_add(message.bytes.len() as u64, Ordering::Relaxed);
         self.arrive(self.arrival_time(parts), message.metadata);
-        self.take_in(Chunk { bytes: message.bytes, end: End::Record }, may_split, parts);
+        let end = match message.content {
+            MessageContent::Records => End::Record,
+            MessageContent::Oversized(length) => End::Oversized(length),
+            MessageContent::Unwanted => return self.note(Decoded { filtered: 1, ..Decoded::default() }, parts),
+            // The gap ledger is written after the commit, so only this entry is stored atomically with the position.
+            MessageContent::Loss(loss) => {
+                self.pending.rejected.push(loss_record(loss));
+                self.weigh(Decoded::REJECTED);
+                return self.note(Decoded::REJECTED, parts);
+            }
+        };
+        self.take_in(Chunk { bytes: message.bytes, end }, may_split, parts);
     }
 
     /// Stores the source's own position with the next batch. `has_rows` is true if rows were read on the way to it.

@@ -4,10 +4,13 @@
 
 use std::task::{Context, Poll};
 
-use tenure_core::flow::{Exit, Reason};
+use tenure_core::flow::{Exit, Reason, broker::Loss};
 
 use super::RunningPipeline;
-use crate::{record::Position, source::Source};
+use crate::{
+    record::Position,
+    source::{MessageContent, Source},
+};
 
 /// Maximum number of messages that a pipeline reads in one step. Filtered messages do not fill the next batch, so
 /// without this limit they could keep the pipeline from yielding.
@@ -23,6 +26,8 @@ pub(super) struct MessageProgress {
     acknowledged: u64,
     /// The latest position that the source has reported, if it keeps its own.
     position: Option<Position>,
+    /// The losses that are not committed yet, each with the number of messages that were read before it.
+    losses: Vec<(u64, Loss)>,
     /// Whether the source has reported that its feed has ended.
     has_ended: bool,
 }
@@ -32,6 +37,15 @@ impl MessageProgress {
     pub(super) fn of(source: &mut dyn Source, stored: impl FnOnce() -> Option<Position>) -> Option<Box<Self>> {
         let position = source.messages()?.position().map(|_| stored().unwrap_or_default());
         Some(Box::new(MessageProgress { position, ..MessageProgress::default() }))
+    }
+
+    pub(super) fn has_losses(&self) -> bool {
+        !self.losses.is_empty()
+    }
+
+    /// Removes and returns the losses of the write that has just been committed.
+    pub(super) fn take_committed_losses(&mut self) -> Vec<Loss> {
+        self.losses.extract_if(.., |(before, _)| *before < self.submitted).map(|(_, loss)| loss).collect()
     }
 }
 
@@ -48,9 +62,15 @@ impl RunningPipeline {
                 break;
             }
             let Poll::Ready(message) = source.poll_message(cx) else { break };
+            if let Ok(MessageContent::Loss(loss)) = message.as_ref().map(|message| message.content) {
+                progress.losses.push((progress.read, loss.clone()));
+            }
             // A source's position cannot point into a message, so such a source's messages are not split.
             result = message.map(|message| intake.take_message(message, progress.position.is_none(), parts));
             progress.read += u64::from(result.is_ok());
+        }
+        if let Some(unread) = source.lag() {
+            parts.gauge.set_lag(unread.saturating_add(progress.read - progress.acknowledged));
         }
         let mut has_progressed = progress.read > read_before;
         if let (Some(known), Some(position)) = (&mut progress.position, source.position())

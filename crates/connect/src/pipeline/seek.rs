@@ -1,4 +1,4 @@
-//! Starts a flow from the position that `flow seek` has requested.
+//! Starts a flow from the position that `flow seek` has requested, or that its source has chosen.
 
 use std::sync::atomic::Ordering;
 
@@ -21,14 +21,31 @@ pub(super) async fn apply(parts: &Parts, claimed: &mut Claimed, seek: Option<&st
             return Ok(());
         }
         // Store the position at once, so that it outlives the cluster even if the feed sends nothing.
-        let permit = parts.grant.permit(parts.world.now()).ok_or_else(lease_unconfirmed)?;
-        let batch = Batch { position: claimed.position.clone(), ..Batch::default() };
-        match unless_stopped(&parts.stop, parts.sink.write(permit, claimed.seq + 1, batch)).await? {
-            Written::Committed { .. } => claimed.seq += 1,
-            Written::Fenced { by } => return Err(Exit::Fenced { by }),
-            Written::Failed(reason) => return Err(Exit::Failed(reason)),
-        }
+        store(parts, claimed).await?;
     }
     parts.gauge.is_seek_done.store(true, Ordering::Relaxed);
+    Ok(())
+}
+
+/// Stores the `position` at which a source has opened, if it differs from the stored one. Otherwise, the next holder of
+/// a flow with `start: latest` would choose a later position, and skip the messages in between.
+pub(super) async fn store_start(parts: &Parts, claimed: &mut Claimed, position: Option<Position>) -> Result<(), Exit> {
+    if let Some(position) = position.filter(|it| !it.0.is_empty() && claimed.position.as_ref() != Some(it)) {
+        claimed.position = Some(position.clone());
+        store(parts, claimed).await?;
+        parts.gauge.set_position(position);
+    }
+    Ok(())
+}
+
+/// Writes `claimed.position` in a batch without rows.
+async fn store(parts: &Parts, claimed: &mut Claimed) -> Result<(), Exit> {
+    let permit = parts.grant.permit(parts.world.now()).ok_or_else(lease_unconfirmed)?;
+    let batch = Batch { position: claimed.position.clone(), ..Batch::default() };
+    match unless_stopped(&parts.stop, parts.sink.write(permit, claimed.seq + 1, batch)).await? {
+        Written::Committed { .. } => claimed.seq += 1,
+        Written::Fenced { by } => return Err(Exit::Fenced { by }),
+        Written::Failed(reason) => return Err(Exit::Failed(reason)),
+    }
     Ok(())
 }

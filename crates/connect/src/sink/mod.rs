@@ -41,12 +41,15 @@ use crate::{
 };
 
 /// Returns the scope of a flow's position. The scope names the flow's table and the record field that positions are
-/// read from.
+/// read from, or the broker's topic or stream.
 ///
 /// A position is meaningless for a different table or field, so the sink stores the scope next to the position. The
 /// sink keeps both after the flow is removed.
 pub fn position_scope(spec: &Spec) -> Box<str> {
     let table = spec.sink.table().map_or("", |table| table.name);
+    if let Some(scope) = spec.source.settings().and_then(|source| source.position_scope()) {
+        return format!("{table} {scope}").into();
+    }
     let pointer = spec.codec.position().map_or("", |position| position.pointer());
     let session = spec.codec.position().and_then(|position| position.session()).unwrap_or_default();
     let each = spec.codec.each().filter(|_| !pointer.is_empty()).unwrap_or_default();

@@ -170,7 +170,7 @@ impl MessageSource for Feed {
         };
         self.replies.push_back(reply);
         let (headers, bytes) = &*self.current.insert((headers, body));
-        Poll::Ready(Ok(SourceMessage { bytes, metadata: Some(headers) }))
+        Poll::Ready(Ok(SourceMessage::new(bytes, Some(headers))))
     }
 
     fn acknowledge(&mut self, count: u64) {

@@ -2,7 +2,7 @@
 
 use std::task::{Context, Poll, ready};
 
-use tenure_core::flow::Reason;
+use tenure_core::flow::{Reason, broker::Loss};
 
 use super::{Chunk, End, Source};
 use crate::{codec::MessageMetadata, record::Position};
@@ -14,6 +14,46 @@ pub struct SourceMessage<'a> {
     pub bytes: &'a [u8],
     /// The values that columns can store besides the body, such as headers.
     pub metadata: Option<&'a dyn MessageMetadata>,
+    /// What the pipeline does with the message.
+    pub content: MessageContent<'a>,
+}
+
+/// What a [`SourceMessage`] contains. A message of any kind moves the source's position, and is acknowledged.
+#[derive(Clone, Copy)]
+pub enum MessageContent<'a> {
+    /// Records for the codec.
+    Records,
+    /// Nothing that the flow stores, such as a tombstone. The message counts as one filtered record.
+    Unwanted,
+    /// The start of a message that was too long to receive. Contains the message's full length.
+    Oversized(u64),
+    /// No message, but the notice that some are missing at this point of the feed.
+    Loss(&'a Loss),
+}
+
+impl<'a> SourceMessage<'a> {
+    /// Creates a message that contains records.
+    pub fn new(bytes: &'a [u8], metadata: Option<&'a dyn MessageMetadata>) -> SourceMessage<'a> {
+        SourceMessage { bytes, metadata, content: MessageContent::Records }
+    }
+
+    /// Creates a message from a broker, whose payload has `length` bytes and starts with `bytes`. A broker's message
+    /// without a payload, such as a tombstone, is unwanted.
+    pub fn of_broker(bytes: &'a [u8], length: usize, limit: usize, metadata: &'a dyn MessageMetadata) -> Self {
+        let content = if length > limit.min(bytes.len()) {
+            MessageContent::Oversized(length as u64)
+        } else if bytes.trim_ascii().is_empty() {
+            MessageContent::Unwanted
+        } else {
+            MessageContent::Records
+        };
+        SourceMessage { bytes, metadata: Some(metadata), content }
+    }
+
+    /// Creates the notice of a loss.
+    pub fn of_loss(loss: &'a Loss) -> SourceMessage<'a> {
+        SourceMessage { bytes: &[], metadata: None, content: MessageContent::Loss(loss) }
+    }
 }
 
 /// An open feed of messages, which the pipeline acknowledges once they are committed. Every implementation is also a
@@ -38,7 +78,15 @@ pub trait MessageSource: Send {
     ///
     /// The position is stored in the same transaction as those messages. A message of such a source is never split
     /// between batches, however many records it has, so the source must limit the size of its messages.
+    ///
+    /// The position of a source that was just opened is stored before the first message is read. It must not be beyond
+    /// a loss that the source has yet to report.
     fn position(&self) -> Option<Position> {
+        None
+    }
+
+    /// Returns how many messages are known to follow those that have been returned, if the source reads a broker.
+    fn lag(&self) -> Option<u64> {
         None
     }
 
@@ -63,7 +111,7 @@ pub trait MessageSource: Send {
 }
 
 impl<S: MessageSource> Source for S {
-    /// Reads a message without ever acknowledging it, as `tenure try` does.
+    /// Reads a message's body without ever acknowledging it.
     fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>> {
         take(Chunk { bytes: ready!(self.poll_message(cx))?.bytes, end: End::Record });
         Poll::Ready(Ok(()))

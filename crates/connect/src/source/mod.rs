@@ -10,11 +10,14 @@ use encoding_rs::Encoding;
 use futures_util::future::BoxFuture;
 use tenure_core::flow::{Reason, Spec, reason::Code, spec::Document};
 
-pub use self::messages::{MessageSource, SourceMessage};
+pub use self::messages::{MessageContent, MessageSource, SourceMessage};
 pub use self::{http::Download, secrets::SourceSecrets};
 use crate::record::Position;
 
 mod admission;
+mod broker;
+#[cfg(any(feature = "mqtt", feature = "nats"))]
+mod broker_socket;
 mod bytes;
 mod conversation;
 mod decompressed;
@@ -26,7 +29,13 @@ pub mod exec;
 mod handshake;
 mod http;
 pub mod ingest;
+#[cfg(feature = "kafka")]
+mod kafka;
 mod messages;
+#[cfg(feature = "mqtt")]
+pub mod mqtt;
+#[cfg(feature = "nats")]
+pub mod nats;
 mod oauth2;
 pub mod opener;
 mod placeholders;

@@ -19,6 +19,7 @@ use tokio::time::{Instant, timeout};
 
 use super::{
     Download, OPEN_TIMEOUT, Opener, Source,
+    broker::BrokerOpening,
     conversation::{PlaceholderValues, Script},
     exec::{self, ExecList},
     http::Get,
@@ -53,6 +54,7 @@ pub struct Sources {
     upstreams: Arc<Upstreams>,
     tokens: Arc<TokenCache>,
     timeout_after: Duration,
+    is_preview: bool,
 }
 
 type Opening = BoxFuture<'static, Result<Box<dyn Source>, Reason>>;
@@ -77,6 +79,7 @@ impl Sources {
             upstreams,
             tokens: Arc::default(),
             timeout_after: OPEN_TIMEOUT,
+            is_preview: false,
         }
     }
 
@@ -96,6 +99,13 @@ impl Sources {
     #[must_use]
     pub fn fed_by(self, inlets: Inlets) -> Sources {
         Sources { inlets, ..self }
+    }
+
+    /// Opens sources without affecting a running flow of the same document. An `mqtt` source then uses a temporary
+    /// session with another client ID.
+    #[must_use]
+    pub fn for_preview(self) -> Sources {
+        Sources { is_preview: true, ..self }
     }
 
     /// Overrides the default timeout for opening a source, [`OPEN_TIMEOUT`].
@@ -133,7 +143,8 @@ impl Opener for Sources {
     fn open_if_changed(&self, spec: &Arc<Spec>, position: Option<&Position>, etag: Option<&str>) -> Opening {
         let (all, spec, position, etag) = (self.clone(), Arc::clone(spec), position.cloned(), etag.map(str::to_owned));
         Box::pin(async move {
-            all.prepare(&spec, position.as_ref(), |attempt| all.connect(&spec, attempt, etag.as_deref())).await
+            let position = position.as_ref();
+            all.prepare(&spec, position, |attempt| all.connect(&spec, attempt, position, etag.as_deref())).await
         })
     }
 
@@ -224,7 +235,13 @@ impl Sources {
         self.tokens.get(request.key, rejected, request.send(&self.trust, self.timeout_after)).await
     }
 
-    async fn connect(&self, spec: &Arc<Spec>, attempt: Attempt, etag: Option<&str>) -> Result<Box<dyn Source>, Reason> {
+    async fn connect(
+        &self,
+        spec: &Arc<Spec>,
+        attempt: Attempt,
+        position: Option<&Position>,
+        etag: Option<&str>,
+    ) -> Result<Box<dyn Source>, Reason> {
         let (document, Attempt { values, secrets, call }) = (spec.document(), attempt);
         // Make the `hello` steps time out shortly before the overall timeout for opening the source. The user then sees
         // the more specific `hello` error.
@@ -249,6 +266,19 @@ impl Sources {
             Some(SourceKind::Ingest(ingest)) => Ok(self.inlets.open(spec, ingest)),
             Some(SourceKind::Exec(command)) => {
                 self.with_timeout(exec::open(self.exec.clone(), &command.name, script(values, "\n"), &secrets)).await
+            }
+            Some(SourceKind::Mqtt(_) | SourceKind::Nats(_) | SourceKind::Kafka(_)) => {
+                let address = upstream_address(document, |_| None).unwrap_or_default();
+                let opening = BrokerOpening {
+                    spec: Arc::clone(spec),
+                    position: position.filter(|it| !it.0.is_empty()).map(|it| it.0.clone()),
+                    secrets: secrets.clone(),
+                    trust: self.trust.clone(),
+                    call: self.turn(call, &address, document).await,
+                    timeout: self.timeout_after,
+                    is_preview: self.is_preview,
+                };
+                opening.open().await.map(|source| source as Box<dyn Source>)
             }
             // A validated spec always has a source, so this can only happen with a spec that was written by a different
             // build of Tenure.
@@ -297,7 +327,7 @@ impl Sources {
 
 /// Returns the `host:port` of the flow's upstream, if it has one. `value` looks up the placeholders in its URL.
 fn upstream_address(document: &Document, value: impl Fn(&str) -> Option<String>) -> Option<String> {
-    let address = document.source.settings()?.address().map(str::to_owned);
+    let address = document.source.settings()?.address();
     address.or_else(|| request::address(&request::uri(document, document.source.url()?, value).ok()?))
 }
 

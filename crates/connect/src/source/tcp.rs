@@ -105,11 +105,14 @@ pub(super) fn poll_send<S: AsyncWrite + Unpin>(
     Pin::new(stream).poll_flush(cx)
 }
 
-fn connection_failed(address: &str, error: &io::Error) -> Reason {
+pub(super) fn connection_failed(address: &str, error: &io::Error) -> Reason {
     let hint = match error.get_ref().and_then(|error| error.downcast_ref()) {
         Some(rustls::Error::AlertReceived(rustls::AlertDescription::CertificateRequired)) => {
             "; the server requires a client certificate: set tls_cert"
         }
+        Some(rustls::Error::AlertReceived(
+            rustls::AlertDescription::BadCertificate | rustls::AlertDescription::UnknownCA,
+        )) => "; the server did not accept the client certificate: check tls_cert",
         _ => "",
     };
     Reason::new(Code::SourceClosed, format!("the connection to {address} failed: {error}{hint}"))

@@ -21,7 +21,8 @@ pub enum Replay {
     /// the guarantee depends on the sender or the reader instead.
     Depends,
     /// At least once. The position is stored outside the sink and may lag behind the sink's data, so some records may
-    /// be sent again when the feed resumes. With the `bytes` codec, the entire body is sent again.
+    /// be sent again when the feed resumes. With the `bytes` codec, the entire body is sent again. An MQTT
+    /// broker sends the messages again that were not acknowledged.
     Repeats,
     /// At most once. Records that the upstream sends while no node is reading are lost.
     FireAndForget,
@@ -89,6 +90,7 @@ pub fn guarantees(document: &Document) -> FlowGuarantees {
 /// Returns the delivery guarantee of a feed of records.
 fn replay_of(source: &dyn SourceSettings, codec: &Codec, store: PositionStore) -> Replay {
     match store {
+        _ if source.capabilities().acknowledges => Replay::Repeats,
         _ if !source.capabilities().keeps_position && codec.position().is_none() => Replay::FireAndForget,
         PositionStore::Nowhere => Replay::FireAndForget,
         // The reader keeps the position, and decides where the feed resumes.

@@ -143,6 +143,12 @@ codes! {
         NoReader "no_reader" "Waiting for a reader"
             "The flow has a `serve` sink and is ready, but no reader is connected. The source is opened when a reader connects."
             "No action is needed. To read the feed, send a GET request to `/data/FLOW` with the flow's token."
+        Gap "gap" "Messages were lost at the broker"
+            "The broker deleted messages before the flow read them, or lost the flow's MQTT session. The flow keeps running, and shows this warning for ten minutes."
+            "Run `tenure flow history ID` to see what is missing. Increase the broker's retention or the flow's `session_expiry`, or find out why the flow fell behind."
+        PositionLost "position_lost" "Broker no longer has the flow's position"
+            "The topic or stream was recreated or truncated, or the broker deleted unread messages and the flow has `on_gap: stop`. The flow does not retry."
+            "Check that the flow connects to the right broker. Then run `tenure flow seek ID earliest` to read everything that the broker has, or seek to another position."
     }
 }
 
@@ -200,6 +206,7 @@ impl Code {
             | Code::CoordStoreRegressed
             | Code::Forced
             | Code::Incomplete
+            | Code::PositionLost
             | Code::CountsAnew => true,
             Code::SourceUnreachable
             | Code::SourceClosed
@@ -218,6 +225,7 @@ impl Code {
             | Code::SinkSlow
             | Code::RepeatsOnly
             | Code::NoReader
+            | Code::Gap
             | Code::Notice => false,
         }
     }
@@ -228,7 +236,8 @@ impl Code {
             Code::SourceEnded | Code::Completed => Code::SourceClosed,
             Code::SinkSlow => Code::SinkUnreachable,
             Code::RepeatsOnly | Code::CountsAnew | Code::NoReader => Code::Quiet,
-            Code::Notice | Code::Incomplete => Code::BadRecords,
+            Code::Notice | Code::Incomplete | Code::Gap => Code::BadRecords,
+            Code::PositionLost => Code::SourceFailed,
             known => known,
         }
     }

@@ -124,6 +124,8 @@ pub fn after(exit: Exit, of: &Circumstances) -> Next {
         // The node's session is unconfirmed. The pipeline noticed this before the node's state machine did.
         Exit::Failed(reason) if reason.code == Code::LeaseDoubtful => Next::AwaitSession(reason),
         Exit::Failed(reason) if matches!(reason.code, Code::SourceEnded | Code::Incomplete) => Next::Park(reason),
+        // A retry could succeed once the broker has reused the position for other messages, and would then skip some.
+        Exit::Failed(reason) if reason.code == Code::PositionLost => Next::Park(reason),
         Exit::Failed(reason) => Next::Retry(reason),
         Exit::Stopped | Exit::OrphanEnded if !of.stop_requested && of.live => {
             Next::Retry(Reason::new(Code::SourceClosed, "the pipeline stopped unexpectedly, without being asked to"))

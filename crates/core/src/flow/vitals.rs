@@ -37,6 +37,8 @@ pub struct Vitals {
     pub blocked: Option<Reason>,
     /// A warning or error that the sink has reported, such as the reason why it is slow.
     pub remark: Option<Reason>,
+    /// The warning about messages that the broker has lost recently.
+    pub loss: Option<Reason>,
     /// A column that was empty in every record so far.
     pub empty_column: Option<String>,
 }
@@ -58,6 +60,9 @@ impl Vitals {
                 matches!(remark.code, Code::SinkUnreachable | Code::SinkRefuses | Code::SecretMissing)
             });
             return failure.or(Some(Reason::new(Code::SinkSlow, detail)));
+        }
+        if self.loss.is_some() {
+            return self.loss.clone();
         }
         if let Some(seconds) = long(self.slow) {
             let detail =

@@ -32,7 +32,7 @@ use super::{
     request::{self, Params, Path, flow_id},
     views::{FlowView, SeekView},
 };
-use crate::backend::{FlowChange, IfMatch, check_seek};
+use crate::backend::{BackendError, FlowChange, IfMatch, check_seek};
 
 const DUPLICATES: &str = "a rewind deletes no rows, so records that the upstream sends again can be stored twice, as \
     duplicates";
@@ -74,7 +74,10 @@ pub(super) async fn seek(
         let snapshot = read_model.snapshot();
         let flow = snapshot.flow(now, &id).ok_or_else(|| not_found(&id))?;
         check_seek(&flow.record.value, &position)?;
-        preview(&flow.record.value, &position, FlowView::of(&flow, now, read_model.events()).position)
+        let reported = FlowView::of(&flow, now, read_model.events()).position;
+        let source = &flow.record.value.document.source;
+        source.check_position(&position, reported.as_deref()).map_err(BackendError::Invalid)?;
+        preview(&flow.record.value, &position, reported)
     };
     let change = FlowChange::Seek { position };
     app.check_releases(&change)?;
@@ -112,6 +115,9 @@ fn preview(flow: &Flow, position: &str, reported: Option<String>) -> SeekView {
 
 /// Compares two positions of a flow. Positions that are not numbers have an order only if the document says so.
 fn compare(document: &Document, position: &str, previous: &str) -> Option<Ordering> {
+    if document.source.capabilities().keeps_position {
+        return document.source.check_position(position, Some(previous)).ok()?;
+    }
     let kind = match document.codec.position()? {
         field if field.session().is_some() => PositionKind::Pair,
         _ if position.parse::<Number>().is_ok() => PositionKind::Number,

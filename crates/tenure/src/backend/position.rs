@@ -3,7 +3,7 @@
 use serde_json::Value;
 use tenure_connect::codec::MAX_POSITION_BYTES;
 use tenure_core::{
-    flow::{Document, spec::Sink},
+    flow::{Document, broker::MAX_BROKER_POSITION_BYTES, spec::Sink},
     record::{Desired, Flow},
     text::is_unprintable,
 };
@@ -15,27 +15,29 @@ use super::BackendError;
 /// # Errors
 /// Fails with the cause if the flow has no position that could be changed, or if `position` is not valid for the flow.
 pub fn check_seek(flow: &Flow, position: &str) -> Result<(), BackendError> {
-    let Document { id, codec, sink, .. } = &*flow.document;
+    let Document { id, source, codec, sink, .. } = &*flow.document;
     let refused = |why: &str| Err(BackendError::WrongState(format!("cannot change the position of {id}: {why}")));
     let invalid = |why: &str| Err(BackendError::Invalid(format!("the position {why}")));
     if flow.transfer.is_some() {
         return refused("it is a dataspace transfer, and the other participant would lose or repeat records");
     }
-    let Some(field) = codec.position() else {
+    if !flow.document.has_position() {
         return refused("the flow has no position; set `position` in its `ndjson` codec");
-    };
+    }
+    let max_bytes = if source.capabilities().keeps_position { MAX_BROKER_POSITION_BYTES } else { MAX_POSITION_BYTES };
+    let has_session = codec.position().is_some_and(|field| field.session().is_some());
     match sink {
         Sink::Stdout(_) => refused("a `stdout` sink keeps no position"),
         Sink::Serve(_) => refused("with a `serve` sink, the reader keeps the position and sends it when it connects"),
         _ if position.trim().is_empty() => {
             invalid(&format!("is empty; to discard the position, run `tenure flow restart {id} --from-start`"))
         }
-        _ if position.len() > MAX_POSITION_BYTES => invalid(&format!("is longer than {MAX_POSITION_BYTES} bytes")),
+        _ if position.len() > max_bytes => invalid(&format!("is longer than {max_bytes} bytes")),
         _ if position.contains(is_unprintable) => invalid("contains a control character"),
-        _ if field.session().is_some() && serde_json::from_str::<[Value; 2]>(position).is_err() => invalid(
+        _ if has_session && serde_json::from_str::<[Value; 2]>(position).is_err() => invalid(
             r#"must be a JSON array of a session and a position, such as ["2026-03-01",100], because the flow sets `position.session`"#,
         ),
-        _ => Ok(()),
+        _ => source.check_position(position, None).map(drop).map_err(BackendError::Invalid),
     }
 }
 

@@ -181,6 +181,10 @@ fn data(spec: &Spec, promise: FlowGuarantees) -> String {
 
 fn replay_because(spec: &Spec, promise: FlowGuarantees) -> String {
     match (spec.codec.position().map(Position::pointer), spec.sink.capabilities().position) {
+        _ if spec.source.capabilities().acknowledges => {
+            "each message is acknowledged only after the sink has its records, and the broker sends the others again"
+                .to_owned()
+        }
         (Some(at), PositionStore::Checkpoint) => format!(
             "each record has its position at {at:?}, and the position that the receiver has accepted is \
              saved in the cluster's store once a second"
@@ -277,7 +281,7 @@ fn notes(spec: &Spec, promise: FlowGuarantees) -> Vec<String> {
                 .to_owned(),
         );
     }
-    if promise.replay == Replay::FireAndForget {
+    if promise.replay == Replay::FireAndForget && !spec.source.capabilities().keeps_position {
         notes.push(
             "records that the upstream sends while no node is connected are lost, because the feed cannot be resumed"
                 .to_owned(),

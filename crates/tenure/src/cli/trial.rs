@@ -2,6 +2,7 @@
 
 mod body;
 mod clock;
+mod messages;
 mod output;
 mod recorder;
 mod report;
@@ -149,6 +150,9 @@ impl Trial {
         if self.position.is_some() && !spec.has_position() {
             return usage(format!("--position has no effect, because the codec of {id} has no `position`"));
         }
+        if let Some(position) = &self.position {
+            source.check_position(position, None).map_err(Failure::Usage)?;
+        }
         match (&self.body, source.capabilities().is_pushed) {
             (Some(path), true) => return Ok(Arc::new(RequestBody(read_body(path)?.into()))),
             (None, true) => {
@@ -168,7 +172,9 @@ impl Trial {
                  records; make sure that the flow is not running, and pass --force"
             ));
         }
-        let Some(command) = source.command() else { return Ok(Arc::new(Sources::new(ExecList::default()))) };
+        let Some(command) = source.command() else {
+            return Ok(Arc::new(Sources::new(ExecList::default()).for_preview()));
+        };
         let commands = self.commands()?;
         if !commands.names().any(|name| name == command) {
             return Err(Failure::failed(format!(

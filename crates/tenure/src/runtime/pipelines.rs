@@ -234,6 +234,10 @@ impl Pipelines {
             Exit::Failed(reason) if matches!(reason.code, Code::SourceEnded | Code::Incomplete) => {
                 info!(%flow, %token, %reason, "upstream ended the feed; not reconnecting until the flow is restarted")
             }
+            Exit::Failed(reason) if reason.code == Code::PositionLost => {
+                self.metrics.failures.inc();
+                warn!(%flow, %token, %reason, "cannot resume at the broker; not reconnecting until an operator acts")
+            }
             // The flow is only waiting because of a connection rate limit. Hundreds of flows may be waiting, so this is
             // logged for the node as a whole instead of for each flow.
             Exit::Failed(reason) if reason.code == Code::Paced => (),

@@ -120,7 +120,7 @@ impl CsvFormat {
 impl Format for CsvFormat {
     fn framer(&self, spec: &Spec) -> Framer {
         let source = spec.source.capabilities();
-        let has_end = spec.source.finite || source.is_pushed || source.poll_interval.is_some();
+        let has_end = spec.source.finite || source.has_independent_messages() || source.poll_interval.is_some();
         Framer::of_quoted(spec.codec.max_message(), self.delimiter, !has_end)
     }
 

@@ -75,7 +75,7 @@ impl MessageSource for Subscription {
         let Some(message) = state.queue.pop_front() else { return Poll::Pending };
         self.current = message?;
         state.delivered += 1;
-        Poll::Ready(Ok(SourceMessage { bytes: self.current.as_bytes(), metadata: None }))
+        Poll::Ready(Ok(SourceMessage::new(self.current.as_bytes(), None)))
     }
 
     fn position(&self) -> Option<Position> {

@@ -6,6 +6,7 @@ use super::{Gap, GapKey, GapKind, GapRecords, Interruption, ResumeEvidence, Sink
 use crate::{
     flow::{
         Reason,
+        broker::Loss,
         reason::{Cause, Code},
     },
     id::FlowId,
@@ -17,6 +18,8 @@ use crate::{
 pub const STALL_THRESHOLD: Duration = Duration::from_secs(3);
 /// Stalls that are less than this far apart are recorded as one gap.
 const STALL_MERGE_WINDOW: Duration = Duration::from_secs(1);
+/// Losses at a broker that are less than this far apart are recorded as one gap.
+const LOSS_MERGE_WINDOW: Duration = Duration::from_secs(60);
 
 /// The contents of a fence row before a claim changed it.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -76,6 +79,15 @@ pub enum GapEvent {
         /// The stored position during the silence.
         position: Option<String>,
     },
+    /// The flow has committed a position beyond messages that its broker no longer had.
+    Lost {
+        /// The sequence number of the batch.
+        seq: u64,
+        /// When the sink confirmed the batch.
+        at: Moment,
+        /// The messages that are missing.
+        loss: Loss,
+    },
 }
 
 /// One instant, read on the node's clock and on the sink's clock. The ledger uses the sink's clock for all times, so
@@ -115,6 +127,7 @@ pub fn record(gaps: &mut Vec<Gap>, flow: &FlowId, token: Token, event: &GapEvent
         GapEvent::Silent { seq, from, to, has_recovered, position } => {
             ledger.silence(*seq, (*from, *to), *has_recovered, position)
         }
+        GapEvent::Lost { seq, at, loss } => ledger.lose(*seq, *at, loss),
     }
 }
 
@@ -250,6 +263,34 @@ impl FlowGaps<'_> {
             ..self.next_gap(seq, &Interruption::failure(&reason, Some(from)), start)
         };
         self.gaps.push(gap);
+    }
+
+    /// Records a loss as a gap without a duration, because any time without a reader has a gap of its own.
+    fn lose(&mut self, seq: u64, at: Moment, loss: &Loss) {
+        let (time, token) = (self.clock.at(at), self.token);
+        if let Some(open) = self.open_gap() {
+            (open.ended_at, open.records) = (Some(time.max(open.started_at)), Some(GapRecords::Unknown));
+        }
+        let is_recent_loss = |gap: &&mut Gap| {
+            gap.reason == Code::Gap.as_str()
+                && gap.key.token == token
+                && gap.started_at >= time - LOSS_MERGE_WINDOW.as_millis() as i64
+        };
+        if let Some(gap) = self.gaps.last_mut().filter(is_recent_loss) {
+            gap.missing = gap.missing.zip(loss.count).map(|(earlier, count)| earlier.saturating_add(count));
+            (gap.last_error, gap.position_after) = (Some(loss.detail.clone()), loss.position_after.clone());
+            return;
+        }
+        let gap = self.next_gap(seq, &Interruption::failure(&loss.reason(), Some(at)), time);
+        self.gaps.push(Gap {
+            ended_at: Some(gap.started_at),
+            last_commit_at: Some(time),
+            position_before: loss.position_before.clone(),
+            position_after: loss.position_after.clone(),
+            records: Some(if loss.count.is_some() { GapRecords::Missing } else { GapRecords::Unknown }),
+            missing: loss.count,
+            ..gap
+        });
     }
 
     fn stall(&mut self, seq: u64, (from, to): (Moment, Moment), before: &Option<String>, after: &Option<String>) {

@@ -108,7 +108,7 @@ pub enum GapKind {
 pub enum GapRecords {
     /// The feed resumed at or before the stored position.
     Replayed,
-    /// The feed numbers its records consecutively, and skipped some numbers.
+    /// The feed numbers its records consecutively and skipped some numbers, or a broker deleted unread messages.
     Missing,
     /// Tenure cannot determine whether records are missing.
     Unknown,

@@ -23,7 +23,7 @@ pub use self::{
 const TIME_TYPE: &str = "timestamptz";
 
 /// The source of a column's value: a JSON pointer (`""` is the entire record), `{ at: POINTER, type: SQLTYPE }`,
-/// `{ param: NAME }`, `{ meta: received_at }` or `{ header: NAME }`.
+/// `{ param: NAME }`, `{ meta: NAME }` or `{ header: NAME }`.
 #[derive(Clone, PartialEq, Debug, Serialize, JsonSchema)]
 #[serde(untagged)]
 pub enum Column {
@@ -38,7 +38,7 @@ pub enum Column {
     Epoch(Box<EpochColumn>),
     /// A time that the record holds in a format other than ISO 8601.
     Format(Box<FormatColumn>),
-    /// The time at which the record arrived.
+    /// The time at which the record arrived, or a fact about a broker's message, such as its topic.
     Meta(MetaColumn),
     /// A header of the message in which the record arrived.
     Header(HeaderColumn),
@@ -94,6 +94,12 @@ impl Column {
         ("sink.*.columns.*.type.~.", Release(0, 3, 0)),
         ("sink.*.columns.*.type.~-", Release(0, 3, 0)),
         ("sink.*.columns.*.type.~[", Release(0, 3, 0)),
+        ("sink.mongodb.fields.*.base64", Release(0, 3, 0)),
+        ("sink.mongodb.fields.*.level", Release(0, 3, 0)),
+        ("sink.postgres.columns.*.base64", Release(0, 3, 0)),
+        ("sink.postgres.columns.*.level", Release(0, 3, 0)),
+        ("sink.sqlite.columns.*.base64", Release(0, 3, 0)),
+        ("sink.sqlite.columns.*.level", Release(0, 3, 0)),
         ("sink.mongodb.fields.*.date_order", Release(0, 3, 0)),
         ("sink.postgres.columns.*.date_order", Release(0, 3, 0)),
         ("sink.sqlite.columns.*.date_order", Release(0, 3, 0)),
@@ -134,7 +140,8 @@ impl Column {
         match self {
             Column::Format(column) => column.check(path, problems),
             Column::Header(column) => column.check(document, path, problems),
-            Column::At(_) | Column::Typed(_) | Column::Param(_) | Column::Epoch(_) | Column::Meta(_) => (),
+            Column::Meta(column) => column.check(document, path, problems),
+            Column::At(_) | Column::Typed(_) | Column::Param(_) | Column::Epoch(_) => (),
         }
         if self.is_time() && self.sql_type().is_some_and(time::is_numeric) {
             let message = "is a numeric type, but this column holds a timestamp; remove `type`, or use timestamptz";
@@ -193,7 +200,7 @@ impl Column {
         if let Column::Typed(column) = self { column.date_order } else { None }
     }
 
-    /// Returns the SQL type, if one was given or the column holds a time.
+    /// Returns the SQL type, if one was given or the column has a default type.
     pub fn sql_type(&self) -> Option<&str> {
         let given = match self {
             Column::At(_) => None,
@@ -201,7 +208,7 @@ impl Column {
             Column::Param(c) => c.sql_type.as_deref(),
             Column::Epoch(c) => c.sql_type.as_deref(),
             Column::Format(c) => c.sql_type.as_deref(),
-            Column::Meta(c) => c.sql_type.as_deref(),
+            Column::Meta(c) => c.sql_type.as_deref().or(c.meta.is_number().then_some("bigint")),
             Column::Header(c) => c.sql_type.as_deref(),
         };
         given.or(self.is_time().then_some(TIME_TYPE))

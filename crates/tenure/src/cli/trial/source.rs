@@ -14,7 +14,7 @@ use tenure_connect::{
 };
 use tenure_core::flow::{Exit, Reason, Spec};
 
-use super::{recorder::Recorder, report::TrialEnd};
+use super::{messages::RecordingMessages, recorder::Recorder, report::TrialEnd};
 
 /// Number of bytes after which the body of a flow with the `bytes` codec is not read further.
 const MAX_DOWNLOAD_BYTES: u64 = 1024 * 1024;
@@ -34,8 +34,11 @@ impl Opener for RecordingOpener {
     fn open_if_changed(&self, spec: &Arc<Spec>, position: Option<&Position>, etag: Option<&str>) -> Opening {
         let (opening, recorder) = (self.opener.open_if_changed(spec, position, etag), Arc::clone(&self.recorder));
         Box::pin(async move {
-            let source = opening.await?;
+            let mut source = opening.await?;
             recorder.recording().was_open = true;
+            if source.messages().is_some() {
+                return Ok(Box::new(RecordingMessages::new(source, recorder)) as Box<dyn Source>);
+            }
             Ok(Box::new(RecordingSource { source, recorder, pieces: VecDeque::new(), end: None }) as Box<dyn Source>)
         })
     }

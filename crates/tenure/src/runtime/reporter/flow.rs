@@ -138,7 +138,9 @@ impl Tracked {
         let (Some(gauge), Some(open)) = (&self.gauge, self.open) else { return false };
         let timers = [&gauge.writing, &gauge.slow, &gauge.repeating, &gauge.incomplete_record];
         let silent = now.since(gauge.silent_since().max(open.silent_since));
-        timers.iter().all(|timer| timer.elapsed(now).is_none()) && open.freshness.is_none_or(|limit| silent < limit)
+        timers.iter().all(|timer| timer.elapsed(now).is_none())
+            && open.freshness.is_none_or(|limit| silent < limit)
+            && gauge.loss(now).is_none()
     }
 
     /// Returns true if the latest report about the flow is still accurate.
@@ -345,6 +347,7 @@ fn vitals(now: Moment, document: &Document, gauge: &Gauge, silent_since: Moment)
         is_polled: document.source.capabilities().reads_bodies,
         blocked: gauge.blocked(),
         remark: gauge.warning(),
+        loss: gauge.loss(now),
         empty_column: empty.and_then(|at| columns?.keys().nth(at as usize).cloned()),
     }
 }

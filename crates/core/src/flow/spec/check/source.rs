@@ -150,6 +150,21 @@ pub(in crate::flow::spec) fn check_own_certificate(
     }
 }
 
+/// Checks a source's `tls_ca`, `tls_cert` and `tls_key`. If TLS is off, `switch` names the setting that turns it on.
+pub(in crate::flow::spec) fn check_tls_files(
+    source: &str,
+    [ca, certificate, key]: [&Option<String>; 3],
+    switch: Option<&str>,
+    problems: &mut ProblemList,
+) {
+    for (name, given) in [("tls_ca", ca), ("tls_cert", certificate), ("tls_key", key)] {
+        if let (Some(_), Some(switch)) = (given, switch) {
+            problems.add(format!("{source}.{name}"), format!("has no effect without {switch}"));
+        }
+    }
+    check_own_certificate(source, certificate.as_ref(), key.as_ref(), problems);
+}
+
 /// Whether `address` has the form `host:port`. Brackets around an IPv6 address are optional.
 pub(in crate::flow::spec) fn is_host_port(address: &str) -> bool {
     let is_host = |host: &str| {

@@ -26,11 +26,14 @@ struct Keys {
     time_at: Option<String>,
     meta: Option<MetaName>,
     header: Option<String>,
+    level: Option<u8>,
+    #[serde(default)]
+    base64: bool,
 }
 
 impl Keys {
     fn into_column<E: de::Error>(self) -> Result<Column, E> {
-        let Keys { at, sql_type, param, date_order, epoch, format, time_at, meta, header } = self;
+        let Keys { at, sql_type, param, date_order, epoch, format, time_at, meta, header, level, base64 } = self;
         let origin = at_most_one([
             ("at", at.is_some()),
             ("param", param.is_some()),
@@ -43,10 +46,16 @@ impl Keys {
             ("format", format.is_some()),
         ])?;
         if let (Some(origin), Some(conversion), None) = (origin, conversion, &at) {
-            return Err(E::custom(format!("`{conversion}` requires `at`; a `{origin}` column takes only a `type`")));
+            return Err(E::custom(format!("`{conversion}` requires `at`, and cannot be used in a `{origin}` column")));
         }
         if time_at.is_some() && format.is_none() {
             return Err(E::custom("`time_at` requires a `format`, such as \"%Y-%m-%d %H:%M:%S\""));
+        }
+        if level.is_some() && meta != Some(MetaName::Topic) {
+            return Err(E::custom("`level` requires `meta: topic`"));
+        }
+        if base64 && header.is_none() && !matches!(meta, Some(MetaName::Key | MetaName::Headers)) {
+            return Err(E::custom("`base64` requires `header`, `meta: headers` or `meta: key`"));
         }
         Ok(match (at, param, meta, header) {
             (Some(at), ..) => match (epoch, format) {
@@ -55,8 +64,8 @@ impl Keys {
                 (None, None) => Column::Typed(TypedColumn { at, sql_type, date_order }),
             },
             (_, Some(param), ..) => Column::Param(ParamColumn { param, sql_type }),
-            (_, _, Some(meta), _) => Column::Meta(MetaColumn { meta, sql_type }),
-            (.., Some(header)) => Column::Header(HeaderColumn { header, sql_type }),
+            (_, _, Some(meta), _) => Column::Meta(MetaColumn { meta, level, base64, sql_type }),
+            (.., Some(header)) => Column::Header(HeaderColumn { header, base64, sql_type }),
             (None, None, None, None) => return Err(E::custom("the key `at` is missing")),
         })
     }

@@ -38,7 +38,7 @@ fn a_mistake_in_a_column_is_named() {
     for (column, expected) in [
         (json!({ "at": "/t", "epoc": "s" }), "unknown field `epoc`"),
         (json!({ "at": "/t", "epoch": "sec" }), "unknown variant `sec`"),
-        (json!({ "meta": "topic" }), "unknown variant `topic`"),
+        (json!({ "meta": "topic" }), "the ingest source has no topic"),
         (json!({ "at": "/t", "epoch": "s", "format": "%F" }), "give `epoch` or `format`, not both"),
         (json!({ "at": "/t", "epoch": "s", "date_order": "dmy" }), "give `date_order` or `epoch`, not both"),
         (json!({ "at": "/t", "meta": "received_at" }), "give `at` or `meta`, not both"),

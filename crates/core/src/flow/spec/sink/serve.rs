@@ -42,6 +42,14 @@ impl SinkSettings for Serve {
                  them; use a database or an http sink",
             );
         }
+        if document.source.capabilities().keeps_position {
+            let kind = document.source.kind();
+            let why = "the reader would not receive the broker's position, and could not resume";
+            problems.add(
+                "sink.serve",
+                format!("cannot be used with the {kind} source, because {why}; use a database or an http sink"),
+            );
+        }
         let url = document.source.url().unwrap_or_default();
         let server = url.split_once("://").map_or(url, |(_, rest)| rest).split(['/', '?']).next().unwrap_or_default();
         let is_from_reader =

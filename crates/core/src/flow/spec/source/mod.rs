@@ -1,9 +1,13 @@
 //! The `source` section of a flow document. Each kind of source is described in a file of its own.
 
+mod broker;
 mod compression;
 mod exec;
 mod http;
 mod ingest;
+mod kafka;
+mod mqtt;
+mod nats;
 mod proxy;
 mod section;
 mod settings;
@@ -11,10 +15,14 @@ mod tcp;
 mod websocket;
 
 pub use self::{
+    broker::{BrokerAddress, BrokerStart, OnGap, TextList},
     compression::Compression,
     exec::Exec,
     http::HttpSource,
     ingest::{Ingest, IngestSignature, IngestSignatureEncoding},
+    kafka::{KafkaSasl, KafkaSource, PartitionShare, SaslMechanism},
+    mqtt::{MqttSource, MqttVersion},
+    nats::NatsSource,
     proxy::{ProxyProtocol, ProxyUrl},
     section::Readers,
     settings::{FeedEnd, SourceCapabilities, SourceSettings},
@@ -36,4 +44,10 @@ section::define_sources! {
     ingest: Ingest(Ingest),
     /// Read the feed from the standard output of a command that the operator has configured in `tenure.toml`.
     exec: Exec(Exec),
+    /// Subscribe to topics of an MQTT broker. Each message is acknowledged after its records are committed.
+    mqtt: Mqtt(MqttSource),
+    /// Read a NATS JetStream stream. The stream sequence is stored in the same transaction as the records.
+    nats: Nats(NatsSource),
+    /// Read a Kafka topic without a consumer group. The offsets are stored in the same transaction as the records.
+    kafka: Kafka(KafkaSource),
 }

@@ -1,6 +1,6 @@
 //! Defines [`Source`] from the list of sources, and implements the behaviour that all sources share.
 
-use std::any::Any;
+use std::{any::Any, cmp::Ordering};
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -140,6 +140,15 @@ impl Source {
     /// Returns the source's `hello`, `keepalive` and `answers` settings.
     pub fn control_messages(&self) -> ControlMessages<'_> {
         self.settings().map(SourceSettings::control_messages).unwrap_or_default()
+    }
+
+    /// See [`SourceSettings::check_position`].
+    ///
+    /// # Errors
+    /// Returns a complete message.
+    pub fn check_position(&self, position: &str, current: Option<&str>) -> Result<Option<Ordering>, String> {
+        let checked = self.settings().map_or(Ok(None), |source| source.check_position(position, current));
+        checked.map_err(|problem| format!("the position {problem}"))
     }
 
     /// Returns the source's URL, if it makes an HTTP request.

@@ -1,11 +1,11 @@
 //! The interface through which a source describes itself to the rest of Tenure.
 
-use std::{any::Any, collections::BTreeMap, time::Duration};
+use std::{any::Any, cmp::Ordering, collections::BTreeMap, time::Duration};
 
 use super::Compression;
 use crate::flow::{
     guarantees::Replay,
-    spec::{Codec, ControlMessages, Document, Hello, ProblemList, Secret, Text, placeholders},
+    spec::{Codec, ControlMessages, Document, Hello, MetaName, ProblemList, Secret, Text, placeholders},
 };
 
 /// The settings of one kind of source. Guarantees, supervision, `tenure explain`, catalogs and the handling of secrets
@@ -29,8 +29,8 @@ pub trait SourceSettings: Any {
         None
     }
 
-    /// Returns the upstream's `host:port`, if the source connects without a URL.
-    fn address(&self) -> Option<&str> {
+    /// Returns the upstream's `host:port`, if the source connects without an HTTP request.
+    fn address(&self) -> Option<String> {
         None
     }
 
@@ -63,6 +63,21 @@ pub trait SourceSettings: Any {
     /// source keeps its own position, or if the `hello`, the URL or a header contains `{position}`.
     fn sends_position(&self, _codec: &Codec) -> bool {
         self.capabilities().keeps_position || has_position_placeholder(self)
+    }
+
+    /// Names what the source's own position refers to, such as a topic. A stored position is discarded when this
+    /// changes. It never contains the upstream's address, so that a broker can move.
+    fn position_scope(&self) -> Option<String> {
+        None
+    }
+
+    /// Checks a position that a user wants a source with its own position to resume from. `current` is the flow's
+    /// position, if it is known. Returns how the new position compares with that one, if they have an order.
+    ///
+    /// # Errors
+    /// Returns the rest of a sentence that starts with "the position".
+    fn check_position(&self, _position: &str, _current: Option<&str>) -> Result<Option<Ordering>, String> {
+        Ok(None)
     }
 
     /// Names the settings in which `{position}` can be used, for `tenure explain`.
@@ -105,6 +120,8 @@ pub struct SourceCapabilities {
     pub keeps_position: bool,
     /// Each message has headers, which `{ header: NAME }` columns can store.
     pub has_headers: bool,
+    /// The facts about each message that `{ meta: NAME }` columns can store, other than `received_at`.
+    pub metadata: &'static [MetaName],
     /// The feed is a series of responses. When one is complete, the flow may send the next request.
     pub repeats_requests: bool,
     /// Each response says whether another page follows.
@@ -126,6 +143,7 @@ impl SourceCapabilities {
         acknowledges: false,
         keeps_position: false,
         has_headers: false,
+        metadata: &[],
         repeats_requests: false,
         has_pages: false,
         poll_interval: None,
@@ -133,6 +151,11 @@ impl SourceCapabilities {
         reads_bodies: false,
         end: FeedEnd::Unknown,
     };
+
+    /// True if each message must be readable without the earlier ones, so that it needs its own CSV header, for example.
+    pub fn has_independent_messages(&self) -> bool {
+        self.is_pushed || self.keeps_position
+    }
 }
 
 /// How a source can tell that its feed is complete. Only a source that can tell may be `finite`.

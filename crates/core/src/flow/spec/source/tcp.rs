@@ -13,7 +13,7 @@ use crate::{
         spec::{
             AnswerRule, ConnectorInfo, ControlMessages, Document, Hello, Keepalive, ProblemList, RowField, Secret,
             Text,
-            check::{check_own_certificate, is_host_port},
+            check::{check_tls_files, is_host_port},
             is_default,
         },
     },
@@ -104,12 +104,8 @@ impl SourceSettings for Tcp {
             let scheme = self.address.split_once("://").map_or("", |_| "; remove the scheme and ://");
             problems.add("source.tcp.address", format!("{:?} is not host:port{scheme}", self.address));
         }
-        for (name, given) in [("tls_ca", &self.tls_ca), ("tls_cert", &self.tls_cert), ("tls_key", &self.tls_key)] {
-            if given.is_some() && !self.tls {
-                problems.add(format!("source.tcp.{name}"), "has no effect without tls: true");
-            }
-        }
-        check_own_certificate("source.tcp", self.tls_cert.as_ref(), self.tls_key.as_ref(), problems);
+        let files = [&self.tls_ca, &self.tls_cert, &self.tls_key];
+        check_tls_files("source.tcp", files, (!self.tls).then_some("tls: true"), problems);
         check_proxy("source.tcp.proxy", self.proxy.as_ref(), problems);
         document.check_control_messages("source.tcp", self.control_messages(), problems);
         if self.keepalive.as_ref().is_some_and(|keepalive| keepalive.send.is_none()) {
@@ -125,8 +121,8 @@ impl SourceSettings for Tcp {
         [&self.tls_ca, &self.tls_cert, &self.tls_key].into_iter().filter_map(Option::as_deref).collect()
     }
 
-    fn address(&self) -> Option<&str> {
-        Some(&self.address)
+    fn address(&self) -> Option<String> {
+        Some(self.address.clone())
     }
 
     fn proxy(&self) -> Option<&Text> {

@@ -1,0 +1,87 @@
+//! Opens the source for a message broker, if this build has it.
+
+#![cfg_attr(
+    not(all(feature = "kafka", feature = "mqtt", feature = "nats")),
+    allow(dead_code, reason = "only the sources of those features use these items")
+)]
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::future::BoxFuture;
+use tenure_core::flow::{
+    Reason, Spec,
+    reason::Code,
+    spec::{Secret, SourceSettings},
+};
+
+use super::{MessageSource, Source, SourceSecrets, upstreams::ConnectionAttempt};
+use crate::{compression::max_message_bytes, net::tls::Trust};
+
+/// An open source of a broker's messages.
+pub(super) trait BrokerSource: MessageSource + Source {}
+
+impl<S: MessageSource> BrokerSource for S {}
+
+/// The inputs of one attempt to connect to a broker.
+pub(super) struct BrokerOpening {
+    pub(super) spec: Arc<Spec>,
+    /// The stored position, which is never empty.
+    pub(super) position: Option<Box<str>>,
+    pub(super) secrets: SourceSecrets,
+    pub(super) trust: Trust,
+    pub(super) call: ConnectionAttempt,
+    pub(super) timeout: Duration,
+    /// See [`Sources::for_preview`](super::opener::Sources::for_preview).
+    pub(super) is_preview: bool,
+}
+
+impl BrokerOpening {
+    /// Connects within the timeout.
+    pub(super) fn open(self) -> BoxFuture<'static, Result<Box<dyn BrokerSource>, Reason>> {
+        let (kind, timeout) = (self.spec.source.kind(), self.timeout);
+        let late = format!(
+            "{} did not respond within {timeout:?}; check that it is the address of the {kind} broker, and whether it \
+             requires TLS",
+            self.call.address()
+        );
+        let opening: BoxFuture<'static, _> = match kind {
+            #[cfg(feature = "kafka")]
+            "kafka" => Box::pin(super::kafka::open(self)),
+            #[cfg(feature = "mqtt")]
+            "mqtt" => Box::pin(super::mqtt::open(self)),
+            #[cfg(feature = "nats")]
+            "nats" => Box::pin(super::nats::open(self)),
+            _ => Box::pin(std::future::ready(Err(failed(format!(
+                "this build of Tenure has no {kind} source; use a release package, or build with `--features {kind}`"
+            ))))),
+        };
+        Box::pin(async move {
+            tokio::time::timeout(timeout, opening).await.map_err(|_| Reason::new(Code::SourceUnreachable, late))?
+        })
+    }
+
+    /// Returns the source's settings.
+    pub(super) fn settings<T: SourceSettings>(&self) -> &T {
+        self.spec.source.get().expect("each kind of broker is opened by its own module")
+    }
+
+    /// Returns the value of an optional secret.
+    pub(super) fn secret(&self, secret: Option<&Secret>) -> Result<Option<String>, Reason> {
+        secret.map(|secret| self.secrets.value(secret).map(str::to_owned)).transpose()
+    }
+
+    /// Returns the size above which a message is rejected.
+    pub(super) fn max_message_bytes(&self) -> usize {
+        max_message_bytes(&self.spec.codec) as usize
+    }
+}
+
+pub(super) fn failed(detail: impl Into<String>) -> Reason {
+    Reason::new(Code::SourceFailed, detail)
+}
+
+/// Returns 16 random hexadecimal digits, for a name that no other client of the broker uses.
+pub(super) fn random_name() -> Result<String, Reason> {
+    let number = getrandom::u64().map_err(|error| failed(format!("cannot get random bytes on this node: {error}")))?;
+    Ok(format!("{number:016x}"))
+}

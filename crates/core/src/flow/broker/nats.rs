@@ -1,0 +1,181 @@
+//! Tracks a flow's position in a JetStream stream.
+//!
+//! The server silently starts at the nearest message that it has, so the flow has to detect deleted messages and a
+//! recreated stream itself.
+
+use std::{cmp::Ordering, fmt};
+
+use super::{Loss, direction, named_start, position_lost};
+use crate::flow::{
+    Reason,
+    spec::{BrokerStart, NatsSource},
+};
+
+const POSITION_FORMS: &str = "must be earliest, latest, or the stream sequence of the last message that counts as read";
+
+/// Identifies a message. A recreated stream reuses sequence numbers, but not their times.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct StreamMessageId {
+    /// The stream sequence.
+    pub sequence: u64,
+    /// When the stream received the message, in nanoseconds since 1970.
+    pub time: u64,
+}
+
+/// The server's description of a stream.
+#[derive(Clone, Copy, Debug)]
+pub struct StreamState {
+    /// The oldest message. In an empty stream, its sequence is 0 or that of the next message.
+    pub first: StreamMessageId,
+    /// The newest message that the stream has had.
+    pub last: StreamMessageId,
+    /// When the stream was created, in nanoseconds since 1970. An update or a restart can make this later.
+    pub created: u64,
+}
+
+/// A position in a stream.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum StreamPosition {
+    /// After this sequence, with nothing known about the stream. Written as the number.
+    Sequence(u64),
+    /// After this message, which the flow has read. Written as `[sequence,time]`.
+    Read(StreamMessageId),
+    /// After a sequence that the flow has skipped, in the stream that had this message. Written as
+    /// `[sequence,time,skipped]`.
+    Skipped(StreamMessageId, u64),
+}
+
+impl StreamPosition {
+    /// Parses the text form.
+    pub fn parse(text: &str) -> Option<StreamPosition> {
+        if let Ok(sequence) = text.trim().parse() {
+            return Some(StreamPosition::Sequence(sequence));
+        }
+        match *serde_json::from_str::<Vec<u64>>(text).ok()? {
+            [sequence, time] => Some(StreamPosition::Read(StreamMessageId { sequence, time })),
+            [sequence, time, skipped] => Some(StreamPosition::Skipped(StreamMessageId { sequence, time }, skipped)),
+            _ => None,
+        }
+    }
+
+    /// Returns the position from which a flow continues in the stream.
+    ///
+    /// # Errors
+    /// Fails with `position_lost` if the `stored` position is not part of this stream's history.
+    pub fn resume(source: &NatsSource, stored: Option<&str>, stream: &StreamState) -> Result<StreamPosition, Reason> {
+        let position = match stored.map_or(Some(source.start), named_start) {
+            Some(BrokerStart::Latest) if stream.last.time > 0 => {
+                StreamPosition::Skipped(stream.last, stream.last.sequence)
+            }
+            Some(BrokerStart::Latest) => StreamPosition::Sequence(stream.last.sequence),
+            Some(BrokerStart::Earliest) => StreamPosition::Sequence(stream.first.sequence.saturating_sub(1)),
+            None => stored
+                .and_then(StreamPosition::parse)
+                .ok_or_else(|| position_lost(format!("the position {POSITION_FORMS}")))?,
+        };
+        if position.sequence() > stream.last.sequence {
+            return Err(position_lost(format!(
+                "stream {} ends at sequence {}, but the flow's position is {}; the stream may have been recreated",
+                source.stream,
+                stream.last.sequence,
+                position.sequence()
+            )));
+        }
+        let predates_stream = |known: &StreamMessageId| {
+            stream.first.sequence <= known.sequence && stream.first.time > known.time && stream.created > known.time
+        };
+        position.message().filter(predates_stream).map_or(Ok(position), |known| Err(other_history(source, known)))
+    }
+
+    /// Returns the last sequence that the flow has read or skipped.
+    pub fn sequence(self) -> u64 {
+        match self {
+            StreamPosition::Sequence(sequence) | StreamPosition::Skipped(_, sequence) => sequence,
+            StreamPosition::Read(message) => message.sequence,
+        }
+    }
+
+    fn message(self) -> Option<StreamMessageId> {
+        match self {
+            StreamPosition::Sequence(_) => None,
+            StreamPosition::Read(message) | StreamPosition::Skipped(message, _) => Some(message),
+        }
+    }
+
+    /// Returns the sequence at which a consumer must start. The last message is requested again, to compare its time.
+    pub fn start_sequence(self) -> u64 {
+        if let StreamPosition::Read(message) = self {
+            message.sequence.max(1)
+        } else {
+            self.sequence().saturating_add(1)
+        }
+    }
+
+    /// Moves over the sequences up to `through`, which the server has not delivered. `first` is the stream's first
+    /// sequence at some time after the server skipped them. Returns the part that retention has deleted.
+    ///
+    /// # Errors
+    /// Fails without moving if there is such a part, and the source has `on_gap: stop`.
+    pub fn skip(&mut self, source: &NatsSource, through: u64, first: u64) -> Result<Option<Loss>, Reason> {
+        let (before, last_deleted) = (self.sequence(), through.min(first.saturating_sub(1)));
+        if through <= before {
+            return Ok(None);
+        }
+        let loss = (last_deleted > before).then(|| {
+            let doubt = source.subject.as_ref().map(|it| format!("; some may have matched the subject {it}"));
+            Loss {
+                count: doubt.is_none().then_some(last_deleted - before),
+                detail: format!(
+                    "stream {} deleted the sequences {} to {last_deleted} before the flow read them{}",
+                    source.stream,
+                    before + 1,
+                    doubt.unwrap_or_default()
+                ),
+                position_before: Some(before.to_string()),
+                position_after: Some(last_deleted.to_string()),
+            }
+        });
+        let loss = loss.map(|loss| loss.allowed_by(source.on_gap)).transpose()?;
+        *self = self.message().map_or(StreamPosition::Sequence(through), |it| StreamPosition::Skipped(it, through));
+        Ok(loss)
+    }
+
+    /// Moves over a delivered message. Returns false if the flow has read it before. Call [`StreamPosition::skip`] first
+    /// if the message does not directly follow the position.
+    ///
+    /// # Errors
+    /// Fails with `position_lost` if the flow has read another message with the same sequence.
+    pub fn read(&mut self, source: &NatsSource, message: StreamMessageId) -> Result<bool, Reason> {
+        if message.sequence > self.sequence() {
+            *self = StreamPosition::Read(message);
+            return Ok(true);
+        }
+        if *self == StreamPosition::Read(message) { Ok(false) } else { Err(other_history(source, message)) }
+    }
+}
+
+fn other_history(source: &NatsSource, message: StreamMessageId) -> Reason {
+    position_lost(format!(
+        "sequence {} of stream {} is not the message that the flow read; the stream was recreated or has lost messages",
+        message.sequence, source.stream
+    ))
+}
+
+impl fmt::Display for StreamPosition {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            StreamPosition::Sequence(sequence) => write!(f, "{sequence}"),
+            StreamPosition::Read(it) => write!(f, "[{},{}]", it.sequence, it.time),
+            StreamPosition::Skipped(it, skipped) => write!(f, "[{},{},{skipped}]", it.sequence, it.time),
+        }
+    }
+}
+
+/// See [`SourceSettings::check_position`](crate::flow::spec::SourceSettings::check_position).
+pub(crate) fn check_seek(position: &str, current: Option<&str>) -> Result<Option<Ordering>, String> {
+    if let Some(start) = named_start(position) {
+        return Ok(Some(direction(start)));
+    }
+    let sequence = StreamPosition::parse(position).ok_or(POSITION_FORMS)?.sequence();
+    Ok(current.and_then(StreamPosition::parse).map(|current| sequence.cmp(&current.sequence())))
+}

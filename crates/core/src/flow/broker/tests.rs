@@ -1,0 +1,152 @@
+use std::cmp::Ordering;
+
+use proptest::prelude::*;
+use serde_json::{from_value, json};
+
+use super::{kafka::*, mqtt::*, nats::*};
+use crate::flow::{
+    reason::Code,
+    spec::{BrokerStart, KafkaSource, MqttSource, NatsSource, OnGap, SourceSettings},
+};
+
+fn nats() -> NatsSource {
+    from_value(json!({ "url": "nats://h", "stream": "S" })).unwrap()
+}
+
+fn kafka() -> KafkaSource {
+    from_value(json!({ "brokers": "h", "topic": "t" })).unwrap()
+}
+
+fn mqtt(topics: &str) -> MqttSource {
+    from_value(json!({ "url": "mqtt://h", "topics": topics, "version": "3.1.1" })).unwrap()
+}
+
+/// Returns a stream that has received one message per nanosecond since it was created.
+fn stream(created: u64, first: u64, last: u64) -> StreamState {
+    let id = |sequence| StreamMessageId { sequence, time: created + sequence };
+    StreamState { first: id(first), last: id(last), created }
+}
+
+fn topic(id: &str, offsets: &[(i64, i64)]) -> TopicState {
+    TopicState { id: Some(id.to_owned()), offsets: (0..).zip(offsets.iter().map(|(from, to)| *from..*to)).collect() }
+}
+
+proptest! {
+    /// Each step publishes and deletes messages. A new holder then reads some, and either commits or is killed.
+    #[test]
+    fn every_message_is_stored_once_or_counted_as_lost(
+        steps in prop::collection::vec((0..9_u64, 0..9_u64, 0..9_usize, any::<bool>()), 0..30),
+    ) {
+        let (mut deleted, mut published) = (0, 0);
+        let mut sinks = ["0", "0:0"].map(|position| (position.to_owned(), Vec::new(), 0));
+        for (publishes, deletes, reads, commits) in steps.into_iter().chain([(0, 0, usize::MAX, true)]) {
+            published += publishes;
+            deleted = published.min(deleted + deletes);
+            let [mut of_nats, mut of_kafka] = sinks.clone();
+
+            let mut at = StreamPosition::resume(&nats(), Some(&of_nats.0), &stream(0, deleted + 1, published)).unwrap();
+            let delivered = at.start_sequence().max(deleted + 1)..=published;
+            of_nats.2 += at.skip(&nats(), deleted, deleted + 1).unwrap().map_or(0, |loss| loss.count.unwrap());
+            let is_new = |&sequence: &u64| at.read(&nats(), StreamMessageId { sequence, time: sequence }).unwrap();
+            of_nats.1.extend(delivered.filter(is_new).take(reads));
+            of_nats.0 = at.to_string();
+
+            let state = topic("a", &[(deleted as i64, published as i64)]);
+            let mut at = TopicPosition::resume(&kafka(), Some(&of_kafka.0), &state).unwrap();
+            of_kafka.2 += at.skip_deleted(&kafka(), &state).unwrap().map_or(0, |loss| loss.count.unwrap());
+            let delivered = at.next[&0] as u64 + 1..=published;
+            of_kafka.1.extend(delivered.filter(|next| at.advance(0, *next as i64)).take(reads));
+            of_kafka.0 = at.to_string();
+
+            if commits {
+                sinks = [of_nats, of_kafka];
+            }
+        }
+        prop_assert_eq!(&sinks[0].1, &sinks[1].1);
+        for (_, rows, lost) in sinks {
+            prop_assert!(rows.is_sorted_by(|a, b| a < b));
+            prop_assert_eq!(rows.len() as u64 + lost, published);
+        }
+    }
+}
+
+#[test]
+fn a_recreated_stream_is_detected_however_long_it_has_become() {
+    for stored in ["[10,10]", "[10,10,20]"] {
+        for last in [5, 500] {
+            let error = StreamPosition::resume(&nats(), Some(stored), &stream(1_000, 1, last)).unwrap_err();
+            assert_eq!(error.code, Code::PositionLost);
+        }
+        StreamPosition::resume(&nats(), Some(stored), &StreamState { created: 1_000, ..stream(0, 1, 50) }).unwrap();
+    }
+    let replaced = StreamPosition::parse("[10,10]").unwrap().read(&nats(), StreamMessageId { sequence: 10, time: 99 });
+    assert_eq!(replaced.unwrap_err().code, Code::PositionLost);
+}
+
+#[test]
+fn a_jump_in_a_stream_is_a_loss_only_below_its_first_sequence() {
+    let filtered = NatsSource { subject: Some("a".into()), ..nats() };
+    let mut position = StreamPosition::parse("[10,7]").unwrap();
+    assert_eq!(position.skip(&filtered, 20, 11), Ok(None));
+    assert!(position.skip(&NatsSource { on_gap: OnGap::Stop, ..nats() }, 30, 25).is_err());
+    assert_eq!(position.to_string(), "[10,7,20]");
+    let loss = position.skip(&filtered, 30, 25).unwrap().unwrap();
+    assert!(loss.count.is_none() && loss.detail.contains("21 to 24"), "{loss:?}");
+}
+
+#[test]
+fn a_new_partition_is_read_from_its_start_and_another_topic_is_refused() {
+    let source = KafkaSource { start: BrokerStart::Latest, ..kafka() };
+    let stored = TopicPosition::resume(&source, None, &topic("a", &[(2, 9)])).unwrap().to_string();
+    assert_eq!(stored, r#"{"next":{"0":9},"id":"a"}"#);
+    let grown = topic("a", &[(2, 10), (0, 4)]);
+    let position = TopicPosition::resume(&source, Some(&stored), &grown).unwrap();
+    assert_eq!((position.next[&1], position.lag(&grown)), (0, 5));
+    assert_eq!(position.out_of_range(&source, 0, &topic("a", &[(0, 3)])).code, Code::PositionLost);
+    assert_eq!(position.out_of_range(&source, 0, &topic("a", &[(10, 30)])).code, Code::SourceClosed);
+    let error = TopicPosition::resume(&source, Some(&stored), &topic("b", &[(0, 99)])).unwrap_err();
+    assert_eq!(error.code, Code::PositionLost);
+}
+
+#[test]
+fn shares_split_the_partitions_and_an_empty_share_is_an_error() {
+    let of =
+        |share: &str, count| partitions(&KafkaSource { share: share.to_owned().try_into().ok(), ..kafka() }, count);
+    assert_eq!([of("1/2", 5), of("2/2", 5)], [Ok(vec![0, 2, 4]), Ok(vec![1, 3])]);
+    assert!(of("4/4", 3).unwrap_err().detail.contains("fewer shares"));
+    assert!(of("1/1", i32::MAX).unwrap_err().detail.contains("split the topic"));
+}
+
+#[test]
+fn a_seek_is_checked_and_has_a_direction() {
+    let seek = |position| kafka().check_position(position, Some(r#"{"next":{"0":5,"1":5}}"#));
+    let directions = ["0:1, 1=5", "LATEST", "0:1,1:9"].map(|position| seek(position).unwrap());
+    assert_eq!(directions, [Some(Ordering::Less), Some(Ordering::Greater), None]);
+    assert!(seek("0:1").unwrap_err().contains("partition 1"));
+    assert!(seek("7").is_err() && seek("0:-1,1:1").is_err());
+    assert_eq!(nats().check_position("9", Some("[10,7]")), Ok(Some(Ordering::Less)));
+    assert!(nats().check_position("-1", None).is_err() && mqtt("a").check_position("1", None).is_err());
+}
+
+#[test]
+fn a_missing_session_is_a_loss_only_if_the_flow_had_one() {
+    let resume = |id, stored, is_present| MqttSubscription::resume(&mqtt("a"), id, stored, is_present);
+    let stored = resume("c", None, false).unwrap().position();
+    assert!(resume("c", Some(&stored), true).is_ok() && resume("c", Some(NO_SESSION), false).is_ok());
+    assert!(resume("c", Some(&stored), false).unwrap_err().detail.contains("no longer has the session"));
+    assert!(resume("d", Some(&stored), true).unwrap_err().detail.contains("client ID has changed"));
+}
+
+#[test]
+fn retained_messages_are_skipped_only_for_filters_that_have_had_all_of_them() {
+    let resume = |topics, stored: &str| MqttSubscription::resume(&mqtt(topics), "c", Some(stored), true).unwrap();
+    let mut first = resume("a/+", NO_SESSION);
+    assert!(resume("a/+", &first.position()).wants("a/1", true));
+    first.end_retained();
+    let second = resume("a/+, $share/g/b/#", &first.position());
+    let messages = [("a/1", true), ("a/1", false), ("b", true), ("a/1/2", false), ("", false)];
+    assert_eq!(
+        messages.map(|(topic, is_retained)| second.wants(topic, is_retained)),
+        [false, true, true, false, false]
+    );
+}

@@ -1,0 +1,211 @@
+//! The `kafka` source.
+
+use std::{cmp::Ordering, fmt};
+
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    BrokerStart, OnGap, SourceCapabilities, SourceSettings, TextList,
+    broker::{check_name, log_notes, with_port},
+};
+use crate::{
+    flow::{
+        broker::kafka::check_seek,
+        guarantees::Replay,
+        spec::{ConnectorInfo, Document, MetaName, ProblemList, RowField, Secret, check::check_tls_files, is_default},
+    },
+    version::Release,
+};
+
+const DEFAULT_PORT: u16 = 9092;
+/// Maximum number of entries in `brokers`. The client starts a thread for each.
+const MAX_BOOTSTRAP_BROKERS: usize = 16;
+/// Kafka's limit for the length of a topic's name.
+const MAX_TOPIC_BYTES: usize = 249;
+
+/// A source that reads the committed messages of a Kafka topic.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct KafkaSource {
+    /// The bootstrap servers, each as `host:port`, as a list or separated by commas. The default port is 9092.
+    pub brokers: TextList,
+    /// The name of the topic. Tenure never creates it.
+    pub topic: String,
+    /// Read only a part of the topic, so that several flows can share it. `1/4` reads the partitions 0, 4, 8 and so on,
+    /// and `2/4` reads 1, 5, 9. Default: all partitions.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    #[schemars(with = "Option<String>")]
+    pub share: Option<PartitionShare>,
+    /// The SASL login. Default: none.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub sasl: Option<KafkaSasl>,
+    /// Where to start if the flow has no stored position. Default: `earliest`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub start: BrokerStart,
+    /// What to do if the broker has deleted messages that the flow has not read. Default: `continue`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub on_gap: OnGap,
+    /// Whether to encrypt the connections with TLS, and verify the brokers' certificates. Default: `false`.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub tls: bool,
+    /// Path of a PEM file with the certificate authorities to trust. Default: those of the system.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tls_ca: Option<String>,
+    /// Path of a PEM file with the client certificate, for brokers that require one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tls_cert: Option<String>,
+    /// Path of a PEM file with the private key for `tls_cert`. Default: the key is read from the `tls_cert` file.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub tls_key: Option<String>,
+}
+
+/// A SASL login for Kafka.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct KafkaSasl {
+    /// The SASL mechanism, in lower or upper case.
+    pub mechanism: SaslMechanism,
+    /// The user name.
+    pub user: String,
+    /// The password, as a secret.
+    pub password: Secret,
+}
+
+/// A SASL mechanism.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
+pub enum SaslMechanism {
+    /// Sends the password as it is, so use it only with TLS.
+    #[serde(rename = "plain", alias = "PLAIN")]
+    Plain,
+    /// SCRAM with SHA-256.
+    #[serde(rename = "scram-sha-256", alias = "SCRAM-SHA-256")]
+    ScramSha256,
+    /// SCRAM with SHA-512.
+    #[serde(rename = "scram-sha-512", alias = "SCRAM-SHA-512")]
+    ScramSha512,
+}
+
+/// One of several equal parts of a topic's partitions, written as `1/4`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(try_from = "String", into = "String")]
+pub struct PartitionShare {
+    /// Counts from 1.
+    number: u16,
+    of: u16,
+}
+
+impl TryFrom<String> for PartitionShare {
+    type Error = String;
+
+    fn try_from(text: String) -> Result<PartitionShare, String> {
+        match text.split_once('/').map(|(number, of)| (number.trim().parse(), of.trim().parse())) {
+            Some((Ok(number), Ok(of))) if (1..=of).contains(&number) => Ok(PartitionShare { number, of }),
+            _ => Err(format!("{text:?} is not a share; for four flows, write 1/4, 2/4, 3/4 and 4/4")),
+        }
+    }
+}
+
+impl From<PartitionShare> for String {
+    fn from(share: PartitionShare) -> String {
+        share.to_string()
+    }
+}
+
+impl fmt::Display for PartitionShare {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.number, self.of)
+    }
+}
+
+impl KafkaSource {
+    pub(super) const INFO: ConnectorInfo = ConnectorInfo {
+        key: "kafka",
+        added: &[("source.kafka", Release(0, 3, 0))],
+        secret_fields: &["sasl.password"],
+        row_fields: &[
+            ("brokers.**", RowField::Plain("host:9092")),
+            ("topic", RowField::TEXT),
+            ("share", RowField::Plain("1/1")),
+            ("sasl.mechanism", RowField::Plain("plain")),
+            ("sasl.user", RowField::TEXT),
+            ("sasl.password.value", RowField::Secret),
+            ("start", RowField::Plain("earliest")),
+            ("on_gap", RowField::Plain("continue")),
+            ("tls", RowField::TEXT),
+        ],
+    };
+
+    /// Returns the `host:port` of each bootstrap server.
+    pub fn servers(&self) -> Vec<String> {
+        self.brokers.items().into_iter().filter_map(|server| with_port(server, DEFAULT_PORT)).collect()
+    }
+
+    /// True if the partition belongs to the flow's share of the topic.
+    pub fn reads(&self, partition: i32) -> bool {
+        self.share.is_none_or(|share| partition % i32::from(share.of) + 1 == i32::from(share.number))
+    }
+}
+
+impl SourceSettings for KafkaSource {
+    fn capabilities(&self) -> SourceCapabilities {
+        use MetaName::{Headers, Key, Offset, Partition, Time, Topic};
+        let metadata = &[Topic, Key, Partition, Offset, Time, Headers];
+        SourceCapabilities { keeps_position: true, has_headers: true, metadata, ..SourceCapabilities::STREAM }
+    }
+
+    fn check(&self, _document: &Document, problems: &mut ProblemList) {
+        let count = self.brokers.items().len();
+        if !(1..=MAX_BOOTSTRAP_BROKERS).contains(&count) || self.servers().len() != count {
+            let message = format!("must be 1 to {MAX_BOOTSTRAP_BROKERS} servers, each as host:port without a scheme");
+            problems.add("source.kafka.brokers", message);
+        }
+        let is_legal = self.topic.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte));
+        if !is_legal || !(1..=MAX_TOPIC_BYTES).contains(&self.topic.len()) {
+            let message = format!("must be one topic's name: 1 to {MAX_TOPIC_BYTES} letters, digits, '.', '_' or '-'");
+            problems.add("source.kafka.topic", message);
+        }
+        self.sasl.iter().for_each(|sasl| check_name("source.kafka.sasl.user", &sasl.user, problems));
+        let files = [&self.tls_ca, &self.tls_cert, &self.tls_key];
+        check_tls_files("source.kafka", files, (!self.tls).then_some("tls: true"), problems);
+    }
+
+    fn visit_secrets(&mut self, visit: &mut dyn FnMut(&str, &mut Secret)) {
+        self.sasl.iter_mut().for_each(|sasl| visit("password", &mut sasl.password));
+    }
+
+    fn files(&self) -> Vec<&str> {
+        [&self.tls_ca, &self.tls_cert, &self.tls_key].into_iter().filter_map(Option::as_deref).collect()
+    }
+
+    fn address(&self) -> Option<String> {
+        self.servers().into_iter().next()
+    }
+
+    fn position_scope(&self) -> Option<String> {
+        Some(format!("kafka:{}", self.topic))
+    }
+
+    fn check_position(&self, position: &str, current: Option<&str>) -> Result<Option<Ordering>, String> {
+        check_seek(self, position, current)
+    }
+
+    fn qualifier(&self) -> Option<&'static str> {
+        self.tls.then_some("with TLS")
+    }
+
+    fn notes(&self, document: &Document, _replay: Replay) -> Vec<String> {
+        let mut notes = log_notes(document, self.start, self.on_gap);
+        notes.push("only committed messages are read, so an open transaction delays the rest of its partition".into());
+        notes.push("the flow joins no consumer group, so Kafka's tools show no lag; use `tenure flow show`".into());
+        if let Some(share) = self.share.filter(|share| share.of > 1) {
+            notes.push(format!(
+                "`share`: this flow reads share {share} of the partitions; each other share needs a flow"
+            ));
+        }
+        if !self.tls && self.sasl.as_ref().is_some_and(|sasl| sasl.mechanism == SaslMechanism::Plain) {
+            notes.push("without `tls: true`, the mechanism `plain` sends the password unencrypted".into());
+        }
+        notes
+    }
+}
