@@ -39,7 +39,7 @@ fn zone(index: usize) -> Labels {
 /// Who wants the last zone has a document that older nodes cannot read.
 fn require(zone_index: usize) -> Require {
     let release = if zone_index + 1 == ZONES.len() { Release(0, 2, 0) } else { Release::default() };
-    Require { labels: zone(zone_index), release }
+    Require { labels: zone(zone_index), release, ..Require::default() }
 }
 
 fn view(draw: &mut Draw<'_>) -> PlacementInput {
@@ -66,6 +66,7 @@ fn node(number: usize, draw: &mut Draw<'_>) -> NodeSlot {
         session: SessionId(number as u64 + 1),
         labels: if labels < ZONES.len() { zone(labels) } else { Labels::new() },
         release: Release(0, 1 + number as u16 % 2, 0),
+        features: Default::default(),
         capacity,
         state,
     }
@@ -153,6 +154,7 @@ fn is_true(view: &PlacementInput, flow: &FlowSlot, why: &NoPlace, after: &[u64])
     let is_so = match why {
         NoPlace::NoNodes => view.nodes.is_empty(),
         NoPlace::Labels { missing, .. } => fitting().count() == 0 && !missing.is_empty() && !view.nodes.is_empty(),
+        NoPlace::NotBuilt { needs } => fitting().count() == 0 && !needs.is_empty(),
         NoPlace::Older { needs } => {
             let mut labelled = view.nodes.iter().filter(|node| node.is_labelled(&wanted.labels)).peekable();
             labelled.peek().is_some() && labelled.all(|node| node.release < *needs)

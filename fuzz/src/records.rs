@@ -150,6 +150,7 @@ pub(crate) fn record_seeds() -> Vec<Vec<u8>> {
         leaving: true,
         suspected: false,
         self_check: None,
+        features: Default::default(),
         version: "1".to_owned(),
         lease: 3,
     };

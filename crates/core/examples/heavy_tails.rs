@@ -187,6 +187,7 @@ fn input(nodes: usize, flows: usize) -> PlacementInput {
         labels: Labels::new(),
         capacity: None,
         release: Default::default(),
+        features: Default::default(),
         state: SlotState::Open,
     };
     let flow = |n: usize| FlowSlot {

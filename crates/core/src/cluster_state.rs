@@ -6,6 +6,7 @@ use std::{collections::BTreeMap, fmt, sync::Arc};
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    features::Features,
     id::{CatalogName, FlowId, NodeName, Revision, SessionId},
     mirror::Absorb,
     record::{
@@ -96,6 +97,13 @@ impl ClusterState {
     /// Returns true if `session` is the node's current session in the store.
     pub fn is_live(&self, node: &NodeName, session: SessionId) -> bool {
         self.session(node) == Some(session)
+    }
+
+    /// Returns true if there are live nodes that run flows, and none of them has all of these features. Without any such
+    /// node, it is not known yet which build will run the flows.
+    pub fn lacks(&self, features: Features) -> bool {
+        let mut nodes = self.nodes.values().filter(|node| node.value.runs_flows).peekable();
+        nodes.peek().is_some() && !nodes.any(|node| node.value.features.contains(features))
     }
 
     /// Returns the live nodes, each with its software version.

@@ -22,6 +22,7 @@ mod catalog_document;
 pub mod checkpoint;
 pub mod control_plane;
 pub mod director;
+pub mod features;
 pub mod fitness;
 pub mod flow;
 pub mod flow_status;

@@ -22,6 +22,7 @@ use prometheus_client::registry::Registry;
 use tenure_core::{
     catalog::{CatalogDocument, ListDigest, Survey},
     control_plane::registry::{ControlPlaneRegistry, RegistryChange, RegistryDenial, Requester},
+    features::Features,
     flow::{Document, Reason, Spec, spec::Secret},
     id::{CatalogName, FlowId, NodeName, Revision},
     moment::Moment,
@@ -340,6 +341,8 @@ pub enum BackendError {
     Raced,
     /// A live node runs an older release that cannot read the document. Nothing was changed.
     OlderNode(Unread),
+    /// No live node that runs flows was built with the features that the document needs. Nothing was changed.
+    MissingFeature(Features),
     /// The flow is managed by this catalog. Nothing was changed.
     Owned(CatalogName),
     /// The flow is managed by a dataspace control plane, or its ID is reserved for such flows. Nothing was changed.
@@ -368,6 +371,11 @@ impl fmt::Display for BackendError {
             }
             BackendError::Raced => f.write_str("the record was modified concurrently by another request"),
             BackendError::OlderNode(unread) => write!(f, "{unread}"),
+            BackendError::MissingFeature(needs) => write!(
+                f,
+                "the document needs the feature {needs}, but no live node that runs flows was built with it; {}",
+                needs.remedy()
+            ),
             BackendError::Owned(catalog) => {
                 write!(f, "the flow belongs to the catalog {catalog}; change or remove its row in the catalog instead")
             }

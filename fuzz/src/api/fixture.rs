@@ -104,6 +104,7 @@ impl FakeBackend {
                 leaving: false,
                 suspected: false,
                 self_check: None,
+                features: Default::default(),
                 version: "0".to_owned(),
                 lease: 1,
             };

@@ -48,6 +48,7 @@ fn node(peer: bool, session: SessionId) -> Stored<Arc<Node>> {
         leaving: false,
         suspected: false,
         self_check: None,
+        features: Default::default(),
         version: text(),
         lease: 0,
     };

@@ -9,6 +9,7 @@ use std::{
 use super::{CheckStage, Failure, MAX_FAILURES, Needs, SelfCheck, Testimony};
 use crate::{
     cluster_state::ClusterState,
+    features::Features,
     flow::{Document, Reason},
     id::{FlowId, NodeName},
     moment::Moment,
@@ -65,6 +66,7 @@ pub struct Inspector {
 struct Case {
     flow: FlowId,
     require: Labels,
+    features: Features,
     /// The error from the check, or `None` before the first result.
     error: Option<Reason>,
     since: Moment,
@@ -94,6 +96,7 @@ impl Inspector {
         let case = Case {
             flow: document.id.clone(),
             require: document.placement.require.clone(),
+            features: Features::of_flow(document),
             error: None,
             since: now,
             witnesses: Vec::new(),
@@ -203,7 +206,7 @@ impl Case {
         if is_contradicted {
             return true;
         }
-        self.witnesses = witnesses(cluster, me, &self.require);
+        self.witnesses = witnesses(cluster, me, &self.require, self.features);
         // Other nodes cannot repeat the check until this node has published the failure in the store. Until then, keep
         // restarting the timeout for their results. At startup, publishing can take a long time.
         let published = cluster.nodes.get(me).and_then(|node| node.value.self_check.as_ref());
@@ -230,9 +233,10 @@ impl Case {
 /// Chooses the witnesses, which are the other nodes that will repeat a check. Only nodes that could run the flow
 /// qualify, and fit nodes are preferred. The two oldest nodes and the newest node are chosen, so that both old and new
 /// nodes take part during a rolling deployment.
-fn witnesses(cluster: &ClusterState, me: &NodeName, require: &Labels) -> Vec<NodeName> {
+fn witnesses(cluster: &ClusterState, me: &NodeName, require: &Labels, features: Features) -> Vec<NodeName> {
     let mut able: Vec<_> = (cluster.nodes.iter())
         .filter(|(name, node)| *name != me && node.value.can_witness() && node.value.has_labels(require))
+        .filter(|(_, node)| node.value.features.contains(features))
         .collect();
     if able.iter().any(|(_, node)| node.value.is_fit()) {
         able.retain(|(_, node)| node.value.is_fit());

@@ -56,6 +56,7 @@ impl Cluster {
             suspected: false,
             self_check: Some(self.inspectors[node].report()),
             version: "0.3.0".to_owned(),
+            features: Default::default(),
             lease: 1,
         };
         self.state.nodes.insert(name(node), Stored::fresh(Arc::new(record), Revision(node as u64 + 1)));

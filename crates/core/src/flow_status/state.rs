@@ -305,6 +305,7 @@ mod tests {
             leaving: false,
             suspected: false,
             self_check: None,
+            features: Default::default(),
             version: text(),
             lease: 1,
         }

@@ -7,6 +7,7 @@ use super::{
     layout::Layout,
 };
 use crate::{
+    features::Features,
     flow::{Reason, reason::Code},
     id::NodeName,
     release::Release,
@@ -28,6 +29,11 @@ pub enum NoPlace {
     Older {
         /// The oldest release that can read the record.
         needs: Release,
+    },
+    /// The nodes with the required labels and release were built without a feature that the flow needs.
+    NotBuilt {
+        /// The features that the flow needs.
+        needs: Features,
     },
     /// The nodes that meet the flow's requirements are not accepting flows.
     Closed {
@@ -74,6 +80,9 @@ impl NoPlace {
             let nodes = eligible().take(MAX_NAMED_NODES).map(|node| (node.name.clone(), node.state)).collect();
             return NoPlace::Closed { nodes, count };
         }
+        if view.nodes.iter().any(|node| node.is_labelled(&require.labels) && node.release >= require.release) {
+            return NoPlace::NotBuilt { needs: require.features };
+        }
         match view.nodes.iter().any(|node| node.is_labelled(&require.labels)) {
             true => NoPlace::Older { needs: require.release },
             false => labels(view, &require.labels),
@@ -116,6 +125,11 @@ impl fmt::Display for NoPlace {
                      run an older release"
                 )
             }
+            NoPlace::NotBuilt { needs } => write!(
+                f,
+                "the flow needs the feature {needs}, but no otherwise eligible node was built with it; {}",
+                needs.remedy()
+            ),
             NoPlace::Closed { nodes, count } => {
                 let list: Vec<String> = nodes.iter().map(|(node, state)| format!("{node} is {state}")).collect();
                 write!(f, "no eligible node is accepting flows: {}", list.join(", "))?;

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use crate::{
     cluster_state::ClusterState,
+    features::Features,
     flow::spec::Codec,
     id::{FlowId, NodeName, SessionId},
     lifecycle::{Lifecycle, Records},
@@ -21,6 +22,8 @@ pub struct Require {
     pub labels: Labels,
     /// The oldest release that a node may run, because older releases cannot read the flow's record.
     pub release: Release,
+    /// The features that the node must be built with.
+    pub features: Features,
 }
 
 /// The parts of the cluster state at one revision that matter for placement.
@@ -51,6 +54,8 @@ pub struct NodeSlot {
     pub labels: Labels,
     /// The release that the node runs.
     pub release: Release,
+    /// The features that the node was built with.
+    pub features: Features,
     /// The maximum total weight of the node's flows, or `None` for no limit.
     pub capacity: Option<u64>,
     /// Whether the node accepts new flows and keeps its current ones.
@@ -212,7 +217,7 @@ pub(super) struct Builder {
     /// The oldest release among the nodes that the planner considers.
     oldest: Release,
     nodes: HashMap<NodeName, u32>,
-    requires: HashMap<Release, HashMap<Labels, u32>>,
+    requires: HashMap<(Release, Features), HashMap<Labels, u32>>,
     /// The spread groups, by the label's name and then by its value.
     spreads: HashMap<String, HashMap<String, u32>>,
 }
@@ -237,6 +242,7 @@ impl Builder {
                 session: node.session(),
                 labels: node.value.labels.clone(),
                 release: Release::of(&node.value.version),
+                features: node.value.features,
                 capacity: node.value.capacity,
                 state,
             });
@@ -327,13 +333,14 @@ impl Builder {
     pub(super) fn require(&mut self, flow: &Flow) -> u32 {
         let labels = &flow.document.placement.require;
         let release = flow.needs(self.oldest);
-        if labels.is_empty() && release == Release::default() {
+        let features = Features::of_flow(&flow.document);
+        if labels.is_empty() && release == Release::default() && features.is_empty() {
             return 0;
         }
-        let known = self.requires.entry(release).or_default();
+        let known = self.requires.entry((release, features)).or_default();
         known.get(labels).copied().unwrap_or_else(|| {
             let require = self.view.requires.len() as u32;
-            self.view.requires.push(Require { labels: labels.clone(), release });
+            self.view.requires.push(Require { labels: labels.clone(), release, features });
             known.insert(labels.clone(), require);
             require
         })
@@ -366,7 +373,7 @@ impl SlotState {
 impl NodeSlot {
     /// Returns true if the node meets all of the requirements.
     pub fn has(&self, require: &Require) -> bool {
-        self.release >= require.release && self.is_labelled(&require.labels)
+        self.release >= require.release && self.features.contains(require.features) && self.is_labelled(&require.labels)
     }
 
     /// Returns true if the node has all of these labels.

@@ -9,6 +9,7 @@ use axum::{
 };
 use serde::Deserialize;
 use tenure_core::{
+    features::Features,
     flow::{Spec, reason::Code},
     flow_status::State as FlowState,
     id::{FlowId, NodeName},
@@ -218,12 +219,16 @@ pub(super) fn forecast(snapshot: &ClusterSnapshot, spec: &Spec) -> OutcomeView {
         None => (ApplyEffect::Created, snapshot.revision()),
     };
     let owner = snapshot.records().flows.get(&spec.id).and_then(|flow| snapshot.owner_of(&flow.value));
+    let needs = Features::of_flow(spec.document());
     let result = match (owner, unread(spec.document(), snapshot.records().versions())) {
         _ if snapshot.records().flows.get(&spec.id).is_some_and(|flow| flow.value.transfer.is_some()) => {
             Err(BackendError::Transfer)
         }
         (Some(catalog), _) => Err(BackendError::Owned(catalog.clone())),
         (None, Some(unread)) if effect != ApplyEffect::Unchanged => Err(BackendError::OlderNode(unread)),
+        _ if effect != ApplyEffect::Unchanged && snapshot.records().lacks(needs) => {
+            Err(BackendError::MissingFeature(needs))
+        }
         _ => Ok((effect, at)),
     };
     ApplyOutcome { flow: spec.id.clone(), result }.into()

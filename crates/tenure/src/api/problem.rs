@@ -167,6 +167,8 @@ impl From<BackendError> for Problem {
                 "upgrade every node to release {} or later, or do not use this feature until then",
                 unread.since
             )),
+            BackendError::MissingFeature(_) => Problem::new(StatusCode::CONFLICT, "missing_feature", detail)
+                .hint("`tenure node show NAME` lists the features of a node"),
             BackendError::Owned(_) => Problem::new(StatusCode::CONFLICT, "owned", detail)
                 .hint("`tenure flow suspend` stops the flow regardless of its catalog row"),
             BackendError::Transfer => Problem::new(StatusCode::CONFLICT, "owned", detail).hint(

@@ -148,6 +148,7 @@ async fn show_one(client: &Client, name: &str) -> Result<(), Failure> {
         ("peer", show::or_dash(node.peer)),
         ("session", show::or_dash(node.session)),
         ("version", show::or_dash(node.version)),
+        ("features", show::or_dash((!node.features.is_empty()).then(|| node.features.join(", ")))),
     ])
 }
 

@@ -9,7 +9,10 @@ use tenure_connect::{
     source::{exec::ExecList, opener::Sources},
     unsealing::Unsealing,
 };
-use tenure_core::{coordinator::Settings, fitness::SelfCheck, moment::Rng, node::Setup, record::Node, token::Holder};
+use tenure_core::{
+    coordinator::Settings, features::Features, fitness::SelfCheck, moment::Rng, node::Setup, record::Node,
+    token::Holder,
+};
 use tenure_store::{Committed, Store};
 use tenure_store_embedded::{AppInbox, WaitHook};
 use tokio::{
@@ -384,9 +387,15 @@ fn record(config: &Config, dir: &DataDir, holder: Holder, api: SocketAddr, peer:
         leaving: false,
         suspected: false,
         self_check: None,
+        features: built_features(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         lease: 0,
     }
+}
+
+fn built_features() -> Features {
+    let all = [("kafka", cfg!(feature = "kafka")), ("mqtt", cfg!(feature = "mqtt")), ("nats", cfg!(feature = "nats"))];
+    Features::named(all.into_iter().filter_map(|(name, is_built)| is_built.then_some(name)))
 }
 
 /// Returns a function that adds two facts to the node's self-check results: whether the node has found another cluster,

@@ -3,6 +3,7 @@
 use tenure_core::{
     catalog::{BadRow, Catalog, CatalogDocument, CatalogSync, reconciler::CatalogCommit},
     cluster_state::ClusterState,
+    features::Features,
     flow::Document,
     id::{CatalogName, FlowId},
     record::Flow,
@@ -22,6 +23,10 @@ pub fn applied(state: &ClusterState, document: &CatalogDocument) -> Result<(Appl
         return Err(BackendError::OlderNode(unread));
     }
     let name = &document.catalog;
+    let needs = Features::of_catalog(document);
+    if state.lacks(needs) && state.catalogs.get(name).is_none_or(|existing| existing.value.document != *document) {
+        return Err(BackendError::MissingFeature(needs));
+    }
     let record = encode(&Catalog { document: document.clone(), forget: false });
     let txn = guarded_txn(state, name);
     match state.catalogs.get(name).map(|existing| &*existing.value) {

@@ -92,7 +92,7 @@ prop_compose! {
         (runs_flows, leaving, suspected, lease) in (any::<bool>(), any::<bool>(), any::<bool>(), any::<u64>()),
     ) -> Node {
         let [boot, home, api, version] = <[String; 4]>::try_from(texts).unwrap();
-        Node { holder: Holder(holder), boot, data_dir_id: home, api, peer, runs_flows, labels, capacity, leaving, suspected, version, lease, self_check: None }
+        Node { holder: Holder(holder), boot, data_dir_id: home, api, peer, runs_flows, labels, capacity, leaving, suspected, version, lease, self_check: None, features: tenure_core::features::Features::ALL }
     }
 }
 

@@ -5,6 +5,7 @@ use std::{sync::Arc, time::Duration};
 use tenure_core::{
     cluster_state::{ClusterState, Stored},
     failure_detector::Incarnation,
+    features::Features,
     fitness::SelfCheck,
     id::{NodeName, SessionId},
     record::Node,
@@ -124,8 +125,13 @@ pub async fn mark_leaving(
 
 /// Builds the transaction that stores a node's self-check results. It succeeds only if the node's store entry has not
 /// changed since `seen` was read.
-pub fn put_self_check(name: &NodeName, seen: &Stored<Arc<Node>>, self_check: Option<SelfCheck>) -> Txn {
-    let (key, record) = (keys::node(name), Node { self_check, ..Node::clone(&seen.value) });
+pub fn put_self_check(
+    name: &NodeName,
+    seen: &Stored<Arc<Node>>,
+    self_check: Option<SelfCheck>,
+    features: Features,
+) -> Txn {
+    let (key, record) = (keys::node(name), Node { self_check, features, ..Node::clone(&seen.value) });
     let unchanged = Guard::Unchanged(key.clone(), store_revision(seen.modified));
     Txn::new().guard(unchanged).put_leased(key, encode(&record), LeaseId(record.lease))
 }

@@ -13,6 +13,7 @@ use prometheus_client::registry::Registry;
 use tenure_connect::world::World;
 use tenure_core::{
     cluster_state::{ClusterState, Stored},
+    features::Features,
     flow::{
         Spec,
         spec::{HasSecrets, Secret},
@@ -380,6 +381,10 @@ fn plan_apply(
         Ok(Some((effect, flow))) => {
             if let Some(unread) = unread(spec.document(), cluster_state.versions()) {
                 return finished(Err(BackendError::OlderNode(unread)));
+            }
+            let needs = Features::of_flow(spec.document());
+            if cluster_state.lacks(needs) {
+                return finished(Err(BackendError::MissingFeature(needs)));
             }
             let txn = requests::put_flow(&spec.id, existing.map(|s| s.modified), &flow);
             Ok(Planned { effect, txn, unchanged: None })

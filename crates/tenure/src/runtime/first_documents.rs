@@ -28,9 +28,9 @@ pub(crate) async fn apply(server: Arc<ServerBackend>, all: LoadedDocuments) {
 async fn catalog(server: &ServerBackend, document: CatalogDocument) {
     let (catalog, mut has_warned) = (&document.catalog, false);
     while let Err(refusal) = server.apply_catalog(document.clone()).await {
-        if matches!(refusal, BackendError::OlderNode(_)) {
+        if let Some(change) = awaited_change(&refusal) {
             if !std::mem::replace(&mut has_warned, true) {
-                warn!(%catalog, error = %refusal, "cannot apply a catalog from --flows yet; waiting for the nodes on older releases to leave");
+                warn!(%catalog, error = %refusal, "cannot apply a catalog from --flows yet; waiting for {change}");
             }
         } else if !is_transient(&refusal) {
             return error!(%catalog, error = %refusal, "cannot apply a catalog from --flows; skipping it");
@@ -41,24 +41,24 @@ async fn catalog(server: &ServerBackend, document: CatalogDocument) {
 
 /// Applies the flows in `left`.
 ///
-/// The cluster rejects a flow if some node runs an older release that cannot read the flow's document. If
-/// `awaits_older_nodes` is true, this function keeps retrying such flows. If it is false, it returns them to the
-/// caller.
-async fn flows(server: &ServerBackend, mut left: Vec<Spec>, awaits_older_nodes: bool) -> Vec<Spec> {
+/// The cluster rejects a flow if some node runs an older release that cannot read the flow's document, or if no node
+/// has a feature that the flow needs. If `awaits_nodes` is true, this function keeps retrying such flows. If it is
+/// false, it returns them to the caller.
+async fn flows(server: &ServerBackend, mut left: Vec<Spec>, awaits_nodes: bool) -> Vec<Spec> {
     let mut postponed = Vec::new();
     while !left.is_empty() {
         let outcomes = server.apply(left.clone(), IfMatch::default()).await;
         let mut again = Vec::new();
         for (spec, outcome) in left.into_iter().zip(outcomes) {
-            match outcome.result {
-                Ok(_) => (),
-                Err(BackendError::OlderNode(_)) if awaits_older_nodes => again.push(spec),
-                Err(refusal @ BackendError::OlderNode(_)) => {
-                    warn!(flow = %spec.id, error = %refusal, "cannot apply a flow from --flows yet; waiting for the nodes on older releases to leave");
+            let Err(refusal) = outcome.result else { continue };
+            match awaited_change(&refusal) {
+                Some(_) if awaits_nodes => again.push(spec),
+                Some(change) => {
+                    warn!(flow = %spec.id, error = %refusal, "cannot apply a flow from --flows yet; waiting for {change}");
                     postponed.push(spec);
                 }
-                Err(refusal) if is_transient(&refusal) => again.push(spec),
-                Err(refusal) => {
+                None if is_transient(&refusal) => again.push(spec),
+                None => {
                     error!(flow = %outcome.flow, error = %refusal, "cannot apply a flow from --flows; skipping it")
                 }
             }
@@ -71,6 +71,15 @@ async fn flows(server: &ServerBackend, mut left: Vec<Spec>, awaits_older_nodes: 
         }
     }
     postponed
+}
+
+/// Returns the change among the cluster's nodes after which the same request would succeed.
+fn awaited_change(refusal: &BackendError) -> Option<&'static str> {
+    match refusal {
+        BackendError::OlderNode(_) => Some("the nodes on older releases to leave"),
+        BackendError::MissingFeature(_) => Some("a node with the feature to join"),
+        _ => None,
+    }
 }
 
 /// Returns whether the same request may succeed if it is retried.

@@ -111,7 +111,9 @@ impl Rounds {
             if nodes.borrow().at().is_none() {
                 continue;
             }
-            let failing = self.parts.node.failing_orders().await;
+            let mut failing = self.parts.node.failing_orders().await;
+            // A node is not expected to have the secrets of a flow that its build cannot run.
+            failing.retain(|order| self.parts.record.is_built_for(&order.flow.document));
             self.examine(&failing, false);
             self.round(|| nodes.borrow().latest().clone()).await;
             let cluster = nodes.borrow().latest().clone();
@@ -147,8 +149,11 @@ impl Rounds {
         }
         let entries = calls::read_all(&**world, &**store, inboxes).await?.entries;
         let orders = entries.iter().filter_map(|entry| decode::<InboxOrder>(&entry.value).ok());
-        let could_get =
-            |flow: &Flow| flow.desired == Desired::Run && record.has_labels(&flow.document.placement.require);
+        let could_get = |flow: &Flow| {
+            flow.desired == Desired::Run
+                && record.has_labels(&flow.document.placement.require)
+                && record.is_built_for(&flow.document)
+        };
         Ok(orders.filter(|order| could_get(&order.flow)).map(Arc::new).collect())
     }
 
@@ -248,8 +253,12 @@ impl Rounds {
         let FitnessChecks { me, record, world, store, results, .. } = &self.parts;
         let self_check = results.borrow().clone();
         let own = cluster.nodes.get(me).filter(|node| node.value.holder == record.holder);
-        if let Some(own) = own.filter(|own| own.value.self_check != self_check) {
-            drop(calls::commit(&**world, &**store, sessions::put_self_check(me, own, self_check)).await);
+        // A server of an older release drops the features when it rewrites the entry, for example to clear a suspicion.
+        if let Some(own) = own.filter(|own| own.value.self_check != self_check || own.value.features != record.features)
+        {
+            drop(
+                calls::commit(&**world, &**store, sessions::put_self_check(me, own, self_check, record.features)).await,
+            );
         }
     }
 }

@@ -19,6 +19,7 @@ fn node(number: usize, state: SlotState) -> NodeSlot {
         labels: Labels::new(),
         capacity: None,
         release: Default::default(),
+        features: Default::default(),
         state,
     }
 }

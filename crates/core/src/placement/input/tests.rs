@@ -38,6 +38,7 @@ fn node(runs_flows: bool, leaving: bool) -> Node {
         leaving,
         suspected: false,
         self_check: None,
+        features: Default::default(),
         version,
         lease: 1,
     }

@@ -2,6 +2,7 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::{
+    features::Features,
     placement::input::{Labels, NodeSlot, Require, SlotState},
     release::Release,
 };
@@ -14,6 +15,7 @@ fn node(number: usize) -> NodeSlot {
         session: SessionId(number as u64 + 1),
         labels: Labels::new(),
         release: Release(0, 1, 0),
+        features: Features::default(),
         capacity: None,
         state: SlotState::Open,
     }
@@ -123,6 +125,17 @@ fn a_flow_goes_only_where_its_document_can_be_read() {
     assert_eq!(planned(&view).unplaced.iter().map(ToString::to_string).collect::<Vec<_>>(), [older]);
     view.nodes[0].release = Release(0, 2, 0);
     assert_eq!(lines(&planned(&view))[0], "f000000: -> n000 (new)");
+}
+
+#[test]
+fn a_flow_goes_only_to_a_node_that_was_built_with_its_feature() {
+    let (mut view, needs) = (world(2, [Location::Nowhere(Why::New), on(0)]), Features::named(["kafka"]));
+    view.requires.push(Require { features: needs, ..Require::default() });
+    (view.flows[0].require, view.nodes[1].features) = (1, Features::named(["mqtt"]));
+    assert!(planned(&view).unplaced[0].to_string().ends_with("or build with `--features kafka`"));
+    view.nodes[0].features = Features::ALL;
+    assert_eq!(lines(&planned(&view))[0], "f000000: -> n000 (new)");
+    assert_eq!(has_room(view, 1, 0), Err(NoPlace::NotBuilt { needs }));
 }
 
 #[test]
@@ -426,6 +439,7 @@ proptest! {
             let is_so = match &unplaced.why {
                 NoPlace::NoNodes => view.nodes.is_empty(),
                 NoPlace::Labels { missing, .. } => fitting == 0 && !missing.is_empty(),
+                NoPlace::NotBuilt { needs } => fitting == 0 && !needs.is_empty(),
                 NoPlace::Older { needs } => {
                     let labels = &view.requires[flow.require as usize].labels;
                     let mut labelled = view.nodes.iter().filter(|node| node.is_labelled(labels)).peekable();

@@ -463,6 +463,7 @@ impl World {
             leaving: false,
             suspected: false,
             self_check: None,
+            features: Default::default(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             lease: 0,
         };

@@ -83,6 +83,9 @@ pub struct NodeView {
     pub capacity: Option<u64>,
     /// The release of Tenure that the node runs.
     pub version: Option<String>,
+    /// Which of the features `kafka`, `mqtt` and `nats` the node was built with.
+    #[serde(default)]
+    pub features: Vec<String>,
 }
 
 /// The result of cordoning, draining or uncordoning a node.
@@ -141,6 +144,7 @@ impl NodeView {
             labels: BTreeMap::new(),
             capacity: None,
             version: None,
+            features: Vec::new(),
         }
     }
 
@@ -167,6 +171,7 @@ impl NodeView {
             labels: node.labels.clone(),
             capacity: node.capacity,
             version: Some(node.version.clone()),
+            features: node.features.names().map(str::to_owned).collect(),
             ..NodeView::gone(name)
         }
     }

@@ -6,6 +6,7 @@ use clap::{Args, value_parser};
 use comfy_table::Table;
 use tenure_core::{
     cluster_state::{ClusterState, Stored},
+    features::Features,
     id::{Revision, SessionId},
     placement::{
         NodeSlot, PlacementInput,
@@ -111,6 +112,7 @@ fn equal_node(number: u64) -> NodeSlot {
         session: SessionId(number),
         labels: Labels::new(),
         release: Release::default(),
+        features: Features::ALL,
         capacity: None,
         state: SlotState::Open,
     }

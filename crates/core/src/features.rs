@@ -1,0 +1,98 @@
+//! Tracks the cargo features that a node was built with, and those that a flow needs. Every build can read every
+//! document, but only a node with a connector's feature can run that connector.
+
+use std::fmt;
+
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
+
+use crate::{catalog_document::CatalogDocument, flow::Document};
+
+/// The features that placement considers. Each is named like the key of its source or sink. `mongodb` is not listed,
+/// because nodes of release 0.2.0 can have it without stating it.
+const NAMES: [&str; 3] = ["kafka", "mqtt", "nats"];
+
+/// A set of optional connectors. It is stored as a list of names.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
+pub struct Features(u32);
+
+impl Features {
+    /// All features, as in a release package.
+    pub const ALL: Features = Features((1 << NAMES.len()) - 1);
+
+    /// Returns the features with these names. Other names, such as those of a later release, are ignored.
+    pub fn named<'n>(names: impl IntoIterator<Item = &'n str>) -> Features {
+        let indexes = names.into_iter().filter_map(|name| NAMES.iter().position(|known| *known == name));
+        Features(indexes.fold(0, |bits, index| bits | (1 << index)))
+    }
+
+    /// Returns the features that a node needs to run a flow.
+    pub fn of_flow(document: &Document) -> Features {
+        Features::named([document.source.kind(), document.sink.kind()])
+    }
+
+    /// Returns the features that a node needs to run the flows of a catalog.
+    pub fn of_catalog(document: &CatalogDocument) -> Features {
+        let sections = ["source", "sink"].map(|key| document.flow.get(key));
+        Features::named(NAMES.into_iter().filter(|name| sections.iter().flatten().any(|it| it.get(name).is_some())))
+    }
+
+    /// Returns the names in alphabetical order.
+    pub fn names(self) -> impl Iterator<Item = &'static str> {
+        NAMES.into_iter().filter(move |name| self.contains(Features::named([*name])))
+    }
+
+    /// True if this set has every feature of `other`.
+    pub fn contains(self, other: Features) -> bool {
+        self.0 & other.0 == other.0
+    }
+
+    /// True if the set has no feature.
+    pub fn is_empty(&self) -> bool {
+        self.0 == 0
+    }
+
+    /// Explains how to get a node with these features.
+    pub fn remedy(self) -> String {
+        format!("use a release package, or build with `--features {self}`")
+    }
+}
+
+/// Formats the set as the argument of cargo's `--features`.
+impl fmt::Display for Features {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&Vec::from_iter(self.names()).join(","))
+    }
+}
+
+impl Serialize for Features {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        Vec::from_iter(self.names()).serialize(serializer)
+    }
+}
+
+impl<'de> Deserialize<'de> for Features {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Features, D::Error> {
+        Ok(Features::named(Vec::<String>::deserialize(deserializer)?.iter().map(String::as_str)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_feature_of_a_later_release_is_ignored() {
+        let features: Features = serde_json::from_value(json!(["nats", "pulsar", "kafka"])).unwrap();
+        assert_eq!(json!(features), json!(["kafka", "nats"]));
+        assert!(Features::ALL.contains(features) && !features.contains(Features::ALL));
+    }
+
+    #[test]
+    fn a_catalog_needs_the_feature_of_its_source_but_not_mongodb() {
+        let flow = json!({ "labels": { "nats": "x" }, "source": { "mqtt": {} }, "sink": { "mongodb": {} } });
+        let catalog = json!({ "catalog": "c", "from": { "file": { "path": "f" } }, "flow": flow });
+        assert_eq!(Features::of_catalog(&serde_json::from_value(catalog).unwrap()).to_string(), "mqtt");
+    }
+}
