@@ -188,6 +188,7 @@ pub(crate) fn news_seeds() -> Vec<Vec<u8>> {
         last_error: None,
         rates: Rates { bytes_per_second: 1.5, bytes: 7, ..Rates::default() },
         last_record_age_ms: Some(5),
+        lag: None,
         position: None,
     };
     let push = |number, complete, flows| NodeReport {

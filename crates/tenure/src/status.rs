@@ -88,6 +88,10 @@ pub struct FlowReport {
     /// The feed's position as stored in the sink, if the feed has positions.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub position: Option<String>,
+    /// The number of messages that the flow's broker is known to have, and that are not committed yet. Release 0.2.0
+    /// neither sends nor reads this field.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lag: Option<u64>,
 }
 
 /// A flow's throughput and counters. The counters restart from zero when the flow moves to another node.
@@ -314,6 +318,7 @@ mod tests {
             rates: Rates::default(),
             last_record_age_ms: Some(5),
             position: None,
+            lag: None,
         }
     }
 

@@ -87,6 +87,7 @@ fn report_status(backend: &FakeBackend, flow: &str, stage: HolderStage, reason: 
         last_error: None,
         rates: Rates { records_per_second: 5.0, ..Rates::default() },
         last_record_age_ms: Some(10),
+        lag: Some(7),
         position: None,
     };
     let node = NodeName::new("n1").unwrap();
@@ -122,6 +123,7 @@ async fn a_flow_is_put_read_listed_and_deleted() {
     assert_eq!(flow["spec"], serde_json::from_str::<Value>(&document("a")).unwrap());
     assert_eq!(flow["holder"]["api"], "n1.example:7070");
     assert_eq!((&flow["why"]["code"], &flow["past"][0]["epoch"]), (&"new".into(), &1.into()));
+    assert_eq!(flow["lag"], 7);
     assert_eq!(
         (&flow["rates"]["records_per_second"], &flow["rates"]["last_record_age_ms"]),
         (&5.0.into(), &110.into())
@@ -533,7 +535,7 @@ async fn the_manual_names_no_metric_that_is_not_there() {
     let mut known = String::from_utf8(body.to_vec()).unwrap();
     let metrics = Metrics::new(super::fake::settings().metric_labels, || Moment(0));
     let flow = Arc::clone(&backend.read_model().snapshot().records().flows.values().next().unwrap().value);
-    metrics.new_gauge(Moment(0), &flow.document);
+    metrics.new_gauge(Moment(0), &flow.document).set_lag(0);
     encode(&mut known, &metrics.registry()).unwrap();
     let (director, mut of_directors) = (Counters::default(), String::new());
     director.count_response(307);

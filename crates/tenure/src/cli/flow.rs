@@ -290,7 +290,8 @@ async fn show_one(client: &Client, id: &str) -> Result<(), Failure> {
     if last_record.is_some() || flow.rates.is_some() {
         facts.push(("last data", last_record.map_or("none yet".into(), |ms| format!("{} ago", ms_span(ms)))));
     }
-    facts.extend(flow.position.as_ref().map(|position| ("position", position.escape_debug().to_string())));
+    facts.extend(flow.position.as_ref().map(|position| ("position", position_line(position))));
+    facts.extend(flow.lag.map(|lag| ("lag", show::count(lag as usize, "message"))));
     facts.extend(flow.line.down_for_ms.map(|ms| ("down for", ms_span(ms))));
     if let Some(error) = &flow.last_error {
         facts.push(("last error", format!("{}: {}", error.code, error.detail)));
@@ -299,6 +300,13 @@ async fn show_one(client: &Client, id: &str) -> Result<(), Failure> {
     facts.extend(flow.missing_row.iter().map(|row| ("row missing", format!("the flow {}", row.detail))));
     facts.push(("document", serde_json::to_string_pretty(&flow.spec).unwrap_or_default()));
     show::facts(&facts)
+}
+
+fn position_line(position: &str) -> String {
+    const MAX_POSITION_CHARS: usize = 400;
+    let shown = show::shortened(position, MAX_POSITION_CHARS);
+    let hint = if shown == position { "" } else { " (`--output json` shows all of it)" };
+    format!("{}{hint}", show::printable(&shown))
 }
 
 fn rates_line(rates: &RatesView) -> String {

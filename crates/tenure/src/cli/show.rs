@@ -137,6 +137,11 @@ pub(super) fn count(number: usize, noun: &str) -> String {
     if number == 1 { format!("1 {noun}") } else { format!("{number} {noun}s") }
 }
 
+/// Keeps the first `max_chars` characters of a text, and appends `..` if there were more.
+pub(super) fn shortened(text: &str, max_chars: usize) -> String {
+    text.char_indices().nth(max_chars).map_or_else(|| text.to_owned(), |(end, _)| format!("{}..", &text[..end]))
+}
+
 /// Escapes control characters, so that text from users and upstreams cannot control the terminal.
 pub(super) fn printable(text: &str) -> String {
     text::printable(text).into_owned()

@@ -71,6 +71,7 @@ fn flow_report(flow: u8, epoch: u64, stage: HolderStage) -> FlowReport {
         rates: Rates::default(),
         last_record_age_ms: None,
         position: None,
+        lag: None,
     }
 }
 

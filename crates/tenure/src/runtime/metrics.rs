@@ -47,6 +47,8 @@ pub struct Metrics {
     pub flows: Gauge<i64, AtomicI64>,
     /// Held flows that are running.
     pub running: Gauge<i64, AtomicI64>,
+    /// The total lag of the held flows that read from a broker.
+    pub lag: Gauge<i64, AtomicI64>,
     /// Number of times that a flow's pipeline was started on this node.
     pub starts: Counter<u64, AtomicU64>,
     /// Pipelines that failed.
@@ -120,6 +122,11 @@ impl Metrics {
         registry.register("records_filtered", "Records dropped by a flow's filter", self.filtered.clone());
         registry.register("flows_held", "Flows that this node currently holds", self.flows.clone());
         registry.register("flows_running", "Flows whose source is open on this node", self.running.clone());
+        registry.register(
+            "source_lag_messages",
+            "Messages that brokers are known to have for this node's flows, and that are not committed yet",
+            self.lag.clone(),
+        );
         registry.register("pipeline_starts", "Pipelines started", self.starts.clone());
         registry.register("pipeline_failures", "Pipelines that failed", self.failures.clone());
         registry.register(

@@ -38,6 +38,9 @@ const BATCH_DELAY: Duration = Duration::from_millis(100);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of flows in one push. A larger report is split into several.
 const MAX_FLOWS_PER_PUSH: usize = 1000;
+/// Maximum total size of the positions in one push. A Kafka flow's position lists all of its partitions, so far fewer
+/// than [`MAX_FLOWS_PER_PUSH`] such flows could exceed the size limit of a message between nodes.
+const MAX_POSITION_BYTES_PER_PUSH: usize = 1024 * 1024;
 /// Maximum number of flows that a periodic report includes regardless of whether they have changed. The flows are
 /// chosen round-robin, so that a server recovers even from a loss that the node does not notice, such as an undecodable
 /// report.
@@ -244,12 +247,14 @@ impl Reporter {
     fn send(&mut self, node: &ReportInput<'_>, mut flows: Vec<FlowEntry>, mut summary: Summary) {
         flows.extend(std::mem::take(&mut self.final_facts).into_iter().map(|facts| (None, Some(facts))));
         let Some(session) = node.session else { return };
-        let pushes = flows.len().max(summary.gone.len()).div_ceil(MAX_FLOWS_PER_PUSH).max(1);
+        let counts = flows_per_push(&flows);
+        let pushes = counts.len().max(summary.gone.len().div_ceil(MAX_FLOWS_PER_PUSH));
         let (mut flows, mut gone) = (flows.into_iter(), summary.gone.into_iter());
         for push in 1..=pushes {
             self.number += 1;
-            let (mut reports, mut facts) = (Vec::with_capacity(flows.len().min(MAX_FLOWS_PER_PUSH)), Vec::new());
-            for (report, of_flow) in flows.by_ref().take(MAX_FLOWS_PER_PUSH) {
+            let count = counts.get(push - 1).copied().unwrap_or(0);
+            let (mut reports, mut facts) = (Vec::with_capacity(count), Vec::new());
+            for (report, of_flow) in flows.by_ref().take(count) {
                 reports.extend(report);
                 facts.extend(of_flow);
             }
@@ -271,15 +276,17 @@ impl Reporter {
 
     /// Checks every flow for changes that raise no event, and updates the node's metrics.
     fn sweep(&mut self, now: Moment, node: &ReportInput<'_>) {
-        let mut running = 0;
+        let (mut running, mut lag) = (0, 0_i64);
         for (flow, tracked) in &mut self.flows {
             running += i64::from(tracked.is_open());
+            lag = lag.saturating_add_unsigned(tracked.lag().unwrap_or(0));
             if tracked.check(now, flow, node) {
                 self.dirty.insert(flow.clone());
             }
         }
         self.metrics.flows.set(node.flows.len() as i64);
         self.metrics.running.set(running);
+        self.metrics.lag.set(lag);
         self.metrics.live.set(i64::from(node.is_live));
         let totals = (node.totals)();
         for (counter, total) in [
@@ -292,4 +299,23 @@ impl Reporter {
             counter.inc_by(total.saturating_sub(counter.get()));
         }
     }
+}
+
+/// Splits a report into one or more pushes, and returns the number of flows in each.
+fn flows_per_push(flows: &[FlowEntry]) -> Vec<usize> {
+    let (mut counts, mut count, mut bytes) = (Vec::new(), 0, 0);
+    for (report, facts) in flows {
+        let positions = [
+            report.as_ref().and_then(|it| it.position.as_deref()),
+            facts.as_ref().and_then(|it| it.position.as_deref()),
+        ];
+        let size: usize = positions.into_iter().flatten().map(str::len).sum();
+        if count == MAX_FLOWS_PER_PUSH || count > 0 && bytes + size > MAX_POSITION_BYTES_PER_PUSH {
+            counts.push(count);
+            (count, bytes) = (0, 0);
+        }
+        (count, bytes) = (count + 1, bytes + size);
+    }
+    counts.push(count);
+    counts
 }

@@ -42,6 +42,9 @@ const NODE_ACTIONS = {
 /** Explains what happens to the records that a feed sends while its flow is suspended. */
 function suspendWarning(id) {
   if (!id || openFlow()?.id !== id) return "Feeds that can resume from a position lose no records.";
+  const { mqtt, nats, kafka } = openFlow().spec?.source ?? {};
+  if (mqtt) return "The broker queues messages while the flow is suspended, until its queue is full or the session expires.";
+  if (nats || kafka) return "The flow keeps its position, and later reads the messages that the broker still has.";
   const canResume = /\{position[|}]/.test(JSON.stringify(openFlow().spec?.source ?? ""));
   return canResume
     ? "The flow keeps its position, so records sent while it is suspended are fetched when it resumes."

@@ -47,6 +47,8 @@ function report(history) {
 }
 
 const isOngoing = (gap) => gap.ended_at == null;
+/** A loss of messages at a broker has a time, but no duration. */
+const isLoss = (gap) => gap.reason === "gap";
 const hasMissing = (gap) => gap.records === "missing";
 
 /** Returns the flag for a number of missing records, which is null or 0 if the number is not known. */
@@ -81,7 +83,7 @@ function timeline(history) {
   // The style sheet gives each mark a minimum width, so that a gap of one second is visible in a week.
   const span = (start, end) => ({ left: `min(${share(start).toFixed(3)}%, 100% - var(--mark))`, width: `${(share(end) - share(start)).toFixed(3)}%` });
   const mark = (gap) => {
-    const title = `${exactTime(gap.started_at_ms)}: ${gap.title}, ${exactDuration(gap.duration_ms)}`;
+    const title = `${exactTime(gap.started_at_ms)}: ${gap.title}${isLoss(gap) ? "" : `, ${exactDuration(gap.duration_ms)}`}`;
     const classes = [`span.${shape(gap)}`, isOngoing(gap) && "ongoing", hasMissing(gap) && "missing"].filter(Boolean).join(".");
     return element(classes, { ...span(gap.started_at_ms, gap.ended_at_ms ?? to), title });
   };
@@ -106,15 +108,15 @@ const shape = ({ kind }) => ({ planned: "planned", stopped: "idle" })[kind] ?? "
 
 function item(gap) {
   const fact = (name, ...value) => element("p.fact", element("span", `${name} `), element("span", ...value));
-  const position = (text) => (text ? element("span.id", text) : "none");
+  const position = (text) => (text ? element("span.id.position", text) : "none");
   const isAlarming = hasMissing(gap) || (isOngoing(gap) && gap.kind !== "stopped");
   const end = isOngoing(gap) ? "now" : exactTime(gap.ended_at_ms);
   return element(
     `li.${shape(gap)}${isAlarming ? ".alarming" : ""}`,
-    element("h4", element("span", gap.title, isOngoing(gap) && [" ", element(isAlarming ? "em.needs_you" : "em.stopped", "ongoing")]), " ", element("span", !gap.is_start_exact && "about ", exactDuration(gap.duration_ms))),
-    element("time", `${gap.is_start_exact ? "" : "About "}${exactTime(gap.started_at_ms)} to ${end} · ${gap.kind}`),
+    element("h4", element("span", gap.title, isOngoing(gap) && [" ", element(isAlarming ? "em.needs_you" : "em.stopped", "ongoing")]), " ", element("span", !gap.is_start_exact && "about ", !isLoss(gap) && exactDuration(gap.duration_ms))),
+    element("time", `${gap.is_start_exact ? "" : "About "}${exactTime(gap.started_at_ms)}${isLoss(gap) ? "" : ` to ${end}`} · ${gap.kind}`),
     element("p.detail", gap.detail),
-    gap.last_error && fact("Last error", gap.last_error),
+    gap.last_error && fact(isLoss(gap) ? "Latest loss" : "Last error", gap.last_error),
     (gap.position_before || gap.position_after) && fact("Position", position(gap.position_before), gap.position_after && [" → ", position(gap.position_after)]),
     gap.records && fact("Records", hasMissing(gap) ? missingFlag(gap.missing) : (RECORDS[gap.records] ?? gap.records)),
   );

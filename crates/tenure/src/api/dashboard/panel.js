@@ -12,7 +12,7 @@ import { rejectedRecords } from "./rejected.js";
 import { seekButton } from "./seek.js";
 import { liveRecords } from "./tail.js";
 import { upgradeFlow } from "./compat.js";
-import { FLAGS, age, clock, duration, number, throughput } from "./format.js";
+import { FLAGS, age, clock, count, duration, number, throughput } from "./format.js";
 
 const fact = (name, ...value) => element("div", element("dt", name), element("dd", ...value));
 const panelHeader = (title, kind) =>
@@ -67,7 +67,8 @@ function flowDetails(flow) {
       fact("Last record", age(flow.last_record_age_ms)),
       rates && fact("Rate", throughput([flow]).join(", ")),
       rates && fact("Stored", `${number(rates.settled)} on this node`, rates.rejected > 0 && `, ${number(rates.rejected)} rejected`, rates.repeated > 0 && `, ${number(rates.repeated)} repeated`),
-      flow.position != null && fact("Position", element("span.id", flow.position)),
+      flow.position != null && fact("Position", element("span.id.position", flow.position)),
+      flow.lag != null && fact("Lag", count(flow.lag, "message")),
       flow.catalog && fact("Catalog", catalogLink(flow.catalog, flow.catalog)),
       flow.token && fact("Fencing token", element("span.id", flow.token)),
       flow.holder?.leaving_to && fact("Moving to", nodeLink(flow.holder.leaving_to)),
@@ -127,6 +128,7 @@ function nodeDetails(name) {
       node.role && fact("Role", roles.filter(Boolean).join(", ")),
       node.api && fact("API", element("span.id", node.api)),
       node.version && fact("Version", node.version),
+      node.features?.length > 0 && fact("Features", node.features.join(", ")),
       labelsFact(node.labels, (key, value) => `${key}=${value}`),
     ),
   ];

@@ -142,6 +142,10 @@ pub struct FlowView {
     /// The position stored in the sink, if the feed has positions and any of the flow's holders has reported one.
     #[serde(default)]
     pub position: Option<String>,
+    /// The number of messages that the flow's broker is known to have, and that are not committed yet. For MQTT, only
+    /// the messages that the flow has received count. Present only while the flow is connected to a broker.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lag: Option<u64>,
     /// The session ID of the flow's node.
     pub session: Option<u64>,
     /// How long the flow has been in its current state, in milliseconds, as observed by this server. The actual time
@@ -281,6 +285,7 @@ impl FlowView {
             rates: status.map(|status| rates(status, flow.last_record_age)),
             last_error: status.and_then(|status| status.report.last_error.as_ref()).map(ReasonView::from),
             position: flow.position.map(str::to_owned),
+            lag: status.filter(|_| flow.state == State::Running).and_then(|status| status.report.lag),
             session: held.map(|assignment| assignment.session.0),
             state_for_ms: status.map(|status| now.since(status.since)).max(outage).map(milliseconds),
             missing_row: None,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use comfy_table::{Cell, Color};
-use tenure_core::flow::{gap::MAX_GAPS_PER_FLOW, spec::Span};
+use tenure_core::flow::{gap::MAX_GAPS_PER_FLOW, reason::Code, spec::Span};
 
 use crate::{
     api::views::{AvailabilityView, FlowAvailabilityView, GapView, GapsView},
@@ -19,6 +19,8 @@ use crate::{
 const MAX_LISTED_FLOWS: usize = 50;
 /// Maximum number of explanations for flows whose availability is unknown.
 const MAX_LISTED_CAUSES: usize = 5;
+/// Positions in the table are truncated to this many characters.
+const MAX_POSITION_CHARS: usize = 40;
 
 /// The arguments of `tenure flow history`.
 #[derive(clap::Args)]
@@ -103,18 +105,26 @@ fn gap_row(gap: &GapView) -> [String; 7] {
         Some(end) if end.get(..11) == start.get(..11) => end.get(11..).unwrap_or_default().to_owned(),
         Some(end) => end,
     };
+    let shown = |position: Option<&String>| show::or_dash(position.map(|it| show::shortened(it, MAX_POSITION_CHARS)));
     let positions = match (gap.position_before.as_ref(), gap.position_after.as_ref()) {
         (None, None) => "-".to_owned(),
-        (before, after) => format!("{} -> {}", show::or_dash(before), show::or_dash(after)),
+        (before, after) => format!("{} -> {}", shown(before), shown(after)),
     };
     let why = format!("{} ({})", gap.title, gap.reason);
     let mark = if gap.is_start_exact { "" } else { "~" };
     let records = gap.missing.map_or_else(|| show::or_dash(gap.records.as_ref()), |it| format!("{it} missing"));
-    [format!("{start}{mark}"), end, length(gap.duration_ms), why, positions, records, detail(gap)]
+    let (end, length) = if is_loss(gap) { ("-".to_owned(), "-".to_owned()) } else { (end, length(gap.duration_ms)) };
+    [format!("{start}{mark}"), end, length, why, positions, records, detail(gap)]
+}
+
+/// True if the row records messages that a broker has lost. Such a row has a time, but no duration.
+fn is_loss(gap: &GapView) -> bool {
+    gap.reason == Code::Gap.as_str()
 }
 
 fn detail(gap: &GapView) -> String {
-    gap.last_error.as_ref().map_or_else(|| gap.detail.clone(), |last| format!("{}; last error: {last}", gap.detail))
+    let label = if is_loss(gap) { "latest loss" } else { "last error" };
+    gap.last_error.as_ref().map_or_else(|| gap.detail.clone(), |last| format!("{}; {label}: {last}", gap.detail))
 }
 
 fn gaps_summary(view: &GapsView, since: Span) -> Vec<String> {
@@ -136,6 +146,8 @@ fn gaps_summary(view: &GapsView, since: Span) -> Vec<String> {
     } else if recorded_since.is_some() {
         lines.push(format!("the flow's history does not reach back {since}; nothing is recorded before that time"));
     }
+    let loss = view.gaps.iter().rfind(|gap| is_loss(gap));
+    lines.extend(loss.map(|gap| format!("latest loss: {}", gap.last_error.as_ref().unwrap_or(&gap.detail))));
     let ongoing = view.gaps.last().filter(|gap| gap.ended_at.is_none());
     lines.extend(ongoing.map(|gap| format!("ongoing: {}", detail(gap))));
     if view.gaps.iter().any(|gap| !gap.is_start_exact) {
@@ -231,6 +243,21 @@ mod tests {
         assert_eq!(
             gap_row(&serde_json::from_value(gap).unwrap()).join("|"),
             "2026-03-01 09:30:00~|09:30:04|4.3s|Previous node was lost (holder_gone)|63 -> 168|104 missing|holder n1 gone"
+        );
+    }
+
+    #[test]
+    fn a_loss_has_no_length_and_long_positions_are_shortened() {
+        let gap = json!({
+            "kind": "failure", "reason": "gap", "title": "Lost", "detail": "first", "last_error": "second",
+            "started_at": "2026-03-01T09:30:00.250Z", "started_at_ms": 0, "is_start_exact": true,
+            "ended_at": "2026-03-01T09:30:00.250Z", "duration_ms": 0,
+            "position_before": "é".repeat(30_000), "position_after": "9", "records": "missing", "missing": 4,
+        });
+        let shown = "é".repeat(MAX_POSITION_CHARS);
+        assert_eq!(
+            gap_row(&serde_json::from_value(gap).unwrap()).join("|"),
+            format!("2026-03-01 09:30:00|-|-|Lost (gap)|{shown}.. -> 9|4 missing|first; latest loss: second")
         );
     }
 

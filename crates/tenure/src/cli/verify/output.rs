@@ -161,8 +161,5 @@ impl Columns {
 }
 
 fn cut(position: &str) -> String {
-    if position.chars().count() <= MAX_POSITION_CHARS {
-        return position.to_owned();
-    }
-    format!("{}..", position.chars().take(MAX_POSITION_CHARS).collect::<String>())
+    show::shortened(position, MAX_POSITION_CHARS)
 }

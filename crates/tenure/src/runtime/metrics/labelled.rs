@@ -20,7 +20,7 @@ use std::{
 use prometheus_client::{
     collector::Collector,
     encoding::DescriptorEncoder,
-    metrics::{counter::Counter, family::Family},
+    metrics::{counter::Counter, family::Family, gauge::Gauge as MetricGauge},
 };
 use tenure_connect::gauge::Gauge;
 use tenure_core::{
@@ -153,6 +153,23 @@ impl LabelledFlows {
         series.iter().map(|(set, totals)| (Some(set), totals)).chain([(None, &*overflow)]).map(reading).collect()
     }
 
+    /// Returns the total lag of each label set in which a flow reads from a broker.
+    fn lags(&self) -> Family<Vec<(String, String)>, MetricGauge> {
+        let Table { series, overflow, flows } = &*self.table();
+        let mut sums = HashMap::new();
+        for (totals, lag) in flows.values().filter_map(|it| Some((&it.totals, it.gauge.as_ref()?.lag()?))) {
+            let sum = sums.entry(Arc::as_ptr(totals)).or_insert(0_i64);
+            *sum = sum.saturating_add_unsigned(lag);
+        }
+        let lags = Family::<_, MetricGauge>::default();
+        for (set, totals) in series.iter().map(|(set, totals)| (Some(set), totals)).chain([(None, overflow)]) {
+            if let Some(sum) = sums.get(&Arc::as_ptr(totals)) {
+                lags.get_or_create(&self.labels.pairs(set)).set(*sum);
+            }
+        }
+        lags
+    }
+
     fn table(&self) -> MutexGuard<'_, Table> {
         self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -189,6 +206,8 @@ impl Collector for LabelledFlows {
         }
         let help = "Records that this node has durably committed, by --metric-labels.";
         encode(&mut encoder, "labelled_records_settled", help, &settled)?;
+        let help = "Messages at brokers that this node's flows have not committed yet, by --metric-labels.";
+        encode(&mut encoder, "labelled_source_lag_messages", help, &self.lags())?;
         let help = "Bad records that this node has rejected, by --metric-labels.";
         encode(&mut encoder, "labelled_records_rejected", help, &rejections)
     }

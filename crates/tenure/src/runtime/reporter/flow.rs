@@ -80,6 +80,11 @@ impl Tracked {
         self.open.is_some()
     }
 
+    /// Returns the flow's lag, if it reads from a broker.
+    pub(super) fn lag(&self) -> Option<u64> {
+        self.gauge.as_ref()?.lag()
+    }
+
     /// Notes the flow's current stage and pipeline. Call this whenever the node state machine reports a change.
     pub(super) fn update(&mut self, now: Moment, local: &Local, gauge: Option<Arc<Gauge>>) {
         self.idle_at = None;
@@ -233,6 +238,7 @@ impl Tracked {
             rates: gauge.map(|gauge| self.rates(gauge)).unwrap_or_default(),
             last_record_age_ms: last.map(|at| now.since(at).as_millis() as u64),
             position: position.map(String::from),
+            lag: self.lag(),
         })
     }
 
@@ -288,11 +294,13 @@ fn totals(gauge: &Gauge) -> (u64, u64) {
     (gauge.bytes.load(Ordering::Relaxed), gauge.committed.load(Ordering::Relaxed))
 }
 
-/// Returns a number that changes whenever one of a gauge's counters does. A sum is enough, because none decreases.
+/// Returns a number that changes whenever a gauge's counters or its lag do. A sum is enough for the counters, because
+/// none decreases. The lag does decrease, so it goes into the high bits, where no growth of a counter can offset it.
 fn activity(gauge: &Gauge) -> u64 {
     let Gauge { bytes, committed, rejected, repeated, filtered, last_record, .. } = gauge;
     let counters = [bytes, committed, rejected, repeated, filtered, last_record];
-    counters.iter().fold(0, |sum, counter| counter.load(Ordering::Relaxed).wrapping_add(sum))
+    let lag = gauge.lag().map_or(0, |lag| lag.wrapping_add(1).rotate_left(40));
+    counters.iter().fold(lag, |sum, counter| counter.load(Ordering::Relaxed).wrapping_add(sum))
 }
 
 /// Returns the reason why a queued flow has not started yet.

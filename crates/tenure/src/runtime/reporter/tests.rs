@@ -199,6 +199,7 @@ impl Node {
             for link in links.iter_mut() {
                 link.reporter.push_due(self.now, &view, changed.clone());
                 for report in link.sent.lock().unwrap().drain(..).filter(|_| !link.is_losing) {
+                    assert!(serde_json::to_vec(&report).unwrap().len() < tenure_store_embedded::MAX_APP_FRAME_BYTES);
                     link.flows_sent += report.flows.len();
                     link.facts.extend(link.statuses.receive(self.now, report).facts);
                 }
@@ -215,6 +216,29 @@ fn idle_flows_stay_fresh_without_being_sent() {
     node.run(REPORT_INTERVAL * 6, &mut [&mut link]);
     assert_eq!((link.flows_sent, link.fresh_flows(&node)), (6 * 10, 2500));
     assert_eq!(link.reporter.metrics.running.get(), 2500);
+}
+
+#[test]
+fn a_change_of_lag_alone_is_reported_once() {
+    let (mut node, mut link) = (Node::with_idle_flows(3), Link::new(0));
+    node.gauges[&id(1)].set_lag(100);
+    node.run(REPORT_INTERVAL * 2, &mut [&mut link]);
+    for lag in [0, 40, 7] {
+        link.flows_sent = 0;
+        node.gauges[&id(0)].set_lag(lag);
+        node.run(REPORT_INTERVAL * 3, &mut [&mut link]);
+        assert_eq!([0, 2].map(|flow| link.status(node.now, flow).unwrap().0.lag), [Some(lag), None]);
+        assert_eq!((link.flows_sent, link.reporter.metrics.lag.get()), (1, 100 + lag as i64));
+    }
+}
+
+#[test]
+fn a_report_with_long_positions_is_split_into_messages_that_fit() {
+    let (mut node, mut link) = (Node::with_idle_flows(70), Link::new(0));
+    let position = "7".repeat(tenure_core::flow::broker::MAX_BROKER_POSITION_BYTES);
+    (0..70).for_each(|flow| node.commit(flow, &position));
+    node.run(Duration::from_secs(1), &mut [&mut link]);
+    assert_eq!(link.fresh_flows(&node), 70);
 }
 
 #[test]
