@@ -15,6 +15,7 @@
 //! Everything except `databases` is a pure function of the facts. A *violation* is a finding that cannot occur in a
 //! sink that only Tenure writes to. Anything that may have a legitimate explanation is a *note*.
 
+pub mod broker;
 pub mod fence;
 pub mod finding;
 pub mod moment;

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::Serialize;
 
 use super::{
+    broker::PartitionTally,
     fence::{self, Fence, Fences, Rank},
     finding::{Finding, some_of},
     roster::{self, KnownCluster},
@@ -27,6 +28,8 @@ pub struct SinkFacts {
     /// The row statistics for each checked table, in the order of `CheckedSink::tables`. An entry is `None` if that
     /// table does not exist.
     pub tables: Vec<Option<Tallies>>,
+    /// The statistics on offsets, by the name of each table that has [offset columns](CheckedTable::offset_columns).
+    pub partitions: BTreeMap<String, Vec<PartitionTally>>,
     /// The flows whose fence changed while the rows were being read, or `None` if everything was read in one snapshot.
     /// The last row of such a flow may not match the position that was read from its fence.
     pub moved: Option<BTreeSet<String>>,
@@ -87,11 +90,15 @@ pub fn judge(target: &CheckedSink, facts: &SinkFacts, cluster: Option<&KnownClus
             ));
         }
         let rows = rows(target, facts, fences, table, tallies.as_ref().unwrap_or(&no_rows));
-        findings.extend(rows.judge());
+        let partitions = facts.partitions.get(&table.name).map_or(&[][..], Vec::as_slice);
+        let is_split = rows.is_split_by_partition(partitions);
+        findings.extend(rows.judge().into_iter().filter(|finding| !(is_split && finding.code == "shared_table")));
+        findings.extend(rows.judge_offsets(partitions));
         begun.extend(rows.tallies.keys().filter_map(|group| rows.flow_of(group.as_deref())));
         lines.of_table(&rows);
     }
     lines.of_fences();
+    findings.extend(broker_losses(target, facts));
     if facts.fences.is_none() {
         findings.push(fence::no_table());
     } else if target.documented {
@@ -111,6 +118,16 @@ pub fn judge(target: &CheckedSink, facts: &SinkFacts, cluster: Option<&KnownClus
     }
     findings.sort_by_key(|finding| finding.weight);
     Report { flows: lines.lines, findings }
+}
+
+/// Returns a note for each checked flow whose broker has lost messages.
+fn broker_losses(target: &CheckedSink, facts: &SinkFacts) -> impl Iterator<Item = Finding> {
+    let is_checked = |flow: &str| !target.documented || target.tables.iter().any(|table| table.known(flow).is_some());
+    facts.rejected.iter().filter(move |(flow, it)| it.losses > 0 && is_checked(flow)).map(|(flow, rejected)| {
+        let what = format!("the broker lost messages before the flow read them (recorded losses: {})", rejected.losses);
+        Finding::note("lost_at_broker", "tenure_rejected", what, "`tenure flow rejected` lists what is missing")
+            .of(flow)
+    })
 }
 
 /// Adjusts the findings when the sink was read without a snapshot, and adds a note that says so. A flow that wrote
@@ -217,7 +234,9 @@ impl Lines<'_> {
             rows: rows.map(|(_, tally)| tally.rows),
             first: rows.and_then(|(_, tally)| tally.span).map(|(first, _)| first),
             last: rows.and_then(|(_, tally)| tally.span).map(|(_, last)| last),
-            kept_aside: flow.and_then(|flow| self.facts.rejected.get(flow)).map_or(0, |rejected| rejected.count),
+            kept_aside: flow
+                .and_then(|flow| self.facts.rejected.get(flow))
+                .map_or(0, |rejected| rejected.count - rejected.losses),
         }
     }
 }

@@ -2,6 +2,7 @@
 
 mod rejected;
 mod end;
+mod offsets;
 mod tally;
 
 use std::collections::BTreeMap;
@@ -183,6 +184,13 @@ impl<'a> CheckedRows<'a> {
             "if the feed resends a record, the flow stores it twice; if the feed's positions increase, set \
              `order: increasing` in the flow document"
         });
+        let (missed, repeated) = match known.filter(|known| known.broker.is_some()) {
+            Some(known) => (
+                self.broker_excuse_for_holes(known),
+                (!known.resumes).then_some("MQTT delivers each message at least once, so a failure can repeat it"),
+            ),
+            None => (missed, repeated),
+        };
         let mut found = Vec::new();
         // A column may hold non-numeric positions. A row without a sequence number is therefore reported only if other
         // rows have one, or if the sequence is declared gapless.

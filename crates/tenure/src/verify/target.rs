@@ -10,8 +10,10 @@ use tenure_core::flow::{
     spec::{Column, Database, Param, PositionOrder, RecordForm, Sink},
 };
 
+use super::broker::{BrokerFlow, OffsetColumns};
+
 /// One sink to check.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Debug)]
 pub struct CheckedSink {
     /// The sink's database.
     pub database: Database,
@@ -24,7 +26,7 @@ pub struct CheckedSink {
 }
 
 /// A table that flows write into.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Debug, Default)]
 pub struct CheckedTable {
     /// The table's name, as `name` or `schema.name`.
     pub name: String,
@@ -48,7 +50,7 @@ pub struct Sequence {
 }
 
 /// A flow whose document is available.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default)]
+#[derive(Clone, PartialEq, Debug, Default)]
 pub struct DocumentedFlow {
     /// The flow's ID.
     pub id: String,
@@ -71,6 +73,8 @@ pub struct DocumentedFlow {
     pub skips: bool,
     /// Whether a record that the codec rejected may hold its position in a form other than plain JSON.
     pub has_opaque_records: bool,
+    /// Set if the flow reads from a message broker.
+    pub broker: Option<BrokerFlow>,
 }
 
 /// What the user has stated on the command line about the sink's rows.
@@ -151,19 +155,27 @@ impl CheckedTable {
         self.flows.iter().find(|known| known.id == flow)
     }
 
+    /// Returns the columns by which the rows of broker flows are checked. They are those of the first flow that has any.
+    pub fn offset_columns(&self) -> Option<&OffsetColumns> {
+        self.flows.iter().find_map(|flow| flow.broker.as_ref()?.columns.as_ref().ok())
+    }
+
     fn of(name: &str, specs: &[&Spec], claims: &Claims) -> CheckedTable {
-        let mut flows: Vec<DocumentedFlow> =
-            specs.iter().map(|spec| DocumentedFlow::of(spec, claims.per.as_deref())).collect();
-        flows.sort();
-        CheckedTable { name: name.to_owned(), sequence: sequence(specs, claims), per: claims.per.clone(), flows }
+        let mut flows: Vec<DocumentedFlow> = specs.iter().map(|spec| DocumentedFlow::of(spec, claims)).collect();
+        flows.sort_by(|a, b| a.id.cmp(&b.id));
+        let table = CheckedTable { name: name.to_owned(), sequence: None, per: claims.per.clone(), flows };
+        // Offsets have legitimate holes and start again in each partition, so they have checks of their own.
+        let is_offset = |it: &Sequence| table.offset_columns().is_some_and(|columns| columns.offset == it.column);
+        CheckedTable { sequence: sequence(specs, claims).filter(|it| !is_offset(it)), ..table }
     }
 }
 
 impl DocumentedFlow {
-    fn of(spec: &Spec, per: Option<&str>) -> DocumentedFlow {
+    fn of(spec: &Spec, claims: &Claims) -> DocumentedFlow {
+        let broker = BrokerFlow::of(spec, claims.sequence.as_deref());
         // If the `per` column is filled from a parameter, ignore the other parameters. Their values may coincide with
         // the value that identifies another flow.
-        let params = match per.and_then(|column| param_in(spec, column)) {
+        let params = match claims.per.as_deref().and_then(|column| param_in(spec, column)) {
             Some(value) => vec![value.to_owned()],
             // Leave out secret parameters, because their values never appear in a table's rows.
             None => spec.params.values().filter_map(Param::plain).map(str::to_owned).collect(),
@@ -176,9 +188,10 @@ impl DocumentedFlow {
             rises: spec.codec.position().is_some_and(|position| position.order() == PositionOrder::Increasing),
             resumes: guarantees(spec).replay == Replay::Resumes,
             has_position: spec.codec.position().is_some(),
-            skips: spec.codec.filters() || spec.resumes_by_event_id(),
+            skips: spec.codec.filters() || spec.resumes_by_event_id() || broker.is_some(),
             has_opaque_records: spec.codec.capabilities().input != RecordForm::Json
                 || !spec.codec.settings().parse_json().is_empty(),
+            broker,
         }
     }
 }
@@ -284,6 +297,7 @@ pub(super) mod tests {
                 has_position: true,
                 skips: false,
                 has_opaque_records: false,
+                broker: None,
             }
         );
         let opaque = &targets[1].tables[0].flows[0];

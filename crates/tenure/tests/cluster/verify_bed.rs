@@ -206,10 +206,16 @@ pub(crate) struct Held {
 
 /// Claims a flow's fence as the holder with the given epoch.
 pub(crate) async fn held(bed: &dyn Bed, flow: &str, epoch: u64) -> Held {
+    held_with(document(flow, &bed.sink()), epoch).await
+}
+
+/// Like [`held`], for any flow document.
+pub(crate) async fn held_with(document: Value, epoch: u64) -> Held {
+    let spec = serde_json::from_value::<Document>(document).unwrap().check().unwrap();
+    let flow = spec.id.as_str();
     let sinks =
         Sinks::new(&format!("tenure/test-{flow}/{epoch}"), Arc::new(TokioWorld::on(tokio::runtime::Handle::current())));
-    let document: Document = serde_json::from_value(document(flow, &bed.sink())).unwrap();
-    let sink = sinks.handle(&document.check().unwrap()).unwrap();
+    let sink = sinks.handle(&spec).unwrap();
     let grant = Grant {
         flow: FlowId::new(flow).unwrap(),
         token: Token::first(7, epoch),
@@ -246,6 +252,10 @@ impl Held {
             rejected: refused.into_iter().map(rejected).collect(),
             ..Batch::default()
         };
+        self.commit(seq, batch).await;
+    }
+
+    pub(crate) async fn commit(&self, seq: u64, batch: Batch) {
         let written = self.sink.write(self.grant.permit(Moment(0)).unwrap(), seq, batch).await;
         assert!(matches!(written, Written::Committed { .. }), "{written:?}");
     }

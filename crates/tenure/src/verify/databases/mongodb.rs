@@ -4,7 +4,7 @@
 //! are therefore read both before and after the rows. If a fence is unchanged, its flow committed nothing in between.
 //! The queries only use operators that DocumentDB 5.0 supports.
 
-use std::time::Duration;
+use std::{collections::BTreeMap, time::Duration};
 
 use mongodb::{
     ClientSession,
@@ -17,6 +17,7 @@ use tenure_core::flow::{reason::Code, spec::Secret};
 
 use super::{
     super::{
+        broker::{OffsetColumns, PartitionTally},
         fence::{Fence, Fences, Rank, TABLE},
         moment::{SinkFacts, rejected_to_read},
         rows::{RejectedRecords, Run, Tallies, rejected_number},
@@ -65,9 +66,12 @@ impl OpenMongoDb {
     pub(super) async fn read_facts(&self, target: &CheckedSink) -> Result<SinkFacts, VerifyError> {
         let mut reader = self.reader().await?;
         let mut facts = reader.read_fences().await?;
-        let mut tables = Vec::new();
+        let (mut tables, mut partitions) = (Vec::new(), BTreeMap::new());
         for table in &target.tables {
             tables.push(reader.tallies(table).await?);
+            if let Some(columns) = table.offset_columns() {
+                partitions.insert(table.name.clone(), reader.partitions(table, columns).await?);
+            }
         }
         if !reader.is_snapshot {
             let before = facts.fences.take().unwrap_or_default();
@@ -75,7 +79,7 @@ impl OpenMongoDb {
             let moved = facts.fences.iter().flatten().filter(|(flow, fence)| before.get(*flow) != Some(*fence));
             facts.moved = Some(moved.map(|(flow, _)| flow.clone()).collect());
         }
-        facts.tables = tables;
+        (facts.tables, facts.partitions) = (tables, partitions);
         // Read the rejected records after the rows. If a row is missing because its record was rejected, this later
         // read is sure to find that record.
         reader.rejected(target, &mut facts).await?;
@@ -169,7 +173,13 @@ impl SessionReader<'_> {
             let records = RejectedRecords { count: integer(&it, "count"), ..RejectedRecords::default() };
             facts.rejected.insert(text(&it, "_id").unwrap_or_default(), records);
         };
-        self.each(REJECTED, vec![doc! { "$group": { "_id": "$flow", "count": { "$sum": 1 } } }], counted).await?;
+        let by_flow = doc! { "$group": { "_id": "$flow", "count": { "$sum": 1 } } };
+        self.each(REJECTED, vec![by_flow.clone()], counted).await?;
+        let lost = |it: Document| {
+            let records = facts.rejected.entry(text(&it, "_id").unwrap_or_default()).or_default();
+            records.losses = integer(&it, "count").min(records.count);
+        };
+        self.each(REJECTED, vec![doc! { "$match": { "error": { "$regex": "^gap: " } } }, by_flow], lost).await?;
         for (table, flow) in rejected_to_read(target, facts) {
             let Some(sequence) = &table.sequence else { continue };
             let of_flow = doc! { "$match": { "flow": &flow } };
@@ -190,17 +200,53 @@ impl SessionReader<'_> {
         Ok(())
     }
 
+    /// Summarises the offsets in a collection's documents, like [`queries::partitions`].
+    async fn partitions(
+        &mut self,
+        table: &CheckedTable,
+        columns: &OffsetColumns,
+    ) -> Result<Vec<PartitionTally>, VerifyError> {
+        let long = |name: &str| converted(field(name), "long");
+        let key = doc! {
+            "group": table.per.as_deref().map(field),
+            "partition": columns.partition.as_deref().map(long),
+            "offset": long(&columns.offset),
+        };
+        let copy = format!("${}", columns.arrival().map_or("_id", String::as_str));
+        let stages = vec![
+            doc! { "$group": { "_id": key, "first": { "$min": &copy }, "last": { "$max": &copy } } },
+            doc! { "$group": {
+                "_id": { "group": "$_id.group", "partition": "$_id.partition", "known": { "$gte": ["$_id.offset", 0] } },
+                "last": { "$max": "$_id.offset" },
+                "repeated": { "$sum": { "$cond": [{ "$eq": ["$first", "$last"] }, 0, 1] } },
+                "first_repeated": { "$min": { "$cond": [{ "$eq": ["$first", "$last"] }, null, "$_id.offset"] } },
+            } },
+            doc! { "$sort": { "_id.group": 1, "_id.partition": 1 } },
+        ];
+        let mut tallies = Vec::new();
+        let read = |it: Document| {
+            let Ok(key) = it.get_document("_id") else { return };
+            tallies.push(PartitionTally {
+                group: text(key, "group"),
+                partition: if columns.partition.is_some() { number(key, "partition") } else { Some(0) },
+                last: number(&it, "last"),
+                repeated: integer(&it, "repeated"),
+                first_repeated: number(&it, "first_repeated"),
+            });
+        };
+        self.each(&table.name, stages, read).await?;
+        Ok(tallies)
+    }
+
     /// Summarises the sequence numbers in a collection's documents. The MongoDB server counts and sorts the numbers,
     /// and this function merges consecutive numbers into ranges.
     async fn tallies(&mut self, table: &CheckedTable) -> Result<Option<Tallies>, VerifyError> {
         if !self.of.has(&table.name).await? {
             return Ok(None);
         }
-        let converted = |input: Bson, to: &str| bson!({ "$convert": { "input": input, "to": to, "onError": null } });
-        let field = |name: &String| converted(format!("${name}").into(), "string");
         let sequence = table.sequence.as_ref();
         let key = doc! {
-            "group": table.per.as_ref().map(field),
+            "group": table.per.as_deref().map(field),
             "number": sequence.map(|it| converted(field(&it.column), "long")),
         };
         let stages = vec![
@@ -231,6 +277,15 @@ impl SessionReader<'_> {
             None => Ok(Some(tallies)),
         }
     }
+}
+
+fn converted(input: Bson, to: &str) -> Bson {
+    bson!({ "$convert": { "input": input, "to": to, "onError": null } })
+}
+
+/// Returns the expression for a field's value as text.
+fn field(name: &str) -> Bson {
+    converted(format!("${name}").into(), "string")
 }
 
 fn text(document: &Document, name: &str) -> Option<String> {

@@ -14,6 +14,7 @@ use tokio_postgres::{
 
 use super::{
     super::{
+        broker::{OffsetColumns, PartitionTally},
         fence::{Fence, Fences, Rank, TABLE},
         finding::Finding,
         moment::{SinkFacts, rejected_to_read},
@@ -73,7 +74,11 @@ impl OpenServer {
     async fn facts(&self, target: &CheckedSink) -> Result<SinkFacts, VerifyError> {
         let mut facts = SinkFacts { rejected: self.count_rejected().await?, ..self.read_fences().await? };
         for table in &target.tables {
-            facts.tables.push(self.tallies(table).await?);
+            let tallies = self.tallies(table).await?;
+            if let Some(columns) = table.offset_columns().filter(|_| tallies.is_some()) {
+                facts.partitions.insert(table.name.clone(), self.partitions(table, columns).await?);
+            }
+            facts.tables.push(tallies);
         }
         for (table, flow) in rejected_to_read(target, &facts) {
             let numbers = self.rejected_numbers(table, &flow).await?;
@@ -104,7 +109,12 @@ impl OpenServer {
         }
         let mut counts = BTreeMap::new();
         for row in self.query(queries::COUNT_REJECTED, &[]).await? {
-            let counted = RejectedRecords { count: self.cell(&row, 1)?, cut: self.cell(&row, 2)?, numbers: Vec::new() };
+            let counted = RejectedRecords {
+                count: self.cell(&row, 1)?,
+                cut: self.cell(&row, 2)?,
+                losses: self.cell(&row, 3)?,
+                numbers: Vec::new(),
+            };
             counts.insert(self.cell(&row, 0)?, counted);
         }
         Ok(counts)
@@ -131,13 +141,35 @@ impl OpenServer {
                 Err(VerifyError::Missing(missing))
             }
         };
-        table.per.as_ref().map(known).transpose()?;
+        for wanted in table.per.iter().chain(table.offset_columns().into_iter().flat_map(OffsetColumns::names)) {
+            known(wanted)?;
+        }
         let group = table.per.as_ref().map_or_else(|| "NULL::text".to_owned(), |per| format!("{}::text", quoted(per)));
         let number = match &table.sequence {
             Some(sequence) => number(&quoted(&sequence.column), known(&sequence.column)?),
             None => "NULL::bigint".to_owned(),
         };
         self.runs(table, &queries::runs(table, &from, &group, &number)).await.map(Some)
+    }
+
+    async fn partitions(
+        &self,
+        table: &CheckedTable,
+        columns: &OffsetColumns,
+    ) -> Result<Vec<PartitionTally>, VerifyError> {
+        let from = quoted_table(&table.name);
+        let types = self.columns(&from).await?;
+        let integer = |name: &str| number(&quoted(name), types.get(name).copied().unwrap_or_default());
+        let tally = |row: &Row| {
+            Ok(PartitionTally {
+                group: self.cell(row, 0)?,
+                partition: self.cell(row, 1)?,
+                last: self.cell(row, 2)?,
+                repeated: self.cell(row, 3)?,
+                first_repeated: self.cell(row, 4)?,
+            })
+        };
+        self.query(&queries::partitions(table, columns, &from, integer), &[]).await?.iter().map(tally).collect()
     }
 
     async fn runs(&self, table: &CheckedTable, sql: &str) -> Result<Tallies, VerifyError> {

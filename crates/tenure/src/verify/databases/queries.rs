@@ -1,6 +1,6 @@
 //! The SQL queries of `tenure verify`, written to work in both PostgreSQL and SQLite where possible.
 
-use super::super::{rows::Run, target::CheckedTable};
+use super::super::{broker::OffsetColumns, rows::Run, target::CheckedTable};
 
 /// The columns of a fence row after `flow`, in the order in which they are read.
 pub(super) const FENCE_COLUMNS: [&str; 8] =
@@ -12,9 +12,9 @@ pub(super) fn fences(age: &str) -> String {
     format!("SELECT flow, {}, {age}, about FROM tenure_flow_fence", FENCE_COLUMNS.join(", "))
 }
 
-/// Query that counts each flow's rejected records, and how many of them were truncated.
-pub(super) const COUNT_REJECTED: &str =
-    "SELECT flow, count(*), count(*) FILTER (WHERE length > length(raw)) FROM tenure_rejected GROUP BY flow";
+/// Query that counts each flow's rejected records, the truncated ones, and those that record a loss at a broker.
+pub(super) const COUNT_REJECTED: &str = "SELECT flow, count(*), count(*) FILTER (WHERE length > length(raw)),
+    count(*) FILTER (WHERE substr(error, 1, 5) = 'gap: ') FROM tenure_rejected GROUP BY flow";
 
 /// Returns the query for the entire audit trail of fence changes. Each result row has the column `flow`, then the fence
 /// row's old values, then its new values.
@@ -44,6 +44,27 @@ pub(super) fn runs(table: &CheckedTable, from: &str, group: &str, number: &str) 
                FROM (SELECT g, s, count(*) AS c FROM (SELECT {group} AS g, {number} AS s FROM {from}) AS r GROUP BY g, s) AS n
               ) AS p
          GROUP BY g, island ORDER BY g, min(s)"
+    )
+}
+
+/// Returns the query whose rows have the fields of a [`PartitionTally`](super::super::broker::PartitionTally). `number`
+/// returns the SQL expression for a named column as an integer.
+pub(super) fn partitions(
+    table: &CheckedTable,
+    columns: &OffsetColumns,
+    from: &str,
+    number: impl Fn(&str) -> String,
+) -> String {
+    let [group, arrival] =
+        [table.per.as_ref(), columns.arrival()].map(|it| it.map_or_else(|| "NULL".to_owned(), |it| quoted(it)));
+    let partition = columns.partition.as_deref().map_or_else(|| "CAST(0 AS bigint)".to_owned(), &number);
+    let (offset, copies) = (number(&columns.offset), if columns.arrival().is_some() { "DISTINCT a" } else { "*" });
+    format!(
+        "SELECT g, p, max(s), count(*) FILTER (WHERE c > 1), min(s) FILTER (WHERE c > 1)
+         FROM (SELECT g, p, s, count({copies}) AS c
+               FROM (SELECT CAST({group} AS text) AS g, {partition} AS p, {offset} AS s, {arrival} AS a FROM {from}) AS r
+               GROUP BY g, p, s) AS n
+         GROUP BY g, p, s IS NULL ORDER BY g, p"
     )
 }
 

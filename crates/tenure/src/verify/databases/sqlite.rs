@@ -7,6 +7,7 @@ use rusqlite::{Connection, ErrorCode, OpenFlags, Row, types::ValueRef};
 
 use super::{
     super::{
+        broker::{OffsetColumns, PartitionTally},
         fence::{Fence, Fences, Rank},
         finding::Finding,
         moment::{SinkFacts, rejected_to_read},
@@ -57,7 +58,12 @@ impl File {
         let read = || -> rusqlite::Result<SinkFacts> { Ok(SinkFacts { rejected: count_rejected(db)?, ..fences(db)? }) };
         let mut facts = read().map_err(|error| self.blame(&error))?;
         for table in &target.tables {
-            facts.tables.push(self.tallies(db, table)?);
+            let tallies = self.tallies(db, table)?;
+            if let Some(columns) = table.offset_columns().filter(|_| tallies.is_some()) {
+                let found = partitions(db, table, columns).map_err(|error| self.blame(&error))?;
+                facts.partitions.insert(table.name.clone(), found);
+            }
+            facts.tables.push(tallies);
         }
         for (table, flow) in rejected_to_read(target, &facts) {
             let numbers = rejected_numbers(db, table, &flow).map_err(|error| self.blame(&error))?;
@@ -73,7 +79,8 @@ impl File {
         }
         // SQLite treats a quoted name that is not a column as a string literal, so check explicitly that the columns
         // exist.
-        for wanted in table.per.iter().chain(table.sequence.as_ref().map(|s| &s.column)) {
+        let offsets = table.offset_columns().into_iter().flat_map(OffsetColumns::names);
+        for wanted in table.per.iter().chain(offsets).chain(table.sequence.as_ref().map(|s| &s.column)) {
             if !found.iter().any(|column| column.eq_ignore_ascii_case(wanted)) {
                 let there = found.join(", ");
                 return Err(VerifyError::Missing(format!(
@@ -214,7 +221,10 @@ fn count_rejected(db: &Connection) -> rusqlite::Result<BTreeMap<String, Rejected
     }
     let mut query = db.prepare(queries::COUNT_REJECTED)?;
     let one = |row: &Row<'_>| {
-        Ok((row.get(0)?, RejectedRecords { count: row.get(1)?, cut: row.get(2)?, numbers: Vec::new() }))
+        Ok((
+            row.get(0)?,
+            RejectedRecords { count: row.get(1)?, cut: row.get(2)?, losses: row.get(3)?, numbers: Vec::new() },
+        ))
     };
     query.query_map([], one)?.collect()
 }
@@ -246,6 +256,20 @@ fn tallies(db: &Connection, table: &CheckedTable) -> rusqlite::Result<Tallies> {
         tallies.entry(run.group.clone()).or_default().add(&run, gapless);
     }
     Ok(tallies)
+}
+
+fn partitions(db: &Connection, table: &CheckedTable, columns: &OffsetColumns) -> rusqlite::Result<Vec<PartitionTally>> {
+    let sql = queries::partitions(table, columns, &quoted(&table.name), |name| number(&quoted(name)));
+    let tally = |row: &Row<'_>| {
+        Ok(PartitionTally {
+            group: row.get(0)?,
+            partition: row.get(1)?,
+            last: row.get(2)?,
+            repeated: row.get(3)?,
+            first_repeated: row.get(4)?,
+        })
+    };
+    db.prepare(&sql)?.query_map([], tally)?.collect()
 }
 
 /// Returns a SQL expression for the column as an integer. Tenure creates columns without a type, so a value may be an

@@ -19,7 +19,7 @@ const REJECTED_EXPLANATION: &str = "the missing rows may be records that the flo
 impl<'a> CheckedRows<'a> {
     /// Returns the position in a flow's fence. Returns `None` if there is no position, or if the position was stored
     /// for a table or field other than the one in the flow's document.
-    fn position(&self, known: &DocumentedFlow) -> Option<&'a str> {
+    pub(super) fn position(&self, known: &DocumentedFlow) -> Option<&'a str> {
         let means_this = self.about.get(&known.id).is_none_or(|about| *about == known.about);
         self.fences.get(&known.id)?.position.as_deref().filter(|it| means_this && !it.is_empty())
     }
@@ -156,7 +156,7 @@ impl<'a> CheckedRows<'a> {
         let mut flows: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for (group, tally) in self.tallies {
             let known = self.flow_of(group.as_deref()).and_then(|flow| self.table.known(flow));
-            let why = known.and_then(|known| match self.end(known)? {
+            let why = known.filter(|known| known.broker.is_none()).and_then(|known| match self.end(known)? {
                 Ok((_, end)) if known.skips && tally.span.is_some_and(|(_, last)| last < end) => {
                     Some("the position is beyond the last row, because records that produce no row also advance it")
                 }

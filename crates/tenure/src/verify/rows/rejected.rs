@@ -20,6 +20,8 @@ pub struct RejectedRecords {
     pub count: i64,
     /// The number of records that were truncated and therefore cannot be parsed.
     pub cut: i64,
+    /// The number of entries that record a loss at a broker. They are included in `count`.
+    pub losses: i64,
     /// The sequence numbers found in the records.
     pub numbers: Vec<i64>,
 }
@@ -44,7 +46,7 @@ impl RejectedRecords {
     /// matched by one rejected record whose own number could not be read.
     pub(super) fn may_explain(&self, left: &[&Tally]) -> bool {
         let needed = left.iter().map(|left| self.needed(left)).fold(0, i64::saturating_add);
-        needed <= self.count - self.numbers.len() as i64
+        needed <= self.count - self.losses - self.numbers.len() as i64
     }
 
     /// Returns how many of the missing sequence numbers must be explained by a rejected record. If old rejected records

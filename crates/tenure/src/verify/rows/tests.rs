@@ -20,6 +20,7 @@ fn table(per: Option<&str>, flows: &[&str]) -> CheckedTable {
         has_position: true,
         skips: false,
         has_opaque_records: false,
+        broker: None,
     };
     CheckedTable {
         name: "t".into(),
@@ -70,7 +71,7 @@ fn found(numbers: &[i64], fences: &Fences, rejected: RejectedRecords) -> Vec<(&'
 }
 
 fn kept(count: i64, numbers: &[i64]) -> RejectedRecords {
-    RejectedRecords { count, cut: 0, numbers: numbers.to_vec() }
+    RejectedRecords { count, cut: 0, losses: 0, numbers: numbers.to_vec() }
 }
 
 #[test]
