@@ -45,7 +45,7 @@ jobs:
           version=$(sed -n 's/^rust-version = "\(.*\)"$/\1/p' Cargo.toml)
           rustup toolchain install "$version" --profile minimal
           rustup default "$version"
-      - run: cargo xtask dist --install
+      - run: cargo xtask dist
       - uses: actions/upload-artifact@v4
         with:
           name: packages-${{ matrix.runner }}

@@ -47,7 +47,6 @@ pub(crate) fn bench(only: Option<&str>) -> Result<(), Failed> {
     if let Some(only) = only.filter(|only| !names.contains(only)) {
         return Err(Failed(format!("unknown benchmark {only:?}; the benchmarks are: {}", names.join(", "))));
     }
-    debian::require(debian::FOR_BUILD)?;
     steps::check_open_files_limit();
     // Select the same packages for every benchmark, so that the libraries are built only once.
     let selected = ["bench", "--locked", "-p", "tenure", "-p", "tenure-connect", "--all-features", "--bench"];

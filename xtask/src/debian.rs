@@ -5,25 +5,16 @@ use std::{env, fs, path::Path, process::Command};
 use crate::steps::{Failed, output, run_with};
 
 /// A package name and a list of programs. The package, or an equivalent, counts as installed if any of the programs
-/// exists. A package without programs lists the absolute path of one of its files.
+/// exists.
 pub(crate) type Package = (&'static str, &'static [&'static str]);
 
 pub(crate) const POSTGRESQL: Package = ("postgresql", &["initdb"]);
 const COMPILER: Package = ("gcc", &["cc"]);
 /// Needed by tests that create network namespaces.
 pub(crate) const IP: Package = ("iproute2", &["ip"]);
-const MAKE: Package = ("make", &["make"]);
-/// librdkafka's configure script fails without a C++ compiler.
-const CPP_COMPILER: Package = ("g++", &["c++"]);
 /// Packages that would start a system service of the same name. The tests start their own servers instead.
 const SERVICES: [&str; 2] = ["mosquitto", "nats-server"];
 
-/// The packages that a build with all features needs, when it links the system's OpenSSL.
-pub(crate) const FOR_BUILD: &[Package] =
-    &[COMPILER, CPP_COMPILER, MAKE, ("pkg-config", &["pkg-config"]), ("libssl-dev", &["/usr/include/openssl/ssl.h"])];
-/// The packages that the release build needs. It compiles OpenSSL, for which Debian's minimal `perl-base` is not
-/// enough, so look for a program that only the complete Perl has.
-pub(crate) const FOR_RELEASE: &[Package] = &[COMPILER, CPP_COMPILER, MAKE, ("perl", &["pod2man"])];
 /// The message brokers that Debian packages, and their command-line clients.
 pub(crate) const BROKERS: &[Package] = &[
     ("mosquitto", &["mosquitto"]),
@@ -33,9 +24,10 @@ pub(crate) const BROKERS: &[Package] = &[
 ];
 /// The packages that `cargo xtask chaos` needs.
 pub(crate) const FOR_CHAOS: &[Package] = &[POSTGRESQL, COMPILER, IP];
-/// The packages that `cargo xtask test` needs, besides [`FOR_BUILD`] and [`BROKERS`].
+/// The packages that `cargo xtask test` needs, besides [`BROKERS`].
 pub(crate) const FOR_TESTS: &[Package] = &[
     POSTGRESQL,
+    COMPILER,
     IP,
     ("pgbouncer", &["pgbouncer"]),
     ("chromium", &["chromium", "chromium-browser", "google-chrome"]),
@@ -177,7 +169,6 @@ mod tests {
     fn a_package_is_missing_if_none_of_its_programs_is_found() {
         let names = missing(&[("a", &["no-such-program"]), ("b", &["no-such-program", "sh"]), ("c", &["nor-this"])]);
         assert_eq!(names, ["a", "c"]);
-        assert_eq!(missing(&[("d", &["/etc/passwd"]), ("e", &["/no/such/header.h"])]), ["e"]);
         assert!(how_to_install(&names).contains("sudo apt-get install --no-install-recommends a c\n"));
     }
 }

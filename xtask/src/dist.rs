@@ -8,7 +8,7 @@ use std::{
 };
 
 use crate::{
-    debian, notices,
+    notices,
     steps::{self, Failed, output, root, run, run_with},
     tiers,
 };
@@ -63,11 +63,6 @@ const CONTROL_FILES: [(&str, &str, &str); 6] = [
     ("copyright", "644", "usr/share/doc/tenure/copyright"),
 ];
 
-/// Prefixes of the shared libraries in `libc6` and `libgcc-s1`, the only packages that the Debian package depends on.
-const SYSTEM_LIBRARIES: [&str; 7] = ["ld-linux", "libc.", "libdl.", "libgcc_s.", "libm.", "libpthread.", "librt."];
-/// Prefixes of OpenSSL's shared libraries, which only the tests' binary may use.
-const OPENSSL_LIBRARIES: [&str; 2] = ["libcrypto.", "libssl."];
-
 /// The build of the `tenure` binary to package.
 pub(crate) enum Program {
     /// The release build that users install.
@@ -99,12 +94,8 @@ impl Program {
 /// release build.
 pub(crate) fn dist(program: &Program) -> Result<(), Failed> {
     if let Program::Release = program {
-        debian::require(debian::FOR_RELEASE)?;
-        let build = ["build", "--release", "--locked", "-p", "tenure", "--all-features"];
-        // Override .cargo/config.toml, so that OpenSSL is compiled into the binary.
-        run_with("program", "cargo", &build, &[("OPENSSL_NO_VENDOR", "0")])?;
+        run("program", "cargo", &["build", "--release", "--locked", "-p", "tenure", "--all-features"])?;
     }
-    check_libraries(program, &output(root(), "env", &["LC_ALL=C", "readelf", "--dynamic", &program.file()])?)?;
     let name = format!("tenure-{VERSION}-{}-{}", consts::ARCH, consts::OS);
     let files = format!("{OUT_DIR}/{name}");
     gather(&program.file(), &files)?;
@@ -121,26 +112,6 @@ pub(crate) fn dist(program: &Program) -> Result<(), Failed> {
         println!("{made}  {:.1} MB", bytes as f64 / 1e6);
     }
     image(&files)
-}
-
-/// Fails if the binary needs a shared library that users may lack. `dynamic_section` is the output of `readelf`.
-fn check_libraries(program: &Program, dynamic_section: &str) -> Result<(), Failed> {
-    let also_allowed: &[&str] = match program {
-        Program::Release => &[],
-        Program::Tested => &OPENSSL_LIBRARIES,
-    };
-    let unexpected: Vec<&str> = (dynamic_section.lines().filter(|line| line.contains("(NEEDED)")))
-        .map(|line| line.split(['[', ']']).nth(1).unwrap_or(line))
-        .filter(|name| !SYSTEM_LIBRARIES.iter().chain(also_allowed).any(|prefix| name.starts_with(prefix)))
-        .collect();
-    if unexpected.is_empty() {
-        return Ok(());
-    }
-    Err(Failed(format!(
-        "{} needs shared libraries that the packages do not depend on: {}; link them statically",
-        program.file(),
-        unexpected.join(", ")
-    )))
 }
 
 fn gather(program: &str, files: &str) -> Result<(), Failed> {
@@ -265,18 +236,4 @@ fn image(files: &str) -> Result<(), Failed> {
 
 fn failed(what: &str, error: &io::Error) -> Failed {
     Failed(format!("{what}: {error}"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_release_binary_may_need_only_the_c_runtime() {
-        let section = |name| format!(" 0x01 (NEEDED)  Shared library: [{name}]\n 0x1e (FLAGS)  BIND_NOW\n");
-        let names = ["libc.so.6", "libcrypto.so.3", "libssl.so.3", "libz.so.1"];
-        let accepted = |program| names.map(|name| check_libraries(&program, &section(name)).is_ok());
-        assert_eq!(accepted(Program::Release), [true, false, false, false]);
-        assert_eq!(accepted(Program::Tested), [true, true, true, false]);
-    }
 }

@@ -207,7 +207,6 @@ fn catalog() -> Result<(), Failed> {
 }
 
 fn lint(niceness: u8) -> Result<(), Failed> {
-    debian::require(debian::FOR_BUILD)?;
     let niceness = niceness.to_string();
     let cargo = |step, line: &[&[&str]]| {
         let line = [&["-n", &niceness, "cargo"], &line.concat()[..]].concat();

@@ -21,38 +21,6 @@ which is in the public domain. Where a library offers a choice of licences, all 
 /// Prefixes of the names of licence files, in upper case.
 const LICENCE_FILES: [&str; 6] = ["LICENSE", "LICENCE", "UNLICENSE", "COPYING", "COPYRIGHT", "NOTICE"];
 
-/// A C library whose source code is inside a crate, and whose licence may differ from that crate's licence.
-struct Bundled {
-    name: &'static str,
-    package: &'static str,
-    /// The path of the library's licence file in the crate.
-    file: &'static str,
-    licence: &'static str,
-}
-
-/// The C libraries of the `kafka` feature. `openssl-src` is a build dependency, so it is not among the linked crates.
-const BUNDLED: [Bundled; 4] = [
-    Bundled { name: "librdkafka", package: "rdkafka-sys", file: "librdkafka/LICENSES.txt", licence: "BSD-2-Clause" },
-    Bundled { name: "OpenSSL", package: "openssl-src", file: "openssl/LICENSE.txt", licence: "Apache-2.0" },
-    Bundled { name: "zlib", package: "libz-sys", file: "src/zlib/LICENSE", licence: "Zlib" },
-    Bundled { name: "zstd", package: "zstd-sys", file: "zstd/LICENSE", licence: "BSD-3-Clause" },
-];
-
-impl Bundled {
-    /// Finds the library in the output of `cargo metadata`. Fails if an update has moved its licence file.
-    fn library(&self, metadata: &Value) -> Result<Library, Failed> {
-        let Bundled { name, package, file, licence } = *self;
-        let missing = || Failed(format!("cannot find the licence of {name} in {package}/{file}; update `BUNDLED`"));
-        let mut packages = metadata["packages"].as_array().into_iter().flatten();
-        let found = packages.find(|it| it["name"] == package).ok_or_else(missing)?;
-        let field = |name: &str| found[name].as_str().unwrap_or_default();
-        let text = fs::read(Path::new(field("manifest_path")).with_file_name(file)).map_err(|_| missing())?;
-        let texts = vec![String::from_utf8_lossy(&text).trim_end().to_owned()];
-        let title = format!("{name} (in {package} v{})", field("version"));
-        Ok(Library { title, licence: licence.into(), repository: field("repository").into(), authors: vec![], texts })
-    }
-}
-
 struct Library {
     /// The library's name and version.
     title: String,
@@ -89,14 +57,11 @@ pub(crate) fn text() -> Result<String, Failed> {
     if libraries.len() != expected {
         return Err(Failed(format!("found the metadata of only {} of {expected} libraries", libraries.len())));
     }
-    for bundled in &BUNDLED {
-        libraries.push(bundled.library(&metadata)?);
-    }
     render(&libraries)
 }
 
 /// Reads all licence files under `dir`. Subdirectories are included, because libraries such as ring keep the licences
-/// of vendored code there.
+/// of vendored code there. Every file in a directory named `LICENSES` counts, whatever its name.
 fn licence_files(dir: &Path) -> Result<Vec<String>, Failed> {
     let failed = |error| Failed(format!("cannot read the licence files in {}: {error}", dir.display()));
     let mut paths: Vec<_> =
@@ -105,9 +70,10 @@ fn licence_files(dir: &Path) -> Result<Vec<String>, Failed> {
     let mut texts = Vec::new();
     for path in paths {
         let name = path.file_name().unwrap_or_default().to_string_lossy().to_uppercase();
+        let has_licence_name = LICENCE_FILES.iter().any(|start| name.starts_with(start)) && !name.ends_with(".RS");
         if path.is_dir() {
             texts.extend(licence_files(&path)?);
-        } else if LICENCE_FILES.iter().any(|start| name.starts_with(start)) && !name.ends_with(".RS") {
+        } else if has_licence_name || dir.ends_with("LICENSES") {
             texts.push(String::from_utf8_lossy(&fs::read(&path).map_err(failed)?).trim_end().replace("\r\n", "\n"));
         }
     }

@@ -74,7 +74,7 @@ pub(crate) struct Selection {
 impl Selection {
     /// Checks for the packages that the tests need, and finds the optional servers and earlier releases.
     pub(crate) fn prepare(tier: Tier) -> Result<Selection, Failed> {
-        debian::require(&[debian::FOR_BUILD, debian::FOR_TESTS, debian::BROKERS].concat())?;
+        debian::require(&[debian::FOR_TESTS, debian::BROKERS].concat())?;
         steps::check_open_files_limit();
         let mut selection = Selection { tier, env: Vec::new(), skipped: Vec::new(), left_out: Vec::new() };
         selection.set("TENURE_CHAOS_PROGRAM", &format!("{}/tenure", steps::target_dir(PROFILE)));
@@ -228,7 +228,6 @@ fn binaries<'n>(names: &[&'n str]) -> Vec<&'n str> {
 
 /// Runs the cluster tests whose names contain `filter`, one at a time, and shows their output.
 pub(crate) fn show(step: &str, filter: &str, env: &[(&str, &str)]) -> Result<(), Failed> {
-    debian::require(debian::FOR_BUILD)?;
     let harness = ["--test", CLUSTER[0], "--", "--test-threads=1", "--nocapture", filter];
     run_with(step, "cargo", &[&["test", "--profile", PROFILE], EVERYTHING, &harness].concat(), env)
 }

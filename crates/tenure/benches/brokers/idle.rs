@@ -40,13 +40,9 @@ impl Usage {
 }
 
 pub(crate) async fn measure(broker: &Broker, contestant: &Contestant, database: &mut SinkDatabase) {
-    let (sizes, goals): (&[usize], &[_]) = match broker {
-        Broker::Kafka(_) => (&[100], &[]),
-        Broker::Mqtt(_) | Broker::Nats(_) => (&[100, 1000], &[(MEMORY, Goal::Max(100.0)), (THREADS, Goal::Max(0.0))]),
-    };
     // The default is longer than the ten seconds for which Tokio keeps an idle blocking thread.
     let period = harness::period(12);
-    for (run, flows) in harness::sizes("TENURE_BENCH_FLOWS", sizes).into_iter().enumerate() {
+    for (run, flows) in harness::sizes("TENURE_BENCH_FLOWS", &[100, 1000]).into_iter().enumerate() {
         let title = format!("{flows} idle {} flows", broker.name());
         eprintln!("{title}");
         broker.clear_sessions();
@@ -70,7 +66,7 @@ pub(crate) async fn measure(broker: &Broker, contestant: &Contestant, database: 
         ];
         let mut results = Results::default();
         results.record(CURRENT, &figures);
-        results.print(&title, goals);
+        results.print(&title, &[(MEMORY, Goal::Max(100.0)), (THREADS, Goal::Max(0.0))]);
     }
 }
 

@@ -19,7 +19,7 @@
 //! | `TENURE_BENCH_SOURCES` | The sources to measure. | `mqtt,nats,kafka` |
 //! | `TENURE_BENCH_ROUNDS` | The number of rounds for each backlog. The part `idle` runs once. | 3 |
 //! | `TENURE_BENCH_ROWS` | The messages in a backlog. | 200,000 for MQTT, 400,000 for NATS, 1,500,000 for Kafka |
-//! | `TENURE_BENCH_FLOWS` | The numbers of idle flows. | `100,1000`, or `100` for Kafka |
+//! | `TENURE_BENCH_FLOWS` | The numbers of idle flows. | `100,1000` |
 //! | `TENURE_BENCH_SECONDS` | The time for which the flows are idle. | 12 |
 //! | `TENURE_KAFKA` | Kafka's class path. | Installed by `cargo xtask bench` |
 //! | `TENURE_NATS_CLI` | The `nats` program. | Built with Go by `cargo xtask bench` |

@@ -1,99 +1,85 @@
-//! A blocking Kafka producer that fails the test if a message is not delivered.
+//! Blocking Kafka producers that fail the test if a message is not delivered.
 
-use std::{ops::Deref, sync::OnceLock, time::Instant};
+use std::time::Duration;
 
-use rdkafka::{
-    ClientConfig, ClientContext,
-    error::{KafkaError, RDKafkaErrorCode},
-    message::ToBytes,
-    producer::{BaseProducer, BaseRecord, DeliveryResult, Producer, ProducerContext},
+use krafka::{
+    Kafka, Record,
+    producer::{DeliveryHandle, Producer, ProducerBuilder, TransactionalProducer},
 };
 
-use super::POLL_INTERVAL;
+use super::block_on;
 use crate::daemon::TIMEOUT;
 
-/// Records the first failed delivery of a [`KafkaProducer`].
-#[derive(Debug, Default)]
-pub struct DeliveryErrors(OnceLock<KafkaError>);
+/// Long enough that Kafka does not abort a transaction that a test keeps open on purpose.
+const TRANSACTION_TIMEOUT: Duration = Duration::from_secs(600);
 
-impl ClientContext for DeliveryErrors {}
+/// A producer whose retries neither duplicate nor reorder messages.
+#[derive(Debug)]
+pub(super) struct IdempotentProducer(Producer);
 
-impl ProducerContext for DeliveryErrors {
-    type DeliveryOpaque = ();
+impl IdempotentProducer {
+    pub(super) fn new(client: &Kafka) -> IdempotentProducer {
+        IdempotentProducer(block_on(builder(client).idempotent(true).build()).expect("a producer"))
+    }
 
-    fn delivery(&self, result: &DeliveryResult<'_>, (): ()) {
-        if let Err((error, _)) = result {
-            self.0.get_or_init(|| error.clone());
-        }
+    pub(super) fn send(&self, records: Vec<Record>) {
+        block_on(deliver(records, |record| self.0.enqueue(record)));
     }
 }
 
-/// A producer whose methods panic on any error. It dereferences to rdkafka's producer.
-pub struct KafkaProducer(BaseProducer<DeliveryErrors>);
+/// A producer that publishes in transactions.
+#[derive(Debug)]
+pub struct TransactionProducer(TransactionalProducer);
 
-impl KafkaProducer {
-    pub(super) fn new(mut config: ClientConfig, settings: &[(&str, &str)]) -> KafkaProducer {
-        config.set("enable.idempotence", "true").set("message.max.bytes", "33554432");
-        // Kafka must not abort a transaction that a test keeps open on purpose.
-        config.set("transaction.timeout.ms", "600000");
-        for (name, value) in settings {
-            config.set(*name, *value);
-        }
-        let producer = KafkaProducer(config.create_with_context(DeliveryErrors::default()).expect("a producer"));
-        if config.get("transactional.id").is_some() {
-            producer.init_transactions(TIMEOUT).expect("Kafka accepts transactions");
-        }
-        producer
-    }
-
-    /// Publishes the payloads in order, and waits until Kafka has confirmed all of them.
-    pub fn publish(&self, topic: &str, partition: i32, payloads: impl IntoIterator<Item = impl AsRef<[u8]>>) {
-        for payload in payloads {
-            self.queue(BaseRecord::<(), [u8]>::to(topic).partition(partition).payload(payload.as_ref()));
-        }
-        self.confirm();
-    }
-
-    /// Queues a message that may have a key, headers, a time or no payload. Call [`KafkaProducer::confirm`] afterwards.
-    pub fn queue<K: ToBytes + ?Sized, P: ToBytes + ?Sized>(&self, mut record: BaseRecord<'_, K, P>) {
-        while let Err((error, returned)) = self.send(record) {
-            assert_eq!(error.rdkafka_error_code(), Some(RDKafkaErrorCode::QueueFull), "cannot publish: {error}");
-            self.confirm();
-            record = returned;
-        }
-    }
-
-    /// Waits until Kafka has confirmed all queued messages.
-    pub fn confirm(&self) {
-        let start = Instant::now();
-        while let Err(error) = self.flush(POLL_INTERVAL) {
-            assert!(start.elapsed() < TIMEOUT, "Kafka did not confirm the messages: {error}");
-        }
-        assert_eq!(self.context().0.get(), None, "a message was not delivered");
+impl TransactionProducer {
+    pub(super) fn new(client: &Kafka, id: &str) -> TransactionProducer {
+        let producer = builder(client).transaction_timeout(TRANSACTION_TIMEOUT).build_transactional(id);
+        TransactionProducer(block_on(producer).expect("Kafka accepts transactions"))
     }
 
     /// Begins a transaction.
     pub fn begin(&self) {
-        self.begin_transaction().expect("beginning a transaction");
+        self.0.begin().expect("beginning a transaction");
+    }
+
+    /// Publishes the payloads in order, and waits until Kafka has written all of them to the log.
+    pub fn publish(&self, topic: &str, partition: i32, payloads: impl IntoIterator<Item = impl AsRef<[u8]>>) {
+        block_on(deliver(records(topic, partition, payloads), |record| self.0.enqueue(record)));
     }
 
     /// Commits the transaction.
     pub fn commit(&self) {
-        self.confirm();
-        self.commit_transaction(TIMEOUT).expect("committing a transaction");
+        block_on(self.0.commit()).expect("committing a transaction");
     }
 
-    /// Aborts the transaction, after its messages have been written to the log.
+    /// Aborts the transaction.
     pub fn abort(&self) {
-        self.confirm();
-        self.abort_transaction(TIMEOUT).expect("aborting a transaction");
+        block_on(self.0.abort()).expect("aborting a transaction");
     }
 }
 
-impl Deref for KafkaProducer {
-    type Target = BaseProducer<DeliveryErrors>;
+pub(super) fn records(
+    topic: &str,
+    partition: i32,
+    payloads: impl IntoIterator<Item = impl AsRef<[u8]>>,
+) -> Vec<Record> {
+    payloads.into_iter().map(|payload| Record::new(topic, payload.as_ref().to_vec()).partition(partition)).collect()
+}
 
-    fn deref(&self) -> &Self::Target {
-        &self.0
+fn builder(client: &Kafka) -> ProducerBuilder {
+    client.producer().max_block(TIMEOUT).delivery_timeout(TIMEOUT).metrics_push(false)
+}
+
+/// Queues all records before it waits for the first confirmation, so that they share batches.
+async fn deliver<F>(records: Vec<Record>, enqueue: impl Fn(Record) -> F)
+where
+    F: Future<Output = krafka::Result<DeliveryHandle>>,
+{
+    let mut deliveries = Vec::new();
+    for record in records {
+        deliveries.push(enqueue(record).await.expect("the producer accepts the message"));
+    }
+    for delivery in deliveries {
+        let _metadata = delivery.await.expect("Kafka confirms the message");
     }
 }
