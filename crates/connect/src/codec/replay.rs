@@ -7,7 +7,7 @@
 use std::borrow::Cow;
 
 use tenure_core::flow::{
-    broker::Loss,
+    broker::BrokerLoss,
     spec::{RecordForm, Spec, envelope_pointer},
 };
 
@@ -55,7 +55,7 @@ const AMBIGUOUS: &str = "Tenure cannot determine whether this text is a whole re
 const MAX_REPLAYED_ROW_BYTES: usize = 96 * 1024 * 1024;
 
 /// Returns the entry that records a loss among the rejected records. A replay leaves it unchanged.
-pub(crate) fn loss_record(loss: &Loss) -> Rejected {
+pub(crate) fn loss_record(loss: &BrokerLoss) -> Rejected {
     let range = serde_json::json!({ "missing": loss.count, "from": loss.position_before, "to": loss.position_after });
     Rejected::new(format!("{LOSS}{}", loss.detail), range.to_string().as_bytes())
 }

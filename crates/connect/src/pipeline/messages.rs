@@ -4,7 +4,7 @@
 
 use std::task::{Context, Poll};
 
-use tenure_core::flow::{Exit, Reason, broker::Loss};
+use tenure_core::flow::{Exit, Reason, broker::BrokerLoss};
 
 use super::RunningPipeline;
 use crate::{
@@ -27,7 +27,7 @@ pub(super) struct MessageProgress {
     /// The latest position that the source has reported, if it keeps its own.
     position: Option<Position>,
     /// The losses that are not committed yet, each with the number of messages that were read before it.
-    losses: Vec<(u64, Loss)>,
+    losses: Vec<(u64, BrokerLoss)>,
     /// Whether the source has reported that its feed has ended.
     has_ended: bool,
 }
@@ -44,7 +44,7 @@ impl MessageProgress {
     }
 
     /// Removes and returns the losses of the write that has just been committed.
-    pub(super) fn take_committed_losses(&mut self) -> Vec<Loss> {
+    pub(super) fn take_committed_losses(&mut self) -> Vec<BrokerLoss> {
         self.losses.extract_if(.., |(before, _)| *before < self.submitted).map(|(_, loss)| loss).collect()
     }
 }

@@ -1,4 +1,6 @@
-//! A buffered connection to an MQTT or NATS broker, with or without TLS. An idle connection has no buffers.
+//! A buffered connection to a message broker, with or without TLS. An idle connection has no buffers.
+
+#![cfg_attr(not(any(feature = "mqtt", feature = "nats")), allow(dead_code, reason = "Kafka needs no graceful close"))]
 
 use std::{
     pin::Pin,
@@ -54,7 +56,14 @@ impl BrokerSocket {
     }
 
     /// Performs the TLS handshake. Undecoded input is discarded, because it was not authenticated.
-    pub(super) async fn encrypt(self, opening: &BrokerOpening, files: Files) -> Result<BrokerSocket, Reason> {
+    /// The files are the source's `tls_ca`, `tls_cert` and `tls_key`.
+    pub(super) async fn encrypt(
+        self,
+        opening: &BrokerOpening,
+        files: [&Option<String>; 3],
+    ) -> Result<BrokerSocket, Reason> {
+        let [ca, certificate, key] = files.map(Clone::clone);
+        let files = Files { ca, certificate, key };
         let stream = opening.trust.encrypt(files, &self.address, self.stream, || opening.call.was_closed()).await?;
         Ok(BrokerSocket { stream, input: BytesMut::new(), ..self })
     }

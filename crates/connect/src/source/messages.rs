@@ -2,7 +2,7 @@
 
 use std::task::{Context, Poll, ready};
 
-use tenure_core::flow::{Reason, broker::Loss};
+use tenure_core::flow::{Reason, broker::BrokerLoss};
 
 use super::{Chunk, End, Source};
 use crate::{codec::MessageMetadata, record::Position};
@@ -28,7 +28,7 @@ pub enum MessageContent<'a> {
     /// The start of a message that was too long to receive. Contains the message's full length.
     Oversized(u64),
     /// No message, but the notice that some are missing at this point of the feed.
-    Loss(&'a Loss),
+    Loss(&'a BrokerLoss),
 }
 
 impl<'a> SourceMessage<'a> {
@@ -51,7 +51,7 @@ impl<'a> SourceMessage<'a> {
     }
 
     /// Creates the notice of a loss.
-    pub fn of_loss(loss: &'a Loss) -> SourceMessage<'a> {
+    pub fn of_loss(loss: &'a BrokerLoss) -> SourceMessage<'a> {
         SourceMessage { bytes: &[], metadata: None, content: MessageContent::Loss(loss) }
     }
 }

@@ -16,7 +16,7 @@ use crate::record::Position;
 
 mod admission;
 mod broker;
-#[cfg(any(feature = "mqtt", feature = "nats"))]
+#[cfg(any(feature = "kafka", feature = "mqtt", feature = "nats"))]
 mod broker_socket;
 mod bytes;
 mod conversation;
@@ -30,7 +30,7 @@ mod handshake;
 mod http;
 pub mod ingest;
 #[cfg(feature = "kafka")]
-mod kafka;
+pub mod kafka;
 mod messages;
 #[cfg(feature = "mqtt")]
 pub mod mqtt;

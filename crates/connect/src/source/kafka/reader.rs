@@ -1,32 +1,33 @@
-//! Reads the messages of a Kafka topic, and watches the topic for new partitions and for its end offsets.
+//! Reads a Kafka topic from several leaders at once, and follows new partitions and new leaders.
 
 use std::{
-    future::poll_fn,
+    collections::VecDeque,
     pin::Pin,
     sync::Arc,
     task::{Context, Poll, ready},
     time::Duration,
 };
 
-use futures_util::task::AtomicWaker;
-use rdkafka::{ClientConfig, types::RDKafkaErrorCode};
+use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
 use tenure_core::flow::{
     Reason,
     broker::{
-        Loss,
+        BrokerLoss,
         kafka::{TopicPosition, TopicState},
     },
     reason::Code,
     spec::KafkaSource,
 };
-use tokio::time::{Instant, Sleep, sleep};
+use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use super::{
-    inspector::{TopicInspector, TopicReport, thread_ended, topic_error},
-    native::{ClientEvent, KafkaMessage},
+    MAX_BATCH_FACTOR,
+    batches::{FetchedBatches, KafkaRecord},
+    leader::{LeaderUpdate, LogEnd, PartitionLeader, TopicChange},
+    topic::discover,
 };
 use crate::{
-    net::transcript::{Transmission, report},
+    codec::{BrokerFacts, HeaderVisitor, MessageMetadata},
     record::Position,
     source::{
         MessageSource, SourceMessage,
@@ -34,197 +35,238 @@ use crate::{
     },
 };
 
-/// How often the topic's ID, partitions and end offsets are requested.
-const INSPECTION_INTERVAL: Duration = Duration::from_secs(10);
-/// The number of events after which a busy reader checks its timer and the end of a partition.
-const EVENTS_PER_CHECK: u32 = 256;
+/// How often the topic is checked for new partitions, and for its lag while the sink is blocked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The total size of one fetch from every leader, in bytes. No fetch is started while more than this is queued.
+const FETCH_BYTES: usize = 2 * 1024 * 1024;
+/// The time that the brokers get to agree on a new leader.
+const REDISCOVERY_DELAY: Duration = Duration::from_millis(200);
+/// If more errors than this are blamed on new leaders within one [`CHECK_INTERVAL`], the flow reports the error.
+const MAX_LEADER_CHANGES: u32 = 3;
+/// The number of messages that are returned between two reads from the connections.
+const MESSAGES_PER_READ: u32 = 512;
+/// Maximum number of batches without a new message that are examined before the task yields.
+const MAX_BATCHES_PER_POLL: usize = 16;
+
+type Discovery = BoxFuture<'static, Result<(TopicState, Vec<PartitionLeader>), Reason>>;
+type Round = BoxFuture<'static, Result<(PartitionLeader, LeaderUpdate), Reason>>;
+
+enum ReaderState {
+    /// The leaders are connected, but the position may still be before the oldest messages.
+    Discovered,
+    Fetching,
+    /// The topic is discovered again once the queue is empty. Contains the partition whose offset was rejected, if any.
+    Changed(Discovery, Option<i32>),
+}
 
 pub(super) struct KafkaReader {
-    /// This field precedes `inspector`, so that the message is dropped before the client.
-    current: Option<KafkaMessage>,
-    inspector: TopicInspector,
-    waker: Arc<AtomicWaker>,
-    source: KafkaSource,
+    opening: Arc<BrokerOpening>,
     max_message_bytes: usize,
+    state: ReaderState,
     topic: TopicState,
     position: TopicPosition,
-    loss: Option<Loss>,
-    is_fetching: bool,
-    report: Option<TopicReport>,
+    idle: Vec<PartitionLeader>,
+    busy: FuturesUnordered<Round>,
+    queue: VecDeque<FetchedBatches>,
+    current: KafkaMessage,
+    loss: Option<BrokerLoss>,
     timer: Pin<Box<Sleep>>,
-    /// The partition whose offset a broker has rejected. The next report shows why.
-    out_of_range: Option<i32>,
-    errors: ClientErrors,
-    events: u32,
+    is_check_due: bool,
+    leader_changes: u32,
+    returned: u32,
 }
 
-/// Decides which of the client's errors end the connection.
-#[derive(Default)]
-struct ClientErrors {
-    /// The latest error about a single broker. The client continues with the other brokers.
-    of_broker: Option<String>,
+/// The message that the pipeline is reading.
+struct KafkaMessage {
+    topic: String,
+    partition: i32,
+    record: Option<KafkaRecord>,
 }
 
-impl ClientErrors {
-    fn handle(&mut self, source: &KafkaSource, code: RDKafkaErrorCode, text: &str) -> Result<(), Reason> {
-        use RDKafkaErrorCode as Kind;
-        let text = format!("{text:.500}");
-        Err(match code {
-            Kind::BrokerTransportFailure | Kind::Resolve | Kind::OperationTimedOut => {
-                self.of_broker = Some(text);
-                return Ok(());
-            }
-            Kind::AllBrokersDown => {
-                let servers = source.servers().join(", ");
-                let detail = format!("no broker of {servers} is reachable; check `brokers`, `tls` and `sasl`");
-                self.explained(Reason::new(Code::SourceUnreachable, detail))
-            }
-            Kind::Authentication | Kind::SaslAuthenticationFailed => {
-                failed(format!("the login failed; check the user, password and mechanism in `sasl`: {text}"))
-            }
-            Kind::SSL => failed(format!("TLS failed; check the broker's certificate, `tls_ca` and `tls_cert`: {text}")),
-            Kind::TopicAuthorizationFailed | Kind::UnknownTopic | Kind::UnknownTopicOrPartition => {
-                topic_error(source, code)
-            }
-            // After an error such as a wrong checksum, the client could continue behind the damaged messages.
-            _ => failed(format!("cannot read topic {}: {text}", source.topic)),
+impl MessageMetadata for KafkaMessage {
+    fn visit_headers(&self, visit: &mut HeaderVisitor<'_>) {
+        self.record
+            .iter()
+            .flat_map(|it| &it.fields.headers)
+            .for_each(|header| visit(&header.key, header.value.as_deref()));
+    }
+
+    fn facts(&self) -> BrokerFacts<'_> {
+        self.record.as_ref().map_or_else(BrokerFacts::default, |record| BrokerFacts {
+            topic: Some((&self.topic, '.')),
+            key: record.fields.key.as_deref(),
+            partition: Some(self.partition),
+            offset: record.offset.try_into().ok(),
+            unix_micros: record.unix_millis.checked_mul(1_000).filter(|_| record.unix_millis != -1),
         })
-    }
-
-    fn explained(&mut self, reason: Reason) -> Reason {
-        match self.of_broker.take().filter(|_| reason.code == Code::SourceUnreachable) {
-            Some(error) => Reason::new(reason.code, format!("{}; the last error was: {error}", reason.detail)),
-            None => reason,
-        }
-    }
-
-    fn poll_report(&mut self, cx: &mut Context<'_>, report: &mut TopicReport) -> Poll<Result<TopicState, Reason>> {
-        let topic = ready!(Pin::new(report).poll(cx)).map_err(|_| thread_ended())?.map_err(|it| self.explained(it))?;
-        self.of_broker = None;
-        Poll::Ready(Ok(topic))
     }
 }
 
 impl KafkaReader {
-    pub(super) async fn open(config: ClientConfig, opening: &BrokerOpening) -> Result<KafkaReader, Reason> {
-        let (source, waker) = (opening.settings::<KafkaSource>().clone(), Arc::new(AtomicWaker::new()));
-        let inspector = TopicInspector::start(config, source.clone(), Arc::clone(&waker)).await?;
-        let (mut first_report, mut errors) = (inspector.request(), ClientErrors::default());
-        let described = poll_fn(|cx| {
-            waker.register(cx.waker());
-            while let Some(event) = inspector.client.next_event() {
-                if let ClientEvent::Error { code, text, .. } = event {
-                    errors.handle(&source, code, &text)?;
-                }
-            }
-            errors.poll_report(cx, &mut first_report)
-        });
-        let topic = described.await?;
-        let position = TopicPosition::resume(&source, opening.position.as_deref(), &topic)?;
-        report(Transmission::Sent(&format!("Fetch topic {} from {position}", source.topic)));
-        Ok(KafkaReader {
-            current: None,
-            inspector,
-            waker,
-            source,
+    pub(super) fn new(
+        opening: Arc<BrokerOpening>,
+        topic: TopicState,
+        leaders: Vec<PartitionLeader>,
+        position: TopicPosition,
+    ) -> KafkaReader {
+        KafkaReader {
+            current: KafkaMessage {
+                topic: opening.settings::<KafkaSource>().topic.clone(),
+                partition: 0,
+                record: None,
+            },
             max_message_bytes: opening.max_message_bytes(),
+            opening,
+            state: ReaderState::Discovered,
             topic,
             position,
+            idle: leaders,
+            busy: FuturesUnordered::new(),
+            queue: VecDeque::new(),
             loss: None,
-            is_fetching: false,
-            report: None,
-            timer: Box::pin(sleep(INSPECTION_INTERVAL)),
-            out_of_range: None,
-            errors,
-            events: 0,
-        })
+            timer: Box::pin(sleep(CHECK_INTERVAL)),
+            is_check_due: false,
+            leader_changes: 0,
+            returned: 0,
+        }
     }
 
-    /// Starts to fetch the partitions that are not being fetched yet.
-    fn fetch(&self) -> Result<(), Reason> {
-        let mut own = self.position.next.iter().filter(|(partition, _)| self.topic.offsets.contains_key(partition));
-        let started = own.try_for_each(|(partition, next)| self.inspector.client.start(*partition, *next));
-        started.map_err(|code| topic_error(&self.source, code))
-    }
-
-    /// Requests the topic's state when that is due, and applies the response.
-    fn inspect(&mut self, cx: &mut Context<'_>) -> Result<(), Reason> {
+    /// Sends the requests that are due, and queues what the leaders have sent.
+    fn exchange(&mut self, cx: &mut Context<'_>) -> Result<(), Reason> {
+        let mut is_lag_due = false;
         while self.timer.as_mut().poll(cx).is_ready() {
-            self.timer.as_mut().reset(Instant::now() + INSPECTION_INTERVAL);
-            self.report.get_or_insert_with(|| self.inspector.request());
+            self.timer.as_mut().reset(Instant::now() + CHECK_INTERVAL);
+            (is_lag_due, self.is_check_due, self.leader_changes) = (true, true, 0);
         }
-        let Some(Poll::Ready(topic)) = self.report.as_mut().map(|report| self.errors.poll_report(cx, report)) else {
-            return Ok(());
-        };
-        self.report = None;
-        self.topic = topic?;
-        self.position.update(&self.source, &self.topic)?;
-        if let Some(partition) = self.out_of_range {
-            return Err(self.position.out_of_range(&self.source, partition, &self.topic));
-        }
-        for (partition, offsets) in &mut self.topic.offsets {
-            offsets.end = offsets.end.max(self.inspector.client.high_watermark(*partition));
-        }
-        if self.is_fetching { self.fetch() } else { Ok(()) }
-    }
-
-    fn update_end(&mut self, partition: i32) {
-        if let Some(offsets) = self.topic.offsets.get_mut(&partition) {
-            offsets.end = offsets.end.max(self.inspector.client.high_watermark(partition));
-        }
-    }
-
-    /// Handles an event, and returns its message if that is new.
-    fn handle(&mut self, event: ClientEvent) -> Result<Option<KafkaMessage>, Reason> {
-        match event {
-            ClientEvent::Message(message) => {
-                let (partition, offset) = message.place();
-                if self.events == 0 {
-                    self.update_end(partition);
+        while matches!(self.state, ReaderState::Fetching) {
+            let has_room = self.queue.iter().map(|batches| batches.size).sum::<usize>() <= FETCH_BYTES;
+            if std::mem::take(&mut is_lag_due) || has_room {
+                let max_bytes = has_room.then(|| (FETCH_BYTES / (self.idle.len() + self.busy.len()).max(1)) as i32);
+                for leader in self.idle.drain(..) {
+                    self.busy.push(Box::pin(round(leader, std::mem::take(&mut self.is_check_due), max_bytes)));
                 }
-                return Ok(self.position.advance(partition, offset.saturating_add(1)).then_some(message));
             }
-            ClientEvent::Error { code: RDKafkaErrorCode::PartitionEOF, at: Some((partition, end)), .. } => {
-                self.position.advance(partition, end);
-                self.update_end(partition);
+            let Poll::Ready(Some(result)) = self.busy.poll_next_unpin(cx) else { break };
+            let (leader, update) = result?;
+            self.idle.push(leader);
+            self.queue.extend(update.fetched);
+            for (partition, end) in update.ends {
+                self.topic.offsets.entry(partition).and_modify(|offsets| offsets.end = end);
             }
-            ClientEvent::Error { code: RDKafkaErrorCode::AutoOffsetReset, at: Some((partition, _)), .. } => {
-                (self.out_of_range, self.report) = (Some(partition), Some(self.inspector.request()));
-            }
-            ClientEvent::Error { code, text, .. } => self.errors.handle(&self.source, code, &text)?,
-            ClientEvent::Other => (),
+            update.change.into_iter().try_for_each(|change| self.rediscover(change))?;
         }
-        Ok(None)
+        Ok(())
     }
+
+    fn rediscover(&mut self, change: TopicChange) -> Result<(), Reason> {
+        let rejected = match change {
+            TopicChange::Shape => None,
+            TopicChange::OutOfRange(partition) => Some(partition),
+            TopicChange::Leader(reason) if self.leader_changes == MAX_LEADER_CHANGES => return Err(reason),
+            TopicChange::Leader(_) => {
+                self.leader_changes += 1;
+                None
+            }
+        };
+        let opening = Arc::clone(&self.opening);
+        let discovery = async move {
+            sleep(REDISCOVERY_DELAY).await;
+            let late =
+                |_| Reason::new(Code::SourceUnreachable, "the topic has changed, and its brokers do not respond");
+            timeout(opening.timeout, discover(&opening)).await.map_err(late)?
+        };
+        self.idle.clear();
+        self.busy.clear();
+        self.state = ReaderState::Changed(Box::pin(discovery), rejected);
+        Ok(())
+    }
+
+    /// Waits until the queue, which is empty, has batches again. Returns early with a loss.
+    fn poll_refill(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<BrokerLoss>, Reason>> {
+        while self.queue.is_empty() {
+            let source = self.opening.settings();
+            match &mut self.state {
+                ReaderState::Changed(discovery, rejected) => {
+                    (self.topic, self.idle) = ready!(discovery.as_mut().poll(cx))?;
+                    self.position.update(source, &self.topic)?;
+                    rejected
+                        .iter()
+                        .try_for_each(|partition| self.position.check_rejected(source, *partition, &self.topic))?;
+                    self.state = ReaderState::Discovered;
+                }
+                ReaderState::Discovered => {
+                    if let Some(loss) = self.position.skip_deleted(source, &self.topic)? {
+                        return Poll::Ready(Ok(Some(loss)));
+                    }
+                    for partition in self.idle.iter_mut().flat_map(|leader| &mut leader.partitions) {
+                        partition.next = self.position.next[&partition.number];
+                    }
+                    self.state = ReaderState::Fetching;
+                }
+                ReaderState::Fetching => {
+                    self.exchange(cx)?;
+                    if self.queue.is_empty() && matches!(self.state, ReaderState::Fetching) {
+                        return Poll::Pending;
+                    }
+                }
+            }
+        }
+        Poll::Ready(Ok(None))
+    }
+}
+
+/// Fetches `max_bytes` from a leader, or else only requests the ends of its partitions.
+async fn round(
+    mut leader: PartitionLeader,
+    checks_topic: bool,
+    max_bytes: Option<i32>,
+) -> Result<(PartitionLeader, LeaderUpdate), Reason> {
+    let update = if checks_topic && leader.has_topic_changed().await? {
+        LeaderUpdate { change: Some(TopicChange::Shape), ..LeaderUpdate::default() }
+    } else if let Some(max_bytes) = max_bytes {
+        leader.fetch(max_bytes).await?
+    } else {
+        LeaderUpdate { ends: leader.offsets(LogEnd::Written).await?, ..LeaderUpdate::default() }
+    };
+    Ok((leader, update))
 }
 
 impl MessageSource for KafkaReader {
     fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Result<SourceMessage<'_>, Reason>> {
-        (self.current, self.loss) = (None, None);
-        if !self.is_fetching {
-            if let Some(loss) = self.position.skip_deleted(&self.source, &self.topic)? {
-                return Poll::Ready(Ok(SourceMessage::of_loss(self.loss.insert(loss))));
-            }
-            self.is_fetching = true;
-            self.fetch()?;
+        (self.current.record, self.loss) = (None, None);
+        self.returned = (self.returned + 1) % MESSAGES_PER_READ;
+        if self.returned == 0 {
+            self.exchange(cx)?;
         }
-        self.waker.register(cx.waker());
-        for _ in 0..EVENTS_PER_CHECK {
-            self.events = (self.events + 1) % EVENTS_PER_CHECK;
-            let event = if self.out_of_range.is_none() { self.inspector.client.next_event() } else { None };
-            if event.is_none() || self.events == 0 {
-                self.inspect(cx)?;
+        for _ in 0..MAX_BATCHES_PER_POLL {
+            let Some(batches) = self.queue.front_mut() else {
+                match ready!(self.poll_refill(cx))? {
+                    Some(loss) => return Poll::Ready(Ok(SourceMessage::of_loss(self.loss.insert(loss)))),
+                    None => continue,
+                }
+            };
+            while let Some(record) = batches.next_record() {
+                if self.position.advance(batches.partition, record.offset.saturating_add(1)) {
+                    (self.current.partition, self.current.record) = (batches.partition, Some(record));
+                    let payload =
+                        self.current.record.as_ref().and_then(|it| it.fields.value.as_deref()).unwrap_or_default();
+                    return Poll::Ready(Ok(SourceMessage::of_broker(
+                        payload,
+                        payload.len(),
+                        self.max_message_bytes,
+                        &self.current,
+                    )));
+                }
             }
-            let Some(event) = event else { return Poll::Pending };
-            if let Some(message) = self.handle(event)? {
-                let message = &*self.current.insert(message);
-                let payload = message.payload();
-                return Poll::Ready(Ok(SourceMessage::of_broker(
-                    payload,
-                    payload.len(),
-                    self.max_message_bytes,
-                    message,
-                )));
+            let unreadable = |why| {
+                failed(format!(
+                    "cannot read topic {}: {why}; to skip the batch, use `tenure flow seek`",
+                    self.current.topic
+                ))
+            };
+            if !batches.next_batch(self.max_message_bytes * MAX_BATCH_FACTOR).map_err(unreadable)? {
+                self.position.advance(batches.partition, batches.end);
+                self.queue.pop_front();
             }
         }
         cx.waker().wake_by_ref();
@@ -240,6 +282,6 @@ impl MessageSource for KafkaReader {
     }
 
     fn keep_alive(&mut self, cx: &mut Context<'_>) -> Result<(), Reason> {
-        self.inspect(cx)
+        self.exchange(cx)
     }
 }

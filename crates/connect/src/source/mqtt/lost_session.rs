@@ -5,7 +5,7 @@ use std::task::{Context, Poll, ready};
 use futures_util::future::BoxFuture;
 use tenure_core::flow::{
     Reason,
-    broker::{Loss, mqtt::NO_SESSION},
+    broker::{BrokerLoss, mqtt::NO_SESSION},
 };
 
 use crate::{
@@ -17,7 +17,7 @@ use crate::{
 };
 
 pub(super) struct LostSession {
-    loss: Loss,
+    loss: BrokerLoss,
     step: RecoveryStep,
     /// Opens the new session. It does nothing until it is polled.
     reopening: BoxFuture<'static, Result<Box<dyn BrokerSource>, Reason>>,
@@ -33,7 +33,7 @@ enum RecoveryStep {
 }
 
 impl LostSession {
-    pub(super) fn new(loss: Loss, mut opening: BrokerOpening) -> LostSession {
+    pub(super) fn new(loss: BrokerLoss, mut opening: BrokerOpening) -> LostSession {
         let position = opening.position.take().map(Position);
         LostSession { loss, step: RecoveryStep::Detected, reopening: opening.open(), position }
     }

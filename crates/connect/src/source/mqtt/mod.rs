@@ -26,10 +26,7 @@ use super::{
     broker::{BrokerOpening, BrokerSource, failed, random_name},
     broker_socket::BrokerSocket,
 };
-use crate::net::{
-    tls::Files,
-    transcript::{Transmission, report},
-};
+use crate::net::transcript::{Transmission, report};
 
 /// The longest silence that the broker should accept from Tenure, unless it demands another value.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(60);
@@ -87,8 +84,7 @@ impl MqttConnection {
         let server = source.server().map_err(failed)?;
         let mut socket = BrokerSocket::connect(&server.address).await?;
         if server.is_tls {
-            let files =
-                Files { ca: source.tls_ca.clone(), certificate: source.tls_cert.clone(), key: source.tls_key.clone() };
+            let files = [&source.tls_ca, &source.tls_cert, &source.tls_key];
             socket = socket.encrypt(opening, files).await?;
         }
         let codec = MqttCodec::new(source.version, opening.max_message_bytes());

@@ -15,12 +15,9 @@ use watermelon_proto::{
 };
 
 use super::frames::{NatsDecoder, NatsFrame, NatsMessage};
-use crate::{
-    net::tls::Files,
-    source::{
-        broker::{BrokerOpening, failed, random_name},
-        broker_socket::BrokerSocket,
-    },
+use crate::source::{
+    broker::{BrokerOpening, failed, random_name},
+    broker_socket::BrokerSocket,
 };
 
 /// The subscription that receives the responses of the JetStream API.
@@ -51,8 +48,7 @@ impl NatsConnection {
         }
         let is_tls = server.is_tls || greeting.tls_required;
         if is_tls {
-            let files =
-                Files { ca: source.tls_ca.clone(), certificate: source.tls_cert.clone(), key: source.tls_key.clone() };
+            let files = [&source.tls_ca, &source.tls_cert, &source.tls_key];
             connection.socket = connection.socket.encrypt(opening, files).await?;
         }
         connection.send(&ClientOp::Connect { connect: Box::new(login(opening, &greeting.nonce, is_tls)?) });

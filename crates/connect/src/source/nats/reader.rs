@@ -11,7 +11,7 @@ use serde_json::json;
 use tenure_core::flow::{
     Reason,
     broker::{
-        Loss,
+        BrokerLoss,
         nats::{StreamMessageId, StreamPosition},
     },
     reason::Code,
@@ -58,7 +58,7 @@ pub(super) struct NatsReader {
     queue: VecDeque<Queued>,
     queued_bytes: usize,
     /// The message or the loss that the pipeline is reading.
-    current: Option<Result<NatsMessage, Loss>>,
+    current: Option<Result<NatsMessage, BrokerLoss>>,
     /// The number of messages that the consumer has delivered.
     delivered: u64,
     /// The number of messages that the current pull request may still deliver.
@@ -205,7 +205,7 @@ impl NatsReader {
     }
 
     /// Takes the next message or loss from the queue. Returns `None` if the reader has to wait for the server.
-    fn next(&mut self) -> Result<Option<Result<NatsMessage, Loss>>, Reason> {
+    fn next(&mut self) -> Result<Option<Result<NatsMessage, BrokerLoss>>, Reason> {
         while let Some(front) = self.queue.front().filter(|_| self.checking.is_none()) {
             let skipped = match front {
                 Queued::Message(id, _) => id.sequence.saturating_sub(1),

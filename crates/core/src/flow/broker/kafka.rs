@@ -4,7 +4,7 @@ use std::{cmp::Ordering, collections::BTreeMap, fmt, ops::Range};
 
 use serde::{Deserialize, Serialize};
 
-use super::{Loss, direction, named_start, position_lost};
+use super::{BrokerLoss, direction, named_start, position_lost};
 use crate::flow::{
     Reason,
     reason::Code,
@@ -111,12 +111,11 @@ impl TopicPosition {
         Ok(())
     }
 
-    /// Moves over the offsets that retention has deleted. Call this only before the partitions are read, because the
-    /// client may have fetched those messages already.
+    /// Moves over the offsets that retention has deleted. Call this only when no fetched message is waiting.
     ///
     /// # Errors
     /// Fails without moving if there are such offsets, and the source has `on_gap: stop`.
-    pub fn skip_deleted(&mut self, source: &KafkaSource, topic: &TopicState) -> Result<Option<Loss>, Reason> {
+    pub fn skip_deleted(&mut self, source: &KafkaSource, topic: &TopicState) -> Result<Option<BrokerLoss>, Reason> {
         let (mut after, mut ranges, mut count) = (self.clone(), Vec::new(), 0_u64);
         for (partition, offsets) in &topic.offsets {
             if let Some(next) = after.next.get_mut(partition).filter(|next| **next < offsets.start) {
@@ -132,7 +131,7 @@ impl TopicPosition {
             let more = ranges.split_off(MAX_LISTED_PARTITIONS).len();
             ranges.push(format!("and those of {more} more partitions"));
         }
-        let loss = Loss {
+        let loss = BrokerLoss {
             detail: format!(
                 "topic {} deleted the offsets {} before the flow read them",
                 source.topic,
@@ -152,20 +151,22 @@ impl TopicPosition {
         self.next.get_mut(&partition).filter(|known| **known < next).map(|known| *known = next).is_some()
     }
 
-    /// Returns why reading ends after a broker has rejected the offset of a partition. `topic` must be newer than that
-    /// rejection. After retention, the flow's next connection records the loss.
-    pub fn out_of_range(&self, source: &KafkaSource, partition: i32, topic: &TopicState) -> Reason {
+    /// Checks that retention explains why a broker has rejected the offset of a partition. `topic` must be newer than
+    /// that rejection.
+    ///
+    /// # Errors
+    /// Fails with `position_lost` if the offset was beyond the partition's end.
+    pub fn check_rejected(&self, source: &KafkaSource, partition: i32, topic: &TopicState) -> Result<(), Reason> {
         let (name, next) = (&source.topic, self.next.get(&partition).copied().unwrap_or(0));
         let offsets = topic.offsets.get(&partition).cloned().unwrap_or_default();
         if next < offsets.start {
-            let detail = format!("topic {name} deleted offset {next} of partition {partition} before the flow read it");
-            return Reason::new(Code::SourceClosed, detail);
+            return Ok(());
         }
-        position_lost(format!(
+        Err(position_lost(format!(
             "the broker rejected offset {next} of partition {partition} of topic {name}, which ends at {}; the \
              partition may have been truncated or recreated",
             offsets.end
-        ))
+        )))
     }
 
     /// Returns the number of offsets between this position and the ends of the flow's partitions.

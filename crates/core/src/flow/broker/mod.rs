@@ -21,7 +21,7 @@ pub const MAX_BROKER_POSITION_BYTES: usize = 64 * 1024;
 
 /// Messages that a broker no longer has, and that the flow has not read.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Loss {
+pub struct BrokerLoss {
     /// Describes which messages are missing, and why.
     pub detail: String,
     /// The number of missing offsets or sequence numbers, or `None` if it is unknown how many were meant for the flow.
@@ -32,14 +32,14 @@ pub struct Loss {
     pub position_after: Option<String>,
 }
 
-impl Loss {
+impl BrokerLoss {
     /// Returns the warning that the flow shows.
     pub fn reason(&self) -> Reason {
         Reason::new(Code::Gap, self.detail.as_str())
     }
 
     /// Returns the loss if the flow may continue after it, and otherwise the reason for stopping.
-    fn allowed_by(self, on_gap: OnGap) -> Result<Loss, Reason> {
+    fn allowed_by(self, on_gap: OnGap) -> Result<BrokerLoss, Reason> {
         match on_gap {
             OnGap::Continue => Ok(self),
             OnGap::Stop => Err(Reason::new(

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use super::Loss;
+use super::BrokerLoss;
 use crate::flow::spec::{BrokerStart, MqttSource, MqttVersion};
 
 /// The position of a flow that has recorded the loss of its session, and has not created a new one yet.
@@ -33,7 +33,12 @@ impl MqttSubscription {
     ///
     /// # Errors
     /// Returns the loss if the flow had a session that it cannot continue.
-    pub fn resume(source: &MqttSource, client_id: &str, stored: Option<&str>, is_present: bool) -> Result<Self, Loss> {
+    pub fn resume(
+        source: &MqttSource,
+        client_id: &str,
+        stored: Option<&str>,
+        is_present: bool,
+    ) -> Result<Self, BrokerLoss> {
         let stored = stored.and_then(|text| serde_json::from_str::<SessionPosition>(text).ok());
         if let Some(SessionPosition { session, .. }) =
             stored.as_ref().filter(|it| !is_present || it.session != client_id)
@@ -43,7 +48,7 @@ impl MqttSubscription {
                 false => format!("the client ID has changed, so the flow has left the session of client {session:?}"),
             };
             let detail = format!("{cause}; its queued messages, and any that were published since, are missing");
-            return Err(Loss { detail, count: None, position_before: None, position_after: None });
+            return Err(BrokerLoss { detail, count: None, position_before: None, position_after: None });
         }
         let filters: Vec<String> = source.topics.items().into_iter().map(str::to_owned).collect();
         let position =

@@ -5,7 +5,7 @@
 
 use std::{cmp::Ordering, fmt};
 
-use super::{Loss, direction, named_start, position_lost};
+use super::{BrokerLoss, direction, named_start, position_lost};
 use crate::flow::{
     Reason,
     spec::{BrokerStart, NatsSource},
@@ -116,14 +116,14 @@ impl StreamPosition {
     ///
     /// # Errors
     /// Fails without moving if there is such a part, and the source has `on_gap: stop`.
-    pub fn skip(&mut self, source: &NatsSource, through: u64, first: u64) -> Result<Option<Loss>, Reason> {
+    pub fn skip(&mut self, source: &NatsSource, through: u64, first: u64) -> Result<Option<BrokerLoss>, Reason> {
         let (before, last_deleted) = (self.sequence(), through.min(first.saturating_sub(1)));
         if through <= before {
             return Ok(None);
         }
         let loss = (last_deleted > before).then(|| {
             let doubt = source.subject.as_ref().map(|it| format!("; some may have matched the subject {it}"));
-            Loss {
+            BrokerLoss {
                 count: doubt.is_none().then_some(last_deleted - before),
                 detail: format!(
                     "stream {} deleted the sequences {} to {last_deleted} before the flow read them{}",

@@ -102,8 +102,8 @@ fn a_new_partition_is_read_from_its_start_and_another_topic_is_refused() {
     let grown = topic("a", &[(2, 10), (0, 4)]);
     let position = TopicPosition::resume(&source, Some(&stored), &grown).unwrap();
     assert_eq!((position.next[&1], position.lag(&grown)), (0, 5));
-    assert_eq!(position.out_of_range(&source, 0, &topic("a", &[(0, 3)])).code, Code::PositionLost);
-    assert_eq!(position.out_of_range(&source, 0, &topic("a", &[(10, 30)])).code, Code::SourceClosed);
+    assert_eq!(position.check_rejected(&source, 0, &topic("a", &[(0, 3)])).unwrap_err().code, Code::PositionLost);
+    assert_eq!(position.check_rejected(&source, 0, &topic("a", &[(10, 30)])), Ok(()));
     let error = TopicPosition::resume(&source, Some(&stored), &topic("b", &[(0, 99)])).unwrap_err();
     assert_eq!(error.code, Code::PositionLost);
 }

@@ -6,7 +6,7 @@ use super::{Gap, GapKey, GapKind, GapRecords, Interruption, ResumeEvidence, Sink
 use crate::{
     flow::{
         Reason,
-        broker::Loss,
+        broker::BrokerLoss,
         reason::{Cause, Code},
     },
     id::FlowId,
@@ -86,7 +86,7 @@ pub enum GapEvent {
         /// When the sink confirmed the batch.
         at: Moment,
         /// The messages that are missing.
-        loss: Loss,
+        loss: BrokerLoss,
     },
 }
 
@@ -266,7 +266,7 @@ impl FlowGaps<'_> {
     }
 
     /// Records a loss as a gap without a duration, because any time without a reader has a gap of its own.
-    fn lose(&mut self, seq: u64, at: Moment, loss: &Loss) {
+    fn lose(&mut self, seq: u64, at: Moment, loss: &BrokerLoss) {
         let (time, token) = (self.clock.at(at), self.token);
         if let Some(open) = self.open_gap() {
             (open.ended_at, open.records) = (Some(time.max(open.started_at)), Some(GapRecords::Unknown));

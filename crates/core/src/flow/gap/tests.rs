@@ -220,3 +220,41 @@ fn positions_show_what_happened_to_the_records() {
     let overlap = ResumeEvidence { has_overlap: true, ..evidence(false, "b", &["x"]) };
     assert_eq!(overlap.judge(Some("b")), (Replayed, None));
 }
+
+fn lost(seq: u64, at: u64, count: Option<u64>) -> GapEvent {
+    let (position_before, position_after) = (Some(format!("before {seq}")), Some(format!("after {seq}")));
+    let loss =
+        crate::flow::broker::BrokerLoss { detail: format!("loss {seq}"), count, position_before, position_after };
+    GapEvent::Lost { seq, at: Moment(at), loss }
+}
+
+#[test]
+fn a_loss_closes_the_open_gap_and_costs_no_availability_itself() {
+    let mut course = Course::default();
+    course.claim((7, 900), Failure, "source_closed", Some(1_000));
+    course.apply(token(1), lost(8, 3_000, Some(40)));
+    course.resume(2_900, Some(3_000), "7", &["48"]);
+    assert_eq!(course.spans(), [("source_closed", 1_000, Some(3_000)), ("gap", 3_000, Some(3_000))]);
+    let records = Vec::from_iter(course.gaps.iter().map(|gap| (gap.records, gap.missing)));
+    assert_eq!(records, [(Some(Unknown), None), (Some(Missing), Some(40))]);
+    assert_eq!(Uptime::of(&course.gaps, AHEAD + 1_000, AHEAD + 9_000).failed_ms, 2_000);
+}
+
+#[test]
+fn the_losses_of_one_run_within_a_minute_share_a_row() {
+    let mut course = Course::default();
+    for (attempt, seq, at) in [(0, 1, 1_000), (0, 2, 61_000), (0, 3, 61_001), (1, 4, 62_000)] {
+        course.apply(token(attempt), lost(seq, at, Some(5)));
+    }
+    assert_eq!(Vec::from_iter(course.gaps.iter().map(|gap| gap.missing)), [Some(10), Some(5), Some(5)]);
+    let Gap { position_before, position_after, last_error, .. } = &course.gaps[0];
+    let texts = [position_before, position_after, last_error].map(|text| text.as_deref().unwrap());
+    assert_eq!(texts, ["before 1", "after 2", "loss 2"]);
+}
+
+#[test]
+fn a_loss_of_unknown_size_has_no_count() {
+    let mut course = Course::default();
+    course.apply(token(0), lost(1, 1_000, None));
+    assert_eq!((course.gaps[0].records, course.gaps[0].missing), (Some(Unknown), None));
+}

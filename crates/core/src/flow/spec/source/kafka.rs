@@ -19,7 +19,7 @@ use crate::{
 };
 
 const DEFAULT_PORT: u16 = 9092;
-/// Maximum number of entries in `brokers`. The client starts a thread for each.
+/// Maximum number of entries in `brokers`.
 const MAX_BOOTSTRAP_BROKERS: usize = 16;
 /// Kafka's limit for the length of a topic's name.
 const MAX_TOPIC_BYTES: usize = 249;
@@ -49,7 +49,7 @@ pub struct KafkaSource {
     /// Whether to encrypt the connections with TLS, and verify the brokers' certificates. Default: `false`.
     #[serde(default, skip_serializing_if = "is_default")]
     pub tls: bool,
-    /// Path of a PEM file with the certificate authorities to trust. Default: those of the system.
+    /// Path of a PEM file with additional certificate authorities to trust, or with the broker's own certificate.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tls_ca: Option<String>,
     /// Path of a PEM file with the client certificate, for brokers that require one.

@@ -1,0 +1,182 @@
+//! The requests that a flow sends to the leader of some of its partitions.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use krafka::{
+    __private::protocol::{
+        ApiKey, FetchPartitionRequest, FetchRequest, FetchResponse, FetchTopicRequest, ListOffsetsRequest,
+        ListOffsetsRequestPartition, ListOffsetsRequestTopic, ListOffsetsResponse, MetadataTopicResponse,
+    },
+    error::ErrorCode,
+};
+use tenure_core::flow::Reason;
+
+use super::{
+    batches::FetchedBatches,
+    connection::KafkaConnection,
+    topic::{check, describe},
+};
+
+/// How long a broker may hold a fetch while there are no new messages.
+const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
+/// The longest pause that a broker's quota can impose between two fetches.
+const MAX_THROTTLE_DELAY: Duration = Duration::from_secs(60);
+/// The replica ID of a client that is not a broker.
+const CONSUMER: i32 = -1;
+const READ_UNCOMMITTED: i8 = 0;
+const READ_COMMITTED: i8 = 1;
+
+/// The facts about a topic whose change requires new connections.
+#[derive(Clone, PartialEq)]
+pub(super) struct TopicShape {
+    name: String,
+    pub(super) id: Option<[u8; 16]>,
+    partitions: usize,
+}
+
+impl TopicShape {
+    pub(super) fn of(name: &str, topic: &MetadataTopicResponse) -> TopicShape {
+        TopicShape {
+            name: name.to_owned(),
+            id: topic.topic_id.filter(|id| *id != [0; 16]),
+            partitions: topic.partitions.len(),
+        }
+    }
+}
+
+pub(super) struct LedPartition {
+    pub(super) number: i32,
+    /// The leader's epoch. A broker that is no longer the leader rejects it, instead of responding from a stale log.
+    pub(super) epoch: i32,
+    /// The offset of the next fetch.
+    pub(super) next: i64,
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum LogEnd {
+    Start,
+    /// The start of the oldest open transaction, or else the end of the log.
+    Committed,
+    Written,
+}
+
+/// Why the flow has to discover its topic again.
+pub(super) enum TopicChange {
+    /// The topic has other partitions, or another ID.
+    Shape,
+    /// The broker does not have the requested offset of this partition.
+    OutOfRange(i32),
+    /// A partition probably has another leader. This is the error to report if that is not the cause.
+    Leader(Reason),
+}
+
+/// The result of one round of requests.
+#[derive(Default)]
+pub(super) struct LeaderUpdate {
+    pub(super) fetched: Vec<FetchedBatches>,
+    /// The end of each partition, including open transactions.
+    pub(super) ends: Vec<(i32, i64)>,
+    pub(super) change: Option<TopicChange>,
+}
+
+pub(super) struct PartitionLeader {
+    pub(super) connection: KafkaConnection,
+    pub(super) topic: TopicShape,
+    /// Never empty.
+    pub(super) partitions: Vec<LedPartition>,
+    /// The pause that the broker has requested before the next fetch.
+    pub(super) throttle: Duration,
+}
+
+impl PartitionLeader {
+    /// Returns an offset for each partition, in the order of `self.partitions`.
+    pub(super) async fn offsets(&mut self, end: LogEnd) -> Result<Vec<(i32, i64)>, Reason> {
+        // These timestamps stand for the earliest and the latest offset.
+        let (timestamp, isolation_level) = match end {
+            LogEnd::Start => (-2, READ_COMMITTED),
+            LogEnd::Committed => (-1, READ_COMMITTED),
+            LogEnd::Written => (-1, READ_UNCOMMITTED),
+        };
+        let wanted = |it: &LedPartition| ListOffsetsRequestPartition {
+            partition_index: it.number,
+            current_leader_epoch: it.epoch,
+            timestamp,
+        };
+        let topic = ListOffsetsRequestTopic {
+            name: self.topic.name.clone(),
+            partitions: self.partitions.iter().map(wanted).collect(),
+        };
+        let request =
+            ListOffsetsRequest { replica_id: CONSUMER, isolation_level, topics: vec![topic], timeout_ms: None };
+        let response: ListOffsetsResponse = self.connection.call(ApiKey::ListOffsets, 2..=7, &request).await?;
+        let found: BTreeMap<_, _> =
+            response.topics.iter().flat_map(|it| &it.partitions).map(|it| (it.partition_index, it)).collect();
+        let offset = |partition: &LedPartition| {
+            let missing = || self.connection.invalid(format!("it has no offset for partition {}", partition.number));
+            let found = found.get(&partition.number).ok_or_else(missing)?;
+            check(found.error_code, &self.topic.name, &self.connection)?;
+            if found.offset < 0 { Err(missing()) } else { Ok((partition.number, found.offset)) }
+        };
+        self.partitions.iter().map(offset).collect()
+    }
+
+    /// True if the topic has new partitions, or was recreated.
+    pub(super) async fn has_topic_changed(&mut self) -> Result<bool, Reason> {
+        let (_, topic) = describe(&mut self.connection, &self.topic.name).await?;
+        Ok(TopicShape::of(&self.topic.name, &topic) != self.topic)
+    }
+
+    /// Fetches about `max_bytes`. A broker sends a larger batch if it is the first one.
+    pub(super) async fn fetch(&mut self, max_bytes: i32) -> Result<LeaderUpdate, Reason> {
+        if !self.throttle.is_zero() {
+            tokio::time::sleep(self.throttle).await;
+        }
+        // From version 13, a fetch names the topic by its ID, so it cannot read a recreated topic.
+        let (request, newest) = (self.fetch_request(max_bytes), if self.topic.id.is_some() { 13 } else { 12 });
+        let response: FetchResponse = self.connection.call(ApiKey::Fetch, 10..=newest, &request).await?;
+        check(response.error_code, &self.topic.name, &self.connection)?;
+        self.throttle = Duration::from_millis(response.throttle_time_ms.max(0) as u64).min(MAX_THROTTLE_DELAY);
+        let mut found: BTreeMap<_, _> =
+            response.responses.into_iter().flat_map(|it| it.partitions).map(|it| (it.partition, it)).collect();
+        let (mut update, mut served) = (LeaderUpdate::default(), 0);
+        for (index, partition) in self.partitions.iter_mut().enumerate() {
+            let Some(data) = found.remove(&partition.number) else { continue };
+            if let Err(reason) = check(data.error_code, &self.topic.name, &self.connection) {
+                update.change = Some(match data.error_code {
+                    ErrorCode::OffsetOutOfRange => TopicChange::OutOfRange(partition.number),
+                    code if code.is_retriable() => TopicChange::Leader(reason),
+                    _ => return Err(reason),
+                });
+                continue;
+            }
+            update.ends.push((partition.number, data.high_watermark));
+            let aborted = data.aborted_transactions.iter().map(|it| (it.first_offset, it.producer_id)).collect();
+            let batches = FetchedBatches::new(partition.number, data.records.unwrap_or_default(), aborted);
+            let batches = batches.map_err(|error| self.connection.invalid(error))?;
+            if batches.end > partition.next {
+                partition.next = batches.end;
+                served = if update.fetched.is_empty() { index + 1 } else { served };
+                update.fetched.push(batches);
+            }
+        }
+        // The broker fills a response in the order of the request, so each partition must have its turn to be the first.
+        self.partitions.rotate_left(served);
+        Ok(update)
+    }
+
+    fn fetch_request(&self, max_bytes: i32) -> FetchRequest {
+        let partitions = self.partitions.iter().map(|partition| {
+            let mut wanted = FetchPartitionRequest::default();
+            (wanted.partition, wanted.current_leader_epoch) = (partition.number, partition.epoch);
+            (wanted.fetch_offset, wanted.partition_max_bytes) = (partition.next, max_bytes);
+            wanted
+        });
+        let mut topic = FetchTopicRequest::default();
+        (topic.topic, topic.topic_id, topic.partitions) =
+            (self.topic.name.clone(), self.topic.id, partitions.collect());
+        let mut request = FetchRequest::default();
+        (request.isolation_level, request.max_wait_ms) = (READ_COMMITTED, FETCH_TIMEOUT.as_millis() as i32);
+        (request.min_bytes, request.max_bytes, request.topics) = (1, max_bytes, vec![topic]);
+        request
+    }
+}
