@@ -7,6 +7,7 @@
 //! `cargo xtask fuzz` hands them to libFuzzer, which makes up inputs.
 
 mod api;
+mod brokers;
 mod records;
 mod catalog;
 mod codecs;
@@ -98,6 +99,9 @@ targets! {
     "CSV, in any chunks": csv::csv, seeds;
     "patterns, and lines to match": regex::regex, seeds;
     "compressed streams and messages, in any chunks": decompression::decompression, seeds;
+    "an MQTT broker's bytes, in any chunks": brokers::mqtt_packets, mqtt_seeds;
+    "a NATS server's bytes, in any chunks": brokers::nats_frames, nats_seeds;
+    "the record batches of a Kafka partition": brokers::kafka_batches, kafka_seeds;
     "rows for PostgreSQL": postgres::postgres_row, row_seeds;
     "times for PostgreSQL": postgres::postgres_time, time_seeds;
     "a PostgreSQL connection string": postgres::postgres_address, address_seeds;

@@ -1,0 +1,104 @@
+//! The decoders for message brokers: any bytes give the same frames in any chunks, and use little memory.
+
+use std::{fmt::Debug, io::Write};
+
+use bytes::BytesMut;
+use tenure_connect::source::{kafka::batches::FetchedBatches, mqtt::packets::MqttCodec, nats::frames::NatsDecoder};
+use tenure_core::flow::spec::MqttVersion;
+
+use crate::draw::Draw;
+
+const MAX_MESSAGE_BYTES: usize = 100;
+/// The message size limit, plus the room that the decoders allow for headers.
+const MAX_BUFFERED_BYTES: usize = MAX_MESSAGE_BYTES + 256 * 1024;
+
+/// Returns the frames up to and including the first error.
+fn frames<T>(
+    data: &[u8],
+    chunk: usize,
+    mut decode: impl FnMut(&mut BytesMut) -> Result<Option<T>, String>,
+) -> Vec<Result<T, String>> {
+    let (mut input, mut frames) = (BytesMut::new(), Vec::new());
+    for bytes in data.chunks(chunk) {
+        input.extend_from_slice(bytes);
+        while let Some(frame) = decode(&mut input).transpose() {
+            frames.push(frame);
+            if frames.last().is_some_and(Result::is_err) {
+                return frames;
+            }
+        }
+        assert!(input.len() <= MAX_BUFFERED_BYTES);
+    }
+    frames
+}
+
+fn check<T: PartialEq + Debug, D>(
+    mut draw: Draw<'_>,
+    new: impl Fn() -> D,
+    decode: fn(&mut D, &mut BytesMut) -> Result<Option<T>, String>,
+) {
+    let (chunk, data) = (usize::from(draw.byte()) + 1, draw.rest());
+    let [whole, chunked] = [usize::MAX, chunk].map(|chunk| {
+        let mut decoder = new();
+        frames(data, chunk, |input| decode(&mut decoder, input))
+    });
+    assert_eq!(whole, chunked);
+}
+
+pub(crate) fn mqtt_packets(data: &[u8]) {
+    for version in [MqttVersion::V5, MqttVersion::V311] {
+        check(Draw::new(data), || MqttCodec::new(version, MAX_MESSAGE_BYTES), MqttCodec::decode);
+    }
+}
+
+pub(crate) fn nats_frames(data: &[u8]) {
+    check(Draw::new(data), || NatsDecoder::new(MAX_MESSAGE_BYTES), NatsDecoder::decode);
+}
+
+/// Returns a batch at offset 0 that has a valid length and checksum, so that `body` reaches the decoder.
+fn kafka_batch(body: &[u8]) -> Vec<u8> {
+    let (length, checksum) = ((body.len() as u32 + 9).to_be_bytes(), crc32c::crc32c(body).to_be_bytes());
+    [&[0; 8][..], &length, &[0, 0, 0, 0, 2], &checksum, body].concat()
+}
+
+/// Returns the number of committed messages, or `None` after an error.
+fn kafka_messages(bytes: Vec<u8>) -> Option<usize> {
+    let (mut batches, mut count) = (FetchedBatches::new(0, bytes.into(), [(0, 0)].into()).ok()?, 0);
+    while batches.next_batch(MAX_BUFFERED_BYTES).ok()? {
+        count += std::iter::from_fn(|| batches.next_record()).count();
+    }
+    Some(count)
+}
+
+pub(crate) fn kafka_batches(data: &[u8]) {
+    kafka_messages(data.to_vec());
+    let batch = kafka_batch(data);
+    let with_partial = [&batch[..], &batch[..batch.len() - 1]].concat();
+    assert_eq!(kafka_messages(batch), kafka_messages(with_partial), "a partial batch at the end changes nothing");
+}
+
+pub(crate) fn kafka_seeds() -> Vec<Vec<u8>> {
+    let record = b"\x1a\0\0\0\x02k\x04{}\x02\x02h\x02v";
+    let body = |attributes: u8, records: &[u8]| [&[0, attributes][..], &[0; 37], &[1], records].concat();
+    let mut gzip = flate2::write::GzEncoder::new(Vec::new(), flate2::Compression::fast());
+    gzip.write_all(record).expect("memory");
+    let zstd = ruzstd::encoding::compress_to_vec(&record[..], ruzstd::encoding::CompressionLevel::Fastest);
+    let snappy = [&b"\x0e\x34"[..], record].concat();
+    let seeds = vec![body(0, record), body(1, &gzip.finish().expect("memory")), body(2, &snappy), body(4, &zstd)];
+    assert!(seeds.iter().all(|seed| kafka_messages(kafka_batch(seed)) == Some(1)), "the seeds are valid");
+    seeds
+}
+
+pub(crate) fn mqtt_seeds() -> Vec<Vec<u8>> {
+    vec![
+        b"\0\x20\x06\x01\0\x03\x13\0\x0a\x90\x04\0\x01\0\x01\x32\x0f\0\x01t\0\x07\x07\x26\0\x01a\0\x01b{}\xd0\0\xe0\x01\x8e".into(),
+        b"\x02\x20\x02\0\0\x90\x03\0\x01\x80\x33\x07\0\x01t\0\x07{}\x30\xff\xff\xff\x7f".into(),
+    ]
+}
+
+pub(crate) fn nats_seeds() -> Vec<Vec<u8>> {
+    vec![
+        b"\0INFO {\"nonce\":\"n\"}\r\n+OK\r\nPING\r\nMSG a.b 2 $JS.ACK.S.c.1.2.3.4.5 2\r\n{}\r\n-ERR 'Slow Consumer'\r\n".into(),
+        b"\x04HMSG a 2 22 24\r\nNATS/1.0 100\r\nA: \xf6\r\n\r\n{}\r\nPONG\r\nMSG a 1 4000000000\r\n".into(),
+    ]
+}
