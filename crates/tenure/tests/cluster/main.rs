@@ -5,6 +5,8 @@ mod support;
 
 mod another_table;
 mod bad_feeds;
+#[cfg(all(feature = "kafka", feature = "mqtt", feature = "nats"))]
+mod brokers;
 mod catalog;
 mod containers;
 mod customer;
@@ -45,3 +47,4 @@ mod upstreams;
 mod verify;
 mod verify_bed;
 mod verify_live;
+mod verify_offsets;

@@ -91,6 +91,10 @@ impl Node {
         self.until("the node is ready again", async || self.api.is_ready().await).await;
     }
 
+    pub(crate) fn signal(&mut self, signal: rustix::process::Signal) {
+        self.process.signal(signal).expect("the signal is sent");
+    }
+
     /// Starts a node under the resource limits given by these `prlimit` options.
     pub(crate) async fn limited(options: &str) -> Node {
         let mut node = Node::start().await;

@@ -1,0 +1,61 @@
+//! Retained messages, old subscriptions, user properties and pings in MQTT.
+
+use rustix::process::Signal;
+use serde_json::json;
+use tenure_testbed::mosquitto::{Mosquitto, MosquittoOptions, PublishOptions};
+
+use super::{Feed, messages, reading, runs, stores, succeeds, while_suspended};
+use crate::support::node::flow;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_retained_message_is_stored_once_and_a_removed_topic_is_not_stored() {
+    for (version, start, first) in
+        [("5", "earliest", 1), ("3.1.1", "earliest", 1), ("5", "latest", 2), ("3.1.1", "latest", 2)]
+    {
+        let feed = Feed::mqtt();
+        let Feed::Mqtt(broker) = &feed else { unreachable!() };
+        broker.publish_with("feed/a", PublishOptions { retain: true, ..Default::default() }, messages(1..=1));
+        let document = |topics| feed.flow(&json!({ "version": version, "start": start, "topics": topics }));
+        let node = reading(&document("feed/#, old/#")).await;
+        broker.publish("old/a", messages(2..=2));
+        stores(&node, first..=2).await;
+        node.write("flow.json", document("feed/#").to_string());
+        while_suspended(&node, || {
+            succeeds(&node, "apply -f flow.json");
+            broker.publish("old/a", messages(99..=99));
+        });
+        runs(&node).await;
+        feed.publish(messages(3..=3));
+        stores(&node, first..=3).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn topics_and_user_properties_are_columns_and_each_csv_message_has_its_header() {
+    let feed = Feed::mqtt();
+    let Feed::Mqtt(broker) = &feed else { unreachable!() };
+    let columns =
+        json!({ "w": "/w", "topic": { "meta": "topic" }, "unit": { "header": "UNIT" }, "h": { "meta": "headers" } });
+    let mut document = flow(feed.source(&json!({})), json!({}), columns);
+    document["codec"] = json!({ "csv": { "header": true } });
+    let node = reading(&document).await;
+    let options = PublishOptions { user_properties: &[("Unit", "W"), ("Unit", "VA")], ..Default::default() };
+    broker.publish_with("feed/Köln", options, ["w,x\n1,0", "x,w\r\n0,2\r\n"]);
+    let expected = [1, 2].map(|watts| format!(r#"{watts}|feed/Köln|W, VA|{{"Unit":"W, VA"}}"#));
+    assert_eq!(node.rows("concat_ws('|', w, topic, unit, h)", 2).await, expected);
+    let (code, output) = node.cli("flow seek f 1 --yes");
+    assert!(code != 0 && output.contains("cannot be set"), "{output}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_frozen_broker_is_noticed_within_its_keepalive() {
+    let feed =
+        Feed::Mqtt(Mosquitto::start_with(MosquittoOptions { settings: &["max_keepalive 10"], ..Default::default() }));
+    let Feed::Mqtt(broker) = &feed else { unreachable!() };
+    let node = reading(&feed.flow(&json!({}))).await;
+    broker.signal(Signal::STOP);
+    node.reports("stopped responding to pings").await;
+    broker.signal(Signal::CONT);
+    feed.publish(messages(1..=3));
+    stores(&node, 1..=3).await;
+}
