@@ -41,8 +41,10 @@ function confirmSeek({ id, position, desired }) {
   });
 }
 
+const canSeek = ({ source, codec }) => Boolean(source?.nats || source?.kafka) || Object.values(codec ?? {}).some((settings) => settings?.position != null);
+
 /** Returns the button that opens the dialog, or false if the flow has no position. */
-export const seekButton = (flow) => flow.spec?.codec?.ndjson?.position != null && element("button", { "data-seek": true }, "Seek …");
+export const seekButton = (flow) => canSeek(flow.spec ?? {}) && element("button", { "data-seek": true }, "Seek …");
 
 /** Makes the button open the dialog. */
 export function watchSeek() {
