@@ -65,7 +65,9 @@ fn kafka_batch(body: &[u8]) -> Vec<u8> {
 fn kafka_messages(bytes: Vec<u8>) -> Option<usize> {
     let (mut batches, mut count) = (FetchedBatches::new(0, bytes.into(), [(0, 0)].into()).ok()?, 0);
     while batches.next_batch(MAX_BUFFERED_BYTES).ok()? {
-        count += std::iter::from_fn(|| batches.next_record()).count();
+        while batches.next_record().ok()?.is_some() {
+            count += 1;
+        }
     }
     Some(count)
 }

@@ -1,15 +1,17 @@
 //! Unpacks the record batches of one partition, one at a time, and leaves out aborted transactions. It does no I/O.
 
-use std::{collections::BTreeSet, vec};
+use std::collections::BTreeSet;
 
-use bytes::{Buf, Bytes};
+use bytes::Bytes;
 use krafka::{
-    __private::protocol::{Record, RecordBatch, RecordBatchHeader},
-    KrafkaError, ProtocolErrorKind, TimestampType,
+    __private::protocol::{Record, RecordBatchHeader},
+    ProtocolErrorKind, TimestampType,
 };
 
-/// Maximum number of messages in a batch. An unpacked message uses about 100 bytes, however small it is.
-const MAX_BATCH_MESSAGES: i32 = 1_000_000;
+use super::decompress::decompress;
+
+/// The number of bytes at the start of a batch that its checksum does not cover.
+const UNCHECKED_BYTES: usize = 21;
 /// The type in the key of the marker that ends an aborted transaction.
 const ABORT_MARKER: &[u8] = &[0, 0];
 
@@ -33,7 +35,8 @@ pub struct FetchedBatches {
     upcoming_aborts: BTreeSet<(i64, i64)>,
     /// The producers whose current transaction was aborted.
     aborted_producers: BTreeSet<i64>,
-    current: Option<(RecordBatchHeader, vec::IntoIter<Record>)>,
+    /// The current batch and its remaining messages. The header's `records_count` counts those messages.
+    current: Option<(RecordBatchHeader, Bytes)>,
 }
 
 impl FetchedBatches {
@@ -68,14 +71,24 @@ impl FetchedBatches {
     }
 
     /// Returns the next committed message of the current batch.
-    pub fn next_record(&mut self) -> Option<KafkaRecord> {
-        let (header, records) = self.current.as_mut()?;
-        let fields = records.next()?;
+    ///
+    /// # Errors
+    /// Describes an invalid message.
+    pub fn next_record(&mut self) -> Result<Option<KafkaRecord>, String> {
+        let Some((header, records)) = self.current.as_mut().filter(|it| it.0.records_count > 0) else {
+            return Ok(None);
+        };
+        header.records_count -= 1;
+        let fields = Record::decode(records).map_err(|error| unreadable(self.partition, header, &error.to_string()))?;
         let unix_millis = match header.attributes.timestamp_type {
             TimestampType::LogAppendTime => header.max_timestamp,
             _ => header.base_timestamp.saturating_add(fields.timestamp_delta),
         };
-        Some(KafkaRecord { offset: header.base_offset.saturating_add(fields.offset_delta.into()), unix_millis, fields })
+        Ok(Some(KafkaRecord {
+            offset: header.base_offset.saturating_add(fields.offset_delta.into()),
+            unix_millis,
+            fields,
+        }))
     }
 
     /// Makes the next batch the current one. Returns false if there is none.
@@ -88,29 +101,38 @@ impl FetchedBatches {
         while self.upcoming_aborts.first().is_some_and(|(first, _)| *first <= header.last_offset()) {
             self.aborted_producers.extend(self.upcoming_aborts.pop_first().map(|(_, producer)| producer));
         }
-        let is_marker = header.attributes.is_control_batch;
-        if !is_marker && header.attributes.is_transactional && self.aborted_producers.contains(&header.producer_id) {
-            self.rest.advance(header.total_size());
+        let (batch, attributes, producer) =
+            (self.rest.split_to(header.total_size()), header.attributes, header.producer_id);
+        if crc32c::crc32c(&batch[UNCHECKED_BYTES..]) != header.crc {
+            return Err(unreadable(self.partition, &header, "its checksum is wrong"));
+        }
+        if !attributes.is_control_batch && attributes.is_transactional && self.aborted_producers.contains(&producer) {
             return Ok(true);
         }
-        let unreadable = |why: String| {
-            let (first, last) = (header.base_offset, header.last_offset());
-            format!("the batch with the offsets {first} to {last} of partition {} {why}", self.partition)
-        };
-        if header.records_count > MAX_BATCH_MESSAGES {
-            return Err(unreadable(format!("has more than {MAX_BATCH_MESSAGES} messages")));
+        // Compaction can leave a batch that names a compression, but has no data.
+        if header.records_count == 0 {
+            return Ok(true);
         }
-        let batch = RecordBatch::decode_with_limit(&mut self.rest, max_bytes).map_err(|error| match error {
-            KrafkaError::Compression { message } => unreadable(format!(
-                "cannot be decompressed: {message}; if it is too large, raise the codec's `max_line`"
-            )),
-            error => unreadable(format!("is damaged: {error}")),
-        })?;
-        if !is_marker {
-            self.current = Some((header, batch.records.into_iter()));
-        } else if batch.records.first().and_then(|marker| marker.key.as_ref()?.get(2..4)) == Some(ABORT_MARKER) {
-            self.aborted_producers.remove(&header.producer_id);
+        let records =
+            decompress(attributes.compression, batch.slice(RecordBatchHeader::SIZE..), max_bytes).map_err(|why| {
+                unreadable(self.partition, &header, &format!("{why}; if it is too large, raise the codec's `max_line`"))
+            })?;
+        self.current = Some((header, records));
+        if attributes.is_control_batch {
+            if self
+                .next_record()?
+                .and_then(|marker| marker.fields.key)
+                .is_some_and(|key| key.get(2..4) == Some(ABORT_MARKER))
+            {
+                self.aborted_producers.remove(&producer);
+            }
+            self.current = None;
         }
         Ok(true)
     }
+}
+
+fn unreadable(partition: i32, header: &RecordBatchHeader, why: &str) -> String {
+    let (first, last) = (header.base_offset, header.last_offset());
+    format!("the batch with the offsets {first} to {last} of partition {partition} is unreadable: {why}")
 }

@@ -3,6 +3,7 @@
 
 pub mod batches;
 mod connection;
+mod decompress;
 mod leader;
 mod reader;
 mod topic;

@@ -226,9 +226,16 @@ async fn round(
     } else if let Some(max_bytes) = max_bytes {
         leader.fetch(max_bytes).await?
     } else {
-        LeaderUpdate { ends: leader.offsets(LogEnd::Written).await?, ..LeaderUpdate::default() }
+        match leader.offsets(LogEnd::Written).await {
+            Ok(ends) => LeaderUpdate { ends, ..LeaderUpdate::default() },
+            Err(reason) => LeaderUpdate { change: Some(TopicChange::Leader(reason)), ..LeaderUpdate::default() },
+        }
     };
     Ok((leader, update))
+}
+
+fn unreadable(problem: String) -> Reason {
+    failed(format!("{problem}; to skip the batch, use `tenure flow seek`"))
 }
 
 impl MessageSource for KafkaReader {
@@ -245,7 +252,7 @@ impl MessageSource for KafkaReader {
                     None => continue,
                 }
             };
-            while let Some(record) = batches.next_record() {
+            while let Some(record) = batches.next_record().map_err(unreadable)? {
                 if self.position.advance(batches.partition, record.offset.saturating_add(1)) {
                     (self.current.partition, self.current.record) = (batches.partition, Some(record));
                     let payload =
@@ -258,12 +265,6 @@ impl MessageSource for KafkaReader {
                     )));
                 }
             }
-            let unreadable = |why| {
-                failed(format!(
-                    "cannot read topic {}: {why}; to skip the batch, use `tenure flow seek`",
-                    self.current.topic
-                ))
-            };
             if !batches.next_batch(self.max_message_bytes * MAX_BATCH_FACTOR).map_err(unreadable)? {
                 self.position.advance(batches.partition, batches.end);
                 self.queue.pop_front();
