@@ -16,6 +16,7 @@ use tenure_core::flow::{
     reason::Code,
     spec::{MqttSource, MqttVersion},
 };
+use tokio::time::{Instant, timeout_at};
 
 use self::{
     lost_session::LostSession,
@@ -34,6 +35,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(60);
 /// Connects, and subscribes to the flow's topics.
 pub(super) async fn open(mut opening: BrokerOpening) -> Result<Box<dyn BrokerSource>, Reason> {
     let source: &MqttSource = opening.settings();
+    let deadline = Instant::now() + opening.timeout * 9 / 10;
     let (client_id, session_ttl) = match opening.is_preview {
         // Every broker accepts an ID of up to 23 letters and digits.
         true => (format!("tenure{}", random_name()?), None),
@@ -54,12 +56,15 @@ pub(super) async fn open(mut opening: BrokerOpening) -> Result<Box<dyn BrokerSou
             Ok(Box::new(reader))
         }
         Err(loss) => {
-            connection.close().await;
             // Connecting has created a new session, which would hide the loss from the next holder. Delete that session
-            // until the loss is committed.
-            if !is_present {
-                MqttConnection::open(&opening, &client_id, None).await?.0.close().await;
-            }
+            // until the loss is committed. If that fails, the loss must still be reported.
+            let cleanup = async {
+                connection.close().await;
+                if !is_present && let Ok((clean, _)) = MqttConnection::open(&opening, &client_id, None).await {
+                    clean.close().await;
+                }
+            };
+            let _may_time_out = timeout_at(deadline, cleanup).await;
             Ok(Box::new(LostSession::new(loss, opening)))
         }
     }

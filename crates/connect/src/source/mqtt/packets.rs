@@ -18,6 +18,7 @@ const RECEIVE_MAXIMUM: u16 = 16_384;
 const MAX_HEAD_BYTES: usize = 256 * 1024;
 /// The ID of the only `SUBSCRIBE` packet of a connection.
 const SUBSCRIBE_ID: u16 = 1;
+const UNSUBSCRIBE_ID: u16 = 2;
 const WRONG_LOGIN: &str =
     "the user name or password is wrong, or the client is not authorised; check `user` and `password`";
 const WRONG_CLIENT_ID: &str = "the client ID is not allowed; set `client_id`";
@@ -38,6 +39,8 @@ pub enum MqttPacket {
     Refused(String),
     /// The result for each topic filter.
     Subscribed(Vec<Result<(), String>>),
+    /// The response to the removal of topic filters.
+    Unsubscribed,
     /// A published message.
     Message(MqttMessage),
     /// The response to a ping.
@@ -145,6 +148,15 @@ impl MqttCodec {
         Ok(out)
     }
 
+    pub(super) fn unsubscribe(&self, filters: Vec<String>) -> Result<BytesMut, String> {
+        let (mut out, pkid) = (BytesMut::new(), UNSUBSCRIBE_ID);
+        match self.version {
+            MqttVersion::V311 => v4::Unsubscribe { pkid, topics: filters }.write(&mut out).map_err(text)?,
+            MqttVersion::V5 => v5::Unsubscribe { pkid, filters, properties: None }.write(&mut out).map_err(text)?,
+        };
+        Ok(out)
+    }
+
     /// Removes the next packet from `input`. Returns `None` if more input is needed.
     ///
     /// # Errors
@@ -197,6 +209,7 @@ impl MqttCodec {
                 let codes = v4::SubAck::read(header, frame).map_err(text)?.return_codes;
                 MqttPacket::Subscribed(codes.into_iter().map(subscribed_311).collect())
             }
+            (PacketType::UnsubAck, _) => MqttPacket::Unsubscribed,
             (PacketType::PingResp, _) => MqttPacket::Pong,
             // The library cannot read this packet in its usual form, which has a reason code but no properties.
             (PacketType::Disconnect, _) => {

@@ -81,7 +81,13 @@ impl MqttReader {
                 for (filter, result) in self.subscription.filters().iter().zip(results) {
                     result.map_err(|why| failed(format!("{address} refused the topic {filter:?}: {why}")))?;
                 }
+                // Remove the old filters only now, so that the broker keeps queueing if it has refused a new one.
+                let obsolete = self.subscription.obsolete_filters();
+                if !obsolete.is_empty() {
+                    self.connection.socket.send(&self.connection.codec.unsubscribe(obsolete).map_err(failed)?);
+                }
             }
+            MqttPacket::Unsubscribed => self.subscription.unsubscribed(),
             MqttPacket::Pong => {
                 self.unanswered_pings = self.unanswered_pings.saturating_sub(1);
                 if self.is_probing && self.unanswered_pings == 0 {

@@ -1,5 +1,7 @@
 //! Decides whether an MQTT session was lost, and which of its messages a flow stores.
 
+use std::collections::BTreeSet;
+
 use serde::{Deserialize, Serialize};
 
 use super::BrokerLoss;
@@ -9,10 +11,12 @@ use crate::flow::spec::{BrokerStart, MqttSource, MqttVersion};
 pub const NO_SESSION: &str = r#"{"session":null}"#;
 
 /// The position of an MQTT flow. It only records that a session exists, because the broker tracks the messages.
-#[derive(Clone, Debug, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
 struct SessionPosition {
     /// The client ID.
     session: String,
+    /// The topic filters that the session may have, including removed ones until the broker has confirmed their removal.
+    topics: BTreeSet<String>,
     /// For version 3.1.1: the topic filters whose retained messages have all been read.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     retained: Vec<String>,
@@ -51,8 +55,9 @@ impl MqttSubscription {
             return Err(BrokerLoss { detail, count: None, position_before: None, position_after: None });
         }
         let filters: Vec<String> = source.topics.items().into_iter().map(str::to_owned).collect();
-        let position =
-            stored.unwrap_or_else(|| SessionPosition { session: client_id.to_owned(), retained: Vec::new() });
+        let mut position =
+            stored.unwrap_or_else(|| SessionPosition { session: client_id.to_owned(), ..Default::default() });
+        position.topics.extend(filters.iter().cloned());
         let (skipped_retained, awaits_retained) = match (source.version, source.start) {
             // With version 5, the subscription's options make the broker omit the unwanted retained messages.
             (MqttVersion::V5, _) => (Vec::new(), false),
@@ -67,8 +72,18 @@ impl MqttSubscription {
         &self.filters
     }
 
-    /// True if the flow stores a message. A session keeps the subscriptions of the flow's earlier documents, so the
-    /// broker can send topics that the flow no longer wants.
+    /// Returns the filters of the flow's earlier documents that must be removed from the session. They would fill the
+    /// broker's queue, and one that overlaps a current filter would deliver messages twice.
+    pub fn obsolete_filters(&self) -> Vec<String> {
+        self.position.topics.iter().filter(|filter| !self.filters.contains(filter)).cloned().collect()
+    }
+
+    /// Notes that the broker has removed the obsolete filters.
+    pub fn unsubscribed(&mut self) {
+        self.position.topics.retain(|filter| self.filters.contains(filter));
+    }
+
+    /// True if the flow stores a message. The broker may have queued it for a filter that the flow no longer has.
     pub fn wants(&self, topic: &str, is_retained: bool) -> bool {
         let is_in = |filters: &[String]| filters.iter().any(|filter| matches(filter, topic));
         is_in(&self.filters) && !(is_retained && is_in(&self.skipped_retained))

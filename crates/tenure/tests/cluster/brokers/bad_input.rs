@@ -13,7 +13,7 @@ use std::{
 
 use serde_json::json;
 use tenure_core::moment::Rng;
-use tenure_testbed::size::size;
+use tenure_testbed::{mosquitto::PublishOptions, size::size};
 
 use super::{Feed, messages, reading, stores, while_suspended};
 use crate::support::{
@@ -106,6 +106,12 @@ async fn any_bytes_from_a_broker_cause_no_panic_and_use_bounded_memory(feed: &Fe
             });
         }
     });
+    match feed {
+        Feed::Mqtt(broker) => {
+            broker.publish_with("feed/a", PublishOptions { retain: true, ..Default::default() }, messages(1..=1))
+        }
+        Feed::Nats(_) | Feed::Kafka(..) => feed.publish(messages(1..=1)),
+    }
     let before = node.peak_memory();
     node.api.apply(&documents.collect::<Vec<_>>()).await.expect("the flows are accepted");
     node.until("the connections have ended", async || {
@@ -118,5 +124,6 @@ async fn any_bytes_from_a_broker_cause_no_panic_and_use_bounded_memory(feed: &Fe
         "{kind}: {connections} damaged connections, one with 256 MiB in a frame; peak memory grew by {growth} MiB"
     ));
     assert!(node.api.is_ready().await && !node.log().contains("panic"), "{}", node.plan.last_words(20));
+    node.until("some connections got as far as the messages", async || !node.select("seq", "t").is_empty()).await;
     assert!(growth < 128);
 }

@@ -172,7 +172,7 @@ async fn kills_freezes_and_broker_restarts_lose_nothing_and_repeat_only_mqtt_mes
         figure(format!(
             "{id}: {faults} kills and freezes, {restarts} broker restarts: {last} messages, none missing, {repeated} repeated"
         ));
-        assert!(repeated == 0 || id == "mqtt");
+        assert!(repeated == 0 || id == "mqtt" && repeated < last);
     }
     assert_eq!(number(bed, "SELECT count(*) FROM tenure_rejected"), 0, "no loss is reported");
 }

@@ -4,11 +4,11 @@ use rustix::process::Signal;
 use serde_json::json;
 use tenure_testbed::mosquitto::{Mosquitto, MosquittoOptions, PublishOptions};
 
-use super::{Feed, messages, reading, runs, stores, succeeds, while_suspended};
+use super::{Feed, messages, reading, stores, succeeds, while_suspended};
 use crate::support::node::flow;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_retained_message_is_stored_once_and_a_removed_topic_is_not_stored() {
+async fn a_retained_message_is_stored_once_and_a_removed_filter_delivers_nothing() {
     for (version, start, first) in
         [("5", "earliest", 1), ("3.1.1", "earliest", 1), ("5", "latest", 2), ("3.1.1", "latest", 2)]
     {
@@ -16,17 +16,21 @@ async fn a_retained_message_is_stored_once_and_a_removed_topic_is_not_stored() {
         let Feed::Mqtt(broker) = &feed else { unreachable!() };
         broker.publish_with("feed/a", PublishOptions { retain: true, ..Default::default() }, messages(1..=1));
         let document = |topics| feed.flow(&json!({ "version": version, "start": start, "topics": topics }));
-        let node = reading(&document("feed/#, old/#")).await;
+        let node = reading(&document("feed/#, old/#, wide/+")).await;
         broker.publish("old/a", messages(2..=2));
         stores(&node, first..=2).await;
-        node.write("flow.json", document("feed/#").to_string());
+        node.write("flow.json", document("feed/#, wide/#").to_string());
         while_suspended(&node, || {
             succeeds(&node, "apply -f flow.json");
             broker.publish("old/a", messages(99..=99));
         });
-        runs(&node).await;
-        feed.publish(messages(3..=3));
-        stores(&node, first..=3).await;
+        let is_updated = |position: &str| position.contains(r#""topics":["feed/#","wide/#"]"#);
+        node.until("the old filters are removed", async || {
+            node.view().await["position"].as_str().is_some_and(is_updated)
+        })
+        .await;
+        broker.publish("wide/a", messages(3..=4));
+        stores(&node, first..=4).await;
     }
 }
 

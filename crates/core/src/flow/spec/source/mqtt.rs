@@ -34,7 +34,8 @@ const MAX_TOPIC_FILTERS: usize = 256;
 pub struct MqttSource {
     /// The broker, as `mqtt://host:port`, or as `mqtts://host:port` for TLS. The default ports are 1883 and 8883.
     pub url: String,
-    /// The topic filters, such as `meters/+/power` or `alarms/#`, as a list or separated by commas.
+    /// The topic filters, such as `meters/+/power` or `alarms/#`, as a list or separated by commas. They must not
+    /// overlap.
     pub topics: TextList,
     /// The user name. Default: none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -131,7 +132,11 @@ impl MqttSource {
         if !(1..=MAX_TOPIC_FILTERS).contains(&filters.len()) {
             problems.add(path, format!("must have 1 to {MAX_TOPIC_FILTERS} topic filters, such as meters/+/power"));
         }
-        for filter in filters {
+        for (index, filter) in filters.iter().enumerate().take(MAX_TOPIC_FILTERS) {
+            if let Some(other) = filters[..index].iter().find(|other| overlap(other, filter)) {
+                let effect = "so the broker could deliver a message twice; use filters that do not overlap";
+                problems.add(path, format!("{other:?} and {filter:?} can match the same topic, {effect}"));
+            }
             check_name(path, filter, problems);
             let is_valid = |(from_end, level): (usize, &str)| {
                 level == "+" || level == "#" && from_end == 0 || !level.contains(['+', '#'])
@@ -140,6 +145,22 @@ impl MqttSource {
                 let rule = "+ must be an entire level, and # must be the entire last level";
                 problems.add(path, format!("{filter:?} is not a topic filter: {rule}"));
             }
+        }
+    }
+}
+
+/// True if some topic matches both filters.
+fn overlap(a: &str, b: &str) -> bool {
+    // A leading wildcard does not match a topic that starts with `$`.
+    if a.starts_with('$') != b.starts_with('$') {
+        return false;
+    }
+    let (mut a, mut b) = (a.split('/'), b.split('/'));
+    loop {
+        match (a.next(), b.next()) {
+            (None, None) | (Some("#"), _) | (_, Some("#")) => return true,
+            (Some(a), Some(b)) if a == b || a == "+" || b == "+" => (),
+            _ => return false,
         }
     }
 }
