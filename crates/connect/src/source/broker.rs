@@ -40,8 +40,8 @@ impl BrokerOpening {
     pub(super) fn open(self) -> BoxFuture<'static, Result<Box<dyn BrokerSource>, Reason>> {
         let (kind, timeout) = (self.spec.source.kind(), self.timeout);
         let late = format!(
-            "{} did not respond within {timeout:?}; check that it is the address of the {kind} broker, and whether it \
-             requires TLS",
+            "{} did not respond within {timeout:?}; the {kind} broker may be overloaded or electing a leader, or the \
+             address or the TLS setting may be wrong",
             self.call.address()
         );
         let opening: BoxFuture<'static, _> = match kind {

@@ -4,6 +4,7 @@ use serde::{Deserialize, de::DeserializeOwned};
 use tenure_core::flow::{
     Reason,
     broker::nats::{StreamMessageId, StreamState},
+    reason::Code,
 };
 use time::{OffsetDateTime, format_description::well_known::Rfc3339};
 
@@ -15,11 +16,28 @@ pub(super) struct StreamInfo {
     pub(super) config: StreamConfig,
     created: String,
     state: StreamContents,
+    /// Present if the server is part of a cluster.
+    cluster: Option<StreamCluster>,
+}
+
+#[derive(Deserialize)]
+struct StreamCluster {
+    #[serde(default)]
+    leader: String,
+}
+
+#[derive(Deserialize, Default)]
+#[serde(default)]
+pub(super) struct StreamConsumerLimits {
+    /// The longest time for which the stream keeps an unused consumer, in nanoseconds.
+    pub(super) inactive_threshold: Option<u64>,
 }
 
 #[derive(Deserialize)]
 pub(super) struct StreamConfig {
     pub(super) retention: String,
+    #[serde(default)]
+    pub(super) consumer_limits: StreamConsumerLimits,
     #[serde(default)]
     subjects: Vec<String>,
     /// If either of these is set, the stream can contain other subjects than those that it listens to.
@@ -71,7 +89,11 @@ pub(super) fn parse<T: DeserializeOwned>(response: &NatsMessage, stream: &str) -
 }
 
 impl StreamInfo {
-    pub(super) fn state(&self) -> StreamState {
+    /// Fails while the stream has no leader. Any replica may respond then, and its state can be far behind.
+    pub(super) fn state(&self) -> Result<StreamState, Reason> {
+        if self.cluster.as_ref().is_some_and(|cluster| cluster.leader.is_empty()) {
+            return Err(Reason::new(Code::SourceUnreachable, "the stream's replicas have no leader"));
+        }
         // An empty stream has times in the year 1.
         let nanos = |text: &str| {
             OffsetDateTime::parse(text, &Rfc3339)
@@ -79,11 +101,11 @@ impl StreamInfo {
                 .and_then(|it| it.unix_timestamp_nanos().try_into().ok())
                 .unwrap_or(0)
         };
-        StreamState {
+        Ok(StreamState {
             first: StreamMessageId { sequence: self.state.first_seq, time: nanos(&self.state.first_ts) },
             last: StreamMessageId { sequence: self.state.last_seq, time: nanos(&self.state.last_ts) },
             created: nanos(&self.created),
-        }
+        })
     }
 }
 
@@ -102,5 +124,23 @@ impl StreamConfig {
         };
         let is_known = !self.subjects.is_empty() && self.sources.is_none() && self.subject_transform.is_none();
         (is_known && !self.subjects.iter().any(overlaps)).then(|| self.subjects.join(", "))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn the_state_of_a_replica_without_a_leader_is_not_used() {
+        let state = json!({ "first_seq": 1, "first_ts": "", "last_seq": 10, "last_ts": "" });
+        let usable = [json!(null), json!({ "leader": "a" }), json!({ "name": "c" })].map(|cluster| {
+            let info =
+                json!({ "config": { "retention": "limits" }, "created": "", "state": state, "cluster": cluster });
+            serde_json::from_value::<StreamInfo>(info).unwrap().state().is_ok()
+        });
+        assert_eq!(usable, [true, true, false]);
     }
 }

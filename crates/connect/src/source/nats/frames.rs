@@ -211,7 +211,7 @@ mod tests {
     #[test]
     fn reading_continues_after_an_oversized_message_with_a_binary_subject() {
         let mut input =
-            BytesMut::from(&[&b"MSG \xff 1 100000\r\n"[..], &vec![b'x'; 100_000], b"\r\nPING\r\n"].concat()[..]);
+            BytesMut::from(&[&b"MSG a*\xff 1 100000\r\n"[..], &vec![b'x'; 100_000], b"\r\nPING\r\n"].concat()[..]);
         let mut decoder = NatsDecoder::new(10);
         let Ok(Some(NatsFrame::Message(message))) = decoder.decode(&mut input) else { panic!("no message") };
         assert_eq!((message.length, message.payload.len()), (100_000, 10 + MAX_LINE_BYTES));

@@ -44,7 +44,8 @@ pub(super) async fn open(mut opening: BrokerOpening) -> Result<Box<dyn BrokerSou
             "the subject {filter} matches nothing in stream {stream}, which has {subjects:.300}"
         )));
     }
-    let state = info.state();
+    let state = info.state()?;
+    let max_ttl = info.config.consumer_limits.inactive_threshold.filter(|nanos| *nanos > 0).unwrap_or(u64::MAX);
     let position = StreamPosition::resume(source, opening.position.as_deref(), &state)?;
     let config = json!({
         "description": format!("Tenure flow {}", opening.spec.id),
@@ -52,7 +53,7 @@ pub(super) async fn open(mut opening: BrokerOpening) -> Result<Box<dyn BrokerSou
         "opt_start_seq": position.start_sequence(),
         "filter_subject": source.subject.as_deref().unwrap_or_default(),
         "ack_policy": "none",
-        "inactive_threshold": CONSUMER_TTL.as_nanos() as u64,
+        "inactive_threshold": max_ttl.min(CONSUMER_TTL.as_nanos() as u64),
         "mem_storage": true,
         "num_replicas": 1,
     });

@@ -156,7 +156,7 @@ impl NatsReader {
 
     fn receive(&mut self, message: NatsMessage) -> Result<(), Reason> {
         if message.subscription == RESPONSES {
-            self.first_sequence = api::parse::<StreamInfo>(&message, &self.source.stream)?.state().first.sequence;
+            self.first_sequence = api::parse::<StreamInfo>(&message, &self.source.stream)?.state()?.first.sequence;
             self.checked = self.checking.take().unwrap_or(0);
         } else if let Some(delivery) = message.delivery {
             self.delivered += 1;

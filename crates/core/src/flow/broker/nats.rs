@@ -104,11 +104,7 @@ impl StreamPosition {
 
     /// Returns the sequence at which a consumer must start. The last message is requested again, to compare its time.
     pub fn start_sequence(self) -> u64 {
-        if let StreamPosition::Read(message) = self {
-            message.sequence.max(1)
-        } else {
-            self.sequence().saturating_add(1)
-        }
+        self.message().map_or(self.sequence().saturating_add(1), |message| message.sequence.max(1))
     }
 
     /// Moves over the sequences up to `through`, which the server has not delivered. `first` is the stream's first
@@ -140,7 +136,7 @@ impl StreamPosition {
         Ok(loss)
     }
 
-    /// Moves over a delivered message. Returns false if the flow has read it before. Call [`StreamPosition::skip`] first
+    /// Moves over a delivered message. Returns false if the flow has read or skipped it. Call [`StreamPosition::skip`] first
     /// if the message does not directly follow the position.
     ///
     /// # Errors
@@ -150,7 +146,9 @@ impl StreamPosition {
             *self = StreamPosition::Read(message);
             return Ok(true);
         }
-        if *self == StreamPosition::Read(message) { Ok(false) } else { Err(other_history(source, message)) }
+        // A message that the flow has skipped is delivered if the flow's `subject` has changed.
+        let is_known = self.message().is_some_and(|known| known == message || known.sequence < message.sequence);
+        if is_known { Ok(false) } else { Err(other_history(source, message)) }
     }
 }
 

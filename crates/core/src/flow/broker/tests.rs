@@ -78,9 +78,10 @@ fn a_recreated_stream_is_detected_however_long_it_has_become() {
             assert_eq!(error.code, Code::PositionLost);
         }
         StreamPosition::resume(&nats(), Some(stored), &StreamState { created: 1_000, ..stream(0, 1, 50) }).unwrap();
+        let mut position = StreamPosition::parse(stored).unwrap();
+        let replaced = position.read(&nats(), StreamMessageId { sequence: position.start_sequence(), time: 99 });
+        assert_eq!(replaced.unwrap_err().code, Code::PositionLost);
     }
-    let replaced = StreamPosition::parse("[10,10]").unwrap().read(&nats(), StreamMessageId { sequence: 10, time: 99 });
-    assert_eq!(replaced.unwrap_err().code, Code::PositionLost);
 }
 
 #[test]

@@ -154,6 +154,13 @@ impl SourceSettings for NatsSource {
     }
 
     fn notes(&self, document: &Document, _replay: Replay) -> Vec<String> {
-        log_notes(document, self.start, self.on_gap)
+        let mut notes = log_notes(document, self.start, self.on_gap);
+        notes.push(
+            "a message that a per-subject limit deletes from the middle of the stream is not reported as a gap".into(),
+        );
+        if self.subject.is_some() {
+            notes.push("`subject`: the deletion of other subjects' messages can be reported as a possible gap".into());
+        }
+        notes
     }
 }
