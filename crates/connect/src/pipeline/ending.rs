@@ -34,7 +34,9 @@ impl RunningPipeline {
     pub(super) fn explained(&self, exit: Exit) -> Exit {
         let Parts { spec, gauge, .. } = &self.parts;
         let rejected = gauge.rejected.load(Ordering::Relaxed);
-        match (exit, self.intake.decoder.last_message()) {
+        // A broker reports errors in its protocol, so its last message is only data.
+        let last_message = self.intake.decoder.last_message().filter(|_| !spec.source.capabilities().keeps_position);
+        match (exit, last_message) {
             (Exit::Failed(Reason { code, detail }), Some(message)) => {
                 let message = self.intake.without_secrets(message);
                 Exit::Failed(Reason::new(code, format!("{detail}; its last message was: {message}")))

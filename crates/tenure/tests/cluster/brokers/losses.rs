@@ -100,6 +100,7 @@ async fn a_recreated_log_stops_the_flow_until_it_is_restarted_from_the_start(fee
     recreate(feed);
     feed.publish(messages(41..=45));
     has_reason(&node, "position_lost").await;
+    assert!(!node.log().contains("its last message was"));
     succeeds(&node, "flow seek f earliest --yes");
     stores(&node, 1..=45).await;
 }
