@@ -60,7 +60,7 @@ fn every_mistake_has_its_place_and_its_remedy() {
         ),
         (
             ("tcp:", "tpc:"),
-            "f.yaml:5:3: unknown key `tpc`; did you mean `tcp`? Valid names: tcp, websocket, http, ingest, exec, readers, finite",
+            "f.yaml:5:3: unknown key `tpc`; did you mean `tcp`? Valid names: tcp, websocket, http, ingest, exec, mqtt, nats, kafka, readers, finite",
         ),
         (
             ("acme.trades", "Acme Trades"),
