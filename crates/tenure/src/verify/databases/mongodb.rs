@@ -179,7 +179,9 @@ impl SessionReader<'_> {
             let records = facts.rejected.entry(text(&it, "_id").unwrap_or_default()).or_default();
             records.losses = integer(&it, "count").min(records.count);
         };
-        self.each(REJECTED, vec![doc! { "$match": { "error": { "$regex": "^gap: " } } }, by_flow], lost).await?;
+        // This range contains exactly the errors that start with "gap: ".
+        let is_loss = doc! { "$match": { "error": { "$gte": "gap: ", "$lt": "gap:!" } } };
+        self.each(REJECTED, vec![is_loss, by_flow], lost).await?;
         for (table, flow) in rejected_to_read(target, facts) {
             let Some(sequence) = &table.sequence else { continue };
             let of_flow = doc! { "$match": { "flow": &flow } };
