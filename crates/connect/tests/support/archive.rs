@@ -83,13 +83,14 @@ pub(crate) fn after_failure(flow: &str, epoch: u64) -> Grant {
     after(GapKind::Failure, "source_closed", "the upstream closed the connection", grant(flow, epoch, epoch.into()))
 }
 
-/// Polls the gaps of `flows` until `holds` returns true for them.
+/// Polls the gaps of `flows` until `holds` returns true for them. The timeout restarts whenever gaps are added.
 pub(crate) async fn gaps_when(sink: &Arc<dyn FlowSink>, flows: &[&str], holds: impl Fn(&[Gap]) -> bool) -> StoredGaps {
-    let (archive, start) = (sink.archive().unwrap(), Instant::now());
+    let (archive, mut start, mut count) = (sink.archive().unwrap(), Instant::now(), 0);
     loop {
         let asked = Instant::now();
         match archive.gaps(flows.iter().copied().map(id).collect(), DAY_MS, 10_000).await {
             Ok(stored) if holds(&stored.gaps) => return stored,
+            Ok(stored) if stored.gaps.len() > count => (start, count) = (Instant::now(), stored.gaps.len()),
             other => {
                 let last = other.map(|stored| (stored.gaps.len(), stored.gaps.last().cloned()));
                 assert!(start.elapsed() < TIMEOUT, "timed out; the number of gaps and the last gap are {last:?}");

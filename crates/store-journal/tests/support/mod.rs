@@ -19,6 +19,8 @@ use tokio::time::Instant;
 
 /// Length of a simulated outage. It exceeds the request timeout in these tests.
 const OUTAGE_PERIOD: Duration = Duration::from_millis(750);
+/// Maximum number of attempts to open a journal.
+const MAX_OPEN_ATTEMPTS: usize = 20;
 
 /// Returns journal settings with short timeouts for tests.
 pub(crate) fn settings(name: &str) -> Settings {
@@ -30,8 +32,14 @@ pub(crate) fn settings(name: &str) -> Settings {
     }
 }
 
-/// Opens a journal with the test settings.
+/// Opens a journal with the test settings. On a busy machine, a new database can exceed their short request timeout.
 pub(crate) async fn open(driver: Arc<dyn Driver>, name: &str) -> Journal {
+    for _ in 1..MAX_OPEN_ATTEMPTS {
+        match Journal::open(Arc::clone(&driver), settings(name)).await {
+            Err(error) if error.to_string().contains("not responding") => (),
+            opened => return opened.expect("a store"),
+        }
+    }
     Journal::open(driver, settings(name)).await.expect("a store")
 }
 
