@@ -443,13 +443,9 @@ fn answer(done: Done) -> WorkResult {
 
 impl SinkOpener for SimSinks {
     fn open(&self, spec: Arc<Spec>) -> BoxFuture<'static, Result<Arc<dyn FlowSink>, Reason>> {
-        let backend = match &spec.sink {
-            Sink::Stdout(_) | Sink::Http(_) | Sink::Serve(_) => {
-                Ok(Arc::new(self.terminal.clone()) as Arc<dyn FlowSink>)
-            }
-            Sink::Postgres(_) | Sink::Sqlite(_) | Sink::MongoDb(_) => {
-                self.hub(&spec).map(|hub| Arc::new(SinkHandle { hub }) as Arc<dyn FlowSink>)
-            }
+        let backend = match spec.sink.database() {
+            None => Ok(Arc::new(self.terminal.clone()) as Arc<dyn FlowSink>),
+            Some(_) => self.hub(&spec).map(|hub| Arc::new(SinkHandle { hub }) as Arc<dyn FlowSink>),
         };
         Box::pin(ready(backend))
     }

@@ -5,11 +5,18 @@ use std::fmt;
 
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
-use crate::{catalog_document::CatalogDocument, flow::Document};
+use crate::{
+    catalog_document::CatalogDocument,
+    flow::{Document, spec::SINK_FEATURES},
+};
 
-/// The features that placement considers. Each is named like the key of its source or sink. `mongodb` is not listed,
-/// because nodes of release 0.2.0 can have it without stating it.
-const NAMES: [&str; 3] = ["kafka", "mqtt", "nats"];
+/// The sources that only run on a node that states the feature of the same name.
+const SOURCE_FEATURES: &[&str] = &["kafka", "mqtt", "nats"];
+
+/// Returns the names of the features that placement considers.
+fn all_names() -> impl Iterator<Item = &'static str> {
+    SOURCE_FEATURES.iter().chain(SINK_FEATURES).copied()
+}
 
 /// A set of optional connectors. It is stored as a list of names.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
@@ -17,11 +24,11 @@ pub struct Features(u32);
 
 impl Features {
     /// All features, as in a release package.
-    pub const ALL: Features = Features((1 << NAMES.len()) - 1);
+    pub const ALL: Features = Features((1 << (SOURCE_FEATURES.len() + SINK_FEATURES.len())) - 1);
 
     /// Returns the features with these names. Other names, such as those of a later release, are ignored.
     pub fn named<'n>(names: impl IntoIterator<Item = &'n str>) -> Features {
-        let indexes = names.into_iter().filter_map(|name| NAMES.iter().position(|known| *known == name));
+        let indexes = names.into_iter().filter_map(|name| all_names().position(|known| known == name));
         Features(indexes.fold(0, |bits, index| bits | (1 << index)))
     }
 
@@ -33,12 +40,12 @@ impl Features {
     /// Returns the features that a node needs to run the flows of a catalog.
     pub fn of_catalog(document: &CatalogDocument) -> Features {
         let sections = ["source", "sink"].map(|key| document.flow.get(key));
-        Features::named(NAMES.into_iter().filter(|name| sections.iter().flatten().any(|it| it.get(name).is_some())))
+        Features::named(all_names().filter(|name| sections.iter().flatten().any(|it| it.get(name).is_some())))
     }
 
-    /// Returns the names in alphabetical order.
+    /// Returns the names, with the sources first.
     pub fn names(self) -> impl Iterator<Item = &'static str> {
-        NAMES.into_iter().filter(move |name| self.contains(Features::named([*name])))
+        all_names().filter(move |name| self.contains(Features::named([*name])))
     }
 
     /// True if this set has every feature of `other`.

@@ -68,7 +68,9 @@ impl RowSources {
             #[cfg(feature = "mongodb")]
             RowSource::MongoDb(from) => Box::pin(mongodb::read(from)),
             #[cfg(not(feature = "mongodb"))]
-            RowSource::MongoDb(_) => Box::pin(std::future::ready(Err(crate::sink::without_mongodb().detail))),
+            RowSource::MongoDb(_) => {
+                Box::pin(std::future::ready(Err(crate::sink::optional::not_built(from.kind()).detail)))
+            }
             RowSource::Http(from) => Box::pin(http::read(from, &self.http)),
             RowSource::File(from) => Box::pin(file::read(from)),
             RowSource::Exec(from) => Box::pin(async {

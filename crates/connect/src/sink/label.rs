@@ -2,7 +2,10 @@
 
 use std::fmt;
 
-use tenure_core::flow::{Reason, spec::Sink};
+use tenure_core::flow::{
+    Reason,
+    spec::{Database, DatabaseAddress, Sink},
+};
 
 /// Describes a sink for users: its file or table, and where its address comes from. The description uses only the flow
 /// document, and never shows the value of a secret. Errors from an open sink show the actual address instead.
@@ -24,10 +27,13 @@ impl fmt::Display for SinkLabel<'_> {
             Sink::MongoDb(sink) => write!(f, "mongodb collection {} (url: {})", sink.collection, sink.url.origin()),
             Sink::Http(_) => f.write_str("the receiver"),
             Sink::Serve(_) => f.write_str("the reader"),
-            Sink::Postgres(postgres) => {
-                let from = postgres.url.origin();
-                write!(f, "postgres table {} (url: {from})", postgres.table)
-            }
+            sink => match (sink.database().as_ref().map(Database::address), sink.table()) {
+                (Some(DatabaseAddress::Secret(url)), Some(table)) => {
+                    write!(f, "{} table {} (url: {})", sink.kind(), table.name, url.origin())
+                }
+                (Some(DatabaseAddress::Plain(address)), _) => f.write_str(address),
+                _ => f.write_str(sink.kind()),
+            },
         }
     }
 }

@@ -13,6 +13,7 @@ pub mod label;
 pub mod ledger;
 #[cfg(feature = "mongodb")]
 pub mod mongodb;
+pub mod optional;
 pub mod postgres;
 pub(crate) mod rejections;
 pub mod serve;
@@ -25,7 +26,6 @@ use futures_util::future::BoxFuture;
 use tenure_core::{
     flow::{
         Reason, Spec,
-        reason::Code,
         spec::{Database, Secret},
     },
     grant::{Grant, Permit},
@@ -39,6 +39,12 @@ use crate::{
     gauge::SinkStatus,
     record::{Batch, Position},
 };
+
+/// The sinks of this build that need a cargo feature.
+const OPTIONAL_SINKS: &[&dyn optional::OptionalSink] = &[
+    #[cfg(feature = "mongodb")]
+    &mongodb::MongoDbSinks,
+];
 
 /// Returns the scope of a flow's position. The scope names the flow's table and the record field that positions are
 /// read from, or the broker's topic or stream.
@@ -59,15 +65,8 @@ pub fn position_scope(spec: &Spec) -> Box<str> {
 /// Determines the type of database from the scheme of a connection string. If the secret that holds the string cannot
 /// be read, assumes PostgreSQL. The read error is then reported when the database is opened.
 pub fn database_at(url: Secret) -> Database {
-    let is_mongodb = crate::secret::resolve(&url).is_ok_and(|url| url.starts_with("mongodb"));
-    if is_mongodb { Database::MongoDb(url) } else { Database::Postgres(url) }
-}
-
-/// Returns the error for using MongoDB in a binary that was built without the driver.
-pub fn without_mongodb() -> Reason {
-    let detail = "this program was built without MongoDB support; install a Tenure release package, or build Tenure \
-        with `--features mongodb`";
-    Reason::new(Code::SinkRefuses, detail)
+    let text = crate::secret::resolve(&url).unwrap_or_default();
+    Database::at(url, &text)
 }
 
 /// Returns a randomly seeded RNG for generating commit nonces. Panics if the operating system provides no random

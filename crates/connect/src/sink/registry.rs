@@ -20,14 +20,13 @@ use tenure_core::{
 };
 use tokio::runtime::Handle;
 
-#[cfg(feature = "mongodb")]
-use super::mongodb::MongoDbHub;
 use super::{
     FenceTokens, FlowSink, Hub, SinkOpener,
     blocking::BlockingPool,
     driver::Driven,
     http::{Checkpoints, HttpReceiver, PushSink, Upload},
     label::SinkLabel,
+    optional::{self, OptionalHub},
     position_scope,
     postgres::PostgresHub,
     rejected_file::WithRejectedFile,
@@ -68,8 +67,8 @@ struct Registry {
 struct Open {
     sqlite: HashMap<PathBuf, Weak<SqliteHub>>,
     postgres: HashMap<String, Weak<PostgresHub>>,
-    #[cfg(feature = "mongodb")]
-    mongodb: HashMap<String, Weak<MongoDbHub>>,
+    /// The hubs of the optional sinks, by their kind and address.
+    optional: HashMap<(&'static str, String), Weak<dyn OptionalHub>>,
     stdout: Weak<StdoutHub>,
     /// Caches the shared sink connections by the address as written in a flow document, before secrets and symbolic
     /// links are resolved. Each entry points to the connections that the address last resolved to.
@@ -147,36 +146,38 @@ impl Registry {
 
     fn sqlite(&self, path: &str) -> Result<Arc<SqliteHub>, Reason> {
         let address = SqliteHub::address(path)?;
-        let start = || Ok(SqliteHub::start(address.clone(), Arc::clone(&self.world)));
+        let start = || Ok(Arc::new(SqliteHub::start(address.clone(), Arc::clone(&self.world))));
         let hub = self.shared(|open| &mut open.sqlite, &address, start)?;
-        self.remember(Database::Sqlite(path.to_owned()), &hub);
+        self.remember(Database::Sqlite(path.to_owned()), hub.clone());
         Ok(hub)
     }
 
     fn postgres(&self, sink: &Postgres) -> Result<Arc<PostgresHub>, Reason> {
         let url = PostgresHub::address(sink)?;
-        let start = || PostgresHub::start(&url, &self.application_name, Arc::clone(&self.world));
+        let start = || PostgresHub::start(&url, &self.application_name, Arc::clone(&self.world)).map(Arc::new);
         let hub = self.shared(|open| &mut open.postgres, &url, start)?;
-        self.remember(Database::Postgres(sink.url.clone()), &hub);
+        self.remember(Database::Postgres(sink.url.clone()), hub.clone());
         Ok(hub)
     }
 
-    #[cfg(feature = "mongodb")]
-    fn mongodb(&self, secret: &tenure_core::flow::spec::Secret) -> Result<Arc<MongoDbHub>, Reason> {
-        let url = crate::secret::resolve(secret)?;
-        let start = || Ok(MongoDbHub::start(&url, &self.application_name, Arc::clone(&self.world)));
-        let hub = self.shared(|open| &mut open.mongodb, &url, start)?;
-        self.remember(Database::MongoDb(secret.clone()), &hub);
+    fn optional(&self, sink: &Sink) -> Result<Arc<dyn OptionalHub>, Reason> {
+        let found = optional::find(sink.kind()).zip(sink.database());
+        let (kind, database) = found.ok_or_else(|| optional::not_built(sink.kind()))?;
+        let labelled = |reason| SinkLabel(sink).annotate(&reason);
+        let key = (kind.kind(), kind.address(&database).map_err(labelled)?);
+        let start = || kind.start(&key.1, &self.application_name, Arc::clone(&self.world));
+        let hub = self.shared(|open| &mut open.optional, &key, start).map_err(labelled)?;
+        self.remember(database, hub.clone());
         Ok(hub)
     }
 
     /// Returns the shared sink connections (the hub) for `address`. If no hub is open for that address, starts one and
     /// removes any dropped hubs from the map.
-    fn shared<A: Clone + Eq + Hash, H>(
+    fn shared<A: Clone + Eq + Hash, H: ?Sized>(
         &self,
         of: impl Fn(&mut Open) -> &mut HashMap<A, Weak<H>>,
         address: &A,
-        start: impl FnOnce() -> Result<H, Reason>,
+        start: impl FnOnce() -> Result<Arc<H>, Reason>,
     ) -> Result<Arc<H>, Reason> {
         let held = || of(&mut self.opened()).get(address).and_then(Weak::upgrade);
         if let Some(hub) = held() {
@@ -186,7 +187,7 @@ impl Registry {
         if let Some(hub) = held() {
             return Ok(hub);
         }
-        let hub = Arc::new(start()?);
+        let hub = start()?;
         let mut open = self.opened();
         let hubs = of(&mut open);
         hubs.retain(|_, hub| hub.strong_count() > 0);
@@ -194,10 +195,9 @@ impl Registry {
         Ok(hub)
     }
 
-    fn remember<H: Hub + 'static>(&self, database: Database, hub: &Arc<H>) {
-        let hub: Weak<dyn Hub> = Arc::<H>::downgrade(hub);
+    fn remember(&self, database: Database, hub: Arc<dyn Hub>) {
         let mut open = self.opened();
-        if open.by_spec_address.insert(database, hub).is_none() {
+        if open.by_spec_address.insert(database, Arc::downgrade(&hub)).is_none() {
             open.by_spec_address.retain(|_, hub| hub.strong_count() > 0);
         }
     }
@@ -227,13 +227,6 @@ impl Registry {
             Sink::Sqlite(sqlite) => {
                 Arc::new(self.sqlite(&sqlite.path)?.handle(sqlite, position_scope(spec), self.rejections.clone()))
             }
-            #[cfg(feature = "mongodb")]
-            Sink::MongoDb(sink) => {
-                let hub = self.mongodb(&sink.url).map_err(|reason| SinkLabel(&spec.sink).annotate(&reason))?;
-                hub.handle(sink, position_scope(spec), self.rejections.clone())
-            }
-            #[cfg(not(feature = "mongodb"))]
-            Sink::MongoDb(_) => return Err(super::without_mongodb()),
             Sink::Serve(sink) => {
                 let (outlets, dir) = (self.outlets.get_or_init(Outlets::default), self.rejected_dir.get().cloned());
                 Arc::new(Driven(Arc::new(ServeSink::new(sink, outlets.clone(), dir, Arc::clone(&self.world))?)))
@@ -259,6 +252,7 @@ impl Registry {
                 let hub = self.postgres(postgres).map_err(|reason| SinkLabel(&spec.sink).annotate(&reason))?;
                 hub.handle(postgres, position_scope(spec), self.rejections.clone())
             }
+            optional => self.optional(optional)?.handle(spec, self.rejections.clone()),
         })
     }
 
@@ -271,14 +265,11 @@ impl Registry {
         let _guard = self.runtime.enter();
         Ok(match sink {
             Sink::Sqlite(sqlite) => self.sqlite(&sqlite.path)?,
-            #[cfg(feature = "mongodb")]
-            Sink::MongoDb(it) => self.mongodb(&it.url).map_err(|reason| SinkLabel(sink).annotate(&reason))?,
-            #[cfg(not(feature = "mongodb"))]
-            Sink::MongoDb(_) => return Err(super::without_mongodb()),
             // These sinks have no fences. The stdout implementation answers every fence query with "no fences", so the
             // others reuse it for fence queries.
             Sink::Stdout(_) | Sink::Http(_) | Sink::Serve(_) => self.stdout(),
             Sink::Postgres(postgres) => self.postgres(postgres).map_err(|reason| SinkLabel(sink).annotate(&reason))?,
+            optional => self.optional(optional)?,
         })
     }
 

@@ -8,7 +8,7 @@ use crate::{
     flow::{
         Document, Reason,
         reason::Code,
-        spec::{Database, HasSecrets, Secret},
+        spec::{Database, DatabaseAddress, HasSecrets, Secret},
     },
     id::{FlowId, NodeName},
     moment::Rng,
@@ -96,13 +96,12 @@ impl Needs {
     pub fn of(document: &Document) -> Needs {
         // For a sealed URL, hash the ciphertext. All sealed secrets need the same decryption keys, but different sealed
         // URLs may point to different databases.
-        let database = match document.sink.database() {
-            Some(Database::Sqlite(path)) => path,
-            Some(Database::Postgres(url) | Database::MongoDb(url)) => match url {
-                Secret::Env(text) | Secret::File(text) | Secret::Value(text) => text,
-                Secret::Sealed(sealed) => sealed.0,
-            },
-            None => String::new(),
+        let database = document.sink.database();
+        let database = match database.as_ref().map(Database::address) {
+            Some(DatabaseAddress::Plain(address)) => address,
+            Some(DatabaseAddress::Secret(Secret::Env(text) | Secret::File(text) | Secret::Value(text))) => text,
+            Some(DatabaseAddress::Secret(Secret::Sealed(sealed))) => &sealed.0,
+            None => "",
         };
         let mut parts = BTreeSet::from([format!("{} {database}", document.sink.kind())]);
         document.clone().change_secrets(&mut |secret| parts.extend([format!("secret {}", secret.origin())]));

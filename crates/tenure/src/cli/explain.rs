@@ -287,7 +287,7 @@ fn notes(spec: &Spec, promise: FlowGuarantees) -> Vec<String> {
                 .to_owned(),
         );
     }
-    notes.extend(spec.sink.settings().notes());
+    notes.extend(spec.sink.settings().notes(spec));
     if let Some(linger) =
         spec.sink.linger().filter(|linger| !linger.is_zero() && !spec.source.capabilities().acknowledges)
     {

@@ -31,7 +31,7 @@ use tenure_core::{
     catalog::RowSource,
     flow::{
         Exit, OnLeaseLoss, Spec,
-        spec::{Codec, DEFAULT_MAX_MESSAGE_BYTES, MongoDbSink, Postgres, Readers, Sink, Span, Sqlite},
+        spec::{Codec, DEFAULT_MAX_MESSAGE_BYTES, Readers, Span},
     },
     grant::{Grant, Validity},
     token::{Holder, Token},
@@ -234,12 +234,7 @@ impl Trial {
 /// Removes the sink's `linger`, so that the rows of each message reach the recorder before the next message is read.
 fn without_linger(spec: Spec) -> Result<Spec, Failure> {
     let mut document = spec.into_document();
-    if let Sink::Postgres(Postgres { linger, .. })
-    | Sink::Sqlite(Sqlite { linger, .. })
-    | Sink::MongoDb(MongoDbSink { linger, .. }) = &mut document.sink
-    {
-        *linger = None;
-    }
+    document.sink.settings_mut().clear_linger();
     document.check().map_err(|problems| Failure::failed(problems[0].to_string()))
 }
 

@@ -10,7 +10,7 @@ use std::{collections::BTreeMap, time::Duration};
 
 use clap::{ArgGroup, Args};
 use tenure_connect::sink::database_at;
-use tenure_core::flow::spec::{Database, Secret, Span};
+use tenure_core::flow::spec::{Database, DatabaseAddress, Secret, Span};
 use tokio::time::sleep;
 
 use super::{
@@ -74,10 +74,10 @@ pub(super) struct Verify {
     /// Check this SQLite file.
     #[arg(long, value_name = "PATH", help_heading = "Selecting sinks")]
     sqlite: Option<String>,
-    /// Check the PostgreSQL or MongoDB database whose connection string is in this environment variable.
+    /// Check the database whose connection string is in this environment variable.
     #[arg(long, value_name = "VARIABLE", help_heading = "Selecting sinks")]
     url_env: Option<String>,
-    /// Check the PostgreSQL or MongoDB database whose connection string is in this file.
+    /// Check the database whose connection string is in this file.
     #[arg(long, value_name = "PATH", help_heading = "Selecting sinks")]
     url_file: Option<String>,
     /// Check only this table. If no flow documents are given, use this option to name the table whose rows are checked.
@@ -275,10 +275,10 @@ fn summarise<'f>(findings: impl IntoIterator<Item = &'f Finding>) -> String {
 
 /// Describes a sink without connecting to it, so that SQL scripts can be printed without a database connection.
 fn about(database: &Database) -> String {
-    let (kind, url) = match database {
-        Database::Sqlite(path) => return format!("sqlite {path}"),
-        Database::Postgres(url) => ("postgres", url),
-        Database::MongoDb(url) => ("mongodb", url),
+    let kind = database.kind();
+    let url = match database.address() {
+        DatabaseAddress::Plain(address) => return format!("{kind} {address}"),
+        DatabaseAddress::Secret(url) => url,
     };
     match url {
         Secret::Env(name) => format!("{kind} (url: variable {name})"),

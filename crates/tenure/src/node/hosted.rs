@@ -395,7 +395,8 @@ fn record(config: &Config, dir: &DataDir, holder: Holder, api: SocketAddr, peer:
 
 fn built_features() -> Features {
     let all = [("kafka", cfg!(feature = "kafka")), ("mqtt", cfg!(feature = "mqtt")), ("nats", cfg!(feature = "nats"))];
-    Features::named(all.into_iter().filter_map(|(name, is_built)| is_built.then_some(name)))
+    let sources = all.into_iter().filter_map(|(name, is_built)| is_built.then_some(name));
+    Features::named(sources.chain(tenure_connect::sink::optional::built_kinds()))
 }
 
 /// Returns a function that adds two facts to the node's self-check results: whether the node has found another cluster,

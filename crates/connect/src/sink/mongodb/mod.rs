@@ -32,9 +32,9 @@ use std::{collections::BTreeMap, sync::Arc};
 use futures_util::future::BoxFuture;
 use tenure_core::{
     flow::{
-        Reason,
+        Reason, Spec,
         reason::Code,
-        spec::{FieldType, MongoDbSink},
+        spec::{FieldType, Sink},
     },
     id::FlowId,
     token::Token,
@@ -51,15 +51,30 @@ use self::{
     shared::Shared,
 };
 pub(crate) use self::{address::parse_url, error::error_message};
-use super::{FlowSink, Hub, committer_task::Group, ledger::Ledger, rejections::RejectionStreaks};
+use super::{
+    FlowSink, Hub,
+    committer_task::Group,
+    ledger::Ledger,
+    optional::{OptionalHub, OptionalSink},
+    position_scope,
+    rejections::RejectionStreaks,
+};
 use crate::{record::Cell, world::World};
 
-/// Checks, without a server, that `cell` can be stored in a field with the type `wanted`.
-///
-/// # Errors
-/// Returns the reason why the sink would reject the record.
-pub fn check_value(wanted: Option<&str>, cell: Cell<'_>) -> Result<(), String> {
-    value::value(cell, wanted.and_then(FieldType::named)).map(drop)
+pub(super) struct MongoDbSinks;
+
+impl OptionalSink for MongoDbSinks {
+    fn kind(&self) -> &'static str {
+        "mongodb"
+    }
+
+    fn start(&self, url: &str, application_name: &str, world: Arc<dyn World>) -> Result<Arc<dyn OptionalHub>, Reason> {
+        Ok(Arc::new(MongoDbHub::start(url, application_name, world)))
+    }
+
+    fn check_value(&self, field: &str, wanted: Option<&str>, cell: Cell<'_>, _: bool) -> Result<(), String> {
+        value::value(cell, wanted.and_then(FieldType::named)).map(drop).map_err(|why| format!("field {field}: {why}"))
+    }
 }
 
 /// The client and background tasks shared by all flows that write to one database as one user.
@@ -73,7 +88,7 @@ pub(super) struct MongoDbHub {
 impl MongoDbHub {
     /// Creates the client that flows share and starts its background tasks. The tasks exit when the `MongoDbHub` is
     /// dropped. No connection is opened before the first claim.
-    pub(super) fn start(url: &str, application_name: &str, world: Arc<dyn World>) -> MongoDbHub {
+    fn start(url: &str, application_name: &str, world: Arc<dyn World>) -> MongoDbHub {
         let shared = Arc::new(Shared::new(url, application_name, Arc::clone(&world)));
         let (result_sender, results) = mpsc::unbounded_channel();
         let (to_writer, commands) = mpsc::unbounded_channel();
@@ -84,15 +99,12 @@ impl MongoDbHub {
         let ledger = Ledger::new(Box::new(MongoDbGaps(Arc::clone(&shared))), Arc::clone(&world));
         MongoDbHub { shared, claims, ledger, group: Group::start(world, super::nonce_rng(), vec![writer], results) }
     }
+}
 
-    /// Creates the sink handle for one flow.
-    pub(super) fn handle(
-        self: &Arc<Self>,
-        sink: &MongoDbSink,
-        about: Box<str>,
-        rejections: RejectionStreaks,
-    ) -> Arc<dyn FlowSink> {
-        Arc::new(SinkHandle { hub: Arc::clone(self), shape: Arc::new(Shape::of(sink, about)), rejections })
+impl OptionalHub for MongoDbHub {
+    fn handle(self: Arc<Self>, spec: &Spec, rejections: RejectionStreaks) -> Arc<dyn FlowSink> {
+        let Sink::MongoDb(sink) = &spec.sink else { unreachable!("the hub was chosen by the sink's kind") };
+        Arc::new(SinkHandle { hub: self, shape: Arc::new(Shape::of(sink, position_scope(spec))), rejections })
     }
 }
 

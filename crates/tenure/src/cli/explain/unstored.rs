@@ -55,7 +55,7 @@ pub(super) fn notes(spec: &Spec, promise: FlowGuarantees) -> Option<Vec<String>>
         ),
     ];
     let notes = notes.into_iter().filter(|(applies, _)| *applies).map(|(_, note)| note.to_owned());
-    let of_sink = if is_served { spec.sink.settings().notes() } else { Vec::new() };
+    let of_sink = if is_served { spec.sink.settings().notes(spec) } else { Vec::new() };
     (is_bytes || is_served)
         .then(|| of_sink.into_iter().chain(notes).chain(super::source_notes(spec, promise)).collect())
 }

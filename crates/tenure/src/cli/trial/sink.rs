@@ -6,7 +6,7 @@ use std::{future::ready, sync::Arc};
 use futures_util::future::BoxFuture;
 use tenure_connect::{
     record::{Batch, Position, Row},
-    sink::{ClaimError, Claimed, FlowSink, Written, postgres::declared, readable},
+    sink::{ClaimError, Claimed, FlowSink, Written, optional, postgres::declared, readable},
 };
 use tenure_core::{
     flow::spec::Sink,
@@ -55,10 +55,6 @@ fn check(sink: &Sink, row: Row<'_>) -> Result<(), String> {
         (Sink::Postgres(postgres), Some(sql_type)) => {
             declared::check_value(sql_type, cell, postgres.empty_as_null).map_err(|why| format!("column {name}: {why}"))
         }
-        #[cfg(feature = "mongodb")]
-        (Sink::MongoDb(_), wanted) => {
-            tenure_connect::sink::mongodb::check_value(wanted, cell).map_err(|why| format!("field {name}: {why}"))
-        }
-        _ => Ok(()),
+        (_, wanted) => optional::check_value(sink, name, wanted, cell),
     })
 }

@@ -7,10 +7,7 @@ use futures_util::{StreamExt, TryStreamExt, stream};
 use indicatif::ProgressBar;
 use tenure_core::{
     catalog::CatalogDocument,
-    flow::{
-        Document, Spec,
-        spec::{Database, Sink},
-    },
+    flow::{Document, Spec, spec::Database},
 };
 
 use super::super::{client::Client, failure::Failure};
@@ -77,17 +74,12 @@ async fn flow(client: &Client, id: &str, database: &Database) -> Result<Option<S
         Failure::failed(format!("cannot read the document of {id}: {why}; use the same release as the cluster"))
     };
     let mut document: Document = serde_json::from_value(view.spec).map_err(|error| unusable(error.to_string()))?;
-    match (&mut document.sink, database.clone()) {
-        (Sink::Postgres(sink), Database::Postgres(url)) => sink.url = url,
-        (Sink::MongoDb(sink), Database::MongoDb(url)) => sink.url = url,
-        (Sink::Sqlite(sink), Database::Sqlite(path)) => sink.path = path,
-        (sink, _) => {
-            return Err(Failure::Conflict(format!(
-                "{id} writes to a {} sink, but the catalog document names another kind of sink; pass the document \
-                 that the cluster is running",
-                sink.kind()
-            )));
-        }
+    if !document.sink.set_database(database.clone()) {
+        return Err(Failure::Conflict(format!(
+            "{id} writes to a {} sink, but the catalog document names another kind of sink; pass the document \
+             that the cluster is running",
+            document.sink.kind()
+        )));
     }
     let spec = document.check().map_err(|all| all.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "));
     spec.map(Some).map_err(unusable)

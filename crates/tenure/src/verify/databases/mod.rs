@@ -72,8 +72,8 @@ impl OpenSink {
             Database::Postgres(url) => OpenSink::Postgres(Box::new(postgres::OpenServer::open(url, limit).await?)),
             #[cfg(feature = "mongodb")]
             Database::MongoDb(url) => OpenSink::MongoDb(mongodb::OpenMongoDb::open(url, limit).await?),
-            #[cfg(not(feature = "mongodb"))]
-            Database::MongoDb(_) => return Err(tenure_connect::sink::without_mongodb().into()),
+            #[allow(unreachable_patterns, reason = "a build with all features can open every database")]
+            other => return Err(tenure_connect::sink::optional::not_built(other.kind()).into()),
         })
     }
 
@@ -143,7 +143,7 @@ impl OpenSink {
             OpenSink::Sqlite(file) => file.audit(),
             OpenSink::Postgres(server) => server.audit(target).await,
             #[cfg(feature = "mongodb")]
-            OpenSink::MongoDb(_) => Err(no_triggers()),
+            OpenSink::MongoDb(_) => Err(no_triggers(&self.name())),
         }
     }
 }
@@ -156,15 +156,15 @@ pub async fn run(database: &Database, script: &str) -> Result<(), VerifyError> {
     match database {
         Database::Sqlite(path) => sqlite::run(path, script),
         Database::Postgres(url) => postgres::run(url, script).await,
-        Database::MongoDb(_) => Err(no_triggers()),
+        other => Err(no_triggers(other.kind())),
     }
 }
 
-fn no_triggers() -> VerifyError {
-    VerifyError::Refused(
-        "an audit trail requires triggers, which MongoDB does not have; use `--watch` to monitor its fences instead"
-            .to_owned(),
-    )
+fn no_triggers(sink: &str) -> VerifyError {
+    VerifyError::Refused(format!(
+        "{sink}: an audit trail requires triggers, which Tenure provides only for PostgreSQL and SQLite; use \
+         `--watch` to monitor the fences instead"
+    ))
 }
 
 fn no_trail(name: &str) -> VerifyError {

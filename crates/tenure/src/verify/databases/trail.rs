@@ -13,7 +13,7 @@ pub fn install(database: &Database) -> Result<String, VerifyError> {
     Ok(match database {
         Database::Sqlite(_) => sqlite_install(),
         Database::Postgres(_) => postgres_install(),
-        Database::MongoDb(_) => return Err(no_triggers()),
+        other => return Err(no_triggers(other.kind())),
     })
 }
 
@@ -27,7 +27,7 @@ pub fn remove(database: &Database) -> Result<String, VerifyError> {
         Database::Postgres(_) => format!(
             "BEGIN;\nSET LOCAL lock_timeout = '2s'; SET LOCAL statement_timeout = '60s';\n{POSTGRES_DROP}COMMIT;\n"
         ),
-        Database::MongoDb(_) => return Err(no_triggers()),
+        other => return Err(no_triggers(other.kind())),
     })
 }
 

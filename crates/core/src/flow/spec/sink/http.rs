@@ -110,7 +110,7 @@ impl SinkSettings for HttpSink {
         "an HTTP receiver does not check the fencing token"
     }
 
-    fn notes(&self) -> Vec<String> {
+    fn notes(&self, _: &Document) -> Vec<String> {
         let rejected = "records that the codec cannot read are not sent, and are kept in `rejected/` in the data \
             directory of the node";
         vec![rejected.to_owned()]

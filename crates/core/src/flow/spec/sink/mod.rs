@@ -14,12 +14,16 @@ pub use self::{
     mongodb::{FieldType, MongoDbSink},
     postgres::Postgres,
     serve::Serve,
-    settings::{Database, MAX_LINGER_PERIOD, PositionStore, SinkCapabilities, SinkSettings},
+    settings::{MAX_LINGER_PERIOD, PositionStore, SinkCapabilities, SinkSettings},
     sqlite::{ONE_MACHINE, Sqlite},
     stdout::Stdout,
     table::{OnConflict, Table},
 };
-use super::{ConnectorInfo, connector::connector_enum};
+use super::{ConnectorInfo, Secret, connector::connector_enum};
+
+/// The sinks that only run on a node that states the [cargo feature](crate::features) of the same name. `mongodb` is
+/// not listed, because nodes of release 0.2.0 can have it without stating it.
+pub(crate) const SINK_FEATURES: &[&str] = &[];
 
 connector_enum! {
     /// The sink that a flow's records are written to. Set exactly one.
@@ -40,5 +44,67 @@ connector_enum! {
         /// Serve the feed in response to GET requests to `/data/FLOW` on any server. Nothing is stored: the source is opened
         /// for each reader, at the position in the reader's `Last-Event-ID` header.
         Serve(Serve),
+    }
+}
+
+/// Identifies a database as it is written in a flow document. A secret URL is identified by the name of its environment
+/// variable or the path of its file. The URL itself is known only to the node that runs the flow.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub enum Database {
+    /// A database file, relative to the working directory.
+    Sqlite(String),
+    /// A PostgreSQL database, by its connection string.
+    Postgres(Secret),
+    /// A MongoDB database, by its connection string.
+    MongoDb(Secret),
+}
+
+/// The address of a [`Database`].
+#[derive(Clone, Copy, Debug)]
+pub enum DatabaseAddress<'d> {
+    /// An address that may be shown to users.
+    Plain(&'d str),
+    /// A connection string.
+    Secret(&'d Secret),
+}
+
+impl Database {
+    /// Returns the database at the connection string `url`, whose value is `text`. Unless the scheme names another
+    /// database, assumes PostgreSQL, whose connection strings need no scheme.
+    pub fn at(url: Secret, text: &str) -> Database {
+        match text.split([':', '+']).next() {
+            Some("mongodb") => Database::MongoDb(url),
+            _ => Database::Postgres(url),
+        }
+    }
+
+    /// Returns the key of the sink that writes to this kind of database.
+    pub fn kind(&self) -> &'static str {
+        match self {
+            Database::Sqlite(_) => Sqlite::INFO.key,
+            Database::Postgres(_) => Postgres::INFO.key,
+            Database::MongoDb(_) => MongoDbSink::INFO.key,
+        }
+    }
+
+    /// Returns the address as the document gives it.
+    pub fn address(&self) -> DatabaseAddress<'_> {
+        match self {
+            Database::Sqlite(path) => DatabaseAddress::Plain(path),
+            Database::Postgres(url) | Database::MongoDb(url) => DatabaseAddress::Secret(url),
+        }
+    }
+}
+
+impl Sink {
+    /// Makes the sink connect to `database`. Returns false if the sink writes to another kind of database.
+    pub fn set_database(&mut self, database: Database) -> bool {
+        match (self, database) {
+            (Sink::Postgres(sink), Database::Postgres(url)) => sink.url = url,
+            (Sink::MongoDb(sink), Database::MongoDb(url)) => sink.url = url,
+            (Sink::Sqlite(sink), Database::Sqlite(path)) => sink.path = path,
+            _ => return false,
+        }
+        true
     }
 }

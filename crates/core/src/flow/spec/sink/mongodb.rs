@@ -107,11 +107,15 @@ impl SinkSettings for MongoDbSink {
         self.linger
     }
 
+    fn clear_linger(&mut self) {
+        self.linger = None;
+    }
+
     fn fencing_reason(&self) -> &'static str {
         FENCE_ROW_REASON
     }
 
-    fn notes(&self) -> Vec<String> {
+    fn notes(&self, _: &Document) -> Vec<String> {
         let servers = "this sink requires transactions: a replica set (one member is enough), a sharded cluster, or \
             Amazon DocumentDB 5.0 or later (not elastic)";
         let frozen = "if a holder freezes inside a transaction, the next holder's claim aborts that transaction within \

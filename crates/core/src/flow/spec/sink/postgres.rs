@@ -99,11 +99,15 @@ impl SinkSettings for Postgres {
         self.linger
     }
 
+    fn clear_linger(&mut self) {
+        self.linger = None;
+    }
+
     fn fencing_reason(&self) -> &'static str {
         FENCE_ROW_REASON
     }
 
-    fn notes(&self) -> Vec<String> {
+    fn notes(&self, _: &Document) -> Vec<String> {
         let frozen = "if a holder freezes inside a transaction, the next holder's claim terminates that transaction \
             within half a second";
         let tls = "`sslmode` in the connection string works as in psql: `verify-full` verifies the server's identity; \

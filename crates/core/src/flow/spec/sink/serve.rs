@@ -75,7 +75,7 @@ impl SinkSettings for Serve {
         "a reader does not check the fencing token"
     }
 
-    fn notes(&self) -> Vec<String> {
+    fn notes(&self, _: &Document) -> Vec<String> {
         vec!["the source is open only while a reader is connected; until then the flow shows `no_reader`".to_owned()]
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use indexmap::IndexMap;
 
-use super::{Sink, Table};
+use super::{Database, Sink, Table};
 use crate::{
     flow::spec::{Column, Document, MAX_COLUMNS, ProblemList, Secret, Span},
     sharing::Shared,
@@ -49,11 +49,14 @@ pub trait SinkSettings {
         None
     }
 
+    /// Removes the option `linger`, if the sink has it.
+    fn clear_linger(&mut self) {}
+
     /// Returns the reason for the sink's fencing guarantee, for `tenure explain`.
     fn fencing_reason(&self) -> &'static str;
 
-    /// Returns the notes that `tenure explain` prints about the sink.
-    fn notes(&self) -> Vec<String>;
+    /// Returns the notes that `tenure explain` prints about the sink, which is part of `document`.
+    fn notes(&self, document: &Document) -> Vec<String>;
 }
 
 /// How a sink behaves.
@@ -86,18 +89,6 @@ pub enum PositionStore {
     Reader,
     /// The position is not kept.
     Nowhere,
-}
-
-/// Identifies a database as it is written in a flow document. A secret URL is identified by the name of its environment
-/// variable or the path of its file. The URL itself is known only to the node that runs the flow.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub enum Database {
-    /// A database file, relative to the working directory.
-    Sqlite(String),
-    /// A PostgreSQL database, by its connection string.
-    Postgres(Secret),
-    /// A MongoDB database, by its connection string.
-    MongoDb(Secret),
 }
 
 impl Sink {

@@ -103,11 +103,15 @@ impl SinkSettings for Sqlite {
         self.linger
     }
 
+    fn clear_linger(&mut self) {
+        self.linger = None;
+    }
+
     fn fencing_reason(&self) -> &'static str {
         FENCE_ROW_REASON
     }
 
-    fn notes(&self) -> Vec<String> {
+    fn notes(&self, _: &Document) -> Vec<String> {
         let frozen = format!(
             "{} is a single file: a process that freezes inside a transaction blocks every other writer, and no other \
              node can end that transaction",

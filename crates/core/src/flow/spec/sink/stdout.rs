@@ -33,7 +33,7 @@ impl SinkSettings for Stdout {
         "standard output cannot reject a writer"
     }
 
-    fn notes(&self) -> Vec<String> {
+    fn notes(&self, _: &Document) -> Vec<String> {
         vec!["the records go to the standard output of the node that runs the flow".to_owned()]
     }
 }
