@@ -3,13 +3,13 @@
 use time::{Date, Month};
 
 /// Days from 1970-01-01 to PostgreSQL's epoch, 2000-01-01.
-#[cfg(any(feature = "mongodb", test))]
-const EPOCH_DAYS: i64 = 10_957;
+#[allow(dead_code, reason = "only optional sinks count from 1970")]
+pub(crate) const EPOCH_DAYS: i64 = 10_957;
 /// The Julian day number of 2000-01-01.
 const EPOCH_JULIAN_DAY: i32 = 2_451_545;
 /// Number of days in 400 years, the period after which the calendar repeats.
 const CYCLE_DAYS: i64 = 146_097;
-const DAY_MICROS: i64 = 86_400_000_000;
+pub(crate) const DAY_MICROS: i64 = 86_400_000_000;
 
 /// Parses a timestamp into microseconds since 2000-01-01. Returns `None` if `text` is not a timestamp.
 ///

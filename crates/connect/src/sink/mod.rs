@@ -1,5 +1,6 @@
 //! Sinks, which store records durably and check the fence as they do so.
 
+mod cell;
 mod rejected;
 mod rejected_file;
 pub mod archive;

@@ -1,11 +1,10 @@
 //! Checks a value against the type that a flow document declares for its column, without a database server.
 
 use super::{
-    encode::is_empty,
     kind::{ColumnKind, Kind},
     text::text_cell,
 };
-use crate::record::Cell;
+use crate::{record::Cell, sink::cell::is_empty};
 
 /// Checks that a column of type `sql_type` accepts `cell`, as the sink does before it sends a row. Only the server can
 /// check other types than the common built-in ones, so their values pass.

@@ -13,7 +13,10 @@ use super::{
 };
 use crate::{
     record::{Batch, Cell, Rejected, RejectedId, Row, Rows, tap::Tap},
-    sink::committer::{Payload, RejectedRow},
+    sink::{
+        cell,
+        committer::{Payload, RejectedRow},
+    },
 };
 
 /// An estimate of how many more bytes a cell has in its encoded form than in its text.
@@ -171,7 +174,7 @@ fn ambiguous_date_notice(layout: &Layout, row: Row<'_>) -> Option<Reason> {
     let detail = format!(
         "column {column}: the date {} can be read day first or month first, and was stored according to the \
          database's DateStyle; give the column `date_order: dmy` or `date_order: mdy`",
-        encode::shown(Cell::Text(date))
+        cell::shown(Cell::Text(date))
     );
     Some(Reason::new(Code::Notice, detail))
 }
@@ -180,7 +183,7 @@ fn ambiguous_date_notice(layout: &Layout, row: Row<'_>) -> Option<Reason> {
 fn fitted<'r>(layout: &'r Layout, row: Row<'r>) -> impl ExactSizeIterator<Item = Cell<'r>> {
     let Layout { empty_as_null, takes, .. } = layout;
     row.iter().enumerate().map(move |(column, cell)| {
-        let is_null = *empty_as_null && encode::is_empty(cell) && !takes[column].is_text();
+        let is_null = *empty_as_null && cell::is_empty(cell) && !takes[column].is_text();
         if is_null { Cell::Null } else { cell }
     })
 }

@@ -24,20 +24,6 @@ pub(super) fn whole(text: &str) -> Option<i64> {
     })
 }
 
-/// Parses a `double precision` value. A number that is out of range is rejected, as in PostgreSQL. (Rust's parser would
-/// return infinity or zero.) Infinity is accepted only if it is spelled out.
-pub(super) fn double(text: &str) -> Option<f64> {
-    let number: f64 = text.parse().ok()?;
-    if number.is_normal() {
-        return Some(number);
-    }
-    let mantissa = text.split(['e', 'E']).next().unwrap_or_default();
-    let is_word = !text.contains(|c: char| c.is_ascii_digit());
-    let is_zero = !mantissa.contains(|c: char| matches!(c, '1'..='9'));
-    let kept = if number == 0.0 { is_zero } else { number.is_finite() || is_word };
-    kept.then_some(number)
-}
-
 pub(super) fn single(number: f64) -> Option<f32> {
     let short = number as f32;
     let kept = short.is_infinite() == number.is_infinite() && (short == 0.0) == (number == 0.0);

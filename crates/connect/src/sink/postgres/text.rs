@@ -11,14 +11,17 @@ use std::borrow::Cow;
 use serde_json::value::RawValue;
 
 use super::{
-    encode::{binary_cell, boolean, digits, float, integer, shown, trimmed_text, uuid},
+    encode::{binary_cell, integer, uuid},
     kind::{ColumnKind, Kind},
     timestamp::{self, format_timestamp, timestamp},
 };
 use crate::{
     dates::{self, Reading},
     record::Cell,
-    sink::rejected::json,
+    sink::{
+        cell::{boolean, digits, float, shown, trimmed_text},
+        rejected::json,
+    },
 };
 
 /// Appends one row in COPY's text format: tab-separated cells followed by a newline. On failure, leaves `out` unchanged
