@@ -50,6 +50,9 @@ pub(super) struct Intake {
     /// Maximum number of records in `pending`. The byte limit is proportional to this value, and equals [`BATCH_BYTES`]
     /// when this value is [`BATCH_RECORDS`].
     window: usize,
+    /// Whether `pending` is full, for a flow whose batches become files. The result depends on other flows' memory, so
+    /// it is stored. Otherwise the flow could stop reading because the batch is full, and then not write the batch.
+    is_file_full: bool,
     /// Memory used by the batch that is being written to the sink, in bytes.
     sent: usize,
     pub(super) sent_records: usize,
@@ -98,6 +101,7 @@ impl Intake {
             pending: Batch::default(),
             rejected: 0,
             window,
+            is_file_full: false,
             sent: 0,
             sent_records: 0,
             expected: Extent::default(),
@@ -139,11 +143,18 @@ impl Intake {
     }
 
     pub(super) fn is_full(&self) -> bool {
+        if self.share.is_for_files {
+            return self.is_file_full;
+        }
         let waiting = self.waiting();
         waiting >= self.window
             || self.weight() >= BATCH_BYTES * self.window / BATCH_RECORDS
             // Ignore the memory budget while the batch is empty. Otherwise the flow might never make progress.
             || (waiting > 0 && self.share.is_exhausted())
+    }
+
+    fn check_file_size(&mut self) {
+        self.is_file_full = self.share.is_for_files && self.share.is_file_full(self.weight());
     }
 
     fn waiting(&self) -> usize {
@@ -172,6 +183,7 @@ impl Intake {
         }
         (self.sent, self.expected) = (0, Extent::default());
         self.share.set(self.weight() + self.ahead_bytes);
+        self.check_file_size();
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -181,7 +193,7 @@ impl Intake {
     pub(super) fn discard(&mut self) {
         self.has_discarded |= !self.is_empty();
         self.pending = Batch::default();
-        self.rejected = 0;
+        (self.rejected, self.is_file_full) = (0, false);
         self.ahead = VecDeque::new();
         self.ahead_bytes = 0;
     }
@@ -189,7 +201,7 @@ impl Intake {
     pub(super) fn take_batch(&mut self) -> Batch {
         (self.sent, self.sent_records) = (self.weight(), self.waiting());
         self.expected = if self.is_full() { self.pending.rows.extent() } else { Extent::default() };
-        self.rejected = 0;
+        (self.rejected, self.is_file_full) = (0, false);
         std::mem::take(&mut self.pending)
     }
 
@@ -354,8 +366,10 @@ impl Intake {
     fn weigh(&mut self, Decoded { rejected, .. }: Decoded) {
         for rejected in self.pending.rejected.iter_mut().rev().take(rejected) {
             self.secrets.iter().for_each(|secrets| secrets.redact_rejected(rejected));
-            self.rejected += rejected.raw.len();
+            // A file has no limit on its number of records, so the overhead of each record counts.
+            self.rejected += if self.share.is_for_files { rejected.weight() } else { rejected.raw.len() };
         }
+        self.check_file_size();
     }
 
     fn note(&mut self, decoded: Decoded, parts: &Parts) {

@@ -2,12 +2,16 @@
 //!
 //! Without the sink option `linger`, a batch is passed on at once, and the committer decides how long it waits. With
 //! the option, the flow keeps adding rows to the batch until the next multiple of `linger` on the node's clock. Flows
-//! with the same value therefore write at the same time, and share their transactions.
+//! with the same value therefore write at the same time, and share their transactions. Flows that write files share
+//! nothing, so their writes are spread over the period instead.
 
 use std::{task::Context, time::Duration};
 
 use futures_util::future::maybe_done;
-use tenure_core::{flow::Exit, moment::Moment};
+use tenure_core::{
+    flow::{Exit, files::upload_offset},
+    moment::Moment,
+};
 
 use super::{MIN_WINDOW_RECORDS, RunningPipeline};
 
@@ -20,7 +24,8 @@ impl RunningPipeline {
             return false;
         }
         let timer = self.linger_timer.get_or_insert_with(|| {
-            let now = world.now();
+            let offset = self.parts.sink.file_period().map(|period| upload_offset(&self.parts.grant.flow, period));
+            let now = world.now().after(offset.unwrap_or_default());
             // Fuse the timer, because it may fire while the previous batch is still being written.
             Box::pin(maybe_done(world.sleep(next_multiple(now, linger).since(now))))
         });

@@ -8,7 +8,7 @@ use std::{
     },
 };
 
-use tenure_core::id::FlowId;
+use tenure_core::{flow::files::BufferUse, id::FlowId};
 
 use super::carry_over::CarryOvers;
 
@@ -20,9 +20,16 @@ pub const MAX_BUFFERED_BYTES: usize = 256 * 1024 * 1024;
 /// Tracks the memory used by a node's buffered records. Clones share the same budget.
 #[derive(Clone, Debug)]
 pub struct MemoryBudget {
-    held: Arc<AtomicUsize>,
+    usage: Arc<Usage>,
     limit: usize,
     between_attempts: Arc<BetweenAttempts>,
+}
+
+#[derive(Debug, Default)]
+struct Usage {
+    held: AtomicUsize,
+    /// The number of running flows whose batches become files.
+    file_flows: AtomicUsize,
 }
 
 #[derive(Debug, Default)]
@@ -41,12 +48,12 @@ impl Default for MemoryBudget {
 impl MemoryBudget {
     /// Creates a budget with the given limit in bytes.
     pub fn of(limit: usize) -> MemoryBudget {
-        MemoryBudget { held: Arc::default(), limit, between_attempts: Arc::default() }
+        MemoryBudget { usage: Arc::default(), limit, between_attempts: Arc::default() }
     }
 
     /// Returns the number of bytes currently in use.
     pub fn held(&self) -> usize {
-        self.held.load(Ordering::Relaxed)
+        self.usage.held.load(Ordering::Relaxed)
     }
 
     /// Returns true if the budget is exhausted. Flows that have buffered records must then stop reading. A flow with an
@@ -73,7 +80,13 @@ impl MemoryBudget {
 
     /// Creates one flow's share of the budget, initially zero bytes.
     pub fn share(&self) -> Share {
-        Share { memory: self.clone(), held: 0 }
+        Share { memory: self.clone(), held: 0, is_for_files: false }
+    }
+
+    /// Creates the share of a flow whose batches become files.
+    pub(super) fn file_share(&self) -> Share {
+        self.usage.file_flows.fetch_add(1, Ordering::Relaxed);
+        Share { memory: self.clone(), held: 0, is_for_files: true }
     }
 }
 
@@ -82,14 +95,21 @@ impl MemoryBudget {
 pub struct Share {
     memory: MemoryBudget,
     held: usize,
+    pub(super) is_for_files: bool,
 }
 
 impl Share {
     /// Sets the number of bytes that the flow currently buffers.
     pub fn set(&mut self, bytes: usize) {
         // With wrapping arithmetic, adding the difference is also correct when the difference is negative.
-        self.memory.held.fetch_add(bytes.wrapping_sub(self.held), Ordering::Relaxed);
+        self.memory.usage.held.fetch_add(bytes.wrapping_sub(self.held), Ordering::Relaxed);
         self.held = bytes;
+    }
+
+    /// Returns true if a batch of this size must become a file without waiting for more records.
+    pub(super) fn is_file_full(&self, bytes: usize) -> bool {
+        let file_flows = self.memory.usage.file_flows.load(Ordering::Relaxed);
+        BufferUse { held: self.memory.held(), limit: self.memory.limit, file_flows }.is_file_full(bytes)
     }
 
     /// Returns true if there is enough free memory to read ahead. Reading ahead stops once a quarter of the budget is
@@ -107,6 +127,7 @@ impl Share {
 impl Drop for Share {
     fn drop(&mut self) {
         self.set(0);
+        self.memory.usage.file_flows.fetch_sub(self.is_for_files.into(), Ordering::Relaxed);
     }
 }
 

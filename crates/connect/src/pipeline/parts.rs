@@ -54,15 +54,16 @@ impl Parts {
 pub(super) struct Settings {
     /// See [`Document::reconnects_after`](tenure_core::flow::Document::reconnects_after).
     pub(super) idle_timeout: CompactSpan,
-    /// The sink option `linger`.
+    /// The sink option `linger`, or the sink's [period between files](FlowSink::file_period).
     pub(super) linger: CompactSpan,
     /// Whether the upstream waits for acknowledgements.
     pub(super) acknowledges: bool,
 }
 
 impl Settings {
-    pub(super) fn of(spec: &Spec) -> Settings {
-        let (idle_timeout, linger) = (CompactSpan::of(spec.reconnects_after()), CompactSpan::of(spec.sink.linger()));
+    pub(super) fn of(Parts { spec, sink, .. }: &Parts) -> Settings {
+        let linger = sink.file_period().or(spec.sink.linger());
+        let (idle_timeout, linger) = (CompactSpan::of(spec.reconnects_after()), CompactSpan::of(linger));
         Settings { idle_timeout, linger, acknowledges: spec.source.capabilities().acknowledges }
     }
 }

@@ -187,6 +187,13 @@ pub trait FlowSink: SinkStatus {
         None
     }
 
+    /// Returns how long a batch grows, for a sink that stores each batch as a file. The batch is written earlier if it
+    /// reaches [`MAX_FILE_BATCH_BYTES`](tenure_core::flow::files::MAX_FILE_BATCH_BYTES), if memory is short, or in
+    /// the cases that also end a `linger`.
+    fn file_period(&self) -> Option<Duration> {
+        None
+    }
+
     /// Tells the sink that the flow's write in flight must not wait for other flows any longer, although its batch was
     /// marked with [`Batch::may_wait`]. Call this only after the write's future has been polled.
     fn hurry(&self, _flow: &FlowId) {}

@@ -1,6 +1,7 @@
 //! Flows: their documents, the guarantees of their connectors, and what happens when a pipeline exits.
 
 pub mod broker;
+pub mod files;
 pub mod gap;
 pub mod guarantees;
 pub mod reason;

@@ -1,0 +1,74 @@
+//! Decides when a batch becomes a file.
+
+use std::time::Duration;
+
+use crate::{id::FlowId, moment::Rng};
+
+/// Maximum size of one file's records in memory. The record that crosses the limit is still accepted.
+pub const MAX_FILE_BATCH_BYTES: usize = 32 * 1024 * 1024;
+
+/// How much memory a node uses for records that are not stored yet.
+#[derive(Clone, Copy, Debug)]
+pub struct BufferUse {
+    /// The bytes that all flows hold.
+    pub held: usize,
+    /// The node's limit for `held`.
+    pub limit: usize,
+    /// The number of running flows whose batches become files.
+    pub file_flows: usize,
+}
+
+impl BufferUse {
+    /// Returns true if a batch of `bytes` must become a file without waiting for more records.
+    ///
+    /// Any flow may use the first quarter of the limit. After that, the flows divide half of the limit equally. Waiting
+    /// batches therefore leave a quarter for uploads and for flows with other sinks.
+    #[inline]
+    pub fn is_file_full(self, bytes: usize) -> bool {
+        let exceeds_share = self.held >= self.limit / 4 && bytes.saturating_mul(self.file_flows) >= self.limit / 2;
+        bytes > 0 && (bytes >= MAX_FILE_BATCH_BYTES || exceeds_share || self.held >= self.limit)
+    }
+}
+
+/// Returns a flow's offset within each `period`, so that the flows of a node do not all upload at once.
+pub fn upload_offset(flow: &FlowId, period: Duration) -> Duration {
+    Duration::from_millis(Rng::from_seed(1).fork(flow.as_str()).below((period.as_millis() as u64).max(1)))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn one_busy_flow_among_idle_ones_fills_its_files() {
+        let is_full = |bytes| BufferUse { held: bytes, limit: 256 << 20, file_flows: 10_000 }.is_file_full(bytes);
+        assert_eq!([MAX_FILE_BATCH_BYTES - 1, MAX_FILE_BATCH_BYTES].map(is_full), [false, true]);
+    }
+
+    #[test]
+    fn uploads_are_spread_over_the_period() {
+        let mut per_second = [0; 10];
+        for n in 0..1000 {
+            let flow = FlowId::new(&format!("feed.{n}")).unwrap();
+            per_second[upload_offset(&flow, Duration::from_secs(10)).as_secs() as usize] += 1;
+        }
+        assert!(per_second.iter().all(|count| (60..140).contains(count)), "{per_second:?}");
+    }
+
+    proptest! {
+        #[test]
+        fn waiting_batches_leave_a_quarter_of_the_limit(records in prop::collection::vec((0..20_usize, 1..90_usize), 0..500)) {
+            let mut batches = [0; 20];
+            for (flow, bytes) in records {
+                batches[flow] += bytes;
+                let memory = BufferUse { held: batches.iter().sum(), limit: 4000, file_flows: batches.len() };
+                if memory.is_file_full(batches[flow]) {
+                    batches[flow] = 0;
+                }
+                prop_assert!(batches.iter().sum::<usize>() <= 3000);
+            }
+        }
+    }
+}
