@@ -1,4 +1,4 @@
-//! Two models of the protocol between coordinators, nodes and sinks, small enough that every state of
+//! Models of the protocol between coordinators, nodes and sinks, small enough that every state of
 //! them is visited.
 //!
 //! * [`untimed`]: no clocks. A session may end at any moment, and everything that is sent arrives when
@@ -6,6 +6,7 @@
 //!   and a store that is restored once.
 //! * [`timed`]: clocks that go wrong by as much as was promised. One strict flow, which two nodes must
 //!   never read at once.
+//! * [`files`]: the claims and commits of the `s3` sink.
 //!
 //! # What is the product's
 //!
@@ -27,5 +28,6 @@
 //! `sim/model/README.md` says what is claimed and what is left out.
 
 pub mod explore;
+pub mod files;
 pub mod timed;
 pub mod untimed;

@@ -46,8 +46,8 @@ pub mod reasons {
     pub const SINK_STALLED: &str = "sink_stalled";
 }
 
-/// One interruption of a flow, which is one row of the table `tenure_gaps`.
-#[derive(Clone, PartialEq, Eq, Debug)]
+/// One interruption of a flow, which is one row of the table `tenure_gaps`. An object store keeps it as JSON.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Gap {
     /// The flow that was interrupted.
     pub flow: FlowId,
@@ -80,7 +80,7 @@ pub struct Gap {
 }
 
 /// The primary key of a gap, apart from its flow. A later gap has a higher key.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct GapKey {
     /// The fencing token of the claim or write that opened the gap.
     pub token: Token,

@@ -1,0 +1,25 @@
+//! The claim protocol of the `s3` sink.
+
+use tenure_model::{
+    explore,
+    files::{EACH_ROW_ONCE, FileProtocol, NO_ROW_AFTER_A_CLAIM},
+};
+
+#[test]
+fn frozen_holders_and_late_uploads_store_each_row_once() {
+    let found = explore::all(FileProtocol::Complete);
+    println!("{found}");
+    assert!(found.is_good());
+}
+
+#[test]
+fn each_rule_is_necessary() {
+    for (protocol, property) in [
+        (FileProtocol::IgnoredCondition, EACH_ROW_ONCE),
+        (FileProtocol::ClaimWithoutFile, NO_ROW_AFTER_A_CLAIM),
+        (FileProtocol::FooterNotRead, EACH_ROW_ONCE),
+    ] {
+        let found = explore::until_breaks(protocol, property);
+        assert!(found.broken.iter().any(|(name, _)| *name == property), "{protocol:?}: {found}");
+    }
+}
