@@ -42,17 +42,19 @@ impl Endpoint {
         url: Option<&str>,
     ) -> Result<Endpoint, Misconfigured> {
         let region = environment.region(region)?;
-        let configured = url
-            .map(str::to_owned)
-            .or_else(|| environment.get(&format!("AWS_ENDPOINT_URL_{}", service.to_ascii_uppercase())))
-            .or_else(|| environment.get("AWS_ENDPOINT_URL"));
-        let text = configured.map_or_else(|| standard_url(environment, service, &region), Ok)?;
+        let text = configured_url(environment, service, url)
+            .map_or_else(|| standard_url(environment, service, &region), Ok)?;
         let url = Url::parse(&text).map_err(|error| Misconfigured(format!("{text:?} is not a URL: {error}")))?;
         let name = url.host_str().filter(|_| matches!(url.scheme(), "http" | "https"));
         let name =
             name.ok_or_else(|| Misconfigured(format!("the {service} endpoint {text:?} must start with https://")))?;
         let host = url.port().map_or(name.to_owned(), |port| format!("{name}:{port}"));
         Ok(Endpoint { service, region, url, host })
+    }
+
+    /// Returns the scope of a request that is signed now.
+    pub(crate) fn scope(&self) -> Scope<'_> {
+        Scope { time: SystemTime::now(), region: &self.region, service: self.service }
     }
 
     /// Builds a signed POST request.
@@ -66,11 +68,17 @@ impl Endpoint {
         let signed = [headers, &[("host", &self.host)]].concat();
         let request =
             Request { method: "POST", path: self.url.path(), query: "", headers: &signed, body: body.as_bytes() };
-        let scope = Scope { time: SystemTime::now(), region: &self.region, service: self.service };
-        let added = sign(&request, &scope, credentials);
+        let added = sign(&request, &self.scope(), credentials);
         let all = headers.iter().copied().chain(added.iter().map(|(name, value)| (*name, value.as_str())));
         all.fold(http.post(self.url.clone()), |request, (name, value)| request.header(name, value)).body(body)
     }
+}
+
+/// Returns `url`, or else the endpoint that the environment sets for `service`.
+pub(crate) fn configured_url(environment: &Environment, service: &str, url: Option<&str>) -> Option<String> {
+    url.map(str::to_owned)
+        .or_else(|| environment.get(&format!("AWS_ENDPOINT_URL_{}", service.to_ascii_uppercase())))
+        .or_else(|| environment.get("AWS_ENDPOINT_URL"))
 }
 
 /// Returns the DNS domain of the AWS services in `region`.
