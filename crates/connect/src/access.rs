@@ -16,7 +16,8 @@ use tenure_core::{
 use crate::percent;
 
 /// The connection string options whose value is a file path, in lower case.
-const FILE_OPTIONS: [&str; 5] = ["sslcert", "sslkey", "sslrootcert", "tlscafile", "tlscertificatekeyfile"];
+const FILE_OPTIONS: [&str; 8] =
+    ["ssl-ca", "ssl-cert", "ssl-key", "sslcert", "sslkey", "sslrootcert", "tlscafile", "tlscertificatekeyfile"];
 
 /// The environment variables and files that flows and catalogs may use. If a list is omitted, it allows everything.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Deserialize)]
@@ -42,12 +43,21 @@ impl FlowAccess {
     }
 
     pub(crate) fn check_sink(&self, sink: &Sink) -> Result<(), Reason> {
-        // The only secret of a database sink is its connection string.
+        if sink.settings().uses_aws_credentials() && !self.allows_aws_credentials() {
+            let why = "`[flow-access]` restricts the credentials of this node; give the sink its own keys, or add \
+                AWS_ACCESS_KEY_ID to `env` to let flows use the node's AWS credentials";
+            return Err(Reason::new(Code::SecretMissing, why));
+        }
+        // The secret of a database sink may be a connection string.
         let check = if sink.database().is_some() { FlowAccess::connection } else { FlowAccess::secret };
         let mut secrets = Vec::new();
         sink.clone().change_secrets(&mut |secret| secrets.push(secret.clone()));
         secrets.iter().try_for_each(|secret| check(self, secret))?;
         sink.settings().files().into_iter().try_for_each(|path| self.file(path))
+    }
+
+    fn allows_aws_credentials(&self) -> bool {
+        self.is_unrestricted() || self.env.is_some() && self.secret(&Secret::Env("AWS_ACCESS_KEY_ID".into())).is_ok()
     }
 
     pub(crate) fn check_rows(&self, source: &RowSource) -> Result<(), Reason> {
@@ -185,6 +195,7 @@ mod tests {
         let is_allowed = |url: &str| access.connection(&Secret::Value(url.into())).is_ok();
         assert!(is_allowed("postgres://h/d?sslmode=verify-full&sslrootcert=system"));
         assert!(!is_allowed("postgres://h/d?ssl%6bey=/k") && !is_allowed("mongodb://h/d?tlsCAFile=/ca"));
+        assert!(!is_allowed("mysql://h/d?SSL-CA=/ca") && is_allowed("mysql://h/d?ssl-mode=REQUIRED"));
         assert!(!is_allowed("host=h sslcert = /c"));
     }
 }

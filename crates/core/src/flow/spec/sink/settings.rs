@@ -29,6 +29,11 @@ pub trait SinkSettings {
     /// Returns the paths of the files that the sink uses on the node, other than secrets.
     fn files(&self) -> Vec<&str>;
 
+    /// True if the sink signs its requests with the node's own AWS credentials.
+    fn uses_aws_credentials(&self) -> bool {
+        false
+    }
+
     /// Returns the database that stores the flow's fence and position, if the sink is a database.
     fn database(&self) -> Option<Database> {
         None
