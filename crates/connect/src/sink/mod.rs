@@ -1,6 +1,8 @@
 //! Sinks, which store records durably and check the fence as they do so.
 
 mod cell;
+#[cfg(feature = "mysql")]
+mod exact;
 mod rejected;
 mod rejected_file;
 pub mod archive;
@@ -14,6 +16,8 @@ pub mod label;
 pub mod ledger;
 #[cfg(feature = "mongodb")]
 pub mod mongodb;
+#[cfg(feature = "mysql")]
+pub mod mysql;
 pub mod optional;
 pub mod postgres;
 pub(crate) mod rejections;
@@ -45,6 +49,8 @@ use crate::{
 const OPTIONAL_SINKS: &[&dyn optional::OptionalSink] = &[
     #[cfg(feature = "mongodb")]
     &mongodb::MongoDbSinks,
+    #[cfg(feature = "mysql")]
+    &mysql::MySqlSinks,
 ];
 
 /// Returns the scope of a flow's position. The scope names the flow's table and the record field that positions are

@@ -2,6 +2,8 @@
 
 #[cfg(feature = "mongodb")]
 mod mongodb;
+#[cfg(feature = "mysql")]
+mod mysql;
 mod postgres;
 mod queries;
 mod sqlite;
@@ -59,6 +61,9 @@ pub enum OpenSink {
     /// A client of a MongoDB replica set.
     #[cfg(feature = "mongodb")]
     MongoDb(mongodb::OpenMongoDb),
+    /// A MySQL or MariaDB database.
+    #[cfg(feature = "mysql")]
+    MySql(mysql::OpenMySql),
 }
 
 impl OpenSink {
@@ -72,6 +77,8 @@ impl OpenSink {
             Database::Postgres(url) => OpenSink::Postgres(Box::new(postgres::OpenServer::open(url, limit).await?)),
             #[cfg(feature = "mongodb")]
             Database::MongoDb(url) => OpenSink::MongoDb(mongodb::OpenMongoDb::open(url, limit).await?),
+            #[cfg(feature = "mysql")]
+            Database::MySql(url) => OpenSink::MySql(mysql::OpenMySql::open(url, limit).await?),
             #[allow(unreachable_patterns, reason = "a build with all features can open every database")]
             other => return Err(tenure_connect::sink::optional::not_built(other.kind()).into()),
         })
@@ -84,6 +91,8 @@ impl OpenSink {
             OpenSink::Postgres(server) => server.name(),
             #[cfg(feature = "mongodb")]
             OpenSink::MongoDb(database) => database.name(),
+            #[cfg(feature = "mysql")]
+            OpenSink::MySql(database) => database.name(),
         }
     }
 
@@ -97,6 +106,8 @@ impl OpenSink {
             OpenSink::Postgres(server) => server.read_facts(target).await,
             #[cfg(feature = "mongodb")]
             OpenSink::MongoDb(database) => Box::pin(database.read_facts(target)).await,
+            #[cfg(feature = "mysql")]
+            OpenSink::MySql(database) => Box::pin(database.read_facts(target)).await,
         }
     }
 
@@ -112,6 +123,8 @@ impl OpenSink {
                 OpenSink::Postgres(server) => server.has(name).await,
                 #[cfg(feature = "mongodb")]
                 OpenSink::MongoDb(database) => database.has(name).await,
+                #[cfg(feature = "mysql")]
+                OpenSink::MySql(database) => database.has(name).await,
             }?;
             if !exists {
                 return Err(VerifyError::Missing(format!("{} has no table {name}; check `--table`", self.name())));
@@ -130,6 +143,8 @@ impl OpenSink {
             OpenSink::Postgres(server) => server.fences().await,
             #[cfg(feature = "mongodb")]
             OpenSink::MongoDb(database) => Box::pin(database.fences()).await,
+            #[cfg(feature = "mysql")]
+            OpenSink::MySql(database) => Box::pin(database.fences()).await,
         }
     }
 
@@ -144,6 +159,8 @@ impl OpenSink {
             OpenSink::Postgres(server) => server.audit(target).await,
             #[cfg(feature = "mongodb")]
             OpenSink::MongoDb(_) => Err(no_triggers(&self.name())),
+            #[cfg(feature = "mysql")]
+            OpenSink::MySql(_) => Err(no_triggers(&self.name())),
         }
     }
 }

@@ -2,6 +2,7 @@
 
 mod http;
 mod mongodb;
+mod mysql;
 mod postgres;
 mod serve;
 mod settings;
@@ -12,6 +13,7 @@ mod table;
 pub use self::{
     http::{BodyLayout, HttpSink},
     mongodb::{FieldType, MongoDbSink},
+    mysql::MySqlSink,
     postgres::Postgres,
     serve::Serve,
     settings::{MAX_LINGER_PERIOD, PositionStore, SinkCapabilities, SinkSettings},
@@ -23,7 +25,7 @@ use super::{ConnectorInfo, Secret, connector::connector_enum};
 
 /// The sinks that only run on a node that states the [cargo feature](crate::features) of the same name. `mongodb` is
 /// not listed, because nodes of release 0.2.0 can have it without stating it.
-pub(crate) const SINK_FEATURES: &[&str] = &[];
+pub(crate) const SINK_FEATURES: &[&str] = &[MySqlSink::INFO.key];
 
 connector_enum! {
     /// The sink that a flow's records are written to. Set exactly one.
@@ -39,6 +41,9 @@ connector_enum! {
         /// Write documents to a MongoDB collection. The position is stored in the same transaction.
         #[serde(rename = "mongodb")]
         MongoDb(MongoDbSink),
+        /// Write rows to a table in MySQL or MariaDB. The position is stored in the same transaction.
+        #[serde(rename = "mysql")]
+        MySql(MySqlSink),
         /// Send the records to a URL in POST requests. Delivery is at least once if the feed can resume.
         Http(HttpSink),
         /// Serve the feed in response to GET requests to `/data/FLOW` on any server. Nothing is stored: the source is opened
@@ -57,6 +62,8 @@ pub enum Database {
     Postgres(Secret),
     /// A MongoDB database, by its connection string.
     MongoDb(Secret),
+    /// A MySQL or MariaDB database, by its connection string.
+    MySql(Secret),
 }
 
 /// The address of a [`Database`].
@@ -74,6 +81,7 @@ impl Database {
     pub fn at(url: Secret, text: &str) -> Database {
         match text.split([':', '+']).next() {
             Some("mongodb") => Database::MongoDb(url),
+            Some("mysql" | "mariadb") => Database::MySql(url),
             _ => Database::Postgres(url),
         }
     }
@@ -84,6 +92,7 @@ impl Database {
             Database::Sqlite(_) => Sqlite::INFO.key,
             Database::Postgres(_) => Postgres::INFO.key,
             Database::MongoDb(_) => MongoDbSink::INFO.key,
+            Database::MySql(_) => MySqlSink::INFO.key,
         }
     }
 
@@ -91,7 +100,7 @@ impl Database {
     pub fn address(&self) -> DatabaseAddress<'_> {
         match self {
             Database::Sqlite(path) => DatabaseAddress::Plain(path),
-            Database::Postgres(url) | Database::MongoDb(url) => DatabaseAddress::Secret(url),
+            Database::Postgres(url) | Database::MongoDb(url) | Database::MySql(url) => DatabaseAddress::Secret(url),
         }
     }
 }
@@ -102,6 +111,7 @@ impl Sink {
         match (self, database) {
             (Sink::Postgres(sink), Database::Postgres(url)) => sink.url = url,
             (Sink::MongoDb(sink), Database::MongoDb(url)) => sink.url = url,
+            (Sink::MySql(sink), Database::MySql(url)) => sink.url = url,
             (Sink::Sqlite(sink), Database::Sqlite(path)) => sink.path = path,
             _ => return false,
         }

@@ -1,0 +1,107 @@
+//! The `mysql` sink.
+
+use indexmap::IndexMap;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    Database, OnConflict, Postgres, SinkCapabilities, SinkSettings, Table,
+    table::{FENCE_ROW_REASON, TableNaming},
+};
+use crate::{
+    flow::spec::{Column, ConnectorInfo, Document, ProblemList, Secret, Span, is_default},
+    sharing::Shared,
+    version::Release,
+};
+
+/// A sink that writes rows to an InnoDB table in MySQL or MariaDB. Requires a node with the cargo feature `mysql`.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct MySqlSink {
+    /// The connection string `mysql://USER:PASSWORD@HOST/DATABASE`, given as a secret: `{ env: NAME }`,
+    /// `{ file: PATH }` or `{ value: URL }`.
+    pub url: Secret,
+    /// The table, as `name` or `database.name`. It is created if it does not exist. Each name has at most 63 letters,
+    /// digits and `_`, and does not start with a digit. Table names that start with `tenure_` are reserved.
+    pub table: String,
+    /// Maps each column name to the source of its value, for example `{ price: /price, raw: "" }`. A column without
+    /// `type` is created as `longtext`. Default: a single column, `record`, that holds the entire record.
+    #[serde(default, skip_serializing_if = "IndexMap::is_empty")]
+    pub columns: Shared<IndexMap<String, Column>>,
+    /// How to handle a row whose key already exists in the table. `update` matches rows by the primary key, or by the
+    /// only unique index on the flow's columns. Default: the record is rejected and kept in `tenure_rejected`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub on_conflict: Option<OnConflict>,
+    /// Whether to store an empty string as NULL in columns that do not hold text, such as numbers and timestamps.
+    /// Default: `false`, which rejects such a record.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub empty_as_null: bool,
+    /// How long rows may wait so that they are committed together, such as `2s`. At most `60s`. Default: up to `150ms`,
+    /// depending on the cost of a commit.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub linger: Option<Span>,
+}
+
+impl MySqlSink {
+    pub(super) const INFO: ConnectorInfo =
+        ConnectorInfo { key: "mysql", added: &[("sink.mysql", Release(0, 3, 0))], ..Postgres::INFO };
+}
+
+impl SinkSettings for MySqlSink {
+    fn capabilities(&self) -> SinkCapabilities {
+        SinkCapabilities::DATABASE
+    }
+
+    fn check(&self, document: &Document, problems: &mut ProblemList) {
+        let table = Table { name: &self.table, columns: &self.columns, empty_as_null: self.empty_as_null };
+        table.check_sql("mysql", TableNaming { has_schemas: true, ignores_case: true }, document, problems);
+        for (name, _) in self.columns.iter().filter(|(_, column)| column.sql_type().is_some_and(|it| it.contains('[')))
+        {
+            problems.add(format!("sink.mysql.columns.{name}.type"), "MySQL has no array types; use json");
+        }
+    }
+
+    fn visit_secrets(&mut self, visit: &mut dyn FnMut(&str, &mut Secret)) {
+        visit("url", &mut self.url);
+    }
+
+    fn files(&self) -> Vec<&str> {
+        Vec::new()
+    }
+
+    fn database(&self) -> Option<Database> {
+        Some(Database::MySql(self.url.clone()))
+    }
+
+    fn table(&self) -> Option<Table<'_>> {
+        Some(Table { name: &self.table, columns: &self.columns, empty_as_null: self.empty_as_null })
+    }
+
+    fn columns_mut(&mut self) -> Option<&mut Shared<IndexMap<String, Column>>> {
+        Some(&mut self.columns)
+    }
+
+    fn linger(&self) -> Option<Span> {
+        self.linger
+    }
+
+    fn clear_linger(&mut self) {
+        self.linger = None;
+    }
+
+    fn fencing_reason(&self) -> &'static str {
+        FENCE_ROW_REASON
+    }
+
+    fn notes(&self, _: &Document) -> Vec<String> {
+        [
+            "the table must use InnoDB, and a value that its column would round or cut is rejected",
+            "if a holder freezes inside a transaction, the next holder's claim terminates that transaction after one \
+             second",
+            "the server's identity is verified only if the connection string has \
+             `ssl-mode=VERIFY_IDENTITY` or `ssl-ca`",
+        ]
+        .map(str::to_owned)
+        .into()
+    }
+}
