@@ -63,6 +63,7 @@ impl FlowAccess {
     pub(crate) fn check_rows(&self, source: &RowSource) -> Result<(), Reason> {
         match source {
             RowSource::Postgres(it) => self.connection(&it.url),
+            RowSource::MySql(it) => self.connection(&it.url),
             RowSource::MongoDb(it) => self.connection(&it.url),
             RowSource::Http(it) => it.bearer.iter().try_for_each(|it| self.secret(it)).and(self.files([&it.tls_ca])),
             RowSource::File(it) => self.file(&it.path),

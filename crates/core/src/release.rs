@@ -83,6 +83,7 @@ pub fn unread_catalog<'n>(
     unread_catalogs(older.iter().copied()).or_else(|| {
         let place = match &document.from {
             RowSource::DynamoDb(from) if from.role_arn.is_some() => "from.dynamodb.role_arn",
+            RowSource::MySql(_) => "from.mysql",
             RowSource::Http(from) if from.paged.is_some() => "from.http.paged",
             _ if document.flow.uses_lower() => "`lower` in a template",
             _ => {

@@ -8,6 +8,8 @@ mod http;
 mod list;
 #[cfg(feature = "mongodb")]
 mod mongodb;
+#[cfg(feature = "mysql")]
+mod mysql;
 mod paging;
 mod postgres;
 mod text;
@@ -69,6 +71,12 @@ impl RowSources {
             RowSource::MongoDb(from) => Box::pin(mongodb::read(from)),
             #[cfg(not(feature = "mongodb"))]
             RowSource::MongoDb(_) => {
+                Box::pin(std::future::ready(Err(crate::sink::optional::not_built(from.kind()).detail)))
+            }
+            #[cfg(feature = "mysql")]
+            RowSource::MySql(from) => Box::pin(mysql::read(from)),
+            #[cfg(not(feature = "mysql"))]
+            RowSource::MySql(_) => {
                 Box::pin(std::future::ready(Err(crate::sink::optional::not_built(from.kind()).detail)))
             }
             RowSource::Http(from) => Box::pin(http::read(from, &self.http)),

@@ -23,8 +23,8 @@ pub use waves::Activity;
 
 pub use crate::{
     catalog_document::{
-        CatalogDocument, DynamoDbRows, ExecRows, FileRows, HttpRows, MongoDbRows, Percent, PostgresRows, RemovalPolicy,
-        RowFormat, RowSource, TemplatePiece, TemplateValue,
+        CatalogDocument, DynamoDbRows, ExecRows, FileRows, HttpRows, MongoDbRows, MySqlRows, Percent, PostgresRows,
+        RemovalPolicy, RowFormat, RowSource, TemplatePiece, TemplateValue,
     },
     record::{
         catalog::{Catalog, CatalogSync, ListDigest, Owner, Wave},

@@ -67,6 +67,8 @@ fn half_a_minute() -> Span {
 pub enum RowSource {
     /// Read the rows with a PostgreSQL query.
     Postgres(PostgresRows),
+    /// Read the rows with a query in MySQL or MariaDB.
+    MySql(MySqlRows),
     /// Read the items of a DynamoDB table.
     DynamoDb(DynamoDbRows),
     /// Read the documents of a MongoDB collection.
@@ -85,6 +87,17 @@ pub enum RowSource {
 #[serde(deny_unknown_fields)]
 pub struct PostgresRows {
     /// The PostgreSQL connection string, given as a secret, for example `{ env: CRM_URL }`.
+    pub url: Secret,
+    /// A single `select` statement that returns one row per feed. It runs in a read-only transaction, with times in
+    /// UTC.
+    pub query: String,
+}
+
+/// Reads a catalog's rows with a query in MySQL or MariaDB. Every server needs the cargo feature `mysql`.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct MySqlRows {
+    /// The connection string `mysql://USER:PASSWORD@HOST/DATABASE`, given as a secret, for example `{ env: CRM_URL }`.
     pub url: Secret,
     /// A single `select` statement that returns one row per feed. It runs in a read-only transaction, with times in
     /// UTC.
@@ -242,6 +255,7 @@ impl RowSource {
     pub fn kind(&self) -> &'static str {
         match self {
             RowSource::Postgres(_) => "postgres",
+            RowSource::MySql(_) => "mysql",
             RowSource::DynamoDb(_) => "dynamodb",
             RowSource::MongoDb(_) => "mongodb",
             RowSource::Http(_) => "http",
@@ -274,7 +288,11 @@ impl CatalogDocument {
                 vec![("from.http.items", items), ("from.http.item", item)]
             }
             RowSource::File(file) => vec![("from.file.items", &file.items)],
-            RowSource::Postgres(_) | RowSource::DynamoDb(_) | RowSource::MongoDb(_) | RowSource::Exec(_) => Vec::new(),
+            RowSource::Postgres(_)
+            | RowSource::MySql(_)
+            | RowSource::DynamoDb(_)
+            | RowSource::MongoDb(_)
+            | RowSource::Exec(_) => Vec::new(),
         };
         for (path, pointer) in pointers.into_iter().filter(|(_, it)| !it.is_empty() && !it.starts_with('/')) {
             add(path, format!("{pointer:?} is not a JSON pointer; write /{pointer}"));
@@ -286,7 +304,9 @@ impl CatalogDocument {
 impl HasSecrets for CatalogDocument {
     fn change_secrets(&mut self, change: &mut dyn FnMut(&mut Secret)) {
         match &mut self.from {
-            RowSource::Postgres(PostgresRows { url, .. }) | RowSource::MongoDb(MongoDbRows { url, .. }) => change(url),
+            RowSource::Postgres(PostgresRows { url, .. })
+            | RowSource::MySql(MySqlRows { url, .. })
+            | RowSource::MongoDb(MongoDbRows { url, .. }) => change(url),
             RowSource::Http(http) => http.bearer.iter_mut().for_each(&mut *change),
             RowSource::DynamoDb(_) | RowSource::File(_) | RowSource::Exec(_) => (),
         }

@@ -29,7 +29,8 @@ pub struct CatalogPage {
 pub struct CatalogLine {
     /// The catalog's name.
     pub name: String,
-    /// The kind of source that the list is read from: `postgres`, `dynamodb`, `mongodb`, `http`, `file` or `exec`.
+    /// The kind of source that the list is read from: `postgres`, `mysql`, `dynamodb`, `mongodb`, `http`, `file` or
+    /// `exec`.
     pub source: String,
     /// The store revision at which the catalog was last changed.
     pub generation: u64,

@@ -72,6 +72,9 @@ pub(super) fn check_connection(url: &str, is_whole: bool) -> Result<(), &'static
         Some(("postgres" | "postgresql", rest)) => {
             (&["sslmode"], "a connection string from a row may have no option other than sslmode", rest)
         }
+        Some(("mysql" | "mariadb", rest)) => {
+            (&["ssl-mode"], "a connection string from a row may have no option other than ssl-mode", rest)
+        }
         Some(("mongodb" | "mongodb+srv", rest)) if !rest.contains(char::is_whitespace) => (
             &[
                 "appName",
@@ -88,7 +91,11 @@ pub(super) fn check_connection(url: &str, is_whole: bool) -> Result<(), &'static
              directConnection, readPreference, replicaSet, retryWrites, tls and w",
             rest,
         ),
-        _ => return Err("a connection string that contains a column must start with postgres:// or mongodb://"),
+        _ => {
+            return Err(
+                "a connection string that contains a column must start with postgres://, mysql:// or mongodb://",
+            );
+        }
     };
     let (place, options) = rest.split_once('?').unwrap_or((rest, ""));
     let hosts = place.rsplit('@').next().and_then(|rest| rest.split('/').next()).unwrap_or_default();
@@ -113,6 +120,12 @@ pub(super) fn check_connection(url: &str, is_whole: bool) -> Result<(), &'static
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_mysql_connection_string_from_a_row_names_no_file() {
+        assert_eq!(check_connection("mysql://me:pw@a,b:3307/db?ssl-mode=VERIFY_IDENTITY", true), Ok(()));
+        assert!(check_connection("mysql://me:pw@h/db?ssl-cert=node", true).is_err());
+    }
 
     #[test]
     fn a_rows_mongodb_names_no_file_socket_or_identity_of_the_node() {
