@@ -1,7 +1,7 @@
 //! Sinks, which store records durably and check the fence as they do so.
 
 mod cell;
-#[cfg(feature = "mysql")]
+#[cfg(any(feature = "mysql", feature = "s3"))]
 mod exact;
 mod rejected;
 mod rejected_file;
@@ -21,6 +21,8 @@ pub mod mysql;
 pub mod optional;
 pub mod postgres;
 pub(crate) mod rejections;
+#[cfg(feature = "s3")]
+pub mod s3;
 pub mod serve;
 pub mod sqlite;
 pub mod stdout;
@@ -51,6 +53,8 @@ const OPTIONAL_SINKS: &[&dyn optional::OptionalSink] = &[
     &mongodb::MongoDbSinks,
     #[cfg(feature = "mysql")]
     &mysql::MySqlSinks,
+    #[cfg(feature = "s3")]
+    &s3::S3Sinks,
 ];
 
 /// Returns the scope of a flow's position. The scope names the flow's table and the record field that positions are

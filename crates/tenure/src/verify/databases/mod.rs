@@ -6,6 +6,8 @@ mod mongodb;
 mod mysql;
 mod postgres;
 mod queries;
+#[cfg(feature = "s3")]
+mod s3;
 mod sqlite;
 mod trail;
 
@@ -61,6 +63,9 @@ pub enum OpenSink {
     /// A client of a MongoDB replica set.
     #[cfg(feature = "mongodb")]
     MongoDb(mongodb::OpenMongoDb),
+    /// A prefix in an S3 bucket.
+    #[cfg(feature = "s3")]
+    S3(s3::OpenS3),
     /// A MySQL or MariaDB database.
     #[cfg(feature = "mysql")]
     MySql(mysql::OpenMySql),
@@ -79,6 +84,8 @@ impl OpenSink {
             Database::MongoDb(url) => OpenSink::MongoDb(mongodb::OpenMongoDb::open(url, limit).await?),
             #[cfg(feature = "mysql")]
             Database::MySql(url) => OpenSink::MySql(mysql::OpenMySql::open(url, limit).await?),
+            #[cfg(feature = "s3")]
+            Database::S3(location) => OpenSink::S3(s3::OpenS3::open(location, limit)?),
             #[allow(unreachable_patterns, reason = "a build with all features can open every database")]
             other => return Err(tenure_connect::sink::optional::not_built(other.kind()).into()),
         })
@@ -91,6 +98,8 @@ impl OpenSink {
             OpenSink::Postgres(server) => server.name(),
             #[cfg(feature = "mongodb")]
             OpenSink::MongoDb(database) => database.name(),
+            #[cfg(feature = "s3")]
+            OpenSink::S3(database) => database.name(),
             #[cfg(feature = "mysql")]
             OpenSink::MySql(database) => database.name(),
         }
@@ -106,6 +115,8 @@ impl OpenSink {
             OpenSink::Postgres(server) => server.read_facts(target).await,
             #[cfg(feature = "mongodb")]
             OpenSink::MongoDb(database) => Box::pin(database.read_facts(target)).await,
+            #[cfg(feature = "s3")]
+            OpenSink::S3(database) => Box::pin(database.read_facts(target)).await,
             #[cfg(feature = "mysql")]
             OpenSink::MySql(database) => Box::pin(database.read_facts(target)).await,
         }
@@ -123,6 +134,8 @@ impl OpenSink {
                 OpenSink::Postgres(server) => server.has(name).await,
                 #[cfg(feature = "mongodb")]
                 OpenSink::MongoDb(database) => database.has(name).await,
+                #[cfg(feature = "s3")]
+                OpenSink::S3(database) => database.has(name).await,
                 #[cfg(feature = "mysql")]
                 OpenSink::MySql(database) => database.has(name).await,
             }?;
@@ -143,6 +156,8 @@ impl OpenSink {
             OpenSink::Postgres(server) => server.fences().await,
             #[cfg(feature = "mongodb")]
             OpenSink::MongoDb(database) => Box::pin(database.fences()).await,
+            #[cfg(feature = "s3")]
+            OpenSink::S3(database) => Box::pin(database.fences()).await,
             #[cfg(feature = "mysql")]
             OpenSink::MySql(database) => Box::pin(database.fences()).await,
         }
@@ -159,6 +174,8 @@ impl OpenSink {
             OpenSink::Postgres(server) => server.audit(target).await,
             #[cfg(feature = "mongodb")]
             OpenSink::MongoDb(_) => Err(no_triggers(&self.name())),
+            #[cfg(feature = "s3")]
+            OpenSink::S3(_) => Err(no_triggers(&self.name())),
             #[cfg(feature = "mysql")]
             OpenSink::MySql(_) => Err(no_triggers(&self.name())),
         }

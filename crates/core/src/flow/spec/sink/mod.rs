@@ -4,6 +4,7 @@ mod http;
 mod mongodb;
 mod mysql;
 mod postgres;
+mod s3;
 mod serve;
 mod settings;
 mod sqlite;
@@ -15,6 +16,7 @@ pub use self::{
     mongodb::{FieldType, MongoDbSink},
     mysql::MySqlSink,
     postgres::Postgres,
+    s3::{ParquetType, S3Location, S3Sink},
     serve::Serve,
     settings::{MAX_LINGER_PERIOD, PositionStore, SinkCapabilities, SinkSettings},
     sqlite::{ONE_MACHINE, Sqlite},
@@ -25,7 +27,7 @@ use super::{ConnectorInfo, Secret, connector::connector_enum};
 
 /// The sinks that only run on a node that states the [cargo feature](crate::features) of the same name. `mongodb` is
 /// not listed, because nodes of release 0.2.0 can have it without stating it.
-pub(crate) const SINK_FEATURES: &[&str] = &[MySqlSink::INFO.key];
+pub(crate) const SINK_FEATURES: &[&str] = &[MySqlSink::INFO.key, S3Sink::INFO.key];
 
 connector_enum! {
     /// The sink that a flow's records are written to. Set exactly one.
@@ -44,6 +46,8 @@ connector_enum! {
         /// Write rows to a table in MySQL or MariaDB. The position is stored in the same transaction.
         #[serde(rename = "mysql")]
         MySql(MySqlSink),
+        /// Write Parquet files to Amazon S3 or a compatible store. The position is stored in each file.
+        S3(S3Sink),
         /// Send the records to a URL in POST requests. Delivery is at least once if the feed can resume.
         Http(HttpSink),
         /// Serve the feed in response to GET requests to `/data/FLOW` on any server. Nothing is stored: the source is opened
@@ -64,6 +68,8 @@ pub enum Database {
     MongoDb(Secret),
     /// A MySQL or MariaDB database, by its connection string.
     MySql(Secret),
+    /// A prefix in an S3 bucket.
+    S3(Box<S3Location>),
 }
 
 /// The address of a [`Database`].
@@ -93,6 +99,7 @@ impl Database {
             Database::Postgres(_) => Postgres::INFO.key,
             Database::MongoDb(_) => MongoDbSink::INFO.key,
             Database::MySql(_) => MySqlSink::INFO.key,
+            Database::S3(_) => S3Sink::INFO.key,
         }
     }
 
@@ -100,6 +107,7 @@ impl Database {
     pub fn address(&self) -> DatabaseAddress<'_> {
         match self {
             Database::Sqlite(path) => DatabaseAddress::Plain(path),
+            Database::S3(location) => DatabaseAddress::Plain(&location.url),
             Database::Postgres(url) | Database::MongoDb(url) | Database::MySql(url) => DatabaseAddress::Secret(url),
         }
     }
@@ -112,6 +120,8 @@ impl Sink {
             (Sink::Postgres(sink), Database::Postgres(url)) => sink.url = url,
             (Sink::MongoDb(sink), Database::MongoDb(url)) => sink.url = url,
             (Sink::MySql(sink), Database::MySql(url)) => sink.url = url,
+            // The URL is no secret, and may differ between the flows of a catalog.
+            (Sink::S3(sink), Database::S3(location)) => (sink.access_key, sink.secret_key) = location.keys.unzip(),
             (Sink::Sqlite(sink), Database::Sqlite(path)) => sink.path = path,
             _ => return false,
         }

@@ -1,0 +1,317 @@
+//! The `s3` sink.
+
+use std::time::Duration;
+
+use indexmap::IndexMap;
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use super::{Database, SinkCapabilities, SinkSettings, Table, table::TableNaming};
+use crate::{
+    flow::{
+        files::MAX_FILE_BATCH_BYTES,
+        spec::{Column, ConnectorInfo, Document, ProblemList, RowField, Secret, Span, is_default},
+    },
+    sharing::Shared,
+    version::Release,
+};
+
+const DEFAULT_FILE_PERIOD: Duration = Duration::from_secs(300);
+const MIN_FILE_PERIOD: Duration = Duration::from_secs(1);
+const MAX_FILE_PERIOD: Duration = Duration::from_secs(3600);
+/// Maximum length of the URL, which leaves room for Tenure's part in a key of 1,024 bytes.
+const MAX_URL_BYTES: usize = 700;
+/// The name of the files' table. It is not derived from the URL, so that positions stay valid in a copy of the files.
+const TABLE: &str = "parquet";
+
+/// A sink that writes Parquet files to Amazon S3 or a compatible store. Requires a node with the cargo feature `s3`.
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct S3Sink {
+    /// The bucket and prefix, such as `s3://lake/trades`. The files are named `PREFIX/FLOW/NUMBER.parquet`.
+    pub url: String,
+    /// The URL of a store other than AWS, such as `https://minio.example.com:9000`. Default: the AWS endpoint.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub endpoint: Option<String>,
+    /// The bucket's region. Default: the node's AWS region, or else `us-east-1` if there is an `endpoint`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub region: Option<String>,
+    /// The access key ID, given as a secret. Default: the node's own AWS credentials.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub access_key: Option<Secret>,
+    /// The secret access key that belongs to `access_key`, given as a secret.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub secret_key: Option<Secret>,
+    /// How long records are collected for one file, from `1s` to `1h`. A file is written earlier at 32 MiB of records.
+    /// Default: `5m`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub every: Option<Span>,
+    /// Maps each column name to the source of its value. The types are `text` (the default), `integer`, `bigint`,
+    /// `double`, `boolean`, `numeric(p,s)`, `date`, `timestamptz` and `json`. Default: a single column, `record`, that
+    /// holds the entire record.
+    #[serde(default, skip_serializing_if = "IndexMap::is_empty")]
+    pub columns: Shared<IndexMap<String, Column>>,
+    /// Whether to store an empty string as NULL in columns that do not hold text, such as numbers and timestamps.
+    /// Default: `false`, which rejects such a record.
+    #[serde(default, skip_serializing_if = "is_default")]
+    pub empty_as_null: bool,
+}
+
+/// The settings of an [`S3Sink`] that identify its files and give access to them.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Serialize, Deserialize)]
+pub struct S3Location {
+    /// The bucket and prefix, without a final slash.
+    pub url: String,
+    /// See [`S3Sink::endpoint`].
+    pub endpoint: Option<String>,
+    /// See [`S3Sink::region`].
+    pub region: Option<String>,
+    /// The access key ID and the secret key.
+    pub keys: Option<(Secret, Secret)>,
+}
+
+/// The type of a column in a Parquet file.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum ParquetType {
+    /// A UTF-8 string.
+    Text,
+    /// A JSON text.
+    Json,
+    /// True or false.
+    Boolean,
+    /// A 32-bit integer.
+    Integer,
+    /// A 64-bit integer.
+    Bigint,
+    /// A 64-bit floating-point number.
+    Double,
+    /// A decimal number with this precision and scale.
+    Numeric(u8, u8),
+    /// A day.
+    Date,
+    /// An instant, in microseconds.
+    Timestamp,
+}
+
+impl ParquetType {
+    /// Parses a column's `type`. A column without a type holds text.
+    pub fn named(name: Option<&str>) -> Option<ParquetType> {
+        Some(match &*name.unwrap_or("text").to_ascii_lowercase().replace(' ', "") {
+            "text" | "string" | "varchar" => ParquetType::Text,
+            "json" | "jsonb" => ParquetType::Json,
+            "boolean" | "bool" => ParquetType::Boolean,
+            "integer" | "int" => ParquetType::Integer,
+            "bigint" => ParquetType::Bigint,
+            "double" | "doubleprecision" => ParquetType::Double,
+            "date" => ParquetType::Date,
+            "timestamptz" | "timestampwithtimezone" => ParquetType::Timestamp,
+            other => {
+                let list =
+                    other.strip_prefix("numeric(").or_else(|| other.strip_prefix("decimal("))?.strip_suffix(')')?;
+                let (precision, scale) = list.split_once(',').unwrap_or((list, "0"));
+                let precision = precision.parse().ok().filter(|precision| (1..=38).contains(precision))?;
+                ParquetType::Numeric(precision, scale.parse().ok().filter(|scale| *scale <= precision)?)
+            }
+        })
+    }
+}
+
+impl S3Location {
+    /// Splits the URL into the bucket and the prefix, which may be empty.
+    ///
+    /// # Errors
+    /// Says what is wrong with the URL.
+    pub fn bucket_and_prefix(&self) -> Result<(&str, &str), &'static str> {
+        let rest = self.url.split_once("://").filter(|(scheme, _)| scheme.eq_ignore_ascii_case("s3"));
+        let (_, rest) =
+            rest.ok_or("must have the form s3://BUCKET/PREFIX; a server's address belongs in `endpoint`")?;
+        let (bucket, prefix) = rest.split_once('/').unwrap_or((rest, ""));
+        if !bucket.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte)) {
+            Err("the bucket's name may contain only letters, digits, '.', '-' and '_'")
+        } else if rest.split('/').any(|part| ["", ".", "..", "_tenure"].contains(&part))
+            || rest.contains(char::is_control)
+        {
+            Err("must not contain a control character, or a part that is empty, `.`, `..` or `_tenure`")
+        } else if rest.len() > MAX_URL_BYTES {
+            Err("is longer than 700 bytes")
+        } else {
+            Ok((bucket, prefix))
+        }
+    }
+}
+
+impl S3Sink {
+    pub(super) const INFO: ConnectorInfo = ConnectorInfo {
+        key: "s3",
+        added: &[("sink.s3", Release(0, 3, 0))],
+        secret_fields: &["access_key", "secret_key"],
+        // A row cannot choose the endpoint, because requests may carry the node's own credentials.
+        row_fields: &[
+            ("url", RowField::TEXT),
+            ("region", RowField::TEXT),
+            ("access_key.value", RowField::Secret),
+            ("secret_key.value", RowField::Secret),
+            ("every", RowField::SPAN),
+            ("empty_as_null", RowField::TEXT),
+        ],
+    };
+
+    /// Returns how long records are collected for one file.
+    pub fn period(&self) -> Duration {
+        self.every.map_or(DEFAULT_FILE_PERIOD, |every| every.0)
+    }
+
+    fn location(&self) -> S3Location {
+        S3Location {
+            url: self.url.trim_end_matches('/').to_owned(),
+            endpoint: self.endpoint.clone(),
+            region: self.region.clone(),
+            keys: self.access_key.clone().zip(self.secret_key.clone()),
+        }
+    }
+
+    fn check_columns(&self, document: &Document, problems: &mut ProblemList) {
+        let table = Table { name: TABLE, columns: &self.columns, empty_as_null: self.empty_as_null };
+        table.check_sql("s3", TableNaming { has_schemas: false, ignores_case: false }, document, problems);
+        for (name, _) in self.columns.iter().filter(|(_, column)| ParquetType::named(column.sql_type()).is_none()) {
+            let message = "must be text, integer, bigint, double, boolean, date, timestamptz, json, or numeric with a \
+                precision of up to 38 and a scale, such as numeric(18,6)";
+            problems.add(format!("sink.s3.columns.{name}.type"), message);
+        }
+    }
+
+    /// Describes when records become visible, and how many files that takes.
+    fn delay_and_files(&self, document: &Document) -> [String; 2] {
+        let per_day = |period: Duration| 86_400_000_u128.div_ceil(period.as_millis().max(1));
+        let (source, every) = (document.source.capabilities(), Span(self.period()));
+        if source.acknowledges {
+            return [
+                "delay: `every` does not apply, because the sender waits until its records are in a file".to_owned(),
+                "files: up to one for each message, which is 86400 files a day at one message per second".to_owned(),
+            ];
+        }
+        let delay = format!(
+            "delay: a record waits in the node's memory for up to {every} before it is in a file; if the node dies, \
+             the waiting records are lost unless the feed can resume from a position"
+        );
+        let (period, cause) = match source.poll_interval {
+            Some(interval) => (interval, "one for each response with new records".to_owned()),
+            None => (every.0, format!("one every {every} while records arrive")),
+        };
+        let responses = if source.repeats_requests { "at the end of each response or page, " } else { "" };
+        let files = format!(
+            "files: {} a day for each flow ({cause}); a file is also written {responses}at {} MiB of records, when \
+             the node is short of memory, and at each start, retry and stop",
+            per_day(period),
+            MAX_FILE_BATCH_BYTES >> 20
+        );
+        [delay, files]
+    }
+}
+
+impl SinkSettings for S3Sink {
+    fn capabilities(&self) -> SinkCapabilities {
+        SinkCapabilities::DATABASE
+    }
+
+    fn check(&self, document: &Document, problems: &mut ProblemList) {
+        if let Err(message) = self.location().bucket_and_prefix() {
+            problems.add("sink.s3.url", message);
+        }
+        let is_server = |url: &str| {
+            let rest = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"));
+            rest.is_some_and(|rest| !rest.is_empty() && !rest.contains(['@', '?', '#', ' ']))
+        };
+        if !self.endpoint.as_deref().is_none_or(is_server) {
+            problems
+                .add("sink.s3.endpoint", "must be a URL such as https://s3.example.com, without a login or a query");
+        }
+        if self.access_key.is_some() != self.secret_key.is_some() {
+            problems.add("sink.s3", "set both access_key and secret_key, or neither to use the node's AWS credentials");
+        }
+        if !(MIN_FILE_PERIOD..=MAX_FILE_PERIOD).contains(&self.period()) {
+            problems
+                .add("sink.s3.every", format!("must be from {} to {}", Span(MIN_FILE_PERIOD), Span(MAX_FILE_PERIOD)));
+        }
+        self.check_columns(document, problems);
+    }
+
+    fn visit_secrets(&mut self, visit: &mut dyn FnMut(&str, &mut Secret)) {
+        self.access_key.iter_mut().for_each(|key| visit("access_key", key));
+        self.secret_key.iter_mut().for_each(|key| visit("secret_key", key));
+    }
+
+    fn files(&self) -> Vec<&str> {
+        Vec::new()
+    }
+
+    fn uses_aws_credentials(&self) -> bool {
+        self.access_key.is_none() || self.secret_key.is_none()
+    }
+
+    fn database(&self) -> Option<Database> {
+        Some(Database::S3(Box::new(self.location())))
+    }
+
+    fn table(&self) -> Option<Table<'_>> {
+        Some(Table { name: TABLE, columns: &self.columns, empty_as_null: self.empty_as_null })
+    }
+
+    fn columns_mut(&mut self) -> Option<&mut Shared<IndexMap<String, Column>>> {
+        Some(&mut self.columns)
+    }
+
+    fn fencing_reason(&self) -> &'static str {
+        "the store creates each file name only once, and a new holder takes the flow's next name before it reads the feed"
+    }
+
+    fn notes(&self, document: &Document) -> Vec<String> {
+        let newest =
+            "the flow's newest file holds its position, so expiry rules and compaction must not delete that file";
+        self.delay_and_files(document).into_iter().chain([newest.to_owned()]).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    fn document(source: &Value, settings: &Value) -> Document {
+        let mut sink = json!({ "url": "s3://lake/trades/" });
+        sink.as_object_mut().unwrap().extend(settings.as_object().unwrap().clone());
+        serde_json::from_value(
+            json!({ "id": "f", "source": source, "codec": { "ndjson": {} }, "sink": { "s3": sink } }),
+        )
+        .unwrap()
+    }
+
+    #[test]
+    fn each_invalid_setting_is_reported_at_its_place() {
+        for (settings, path) in [
+            (json!({ "url": "https://lake/trades" }), ".url"),
+            (json!({ "url": "s3://lake/a/../../other" }), ".url"),
+            (json!({ "url": "s3://host#/a" }), ".url"),
+            (json!({ "endpoint": "minio:9000" }), ".endpoint"),
+            (json!({ "access_key": { "env": "KEY" } }), ""),
+            (json!({ "every": "2h" }), ".every"),
+            (json!({ "columns": { "n": { "at": "/n", "type": "numeric" } } }), ".columns.n.type"),
+        ] {
+            let problems = document(&json!({ "tcp": { "address": "h:1" } }), &settings).check().unwrap_err();
+            assert_eq!(Vec::from_iter(problems.into_iter().map(|it| it.path)), [format!("sink.s3{path}")]);
+        }
+    }
+
+    #[test]
+    fn the_number_of_files_depends_on_the_source() {
+        for (source, expected) in [
+            (json!({ "tcp": { "address": "h:1" } }), "files: 288 a day"),
+            (json!({ "http": { "url": "http://h", "every": "10s" } }), "files: 8640 a day"),
+            (json!({ "ingest": { "token": { "env": "T" } } }), "files: up to one for each message"),
+        ] {
+            let spec = document(&source, &json!({})).check().unwrap();
+            assert!(spec.sink.settings().notes(&spec)[1].starts_with(expected), "{source}");
+        }
+    }
+}
