@@ -22,9 +22,11 @@ pub(crate) const BROKERS: &[Package] = &[
     ("nats-server", &["nats-server"]),
     ("kcat", &["kcat"]),
 ];
+/// MariaDB's server and client. These packages start no service.
+pub(crate) const MARIADB: &[Package] = &[("mariadb-server-core", &["mariadbd"]), ("mariadb-client-core", &["mariadb"])];
 /// The packages that `cargo xtask chaos` needs.
 pub(crate) const FOR_CHAOS: &[Package] = &[POSTGRESQL, COMPILER, IP];
-/// The packages that `cargo xtask test` needs, besides [`BROKERS`].
+/// The packages that `cargo xtask test` needs, besides [`BROKERS`] and [`MARIADB`].
 pub(crate) const FOR_TESTS: &[Package] = &[
     POSTGRESQL,
     COMPILER,

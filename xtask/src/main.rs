@@ -17,6 +17,7 @@ mod notices;
 mod pelicanfs;
 mod pypi;
 mod released;
+mod sinks;
 mod steps;
 mod tiers;
 
@@ -66,6 +67,8 @@ These fetch programs that some tests need, and print the environment variable th
   cargo xtask released VERSION   an earlier release, built from the git history
   cargo xtask dynamodb           DynamoDB Local, with npm
   cargo xtask mongodb            MongoDB, with micromamba or conda
+  cargo xtask mysql              MySQL, with micromamba or conda
+  cargo xtask minio              MinIO and DuckDB, with micromamba or conda
   cargo xtask edc                the control plane of EDC 0.15.1, with Maven
   cargo xtask kafka              Apache Kafka, with Maven
 
@@ -139,6 +142,8 @@ fn main() -> ExitCode {
         "dynamodb" => dynamodb::program().map(|program| println!("{}={program}", dynamodb::VARIABLE)),
         "edc" => edc::control_plane().print_variable(),
         "kafka" => brokers::kafka().print_variable(),
+        "mysql" => sinks::MYSQL.print(),
+        "minio" => sinks::MINIO.print(),
         "mongodb" => mongodb::program().map(|program| println!("{}={program}", mongodb::VARIABLE)),
         "" | "help" | "-h" | "--help" => {
             print!("{HELP}");

@@ -8,6 +8,7 @@ use std::thread;
 use crate::{
     brokers, debian, deploy, dynamodb, edc, mongodb, pelicanfs,
     released::{Profile, RELEASES},
+    sinks,
     steps::{self, EVERYTHING, Failed, run_with},
 };
 
@@ -42,7 +43,7 @@ const ALREADY_TESTED: &[&str] = &[
 ];
 
 /// All cargo features of the `tenure` package.
-const TENURE_FEATURES: &str = "tenure/kafka,tenure/mongodb,tenure/mqtt,tenure/nats";
+const TENURE_FEATURES: &str = "tenure/kafka,tenure/mongodb,tenure/mqtt,tenure/mysql,tenure/nats,tenure/s3";
 
 /// The cargo profile for these tiers. Without optimisation, cluster tests and simulators need several times the CPU
 /// time, which outweighs the cost of a second build.
@@ -54,8 +55,8 @@ pub(crate) struct Tier {
     /// Run the largest tests at their full size, and test against every earlier release rather than only the latest
     /// one.
     pub(crate) is_long: bool,
-    /// Download MongoDB, DynamoDB Local, the deployment tools and earlier releases, instead of skipping the tests that
-    /// need them. Fail if a download fails.
+    /// Download the servers that Debian lacks, the deployment tools and earlier releases, instead of skipping the tests
+    /// that need them. Fail if a download fails.
     pub(crate) is_complete: bool,
     /// Skip the tests that plain `cargo test` runs.
     pub(crate) skips_quick: bool,
@@ -74,7 +75,7 @@ pub(crate) struct Selection {
 impl Selection {
     /// Checks for the packages that the tests need, and finds the optional servers and earlier releases.
     pub(crate) fn prepare(tier: Tier) -> Result<Selection, Failed> {
-        debian::require(&[debian::FOR_TESTS, debian::BROKERS].concat())?;
+        debian::require(&[debian::FOR_TESTS, debian::BROKERS, debian::MARIADB].concat())?;
         steps::check_open_files_limit();
         let mut selection = Selection { tier, env: Vec::new(), skipped: Vec::new(), left_out: Vec::new() };
         selection.set("TENURE_CHAOS_PROGRAM", &format!("{}/tenure", steps::target_dir(PROFILE)));
@@ -109,6 +110,14 @@ impl Selection {
                 None => {
                     selection.skip(module, &format!("the tests that need {name}: run `cargo xtask {module}` first"))
                 }
+            }
+        }
+
+        for programs @ sinks::SinkPrograms { title, task, .. } in [sinks::MYSQL, sinks::MINIO] {
+            match if tier.is_complete { Some(programs.install()?) } else { programs.installed() } {
+                Some(dir) => selection.set(programs.variable, &dir),
+                None => selection
+                    .skip(programs.tests, &format!("the tests that need {title}: run `cargo xtask {task}` first")),
             }
         }
 
@@ -259,7 +268,8 @@ mod tests {
             };
             for path in sources(&Path::new(root()).join(dir)) {
                 let text = fs::read_to_string(&path).unwrap();
-                let is_optional_module = path.to_string_lossy().contains("databases/mongodb");
+                let is_optional_module =
+                    ["mongodb", "mysql", "s3"].iter().any(|it| path.ends_with(format!("databases/{it}.rs")));
                 assert!(
                     !((is_optional_module || text.contains(gate)) && (text.contains(test) || text.contains("#[test]"))),
                     "{} has tests and a feature: remove {name} from ALREADY_TESTED, or CI may skip some tests",

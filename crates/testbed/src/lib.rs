@@ -4,17 +4,21 @@
 //! dropped, and also when the test process is killed.
 
 pub mod browser;
-#[cfg(any(feature = "kafka", feature = "mqtt", feature = "nats"))]
+#[cfg(any(feature = "kafka", feature = "mqtt", feature = "mysql", feature = "nats"))]
 pub mod certificates;
-#[cfg(any(feature = "kafka", feature = "mqtt", feature = "nats"))]
+#[cfg(any(feature = "kafka", feature = "mqtt", feature = "mysql", feature = "nats", feature = "s3"))]
 mod daemon;
 pub mod dynamodb;
 mod installed;
 #[cfg(feature = "kafka")]
 pub mod kafka;
+#[cfg(feature = "s3")]
+pub mod minio;
 pub mod mongodb;
 #[cfg(feature = "mqtt")]
 pub mod mosquitto;
+#[cfg(feature = "mysql")]
+pub mod mysql;
 #[cfg(feature = "nats")]
 pub mod nats;
 pub mod network;
@@ -25,3 +29,5 @@ pub mod server;
 pub mod size;
 mod standby;
 pub mod this_binary;
+#[cfg(any(feature = "mysql", feature = "s3"))]
+mod tool;
