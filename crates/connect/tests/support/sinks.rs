@@ -10,7 +10,7 @@ use tenure_connect::{
     sink::{ClaimError, Claimed, FlowSink, SinkOpener, Written, registry::Sinks},
 };
 use tenure_core::{
-    flow::{OnLeaseLoss, Spec},
+    flow::{OnLeaseLoss, Reason, Spec, reason::Code},
     grant::Grant,
     id::FlowId,
     moment::Moment,
@@ -41,6 +41,35 @@ pub(crate) fn grant(flow: &str, epoch: u64, holder: u128) -> Grant {
 pub(crate) fn rows(numbers: impl IntoIterator<Item = i64>) -> Batch {
     let numbers: Vec<String> = numbers.into_iter().map(|n| n.to_string()).collect();
     Batch { rows: numbers.iter().map(|n| [Cell::Number(n)]).collect(), ..Batch::default() }
+}
+
+/// Returns a batch with the given rows of strings.
+pub(crate) fn text_rows<'t, const N: usize>(rows: impl IntoIterator<Item = [&'t str; N]>) -> Batch {
+    Batch { rows: rows.into_iter().map(|row| row.map(Cell::Text)).collect(), ..Batch::default() }
+}
+
+/// Returns the reason why a claim of the flow `f` fails.
+pub(crate) async fn claim_failure(sink: &Arc<dyn FlowSink>, epoch: u64) -> Reason {
+    match sink.claim(&grant("f", epoch, epoch.into())).await {
+        Err(ClaimError::Failed(reason)) => reason,
+        other => panic!("the claim did not fail: {other:?}"),
+    }
+}
+
+/// Returns the reason of a write that must have failed.
+pub(crate) fn failure(written: Written) -> Reason {
+    let Written::Failed(reason) = written else { panic!("the write did not fail: {written:?}") };
+    reason
+}
+
+#[track_caller]
+pub(crate) fn assert_refuses(reason: &Reason, expected: &str) {
+    assert!(reason.code == Code::SinkRefuses && reason.detail.contains(expected), "{expected}: {reason}");
+}
+
+/// Starts a write in a task of its own.
+pub(crate) fn start_write((sink, grant): &Claim, seq: u64, batch: Batch) -> tokio::task::JoinHandle<Written> {
+    tokio::spawn(sink.write(grant.permit(Moment(0)).unwrap(), seq, batch))
 }
 
 pub(crate) fn at(position: &str, batch: Batch) -> Batch {

@@ -1,13 +1,17 @@
-//! Tests the PostgreSQL and MongoDB sinks against real servers.
+//! Tests the sinks against real servers.
 
 mod ambiguous;
 mod database;
 #[cfg(feature = "mongodb")]
 mod mongodb;
 mod many_tables;
+#[cfg(feature = "mysql")]
+mod mysql;
 mod postgres;
 mod postgres_gaps;
 mod postgres_replay;
 mod fences;
 mod proxy;
+#[cfg(feature = "s3")]
+mod s3;
 mod takeover;

@@ -1,0 +1,96 @@
+//! Compares what the sink stores with what the server makes of the same text in strict mode. Run with `--nocapture` to
+//! see the table.
+
+use serde_json::json;
+use tenure_connect::record::{Batch, Cell};
+use tenure_testbed::mysql::MySqlFlavour;
+
+use super::Schema;
+use crate::support::sinks::{committed, first_claim, write};
+
+const REJECTED: &str = "(rejected)";
+const SAME: &str = "(same)";
+/// MariaDB stores the value unchanged, and MySQL cannot.
+const ONLY_MARIADB: &str = "(only MariaDB)";
+
+/// For each type, texts and what the sink must store for them.
+#[rustfmt::skip]
+const VALUES: &[(&str, &[(&str, &str)])] = &[
+    ("bigint", &[("-9223372036854775808", SAME), (" 7 ", "7"), ("1e3", "1000"), ("3.0", "3"), ("7.6", REJECTED),
+        ("9223372036854775808", REJECTED), ("abc", REJECTED), ("", REJECTED)]),
+    ("bigint unsigned", &[("18446744073709551615", SAME), ("-1", REJECTED), ("-0.4", REJECTED)]),
+    ("boolean", &[("TRUE", "1"), ("no", "0"), ("300", REJECTED)]),
+    ("year", &[("2026", SAME), ("26", REJECTED)]),
+    ("decimal(6,2)", &[("1234.5", "1234.50"), ("-.050", "-0.05"), ("12e2", "1200.00"), ("1.005", REJECTED),
+        ("1e-9", REJECTED), ("10000", REJECTED), ("NaN", REJECTED)]),
+    ("numeric", &[("1.2345678901234567890123e20", "123456789012345678901.230000000000000000000000000000")]),
+    ("double", &[("0.1", SAME), ("0.30000000000000004", SAME), ("1e300", SAME), ("9007199254740993", REJECTED),
+        ("1e-400", REJECTED), ("1e400", REJECTED), ("Infinity", REJECTED)]),
+    ("float", &[("0.1", SAME), ("16777217", REJECTED), ("1e-60", REJECTED), ("1e39", REJECTED)]),
+    ("float(5,2)", &[("1.25", SAME), ("1.255", REJECTED)]),
+    ("varchar(3)", &[("é🦀 ", SAME), ("", SAME), ("abcd", REJECTED), ("abc ", REJECTED)]),
+    ("char(3)", &[("ab", SAME), ("ab ", REJECTED)]),
+    ("text", &[(r"\'); DROP TABLE t; -- ?:a %_\", SAME)]),
+    ("text character set latin1", &[("é", SAME), ("🦀", REJECTED)]),
+    ("binary(3)", &[("abc", SAME), ("ab", REJECTED)]),
+    ("enum('Buy','Sell')", &[("Buy", SAME), ("BUY", REJECTED), ("2", REJECTED), ("hold", REJECTED)]),
+    ("enum('🦀') charset utf8mb4", &[("🦀", SAME)]),
+    ("set('a','b')", &[("a,b", SAME), ("3", REJECTED)]),
+    ("json", &[(r#"{"a": [1.5, "é\\"]}"#, SAME), ("[0.12345678901234567891]", ONLY_MARIADB)]),
+    ("date", &[("2026-01-31", SAME), ("31.01.2026", "2026-01-31"), ("2026/01/31", "2026-01-31"),
+        ("05/01/26", REJECTED), ("2026-01-31 12:00:00", REJECTED), ("2026-02-31", REJECTED), ("0000-00-00", REJECTED)]),
+    ("datetime(0)", &[("2026-01-31T12:00:00.000Z", "2026-01-31 12:00:00"), ("2026-01-31 12:00:00.6", REJECTED),
+        ("2026-01-31T12:00:00+02:00", "2026-01-31 10:00:00"), ("Sat, 31 Jan 2026 12:00:00 GMT", "2026-01-31 12:00:00"),
+        ("1769860800", REJECTED), ("9999-12-31T23:00:00-02:00", REJECTED), ("0001-01-01T01:00:00+02:00", REJECTED)]),
+    ("timestamptz", &[("2026-01-31 12:00:00.123456", SAME), ("2026-01-31 12:00:00.1234567", REJECTED)]),
+    ("timestamp(3) null", &[("2026-01-31T12:00:00.5Z", "2026-01-31 12:00:00.500"), ("1960-01-01 00:00:00", REJECTED)]),
+    ("time(0)", &[("12:30", "12:30:00"), ("-100:00:01", SAME), ("12:30:00.6", REJECTED), ("1230", REJECTED)]),
+];
+
+on_both_servers!(each_value_is_stored_unchanged_or_rejected);
+
+async fn each_value_is_stored_unchanged_or_rejected(schema: Schema<'_>) {
+    let (flavour, mut report, mut mistakes) = (schema.server.flavour, String::new(), Vec::new());
+    let session = "SET time_zone = '+00:00', sql_mode = 'TRADITIONAL'";
+    for (seq, (sql_type, values)) in (1..).zip(VALUES) {
+        let (table, mut column) = (format!("t{seq}"), json!({ "at": "/v", "type": sql_type }));
+        // A document cannot declare a type that contains quotes.
+        if sql_type.contains('\'') {
+            schema.sql(&format!("CREATE TABLE {table} (id text, v {sql_type})"));
+            column = json!("/v");
+        }
+        let (sink, g) =
+            first_claim(schema.open(json!({ "table": table, "columns": { "id": "/id", "v": column } }))).await;
+        let ids = Vec::from_iter((0..values.len()).map(|id| id.to_string()));
+        let cell = |text| if *sql_type == "json" { Cell::Json(text) } else { Cell::Text(text) };
+        let rows = ids.iter().zip(*values).map(|(id, (text, _))| [Cell::Text(id), cell(text)]).collect();
+        let written = write(&sink, &g, seq, Batch { rows, ..Batch::default() }).await;
+        let all = schema.sql(&format!("{session}; SELECT id, v FROM {table}"));
+        let count = all.lines().count() as u64;
+        assert_eq!(written, committed(count, values.len() as u64 - count), "{sql_type}");
+
+        for (id, &(text, expected)) in values.iter().enumerate() {
+            let stored = all.lines().find_map(|line| line.strip_prefix(&format!("{id}\t"))).unwrap_or(REJECTED);
+            let insert = format!("INSERT INTO {table} VALUES ('own', _utf8mb4 X'{}')", hex::encode(text));
+            let own = schema
+                .server
+                .try_sql(&schema.name, &format!("{session}; BEGIN; {insert}; SELECT v FROM {table} WHERE id = 'own'"));
+            let own = own.as_deref().unwrap_or(REJECTED);
+            let expected = match expected {
+                ONLY_MARIADB if flavour == MySqlFlavour::MySql => REJECTED,
+                SAME | ONLY_MARIADB => text,
+                other => other,
+            };
+            let line = format!(
+                "{sql_type:26} {:34} sink: {stored:28} {flavour:?}: {}\n",
+                format!("{text:?}"),
+                own.escape_debug()
+            );
+            report += &line;
+            mistakes
+                .extend((stored != expected || ![stored, own].contains(&REJECTED) && stored != own).then_some(line));
+        }
+    }
+    println!("{report}");
+    assert!(mistakes.is_empty(), "{}", mistakes.concat());
+}
