@@ -38,6 +38,8 @@ mod replay_failover;
 mod secret;
 #[cfg(feature = "mongodb")]
 mod sink_mongodb;
+#[cfg(all(feature = "mysql", feature = "s3"))]
+mod sinks;
 mod slow_database;
 mod stop;
 mod tail;

@@ -32,7 +32,7 @@ fn findings(documents: &[&Value], arguments: &[&str]) -> Vec<String> {
     found.iter().map(|it| ["weight", "code", "flow"].map(|key| it[key].as_str().unwrap_or("-")).join(" ")).collect()
 }
 
-async fn check_two_shares(sink: &Value) {
+pub(crate) async fn check_two_shares(sink: &Value) {
     let share = |id, share| {
         let columns =
             json!({ "a": { "meta": "partition" }, "b": { "meta": "offset" }, "c": { "meta": "received_at" } });

@@ -10,7 +10,7 @@ use std::{
 use reqwest::Method;
 use serde_json::{Value, json};
 
-use super::cluster::{Bed, TIMEOUT, figure};
+use super::cluster::{Bed, TIMEOUT, figure, until};
 
 /// A string that occurs in every test secret and nowhere else, so that leaks can be detected.
 pub(crate) const MARKER: &str = "MARKER";
@@ -143,4 +143,21 @@ pub(crate) fn assert_same_rows(bed: &mut Bed, from: Value) {
 pub(crate) fn assert_unreadable(bed: &mut Bed, from: Value, why: &str) {
     write(bed, "other.json", customers(bed, from));
     says(bed, "catalog check other.json", 1, why);
+}
+
+/// Moves the flows until all of them run on `node`. One request is not enough if it coincides with a rebalancing.
+pub(crate) async fn move_to(bed: &mut Bed, ids: &str, node: &str) {
+    let (api, bed) = (bed.api(), &*bed);
+    until(&format!("{ids} run on {node}"), TIMEOUT, || async {
+        let mut are_there = true;
+        for id in ids.split(' ') {
+            let flow = api.flow(id).await.unwrap_or_default();
+            if flow["node"] != node {
+                command(bed, 0, &format!("flow move {id} --to {node}")).output().expect("the command runs");
+            }
+            are_there &= flow["node"] == node && flow["state"] == "running";
+        }
+        are_there
+    })
+    .await;
 }

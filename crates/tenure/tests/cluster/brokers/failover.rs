@@ -17,7 +17,7 @@ use super::{Feed, messages};
 use crate::support::{
     cluster::{Bed, TIMEOUT, figure, until},
     node::records,
-    person::{command, says, write},
+    person::{move_to, says, write},
 };
 
 /// Publishes numbered messages to feeds until it is dropped.
@@ -88,23 +88,6 @@ async fn repeats(bed: &Bed, id: &str, last: u64) -> u64 {
 async fn holder(bed: &mut Bed, id: &str) -> usize {
     let name = bed.even().await[id].node.clone().expect("a holder");
     bed.fleet.number(&name).expect("a node")
-}
-
-/// Moves the flows until all of them run on `node`. One request is not enough if it coincides with a rebalancing.
-async fn move_to(bed: &mut Bed, ids: &str, node: &str) {
-    let (api, bed) = (bed.api(), &*bed);
-    until(&format!("{ids} run on {node}"), TIMEOUT, || async {
-        let mut are_there = true;
-        for id in ids.split(' ') {
-            let flow = api.flow(id).await.unwrap_or_default();
-            if flow["node"] != node {
-                command(bed, 0, &format!("flow move {id} --to {node}")).output().expect("the command runs");
-            }
-            are_there &= flow["node"] == node && flow["state"] == "running";
-        }
-        are_there
-    })
-    .await;
 }
 
 fn restart(feed: &Feed) {

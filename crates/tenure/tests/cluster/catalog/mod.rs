@@ -4,6 +4,8 @@ mod dynamodb;
 mod fleet;
 #[cfg(feature = "mongodb")]
 mod mongodb;
+#[cfg(feature = "mysql")]
+mod mysql;
 mod on_call;
 mod prune;
 mod secrets;

@@ -1,0 +1,137 @@
+//! The commands for operators, with each destination.
+
+use serde_json::{Value, json};
+use tenure_testbed::mysql::MySqlFlavour;
+use tokio::{
+    io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
+    net::TcpListener,
+};
+
+use super::Destination;
+use crate::{support::node::Node, verify_offsets::check_two_shares};
+
+/// Starts a feed that sends the records 1 to 5 after the requested position. Record 3 has an empty price.
+async fn feed() -> Value {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let address = listener.local_addr().expect("an address");
+    tokio::spawn(async move {
+        let mut readers = Vec::new();
+        while let Ok((reader, _)) = listener.accept().await {
+            let (mut reader, mut hello) = (BufReader::new(reader), String::new());
+            let Some(after) = reader.read_line(&mut hello).await.ok().and_then(|_| hello.trim().parse::<u64>().ok())
+            else {
+                continue;
+            };
+            let record = |seq| format!("{}\n", json!({ "seq": seq, "price": if seq == 3 { "" } else { "1.5" } }));
+            let _closed = reader.write_all(String::from_iter((after + 1..=5).map(record)).as_bytes()).await;
+            readers.push(reader);
+        }
+    });
+    json!({ "tcp": { "address": address.to_string(), "hello": "{position|0}\n" } })
+}
+
+#[track_caller]
+fn prints(node: &Node, line: &str, code: i32, expected: &str) {
+    let (exit_code, text) = node.cli(line);
+    println!("$ tenure {line}\n{text}");
+    assert!(
+        exit_code == code && Vec::from_iter(text.split_whitespace()).join(" ").contains(expected),
+        "exit code {exit_code}"
+    );
+}
+
+async fn a_flow_is_tried_explained_replayed_sought_and_verified(destination: &Destination, note: &str) -> Node {
+    let columns =
+        json!({ "seq": { "at": "/seq", "type": "bigint" }, "price": { "at": "/price", "type": "decimal(6,2)" } });
+    let codec = json!({ "ndjson": { "position": { "at": "/seq", "order": "increasing" } } });
+    let mut flow = json!({ "id": "f", "source": feed().await, "codec": codec, "sink": destination.sink(&columns) });
+    let node = Node::start().await;
+    let stores = async |expected: &str| {
+        let stored = || destination.query("SELECT seq FROM trades ORDER BY seq").replace('\n', " ");
+        node.until(&format!("the rows are {expected}"), async || stored() == expected).await;
+    };
+    node.write("f.json", flow.to_string());
+    prints(&node, "explain f.json", 0, "exactly once");
+    prints(&node, "explain f.json", 0, note);
+    assert!(node.cli("try f.json --records 4 --timeout 60s").1.contains("empty_as_null"));
+    prints(&node, "verify -f f.json", 0, "no flow has ever claimed this sink");
+
+    node.apply(&flow).await;
+    node.until("all records are read", async || node.view().await["position"] == "5").await;
+    stores("1 2 4 5").await;
+    prints(&node, "flow rejected f", 0, "column price");
+    prints(&node, "verify -f f.json --sequence seq", 0, "4 rows: no violations");
+    prints(&node, "verify -f f.json --sequence number", 3, "has no column number");
+
+    flow["sink"].as_object_mut().expect("a sink").values_mut().for_each(|sink| sink["empty_as_null"] = true.into());
+    node.apply(&flow).await;
+    prints(&node, "flow rejected f --replay", 0, "");
+    stores("1 2 3 4 5").await;
+    prints(&node, "verify -f f.json --sequence seq", 0, "5 rows: no violations");
+
+    prints(&node, "flow seek f 3 --yes", 0, "");
+    stores("1 2 3 4 4 5 5").await;
+    prints(&node, "verify -f f.json --sequence seq", 0, "2 duplicate rows");
+    prints(&node, "flow suspend f", 0, "");
+    node.until("the history shows the suspension", async || node.cli("flow history f").1.contains("suspended")).await;
+    prints(&node, "flow history f", 0, "availab");
+    node
+}
+
+/// Runs a catalog whose rows choose the table or prefix, and checks the rows of broker flows in the table `trades`.
+async fn a_catalog_and_offsets_are_verified(destination: &Destination) {
+    let mut sink = destination.sink(&json!({ "seq": "/seq" }));
+    let (node, codec) = (Node::start().await, json!({ "ndjson": { "position": "/seq" } }));
+    check_two_shares(&sink).await;
+    sink = sink.to_string().replace("trades", "of_${customer}").parse().expect("JSON");
+    let flow = json!({ "id": "c.${customer}", "source": feed().await, "codec": codec, "sink": sink });
+    node.write("rows.csv", "customer\nacme\nglobex\n");
+    node.write(
+        "c.json",
+        json!({ "catalog": "c", "from": { "file": { "path": "rows.csv" } }, "flow": flow }).to_string(),
+    );
+    prints(&node, "explain -f c.json", 0, "exactly once");
+    prints(&node, "apply -f c.json", 0, "2 rows");
+    for id in ["c.acme", "c.globex"] {
+        node.until("all records are stored", async || node.api.flow(id).await.is_ok_and(|it| it["position"] == "5"))
+            .await;
+    }
+    let (code, report) = node.cli("verify -f c.json --sequence seq");
+    assert!(code == 0 && report.matches("1..5").count() == 2, "{report}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn catalogs_and_offsets_on_mysql_mariadb_and_s3() {
+    a_catalog_and_offsets_are_verified(&Destination::database(MySqlFlavour::MySql)).await;
+    a_catalog_and_offsets_are_verified(&Destination::database(MySqlFlavour::MariaDb)).await;
+    a_catalog_and_offsets_are_verified(&Destination::bucket()).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn on_mysql() {
+    a_flow_is_tried_explained_replayed_sought_and_verified(&Destination::database(MySqlFlavour::MySql), "InnoDB").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn on_mariadb() {
+    let destination = Destination::database(MySqlFlavour::MariaDb);
+    let node = a_flow_is_tried_explained_replayed_sought_and_verified(&destination, "InnoDB").await;
+    destination.query("DELETE FROM trades WHERE seq = 2");
+    prints(&node, "verify -f f.json --sequence seq", 1, "missing: 2");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn on_s3() {
+    let destination = Destination::bucket();
+    let node = a_flow_is_tried_explained_replayed_sought_and_verified(&destination, "files: 86400 a day").await;
+    let Destination::Bucket(server, bucket) = &destination else { unreachable!() };
+    let delete = |key: &str| server.request(&["-X", "DELETE"], &format!("{bucket}/{key}"));
+    delete(&destination.query("SELECT filename FROM 'trades/*/*.parquet' WHERE seq = 3"));
+    prints(&node, "verify -f f.json --sequence seq --per _flow", 1, "missing: 3");
+
+    delete(server.keys(bucket).last().expect("the newest file"));
+    prints(&node, "flow resume f", 0, "");
+    node.reports("newest file was deleted").await;
+    prints(&node, "flow seek f 5 --yes", 0, "");
+    node.until("the flow runs again", async || node.view().await["state"] == "running").await;
+}

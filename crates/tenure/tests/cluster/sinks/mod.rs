@@ -1,0 +1,61 @@
+//! Nodes that write to real MySQL, MariaDB and MinIO servers.
+
+mod commands;
+mod failover;
+mod s3_memory;
+
+use serde_json::{Value, json};
+use tenure_testbed::{
+    minio::{ACCESS_KEY, Minio, SECRET_KEY},
+    mysql::{MySqlFlavour, MySqlServer},
+};
+
+/// A server, and its database or bucket.
+enum Destination {
+    Database(MySqlServer, String),
+    Bucket(Minio, String),
+}
+
+impl Destination {
+    fn database(flavour: MySqlFlavour) -> Destination {
+        let server = MySqlServer::start(flavour, &[]);
+        let name = server.database();
+        Destination::Database(server, name)
+    }
+
+    fn bucket() -> Destination {
+        let server = Minio::start();
+        let name = server.bucket();
+        Destination::Bucket(server, name)
+    }
+
+    fn name(&self) -> String {
+        match self {
+            Destination::Database(server, _) => format!("{:?}", server.flavour),
+            Destination::Bucket(..) => "MinIO".to_owned(),
+        }
+    }
+
+    /// Returns a sink for the table `trades`.
+    fn sink(&self, columns: &Value) -> Value {
+        match self {
+            Destination::Database(server, name) => {
+                json!({ "mysql": { "url": { "value": server.url(name) }, "table": "trades", "columns": columns } })
+            }
+            Destination::Bucket(server, name) => json!({ "s3": {
+                "url": format!("s3://{name}/trades"), "endpoint": server.endpoint(), "every": "1s", "columns": columns,
+                "access_key": { "value": ACCESS_KEY }, "secret_key": { "value": SECRET_KEY },
+            } }),
+        }
+    }
+
+    /// Queries the table `trades` with the server's own client, or with DuckDB.
+    fn query(&self, sql: &str) -> String {
+        match self {
+            Destination::Database(server, name) => server.sql(name, sql),
+            Destination::Bucket(server, name) => {
+                server.query(name, &format!("CREATE VIEW trades AS FROM 'trades/*/*.parquet'; {sql}"))
+            }
+        }
+    }
+}

@@ -1,0 +1,61 @@
+//! Many flows that would each collect records for an hour share the node's memory limit.
+
+use futures_util::future::join_all;
+use serde_json::json;
+use tenure_connect::pipeline::memory::MAX_BUFFERED_BYTES;
+use tenure_testbed::{
+    minio::{ACCESS_KEY, SECRET_KEY},
+    size::size,
+};
+use tokio::{io::AsyncWriteExt, net::TcpListener, time::timeout};
+
+use super::Destination;
+use crate::support::{
+    cluster::{TIMEOUT, figure},
+    node::Node,
+};
+
+const RECORD_BYTES: usize = 8 * 1024;
+const TOTAL_BYTES: usize = 3 * MAX_BUFFERED_BYTES;
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn files_are_written_early_when_memory_is_short() {
+    let (destination, flows) = (Destination::bucket(), size(40, 2_000));
+    let env = [("AWS_ACCESS_KEY_ID", ACCESS_KEY), ("AWS_SECRET_ACCESS_KEY", SECRET_KEY)];
+    let (node, listener) = (Node::start_with(&env, "").await, TcpListener::bind("127.0.0.1:0").await.expect("a port"));
+    let source = json!({ "tcp": { "address": listener.local_addr().expect("an address").to_string() } });
+    let own = &destination.sink(&json!({}))["s3"];
+    let sink = json!({ "s3": { "url": own["url"], "endpoint": own["endpoint"], "every": "1h" } });
+    let flow = |n| json!({ "id": format!("f{n}"), "source": source, "codec": { "lines": {} }, "sink": sink });
+    assert_eq!(node.api.apply(&Vec::from_iter((0..flows).map(flow))).await.expect("a response").failed, 0);
+    let mut readers = Vec::new();
+    while readers.len() < flows {
+        readers.push(timeout(TIMEOUT, listener.accept()).await.expect("a flow connects").expect("a connection").0);
+    }
+
+    let (idle, records) = (node.peak_memory(), TOTAL_BYTES / RECORD_BYTES / flows);
+    let record = "x".repeat(RECORD_BYTES) + "\n";
+    for _ in 0..records {
+        let sent = timeout(TIMEOUT, join_all(readers.iter_mut().map(|it| it.write_all(record.as_bytes())))).await;
+        assert!(sent.expect("the flows keep reading").iter().all(Result::is_ok));
+    }
+    // A flow whose connection has closed would write its records in any case, so keep them open while most are stored.
+    let stored = async |tenths: usize| {
+        let stored =
+            async || node.api.metric("tenure_records_settled_total").await.ok().flatten().unwrap_or(0.0) as usize;
+        node.until(&format!("{tenths}0% of the records are stored"), async || {
+            stored().await * 10 >= records * flows * tenths
+        })
+        .await;
+    };
+    for tenths in 1..=10 {
+        if tenths > 7 {
+            readers.clear();
+        }
+        stored(tenths).await;
+    }
+    let (growth, limit) = (node.peak_memory() - idle, MAX_BUFFERED_BYTES as u64 >> 20);
+    figure(format!("{flows} flows, {} MiB of records: memory grew by {growth} MiB from {idle} MiB", TOTAL_BYTES >> 20));
+    assert!(growth < 2 * limit, "the limit counts the records, and their copies may double it");
+    assert_eq!(destination.query("SELECT count(*) FROM trades"), (records * flows).to_string());
+}
