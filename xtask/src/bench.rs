@@ -3,6 +3,7 @@
 use crate::{
     brokers, debian, edc, mongodb,
     released::{self, Profile},
+    sinks,
     steps::{self, Failed, run_with},
 };
 
@@ -14,19 +15,21 @@ enum Need {
     ReleaseIfAvailable(&'static str),
     /// MongoDB, which is installed if necessary.
     MongoDb,
-    /// MongoDB, if it is already installed. Otherwise the benchmark reports what it leaves out.
-    MongoDbIfInstalled,
+    /// MongoDB and MySQL, if they are already installed. Otherwise the benchmark reports what it leaves out.
+    DatabasesIfInstalled,
     /// EDC's data plane, which is downloaded if necessary.
     EdcDataPlane,
     /// The message brokers and their own clients, which are installed if necessary.
     Brokers,
+    /// MySQL, MariaDB, MinIO and DuckDB, which are installed if necessary.
+    Sinks,
 }
 
 /// The release that the benchmarks' goals refer to.
 const REFERENCE: Need = Need::Release("0.2.0");
 
 const BENCHMARKS: &[(&str, &[Need])] = &[
-    ("slow_feeds", &[REFERENCE, Need::MongoDbIfInstalled]),
+    ("slow_feeds", &[REFERENCE, Need::DatabasesIfInstalled]),
     ("many_tables", &[REFERENCE, Need::ReleaseIfAvailable("0.1.0")]),
     ("large_fleet", &[REFERENCE]),
     ("copy", &[REFERENCE]),
@@ -39,6 +42,7 @@ const BENCHMARKS: &[(&str, &[Need])] = &[
     ("dps", &[]),
     ("edc", &[Need::EdcDataPlane]),
     ("brokers", &[Need::Brokers]),
+    ("sinks", &[Need::Sinks]),
 ];
 
 /// Builds and runs the named benchmark, or all of them.
@@ -69,9 +73,11 @@ fn programs(needs: &[Need], releases: Option<&str>) -> Result<Vec<(String, Strin
                 versions.extend(released::named(version)?.is_available(Profile::Release).then_some(version));
             }
             Need::MongoDb => programs.push((mongodb::VARIABLE.to_owned(), mongodb::program()?)),
-            Need::MongoDbIfInstalled => {
+            Need::DatabasesIfInstalled => {
                 programs.extend(mongodb::installed().map(|path| (mongodb::VARIABLE.to_owned(), path)));
+                programs.extend(sinks::MYSQL.installed().map(|dir| (sinks::MYSQL.variable.to_owned(), dir)));
             }
+            Need::Sinks => programs.extend(sinks::for_benchmark()?),
             Need::Brokers => programs.extend(brokers::for_benchmark()?),
             Need::EdcDataPlane => {
                 debian::require(&[debian::POSTGRESQL, debian::IP])?;

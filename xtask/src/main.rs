@@ -53,7 +53,7 @@ Development tasks. Plain `cargo test` runs the quick tests; CONTRIBUTING.md desc
       --edc CLASSPATH  use this control plane instead; the variable TENURE_EDC_DPS does the same
       --edc-version V  download this version of EDC instead of 0.18.0
   cargo xtask bench    run the benchmarks, or the one named: slow_feeds, many_tables, large_fleet, copy, failover,
-                       insert_many, cold_start, dashboard, catalog, directors, dps, edc, brokers
+                       insert_many, cold_start, dashboard, catalog, directors, dps, edc, brokers, sinks
   cargo xtask dist     build a tarball, a Debian package and, if possible, an image in target/dist, and run their demos;
                        `--tested` packs the binary that the tests built
   cargo xtask deploy   check the files in deploy/ with docker-compose, helm, cfn-lint and promtool; gets them with
@@ -82,7 +82,7 @@ each one in crates/tenure/benches gives the defaults:
   TENURE_TEST_PROGRAM          another binary to measure as the current build
   TENURE_BENCH_SINK_OPTIONS    fields to add to the current build's sinks, such as {\"linger\": \"1s\"}
   TENURE_BENCH_SECONDS         the length of a measurement (slow_feeds, many_tables, large_fleet, edc, brokers)
-  TENURE_BENCH_SHAPES          some of postgres,wss,sqlite,mongodb (slow_feeds)
+  TENURE_BENCH_SHAPES          some of postgres,wss,sqlite,mongodb,mysql (slow_feeds) or mysql,mariadb,s3 (sinks)
   TENURE_BENCH_PARTS           some of postgres,stdout,idle (brokers)
   TENURE_BENCH_SOURCES         some of mqtt,nats,kafka (brokers)
   TENURE_BENCH_RECORD_BYTES    the size of a record (slow_feeds)
@@ -91,7 +91,7 @@ each one in crates/tenure/benches gives the defaults:
   TENURE_BENCH_RATE            the records per second of each feed (many_tables, failover)
   TENURE_BENCH_ROUND_TRIP_MS   the round trip to the database (many_tables)
   TENURE_BENCH_WORKERS         the number of workers (large_fleet)
-  TENURE_BENCH_ROWS            the rows in one run (copy, brokers)
+  TENURE_BENCH_ROWS            the rows in one run (copy, brokers, sinks)
   TENURE_BENCH_MEGABYTES       the size of the file (edc)
   TENURE_BENCH_KILLS           the number of kills (failover, edc)
   TENURE_BENCH_MOVES           the number of moves (failover)

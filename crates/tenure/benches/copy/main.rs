@@ -14,7 +14,6 @@
 
 #[path = "../harness/mod.rs"]
 mod harness;
-mod flood;
 
 use std::{
     ops::Range,
@@ -24,15 +23,13 @@ use std::{
 use serde_json::{Value, json};
 use tenure_testbed::server::Postgres;
 
-use crate::{
+use crate::harness::{
+    contestants::{BASELINE, Contestant, in_turn},
+    cpu,
     flood::{FIRST_SEQ, FeedFormat, Flood},
-    harness::{
-        contestants::{BASELINE, Contestant, in_turn},
-        cpu,
-        nodes::{Nodes, URL_VARIABLE},
-        postgres::SinkDatabase,
-        results::{Goal, Results},
-    },
+    nodes::{Nodes, URL_VARIABLE},
+    postgres::SinkDatabase,
+    results::{Goal, Results},
 };
 
 /// The interval for checking whether the last row is committed. It adds less than one per cent to a run.

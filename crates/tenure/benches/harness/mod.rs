@@ -20,6 +20,7 @@
 pub(crate) mod contestants;
 pub(crate) mod cpu;
 pub(crate) mod feeds;
+pub(crate) mod flood;
 pub(crate) mod nodes;
 pub(crate) mod postgres;
 pub(crate) mod records;

@@ -17,7 +17,7 @@ pub(crate) fn number(name: &str) -> Option<usize> {
     name.strip_prefix('f')?.parse().ok()
 }
 
-/// Returns the `columns` of a PostgreSQL or SQLite sink.
+/// Returns the `columns` of an SQL sink.
 pub(crate) fn columns() -> Value {
     let column = |field: &str, kind: &str| json!({ "at": format!("/{field}"), "type": kind });
     json!({

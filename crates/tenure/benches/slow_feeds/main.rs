@@ -8,9 +8,9 @@
 //! In addition to the variables in `harness/mod.rs`, these environment variables apply:
 //!
 //! - `TENURE_BENCH_SHAPES`: the shapes to measure, separated by commas. The default is all of them: `postgres`, `wss`
-//!   (WebSockets over TLS with 300-byte records, into PostgreSQL), `sqlite` and `mongodb`.
-//! - `TENURE_BENCH_FEEDS`: the numbers of feeds, separated by commas. The default is `10000,1000` for `postgres`, and
-//!   `1000` for the other shapes.
+//!   (WebSockets over TLS with 300-byte records, into PostgreSQL), `sqlite`, `mongodb` and `mysql`.
+//! - `TENURE_BENCH_FEEDS`: the numbers of feeds, separated by commas. The default is `10000,1000` for `postgres` and
+//!   `mysql`, and `1000` for the other shapes.
 //! - `TENURE_BENCH_SECONDS`: how long costs are measured in each run. The default is 5. Latency is measured afterwards,
 //!   for half as long.
 //! - `TENURE_BENCH_RECORD_BYTES`: the approximate size of a record, at least 100. The default is 300 for `wss`, and 100
@@ -22,6 +22,8 @@ mod database;
 mod latency;
 #[cfg(feature = "mongodb")]
 mod mongodb;
+#[cfg(feature = "mysql")]
+mod mysql;
 mod postgres;
 mod sqlite;
 
@@ -43,7 +45,7 @@ use crate::{
     },
 };
 
-const SHAPES: [&str; 4] = ["postgres", "wss", "sqlite", "mongodb"];
+const SHAPES: [&str; 5] = ["postgres", "wss", "sqlite", "mongodb", "mysql"];
 /// Time for which records flow before the measurement. It is long enough for every feed to send its first record, and
 /// for the node to write the start of every flow to the gap ledger, which is a cost that does not recur.
 const WARM_UP_PERIOD: Duration = Duration::from_secs(15);
@@ -85,7 +87,7 @@ async fn main() {
     }
     let contestants = Contestant::all(&[]);
     for shape in selected {
-        let default: &[usize] = if shape == "postgres" { &[10_000, 1_000] } else { &[1_000] };
+        let default: &[usize] = if ["postgres", "mysql"].contains(&shape) { &[10_000, 1_000] } else { &[1_000] };
         for feeds in harness::sizes("TENURE_BENCH_FEEDS", default) {
             let is_wss = shape == "wss";
             let record_bytes =
@@ -101,7 +103,13 @@ async fn main() {
                     Ok(database) => compare(database, &plan, &contestants, &[]).await,
                     Err(why) => println!("\nMongoDB is left out, because {why}"),
                 },
-                _ => println!("\nMongoDB is left out, because this build lacks the cargo feature `mongodb`"),
+                "mysql" if env::var_os("TENURE_MYSQL_BIN").is_none() => {
+                    println!("\nMySQL is left out; install it with `cargo xtask mysql`")
+                }
+                // No release has this sink.
+                #[cfg(feature = "mysql")]
+                "mysql" => compare(mysql::MySql::start().await, &plan, &contestants[..1], &[]).await,
+                _ => println!("\n{shape} is left out, because this build lacks the cargo feature of that name"),
             }
         }
     }

@@ -1,6 +1,7 @@
 //! A feed server that sends records as fast as its readers accept them, and uses very little CPU time itself.
 //!
-//! A reader sends `FROM <first> TO <last> AFTER <position>`, and receives that range of sequence numbers.
+//! A reader sends `FROM <first> TO <last> AFTER <position>`, and receives that range of sequence numbers. If the line
+//! ends with `CLOSE`, the server then closes the connection.
 
 use std::{
     io::{self, BufRead, BufReader, Read, Write},
@@ -98,7 +99,7 @@ impl Records {
         Records { text, starts, seq_offset: if format == FeedFormat::Csv { 0 } else { r#"{"seq":"#.len() } }
     }
 
-    /// Sends the range of records that the reader requests, then waits for the reader to disconnect.
+    /// Sends the range of records that the reader requests.
     fn serve(mut self, mut reader: TcpStream) -> io::Result<()> {
         let mut hello = String::new();
         BufReader::new(&reader).read_line(&mut hello)?;
@@ -114,7 +115,7 @@ impl Records {
             reader.write_all(&self.text[self.starts[from as usize]..self.starts[to as usize + 1]])?;
             next += to - from + 1;
         }
-        reader.read_to_end(&mut Vec::new()).map(drop)
+        if hello.ends_with("CLOSE\n") { Ok(()) } else { reader.read_to_end(&mut Vec::new()).map(drop) }
     }
 
     fn renumber(&mut self, thousands: u64) {
