@@ -97,6 +97,11 @@ impl Minio {
         duckdb(dir.path(), sql)
     }
 
+    /// Freezes the server's process, or lets it continue.
+    pub fn set_frozen(&self, is_frozen: bool) {
+        self.daemon.signal(if is_frozen { Signal::STOP } else { Signal::CONT });
+    }
+
     /// Kills the server, and keeps its data.
     pub fn kill(&self) {
         self.daemon.stop(Signal::KILL);

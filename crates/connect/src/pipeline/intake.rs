@@ -157,7 +157,12 @@ impl Intake {
         self.is_file_full = self.share.is_for_files && self.share.is_file_full(self.weight());
     }
 
-    fn waiting(&self) -> usize {
+    /// Returns the number of records that were passed to the sink and have not been committed.
+    pub(super) fn unconfirmed(&self) -> usize {
+        if self.sent > 0 { self.sent_records } else { 0 }
+    }
+
+    pub(super) fn waiting(&self) -> usize {
         self.pending.rows.len() + self.pending.rejected.len()
     }
 

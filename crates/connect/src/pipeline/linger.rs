@@ -8,10 +8,7 @@
 use std::{task::Context, time::Duration};
 
 use futures_util::future::maybe_done;
-use tenure_core::{
-    flow::{Exit, files::upload_offset},
-    moment::Moment,
-};
+use tenure_core::{flow::Exit, moment::Moment};
 
 use super::{MIN_WINDOW_RECORDS, RunningPipeline};
 
@@ -20,16 +17,16 @@ impl RunningPipeline {
     pub(super) fn lingers(&mut self, cx: &mut Context<'_>) -> bool {
         let world = &self.parts.world;
         let Some(linger) = self.settings.linger.get().filter(|linger| !linger.is_zero()) else { return false };
-        if self.is_urgent() || self.ending.is_some() {
+        if self.is_urgent() || self.ending.is_some() || self.is_file_watched() {
             return false;
         }
-        let timer = self.linger_timer.get_or_insert_with(|| {
-            let offset = self.parts.sink.file_period().map(|period| upload_offset(&self.parts.grant.flow, period));
-            let now = world.now().after(offset.unwrap_or_default());
+        if self.linger_timer.is_none() {
+            let (period, offset) = self.file_schedule().unwrap_or((linger, Duration::ZERO));
+            let now = world.now().after(offset);
             // Fuse the timer, because it may fire while the previous batch is still being written.
-            Box::pin(maybe_done(world.sleep(next_multiple(now, linger).since(now))))
-        });
-        timer.as_mut().poll(cx).is_pending()
+            self.linger_timer = Some(Box::pin(maybe_done(world.sleep(next_multiple(now, period).since(now)))));
+        }
+        self.linger_timer.as_mut().is_some_and(|timer| timer.as_mut().poll(cx).is_pending())
     }
 
     /// Whether the sink may delay the next batch to commit it together with other flows' batches.

@@ -120,6 +120,7 @@ impl RunningPipeline {
         if let Some(progress) = self.messages.as_mut().filter(|_| !self.intake.is_empty()) {
             progress.read = progress.submitted;
         }
+        self.warn_of_dropped_records(self.intake.waiting());
         self.intake.discard();
     }
 

@@ -87,9 +87,10 @@ impl HolderTimeouts {
 /// waiting for the holder.
 fn timer(records: &Records<'_>, cluster_state: &ClusterState, settings: &Settings) -> Option<(Revision, Duration)> {
     let assignment = records.assignment?;
+    let flush = || records.flow.value.document.sink.extra_flush_time();
     let timeout = match records.lifecycle(cluster_state) {
-        Lifecycle::Moving { .. } => settings.handover_timeout,
-        Lifecycle::Halting { .. } => settings.stop_timeout,
+        Lifecycle::Moving { .. } => settings.handover_timeout + flush(),
+        Lifecycle::Halting { .. } => settings.stop_timeout + flush(),
         Lifecycle::Closing { .. } => settings.close_timeout,
         Lifecycle::Unassigned { .. }
         | Lifecycle::Running { .. }

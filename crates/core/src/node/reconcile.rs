@@ -226,7 +226,7 @@ impl NodeMachine {
         let span = match (is_urgent, flush) {
             (true, _) => self.urgent_span(),
             (false, false) => self.setup.timing.stop_budget,
-            (false, true) => FLUSH_TIMEOUT,
+            (false, true) => FLUSH_TIMEOUT + order.flow.document.sink.extra_flush_time(),
         };
         let by = now.after(span).min(latest);
         self.timers.insert((by.after(STUCK_CHECK_DELAY), flow.clone()));

@@ -270,6 +270,11 @@ impl Tracked {
             );
             return Some(Reason::new(Code::BadRecords, detail));
         }
+        if matches!(&local.stage, Stage::Running { order, .. } if order.flow.document.sink.settings().writes_files()) {
+            let detail =
+                format!("{} bad records were rejected; `tenure flow rejected` lists them{latest}", self.rejected);
+            return Some(Reason::new(Code::BadRecords, detail));
+        }
         let kept = match self.rejected {
             count if count > MAX_REJECTED_PER_FLOW as u64 => {
                 format!("{count} bad records were rejected; the newest {MAX_REJECTED_PER_FLOW} are kept")

@@ -3,6 +3,7 @@
 mod commands;
 mod failover;
 mod s3_memory;
+mod s3_pace;
 
 use serde_json::{Value, json};
 use tenure_testbed::{

@@ -191,8 +191,8 @@ impl S3Sink {
             ];
         }
         let delay = format!(
-            "delay: a record waits in the node's memory for up to {every} before it is in a file; if the node dies, \
-             the waiting records are lost unless the feed can resume from a position"
+            "delay: a record waits in the node's memory for up to {every} before it is in a file; if the node dies \
+             or a stopping flow cannot upload in time, the waiting records are lost unless the feed can resume"
         );
         let (period, cause) = match source.poll_interval {
             Some(interval) => (interval, "one for each response with new records".to_owned()),
@@ -245,6 +245,10 @@ impl SinkSettings for S3Sink {
         Vec::new()
     }
 
+    fn writes_files(&self) -> bool {
+        true
+    }
+
     fn uses_aws_credentials(&self) -> bool {
         self.access_key.is_none() || self.secret_key.is_none()
     }
@@ -262,7 +266,8 @@ impl SinkSettings for S3Sink {
     }
 
     fn fencing_reason(&self) -> &'static str {
-        "the store creates each file name only once, and a new holder takes the flow's next name before it reads the feed"
+        "the store creates each file name only once, and a new holder takes the flow's next name \
+         before it reads the feed"
     }
 
     fn notes(&self, document: &Document) -> Vec<String> {

@@ -13,6 +13,9 @@ use crate::{
 /// Maximum value of a sink's `linger`. Rows that are waiting exist only in the node's memory.
 pub const MAX_LINGER_PERIOD: Duration = Duration::from_secs(60);
 
+/// The additional time that a stopping flow gets for uploading its last file.
+const LAST_FILE_TIMEOUT: Duration = Duration::from_secs(30);
+
 /// The settings of one kind of sink. Guarantees, `tenure explain`, catalogs and the handling of secrets all get their
 /// knowledge of a sink from this trait.
 pub trait SinkSettings {
@@ -28,6 +31,11 @@ pub trait SinkSettings {
 
     /// Returns the paths of the files that the sink uses on the node, other than secrets.
     fn files(&self) -> Vec<&str>;
+
+    /// True if the sink collects records for minutes, and stores each batch as a file.
+    fn writes_files(&self) -> bool {
+        false
+    }
 
     /// True if the sink signs its requests with the node's own AWS credentials.
     fn uses_aws_credentials(&self) -> bool {
@@ -115,6 +123,11 @@ impl Sink {
     /// Returns the sink's table or collection, if it has one.
     pub fn table(&self) -> Option<Table<'_>> {
         self.settings().table()
+    }
+
+    /// Returns how much longer than usual a stopping flow may take to store the records that it has read.
+    pub fn extra_flush_time(&self) -> Duration {
+        if self.settings().writes_files() { LAST_FILE_TIMEOUT } else { Duration::ZERO }
     }
 
     pub(in crate::flow::spec) fn check(&self, document: &Document, problems: &mut ProblemList) {

@@ -1,0 +1,84 @@
+//! A flow that collects records for an hour, from a feed that cannot send them again.
+
+use std::{
+    process::{Command, Stdio},
+    time::Duration,
+};
+
+use serde_json::json;
+use tenure_core::node::FLUSH_TIMEOUT;
+use tokio::{
+    io::{AsyncReadExt, AsyncWriteExt},
+    net::{TcpListener, TcpStream},
+    time::{sleep, timeout},
+};
+
+use super::Destination;
+use crate::support::{
+    cluster::TIMEOUT,
+    node::{Node, program, records},
+};
+
+/// Starts the flow, and returns its node and the feed's end of its connection.
+async fn start(destination: &Destination) -> (Node, TcpStream) {
+    let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+    let source = json!({ "tcp": { "address": listener.local_addr().expect("an address").to_string() } });
+    let mut sink = destination.sink(&json!({ "seq": { "at": "/seq", "type": "bigint" } }));
+    sink["s3"]["every"] = "1h".into();
+    let node = Node::running(&json!({ "id": "f", "source": source, "codec": { "ndjson": {} }, "sink": sink })).await;
+    (node, timeout(TIMEOUT, listener.accept()).await.expect("the flow connects").expect("a connection").0)
+}
+
+async fn reaches(node: &Node, metric: &str, value: usize) {
+    node.until(&format!("{metric} is {value}"), async || {
+        node.api.metric(metric).await.ok().flatten() >= Some(value as f64)
+    })
+    .await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_suspension_waits_for_a_slow_last_upload_which_is_no_gap() {
+    let destination = Destination::bucket();
+    let (Destination::Bucket(server, _), (node, mut feed)) = (&destination, start(&destination).await) else {
+        unreachable!()
+    };
+    feed.write_all(records(1..=1).as_bytes()).await.expect("the flow reads");
+    reaches(&node, "tenure_records_settled_total", 1).await;
+    feed.write_all(records(2..=9).as_bytes()).await.expect("the flow reads");
+    reaches(&node, "tenure_bytes_received_total", records(1..=9).len()).await;
+
+    server.set_frozen(true);
+    let delay_upload = async {
+        timeout(TIMEOUT, feed.read_u8()).await.expect("the flow disconnects").expect_err("the flow sends nothing");
+        sleep(FLUSH_TIMEOUT + Duration::from_secs(2)).await;
+        server.set_frozen(false);
+    };
+    let (_response, ()) = tokio::join!(node.api.tell("f", "suspend"), delay_upload);
+    node.until("the flow is suspended", async || node.view().await["state"] == "suspended").await;
+    assert_eq!(destination.query("SELECT count(*), max(seq) FROM trades"), "9\t9");
+    node.until("the suspension is recorded", async || node.cli("flow history f").1.contains("(suspended)")).await;
+    assert!(!node.cli("flow history f").1.contains("sink_stalled"));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn bad_values_and_tailed_records_appear_without_waiting_for_the_period() {
+    let destination = Destination::bucket();
+    let (node, mut feed) = start(&destination).await;
+    feed.write_all(b"{\"seq\":\"x\"}\n").await.expect("the flow reads");
+    node.reports("`tenure flow rejected` lists them").await;
+    tokio::spawn(async move {
+        while feed.write_all(records(7..=7).as_bytes()).await.is_ok() {
+            sleep(Duration::from_millis(50)).await;
+        }
+    });
+    reaches(&node, "tenure_records_settled_total", 1).await;
+    let mut tail = Command::new(program());
+    let mut tail = tail
+        .args(["flow", "tail", "f", "--records", "100"])
+        .env("TENURE_SERVER", node.plan.api.to_string())
+        .stdout(Stdio::null())
+        .spawn()
+        .expect("the command starts");
+    node.until("the command has printed its records", async || tail.try_wait().expect("a status").is_some()).await;
+    assert!(tail.wait().expect("a status").success());
+}
