@@ -63,6 +63,16 @@ enum Origin {
 }
 
 impl Origin {
+    /// Encodes a value that was noted as text before its column got `base64: true`.
+    fn to_base64(&self, text: &str) -> Option<String> {
+        if !matches!(self, Origin::Meta(MetaName::Headers)) {
+            return Some(STANDARD.encode(text));
+        }
+        let mut headers: BTreeMap<String, Option<String>> = serde_json::from_str(text).ok()?;
+        headers.values_mut().flatten().for_each(|value| *value = STANDARD.encode(&*value));
+        serde_json::to_string(&headers).ok()
+    }
+
     /// Returns the key in a note. It does not depend on the column's name, which may change before a replay.
     fn key(&self, is_base64: bool) -> String {
         let form = if is_base64 { "base64 " } else { "" };
@@ -228,6 +238,7 @@ impl ArrivalColumns {
                 (_, Some(Some(encoded))) if column.wants_base64 || error.contains(NEEDS_BASE64) => {
                     (encoded.clone(), ValueForm::Base64)
                 }
+                (Some(Some(text)), _) => (column.origin.to_base64(text).ok_or(NOT_STORED)?, ValueForm::Base64),
                 _ => return Err(NOT_STORED),
             };
         }
@@ -238,4 +249,22 @@ impl ArrivalColumns {
 /// Returns the error of a rejected record without its note.
 pub(super) fn without_arrival_note(error: &str) -> &str {
     error.rsplit_once(NOTE).map_or(error, |(error, _)| error)
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_value_that_was_noted_as_text_can_be_replayed_as_base64() {
+        let columns = json!({ "a": { "meta": "key", "base64": true }, "b": { "meta": "headers", "base64": true } });
+        let sink = serde_json::from_value(json!({ "sqlite": { "path": "p", "table": "t", "columns": columns } }));
+        let mut columns = ArrivalColumns::of(&sink.unwrap()).unwrap();
+        let note = json!({ "key": "Bonn", "headers": r#"{"city":"Bonn","flag":null}"# });
+        assert_eq!(columns.restore(&format!("not a date{NOTE}{note}")), Ok(()));
+        let values = Vec::from_iter(columns.0.iter().filter_map(ArrivalColumn::value));
+        assert_eq!(values, ["Qm9ubg==", r#"{"city":"Qm9ubg==","flag":null}"#]);
+    }
 }
