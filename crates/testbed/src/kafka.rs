@@ -96,11 +96,6 @@ impl KafkaCluster {
         self.brokers[id - 1].wait_until_started();
     }
 
-    /// Sends a broker a signal, for example to freeze it.
-    pub fn signal(&self, id: usize, signal: Signal) {
-        self.brokers[id - 1].daemon.signal(signal);
-    }
-
     /// Creates a topic with settings such as `("cleanup.policy", "compact")`, and waits until it can be read. Every
     /// broker has a replica of every partition. With two brokers, broker 2 leads the even partitions, including 0.
     pub fn create_topic(&self, topic: &str, partitions: usize, configs: &[(&str, &str)]) {

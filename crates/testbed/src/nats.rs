@@ -105,11 +105,6 @@ impl NatsServer {
         self.daemon.wait_for_log("Server is ready");
     }
 
-    /// Sends the server a signal, for example to freeze it.
-    pub fn signal(&self, signal: Signal) {
-        self.daemon.signal(signal);
-    }
-
     /// Returns the loopback port for clients.
     pub fn port(&self) -> u16 {
         self.connector.port

@@ -37,7 +37,8 @@ async fn bad_and_unwanted_messages_are_counted_and_never_read_again(feed: &Feed)
     assert!(node.select("error", "tenure_rejected")[0].contains("17825792 bytes"));
     while_suspended(&node, || feed.publish(messages(2..=2)));
     stores(&node, 1..=2).await;
-    while_suspended(&node, || ());
+    while_suspended(&node, || feed.publish(messages(2..=2)));
+    stores(&node, [1, 2, 2]).await;
     assert_eq!((filtered().await, node.select("1", "tenure_rejected").len()), (Some(5_000.0), 5_001));
 }
 

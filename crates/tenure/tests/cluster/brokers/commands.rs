@@ -64,7 +64,7 @@ async fn a_catalog_runs_and_can_be_explained_tried_tailed_and_verified(feed: &Fe
         assert!(output.status.success() && text.contains("acme"), "{line}: {text}");
     }
     stores(&node, 1..=last).await;
-    assert!(!node.log().contains("closed the connection"), "`tenure try` has not taken over the flow's session");
+    assert!(!node.log().contains("uses the flow's client ID"), "`tenure try` has not taken over the flow's session");
     assert!(succeeds(&node, "verify -f c.json").contains("no violations"));
 }
 

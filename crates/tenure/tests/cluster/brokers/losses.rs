@@ -63,7 +63,7 @@ async fn retention_is_recorded_as_a_gap_or_stops_the_flow(feed: &Feed) {
     assert!(succeeds(&node, "flow history f").contains("150"));
 
     // The entry among the rejected records is not data, so a replay must not turn it into a row.
-    node.cli("flow rejected f --replay --yes");
+    assert!(succeeds(&node, "flow rejected f --replay --yes").contains("0 replayed, 1 rejected again"));
     assert!(matches!(&node.rejected()[..], [entry] if entry.starts_with("gap: ") && entry.contains(range)));
     stores(&node, (11..=50).chain(201..=300)).await;
 }
