@@ -1,6 +1,6 @@
 //! The data that a source provides about a message, apart from the message's bytes.
 
-/// Receives the name and the value of a header. Only Kafka has headers without a value.
+/// Receives the name and the value of a header. A header of Kafka or NATS may have no value.
 pub type HeaderVisitor<'v> = dyn FnMut(&[u8], Option<&[u8]>) + 'v;
 
 /// The headers of a message, and its place in a broker.

@@ -22,7 +22,7 @@ pub enum Replay {
     Depends,
     /// At least once. The position is stored outside the sink and may lag behind the sink's data, so some records may
     /// be sent again when the feed resumes. With the `bytes` codec, the entire body is sent again. An MQTT
-    /// broker sends the messages again that were not acknowledged.
+    /// broker sends the unacknowledged messages again.
     Repeats,
     /// At most once. Records that the upstream sends while no node is reading are lost.
     FireAndForget,

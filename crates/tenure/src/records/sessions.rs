@@ -123,7 +123,9 @@ pub async fn mark_leaving(
     store.commit(txn).await
 }
 
-/// Builds the transaction that stores a node's self-check results. It succeeds only if the node's store entry has not
+/// Builds the transaction that stores a node's self-check results and build features.
+///
+/// It succeeds only if the node's store entry has not
 /// changed since `seen` was read.
 pub fn put_self_check(
     name: &NodeName,

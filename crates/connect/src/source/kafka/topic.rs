@@ -41,7 +41,7 @@ pub(super) async fn discover(opening: &BrokerOpening) -> Result<(TopicState, Vec
         Ok::<_, Reason>((Some(connection), described))
     });
     let (mut bootstrap, (brokers, topic)) = first_success(attempts, NEXT_SERVER_DELAY).await.map_err(|errors| {
-        // A server that refuses the login says more than one that is down.
+        // A rejected login is a more useful error than an unreachable server.
         let clearest = errors.into_iter().min_by_key(|error| error.code == Code::SourceUnreachable);
         clearest.unwrap_or_else(|| failed("the flow has no `brokers`"))
     })?;

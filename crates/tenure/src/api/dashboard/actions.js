@@ -44,6 +44,9 @@ function suspendWarning(id) {
   if (!id || openFlow()?.id !== id) return "Feeds that can resume from a position lose no records.";
   const { mqtt, nats, kafka } = openFlow().spec?.source ?? {};
   if (mqtt) return "The broker queues messages while the flow is suspended, until its queue is full or the session expires.";
+  if ((nats || kafka) && openFlow().spec.sink?.stdout) {
+    return "A stdout sink stores no position, so the flow begins at its start setting when it resumes.";
+  }
   if (nats || kafka) return "The flow keeps its position, and later reads the messages that the broker still has.";
   const canResume = /\{position[|}]/.test(JSON.stringify(openFlow().spec?.source ?? ""));
   return canResume

@@ -18,9 +18,10 @@ use crate::{
 pub(in crate::cli) struct Seek {
     /// The ID of the flow.
     id: String,
-    /// The position of the last record that counts as read, as `tenure flow history` shows positions. A flow with
-    /// `position.session` needs a JSON array of the session and the position. A `nats` source takes a stream sequence,
-    /// and a `kafka` source the next offset of each partition, as in `0:1207,1:88`. Both take `earliest` and `latest`.
+    /// The position of the last record that counts as read, as `tenure flow history --output json` shows positions. A
+    /// flow with `position.session` needs a JSON array of the session and the position. A `nats` source takes a stream
+    /// sequence, and a `kafka` source the next offset of each partition, as in `0:1207,1:88`. Both take `earliest` and
+    /// `latest`.
     #[arg(allow_negative_numbers = true)]
     position: String,
     #[command(flatten)]
