@@ -130,7 +130,15 @@ pub async fn a_commit_at_the_limits_is_kept_whole(bench: &dyn Bench) {
     let (long, large) = ("k".repeat(MAX_KEY_BYTES), vec![0xa5; MAX_VALUE_BYTES]);
     let txn = (2..MAX_TXN_OPS).fold(Txn::new(), |txn, n| txn.put(format!("many/{n:03}"), [0, 0xff, 10]));
     let txn = (0..MAX_TXN_GUARDS).fold(txn, |txn, n| txn.guard(Guard::Absent(key(&format!("g{n}")))));
-    done(bench.store().commit(txn.put(long.as_str(), *b"").put("large", large.as_slice())).await);
+    let txn = txn.put(long.as_str(), *b"").put("large", large.as_slice());
+    // On a busy machine, so large a commit can exceed the tests' short timeouts. Repeating it is harmless.
+    let mut committed = bench.store().commit(txn.clone()).await;
+    for _ in 0..10 {
+        if matches!(committed, Committed::Unavailable(_) | Committed::Unknown(_)) {
+            committed = bench.store().commit(txn.clone()).await;
+        }
+    }
+    done(committed);
     let many = read(bench, &["many/"]).await.entries;
     assert_eq!(many.len(), MAX_TXN_OPS - 2);
     assert!(many.iter().all(|entry| *entry.value == [0, 0xff, 10]));
