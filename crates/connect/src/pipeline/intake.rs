@@ -153,6 +153,10 @@ impl Intake {
             || (waiting > 0 && self.share.is_exhausted())
     }
 
+    pub(super) fn is_for_files(&self) -> bool {
+        self.share.is_for_files
+    }
+
     fn check_file_size(&mut self) {
         self.is_file_full = self.share.is_for_files && self.share.is_file_full(self.weight());
     }

@@ -10,6 +10,6 @@ mod rejected;
 
 pub use self::{
     commit::{FILE_FORMAT_VERSION, FileClaim, FileCommit, FileRefusal},
-    pace::{BufferUse, MAX_FILE_BATCH_BYTES, upload_offset},
+    pace::{BufferUse, FileContents, MAX_FILE_BATCH_BYTES, SHORT_FILE_PERIOD, is_upload_stalled, upload_offset},
     rejected::RejectedPart,
 };

@@ -2,10 +2,35 @@
 
 use std::time::Duration;
 
-use crate::{id::FlowId, moment::Rng};
+use crate::{flow::gap::STALL_THRESHOLD, id::FlowId, moment::Rng};
 
 /// Maximum size of one file's records in memory. The record that crosses the limit is still accepted.
 pub const MAX_FILE_BATCH_BYTES: usize = 32 * 1024 * 1024;
+/// The period between files while a user is waiting to see the records.
+pub const SHORT_FILE_PERIOD: Duration = Duration::from_secs(2);
+
+/// The kinds of record in one or more batches.
+#[derive(Clone, Copy, Debug)]
+pub struct FileContents {
+    /// Whether there is a row.
+    pub has_rows: bool,
+    /// Whether there is a rejected record.
+    pub has_rejected: bool,
+}
+
+impl FileContents {
+    /// Returns true if this batch waits for at most [`SHORT_FILE_PERIOD`]. `stored` is what the flow has stored since
+    /// it started. Values are only checked when their file is written, so a user cannot know whether a document works
+    /// until the first row is stored.
+    pub fn is_awaited(self, stored: FileContents) -> bool {
+        !stored.has_rows && (self.has_rows || self.has_rejected && !stored.has_rejected)
+    }
+}
+
+/// Returns true if an upload that lasted for `took` counts as a gap. It does so only if it has held up the next file.
+pub fn is_upload_stalled(took: Duration, period: Duration, is_next_file_full: bool) -> bool {
+    took >= STALL_THRESHOLD && (took >= period || is_next_file_full)
+}
 
 /// How much memory a node uses for records that are not stored yet.
 #[derive(Clone, Copy, Debug)]
@@ -45,6 +70,14 @@ mod tests {
     fn one_busy_flow_among_idle_ones_fills_its_files() {
         let is_full = |bytes| BufferUse { held: bytes, limit: 256 << 20, file_flows: 10_000 }.is_file_full(bytes);
         assert_eq!([MAX_FILE_BATCH_BYTES - 1, MAX_FILE_BATCH_BYTES].map(is_full), [false, true]);
+    }
+
+    #[test]
+    fn a_slow_upload_is_a_stall_only_if_it_delays_the_next_file() {
+        let (slow, hour) = (STALL_THRESHOLD, Duration::from_secs(3600));
+        assert!(!is_upload_stalled(slow, hour, false));
+        assert!(is_upload_stalled(slow, hour, true) && is_upload_stalled(hour, hour, false));
+        assert!(!is_upload_stalled(slow / 2, slow / 4, true));
     }
 
     #[test]
