@@ -18,24 +18,21 @@ impl RunningPipeline {
     /// Returns the period between the flow's files, and the flow's offset within it.
     pub(super) fn file_schedule(&self) -> Option<(Duration, Duration)> {
         let every = self.file_period()?;
-        let period = if self.is_file_awaited() { every.min(SHORT_FILE_PERIOD) } else { every };
+        let period = if self.has_short_period { every.min(SHORT_FILE_PERIOD) } else { every };
         Some((period, upload_offset(&self.parts.grant.flow, period)))
     }
 
-    /// True if a user is waiting to see the records of the next file.
-    fn is_file_awaited(&self) -> bool {
+    /// True if a user is waiting to see the records of the next file. `tenure flow tail` shows records only when they
+    /// are written.
+    pub(super) fn is_file_awaited(&self) -> bool {
+        if !self.intake.is_for_files() {
+            return false;
+        }
         let (gauge, batch) = (&self.parts.gauge, &self.intake.pending);
         let next = FileContents { has_rows: !batch.rows.is_empty(), has_rejected: !batch.rejected.is_empty() };
         let [has_rows, has_rejected] =
             [&gauge.committed, &gauge.rejected].map(|count| count.load(Ordering::Relaxed) > 0);
-        next.is_awaited(FileContents { has_rows, has_rejected })
-    }
-
-    /// True if a file is due because `tenure flow tail` is watching, which shows records when they are written.
-    pub(super) fn is_file_watched(&self) -> bool {
-        self.intake.is_for_files()
-            && self.parts.gauge.tap().listener().is_some()
-            && self.parts.world.now().since(self.since) >= SHORT_FILE_PERIOD
+        next.is_awaited(FileContents { has_rows, has_rejected }) || gauge.tap().listener().is_some()
     }
 
     /// True if a write of this duration counts as a gap.

@@ -17,10 +17,12 @@ impl RunningPipeline {
     pub(super) fn lingers(&mut self, cx: &mut Context<'_>) -> bool {
         let world = &self.parts.world;
         let Some(linger) = self.settings.linger.get().filter(|linger| !linger.is_zero()) else { return false };
-        if self.is_urgent() || self.ending.is_some() || self.is_file_watched() {
+        if self.is_urgent() || self.ending.is_some() {
             return false;
         }
-        if self.linger_timer.is_none() {
+        let is_awaited = self.is_file_awaited();
+        if self.linger_timer.is_none() || is_awaited && !self.has_short_period {
+            self.has_short_period = is_awaited;
             let (period, offset) = self.file_schedule().unwrap_or((linger, Duration::ZERO));
             let now = world.now().after(offset);
             // Fuse the timer, because it may fire while the previous batch is still being written.

@@ -1,10 +1,17 @@
 //! Tests when a pipeline holds back a batch, and when it lets the sink delay a batch.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use serde_json::{Value, json};
-use tenure_connect::{pipeline::BATCH_RECORDS, stop::Stop};
-use tenure_core::flow::{Exit, OnLeaseLoss::RideThrough};
+use tenure_connect::{
+    pipeline::BATCH_RECORDS,
+    record::{
+        Batch, Rejected,
+        tap::{Redactor, Tap, TapListener},
+    },
+    stop::Stop,
+};
+use tenure_core::flow::{Exit, OnLeaseLoss::RideThrough, Spec};
 
 use super::stage::Stage;
 use crate::support::{grant, spec};
@@ -113,5 +120,43 @@ fn batches_do_not_shrink_because_of_the_time_that_tables_take() {
         after(&mut stage, 0);
         send(&mut stage, 0..2 * BATCH_RECORDS);
         assert_eq!(stage.log.take(), [format!("write 2: {rows} rows -> -")]);
+    }
+}
+
+/// Starts a flow that writes one file an hour, and keeps only the records 2 and 3.
+fn started_with_files() -> Stage {
+    let codec = json!({"ndjson": {"position": "/seq", "where": {"/seq": [2, 3]}}});
+    let sink = json!({"sqlite": {"path": "x", "table": "t", "columns": {"seq": "/seq"}}});
+    let document = json!({"id": "f", "source": tcp(), "codec": codec, "sink": sink});
+    let mut stage = Stage::new(spec(&document.to_string()), grant(RideThrough, 1));
+    stage.sink.set_file_period(Duration::from_secs(3600));
+    after(&mut stage, 0);
+    stage
+}
+
+#[test]
+fn the_first_row_gets_an_early_file_even_after_a_filtered_record() {
+    let mut stage = started_with_files();
+    send(&mut stage, [1]);
+    assert!(after(&mut stage, 5000).is_empty());
+    send(&mut stage, [2]);
+    assert_eq!(after(&mut stage, 2000), ["write 1: 2 -> 2"]);
+    send(&mut stage, [3]);
+    assert!(after(&mut stage, 5000).is_empty());
+    assert_eq!(after(&mut stage, 3_600_000), ["write 2: 3 -> 3"]);
+}
+
+#[test]
+fn a_tailed_row_gets_an_early_file_even_if_no_record_follows() {
+    struct Viewer;
+    impl TapListener for Viewer {
+        fn batch(&self, _: &Batch, _: &Arc<Spec>, _: Option<&Redactor>) {}
+        fn rejected_row(&self, _: usize, _: &Rejected) {}
+    }
+    let mut stage = started_with_files();
+    stage.gauge.set_tap(Tap::new(Viewer));
+    for seq in [2, 3] {
+        send(&mut stage, [seq]);
+        assert_eq!(after(&mut stage, 2000), [format!("write {}: {seq} -> {seq}", seq - 1)]);
     }
 }

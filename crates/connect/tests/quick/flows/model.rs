@@ -53,6 +53,7 @@ struct Model {
     /// Whether the sink is currently allowed to delay the most recent write.
     may_delay: bool,
     table_allowance: Duration,
+    file_period: Option<Duration>,
 }
 
 struct Fence {
@@ -94,6 +95,10 @@ impl ModelSink {
 
     pub(crate) fn set_table_allowance(&self, allowance: Duration) {
         self.0.lock().unwrap().table_allowance = allowance;
+    }
+
+    pub(crate) fn set_file_period(&self, period: Duration) {
+        self.0.lock().unwrap().file_period = Some(period);
     }
 
     pub(crate) fn rows(&self) -> Vec<String> {
@@ -226,6 +231,10 @@ impl FlowSink for ModelSink {
 
     fn begin_stop(&self) -> bool {
         self.0.lock().unwrap().allows_discard
+    }
+
+    fn file_period(&self) -> Option<Duration> {
+        self.0.lock().unwrap().file_period
     }
 
     fn hurry(&self, _: &FlowId) {
