@@ -9,5 +9,6 @@ pub(crate) mod page;
 pub(crate) mod partner;
 pub(crate) mod person;
 pub(crate) mod plane;
+pub(crate) mod receiver;
 pub(crate) mod upgraded;
 pub(crate) mod upstream;

@@ -3,7 +3,7 @@
 use std::{
     collections::BTreeSet,
     sync::{
-        Arc, Mutex,
+        Arc,
         atomic::{AtomicBool, Ordering},
     },
     thread::sleep,
@@ -15,26 +15,9 @@ use serde_json::{Value, json};
 use super::{completes, numbers};
 use crate::support::{
     node::{Node, records},
+    receiver::{receiver, sequence},
     upstream::{Upstream, header},
 };
-
-/// The bodies of the requests that a receiver has accepted, in order.
-type Accepted = Arc<Mutex<Vec<String>>>;
-
-/// Starts a receiver that responds with the status that `status` returns for a request's number and body.
-fn receiver(status: impl Fn(usize, &str) -> &'static str + Send + Sync + 'static) -> (Upstream, Accepted) {
-    let accepted = Accepted::default();
-    let bodies = Arc::clone(&accepted);
-    let receiver = Upstream::start(move |mut client| {
-        let (_, body) = client.request_with_body();
-        let status = status(client.number, &body);
-        if status.starts_with('2') {
-            bodies.lock().unwrap().push(body);
-        }
-        client.respond(status, "");
-    });
-    (receiver, accepted)
-}
 
 /// Returns a flow that sends the records 1 to `last` singly, and the upstream from which it can resume.
 fn forwarding(receiver: &Upstream, last: u64) -> (Value, Upstream) {
@@ -47,12 +30,6 @@ fn forwarding(receiver: &Upstream, last: u64) -> (Value, Upstream) {
         json!({ "id": "f", "source": upstream.tcp(), "codec": { "ndjson": { "position": "/seq" } }, "sink": sink }),
         upstream,
     )
-}
-
-async fn sequence(node: &Node, accepted: &Accepted, count: usize) -> Vec<String> {
-    node.until(&format!("{count} records are accepted"), async || accepted.lock().unwrap().len() >= count).await;
-    let seq = |body: &String| serde_json::from_str::<Value>(body).unwrap()["seq"].to_string();
-    accepted.lock().unwrap().iter().map(seq).collect()
 }
 
 #[tokio::test]
