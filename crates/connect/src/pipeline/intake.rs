@@ -45,8 +45,8 @@ pub(super) struct Intake {
     pub(super) decoder: Decoder,
     /// The next batch, which grows while the previous one is in flight.
     pub(super) pending: Batch,
-    /// Memory used by the rejected records in `pending`, in bytes.
-    rejected: usize,
+    /// Memory used by the rejected records and the positions of messages in `pending`, in bytes.
+    other_bytes: usize,
     /// Maximum number of records in `pending`. The byte limit is proportional to this value, and equals [`BATCH_BYTES`]
     /// when this value is [`BATCH_RECORDS`].
     window: usize,
@@ -99,7 +99,7 @@ impl Intake {
             has_position: committed.is_some(),
             decoder: Decoder::new(spec, committed.filter(|position| !position.0.is_empty())),
             pending: Batch::default(),
-            rejected: 0,
+            other_bytes: 0,
             window,
             is_file_full: false,
             sent: 0,
@@ -171,7 +171,7 @@ impl Intake {
     }
 
     fn weight(&self) -> usize {
-        self.pending.rows.weight() + self.rejected
+        self.pending.rows.weight() + self.other_bytes
     }
 
     /// Adjusts the batch size limit after the batch in flight was committed. `took` is the duration of the write.
@@ -202,7 +202,7 @@ impl Intake {
     pub(super) fn discard(&mut self) {
         self.has_discarded |= !self.is_empty();
         self.pending = Batch::default();
-        (self.rejected, self.is_file_full) = (0, false);
+        (self.other_bytes, self.is_file_full) = (0, false);
         self.ahead = VecDeque::new();
         self.ahead_bytes = 0;
     }
@@ -210,7 +210,7 @@ impl Intake {
     pub(super) fn take_batch(&mut self) -> Batch {
         (self.sent, self.sent_records) = (self.weight(), self.waiting());
         self.expected = if self.is_full() { self.pending.rows.extent() } else { Extent::default() };
-        (self.rejected, self.is_file_full) = (0, false);
+        (self.other_bytes, self.is_file_full) = (0, false);
         std::mem::take(&mut self.pending)
     }
 
@@ -264,6 +264,14 @@ impl Intake {
     pub(super) fn set_position(&mut self, position: Position, has_rows: bool, parts: &Parts) {
         self.pending.position = Some(position);
         self.note_position(Decoded { has_moved: true, rows: has_rows.into(), ..Decoded::default() }, parts);
+    }
+
+    /// Notes the source's own position after the last message, if the sink can resume within a batch.
+    pub(super) fn set_end_position(&mut self, position: impl FnOnce() -> Option<Position>) {
+        if let Some(end) = self.pending.last_message_end().filter(|end| end.position.is_none()) {
+            end.position = position();
+            self.other_bytes += end.position.as_ref().map_or(0, |position| position.0.len());
+        }
     }
 
     fn arrival_time(&self, parts: &Parts) -> Option<i64> {
@@ -376,7 +384,7 @@ impl Intake {
         for rejected in self.pending.rejected.iter_mut().rev().take(rejected) {
             self.secrets.iter().for_each(|secrets| secrets.redact_rejected(rejected));
             // A file has no limit on its number of records, so the overhead of each record counts.
-            self.rejected += if self.share.is_for_files { rejected.weight() } else { rejected.raw.len() };
+            self.other_bytes += if self.share.is_for_files { rejected.weight() } else { rejected.raw.len() };
         }
         self.check_file_size();
     }

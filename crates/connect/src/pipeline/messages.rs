@@ -68,6 +68,11 @@ impl RunningPipeline {
             // A source's position cannot point into a message, so such a source's messages are not split.
             result = message.map(|message| intake.take_message(message, progress.position.is_none(), parts));
             progress.read += u64::from(result.is_ok());
+            // An upstream that waits for acknowledgements does not resume from the position. A loss is reported only
+            // after its entire batch, so no earlier checkpoint may pass it.
+            if progress.position.is_some() && result.is_ok() && !self.settings.acknowledges && !progress.has_losses() {
+                intake.set_end_position(|| source.position());
+            }
         }
         if let Some(unread) = source.lag() {
             parts.gauge.set_lag(unread.saturating_add(progress.read - progress.acknowledged));

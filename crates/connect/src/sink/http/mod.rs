@@ -127,7 +127,7 @@ impl PushSink {
             about: position_scope(spec),
             layout,
             resumes,
-            is_redelivered: resumes && layout != BodyLayout::Record || spec.source.capabilities().acknowledges,
+            is_redelivered: resumes && layout != BodyLayout::Record || spec.source.capabilities().is_pushed,
             is_finite: spec.source.finite,
             has_gap: AtomicBool::new(false),
             partial_checkpoints: AtomicU64::new(0),

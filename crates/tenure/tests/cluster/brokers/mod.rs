@@ -17,6 +17,7 @@ macro_rules! for_brokers {
 mod bad_input;
 mod commands;
 mod failover;
+mod http_sink;
 mod kafka;
 mod logins;
 mod losses;

@@ -1,0 +1,44 @@
+//! Broker flows whose `http` sink sends one request for each record.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
+
+use serde_json::{Value, json};
+
+use super::{Feed, messages, reading, while_suspended};
+use crate::support::{
+    receiver::{receiver, sequence},
+    upstream::Upstream,
+};
+
+const ALL: [&str; 5] = ["1", "2", "3", "4", "5"];
+
+fn forwarding(feed: &Feed, receiver: &Upstream) -> Value {
+    let mut document = feed.flow(&json!({}));
+    document["sink"] = json!({ "http": { "url": receiver.url("http"), "body": "record" } });
+    document
+}
+
+for_brokers!(a_refused_record_is_retried_without_the_records_before_it: mqtt, nats);
+async fn a_refused_record_is_retried_without_the_records_before_it(feed: &Feed) {
+    let (receiver, accepted) = receiver(|number, _| if number == 3 { "400 Bad Request" } else { "200 OK" });
+    let node = reading(&forwarding(feed, &receiver)).await;
+    feed.publish([Vec::from_iter(messages(1..=5)).join("\n")]);
+    assert_eq!(sequence(&node, &accepted, 5).await, ALL);
+}
+
+for_brokers!(a_flow_that_stops_within_a_batch_resumes_after_the_last_accepted_message: nats, kafka);
+async fn a_flow_that_stops_within_a_batch_resumes_after_the_last_accepted_message(feed: &Feed) {
+    let is_down = Arc::new(AtomicBool::new(true));
+    let refuses = Arc::clone(&is_down);
+    let (receiver, accepted) = receiver(move |_, body| {
+        if body.contains(":5}") && refuses.load(Ordering::Relaxed) { "503 Service Unavailable" } else { "200 OK" }
+    });
+    feed.publish(messages(1..=5));
+    let node = reading(&forwarding(feed, &receiver)).await;
+    node.until("record 5 is retried", async || receiver.requests().len() >= 6).await;
+    while_suspended(&node, || is_down.store(false, Ordering::Relaxed));
+    assert_eq!(sequence(&node, &accepted, 5).await, ALL);
+}
