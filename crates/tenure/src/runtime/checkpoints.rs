@@ -46,7 +46,7 @@ pub struct CheckpointWriter {
 struct PendingCheckpoint {
     checkpoint: Checkpoint,
     session: Validity,
-    /// Whether a pipeline that is shutting down is waiting for this checkpoint to be written.
+    /// Whether a pipeline that is starting or shutting down is waiting for this checkpoint to be written.
     is_awaited: bool,
 }
 
@@ -130,7 +130,7 @@ impl Checkpoints for CheckpointWriter {
         });
     }
 
-    fn flush(&self, flow: FlowId) -> BoxFuture<'static, ()> {
+    fn flush(&self, flow: FlowId) -> BoxFuture<'static, bool> {
         self.unwritten.send_if_modified(|pending| {
             pending.entry(flow.clone()).and_modify(|it| it.is_awaited = true);
             false
@@ -141,7 +141,7 @@ impl Checkpoints for CheckpointWriter {
             let is_over = |pending: &BTreeMap<FlowId, PendingCheckpoint>| {
                 pending.get(&flow).is_none_or(|it| world.now() >= it.session.get())
             };
-            drop(world.timeout(FLUSH_TIMEOUT, unwritten.wait_for(is_over)).await);
+            world.timeout(FLUSH_TIMEOUT, unwritten.wait_for(is_over)).await.is_some()
         })
     }
 }

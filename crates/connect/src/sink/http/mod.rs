@@ -20,7 +20,7 @@ use std::{
 };
 
 use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use futures_util::{FutureExt as _, future::BoxFuture};
 use tenure_core::{
     checkpoint::Checkpoint,
     flow::{
@@ -58,8 +58,8 @@ pub trait Checkpoints: Send + Sync {
     fn committed(&self, grant: &Grant, checkpoint: Checkpoint);
 
     /// Completes when the flow's queued checkpoint has been written, or when it is clear that the checkpoint cannot be
-    /// written at the moment.
-    fn flush(&self, flow: FlowId) -> BoxFuture<'static, ()>;
+    /// written at the moment. Returns false after a timeout, in which case another call may succeed.
+    fn flush(&self, flow: FlowId) -> BoxFuture<'static, bool>;
 }
 
 /// The endpoint that batches are sent to.
@@ -98,6 +98,9 @@ struct Push {
     /// A flow that resumes does not read single records again, because a smaller batch would not change their requests.
     is_redelivered: bool,
     is_finite: bool,
+    /// True until a source that chooses its own start has a checkpoint. Without one, the next holder of a flow with
+    /// `start: latest` would skip messages, so the first write waits for its checkpoint.
+    awaits_start: AtomicBool,
     /// Set when a finite feed contained a record that cannot be sent. The checkpoint then stops advancing. A restarted
     /// flow therefore reads that record again, instead of skipping it and finishing as if the feed were complete.
     has_gap: AtomicBool,
@@ -129,6 +132,7 @@ impl PushSink {
             resumes,
             is_redelivered: resumes && layout != BodyLayout::Record || spec.source.capabilities().is_pushed,
             is_finite: spec.source.finite,
+            awaits_start: AtomicBool::new(spec.source.capabilities().keeps_position),
             has_gap: AtomicBool::new(false),
             partial_checkpoints: AtomicU64::new(0),
             receiver,
@@ -146,9 +150,14 @@ impl FlowSink for PushSink {
     fn claim(&self, grant: &Grant) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
         let (push, grant) = (Arc::clone(&self.0), grant.clone());
         Box::pin(async move {
+            // An earlier run on this node may have ended before its start was saved.
+            if push.awaits_start.load(Ordering::Relaxed) {
+                push.save_start().await;
+            }
             let latest = push.checkpoints.latest(grant.flow.clone()).await.map_err(ClaimError::Failed)?;
             let Some(latest) = latest else { return Ok(Claimed { seq: 0, position: None }) };
             let position = latest.position_for(&grant, &push.about).map_err(ClaimError::Higher)?;
+            push.awaits_start.fetch_and(position.is_none(), Ordering::Relaxed);
             Ok(Claimed { seq: latest.seq, position: position.map(|text| Position(text.into())) })
         })
     }
@@ -176,6 +185,9 @@ impl FlowSink for PushSink {
             push.has_gap.fetch_or(push.is_finite && !batch.rejected.is_empty(), Ordering::Relaxed);
             if let Some(position) = batch.position {
                 push.checkpoint(&grant, seq, position);
+                if push.awaits_start.swap(false, Ordering::Relaxed) {
+                    push.save_start().await;
+                }
             }
             Written::Committed { rows: batch.rows.len() as u64, rejected: batch.rejected.len() as u64 }
         })
@@ -187,7 +199,7 @@ impl FlowSink for PushSink {
     }
 
     fn finish(&self) -> Option<BoxFuture<'static, ()>> {
-        Some(self.0.checkpoints.flush(self.0.flow.clone()))
+        Some(Box::pin(self.0.checkpoints.flush(self.0.flow.clone()).map(drop)))
     }
 
     fn warning(&self) -> Option<Reason> {
@@ -196,6 +208,13 @@ impl FlowSink for PushSink {
 }
 
 impl Push {
+    /// Waits until the queued checkpoint is in the store, or the node's session has ended.
+    async fn save_start(&self) {
+        while !self.checkpoints.flush(self.flow.clone()).await {
+            tracing::warn!(flow = %self.flow, "cannot save the flow's start position: the store timed out; retrying");
+        }
+    }
+
     async fn deliver_batch(&self, grant: &Grant, seq: u64, batch: &Batch) -> Result<(), Reason> {
         let body = match self.layout {
             BodyLayout::Lines => body::lines(&batch.rows),
