@@ -149,8 +149,15 @@ impl MqttSource {
     }
 }
 
+/// Removes the prefix of a shared subscription, which is not part of the topics that it matches.
+fn unshared(filter: &str) -> &str {
+    let in_group = filter.strip_prefix("$share/").and_then(|rest| Some(rest.split_once('/')?.1));
+    in_group.or(filter.strip_prefix("$queue/")).unwrap_or(filter)
+}
+
 /// True if some topic matches both filters.
 fn overlap(a: &str, b: &str) -> bool {
+    let (a, b) = (unshared(a), unshared(b));
     // A leading wildcard does not match a topic that starts with `$`.
     if a.starts_with('$') != b.starts_with('$') {
         return false;

@@ -40,6 +40,8 @@ fn a_mistake_in_a_source_is_named() {
         ("mqtt", json!({ "topics": [] }), "topics: must have 1 to"),
         ("mqtt", json!({ "topics": "a/#/b" }), "is not a topic filter"),
         ("mqtt", json!({ "topics": "m/+/p, m/+/q, m/a/#" }), "\"m/+/p\" and \"m/a/#\" can match the same topic"),
+        ("mqtt", json!({ "topics": "$share/g/m/#, m/a" }), "can match the same topic"),
+        ("mqtt", json!({ "topics": "$share/g/m, $queue/m" }), "can match the same topic"),
         ("mqtt", json!({ "tls_ca": "ca.pem" }), "has no effect without an mqtts:// URL"),
         ("mqtt", json!({ "password": secret }), "requires `user`"),
         ("mqtt", json!({ "session_expiry": "0s" }), "at least 1s"),
