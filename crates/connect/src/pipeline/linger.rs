@@ -17,7 +17,9 @@ impl RunningPipeline {
     pub(super) fn lingers(&mut self, cx: &mut Context<'_>) -> bool {
         let world = &self.parts.world;
         let Some(linger) = self.settings.linger.get().filter(|linger| !linger.is_zero()) else { return false };
-        if self.is_urgent() || self.ending.is_some() {
+        // A broker's loss is reported only once it is committed.
+        let has_losses = self.messages.as_ref().is_some_and(|progress| progress.has_losses());
+        if self.is_urgent() || self.ending.is_some() || has_losses {
             return false;
         }
         let is_awaited = self.is_file_awaited();

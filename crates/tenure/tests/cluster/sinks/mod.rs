@@ -2,6 +2,8 @@
 
 mod commands;
 mod failover;
+#[cfg(feature = "nats")]
+mod s3_broker;
 mod s3_memory;
 mod s3_pace;
 
