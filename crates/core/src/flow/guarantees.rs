@@ -133,7 +133,7 @@ impl fmt::Display for Fencing {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Fencing::Enforced => {
-                "enforced by the sink: a former holder's rows are refused in the transaction that would write them"
+                "enforced by the sink: a former holder's rows are refused in the commit that would write them"
             }
             Fencing::LeaseOnly => "by the lease only: a request that is already in flight may still arrive late",
         })

@@ -206,7 +206,7 @@ fn replay_because(spec: &Spec, promise: FlowGuarantees) -> String {
             }
         ),
         (Some(at), _) => format!(
-            "each record has its position at {at:?}, and the {} sink stores it in the same transaction as \
+            "each record has its position at {at:?}, and the {} sink commits it together with \
              the data; a record without a position can be stored twice",
             spec.sink.kind()
         ),

@@ -13,8 +13,8 @@ use crate::{
     flow::{
         guarantees::Replay,
         spec::{
-            Codec, ConnectorInfo, Document, MetaName, ProblemList, RowField, Secret, Span, check::check_tls_files,
-            is_default,
+            Codec, ConnectorInfo, Document, MetaName, PositionStore, ProblemList, RowField, Secret, Span,
+            check::check_tls_files, is_default,
         },
     },
     id::FlowId,
@@ -244,12 +244,17 @@ impl SourceSettings for MqttSource {
             "if the flow is disconnected or slow, the broker drops the messages that exceed its queue without \
              reporting it; Mosquitto queues 1,000 by default (max_queued_messages)"
                 .into(),
-            format!(
-                "no other client may use the client ID {:?}; if the broker loses that session, the flow reports `gap`",
-                self.client_id(&document.id)
-            ),
+            format!("no other client may use the client ID {:?}", self.client_id(&document.id)),
         ];
-        if document.sink.database().is_some() {
+        notes.push(match document.sink.capabilities().position {
+            PositionStore::Fenced | PositionStore::Checkpoint => {
+                "if the broker loses the session, the flow reports `gap`, unless its next login is interrupted".into()
+            }
+            PositionStore::Nowhere | PositionStore::Reader => "with this sink, a lost session is not detected".into(),
+        });
+        if document.sink.settings().writes_files() {
+            notes.push("each acknowledgement waits for an upload, so a busy topic can fill the broker's queue".into());
+        } else if document.sink.database().is_some() {
             notes
                 .push("a unique key and `on_conflict: skip` drop the records that are repeated after a failure".into());
         }
