@@ -7,6 +7,7 @@
 mod address;
 mod archive;
 mod claims;
+mod column;
 mod error;
 mod fence;
 mod gaps;

@@ -12,12 +12,12 @@ use std::{
 use tenure_core::flow::spec::{MySqlSink, OnConflict};
 
 use super::{
+    column::{StoredColumn, json_probe},
     error::{ErrorClass, NO_SUCH_TABLE, SqlError},
     kind::{Kind, declared},
     pool::Pool,
     session::{Reply, Session},
     sql::{TABLE_OPTIONS, identifier, table_name},
-    value,
 };
 use crate::{record::Row, sink::committer::Target};
 
@@ -48,7 +48,7 @@ pub(super) struct Shape {
 /// What the server says about a flow's table.
 pub(super) struct Layout {
     definition: String,
-    kinds: Vec<Kind>,
+    columns: Vec<StoredColumn>,
     /// The highest value of the column that the server numbers, if there is one.
     max_id: Option<i128>,
     /// The clause that follows the rows of an `INSERT`.
@@ -153,39 +153,39 @@ impl Shape {
         self.columns.iter().any(|column| column.eq_ignore_ascii_case(name))
     }
 
-    fn describe(&self) -> [String; 3] {
+    fn describe(&self) -> [String; 4] {
         let table = table_name(&self.table);
-        [show_create(&self.table), format!("SHOW COLUMNS FROM {table}"), format!("SHOW INDEX FROM {table}")]
+        [
+            show_create(&self.table),
+            format!("SHOW FULL COLUMNS FROM {table}"),
+            format!("SHOW INDEX FROM {table}"),
+            json_probe(),
+        ]
     }
 
     fn read_layout(&self, replies: &[Reply]) -> Result<Layout, SqlError> {
         let (definition, _) = definition(&self.table, &replies[0])?;
-        let stored = Vec::from_iter(replies[1].rows.iter().filter_map(|row| row.text(0).zip(row.text(1))));
-        let kind = |column: &str| match stored.iter().find(|(name, _)| name.eq_ignore_ascii_case(column)) {
-            // This is how MariaDB defines a `json` column.
-            Some((name, kind)) if kind == "longtext" && definition.contains(&format!("(json_valid(`{name}`))")) => {
-                Ok(Kind::Json { is_parsed: false })
-            }
-            Some((_, kind)) => Ok(Kind::parse(kind)),
+        let stored =
+            Vec::from_iter(replies[1].rows.iter().map(|row| StoredColumn::read(row, &definition, &replies[3])));
+        let find = |column: &str| match stored.iter().find(|it| it.name.eq_ignore_ascii_case(column)) {
+            Some(found) => Ok(found.clone()),
             None => Err(SqlError::refused(format!(
                 "table {} has no column {column}; add the column, or remove it from the flow's `columns`",
                 self.table
             ))),
         };
-        let kinds = self.columns.iter().map(|column| kind(column)).collect::<Result<_, _>>()?;
+        let columns = self.columns.iter().map(|column| find(column)).collect::<Result<_, _>>()?;
         let on_duplicate = match self.on_conflict {
             None => String::new(),
             // `INSERT IGNORE` would also hide invalid values.
             Some(OnConflict::Skip) => format!("ON DUPLICATE KEY UPDATE {0} = {0}", identifier(&self.columns[0])),
             Some(OnConflict::Update) => self.update_clause(&replies[2])?,
         };
-        let max_id = replies[1].rows.iter().find_map(|row| match Kind::parse(&row.text(1)?) {
-            Kind::Integer { max, .. } if row.text(5)?.contains("auto_increment") && !self.has_column(&row.text(0)?) => {
-                Some(max)
-            }
+        let max_id = stored.iter().find_map(|column| match column.kind {
+            Kind::Integer { max, .. } if column.is_auto_increment && !self.has_column(&column.name) => Some(max),
             _ => None,
         });
-        Ok(Layout { definition, kinds, max_id, on_duplicate })
+        Ok(Layout { definition, columns, max_id, on_duplicate })
     }
 
     /// The server updates the row that has a duplicate in any unique index. If that is another row than the one with
@@ -217,8 +217,8 @@ impl Shape {
     /// Replaces the contents of `out` with the comma-separated values of `row`.
     pub(super) fn encode(&self, layout: &Layout, row: Row<'_>, out: &mut String) -> Result<(), String> {
         out.clear();
-        for ((name, kind), cell) in self.columns.iter().zip(&layout.kinds).zip(row.iter()) {
-            value::encode(cell, kind, self.empty_as_null, out).map_err(|why| format!("column {name}: {why}"))?;
+        for ((name, column), cell) in self.columns.iter().zip(&layout.columns).zip(row.iter()) {
+            column.encode(cell, self.empty_as_null, out).map_err(|why| format!("column {name}: {why}"))?;
             out.push(',');
         }
         out.pop();

@@ -6,7 +6,10 @@ use std::{
     iter::repeat_n,
 };
 
-use super::{kind::Kind, sql::push_literal};
+use super::{
+    kind::{JsonNumbers, Kind},
+    sql::push_literal,
+};
 use crate::{
     record::Cell,
     sink::{
@@ -21,6 +24,8 @@ use crate::{
 const DOUBLE_DIGITS: usize = f64::DIGITS as usize;
 /// No `double` has more significant digits than this.
 const MAX_FLOAT_DIGITS: i64 = 767;
+/// The highest power of ten that a `double` holds exactly.
+const MAX_EXACT_POWER: i64 = 22;
 
 /// Appends `cell` as a value for a column of the given kind, or returns why the column cannot store it unchanged.
 pub(super) fn encode(cell: Cell<'_>, kind: &Kind, empty_as_null: bool, out: &mut String) -> Result<(), String> {
@@ -28,15 +33,22 @@ pub(super) fn encode(cell: Cell<'_>, kind: &Kind, empty_as_null: bool, out: &mut
     let error = |what: &str| Err(format!("{} {what}", shown(cell)));
     match *kind {
         _ if cell == Cell::Null || empty_as_null && !kind.is_text() && is_empty(cell) => out.push_str("NULL"),
-        Kind::Integer { min, max } => {
-            // `boolean` is a name for `tinyint`.
-            let flag = |error| boolean(cell).filter(|_| max <= 0xff).map(i128::from).ok_or(error);
+        Kind::Integer { min, max, is_boolean } => {
+            // MySQL shows `tinyint(1) unsigned` without its width.
+            let is_boolean = is_boolean || max <= 0xff && matches!(cell, Cell::Bool(_));
+            let flag = |error| boolean(cell).filter(|_| is_boolean).map(i128::from).ok_or(error);
             let _infallible = write!(out, "{}", exact::integer(cell, min, max).or_else(flag)?);
         }
         Kind::Decimal { precision, scale } => push_decimal(ExactNumber::fitting(cell, precision, scale)?, out),
         Kind::Float { is_single, digits } => {
-            digits.map(|(precision, scale)| ExactNumber::fitting(cell, precision, scale)).transpose()?;
-            let _infallible = write!(out, "{:e}", exact_float(cell, is_single)?);
+            let number = exact_float(cell, is_single)?;
+            if let Some((precision, scale)) = digits {
+                let given = ExactNumber::fitting(cell, precision, scale)?;
+                if is_single && ExactNumber::parse(&format!("{number:.*}", usize::from(scale))) != Some(given) {
+                    return error("would be rounded as a float; use decimal");
+                }
+            }
+            let _infallible = write!(out, "{number:e}");
         }
         Kind::Characters { max, .. } if text.len() > max && text.chars().count() > max => {
             return error(&format!("is longer than {max} characters"));
@@ -49,14 +61,19 @@ pub(super) fn encode(cell: Cell<'_>, kind: &Kind, empty_as_null: bool, out: &mut
             return error(&format!("would be padded to {max} bytes; use varbinary"));
         }
         // The server would take a number as the index of a member.
-        Kind::Members { ref members, is_set } if !has_only(text, members, is_set) => {
+        Kind::Members { ref members, is_set, distinguishes_emoji }
+            if !has_only(text, members, is_set, distinguishes_emoji) =>
+        {
             return Err(is_not(cell, &"one of the column's values"));
         }
         Kind::Characters { .. } | Kind::Bytes { .. } | Kind::Members { .. } | Kind::Other => push_literal(text, out),
-        Kind::Json { is_parsed } => {
+        Kind::Json(numbers) => {
             let json = json(cell);
-            if let Some(number) = is_parsed.then(|| rounded_number(&json)).flatten() {
-                return Err(format!("MySQL's json type would round {}; use longtext", shown(Cell::Number(number))));
+            if let Some(number) = rounded_number(&json, numbers) {
+                return Err(format!(
+                    "this server's json type could round {}; use longtext",
+                    shown(Cell::Number(number))
+                ));
             }
             push_literal(&json, out);
         }
@@ -108,8 +125,11 @@ fn prints_as(number: impl LowerExp, text: &str) -> bool {
     is_given(format!("{number:e}")) || is_given(format!("{number:.*e}", (given.length - 1).max(0) as usize))
 }
 
-/// Returns the first number in a JSON text that is neither a 64-bit integer nor a `double`.
-fn rounded_number(json: &str) -> Option<&str> {
+/// Returns the first number in a JSON text that the server could change.
+fn rounded_number(json: &str, numbers: JsonNumbers) -> Option<&str> {
+    if numbers == JsonNumbers::Text {
+        return None;
+    }
     let (mut is_in_string, mut is_escaped) = (false, false);
     let is_separator = |c: char| {
         is_in_string ^= c == '"' && !is_escaped;
@@ -120,15 +140,30 @@ fn rounded_number(json: &str) -> Option<&str> {
         number.parse::<i64>().is_ok()
             || number.parse::<u64>().is_ok()
             || exact_float(Cell::Number(number), false).is_ok()
+                && (numbers == JsonNumbers::Nearest || needs_one_rounding(number))
     };
     // The words `true` and `false` leave a single letter.
     json.split(is_separator).find(|number| number.len() > 1 && !is_kept(number))
 }
 
-fn has_only(text: &str, members: &[String], is_set: bool) -> bool {
-    // In a table's definition, the server shows each four-byte character as a question mark.
+/// True if a `double` holds both the digits of `number`, as an integer, and its power of ten exactly. Even a parser
+/// that simply multiplies or divides the two then finds the nearest `double`.
+fn needs_one_rounding(number: &str) -> bool {
+    let (mantissa, exponent) = number.split_once(['e', 'E']).unwrap_or((number, "0"));
+    let places = mantissa.split_once('.').map_or(0, |(_, fraction)| fraction.len() as i64);
+    let add =
+        |sum: u64, digit: u8| Some(sum * 10 + u64::from(digit - b'0')).filter(|sum| *sum < 1 << f64::MANTISSA_DIGITS);
+    mantissa.bytes().filter(u8::is_ascii_digit).try_fold(0, add).is_some()
+        && exponent.parse::<i32>().is_ok_and(|exponent| (i64::from(exponent) - places).abs() <= MAX_EXACT_POWER)
+}
+
+fn has_only(text: &str, members: &[String], is_set: bool, distinguishes_emoji: bool) -> bool {
+    // In a table's definition, the server shows each four-byte character as a question mark. Only the server
+    // can then check those characters.
     let shown = |value: &str| value.replace(|c: char| c.len_utf8() == 4, "?");
-    let is_member = |value: &str| members.iter().any(|member| member == value) || members.contains(&shown(value));
+    let is_member = |value: &str| {
+        members.iter().any(|member| member == value) || distinguishes_emoji && members.contains(&shown(value))
+    };
     if is_set { text.is_empty() || text.split(',').all(is_member) } else { is_member(text) }
 }
 
@@ -147,11 +182,27 @@ mod tests {
 
     #[test]
     fn only_numbers_outside_strings_are_checked_in_json() {
+        let rounded_number = |json| rounded_number(json, JsonNumbers::Nearest);
         assert_eq!(
             rounded_number(r#"{"a\"1e999":[true,-1.5e3,18446744073709551615,"\\"],"0.12345678901234567890":1}"#),
             None
         );
         assert_eq!(rounded_number(r#"["\\",0.12345678901234567891]"#), Some("0.12345678901234567891"));
+    }
+
+    #[test]
+    fn any_tinyint_takes_a_json_boolean() {
+        let mut out = String::new();
+        assert_eq!((encode(Cell::Bool(true), &Kind::parse("tinyint unsigned"), false, &mut out), &*out), (Ok(()), "1"));
+    }
+
+    #[test]
+    fn numbers_that_mysql_8_changes_in_json_are_found() {
+        assert_eq!(rounded_number("[0.1,-123456.789012345,1e22,2.5E-9,0.00]", JsonNumbers::Approximate), None);
+        for changed in ["985.6941275159799", "100.37153860917081", "9.131e-21", "4.799e66"] {
+            assert_eq!(rounded_number(changed, JsonNumbers::Approximate), Some(changed));
+            assert_eq!(rounded_number(changed, JsonNumbers::Nearest), None);
+        }
     }
 
     proptest! {

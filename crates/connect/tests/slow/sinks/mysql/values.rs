@@ -3,10 +3,11 @@
 
 use serde_json::json;
 use tenure_connect::record::{Batch, Cell};
+use tenure_core::moment::Rng;
 use tenure_testbed::mysql::MySqlFlavour;
 
 use super::Schema;
-use crate::support::sinks::{committed, first_claim, write};
+use crate::support::sinks::{committed, first_claim, text_rows, write};
 
 const REJECTED: &str = "(rejected)";
 const SAME: &str = "(same)";
@@ -20,6 +21,8 @@ const VALUES: &[(&str, &[(&str, &str)])] = &[
         ("9223372036854775808", REJECTED), ("abc", REJECTED), ("", REJECTED)]),
     ("bigint unsigned", &[("18446744073709551615", SAME), ("-1", REJECTED), ("-0.4", REJECTED)]),
     ("boolean", &[("TRUE", "1"), ("no", "0"), ("300", REJECTED)]),
+    ("tinyint unsigned", &[("255", SAME), ("256", REJECTED), ("N", REJECTED), ("true", REJECTED)]),
+    ("int", &[("2147483647", SAME), ("2147483648", REJECTED)]),
     ("year", &[("2026", SAME), ("26", REJECTED)]),
     ("decimal(6,2)", &[("1234.5", "1234.50"), ("-.050", "-0.05"), ("12e2", "1200.00"), ("1.005", REJECTED),
         ("1e-9", REJECTED), ("10000", REJECTED), ("NaN", REJECTED)]),
@@ -28,13 +31,16 @@ const VALUES: &[(&str, &[(&str, &str)])] = &[
         ("1e-400", REJECTED), ("1e400", REJECTED), ("Infinity", REJECTED)]),
     ("float", &[("0.1", SAME), ("16777217", REJECTED), ("1e-60", REJECTED), ("1e39", REJECTED)]),
     ("float(5,2)", &[("1.25", SAME), ("1.255", REJECTED)]),
+    ("float(10,2)", &[("12345.67", SAME), ("1234567.1", REJECTED)]),
     ("varchar(3)", &[("é🦀 ", SAME), ("", SAME), ("abcd", REJECTED), ("abc ", REJECTED)]),
     ("char(3)", &[("ab", SAME), ("ab ", REJECTED)]),
     ("text", &[(r"\'); DROP TABLE t; -- ?:a %_\", SAME)]),
     ("text character set latin1", &[("é", SAME), ("🦀", REJECTED)]),
+    ("blob", &[("é🦀 ", SAME)]),
     ("binary(3)", &[("abc", SAME), ("ab", REJECTED)]),
     ("enum('Buy','Sell')", &[("Buy", SAME), ("BUY", REJECTED), ("2", REJECTED), ("hold", REJECTED)]),
-    ("enum('🦀') charset utf8mb4", &[("🦀", SAME)]),
+    ("enum('🦀') collate utf8mb4_bin", &[("🦀", SAME), ("🐍", REJECTED)]),
+    ("enum('🦀') collate utf8mb4_general_ci", &[("🐍", REJECTED)]),
     ("set('a','b')", &[("a,b", SAME), ("3", REJECTED)]),
     ("json", &[(r#"{"a": [1.5, "é\\"]}"#, SAME), ("[0.12345678901234567891]", ONLY_MARIADB)]),
     ("date", &[("2026-01-31", SAME), ("31.01.2026", "2026-01-31"), ("2026/01/31", "2026-01-31"),
@@ -47,7 +53,11 @@ const VALUES: &[(&str, &[(&str, &str)])] = &[
     ("time(0)", &[("12:30", "12:30:00"), ("-100:00:01", SAME), ("12:30:00.6", REJECTED), ("1230", REJECTED)]),
 ];
 
-on_both_servers!(each_value_is_stored_unchanged_or_rejected);
+on_both_servers!(
+    each_value_is_stored_unchanged_or_rejected
+    a_null_is_not_replaced_by_an_id_or_the_current_time
+    no_number_in_json_is_changed
+);
 
 async fn each_value_is_stored_unchanged_or_rejected(schema: Schema<'_>) {
     let (flavour, mut report, mut mistakes) = (schema.server.flavour, String::new(), Vec::new());
@@ -93,4 +103,34 @@ async fn each_value_is_stored_unchanged_or_rejected(schema: Schema<'_>) {
     }
     println!("{report}");
     assert!(mistakes.is_empty(), "{}", mistakes.concat());
+}
+
+async fn a_null_is_not_replaced_by_an_id_or_the_current_time(schema: Schema<'_>) {
+    schema.sql("CREATE TABLE t (n bigint AUTO_INCREMENT PRIMARY KEY, seen timestamp NOT NULL)");
+    let (sink, g) =
+        first_claim(schema.open(json!({ "columns": { "n": "/n", "seen": "/seen" }, "empty_as_null": true }))).await;
+    let batch = text_rows([["", "2026-01-31"], ["7", ""], ["8", "2026-01-31"]]);
+    assert_eq!((write(&sink, &g, 1, batch).await, &*schema.sql("SELECT n FROM t")), (committed(1, 2), "8"));
+}
+
+async fn no_number_in_json_is_changed(schema: Schema<'_>) {
+    let columns = json!({ "given": "/given", "v": { "at": "/v", "type": "json" } });
+    let ((sink, g), mut rng) = (first_claim(schema.open(json!({ "columns": columns }))).await, Rng::from_seed(1));
+    let numbers = Vec::from_iter((0..3000).map(|n| match (n % 3, rng.below(1 << 53) as f64 / 9e12) {
+        (0, number) => format!("{number:.12}"),
+        (1, number) => format!("{number:?}"),
+        (_, number) => format!("{number:.2}e{}", n % 100 - 50),
+    }));
+    let rows = numbers.iter().map(|number| [Cell::Text(number), Cell::Number(number)]).collect();
+    let written = write(&sink, &g, 1, Batch { rows, ..Batch::default() }).await;
+    let stored = schema.sql("SELECT given, v FROM t");
+    for (given, value) in stored.lines().map(|line| line.split_once('\t').unwrap()) {
+        assert_eq!(given.parse::<f64>(), value.parse::<f64>());
+    }
+    assert!(numbers.iter().step_by(3).all(|number| stored.contains(number)), "15 digits are always stored");
+    let count = stored.lines().count() as u64;
+    assert_eq!(written, committed(count, 3000 - count));
+    let version = schema.sql("SELECT VERSION()");
+    assert!(count == 3000 || version.starts_with("8."), "{version} needs no further limit");
+    println!("{version}: {count} of 3000 numbers were stored");
 }
