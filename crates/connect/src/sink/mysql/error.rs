@@ -95,7 +95,7 @@ fn class(code: u16, state: &str) -> ErrorClass {
         // The AUTO_INCREMENT counter is exhausted.
         (167 | 1467, _) => ErrorClass::Refused,
         // A row that is too large, an invalid value, a trigger's SIGNAL, or a check constraint.
-        (1118 | 1265 | 1366 | 1644 | 3819, _) | (_, "22" | "23") => ErrorClass::Row,
+        (1118 | 1265 | 1366 | 1644 | 3819, _) | (_, "22" | "23" | "45") => ErrorClass::Row,
         (_, "28" | "42") => ErrorClass::Refused,
         _ => ErrorClass::Other,
     }

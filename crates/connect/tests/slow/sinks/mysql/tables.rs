@@ -27,11 +27,12 @@ async fn only_the_rows_that_violate_a_constraint_are_rejected(schema: Schema<'_>
         "CREATE TABLE known (n bigint PRIMARY KEY); INSERT INTO known VALUES (1), (2), (3), (4);
          CREATE TABLE t (n bigint NOT NULL UNIQUE CHECK (n <> 2), FOREIGN KEY (n) REFERENCES known (n));
          \nDELIMITER //
-         CREATE TRIGGER no_3 BEFORE INSERT ON t FOR EACH ROW IF NEW.n = 3 THEN SIGNAL SQLSTATE '45000'; END IF//",
+         CREATE TRIGGER no_3 BEFORE INSERT ON t FOR EACH ROW IF NEW.n = 3 THEN SIGNAL SQLSTATE '45000';
+         ELSEIF NEW.n = 6 THEN SIGNAL SQLSTATE '45000' SET MYSQL_ERRNO = 30001; END IF//",
     );
     let (sink, g) = first_claim(schema.open(json!({ "empty_as_null": true }))).await;
-    let batch = text_rows(["1", "1", "2", "x", "3", "", "4", "5"].map(|n| [n]));
-    assert_eq!((write(&sink, &g, 1, batch).await, schema.numbers()), (committed(2, 6), vec![1, 4]));
+    let batch = text_rows(["1", "1", "2", "x", "3", "", "4", "5", "6"].map(|n| [n]));
+    assert_eq!((write(&sink, &g, 1, batch).await, schema.numbers()), (committed(2, 7), vec![1, 4]));
     assert_eq!(schema.sql("SELECT raw FROM tenure_rejected WHERE error LIKE '%on_conflict%'"), r#"{"n":"1"}"#);
 }
 
