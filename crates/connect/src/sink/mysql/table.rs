@@ -26,6 +26,8 @@ pub(super) const OVERFLOW_MARKER: &str = "18446744073709551615";
 
 /// How often a flow checks whether another flow has found their table unlocked.
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// More `AUTO_INCREMENT` values than all writers of a table use during one transaction.
+const ID_MARGIN: i128 = 1 << 24;
 
 /// What a flow document says about its table.
 pub(super) struct Shape {
@@ -51,6 +53,8 @@ pub(super) struct Layout {
     columns: Vec<StoredColumn>,
     /// The highest value of the column that the server numbers, if there is one.
     max_id: Option<i128>,
+    /// Whether the server has fewer than [`ID_MARGIN`] values left for that column.
+    has_few_ids: AtomicBool,
     /// The clause that follows the rows of an `INSERT`.
     pub(super) on_duplicate: String,
 }
@@ -146,7 +150,17 @@ impl Shape {
                 "table {table} has used up its AUTO_INCREMENT values; widen that column"
             )));
         }
+        layout.has_few_ids.fetch_or(layout.max_id.is_some_and(|max| max - next_id < ID_MARGIN), Ordering::Relaxed);
         Ok(layout)
+    }
+
+    /// Fails if the `AUTO_INCREMENT` values have run out during the transaction, which another writer can cause.
+    pub(super) async fn check_ids(&self, session: &mut Session, layout: &Layout) -> Result<(), SqlError> {
+        if layout.has_few_ids.load(Ordering::Relaxed) {
+            let replies = session.run(&[show_create(&self.table)]).await?;
+            self.layout(session, &replies[0]).await?;
+        }
+        Ok(())
     }
 
     fn has_column(&self, name: &str) -> bool {
@@ -185,7 +199,7 @@ impl Shape {
             Kind::Integer { max, .. } if column.is_auto_increment && !self.has_column(&column.name) => Some(max),
             _ => None,
         });
-        Ok(Layout { definition, columns, max_id, on_duplicate })
+        Ok(Layout { definition, columns, max_id, has_few_ids: AtomicBool::new(false), on_duplicate })
     }
 
     /// The server updates the row that has a duplicate in any unique index. If that is another row than the one with

@@ -56,6 +56,12 @@ impl Transaction<'_> {
         let tables = by_table(self.members);
         let layouts = self.begin(&tables, nonce).await?;
         let invalid = self.insert(&tables, &layouts).await?;
+        for ((shape, _), layout) in tables.iter().zip(&layouts) {
+            shape
+                .check_ids(self.session, layout)
+                .await
+                .map_err(|error| Abort::Statement(Some(Arc::clone(shape)), error))?;
+        }
         let Some(until) = until else { return Ok(()) };
 
         self.members.iter().zip(&invalid).try_for_each(|(member, invalid)| note_invalid(member, invalid))?;

@@ -42,6 +42,7 @@ async fn a_fault_of_the_table_rejects_no_row(schema: Schema<'_>) {
         ("(n bigint) PARTITION BY RANGE (n) (PARTITION p VALUES LESS THAN (2))", "no partition"),
         ("(n bigint, required int NOT NULL)", "default value"),
         ("(n bigint, id tinyint AUTO_INCREMENT PRIMARY KEY) AUTO_INCREMENT = 127", "AUTO_INCREMENT"),
+        ("(n bigint, id tinyint AUTO_INCREMENT PRIMARY KEY) AUTO_INCREMENT = 125", "AUTO_INCREMENT"),
         ("(other bigint)", "Unknown column"),
     ] {
         schema.sql(&format!("DROP TABLE t; CREATE TABLE t {table}"));
