@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, HashSet},
-    sync::Arc,
+    sync::{Arc, atomic::Ordering},
     time::Duration,
 };
 
@@ -144,8 +144,12 @@ async fn prepare_tables(pool: &Pool, claims: &mut Vec<Claim>) -> Result<(), SqlE
         (claims.iter().filter(|claim| claim.progress.before.is_none()).filter_map(|claim| claim.table.clone()))
             .map(|(shape, _)| (Arc::clone(&shape.target), shape)),
     );
+    // Checking a locked table takes a second, which delays every claim, so do that only once.
+    let mut has_waited = false;
     for (target, shape) in shapes {
-        match shape.prepare(pool).await {
+        let result = if has_waited { shape.prepare_without_lock(pool).await } else { shape.prepare(pool).await };
+        has_waited |= shape.is_locked.load(Ordering::Relaxed);
+        match result {
             Err(error) if error.class != ErrorClass::Unavailable => {
                 fail(pool, claims, &error, |claim| claim.table.as_ref().is_some_and(|(it, _)| it.target == target));
             }

@@ -107,13 +107,19 @@ impl Shape {
         self.check(pool).await
     }
 
+    /// Like [`Shape::prepare`], but does not wait for the table's lock, and therefore does not check the privileges.
+    pub(super) async fn prepare_without_lock(&self, pool: &Pool) -> Result<(), SqlError> {
+        ensure(pool, &self.table, &self.definitions).await?;
+        self.read_layout(&pool.run(&self.describe()).await?).map(drop)
+    }
+
     /// Checks that the flow can write to the table, without changing anything.
     pub(super) async fn check(&self, pool: &Pool) -> Result<(), SqlError> {
         let layout = self.read_layout(&pool.run(&self.describe()).await?)?;
-        match pool.query(format!("{} {}", self.insert_nothing(), layout.on_duplicate)).await {
-            Err(error) if error.class != ErrorClass::Locked => Err(error),
-            _ => Ok(()),
-        }
+        let result = pool.query(format!("{} {}", self.insert_nothing(), layout.on_duplicate)).await;
+        let is_locked = result.as_ref().is_err_and(|error| error.class == ErrorClass::Locked);
+        self.is_locked.store(is_locked, Ordering::Relaxed);
+        if is_locked { Ok(()) } else { result.map(drop) }
     }
 
     /// Waits briefly for the table's lock and updates `is_locked`. If another flow is doing so, only waits.

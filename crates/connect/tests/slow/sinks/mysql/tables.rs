@@ -1,6 +1,6 @@
 //! Constraints, conflicts, and tables that change or cannot be used.
 
-use futures_util::future::join_all;
+use futures_util::future::{join_all, try_join_all};
 use serde_json::json;
 use tenure_connect::{record::MAX_REJECTED_PER_FLOW, sink::committer::MAX_CONSECUTIVE_REJECTED};
 use tenure_core::flow::reason::Code;
@@ -16,6 +16,7 @@ on_both_servers!(
     a_changed_column_applies_to_the_next_batch
     tables_without_transactions_are_refused
     a_batch_waits_for_a_locked_table_while_other_tables_are_written
+    claims_do_not_wait_for_each_locked_table
     keys_that_differ_in_case_or_trailing_spaces_are_distinct
     large_batches_are_split_and_an_oversized_row_is_rejected
     old_rejected_records_are_deleted
@@ -127,6 +128,17 @@ async fn a_batch_waits_for_a_locked_table_while_other_tables_are_written(schema:
     for (written, flow) in join_all(writes).await.into_iter().zip(&locked) {
         assert_eq!((written.unwrap(), flow.0.blocked()), (committed(1, 0), None));
     }
+}
+
+async fn claims_do_not_wait_for_each_locked_table(schema: Schema<'_>) {
+    // One lock timeout for each table would exceed the test's timeout.
+    let (sinks, names) = (sinks("a/1"), Vec::from_iter((0..=TIMEOUT.as_secs()).map(|n| format!("t{n}"))));
+    let flows = Vec::from_iter(names.iter().map(|name| open(&sinks, &spec(name, schema.other_table(name, json!({}))))));
+    let claim_all =
+        |epoch| try_join_all(names.iter().zip(&flows).map(move |(name, sink)| sink.claim(&grant(name, epoch, 1))));
+    claim_all(1).await.unwrap();
+    let _locks = schema.lock(&format!("LOCK TABLES {} WRITE", names.join(" WRITE, ")));
+    tokio::time::timeout(TIMEOUT, claim_all(2)).await.expect("the claims are not delayed").unwrap();
 }
 
 async fn keys_that_differ_in_case_or_trailing_spaces_are_distinct(schema: Schema<'_>) {
