@@ -14,7 +14,7 @@ use super::{
 };
 use crate::secret;
 
-/// A connection whose queries all see one snapshot. It may be to a replica.
+/// A connection whose queries all see one snapshot. It is to a replica only if no listed primary can be reached.
 pub struct MySqlReader {
     address: Address,
     session: Session,
@@ -29,7 +29,13 @@ impl MySqlReader {
     pub async fn open(url: &Secret, application_name: &str, timeout: Duration) -> Result<MySqlReader, Reason> {
         let address = Address::parse(&secret::resolve_async(url).await?, application_name);
         let address = address.map_err(|why| Reason::new(Code::SinkRefuses, why))?;
-        let session = Session::connect(&address, 0, false).await.map_err(|error| reason(&address, &error))?;
+        // A former primary may still respond, but no longer receives new rows.
+        let has_choice = address.hosts.len() > 1;
+        let session = match Session::connect(&address, 0, has_choice).await {
+            Err(_) if has_choice => Session::connect(&address, 0, false).await,
+            session => session,
+        };
+        let session = session.map_err(|error| reason(&address, &error))?;
         let limit = if session.is_mariadb {
             format!("max_statement_time = {}", timeout.as_secs_f64())
         } else {

@@ -1,4 +1,4 @@
-//! A catalog that reads its list of feeds from a real MariaDB server.
+//! A catalog that reads its list of feeds from a real MySQL or MariaDB server.
 
 use serde_json::json;
 use tenure_fleet::feeds::FeedPlan;
@@ -12,8 +12,17 @@ use crate::support::{
 };
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_query_gives_the_same_rows_and_a_new_row_runs() {
-    let server = MySqlServer::start(MySqlFlavour::MariaDb, &[]);
+async fn on_mysql() {
+    a_query_gives_the_same_rows_and_a_new_row_runs(MySqlFlavour::MySql).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn on_mariadb() {
+    a_query_gives_the_same_rows_and_a_new_row_runs(MySqlFlavour::MariaDb).await;
+}
+
+async fn a_query_gives_the_same_rows_and_a_new_row_runs(flavour: MySqlFlavour) {
+    let server = MySqlServer::start(flavour, &[]);
     let (bed, database) = (&mut Bed::new(1, 0, &FeedPlan::new(3)).await, server.database());
     run_from_a_file(bed, 2).await;
     let add = |n: usize| {

@@ -1,16 +1,21 @@
 //! Logins, TLS, and servers that are slow, hung or replaced.
 
 use serde_json::json;
-use tenure_core::flow::reason::Code;
+use tenure_connect::sink::mysql::{MySqlReader, MySqlRow};
+use tenure_core::flow::{reason::Code, spec::Secret};
 use tenure_testbed::{
     certificates::TestCertificates,
     mysql::{MySqlFlavour, MySqlServer},
 };
 
 use super::{MARIADB, Schema};
-use crate::support::{eventually, sinks::*};
+use crate::support::{TIMEOUT, eventually, sinks::*};
 
-on_both_servers!(a_slow_statement_is_reported_and_not_cancelled);
+on_both_servers!(
+    a_slow_statement_is_reported_and_not_cancelled
+    a_hung_server_fails_the_write_and_a_restarted_one_keeps_the_position
+    a_flow_follows_a_failover_and_notices_the_batches_that_the_new_primary_lacks
+);
 
 async fn a_slow_statement_is_reported_and_not_cancelled(schema: Schema<'_>) {
     let flow = schema.claim().await;
@@ -64,9 +69,8 @@ async fn tls_and_logins(flavour: MySqlFlavour) {
     assert_eq!(write(&sink, &g, 1, rows([1])).await, committed(1, 0));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_hung_server_fails_the_write_and_a_restarted_one_keeps_the_position() {
-    let server = MySqlServer::start(MySqlFlavour::MariaDb, &[]);
+async fn a_hung_server_fails_the_write_and_a_restarted_one_keeps_the_position(shared: Schema<'_>) {
+    let server = MySqlServer::start(shared.server.flavour, &[]);
     let schema = Schema::on(&server);
     let (sink, g) = schema.claim().await;
     assert_eq!(write(&sink, &g, 1, at("1", rows([1]))).await, committed(1, 0));
@@ -77,12 +81,15 @@ async fn a_hung_server_fails_the_write_and_a_restarted_one_keeps_the_position() 
     assert_eq!((sink.claim(&grant("f", 2, 1)).await, schema.numbers()), (claimed(1, Some("1")), vec![1]));
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flow_follows_a_failover_and_notices_the_batches_that_the_new_primary_lacks() {
-    let primary = MySqlServer::start(MySqlFlavour::MariaDb, &["--log-bin=log", "--server-id=1"]);
-    let replica = MySqlServer::start(MySqlFlavour::MariaDb, &["--read-only", "--server-id=2"]);
+async fn a_flow_follows_a_failover_and_notices_the_batches_that_the_new_primary_lacks(shared: Schema<'_>) {
+    let primary = MySqlServer::start(shared.server.flavour, &["--log-bin=log", "--server-id=1"]);
+    let replica = MySqlServer::start(shared.server.flavour, &["--read-only", "--server-id=2"]);
     let source = format!("MASTER_HOST = '127.0.0.1', MASTER_PORT = {}, MASTER_USER = 'root'", primary.port);
-    replica.sql("mysql", &format!("CHANGE MASTER TO {source}; START SLAVE"));
+    let change = match primary.flavour {
+        MySqlFlavour::MySql => format!("CHANGE REPLICATION SOURCE TO {}", source.replace("MASTER", "SOURCE")),
+        MySqlFlavour::MariaDb => format!("CHANGE MASTER TO {source}"),
+    };
+    replica.sql("mysql", &format!("{change}; START REPLICA"));
     let schema = Schema::on(&primary);
     let schema = schema.at(schema.url.replace('@', &format!("@127.0.0.1:{},", replica.port)));
     let flows = first_claims(&schema, &sinks("a/1"), 2).await;
@@ -90,13 +97,27 @@ async fn a_flow_follows_a_failover_and_notices_the_batches_that_the_new_primary_
     assert_eq!(write(ahead, h, 1, at("1", rows([1]))).await, committed(1, 0));
     eventually("the row is replicated", || replica.try_sql(&schema.name, "SELECT n FROM t").is_ok_and(|n| n == "1"))
         .await;
-    replica.sql("mysql", "STOP SLAVE");
+    replica.sql("mysql", "STOP REPLICA");
     assert_eq!(write(ahead, h, 2, at("2", rows([2]))).await, committed(1, 0));
+    assert_eq!(port_of_reader(&schema).await, Some(primary.port.into()));
 
     primary.sql("mysql", "SET GLOBAL read_only = ON");
+    assert_eq!(port_of_reader(&schema).await, Some(replica.port.into()));
     replica.sql("mysql", "SET GLOBAL read_only = OFF");
     assert_eq!(write(current, g, 1, rows([10])).await, committed(1, 0));
     assert_eq!(write(ahead, h, 3, at("3", rows([3]))).await, fenced(1), "batch 2 would be missing");
     assert_eq!(ahead.claim(&grant("f1", 2, 1)).await, claimed(1, Some("1")));
     assert_eq!(Schema { server: &replica, ..schema }.numbers(), [1, 10]);
+}
+
+/// Returns the port of the server that `tenure verify` and catalogs read from.
+async fn port_of_reader(schema: &Schema<'_>) -> Option<i64> {
+    let mut reader = MySqlReader::open(&Secret::Value(schema.url.clone()), "test", TIMEOUT).await.unwrap();
+    let mut port = None;
+    let take = |row: MySqlRow| {
+        port = row.integer(0);
+        Ok(())
+    };
+    reader.each("SELECT @@port", take).await.unwrap();
+    port
 }
