@@ -11,7 +11,7 @@ use crate::{daemon::Daemon, port::free_port, tool};
 
 /// Settings that make a server small and fast. A killed process loses nothing with them.
 const TEST_SETTINGS: [&str; 4] =
-    ["--innodb-flush-log-at-trx-commit=2", "--sync-binlog=0", "--performance-schema=OFF", "--innodb-use-native-aio=0"];
+    ["--innodb-flush-method=nosync", "--sync-binlog=0", "--performance-schema=OFF", "--innodb-use-native-aio=0"];
 
 /// The product that a server runs.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -39,6 +39,8 @@ pub(super) struct SinkHandle {
     pub(super) about: Arc<str>,
     pub(super) rejections: RejectionStreaks,
     pub(super) waiting: Arc<LockWait>,
+    /// Whether the flow reads its records again if the server loses a commit.
+    pub(super) resumes: bool,
 }
 
 /// A flow keeps its batch while its table is locked, because the feed may not be able to send the records again.
@@ -184,6 +186,8 @@ impl FlowSink for SinkHandle {
     }
 
     fn warning(&self) -> Option<Reason> {
-        self.hub.pool.slow_reason()
+        let MySqlHub { pool, ledger, .. } = &*self.hub;
+        let durability = || if self.resumes { None } else { pool.durability_notice() };
+        pool.slow_reason().or_else(|| ledger.warning()).or_else(durability)
     }
 }

@@ -27,7 +27,12 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use futures_util::future::BoxFuture;
 use tenure_core::{
-    flow::{Reason, Spec, reason::Code, spec::Sink},
+    flow::{
+        Reason, Spec,
+        guarantees::{Replay, guarantees},
+        reason::Code,
+        spec::Sink,
+    },
     id::FlowId,
     token::Token,
 };
@@ -113,7 +118,8 @@ impl OptionalHub for MySqlHub {
     fn handle(self: Arc<Self>, spec: &Spec, rejections: RejectionStreaks) -> Arc<dyn FlowSink> {
         let Sink::MySql(sink) = &spec.sink else { unreachable!("the hub was chosen by the sink's kind") };
         let (shape, about) = (self.shapes.of(sink), position_scope(spec).into());
-        Arc::new(SinkHandle { hub: self, shape, about, rejections, waiting: Arc::default() })
+        let resumes = guarantees(spec).replay == Replay::Resumes;
+        Arc::new(SinkHandle { hub: self, shape, about, rejections, waiting: Arc::default(), resumes })
     }
 }
 

@@ -3,7 +3,7 @@
 use std::{
     sync::{
         Arc, Mutex, MutexGuard, PoisonError, Weak,
-        atomic::{AtomicUsize, Ordering},
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -44,6 +44,8 @@ pub(super) struct Pool {
     idle: Mutex<Vec<(Session, Moment)>>,
     /// The index of the host that accepted the last connection.
     host: AtomicUsize,
+    /// [`Session::may_lose_commits`] of that connection.
+    may_lose_commits: AtomicBool,
     background: Semaphore,
     /// Lets one connection at a time test whether a table is still locked.
     pub(super) lock_tests: Semaphore,
@@ -59,6 +61,7 @@ impl Pool {
             rejected_counts: CleanupCounters::default(),
             idle: Mutex::default(),
             host: AtomicUsize::new(0),
+            may_lose_commits: AtomicBool::new(false),
             background: Semaphore::new(MAX_BACKGROUND_CONNECTIONS),
             lock_tests: Semaphore::new(1),
             slow_reason: Mutex::default(),
@@ -89,6 +92,7 @@ impl Pool {
             self.disconnect();
         }
         let session = Session::connect(&self.address, self.host.load(Ordering::Relaxed), true).await?;
+        self.may_lose_commits.store(session.may_lose_commits, Ordering::Relaxed);
         self.host.store(session.id.host, Ordering::Relaxed);
         Ok(session)
     }
@@ -173,6 +177,15 @@ impl Pool {
 
     pub(super) fn slow_reason(&self) -> Option<Reason> {
         self.slow_reason.lock().unwrap_or_else(PoisonError::into_inner).upgrade().as_deref().cloned()
+    }
+
+    /// Returns a notice if a crash of the server can lose committed rows.
+    pub(super) fn durability_notice(&self) -> Option<Reason> {
+        let what = "a crash of the server can lose the last second of rows, and this flow cannot read them again; set \
+            innodb_flush_log_at_trx_commit to 1";
+        self.may_lose_commits
+            .load(Ordering::Relaxed)
+            .then(|| Reason::new(Code::Notice, format!("{}: {what}", self.address)))
     }
 
     /// Returns the reason of the flows that wait for a lock on `table`.

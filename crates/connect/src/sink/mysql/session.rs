@@ -27,7 +27,8 @@ const SETUP: [&str; 4] = [
      lock_wait_timeout = 1, wait_timeout = 10, sql_mode = 'STRICT_ALL_TABLES,NO_ZERO_DATE,NO_ZERO_IN_DATE,\
      NO_AUTO_VALUE_ON_ZERO,NO_ENGINE_SUBSTITUTION,ERROR_FOR_DIVISION_BY_ZERO'",
     "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED",
-    "SELECT CONNECTION_ID(), @@max_allowed_packet, @@read_only, @@innodb_read_only, VERSION()",
+    "SELECT CONNECTION_ID(), @@max_allowed_packet, @@read_only, @@innodb_read_only, VERSION(), \
+     @@innodb_flush_log_at_trx_commit",
 ];
 
 pub(super) struct Session {
@@ -36,6 +37,8 @@ pub(super) struct Session {
     /// The server's `max_allowed_packet`.
     pub(super) max_packet: usize,
     pub(super) is_mariadb: bool,
+    /// Whether the server confirms a commit before it is on disk. A session cannot change that.
+    pub(super) may_lose_commits: bool,
     is_read_only: bool,
 }
 
@@ -118,13 +121,15 @@ impl Session {
             connection => connection?,
         };
         let id = SessionId { host, connection: 0, lock: crate::sink::nonce_rng().next_u64() };
-        let mut session = Session { connection, id, max_packet: 0, is_mariadb: false, is_read_only: false };
+        let mut session =
+            Session { connection, id, max_packet: 0, is_mariadb: false, may_lose_commits: false, is_read_only: false };
         let facts = session.run(&SETUP.map(str::to_owned)).await?.pop().and_then(|mut reply| reply.rows.pop());
         let facts = facts.ok_or_else(|| SqlError::refused("the server did not report its settings"))?;
         let version = facts.text(4).unwrap_or_default();
         session.id.connection = facts.integer(0).unwrap_or_default();
         session.max_packet = facts.integer(1).unwrap_or_default() as usize;
         session.is_read_only = [2, 3].into_iter().any(|column| !matches!(facts.bytes(column), Some(b"0" | b"OFF")));
+        session.may_lose_commits = matches!(facts.integer(5), Some(0 | 2));
         session.is_mariadb = version.contains("MariaDB");
         let release = version.split(['.', '-']).map_while(|part| part.parse::<u32>().ok());
         if release.lt(if session.is_mariadb { [10, 6, 0] } else { [8, 0, 17] }) {

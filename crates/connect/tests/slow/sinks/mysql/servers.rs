@@ -70,9 +70,14 @@ async fn tls_and_logins(flavour: MySqlFlavour) {
 }
 
 async fn a_hung_server_fails_the_write_and_a_restarted_one_keeps_the_position(shared: Schema<'_>) {
-    let server = MySqlServer::start(shared.server.flavour, &[]);
+    let server = MySqlServer::start(shared.server.flavour, &["--innodb-flush-log-at-trx-commit=2"]);
     let schema = Schema::on(&server);
     let (sink, g) = schema.claim().await;
+    assert!(sink.warning().is_some_and(|it| it.code == Code::Notice && it.detail.contains("innodb_flush_log")));
+    let mut resuming = document("r", schema.sink(json!({ "n": "/n" })), json!({ "ndjson": { "position": "/n" } }));
+    resuming["source"]["tcp"]["hello"] = "{position}".into();
+    let resuming = open(&sinks("a/1"), &crate::support::spec(&resuming.to_string()));
+    assert_eq!((resuming.claim(&grant("r", 1, 1)).await, resuming.warning()), (claimed(0, None), None));
     assert_eq!(write(&sink, &g, 1, at("1", rows([1]))).await, committed(1, 0));
     server.set_frozen(true);
     assert_eq!(failure(write(&sink, &g, 2, rows([2])).await).code, Code::SinkUnreachable);
