@@ -3,6 +3,7 @@
 use futures_util::future::join_all;
 use serde_json::json;
 use tenure_connect::pipeline::memory::MAX_BUFFERED_BYTES;
+use tenure_core::moment::Rng;
 use tenure_testbed::{
     minio::{ACCESS_KEY, SECRET_KEY},
     size::size,
@@ -34,8 +35,10 @@ async fn files_are_written_early_when_memory_is_short() {
     }
 
     let (idle, records) = (node.peak_memory(), TOTAL_BYTES / RECORD_BYTES / flows);
-    let record = "x".repeat(RECORD_BYTES) + "\n";
+    let mut rng = Rng::from_seed(1);
     for _ in 0..records {
+        // Random text does not compress, so the files that wait for their upload are as large as their records.
+        let record = String::from_iter((0..RECORD_BYTES / 16).map(|_| format!("{:016x}", rng.next_u64()))) + "\n";
         let sent = timeout(TIMEOUT, join_all(readers.iter_mut().map(|it| it.write_all(record.as_bytes())))).await;
         assert!(sent.expect("the flows keep reading").iter().all(Result::is_ok));
     }
