@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use encoding_rs::Encoding;
+use encoding_rs::{Encoding, UTF_8};
 use tenure_core::flow::spec::Codec;
 
 /// The start of the error for a record that is not UTF-8, in a flow without a `charset`.
@@ -42,9 +42,16 @@ impl Charset {
     /// texts in multi-byte encodings such as GBK, so a codec with such a `charset` uses nothing else.
     #[inline]
     pub(crate) fn decode(self, bytes: &[u8]) -> Result<Cow<'_, str>, String> {
+        // The library validates UTF-8 faster than `str::from_utf8`, but does not say where an error is.
+        match UTF_8.decode_without_bom_handling_and_without_replacement(bytes) {
+            Some(text) if self.own.is_none_or(Encoding::is_single_byte) => Ok(text),
+            _ => self.decode_legacy(bytes),
+        }
+    }
+
+    fn decode_legacy(self, bytes: &[u8]) -> Result<Cow<'_, str>, String> {
         let decode = |charset: &'static Encoding| charset.decode_without_bom_handling_and_without_replacement(bytes);
         match (std::str::from_utf8(bytes), self.own) {
-            (Ok(text), own) if own.is_none_or(Encoding::is_single_byte) => Ok(text.into()),
             (Err(error), None) => self.declared.and_then(decode).ok_or_else(|| {
                 let fix = if starts_utf16(bytes) {
                     SEEMS_UTF16

@@ -23,6 +23,7 @@ pub(super) struct Fingerprint {
 
 impl Fingerprint {
     /// Computes the fingerprint of a record. `context` is the result of [`context_of`] for the record's message.
+    #[inline]
     pub(super) fn of(mark: &Mark<'_>, record: &[u8], context: u64) -> Fingerprint {
         let hash = |bytes: &[u8]| FixedState::default().hash_one(bytes);
         Fingerprint { position: hash(mark.text.as_bytes()), record: hash(record) ^ context }

@@ -71,6 +71,7 @@ impl Lead {
 
 impl Leads {
     /// Calls `parse` with this thread's cache. `parse` must not call this function.
+    #[inline(always)]
     pub(super) fn with<T>(parse: impl FnOnce(&mut Leads) -> T) -> T {
         LEADS.with_borrow_mut(parse)
     }

@@ -110,6 +110,7 @@ impl RowReader {
 
     /// Parses a record and appends a row to `rows`. A row is appended even if the record is filtered or invalid.
     /// `around` holds the column values taken from the message that contains the record.
+    #[inline(always)]
     pub(super) fn read<'t>(
         &self,
         text: &'t str,
