@@ -84,10 +84,41 @@ impl PartialEq for ExactNumber<'_> {
 }
 
 /// Reads an integer from `min` to `max`, which may be written as `3.0` or `1e3`.
+#[inline(always)]
 pub(super) fn integer(cell: Cell<'_>, min: i128, max: i128) -> Result<i128, String> {
     let parse = |text: &str| text.parse::<i64>().ok().map(i128::from).or_else(|| ExactNumber::parse(text)?.scaled(0));
     let number = digits(cell).and_then(parse).filter(|number| (min..=max).contains(number));
     number.ok_or_else(|| is_not(cell, &format_args!("an integer from {min} to {max}")))
+}
+
+/// Reads a number as [`ExactNumber::fitting`] does, and multiplies it by 10 to the power of `scale`. `precision` must
+/// be at most 38.
+#[cfg(any(test, feature = "s3"))]
+#[inline]
+pub(super) fn decimal_units(cell: Cell<'_>, precision: u8, scale: u8) -> Result<i128, String> {
+    match digits(cell).and_then(|text| plain_units(text, precision, scale)) {
+        Some(units) => Ok(units.into()),
+        None => Ok(ExactNumber::fitting(cell, precision, scale)?.scaled(scale).expect("at most 38 digits")),
+    }
+}
+
+/// The fast path of [`decimal_units`], for a short number without an exponent or surplus zeros.
+#[cfg(any(test, feature = "s3"))]
+#[inline]
+fn plain_units(text: &str, precision: u8, scale: u8) -> Option<i64> {
+    let unsigned = Some(text.strip_prefix('-').unwrap_or(text)).filter(|it| it.len() <= i64::MAX.ilog10() as usize)?;
+    let (mut size, mut whole) = (0_i64, unsigned.len());
+    for (at, byte) in unsigned.bytes().enumerate() {
+        match byte {
+            b'0'..=b'9' => size = size * 10 + i64::from(byte - b'0'),
+            b'.' if at < whole => whole = at,
+            _ => return None,
+        }
+    }
+    let zeros = usize::from(scale).checked_sub(unsigned.len().saturating_sub(whole + 1))?;
+    let size = size.checked_mul(10_i64.checked_pow(zeros as u32)?)?;
+    let fits = whole > 0 && whole + usize::from(scale) <= usize::from(precision);
+    fits.then_some(if unsigned.len() < text.len() { -size } else { size })
 }
 
 /// Returns the text that a column of a string type stores for the cell.
@@ -153,6 +184,15 @@ mod tests {
     }
 
     proptest! {
+        #[test]
+        fn the_fast_path_for_decimals_changes_no_result(
+            text in r"-?[0-9]{0,11}\.?[0-9]{0,9}[.e-]?", whole in 0..19_u8, scale in 0..20_u8,
+        ) {
+            let (cell, precision) = (Cell::Number(&text), whole + scale);
+            let expected = ExactNumber::fitting(cell, precision, scale).map(|number| number.scaled(scale).unwrap());
+            prop_assert_eq!(decimal_units(cell, precision, scale), expected);
+        }
+
         #[test]
         fn a_number_has_the_value_of_its_text(text in r"[-+]?([0-9]{1,4}(\.[0-9]{0,4})?|\.[0-9]{1,4})([eE][-+]?[0-2])?") {
             let millionths = (text.parse::<f64>().unwrap() * 1e6).round() as i128;

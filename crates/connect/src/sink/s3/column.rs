@@ -14,7 +14,7 @@ use crate::{
     record::Cell,
     sink::{
         cell::{boolean, float, is_empty, is_not},
-        exact::{self, ExactNumber},
+        exact,
         rejected::json,
     },
     timestamp::{DAY_MICROS, EPOCH_DAYS},
@@ -59,11 +59,12 @@ pub(super) struct ColumnValues {
 }
 
 impl ColumnValues {
-    pub(super) fn new(kind: ParquetType) -> ColumnValues {
-        ColumnValues { kind, levels: Vec::new(), words: Vec::new(), bytes: Vec::new() }
+    pub(super) fn with_capacity(kind: ParquetType, rows: usize) -> ColumnValues {
+        ColumnValues { kind, levels: Vec::with_capacity(rows), words: Vec::with_capacity(rows), bytes: Vec::new() }
     }
 
     /// Adds a row, or returns why the column's type cannot hold the cell.
+    #[inline(always)]
     pub(super) fn push(&mut self, cell: Cell<'_>, empty_as_null: bool) -> Result<(), String> {
         let is_text = matches!(self.kind, ParquetType::Text | ParquetType::Json);
         if matches!(cell, Cell::Null) || empty_as_null && !is_text && is_empty(cell) {
@@ -82,7 +83,7 @@ impl ColumnValues {
             ParquetType::Date => exact::day(cell)? + EPOCH_DAYS,
             ParquetType::Timestamp => exact::instant(cell, true)? + EPOCH_DAYS * DAY_MICROS,
             ParquetType::Numeric(precision, scale) => {
-                let units = ExactNumber::fitting(cell, precision, scale)?.scaled(scale).expect("at most 38 digits");
+                let units = exact::decimal_units(cell, precision, scale)?;
                 if precision <= MAX_SHORT_PRECISION { units as i64 } else { self.append(&units.to_be_bytes()) }
             }
         };

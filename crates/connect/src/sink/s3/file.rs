@@ -48,7 +48,7 @@ impl Schema {
     /// of columns is empty.
     pub(super) fn convert(&self, rows: &Rows) -> (Vec<ColumnValues>, Vec<RejectedRow>) {
         let (mut columns, mut invalid) =
-            (Vec::from_iter(self.kinds.iter().copied().map(ColumnValues::new)), Vec::new());
+            (Vec::from_iter(self.kinds.iter().map(|kind| ColumnValues::with_capacity(*kind, rows.len()))), Vec::new());
         for (row, cells) in rows.iter().enumerate() {
             for (index, cell) in cells.iter().enumerate() {
                 if let Err(why) = columns[index].push(cell, self.empty_as_null) {

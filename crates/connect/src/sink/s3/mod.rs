@@ -64,7 +64,7 @@ impl OptionalSink for S3Sinks {
         cell: Cell<'_>,
         empty_as_null: bool,
     ) -> Result<(), String> {
-        let mut values = ColumnValues::new(ParquetType::named(wanted).unwrap_or(ParquetType::Text));
+        let mut values = ColumnValues::with_capacity(ParquetType::named(wanted).unwrap_or(ParquetType::Text), 1);
         values.push(cell, empty_as_null).map_err(|why| format!("column {column}: {why}"))
     }
 }
