@@ -5,6 +5,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use percent_encoding::utf8_percent_encode;
 use reqwest::{Client, Method};
+use tokio::sync::Semaphore;
 
 use crate::{
     credentials::Credentials,
@@ -17,6 +18,10 @@ use crate::{
 
 /// The region that stores other than AWS expect by default.
 const DEFAULT_REGION: &str = "us-east-1";
+/// A larger body is hashed on another thread, so that other tasks keep running.
+const MAX_INLINE_HASH_BYTES: usize = 1024 * 1024;
+/// Limits the number of those threads.
+static HASHERS: Semaphore = Semaphore::const_new(2);
 
 /// A client of one bucket.
 #[derive(Debug)]
@@ -105,7 +110,8 @@ impl S3Bucket {
             None => self.provider.credentials().await.map_err(|error| error.to_string())?,
         };
         let failed = |error| format!("{}: {}", self.host(), root_cause(&error));
-        let mut response = self.signed(request, &credentials).send().await.map_err(failed)?;
+        let hash = body_hash(request.body.clone()).await?;
+        let mut response = self.signed(request, &hash, &credentials).send().await.map_err(failed)?;
         let mut body = Vec::new();
         while let Some(chunk) = response.chunk().await.map_err(failed)? {
             if body.len() + chunk.len() > max_bytes {
@@ -124,13 +130,13 @@ impl S3Bucket {
         Ok(S3Response { status: response.status().as_u16(), etag, body: body.into() })
     }
 
-    fn signed(&self, request: S3Request<'_>, credentials: &Credentials) -> reqwest::RequestBuilder {
+    fn signed(&self, request: S3Request<'_>, hash: &str, credentials: &Credentials) -> reqwest::RequestBuilder {
         let S3Request { method, key, query, headers, body } = request;
         let path = key
             .split('/')
             .fold(self.path.clone(), |path, part| format!("{path}/{}", utf8_percent_encode(part, ENCODED)));
-        let (query, hash) = (signature::query(query), signature::sha256(&body));
-        let headers = [headers, &[(CONTENT_HASH, &hash)]].concat();
+        let query = signature::query(query);
+        let headers = [headers, &[(CONTENT_HASH, hash)]].concat();
         let signed = [&headers[..], &[("host", self.host())]].concat();
         let request = Request { method: method.as_str(), path: &path, query: &query, headers: &signed, body: &body };
         let added = signature::sign(&request, &self.endpoint.scope(), credentials);
@@ -140,6 +146,15 @@ impl S3Bucket {
         let all = headers.into_iter().chain(added.iter().map(|(name, value)| (*name, value.as_str())));
         all.fold(self.http.request(method, url), |request, (name, value)| request.header(name, value)).body(body)
     }
+}
+
+async fn body_hash(body: Bytes) -> Result<String, String> {
+    if body.len() <= MAX_INLINE_HASH_BYTES {
+        return Ok(signature::sha256(&body));
+    }
+    let _permit = HASHERS.acquire().await;
+    let hash = tokio::task::spawn_blocking(move || signature::sha256(&body)).await;
+    hash.map_err(|error| format!("cannot sign the request: {error}"))
 }
 
 fn standard_url(environment: &Environment, bucket: &str, region: &str) -> Result<String, Misconfigured> {
@@ -166,7 +181,7 @@ mod tests {
         ] {
             let bucket = S3Bucket::new(provider.clone(), name, region, endpoint, None).unwrap();
             let request = S3Request { key: "a b/c=?#%", ..S3Request::default() };
-            let request = bucket.signed(request, &Credentials::new("id", "secret", None)).build().unwrap();
+            let request = bucket.signed(request, "", &Credentials::new("id", "secret", None)).build().unwrap();
             assert_eq!(request.url().as_str(), format!("{expected}/a%20b/c%3D%3F%23%25"));
         }
     }
