@@ -2,13 +2,10 @@
 
 use super::{
     kind::{JsonNumbers, Kind},
-    session::{MySqlRow, Reply},
+    session::MySqlRow,
     value,
 };
 use crate::record::Cell;
-
-/// A number that MySQL 8 changes when it parses JSON.
-const JSON_PROBE: &str = "985.6941275159799";
 
 #[derive(Clone)]
 pub(super) struct StoredColumn {
@@ -19,22 +16,16 @@ pub(super) struct StoredColumn {
     replaces_null: bool,
 }
 
-/// Returns the statement that shows how the server parses numbers in JSON.
-pub(super) fn json_probe() -> String {
-    format!("SELECT JSON_EXTRACT('[{JSON_PROBE}]', '$[0]')")
-}
-
 impl StoredColumn {
-    /// Reads a row of `SHOW FULL COLUMNS`. `definition` is that of the table, and `probe` the reply to [`json_probe`].
-    pub(super) fn read(row: &MySqlRow, definition: &str, probe: &Reply) -> StoredColumn {
+    /// Reads a row of `SHOW FULL COLUMNS`. `definition` is that of the table.
+    pub(super) fn read(row: &MySqlRow, definition: &str, json_numbers: JsonNumbers) -> StoredColumn {
         let [name, sql_type, collation, nullable, extra] = [0, 1, 2, 3, 6].map(|at| row.text(at).unwrap_or_default());
-        let is_precise = probe.rows.first().and_then(|row| row.bytes(0)) == Some(JSON_PROBE.as_bytes());
         let kind = match Kind::parse(&sql_type) {
             // This is how MariaDB defines a `json` column.
             _ if sql_type == "longtext" && definition.contains(&format!("(json_valid(`{name}`))")) => {
                 Kind::Json(JsonNumbers::Text)
             }
-            Kind::Json(_) if !is_precise => Kind::Json(JsonNumbers::Approximate),
+            Kind::Json(_) => Kind::Json(json_numbers),
             Kind::Members { members, is_set, .. } => Kind::Members {
                 members,
                 is_set,

@@ -9,6 +9,7 @@ use tokio::{task::spawn_blocking, time::timeout};
 use super::{
     address::{Address, TlsMode},
     error::SqlError,
+    kind::JsonNumbers,
 };
 
 /// Timeout for connecting and logging in to one host.
@@ -28,7 +29,7 @@ const SETUP: [&str; 4] = [
      NO_AUTO_VALUE_ON_ZERO,NO_ENGINE_SUBSTITUTION,ERROR_FOR_DIVISION_BY_ZERO'",
     "SET SESSION TRANSACTION ISOLATION LEVEL READ COMMITTED",
     "SELECT CONNECTION_ID(), @@max_allowed_packet, @@read_only, @@innodb_read_only, VERSION(), \
-     @@innodb_flush_log_at_trx_commit",
+     @@innodb_flush_log_at_trx_commit, JSON_EXTRACT('[985.6941275159799]', '$[0]')",
 ];
 
 pub(super) struct Session {
@@ -37,6 +38,7 @@ pub(super) struct Session {
     /// The server's `max_allowed_packet`.
     pub(super) max_packet: usize,
     pub(super) is_mariadb: bool,
+    pub(super) json_numbers: JsonNumbers,
     /// Whether the server confirms a commit before it is on disk. A session cannot change that.
     pub(super) may_lose_commits: bool,
     is_read_only: bool,
@@ -121,8 +123,15 @@ impl Session {
             connection => connection?,
         };
         let id = SessionId { host, connection: 0, lock: crate::sink::nonce_rng().next_u64() };
-        let mut session =
-            Session { connection, id, max_packet: 0, is_mariadb: false, may_lose_commits: false, is_read_only: false };
+        let mut session = Session {
+            connection,
+            id,
+            max_packet: 0,
+            is_mariadb: false,
+            json_numbers: JsonNumbers::Approximate,
+            may_lose_commits: false,
+            is_read_only: false,
+        };
         let facts = session.run(&SETUP.map(str::to_owned)).await?.pop().and_then(|mut reply| reply.rows.pop());
         let facts = facts.ok_or_else(|| SqlError::refused("the server did not report its settings"))?;
         let version = facts.text(4).unwrap_or_default();
@@ -130,6 +139,10 @@ impl Session {
         session.max_packet = facts.integer(1).unwrap_or_default() as usize;
         session.is_read_only = [2, 3].into_iter().any(|column| !matches!(facts.bytes(column), Some(b"0" | b"OFF")));
         session.may_lose_commits = matches!(facts.integer(5), Some(0 | 2));
+        // MySQL 8 changes the last digit of this number.
+        if facts.bytes(6) == Some(b"985.6941275159799") {
+            session.json_numbers = JsonNumbers::Nearest;
+        }
         session.is_mariadb = version.contains("MariaDB");
         let release = version.split(['.', '-']).map_while(|part| part.parse::<u32>().ok());
         if release.lt(if session.is_mariadb { [10, 6, 0] } else { [8, 0, 17] }) {

@@ -12,9 +12,9 @@ use std::{
 use tenure_core::flow::spec::{MySqlSink, OnConflict};
 
 use super::{
-    column::{StoredColumn, json_probe},
+    column::StoredColumn,
     error::{ErrorClass, NO_SUCH_TABLE, SqlError},
-    kind::{Kind, declared},
+    kind::{JsonNumbers, Kind, declared},
     pool::Pool,
     session::{Reply, Session},
     sql::{TABLE_OPTIONS, identifier, table_name},
@@ -50,6 +50,7 @@ pub(super) struct Shape {
 /// What the server says about a flow's table.
 pub(super) struct Layout {
     definition: String,
+    json_numbers: JsonNumbers,
     columns: Vec<StoredColumn>,
     /// The highest value of the column that the server numbers, if there is one.
     max_id: Option<i128>,
@@ -110,12 +111,12 @@ impl Shape {
     /// Like [`Shape::prepare`], but does not wait for the table's lock, and therefore does not check the privileges.
     pub(super) async fn prepare_without_lock(&self, pool: &Pool) -> Result<(), SqlError> {
         ensure(pool, &self.table, &self.definitions).await?;
-        self.read_layout(&pool.run(&self.describe()).await?).map(drop)
+        self.read_layout(&pool.run(&self.describe()).await?, JsonNumbers::Nearest).map(drop)
     }
 
     /// Checks that the flow can write to the table, without changing anything.
     pub(super) async fn check(&self, pool: &Pool) -> Result<(), SqlError> {
-        let layout = self.read_layout(&pool.run(&self.describe()).await?)?;
+        let layout = self.read_layout(&pool.run(&self.describe()).await?, JsonNumbers::Nearest)?;
         let result = pool.query(format!("{} {}", self.insert_nothing(), layout.on_duplicate)).await;
         let is_locked = result.as_ref().is_err_and(|error| error.class == ErrorClass::Locked);
         self.is_locked.store(is_locked, Ordering::Relaxed);
@@ -144,10 +145,11 @@ impl Shape {
     pub(super) async fn layout(&self, session: &mut Session, current: &Reply) -> Result<Arc<Layout>, SqlError> {
         let (current, next_id) = definition(&self.table, current)?;
         let known = self.layout.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let layout = match known.filter(|known| known.definition == current) {
-            Some(known) => known,
-            None => Arc::new(self.read_layout(&session.run(&self.describe()).await?)?),
-        };
+        let layout =
+            match known.filter(|known| known.definition == current && known.json_numbers == session.json_numbers) {
+                Some(known) => known,
+                None => Arc::new(self.read_layout(&session.run(&self.describe()).await?, session.json_numbers)?),
+            };
         *self.layout.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::clone(&layout));
         // MySQL would repeat the highest value, and every row would then count as a duplicate.
         if layout.max_id.is_some_and(|max| next_id >= max) {
@@ -173,20 +175,15 @@ impl Shape {
         self.columns.iter().any(|column| column.eq_ignore_ascii_case(name))
     }
 
-    fn describe(&self) -> [String; 4] {
+    fn describe(&self) -> [String; 3] {
         let table = table_name(&self.table);
-        [
-            show_create(&self.table),
-            format!("SHOW FULL COLUMNS FROM {table}"),
-            format!("SHOW INDEX FROM {table}"),
-            json_probe(),
-        ]
+        [show_create(&self.table), format!("SHOW FULL COLUMNS FROM {table}"), format!("SHOW INDEX FROM {table}")]
     }
 
-    fn read_layout(&self, replies: &[Reply]) -> Result<Layout, SqlError> {
+    fn read_layout(&self, replies: &[Reply], json_numbers: JsonNumbers) -> Result<Layout, SqlError> {
         let (definition, _) = definition(&self.table, &replies[0])?;
         let stored =
-            Vec::from_iter(replies[1].rows.iter().map(|row| StoredColumn::read(row, &definition, &replies[3])));
+            Vec::from_iter(replies[1].rows.iter().map(|row| StoredColumn::read(row, &definition, json_numbers)));
         let find = |column: &str| match stored.iter().find(|it| it.name.eq_ignore_ascii_case(column)) {
             Some(found) => Ok(found.clone()),
             None => Err(SqlError::refused(format!(
@@ -205,7 +202,7 @@ impl Shape {
             Kind::Integer { max, .. } if column.is_auto_increment && !self.has_column(&column.name) => Some(max),
             _ => None,
         });
-        Ok(Layout { definition, columns, max_id, has_few_ids: AtomicBool::new(false), on_duplicate })
+        Ok(Layout { definition, json_numbers, columns, max_id, has_few_ids: AtomicBool::new(false), on_duplicate })
     }
 
     /// The server updates the row that has a duplicate in any unique index. If that is another row than the one with
