@@ -252,6 +252,12 @@ impl Cluster {
         }
         let voters = if count.is_multiple_of(2) { count - 1 } else { count };
         cluster.wait_for_voters(voters).await;
+        // The new voters are listed before their promotion is committed. Until then, a quorum needs the first server.
+        let is_settled = |server: &Embedded| {
+            let status = server.status();
+            server.vote_pending().is_none() || status.voters().all(|voter| voter.id != status.id)
+        };
+        wait_for("committed promotions", || async { cluster.servers.iter().all(is_settled).then_some(()) }).await;
         cluster
     }
 
