@@ -22,8 +22,10 @@ use crate::{
 
 /// A decimal with up to this many digits is stored as a 64-bit integer, and a longer one as 16 bytes.
 const MAX_SHORT_PRECISION: u8 = 18;
-/// Number of rows that are converted to the library's types at a time.
-const CHUNK_ROWS: usize = 1024;
+/// Maximum number of rows that are passed to the library at a time.
+const MAX_CHUNK_ROWS: usize = 1024;
+/// The intended size of those rows. The library ends a page or a dictionary only between chunks, and copies both.
+const CHUNK_BYTES: usize = 128 * 1024;
 
 pub(super) fn field(name: &str, kind: ParquetType) -> ParquetResult<Type> {
     let plain = |physical| Type::primitive_type_builder(name, physical).with_repetition(Repetition::OPTIONAL);
@@ -61,6 +63,18 @@ pub(super) struct ColumnValues {
 impl ColumnValues {
     pub(super) fn with_capacity(kind: ParquetType, rows: usize) -> ColumnValues {
         ColumnValues { kind, levels: Vec::with_capacity(rows), words: Vec::with_capacity(rows), bytes: Vec::new() }
+    }
+
+    /// Makes room for the text of `cells`, if the column stores text.
+    pub(super) fn reserve_text<'c>(&mut self, cells: impl Iterator<Item = Cell<'c>>) {
+        if matches!(self.kind, ParquetType::Text | ParquetType::Json) {
+            self.bytes.reserve_exact(cells.map(|cell| exact::text(cell).len()).sum());
+        }
+    }
+
+    /// Returns the size of the values without compression.
+    pub(super) fn size(&self) -> usize {
+        self.bytes.len() + size_of_val(self.words.as_slice())
     }
 
     /// Adds a row, or returns why the column's type cannot hold the cell.
@@ -107,16 +121,21 @@ impl ColumnValues {
     }
 
     pub(super) fn write(mut self, writer: &mut ColumnWriter<'_>) -> ParquetResult<()> {
+        let chunk_rows = (CHUNK_BYTES * self.levels.len() / self.size().max(1)).clamp(1, MAX_CHUNK_ROWS);
         let (bytes, mut start) = (Bytes::from(std::mem::take(&mut self.bytes)), 0);
         let mut slice =
             |end: i64| ByteArray::from(bytes.slice(std::mem::replace(&mut start, end as usize)..end as usize));
         match writer {
-            ColumnWriter::BoolColumnWriter(writer) => self.write_as(writer, |word| word != 0),
-            ColumnWriter::Int32ColumnWriter(writer) => self.write_as(writer, |word| word as i32),
-            ColumnWriter::Int64ColumnWriter(writer) => self.write_as(writer, |word| word),
-            ColumnWriter::DoubleColumnWriter(writer) => self.write_as(writer, |word| f64::from_bits(word as u64)),
-            ColumnWriter::ByteArrayColumnWriter(writer) => self.write_as(writer, slice),
-            ColumnWriter::FixedLenByteArrayColumnWriter(writer) => self.write_as(writer, |end| slice(end).into()),
+            ColumnWriter::BoolColumnWriter(writer) => self.write_as(writer, chunk_rows, |word| word != 0),
+            ColumnWriter::Int32ColumnWriter(writer) => self.write_as(writer, chunk_rows, |word| word as i32),
+            ColumnWriter::Int64ColumnWriter(writer) => self.write_as(writer, chunk_rows, |word| word),
+            ColumnWriter::DoubleColumnWriter(writer) => {
+                self.write_as(writer, chunk_rows, |word| f64::from_bits(word as u64))
+            }
+            ColumnWriter::ByteArrayColumnWriter(writer) => self.write_as(writer, chunk_rows, slice),
+            ColumnWriter::FixedLenByteArrayColumnWriter(writer) => {
+                self.write_as(writer, chunk_rows, |end| slice(end).into())
+            }
             ColumnWriter::Int96ColumnWriter(_) | ColumnWriter::FloatColumnWriter(_) => {
                 unreachable!("no field has this type")
             }
@@ -126,10 +145,11 @@ impl ColumnValues {
     fn write_as<T: DataType>(
         &self,
         writer: &mut ColumnWriterImpl<'_, T>,
+        chunk_rows: usize,
         value: impl FnMut(i64) -> T::T,
     ) -> ParquetResult<()> {
         let mut values = self.words.iter().copied().map(value);
-        self.levels.chunks(CHUNK_ROWS).try_for_each(|levels| {
+        self.levels.chunks(chunk_rows).try_for_each(|levels| {
             let chunk = Vec::from_iter(values.by_ref().take(levels.iter().filter(|level| **level == 1).count()));
             writer.write_batch(&chunk, Some(levels), None).map(drop)
         })

@@ -27,6 +27,8 @@ use crate::{record::Rows, sink::committer::RejectedRow};
 
 /// The key of the flow's state in the file's metadata.
 const METADATA_KEY: &str = "tenure";
+/// The room that is reserved in a file for the metadata of each column.
+const COLUMN_METADATA_BYTES: usize = 2048;
 
 /// The columns of a flow's files.
 pub(super) struct Schema {
@@ -47,8 +49,12 @@ impl Schema {
     /// Returns the values of the rows that fit the columns, and the rows that do not. Without any fitting row, the list
     /// of columns is empty.
     pub(super) fn convert(&self, rows: &Rows) -> (Vec<ColumnValues>, Vec<RejectedRow>) {
-        let (mut columns, mut invalid) =
-            (Vec::from_iter(self.kinds.iter().map(|kind| ColumnValues::with_capacity(*kind, rows.len()))), Vec::new());
+        let column = |(index, kind): (usize, &ParquetType)| {
+            let mut values = ColumnValues::with_capacity(*kind, rows.len());
+            values.reserve_text(rows.iter().map(|row| row.cell(index)));
+            values
+        };
+        let (mut columns, mut invalid) = (Vec::from_iter(self.kinds.iter().enumerate().map(column)), Vec::new());
         for (row, cells) in rows.iter().enumerate() {
             for (index, cell) in cells.iter().enumerate() {
                 if let Err(why) = columns[index].push(cell, self.empty_as_null) {
@@ -78,7 +84,10 @@ impl Schema {
             properties = properties.set_column_dictionary_enabled((&**name).into(), *kind == ParquetType::Text);
         }
         let schema = Type::group_type_builder("schema").with_fields(fields).build()?;
-        let mut file = SerializedFileWriter::new(Vec::new(), Arc::new(schema), Arc::new(properties.build()))?;
+        // A buffer that grows by doubling could hold twice the file's size until its upload has ended.
+        let buffer =
+            Vec::with_capacity(columns.iter().map(|it| it.size() + it.size() / 64 + COLUMN_METADATA_BYTES).sum());
+        let mut file = SerializedFileWriter::new(buffer, Arc::new(schema), Arc::new(properties.build()))?;
         if !columns.is_empty() {
             let mut group = file.next_row_group()?;
             for values in columns {
@@ -88,7 +97,9 @@ impl Schema {
             }
             group.close()?;
         }
-        file.into_inner()
+        let mut bytes = file.into_inner()?;
+        bytes.shrink_to_fit();
+        Ok(bytes)
     }
 }
 
