@@ -4,7 +4,7 @@
 use std::{collections::VecDeque, sync::atomic::Ordering, time::Duration};
 
 use tenure_core::{
-    flow::{Spec, symptom::MAX_GREETING_RECORDS},
+    flow::{Spec, files::MAX_FILE_BATCH_BYTES, symptom::MAX_GREETING_RECORDS},
     moment::Moment,
 };
 
@@ -153,12 +153,18 @@ impl Intake {
             || (waiting > 0 && self.share.is_exhausted())
     }
 
+    /// True if the feed has filled the next batch during a write. A file may also be full because the upload in flight
+    /// takes up the flow's memory, which does not show that the sink is too slow.
+    pub(super) fn outpaces_sink(&self) -> bool {
+        if self.is_for_files() { self.share.is_file_full(self.weight(), 0) } else { self.is_full() }
+    }
+
     pub(super) fn is_for_files(&self) -> bool {
         self.share.is_for_files
     }
 
     fn check_file_size(&mut self) {
-        self.is_file_full = self.share.is_for_files && self.share.is_file_full(self.weight());
+        self.is_file_full = self.share.is_for_files && self.share.is_file_full(self.weight(), self.sent);
     }
 
     /// Returns the number of records that were passed to the sink and have not been committed.
@@ -209,7 +215,9 @@ impl Intake {
 
     pub(super) fn take_batch(&mut self) -> Batch {
         (self.sent, self.sent_records) = (self.weight(), self.waiting());
-        self.expected = if self.is_full() { self.pending.rows.extent() } else { Extent::default() };
+        // A file that was written early because memory is short must not reserve more memory.
+        let is_large = if self.is_for_files() { self.sent >= MAX_FILE_BATCH_BYTES } else { self.is_full() };
+        self.expected = if is_large { self.pending.rows.extent() } else { Extent::default() };
         (self.other_bytes, self.is_file_full) = (0, false);
         std::mem::take(&mut self.pending)
     }

@@ -106,10 +106,10 @@ impl Share {
         self.held = bytes;
     }
 
-    /// Returns true if a batch of this size must become a file without waiting for more records.
-    pub(super) fn is_file_full(&self, bytes: usize) -> bool {
+    /// See [`BufferUse::is_file_full`].
+    pub(super) fn is_file_full(&self, bytes: usize, uploading: usize) -> bool {
         let file_flows = self.memory.usage.file_flows.load(Ordering::Relaxed);
-        BufferUse { held: self.memory.held(), limit: self.memory.limit, file_flows }.is_file_full(bytes)
+        BufferUse { held: self.memory.held(), limit: self.memory.limit, file_flows }.is_file_full(bytes, uploading)
     }
 
     /// Returns true if there is enough free memory to read ahead. Reading ahead stops once a quarter of the budget is

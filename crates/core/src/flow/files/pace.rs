@@ -44,13 +44,15 @@ pub struct BufferUse {
 }
 
 impl BufferUse {
-    /// Returns true if a batch of `bytes` must become a file without waiting for more records.
+    /// Returns true if a batch of `bytes` can take no more records. `uploading` is the size of the flow's previous
+    /// batch until that is stored. A batch that is still full afterwards becomes a file at once.
     ///
-    /// Any flow may use the first quarter of the limit. After that, the flows divide half of the limit equally. Waiting
-    /// batches therefore leave a quarter for uploads and for flows with other sinks.
+    /// Any flow may use the first quarter of the limit. After that, the flows divide half of the limit equally. They
+    /// therefore leave a quarter for flows with other sinks, even while no upload succeeds.
     #[inline]
-    pub fn is_file_full(self, bytes: usize) -> bool {
-        let exceeds_share = self.held >= self.limit / 4 && bytes.saturating_mul(self.file_flows) >= self.limit / 2;
+    pub fn is_file_full(self, bytes: usize, uploading: usize) -> bool {
+        let exceeds_share =
+            self.held >= self.limit / 4 && (bytes + uploading).saturating_mul(self.file_flows) >= self.limit / 2;
         bytes > 0 && (bytes >= MAX_FILE_BATCH_BYTES || exceeds_share || self.held >= self.limit)
     }
 }
@@ -68,8 +70,14 @@ mod tests {
 
     #[test]
     fn one_busy_flow_among_idle_ones_fills_its_files() {
-        let is_full = |bytes| BufferUse { held: bytes, limit: 256 << 20, file_flows: 10_000 }.is_file_full(bytes);
+        let is_full = |bytes| BufferUse { held: bytes, limit: 256 << 20, file_flows: 10_000 }.is_file_full(bytes, 0);
         assert_eq!([MAX_FILE_BATCH_BYTES - 1, MAX_FILE_BATCH_BYTES].map(is_full), [false, true]);
+    }
+
+    #[test]
+    fn an_upload_counts_towards_the_share_of_its_flow() {
+        let memory = BufferUse { held: 1000, limit: 4000, file_flows: 20 };
+        assert_eq!([0, 89, 90].map(|uploading| memory.is_file_full(10, uploading)), [false, false, true]);
     }
 
     #[test]
@@ -97,7 +105,7 @@ mod tests {
             for (flow, bytes) in records {
                 batches[flow] += bytes;
                 let memory = BufferUse { held: batches.iter().sum(), limit: 4000, file_flows: batches.len() };
-                if memory.is_file_full(batches[flow]) {
+                if memory.is_file_full(batches[flow], 0) {
                     batches[flow] = 0;
                 }
                 prop_assert!(batches.iter().sum::<usize>() <= 3000);
