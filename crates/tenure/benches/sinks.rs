@@ -77,8 +77,8 @@ async fn compare_database(flavour: MySqlFlavour, rows: u64) {
         );
         let elapsed = if contestant == CURRENT {
             let url = server.url(&database) + "?ssl-mode=DISABLED";
-            run_node(json!({ "mysql": { "url": { "value": url }, "table": "trades", "columns": columns() } }), rows)
-                .await
+            let sink = json!({ "mysql": { "url": { "value": url }, "table": "trades", "columns": columns() } });
+            run_node(sink, rows, || server.sql(&database, "SELECT position FROM tenure_flow_fence")).await
         } else {
             let (script, start) = (File::open(&script).expect("the script"), Instant::now());
             assert!(server.client(&database).stdin(script).status().expect("the client runs").success());
@@ -101,7 +101,14 @@ async fn compare_files(rows: u64) {
                 "url": format!("s3://{bucket}"), "endpoint": server.endpoint(), "columns": columns(),
                 "access_key": { "value": ACCESS_KEY }, "secret_key": { "value": SECRET_KEY },
             } });
-            run_node(sink, rows).await
+            let position = || {
+                let newest = server.request(&[], &format!("{bucket}/_tenure/f/newest.json"));
+                serde_json::from_str::<Value>(&newest).expect("JSON")["position"]
+                    .as_str()
+                    .unwrap_or_default()
+                    .to_owned()
+            };
+            run_node(sink, rows, position).await
         } else {
             duckdb(dir.path(), &copy);
             server.request(
@@ -132,15 +139,14 @@ async fn compare(destination: &str, rows: u64, goal: f64, run: impl AsyncFn(&str
     results.print(&format!("{rows} records into {destination}"), &[(THROUGHPUT, Goal::MinRatio(goal, BASELINE))]);
 }
 
-/// Measures from the connection to the feed until the node has counted the last row as committed.
-async fn run_node(sink: Value, rows: u64) -> Duration {
+/// Measures from the connection to the feed until the sink's `position` is that of the last row. The node's metrics
+/// would show that up to a second later.
+async fn run_node(sink: Value, rows: u64, position: impl Fn() -> String) -> Duration {
     let (flood, mut nodes) = (Flood::start(FeedFormat::Ndjson).await, Nodes::single(&Contestant::current(), "").await);
     let source = json!({ "tcp": { "address": flood.address().to_string(), "hello": hello(rows) } });
     let codec = json!({ "ndjson": { "position": { "at": "/seq", "order": "increasing" } } });
     nodes.apply([json!({ "id": "f", "source": source, "codec": codec, "sink": sink })].into_iter()).await;
-    let api = nodes.api();
-    let is_stored =
-        async || api.metric("tenure_records_settled_total").await.is_ok_and(|count| count >= Some(rows as f64));
+    let is_stored = async || flood.has_closed() && position() == (FIRST_SEQ + rows - 1).to_string();
     nodes.until("all records are stored", POLL_INTERVAL, is_stored).await;
     flood.first_connection().expect("the feed has a reader").elapsed()
 }

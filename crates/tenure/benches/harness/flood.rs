@@ -29,6 +29,7 @@ pub(crate) enum FeedFormat {
 pub(crate) struct Flood {
     address: SocketAddr,
     first_connection: Arc<OnceLock<Instant>>,
+    first_close: Arc<OnceLock<()>>,
     acceptor: JoinHandle<()>,
 }
 
@@ -36,8 +37,10 @@ impl Flood {
     pub(crate) async fn start(format: FeedFormat) -> Flood {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.expect("the feed server listens");
         let (address, first_connection) = (listener.local_addr().expect("an address"), Arc::new(OnceLock::new()));
-        let acceptor = tokio::spawn(accept(listener, Records::new(format), first_connection.clone()));
-        Flood { address, first_connection, acceptor }
+        let first_close = Arc::new(OnceLock::new());
+        let acceptor =
+            tokio::spawn(accept(listener, Records::new(format), first_connection.clone(), first_close.clone()));
+        Flood { address, first_connection, first_close, acceptor }
     }
 
     pub(crate) fn address(&self) -> SocketAddr {
@@ -48,6 +51,11 @@ impl Flood {
     pub(crate) fn first_connection(&self) -> Option<Instant> {
         self.first_connection.get().copied()
     }
+
+    /// True once the server has closed a connection.
+    pub(crate) fn has_closed(&self) -> bool {
+        self.first_close.get().is_some()
+    }
 }
 
 impl Drop for Flood {
@@ -56,14 +64,22 @@ impl Drop for Flood {
     }
 }
 
-async fn accept(listener: TcpListener, records: Records, first_connection: Arc<OnceLock<Instant>>) {
+async fn accept(
+    listener: TcpListener,
+    records: Records,
+    first_connection: Arc<OnceLock<Instant>>,
+    first_close: Arc<OnceLock<()>>,
+) {
     loop {
         let reader =
             listener.accept().await.and_then(|(reader, _)| reader.into_std()).expect("the feed server accepts");
         first_connection.get_or_init(Instant::now);
-        let records = records.clone();
+        let (records, first_close) = (records.clone(), first_close.clone());
         // A connection may end with an error when its node is killed. Any other failure shows as missing rows.
-        thread::spawn(move || reader.set_nonblocking(false).and_then(|()| records.serve(reader)));
+        thread::spawn(move || {
+            drop(reader.set_nonblocking(false).and_then(|()| records.serve(reader)));
+            first_close.get_or_init(|| ());
+        });
     }
 }
 
