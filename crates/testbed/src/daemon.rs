@@ -14,7 +14,7 @@ use std::{
 use rustix::process::{Pid, Signal, kill_process};
 
 use crate::{
-    processes::{children, is_gone},
+    processes::{children, is_gone, wait_until_frozen},
     server::GUARD_SCRIPT,
 };
 
@@ -96,6 +96,9 @@ impl Daemon {
     pub(crate) fn signal(&self, signal: Signal) {
         let pid = self.pid().unwrap_or_else(|| panic!("{} is not running; its log:\n{}", self.name, self.log()));
         kill_process(pid, signal).expect("sending a signal");
+        if signal == Signal::STOP {
+            wait_until_frozen(pid.as_raw_pid().cast_unsigned());
+        }
     }
 
     /// Returns the server's process ID, if the server is running.

@@ -24,7 +24,7 @@ pub mod nats;
 pub mod network;
 pub mod pooler;
 pub mod port;
-mod processes;
+pub mod processes;
 pub mod server;
 pub mod size;
 mod standby;

@@ -1,8 +1,15 @@
 //! Inspects a server's processes through `/proc`.
 
-use std::{fs, path::Path};
+use std::{
+    fs,
+    path::Path,
+    thread,
+    time::{Duration, Instant},
+};
 
 use rustix::process::Pid;
+
+const FREEZE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the current child processes of `parent`.
 pub(crate) fn children(parent: Pid) -> Vec<Pid> {
@@ -24,4 +31,18 @@ fn stat(pid: i32) -> Option<(char, i32)> {
 /// Whether the process has exited. A zombie counts as exited.
 pub(crate) fn is_gone(pid: Pid) -> bool {
     stat(pid.as_raw_nonzero().get()).is_none_or(|(state, _)| state == 'Z')
+}
+
+/// Waits until a process that was sent `SIGSTOP` has stopped. Its other threads keep running until one thread has
+/// handled the signal, which can take a while on a busy machine. Panics after a timeout.
+pub fn wait_until_frozen(pid: u32) {
+    let is_running = || {
+        let threads = fs::read_dir(format!("/proc/{pid}/task")).expect("the process exists").flatten();
+        threads.filter_map(|entry| stat(entry.file_name().to_str()?.parse().ok()?)).any(|(state, _)| state != 'T')
+    };
+    let start = Instant::now();
+    while is_running() {
+        assert!(start.elapsed() < FREEZE_TIMEOUT, "process {pid} did not stop");
+        thread::sleep(Duration::from_millis(1));
+    }
 }

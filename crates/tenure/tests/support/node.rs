@@ -93,6 +93,9 @@ impl Node {
 
     pub(crate) fn signal(&mut self, signal: rustix::process::Signal) {
         self.process.signal(signal).expect("the signal is sent");
+        if signal == rustix::process::Signal::STOP {
+            tenure_testbed::processes::wait_until_frozen(self.process.id());
+        }
     }
 
     /// Starts a node under the resource limits given by these `prlimit` options.
