@@ -123,8 +123,7 @@ impl RunningPipeline {
     fn report_recovery(&self) {
         let (Some(recovery), Some(ledger)) = (&self.recovery, self.parts.sink.ledger()) else { return };
         // After a loss, the records of the gap do not count as replayed, although the flow has sent its position.
-        let has_losses = self.messages.as_ref().is_some_and(|progress| progress.has_losses());
-        let evidence = self.intake.decoder.evidence().filter(|_| !has_losses).cloned().unwrap_or_default();
+        let evidence = self.intake.decoder.evidence().filter(|_| !self.has_losses()).cloned().unwrap_or_default();
         let resumed = GapEvent::Resumed { opened: recovery.opened, committed: recovery.first_commit, evidence };
         ledger.record(&self.parts.grant, resumed);
     }

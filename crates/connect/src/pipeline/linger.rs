@@ -18,8 +18,7 @@ impl RunningPipeline {
         let world = &self.parts.world;
         let Some(linger) = self.settings.linger.get().filter(|linger| !linger.is_zero()) else { return false };
         // A broker's loss is reported only once it is committed.
-        let has_losses = self.messages.as_ref().is_some_and(|progress| progress.has_losses());
-        if self.is_urgent() || self.ending.is_some() || has_losses {
+        if self.is_urgent() || self.ending.is_some() || self.has_losses() {
             return false;
         }
         let is_awaited = self.is_file_awaited();

@@ -39,7 +39,7 @@ impl MessageProgress {
         Some(Box::new(MessageProgress { position, ..MessageProgress::default() }))
     }
 
-    pub(super) fn has_losses(&self) -> bool {
+    fn has_losses(&self) -> bool {
         !self.losses.is_empty()
     }
 
@@ -50,6 +50,11 @@ impl MessageProgress {
 }
 
 impl RunningPipeline {
+    /// True if the source has reported lost messages, and that report is not committed yet.
+    pub(super) fn has_losses(&self) -> bool {
+        self.messages.as_ref().is_some_and(|progress| progress.has_losses())
+    }
+
     /// Reads messages until the next batch is full. Is ready if anything was read, or if the source has ended.
     pub(super) fn read_messages(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let (intake, parts) = (&mut self.intake, &self.parts);

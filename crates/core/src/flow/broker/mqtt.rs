@@ -109,7 +109,7 @@ impl MqttSubscription {
 
 /// True if `topic` may have been sent because of `filter`.
 fn matches(filter: &str, topic: &str) -> bool {
-    let shared = filter.strip_prefix("$share/").and_then(|rest| rest.split_once('/')).map(|(_, filter)| filter);
+    let shared = MqttSource::strip_share_group(filter);
     // Brokers define further prefixes, such as `$queue/`, that are not part of the topics.
     if shared.is_none() && filter.starts_with('$') && !filter.starts_with("$SYS/") {
         return true;

@@ -93,6 +93,11 @@ impl<'de> Deserialize<'de> for MqttVersion {
 }
 
 impl MqttSource {
+    /// Returns the part of `filter` after `$share/GROUP/`, or `None` if the filter has no such prefix.
+    pub(crate) fn strip_share_group(filter: &str) -> Option<&str> {
+        Some(filter.strip_prefix("$share/")?.split_once('/')?.1)
+    }
+
     pub(super) const INFO: ConnectorInfo = ConnectorInfo {
         key: "mqtt",
         added: &[("source.mqtt", Release(0, 3, 0))],
@@ -151,8 +156,7 @@ impl MqttSource {
 
 /// Removes the prefix of a shared subscription, which is not part of the topics that it matches.
 fn unshared(filter: &str) -> &str {
-    let in_group = filter.strip_prefix("$share/").and_then(|rest| Some(rest.split_once('/')?.1));
-    in_group.or(filter.strip_prefix("$queue/")).unwrap_or(filter)
+    MqttSource::strip_share_group(filter).or(filter.strip_prefix("$queue/")).unwrap_or(filter)
 }
 
 /// True if some topic matches both filters.
