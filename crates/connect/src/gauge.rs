@@ -135,16 +135,20 @@ impl ConditionTimer {
     /// Marks the condition as true from `since`. If it is already true, the earlier start time is kept.
     pub fn start(&self, since: Moment) {
         // Only the pipeline writes this value, so there is no race between the load and the store.
-        if self.0.load(Ordering::Relaxed) == 0 {
+        if !self.is_started() {
             self.0.store(since.0.max(1), Ordering::Relaxed);
         }
     }
 
     /// Marks the condition as false.
     pub fn clear(&self) {
-        if self.0.load(Ordering::Relaxed) != 0 {
+        if self.is_started() {
             self.0.store(0, Ordering::Relaxed);
         }
+    }
+
+    pub(crate) fn is_started(&self) -> bool {
+        self.0.load(Ordering::Relaxed) != 0
     }
 
     /// Returns how long the condition has been true, or `None` if it is false.

@@ -3,7 +3,7 @@
 use std::{sync::atomic::Ordering, time::Duration};
 
 use tenure_core::flow::{
-    files::{FileContents, SHORT_FILE_PERIOD, is_upload_stalled, upload_offset},
+    files::{FileContents, SHORT_FILE_PERIOD, is_store_saturated, is_upload_stalled, upload_offset},
     gap::STALL_THRESHOLD,
 };
 use tracing::warn;
@@ -23,7 +23,7 @@ impl RunningPipeline {
     }
 
     /// True if a user is waiting to see the records of the next file. `tenure flow tail` shows records only when they
-    /// are written.
+    /// are written. Also true while the sink counts as slow, because only a commit can end that warning.
     pub(super) fn is_file_awaited(&self) -> bool {
         if !self.intake.is_for_files() {
             return false;
@@ -32,7 +32,15 @@ impl RunningPipeline {
         let next = FileContents { has_rows: !batch.rows.is_empty(), has_rejected: !batch.rejected.is_empty() };
         let [has_rows, has_rejected] =
             [&gauge.committed, &gauge.rejected].map(|count| count.load(Ordering::Relaxed) > 0);
-        next.is_awaited(FileContents { has_rows, has_rejected }) || gauge.tap().listener().is_some()
+        next.is_awaited(FileContents { has_rows, has_rejected })
+            || gauge.tap().listener().is_some()
+            || gauge.slow.is_started()
+    }
+
+    /// True if the write that has just been committed, and lasted for `took`, has held back the feed.
+    pub(super) fn outpaces_sink(&self, took: Duration) -> bool {
+        self.intake.is_full()
+            && (!self.intake.is_for_files() || is_store_saturated(took, self.since.since(self.idle_since)))
     }
 
     /// True if a write of this duration counts as a gap.

@@ -153,12 +153,6 @@ impl Intake {
             || (waiting > 0 && self.share.is_exhausted())
     }
 
-    /// True if the feed has filled the next batch during a write. A file may also be full because the upload in flight
-    /// takes up the flow's memory, which does not show that the sink is too slow.
-    pub(super) fn outpaces_sink(&self) -> bool {
-        if self.is_for_files() { self.share.is_file_full(self.weight(), 0) } else { self.is_full() }
-    }
-
     pub(super) fn is_for_files(&self) -> bool {
         self.share.is_for_files
     }

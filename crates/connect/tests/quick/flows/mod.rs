@@ -11,6 +11,7 @@ mod logins;
 mod model;
 mod pipeline;
 mod push;
+mod slow_uploads;
 mod sources;
 mod stage;
 mod tcp_to_sqlite;

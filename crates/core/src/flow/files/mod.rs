@@ -10,6 +10,9 @@ mod rejected;
 
 pub use self::{
     commit::{FILE_FORMAT_VERSION, FileClaim, FileCommit, FileRefusal},
-    pace::{BufferUse, FileContents, MAX_FILE_BATCH_BYTES, SHORT_FILE_PERIOD, is_upload_stalled, upload_offset},
+    pace::{
+        BufferUse, FileContents, MAX_FILE_BATCH_BYTES, SHORT_FILE_PERIOD, is_store_saturated, is_upload_stalled,
+        upload_offset,
+    },
     rejected::RejectedPart,
 };

@@ -32,6 +32,15 @@ pub fn is_upload_stalled(took: Duration, period: Duration, is_next_file_full: bo
     took >= STALL_THRESHOLD && (took >= period || is_next_file_full)
 }
 
+/// Returns true if the store limits the speed of a flow that had to pause for an upload. `took` is the duration of the
+/// upload, and `read_for` is the time from the end of the previous pause to the start of the upload.
+///
+/// A pause alone proves nothing, because a flow that is short of memory pauses for every upload. A flow that is behind
+/// its feed also fills its next file almost at once.
+pub fn is_store_saturated(took: Duration, read_for: Duration) -> bool {
+    read_for < took / 4
+}
+
 /// How much memory a node uses for records that are not stored yet.
 #[derive(Clone, Copy, Debug)]
 pub struct BufferUse {
