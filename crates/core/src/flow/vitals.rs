@@ -123,7 +123,13 @@ impl Vitals {
             Some(Reason::new(Code::Notice, detail))
         };
         let remark = self.remark.clone().filter(|remark| remark.code == Code::Notice);
-        self.symptom_notice().or(remark).or_else(order).or_else(column)
+        // A sink's notice can last for as long as the flow runs, so it must not hide a notice about the records.
+        self.symptom_notice().or_else(|| match (remark, order().or_else(column)) {
+            (Some(sink), Some(feed)) => {
+                Some(Reason::new(Code::Notice, format!("{}; also, {}", sink.detail, feed.detail)))
+            }
+            (sink, feed) => sink.or(feed),
+        })
     }
 }
 
@@ -184,6 +190,10 @@ mod tests {
         let repeats = Vitals { is_out_of_order: true, ..vitals.clone() }.notice().unwrap();
         assert!(repeats.detail.contains("differs for each record"), "{repeats}");
         let unlogged = Some(Reason::new(Code::Notice, "x"));
-        assert_eq!(Vitals { remark: unlogged.clone(), ..vitals }.notice(), unlogged);
+        assert_eq!(Vitals { remark: unlogged.clone(), ..Vitals::default() }.notice(), unlogged);
+        assert_eq!(
+            Vitals { remark: unlogged, ..vitals }.notice().unwrap().detail,
+            "x; also, column price was empty in every record so far; check its JSON pointer"
+        );
     }
 }
