@@ -87,6 +87,17 @@ impl<'s> Schema<'s> {
         Schema { url, ..self.clone() }
     }
 
+    /// Creates a user who is named after the database, and has only the privileges that every flow needs.
+    fn with_least_privileges(&self) -> Schema<'s> {
+        let user = &self.name;
+        self.sql(&format!(
+            "CREATE USER {user} IDENTIFIED BY 'secret'; GRANT INSERT ON t TO {user};
+             GRANT SELECT, INSERT, UPDATE, DELETE ON tenure_flow_fence TO {user};
+             GRANT SELECT, INSERT, UPDATE, DELETE ON tenure_rejected TO {user}"
+        ));
+        self.at(self.url.replace("tenure", user))
+    }
+
     async fn behind_proxy(&self) -> (Schema<'s>, Proxy) {
         let proxy = Proxy::start(self.server.port).await;
         (self.at(format!("mysql://tenure:secret@{}/{}?ssl-mode=DISABLED", proxy.address, self.name)), proxy)

@@ -6,7 +6,12 @@ use tenure_connect::{record::MAX_REJECTED_PER_FLOW, sink::committer::MAX_CONSECU
 use tenure_core::flow::reason::Code;
 
 use super::Schema;
-use crate::support::{TIMEOUT, eventually, sinks::*};
+use crate::support::{
+    TIMEOUT,
+    archive::{after_failure, gaps_when},
+    eventually,
+    sinks::*,
+};
 
 on_both_servers!(
     only_the_rows_that_violate_a_constraint_are_rejected
@@ -21,6 +26,7 @@ on_both_servers!(
     large_batches_are_split_and_an_oversized_row_is_rejected
     old_rejected_records_are_deleted
     the_documented_privileges_are_enough
+    the_documented_privileges_for_gaps_and_conflicts_are_enough
 );
 
 async fn only_the_rows_that_violate_a_constraint_are_rejected(schema: Schema<'_>) {
@@ -173,14 +179,23 @@ async fn old_rejected_records_are_deleted(schema: Schema<'_>) {
 async fn the_documented_privileges_are_enough(schema: Schema<'_>) {
     schema.claim().await;
     let user = &schema.name;
-    schema.sql(&format!(
-        "CREATE USER {user} IDENTIFIED BY 'secret'; GRANT INSERT ON t TO {user};
-         GRANT SELECT, INSERT, UPDATE, DELETE ON tenure_flow_fence TO {user};
-         GRANT SELECT, INSERT, UPDATE, DELETE ON tenure_rejected TO {user}"
-    ));
-    let (sink, g) = schema.at(schema.url.replace("tenure", user)).claim().await;
+    let (sink, g) = schema.with_least_privileges().claim().await;
     assert_eq!(write(&sink, &g, 1, text_rows([["1"], ["x"]])).await, committed(1, 1));
     schema.sql(&format!("GRANT SELECT ON t TO {user}; REVOKE INSERT ON t FROM {user}"));
     assert_refuses(&failure(write(&sink, &g, 2, rows([2])).await), "INSERT command denied");
     assert_refuses(&sink.check().unwrap().await.unwrap_err(), "INSERT command denied");
+}
+
+async fn the_documented_privileges_for_gaps_and_conflicts_are_enough(schema: Schema<'_>) {
+    schema.sql("CREATE TABLE t (n bigint PRIMARY KEY)");
+    let (owner, _) = first_claims(&schema, &sinks("b/2"), 1).await.remove(0);
+    owner.claim(&after_failure("f0", 2)).await.unwrap();
+    gaps_when(&owner, &["f0"], |gaps| gaps.len() == 1).await;
+
+    let (limited, user) = (schema.with_least_privileges(), &schema.name);
+    schema.sql(&format!("GRANT SELECT, UPDATE ON t TO {user}; GRANT SELECT, INSERT, DELETE ON tenure_gaps TO {user}"));
+    let (sink, g) = first_claim(limited.open(json!({ "on_conflict": "update" }))).await;
+    assert_eq!((write(&sink, &g, 1, rows([1, 1])).await, schema.numbers()), (committed(2, 0), vec![1]));
+    sink.claim(&after_failure("f", 2)).await.unwrap();
+    gaps_when(&sink, &["f"], |gaps| gaps.len() == 1).await;
 }

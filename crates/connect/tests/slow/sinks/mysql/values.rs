@@ -57,6 +57,7 @@ on_both_servers!(
     each_value_is_stored_unchanged_or_rejected
     a_null_is_not_replaced_by_an_id_or_the_current_time
     no_number_in_json_is_changed
+    bits_long_texts_and_other_types_are_stored_unchanged_or_rejected
 );
 
 async fn each_value_is_stored_unchanged_or_rejected(schema: Schema<'_>) {
@@ -133,4 +134,22 @@ async fn no_number_in_json_is_changed(schema: Schema<'_>) {
     let version = schema.sql("SELECT VERSION()");
     assert!(count == 3000 || version.starts_with("8."), "{version} needs no further limit");
     println!("{version}: {count} of 3000 numbers were stored");
+}
+
+async fn bits_long_texts_and_other_types_are_stored_unchanged_or_rejected(schema: Schema<'_>) {
+    schema.sql("CREATE TABLE t (bits bit(4), note tinytext, place point) CHARSET utf8mb4");
+    let columns = json!({ "bits": "/bits", "note": "/note", "place": "/place" });
+    let (sink, g) = first_claim(schema.open(json!({ "columns": columns, "empty_as_null": true }))).await;
+    // The limit of `tinytext` is 255 bytes, not characters.
+    let [longest, too_long, padded] = ["a", "é", "a "].map(|end| "é".repeat(127) + end);
+    let batch = text_rows([
+        ["15", &longest, ""],
+        ["16", "", ""],
+        ["-1", "", ""],
+        ["1", &too_long, ""],
+        ["2", &padded, ""],
+        ["3", "", "north"],
+    ]);
+    assert_eq!(write(&sink, &g, 1, batch).await, committed(1, 5));
+    assert_eq!(schema.sql("SELECT bits + 0, note FROM t"), format!("15\t{longest}"));
 }
