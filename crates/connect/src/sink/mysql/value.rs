@@ -44,8 +44,8 @@ pub(super) fn encode(cell: Cell<'_>, kind: &Kind, empty_as_null: bool, out: &mut
             let number = exact_float(cell, is_single)?;
             if let Some((precision, scale)) = digits {
                 let given = ExactNumber::fitting(cell, precision, scale)?;
-                if is_single && ExactNumber::parse(&format!("{number:.*}", usize::from(scale))) != Some(given) {
-                    return error("would be rounded as a float; use decimal");
+                if !survives_scale(number, is_single, scale, given) {
+                    return error("would be rounded in this floating-point column; use decimal");
                 }
             }
             let _infallible = write!(out, "{number:e}");
@@ -117,6 +117,20 @@ fn exact_float(cell: Cell<'_>, is_single: bool) -> Result<f64, String> {
             if is_single { "float" } else { "double" }
         ))
     }
+}
+
+/// True if a `float(M,D)` or `double(M,D)` column with `scale` decimal places returns `number` as `given`. The server
+/// rounds the part above the next lower integer in floating-point arithmetic, which can change the last digits.
+fn survives_scale(number: f64, is_single: bool, scale: u8, given: ExactNumber<'_>) -> bool {
+    // Unlike `powi`, parsing gives the nearest `double` for every power.
+    let (whole, factor) = (number.floor(), format!("1e{scale}").parse().unwrap_or(f64::NAN));
+    let rounded = whole + ((number - whole) * factor).round_ties_even() / factor;
+    let stored = if is_single { f64::from(rounded as f32) } else { rounded };
+    // The server prints the shortest text that identifies the value, unless that has too many decimal places.
+    let shortest = stored.to_string();
+    let fits = shortest.split_once('.').is_none_or(|(_, places)| places.len() <= scale.into());
+    let printed = if fits { shortest } else { format!("{stored:.*}", usize::from(scale)) };
+    ExactNumber::parse(&printed) == Some(given)
 }
 
 fn prints_as(number: impl LowerExp, text: &str) -> bool {

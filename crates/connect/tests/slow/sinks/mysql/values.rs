@@ -32,6 +32,8 @@ const VALUES: &[(&str, &[(&str, &str)])] = &[
     ("float", &[("0.1", SAME), ("16777217", REJECTED), ("1e-60", REJECTED), ("1e39", REJECTED)]),
     ("float(5,2)", &[("1.25", SAME), ("1.255", REJECTED)]),
     ("float(10,2)", &[("12345.67", SAME), ("1234567.1", REJECTED)]),
+    ("double(20,17)", &[("0.1", "0.10000000000000000"), ("-0.1", REJECTED)]),
+    ("double(16,2)", &[("-0.10", SAME), ("1.14", SAME)]),
     ("varchar(3)", &[("é🦀 ", SAME), ("", SAME), ("abcd", REJECTED), ("abc ", REJECTED)]),
     ("char(3)", &[("ab", SAME), ("ab ", REJECTED)]),
     ("text", &[(r"\'); DROP TABLE t; -- ?:a %_\", SAME)]),
@@ -57,6 +59,7 @@ on_both_servers!(
     each_value_is_stored_unchanged_or_rejected
     a_null_is_not_replaced_by_an_id_or_the_current_time
     no_number_in_json_is_changed
+    no_number_in_a_float_with_a_scale_is_changed
     bits_long_texts_and_other_types_are_stored_unchanged_or_rejected
 );
 
@@ -152,4 +155,24 @@ async fn bits_long_texts_and_other_types_are_stored_unchanged_or_rejected(schema
     ]);
     assert_eq!(write(&sink, &g, 1, batch).await, committed(1, 5));
     assert_eq!(schema.sql("SELECT bits + 0, note FROM t"), format!("15\t{longest}"));
+}
+
+async fn no_number_in_a_float_with_a_scale_is_changed(schema: Schema<'_>) {
+    let mut rng = Rng::from_seed(1);
+    let types = ["float(12,4)", "float(20,9)", "double(16,2)", "double(25,15)", "double(25,17)", "double(40,30)"];
+    for (seq, sql_type) in (1..).zip(types) {
+        let columns = json!({ "given": "/given", "v": { "at": "/v", "type": sql_type } });
+        let (sink, g) = first_claim(schema.open(json!({ "table": format!("t{seq}"), "columns": columns }))).await;
+        let numbers = Vec::from_iter((0..900).map(|n| {
+            let number = (rng.below(1 << 53) as f64 / 9e15 - 0.5) * 10_f64.powi(n as i32 % 5);
+            format!("{number:.*}", n % 18)
+        }));
+        let rows = numbers.iter().map(|number| [Cell::Text(number), Cell::Number(number)]).collect();
+        let written = write(&sink, &g, seq, Batch { rows, ..Batch::default() }).await;
+        let count: u64 = schema.sql(&format!("SELECT count(*) FROM t{seq}")).parse().unwrap();
+        assert_eq!(written, committed(count, 900 - count));
+        assert!(count >= 50, "{sql_type} stores at least the integers");
+        let differs = "CAST(given AS decimal(65,30)) <> CAST(CONCAT(v) AS decimal(65,30))";
+        assert_eq!(schema.sql(&format!("SELECT given, v FROM t{seq} WHERE {differs}")), "", "{sql_type}");
+    }
 }
