@@ -43,7 +43,9 @@ impl StoredColumn {
         let start = out.len();
         value::encode(cell, &self.kind, empty_as_null, out)?;
         if self.replaces_null && &out[start..] == "NULL" {
-            return Err("the value must not be NULL".to_owned());
+            return Err(
+                "the value must not be NULL; to let the server fill the column, remove it from `columns`".to_owned()
+            );
         }
         Ok(())
     }

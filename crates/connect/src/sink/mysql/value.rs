@@ -64,6 +64,9 @@ pub(super) fn encode(cell: Cell<'_>, kind: &Kind, empty_as_null: bool, out: &mut
         Kind::Members { ref members, is_set, distinguishes_emoji }
             if !has_only(text, members, is_set, distinguishes_emoji) =>
         {
+            if has_only(text, members, is_set, true) {
+                return error("has an emoji, and the column's collation treats all emoji as equal; use utf8mb4_bin");
+            }
             return Err(is_not(cell, &"one of the column's values"));
         }
         Kind::Characters { .. } | Kind::Bytes { .. } | Kind::Members { .. } | Kind::Other => push_literal(text, out),

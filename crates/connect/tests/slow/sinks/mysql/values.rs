@@ -107,6 +107,7 @@ async fn each_value_is_stored_unchanged_or_rejected(schema: Schema<'_>) {
     }
     println!("{report}");
     assert!(mistakes.is_empty(), "{}", mistakes.concat());
+    assert_eq!(schema.sql("SELECT count(*) FROM tenure_rejected WHERE error LIKE '%treats all emoji as equal%'"), "1");
 }
 
 async fn a_null_is_not_replaced_by_an_id_or_the_current_time(schema: Schema<'_>) {
@@ -115,6 +116,7 @@ async fn a_null_is_not_replaced_by_an_id_or_the_current_time(schema: Schema<'_>)
         first_claim(schema.open(json!({ "columns": { "n": "/n", "seen": "/seen" }, "empty_as_null": true }))).await;
     let batch = text_rows([["", "2026-01-31"], ["7", ""], ["8", "2026-01-31"]]);
     assert_eq!((write(&sink, &g, 1, batch).await, &*schema.sql("SELECT n FROM t")), (committed(1, 2), "8"));
+    assert_eq!(schema.sql("SELECT count(*) FROM tenure_rejected WHERE error LIKE '%remove it from `columns`%'"), "2");
 }
 
 async fn no_number_in_json_is_changed(schema: Schema<'_>) {
