@@ -27,7 +27,8 @@ impl FileContents {
     }
 }
 
-/// Returns true if an upload that lasted for `took` counts as a gap. It does so only if it has held up the next file.
+/// Returns true if an upload that lasted for `took` counts as a gap. It does so only if it has delayed the next file,
+/// or if the flow had to pause reading because that file could take no more records.
 pub fn is_upload_stalled(took: Duration, period: Duration, is_next_file_full: bool) -> bool {
     took >= STALL_THRESHOLD && (took >= period || is_next_file_full)
 }
