@@ -33,12 +33,14 @@ pub(crate) fn is_gone(pid: Pid) -> bool {
     stat(pid.as_raw_nonzero().get()).is_none_or(|(state, _)| state == 'Z')
 }
 
-/// Waits until a process that was sent `SIGSTOP` has stopped. Its other threads keep running until one thread has
-/// handled the signal, which can take a while on a busy machine. Panics after a timeout.
+/// Waits until a process that was sent `SIGSTOP` has stopped or exited. Its other threads keep running until one
+/// thread has handled the signal, which can take a while on a busy machine. Panics after a timeout.
 pub fn wait_until_frozen(pid: u32) {
     let is_running = || {
-        let threads = fs::read_dir(format!("/proc/{pid}/task")).expect("the process exists").flatten();
-        threads.filter_map(|entry| stat(entry.file_name().to_str()?.parse().ok()?)).any(|(state, _)| state != 'T')
+        let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+        threads
+            .filter_map(|entry| stat(entry.file_name().to_str()?.parse().ok()?))
+            .any(|(state, _)| !matches!(state, 'T' | 't' | 'Z' | 'X'))
     };
     let start = Instant::now();
     while is_running() {

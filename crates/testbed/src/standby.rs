@@ -2,7 +2,7 @@
 
 use rustix::process::{Signal, kill_process};
 
-use crate::server::Postgres;
+use crate::{processes::wait_until_frozen, server::Postgres};
 
 impl Postgres {
     /// Creates a hot standby: a separate server that replicates this one and serves read queries. Returns once it is
@@ -87,6 +87,9 @@ impl Postgres {
         for pid in self.processes() {
             // The process may have just exited.
             let _gone = kill_process(pid, signal);
+            if signal == Signal::STOP {
+                wait_until_frozen(pid.as_raw_pid().cast_unsigned());
+            }
         }
     }
 }
