@@ -25,12 +25,12 @@ use crate::{
 };
 
 const WRITE_INTERVAL: Duration = Duration::from_secs(1);
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// Maximum time to wait for a flow's final checkpoint to be written. It is shorter than the five seconds that a
 /// pipeline is given to shut down. If the wait times out, the records from the last second may be sent again.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(4);
-/// Maximum number of checkpoints in one commit. They fit within the commit size limit even if every position has the
-/// maximum length and every byte needs escaping.
+/// Maximum number of checkpoints in one commit. A commit has fewer if their positions are large, as a broker's can be.
 const MAX_CHECKPOINTS_PER_COMMIT: usize = 40;
 const MAX_CONCURRENT_COMMITS: usize = 8;
 
@@ -58,7 +58,7 @@ impl CheckpointWriter {
 
     /// Writes checkpoints until the process exits.
     pub async fn run(self) {
-        let mut next = Moment(0);
+        let (mut next, mut next_warning) = (Moment(0), Moment(0));
         loop {
             self.world.timeout(next.since(self.world.now()), self.flush_requested.notified()).await;
             let now = self.world.now();
@@ -66,7 +66,11 @@ impl CheckpointWriter {
             next = if now >= next { now.after(WRITE_INTERVAL) } else { next };
             let writes: Vec<_> = due.chunks(MAX_CHECKPOINTS_PER_COMMIT).map(|some| self.write(some)).collect();
             let ends: Vec<_> = stream::iter(writes).buffer_unordered(MAX_CONCURRENT_COMMITS).collect().await;
-            if ends.iter().any(Result::is_err) {
+            if let Some(error) = ends.into_iter().find_map(Result::err) {
+                if now >= next_warning {
+                    next_warning = now.after(WARNING_INTERVAL);
+                    tracing::warn!(%error, "cannot save the positions of flows with an http sink; retrying");
+                }
                 self.world.sleep(RETRY_DELAY).await;
                 self.flush_requested.notify_one();
             }
@@ -90,7 +94,11 @@ impl CheckpointWriter {
         for (flow, ours) in some {
             let stored = calls::record::<Checkpoint>(&snapshot, keys::checkpoint(flow))?;
             if stored.as_ref().is_none_or(|stored| ours.is_after(&stored.value)) {
-                join(&mut txn, &handover::checkpoint(flow, stored.map(|stored| stored.modified), ours));
+                let update = handover::checkpoint(flow, stored.map(|stored| stored.modified), ours);
+                if !txn.has_room_for(&update) {
+                    calls::commit(world, store, std::mem::replace(&mut txn, Txn::new())).await?;
+                }
+                join(&mut txn, &update);
             }
         }
         if !txn.ops.is_empty() {
@@ -143,5 +151,28 @@ impl Checkpoints for CheckpointWriter {
             };
             world.timeout(FLUSH_TIMEOUT, unwritten.wait_for(is_over)).await.is_some()
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tenure_core::{flow::broker::MAX_BROKER_POSITION_BYTES, token::Token};
+    use tenure_store::memory::Memory;
+    use tokio::runtime::Handle;
+
+    use super::*;
+    use crate::runtime::tokio_world::TokioWorld;
+
+    #[tokio::test]
+    async fn positions_that_exceed_one_commit_are_all_saved() {
+        let writer = CheckpointWriter::new(Arc::new(TokioWorld::on(Handle::current())), Arc::new(Memory::new()));
+        let (token, position) = (Token { lineage: 1, epoch: 1, attempt: 0 }, "\"".repeat(MAX_BROKER_POSITION_BYTES));
+        let checkpoint = Checkpoint { token, seq: 1, origin: 0, about: String::new(), position };
+        let flows = (0..MAX_CHECKPOINTS_PER_COMMIT).map(|n| FlowId::new(&format!("f{n}")).unwrap());
+        let all = Vec::from_iter(flows.map(|flow| (flow, checkpoint.clone())));
+        writer.write(&all).await.unwrap();
+        for (flow, checkpoint) in all {
+            assert!(writer.latest(flow.clone()).await == Ok(Some(checkpoint)), "{flow}");
+        }
     }
 }
