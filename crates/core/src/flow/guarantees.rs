@@ -6,7 +6,7 @@ use std::fmt;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use super::spec::{Codec, Document, PositionStore, Readers, RecordForm, SourceSettings};
+use super::spec::{Codec, Document, PositionStore, Readers, RecordForm, Sink, SourceSettings};
 
 /// The delivery guarantee of a flow across a handover or a crash.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, JsonSchema)]
@@ -110,6 +110,15 @@ pub fn stops_on_lease_loss(document: &Document) -> bool {
 /// True if the flow sends its resume position to the upstream.
 pub fn sends_position(document: &Document) -> bool {
     document.source.settings().is_some_and(|source| source.sends_position(&document.codec))
+}
+
+/// True if the sink delivers a batch record by record, but the flow's broker gets acknowledgements only for complete
+/// batches. A flow that is interrupted within a batch then sends all of it again.
+pub fn repeats_interrupted_batches(document: &Document) -> bool {
+    let source = document.source.capabilities();
+    source.acknowledges
+        && !source.is_pushed
+        && matches!(&document.sink, Sink::Http(sink) if sink.sends_single_records())
 }
 
 impl fmt::Display for Replay {

@@ -5,7 +5,7 @@ use serde_json::json;
 use tenure_testbed::mosquitto::{Mosquitto, MosquittoOptions, PublishOptions};
 
 use super::{Feed, messages, reading, stores, succeeds, while_suspended};
-use crate::support::node::flow;
+use crate::support::node::{Node, flow};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_retained_message_is_stored_once_and_a_removed_filter_delivers_nothing() {
@@ -62,4 +62,20 @@ async fn a_frozen_broker_is_noticed_within_its_keepalive() {
     broker.signal(Signal::CONT);
     feed.publish(messages(1..=3));
     stores(&node, 1..=3).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn explain_states_the_limits_of_each_sink() {
+    let mut document = flow(json!({ "mqtt": { "url": "mqtt://broker", "topics": "a" } }), json!({}), json!({}));
+    let node = Node::start().await;
+    for (sink, note) in [
+        (json!({ "stdout": {} }), "a lost session is not detected"),
+        (json!({ "s3": { "url": "s3://bucket", "columns": { "seq": "/seq" } } }), "waits for an upload"),
+        (json!({ "http": { "url": "http://receiver", "body": "record" } }), "an interrupted batch is sent again"),
+    ] {
+        document["sink"] = sink;
+        node.write("flow.json", document.to_string());
+        let output = succeeds(&node, "explain -f flow.json");
+        assert!(output.contains(note), "{output}");
+    }
 }

@@ -11,7 +11,7 @@ use super::{
 };
 use crate::{
     flow::{
-        guarantees::Replay,
+        guarantees::{Replay, repeats_interrupted_batches},
         spec::{
             Codec, ConnectorInfo, Document, MetaName, PositionStore, ProblemList, RowField, Secret, Span,
             check::check_tls_files, is_default,
@@ -261,6 +261,13 @@ impl SourceSettings for MqttSource {
         } else if document.sink.database().is_some() {
             notes
                 .push("a unique key and `on_conflict: skip` drop the records that are repeated after a failure".into());
+        }
+        if repeats_interrupted_batches(document) {
+            notes.push(
+                "with `body: record`, an interrupted batch is sent again; this includes a planned move if the \
+                 receiver cannot accept the batch within five seconds"
+                    .into(),
+            );
         }
         if self.version == MqttVersion::V311 {
             notes.push("with version 3.1.1, Mosquitto sends only 20 messages per commit by default; prefer 5".into());
