@@ -79,3 +79,15 @@ async fn explain_states_the_limits_of_each_sink() {
         assert!(output.contains(note), "{output}");
     }
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_shared_subscription_is_stored_but_cannot_be_tried() {
+    let feed = Feed::mqtt();
+    let document = feed.flow(&json!({ "topics": "$share/group/feed/#" }));
+    let node = reading(&document).await;
+    feed.publish(messages(1..=3));
+    stores(&node, 1..=3).await;
+    node.write("flow.json", document.to_string());
+    let (code, output) = node.cli("try flow.json");
+    assert!(code != 0 && output.contains("without its prefix"), "{output}");
+}
