@@ -80,7 +80,9 @@ impl Checkpoints for SlowStore {
         ready(Ok(None)).boxed()
     }
 
-    fn committed(&self, _: &Grant, _: Checkpoint) {}
+    fn committed(&self, _: &Grant, checkpoint: Checkpoint) {
+        assert!(checkpoint.seq > 1 || self.0.load(Ordering::Relaxed) == 0, "the start was queued after its flush");
+    }
 
     fn flush(&self, _: FlowId) -> BoxFuture<'static, bool> {
         ready(self.0.fetch_add(1, Ordering::Relaxed) % 2 == 1).boxed()
