@@ -102,6 +102,10 @@ impl Servers {
         std::fs::read_to_string(&self.bed.fleet.plan_of(node).log).unwrap()
     }
 
+    async fn wait_for_log(&self, text: &str) {
+        until(&format!("the log contains {text:?}"), TIMEOUT, || async { self.logs().contains(text) }).await;
+    }
+
     fn logs(&self) -> String {
         self.bed.fleet.all().map(|node| self.log(node)).collect()
     }
@@ -154,7 +158,7 @@ async fn a_wrong_key_audience_or_expiry_gives_401_on_every_route() {
     }
     let get = async |path: &str| servers.http.get(format!("{}/{path}", servers.urls[0])).send().await.unwrap().status();
     assert_eq!((get("healthz").await.as_u16(), get("dataflows/t/status").await.as_u16()), (200, 404));
-    assert!(servers.logs().contains("rejected a signalling request"));
+    servers.wait_for_log("rejected a signalling request").await;
 
     servers.transfer(0, &authority.bearer("a"), "t").await;
     for (status, authorization) in [(200, authority.bearer("a")), (404, authority.bearer("b")), (200, OPERATOR.into())]
@@ -175,7 +179,7 @@ async fn keys_are_cached_follow_a_rotation_and_their_outage_closes_the_connectio
         (Servers::start(&[0], &trusting(&authority)).await, "GET v1/dataflows/check", Value::Null);
     authority.state().is_down = true;
     assert_eq!(servers.try_call(0, &authority.bearer("a"), check, &none).await, None);
-    assert!(servers.logs().contains("cannot fetch the keys: 503"));
+    servers.wait_for_log("cannot fetch the keys: 503").await;
     authority.state().is_down = false;
     for _ in 0..5 {
         servers.expect(204, 0, &authority.bearer("a"), check, &none).await;
