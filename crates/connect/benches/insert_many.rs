@@ -23,7 +23,7 @@ const PAIRS: u64 = 9;
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn Error>> {
-    let server = MongoDb::replica_set();
+    let server = MongoDb::for_benchmark();
     let url = format!("{}/bench?w=majority", server.url());
     let bare = Client::with_uri_str(&url).await?.database("bench").collection::<mongodb::bson::RawDocumentBuf>("bare");
     let sinks = Sinks::new("tenure/bench/1", world());

@@ -8,6 +8,7 @@ use std::{
     io::{self, Write},
     net::TcpStream,
     os::unix::process::CommandExt,
+    path::Path,
     process::{Child, Command, Stdio},
     thread,
     time::{Duration, Instant},
@@ -42,6 +43,15 @@ impl MongoDb {
         MongoDb::start(&["--replSet", "rs0"]).initiated()
     }
 
+    /// Starts a replica set like [`MongoDb::replica_set`], but leaves the server's scheduling unchanged.
+    ///
+    /// # Panics
+    ///
+    /// See [`MongoDb::start`].
+    pub fn for_benchmark() -> MongoDb {
+        MongoDb::start_with(&["--replSet", "rs0"], |_, _| ()).initiated()
+    }
+
     /// Initiates the replica set of a server that was started with `--replSet`, and waits until it accepts writes.
     ///
     /// # Panics
@@ -64,6 +74,10 @@ impl MongoDb {
     ///
     /// If `mongod` is not installed or fails to start. The message explains what to do.
     pub fn start(arguments: &[&str]) -> MongoDb {
+        MongoDb::start_with(arguments, disable_yielding)
+    }
+
+    fn start_with(arguments: &[&str], adjust: fn(&mut Command, &Path)) -> MongoDb {
         let program = std::env::var_os(VARIABLE);
         let program = program.unwrap_or_else(|| {
             panic!("set {VARIABLE} to the path of mongod; `cargo xtask mongodb` installs it and prints the path")
@@ -77,6 +91,7 @@ impl MongoDb {
         command.args(["--bind_ip", "127.0.0.1", "--port", &port.to_string()]);
         command.args(["--setParameter", "enableTestCommands=1"]).args(arguments);
         command.stdout(Stdio::null());
+        adjust(&mut command, dir.path());
         let guard = command.current_dir(&dir).process_group(0).stdin(Stdio::piped()).spawn().expect("sh runs");
         let server = MongoDb { dir, port, guard };
         server.wait(|| server.command("hello").is_ok());
@@ -131,6 +146,18 @@ impl Drop for MongoDb {
         // `wait` closes the guard script's standard input, which makes it stop the server.
         let _ended = self.guard.wait();
     }
+}
+
+/// Makes `sched_yield` return immediately in the server, by preloading a library that is built in `dir`.
+///
+/// The `mongod` from conda-forge yields the CPU very often, and Linux then gives its turn to any other process that can
+/// run. Next to the other tests, the server would get about 1% of a core, and simple commands would time out.
+fn disable_yielding(server: &mut Command, dir: &Path) {
+    let (source, library) = (dir.join("no_yield.c"), dir.join("no_yield.so"));
+    fs::write(&source, "int sched_yield(void) { return 0; }\n").expect("the directory is writable");
+    let status = Command::new("cc").args(["-shared", "-fPIC", "-o"]).args([&library, &source]).status();
+    assert!(status.expect("the C compiler `cc` is installed").success(), "cannot compile {}", source.display());
+    server.env("LD_PRELOAD", library);
 }
 
 /// Sends a command on a new connection, and returns the response message.

@@ -34,7 +34,7 @@ impl Mongo {
         if env::var_os("TENURE_MONGOD").is_none() {
             return Err("TENURE_MONGOD is not set; `cargo xtask mongodb` installs the server");
         }
-        let server = MongoDb::replica_set();
+        let server = MongoDb::for_benchmark();
         // The sink uses the same write concern.
         let client = Client::with_uri_str(format!("{}/?w=majority", server.url())).await.expect("a valid URL");
         Ok(Mongo { client, run: 0, inserts: 0, server })
