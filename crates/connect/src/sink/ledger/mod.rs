@@ -55,6 +55,9 @@ pub trait GapTable: Send + Sync {
 
     /// Inserts the gaps, or replaces the rows that have the same flow and key. Then deletes the oldest gaps of these
     /// flows, beyond [`MAX_GAPS_PER_FLOW`](gap::MAX_GAPS_PER_FLOW) for each. No flow and key occurs twice in `gaps`.
+    ///
+    /// A write that fails may have stored some gaps, but must store those of one flow in their order. If only the
+    /// deletion fails, the excess remains until the flow's next gap.
     fn write(&self, gaps: Vec<Gap>) -> BoxFuture<'static, Result<(), LedgerError>>;
 }
 
@@ -216,23 +219,27 @@ impl Ledger {
         queue.unavailable = why;
     }
 
-    /// Applies the jobs to the table. `attempted` has each flow's latest gap from an earlier attempt at the same jobs. That
-    /// attempt may have been written although it failed, and its events must not be applied twice.
+    /// Applies the jobs to the table. `attempted` has each flow's changes from an earlier attempt at the same jobs. That
+    /// attempt may have been written in whole or in part although it failed, and its events must not be applied twice.
     async fn round(
         &self,
         jobs: &[(FlowId, LedgerJob)],
-        attempted: &mut BTreeMap<FlowId, Gap>,
+        attempted: &mut BTreeMap<FlowId, AttemptedWrite>,
     ) -> Result<(), LedgerError> {
         let flows: BTreeSet<&FlowId> = jobs.iter().map(|(flow, _)| flow).collect();
         let (sink, latest) = self.0.table.latest(flows.into_iter().cloned().collect()).await?;
         let clock = SinkClock { node: self.0.world.now(), sink };
         let stored: BTreeMap<FlowId, Gap> = latest.into_iter().map(|gap| (gap.flow.clone(), gap)).collect();
+        let unwritten: BTreeMap<&FlowId, Vec<Gap>> = (stored.iter())
+            .filter_map(|(flow, latest)| Some((flow, attempted.get(flow)?.remainder(latest)?.to_vec())))
+            .collect();
         let mut all: BTreeMap<&FlowId, Vec<Gap>> = BTreeMap::new();
         for (flow, job) in jobs {
-            let gaps = all.entry(flow).or_insert_with(|| stored.get(flow).cloned().into_iter().collect());
-            let is_written = stored.get(flow).zip(attempted.get(flow)).is_some_and(|(a, b)| is_same_state(a, b));
+            let remainder = unwritten.get(flow);
+            let known = stored.get(flow).into_iter().chain(remainder.into_iter().flatten());
+            let gaps = all.entry(flow).or_insert_with(|| known.cloned().collect());
             match job {
-                LedgerJob::Record(..) if is_written => (),
+                LedgerJob::Record(..) if remainder.is_some() => (),
                 LedgerJob::Record(_, GapEvent::Claimed { .. }, at) if has_resumed_since(gaps, *at, clock) => (),
                 LedgerJob::Record(token, event, _) => gap::record(gaps, flow, *token, event, clock),
                 LedgerJob::Recall(slot) => {
@@ -242,9 +249,32 @@ impl Ledger {
                 }
             }
         }
-        let changed: Vec<Gap> = all.into_values().flatten().filter(|gap| stored.get(&gap.flow) != Some(gap)).collect();
-        attempted.extend(changed.iter().map(|gap| (gap.flow.clone(), gap.clone())));
+        let mut changed = Vec::new();
+        for (flow, mut gaps) in all {
+            let before = stored.get(flow);
+            gaps.retain(|gap| before != Some(gap));
+            changed.extend_from_slice(&gaps);
+            if !unwritten.contains_key(flow) {
+                attempted.insert(flow.clone(), AttemptedWrite { before: before.cloned(), gaps });
+            }
+        }
         if changed.is_empty() { Ok(()) } else { self.0.table.write(changed).await }
+    }
+}
+
+/// One flow's part of a write whose result is unknown.
+struct AttemptedWrite {
+    /// The flow's latest gap before the write.
+    before: Option<Gap>,
+    /// The new and changed gaps, oldest first.
+    gaps: Vec<Gap>,
+}
+
+impl AttemptedWrite {
+    /// Returns the gaps that follow `latest`, the flow's latest stored gap, or `None` if this write did not store it.
+    fn remainder(&self, latest: &Gap) -> Option<&[Gap]> {
+        let last_written = self.gaps.iter().position(|gap| is_same_state(gap, latest))?;
+        (self.before.as_ref() != Some(latest)).then(|| &self.gaps[last_written + 1..])
     }
 }
 

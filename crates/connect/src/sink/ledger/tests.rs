@@ -1,21 +1,47 @@
 //! Tests how the ledger repeats a failed write.
 
 use futures_util::{FutureExt as _, future::ready};
-use tenure_core::flow::gap::{GapKind, Interruption, ResumeEvidence};
+use tenure_core::flow::{
+    broker::BrokerLoss,
+    gap::{GapKey, GapKind, Interruption, ResumeEvidence},
+};
 
 use super::*;
 
-/// A table that stores every write, and then reports that it failed.
-struct LosesResponses(Arc<Mutex<Vec<Gap>>>);
+/// A table with the gaps of one flow.
+#[derive(Clone, Default)]
+struct FailingTable {
+    gaps: Arc<Mutex<BTreeMap<GapKey, Gap>>>,
+    /// For each of the next writes, the number of gaps that it stores before it fails.
+    failures: Arc<Mutex<VecDeque<usize>>>,
+}
 
-impl GapTable for LosesResponses {
+impl GapTable for FailingTable {
     fn latest(&self, _: Vec<FlowId>) -> BoxFuture<'static, Result<(SinkTime, Vec<Gap>), LedgerError>> {
-        Box::pin(ready(Ok((9_000, self.0.lock().unwrap().last().cloned().into_iter().collect()))))
+        Box::pin(ready(Ok((9_000, self.gaps.lock().unwrap().values().last().cloned().into_iter().collect()))))
     }
 
     fn write(&self, gaps: Vec<Gap>) -> BoxFuture<'static, Result<(), LedgerError>> {
-        self.0.lock().unwrap().extend(gaps);
-        Box::pin(ready(Err(LedgerError::Failed(Reason::new(Code::SinkUnreachable, "no response")))))
+        let failure = self.failures.lock().unwrap().pop_front();
+        self.gaps
+            .lock()
+            .unwrap()
+            .extend(gaps.into_iter().take(failure.unwrap_or(usize::MAX)).map(|gap| (gap.key, gap)));
+        let error = LedgerError::Failed(Reason::new(Code::SinkUnreachable, "no response"));
+        Box::pin(ready(failure.map_or(Ok(()), |_| Err(error))))
+    }
+}
+
+impl FailingTable {
+    /// Records the events in one round, and returns the reason and the number of missing records of each stored gap.
+    fn record(&self, events: &[GapEvent], failures: &[usize]) -> Vec<(String, Option<u64>)> {
+        *self.failures.lock().unwrap() = failures.iter().copied().collect();
+        let ledger = Ledger::new(Box::new(self.clone()), Arc::new(StoppedClock));
+        for event in events {
+            ledger.push(FlowId::new("f").unwrap(), LedgerJob::Record(Token::first(1, 1), event.clone(), Moment(8_800)));
+        }
+        ledger.drain().now_or_never().unwrap();
+        self.gaps.lock().unwrap().values().map(|gap| (gap.reason.clone(), gap.missing)).collect()
     }
 }
 
@@ -33,19 +59,38 @@ impl World for StoppedClock {
     fn spawn(&self, _: BoxFuture<'static, ()>) {}
 }
 
+fn lost(count: u64) -> GapEvent {
+    let loss = BrokerLoss { detail: String::new(), count: Some(count), position_before: None, position_after: None };
+    GapEvent::Lost { seq: 1, at: Moment(8_950), loss }
+}
+
 #[test]
-fn a_write_whose_response_was_lost_records_its_gap_once() {
-    let stored = Arc::new(Mutex::new(Vec::new()));
-    let ledger = Ledger::new(Box::new(LosesResponses(Arc::clone(&stored))), Arc::new(StoppedClock));
+fn each_gap_is_recorded_once_wherever_writes_fail() {
     let closed =
         Interruption { kind: GapKind::Failure, reason: "source_closed", detail: String::new(), since: Some(Moment(1)) };
     let events = [
         GapEvent::Claimed { before: None, interruptions: vec![closed] },
         GapEvent::Resumed { opened: Moment(8_900), committed: None, evidence: ResumeEvidence::default() },
+        lost(5),
+        GapEvent::Stalled {
+            seq: 2,
+            from: Moment(8_960),
+            to: Moment(8_990),
+            position_before: None,
+            position_after: None,
+        },
     ];
-    let jobs = events.map(|it| (FlowId::new("f").unwrap(), LedgerJob::Record(Token::first(1, 1), it, Moment(8_800))));
-    let mut attempted = BTreeMap::new();
-    assert!(ledger.round(&jobs, &mut attempted).now_or_never().unwrap().is_err());
-    assert_eq!(ledger.round(&jobs, &mut attempted).now_or_never(), Some(Ok(())));
-    assert_eq!(stored.lock().unwrap().len(), 1);
+    let expected = [("source_closed".into(), None), ("gap".into(), Some(5)), ("sink_stalled".into(), None)];
+    for failures in (0..=3).flat_map(|first| (0..=3).map(move |second| [first, second])) {
+        assert_eq!(FailingTable::default().record(&events, &failures), expected, "{failures:?}");
+    }
+}
+
+#[test]
+fn a_further_loss_is_counted_once_whether_or_not_the_failed_write_was_stored() {
+    for failures in [[0, 0], [0, 1], [1, 0]] {
+        let table = FailingTable::default();
+        table.record(&[lost(5)], &[]);
+        assert_eq!(table.record(&[lost(7)], &failures), [("gap".into(), Some(12))], "{failures:?}");
+    }
 }
