@@ -56,8 +56,8 @@ pub trait GapTable: Send + Sync {
     /// Inserts the gaps, or replaces the rows that have the same flow and key. Then deletes the oldest gaps of these
     /// flows, beyond [`MAX_GAPS_PER_FLOW`](gap::MAX_GAPS_PER_FLOW) for each. No flow and key occurs twice in `gaps`.
     ///
-    /// A write that fails may have stored some gaps, but must store those of one flow in their order. If only the
-    /// deletion fails, the excess remains until the flow's next gap.
+    /// After a failed write, the stored gaps of each flow must be a prefix of that flow's gaps in `gaps`. If only the
+    /// deletion fails, the excess remains until the flow's next gap is recorded.
     fn write(&self, gaps: Vec<Gap>) -> BoxFuture<'static, Result<(), LedgerError>>;
 }
 
@@ -219,8 +219,8 @@ impl Ledger {
         queue.unavailable = why;
     }
 
-    /// Applies the jobs to the table. `attempted` has each flow's changes from an earlier attempt at the same jobs. That
-    /// attempt may have been written in whole or in part although it failed, and its events must not be applied twice.
+    /// Applies the jobs to the table. `attempted` has each flow's changes from a failed attempt at the same jobs. That
+    /// attempt may have been stored in whole or in part, and its events must not be applied twice.
     async fn round(
         &self,
         jobs: &[(FlowId, LedgerJob)],
@@ -254,6 +254,7 @@ impl Ledger {
             let before = stored.get(flow);
             gaps.retain(|gap| before != Some(gap));
             changed.extend_from_slice(&gaps);
+            // Keep a partly stored attempt, so that a further retry still recognises its rows.
             if !unwritten.contains_key(flow) {
                 attempted.insert(flow.clone(), AttemptedWrite { before: before.cloned(), gaps });
             }
@@ -273,12 +274,18 @@ struct AttemptedWrite {
 impl AttemptedWrite {
     /// Returns the gaps that follow `latest`, the flow's latest stored gap, or `None` if this write did not store it.
     fn remainder(&self, latest: &Gap) -> Option<&[Gap]> {
-        let last_written = self.gaps.iter().position(|gap| is_same_state(gap, latest))?;
-        (self.before.as_ref() != Some(latest)).then(|| &self.gaps[last_written + 1..])
+        let index = self.gaps.iter().position(|gap| gap.key == latest.key)?;
+        let is_stored = match self.before.as_ref().filter(|before| before.key == latest.key) {
+            // A change to only a count or a text leaves the state as it was, so also check that the row has changed.
+            Some(before) => before != latest && is_same_state(&self.gaps[index], latest),
+            // A new key contains this node's token, so this node wrote the row, even if a successor has changed it.
+            None => true,
+        };
+        is_stored.then(|| &self.gaps[index + 1..])
     }
 }
 
-/// Compares two gaps without their texts, which a database may have escaped.
+/// Compares two gaps without their texts and counts, which a database may have escaped or capped.
 fn is_same_state(a: &Gap, b: &Gap) -> bool {
     let state = |gap: &Gap| (gap.key, gap.kind, gap.ended_at, gap.records, gap.position_after.is_some());
     state(a) == state(b)

@@ -14,6 +14,8 @@ struct FailingTable {
     gaps: Arc<Mutex<BTreeMap<GapKey, Gap>>>,
     /// For each of the next writes, the number of gaps that it stores before it fails.
     failures: Arc<Mutex<VecDeque<usize>>>,
+    /// Changes the latest gap after a failed write, as the database or another node would.
+    after_failure: Option<fn(&mut Gap)>,
 }
 
 impl GapTable for FailingTable {
@@ -27,6 +29,9 @@ impl GapTable for FailingTable {
             .lock()
             .unwrap()
             .extend(gaps.into_iter().take(failure.unwrap_or(usize::MAX)).map(|gap| (gap.key, gap)));
+        if let Some(change) = failure.and(self.after_failure) {
+            change(self.gaps.lock().unwrap().values_mut().last().unwrap());
+        }
         let error = LedgerError::Failed(Reason::new(Code::SinkUnreachable, "no response"));
         Box::pin(ready(failure.map_or(Ok(()), |_| Err(error))))
     }
@@ -93,4 +98,26 @@ fn a_further_loss_is_counted_once_whether_or_not_the_failed_write_was_stored() {
         table.record(&[lost(5)], &[]);
         assert_eq!(table.record(&[lost(7)], &failures), [("gap".into(), Some(12))], "{failures:?}");
     }
+}
+
+fn lasting_silence() -> GapEvent {
+    GapEvent::Silent { seq: 2, from: Moment(8_960), to: Moment(60_000), has_recovered: false, position: None }
+}
+
+#[test]
+fn a_changed_gap_is_recognised_although_the_database_escaped_its_text() {
+    let table =
+        FailingTable { after_failure: Some(|gap| gap.last_error = Some("escaped".into())), ..Default::default() };
+    table.record(&[lost(5)], &[]);
+    assert_eq!(table.record(&[lost(7), lasting_silence()], &[1]), [("gap".into(), Some(12)), ("quiet".into(), None)]);
+}
+
+#[test]
+fn a_loss_is_recorded_once_if_a_successor_closes_a_gap_before_the_retry() {
+    let table = || FailingTable { after_failure: Some(|gap| gap.ended_at = Some(70_000)), ..Default::default() };
+    assert_eq!(table().record(&[lost(5), lasting_silence()], &[2]), [("gap".into(), Some(5)), ("quiet".into(), None)]);
+
+    let with_open_gap = table();
+    with_open_gap.record(&[lasting_silence()], &[]);
+    assert_eq!(with_open_gap.record(&[lost(5)], &[0]), [("quiet".into(), None), ("gap".into(), Some(5))]);
 }
