@@ -43,7 +43,7 @@ impl MongoDb {
         MongoDb::start(&["--replSet", "rs0"]).initiated()
     }
 
-    /// Starts a replica set like [`MongoDb::replica_set`], but leaves the server's scheduling unchanged.
+    /// Starts a replica set like [`MongoDb::replica_set`], but without the preloaded library.
     ///
     /// # Panics
     ///
@@ -68,11 +68,11 @@ impl MongoDb {
     }
 
     /// Starts a server with additional arguments; without any, it is a standalone server. Test commands are enabled, so
-    /// fail points can be set.
+    /// fail points can be set. A preloaded library disables `sched_yield`, so that other tests cannot starve it.
     ///
     /// # Panics
     ///
-    /// If `mongod` is not installed or fails to start. The message explains what to do.
+    /// If `mongod` or `cc` is not installed, or the server fails to start. The message explains what to do.
     pub fn start(arguments: &[&str]) -> MongoDb {
         MongoDb::start_with(arguments, disable_yielding)
     }
