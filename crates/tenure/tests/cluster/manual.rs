@@ -157,12 +157,17 @@ fn assert_columns_are_documented(columns: &str) {
 }
 
 #[test]
-fn the_readmes_example_ends_with_rows_on_the_screen() {
-    let (mut shell, steps) = (Shell::start(&[]), steps("README.md"));
+fn the_readmes_example_ends_with_rows_on_the_screen_and_leaves_no_files_in_the_clone() {
+    let temporary = tempfile::tempdir().unwrap();
+    let (mut shell, steps) = (Shell::start(&[("TMPDIR", temporary.path().to_str().unwrap())]), steps("README.md"));
+    // The directory in which the shell starts takes the place of the clone.
+    let list_clone = format!("find -L '{}' | sort", shell.directory.path().display());
+    let files_before = shell.output(&list_clone);
     assert!(steps.iter().any(|step| step.commands.contains("sqlite3") && !step.expected.is_empty()));
     steps.iter().for_each(|step| shell.follow(step));
     let query = "select t.name, c.name from sqlite_master t, pragma_table_info(t.name) c";
     assert_columns_are_documented(&shell.output(&format!("sqlite3 -cmd '.timeout 30000' feeds.db '{query}'")));
+    assert_eq!(shell.output(&list_clone), files_before);
 }
 
 #[test]
