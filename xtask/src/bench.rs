@@ -53,7 +53,18 @@ pub(crate) fn bench(only: Option<&str>) -> Result<(), Failed> {
     }
     steps::check_open_files_limit();
     // Select the same packages for every benchmark, so that the libraries are built only once.
-    let selected = ["bench", "--locked", "-p", "tenure", "-p", "tenure-connect", "--all-features", "--bench"];
+    let selected = [
+        "bench",
+        "--locked",
+        "-p",
+        "tenure",
+        "-p",
+        "tenure-connect",
+        "-p",
+        "tenure-testbed",
+        "--all-features",
+        "--bench",
+    ];
     let releases = std::env::var("TENURE_BENCH_RELEASES").ok();
     BENCHMARKS.iter().filter(|(name, _)| only.is_none_or(|only| only == *name)).try_for_each(|(name, needs)| {
         let programs = programs(needs, releases.as_deref())?;

@@ -11,6 +11,7 @@ mod dist;
 mod dynamodb;
 mod edc;
 mod fuzz;
+mod install;
 mod maven;
 mod mongodb;
 mod notices;
@@ -56,6 +57,8 @@ Development tasks. Plain `cargo test` runs the quick tests; CONTRIBUTING.md desc
                        insert_many, cold_start, dashboard, catalog, directors, dps, edc, brokers, sinks
   cargo xtask dist     build a tarball, a Debian package and, if possible, an image in target/dist, and run their demos;
                        `--tested` packs the binary that the tests built
+  cargo xtask install  run `cargo install` from a path and a git URL, with no feature, each feature and all of them,
+                       and run each program's demo; `--check` stops before compiling
   cargo xtask deploy   check the files in deploy/ with docker-compose, helm, cfn-lint and promtool; gets them with
                        micromamba or conda and apt, unless TENURE_DEPLOY_TOOLS names a directory that has them
   cargo xtask chaos    run real processes under real faults; see `cargo xtask chaos --help` and chaos/README.md
@@ -131,6 +134,8 @@ fn main() -> ExitCode {
         "catalog" => catalog(),
         "conformance" => edc::conformance(&rest),
         "bench" => bench::bench(first),
+        "install" if has("--check") => install::check(),
+        "install" => install::test(),
         "deploy" => deploy::check(),
         "chaos" => return chaos::chaos(&rest),
         "fuzz" => fuzz::fuzz(&rest),
@@ -182,6 +187,7 @@ fn test(tier: Tier, left_out: &mut Vec<String>) -> Result<(), Failed> {
 /// checked with the binary that was already built for the tests.
 fn ci(tier: Tier, left_out: &mut Vec<String>) -> Result<(), Failed> {
     bank::check()?;
+    install::check()?;
     let selection = Selection::prepare(tier)?;
     left_out.clone_from(&selection.left_out);
     left_out.extend((!tier.is_long).then_some(LONG_RUN).into_iter().chain([ON_REQUEST]).map(String::from));
@@ -191,6 +197,7 @@ fn ci(tier: Tier, left_out: &mut Vec<String>) -> Result<(), Failed> {
     }
     sim("0..2000")?;
     dist::dist(&Program::Release)?;
+    install::test()?;
     chaos::build(false)?;
     run("chaos", "cargo", &["run", "--release", "--locked", "-p", "tenure-chaos", "--", "--minutes", "10", "--quiet"])?;
     bank::hunt(&[])
