@@ -18,7 +18,6 @@ use std::{
 
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
 use serde_json::{Value, json};
-use tenure_connect::descriptors::raise_limit;
 use tenure_core::moment::Rng;
 use tenure_fleet::{
     documents,
@@ -27,6 +26,7 @@ use tenure_fleet::{
     process::NodePlan,
 };
 use tenure_sim::{event::Event, executor::Pid, time::Time};
+use tenure_system::descriptors::raise_limit;
 use tenure_testbed::network;
 
 use crate::{

@@ -3,8 +3,8 @@
 use std::{fmt::Debug, io::Write};
 
 use bytes::BytesMut;
-use tenure_connect::source::{kafka::batches::FetchedBatches, mqtt::packets::MqttCodec, nats::frames::NatsDecoder};
 use tenure_core::flow::spec::MqttVersion;
+use tenure_sources::{kafka::batches::FetchedBatches, mqtt::packets::MqttCodec, nats::frames::NatsDecoder};
 
 use crate::draw::Draw;
 

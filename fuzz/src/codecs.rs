@@ -1,7 +1,7 @@
 //! Feeds: whatever an upstream sends, in whatever chunks, becomes the same records, in bounded memory.
 
-use tenure_connect::{
-    codec::{Decoded, Decoder, MAX_POSITION_BYTES, Mark, PositionKind},
+use tenure_codec::{
+    decoder::{Decoded, Decoder, MAX_POSITION_BYTES, Mark, PositionKind},
     record::{Batch, MAX_REJECTED_BYTES, Position, Rejected},
 };
 use tenure_core::flow::{Document, Spec};

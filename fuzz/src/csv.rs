@@ -1,7 +1,7 @@
 //! CSV: every line is counted, however the stream is cut into chunks, and quoted fields arrive unchanged.
 
 use serde_json::{Value, json};
-use tenure_connect::record::Cell;
+use tenure_codec::record::Cell;
 
 use crate::{draw::Draw, framing::Trial};
 

@@ -4,7 +4,7 @@ use std::io::Read as _;
 
 use flate2::read::{DeflateEncoder, GzEncoder, ZlibEncoder};
 use ruzstd::encoding::{CompressionLevel, compress_to_vec};
-use tenure_connect::compression::{DecompressError, Decompressor, decompress_message};
+use tenure_codec::compression::{DecompressError, Decompressor, decompress_message};
 use tenure_core::flow::spec::Compression;
 
 use crate::draw::Draw;
@@ -93,6 +93,6 @@ pub(crate) fn seeds() -> Vec<Vec<u8>> {
     }
     // A skippable frame and a frame with a single segment, and a frame of the reference encoder with a small window.
     seeds.push(seed(3, 255, b"\x50\x2a\x4d\x18\x01\0\0\0x\x28\xb5\x2f\xfd\x20\x01\x09\0\0a"));
-    seeds.push(seed(3, 255, include_bytes!("../../crates/connect/src/compression/small_window.zst")));
+    seeds.push(seed(3, 255, include_bytes!("../../crates/codec/src/compression/small_window.zst")));
     seeds
 }

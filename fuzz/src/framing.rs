@@ -1,8 +1,8 @@
 //! Framing, charsets and `parse_json`: every frame is counted once, however the stream is cut into chunks.
 
 use serde_json::{Value, json};
-use tenure_connect::{
-    codec::{Decoder, MAX_POSITION_BYTES},
+use tenure_codec::{
+    decoder::{Decoder, MAX_POSITION_BYTES},
     record::Batch,
 };
 use tenure_core::flow::{Document, Spec};

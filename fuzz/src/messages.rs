@@ -1,7 +1,7 @@
 //! Messages that hold many records: each record is counted once, and no message fills the memory.
 
-use tenure_connect::{
-    codec::{Decoded, Decoder},
+use tenure_codec::{
+    decoder::{Decoded, Decoder},
     record::Batch,
 };
 use tenure_core::{flow::Document, text::is_unprintable};

@@ -1,6 +1,7 @@
 //! The PostgreSQL sink without a server: cells in binary, times, connection strings.
 
-use tenure_connect::{record::Cell, sink::postgres::fuzz};
+use tenure_codec::record::Cell;
+use tenure_sinks::postgres::fuzz;
 
 use crate::draw::Draw;
 

@@ -1,8 +1,8 @@
 //! Columns with an `epoch` or a `format`: any value becomes a valid time or a rejected record, with any format.
 
 use serde_json::{Value, json};
-use tenure_connect::{
-    codec::Decoder,
+use tenure_codec::{
+    decoder::Decoder,
     record::{Batch, Cell},
 };
 use tenure_core::{

@@ -13,13 +13,13 @@ use std::{
     time::Duration,
 };
 
-use tenure_connect::sink::committer::{Nonce, StoredFence};
 use tenure_core::{
     flow::gap::FenceBefore,
     id::FlowId,
     moment::Rng,
     token::{Holder, Token},
 };
+use tenure_pipeline::committer::{Nonce, StoredFence};
 
 use self::archive::GapRows;
 pub use self::archive::RejectedRecord;

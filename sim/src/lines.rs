@@ -16,13 +16,13 @@ use tenure::{
     },
     status::NodeReport,
 };
-use tenure_connect::world::World;
 use tenure_core::{
     failure_detector::{Dialed, FailureReport},
     id::NodeName,
     moment::Rng,
     record::Node,
 };
+use tenure_pipeline::world::World;
 use tokio::sync::mpsc;
 
 use crate::{

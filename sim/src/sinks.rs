@@ -10,20 +10,7 @@ use std::{
 };
 
 use futures_util::future::{BoxFuture, ready};
-use tenure_connect::{
-    record::{Batch, Cell, Position, Row},
-    sink::{
-        ClaimError, Claimed, FenceTokens, FlowSink, SinkOpener, Written,
-        archive::Archive,
-        committer::{
-            BatchId, Deadlines, Fault, MAX_COMMIT_INTERVAL, MIN_COMMIT_INTERVAL, Member, Nonce, Payload, RETRY_TIMEOUT,
-            RowRejection, Target, Ticket, Work, WorkResult,
-        },
-        committer_task::{Group, ResultSender, ToWriter, WriterCommand},
-        ledger::Ledger,
-    },
-    world::World,
-};
+use tenure_codec::record::{Batch, Cell, Position, Row};
 use tenure_core::{
     flow::{
         Reason, Spec,
@@ -34,6 +21,15 @@ use tenure_core::{
     id::FlowId,
     moment::Rng,
     token::{Holder, Token},
+};
+use tenure_pipeline::{
+    committer::{
+        BatchId, Deadlines, Fault, MAX_COMMIT_INTERVAL, MIN_COMMIT_INTERVAL, Member, Nonce, Payload, RETRY_TIMEOUT,
+        RowRejection, Target, Ticket, Work, WorkResult,
+    },
+    committer_task::{Group, ResultSender, ToWriter, WriterCommand},
+    sink::{ClaimError, Claimed, FenceTokens, FlowSink, SinkOpener, Written, archive::Archive, ledger::Ledger},
+    world::World,
 };
 use tokio::sync::{mpsc, oneshot};
 

@@ -8,15 +8,15 @@ use std::{
 };
 
 use futures_util::future::{BoxFuture, ready};
-use tenure_connect::{
-    record::{Batch, Cell, Row},
-    sink::{ClaimError, Claimed, FlowSink, Written},
-    world::World,
-};
+use tenure_codec::record::{Batch, Cell, Row};
 use tenure_core::{
     flow::{Reason, reason::Code},
     grant::{Grant, Permit},
     id::FlowId,
+};
+use tenure_pipeline::{
+    sink::{ClaimError, Claimed, FlowSink, Written},
+    world::World,
 };
 
 use crate::{event::Event, executor::lock, sinks::Line};

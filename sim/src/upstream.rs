@@ -15,10 +15,7 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use tenure_connect::{
-    record::Position,
-    source::{Chunk, End, Opener, Source},
-};
+use tenure_codec::record::Position;
 use tenure_core::{
     flow::{
         Reason, Spec,
@@ -28,6 +25,7 @@ use tenure_core::{
     id::FlowId,
     moment::Rng,
 };
+use tenure_pipeline::source::{Chunk, End, Opener, Source};
 
 use self::broker::BrokerConnection;
 use crate::{

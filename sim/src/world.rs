@@ -7,8 +7,8 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use tenure::runtime::critical_task::Process;
-use tenure_connect::world::World;
 use tenure_core::moment::Moment;
+use tenure_pipeline::world::World;
 
 use crate::{
     event::Event,

@@ -59,7 +59,7 @@ pub(crate) fn bench(only: Option<&str>) -> Result<(), Failed> {
         "-p",
         "tenure",
         "-p",
-        "tenure-connect",
+        "tenure-connector-tests",
         "-p",
         "tenure-testbed",
         "--all-features",

@@ -7,7 +7,7 @@ use std::{
 };
 
 use rustix::process::Signal;
-use tenure_connect::descriptors::raise_limit;
+use tenure_system::descriptors::raise_limit;
 use tokio::time::{Instant, sleep};
 
 use super::{

@@ -1,11 +1,12 @@
 //! The journal driver for DynamoDB.
 
-mod schema;
+pub mod schema;
 
 use std::time::Duration;
 
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use futures_util::future::BoxFuture;
+pub use schema::{TABLE, schema};
 use serde_json::{Value, json};
 use tenure_aws::{AwsRejection, AwsRejectionKind, DynamoDb, Error};
 use tenure_store::TimeoutScale;
@@ -16,8 +17,6 @@ use crate::{
     backoff::jittered_backoff,
     driver::{Driver, DriverError, If, JournalRow, Page, Space, TableOpenError},
 };
-
-pub use schema::{TABLE, schema};
 
 /// Maximum number of rows that one batch request deletes.
 const MAX_DELETE_BATCH_ROWS: usize = 25;

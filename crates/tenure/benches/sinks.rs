@@ -24,7 +24,7 @@ use std::{
 };
 
 use serde_json::{Value, json};
-use tenure_connect::pipeline::{BATCH_RECORDS, MAX_WINDOW_FACTOR};
+use tenure_pipeline::pipeline::{BATCH_RECORDS, MAX_WINDOW_FACTOR};
 use tenure_testbed::{
     minio::{ACCESS_KEY, Minio, SECRET_KEY, duckdb},
     mysql::{MySqlFlavour, MySqlServer},

@@ -20,10 +20,10 @@ use std::{
 
 use clap::ValueEnum;
 use serde::Deserialize;
-use tenure_connect::{access::FlowAccess, disk::Disk};
 use tenure_core::{
     coordinator::Settings, director::BaseUrl, flow::spec::Span, id::NodeName, session::Timing, upstream::Limit,
 };
+use tenure_system::{access::FlowAccess, disk::Disk};
 
 use self::raw::LABEL_SYNTAX;
 pub use self::{

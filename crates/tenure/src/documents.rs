@@ -22,8 +22,12 @@ use std::{
     sync::Arc,
 };
 
+pub use catalog::LoadedCatalog;
+pub use location::{DocumentError, TextLocation, suggest_name};
+use recovery::Search;
 use serde::{Serialize, de::DeserializeOwned};
-use tenure_connect::{bounded, encoding, secret::CLUSTER_VARIABLE};
+use split::Piece;
+pub use template::{SampleFlow, Template};
 use tenure_core::{
     catalog::CatalogDocument,
     flow::{
@@ -31,12 +35,7 @@ use tenure_core::{
         spec::{HasSecrets, MAX_DOCUMENT_BYTES, Secret, SpecProblem},
     },
 };
-
-pub use catalog::LoadedCatalog;
-pub use location::{DocumentError, TextLocation, suggest_name};
-use recovery::Search;
-use split::Piece;
-pub use template::{SampleFlow, Template};
+use tenure_system::{bounded, encoding, secret::CLUSTER_VARIABLE};
 use tree::Node;
 
 /// A valid flow document and its location.

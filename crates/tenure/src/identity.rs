@@ -17,16 +17,14 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use tokio::time::sleep;
-use tracing::{info, warn};
-
-pub use gate::{AcceptedConnection, TlsGate};
-pub use tenure_store_embedded::Stream;
-
 use access::ExpiryReminder;
 use authority::{IdentityError, TlsConfigs};
 use certificates::CertificateFiles;
+pub use gate::{AcceptedConnection, TlsGate};
 use secret::{SecretSource, Secrets};
+pub use tenure_store_embedded::Stream;
+use tokio::time::sleep;
+use tracing::{info, warn};
 
 /// The interval between checks for a changed secret or certificate file.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
@@ -74,7 +72,7 @@ impl Identity {
         open: bool,
     ) -> Result<Arc<Identity>, String> {
         if let SecretSource::File(path) = source {
-            tenure_connect::secret::protect_file(path);
+            tenure_system::secret::protect_file(path);
         }
         let secrets = source.read().map_err(|why| format!("cannot load the cluster secret: {why}"))?;
         let keys = DerivedKeys::of(node, &names, secrets, own.as_ref()).map_err(|error| error.to_string())?;
@@ -154,7 +152,7 @@ impl DerivedKeys {
         secrets: Secrets,
         own: Option<&CertificateFiles>,
     ) -> Result<DerivedKeys, IdentityError> {
-        secrets.iter().for_each(tenure_connect::secret::protect);
+        secrets.iter().for_each(tenure_system::secret::protect);
         // Hash the files before loading them, so that a change in between is detected by the next check.
         let files_hash = own.map_or(0, CertificateFiles::content_hash);
         let mut tls = authority::tls_configs(node, names, &secrets)?;

@@ -1,6 +1,6 @@
 //! Builds, starts and stops a node.
 //!
-//! - [`NodeBuilder`] starts the tasks of a node on any store, connectors and [`World`](tenure_connect::world::World).
+//! - [`NodeBuilder`] starts the tasks of a node on any store, connectors and [`World`](tenure_pipeline::world::World).
 //!   The simulator uses it directly.
 //! - [`HostedNode`] uses that builder with the real store, connectors and HTTP API that a
 //!   [`Config`](crate::config::Config) describes.

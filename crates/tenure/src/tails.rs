@@ -9,15 +9,13 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
 };
 
-use tenure_connect::{
-    gauge::Gauge,
-    record::{
-        Batch, Cell, Rejected, Rows,
-        tap::{Redactor, Tap, TapListener},
-    },
-    sink::readable,
+use tenure_codec::record::{
+    Batch, Cell, Rejected, Rows,
+    tap::{Redactor, Tap, TapListener},
+    text::readable,
 };
 use tenure_core::{flow::Spec, id::FlowId};
+use tenure_pipeline::gauge::Gauge;
 
 /// Maximum number of viewers on one node. It bounds the memory of their queues and the work of filling them.
 pub const MAX_VIEWERS: usize = 32;

@@ -3,7 +3,7 @@
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use tenure_connect::descriptors::raise_limit;
+use tenure_system::descriptors::raise_limit;
 use tokio::runtime::{Handle, Runtime};
 use tracing::{Level, warn};
 

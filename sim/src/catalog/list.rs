@@ -9,12 +9,13 @@ use std::{
 
 use futures_util::future::BoxFuture;
 use serde_json::{Value, json};
-use tenure_connect::rows::{RowList, RowReader};
+use tenure_codec::list::RowList;
 use tenure_core::{
     catalog::RowSource,
     id::{FlowId, NodeName},
     moment::Rng,
 };
+use tenure_pipeline::row_reader::RowReader;
 
 use crate::{
     executor::{Executor, lock},

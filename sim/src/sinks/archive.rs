@@ -3,13 +3,7 @@
 use std::{future::ready, sync::Arc};
 
 use futures_util::future::BoxFuture;
-use tenure_connect::{
-    record::{Rejected, RejectedId},
-    sink::{
-        archive::{Archive, RejectedOrder, StoredGaps, StoredRejected},
-        ledger::{GapTable, LedgerError},
-    },
-};
+use tenure_codec::record::{Rejected, RejectedId};
 use tenure_core::{
     flow::{
         Reason,
@@ -17,6 +11,10 @@ use tenure_core::{
     },
     id::FlowId,
     token::{Holder, Token},
+};
+use tenure_pipeline::sink::{
+    archive::{Archive, RejectedOrder, StoredGaps, StoredRejected},
+    ledger::{GapTable, LedgerError},
 };
 
 use super::{REJECTION, Shared, unreachable};

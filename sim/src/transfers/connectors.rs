@@ -10,20 +10,18 @@ use std::{
 use bytes::Bytes;
 use futures_util::{FutureExt as _, future::BoxFuture};
 use tenure::runtime::checkpoints::CheckpointWriter;
-use tenure_connect::{
-    connectors::Setup,
-    record::Position,
-    sink::{
-        FenceTokens, FlowSink, SinkOpener,
-        http::{NotAccepted, PushSink, Receiver},
-    },
-    source::{Chunk, End, Opener, Source},
-};
+use tenure_codec::record::Position;
 use tenure_core::{
     flow::{Reason, Spec, reason::Code},
     grant::Validity,
     id::FlowId,
     transfer::ID_PREFIX,
+};
+use tenure_pipeline::{
+    connectors::Setup,
+    push::{NotAccepted, PushSink, Receiver},
+    sink::{FenceTokens, FlowSink, SinkOpener},
+    source::{Chunk, End, Opener, Source},
 };
 
 use super::partners::{LENGTH, Partners};

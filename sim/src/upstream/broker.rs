@@ -5,11 +5,9 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use tenure_connect::{
-    record::Position,
-    source::{MessageSource, Source as _, SourceMessage},
-};
+use tenure_codec::record::Position;
 use tenure_core::{flow::Reason, id::FlowId};
+use tenure_pipeline::source::{MessageSource, Source as _, SourceMessage};
 
 use super::{Class, Connection, Upstream};
 use crate::{event::Event, executor::lock, net::Place};

@@ -9,17 +9,17 @@ use std::{
 
 use serde_json::json;
 use tenure::runtime::tokio_world::TokioWorld;
-use tenure_connect::{
-    record::{Batch, Cell, Position},
-    sink::{ClaimError, FlowSink, SinkOpener, Written, registry::Sinks},
-    world::World,
-};
+use tenure_codec::record::{Batch, Cell, Position};
 use tenure_core::{
     flow::{Document, OnLeaseLoss, Spec},
     grant::{Grant, Validity},
     id::FlowId,
     moment::{Moment, Rng},
     token::{Holder, Token},
+};
+use tenure_pipeline::{
+    sink::{ClaimError, FlowSink, SinkOpener, Written},
+    world::World,
 };
 use tenure_sim::{
     database::Database,
@@ -31,6 +31,7 @@ use tenure_sim::{
     time::{Clock, Time},
     world::Body,
 };
+use tenure_sinks::registry::Sinks;
 use tenure_testbed::server::Postgres;
 use tokio::runtime::Handle;
 

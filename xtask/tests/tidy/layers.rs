@@ -26,8 +26,12 @@ fn the_arrows_between_crates_are_the_ones_of_the_architecture() {
         ["tenure-aws", "tenure-store"],
         "store engines must not depend on each other"
     );
-    assert_eq!(ours("crates/connect"), ["tenure-aws", "tenure-core"], "a connector cannot write cluster state");
-    assert_eq!(ours("crates/fleet"), ["tenure-connect", "tenure-core"], "fleet must only run nodes as processes");
+    assert_eq!(
+        ours("crates/pipeline"),
+        ["tenure-codec", "tenure-core", "tenure-net", "tenure-system"],
+        "a connector cannot write cluster state"
+    );
+    assert_eq!(ours("crates/fleet"), ["tenure-core", "tenure-system"], "fleet must only run nodes as processes");
 }
 
 #[test]
@@ -58,11 +62,10 @@ fn thinking_does_not_ask_the_world() {
 
 #[test]
 fn the_pipeline_and_the_committer_are_free_of_a_runtime() {
-    Rule::within(&["crates/connect/src/pipeline", "crates/connect/src/sink/committer/", "crates/connect/src/codec/"])
-        .refuse(&[
-            ("tokio", "await only futures that are passed in, so that the simulator can poll the same code"),
-            ("Instant::now", "get the time from the World"),
-        ]);
+    Rule::within(&["crates/pipeline/src/pipeline", "crates/pipeline/src/committer/", "crates/codec/src/"]).refuse(&[
+        ("tokio", "await only futures that are passed in, so that the simulator can poll the same code"),
+        ("Instant::now", "get the time from the World"),
+    ]);
 }
 
 #[test]
@@ -145,17 +148,17 @@ fn only_one_place_reads_the_clock_for_decisions() {
 #[test]
 fn the_time_of_day_is_read_only_where_the_architecture_says() {
     let allowed = [
-        "crates/aws/",                                 // Reads the clock for signatures and credential expiry.
-        "crates/fleet/",                               // May read the clock, because it never runs inside a node.
-        "crates/connect/src/sink/rejected_file.rs",    // Reads the clock to timestamp rejected records.
-        "crates/connect/src/source/error_response.rs", // Reads the clock to convert a `Retry-After` date.
-        "crates/connect/src/source/opener.rs",         // Reads the clock for `{now}` and signed logins.
-        "crates/connect/src/world.rs",                 // Reads the clock to record when a record arrived.
-        "crates/tenure/src/calendar.rs",               // Reads the clock to show times and record downtime.
-        "crates/tenure/src/cli/",                      // Reads the clock to show times to users.
-        "crates/tenure/src/identity.rs",               // Reads the clock to check when certificates expire.
-        "crates/tenure/src/identity/access.rs",        // Reads the clock to check when API tokens expire.
-        "crates/tenure/src/runtime/engine.rs",         // Reads the clock so a restore never reuses a revision.
+        "crates/aws/",                          // Reads the clock for signatures and credential expiry.
+        "crates/fleet/",                        // May read the clock, because it never runs inside a node.
+        "crates/sinks/src/rejected_file.rs",    // Reads the clock to timestamp rejected records.
+        "crates/net/src/error_response.rs",     // Reads the clock to convert a `Retry-After` date.
+        "crates/sources/src/opener.rs",         // Reads the clock for `{now}` and signed logins.
+        "crates/pipeline/src/world.rs",         // Reads the clock to record when a record arrived.
+        "crates/tenure/src/calendar.rs",        // Reads the clock to show times and record downtime.
+        "crates/tenure/src/cli/",               // Reads the clock to show times to users.
+        "crates/tenure/src/identity.rs",        // Reads the clock to check when certificates expire.
+        "crates/tenure/src/identity/access.rs", // Reads the clock to check when API tokens expire.
+        "crates/tenure/src/runtime/engine.rs",  // Reads the clock so a restore never reuses a revision.
     ];
     Rule::within(&["crates/"])
         .without_tests()

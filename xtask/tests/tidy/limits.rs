@@ -1,6 +1,6 @@
 //! Checks the limits in the manual against the constants that enforce them.
 //!
-//! In the manual, each limit is followed by a comment such as `<!-- connect/src/pem.rs MAX_FILE_BYTES -->`. The comment
+//! In the manual, each limit is followed by a comment such as `<!-- system/src/pem.rs MAX_FILE_BYTES -->`. The comment
 //! gives a path relative to `crates/`, and then a constant or a product of constants. The few limits that have no
 //! constant are marked `<!-- not a constant -->`.
 

@@ -33,7 +33,7 @@ mod idle;
 
 use std::env;
 
-use tenure_connect::descriptors::raise_limit;
+use tenure_system::descriptors::raise_limit;
 use tenure_testbed::server::Postgres;
 
 use crate::{

@@ -20,8 +20,8 @@ use futures_util::{SinkExt, StreamExt};
 use rustls::{ServerConfig, crypto::ring, pki_types::PrivateKeyDer};
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
-use tenure_connect::descriptors::raise_limit;
 use tenure_fleet::ports::Ports;
+use tenure_system::descriptors::raise_limit;
 use tokio::{
     io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader},
     net::{TcpListener, TcpSocket, TcpStream},

@@ -17,7 +17,6 @@ use axum::{
     routing::post,
 };
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
-use tenure_connect::{connectors::Connectors, sink::archive::Archive};
 use tenure_core::{
     flow::{Document, Spec, spec::Sink},
     id::{FlowId, NodeName},
@@ -26,6 +25,7 @@ use tenure_core::{
     sharing::Shared,
     token::Token,
 };
+use tenure_pipeline::{connectors::Connectors, sink::archive::Archive};
 use tokio::{sync::Semaphore, time::timeout};
 
 use super::{App, gaps::GapQuery, problem::Problem, rejected::RejectedQuery, request};

@@ -9,7 +9,6 @@ use std::{collections::BTreeMap, time::Duration};
 use axum::{Json, extract::State, http::StatusCode};
 use futures_util::{StreamExt as _, stream};
 use serde::{Deserialize, Serialize};
-use tenure_connect::sink::{archive::Archive, ledger::LedgerError};
 use tenure_core::{
     flow::{
         Document,
@@ -18,6 +17,7 @@ use tenure_core::{
     },
     id::FlowId,
 };
+use tenure_pipeline::sink::{archive::Archive, ledger::LedgerError};
 use tokio::time::{Instant, timeout_at};
 use utoipa::IntoParams;
 

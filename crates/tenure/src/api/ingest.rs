@@ -15,9 +15,6 @@ use axum::{
     middleware,
     routing::{get, post},
 };
-use tenure_connect::source::ingest::{
-    BodyRejection, IngestRequest, Ingested, Inlets, as_utf8, has_signature, is_compressed,
-};
 use tenure_core::{
     flow::{
         Document,
@@ -26,6 +23,7 @@ use tenure_core::{
     id::FlowId,
     record::Desired,
 };
+use tenure_sources::ingest::{BodyRejection, IngestRequest, Ingested, Inlets, as_utf8, has_signature, is_compressed};
 use tokio::time::{Instant, sleep};
 
 use super::{

@@ -11,7 +11,7 @@ use std::{
 };
 
 use axum::{extract::connect_info::Connected, serve};
-use tenure_connect::descriptors;
+use tenure_system::descriptors;
 use tokio::{
     io::{AsyncRead, AsyncWrite, ReadBuf},
     net::{TcpListener, TcpStream},

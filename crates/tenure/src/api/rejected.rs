@@ -10,16 +10,14 @@ use axum::{
     response::IntoResponse,
 };
 use serde::{Deserialize, Serialize};
-use tenure_connect::{
-    record::RejectedId,
-    sink::archive::{Archive, MAX_REJECTED_READ_BYTES, RejectedOrder, StoredRejected},
-};
+use tenure_codec::record::RejectedId;
 use tenure_core::{
     flow::{Reason, spec::Sink},
     id::FlowId,
     record::Flow,
     token::Token,
 };
+use tenure_pipeline::sink::archive::{Archive, MAX_REJECTED_READ_BYTES, RejectedOrder, StoredRejected};
 use utoipa::{IntoParams, ToSchema};
 
 use super::{

@@ -10,8 +10,8 @@ use axum::{
 };
 use serde::Deserialize;
 use serde_json::Number;
-use tenure_connect::{
-    codec::{Mark, PositionKind},
+use tenure_codec::{
+    decoder::{Mark, PositionKind},
     record::Position,
 };
 use tenure_core::{
@@ -130,7 +130,7 @@ fn compare(document: &Document, position: &str, previous: &str) -> Option<Orderi
 #[cfg(test)]
 mod tests {
     use serde_json::{Value, json};
-    use tenure_connect::codec::MAX_POSITION_BYTES;
+    use tenure_codec::decoder::MAX_POSITION_BYTES;
 
     use super::*;
 

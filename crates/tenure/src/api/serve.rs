@@ -12,8 +12,8 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use futures_util::stream;
-use tenure_connect::sink::serve::{Outlets, ReadRefusal, ReadRequest, ServedBody};
 use tenure_core::{flow::spec::Sink, id::FlowId, record::Desired};
+use tenure_pipeline::outlets::{Outlets, ReadRefusal, ReadRequest, ServedBody};
 use tokio::time::{Instant, sleep};
 
 use super::{

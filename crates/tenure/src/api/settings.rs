@@ -2,7 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tenure_connect::{sink::serve::Outlets, source::ingest::Inlets};
+use tenure_pipeline::outlets::Outlets;
+use tenure_sources::ingest::Inlets;
 use tokio::sync::watch;
 
 use super::{archives::Archives, readiness::NodeHealth, views::DirectorsView};

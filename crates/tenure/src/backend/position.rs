@@ -1,7 +1,7 @@
 //! Checks whether a flow can seek to another position, or replay its rejected records.
 
 use serde_json::Value;
-use tenure_connect::codec::MAX_POSITION_BYTES;
+use tenure_codec::decoder::MAX_POSITION_BYTES;
 use tenure_core::{
     flow::{Document, broker::MAX_BROKER_POSITION_BYTES, spec::Sink},
     record::{Desired, Flow},

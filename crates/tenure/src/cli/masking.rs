@@ -3,11 +3,11 @@
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-use tenure_connect::source::SourceSecrets;
 use tenure_core::flow::{
     Reason, Spec,
     spec::{HIDDEN, HttpSource, Param, Secret, Text, leading, placeholders},
 };
+use tenure_pipeline::source::SourceSecrets;
 
 use super::credentials::{self, is_sensitive, looks_like_key};
 

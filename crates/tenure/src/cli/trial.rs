@@ -20,13 +20,7 @@ use std::{
 
 use clap::{Args, builder::RangedI64ValueParser};
 use indicatif::ProgressBar;
-use tenure_connect::{
-    bounded,
-    net::transcript,
-    pipeline::{self, Parts, memory::MemoryBudget},
-    record::Position,
-    source::{Opener, exec::ExecList, opener::Sources},
-};
+use tenure_codec::record::Position;
 use tenure_core::{
     catalog::RowSource,
     flow::{
@@ -36,6 +30,14 @@ use tenure_core::{
     grant::{Grant, Validity},
     token::{Holder, Token},
 };
+use tenure_net::transcript;
+use tenure_pipeline::{
+    pipeline,
+    pipeline::{Parts, memory::MemoryBudget},
+    source::Opener,
+};
+use tenure_sources::{exec::ExecList, opener::Sources};
+use tenure_system::bounded;
 
 use self::{
     body::RequestBody,

@@ -9,8 +9,8 @@ mod watch;
 use std::{collections::BTreeMap, time::Duration};
 
 use clap::{ArgGroup, Args};
-use tenure_connect::sink::database_at;
 use tenure_core::flow::spec::{Database, DatabaseAddress, Secret, Span};
+use tenure_pipeline::sink::database_at;
 use tokio::time::sleep;
 
 use super::{

@@ -6,7 +6,6 @@ mod register;
 use std::{collections::BTreeMap, net::SocketAddr, time::Duration};
 
 use serde::Deserialize;
-use tenure_connect::secret;
 use tenure_core::{
     director::BaseUrl,
     flow::spec::{BodyLayout, HttpSink, Secret, Span, Text},
@@ -17,6 +16,7 @@ use tenure_core::{
         profile::{OpenEnd, Profile, TransferDirection},
     },
 };
+use tenure_system::secret;
 
 pub use self::{
     credentials::{FixedHeader, IncomingCredentials, OAuth2Client, OutgoingCredentials, TrustedIssuer},

@@ -7,7 +7,7 @@ use std::{
 };
 
 use serde::Deserialize;
-use tenure_connect::disk::Disk;
+use tenure_system::disk::Disk;
 use tokio::time::sleep;
 
 use super::{DEFAULT_DATA_DIR, RawConfig};

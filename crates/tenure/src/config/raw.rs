@@ -4,8 +4,8 @@ use std::{collections::BTreeMap, env::VarError, path::PathBuf};
 
 use clap::Args;
 use serde::Deserialize;
-use tenure_connect::{access::FlowAccess, bounded, encoding};
 use tenure_core::{flow::spec::Span, upstream::Limit};
+use tenure_system::{access::FlowAccess, bounded, encoding};
 
 use super::{LogFormat, RawDps, Role, file};
 use crate::identity::secret::{Secrets, VARIABLE};

@@ -4,7 +4,7 @@ use std::{fmt, path::PathBuf, time::Duration};
 
 use clap::ValueEnum;
 use tenure_aws::DynamoDb;
-use tenure_connect::sink::postgres::Server;
+use tenure_postgres::server::Server;
 use tenure_store_journal::postgres::TABLE;
 
 use crate::identity::http;

@@ -3,11 +3,11 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
-use tenure_connect::world::World;
 use tenure_core::{
     director::{Ad, NODE_INSTANCE_PREFIX},
     flow::spec::Span,
 };
+use tenure_pipeline::world::World;
 use tokio::{sync::watch, time::sleep};
 
 use super::{advertise::Advertiser, client::DirectorClient};

@@ -3,8 +3,8 @@
 use std::{io, net::SocketAddr, sync::Arc, time::Duration};
 
 use reqwest::Method;
-use tenure_connect::descriptors::raise_limit;
 use tenure_core::director::{BaseUrl, Director, DirectorSyncRequest, SYNC_INTERVAL};
+use tenure_system::descriptors::raise_limit;
 use tokio::{
     net::TcpSocket,
     runtime::Handle,

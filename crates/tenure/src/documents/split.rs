@@ -1,7 +1,7 @@
 //! Splits a text into documents, so that an error in one document does not hide errors in the others.
 
 use serde_json::value::RawValue;
-use tenure_connect::rows::elements;
+use tenure_codec::list::elements;
 
 use super::MAX_DOCUMENTS;
 

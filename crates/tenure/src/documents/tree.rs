@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde::de::{Deserialize, Deserializer, Error, MapAccess, SeqAccess, Visitor};
 use serde_saphyr::{Location, Spanned};
-use tenure_connect::rows::cause_of_yaml_error;
+use tenure_codec::list::cause_of_yaml_error;
 
 use super::{
     location::{Fault, LineColumn},

@@ -24,7 +24,7 @@ use rustls::{
     sign::CertifiedKey,
     version::TLS13,
 };
-use tenure_connect::pem;
+use tenure_system::pem;
 use x509_cert::{Certificate, der::Decode as _};
 
 use super::authority::{IdentityError, MEMBER_ALPN, PEER_NAME, TlsConfigs};

@@ -2,8 +2,8 @@
 
 use std::{collections::VecDeque, io, net::SocketAddr, sync::Arc, time::Duration};
 
-use tenure_connect::descriptors;
 use tenure_store_embedded::Stream;
+use tenure_system::descriptors;
 use tokio::{
     net::{TcpListener, TcpStream},
     sync::{Semaphore, mpsc},

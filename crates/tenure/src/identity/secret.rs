@@ -5,7 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use tenure_connect::{bounded, encoding, secret};
+use tenure_system::{bounded, encoding, secret};
 
 /// The environment variable that holds the secret. There is no flag for it, because every user on a machine can read a
 /// process's arguments.

@@ -6,11 +6,6 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
-use tenure_connect::{
-    connectors::{Connectors, Setup as ConnectSetup},
-    rows::RowReader,
-    world::World,
-};
 use tenure_core::{
     catalog::CatalogStatus,
     coordinator::Settings,
@@ -20,6 +15,11 @@ use tenure_core::{
     record::Node,
     token::Holder,
     transfer::notifications::{Delivery, Notification},
+};
+use tenure_pipeline::{
+    connectors::{Connectors, Setup as ConnectSetup},
+    row_reader::RowReader,
+    world::World,
 };
 use tenure_store::{Key, Store};
 use tokio::sync::{mpsc, watch};

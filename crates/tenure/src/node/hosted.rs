@@ -2,17 +2,14 @@
 
 use std::{fmt, io, net::SocketAddr, sync::Arc, time::Duration};
 
-use tenure_connect::{
-    connectors::Setup as ConnectSetup,
-    rows::RowSources,
-    sink::registry::Sinks,
-    source::{exec::ExecList, opener::Sources},
-    unsealing::Unsealing,
-};
 use tenure_core::{
     coordinator::Settings, features::Features, fitness::SelfCheck, moment::Rng, node::Setup, record::Node,
     token::Holder,
 };
+use tenure_lists::RowSources;
+use tenure_pipeline::{connectors::Setup as ConnectSetup, unsealing::Unsealing};
+use tenure_sinks::{built, registry::Sinks};
+use tenure_sources::{exec::ExecList, opener::Sources};
 use tenure_store::{Committed, Store};
 use tenure_store_embedded::{AppInbox, WaitHook};
 use tokio::{
@@ -396,7 +393,7 @@ fn record(config: &Config, dir: &DataDir, holder: Holder, api: SocketAddr, peer:
 fn built_features() -> Features {
     let all = [("kafka", cfg!(feature = "kafka")), ("mqtt", cfg!(feature = "mqtt")), ("nats", cfg!(feature = "nats"))];
     let sources = all.into_iter().filter_map(|(name, is_built)| is_built.then_some(name));
-    Features::named(sources.chain(tenure_connect::sink::optional::built_kinds()))
+    Features::named(sources.chain(built::built_kinds()))
 }
 
 /// Returns a function that adds two facts to the node's self-check results: whether the node has found another cluster,

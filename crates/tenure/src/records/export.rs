@@ -7,7 +7,6 @@ use std::collections::BTreeMap;
 
 use serde::{Serialize, de::DeserializeOwned};
 use serde_json::value::{RawValue, to_raw_value};
-use tenure_connect::keyring::Keyring;
 use tenure_core::{
     catalog::{Catalog, CatalogSync},
     checkpoint::Checkpoint,
@@ -16,6 +15,7 @@ use tenure_core::{
     record::{ClusterRecord, Flow, SealingRecord},
 };
 use tenure_store::{Entry, Key, Snapshot};
+use tenure_system::keyring::Keyring;
 
 use super::{KeyKind, Undecodable, control_planes, core_revision, decode, keys};
 use crate::backend::backup::{EXPORT_FORMAT, EXPORT_VERSION, ExportView, ExportedKeys, ExportedRecord};

@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 
 use serde::de::DeserializeOwned;
 use serde_json::value::RawValue;
-use tenure_connect::keyring::Keyring;
 use tenure_core::{
     catalog::{Catalog, CatalogSync, Owner},
     checkpoint::Checkpoint,
@@ -19,6 +18,7 @@ use tenure_core::{
     record::Flow,
 };
 use tenure_store::{Guard, Key, Snapshot, Txn};
+use tenure_system::keyring::Keyring;
 
 use super::{
     Undecodable, core_revision, encode,

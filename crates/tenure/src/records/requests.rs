@@ -3,7 +3,6 @@
 
 use std::sync::Arc;
 
-use tenure_connect::sink::position_scope;
 use tenure_core::{
     cluster_state::{ClusterState, Stored},
     flow::{Document, guarantees::stops_on_lease_loss},
@@ -11,6 +10,7 @@ use tenure_core::{
     id::{FlowId, NodeName, Revision},
     record::{Assignment, Cordon, Desired, FencedBefore, Flow, FormerDocument, MAX_FORMER_DOCUMENTS, StopRecord},
 };
+use tenure_pipeline::sink::position_scope;
 use tenure_store::{MAX_VALUE_BYTES, Txn, state::MAX_IDS_PER_SECOND};
 
 use super::{encode, keys};

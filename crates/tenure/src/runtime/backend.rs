@@ -10,7 +10,6 @@ use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt, future::BoxFuture, stream};
 use prometheus_client::registry::Registry;
-use tenure_connect::world::World;
 use tenure_core::{
     cluster_state::{ClusterState, Stored},
     features::Features,
@@ -25,6 +24,7 @@ use tenure_core::{
     release::unread,
     transfer::ID_PREFIX,
 };
+use tenure_pipeline::world::World;
 use tenure_store::{MAX_TXN_BYTES, Store, Txn};
 
 use super::{

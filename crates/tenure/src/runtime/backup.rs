@@ -5,10 +5,6 @@ mod control_planes;
 use std::{collections::BTreeSet, sync::Arc};
 
 use hex::FromHex as _;
-use tenure_connect::{
-    keyring::{KeyBytes, Keyring},
-    world::World,
-};
 use tenure_core::{
     control_plane::registry::unread_registrations,
     flow::spec::{HasSecrets, Secret},
@@ -16,7 +12,9 @@ use tenure_core::{
     record::SealingRecord,
     release::{unread, unread_catalog},
 };
+use tenure_pipeline::world::World;
 use tenure_store::{Key, Snapshot, Store, Txn, state::MAX_IDS_PER_SECOND};
+use tenure_system::keyring::{KeyBytes, Keyring};
 
 use super::{
     calls::{self, MAX_ATTEMPTS, STORE_TIMEOUT},

@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
-use tenure_connect::world::World;
 use tenure_core::{cluster_state::Stored, id::Revision};
+use tenure_pipeline::world::World;
 use tenure_store::{Committed, Key, Snapshot, Store, Txn};
 
 use crate::{

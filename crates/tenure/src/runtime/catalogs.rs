@@ -3,7 +3,6 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, future::BoxFuture, stream::FuturesUnordered};
-use tenure_connect::keyring::Keyring;
 use tenure_core::{
     catalog::{
         Catalog, CatalogStatus,
@@ -14,6 +13,7 @@ use tenure_core::{
     flow::spec::{HasSecrets, Secret},
     id::FlowId,
 };
+use tenure_system::keyring::Keyring;
 use tracing::{info, warn};
 
 use super::{backend::ServerBackend, calls::STORE_TIMEOUT};

@@ -7,7 +7,6 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::{StreamExt as _, future::BoxFuture, stream};
-use tenure_connect::{sink::http::Checkpoints, world::World};
 use tenure_core::{
     checkpoint::Checkpoint,
     flow::{Reason, reason::Code},
@@ -15,6 +14,7 @@ use tenure_core::{
     id::FlowId,
     moment::Moment,
 };
+use tenure_pipeline::{push::Checkpoints, world::World};
 use tenure_store::{Store, Txn};
 use tokio::sync::{Notify, watch};
 

@@ -3,12 +3,10 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
-use tenure_connect::{
-    keyring::{KeySource, Keyring},
-    world::World,
-};
 use tenure_core::{cluster_state::Stored, record::SealingRecord};
+use tenure_pipeline::world::World;
 use tenure_store::Store;
+use tenure_system::keyring::{KeySource, Keyring};
 use tokio::sync::{Mutex, watch};
 use tracing::{error, info};
 

@@ -3,7 +3,6 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tenure_connect::world::World;
 use tenure_core::{
     cluster_state::Fact,
     coordinator::{Coordinator, CoordinatorRole, Effect, Input, Settings},
@@ -13,6 +12,7 @@ use tenure_core::{
     placement::measured::CounterSample,
     session::Standing,
 };
+use tenure_pipeline::world::World;
 use tenure_store::{Committed, Store, Txn};
 use tokio::sync::{mpsc, watch};
 use tracing::{debug, info};

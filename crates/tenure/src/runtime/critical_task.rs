@@ -6,7 +6,7 @@
 use std::{future::Future, process, sync::Arc};
 
 use futures_util::FutureExt as _;
-use tenure_connect::world::World;
+use tenure_pipeline::world::World;
 use tracing::Level;
 
 use super::stderr;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use tenure_connect::world::World;
+use tenure_pipeline::world::World;
 
 use super::error::StartError;
 use crate::{

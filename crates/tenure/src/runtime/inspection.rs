@@ -3,7 +3,6 @@
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use tenure_connect::{connectors::Connectors, world::World};
 use tenure_core::{
     cluster_state::ClusterState,
     fitness::{CheckResult, FailingFlows, Inspector, Needs, SelfCheck, Subject, representatives},
@@ -13,6 +12,7 @@ use tenure_core::{
     moment::Moment,
     record::{Desired, Flow, InboxOrder, Node},
 };
+use tenure_pipeline::{connectors::Connectors, world::World};
 use tenure_store::Store;
 use tokio::sync::watch;
 use tracing::{debug, error, info};

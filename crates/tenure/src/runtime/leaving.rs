@@ -2,8 +2,8 @@
 
 use std::{future::Future, sync::Arc, time::Duration};
 
-use tenure_connect::world::World;
 use tenure_core::{cluster_state::ClusterState, id::NodeName, mirror::Absorb, record::Node};
+use tenure_pipeline::world::World;
 use tenure_store::Store;
 
 use super::{coordinator::CoordinatorHandle, critical_task::Process, node::NodeHandle};

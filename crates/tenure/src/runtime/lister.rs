@@ -2,11 +2,12 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tenure_connect::{keyring::Keyring, rows::RowReader, world::World};
 use tenure_core::{
     catalog::{CatalogDocument, Listing, RowFormat},
     flow::spec::{HasSecrets, Secret},
 };
+use tenure_pipeline::{row_reader::RowReader, world::World};
+use tenure_system::keyring::Keyring;
 
 use crate::documents::Template;
 

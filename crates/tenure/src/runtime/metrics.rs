@@ -17,11 +17,11 @@ use prometheus_client::{
     metrics::{MetricType, TypedMetric, counter::Counter, family::Family, gauge::Gauge},
     registry::Registry,
 };
-use tenure_connect::{gauge::Gauge as PipelineGauge, latency::Latencies};
 use tenure_core::{
     flow::{Document, spec::Sink},
     moment::Moment,
 };
+use tenure_pipeline::{gauge::Gauge as PipelineGauge, latency::Latencies};
 
 pub use self::labelled::LabelledFlows;
 use self::{

@@ -6,7 +6,6 @@ mod requests;
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use tenure_connect::world::World;
 use tenure_core::{
     fitness::SelfCheck,
     flow::{Reason, Spec, reason::Code},
@@ -17,6 +16,7 @@ use tenure_core::{
     session::{ABORT_TIMEOUT, Standing, Timing},
     token::Token,
 };
+use tenure_pipeline::world::World;
 use tenure_store::{Committed, LeaseId, Renewal, Store, Unavailable};
 use tokio::sync::{mpsc, watch};
 use tracing::{debug, error, info, warn};

@@ -9,12 +9,6 @@ use std::{
 };
 
 use futures_util::{FutureExt as _, future::BoxFuture};
-use tenure_connect::{
-    connectors::Connectors,
-    gauge::{Gauge, PipelinePhase},
-    stop::{Stop, StopSignal},
-    world::World,
-};
 use tenure_core::{
     flow::{Exit, Reason, Spec, reason::Code},
     grant::Grant,
@@ -22,6 +16,12 @@ use tenure_core::{
     moment::Moment,
     node::Input,
     token::Token,
+};
+use tenure_pipeline::{
+    connectors::Connectors,
+    gauge::{Gauge, PipelinePhase},
+    stop::{Stop, StopSignal},
+    world::World,
 };
 use tokio::sync::mpsc;
 use tracing::{info, warn};

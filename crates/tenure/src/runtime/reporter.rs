@@ -17,7 +17,6 @@ use std::{
     time::Duration,
 };
 
-use tenure_connect::gauge::Gauge;
 use tenure_core::{
     flow::{Document, Reason},
     flow_status::memory::HolderFacts,
@@ -26,6 +25,7 @@ use tenure_core::{
     node::Local,
     placement::measured::ProcessorTime,
 };
+use tenure_pipeline::gauge::Gauge;
 
 use self::flow::Tracked;
 pub use self::memory::EndedRun;

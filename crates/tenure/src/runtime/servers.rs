@@ -5,8 +5,8 @@ use std::{
     sync::{Arc, Mutex, PoisonError},
 };
 
-use tenure_connect::world::World;
 use tenure_core::{cluster_state::Fact, id::NodeName, mirror::WatchEvent};
+use tenure_pipeline::world::World;
 
 use super::watcher::Watcher;
 use crate::records::decode_watch::watch_event;

@@ -3,12 +3,12 @@
 use std::{io::ErrorKind, sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
-use tenure_connect::world::World;
 use tenure_core::{
     catalog::CatalogStatus,
     failure_detector::{Dialed, FailureReport},
     record::Node,
 };
+use tenure_pipeline::world::World;
 use tenure_store_embedded::{AppInbox, Incoming};
 use tokio::{
     io::AsyncReadExt,

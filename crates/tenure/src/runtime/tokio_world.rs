@@ -9,8 +9,8 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use tenure_connect::world::World;
 use tenure_core::moment::Moment;
+use tenure_pipeline::world::World;
 use tokio::{runtime::Handle, sync::watch, task::JoinHandle};
 
 use super::{

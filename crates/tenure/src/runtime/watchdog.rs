@@ -11,8 +11,8 @@ use std::{
     time::Duration,
 };
 
-use tenure_connect::world::World;
 use tenure_core::moment::Moment;
+use tenure_pipeline::world::World;
 
 /// How often the data threads record a heartbeat.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(500);

@@ -2,13 +2,13 @@
 
 use std::{sync::Arc, time::Duration};
 
-use tenure_connect::world::World;
 use tenure_core::{
     cluster_state::Fact,
     id::Revision,
     mirror::WatchEvent,
     session::{STALL_TIMEOUT, StallDetector},
 };
+use tenure_pipeline::world::World;
 use tenure_store::{Change, Key, Store, Watch};
 use tokio::sync::{mpsc, watch};
 use tracing::warn;

@@ -3,12 +3,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use tenure_connect::sink::position_scope;
 use tenure_core::flow::{
     Spec,
     guarantees::{Replay, guarantees},
     spec::{Column, Database, Param, PositionOrder, RecordForm, Sink},
 };
+use tenure_pipeline::sink::position_scope;
 
 use super::broker::{BrokerFlow, OffsetColumns};
 

@@ -13,10 +13,7 @@ use bytes::Bytes;
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
 use tenure::runtime::tokio_world::TokioWorld;
-use tenure_connect::{
-    record::{Batch, Cell, Position, Rejected},
-    sink::{FlowSink, Written, registry::Sinks},
-};
+use tenure_codec::record::{Batch, Cell, Position, Rejected};
 use tenure_core::{
     flow::{Document, OnLeaseLoss},
     grant::{Grant, Validity},
@@ -24,6 +21,8 @@ use tenure_core::{
     moment::Moment,
     token::{Holder, Token},
 };
+use tenure_pipeline::sink::{FlowSink, Written};
+use tenure_sinks::registry::Sinks;
 use tenure_testbed::{pooler::PgBouncer, server::Postgres};
 
 /// A test sink with a table `t` that has the columns `feed` and `n`.

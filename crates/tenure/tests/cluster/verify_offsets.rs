@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 use tempfile::NamedTempFile;
-use tenure_connect::record::{Batch, Cell, Position, Rejected};
+use tenure_codec::record::{Batch, Cell, Position, Rejected};
 
 use crate::verify_bed::{Bed, File, check, each, held_with};
 

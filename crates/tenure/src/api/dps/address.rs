@@ -5,7 +5,7 @@
 use std::time::Duration;
 
 use axum::http::Uri;
-use tenure_connect::reach::Reach;
+use tenure_net::reach::Reach;
 use tokio::{net::lookup_host, time::timeout};
 
 use super::calls::DataPlane;

@@ -21,8 +21,8 @@ use axum::{
     middleware::Next,
     response::{IntoResponse, Response},
 };
-use tenure_connect::{percent, secret::is_same};
 use tenure_core::control_plane::registry::{ControlPlaneRegistry, Requester, TokenKeys};
+use tenure_system::{percent, secret::is_same};
 use tracing::warn;
 
 use self::{

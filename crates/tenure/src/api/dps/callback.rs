@@ -9,12 +9,12 @@ use std::{
 use axum::http::{HeaderName, HeaderValue, Request, StatusCode, header::AUTHORIZATION};
 use futures_util::future::BoxFuture;
 use serde_json::Value;
-use tenure_connect::secret;
 use tenure_core::{
     control_plane::registry::{ControlPlaneRecord, ControlPlaneRegistry, NotificationTarget},
     director::BaseUrl,
     transfer::notifications::{Delivery, Notification},
 };
+use tenure_system::secret;
 use tracing::info;
 
 use super::{

@@ -9,12 +9,12 @@ use axum::{
     http::{Method, StatusCode, Uri, header::LOCATION},
     response::{IntoResponse as _, Response},
 };
-use tenure_connect::{percent, secret::is_same};
 use tenure_core::transfer::{
     TransferApi,
     address::RemoteAddress,
     rules::{Denial, NewTransfer, Signal, Verb},
 };
+use tenure_system::{percent, secret::is_same};
 use tracing::info;
 
 use super::{

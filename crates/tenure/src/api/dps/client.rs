@@ -5,7 +5,7 @@ use std::time::Duration;
 use axum::http::{Method, Request, StatusCode, header::CONTENT_TYPE, request::Builder};
 use bytes::Bytes;
 use serde_json::Value;
-use tenure_connect::{http::HttpClient, reach::Reach};
+use tenure_net::{http::HttpClient, reach::Reach};
 use tokio::time::timeout;
 
 use crate::config::DpsConfig;

@@ -4,11 +4,11 @@ use std::collections::BTreeMap;
 
 use axum::http::HeaderName;
 use base64::{Engine as _, prelude::BASE64_STANDARD};
-use tenure_connect::percent;
 use tenure_core::{
     flow::spec::{BodyLayout, HttpSink, HttpSource, Secret, Text},
     transfer::address::RemoteAddress,
 };
+use tenure_system::percent;
 use url::{Position, Url};
 
 use super::message::{EDC_NAMESPACE, Message};

@@ -10,12 +10,12 @@ use axum::{
     response::{IntoResponse as _, Response},
 };
 use serde_json::{Value, json};
-use tenure_connect::percent;
 use tenure_core::transfer::{
     TransferApi,
     profile::TransferDirection,
     rules::{NewTransfer, Signal, Verb},
 };
+use tenure_system::percent;
 
 use super::{
     auth::Caller,

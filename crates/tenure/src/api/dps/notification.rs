@@ -1,11 +1,11 @@
 //! The wire format of notifications to a control plane, in both signalling APIs.
 
 use serde_json::{Value, json};
-use tenure_connect::percent;
 use tenure_core::transfer::{
     TransferApi,
     notifications::{Notification, TransferEvent},
 };
+use tenure_system::percent;
 
 use super::message::{own_address, own_endpoint, status};
 use crate::config::DpsConfig;

@@ -6,11 +6,11 @@ use std::{sync::Arc, time::Duration};
 
 use axum::http::{Method, Request, StatusCode};
 use serde_json::{Value, json};
-use tenure_connect::secret;
 use tenure_core::{
     control_plane::self_registration::{RegistrationOutcome, RegistrationSchedule, RegistrationStep},
     text::printable,
 };
+use tenure_system::secret;
 use tracing::{debug, info, warn};
 
 use super::{

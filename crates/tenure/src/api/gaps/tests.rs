@@ -1,7 +1,6 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use futures_util::future::{BoxFuture, ready};
-use tenure_connect::sink::archive::{RejectedOrder, StoredGaps, StoredRejected};
 use tenure_core::{
     flow::{
         Reason,
@@ -9,6 +8,7 @@ use tenure_core::{
     },
     token::Token,
 };
+use tenure_pipeline::sink::archive::{RejectedOrder, StoredGaps, StoredRejected};
 
 use super::{timeline::*, *};
 

@@ -2,7 +2,8 @@
 
 use std::collections::HashSet;
 
-use tenure_connect::{record::Cell, sink::postgres::declared::check_value};
+use tenure_codec::record::Cell;
+use tenure_sinks::postgres::declared::check_value;
 
 /// Maximum length of a name before a number is appended to make it unique. SQL names have at most 63 characters.
 const MAX_NAME_CHARS: usize = 56;

@@ -7,14 +7,16 @@ use std::{
 };
 
 use serde::de::IgnoredAny;
-use tenure_connect::{
-    net::transcript::{self, TranscriptListener, Transmission},
-    source::{Chunk, End, Opener as _, Source, exec::ExecList, opener::Sources},
-};
 use tenure_core::flow::{
     Reason,
     spec::{DEFAULT_MAX_MESSAGE_BYTES, Span},
 };
+use tenure_net::{
+    transcript,
+    transcript::{TranscriptListener, Transmission},
+};
+use tenure_pipeline::source::{Chunk, End, Opener as _, Source};
+use tenure_sources::{exec::ExecList, opener::Sources};
 use tokio::time::{Instant, timeout_at};
 
 use super::origin::{Origin, Protocol};

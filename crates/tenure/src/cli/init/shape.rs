@@ -4,7 +4,7 @@
 use std::collections::HashMap;
 
 use serde_json::value::RawValue;
-use tenure_connect::rows::{at_pointer, elements, members};
+use tenure_codec::list::{at_pointer, elements, members};
 
 use super::{
     columns::{sql_name, sql_type},

@@ -8,11 +8,9 @@ use std::{
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
-use tenure_connect::{
-    record::Position,
-    source::{Chunk, End, Opener, Source},
-};
+use tenure_codec::record::Position;
 use tenure_core::flow::{Reason, Spec, reason::Code};
+use tenure_pipeline::source::{Chunk, End, Opener, Source};
 
 #[derive(Clone)]
 pub(super) struct RequestBody(pub(super) Bytes);

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use futures_util::future::BoxFuture;
-use tenure_connect::world::World;
 use tenure_core::moment::Moment;
+use tenure_pipeline::world::World;
 
 pub(super) struct TrialClock {
     pub(super) started: Instant,

@@ -5,11 +5,9 @@ use std::{
     task::{Context, Poll, ready},
 };
 
-use tenure_connect::{
-    record::Position,
-    source::{Chunk, End, MessageSource, Source, SourceMessage},
-};
+use tenure_codec::record::Position;
 use tenure_core::flow::Reason;
+use tenure_pipeline::source::{Chunk, End, MessageSource, Source, SourceMessage};
 
 use super::{recorder::Recorder, report::TrialEnd};
 

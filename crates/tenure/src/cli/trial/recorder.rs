@@ -7,14 +7,14 @@ use std::{
 
 use serde::Serialize;
 use serde_json::value::{RawValue, to_raw_value};
-use tenure_connect::{
+use tenure_codec::record::{Cell, Row};
+use tenure_core::flow::{Spec, spec::HttpSource};
+use tenure_net::transcript::Transmission;
+use tenure_pipeline::{
     gauge::Gauge,
-    net::transcript::Transmission,
-    record::{Cell, Row},
     source::{Chunk, End},
     stop::{Stop, StopSignal},
 };
-use tenure_core::flow::{Spec, spec::HttpSource};
 
 use super::report::TrialEnd;
 use crate::cli::masking::{Masks, shortened};

@@ -2,15 +2,14 @@
 
 use std::time::Duration;
 
-use tenure_connect::{
-    access::FlowAccess,
-    rows::{RowReader as _, RowSources},
-    source::exec::ExecList,
-};
 use tenure_core::{
     catalog::{BadRow, CatalogDocument},
     flow::{Document, Spec},
 };
+use tenure_lists::RowSources;
+use tenure_pipeline::row_reader::RowReader as _;
+use tenure_sources::exec::ExecList;
+use tenure_system::access::FlowAccess;
 
 use crate::{
     cli::failure::{Failure, note},

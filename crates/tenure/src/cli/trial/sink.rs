@@ -4,14 +4,13 @@
 use std::{future::ready, sync::Arc};
 
 use futures_util::future::BoxFuture;
-use tenure_connect::{
-    record::{Batch, Position, Row},
-    sink::{ClaimError, Claimed, FlowSink, Written, optional, postgres::declared, readable},
-};
+use tenure_codec::record::{Batch, Position, Row, text::readable};
 use tenure_core::{
     flow::spec::Sink,
     grant::{Grant, Permit},
 };
+use tenure_pipeline::sink::{ClaimError, Claimed, FlowSink, Written};
+use tenure_sinks::{built, postgres::declared};
 
 use super::recorder::Recorder;
 
@@ -55,6 +54,6 @@ fn check(sink: &Sink, row: Row<'_>) -> Result<(), String> {
         (Sink::Postgres(postgres), Some(sql_type)) => {
             declared::check_value(sql_type, cell, postgres.empty_as_null).map_err(|why| format!("column {name}: {why}"))
         }
-        (_, wanted) => optional::check_value(sink, name, wanted, cell),
+        (_, wanted) => built::check_value(sink, name, wanted, cell),
     })
 }

@@ -8,11 +8,9 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use tenure_connect::{
-    record::Position,
-    source::{Charset, Chunk, End, Ending, Opener, Source, SourceSecrets},
-};
+use tenure_codec::record::Position;
 use tenure_core::flow::{Exit, Reason, Spec};
+use tenure_pipeline::source::{Charset, Chunk, End, Ending, Opener, Source, SourceSecrets};
 
 use super::{messages::RecordingMessages, recorder::Recorder, report::TrialEnd};
 

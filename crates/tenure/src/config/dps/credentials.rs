@@ -2,8 +2,8 @@
 
 use axum::http::{HeaderName, HeaderValue, Uri};
 use serde::Deserialize;
-use tenure_connect::secret;
 use tenure_core::{control_plane::registry::check_id, flow::spec::Secret};
+use tenure_system::secret;
 
 use super::DpsConfig;
 

@@ -1,8 +1,8 @@
 //! Slots: the values in a catalog's template that contain `${column}` placeholders, and the rules for filling them from
 //! a row.
 
-use tenure_connect::percent;
 use tenure_core::catalog::TemplatePiece as Piece;
+use tenure_system::percent;
 
 use super::{
     place::{FieldKind, check_connection},

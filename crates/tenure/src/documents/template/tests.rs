@@ -173,7 +173,7 @@ fn the_id_that_release_0_2_0_made_of_a_row_is_known() {
         ("id\n007", Csv, "c.007", None),
         (r#"[{"id": 101.0}]"#, Json, "c.101", None),
     ] {
-        let rows = tenure_connect::rows::parse(text.as_bytes(), format, "", "").unwrap();
+        let rows = tenure_codec::list::text::parse(text.as_bytes(), format, "", "").unwrap();
         let id = template.fill(1, &rows.rows()[0]).unwrap().unwrap().id;
         assert_eq!(id.as_str(), current);
         let flow = template.former_flow(&rows.rows()[0], rows.format);

@@ -3,7 +3,6 @@
 use std::ops::Bound;
 
 use futures_util::future::BoxFuture;
-use tenure_connect::keyring::Keyring;
 use tenure_core::{
     catalog::{Catalog, CatalogDocument, Owner, Survey},
     cluster_state::ClusterState,
@@ -16,6 +15,7 @@ use tenure_core::{
     release::unread_catalog,
 };
 use tenure_store::Txn;
+use tenure_system::keyring::Keyring;
 
 use super::{MAX_FLOWS_PER_COMMIT, ServerBackend, has_clear_secret};
 use crate::{

@@ -1,12 +1,12 @@
 //! Reads and changes the registrations of control planes in the store.
 
 use futures_util::future::BoxFuture;
-use tenure_connect::keyring::{self, Keyring};
 use tenure_core::{
     control_plane::registry::{ControlPlaneRegistry, RegistryChange, RegistryDenial, Requester, unread_registrations},
     flow::spec::{Secret, Text},
 };
 use tenure_store::Snapshot;
+use tenure_system::{keyring, keyring::Keyring};
 
 use super::{ServerBackend, calls, catalogs::resealed};
 use crate::{

@@ -4,7 +4,6 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::BoxFuture;
-use tenure_connect::keyring;
 use tenure_core::{
     flow::spec::{Secret, Text},
     id::{FlowId, Revision},
@@ -15,6 +14,7 @@ use tenure_core::{
         rules::{Denial, Signal, SignalDecision, Verb, decide},
     },
 };
+use tenure_system::keyring;
 
 use super::{ServerBackend, calls};
 use crate::{

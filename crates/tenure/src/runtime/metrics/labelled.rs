@@ -22,7 +22,6 @@ use prometheus_client::{
     encoding::DescriptorEncoder,
     metrics::{counter::Counter, family::Family, gauge::Gauge as MetricGauge},
 };
-use tenure_connect::gauge::Gauge;
 use tenure_core::{
     flow::Document,
     id::FlowId,
@@ -30,6 +29,7 @@ use tenure_core::{
     node::{Local, Stage},
     record::InboxOrder,
 };
+use tenure_pipeline::gauge::Gauge;
 
 use super::{Clock, encode};
 use crate::config::{LabelSet, MetricLabels};

@@ -4,7 +4,6 @@
 use std::{sync::Arc, time::Duration};
 
 use futures_util::future::join_all;
-use tenure_connect::sink::{ClaimError, label::SinkLabel};
 use tenure_core::{
     flow::{Document, Reason, Spec, reason::Code},
     grant::{ClaimContext, Grant, Validity},
@@ -13,6 +12,7 @@ use tenure_core::{
     record::{FencedBefore, InboxOrder},
     token::{Holder, Token},
 };
+use tenure_pipeline::sink::{ClaimError, label::SinkLabel};
 use tracing::info;
 
 use super::{super::pipelines::Pipelines, Shell};

@@ -7,8 +7,8 @@ use std::{
     time::Duration,
 };
 
-use tenure_connect::world::World;
 use tenure_core::{id::FlowId, record::Flow, token::Token};
+use tenure_pipeline::world::World;
 use tenure_store::Store;
 use tracing::debug;
 

@@ -5,10 +5,7 @@ use std::{
     time::Duration,
 };
 
-use tenure_connect::{
-    gauge::{Gauge, PipelinePhase},
-    record::MAX_REJECTED_PER_FLOW,
-};
+use tenure_codec::record::MAX_REJECTED_PER_FLOW;
 use tenure_core::{
     flow::{Document, Reason, Vitals, reason::Code, spec::Sink},
     flow_status::{HolderStage, memory::HolderFacts},
@@ -16,6 +13,7 @@ use tenure_core::{
     moment::Moment,
     node::{Local, Stage},
 };
+use tenure_pipeline::gauge::{Gauge, PipelinePhase};
 
 use super::{
     FlowEntry, ReportInput,

@@ -2,13 +2,13 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
-use tenure_connect::gauge::{Gauge, PipelinePhase, RecallSlot, Recalled};
 use tenure_core::{
     flow_status::memory::{HolderFacts, HolderMemory, LedgerFacts, PastMoment, RunFacts},
     id::FlowId,
     moment::Moment,
     token::Token,
 };
+use tenure_pipeline::gauge::{Gauge, PipelinePhase, RecallSlot, Recalled};
 
 /// What a pipeline leaves behind when it ends. The gauge itself is not kept, because it would keep the sink open.
 pub struct EndedRun {

@@ -6,11 +6,7 @@ use std::sync::{
 use futures_util::future::BoxFuture;
 use proptest::prelude::*;
 use serde_json::json;
-use tenure_connect::{
-    gauge::{PipelinePhase, Recalled},
-    record::{Batch, Position},
-    sink::{ClaimError, Claimed, FlowSink, Written},
-};
+use tenure_codec::record::{Batch, Position};
 use tenure_core::{
     flow::{
         gap::GapKind,
@@ -22,6 +18,10 @@ use tenure_core::{
     node::Stage,
     record::{Assignment, Flow, InboxOrder, Purpose, Why},
     token::Token,
+};
+use tenure_pipeline::{
+    gauge::{PipelinePhase, Recalled},
+    sink::{ClaimError, Claimed, FlowSink, Written},
 };
 
 use super::*;

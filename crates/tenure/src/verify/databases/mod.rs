@@ -14,6 +14,8 @@ mod trail;
 use std::{fmt, time::Duration};
 
 use tenure_core::flow::{Reason, reason::Code, spec::Database};
+use tenure_sinks::built;
+pub use trail::{install, remove};
 
 use super::{
     fence::Fences,
@@ -22,8 +24,6 @@ use super::{
     target::{CheckedSink, CheckedTable},
     trail::TrailSummary,
 };
-
-pub use trail::{install, remove};
 
 /// The reason why a sink could not be queried. Nothing was checked, and nothing was changed.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -87,7 +87,7 @@ impl OpenSink {
             #[cfg(feature = "s3")]
             Database::S3(location) => OpenSink::S3(s3::OpenS3::open(location, limit)?),
             #[allow(unreachable_patterns, reason = "a build with all features can open every database")]
-            other => return Err(tenure_connect::sink::optional::not_built(other.kind()).into()),
+            other => return Err(built::not_built(other.kind()).into()),
         })
     }
 

@@ -12,8 +12,8 @@ use mongodb::{
     error::{Error, ErrorKind},
     options::ReadConcern,
 };
-use tenure_connect::sink::mongodb::{MongoDbClient, REJECTED};
 use tenure_core::flow::{reason::Code, spec::Secret};
+use tenure_sinks::mongodb::{MongoDbClient, REJECTED};
 
 use super::{
     super::{

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use tenure_connect::sink::mysql::{MySqlReader, MySqlRow, identifier, literal, table_name};
 use tenure_core::flow::spec::Secret;
+use tenure_sinks::mysql::{MySqlReader, MySqlRow, identifier, literal, table_name};
 
 use super::{
     super::{

@@ -5,8 +5,8 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use futures_util::{TryStreamExt, pin_mut};
-use tenure_connect::sink::postgres::Inspection;
 use tenure_core::flow::spec::Secret;
+use tenure_sinks::postgres::Inspection;
 use tokio_postgres::{
     Row, RowStream,
     types::{FromSql, Type},

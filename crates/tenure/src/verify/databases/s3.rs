@@ -8,11 +8,12 @@ use std::{
 };
 
 use rusqlite::{Connection, params, params_from_iter};
-use tenure_connect::{record::Rejected, sink::s3::S3Reader};
+use tenure_codec::record::Rejected;
 use tenure_core::{
     flow::{files::FileCommit, spec::S3Location},
     id::FlowId,
 };
+use tenure_sinks::s3::S3Reader;
 
 use super::{
     super::{

@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
-use tenure_connect::record::MAX_REJECTED_PER_FLOW;
+use tenure_codec::record::MAX_REJECTED_PER_FLOW;
 
 /// Maximum number of holes (gaps in the sequence numbers) that are tracked individually. Further holes are only
 /// counted.

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use rustls::{ServerConfig, crypto::ring, pki_types::PrivateKeyDer};
 use serde_json::{Value, json};
-use tenure_connect::{http::HttpClient, reach::Reach};
 use tenure_fleet::feeds::FeedPlan;
+use tenure_net::{http::HttpClient, reach::Reach};
 use tokio::{
     io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt},
     net::TcpListener,

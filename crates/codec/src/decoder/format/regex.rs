@@ -1,0 +1,123 @@
+//! The format of the `regex` codec.
+
+use regex_lite::Regex;
+use tenure_core::flow::spec::{Codec, RegexCodec};
+
+use super::{
+    Format, Record,
+    fields::{FieldUses, Layout, UNREADABLE},
+};
+use crate::record::Rows;
+
+/// Extracts the values of a row from the named groups of a pattern.
+#[derive(Debug)]
+pub(super) struct RegexFormat {
+    /// `None` only if the document was not validated.
+    pattern: Option<Regex>,
+    ignore: Option<Regex>,
+    /// The number of the group for each field.
+    groups: Box<[usize]>,
+    uses: FieldUses,
+    layout: Layout,
+    max_line: usize,
+}
+
+impl RegexFormat {
+    pub(super) fn new(codec: &Codec, settings: &RegexCodec, columns: &[Option<Box<str>>]) -> RegexFormat {
+        let pattern = RegexCodec::compile(&settings.pattern).ok();
+        let named = pattern.iter().flat_map(Regex::capture_names).enumerate();
+        let (groups, names): (Vec<_>, Vec<_>) = named.filter_map(|(at, name)| Some((at, name?.to_owned()))).unzip();
+        let uses = FieldUses::new(codec, columns);
+        RegexFormat {
+            ignore: settings.ignore.as_ref().and_then(|ignore| RegexCodec::compile(ignore).ok()),
+            groups: groups.into(),
+            layout: uses.layout(names.into()),
+            max_line: settings.line_limit() as usize,
+            pattern,
+            uses,
+        }
+    }
+}
+
+impl Format for RegexFormat {
+    fn read<'t>(
+        &self,
+        text: &'t str,
+        _: Option<&Layout>,
+        rows: &mut Rows,
+        max_weight: usize,
+    ) -> Result<Record<'t>, String> {
+        // A replayed record has not passed through the framer. Characters are counted rather than bytes, because a line
+        // can grow when it is converted to UTF-8.
+        if text.len() > self.max_line && text.chars().count() > self.max_line {
+            return Err(format!("{UNREADABLE}it exceeds max_line"));
+        }
+        if self.ignore.as_ref().is_some_and(|ignore| ignore.is_match(text)) {
+            return Ok(Record::FILTERED);
+        }
+        let captures = self.pattern.as_ref().and_then(|pattern| pattern.captures(text));
+        let captures = captures.ok_or_else(|| format!("{UNREADABLE}it does not match the codec's `pattern`"))?;
+        let field = |at: usize| self.groups.get(at).and_then(|at| captures.get(*at)).map_or("", |it| it.as_str());
+        self.uses.read(&self.layout, field, rows, max_weight)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+    use tenure_core::flow::{Document, Spec};
+
+    use crate::{
+        decoder::{Decoded, Decoder, Replayer},
+        record::{Batch, Cell},
+    };
+
+    fn check(settings: Value) -> Result<Spec, String> {
+        let sink = json!({ "sqlite": { "path": "x", "table": "t", "columns": { "n": "/n", "raw": "" } } });
+        let source = json!({ "tcp": { "address": "h:1" } });
+        let document = json!({ "id": "a", "source": source, "codec": { "regex": settings }, "sink": sink });
+        serde_json::from_str::<Document>(&document.to_string()).unwrap().check().map_err(|all| format!("{all:?}"))
+    }
+
+    #[test]
+    fn each_line_is_stored_filtered_repeated_or_rejected_and_a_rejected_line_can_be_replayed() {
+        let settings = json!({
+            "pattern": r"^(?<n>\d+)( (?<text>.*))?$",
+            "ignore": "^#",
+            "position": { "at": "/n", "order": "increasing" },
+            "where": { "/text": [null, "Köln"] },
+            "charset": "latin1",
+        });
+        let (mut decoder, mut batch) = (Decoder::new(&check(settings).unwrap(), None), Batch::default());
+        let (mut feed, mut total) =
+            (&b"# hello\r\n9 K\xf6ln\r\n10\r\n10\r\nno 5\r\n11 other\r\n"[..], Decoded::default());
+        while let Some(decoded) = decoder.next(&mut feed, &mut batch) {
+            total += decoded;
+        }
+        assert_eq!((total.rows, total.filtered, total.repeated, total.rejected), (2, 2, 1, 1));
+        let rows = [("9", r#"{"n":"9","text":"Köln"}"#), ("10", r#"{"n":"10","text":null}"#)];
+        assert_eq!(batch.rows, rows.into_iter().map(|(n, raw)| [Cell::Text(n), Cell::Json(raw)]).collect());
+        assert_eq!(&*batch.position.unwrap().0, "11");
+
+        let (corrected, mut replayed) = (check(json!({ "pattern": r"(?<n>\d+)" })).unwrap(), Batch::default());
+        Replayer::new(&corrected).replay(batch.rejected.remove(0), &mut replayed);
+        assert_eq!(replayed.rows.row(0).cell(0), Cell::Text("5"));
+    }
+
+    #[test]
+    fn check_refuses_an_unusable_or_expensive_pattern() {
+        for (settings, expected) in [
+            (json!({ "pattern": "(?<n>" }), "not a valid regular expression"),
+            (json!({ "pattern": "(.)" }), "no named group"),
+            (json!({ "pattern": "(?<m>.)" }), "no such field"),
+            (json!({ "pattern": "(?<n>(.{1000}){1000})" }), "too complex"),
+            (json!({ "pattern": format!("(?<n>.){}", "(.)".repeat(64)) }), "more than 64 groups"),
+            (json!({ "pattern": "x".repeat(4097) }), "longer than 4096 bytes"),
+            (json!({ "pattern": "(?<n>.)", "ignore": "" }), "every line"),
+            (json!({ "pattern": "(?<n>.)", "max_line": 65537 }), "at most 65536"),
+        ] {
+            let problems = check(settings).err().unwrap_or_default();
+            assert!(problems.contains(expected), "{expected}: {problems}");
+        }
+    }
+}

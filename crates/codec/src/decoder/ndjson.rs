@@ -1,0 +1,410 @@
+//! Parses one JSON value per line in a single pass, and extracts only the values that the flow uses.
+
+use std::borrow::Cow;
+
+use serde::de::IgnoredAny;
+use tenure_core::flow::spec::{MAX_POINTER_PARTS, Values};
+
+use super::{
+    BYTE_ORDER_MARK,
+    leads::{Leads, Owner},
+    position::{MAX_POSITION_BYTES, Mark, PositionKind},
+    scan::{Name, Raw, Scan},
+};
+use crate::record::{Cell, Rows};
+
+/// The JSON pointers (RFC 6901) to extract from a record, arranged as a tree so that one pass over the text finds them
+/// all. All other values are validated and skipped.
+#[derive(Default, Debug)]
+pub(super) struct PointerTree {
+    /// The destinations (such as columns) of the value at this pointer.
+    targets: Vec<ValueTarget>,
+    /// The child pointers, sorted by name.
+    children: Vec<(Box<str>, PointerTree)>,
+    /// Identifies `children` in the thread's cache of keys.
+    owner: Owner,
+}
+
+/// The destination of an extracted value.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(super) enum ValueTarget {
+    /// The column with the given index.
+    Column(usize),
+    /// The column with the given index. It receives the value as raw JSON text, whatever the value's type.
+    Record(usize),
+    /// The flow's position.
+    Position,
+    /// The feed session that the position belongs to.
+    Session,
+    /// The filter condition with the given index.
+    Condition(usize),
+}
+
+/// Collects the values extracted from one record.
+struct Found<'o, 't> {
+    rows: &'o mut Rows,
+    position: Option<Raw<'t>>,
+    session: Option<Raw<'t>>,
+    conditions: &'o [Values],
+    /// A bit set of the conditions that are met.
+    met: u64,
+    fields: Fields,
+    /// Parsing stops when the rows use more than this many bytes.
+    max_weight: usize,
+}
+
+/// Whether a record has values for the fields that are mapped to columns.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(super) enum Fields {
+    /// The record has none of the fields that are mapped to columns.
+    Missing,
+    /// The record has some of the fields that are mapped to columns, but all of them are `null`.
+    Null,
+    /// At least one of the fields that are mapped to columns has a value.
+    Present,
+}
+
+/// The results of parsing a record, other than its column values.
+pub(super) struct Read<'t> {
+    pub(super) position: Option<Raw<'t>>,
+    pub(super) session: Option<Raw<'t>>,
+    /// True if the record meets all of the flow's filter conditions.
+    pub(super) is_wanted: bool,
+    pub(super) fields: Fields,
+}
+
+impl PointerTree {
+    /// Creates a tree with a single pointer.
+    pub(super) fn of(pointer: &str, target: ValueTarget) -> PointerTree {
+        let mut places = PointerTree::default();
+        places.add(pointer, target);
+        places
+    }
+
+    /// Adds a JSON pointer and the target of its value.
+    pub(super) fn add(&mut self, pointer: &str, target: ValueTarget) {
+        // Ignore very deep pointers, because the pointer tree is walked recursively. They could never match anyway,
+        // since records that are nested so deeply are rejected.
+        if pointer.matches('/').count() > MAX_POINTER_PARTS {
+            return;
+        }
+        let mut place = self;
+        for part in pointer.split('/').skip(1) {
+            let part: Box<str> = part.replace("~1", "/").replace("~0", "~").into();
+            let at = place.search(&part).unwrap_or_else(|at| {
+                place.owner = Owner::unique();
+                // Avoid spare capacity, because each of thousands of flows may have a tree of its own.
+                place.children.reserve_exact(1);
+                place.children.insert(at, (part, PointerTree::default()));
+                at
+            });
+            place = &mut place.children[at].1;
+        }
+        place.targets.push(target);
+    }
+
+    fn search(&self, name: &str) -> Result<usize, usize> {
+        self.children.binary_search_by(|(place, _)| (**place).cmp(name))
+    }
+
+    /// Returns the child for an array index. RFC 6901 allows no sign and no leading zero in an index.
+    fn of_index(&self, mut index: usize) -> Option<usize> {
+        let (mut digits, mut start) = ([b'0'; 20], 20);
+        while index > 0 || start == digits.len() {
+            start -= 1;
+            digits[start] += (index % 10) as u8;
+            index /= 10;
+        }
+        self.children.binary_search_by(|(place, _)| place.as_bytes().cmp(&digits[start..])).ok()
+    }
+
+    /// Adds the pointer of a column. An empty pointer selects the entire record as JSON text.
+    pub(super) fn add_column(&mut self, pointer: &str, column: usize) {
+        self.add(pointer, if pointer.is_empty() { ValueTarget::Record(column) } else { ValueTarget::Column(column) });
+    }
+
+    /// Returns the value at the pointer that was added with [`ValueTarget::Position`].
+    pub(super) fn value<'t>(&self, text: &'t str) -> Result<Option<Raw<'t>>, String> {
+        self.read(text, &[], &mut Rows::default(), usize::MAX).map(|read| read.position)
+    }
+
+    /// Parses a record into the last row of `rows`. Fails as soon as the rows use more than `max_weight` bytes.
+    #[inline(always)]
+    pub(super) fn read<'t>(
+        &self,
+        text: &'t str,
+        conditions: &[Values],
+        rows: &mut Rows,
+        max_weight: usize,
+    ) -> Result<Read<'t>, String> {
+        // Start by evaluating each condition as if the field that it tests were missing. If the parser finds the field,
+        // the condition is evaluated again.
+        let met =
+            conditions.iter().enumerate().fold(0, |met, (at, values)| met | u64::from(values.include(None)) << at);
+        let mut found =
+            Found { rows, position: None, session: None, conditions, met, fields: Fields::Missing, max_weight };
+        let mut scan = Scan::new(text);
+        let read = Leads::with(|leads| self.take(&mut scan, &mut found, leads)).filter(|()| scan.peek().is_none());
+        let is_wanted = found.met.count_ones() as usize == conditions.len();
+        let Found { position, session, fields, .. } = found;
+        read.map(|()| Read { position, session, is_wanted, fields }).ok_or_else(|| parse_error(text))
+    }
+
+    /// Parses one value and passes it to its targets. Returns `None` if the value is invalid.
+    fn take<'t>(&self, scan: &mut Scan<'t>, found: &mut Found<'_, 't>, leads: &mut Leads) -> Option<()> {
+        let raw = scan.raw(|scan| match scan.peek()? {
+            b'{' if !self.children.is_empty() => self.members(scan, found, leads),
+            b'[' if !self.children.is_empty() => {
+                scan.items(|at, scan| self.descend(self.of_index(at), scan, found, leads))
+            }
+            _ => scan.value(),
+        })?;
+        found.put_all(&self.targets, raw)
+    }
+
+    fn members<'t>(&self, scan: &mut Scan<'t>, found: &mut Found<'_, 't>, leads: &mut Leads) -> Option<()> {
+        scan.enter()?;
+        for nth in 0.. {
+            let place = match leads.find(self.owner, nth, scan.rest()) {
+                Some((length, place)) => {
+                    scan.advance(length);
+                    place
+                }
+                None => match scan.name(nth == 0)? {
+                    Some(name) => self.learn(nth, &name, leads)?,
+                    None => break,
+                },
+            };
+            self.descend(place, scan, found, leads)?;
+        }
+        Some(())
+    }
+
+    /// Looks up the JSON key `name` in `children`, and caches the result as the `nth` key of the object.
+    fn learn(&self, nth: usize, name: &Name<'_>, leads: &mut Leads) -> Option<Option<usize>> {
+        let place = self.search(&unquoted(name.raw)?).ok();
+        leads.insert(self.owner, nth, name.lead.as_bytes(), place);
+        Some(place)
+    }
+
+    #[inline(always)]
+    fn descend<'t>(
+        &self,
+        place: Option<usize>,
+        scan: &mut Scan<'t>,
+        found: &mut Found<'_, 't>,
+        leads: &mut Leads,
+    ) -> Option<()> {
+        let Some(at) = place else { return scan.value() };
+        let place = &self.children[at].1;
+        if place.children.is_empty() {
+            return found.put_all(&place.targets, scan.raw_value()?);
+        }
+        let fields = found.fields;
+        place.forget(found);
+        found.fields = fields;
+        place.take(scan, found, leads)
+    }
+
+    /// Clears the values that were extracted from fields nested under this pointer. This is needed when a JSON object
+    /// repeats a key, because only the last occurrence counts.
+    fn forget(&self, found: &mut Found<'_, '_>) {
+        for (_, place) in &self.children {
+            place.targets.iter().for_each(|target| found.put(*target, NULL).unwrap_or_default());
+            place.forget(found);
+        }
+    }
+}
+
+impl<'t> Found<'_, 't> {
+    /// This uses a loop because the compiler does not inline `try_for_each` here, which costs a call for each value.
+    #[inline(always)]
+    fn put_all(&mut self, targets: &[ValueTarget], raw: Raw<'t>) -> Option<()> {
+        for target in targets {
+            self.put(*target, raw)?;
+        }
+        Some(())
+    }
+
+    #[inline(always)]
+    fn put(&mut self, target: ValueTarget, raw: Raw<'t>) -> Option<()> {
+        let cell = match (target, raw.text.as_bytes().first()?) {
+            (ValueTarget::Position, _) => {
+                self.position = Some(raw);
+                return Some(());
+            }
+            (ValueTarget::Session, _) => {
+                self.session = Some(raw);
+                return Some(());
+            }
+            (ValueTarget::Condition(at), first) => {
+                let text = if *first == b'"' { unquoted(raw)? } else { raw.text.into() };
+                let holds = self.conditions[at].include(Some(&*text).filter(|_| *first != b'n'));
+                self.met = self.met & !(1 << at) | u64::from(holds) << at;
+                return Some(());
+            }
+            (ValueTarget::Record(_), _) | (_, b'{' | b'[') => Cell::Json(raw.text),
+            (_, b'"') => Cell::Text(&unquoted(raw)?),
+            (_, b'n') => Cell::Null,
+            (_, b't') => Cell::Bool(true),
+            (_, b'f') => Cell::Bool(false),
+            _ => Cell::Number(raw.text),
+        };
+        if let ValueTarget::Column(column) | ValueTarget::Record(column) = target {
+            self.rows.set(column, cell);
+        }
+        if let ValueTarget::Column(_) = target {
+            self.fields = self.fields.max(if matches!(cell, Cell::Null) { Fields::Null } else { Fields::Present });
+        }
+        (self.rows.weight() <= self.max_weight).then_some(())
+    }
+}
+
+/// Returns the contents of a JSON string. Borrows them if the string has no escapes.
+#[inline(always)]
+pub(super) fn unquoted(raw: Raw<'_>) -> Option<Cow<'_, str>> {
+    if raw.escaped {
+        return serde_json::from_str(raw.text).ok().map(Cow::Owned);
+    }
+    raw.text.get(1..raw.text.len() - 1).map(Cow::Borrowed)
+}
+
+/// Returns the error message for a text that could not be parsed.
+fn parse_error(text: &str) -> String {
+    match serde_json::from_str::<IgnoredAny>(text) {
+        Err(error) => format!("not JSON: {error}"),
+        Ok(_) => "unsupported JSON: it is nested too deeply, or contains an unpaired surrogate escape".to_owned(),
+    }
+}
+
+/// Calls `each` for every element of an already validated array. Any other value except `null` is treated as a single
+/// element.
+pub(super) fn elements<'t>(value: Raw<'t>, mut each: impl FnMut(&'t str)) {
+    elements_while(value, |element| {
+        each(element);
+        true
+    });
+}
+
+/// Calls `each` for the elements of an already validated array, as `elements` does, but stops when `each` returns
+/// false.
+pub(super) fn elements_while<'t>(value: Raw<'t>, mut each: impl FnMut(&'t str) -> bool) {
+    let mut scan = Scan::new(value.text);
+    match value.text.as_bytes().first() {
+        Some(b'[') => drop(scan.items(|_, scan| each(scan.raw_value()?.text).then_some(()))),
+        Some(b'n') | None => {}
+        Some(_) => drop(each(value.text)),
+    }
+}
+
+/// The ASCII record separator, which some feeds put before or after each record (RFC 7464, SignalR).
+pub(super) const SEPARATOR: u8 = 0x1e;
+
+/// Strips leading and trailing white space and record separators.
+pub(super) fn trimmed(mut text: &[u8]) -> &[u8] {
+    loop {
+        text = text.trim_ascii();
+        match text {
+            [SEPARATOR, rest @ ..] | [rest @ .., SEPARATOR] => text = rest,
+            _ => return text,
+        }
+    }
+}
+
+/// True if `text` is a complete JSON object or array, so that any bytes after it belong to another record.
+pub(super) fn is_complete(text: &[u8]) -> bool {
+    let text = trimmed(text.strip_prefix(BYTE_ORDER_MARK).unwrap_or(text));
+    matches!(text.first(), Some(b'{' | b'['))
+        && std::str::from_utf8(text).is_ok_and(|text| Scan::new(text).parses_as_one_value())
+}
+
+const NULL: Raw<'_> = Raw { text: "null", escaped: false };
+
+/// Converts the value found at `pointer` to a position. `null` means that there is no position. An object, an array or
+/// a boolean is an error.
+#[inline(always)]
+pub(super) fn mark<'t>(raw: Raw<'t>, pointer: &str) -> Result<Option<Mark<'t>>, String> {
+    let kind = match raw.text.as_bytes().first() {
+        Some(b'n') => return Ok(None),
+        Some(b'"') => PositionKind::Text,
+        Some(b'-' | b'0'..=b'9') => PositionKind::Number,
+        _ => return Err(format!("the position at {pointer:?} is neither a string nor a number")),
+    };
+    // JSON can contain a NUL character only as an escape.
+    match if kind == PositionKind::Text { unquoted(raw) } else { Some(raw.text.into()) } {
+        Some(text) if text.len() <= MAX_POSITION_BYTES && !(raw.escaped && text.contains('\0')) => {
+            Ok(Some(Mark { kind, text }))
+        }
+        _ => Err(format!(
+            "the position at {pointer:?} is longer than {MAX_POSITION_BYTES} bytes or contains a NUL character"
+        )),
+    }
+}
+
+/// Combines a feed session and the position found at `pointer` into the JSON array `[session, position]`, which serves
+/// as the flow's position. Both values are validated as in the function `mark`.
+pub(super) fn mark_in_session<'t>(
+    session: Option<Raw<'t>>,
+    raw: Raw<'t>,
+    pointer: &str,
+) -> Result<Option<Mark<'t>>, String> {
+    let session = session.unwrap_or(NULL);
+    mark(session, "the session")?;
+    let text = format!("[{},{}]", session.text, raw.text);
+    Ok(mark(raw, pointer)?.map(|_| Mark { kind: PositionKind::Pair, text: text.into() }))
+}
+
+/// Parses a `[session, position]` array. A `null` element becomes `None`.
+pub(super) fn pair(text: &str) -> Option<[Option<Mark<'_>>; 2]> {
+    let mut marks = Vec::new();
+    elements(Raw { text, escaped: true }, |text| marks.push(mark(Raw { text, escaped: text.contains('\\') }, "")));
+    marks.into_iter().collect::<Result<Vec<_>, _>>().ok()?.try_into().ok()
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+
+    pub(in crate::decoder) fn position<'t>(text: &'t str, pointer: &str) -> Result<Option<Mark<'t>>, String> {
+        let places = PointerTree::of(pointer, ValueTarget::Position);
+        places.value(text)?.map_or(Ok(None), |raw| mark(raw, pointer))
+    }
+
+    fn at(text: &str, pointer: &str) -> Option<String> {
+        position(text, pointer).unwrap().map(|mark| mark.text.into())
+    }
+
+    #[test]
+    fn a_position_is_a_text_without_quotes_or_a_number_as_it_was_written() {
+        assert_eq!(at(r#"{"seq":1.50}"#, "/seq").as_deref(), Some("1.50"));
+        assert_eq!(
+            at(r#"{"seq":123456789012345678901234567890}"#, "/seq").as_deref(),
+            Some("123456789012345678901234567890")
+        );
+        assert_eq!(at(r#"{"seq":"a\"b"}"#, "/seq").as_deref(), Some("a\"b"));
+        assert_eq!(at(r#"{"a":[{"b":1},{"b" : -2e3 }]}"#, "/a/1/b").as_deref(), Some("-2e3"));
+        assert_eq!(at(r#"{"a/b":{"~":7}}"#, "/a~1b/~0").as_deref(), Some("7"));
+        assert_eq!(at(r#"{"\u0061":1, "a":2}"#, "/a").as_deref(), Some("2"));
+        assert_eq!(at(r#"{"a":{"b":1}, "a":{}}"#, "/a/b"), None);
+        assert_eq!(at("17", "").as_deref(), Some("17"));
+    }
+
+    #[test]
+    fn a_record_may_come_without_a_position() {
+        for text in
+            ["{}", r#"{"seq":null}"#, r#"{"seq":{"x":1}}"#, "[1,2]", "7", "\"seq\"", "true", "null", "1.5", "-1"]
+        {
+            assert_eq!(at(text, "/seq/y"), None, "{text}");
+        }
+        assert_eq!(at(r#"{"seq":null}"#, "/seq"), None);
+        assert_eq!(at("[[0]]", "/00"), None);
+        assert_eq!(at("[[0]]", "/5"), None);
+    }
+
+    #[test]
+    fn what_cannot_be_a_position_is_named() {
+        for text in [r#"{"seq":{}}"#, r#"{"seq":[1]}"#, r#"{"seq":true}"#, r#"{"seq":"a\u0000b"}"#] {
+            assert!(position(text, "/seq").unwrap_err().contains("\"/seq\""), "{text}");
+        }
+    }
+}

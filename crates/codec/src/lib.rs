@@ -1,0 +1,8 @@
+//! Turns bytes into rows: decompression, framing, formats and the values of columns. This crate does no I/O.
+
+pub mod compression;
+pub mod dates;
+pub mod decoder;
+pub mod list;
+pub mod record;
+pub mod timestamp;

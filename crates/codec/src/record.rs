@@ -1,0 +1,461 @@
+//! The data that passes from a source to a sink: rows, rejected records, positions and batches.
+
+pub mod tap;
+pub mod text;
+
+use std::{any::Any, fmt};
+
+use bytes::Bytes;
+use tenure_core::flow::spec::DEFAULT_MAX_LINE_BYTES;
+
+use self::tap::Tap;
+
+/// The point from which a feed resumes. It is opaque text defined by the feed: a JSON string without its quotes, or a
+/// JSON number as it was written.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, Default)]
+pub struct Position(pub Box<str>);
+
+impl Position {
+    /// Replaces the position. This does not allocate if the length is unchanged, which is the usual case.
+    pub fn set(&mut self, text: &str) {
+        if text.len() != self.0.len() {
+            self.0 = text.into();
+            return;
+        }
+        let mut own = String::from(std::mem::take(&mut self.0));
+        own.clear();
+        own.push_str(text);
+        self.0 = own.into();
+    }
+}
+
+/// One value of a row, borrowed from the text of its record or of its [`Rows`].
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Cell<'a> {
+    /// A missing value, or JSON `null`.
+    Null,
+    /// A JSON boolean.
+    Bool(bool),
+    /// A JSON number as it was written, so that no precision is lost until it is converted to the column's type.
+    Number(&'a str),
+    /// A JSON string without its quotes, or a text record.
+    Text(&'a str),
+    /// A JSON object or array, or the whole record, as it was written.
+    Json(&'a str),
+}
+
+/// Rows for the user's table, with one cell per column of the flow, in column order. The values of all rows share one
+/// buffer, so adding a row needs no allocation of its own.
+#[derive(Clone, Default)]
+pub struct Rows {
+    text: String,
+    cells: Vec<StoredCell>,
+    width: usize,
+    /// The offset in `text` at which the last row begins.
+    last: usize,
+}
+
+/// A cell as stored in [`Rows`]: its type, and the range of its value in the shared text.
+#[derive(Clone, Copy)]
+struct StoredCell {
+    kind: CellKind,
+    start: usize,
+    /// The length of the value in bytes, which is limited by the length of a record.
+    length: u32,
+}
+
+#[derive(Clone, Copy)]
+enum CellKind {
+    Null,
+    True,
+    False,
+    Number,
+    Text,
+    Json,
+}
+
+impl StoredCell {
+    const NULL: StoredCell = StoredCell { kind: CellKind::Null, start: 0, length: 0 };
+
+    #[inline]
+    fn in_text(self, text: &str) -> Cell<'_> {
+        let value = &text[self.start..self.start + self.length as usize];
+        match self.kind {
+            CellKind::Null => Cell::Null,
+            CellKind::True => Cell::Bool(true),
+            CellKind::False => Cell::Bool(false),
+            CellKind::Number => Cell::Number(value),
+            CellKind::Text => Cell::Text(value),
+            CellKind::Json => Cell::Json(value),
+        }
+    }
+}
+
+/// The size of a [`Rows`] at some point in time. Pass it to [`Rows::truncate`] to remove the rows added since then.
+#[derive(Clone, Copy, Default, Debug)]
+pub struct Extent {
+    text: usize,
+    cells: usize,
+}
+
+/// One row of [`Rows`].
+#[derive(Clone, Copy)]
+pub struct Row<'a> {
+    text: &'a str,
+    cells: &'a [StoredCell],
+}
+
+impl Rows {
+    /// Returns the number of rows.
+    pub fn len(&self) -> usize {
+        self.cells.len() / self.width.max(1)
+    }
+
+    /// Returns true if there are no rows.
+    pub fn is_empty(&self) -> bool {
+        self.cells.is_empty()
+    }
+
+    /// Returns the row at index `at`.
+    pub fn row(&self, at: usize) -> Row<'_> {
+        Row { text: &self.text, cells: &self.cells[at * self.width..(at + 1) * self.width] }
+    }
+
+    /// Iterates over the rows in order.
+    pub fn iter(&self) -> impl Iterator<Item = Row<'_>> {
+        (0..self.len()).map(|at| self.row(at))
+    }
+
+    /// If nothing has been allocated yet, makes room for a first row with about `bytes` of values. The batches of a slow
+    /// feed have one row each, and would otherwise grow several times.
+    pub fn reserve_first(&mut self, bytes: usize) {
+        const MAX_RESERVED_BYTES: usize = 512;
+        if self.text.capacity() == 0 {
+            self.text.reserve(bytes.min(MAX_RESERVED_BYTES));
+        }
+    }
+
+    /// Makes room for slightly more rows than `extent` describes, including the rows that were already added.
+    pub fn reserve_like(&mut self, extent: Extent) {
+        let more = |expected: usize, present: usize| (expected + expected / 8).saturating_sub(present);
+        self.text.reserve_exact(more(extent.text, self.text.len()));
+        self.cells.reserve_exact(more(extent.cells, self.cells.len()));
+    }
+
+    /// Returns the number of rows, and the bytes of values, that fit without another allocation.
+    pub fn capacity(&self) -> (usize, usize) {
+        (self.cells.capacity() / self.width.max(1), self.text.capacity())
+    }
+
+    /// Appends a row of `width` cells, which are [`Cell::Null`] until they are [`set`](Rows::set).
+    #[inline]
+    pub fn add(&mut self, width: usize) {
+        debug_assert!(self.is_empty() || self.width == width, "all rows have the same number of columns");
+        (self.width, self.last) = (width, self.text.len());
+        self.cells.resize(self.cells.len() + width, StoredCell::NULL);
+    }
+
+    /// Sets the value of a cell in the last row. Panics if the value has 4 GiB or more.
+    #[inline(always)]
+    pub fn set(&mut self, column: usize, cell: Cell<'_>) {
+        let (kind, value) = match cell {
+            Cell::Null => (CellKind::Null, ""),
+            Cell::Bool(true) => (CellKind::True, ""),
+            Cell::Bool(false) => (CellKind::False, ""),
+            Cell::Number(value) => (CellKind::Number, value),
+            Cell::Text(value) => (CellKind::Text, value),
+            Cell::Json(value) => (CellKind::Json, value),
+        };
+        let length = u32::try_from(value.len()).expect("a record has at most 64 MiB");
+        let (start, last) = (self.text.len(), self.cells.len() - self.width);
+        self.text.push_str(value);
+        self.cells[last + column] = StoredCell { kind, start, length };
+    }
+
+    /// Adds `extra` temporary cells to the last row. Until [`Rows::narrow`] removes them, only [`Rows::set`],
+    /// [`Rows::last_cell`] and [`Rows::weight`] may be used.
+    pub(crate) fn widen(&mut self, extra: usize) {
+        self.cells.resize(self.cells.len() + extra, StoredCell::NULL);
+        self.width += extra;
+    }
+
+    /// Removes the cells that [`Rows::widen`] added.
+    pub(crate) fn narrow(&mut self, extra: usize) {
+        self.cells.truncate(self.cells.len() - extra);
+        self.width -= extra;
+    }
+
+    /// Returns a cell of the last row.
+    pub(crate) fn last_cell(&self, column: usize) -> Cell<'_> {
+        self.cells[self.cells.len() - self.width + column].in_text(&self.text)
+    }
+
+    /// Removes the row that was just added, including its values.
+    pub fn pop(&mut self) {
+        self.text.truncate(self.last);
+        self.cells.truncate(self.cells.len().saturating_sub(self.width));
+    }
+
+    /// Returns the current size, for a later call to [`Rows::truncate`].
+    pub fn extent(&self) -> Extent {
+        Extent { text: self.text.len(), cells: self.cells.len() }
+    }
+
+    /// Removes every row added since `extent` was taken, and frees any large amount of spare capacity.
+    pub fn truncate(&mut self, extent: Extent) {
+        const MAX_SPARE_BYTES: usize = 4096;
+        self.text.truncate(extent.text);
+        self.text.shrink_to(MAX_SPARE_BYTES);
+        self.cells.truncate(extent.cells);
+        self.cells.shrink_to(MAX_SPARE_BYTES / size_of::<StoredCell>());
+    }
+
+    /// Removes the rows for which `keep` returns false.
+    pub fn retain(&mut self, mut keep: impl FnMut(Row<'_>) -> bool) {
+        let (width, mut kept) = (self.width, 0);
+        for at in 0..self.len() {
+            if keep(self.row(at)) {
+                self.cells.copy_within(at * width..(at + 1) * width, kept * width);
+                kept += 1;
+            }
+        }
+        self.cells.truncate(kept * width);
+    }
+
+    /// Returns the approximate memory usage of the rows, in bytes.
+    pub fn weight(&self) -> usize {
+        self.text.len() + size_of_val(self.cells.as_slice())
+    }
+}
+
+impl<'a> Row<'a> {
+    /// Returns the cell in the given column.
+    pub fn cell(self, column: usize) -> Cell<'a> {
+        self.cells[column].in_text(self.text)
+    }
+
+    /// Iterates over the row's cells in column order.
+    pub fn iter(self) -> impl ExactSizeIterator<Item = Cell<'a>> {
+        self.cells.iter().map(move |kept| kept.in_text(self.text))
+    }
+}
+
+impl<'a, R: AsRef<[Cell<'a>]>> FromIterator<R> for Rows {
+    fn from_iter<I: IntoIterator<Item = R>>(all: I) -> Rows {
+        let mut rows = Rows::default();
+        for row in all {
+            rows.add(row.as_ref().len());
+            row.as_ref().iter().enumerate().for_each(|(column, cell)| rows.set(column, *cell));
+        }
+        rows
+    }
+}
+
+impl PartialEq for Rows {
+    fn eq(&self, other: &Rows) -> bool {
+        self.len() == other.len() && self.iter().zip(other.iter()).all(|(a, b)| a.iter().eq(b.iter()))
+    }
+}
+
+impl fmt::Debug for Rows {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.iter().map(|row| row.iter().collect::<Vec<_>>())).finish()
+    }
+}
+
+/// A record that could not be stored as a row. It is kept with its error, and never stops the flow.
+#[derive(Clone, PartialEq, Debug)]
+pub struct Rejected {
+    /// A human-readable description of what is wrong with the record.
+    pub error: Box<str>,
+    /// The start of the record, normally up to [`MAX_REJECTED_BYTES`] bytes.
+    pub raw: Bytes,
+    /// The full length of the record in bytes.
+    pub length: u64,
+}
+
+/// Appended to the error of a rejected record in which secrets were replaced by their names.
+pub const SECRETS_HIDDEN: &str = "; secrets are hidden in the stored record";
+
+/// The ID of a stored rejected record, in the sink's own notation.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct RejectedId(pub Box<str>);
+
+/// Number of rejected records that `tenure_rejected` keeps per flow. Older ones are deleted. This is enough for one
+/// night if a feed sends a bad record every half second.
+pub const MAX_REJECTED_PER_FLOW: usize = 100_000;
+
+/// Maximum number of bytes to keep from a malformed record. The value equals the default `max_line`, so a record within
+/// that limit is kept in full.
+pub const MAX_REJECTED_BYTES: usize = DEFAULT_MAX_LINE_BYTES as usize;
+
+/// Maximum number of bytes that [`Rejected::valid`] keeps from a rejected record. The kept bytes must fit in a MongoDB
+/// document, which is limited to 16 MiB.
+pub const MAX_VALID_REJECTED_BYTES: usize = 15 * 1024 * 1024;
+
+/// The data that a flow passes to its sink in one write. The sink commits all of it or none of it.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct Batch {
+    /// Rows, in order.
+    pub rows: Rows,
+    /// The records that were rejected while these rows were read.
+    pub rejected: Vec<Rejected>,
+    /// The stored rejected records that this batch replays. The sink deletes them in the batch's transaction, before it
+    /// stores the batch's own rejected records. Rows of such a batch that the table rejects do not count towards
+    /// [`MAX_CONSECUTIVE_REJECTED`](tenure_pipeline::committer::MAX_CONSECUTIVE_REJECTED).
+    pub replayed: Box<[RejectedId]>,
+    /// The position after the last record. `None` leaves the stored position unchanged.
+    pub position: Option<Position>,
+    /// Anything that the sink prepared for these rows before the batch was submitted, such as their encoding.
+    pub ahead: Ahead,
+    /// Whether the sink may delay the batch briefly, to commit it together with the batches of other flows.
+    pub may_wait: bool,
+    /// The ends of the messages that the rows came from. They are noted only for a `serve` sink, and for an `http`
+    /// sink with `body: record`.
+    pub message_ends: Option<Box<MessageEnds>>,
+    /// Receives the rows that the table rejects, while `tenure flow tail` is watching the flow.
+    pub tap: Tap,
+}
+
+/// The ends of a batch's messages, in order. A message is a line, or a message that contains several records.
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct MessageEnds(Vec<MessageEnd>);
+
+/// The state of a batch after a message that added rows to it.
+#[derive(Clone, PartialEq, Debug)]
+pub struct MessageEnd {
+    /// The number of rows in the batch.
+    pub rows: usize,
+    /// Whether the batch had a rejected record, from this message or an earlier one.
+    pub follows_rejected: bool,
+    /// The position after the message, if the message advanced it.
+    pub position: Option<Position>,
+}
+
+/// Data that a sink prepared in advance for buffered rows, in a sink-specific form. The data is derived entirely from
+/// the rows. Comparing batches therefore ignores it, and cloning a batch does not copy it.
+#[derive(Default)]
+pub struct Ahead(pub Option<Box<dyn Any + Send + Sync>>);
+
+impl Clone for Ahead {
+    fn clone(&self) -> Ahead {
+        Ahead::default()
+    }
+}
+
+impl PartialEq for Ahead {
+    fn eq(&self, _: &Ahead) -> bool {
+        true
+    }
+}
+
+impl fmt::Debug for Ahead {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(if self.0.is_some() { "begun" } else { "nothing" })
+    }
+}
+
+impl Batch {
+    /// Returns true if the batch contains nothing to commit.
+    pub fn is_empty(&self) -> bool {
+        self.rows.is_empty() && self.rejected.is_empty() && self.position.is_none() && self.replayed.is_empty()
+    }
+
+    /// Notes that a message ends after the rows added so far. `has_moved` is true if it advanced the position.
+    pub(crate) fn end_message(&mut self, has_moved: bool) {
+        let position = self.position.as_ref().filter(|_| has_moved).cloned();
+        let end = MessageEnd { rows: self.rows.len(), follows_rejected: !self.rejected.is_empty(), position };
+        self.message_ends.get_or_insert_default().0.push(end);
+    }
+
+    /// Returns the end of the batch's last message.
+    pub fn last_message_end(&mut self) -> Option<&mut MessageEnd> {
+        self.message_ends.as_mut()?.0.last_mut()
+    }
+
+    /// Returns the ends of the batch's messages, in order.
+    pub fn message_ends(&self) -> &[MessageEnd] {
+        self.message_ends.as_ref().map_or(&[], |ends| &ends.0)
+    }
+}
+
+impl Rejected {
+    /// Creates a rejected record that keeps the error, the first [`MAX_REJECTED_BYTES`] bytes of `raw`, and its full
+    /// length.
+    pub fn new(error: impl Into<Box<str>>, raw: &[u8]) -> Rejected {
+        Rejected::keeping(MAX_REJECTED_BYTES, error, raw)
+    }
+
+    /// Rejects a record whose length is within the flow's `max_line`. Keeps up to [`MAX_VALID_REJECTED_BYTES`] bytes of
+    /// `raw`, which is more than [`Rejected::new`] keeps.
+    pub fn valid(error: impl Into<Box<str>>, raw: &[u8]) -> Rejected {
+        Rejected::keeping(MAX_VALID_REJECTED_BYTES, error, raw)
+    }
+
+    /// Rejects a record that is too long. `start` is the beginning of the record, and `length` is its full length in
+    /// bytes. `limit` names the exceeded limit in the error message.
+    pub fn too_long(start: &[u8], length: u64, limit: &str) -> Rejected {
+        let kept = start.len().min(MAX_REJECTED_BYTES);
+        let rest =
+            if (kept as u64) < length { format!("; only the first {kept} bytes are kept") } else { String::new() };
+        Rejected {
+            length,
+            ..Rejected::new(format!("the record has {length} bytes, which exceeds {limit}{rest}"), start)
+        }
+    }
+
+    /// Returns true if the record was kept in full.
+    pub fn is_complete(&self) -> bool {
+        self.raw.len() as u64 >= self.length
+    }
+
+    /// Returns the approximate memory usage of the rejected record, in bytes.
+    pub fn weight(&self) -> usize {
+        size_of::<Rejected>() + self.raw.len() + self.error.len()
+    }
+
+    fn keeping(max_bytes: usize, error: impl Into<Box<str>>, raw: &[u8]) -> Rejected {
+        let kept = &raw[..raw.len().min(max_bytes)];
+        Rejected { error: error.into(), raw: Bytes::copy_from_slice(kept), length: raw.len() as u64 }
+    }
+}
+
+impl Batch {
+    /// Returns the approximate size of the batch in memory and on the wire, in bytes.
+    pub fn weight(&self) -> usize {
+        self.rows.weight() + self.rejected.iter().map(|r| r.raw.len() + r.error.len()).sum::<usize>()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rows_that_are_left_out_leave_the_others_as_they_were() {
+        let text = |text| [Cell::Text(text), Cell::Null];
+        let mut rows: Rows = [text("a"), text(""), text("ccc"), text("d")].into_iter().collect();
+        rows.pop();
+        rows.retain(|row| row.iter().next() != Some(Cell::Text("a")));
+        assert_eq!(rows, [text(""), text("ccc")].into_iter().collect());
+        assert_eq!((rows.len(), Rows::default().len()), (2, 0));
+    }
+
+    #[test]
+    fn a_row_that_was_taken_back_weighs_nothing() {
+        let mut rows: Rows = [[Cell::Text("kept")]].into_iter().collect();
+        let weight = rows.weight();
+        for _ in 0..3 {
+            rows.add(1);
+            rows.set(0, Cell::Text("a repeat"));
+            rows.pop();
+        }
+        assert_eq!((rows.weight(), rows), (weight, [[Cell::Text("kept")]].into_iter().collect()));
+    }
+
+    #[test]
+    fn of_a_long_bad_record_only_the_beginning_is_kept() {
+        let rejected = Rejected::new("too long", &vec![b'x'; MAX_REJECTED_BYTES + 5]);
+        assert_eq!((rejected.raw.len(), rejected.length), (MAX_REJECTED_BYTES, MAX_REJECTED_BYTES as u64 + 5));
+    }
+}

@@ -1,0 +1,63 @@
+//! Tests what happens when the process reaches its open file limit. The test runs in its own process, because it lowers
+//! that limit.
+
+use std::{fs::File, net::TcpListener, sync::Arc};
+
+use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
+use tenure_core::flow::{Document, Reason, reason::Code};
+use tenure_pipeline::source::{Opener, Source};
+use tenure_sources::{exec::ExecList, opener::Sources};
+use tenure_system::descriptors;
+use tenure_testbed::this_binary;
+use tokio::runtime::Builder;
+
+const MAX_OPEN_FILES: u64 = 120;
+
+#[test]
+fn flows_leave_the_last_descriptors_to_others_and_start_again_when_there_is_room() {
+    this_binary::alone(|| {
+        Builder::new_current_thread().enable_all().build().unwrap().block_on(run_out_of_descriptors())
+    });
+}
+
+async fn run_out_of_descriptors() {
+    let maximum = getrlimit(Resource::Nofile).maximum;
+    setrlimit(Resource::Nofile, Rlimit { current: Some(MAX_OPEN_FILES), maximum }).unwrap();
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = listener.local_addr().unwrap();
+    let sources = Sources::new(ExecList::new([("feed".to_owned(), vec!["true".to_owned()])]));
+    let open = async |source: &str| -> Result<Box<dyn Source>, Reason> {
+        let flow =
+            format!(r#"{{"id": "f", "source": {source}, "codec": {{"lines": {{}}}}, "sink": {{"stdout": {{}}}}}}"#);
+        let spec = serde_json::from_str::<Document>(&flow).unwrap().check().unwrap();
+        sources.open(&Arc::new(spec), None).await
+    };
+    let tcp = format!(r#"{{"tcp": {{"address": "{address}"}}}}"#);
+
+    let mut running = Vec::new();
+    let refused = loop {
+        match open(&tcp).await {
+            Ok(source) => running.push(source),
+            Err(reason) => break reason,
+        }
+        assert!(running.len() < MAX_OPEN_FILES as usize, "no open was refused");
+    };
+    assert_eq!(refused.code, Code::Paced);
+    for word in ["120 open files", "ulimit -n", "LimitNOFILE="] {
+        assert!(refused.detail.contains(word), "{word}: {refused}");
+    }
+    assert_eq!(open(r#"{"exec": {"name": "feed"}}"#).await.err(), Some(refused.clone()));
+    assert_eq!(sources.room(), Err(refused));
+
+    let others: Vec<File> = std::iter::from_fn(|| File::open("/dev/null").ok()).collect();
+    assert_eq!(others.len() as u64, MAX_OPEN_FILES / 4, "a quarter of a small limit is reserved");
+    assert!(sources.room().is_err(), "there is no room when no file can be opened at all");
+    let connections = others.iter().filter(descriptors::may_keep).count() as u64;
+    assert_eq!(connections, MAX_OPEN_FILES / 8, "incoming connections may only use half of the reserve");
+    drop(others);
+
+    running.pop();
+    assert!(sources.room().is_ok());
+    running.push(open(&tcp).await.unwrap());
+    assert!(open(&tcp).await.is_err());
+}

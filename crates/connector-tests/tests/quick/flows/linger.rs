@@ -1,0 +1,159 @@
+//! Tests when a pipeline holds back a batch, and when it lets the sink delay a batch.
+
+use std::{sync::Arc, time::Duration};
+
+use serde_json::{Value, json};
+use tenure_codec::record::{
+    Batch, Rejected,
+    tap::{Redactor, Tap, TapListener},
+};
+use tenure_core::flow::{Exit, OnLeaseLoss::RideThrough, Spec};
+use tenure_pipeline::{pipeline::BATCH_RECORDS, stop::Stop};
+
+use super::stage::Stage;
+use crate::support::{grant, spec};
+
+/// Starts a flow whose sink has the given `linger`, which may be null.
+fn started(source: Value, linger: Value) -> Stage {
+    let sink = json!({"sqlite": {"path": "x", "table": "t", "columns": {"seq": "/seq"}, "linger": linger}});
+    let document = json!({"id": "f", "source": source, "codec": {"ndjson": {}}, "sink": sink});
+    let mut stage = Stage::new(spec(&document.to_string()), grant(RideThrough, 1));
+    assert_eq!(stage.run(), None);
+    stage.log.take();
+    stage
+}
+
+fn tcp() -> Value {
+    json!({"tcp": {"address": "feed:1"}})
+}
+
+fn send(stage: &mut Stage, seqs: impl IntoIterator<Item = usize>) {
+    stage.script.sends(&seqs.into_iter().map(|seq| format!("{{\"seq\":{seq}}}\n")).collect::<String>());
+    assert_eq!(stage.run(), None);
+}
+
+fn after(stage: &mut Stage, ms: u64) -> Vec<String> {
+    stage.clock.step(ms);
+    assert_eq!(stage.run(), None);
+    stage.log.take()
+}
+
+#[test]
+fn rows_are_gathered_until_the_next_multiple_of_linger() {
+    let mut stage = started(tcp(), json!("2s"));
+    after(&mut stage, 500);
+    send(&mut stage, [1]);
+    assert!(after(&mut stage, 1499).is_empty());
+    send(&mut stage, [2]);
+    assert_eq!(after(&mut stage, 1), ["write 1: 1 2 -> -"]);
+    assert!(!stage.sink.may_delay(), "the rows have already waited");
+    send(&mut stage, [3]);
+    assert!(after(&mut stage, 1999).is_empty());
+    assert_eq!(after(&mut stage, 1), ["write 2: 3 -> -"]);
+}
+
+#[test]
+fn rows_that_became_due_during_a_write_do_not_wait_again() {
+    let mut stage = started(tcp(), json!("1s"));
+    stage.sink.hold(true);
+    send(&mut stage, [1]);
+    assert_eq!(after(&mut stage, 1000), ["write 1: 1 -> -"]);
+    send(&mut stage, [2]);
+    assert!(after(&mut stage, 1500).is_empty());
+    stage.sink.reply();
+    assert_eq!(after(&mut stage, 0), ["write 2: 2 -> -"]);
+}
+
+#[test]
+fn a_linger_of_zero_delays_nothing() {
+    let mut stage = started(tcp(), json!("0s"));
+    send(&mut stage, [1]);
+    assert_eq!((stage.sink.rows().len(), stage.sink.may_delay()), (1, false));
+}
+
+#[test]
+fn a_sender_that_waits_for_its_acknowledgement_is_not_delayed() {
+    for linger in [Value::Null, json!("60s")] {
+        let mut stage = started(json!({"ingest": {"token": {"env": "TOKEN"}}}), linger);
+        send(&mut stage, [1]);
+        assert_eq!((stage.sink.rows().len(), stage.sink.may_delay()), (1, false));
+    }
+}
+
+#[test]
+fn a_full_batch_and_a_stop_do_not_linger() {
+    let mut stage = started(tcp(), json!("60s"));
+    send(&mut stage, 0..BATCH_RECORDS + 1);
+    assert_eq!(stage.sink.rows().len(), BATCH_RECORDS);
+    stage.stop.raise(Stop::Flush);
+    assert_eq!(stage.run(), Some(Exit::Stopped));
+    assert_eq!(stage.sink.rows().len(), BATCH_RECORDS + 1);
+}
+
+#[test]
+fn a_delayed_write_is_hurried_by_a_full_batch_and_by_a_stop() {
+    let fill: fn(&mut Stage) = |stage| send(stage, 0..BATCH_RECORDS);
+    let stop: fn(&mut Stage) = |stage| stage.stop.raise(Stop::Flush);
+    for hurry in [fill, stop] {
+        let mut stage = started(tcp(), Value::Null);
+        stage.sink.hold(true);
+        send(&mut stage, [1]);
+        send(&mut stage, [2]);
+        assert!(stage.sink.may_delay());
+        hurry(&mut stage);
+        assert_eq!((stage.run(), stage.sink.may_delay()), (None, false));
+    }
+}
+
+#[test]
+fn batches_do_not_shrink_because_of_the_time_that_tables_take() {
+    for (allowance, rows) in [(0, BATCH_RECORDS / 4), (4, BATCH_RECORDS)] {
+        let mut stage = started(tcp(), Value::Null);
+        stage.sink.set_table_allowance(Duration::from_secs(allowance));
+        stage.sink.hold(true);
+        send(&mut stage, [1]);
+        after(&mut stage, 4000);
+        stage.sink.reply();
+        after(&mut stage, 0);
+        send(&mut stage, 0..2 * BATCH_RECORDS);
+        assert_eq!(stage.log.take(), [format!("write 2: {rows} rows -> -")]);
+    }
+}
+
+/// Starts a flow that writes one file an hour, and keeps only the records 2 and 3.
+fn started_with_files() -> Stage {
+    let codec = json!({"ndjson": {"position": "/seq", "where": {"/seq": [2, 3]}}});
+    let sink = json!({"sqlite": {"path": "x", "table": "t", "columns": {"seq": "/seq"}}});
+    let document = json!({"id": "f", "source": tcp(), "codec": codec, "sink": sink});
+    let mut stage = Stage::new(spec(&document.to_string()), grant(RideThrough, 1));
+    stage.sink.set_file_period(Duration::from_secs(3600));
+    after(&mut stage, 0);
+    stage
+}
+
+#[test]
+fn the_first_row_gets_an_early_file_even_after_a_filtered_record() {
+    let mut stage = started_with_files();
+    send(&mut stage, [1]);
+    assert!(after(&mut stage, 5000).is_empty());
+    send(&mut stage, [2]);
+    assert_eq!(after(&mut stage, 2000), ["write 1: 2 -> 2"]);
+    send(&mut stage, [3]);
+    assert!(after(&mut stage, 5000).is_empty());
+    assert_eq!(after(&mut stage, 3_600_000), ["write 2: 3 -> 3"]);
+}
+
+#[test]
+fn a_tailed_row_gets_an_early_file_even_if_no_record_follows() {
+    struct Viewer;
+    impl TapListener for Viewer {
+        fn batch(&self, _: &Batch, _: &Arc<Spec>, _: Option<&Redactor>) {}
+        fn rejected_row(&self, _: usize, _: &Rejected) {}
+    }
+    let mut stage = started_with_files();
+    stage.gauge.set_tap(Tap::new(Viewer));
+    for seq in [2, 3] {
+        send(&mut stage, [seq]);
+        assert_eq!(after(&mut stage, 2000), [format!("write {}: {seq} -> {seq}", seq - 1)]);
+    }
+}

@@ -1,0 +1,43 @@
+//! Tests that `expect` and `answers` split a stream as the codec does.
+
+use serde_json::json;
+use tenure_pipeline::source::Opener as _;
+use tokio::io::AsyncWriteExt as _;
+
+use crate::{
+    flows::{
+        sources::{drain, sources},
+        upstream::{line, listen},
+    },
+    support::spec,
+};
+
+#[tokio::test]
+async fn control_messages_are_found_and_removed_by_the_codecs_framing() {
+    type Frame = fn(&str) -> Vec<u8>;
+    let framings: [(_, Frame); 2] = [
+        (json!({ "delimiter": "||" }), |text| format!("{text}||").into_bytes()),
+        (json!({ "length_prefix": { "bytes": 2, "order": "big" } }), |text| {
+            [&(text.len() as u16).to_be_bytes(), text.as_bytes()].concat()
+        }),
+    ];
+    for (framing, frame) in framings {
+        let (listener, address) = listen().await;
+        let server = tokio::spawn(async move {
+            let (mut stream, _) = listener.accept().await.unwrap();
+            let feed = ["{\"seq\":\n1}", "{\"ok\":\ntrue}", "{\"ping\":7}", "{\"seq\":2}"].map(frame).concat();
+            stream.write_all(&feed).await.unwrap();
+            line(&mut stream).await
+        });
+        let tcp = json!({
+            "address": address,
+            "hello": [{ "expect": { "at": "/ok" } }],
+            "answers": [{ "to": { "at": "/ping" }, "send": "pong {/ping}" }],
+        });
+        let codec = json!({ "ndjson": { "framing": framing } });
+        let flow = json!({ "id": "f", "source": { "tcp": tcp }, "codec": codec, "sink": { "stdout": {} } });
+        let mut source = sources().open(&spec(&flow.to_string()), None).await.unwrap();
+        assert_eq!(drain(&mut *source).await.0, ["{\"seq\":\n1}", "{\"seq\":2}"].map(frame).concat());
+        assert_eq!(server.await.unwrap(), "pong 7\n");
+    }
+}

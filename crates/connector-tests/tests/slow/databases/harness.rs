@@ -1,0 +1,212 @@
+//! The harness for the database tests: a feed that can replay its records, a node that restarts failed flows, and a
+//! PostgreSQL server.
+
+use std::{
+    sync::{
+        Arc, LazyLock, Mutex,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use serde_json::{Value, json};
+use tenure_core::{
+    flow::{Exit, OnLeaseLoss, Reason, Spec},
+    grant::{Grant, Validity},
+    id::FlowId,
+    moment::Moment,
+    token::Token,
+};
+use tenure_pipeline::{
+    connectors::{Connectors, Setup},
+    gauge::Gauge,
+    stop::{Stop, StopSignal},
+};
+use tenure_sinks::registry::Sinks;
+use tenure_sources::{exec::ExecList, opener::Sources};
+use tenure_testbed::server::Postgres;
+use tokio::{
+    io::{AsyncBufReadExt, AsyncWriteExt, BufReader},
+    net::{TcpListener, TcpStream},
+    sync::Notify,
+    task::JoinHandle,
+};
+
+use crate::support::{self, world};
+
+/// A feed of records numbered from 1. It resumes after the position that a reader requests, and streams new records as
+/// they are added.
+#[derive(Clone)]
+pub(crate) struct Feed {
+    address: String,
+    records: Arc<Mutex<Vec<String>>>,
+    more: Arc<Notify>,
+}
+
+impl Feed {
+    pub(crate) async fn new() -> Feed {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap().to_string();
+        let feed = Feed { address, records: Arc::default(), more: Arc::default() };
+        let serving = feed.clone();
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                let feed = serving.clone();
+                tokio::spawn(async move { feed.serve(stream).await });
+            }
+        });
+        feed
+    }
+
+    /// Appends a record to the feed, and sets its `seq` field to its number.
+    pub(crate) fn send(&self, mut record: Value) {
+        let mut records = self.records.lock().unwrap();
+        record["seq"] = (records.len() + 1).into();
+        records.push(format!("{record}\n"));
+        drop(records);
+        self.more.notify_waiters();
+    }
+
+    /// Appends a record given as raw text. `SEQ` in the text is replaced by the record's number.
+    pub(crate) fn send_text(&self, record: &str) {
+        let mut records = self.records.lock().unwrap();
+        let record = record.replace("SEQ", &(records.len() + 1).to_string());
+        records.push(format!("{record}\n"));
+        drop(records);
+        self.more.notify_waiters();
+    }
+
+    pub(crate) fn sent(&self) -> usize {
+        self.records.lock().unwrap().len()
+    }
+
+    async fn serve(&self, stream: TcpStream) -> std::io::Result<()> {
+        let mut stream = BufReader::new(stream);
+        let mut hello = String::new();
+        stream.read_line(&mut hello).await?;
+        let mut next: usize = hello.trim().strip_prefix("FROM ").unwrap_or_default().parse().unwrap_or(0);
+        loop {
+            let more = self.more.notified();
+            tokio::pin!(more);
+            // Register for notifications before reading the records, so that no new record is missed.
+            more.as_mut().enable();
+            let records = self.records.lock().unwrap().get(next..).map(<[String]>::to_vec).unwrap_or_default();
+            if records.is_empty() {
+                more.await;
+                continue;
+            }
+            next += records.len();
+            stream.get_mut().write_all(records.concat().as_bytes()).await?;
+        }
+    }
+
+    /// Returns a flow that writes this feed to a table with a `seq` column and the given other columns.
+    pub(crate) fn flow(&self, id: &str, url: &str, table: &str, columns: Value) -> Arc<Spec> {
+        self.flow_with(id, url, json!({"table": table, "columns": columns}))
+    }
+
+    /// Returns a flow that writes this feed to a PostgreSQL sink with the options in `sink`.
+    pub(crate) fn flow_with(&self, id: &str, url: &str, mut sink: Value) -> Arc<Spec> {
+        sink["url"] = json!({"file": secret(url)});
+        let mut columns = json!({"seq": {"at": "/seq", "type": "bigint"}});
+        columns.as_object_mut().unwrap().extend(sink["columns"].as_object().cloned().unwrap_or_default());
+        sink["columns"] = columns;
+        let hello = "FROM {position}\n";
+        support::spec(
+            &json!({
+                "id": id, "source": {"tcp": {"address": self.address, "hello": hello}},
+                "codec": {"ndjson": {"position": {"at": "/seq", "order": "increasing"}}}, "sink": {"postgres": sink},
+            })
+            .to_string(),
+        )
+    }
+}
+
+/// Writes a connection string to a temporary file that lasts as long as the test process, and returns its path.
+fn secret(url: &str) -> String {
+    static DIR: LazyLock<tempfile::TempDir> = LazyLock::new(|| tempfile::tempdir().unwrap());
+    static NUMBER: AtomicU64 = AtomicU64::new(0);
+    let file = DIR.path().join(NUMBER.fetch_add(1, Ordering::Relaxed).to_string());
+    std::fs::write(&file, url).unwrap();
+    file.to_str().unwrap().to_owned()
+}
+
+/// A minimal node for tests. It has only the connectors, which are all that a flow needs.
+pub(crate) struct Node(Connectors);
+
+impl Node {
+    pub(crate) fn new(name: &str) -> Node {
+        let sinks = Arc::new(Sinks::new(&format!("tenure/{name}/00000001"), world()));
+        let opener = Arc::new(Sources::new(ExecList::default()));
+        Node(Connectors::new(Setup { world: world(), opener, sinks }))
+    }
+
+    /// Runs a flow until it is stopped, and restarts it shortly after each failure.
+    pub(crate) fn run(&self, spec: &Arc<Spec>) -> Running {
+        let (failures, over): (Arc<Mutex<Vec<Reason>>>, Arc<AtomicBool>) = Default::default();
+        let stop = Arc::new(Mutex::new(StopSignal::new()));
+        let (connectors, spec) = (self.0.clone(), Arc::clone(spec));
+        let (failed, ended, signal) = (failures.clone(), over.clone(), stop.clone());
+        let task = tokio::spawn(async move {
+            let mut token = Token::first(1, 1);
+            while !ended.load(Ordering::SeqCst) {
+                let this = StopSignal::new();
+                *signal.lock().unwrap() = this.clone();
+                let (grant, gauge) = (grant(&spec.id, token), Arc::new(Gauge::default()));
+                match connectors.run(grant, spec.clone(), this, gauge, Arc::new(drop)).await {
+                    Exit::Failed(reason) => failed.lock().unwrap().push(reason),
+                    Exit::Stopped => return,
+                    other => panic!("{other:?}"),
+                }
+                token = token.next_attempt();
+                tokio::time::sleep(Duration::from_millis(100)).await;
+            }
+        });
+        Running { failures, over, stop, task }
+    }
+}
+
+fn grant(flow: &FlowId, token: Token) -> Grant {
+    let validity = Validity::until(Moment(u64::MAX));
+    Grant { flow: flow.clone(), token, validity, ..support::grant(OnLeaseLoss::RideThrough, 1) }
+}
+
+pub(crate) struct Running {
+    failures: Arc<Mutex<Vec<Reason>>>,
+    over: Arc<AtomicBool>,
+    stop: Arc<Mutex<StopSignal>>,
+    task: JoinHandle<()>,
+}
+
+impl Running {
+    /// Returns the reason for each failure so far.
+    pub(crate) fn failures(&self) -> Vec<String> {
+        self.failures.lock().unwrap().iter().map(Reason::to_string).collect()
+    }
+
+    pub(crate) async fn stop(self) {
+        self.over.store(true, Ordering::SeqCst);
+        self.stop.lock().unwrap().raise(Stop::Flush);
+        self.task.await.unwrap();
+    }
+}
+
+/// Returns a server that these tests share. It stops when the process exits.
+pub(crate) fn server() -> &'static Postgres {
+    static SERVER: LazyLock<Postgres> = LazyLock::new(Postgres::start);
+    &SERVER
+}
+
+/// Polls a query until it returns `wanted`. On timeout, panics with the last result.
+pub(crate) async fn until(url: &str, sql: &str, wanted: &str, timeout: Duration) {
+    let start = Instant::now();
+    loop {
+        let (at, query) = (url.to_owned(), sql.to_owned());
+        let output = tokio::task::spawn_blocking(move || server().sql(&at, &query)).await.unwrap();
+        if output == wanted {
+            return;
+        }
+        assert!(start.elapsed() < timeout, "{sql}: got {output} instead of {wanted} after {timeout:?}");
+        tokio::time::sleep(Duration::from_millis(50)).await;
+    }
+}

@@ -1,0 +1,64 @@
+//! Tests reading and replaying the rejected records of the PostgreSQL sink, and runs the contract that all
+//! database sinks share.
+
+use std::sync::Arc;
+
+use futures_util::future::join_all;
+use tenure_codec::record::Batch;
+use tenure_core::id::FlowId;
+use tenure_pipeline::sink::{
+    FlowSink,
+    archive::{RejectedOrder, StoredRejected},
+};
+
+use super::database::Db;
+use crate::support::{
+    eventually,
+    sinks::{Claim, Database, committed, first_claim, rows, sinks, unreadable, write},
+};
+
+crate::archive_contract!(super::Db::new());
+
+fn flow() -> FlowId {
+    FlowId::new("f").unwrap()
+}
+
+async fn oldest(sink: &Arc<dyn FlowSink>, limit: usize) -> Vec<StoredRejected> {
+    sink.archive().unwrap().rejected(&flow(), RejectedOrder::OldestFirst, limit).await.unwrap()
+}
+
+/// Makes `batch` replay the flow's oldest `count` rejected records.
+async fn replaying(sink: &Arc<dyn FlowSink>, count: usize, batch: Batch) -> Batch {
+    Batch { replayed: oldest(sink, count).await.into_iter().map(|stored| stored.id).collect(), ..batch }
+}
+
+/// Claims the flow `f`, whose table accepts only positive numbers, and rejects `count` records in its first batch.
+async fn with_rejected_records(db: &Db, count: usize) -> Claim {
+    db.sql("CREATE TABLE t (n bigint CHECK (n > 0))");
+    let (sink, grant) = first_claim(db.handle(&sinks("a/1"), "f")).await;
+    assert_eq!(write(&sink, &grant, 1, unreadable(count)).await, committed(0, count as u64));
+    (sink, grant)
+}
+
+const STORED: &str = "SELECT string_agg(flow || seq || encode(raw, 'escape'), ' ' ORDER BY id) FROM tenure_rejected";
+
+#[tokio::test]
+async fn a_replay_survives_a_changed_table_and_rows_that_are_rejected_again() {
+    let db = Db::new();
+    let (sink, grant) = with_rejected_records(&db, 4).await;
+    let batch = replaying(&sink, 3, rows([1, -2, 3])).await;
+    db.sql("ALTER TABLE t ALTER n TYPE integer");
+    assert_eq!(write(&sink, &grant, 2, batch).await, committed(2, 1));
+    assert_eq!((db.sql(STORED), db.numbers()), (r#"f1x f2{"n":-2}"#.to_owned(), vec![1, 3]));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reads_share_one_connection_which_closes_when_idle() {
+    let db = Db::new();
+    let (sink, _) = with_rejected_records(&db, 1).await;
+    let readers = "SELECT count(*) FROM pg_stat_activity WHERE application_name LIKE 'tenure-reads/%' AND datname = current_database()";
+    assert!(join_all((0..20).map(|_| oldest(&sink, 64))).await.iter().all(|records| records.len() == 1));
+    assert_eq!(db.sql(readers), "1");
+    eventually("the connection to close", || db.sql(readers) == "0").await;
+    assert_eq!(oldest(&sink, 64).await.len(), 1);
+}

@@ -1,0 +1,107 @@
+//! Tests the `s3` sink against a real MinIO server. DuckDB reads the files.
+
+mod holders;
+mod stores;
+mod values;
+
+use std::sync::{Arc, LazyLock};
+
+use serde_json::{Value, json};
+use tenure_pipeline::sink::FlowSink;
+use tenure_sinks::registry::Sinks;
+use tenure_testbed::minio::{ACCESS_KEY, Minio, SECRET_KEY};
+
+use super::proxy::Proxy;
+use crate::support::sinks::{Claim, Database, first_claim, open, sinks, spec};
+
+static SERVER: LazyLock<Minio> = LazyLock::new(Minio::start);
+
+// The other tests of the two contracts drop, alter or list tables.
+crate::fence_contract!(super::Lake::on(&super::SERVER);
+    rows_and_position_land_together_and_the_next_claim_reads_them
+    a_stale_token_and_a_stale_sequence_write_nothing
+    a_fence_never_goes_back
+    a_fence_keeps_what_the_next_claim_goes_on_from
+);
+crate::archive_contract!(super::Lake::on(&super::SERVER);
+    a_claim_opens_a_gap_at_the_last_commit_and_a_later_event_closes_it
+    a_stop_is_recorded_after_the_last_handle_is_dropped
+    a_rejected_claim_records_no_gap
+    the_gaps_of_many_flows_are_all_recorded
+    only_the_newest_gaps_of_a_flow_are_kept
+    gaps_are_selected_by_flow_window_and_limit
+    reads_of_missing_tables_are_empty_and_create_nothing
+    rejected_records_are_paged_and_counted
+    one_read_of_rejected_records_has_a_limited_size
+    a_replay_deletes_and_stores_in_one_transaction
+    a_fenced_replay_deletes_nothing
+    any_text_stays_text
+);
+
+/// One test's bucket.
+struct Lake<'s> {
+    server: &'s Minio,
+    bucket: String,
+}
+
+impl Lake<'_> {
+    fn on(server: &Minio) -> Lake<'_> {
+        Lake { server, bucket: server.bucket() }
+    }
+
+    /// Opens the flow `f` in a process of its own, with `settings` in place of the default ones.
+    fn open(&self, settings: Value) -> Arc<dyn FlowSink> {
+        let mut sink = self.sink(json!({ "n": { "at": "/n", "type": "bigint" } }));
+        sink["s3"].as_object_mut().unwrap().extend(settings.as_object().unwrap().clone());
+        open(&sinks("a/1"), &spec("f", sink))
+    }
+
+    fn open_through(&self, proxy: &Proxy) -> Arc<dyn FlowSink> {
+        self.open(json!({ "endpoint": format!("http://{}", proxy.address) }))
+    }
+
+    async fn claim(&self) -> Claim {
+        first_claim(self.open(json!({}))).await
+    }
+
+    /// Returns the number of files of the flow `f`.
+    fn files(&self) -> usize {
+        self.tables().iter().filter(|key| key.starts_with("t/f/")).count()
+    }
+
+    fn delete_file(&self, number: usize) {
+        self.run(&format!("DELETE t/f/{number:012}.parquet"));
+    }
+}
+
+impl Database for Lake<'_> {
+    fn sink(&self, columns: Value) -> Value {
+        json!({ "s3": {
+            "url": format!("s3://{}/t", self.bucket), "endpoint": self.server.endpoint(), "columns": columns,
+            "access_key": { "value": ACCESS_KEY }, "secret_key": { "value": SECRET_KEY },
+        } })
+    }
+
+    fn handle(&self, sinks: &Sinks, flow: &str) -> Arc<dyn FlowSink> {
+        open(sinks, &spec(flow, self.sink(json!({ "n": { "at": "/n", "type": "bigint" } }))))
+    }
+
+    fn numbers(&self) -> Vec<i64> {
+        let numbers = self.server.query(&self.bucket, "SELECT n FROM 't/*/*.parquet' ORDER BY n");
+        numbers.lines().map(|line| line.parse().unwrap()).collect()
+    }
+
+    fn tables(&self) -> Vec<String> {
+        self.server.keys(&self.bucket)
+    }
+
+    /// Sends a request, which is given as its method and key.
+    fn run(&self, request: &str) {
+        let (method, key) = request.split_once(' ').unwrap();
+        self.server.request(&["-X", method], &format!("{}/{key}", self.bucket));
+    }
+
+    fn break_table(&self) {
+        self.delete_file(self.files());
+    }
+}

@@ -1,0 +1,106 @@
+//! Stores that are unsuitable, misconfigured or down, and prefixes with unusual contents.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use serde_json::{Map, json};
+use tenure_core::flow::reason::Code;
+use tenure_system::access::FlowAccess;
+use tenure_testbed::minio::Minio;
+
+use super::{Lake, SERVER};
+use crate::{
+    sinks::proxy::Proxy,
+    support::{eventually, sinks::*},
+};
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_store_that_ignores_conditions_is_refused() {
+    fn report_success(response: &mut [u8]) {
+        if response.starts_with(b"HTTP/1.1 412") {
+            response[9..12].copy_from_slice(b"200");
+        }
+    }
+    let (lake, proxy) = (Lake::on(&SERVER), Proxy::rewriting(SERVER.port, report_success).await);
+    let sink = lake.open_through(&proxy);
+    assert_refuses(&claim_failure(&sink, 1).await, "ignores conditional writes");
+    assert_eq!(lake.files(), 0);
+    assert_eq!(sink.fence(&grant("f", 2, 1)).await, Ok(()), "the flow can be removed");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_wrong_setting_or_a_foreign_file_is_named() {
+    let lake = Lake::on(&SERVER);
+    SERVER.request(&["-X", "PUT", "-d", "other data"], &format!("{}/t/f/000000000001.parquet", lake.bucket));
+    for (settings, error) in [
+        (json!({ "secret_key": { "value": "wrong" } }), "check the access key and the secret key"),
+        (json!({ "url": "s3://missing/t" }), "create the bucket"),
+        (json!({}), "Tenure did not write this file"),
+    ] {
+        assert_refuses(&claim_failure(&lake.open(settings), 1).await, error);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_batch_outlasts_a_brief_denial_of_access() {
+    static IS_DENIED: AtomicBool = AtomicBool::new(false);
+    fn deny(response: &mut [u8]) {
+        if response.starts_with(b"HTTP/1.1 ") && IS_DENIED.load(Ordering::Relaxed) {
+            response[9..12].copy_from_slice(b"403");
+        }
+    }
+    let (lake, proxy) = (Lake::on(&SERVER), Proxy::rewriting(SERVER.port, deny).await);
+    let flow = first_claim(lake.open_through(&proxy)).await;
+    IS_DENIED.store(true, Ordering::Relaxed);
+    let written = start_write(&flow, 1, rows([1]));
+    eventually("the error is reported", || flow.0.blocked().is_some_and(|it| it.code == Code::SinkRefuses)).await;
+    IS_DENIED.store(false, Ordering::Relaxed);
+    assert_eq!((written.await.unwrap(), lake.numbers()), (committed(1, 0), vec![1]));
+}
+
+#[tokio::test]
+async fn a_restricted_node_lends_its_credentials_only_if_they_are_listed() {
+    let flow = spec("f", json!({ "s3": { "url": "s3://lake/t", "endpoint": "http://127.0.0.1:1" } }));
+    let opens = |name: &str| {
+        sinks("a/1")
+            .restricted(FlowAccess { env: Some(vec![name.to_owned()]), directories: None })
+            .handle(&flow)
+            .is_ok()
+    };
+    assert_eq!(["FEED_*", "AWS_ACCESS_KEY_ID"].map(opens), [false, true]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_batch_outlasts_an_outage_unless_its_flow_stops() {
+    let server = Minio::start();
+    let lake = Lake::on(&server);
+    let flows = first_claims(&lake, &sinks("a/1"), 2).await;
+    server.kill();
+    let [kept, stopped] = [0, 1].map(|n| start_write(&flows[n], 1, rows([n as i64])));
+    eventually("the outage is reported", || flows[0].0.blocked().is_some_and(|it| it.code == Code::SinkUnreachable))
+        .await;
+    flows[1].0.begin_stop();
+    assert_eq!(failure(stopped.await.unwrap()).code, Code::SinkUnreachable);
+    server.resume();
+    assert_eq!((kept.await.unwrap(), flows[0].0.blocked(), lake.numbers()), (committed(1, 0), None, vec![0]));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn any_prefix_and_a_large_footer_can_be_read_back() {
+    let lake = Lake::on(&SERVER);
+    let columns = Map::from_iter((0..500).map(|n| (format!("column_{n}"), json!("/n"))));
+    for prefix in ["", "/a b+c/é=%41?#&<"] {
+        let (sink, g) =
+            first_claim(lake.open(json!({ "url": format!("s3://{}{prefix}", lake.bucket), "columns": columns }))).await;
+        assert_eq!(write(&sink, &g, 1, at("1", text_rows([["x"; 500]]))).await, committed(1, 0));
+        assert_eq!(sink.claim(&grant("f", 2, 1)).await, claimed(1, Some("1")), "{prefix}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_newest_file_is_found_beyond_the_first_page_of_a_listing() {
+    let lake = Lake::on(&SERVER);
+    let (sink, g) = lake.claim().await;
+    assert_eq!(write(&sink, &g, 1, at("1", rows([1]))).await, committed(1, 0));
+    SERVER.request(&["-X", "PUT", "-d", "x", "--parallel"], &format!("{}/t/f/000000000002-[1-1001]", lake.bucket));
+    assert_eq!(sink.claim(&grant("f", 2, 1)).await, claimed(1, Some("1")));
+}

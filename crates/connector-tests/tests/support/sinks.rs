@@ -1,0 +1,195 @@
+//! Helpers shared by the sink tests: databases, handles, grants and batches.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::future::join_all;
+use serde_json::{Value, json};
+use tenure_codec::record::{Batch, Cell, Position, Rejected};
+use tenure_core::{
+    flow::{OnLeaseLoss, Reason, Spec, reason::Code},
+    grant::Grant,
+    id::FlowId,
+    moment::Moment,
+    token::{Holder, Token},
+};
+use tenure_pipeline::sink::{ClaimError, Claimed, FlowSink, SinkOpener, Written};
+use tenure_sinks::registry::Sinks;
+
+use super::world;
+
+/// Creates the sink registry of one simulated process.
+pub(crate) fn sinks(name: &str) -> Sinks {
+    Sinks::new(&format!("tenure/{name}"), world())
+}
+
+pub(crate) fn spec(flow: &str, sink: Value) -> Arc<Spec> {
+    super::spec(&document(flow, sink, json!({"ndjson": {}})).to_string())
+}
+
+pub(crate) fn document(flow: &str, sink: Value, codec: Value) -> Value {
+    json!({"id": flow, "source": {"tcp": {"address": "127.0.0.1:1"}}, "codec": codec, "sink": sink})
+}
+
+pub(crate) fn grant(flow: &str, epoch: u64, holder: u128) -> Grant {
+    let flow = FlowId::new(flow).unwrap();
+    Grant { flow, holder: Holder(holder), ..super::grant(OnLeaseLoss::RideThrough, epoch) }
+}
+
+/// Returns a batch with one single-column row for each integer.
+pub(crate) fn rows(numbers: impl IntoIterator<Item = i64>) -> Batch {
+    let numbers: Vec<String> = numbers.into_iter().map(|n| n.to_string()).collect();
+    Batch { rows: numbers.iter().map(|n| [Cell::Number(n)]).collect(), ..Batch::default() }
+}
+
+/// Returns a batch with the given rows of strings.
+pub(crate) fn text_rows<'t, const N: usize>(rows: impl IntoIterator<Item = [&'t str; N]>) -> Batch {
+    Batch { rows: rows.into_iter().map(|row| row.map(Cell::Text)).collect(), ..Batch::default() }
+}
+
+/// Returns the reason why a claim of the flow `f` fails.
+pub(crate) async fn claim_failure(sink: &Arc<dyn FlowSink>, epoch: u64) -> Reason {
+    match sink.claim(&grant("f", epoch, epoch.into())).await {
+        Err(ClaimError::Failed(reason)) => reason,
+        other => panic!("the claim did not fail: {other:?}"),
+    }
+}
+
+/// Returns the reason of a write that must have failed.
+pub(crate) fn failure(written: Written) -> Reason {
+    let Written::Failed(reason) = written else { panic!("the write did not fail: {written:?}") };
+    reason
+}
+
+#[track_caller]
+pub(crate) fn assert_refuses(reason: &Reason, expected: &str) {
+    assert!(reason.code == Code::SinkRefuses && reason.detail.contains(expected), "{expected}: {reason}");
+}
+
+/// Starts a write in a task of its own.
+pub(crate) fn start_write((sink, grant): &Claim, seq: u64, batch: Batch) -> tokio::task::JoinHandle<Written> {
+    tokio::spawn(sink.write(grant.permit(Moment(0)).unwrap(), seq, batch))
+}
+
+pub(crate) fn at(position: &str, batch: Batch) -> Batch {
+    Batch { position: Some(Position(position.into())), ..batch }
+}
+
+/// Returns a batch that contains only `count` rejected records.
+pub(crate) fn unreadable(count: usize) -> Batch {
+    let rejected = Rejected { error: "bad".into(), raw: Bytes::from_static(b"x"), length: 1 };
+    Batch { rejected: vec![rejected; count], ..Batch::default() }
+}
+
+pub(crate) fn with_rejected(batch: Batch, raw: &str) -> Batch {
+    let rejected =
+        Rejected { error: "bad".into(), raw: Bytes::copy_from_slice(raw.as_bytes()), length: raw.len() as u64 };
+    Batch { rejected: vec![rejected], ..batch }
+}
+
+pub(crate) async fn write(sink: &Arc<dyn FlowSink>, grant: &Grant, seq: u64, batch: Batch) -> Written {
+    sink.write(grant.permit(Moment(0)).unwrap(), seq, batch).await
+}
+
+pub(crate) fn committed(rows: u64, rejected: u64) -> Written {
+    Written::Committed { rows, rejected }
+}
+
+pub(crate) fn fenced(epoch: u64) -> Written {
+    Written::Fenced { by: Token::first(1, epoch) }
+}
+
+pub(crate) fn claimed(seq: u64, position: Option<&str>) -> Result<Claimed, ClaimError> {
+    Ok(Claimed { seq, position: position.map(|p| Position(p.into())) })
+}
+
+pub(crate) fn open(sinks: &Sinks, spec: &Spec) -> Arc<dyn FlowSink> {
+    sinks.handle(spec).unwrap()
+}
+
+/// A test database in which flows write to a table `t`.
+pub(crate) trait Database {
+    /// Returns the `sink` section of a flow document for table `t` with the given columns.
+    fn sink(&self, columns: Value) -> Value;
+
+    /// Opens a flow's sink for table `t` with one integer column `n`.
+    fn handle(&self, sinks: &Sinks, flow: &str) -> Arc<dyn FlowSink>;
+
+    /// Returns the values of column `n`, sorted.
+    fn numbers(&self) -> Vec<i64>;
+
+    /// Returns the names of all tables, sorted.
+    fn tables(&self) -> Vec<String>;
+
+    /// Runs a statement in the database's own language directly, bypassing the sink, as an operator might.
+    fn run(&self, sql: &str);
+
+    /// Drops `t` and the fence table. Returns true if the sink's next operation fails because of that.
+    fn drop_tables(&self) -> bool {
+        self.run("DROP TABLE t; DROP TABLE tenure_flow_fence");
+        true
+    }
+
+    /// Creates a table that has one column and one row.
+    fn create_table(&self, name: &str) {
+        self.run(&format!("CREATE TABLE {name} (mine bigint); INSERT INTO {name} VALUES (1)"));
+    }
+
+    fn drop_table(&self, name: &str) {
+        self.run(&format!("DROP TABLE {name}"));
+    }
+
+    /// Changes `t` so that every write to it fails, without any row being at fault.
+    fn break_table(&self) {
+        self.run("ALTER TABLE t RENAME COLUMN n TO renamed");
+    }
+
+    /// Makes `t` reject a row whose `n` is already stored.
+    fn reject_duplicates(&self) {
+        self.run("CREATE UNIQUE INDEX unique_n ON t (n)");
+    }
+
+    /// Copies the `origin` column of the only fence row into `t`, so that `numbers` can read it.
+    fn store_origin(&self) {
+        self.run("INSERT INTO t (n) SELECT origin FROM tenure_flow_fence");
+    }
+
+    /// Returns a `sink` section that names a column which the table does not have, so that no rows can be written.
+    fn unfit(&self) -> Value {
+        self.sink(json!({"missing": "/n"}))
+    }
+
+    /// Returns the `sink` section of a flow document for the given table and columns.
+    fn other_table(&self, table: &str, columns: Value) -> Value {
+        let mut sink = self.sink(columns);
+        let options =
+            sink.as_object_mut().unwrap().values_mut().flat_map(|it| it.as_object_mut().unwrap().values_mut());
+        options.filter(|option| **option == "t").for_each(|name| *name = json!(table));
+        sink
+    }
+}
+
+/// A sink handle, and the `Grant` with the fencing token that the handle used to claim its fence.
+pub(crate) type Claim = (Arc<dyn FlowSink>, Grant);
+
+/// Claims `handle` as the first holder of the flow `f`.
+pub(crate) async fn first_claim(handle: Arc<dyn FlowSink>) -> Claim {
+    let grant = grant("f", 1, 1);
+    handle.claim(&grant).await.unwrap();
+    (handle, grant)
+}
+
+/// Opens handles for the flows `f0`, `f1` and so on, and claims them all concurrently as their first holder.
+pub(crate) async fn first_claims(database: &impl Database, sinks: &Sinks, flows: usize) -> Vec<Claim> {
+    let names = (0..flows).map(|n| format!("f{n}"));
+    let handles: Vec<_> = names.map(|name| (database.handle(sinks, &name), grant(&name, 1, 1))).collect();
+    join_all(handles.iter().map(|(sink, g)| async { sink.claim(g).await.unwrap() })).await;
+    handles
+}
+
+/// Reads the fencing token of the flow `f` from the sink.
+pub(crate) async fn token_in(database: &dyn Database, sinks: &Sinks) -> Option<Token> {
+    let id = FlowId::new("f").unwrap();
+    let mut fences = sinks.read_fences(vec![(id.clone(), spec("f", database.sink(json!({}))))]).await;
+    fences.remove(&id).unwrap().unwrap()
+}

@@ -1,0 +1,120 @@
+//! Reads catalog rows from a web service, with one GET request per page.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use hyper::{
+    Request, StatusCode,
+    header::{ACCEPT, AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, TRANSFER_ENCODING},
+};
+use tenure_codec::list::{RowList, check_length, text};
+use tenure_core::catalog::{HttpRows, RowFormat};
+use tenure_net::http::{HttpClient, charset, content_coding};
+use tenure_system::encoding::to_utf8;
+use url::Url;
+
+use crate::{
+    offload::{blocking, resolved},
+    paging,
+    paging::PagingInfo,
+};
+
+/// Maximum number of pages in one read. This is enough for the maximum number of catalog rows at 50 rows per page.
+const MAX_PAGES: usize = 2_000;
+
+/// The state of one read of a list, across all its pages.
+struct PagedRead<'a> {
+    from: &'a HttpRows,
+    client: &'a HttpClient,
+    bearer: Option<String>,
+    /// Total size in bytes of the response bodies so far.
+    bytes: usize,
+}
+
+pub(crate) async fn read(from: &HttpRows, client: &HttpClient) -> Result<RowList, String> {
+    let bearer = match &from.bearer {
+        Some(bearer) => Some(resolved(bearer).await?),
+        None => None,
+    };
+    let mut read = PagedRead { from, client, bearer, bytes: 0 };
+    let mut url = Url::parse(&from.url).map_err(|error| format!("`url`: {error}"))?;
+    // The query string may contain a secret, so messages leave it out.
+    let first = from.url.split('?').next().unwrap_or_default();
+    let (mut all, mut earlier, mut visited) = (RowList::default(), PagingInfo::default(), BTreeSet::new());
+    for number in 1..=MAX_PAGES {
+        let place = if number == 1 { first.to_owned() } else { format!("page {number} of {first}") };
+        let placed = |why: String| format!("{place}: {why}");
+        // For the first page, send the URL exactly as the user wrote it rather than its parsed form.
+        let (rows, mut signs) = read.page(if number == 1 { &from.url } else { url.as_str() }, &url, &place).await?;
+        all.append(rows).map_err(placed)?;
+        if from.paged == Some(false) {
+            return Ok(all);
+        }
+        signs.keep_totals_of(earlier);
+        let Some(next) = signs.next_url(&url).map_err(placed)? else {
+            return signs.check_is_last(all.rows().len(), number).map(|()| all).map_err(placed);
+        };
+        visited.insert(url);
+        if visited.contains(&next) {
+            return Err(placed(paging::incomplete_list_error(
+                "the link to the next page points to a page that was already read",
+            )));
+        }
+        (url, earlier) = (next, signs);
+    }
+    Err(format!("{first} has more than {MAX_PAGES} pages; request larger pages in `url`"))
+}
+
+impl PagedRead<'_> {
+    /// Fetches one page. `target` is the text form of `url` and is what gets requested. `place` describes the page in
+    /// error messages.
+    async fn page(&mut self, target: &str, url: &Url, place: &str) -> Result<(RowList, PagingInfo), String> {
+        let HttpRows { tls_ca, format, items, item, .. } = self.from.clone();
+        let mut request = Request::get(target).header(ACCEPT, "application/json, */*;q=0.5");
+        if let Some(bearer) = &self.bearer {
+            request = request.header(AUTHORIZATION, format!("Bearer {bearer}"));
+        }
+        let request =
+            request.body(Bytes::new()).map_err(|error| format!("{place}: invalid `url` or `bearer`: {error}"))?;
+        let (head, mut body) = self.client.send(request, tls_ca.as_deref()).await?.into_parts();
+        let texts = |name| head.headers.get_all(name).into_iter().filter_map(|value| value.to_str().ok());
+        if head.status != StatusCode::OK {
+            let hint = match head.status {
+                StatusCode::PARTIAL_CONTENT => {
+                    "; that is only part of the list, so use a command (`exec`) to fetch all of it"
+                }
+                status if status.is_redirection() => "; redirects are not followed, so set `url` to the final URL",
+                _ => "",
+            };
+            return Err(format!("{place} returned {}{hint}", head.status));
+        }
+        if let Some(coding) = content_coding(&head.headers) {
+            return Err(format!(
+                "{place} returned a body compressed with {coding}, which is not supported; use a command \
+                 (`exec`) to fetch it"
+            ));
+        }
+        let named = texts(CONTENT_TYPE).next().and_then(charset);
+        let format = format.unwrap_or_else(|| text::format_of(texts(CONTENT_TYPE).next().unwrap_or_default()));
+        // Truncated JSON fails to parse, but in the other formats truncation can only be detected from the HTTP
+        // framing.
+        if format != RowFormat::Json && texts(CONTENT_LENGTH).chain(texts(TRANSFER_ENCODING)).next().is_none() {
+            return Err(format!(
+                "{place} returned a response without Content-Length, so a truncated list could not be detected"
+            ));
+        }
+        let mut bytes = Vec::new();
+        while let Some(more) = body.next().await.map_err(|why| format!("{place}: {why}"))? {
+            bytes.extend_from_slice(&more);
+            self.bytes += more.len();
+            check_length(self.bytes)?;
+        }
+        let mut signs = PagingInfo::of_headers(&head.headers, url);
+        let parse = move || {
+            let bytes = to_utf8(&bytes, named).map_or(bytes, String::into_bytes);
+            let rows = text::parse_inspecting(&bytes, format, &items, &item, |body| signs.read_body(body, &items))?;
+            Ok((rows, signs))
+        };
+        blocking(parse).await.map_err(|why| format!("{place}: {why}"))
+    }
+}

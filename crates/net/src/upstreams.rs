@@ -1,0 +1,280 @@
+//! Limits the rate of new connections to each upstream host to a rate that the host accepts.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicUsize, Ordering},
+    },
+    time::Duration,
+};
+
+use tenure_core::{
+    flow::{Reason, reason::Code},
+    id::FlowId,
+    moment::Moment,
+    upstream::{Limit, Pace, Throttle},
+};
+use tokio::time::{Instant, sleep};
+
+/// The pacing state of all upstream hosts, by `host:port`.
+pub struct Upstreams {
+    start: Instant,
+    /// Connection rate limits configured by the operator, by `host` or `host:port`.
+    limits: BTreeMap<String, Limit>,
+    known: Mutex<HashMap<String, Arc<Upstream>>>,
+}
+
+/// The pacing state of one upstream host.
+struct Upstream {
+    address: Box<str>,
+    start: Instant,
+    pace: Mutex<Pace>,
+    /// The queue of waiting flows. The flow that holds this lock connects next.
+    queue: tokio::sync::Mutex<()>,
+    waiting: AtomicUsize,
+}
+
+impl Upstreams {
+    /// Creates the state of a node that has these connection limits, by host.
+    pub fn new(limits: BTreeMap<String, Limit>) -> Upstreams {
+        let limits = limits.into_iter().map(|(host, limit)| (host.to_ascii_lowercase(), limit)).collect();
+        Upstreams { start: Instant::now(), limits, known: Mutex::default() }
+    }
+
+    /// Waits until another connection to `host:port` may be opened.
+    pub async fn call(&self, address: &str, flow: &FlowId) -> ConnectionAttempt {
+        let upstream = self.at(&address.to_ascii_lowercase());
+        let begun = upstream.turn(flow).await;
+        ConnectionAttempt { upstream, opened: begun, has_data: false }
+    }
+
+    /// Returns the reason why a new connection to `host:port` is being delayed, if it is.
+    pub fn blocker(&self, address: &str, flow: &FlowId) -> Option<Reason> {
+        let upstream = self.known().get(&address.to_ascii_lowercase()).cloned()?;
+        if let Some(wait) = upstream.pace().delay_for(upstream.now(), flow) {
+            let detail = format!("{address} refused this flow and asked it to wait; retrying in {} s", wait.as_secs());
+            return Some(Reason::new(Code::Paced, detail));
+        }
+        let waiting = upstream.waiting.load(Ordering::Relaxed);
+        let blocker = upstream.pace().throttle(upstream.now()).filter(|_| waiting > 0)?;
+        let why = match blocker {
+            Throttle::Set(limit) => {
+                format!(
+                    "new connections from this node to {address} are limited to {limit} by the node's configuration"
+                )
+            }
+            Throttle::Learned(limit) => {
+                format!(
+                    "{address} refused connections, so this node limits new ones to {limit}; the limit rises \
+                     as long as no more connections are refused"
+                )
+            }
+            Throttle::Requested(span) => {
+                format!("{address} asked clients to wait another {} s before connecting", span.as_secs())
+            }
+        };
+        Some(Reason::new(Code::Paced, format!("{why}; flows waiting on this node: {waiting}")))
+    }
+
+    fn known(&self) -> MutexGuard<'_, HashMap<String, Arc<Upstream>>> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn at(&self, address: &str) -> Arc<Upstream> {
+        let mut known = self.known();
+        if let Some(upstream) = known.get(address) {
+            return Arc::clone(upstream);
+        }
+        if known.len() == known.capacity() {
+            // Drop unused entries before the map grows. Upstreams that run in containers change addresses, so old
+            // entries would otherwise accumulate.
+            known.retain(|_, upstream| {
+                Arc::strong_count(upstream) > 1 || !upstream.pace().is_forgettable(upstream.now())
+            });
+        }
+        let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
+        let limit = self.limits.get(address).or_else(|| self.limits.get(host)).copied();
+        let upstream = Arc::new(Upstream {
+            address: address.into(),
+            start: self.start,
+            pace: Mutex::new(Pace::new(limit)),
+            queue: tokio::sync::Mutex::default(),
+            waiting: AtomicUsize::new(0),
+        });
+        known.insert(address.to_owned(), Arc::clone(&upstream));
+        upstream
+    }
+}
+
+impl Upstream {
+    fn now(&self) -> Moment {
+        Moment(1 + self.start.elapsed().as_millis() as u64)
+    }
+
+    fn pace(&self) -> MutexGuard<'_, Pace> {
+        self.pace.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn turn(&self, flow: &FlowId) -> Moment {
+        let requested_delay = self.pace().delay_for(self.now(), flow);
+        if let Some(wait) = requested_delay {
+            sleep(wait).await;
+        }
+        let _waits = WaitGuard::on(&self.waiting);
+        let _next = self.queue.lock().await;
+        loop {
+            let now = self.now();
+            let opened = self.pace().open(now);
+            match opened {
+                Ok(()) => return now,
+                Err(at) => sleep(at.since(now)).await,
+            }
+        }
+    }
+}
+
+/// A guard that counts one waiting flow. The count is decremented even if the wait is cancelled.
+struct WaitGuard<'w>(&'w AtomicUsize);
+
+impl WaitGuard<'_> {
+    fn on(waiting: &AtomicUsize) -> WaitGuard<'_> {
+        waiting.fetch_add(1, Ordering::Relaxed);
+        WaitGuard(waiting)
+    }
+}
+
+impl Drop for WaitGuard<'_> {
+    fn drop(&mut self) {
+        self.0.fetch_sub(1, Ordering::Relaxed);
+    }
+}
+
+/// Tracks one connection attempt and reports its outcome to the upstream's rate limiter. It is created before the
+/// connection is opened.
+pub struct ConnectionAttempt {
+    upstream: Arc<Upstream>,
+    opened: Moment,
+    /// True once any data has been received.
+    has_data: bool,
+}
+
+impl ConnectionAttempt {
+    /// Returns the upstream's `host:port`.
+    pub fn address(&self) -> &str {
+        &self.upstream.address
+    }
+
+    /// Records that data was received.
+    pub fn received_data(&mut self) {
+        self.has_data = true;
+    }
+
+    /// Records that the upstream refused the connection because it is overloaded, and asked clients to wait for the
+    /// duration `wait`.
+    pub fn was_refused(&self, wait: Duration) {
+        self.upstream.pace().refused(self.upstream.now(), wait);
+    }
+
+    /// Records that the upstream refused the connection with a rate limit (429), and asked for a delay of `wait`.
+    /// Unlike an overload, the limit may apply to this flow only.
+    pub(crate) fn was_rate_limited(&self, flow: &FlowId, wait: Duration) {
+        self.upstream.pace().refused_one(self.upstream.now(), flow, wait);
+    }
+
+    /// Records that the upstream closed the connection because of something that the client did. If that happens soon
+    /// after connecting, the client has usually opened too many connections. This is assumed even if the upstream sent
+    /// a message before closing.
+    pub fn was_rejected(&self) {
+        self.upstream.pace().closed(Some(self.opened), self.upstream.now());
+    }
+
+    /// Records that the upstream closed the connection without giving a reason.
+    pub fn was_closed(&self) {
+        self.upstream.pace().closed((!self.has_data).then_some(self.opened), self.upstream.now());
+    }
+
+    /// Records that the upstream closed the connection for its own reasons, such as a shutdown.
+    pub fn was_lost(&self) {
+        self.upstream.pace().lost(self.upstream.now());
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn flow(id: &str) -> FlowId {
+        FlowId::new(id).unwrap()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn what_one_customer_is_refused_others_get_after_a_minute() {
+        let upstreams = Upstreams::new(BTreeMap::new());
+        upstreams.call("h:1", &flow("bad")).await.was_rate_limited(&flow("bad"), Duration::from_secs(3600));
+        let start = Instant::now();
+        upstreams.call("h:1", &flow("good")).await;
+        assert_eq!(start.elapsed().as_secs(), 60);
+        let detail = upstreams.blocker("h:1", &flow("bad")).unwrap().detail;
+        assert_eq!(detail, "h:1 refused this flow and asked it to wait; retrying in 3540 s");
+        upstreams.call("h:1", &flow("bad")).await;
+        assert_eq!(start.elapsed().as_secs(), 3600);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn who_waits_is_told_why_and_who_gives_up_holds_up_nobody() {
+        let limits = [("Feed.example".to_owned(), "1/m".parse().unwrap())];
+        let upstreams = Upstreams::new(limits.into());
+        assert!(upstreams.blocker("feed.example:443", &flow("f")).is_none());
+        let _first = upstreams.call("feed.example:443", &flow("f")).await;
+        let f = flow("f");
+        let gives_up = tokio::time::timeout(Duration::from_secs(10), upstreams.call("FEED.example:443", &f));
+        let detail = async {
+            sleep(Duration::from_secs(1)).await;
+            upstreams.blocker("feed.example:443", &flow("f")).unwrap().detail
+        };
+        let (gave_up, detail) = tokio::join!(gives_up, detail);
+        assert!(gave_up.is_err());
+        assert_eq!(
+            detail,
+            "new connections from this node to feed.example:443 are limited to 1/1m by the node's configuration; \
+             flows waiting on this node: 1"
+        );
+        assert!(upstreams.blocker("feed.example:443", &flow("f")).is_none(), "no flow is waiting any more");
+        let other_port = upstreams.call("feed.example:80", &f);
+        tokio::time::timeout(Duration::from_secs(1), other_port).await.ok().unwrap();
+        let start = Instant::now();
+        upstreams.call("feed.example:443", &flow("f")).await;
+        assert_eq!(start.elapsed().as_secs(), 50);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_feed_that_sent_something_was_not_refused() {
+        let upstreams = Upstreams::new(BTreeMap::new());
+        for _ in 0..5 {
+            let mut call = upstreams.call("h:1", &flow("f")).await;
+            call.received_data();
+            call.was_closed();
+        }
+        let learned = || upstreams.known()["h:1"].pace().throttle(Moment(1));
+        assert_eq!(learned(), None);
+        sleep(Duration::from_secs(1)).await;
+        for _ in 0..3 {
+            let mut call = upstreams.call("h:1", &flow("f")).await;
+            call.received_data();
+            call.was_rejected();
+        }
+        assert!(learned().is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn addresses_that_nobody_uses_are_forgotten() {
+        let upstreams = Upstreams::new(BTreeMap::new());
+        let _used = upstreams.call("h:1", &flow("f")).await;
+        for port in 2..10_000 {
+            upstreams.call(&format!("h:{port}"), &flow("f")).await;
+        }
+        let known = upstreams.known();
+        assert!(known.len() < 100 && known.contains_key("h:1"), "{}", known.len());
+    }
+}

@@ -1,0 +1,234 @@
+//! A submitted batch and the state that the committer tracks for it.
+
+use std::{collections::BTreeSet, ops::Range, sync::Arc};
+
+use tenure_core::{
+    flow::{Reason, reason::Code},
+    grant::Validity,
+    id::FlowId,
+    moment::Moment,
+    token::{Holder, Token},
+};
+
+use super::{
+    Nonce, RejectedRow, RowRejection, StoredFence, Target, Ticket,
+    bisect::{Bisection, all_but},
+};
+use crate::sink::Written;
+
+/// The contents of a batch that a flow wants to make durable. The committer needs only its counts and its size.
+pub trait Payload: Send + Sync + 'static {
+    /// Returns the number of rows for the user's table.
+    fn rows(&self) -> usize;
+    /// Returns the number of records that were already rejected before the batch reached the sink.
+    fn rejected(&self) -> usize;
+    /// Returns the approximate size in bytes.
+    fn weight(&self) -> usize;
+    /// Returns whether the batch may wait for other flows' batches. See [`Batch::may_wait`](tenure_codec::record::Batch).
+    fn may_wait(&self) -> bool {
+        false
+    }
+    /// Returns the rows that are known not to fit their columns. They are treated as if the sink had rejected them.
+    fn invalid_rows(&self) -> &[RejectedRow] {
+        &[]
+    }
+    /// Returns the number of consecutive rows of this flow that were rejected immediately before this batch.
+    fn rejected_before(&self) -> u32 {
+        0
+    }
+    /// Returns whether the batch replays rejected records. Such a batch may have any number of rejected rows, because it
+    /// does not advance the flow's position.
+    fn is_replay(&self) -> bool {
+        false
+    }
+}
+
+/// One flow's batch, as submitted by a call to `write`.
+#[derive(Debug)]
+pub struct Submission<P> {
+    /// Identifies this submission in the reply.
+    pub ticket: Ticket,
+    /// The flow that the batch belongs to.
+    pub flow: FlowId,
+    /// The fencing token that the batch is written under.
+    pub token: Token,
+    /// The process that writes the batch.
+    pub holder: Holder,
+    /// The batch's sequence number. The fence row must hold `seq - 1`.
+    pub seq: u64,
+    /// The table and columns to write to.
+    pub target: Target,
+    /// For a strict flow, the time at which the node's session expires. The write must stop by that time.
+    pub until: Option<Validity>,
+    /// The rows.
+    pub load: Arc<P>,
+}
+
+impl<P> Submission<P> {
+    /// Returns whether the fence row has the token, holder and sequence number that must precede this batch.
+    pub fn follows(&self, stored: StoredFence) -> bool {
+        (stored.token, stored.holder, stored.seq.saturating_add(1)) == (self.token, self.holder, self.seq)
+    }
+}
+
+/// One flow's rows in a transaction or in a probe. A probe is a trial insert that is always rolled back.
+#[derive(Debug)]
+pub struct Member<P> {
+    /// The flow's submission.
+    pub submission: Arc<Submission<P>>,
+    /// The ranges of rows to write, in order.
+    pub rows: Vec<Range<usize>>,
+    /// The rows to store as rejected records instead, each with the sink's error message.
+    pub rejected_rows: Vec<RejectedRow>,
+}
+
+/// The context for handling one result from a writer. It holds the current time, the writer's index, and whether the
+/// work was a retry after an error.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Round {
+    pub(super) now: Moment,
+    pub(super) writer: usize,
+    pub(super) suspect: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Entry<P> {
+    pub(super) submission: Arc<Submission<P>>,
+    /// The time at which the batch was submitted.
+    pub(super) since: Moment,
+    /// The nonce of the latest commit attempt, with the number of rows that were rejected in that attempt.
+    sent: Option<(Nonce, u64)>,
+    /// The same for each earlier attempt that may have succeeded.
+    sent_earlier: Vec<(Nonce, u64)>,
+    /// Whether an attempt to commit got no response and its outcome is still unknown.
+    pub(super) unconfirmed: bool,
+    /// The time of this batch's first transient error, such as a locked table.
+    pub(super) blocked_since: Option<Moment>,
+    tries: u32,
+    pub(super) bisection: Option<Box<Bisection>>,
+    rejected_rows: Vec<RejectedRow>,
+}
+
+/// Maximum number of consecutive rejected rows before the flow fails. If a table rejects every row, the fault lies with
+/// the flow and not with individual rows. Continuing would lose data, because the feed does not send it again.
+pub const MAX_CONSECUTIVE_REJECTED: usize = 100;
+
+/// Returns true if a batch must not be committed because too many rows were rejected. That is the case if none of its
+/// rows was accepted and the flow has reached [`MAX_CONSECUTIVE_REJECTED`]. `before` is the number of consecutive
+/// rejected rows before this batch.
+pub fn too_many_rejected(before: u32, accepted: usize, rejected: usize) -> bool {
+    accepted == 0 && rejected > 0 && before as usize + rejected >= MAX_CONSECUTIVE_REJECTED
+}
+
+/// Builds the reason for a flow that failed because of [`too_many_rejected`].
+pub fn all_rejected_reason(target: &str, rejected: usize, error: &str) -> Reason {
+    let remedy = "the flow will not skip these records; fix the table or the flow's columns";
+    let detail = format!("{target} has rejected {rejected} consecutive records; last error: {error}; {remedy}");
+    Reason::new(Code::SinkRefuses, detail)
+}
+
+impl<P: Payload> Entry<P> {
+    pub(super) fn new(now: Moment, submission: Submission<P>) -> Entry<P> {
+        let rejected_rows = submission.load.invalid_rows().to_vec();
+        Entry {
+            submission: Arc::new(submission),
+            since: now,
+            sent: None,
+            sent_earlier: Vec::new(),
+            unconfirmed: false,
+            blocked_since: None,
+            tries: 0,
+            bisection: None,
+            rejected_rows,
+        }
+    }
+
+    /// Returns true if the batch must not be committed because too many rows were rejected. Committing the batch would
+    /// store no rows in the table, but would still advance the flow's position.
+    pub(super) fn has_too_many_rejected(&self) -> bool {
+        let (load, rejected) = (&self.submission.load, self.rejected_rows.len());
+        too_many_rejected(load.rejected_before(), load.rows() - rejected, rejected) && !load.is_replay()
+    }
+
+    pub(super) fn all_rejected_result(&self) -> Written {
+        let rejected = self.submission.load.rejected_before() as usize + self.rejected_rows.len();
+        let error = self.rejected_rows.last().map_or("", |rejected| &rejected.error);
+        Written::Failed(all_rejected_reason(&self.submission.target, rejected, error))
+    }
+
+    pub(super) fn mark_unconfirmed(mut self) -> Entry<P> {
+        self.unconfirmed = true;
+        self
+    }
+
+    pub(super) fn count_try(&mut self) -> u32 {
+        self.tries += 1;
+        self.tries
+    }
+
+    /// Records a new commit attempt. Earlier attempts are forgotten if they definitely failed, and kept if their
+    /// outcome is unknown.
+    pub(super) fn sent_under(&mut self, nonce: Nonce) {
+        let previous = self.sent.replace((nonce, self.rejected_rows.len() as u64));
+        if self.unconfirmed {
+            self.sent_earlier.extend(previous);
+        } else {
+            self.sent_earlier.clear();
+        }
+    }
+
+    fn attempts(&self) -> impl Iterator<Item = &(Nonce, u64)> {
+        self.sent_earlier.iter().chain(&self.sent)
+    }
+
+    pub(super) fn full_member(&self) -> Member<P> {
+        self.member(all_but(self.submission.load.rows(), &self.rejected_rows))
+    }
+
+    pub(super) fn member(&self, rows: Vec<Range<usize>>) -> Member<P> {
+        Member { submission: Arc::clone(&self.submission), rows, rejected_rows: self.rejected_rows.clone() }
+    }
+
+    pub(super) fn start_bisection(&mut self, rejection: &RowRejection) {
+        let rows = all_but(self.submission.load.rows(), &self.rejected_rows);
+        let suspect = rejection.row.map(|(_, row)| row);
+        let mut bisection = Box::new(Bisection::start(rows, &rejection.error, suspect));
+        bisection.may_reject_all = self.submission.load.is_replay();
+        self.bisection = Some(bisection);
+    }
+
+    pub(super) fn reject_rows(&mut self, rows: Vec<RejectedRow>) {
+        self.bisection = None;
+        self.rejected_rows.extend(rows);
+        self.rejected_rows.sort_by_key(|rejected| rejected.row);
+    }
+
+    /// Returns the result to report for a committed batch. `nonce` identifies the attempt that committed it.
+    /// `by_writer` is the number of rows that the writer rejected inside the transaction.
+    pub(super) fn committed(&self, nonce: Nonce, by_writer: u64) -> Written {
+        let rejected_rows =
+            self.attempts().find(|(sent, _)| *sent == nonce).map_or(0, |(_, rejected_rows)| *rejected_rows) + by_writer;
+        Written::Committed {
+            rows: (self.submission.load.rows() as u64).saturating_sub(rejected_rows),
+            rejected: self.submission.load.rejected() as u64 + rejected_rows,
+        }
+    }
+
+    pub(super) fn proven_by(&self, seen: &BTreeSet<Nonce>) -> Option<Written> {
+        let (nonce, _) = self.attempts().find(|(nonce, _)| seen.contains(nonce))?;
+        Some(self.committed(*nonce, 0))
+    }
+
+    pub(super) fn fenced_result(&self, stored: Option<StoredFence>) -> Written {
+        match stored {
+            Some(stored) => Written::Fenced { by: stored.token },
+            None => Written::Failed(Reason::new(
+                Code::SinkRefuses,
+                format!(
+                    "the fence row of flow {} is missing from tenure_flow_fence; the next claim recreates it",
+                    self.submission.flow
+                ),
+            )),
+        }
+    }
+}

@@ -1,0 +1,320 @@
+//! The counters and the phase of a running flow. They are for reporting only, and no decision depends on them.
+
+use std::{
+    sync::{
+        Arc, Mutex, MutexGuard, OnceLock, PoisonError,
+        atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use tenure_codec::record::{Position, tap::Tap};
+use tenure_core::{
+    flow::{
+        Reason,
+        broker::LOSS_WARNING_PERIOD,
+        gap::{Gap, GapKind, SinkClock},
+        symptom::Symptom,
+    },
+    moment::Moment,
+};
+
+use crate::latency::Latencies;
+
+/// Statistics for one run of a flow, written by the pipeline and read by the node. The counters never decrease.
+#[derive(Default)]
+pub struct Gauge {
+    phase: AtomicU8,
+    /// Bytes received.
+    pub bytes: AtomicU64,
+    /// Records committed (durable in the sink).
+    pub committed: AtomicU64,
+    /// Records rejected.
+    pub rejected: AtomicU64,
+    /// Records dropped as duplicates of records that are already stored.
+    pub repeated: AtomicU64,
+    /// Records dropped by the codec's `where` filter.
+    pub filtered: AtomicU64,
+    /// Total bytes of partial records that were cut off when a connection closed. The feed will send those records
+    /// again.
+    pub unfinished: AtomicU64,
+    /// When the last record arrived, in milliseconds on the node's clock, or 0 before the first record. Filtered
+    /// records do not count.
+    pub last_record: AtomicU64,
+    /// When the latest reader of a `serve` sink arrived, or 0. The feed does not count as silent before that time.
+    reader_arrived: AtomicU64,
+    /// How long the current batch has been waiting for the sink to commit it.
+    pub writing: ConditionTimer,
+    /// How long the feed has been throttled because the sink is slow.
+    pub slow: ConditionTimer,
+    /// How long the feed has been sending only records whose positions are at or below the highest position seen so
+    /// far.
+    pub repeating: ConditionTimer,
+    /// Whether the latest duplicate record had a lower position than an earlier record on the same connection.
+    pub went_back: AtomicBool,
+    /// Whether any record was stored out of order. A record is out of order if an earlier record had the same or a
+    /// higher position.
+    pub is_out_of_order: AtomicBool,
+    /// Whether this run of the flow made progress in the feed. It is set when the run ends.
+    pub made_progress: AtomicBool,
+    /// How long the flow has been waiting for the rest of a partly received record.
+    pub incomplete_record: ConditionTimer,
+    /// The number of the first column that has been empty in every record so far, counting from 1. The value is 0 if
+    /// there is no such column, or if too few records have arrived to decide.
+    pub empty_column: AtomicU64,
+    /// Whether the sink has a position, so that a requested seek is no longer needed.
+    pub is_seek_done: AtomicBool,
+    /// Whether the requested replay of rejected records has finished.
+    pub is_replay_done: AtomicBool,
+    /// Whether `excerpts` holds a tap. The pipeline reads this for each batch, instead of taking the lock.
+    is_tapped: AtomicBool,
+    /// Whether `excerpts` holds a loss. Status reports read this for every flow, instead of taking the lock.
+    has_loss: AtomicBool,
+    /// One more than the value of [`Gauge::lag`], or 0 if there is none.
+    lag: AtomicU64,
+    /// The node's histogram of commit latencies, if this flow contributes to it.
+    pub(crate) commit_latencies: Option<Arc<Latencies>>,
+    sink: OnceLock<Arc<dyn SinkStatus>>,
+    position: Mutex<Option<Position>>,
+    excerpts: Mutex<Option<Box<Excerpts>>>,
+    recalled: Arc<RecallSlot>,
+}
+
+/// The part of a sink that a gauge queries. Every [`FlowSink`](crate::sink::FlowSink) implements it.
+pub trait SinkStatus: Send + Sync {
+    /// See [`Gauge::blocked`].
+    fn current_blocker(&self) -> Option<Reason>;
+    /// See [`Gauge::warning`].
+    fn current_warning(&self) -> Option<Reason>;
+}
+
+/// Callback for each new phase of a pipeline. Must not block.
+pub type OnPhase = Arc<dyn Fn(PipelinePhase) + Send + Sync>;
+
+/// Receives what the gap ledger knows. It can outlive its gauge, because a run may end before the ledger is read.
+pub type RecallSlot = OnceLock<Recalled>;
+
+/// What the gap ledger knew about a flow's earlier runs when the current run had claimed its fence. The ages can exceed
+/// the uptime of the node, so they are not expressed as moments.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Recalled {
+    /// The time at which the ages were measured.
+    pub at: Moment,
+    /// The age of the flow's last commit, if it has made one.
+    pub last_commit_age: Option<Duration>,
+    /// The kind of the gap that the flow is in.
+    pub kind: GapKind,
+    /// The age of that gap, or `None` if it has ended.
+    pub gap_age: Option<Duration>,
+}
+
+impl Recalled {
+    pub(crate) fn of(gap: &Gap, clock: SinkClock) -> Recalled {
+        let age = |since: i64| Duration::from_millis((clock.sink - since).max(0) as u64);
+        let gap_age = gap.ended_at.is_none().then(|| age(gap.started_at));
+        Recalled { at: clock.node, last_commit_age: gap.last_commit_at.map(age), kind: gap.kind, gap_age }
+    }
+}
+
+/// Excerpts of what the upstream sent, with secrets removed, and the flow's tap. Most flows have neither.
+#[derive(Default)]
+struct Excerpts {
+    symptom: Option<(Symptom, Moment)>,
+    rejected: Option<String>,
+    loss: Option<(Reason, Moment)>,
+    tap: Tap,
+}
+
+/// Tracks how long a condition has been true.
+#[derive(Debug, Default)]
+pub struct ConditionTimer(AtomicU64);
+
+impl ConditionTimer {
+    /// Marks the condition as true from `since`. If it is already true, the earlier start time is kept.
+    pub fn start(&self, since: Moment) {
+        // Only the pipeline writes this value, so there is no race between the load and the store.
+        if !self.is_started() {
+            self.0.store(since.0.max(1), Ordering::Relaxed);
+        }
+    }
+
+    /// Marks the condition as false.
+    pub fn clear(&self) {
+        if self.is_started() {
+            self.0.store(0, Ordering::Relaxed);
+        }
+    }
+
+    pub(crate) fn is_started(&self) -> bool {
+        self.0.load(Ordering::Relaxed) != 0
+    }
+
+    /// Returns how long the condition has been true, or `None` if it is false.
+    pub fn elapsed(&self, now: Moment) -> Option<Duration> {
+        let since = self.0.load(Ordering::Relaxed);
+        (since != 0).then(|| now.since(Moment(since)))
+    }
+}
+
+/// The phase that a pipeline is in.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum PipelinePhase {
+    /// Claiming the fence.
+    Claiming,
+    /// Opening the source.
+    Opening,
+    /// The source is open.
+    Running,
+    /// Flushing buffered records before the pipeline exits.
+    Stopping,
+}
+
+impl Gauge {
+    /// Creates a gauge whose pipeline adds the duration of each successful write to `commit_latencies`.
+    pub fn new(commit_latencies: Option<Arc<Latencies>>) -> Gauge {
+        Gauge { commit_latencies, ..Gauge::default() }
+    }
+
+    /// Sets the current phase. Only the pipeline calls this.
+    pub fn enter(&self, phase: PipelinePhase) {
+        self.phase.store(phase as u8, Ordering::Release);
+    }
+
+    /// Returns the pipeline's current phase.
+    pub fn phase(&self) -> PipelinePhase {
+        match self.phase.load(Ordering::Acquire) {
+            0 => PipelinePhase::Claiming,
+            1 => PipelinePhase::Opening,
+            2 => PipelinePhase::Running,
+            _ => PipelinePhase::Stopping,
+        }
+    }
+
+    /// Returns the latest position that the sink has committed.
+    pub fn position(&self) -> Option<Position> {
+        self.position.lock().unwrap_or_else(PoisonError::into_inner).clone()
+    }
+
+    /// Records a position that the sink has just committed, or already held when the flow started.
+    pub fn set_position(&self, position: Position) {
+        *self.position.lock().unwrap_or_else(PoisonError::into_inner) = Some(position);
+    }
+
+    /// Returns what the gap ledger knows about the flow's earlier runs. It arrives shortly after the claim, and only if
+    /// the sink has a ledger.
+    pub fn recalled(&self) -> Option<Recalled> {
+        self.recalled.get().copied()
+    }
+
+    /// Returns the place where the value of [`Gauge::recalled`] arrives.
+    pub fn recall_slot(&self) -> &Arc<RecallSlot> {
+        &self.recalled
+    }
+
+    /// Returns the time since which the feed has been silent, or 0 if it has not been read yet.
+    pub fn silent_since(&self) -> Moment {
+        Moment(self.last_record.load(Ordering::Relaxed).max(self.reader_arrived.load(Ordering::Relaxed)))
+    }
+
+    /// Counts data that the `bytes` codec has read. It has no records, so any data counts as activity of the feed.
+    pub fn copied(&self, bytes: usize, now: Moment) {
+        self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
+        self.last_record.store(now.0, Ordering::Relaxed);
+    }
+
+    /// Clears everything that described the previous reader of a `serve` sink. The counters keep their values.
+    pub fn begin_reader(&self, now: Moment) {
+        self.reader_arrived.store(now.0, Ordering::Relaxed);
+        [&self.writing, &self.slow, &self.repeating, &self.incomplete_record]
+            .into_iter()
+            .for_each(ConditionTimer::clear);
+        self.is_out_of_order.store(false, Ordering::Relaxed);
+        *self.position.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        self.excerpts().iter_mut().for_each(|excerpts| excerpts.symptom = None);
+    }
+
+    /// Returns the problem seen in the upstream's messages since the last valid record, if any. Also returns how long
+    /// the problem has lasted.
+    pub fn symptom(&self, now: Moment) -> Option<(Symptom, Duration)> {
+        self.excerpts().as_ref()?.symptom.clone().map(|(symptom, since)| (symptom, now.since(since)))
+    }
+
+    /// Records the current problem with the upstream's messages, or that there is none. Only the pipeline calls this.
+    pub fn set_symptom(&self, now: Moment, symptom: Option<Symptom>) {
+        let mut excerpts = self.excerpts();
+        let known = &mut excerpts.get_or_insert_default().symptom;
+        let continues =
+            |new: &Symptom| known.as_ref().filter(|(old, _)| old.kind == new.kind && old.count <= new.count);
+        let since = symptom.as_ref().and_then(continues).map_or(now, |(_, since)| *since);
+        *known = symptom.map(|symptom| (symptom, since));
+    }
+
+    /// Returns the number of messages that the flow's broker is known to have, and that are not committed yet. Returns
+    /// `None` if the source is not a broker, or is not open yet.
+    pub fn lag(&self) -> Option<u64> {
+        self.lag.load(Ordering::Relaxed).checked_sub(1)
+    }
+
+    /// Sets the value of [`Gauge::lag`]. Only the pipeline calls this.
+    pub fn set_lag(&self, messages: u64) {
+        self.lag.store(messages.saturating_add(1), Ordering::Relaxed);
+    }
+
+    /// Returns the warning about the latest messages that the flow's broker has lost, if that happened recently.
+    pub fn loss(&self, now: Moment) -> Option<Reason> {
+        if !self.has_loss.load(Ordering::Relaxed) {
+            return None;
+        }
+        let (reason, at) = self.excerpts().as_ref()?.loss.clone()?;
+        (now.since(at) < LOSS_WARNING_PERIOD).then_some(reason)
+    }
+
+    pub(crate) fn set_loss(&self, now: Moment, reason: Reason) {
+        self.excerpts().get_or_insert_default().loss = Some((reason, now));
+        self.has_loss.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns the latest record that the codec rejected, with its error.
+    pub fn last_rejected(&self) -> Option<String> {
+        self.excerpts().as_ref()?.rejected.clone()
+    }
+
+    pub(crate) fn set_last_rejected(&self, quote: String) {
+        self.excerpts().get_or_insert_default().rejected = Some(quote);
+    }
+
+    /// Attaches a tap, which receives every later batch. The default tap detaches the current one.
+    pub fn set_tap(&self, tap: Tap) {
+        let mut excerpts = self.excerpts();
+        self.is_tapped.store(tap.listener().is_some(), Ordering::Relaxed);
+        excerpts.get_or_insert_default().tap = tap;
+    }
+
+    pub(crate) fn tap(&self) -> Tap {
+        if !self.is_tapped.load(Ordering::Relaxed) {
+            return Tap::default();
+        }
+        self.excerpts().as_ref().map(|excerpts| excerpts.tap.clone()).unwrap_or_default()
+    }
+
+    fn excerpts(&self) -> MutexGuard<'_, Option<Box<Excerpts>>> {
+        self.excerpts.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sets the sink that [`Gauge::blocked`] and [`Gauge::warning`] query.
+    pub fn set_sink(&self, sink: Arc<dyn SinkStatus>) {
+        // A gauge belongs to one run of a flow, which has one sink, so the sink is only ever set once.
+        let _first = self.sink.set(sink);
+    }
+
+    /// Returns the problem, if any, that currently prevents the sink from writing the flow's rows. See
+    /// [`FlowSink::blocked`](crate::sink::FlowSink::blocked).
+    pub fn blocked(&self) -> Option<Reason> {
+        self.sink.get().and_then(|sink| sink.current_blocker())
+    }
+
+    /// Returns the sink's current warning, if any. See [`FlowSink::warning`](crate::sink::FlowSink::warning).
+    pub fn warning(&self) -> Option<Reason> {
+        self.sink.get().and_then(|sink| sink.current_warning())
+    }
+}

@@ -1,0 +1,86 @@
+//! State that is kept when a flow stops, and reused if the flow restarts on the same node.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::Duration,
+};
+
+use tenure_codec::decoder::Repeats;
+use tenure_core::{
+    flow::{Spec, supervisor::MAX_BACKOFF},
+    id::FlowId,
+    moment::Moment,
+};
+
+use super::Parts;
+use crate::sink::Claimed;
+
+/// How long a stopped flow's state is kept for reuse. A flow that has not restarted by then is assumed to have been
+/// removed or moved to another node.
+const CARRY_OVER_TTL: Duration = Duration::from_secs(2 * 3600);
+
+/// Information from an HTTP source's responses that applies to its next request.
+#[derive(Clone, Debug, Default)]
+pub(super) struct NextRequest {
+    /// Minimum delay between a response and the next request.
+    pub(super) retry: Duration,
+    /// The `ETag` of the previous response. Set only if the next request repeats the previous request.
+    pub(super) etag: Option<Box<str>>,
+    /// Whether the previous response had records. If it did, a `304 Not Modified` response counts as feed activity.
+    pub(super) had_records: bool,
+}
+
+/// The state that a flow left behind when it stopped.
+#[derive(Debug)]
+pub(super) struct CarryOver {
+    pub(super) spec: Arc<Spec>,
+    pub(super) origin: u64,
+    pub(super) ended: Moment,
+    /// The expected result of the flow's next fence claim. A different result means that the sink has changed since the
+    /// flow stopped. `None` if the flow stopped before storing all the records that it had read.
+    pub(super) stored: Option<Claimed>,
+    pub(super) request: NextRequest,
+    pub(super) repeats: Option<Box<Repeats>>,
+}
+
+/// The state that is kept between a flow's stop and its restart, for all flows on a node.
+#[derive(Debug, Default)]
+pub(crate) struct CarryOvers(Mutex<HashMap<FlowId, CarryOver>>);
+
+impl CarryOvers {
+    pub(super) fn leave(&self, left: CarryOver) {
+        let mut all = self.all();
+        if all.len() == all.capacity() {
+            all.retain(|_, other| left.ended.since(other.ended) < CARRY_OVER_TTL);
+        }
+        all.insert(left.spec.id.clone(), left);
+    }
+
+    /// Checks the state saved from the flow's previous run, and discards whatever no longer matches the flow or its
+    /// sink. Returns the parameters of the source's next HTTP request, and the earliest time to send that request.
+    pub(super) fn check(&self, parts: &Parts, claimed: &Claimed) -> Option<(NextRequest, Moment)> {
+        let mut all = self.all();
+        let left = all.get_mut(&parts.spec.id)?;
+        if left.origin != parts.grant.origin || !left.spec.same_pipeline(&parts.spec) {
+            all.remove(&parts.spec.id);
+            return None;
+        }
+        if left.stored.as_ref() != Some(claimed) {
+            (left.repeats, left.request.etag) = (None, None);
+        }
+        // Cap the retry delay at `MAX_BACKOFF`. A longer wait would leave users stuck: the flow's status does not show
+        // why it is waiting, and a restart does not end the wait.
+        Some((left.request.clone(), left.ended.after(left.request.retry.min(MAX_BACKOFF))))
+    }
+
+    /// Removes the flow's entry and returns its duplicate-detection state. Call this only after the source has been
+    /// opened. Otherwise the state would be lost if opening the source failed.
+    pub(super) fn take_repeats(&self, flow: &FlowId) -> Option<Box<Repeats>> {
+        self.all().remove(flow)?.repeats
+    }
+
+    fn all(&self) -> MutexGuard<'_, HashMap<FlowId, CarryOver>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}

@@ -1,0 +1,156 @@
+//! Replays a flow's rejected records, in batches that alternate with those of the live feed.
+//!
+//! Each batch is written under the flow's fence, and deletes the records that it replays in the same transaction. The
+//! next records are read only after that commit. A holder that takes over therefore finds exactly the records that
+//! remain. The live feed is written while the next records are being read.
+
+use std::{
+    sync::{Arc, atomic::Ordering},
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use futures_util::future::BoxFuture;
+use tenure_codec::{decoder::Replayer, record::Batch};
+use tenure_core::{
+    flow::{Exit, Reason, reason::Code},
+    moment::Moment,
+    token::Token,
+};
+use tracing::{info, warn};
+
+use super::{Parts, RunningPipeline};
+use crate::sink::archive::{Archive, RejectedOrder, StoredRejected};
+
+/// Number of rejected records that one transaction replays. It is small because the live feed waits for the transaction,
+/// and a sink needs a trial insert for each row that the table rejects again.
+const REPLAY_BATCH_RECORDS: usize = 64;
+/// Delay before the rejected records are read again after an error.
+const READ_RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// A replay in progress.
+pub(super) struct RejectedReplay {
+    archive: Arc<dyn Archive>,
+    replayer: Replayer,
+    /// Records that were rejected under a higher token are not replayed.
+    through: Token,
+    step: ReplayStep,
+    has_committed: bool,
+    /// When the replay began to delay the flow's next HTTP request.
+    alone_since: Option<Moment>,
+}
+
+enum ReplayStep {
+    Reading(BoxFuture<'static, Result<Vec<StoredRejected>, Reason>>),
+    Pausing(BoxFuture<'static, ()>),
+    /// The batch is ready. The number counts its filtered records.
+    Ready(Batch, usize),
+    Writing(usize),
+}
+
+impl RejectedReplay {
+    /// Starts a replay. Call this only after the fence has been claimed.
+    pub(super) fn start(parts: &Parts, through: Token) -> Option<Box<RejectedReplay>> {
+        let Some(archive) = parts.sink.archive() else {
+            parts.gauge.is_replay_done.store(true, Ordering::Relaxed);
+            return None;
+        };
+        let (step, replayer) = (read(&*archive, parts), Replayer::new(&parts.spec));
+        Some(Box::new(RejectedReplay { archive, replayer, through, step, has_committed: false, alone_since: None }))
+    }
+
+    fn decode(&mut self, stored: Vec<StoredRejected>) -> Option<ReplayStep> {
+        let (mut batch, mut replayed, mut filtered) = (Batch::default(), Vec::new(), 0);
+        for StoredRejected { id, record, .. } in stored.into_iter().filter(|stored| stored.token <= self.through) {
+            filtered += self.replayer.replay(record, &mut batch);
+            replayed.push(id);
+            if batch.rows.len() >= REPLAY_BATCH_RECORDS {
+                break;
+            }
+        }
+        (!replayed.is_empty()).then(|| ReplayStep::Ready(Batch { replayed: replayed.into(), ..batch }, filtered))
+    }
+}
+
+fn read(archive: &dyn Archive, parts: &Parts) -> ReplayStep {
+    ReplayStep::Reading(archive.rejected(&parts.grant.flow, RejectedOrder::OldestFirst, REPLAY_BATCH_RECORDS))
+}
+
+impl RunningPipeline {
+    /// Advances the replay, and returns its next batch if that batch must be written now.
+    pub(super) fn poll_replay(&mut self, cx: &mut Context<'_>) -> Option<Batch> {
+        let (replay, parts) = (self.replay.as_mut().filter(|_| self.ending != Some(Exit::Stopped))?, &self.parts);
+        loop {
+            replay.step = match &mut replay.step {
+                ReplayStep::Reading(reading) => match reading.as_mut().poll(cx) {
+                    Poll::Pending => return None,
+                    Poll::Ready(Ok(stored)) => match replay.decode(stored) {
+                        Some(step) => step,
+                        None => {
+                            info!(flow = %parts.grant.flow, "the replay of the flow's rejected records has finished");
+                            parts.gauge.is_replay_done.store(true, Ordering::Relaxed);
+                            self.replay = None;
+                            return None;
+                        }
+                    },
+                    Poll::Ready(Err(reason)) => {
+                        warn!(flow = %parts.grant.flow, %reason, "cannot read the rejected records to replay; retrying");
+                        if self.ending.is_some() {
+                            self.replay = None;
+                            return None;
+                        }
+                        ReplayStep::Pausing(parts.world.sleep(READ_RETRY_DELAY))
+                    }
+                },
+                ReplayStep::Pausing(pause) => match pause.as_mut().poll(cx) {
+                    Poll::Pending => return None,
+                    Poll::Ready(()) => read(&*replay.archive, parts),
+                },
+                ReplayStep::Ready(..) if self.writing.is_some() => return None,
+                ReplayStep::Ready(batch, filtered) => {
+                    let batch = std::mem::take(batch);
+                    replay.step = ReplayStep::Writing(*filtered);
+                    return Some(batch);
+                }
+                ReplayStep::Writing(_) => return None,
+            };
+        }
+    }
+
+    /// Notes that a batch was committed. Returns true if it was a batch of the replay.
+    pub(super) fn replay_committed(&mut self) -> bool {
+        let Some(replay) = &mut self.replay else { return false };
+        let ReplayStep::Writing(filtered) = replay.step else { return false };
+        self.parts.gauge.filtered.fetch_add(filtered as u64, Ordering::Relaxed);
+        (replay.step, replay.has_committed) = (read(&*replay.archive, &self.parts), true);
+        true
+    }
+
+    /// Whether the pipeline keeps replaying although its source has ended.
+    ///
+    /// A stop does not wait for the replay. A feed that was delivering records reconnects after one batch, because it
+    /// might not send the missed records again. A polled feed delays its next request by at most one interval.
+    pub(super) fn waits_for_replay(&mut self) -> bool {
+        let (Some(replay), Some(exit)) = (&mut self.replay, &self.ending) else { return false };
+        let (Parts { spec, world, gauge, .. }, requests) = (&self.parts, &self.requests);
+        match exit {
+            Exit::Stopped => false,
+            Exit::Failed(reason) if reason.code != Code::SourceEnded && replay.has_committed => {
+                if !requests.as_ref().is_some_and(|requests| requests.is_complete) {
+                    return gauge.last_record.load(Ordering::Relaxed) == 0;
+                }
+                let interval = spec.source.capabilities().poll_interval;
+                let now = world.now();
+                now.since(*replay.alone_since.get_or_insert(now)) < interval.unwrap_or_default()
+            }
+            _ => true,
+        }
+    }
+
+    /// Abandons the replay's read, so that it holds no connection while the flow waits for its next HTTP request.
+    pub(super) fn pause_replay(&mut self) {
+        if let Some(replay) = &mut self.replay {
+            (replay.step, replay.alone_since) = (ReplayStep::Pausing(Box::pin(std::future::ready(()))), None);
+        }
+    }
+}

@@ -1,0 +1,84 @@
+//! Reads what a database sink keeps about its flows besides their rows: gaps and rejected records.
+
+use std::collections::BTreeMap;
+
+use futures_util::future::BoxFuture;
+use tenure_codec::record::{Rejected, RejectedId};
+use tenure_core::{
+    flow::{
+        Reason,
+        gap::{Gap, SinkTime},
+    },
+    id::FlowId,
+    token::Token,
+};
+
+use super::ledger::LedgerError;
+
+/// One read of rejected records stops after the record that brings their total size to this many bytes.
+pub const MAX_REJECTED_READ_BYTES: usize = 4 * 1024 * 1024;
+
+/// Read access to the tables `tenure_gaps` and `tenure_rejected` of one database.
+///
+/// No method changes or creates anything, or delays a flow's claims or writes. Each one has a timeout. A table that does
+/// not exist yet counts as empty.
+pub trait Archive: Send + Sync {
+    /// Reads the gaps of `flows` that are open, or that ended at most `window_ms` before the current time on the sink's
+    /// clock. If there are more than `limit`, returns those that started last.
+    ///
+    /// # Errors
+    /// Returns [`LedgerError::Unavailable`] if the table is missing or unusable, and the sink's role cannot fix that.
+    fn gaps(
+        &self,
+        flows: Vec<FlowId>,
+        window_ms: u64,
+        limit: usize,
+    ) -> BoxFuture<'static, Result<StoredGaps, LedgerError>>;
+
+    /// Reads up to `limit` rejected records of a flow, and no more than [`MAX_REJECTED_READ_BYTES`] allows.
+    fn rejected(
+        &self,
+        flow: &FlowId,
+        order: RejectedOrder,
+        limit: usize,
+    ) -> BoxFuture<'static, Result<Vec<StoredRejected>, Reason>>;
+
+    /// Counts a flow's rejected records. With `through`, counts only those with that fencing token or a lower one.
+    fn count_rejected(&self, flow: &FlowId, through: Option<Token>) -> BoxFuture<'static, Result<u64, Reason>>;
+}
+
+/// The result of [`Archive::gaps`].
+#[derive(Clone, PartialEq, Debug, Default)]
+pub struct StoredGaps {
+    /// The current time on the sink's clock.
+    pub now: SinkTime,
+    /// The gaps, ordered by flow and then by key.
+    pub gaps: Vec<Gap>,
+    /// For each flow that has any gap in the table, the time at which its oldest gap started.
+    pub recorded_since: BTreeMap<FlowId, SinkTime>,
+}
+
+/// The order in which rejected records are read.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum RejectedOrder {
+    /// The record with the lowest fencing token comes first.
+    OldestFirst,
+    /// The most recently rejected record comes first.
+    NewestFirst {
+        /// If set, only records that are older than this one are read.
+        before: Option<RejectedId>,
+    },
+}
+
+/// A row of `tenure_rejected`.
+#[derive(Clone, PartialEq, Debug)]
+pub struct StoredRejected {
+    /// The row's ID.
+    pub id: RejectedId,
+    /// The fencing token under which the record was rejected.
+    pub token: Token,
+    /// When the record was rejected.
+    pub at: SinkTime,
+    /// The record and its error.
+    pub record: Rejected,
+}

@@ -1,0 +1,53 @@
+//! Names a sink in messages before it has been opened, using only the flow document.
+
+use std::fmt;
+
+use tenure_core::flow::{
+    Reason,
+    spec::{Database, DatabaseAddress, Sink},
+};
+
+/// Describes a sink for users: its file or table, and where its address comes from. The description uses only the flow
+/// document, and never shows the value of a secret. Errors from an open sink show the actual address instead.
+#[derive(Clone, Copy, Debug)]
+pub struct SinkLabel<'s>(pub &'s Sink);
+
+impl SinkLabel<'_> {
+    /// Returns `reason` with this label prepended to its detail.
+    pub fn annotate(self, reason: &Reason) -> Reason {
+        Reason::new(reason.code, format!("{self}: {}", reason.detail))
+    }
+}
+
+impl fmt::Display for SinkLabel<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.0 {
+            Sink::Stdout(_) => f.write_str("standard output"),
+            Sink::Sqlite(sqlite) => write!(f, "sqlite {} table {}", sqlite.path, sqlite.table),
+            Sink::MongoDb(sink) => write!(f, "mongodb collection {} (url: {})", sink.collection, sink.url.origin()),
+            Sink::Http(_) => f.write_str("the receiver"),
+            Sink::Serve(_) => f.write_str("the reader"),
+            sink => match (sink.database().as_ref().map(Database::address), sink.table()) {
+                (Some(DatabaseAddress::Secret(url)), Some(table)) => {
+                    write!(f, "{} table {} (url: {})", sink.kind(), table.name, url.origin())
+                }
+                (Some(DatabaseAddress::Plain(address)), _) => f.write_str(address),
+                _ => f.write_str(sink.kind()),
+            },
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_place_is_told_from_the_document_alone() {
+        let label = |json: &str| SinkLabel(&serde_json::from_str(json).unwrap()).to_string();
+        let postgres = label(r#"{"postgres": {"url": {"env": "PG_URL"}, "table": "trades"}}"#);
+        assert_eq!(postgres, "postgres table trades (url: PG_URL)");
+        assert_eq!(label(r#"{"sqlite": {"path": "feeds.db", "table": "t"}}"#), "sqlite feeds.db table t");
+        assert_eq!(label(r#"{"stdout": {}}"#), "standard output");
+    }
+}

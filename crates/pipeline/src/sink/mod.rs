@@ -1,0 +1,229 @@
+//! The contract of a sink, which stores records durably and checks the fence as it does so.
+
+pub mod archive;
+pub mod driver;
+pub mod label;
+pub mod ledger;
+
+use std::{collections::BTreeMap, fmt, sync::Arc, time::Duration};
+
+use futures_util::future::BoxFuture;
+use tenure_codec::record::{Batch, Position};
+use tenure_core::{
+    flow::{
+        Reason, Spec,
+        spec::{Database, Secret},
+    },
+    grant::{Grant, Permit},
+    id::FlowId,
+    moment::Rng,
+    token::Token,
+};
+
+use crate::gauge::SinkStatus;
+
+/// Returns the scope of a flow's position. The scope names the flow's table and the record field that positions are
+/// read from, or the broker's topic or stream.
+///
+/// A position is meaningless for a different table or field, so the sink stores the scope next to the position. The
+/// sink keeps both after the flow is removed.
+pub fn position_scope(spec: &Spec) -> Box<str> {
+    let table = spec.sink.table().map_or("", |table| table.name);
+    if let Some(scope) = spec.source.settings().and_then(|source| source.position_scope()) {
+        return format!("{table} {scope}").into();
+    }
+    let pointer = spec.codec.position().map_or("", |position| position.pointer());
+    let session = spec.codec.position().and_then(|position| position.session()).unwrap_or_default();
+    let each = spec.codec.each().filter(|_| !pointer.is_empty()).unwrap_or_default();
+    format!("{table} {each}{session}{pointer}").trim_end().into()
+}
+
+/// Determines the type of database from the scheme of a connection string. If the secret that holds the string cannot
+/// be read, assumes PostgreSQL. The read error is then reported when the database is opened.
+pub fn database_at(url: Secret) -> Database {
+    let text = tenure_system::secret::resolve(&url).unwrap_or_default();
+    Database::at(url, &text)
+}
+
+/// Returns a randomly seeded RNG for generating commit nonces. Panics if the operating system provides no random
+/// numbers. That is not expected, because the node needs random numbers to start.
+pub fn nonce_rng() -> Rng {
+    Rng::from_seed(getrandom::u64().expect("the operating system provides random numbers"))
+}
+
+/// The result of a successful claim: the point from which the flow resumes. A flow never takes its resume position from
+/// anywhere else.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Claimed {
+    /// The sequence number of the last durable batch. The next batch has `seq + 1`.
+    pub seq: u64,
+    /// The position that was stored with the last durable batch.
+    pub position: Option<Position>,
+}
+
+/// The error for a failed claim.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum ClaimError {
+    /// The sink holds a higher fencing token, or the same token with a different holder. Nothing was changed.
+    Higher(Token),
+    /// The sink is unreachable or returned an error, and a retry may succeed. The claim may have taken effect.
+    Failed(Reason),
+}
+
+/// The result of a write.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum Written {
+    /// The batch is durable and is recorded in the fence row.
+    Committed {
+        /// The number of rows stored in the user's table.
+        rows: u64,
+        /// The number of rejected records. It includes records that were rejected before the write, and rows that the
+        /// table rejected.
+        rejected: u64,
+    },
+    /// The write was rejected because the fence has changed. No part of the batch is in the sink, or ever will be.
+    Fenced {
+        /// The token that the sink holds.
+        by: Token,
+    },
+    /// The write failed for a reason other than the batch's contents. Either the sink returned an error such as a
+    /// missing table or revoked privileges, or it did not respond before the write's deadline. The batch may still have
+    /// been stored, which the next claim will show.
+    Failed(Reason),
+}
+
+/// Opens the sinks of flows. It is implemented for the real sinks and for simulated ones.
+pub trait SinkOpener: Send + Sync {
+    /// Returns the flow's handle to its sink, without connecting yet.
+    ///
+    /// This may read files such as secrets and certificates. They are read on another thread, so that other async tasks
+    /// are not blocked. No work happens until the future is polled.
+    ///
+    /// # Errors
+    /// Fails if a secret is not set or an address cannot be parsed.
+    fn open(&self, spec: Arc<Spec>) -> BoxFuture<'static, Result<Arc<dyn FlowSink>, Reason>>;
+
+    /// Reads the fences of the given flows, with one statement per sink. The result is `None` for a flow that has no
+    /// fence row. No work happens until the future is polled.
+    fn read_fences(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, FenceTokens>;
+}
+
+/// For each flow, the fencing token stored in its sink, or the reason why it could not be read.
+pub type FenceTokens = BTreeMap<FlowId, Result<Option<Token>, Reason>>;
+
+impl<S: FlowSink> SinkStatus for S {
+    fn current_blocker(&self) -> Option<Reason> {
+        self.blocked()
+    }
+
+    fn current_warning(&self) -> Option<Reason> {
+        self.warning().or_else(|| self.ledger()?.warning())
+    }
+}
+
+/// One flow's handle to its sink. All methods may be called again after an error.
+pub trait FlowSink: SinkStatus {
+    /// Raises the fence to the grant's token and returns the point to resume from. Idempotent for the same token and
+    /// holder.
+    ///
+    /// The stored position is discarded after `restart --from-start`, which makes the grant's `origin` counter higher
+    /// than the stored one. The position is also discarded if the flow now uses a different table, or reads positions
+    /// from a different record field.
+    fn claim(&self, grant: &Grant) -> BoxFuture<'static, Result<Claimed, ClaimError>>;
+
+    /// Raises the fence to the grant's token, for a node that will not run the flow. This does not read or create the
+    /// user's table, so it succeeds even if that table is broken. Idempotent, like a claim.
+    ///
+    /// # Errors
+    /// Returns the same errors as a claim, except those about the user's table.
+    fn fence(&self, grant: &Grant) -> BoxFuture<'static, Result<(), ClaimError>>;
+
+    /// Commits a batch in one transaction with the fence and the position. `seq` is the batch's sequence number. It
+    /// must be one higher than the number from the last claim or commit. If the outcome of the commit is unknown, the
+    /// sink automatically repeats the write. The fence prevents the batch from being stored twice.
+    ///
+    /// A flow has at most one write in flight. Dropping the future does not cancel the write. To make sure that the
+    /// write is not committed later, raise the fence with a claim.
+    fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written>;
+
+    /// Returns the gap ledger of the sink's database. Only database sinks have one.
+    fn ledger(&self) -> Option<&ledger::Ledger> {
+        None
+    }
+
+    /// Returns read access to the gaps and rejected records in the sink's database. Only database sinks have it. A sink
+    /// that has it must also support [`Batch::replayed`].
+    fn archive(&self) -> Option<Arc<dyn archive::Archive>> {
+        None
+    }
+
+    /// Returns the code that runs the flow in place of the pipeline, for a sink that opens the source itself.
+    fn driver(&self) -> Option<Arc<dyn driver::FlowDriver>> {
+        None
+    }
+
+    /// Returns how long a batch grows, for a sink that stores each batch as a file. The batch is written earlier if it
+    /// reaches [`MAX_FILE_BATCH_BYTES`](tenure_core::flow::files::MAX_FILE_BATCH_BYTES), if memory is short, or in
+    /// the cases that also end a `linger`.
+    fn file_period(&self) -> Option<Duration> {
+        None
+    }
+
+    /// Tells the sink that the flow's write in flight must not wait for other flows any longer, although its batch was
+    /// marked with [`Batch::may_wait`]. Call this only after the write's future has been polled.
+    fn hurry(&self, _flow: &FlowId) {}
+
+    /// Returns how much of a write's duration, `took`, a smaller batch could have saved. The rest is time that the sink
+    /// spends for each table that the node writes to, whatever the number of rows.
+    fn time_for_rows(&self, took: Duration) -> Duration {
+        took
+    }
+
+    /// Checks, without writing, that this node could write the flow's rows. Returns `None` if this kind of sink can
+    /// only be checked by reading the fence. See [`tenure_core::fitness`].
+    fn check(&self) -> Option<BoxFuture<'static, Result<(), Reason>>> {
+        None
+    }
+
+    /// Lets the sink prepare a queued batch while the previous write is still in flight, which saves time when the
+    /// batch is written. More records may be added to the batch afterwards.
+    fn prepare(&self, _batch: &mut Batch) {}
+
+    /// Notifies the sink that the flow is stopping, so that the sink stops retrying writes. Returns true if the caller
+    /// may discard the queued records, because the next holder will read them again.
+    fn begin_stop(&self) -> bool {
+        false
+    }
+
+    /// Returns the work that the sink must do after the flow's last write, if any.
+    fn finish(&self) -> Option<BoxFuture<'static, ()>> {
+        None
+    }
+
+    /// Returns the problem, if one is known, that currently prevents the flow's rows from being written. Must not
+    /// block.
+    fn blocked(&self) -> Option<Reason> {
+        None
+    }
+
+    /// Returns a warning to show while the flow runs. For example, it may say why the sink is slow, or which guarantee
+    /// the sink cannot give. Must not block.
+    fn warning(&self) -> Option<Reason> {
+        None
+    }
+}
+
+/// The state, such as connections, that is shared by all flows whose sinks have the same address.
+pub trait Hub: Send + Sync {
+    /// Reads the fencing tokens of these flows in one statement. Flows that have no fence row are omitted.
+    fn read_fences(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, Token>, Reason>>;
+}
+
+impl fmt::Display for ClaimError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            ClaimError::Higher(token) => write!(f, "the sink holds fencing token {token}"),
+            ClaimError::Failed(reason) => write!(f, "{reason}"),
+        }
+    }
+}

@@ -1,0 +1,159 @@
+//! The contract of a source, which reads the bytes of a feed from its upstream.
+
+use std::{
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use encoding_rs::Encoding;
+use futures_util::future::BoxFuture;
+use tenure_codec::record::Position;
+use tenure_core::flow::{Reason, Spec, reason::Code, spec::Document};
+use tenure_net::download::Download;
+
+pub use self::{
+    messages::{MessageContent, MessageSource, SourceMessage},
+    secrets::SourceSecrets,
+};
+
+mod messages;
+pub mod secrets;
+
+/// Timeout for opening a source, including name resolution, handshakes and the `hello` steps.
+pub const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The text encoding that [`Source::charset`] returns.
+pub type Charset = Encoding;
+
+/// An open feed. It is polled rather than awaited, so that an idle feed needs neither a future nor a read buffer.
+pub trait Source: Send {
+    /// Passes the available data to `take`.
+    ///
+    /// `Ready(Ok)` means that more data may be available immediately. `Pending` means that the task of `cx` will be
+    /// woken when there is more. After an error the feed has ended, and the source must not be polled again. No data is
+    /// lost if the source is not polled for a while.
+    fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>>;
+
+    /// Closes the source gracefully. Returns `Ready` once the upstream has had time to react. Dropping a source instead
+    /// closes it immediately.
+    fn poll_close(&mut self, _cx: &mut Context<'_>) -> Poll<()> {
+        Poll::Ready(())
+    }
+
+    /// Returns the source's message interface, if it has one. The pipeline then uses that interface instead of
+    /// [`Source::poll_next`]. A type that wraps another source must forward this method.
+    fn messages(&mut self) -> Option<&mut dyn MessageSource> {
+        None
+    }
+
+    /// Returns how the response ended, which affects the next request. Call this after the source has ended.
+    fn ending(&self) -> Ending {
+        Ending::default()
+    }
+
+    /// Returns the text encoding that the source declared, unless it is UTF-8.
+    fn charset(&self) -> Option<&'static Encoding> {
+        None
+    }
+
+    /// Returns the secrets that the source was opened with. Upstreams may echo them in error messages.
+    fn secrets(&self) -> Option<SourceSecrets> {
+        None
+    }
+
+    /// True if the upstream expects replies or keepalives, which are sent only while the source is polled.
+    fn needs_polling(&self) -> bool {
+        false
+    }
+}
+
+/// How an HTTP response ended.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub struct Ending {
+    /// True if the response was complete. The next request can then be made without restarting the flow.
+    pub is_complete: bool,
+    /// The server reported that nothing has changed since the previous response (304).
+    pub is_unchanged: bool,
+    /// The delay that an event stream asked clients to wait before each reconnect.
+    pub retry: Option<Duration>,
+    /// The `ETag` of a complete response to a poll.
+    pub etag: Option<Box<str>>,
+}
+
+/// A piece of a feed's data.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct Chunk<'a> {
+    /// The data. Chunk boundaries are arbitrary unless `end` says otherwise.
+    pub bytes: &'a [u8],
+    /// Whether a record or the feed ends with this chunk.
+    pub end: End,
+}
+
+/// Indicates whether a chunk is the end of a record, the end of the feed, or neither.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum End {
+    /// The chunk ends at an arbitrary point, and more data may follow.
+    Open,
+    /// A record ends here even without a line break, because a message is complete or the feed ended cleanly.
+    Record,
+    /// The feed has ended, but it is unknown whether the upstream finished or was killed. The last record is accepted
+    /// only if it is certainly complete.
+    Closed,
+    /// The feed has ended in the middle of a record, and the upstream will not send that record again.
+    Broken,
+    /// The bytes are the start of a message that was too long to receive. Contains the message's full length.
+    Oversized(u64),
+    /// The bytes are the start of a message that could not be decompressed.
+    Undecodable(tenure_codec::compression::DecompressError),
+    /// The bytes are not data, but a position that arrived without a record.
+    Position,
+}
+
+/// Opens sources. Implemented by the real connectors and by the simulator.
+pub trait Opener: Send + Sync {
+    /// Checks that this node has the resources for one more flow. Called before anything is opened for the flow,
+    /// including its sink.
+    ///
+    /// # Errors
+    /// Returns the reason why the flow has to wait.
+    fn room(&self) -> Result<(), Reason> {
+        Ok(())
+    }
+
+    /// Checks that this node has the secrets, files and command that the flow's source needs. Connects to nothing.
+    fn check(&self, _spec: &Arc<Spec>) -> BoxFuture<'static, Result<(), Reason>> {
+        Box::pin(std::future::ready(Ok(())))
+    }
+
+    /// Returns the reason why opening the flow's source is delayed, such as a connection rate limit. Waiting for the
+    /// upstream's response does not count as a delay.
+    fn blocker(&self, _document: &Document) -> Option<Reason> {
+        None
+    }
+
+    /// Connects, performs any handshake, and sends the flow's `hello` with `position` filled in. The future is
+    /// short-lived, so its memory is freed once the source is open.
+    fn open(
+        &self,
+        spec: &Arc<Spec>,
+        position: Option<&Position>,
+    ) -> BoxFuture<'static, Result<Box<dyn Source>, Reason>>;
+
+    /// Like [`Opener::open`], but returns an empty feed if the resource still has the given `ETag`.
+    fn open_if_changed(
+        &self,
+        spec: &Arc<Spec>,
+        position: Option<&Position>,
+        _etag: Option<&str>,
+    ) -> BoxFuture<'static, Result<Box<dyn Source>, Reason>> {
+        self.open(spec, position)
+    }
+
+    /// Sends the request of the flow's `http` source, and returns the response with its body unparsed. This is how a
+    /// flow with the `bytes` codec opens its source.
+    fn download(&self, _spec: &Arc<Spec>) -> BoxFuture<'static, Result<Download, Reason>> {
+        let detail = "the codec bytes requires an http source";
+        Box::pin(std::future::ready(Err(Reason::new(Code::SourceFailed, detail))))
+    }
+}

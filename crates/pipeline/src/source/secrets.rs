@@ -1,0 +1,291 @@
+//! Resolves the secrets that a source uses, and redacts them from the upstream's messages.
+
+use std::{
+    sync::Arc,
+    task::{Context, Poll},
+};
+
+use base64::{
+    Engine as _, alphabet,
+    engine::{DecodePaddingMode, GeneralPurpose, GeneralPurposeConfig},
+};
+use encoding_rs::Encoding;
+use tenure_codec::record::{Rejected, tap::Redactor};
+use tenure_core::flow::{
+    Document, Reason, Spec,
+    reason::Code,
+    spec::{ProxyUrl, Secret, Text},
+};
+use tenure_net::proxy::Proxy;
+use tenure_system::{percent, secret};
+
+use super::{Chunk, Ending, MessageSource, Source};
+
+/// Minimum length at which a prefix of a secret is redacted, in bytes.
+const MIN_SECRET_PREFIX_BYTES: usize = 8;
+
+/// The values of a source's secrets at the time it was opened.
+#[derive(Clone, Default)]
+pub struct SourceSecrets(Arc<[Known]>);
+
+#[derive(Clone)]
+struct Known {
+    /// The name of the parameter or header that holds the secret.
+    name: String,
+    /// Where the value comes from, unless it is an access token or a signature.
+    place: Option<Secret>,
+    value: String,
+}
+
+impl SourceSecrets {
+    /// Resolves the secrets of a flow on this node. Files are read on a blocking thread, because that may be slow.
+    ///
+    /// # Errors
+    /// Fails if a secret is not set or cannot be read.
+    pub async fn of(spec: &Spec) -> Result<SourceSecrets, Reason> {
+        let places = spec.source_secrets();
+        let has_files = places.iter().any(|(_, place)| matches!(place, Secret::File(_)));
+        let read = || {
+            let known = |(name, place)| Ok(Known { value: secret::resolve(&place)?, name, place: Some(place) });
+            places.into_iter().map(known).collect::<Result<_, _>>().map(SourceSecrets)
+        };
+        if !has_files {
+            return read();
+        }
+        let gone = |error| Err(Reason::new(Code::SecretMissing, format!("cannot read the flow's secrets: {error}")));
+        tokio::task::spawn_blocking(read).await.unwrap_or_else(gone)
+    }
+
+    /// Returns the value of `text`, resolving it if it is a secret.
+    pub fn resolve(&self, text: &Text) -> Result<String, Reason> {
+        match text {
+            Text::Plain(text) | Text::Literal { text } => Ok(text.clone()),
+            Text::Secret(place) => self.value(place).map(str::to_owned),
+        }
+    }
+
+    /// Returns the value of one of the source's secrets. Fails if the source's `visit_secrets` does not list the secret,
+    /// because such a secret is not sealed, redacted or checked against `[flow-access]`.
+    pub fn value(&self, place: &Secret) -> Result<&str, Reason> {
+        let known = self.0.iter().find(|known| known.place.as_ref() == Some(place));
+        known.map(|known| known.value.as_str()).ok_or_else(|| {
+            let detail = format!("the source does not declare its secret {}; this is a bug in Tenure", place.origin());
+            Reason::new(Code::SourceFailed, detail)
+        })
+    }
+
+    /// Returns these secrets together with the access token or signature of the parameter `name`.
+    #[must_use]
+    pub fn with_credential(&self, name: &str, value: &str) -> SourceSecrets {
+        let is_new = self.0.iter().all(|known| known.value != value);
+        let added = is_new.then(|| Known { name: name.to_owned(), place: None, value: value.to_owned() });
+        SourceSecrets(self.0.iter().cloned().chain(added).collect())
+    }
+
+    /// Iterates over the name and the value of each secret.
+    pub fn values(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.0.iter().map(|known| (known.name.as_str(), known.value.as_str()))
+    }
+
+    /// Redacts secrets from a flow's error reason. An upstream may echo a secret in its error message, and any API user
+    /// can read the reason.
+    pub fn redact_reason(&self, reason: Reason) -> Reason {
+        Reason::new(reason.code, self.redact(reason.detail))
+    }
+
+    /// Redacts secrets from a rejected record, because the record may be an error message in which the upstream echoes
+    /// a secret. The record may also be the only copy of real data, so the host and path of a secret URL are left
+    /// intact.
+    pub(crate) fn redact_rejected(&self, rejected: &mut Rejected) {
+        let mut raw = Vec::with_capacity(rejected.raw.len());
+        for chunk in rejected.raw.utf8_chunks() {
+            raw.extend(self.without(chunk.valid().to_owned(), credentials).as_bytes());
+            raw.extend(chunk.invalid());
+        }
+        let notice = if raw == rejected.raw { "" } else { tenure_codec::record::SECRETS_HIDDEN };
+        rejected.length = rejected.length - rejected.raw.len() as u64 + raw.len() as u64;
+        rejected.raw = raw.into();
+        rejected.error = (self.redact(std::mem::take(&mut rejected.error).into()) + notice).into();
+    }
+
+    /// Returns the proxy that the flow's source names, if any.
+    pub fn proxy(&self, document: &Document) -> Result<Option<Proxy>, Reason> {
+        let Some(setting) = document.source.proxy() else { return Ok(None) };
+        let invalid = |problem| Reason::new(Code::SourceFailed, format!("the URL in `proxy` {problem}"));
+        ProxyUrl::parse(&self.resolve(setting)?).map(|url| Some(Proxy(url))).map_err(invalid)
+    }
+
+    /// Returns a function that applies [`SourceSecrets::redact`].
+    pub(crate) fn redactor(&self) -> Redactor {
+        let secrets = self.clone();
+        Arc::new(move |text| secrets.redact(text))
+    }
+
+    /// Replaces each secret in `text` with its name in braces.
+    pub fn redact(&self, text: String) -> String {
+        self.without(text, |value| [value, ""])
+    }
+
+    /// Replaces each secret in `text`. `pieces` selects the sensitive parts of a secret, such as a URL's credentials
+    /// and query. Each part is split at separators such as `/` and `&`, and the resulting strings are replaced too.
+    fn without(&self, mut text: String, pieces: fn(&str) -> [&str; 2]) -> String {
+        // Skip very short values. They are not real secrets, and would match inside ordinary words.
+        for Known { name, value, .. } in self.0.iter().filter(|known| known.value.len() >= 4) {
+            let in_json = serde_json::Value::from(value.as_str()).to_string();
+            // An upstream may echo only part of a secret, such as one segment of a URL or the `KEY` in `Bearer KEY`.
+            // The host of a proxy is left intact, so that errors can name it.
+            let pieces = if name == "proxy" { credentials(value) } else { pieces(value) };
+            let parts = pieces.into_iter().flat_map(|piece| piece.split([' ', '/', '?', '&', '=', ':', '@']));
+            let parts = parts.filter(|part| part.len() >= MIN_SECRET_PREFIX_BYTES);
+            for value in [&percent::component(value), &in_json[1..in_json.len() - 1], &xml_escaped(value), value] {
+                text = text.replace(value, &format!("{{{name}}}"));
+            }
+            for part in parts {
+                text = without_prefixes(&text, part, &format!("{{{name}}}"));
+            }
+            text = without_base64(&text, value, &format!("{{{name}}}"));
+        }
+        text
+    }
+
+    /// Wraps a source so that secrets are also redacted from its errors.
+    pub fn guard(self, source: Box<dyn Source>) -> Box<dyn Source> {
+        if self.0.is_empty() { source } else { Box::new(Guarded { source, secrets: self }) }
+    }
+}
+
+/// Escapes `text` for use in XML.
+pub fn xml_escaped(text: &str) -> String {
+    let entities = [('&', "&amp;"), ('<', "&lt;"), ('>', "&gt;"), ('"', "&quot;"), ('\'', "&apos;")];
+    entities.into_iter().fold(text.to_owned(), |text, (character, entity)| text.replace(character, entity))
+}
+
+/// Returns the sensitive parts of a secret. For a URL, these are the credentials and the query string. For any other
+/// secret, the entire value is sensitive.
+fn credentials(secret: &str) -> [&str; 2] {
+    let Some((_, rest)) = secret.split_once("://") else { return [secret, ""] };
+    [rest.split_once('@').map_or("", |(login, _)| login), rest.split_once('?').map_or("", |(_, query)| query)]
+}
+
+/// Replaces the secret, and any prefix of it that is long enough to be sensitive. Prefixes matter because long
+/// responses are truncated before they are redacted.
+fn without_prefixes(mut text: &str, secret: &str, by: &str) -> String {
+    let mut clean = String::new();
+    while let Some(at) = text.find(&secret[..secret.ceil_char_boundary(MIN_SECRET_PREFIX_BYTES)]) {
+        let same = text[at..].chars().zip(secret.chars()).take_while(|(one, other)| one == other);
+        clean.extend([&text[..at], by]);
+        text = &text[at + same.map(|(one, _)| one.len_utf8()).sum::<usize>()..];
+    }
+    clean + text
+}
+
+/// Replaces Base64 text that contains the encoded secret or the start of it. A basic authorization header is one
+/// example.
+fn without_base64(text: &str, secret: &str, by: &str) -> String {
+    const LENIENT: GeneralPurpose = GeneralPurpose::new(
+        &alphabet::STANDARD,
+        GeneralPurposeConfig::new()
+            .with_decode_allow_trailing_bits(true)
+            .with_decode_padding_mode(DecodePaddingMode::RequireNone),
+    );
+    // Search only for the last long segment of the secret. Earlier segments, such as a URL's scheme or the word
+    // `Bearer`, are not sensitive.
+    let key =
+        secret.rsplit([' ', '/', '=']).find(|part| part.len() >= MIN_SECRET_PREFIX_BYTES).unwrap_or(secret).as_bytes();
+    let key = &key[..key.len().min(MIN_SECRET_PREFIX_BYTES)];
+    let holds_secret = |run: &str| {
+        // Base64 is decoded in groups of four characters. Try all four starting offsets, because unrelated letters may
+        // precede the encoded text.
+        (0..4).filter_map(|skipped| run.get(skipped..)).any(|run| {
+            let decoded = LENIENT.decode(&run[..run.len() - usize::from(run.len() % 4 == 1)]);
+            decoded.is_ok_and(|decoded| memchr::memmem::find(&decoded, key).is_some())
+        })
+    };
+    let is_other = |c: char| !c.is_ascii_alphanumeric() && c != '+' && c != '/';
+    let mut clean = String::with_capacity(text.len());
+    for piece in text.split_inclusive(is_other) {
+        let run = piece.trim_end_matches(is_other);
+        let is_secret = run.len() * 3 >= key.len() * 4 && holds_secret(run);
+        clean.extend([if is_secret { by } else { run }, &piece[run.len()..]]);
+    }
+    clean
+}
+
+/// Wraps a source and redacts secrets from its errors.
+struct Guarded {
+    source: Box<dyn Source>,
+    secrets: SourceSecrets,
+}
+
+impl Source for Guarded {
+    fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>> {
+        self.source.poll_next(cx, take).map_err(|reason| self.secrets.redact_reason(reason))
+    }
+
+    fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.source.poll_close(cx)
+    }
+
+    fn messages(&mut self) -> Option<&mut dyn MessageSource> {
+        self.source.messages()
+    }
+
+    fn ending(&self) -> Ending {
+        self.source.ending()
+    }
+
+    fn charset(&self) -> Option<&'static Encoding> {
+        self.source.charset()
+    }
+
+    fn secrets(&self) -> Option<SourceSecrets> {
+        Some(self.secrets.clone())
+    }
+
+    fn needs_polling(&self) -> bool {
+        self.source.needs_polling()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_secret_that_the_source_does_not_declare_is_an_error() {
+        let reason = SourceSecrets::default().resolve(&Text::Secret(Secret::Env("KEY".to_owned()))).unwrap_err();
+        assert!(reason.detail.contains("does not declare its secret KEY"), "{reason}");
+    }
+
+    #[test]
+    fn a_part_of_a_secret_is_hidden_too() {
+        let value = "wss://h/v1?token=0123456789abcdef";
+        let secrets = SourceSecrets::default().with_credential("url", value);
+        let redacted = secrets.redact("no /v1?token=0123456789abcdef, no 0123456789a..".to_owned());
+        assert_eq!(redacted, "no /v1?token={url}, no {url}..");
+    }
+
+    #[test]
+    fn a_password_is_hidden_in_base64_and_in_rejected_records() {
+        let value = "hunter2-secret";
+        let secrets = SourceSecrets::default().with_credential("pw", value);
+        for user in ["a", "ab", "abc"] {
+            let header = base64::prelude::BASE64_STANDARD.encode(format!("{user}:hunter2-secret"));
+            let redacted = secrets.redact(format!("401 (bad header: Basic {header})"));
+            assert_eq!(redacted.replace('=', ""), "401 (bad header: Basic {pw})");
+        }
+        let mut rejected = Rejected::new("not JSON", b"ERR \xff bad login: AUTH hunter2-secret");
+        secrets.redact_rejected(&mut rejected);
+        let error = "not JSON; secrets are hidden in the stored record";
+        assert_eq!(rejected, Rejected::new(error, b"ERR \xff bad login: AUTH {pw}"));
+    }
+
+    #[test]
+    fn a_rejected_record_keeps_the_words_of_a_secret_url() {
+        let value = "https://api.example.com/v1/instruments?key=k3y-0123456789";
+        let secrets = SourceSecrets::default().with_credential("u", value);
+        let mut rejected = Rejected::new("x", b"instruments of api.example.com, k3y-0123456789");
+        secrets.redact_rejected(&mut rejected);
+        assert_eq!(&*rejected.raw, b"instruments of api.example.com, {u}");
+    }
+}

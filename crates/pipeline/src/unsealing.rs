@@ -1,0 +1,110 @@
+//! Decrypts sealed secrets as late as possible, when a source or sink is opened. Pipelines and status reports never
+//! hold the plaintext.
+
+use std::sync::Arc;
+
+use futures_util::future::BoxFuture;
+use tenure_codec::record::Position;
+use tenure_core::{
+    flow::{
+        Document, Reason, Spec,
+        spec::{HasSecrets, Secret},
+    },
+    id::FlowId,
+};
+use tenure_net::download::Download;
+use tenure_system::{keyring, keyring::KeySource};
+
+use crate::{
+    sink::{FenceTokens, FlowSink, SinkOpener},
+    source::{Opener, Source},
+};
+
+/// Wraps a source or sink opener, and decrypts each flow's sealed secrets before passing the flow to that opener.
+pub struct Unsealing<T> {
+    inner: Arc<T>,
+    keys: Arc<dyn KeySource>,
+}
+
+impl<T> Unsealing<T> {
+    /// Wraps `inner`, using `keys` to decrypt secrets.
+    pub fn wrap(inner: T, keys: Arc<dyn KeySource>) -> Arc<Unsealing<T>> {
+        Arc::new(Unsealing { inner: Arc::new(inner), keys })
+    }
+}
+
+async fn opened(spec: Arc<Spec>, keys: &dyn KeySource) -> Result<Arc<Spec>, Reason> {
+    if !spec.has_secret(Secret::is_sealed) {
+        return Ok(spec);
+    }
+    Box::pin(keyring::opened(Spec::clone(&spec), keys)).await.map(Arc::new)
+}
+
+/// Decrypts the flow's secrets, but only if its sink uses a sealed secret. Raising the fence to stop a flow needs only
+/// the sink, so it should not fail just because the node cannot decrypt the source's secrets.
+async fn with_open_sink(spec: Arc<Spec>, keys: &dyn KeySource) -> Result<Arc<Spec>, Reason> {
+    if spec.sink.has_secret(Secret::is_sealed) { opened(spec, keys).await } else { Ok(spec) }
+}
+
+impl<T: Opener + 'static> Opener for Unsealing<T> {
+    fn room(&self) -> Result<(), Reason> {
+        self.inner.room()
+    }
+
+    fn check(&self, spec: &Arc<Spec>) -> BoxFuture<'static, Result<(), Reason>> {
+        let (inner, keys, spec) = (self.inner.clone(), self.keys.clone(), spec.clone());
+        Box::pin(async move { inner.check(&opened(spec, &*keys).await?).await })
+    }
+
+    fn blocker(&self, document: &Document) -> Option<Reason> {
+        self.inner.blocker(document)
+    }
+
+    fn open(
+        &self,
+        spec: &Arc<Spec>,
+        position: Option<&Position>,
+    ) -> BoxFuture<'static, Result<Box<dyn Source>, Reason>> {
+        self.open_if_changed(spec, position, None)
+    }
+
+    fn open_if_changed(
+        &self,
+        spec: &Arc<Spec>,
+        position: Option<&Position>,
+        etag: Option<&str>,
+    ) -> BoxFuture<'static, Result<Box<dyn Source>, Reason>> {
+        let (inner, keys, spec, position) = (self.inner.clone(), self.keys.clone(), spec.clone(), position.cloned());
+        let etag = etag.map(str::to_owned);
+        Box::pin(async move {
+            inner.open_if_changed(&opened(spec, &*keys).await?, position.as_ref(), etag.as_deref()).await
+        })
+    }
+
+    fn download(&self, spec: &Arc<Spec>) -> BoxFuture<'static, Result<Download, Reason>> {
+        let (inner, keys, spec) = (self.inner.clone(), self.keys.clone(), spec.clone());
+        Box::pin(async move { inner.download(&opened(spec, &*keys).await?).await })
+    }
+}
+
+impl<T: SinkOpener + 'static> SinkOpener for Unsealing<T> {
+    fn open(&self, spec: Arc<Spec>) -> BoxFuture<'static, Result<Arc<dyn FlowSink>, Reason>> {
+        let (inner, keys) = (self.inner.clone(), self.keys.clone());
+        Box::pin(async move { inner.open(with_open_sink(spec, &*keys).await?).await })
+    }
+
+    fn read_fences(&self, flows: Vec<(FlowId, Arc<Spec>)>) -> BoxFuture<'static, FenceTokens> {
+        let (inner, keys) = (self.inner.clone(), self.keys.clone());
+        Box::pin(async move {
+            let (mut open, mut fences) = (Vec::new(), FenceTokens::new());
+            for (flow, spec) in flows {
+                match with_open_sink(spec, &*keys).await {
+                    Ok(spec) => open.push((flow, spec)),
+                    Err(reason) => drop(fences.insert(flow, Err(reason))),
+                }
+            }
+            fences.extend(inner.read_fences(open).await);
+            fences
+        })
+    }
+}

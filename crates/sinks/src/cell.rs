@@ -1,0 +1,67 @@
+//! Reads the value of a cell, so that all sinks with typed columns accept the same spellings.
+
+use std::fmt::Display;
+
+use tenure_codec::record::{Cell, text::json};
+
+/// Returns the error for a cell that is not the `expected` kind of value.
+pub(crate) fn is_not(cell: Cell<'_>, expected: &dyn Display) -> String {
+    let remedy = if is_empty(cell) { "; set `empty_as_null: true` in the sink to store NULL instead" } else { "" };
+    format!("{} is not {expected}{remedy}", shown(cell))
+}
+
+/// Returns whether the cell is a string that is empty or only whitespace.
+pub(crate) fn is_empty(cell: Cell<'_>) -> bool {
+    matches!(cell, Cell::Text(text) if text.trim_ascii().is_empty())
+}
+
+/// Formats the start of a cell for an error message.
+pub(crate) fn shown(cell: Cell<'_>) -> String {
+    let all = json(cell);
+    match all.char_indices().nth(60) {
+        Some((end, _)) => format!("{}...", &all[..end]),
+        None => all.into(),
+    }
+}
+
+pub(crate) fn trimmed_text(cell: Cell<'_>) -> Option<&str> {
+    if let Cell::Text(text) = cell { Some(text.trim()) } else { None }
+}
+
+/// Returns the cell's text if it could be a number.
+pub(crate) fn digits(cell: Cell<'_>) -> Option<&str> {
+    match cell {
+        Cell::Number(text) => Some(text),
+        Cell::Text(text) => Some(text.trim()),
+        Cell::Null | Cell::Bool(_) | Cell::Json(_) => None,
+    }
+}
+
+pub(crate) fn float(cell: Cell<'_>) -> Option<f64> {
+    digits(cell).and_then(double)
+}
+
+pub(crate) fn boolean(cell: Cell<'_>) -> Option<bool> {
+    if let Cell::Bool(b) = cell {
+        return Some(b);
+    }
+    match digits(cell)?.to_ascii_lowercase().as_str() {
+        "true" | "tru" | "tr" | "t" | "yes" | "ye" | "y" | "on" | "1" => Some(true),
+        "false" | "fals" | "fal" | "fa" | "f" | "no" | "n" | "off" | "of" | "0" => Some(false),
+        _ => None,
+    }
+}
+
+/// Parses a `double precision` value. A number that is out of range is rejected, as in PostgreSQL. (Rust's parser would
+/// return infinity or zero.) Infinity is accepted only if it is spelled out.
+pub(crate) fn double(text: &str) -> Option<f64> {
+    let number: f64 = text.parse().ok()?;
+    if number.is_normal() {
+        return Some(number);
+    }
+    let mantissa = text.split(['e', 'E']).next().unwrap_or_default();
+    let is_word = !text.contains(|c: char| c.is_ascii_digit());
+    let is_zero = !mantissa.contains(|c: char| matches!(c, '1'..='9'));
+    let kept = if number == 0.0 { is_zero } else { number.is_finite() || is_word };
+    kept.then_some(number)
+}

@@ -1,0 +1,207 @@
+//! Reads numbers and times for the sinks that must check every value themselves.
+
+use tenure_codec::{
+    dates,
+    dates::Reading,
+    record::Cell,
+    timestamp::{DAY_MICROS, EPOCH_DAYS, timestamp},
+};
+use time::{OffsetDateTime, format_description::well_known::Rfc2822};
+
+use crate::cell::{digits, is_not, shown, trimmed_text};
+
+/// A decimal number of any size.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ExactNumber<'t> {
+    pub(crate) is_negative: bool,
+    /// The text from the first non-zero digit to the last one, which may include the decimal point.
+    significant: &'t str,
+    /// The power of ten of the last significant digit.
+    pub(crate) exponent: i64,
+    /// The number of significant digits. It is 0 for zero.
+    pub(crate) length: i64,
+}
+
+impl<'t> ExactNumber<'t> {
+    pub(crate) fn parse(text: &'t str) -> Option<ExactNumber<'t>> {
+        let unsigned = text.strip_prefix(['-', '+']).unwrap_or(text);
+        let (mut point, mut span, mut end, mut power) = (None, None, unsigned.len(), 0);
+        for (at, byte) in unsigned.bytes().enumerate() {
+            match byte {
+                b'0' => (),
+                b'1'..=b'9' => span = Some((span.map_or(at, |(first, _)| first), at)),
+                b'.' if point.is_none() => point = Some(at),
+                b'e' | b'E' => {
+                    (end, power) = (at, unsigned[at + 1..].parse::<i32>().ok()?);
+                    break;
+                }
+                _ => return None,
+            }
+        }
+        let Some((first, last)) = span else {
+            let zero = ExactNumber { is_negative: false, significant: "", exponent: 0, length: 0 };
+            return (end > usize::from(point.is_some())).then_some(zero);
+        };
+        let point = point.unwrap_or(end);
+        Some(ExactNumber {
+            is_negative: text.starts_with('-'),
+            significant: &unsigned[first..=last],
+            exponent: i64::from(power) + point as i64 - last as i64 - i64::from(last < point),
+            length: (last + 1 - first) as i64 - i64::from((first..last).contains(&point)),
+        })
+    }
+
+    /// Reads a number that has at most `scale` decimal places, and at most `precision` digits with all of those places.
+    pub(crate) fn fitting(cell: Cell<'t>, precision: u8, scale: u8) -> Result<ExactNumber<'t>, String> {
+        let number = digits(cell).and_then(ExactNumber::parse).ok_or_else(|| is_not(cell, &"a number"))?;
+        let whole = i64::from(precision) - i64::from(scale);
+        if number.exponent < -i64::from(scale) {
+            Err(format!("{} would be rounded to {scale} decimal places", shown(cell)))
+        } else if number.length + number.exponent > whole {
+            Err(format!("{} has more than {whole} digits before the decimal point", shown(cell)))
+        } else {
+            Ok(number)
+        }
+    }
+
+    /// Returns the significant digits in ASCII.
+    pub(crate) fn digits(self) -> impl Iterator<Item = u8> {
+        self.significant.bytes().filter(|byte| *byte != b'.')
+    }
+
+    /// Returns the number multiplied by 10 to the power of `scale`, if that is an integer of at most 38 digits.
+    pub(crate) fn scaled(self, scale: u8) -> Option<i128> {
+        let zeros =
+            u32::try_from(self.exponent + i64::from(scale)).ok().filter(|it| self.length + i64::from(*it) <= 38)?;
+        let size = self.digits().fold(0, |sum, digit| sum * 10 + i128::from(digit - b'0')) * 10_i128.pow(zeros);
+        Some(if self.is_negative { -size } else { size })
+    }
+}
+
+impl PartialEq for ExactNumber<'_> {
+    fn eq(&self, other: &Self) -> bool {
+        (self.is_negative, self.exponent) == (other.is_negative, other.exponent) && self.digits().eq(other.digits())
+    }
+}
+
+/// Reads an integer from `min` to `max`, which may be written as `3.0` or `1e3`.
+#[inline(always)]
+pub(crate) fn integer(cell: Cell<'_>, min: i128, max: i128) -> Result<i128, String> {
+    let parse = |text: &str| text.parse::<i64>().ok().map(i128::from).or_else(|| ExactNumber::parse(text)?.scaled(0));
+    let number = digits(cell).and_then(parse).filter(|number| (min..=max).contains(number));
+    number.ok_or_else(|| is_not(cell, &format_args!("an integer from {min} to {max}")))
+}
+
+/// Reads a number as [`ExactNumber::fitting`] does, and multiplies it by 10 to the power of `scale`. `precision` must
+/// be at most 38.
+#[cfg(any(test, feature = "s3"))]
+#[inline]
+pub(crate) fn decimal_units(cell: Cell<'_>, precision: u8, scale: u8) -> Result<i128, String> {
+    match digits(cell).and_then(|text| plain_units(text, precision, scale)) {
+        Some(units) => Ok(units.into()),
+        None => Ok(ExactNumber::fitting(cell, precision, scale)?.scaled(scale).expect("at most 38 digits")),
+    }
+}
+
+/// The fast path of [`decimal_units`], for a short number without an exponent or surplus zeros.
+#[cfg(any(test, feature = "s3"))]
+#[inline]
+fn plain_units(text: &str, precision: u8, scale: u8) -> Option<i64> {
+    let unsigned = Some(text.strip_prefix('-').unwrap_or(text)).filter(|it| it.len() <= i64::MAX.ilog10() as usize)?;
+    let (mut size, mut whole) = (0_i64, unsigned.len());
+    for (at, byte) in unsigned.bytes().enumerate() {
+        match byte {
+            b'0'..=b'9' => size = size * 10 + i64::from(byte - b'0'),
+            b'.' if at < whole => whole = at,
+            _ => return None,
+        }
+    }
+    let zeros = usize::from(scale).checked_sub(unsigned.len().saturating_sub(whole + 1))?;
+    let size = size.checked_mul(10_i64.checked_pow(zeros as u32)?)?;
+    let fits = whole > 0 && whole + usize::from(scale) <= usize::from(precision);
+    fits.then_some(if unsigned.len() < text.len() { -size } else { size })
+}
+
+/// Returns the text that a column of a string type stores for the cell.
+pub(crate) fn text(cell: Cell<'_>) -> &str {
+    match cell {
+        Cell::Text(text) | Cell::Number(text) | Cell::Json(text) => text,
+        Cell::Bool(true) => "true",
+        Cell::Bool(false) => "false",
+        Cell::Null => "",
+    }
+}
+
+/// Reads a time as microseconds since 2000. `zoned` has the same meaning as for [`timestamp`].
+pub(crate) fn instant(cell: Cell<'_>, zoned: bool) -> Result<i64, String> {
+    let expected = "a time such as 2026-01-31T12:00:00Z; for another notation, set the column's `format` or `epoch`";
+    let text = trimmed_text(cell).ok_or_else(|| is_not(cell, &expected))?;
+    let iso = |text: &str| {
+        let text = text.strip_suffix("UTC").or_else(|| text.strip_suffix("GMT")).unwrap_or(text);
+        timestamp(text, zoned).filter(|micros| ![i64::MIN, i64::MAX].contains(micros))
+    };
+    if let Some(micros) = iso(text) {
+        return Ok(micros);
+    }
+    let micros = match (dates::read(text, None), OffsetDateTime::parse(text, &Rfc2822)) {
+        (_, Ok(time)) => {
+            let offset = if zoned { 0 } else { time.offset().whole_seconds() };
+            Some((time.unix_timestamp() + i64::from(offset)) * 1_000_000 - EPOCH_DAYS * DAY_MICROS)
+        }
+        (Some(Reading::Iso(text)), _) => iso(&text),
+        (Some(Reading::Ambiguous), _) => {
+            return Err(format!("{} is ambiguous; set the column's `date_order` to dmy or mdy", shown(cell)));
+        }
+        (Some(Reading::Impossible) | None, _) => iso(&text.replacen('/', "-", 2)),
+    };
+    micros.ok_or_else(|| is_not(cell, &expected))
+}
+
+/// Reads a date as days since 2000. A time of day other than midnight is an error, because it would be lost.
+pub(crate) fn day(cell: Cell<'_>) -> Result<i64, String> {
+    match instant(cell, false)? {
+        micros if micros % DAY_MICROS == 0 && second_places(text(cell)) == 0 => Ok(micros / DAY_MICROS),
+        _ => Err(format!("{} has a time of day, which a date column would drop", shown(cell))),
+    }
+}
+
+/// Counts the decimal places of the seconds in a time, without trailing zeros.
+pub(crate) fn second_places(time: &str) -> usize {
+    let fraction = time.bytes().skip_while(|byte| *byte != b':').skip_while(|byte| !b".,".contains(byte)).skip(1);
+    (1..).zip(fraction.take_while(u8::is_ascii_digit)).filter(|(_, digit)| *digit != b'0').last().map_or(0, |it| it.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn only_decimal_numbers_are_parsed() {
+        for text in ["", "-", ".", "e5", "1e", "1.2.3", "--1", "0x10", "NaN", "1,5", "1e99999999999", "1e1;"] {
+            assert_eq!(ExactNumber::parse(text), None, "{text}");
+        }
+    }
+
+    proptest! {
+        #[test]
+        fn the_fast_path_for_decimals_changes_no_result(
+            text in r"-?[0-9]{0,11}\.?[0-9]{0,9}[.e-]?", whole in 0..19_u8, scale in 0..20_u8,
+        ) {
+            let (cell, precision) = (Cell::Number(&text), whole + scale);
+            let expected = ExactNumber::fitting(cell, precision, scale).map(|number| number.scaled(scale).unwrap());
+            prop_assert_eq!(decimal_units(cell, precision, scale), expected);
+        }
+
+        #[test]
+        fn a_number_has_the_value_of_its_text(text in r"[-+]?([0-9]{1,4}(\.[0-9]{0,4})?|\.[0-9]{1,4})([eE][-+]?[0-2])?") {
+            let millionths = (text.parse::<f64>().unwrap() * 1e6).round() as i128;
+            let number = ExactNumber::parse(&text).unwrap();
+            prop_assert_eq!(number.scaled(6), Some(millionths));
+            prop_assert_eq!(number.length, number.digits().count() as i64);
+            let fits = millionths % 10_000 == 0 && millionths.abs() < 100_000_000;
+            prop_assert_eq!(ExactNumber::fitting(Cell::Number(&text), 4, 2).is_ok(), fits);
+        }
+    }
+}

@@ -1,0 +1,23 @@
+//! The sinks, which store records and check the fence as they do so. [`registry`] opens the sink that a flow names.
+
+mod blocking;
+pub mod built;
+mod cell;
+#[cfg(any(feature = "mysql", feature = "s3"))]
+mod exact;
+mod http;
+#[cfg(feature = "mongodb")]
+pub mod mongodb;
+#[cfg(feature = "mysql")]
+pub mod mysql;
+pub mod optional;
+pub mod postgres;
+pub mod registry;
+mod rejected;
+mod rejected_file;
+mod rejections;
+#[cfg(feature = "s3")]
+pub mod s3;
+pub mod serve;
+pub mod sqlite;
+pub mod stdout;

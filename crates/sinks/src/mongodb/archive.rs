@@ -1,0 +1,166 @@
+//! Reads gaps and rejected records, outside the writer's MongoDB session.
+//!
+//! Rejected records are ordered by fencing token and batch. Their IDs alone would not do, because each node generates
+//! them from its own clock.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use futures_util::{TryStreamExt as _, future::BoxFuture};
+use mongodb::{
+    Collection,
+    bson::{Bson, Document, doc, oid::ObjectId},
+    error::Error,
+    options::ReadConcern,
+};
+use tenure_codec::record::{Rejected, RejectedId};
+use tenure_core::{
+    flow::{Reason, reason::Code},
+    id::FlowId,
+    token::Token,
+};
+use tenure_pipeline::sink::{
+    archive::{Archive, MAX_REJECTED_READ_BYTES, RejectedOrder, StoredGaps, StoredRejected},
+    ledger::LedgerError,
+};
+
+use super::{
+    fields::{number, sorted_by, token, token_fields},
+    gaps::{self, COMMAND_TIMEOUT},
+    rejected::{REJECTED, TOKEN_ORDER},
+    shared::Shared,
+};
+
+/// Read access to Tenure's collections in one database.
+pub(super) struct MongoDbArchive(pub(super) Arc<Shared>);
+
+impl MongoDbArchive {
+    fn read_rejected<T: 'static, F: Future<Output = Result<T, Error>> + Send + 'static>(
+        &self,
+        read: impl FnOnce(Collection<Document>) -> F + Send + 'static,
+    ) -> BoxFuture<'static, Result<T, Reason>> {
+        let shared = Arc::clone(&self.0);
+        Box::pin(async move {
+            let client = &shared.connected().await?.client;
+            let result = shared.in_time(client, read(client.database.collection(REJECTED))).await?;
+            result.map_err(|error| client.error_reason(&error))
+        })
+    }
+}
+
+impl Archive for MongoDbArchive {
+    fn gaps(
+        &self,
+        flows: Vec<FlowId>,
+        window_ms: u64,
+        limit: usize,
+    ) -> BoxFuture<'static, Result<StoredGaps, LedgerError>> {
+        let shared = Arc::clone(&self.0);
+        Box::pin(async move {
+            let client = &shared.connected().await.map_err(LedgerError::Failed)?.client;
+            let stored = shared.in_time(client, gaps::recent(&client.database, &flows, window_ms, limit)).await;
+            stored.map_err(LedgerError::Failed)?.map_err(|error| gaps::ledger_error(client, &error))
+        })
+    }
+
+    fn rejected(
+        &self,
+        flow: &FlowId,
+        order: RejectedOrder,
+        limit: usize,
+    ) -> BoxFuture<'static, Result<Vec<StoredRejected>, Reason>> {
+        let (before, direction) = match order {
+            RejectedOrder::OldestFirst => (None, 1),
+            RejectedOrder::NewestFirst { before: None } => (None, -1),
+            RejectedOrder::NewestFirst { before: Some(RejectedId(id)) } => match ObjectId::parse_str(&*id) {
+                Ok(id) => (Some(id), -1),
+                Err(_) => {
+                    let detail = format!(
+                        "{id:?} is not the ID of a rejected record; an ID in MongoDB has 24 hexadecimal digits"
+                    );
+                    return Box::pin(std::future::ready(Err(Reason::new(Code::SinkRefuses, detail))));
+                }
+            },
+        };
+        let mut filter = doc! { "flow": flow.as_str() };
+        self.read_rejected(move |collection| async move {
+            if let Some(before) = before {
+                filter.extend(older_than(&collection, before).await?);
+            }
+            page(&collection, filter, direction, limit).await
+        })
+    }
+
+    fn count_rejected(&self, flow: &FlowId, through: Option<Token>) -> BoxFuture<'static, Result<u64, Reason>> {
+        let mut filter = doc! { "flow": flow.as_str() };
+        filter.extend(through.into_iter().flat_map(|through| below(&token_fields(through), "$lte")));
+        self.read_rejected(move |collection| async move {
+            collection.count_documents(filter).max_time(COMMAND_TIMEOUT).await
+        })
+    }
+}
+
+async fn page(
+    collection: &Collection<Document>,
+    filter: Document,
+    direction: i32,
+    limit: usize,
+) -> Result<Vec<StoredRejected>, Error> {
+    let (mut records, mut bytes) = (Vec::new(), 0);
+    // For MongoDB, a limit of 0 means no limit.
+    if limit == 0 {
+        return Ok(records);
+    }
+    // Just after an election, a majority read can be older than the last commit. A replay would then see records that
+    // it has already deleted, and would store them twice.
+    let query = collection.find(filter).read_concern(ReadConcern::local()).sort(sorted_by(&TOKEN_ORDER, direction));
+    let mut found = query.limit(limit.min(i32::MAX as usize) as i64).max_time(COMMAND_TIMEOUT).await?;
+    while bytes < MAX_REJECTED_READ_BYTES
+        && let Some(document) = found.try_next().await?
+    {
+        let stored = parsed(&document).ok_or_else(|| {
+            let id = document.get("_id").unwrap_or(&Bson::Null);
+            Error::custom(format!("the document {id} in {REJECTED} is not a rejected record; correct or delete it"))
+        })?;
+        bytes += stored.record.raw.len() + stored.record.error.len();
+        records.push(stored);
+    }
+    Ok(records)
+}
+
+/// Returns the filter for the records that precede the record `id`. If that record has been deleted, only the IDs can
+/// be compared.
+async fn older_than(collection: &Collection<Document>, id: ObjectId) -> Result<Document, Error> {
+    let query = collection.find_one(doc! { "_id": id }).projection(sorted_by(&TOKEN_ORDER, 1));
+    let found = query.max_time(COMMAND_TIMEOUT).await?.unwrap_or_else(|| doc! { "_id": id });
+    let field = |name: &&str| Some(((*name).to_owned(), found.get(name)?.clone()));
+    Ok(below(&TOKEN_ORDER[1..].iter().filter_map(field).collect(), "$lt"))
+}
+
+/// Returns the filter for the documents that sort before `limit`, when its fields are compared in order. The last field
+/// is compared with the operator `last`.
+fn below(limit: &Document, last: &str) -> Document {
+    let (mut equal, mut cases) = (Document::new(), Vec::new());
+    for (name, value) in limit {
+        let operator = if cases.len() + 1 == limit.len() { last } else { "$lt" };
+        let mut case = equal.clone();
+        case.insert(name, doc! { operator: value });
+        cases.push(case);
+        equal.insert(name, doc! { "$eq": value });
+    }
+    doc! { "$or": cases }
+}
+
+fn parsed(document: &Document) -> Option<StoredRejected> {
+    let raw = match document.get("raw")? {
+        Bson::String(text) => Bytes::copy_from_slice(text.as_bytes()),
+        Bson::Binary(binary) => Bytes::copy_from_slice(&binary.bytes),
+        _ => return None,
+    };
+    Some(StoredRejected {
+        id: RejectedId(document.get_object_id("_id").ok()?.to_hex().into()),
+        token: token(document)?,
+        at: document.get_datetime("at").map_or(0, |at| at.timestamp_millis()),
+        record: Rejected { error: document.get_str("error").ok()?.into(), raw, length: number(document, "length")? },
+    })
+}

@@ -1,0 +1,136 @@
+//! One flow's batch, encoded as BSON documents. Encoding happens in the flow's own task, so the sink's writer only has
+//! to send the documents.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use mongodb::bson::{RawBson, RawDocumentBuf, rawdoc};
+use tenure_codec::record::{Batch, Cell, Row};
+use tenure_core::flow::spec::{FieldType, MongoDbSink, OnConflict};
+use tenure_pipeline::committer::{Payload, RejectedRow, Target};
+
+use super::{
+    collections::UniqueKey,
+    conflict::{ConflictRule, DocumentWrite},
+    value::{key, value},
+};
+
+/// Maximum size of a document in bytes: MongoDB's limit minus the size of the `_id` that it adds.
+const MAX_DOCUMENT_BYTES: usize = 16 * 1024 * 1024 - 17;
+
+/// A flow's target collection, and the mapping from its rows to documents.
+pub(super) struct Shape {
+    pub(super) collection: Target,
+    pub(super) about: Box<str>,
+    /// The names of the mapped fields. If empty, the entire record becomes the document.
+    pub(super) fields: Vec<Box<str>>,
+    types: Vec<Option<FieldType>>,
+    pub(super) on_conflict: Option<OnConflict>,
+    /// The collection's unique indexes, as read during the latest claim. They are read only if the flow has
+    /// `on_conflict`.
+    keys: Mutex<Arc<[UniqueKey]>>,
+}
+
+impl Shape {
+    pub(super) fn of(sink: &MongoDbSink, about: Box<str>) -> Shape {
+        let fields = sink.fields.keys().map(|name| name.as_str().into()).collect();
+        let types = sink.fields.values().map(|field| field.sql_type().and_then(FieldType::named)).collect();
+        let (collection, on_conflict) = (sink.collection.as_str().into(), sink.on_conflict);
+        Shape { collection, about, fields, types, on_conflict, keys: Mutex::default() }
+    }
+
+    pub(super) fn set_keys(&self, keys: &[UniqueKey]) {
+        *self.keys.lock().unwrap_or_else(PoisonError::into_inner) = keys.into();
+    }
+
+    /// Returns true if the flow has `on_conflict: update` but cannot identify the document to update. To identify it,
+    /// the mapped fields must include `_id`, or all fields of one of the unique indexes in `keys`.
+    pub(super) fn lacks_key(&self, keys: &[UniqueKey]) -> bool {
+        let is_mapped = |path: &str| self.fields.iter().any(|field| path.split('.').next() == Some(&**field));
+        let has_key = is_mapped("_id") || keys.iter().any(|paths| paths.iter().all(|path| is_mapped(path)));
+        self.on_conflict == Some(OnConflict::Update) && !self.fields.is_empty() && !has_key
+    }
+
+    fn write(&self, row: Row<'_>, keys: &[UniqueKey]) -> Result<DocumentWrite, String> {
+        let is_whole_record = self.fields.is_empty();
+        let document = if is_whole_record { record_document(row) } else { self.mapped_document(row) }?;
+        let write = match self.on_conflict {
+            Some(on_conflict) => ConflictRule { on_conflict, is_whole_record, keys }.write(document),
+            None => DocumentWrite::Insert(document),
+        };
+        match write.size() {
+            size if size > MAX_DOCUMENT_BYTES => {
+                Err(format!("the document has {size} bytes, which exceeds MongoDB's limit of 16 MiB"))
+            }
+            _ => Ok(write),
+        }
+    }
+
+    fn mapped_document(&self, row: Row<'_>) -> Result<RawDocumentBuf, String> {
+        let mut document = RawDocumentBuf::new();
+        for ((name, wanted), cell) in self.fields.iter().zip(&self.types).zip(row.iter()) {
+            if &**name == "_id" && cell == Cell::Null {
+                return Err("field _id: the value is missing or null in the record".to_owned());
+            }
+            document.append(key(name)?, value(cell, *wanted).map_err(|error| format!("field {name}: {error}"))?);
+        }
+        Ok(document)
+    }
+}
+
+/// Converts an entire record to a document. A value that is not a JSON object is wrapped in a field named `record`.
+fn record_document(row: Row<'_>) -> Result<RawDocumentBuf, String> {
+    Ok(match value(row.iter().next().unwrap_or(Cell::Null), None)? {
+        RawBson::Document(document) => document,
+        other => rawdoc! { "record": other },
+    })
+}
+
+pub(super) struct Encoded {
+    /// The original batch, which is needed to store rejected rows.
+    pub(super) batch: Batch,
+    pub(super) shape: Arc<Shape>,
+    /// One write per row. A row that cannot be encoded has an empty placeholder.
+    pub(super) writes: Vec<DocumentWrite>,
+    invalid_rows: Vec<RejectedRow>,
+    weight: usize,
+    rejected_before: u32,
+}
+
+impl Encoded {
+    pub(super) fn of(batch: Batch, shape: Arc<Shape>, rejected_before: u32) -> Encoded {
+        let keys = Arc::clone(&shape.keys.lock().unwrap_or_else(PoisonError::into_inner));
+        let (mut writes, mut invalid_rows) = (Vec::with_capacity(batch.rows.len()), Vec::new());
+        for (row, cells) in batch.rows.iter().enumerate() {
+            let write =
+                shape.write(cells, &keys).map_err(|error| invalid_rows.push(RejectedRow { row, error: error.into() }));
+            writes.push(write.unwrap_or_else(|()| DocumentWrite::Insert(RawDocumentBuf::new())));
+        }
+        let weight = batch.weight().max(writes.iter().map(DocumentWrite::size).sum());
+        Encoded { batch, shape, writes, invalid_rows, weight, rejected_before }
+    }
+}
+
+impl Payload for Encoded {
+    fn rows(&self) -> usize {
+        self.writes.len()
+    }
+    fn rejected(&self) -> usize {
+        self.batch.rejected.len()
+    }
+    fn weight(&self) -> usize {
+        self.weight
+    }
+    fn may_wait(&self) -> bool {
+        self.batch.may_wait
+    }
+    fn invalid_rows(&self) -> &[RejectedRow] {
+        &self.invalid_rows
+    }
+    fn rejected_before(&self) -> u32 {
+        self.rejected_before
+    }
+
+    fn is_replay(&self) -> bool {
+        !self.batch.replayed.is_empty()
+    }
+}

@@ -1,0 +1,161 @@
+//! Processes the claims of many flows together, in rounds.
+
+use std::{
+    collections::{BTreeMap, HashSet},
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use tenure_codec::record::Position;
+use tenure_core::{flow::gap::FenceBefore, grant::Grant, id::FlowId, moment::Moment};
+use tenure_pipeline::{
+    committer::RETRY_TIMEOUT,
+    sink::{ClaimError, Claimed, ledger::Ledger},
+};
+use tokio::sync::{mpsc, oneshot};
+
+use super::{
+    error::{ErrorClass, SqlError},
+    fence::{self, Fence},
+    pool::Pool,
+    rejected,
+    table::{Shape, ensure},
+};
+
+/// Maximum number of claims in one round.
+const MAX_CLAIMS: usize = 500;
+/// Delay after a round in which no claim made progress.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+
+/// A claim that is waiting for its result.
+pub(super) struct Claim {
+    pub(super) grant: Grant,
+    /// The flow's table and the scope of its position. `None` if the claim only raises the fence.
+    pub(super) table: Option<(Arc<Shape>, Arc<str>)>,
+    pub(super) ledger: Ledger,
+    pub(super) reply: oneshot::Sender<Result<Claimed, ClaimError>>,
+    pub(super) progress: Progress,
+}
+
+#[derive(Default)]
+pub(super) struct Progress {
+    /// The fence as the claim first found it. The inner value is `None` if there was no fence.
+    before: Option<Option<FenceBefore>>,
+    /// Whether a statement with this claim has timed out on a lock.
+    was_blocked: bool,
+    failing_since: Option<Moment>,
+}
+
+impl Claim {
+    /// Sends the result that follows from the flow's current `fence`.
+    fn finish(self, fence: &Fence) {
+        if !fence.is_held_by(&self.grant) {
+            return drop(self.reply.send(Err(ClaimError::Higher(fence.stored.token))));
+        }
+        // The former holder may have committed after the fence was first read.
+        let updated = |before: FenceBefore| match before.seq == fence.stored.seq {
+            true => before,
+            false => FenceBefore { token: before.token, ..fence.before_claim() },
+        };
+        self.ledger.claimed(&self.grant, self.progress.before.flatten().map(updated));
+        let position = fence.position.as_deref().map(|text| Position(text.into()));
+        drop(self.reply.send(Ok(Claimed { seq: fence.stored.seq, position })));
+    }
+}
+
+/// Processes claims until the channel is closed.
+pub(super) async fn run(pool: Arc<Pool>, mut incoming: mpsc::UnboundedReceiver<Claim>) {
+    let mut waiting: Vec<Claim> = Vec::new();
+    while !waiting.is_empty() || incoming.recv_many(&mut waiting, MAX_CLAIMS).await > 0 {
+        waiting.extend(std::iter::from_fn(|| incoming.try_recv().ok()));
+        let mut flows = HashSet::new();
+        let is_next = |claim: &mut Claim| flows.len() < MAX_CLAIMS && flows.insert(claim.grant.flow.clone());
+        let mut claims = Vec::from_iter(waiting.extract_if(.., is_next));
+        // Writers lock the fences in the same order, which avoids deadlocks.
+        claims.sort_by(|a, b| a.grant.flow.cmp(&b.grant.flow));
+        let result = round(&pool, &mut claims).await;
+        let now = pool.world.now();
+        let is_late = |claim: &mut Claim| now.since(*claim.progress.failing_since.get_or_insert(now)) >= RETRY_TIMEOUT;
+        if result.is_ok() {
+            fail(&pool, &mut claims, &fence::locked_error(), is_late);
+        }
+        waiting.splice(..0, claims);
+        if let Err(error) = result {
+            fail(&pool, &mut waiting, &error, |claim| !error.is_transient() || is_late(claim));
+            pool.world.sleep(RETRY_DELAY).await;
+        }
+    }
+}
+
+fn fail(pool: &Pool, claims: &mut Vec<Claim>, error: &SqlError, which: impl FnMut(&mut Claim) -> bool) {
+    claims.extract_if(.., which).for_each(|claim| drop(claim.reply.send(Err(ClaimError::Failed(pool.reason(error))))));
+}
+
+fn flows_of(claims: &[Claim], which: impl Fn(&Claim) -> bool) -> Vec<FlowId> {
+    claims.iter().filter(|claim| which(claim)).map(|claim| claim.grant.flow.clone()).collect()
+}
+
+/// Tries each claim once. The claims that have no result yet remain in `claims`.
+async fn round(pool: &Pool, claims: &mut Vec<Claim>) -> Result<(), SqlError> {
+    prepare_tables(pool, claims).await?;
+    let found = fence::read(pool, &flows_of(claims, |_| true)).await?;
+    for mut claim in std::mem::take(claims) {
+        match found.get(&claim.grant.flow) {
+            Some(fence) if fence.stored.token >= claim.grant.token && !fence.is_held_by(&claim.grant) => {
+                claim.finish(fence)
+            }
+            fence => {
+                claim.progress.before.get_or_insert_with(|| fence.map(Fence::before_claim));
+                claims.push(claim);
+            }
+        }
+    }
+    let blocked = flows_of(claims, |claim| claim.progress.was_blocked);
+    let locked = if blocked.is_empty() { blocked } else { fence::unlock(pool, &blocked).await? };
+    let is_ready = |claim: &Claim| !locked.contains(&claim.grant.flow);
+    let ready = Vec::from_iter(
+        claims.iter().filter(|it| is_ready(it)).map(|it| (&it.grant, it.table.as_ref().map(|(_, about)| &**about))),
+    );
+    if ready.is_empty() && !locked.is_empty() {
+        pool.world.sleep(RETRY_DELAY).await;
+    }
+    match pool.run(&fence::claim(&ready)).await {
+        Err(error) if error.class == ErrorClass::Locked => {
+            claims.iter_mut().for_each(|claim| claim.progress.was_blocked = true);
+            return Ok(());
+        }
+        result => drop(result?),
+    }
+    let found = fence::read(pool, &flows_of(claims, is_ready)).await?;
+    for claim in std::mem::take(claims) {
+        // The token is lower if the database has failed over in the meantime.
+        match found.get(&claim.grant.flow).filter(|fence| fence.stored.token >= claim.grant.token) {
+            Some(fence) => claim.finish(fence),
+            None => claims.push(claim),
+        }
+    }
+    Ok(())
+}
+
+/// Creates the missing tables. An unusable table fails only the claims that need it.
+async fn prepare_tables(pool: &Pool, claims: &mut Vec<Claim>) -> Result<(), SqlError> {
+    ensure(pool, fence::TABLE, fence::COLUMNS).await?;
+    ensure(pool, rejected::TABLE, rejected::COLUMNS).await?;
+    let shapes = BTreeMap::from_iter(
+        (claims.iter().filter(|claim| claim.progress.before.is_none()).filter_map(|claim| claim.table.clone()))
+            .map(|(shape, _)| (Arc::clone(&shape.target), shape)),
+    );
+    // Checking a locked table takes a second, which delays every claim, so do that only once.
+    let mut has_waited = false;
+    for (target, shape) in shapes {
+        let result = if has_waited { shape.prepare_without_lock(pool).await } else { shape.prepare(pool).await };
+        has_waited |= shape.is_locked.load(Ordering::Relaxed);
+        match result {
+            Err(error) if error.class != ErrorClass::Unavailable => {
+                fail(pool, claims, &error, |claim| claim.table.as_ref().is_some_and(|(it, _)| it.target == target));
+            }
+            result => result?,
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,139 @@
+//! The sink for MySQL and MariaDB.
+//!
+//! A transaction checks the definitions of its tables, updates the fences, inserts the rows, and commits. A process
+//! that freezes before the commit keeps its locks. The fences are therefore written before any row, and contain the ID
+//! of the writer's connection. A claim that finds its fence locked reads that uncommitted ID, and kills the connection.
+
+mod address;
+mod archive;
+mod claims;
+mod column;
+mod error;
+mod fence;
+mod gaps;
+mod handle;
+mod kind;
+mod pool;
+mod reader;
+mod rejected;
+mod session;
+mod sql;
+mod table;
+mod transaction;
+mod value;
+mod writer;
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use futures_util::future::BoxFuture;
+use tenure_codec::record::Cell;
+use tenure_core::{
+    flow::{
+        Reason, Spec,
+        guarantees::{Replay, guarantees},
+        reason::Code,
+        spec::Sink,
+    },
+    id::FlowId,
+    token::Token,
+};
+use tenure_pipeline::{
+    committer_task::{Group, ToWriter},
+    sink::{FlowSink, Hub, ledger::Ledger, position_scope},
+    world::World,
+};
+use tokio::sync::mpsc;
+
+use self::{
+    address::Address,
+    claims::Claim,
+    gaps::MySqlGaps,
+    handle::{Load, SinkHandle},
+    pool::Pool,
+    table::Shapes,
+};
+pub use self::{
+    reader::MySqlReader,
+    session::MySqlRow,
+    sql::{identifier, literal, table_name},
+};
+use crate::{
+    optional::{OptionalHub, OptionalSink},
+    rejections::RejectionStreaks,
+};
+
+/// Number of transactions that a node runs at the same time in one database.
+const WRITERS: usize = 2;
+
+pub(crate) struct MySqlSinks;
+
+impl OptionalSink for MySqlSinks {
+    fn kind(&self) -> &'static str {
+        "mysql"
+    }
+
+    fn start(&self, url: &str, application_name: &str, world: Arc<dyn World>) -> Result<Arc<dyn OptionalHub>, Reason> {
+        let address = Address::parse(url, application_name).map_err(|why| Reason::new(Code::SinkRefuses, why))?;
+        let pool = Pool::start(address, Arc::clone(&world));
+        let (result_sender, results) = mpsc::unbounded_channel();
+        let start_writer = |_| -> ToWriter<Load> {
+            let (to_writer, commands) = mpsc::unbounded_channel();
+            tokio::spawn(writer::run(Arc::clone(&pool), commands, result_sender.clone()));
+            Box::new(move |command| drop(to_writer.send(command)))
+        };
+        let group = Group::start(
+            Arc::clone(&world),
+            tenure_pipeline::sink::nonce_rng(),
+            (0..WRITERS).map(start_writer).collect(),
+            results,
+        );
+        let (claims, waiting) = mpsc::unbounded_channel();
+        tokio::spawn(claims::run(Arc::clone(&pool), waiting));
+        let ledger = Ledger::new(Box::new(MySqlGaps(Arc::clone(&pool))), world);
+        Ok(Arc::new(MySqlHub { pool, claims, group, ledger, shapes: Shapes::default() }))
+    }
+
+    fn check_value(
+        &self,
+        column: &str,
+        wanted: Option<&str>,
+        cell: Cell<'_>,
+        empty_as_null: bool,
+    ) -> Result<(), String> {
+        let declared = kind::declared(wanted);
+        let is_required = declared.contains(" not null") || declared.contains(" primary key");
+        let mut value = String::new();
+        match value::encode(cell, &kind::Kind::parse(&declared), empty_as_null, &mut value) {
+            Ok(()) if is_required && value == "NULL" => Err(format!("column {column}: the value must not be NULL")),
+            result => result.map_err(|why| format!("column {column}: {why}")),
+        }
+    }
+}
+
+/// The connections and tasks that all flows with one connection string share. The tasks exit when it is dropped.
+struct MySqlHub {
+    pool: Arc<Pool>,
+    claims: mpsc::UnboundedSender<Claim>,
+    group: Group<Load>,
+    ledger: Ledger,
+    shapes: Shapes,
+}
+
+impl OptionalHub for MySqlHub {
+    fn handle(self: Arc<Self>, spec: &Spec, rejections: RejectionStreaks) -> Arc<dyn FlowSink> {
+        let Sink::MySql(sink) = &spec.sink else { unreachable!("the hub was chosen by the sink's kind") };
+        let (shape, about) = (self.shapes.of(sink), position_scope(spec).into());
+        let resumes = guarantees(spec).replay == Replay::Resumes;
+        Arc::new(SinkHandle { hub: self, shape, about, rejections, waiting: Arc::default(), resumes })
+    }
+}
+
+impl Hub for MySqlHub {
+    fn read_fences(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, Token>, Reason>> {
+        let pool = Arc::clone(&self.pool);
+        Box::pin(async move {
+            let fences = error::or_empty(fence::read(&pool, &flows).await).map_err(|error| pool.reason(&error))?;
+            Ok(fences.into_iter().map(|(flow, fence)| (flow, fence.stored.token)).collect())
+        })
+    }
+}

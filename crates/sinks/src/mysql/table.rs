@@ -1,0 +1,278 @@
+//! Creates tables, and derives the `INSERT` for a flow's rows from the table's current definition.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::{
+        Arc, Mutex, PoisonError, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use tenure_codec::record::Row;
+use tenure_core::flow::spec::{MySqlSink, OnConflict};
+use tenure_pipeline::committer::Target;
+
+use super::{
+    column::StoredColumn,
+    error::{ErrorClass, NO_SUCH_TABLE, SqlError},
+    kind::{JsonNumbers, Kind, declared},
+    pool::Pool,
+    session::{Reply, Session},
+    sql::{TABLE_OPTIONS, identifier, table_name},
+};
+
+/// The highest unsigned integer. Adding 1 to it is the only way to raise an error from an expression.
+pub(super) const OVERFLOW_MARKER: &str = "18446744073709551615";
+
+/// How often a flow checks whether another flow has found their table unlocked.
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// More `AUTO_INCREMENT` values than all writers of a table use during one transaction.
+const ID_MARGIN: i128 = 1 << 24;
+
+/// What a flow document says about its table.
+pub(super) struct Shape {
+    /// Flows with the same target can share a statement.
+    pub(super) target: Target,
+    table: String,
+    pub(super) columns: Vec<Box<str>>,
+    /// The column definitions with which the table is created.
+    definitions: String,
+    /// The `INSERT` up to its rows.
+    pub(super) insert: String,
+    on_conflict: Option<OnConflict>,
+    empty_as_null: bool,
+    layout: Mutex<Option<Arc<Layout>>>,
+    /// Whether the table was locked at the last attempt to use it.
+    pub(super) is_locked: AtomicBool,
+    lock_test: tokio::sync::Mutex<()>,
+}
+
+/// What the server says about a flow's table.
+pub(super) struct Layout {
+    definition: String,
+    json_numbers: JsonNumbers,
+    columns: Vec<StoredColumn>,
+    /// The highest value of the column that the server numbers, if there is one.
+    max_id: Option<i128>,
+    /// Whether the server has fewer than [`ID_MARGIN`] values left for that column.
+    has_few_ids: AtomicBool,
+    /// The clause that follows the rows of an `INSERT`.
+    pub(super) on_duplicate: String,
+}
+
+/// Lets flows with the same table and columns share one [`Shape`].
+#[derive(Default)]
+pub(super) struct Shapes(Mutex<HashMap<(Target, String), Weak<Shape>>>);
+
+impl Shapes {
+    pub(super) fn of(&self, sink: &MySqlSink) -> Arc<Shape> {
+        let shape = Arc::new(Shape::of(sink));
+        let key = (Arc::clone(&shape.target), shape.definitions.clone());
+        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        all.get(&key).and_then(Weak::upgrade).unwrap_or_else(|| {
+            all.retain(|_, shape| shape.strong_count() > 0);
+            all.insert(key, Arc::downgrade(&shape));
+            shape
+        })
+    }
+}
+
+impl Shape {
+    fn of(sink: &MySqlSink) -> Shape {
+        let mut typed = Vec::from_iter(sink.columns.iter().map(|(name, column)| (&**name, column.sql_type())));
+        typed.extend(sink.columns.is_empty().then_some(("record", None)));
+        let list = |item: fn(&(&str, Option<&str>)) -> String| Vec::from_iter(typed.iter().map(item)).join(", ");
+        let conflicts = match sink.on_conflict {
+            Some(OnConflict::Skip) => "; on_conflict: skip",
+            Some(OnConflict::Update) => "; on_conflict: update",
+            None => "",
+        };
+        let empty = if sink.empty_as_null { "; empty_as_null" } else { "" };
+        Shape {
+            target: format!("table {} ({}{conflicts}{empty})", sink.table, list(|it| it.0.to_owned())).into(),
+            table: sink.table.clone(),
+            columns: typed.iter().map(|it| it.0.into()).collect(),
+            definitions: list(|(name, sql_type)| format!("{} {}", identifier(name), declared(*sql_type))),
+            insert: format!("INSERT INTO {} ({})", table_name(&sink.table), list(|it| identifier(it.0))),
+            on_conflict: sink.on_conflict,
+            empty_as_null: sink.empty_as_null,
+            layout: Mutex::default(),
+            is_locked: AtomicBool::new(false),
+            lock_test: tokio::sync::Mutex::default(),
+        }
+    }
+
+    /// Creates the table if it is missing, and checks that the flow can write to it.
+    pub(super) async fn prepare(&self, pool: &Pool) -> Result<(), SqlError> {
+        ensure(pool, &self.table, &self.definitions).await?;
+        self.check(pool).await
+    }
+
+    /// Like [`Shape::prepare`], but does not wait for the table's lock, and therefore does not check the privileges.
+    pub(super) async fn prepare_without_lock(&self, pool: &Pool) -> Result<(), SqlError> {
+        ensure(pool, &self.table, &self.definitions).await?;
+        self.read_layout(&pool.run(&self.describe()).await?, JsonNumbers::Nearest).map(drop)
+    }
+
+    /// Checks that the flow can write to the table, without changing anything.
+    pub(super) async fn check(&self, pool: &Pool) -> Result<(), SqlError> {
+        let layout = self.read_layout(&pool.run(&self.describe()).await?, JsonNumbers::Nearest)?;
+        let result = pool.query(format!("{} {}", self.insert_nothing(), layout.on_duplicate)).await;
+        let is_locked = result.as_ref().is_err_and(|error| error.class == ErrorClass::Locked);
+        self.is_locked.store(is_locked, Ordering::Relaxed);
+        if is_locked { Ok(()) } else { result.map(drop) }
+    }
+
+    /// Waits briefly for the table's lock and updates `is_locked`. If another flow is doing so, only waits.
+    pub(super) async fn test_lock(&self, pool: &Pool) {
+        let Ok(_testing) = self.lock_test.try_lock() else { return pool.world.sleep(LOCK_POLL_INTERVAL).await };
+        let _permit = pool.lock_tests.acquire().await;
+        let result = pool.query(self.insert_nothing()).await;
+        self.is_locked.store(result.is_err_and(|error| error.class == ErrorClass::Locked), Ordering::Relaxed);
+    }
+
+    fn insert_nothing(&self) -> String {
+        format!("{} SELECT {} FROM DUAL WHERE FALSE", self.insert, vec!["NULL"; self.columns.len()].join(","))
+    }
+
+    /// Returns the statements that keep the table from being altered until the transaction ends, and then read its
+    /// definition.
+    pub(super) fn lock(&self) -> [String; 2] {
+        [self.insert_nothing(), show_create(&self.table)]
+    }
+
+    /// Returns the layout of the locked table. `current` is the reply to the last statement of [`Shape::lock`].
+    pub(super) async fn layout(&self, session: &mut Session, current: &Reply) -> Result<Arc<Layout>, SqlError> {
+        let (current, next_id) = definition(&self.table, current)?;
+        let known = self.layout.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let layout =
+            match known.filter(|known| known.definition == current && known.json_numbers == session.json_numbers) {
+                Some(known) => known,
+                None => Arc::new(self.read_layout(&session.run(&self.describe()).await?, session.json_numbers)?),
+            };
+        *self.layout.lock().unwrap_or_else(PoisonError::into_inner) = Some(Arc::clone(&layout));
+        // MySQL would repeat the highest value, and every row would then count as a duplicate.
+        if layout.max_id.is_some_and(|max| next_id >= max) {
+            let table = &self.table;
+            return Err(SqlError::refused(format!(
+                "table {table} has used up its AUTO_INCREMENT values; widen that column"
+            )));
+        }
+        layout.has_few_ids.fetch_or(layout.max_id.is_some_and(|max| max - next_id < ID_MARGIN), Ordering::Relaxed);
+        Ok(layout)
+    }
+
+    /// Fails if the `AUTO_INCREMENT` values have run out during the transaction, which another writer can cause.
+    pub(super) async fn check_ids(&self, session: &mut Session, layout: &Layout) -> Result<(), SqlError> {
+        if layout.has_few_ids.load(Ordering::Relaxed) {
+            let replies = session.run(&[show_create(&self.table)]).await?;
+            self.layout(session, &replies[0]).await?;
+        }
+        Ok(())
+    }
+
+    fn has_column(&self, name: &str) -> bool {
+        self.columns.iter().any(|column| column.eq_ignore_ascii_case(name))
+    }
+
+    fn describe(&self) -> [String; 3] {
+        let table = table_name(&self.table);
+        [show_create(&self.table), format!("SHOW FULL COLUMNS FROM {table}"), format!("SHOW INDEX FROM {table}")]
+    }
+
+    fn read_layout(&self, replies: &[Reply], json_numbers: JsonNumbers) -> Result<Layout, SqlError> {
+        let (definition, _) = definition(&self.table, &replies[0])?;
+        let stored =
+            Vec::from_iter(replies[1].rows.iter().map(|row| StoredColumn::read(row, &definition, json_numbers)));
+        let find = |column: &str| match stored.iter().find(|it| it.name.eq_ignore_ascii_case(column)) {
+            Some(found) => Ok(found.clone()),
+            None => Err(SqlError::refused(format!(
+                "table {} has no column {column}; add the column, or remove it from the flow's `columns`",
+                self.table
+            ))),
+        };
+        let columns = self.columns.iter().map(|column| find(column)).collect::<Result<_, _>>()?;
+        let on_duplicate = match self.on_conflict {
+            None => String::new(),
+            // `INSERT IGNORE` would also hide invalid values.
+            Some(OnConflict::Skip) => format!("ON DUPLICATE KEY UPDATE {0} = {0}", identifier(&self.columns[0])),
+            Some(OnConflict::Update) => self.update_clause(&replies[2])?,
+        };
+        let max_id = stored.iter().find_map(|column| match column.kind {
+            Kind::Integer { max, .. } if column.is_auto_increment && !self.has_column(&column.name) => Some(max),
+            _ => None,
+        });
+        Ok(Layout { definition, json_numbers, columns, max_id, has_few_ids: AtomicBool::new(false), on_duplicate })
+    }
+
+    /// The server updates the row that has a duplicate in any unique index. If that is another row than the one with
+    /// the same key, the clause raises an error instead of overwriting that row.
+    fn update_clause(&self, indexes: &Reply) -> Result<String, SqlError> {
+        let mut keys: BTreeMap<String, Vec<String>> = BTreeMap::new();
+        for row in indexes.rows.iter().filter(|row| row.integer(1) == Some(0)) {
+            keys.entry(row.text(2).unwrap_or_default()).or_default().push(row.text(4).unwrap_or_default());
+        }
+        keys.retain(|_, key| key.iter().all(|name| self.has_column(name)));
+        let key = keys.get("PRIMARY").or(keys.values().next().filter(|_| keys.len() == 1)).ok_or_else(|| {
+            SqlError::refused(format!(
+                "`on_conflict: update` cannot find the row to update; table {} needs a primary key, or exactly one \
+                 unique index, on the flow's columns",
+                self.table
+            ))
+        })?;
+        let is_same =
+            Vec::from_iter(key.iter().map(|name| format!("{0} <=> VALUES({0})", identifier(name)))).join(" AND ");
+        let assignment = |(index, name): (usize, String)| match index {
+            0 => format!("{name} = IF({OVERFLOW_MARKER} + (NOT ({is_same})), VALUES({name}), NULL)"),
+            _ => format!("{name} = VALUES({name})"),
+        };
+        let others = self.columns.iter().map(|name| &**name).filter(|name| !name.eq_ignore_ascii_case(&key[0]));
+        let assignments = [&*key[0]].into_iter().chain(others).map(identifier).enumerate().map(assignment);
+        Ok(format!("ON DUPLICATE KEY UPDATE {}", Vec::from_iter(assignments).join(", ")))
+    }
+
+    /// Replaces the contents of `out` with the comma-separated values of `row`.
+    pub(super) fn encode(&self, layout: &Layout, row: Row<'_>, out: &mut String) -> Result<(), String> {
+        out.clear();
+        for ((name, column), cell) in self.columns.iter().zip(&layout.columns).zip(row.iter()) {
+            column.encode(cell, self.empty_as_null, out).map_err(|why| format!("column {name}: {why}"))?;
+            out.push(',');
+        }
+        out.pop();
+        Ok(())
+    }
+}
+
+/// Creates a table only if it is missing, because `CREATE TABLE IF NOT EXISTS` needs the privilege in any case.
+pub(super) async fn ensure(pool: &Pool, table: &str, columns: &str) -> Result<(), SqlError> {
+    match pool.run(&[show_create(table)]).await {
+        Err(error) if error.code == NO_SUCH_TABLE => {
+            let create = format!("CREATE TABLE IF NOT EXISTS {} ({columns}) {TABLE_OPTIONS}", table_name(table));
+            pool.query(create).await.map(drop).map_err(|error| error.within(&format!("cannot create table {table}")))
+        }
+        replies => definition(table, &replies?[0]).map(drop),
+    }
+}
+
+fn show_create(table: &str) -> String {
+    format!("SHOW CREATE TABLE {}", table_name(table))
+}
+
+/// Returns the columns and indexes from the reply to [`show_create`], and the next `AUTO_INCREMENT` value. Fails if the
+/// table cannot roll back its rows.
+fn definition(table: &str, reply: &Reply) -> Result<(String, i128), SqlError> {
+    let text = reply.rows.first().and_then(|row| row.text(1)).unwrap_or_default();
+    let (definition, options) = text.split_once("\n) ").unwrap_or_default();
+    let option = |name: &str| options.split_whitespace().find_map(|option| option.strip_prefix(name));
+    match option("ENGINE=") {
+        Some("InnoDB") => {
+            Ok((definition.to_owned(), option("AUTO_INCREMENT=").and_then(|next| next.parse().ok()).unwrap_or(1)))
+        }
+        Some(engine) => Err(SqlError::refused(format!(
+            "table {table} uses the engine {engine}, but exactly-once delivery needs InnoDB's transactions; run ALTER \
+             TABLE {table} ENGINE=InnoDB"
+        ))),
+        None => Err(SqlError::refused(format!("{table} is a view; write to an InnoDB table instead"))),
+    }
+}

@@ -1,0 +1,193 @@
+//! The statements of one transaction with the batches of many flows.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::Ordering},
+};
+
+use futures_util::future::join;
+use tenure_pipeline::committer::{
+    Deadlines, Member, Nonce, Payload as _, RejectedRow, Ticket, all_rejected_reason, too_many_rejected,
+};
+
+use super::{
+    error::{ErrorClass, NO_SUCH_TABLE, NULL_NOT_ALLOWED, SqlError},
+    fence,
+    handle::Load,
+    pool::Pool,
+    rejected,
+    session::{MAX_REQUEST_BYTES, Session},
+    sql::Inserts,
+    table::{Layout, Shape},
+};
+
+/// The room that a request needs besides one row and the names of its columns.
+const REQUEST_OVERHEAD_BYTES: usize = 64;
+/// Number of rows that are encoded while the server inserts the previous ones.
+const CHUNK_ROWS: usize = 2_500;
+
+pub(super) struct Transaction<'t> {
+    pub(super) pool: &'t Pool,
+    pub(super) session: &'t mut Session,
+    pub(super) members: &'t [Member<Load>],
+}
+
+/// The reason why a transaction was not confirmed.
+pub(super) enum Abort {
+    /// A fence is locked, is missing or has unexpected values.
+    Fence,
+    MissingTable(Arc<Shape>, SqlError),
+    /// The whole table is locked, as by `LOCK TABLES` or `ALTER TABLE`.
+    LockedTable(Arc<Shape>),
+    /// A statement failed. It was for the given table, or else for one of Tenure's own.
+    Statement(Option<Arc<Shape>>, SqlError),
+    /// Too many consecutive rows of this submission's flow are invalid.
+    AllRejected(Ticket, Box<str>),
+    /// The transaction may have committed.
+    Unknown(SqlError),
+}
+
+/// A table, and the indexes of the members that have rows for it.
+type TableRows<'t> = (&'t Arc<Shape>, Vec<usize>);
+
+impl Transaction<'_> {
+    /// Writes the batches, and commits if `until` is given. Otherwise, and after an error, the caller must roll back.
+    pub(super) async fn run(mut self, nonce: Nonce, until: Option<&Deadlines>) -> Result<(), Abort> {
+        let tables = by_table(self.members);
+        let layouts = self.begin(&tables, nonce).await?;
+        let invalid = self.insert(&tables, &layouts).await?;
+        for ((shape, _), layout) in tables.iter().zip(&layouts) {
+            shape
+                .check_ids(self.session, layout)
+                .await
+                .map_err(|error| Abort::Statement(Some(Arc::clone(shape)), error))?;
+        }
+        let Some(until) = until else { return Ok(()) };
+
+        self.members.iter().zip(&invalid).try_for_each(|(member, invalid)| note_invalid(member, invalid))?;
+        let statements = rejected::statements(self.pool, self.members, &invalid, self.session.max_packet);
+        self.session.run(&statements).await.map_err(|error| Abort::Statement(None, error))?;
+        if until.first().is_some_and(|end| self.pool.world.now() >= end) {
+            let why = "the node could not renew its session in time, so the transaction was not committed";
+            return Err(Abort::Statement(None, SqlError::unavailable(why)));
+        }
+        self.session.run(&["COMMIT".to_owned()]).await.map(drop).map_err(Abort::Unknown)
+    }
+
+    /// Locks the definitions of the tables, advances the fences, and returns the layout of each table. The tables come
+    /// first, so that a locked table does not keep a flow's fence locked.
+    async fn begin(&mut self, tables: &[TableRows<'_>], nonce: Nonce) -> Result<Vec<Arc<Layout>>, Abort> {
+        let mut statements = vec!["BEGIN".to_owned()];
+        statements.extend(tables.iter().flat_map(|(shape, _)| shape.lock()));
+        let first_fence = statements.len();
+        statements.extend(fence::advance(self.members, nonce));
+        let replies = self.session.run_indexed(&statements).await.map_err(|(index, error)| {
+            match index.checked_sub(1).and_then(|index| tables.get(index / 2)).map(|(shape, _)| Arc::clone(shape)) {
+                Some(shape) if error.code == NO_SUCH_TABLE => Abort::MissingTable(shape, error),
+                Some(shape) if error.class == ErrorClass::Locked => Abort::LockedTable(shape),
+                None if error.code == NULL_NOT_ALLOWED || error.class == ErrorClass::Locked => Abort::Fence,
+                shape => Abort::Statement(shape, error),
+            }
+        })?;
+        if replies[first_fence..].iter().map(|reply| reply.affected).sum::<u64>() != 2 * self.members.len() as u64 {
+            return Err(Abort::Fence);
+        }
+        let mut layouts = Vec::new();
+        for ((shape, _), replies) in tables.iter().zip(replies[1..].chunks(2)) {
+            let layout = shape.layout(self.session, &replies[1]).await;
+            layouts.push(layout.map_err(|error| Abort::Statement(Some(Arc::clone(shape)), error))?);
+        }
+        Ok(layouts)
+    }
+
+    /// Inserts the rows that fit their tables, and returns the other rows of each member.
+    async fn insert(
+        &mut self,
+        tables: &[TableRows<'_>],
+        layouts: &[Arc<Layout>],
+    ) -> Result<Vec<Vec<RejectedRow>>, Abort> {
+        let (members, max_packet, mut places) = (self.members, self.session.max_packet, Vec::new());
+        for (table, (_, indexes)) in tables.iter().enumerate() {
+            for &member in indexes {
+                places.extend(members[member].rows.iter().cloned().flatten().map(|row| RowPlace {
+                    table,
+                    member,
+                    row,
+                }));
+            }
+        }
+        let mut encoder = Encoder { members, layouts, max_packet, invalid: vec![Vec::new(); members.len()] };
+        let (mut statements, mut owners) = (Vec::new(), Vec::<usize>::new());
+        for chunk in places.chunks(CHUNK_ROWS).chain([&[][..]]) {
+            let (inserted, next) =
+                join(self.session.run_indexed(&statements), async { encoder.statements(chunk) }).await;
+            inserted.map_err(|(index, error)| {
+                Abort::Statement(owners.get(index).map(|it| Arc::clone(tables[*it].0)), error)
+            })?;
+            (statements, owners) = next;
+        }
+        Ok(encoder.invalid)
+    }
+}
+
+/// The indexes that locate one row in a transaction.
+struct RowPlace {
+    table: usize,
+    member: usize,
+    row: usize,
+}
+
+struct Encoder<'t> {
+    members: &'t [Member<Load>],
+    layouts: &'t [Arc<Layout>],
+    max_packet: usize,
+    /// For each member, the rows that do not fit its table.
+    invalid: Vec<Vec<RejectedRow>>,
+}
+
+impl Encoder<'_> {
+    /// Returns the statements for some rows, and the index of each statement's table.
+    fn statements(&mut self, places: &[RowPlace]) -> (Vec<String>, Vec<usize>) {
+        let (mut statements, mut owners, mut values, limit) = (Vec::new(), Vec::new(), String::new(), self.max_packet);
+        for places in places.chunk_by(|a, b| a.table == b.table) {
+            let (shape, layout) =
+                (&self.members[places[0].member].submission.load.shape, &self.layouts[places[0].table]);
+            let mut inserts = Inserts::new(&shape.insert, &layout.on_duplicate, MAX_REQUEST_BYTES);
+            let overhead = shape.insert.len() + layout.on_duplicate.len() + REQUEST_OVERHEAD_BYTES;
+            for &RowPlace { member, row, .. } in places {
+                let mut reject = |error: String| self.invalid[member].push(RejectedRow { row, error: error.into() });
+                match shape.encode(layout, self.members[member].submission.load.batch.rows.row(row), &mut values) {
+                    Ok(()) if values.len() + overhead <= limit => inserts.push(&values),
+                    Ok(()) => reject(format!("the row exceeds the server's max_allowed_packet of {limit} bytes")),
+                    Err(error) => reject(error),
+                }
+            }
+            statements.extend(inserts.finish());
+            owners.resize(statements.len(), places[0].table);
+        }
+        (statements, owners)
+    }
+}
+
+fn by_table(members: &[Member<Load>]) -> Vec<TableRows<'_>> {
+    let mut tables = BTreeMap::new();
+    for (index, Member { submission, .. }) in members.iter().enumerate().filter(|(_, it)| !it.rows.is_empty()) {
+        tables.entry(&submission.target).or_insert_with(|| (&submission.load.shape, Vec::new())).1.push(index);
+    }
+    tables.into_values().collect()
+}
+
+/// Records how many rows of a batch are invalid. Fails if the flow must stop instead of skipping them.
+fn note_invalid(Member { submission, rejected_rows, .. }: &Member<Load>, invalid: &[RejectedRow]) -> Result<(), Abort> {
+    let (load, rejected) = (&submission.load, rejected_rows.len() + invalid.len());
+    load.invalid.store(invalid.len() as u64, Ordering::Relaxed);
+    match invalid.last() {
+        Some(last)
+            if !load.is_replay() && too_many_rejected(load.rejected_before(), load.rows() - rejected, rejected) =>
+        {
+            let reason = all_rejected_reason("the table", load.rejected_before() as usize + rejected, &last.error);
+            Err(Abort::AllRejected(submission.ticket, reason.detail.into()))
+        }
+        _ => Ok(()),
+    }
+}

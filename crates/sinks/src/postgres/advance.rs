@@ -1,0 +1,131 @@
+//! The statement that checks and advances the fences of a transaction's flows.
+//!
+//! The statement is a single `UPDATE`, which needs no function in the database. It joins a list of the flows to their
+//! fence rows, with a nested loop that walks the list and finds each row through the primary key. The list is sorted by
+//! flow ID, so the rows are locked in the same order as by a claim, and as by the function `tenure_fence_advance_v1`
+//! that earlier releases call.
+//!
+//! The statement leaves the planner no other plan, whatever the table's statistics are:
+//!
+//! - Sequential and bitmap scans are disabled. Index scans and nested loops are enabled, whatever the role's default is.
+//! - The join uses `= ANY (ARRAY[..])` instead of `=`. With `=`, the planner may scan the whole index, and compare each
+//!   fence row with every flow in the list.
+//! - `IS TRUE` hides the other conditions, so that they cannot be used for a join or for another index.
+
+use std::fmt::{Display, Write as _};
+
+use tenure_pipeline::committer::{Member, Nonce, Payload};
+
+/// The prefix of the error text that reports a fence with unexpected values. Like the check in [`shape`](super::shape),
+/// the statement raises the error by casting this text to an integer. The error aborts the transaction on the server,
+/// so the `COMMIT` in the same message is not run.
+const FENCED: &str = "tenure: a fence has moved on; matching fences: ";
+
+/// Wait at most one second for a lock. That is enough if a stalled Tenure writer holds the lock, because such a writer
+/// is terminated after half a second. If another client holds the lock for longer, give up.
+///
+/// The deferred constraint checks run first, so that they hold no fence lock and use the normal planner settings.
+const SETTINGS: &str = "SET CONSTRAINTS ALL IMMEDIATE; SET LOCAL lock_timeout = '1s'; SET LOCAL enable_seqscan = off; \
+    SET LOCAL enable_bitmapscan = off; SET LOCAL enable_indexscan = on; SET LOCAL enable_nestloop = on; ";
+
+/// Builds the end of the last message of a transaction, which checks and advances every fence, and commits. `members`
+/// must be sorted by flow ID, and must not be empty.
+///
+/// These steps are sent together, so that the server never waits for the client while fence rows are locked.
+/// `timeout_ms` limits the wait for those locks.
+pub(super) fn advance_and_commit<P: Payload>(
+    members: &[Member<P>],
+    nonce: Nonce,
+    position: impl Fn(&P) -> Option<&str>,
+    timeout_ms: Option<u64>,
+) -> String {
+    let all = || members.iter().map(|member| &*member.submission);
+    let mut list = List::default();
+    // Tokens and sequence numbers are stored as `bigint`, because PostgreSQL has no unsigned integers.
+    let flow = list.column("text", all().map(|it| Some(it.flow.as_str())));
+    let seq = list.column("bigint", all().map(|it| Some(it.seq as i64)));
+    let position = list.column("text", all().map(|it| position(&it.load)));
+    let lineage = list.column_or_constant("bigint", all().map(|it| it.token.lineage as i64));
+    let epoch = list.column_or_constant("bigint", all().map(|it| it.token.epoch as i64));
+    let attempt = list.column_or_constant("bigint", all().map(|it| it.token.attempt));
+    let holder = list.column_or_constant("text", all().map(|it| it.holder));
+    let timeout = timeout_ms.map_or(String::new(), |ms| format!("SET LOCAL statement_timeout = {}; ", ms.max(1)));
+    let (nonce, count, List { arrays, .. }) = (nonce.0 as i64, members.len(), list);
+    format!(
+        "{SETTINGS}{timeout}WITH advanced AS (UPDATE tenure_flow_fence f
+            SET seq = {seq}, nonce = '{nonce}'::bigint, position = coalesce({position}, f.position), at = clock_timestamp()
+           FROM (SELECT {arrays} OFFSET 0) w
+          WHERE f.flow = ANY (ARRAY[{flow}]) AND (f.lineage = {lineage} AND f.epoch = {epoch} AND f.attempt = {attempt}
+            AND f.holder = {holder} AND f.seq = {seq} - 1) IS TRUE RETURNING 1)
+         SELECT CASE WHEN count(*) <> {count} THEN ('{FENCED}' || count(*))::int END FROM advanced; COMMIT"
+    )
+}
+
+/// Returns whether an error message reports that a fence did not have the expected values.
+pub(super) fn is_fenced(message: &str) -> bool {
+    message.contains(FENCED)
+}
+
+/// The select list of the subquery `w`, which has one row per flow.
+#[derive(Default)]
+struct List {
+    arrays: String,
+    columns: usize,
+}
+
+impl List {
+    /// Adds a column, and returns an SQL expression for it. The values are written as one array literal, which the
+    /// server parses much faster than a list of separate literals.
+    fn column(&mut self, sql_type: &str, values: impl Iterator<Item = Option<impl Display>>) -> String {
+        let name = format!("c{}", self.columns);
+        let sql = &mut self.arrays;
+        sql.push_str(if self.columns == 0 { "unnest(E'{" } else { ", unnest(E'{" });
+        self.columns += 1;
+        for (at, value) in values.enumerate() {
+            sql.push_str(if at == 0 { "" } else { "," });
+            match value {
+                Some(value) => {
+                    sql.push('"');
+                    // Writing to a `String` cannot fail.
+                    let _infallible = write!(Escaped(sql), "{value}");
+                    sql.push('"');
+                }
+                None => sql.push_str("NULL"),
+            }
+        }
+        let _infallible = write!(sql, "}}'::{sql_type}[]) AS {name}");
+        format!("w.{name}")
+    }
+
+    /// Like [`List::column`], but returns a constant if all flows have the same value.
+    fn column_or_constant<T: Display + PartialEq>(
+        &mut self,
+        sql_type: &str,
+        values: impl Iterator<Item = T> + Clone,
+    ) -> String {
+        let mut others = values.clone();
+        match others.next() {
+            Some(first) if others.all(|other| other == first) => {
+                format!("{}::{sql_type}", super::fence::literal(&first.to_string()))
+            }
+            _ => self.column(sql_type, values.map(Some)),
+        }
+    }
+}
+
+/// Escapes text twice: for a quoted array element, and then for the `E''` string that contains the array.
+struct Escaped<'s>(&'s mut String);
+
+impl std::fmt::Write for Escaped<'_> {
+    fn write_str(&mut self, text: &str) -> std::fmt::Result {
+        for c in text.chars() {
+            match c {
+                '\\' => self.0.push_str(r"\\\\"),
+                '"' => self.0.push_str(r#"\\""#),
+                '\'' => self.0.push_str("''"),
+                other => self.0.push(other),
+            }
+        }
+        Ok(())
+    }
+}

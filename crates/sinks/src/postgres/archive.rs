@@ -1,0 +1,205 @@
+//! Reads gaps and rejected records.
+
+use std::{collections::BTreeMap, sync::Arc, time::SystemTime};
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use tenure_codec::record::{Rejected, RejectedId};
+use tenure_core::{flow::Reason, id::FlowId, token::Token};
+use tenure_pipeline::sink::{
+    archive::{Archive, MAX_REJECTED_READ_BYTES, RejectedOrder, StoredGaps, StoredRejected},
+    ledger::LedgerError,
+};
+use tenure_postgres::{
+    error::error_message,
+    sqlstate::{ErrorClass, error_class},
+};
+use tokio_postgres::{Row, error::SqlState, types::Type};
+
+use super::{
+    PostgresHub, gaps,
+    gaps::{COLUMNS, NEWEST_FIRST, saturated, sink_time},
+    session::{Session, Values, unreachable},
+    shared::Shared,
+};
+
+/// A longer window is shortened to 200 years, so that its start is a valid `timestamptz`.
+const MAX_WINDOW_MS: u64 = 200 * 365 * 24 * 60 * 60 * 1000;
+
+/// Query for the server's time, and the start of each flow's oldest gap. It returns at least one row.
+const SELECT_RECORDED_SINCE: &str = "SELECT clock_timestamp(), oldest.* FROM (SELECT) AS one LEFT JOIN (
+    SELECT f.id, g.started_at FROM unnest($1::text[]) AS f(id), LATERAL (
+        SELECT started_at::timestamptz FROM tenure_gaps WHERE flow = f.id
+         ORDER BY lineage, epoch, attempt, seq, part LIMIT 1) g) oldest ON true";
+
+const COUNT_REJECTED: &str = "SELECT count(*) FROM tenure_rejected WHERE flow = $1";
+const COUNT_REJECTED_THROUGH: &str =
+    "SELECT count(*) FROM tenure_rejected WHERE flow = $1 AND (lineage, epoch, attempt) <= ($2, $3, $4)";
+
+/// Read access to one database. It keeps the hub open, so that concurrent readers share the hub's connection for reads.
+pub(super) struct PostgresArchive(pub(super) Arc<PostgresHub>);
+
+impl Archive for PostgresArchive {
+    fn gaps(
+        &self,
+        flows: Vec<FlowId>,
+        window_ms: u64,
+        limit: usize,
+    ) -> BoxFuture<'static, Result<StoredGaps, LedgerError>> {
+        let hub = Arc::clone(&self.0);
+        Box::pin(async move {
+            let shared = Arc::clone(&hub.shared);
+            let read = hub.reader.read(move |session| {
+                Box::pin(async move { read_gaps(&shared, session, &flows, window_ms, limit).await })
+            });
+            read.await.map_err(LedgerError::Failed)?
+        })
+    }
+
+    fn rejected(
+        &self,
+        flow: &FlowId,
+        order: RejectedOrder,
+        limit: usize,
+    ) -> BoxFuture<'static, Result<Vec<StoredRejected>, Reason>> {
+        let (hub, flow) = (Arc::clone(&self.0), flow.clone());
+        Box::pin(async move {
+            let shared = Arc::clone(&hub.shared);
+            let read = hub.reader.read(move |session| {
+                Box::pin(async move { read_rejected(&shared, session, &flow, order, limit).await })
+            });
+            read.await?
+        })
+    }
+
+    fn count_rejected(&self, flow: &FlowId, through: Option<Token>) -> BoxFuture<'static, Result<u64, Reason>> {
+        let (hub, flow) = (Arc::clone(&self.0), flow.clone());
+        Box::pin(async move {
+            let shared = Arc::clone(&hub.shared);
+            let read = hub
+                .reader
+                .read(move |session| Box::pin(async move { count_rejected(&shared, session, &flow, through).await }));
+            read.await?
+        })
+    }
+}
+
+async fn read_gaps(
+    shared: &Shared,
+    session: &Session,
+    flows: &[FlowId],
+    window_ms: u64,
+    limit: usize,
+) -> Result<StoredGaps, LedgerError> {
+    let failed = |error: tokio_postgres::Error| gaps::ledger_error(shared, session, &error);
+    if !gaps::exists(shared, session).await? {
+        let rows = session.query("SELECT clock_timestamp()", &[]).await.map_err(failed)?;
+        return Ok(StoredGaps { now: rows.first().map_or(0, |row| sink_time(row.get(0))), ..StoredGaps::default() });
+    }
+    let sql = format!(
+        "SELECT {COLUMNS} FROM tenure_gaps WHERE flow = ANY ($1::text[])
+            AND (ended_at IS NULL OR ended_at >= now() - $2::float8 * interval '1 millisecond')
+          ORDER BY started_at DESC, {NEWEST_FIRST} LIMIT $3"
+    );
+    let ids: Vec<&str> = flows.iter().map(FlowId::as_str).collect();
+    let (window, limit) = (window_ms.min(MAX_WINDOW_MS) as f64, saturated(limit as u64));
+    let values: &Values<'_> = &[(&ids, Type::TEXT_ARRAY), (&window, Type::FLOAT8), (&limit, Type::INT8)];
+    let rows = session.query_by_index("", &sql, values).await.map_err(failed)?;
+    let mut gaps = gaps::parse_all(shared, &rows)?;
+    gaps.sort_by(|a, b| (&a.flow, a.key).cmp(&(&b.flow, b.key)));
+
+    let rows = session.query_by_index("", SELECT_RECORDED_SINCE, &values[..1]).await.map_err(failed)?;
+    let since = |row: &Row| {
+        let (flow, started): (Option<&str>, Option<SystemTime>) = (row.get(1), row.get(2));
+        Some((FlowId::new(flow?).ok()?, sink_time(started?)))
+    };
+    let recorded_since: BTreeMap<_, _> = rows.iter().filter_map(since).collect();
+    Ok(StoredGaps { now: rows.last().map_or(0, |row| sink_time(row.get(0))), gaps, recorded_since })
+}
+
+/// Reads rejected records in the order of their IDs. That is also the order of their fencing tokens, because the fence
+/// lets no batch commit after a claim with a higher token.
+async fn read_rejected(
+    shared: &Shared,
+    session: &Session,
+    flow: &FlowId,
+    order: RejectedOrder,
+    limit: usize,
+) -> Result<Vec<StoredRejected>, Reason> {
+    let (direction, before) = match order {
+        RejectedOrder::OldestFirst => ("ASC", i64::MAX),
+        RejectedOrder::NewestFirst { before: None } => ("DESC", i64::MAX),
+        RejectedOrder::NewestFirst { before: Some(id) } => {
+            let invalid = |_| shared.sink_error("`before` is not the ID of a rejected record, which is an integer");
+            ("DESC", id.0.parse().map_err(invalid)?)
+        }
+    };
+    // With `flow = $1`, the planner could walk the primary key through the records of all other flows. The range leaves
+    // it only the index on `(flow, id)`. `octet_length` does not read a large value.
+    let sql = format!(
+        "SELECT id, lineage, epoch, attempt, at, error, raw, length FROM (
+            SELECT *, sum(size) OVER (ORDER BY id {direction} ROWS UNBOUNDED PRECEDING) - size AS size_before FROM (
+                SELECT id, lineage, epoch, attempt, at, error, raw, length,
+                       octet_length(raw)::bigint + octet_length(error) AS size
+                  FROM tenure_rejected WHERE flow >= $1 AND (flow, id) < ($1, $2)
+                 ORDER BY flow {direction}, id {direction} LIMIT $3) AS page) AS sized
+          WHERE size_before < {MAX_REJECTED_READ_BYTES} ORDER BY id {direction}"
+    );
+    let (flow, limit) = (flow.as_str(), saturated(limit as u64));
+    let values: &Values<'_> = &[(&flow, Type::TEXT), (&before, Type::INT8), (&limit, Type::INT8)];
+    let rows = query_rejected(shared, session, &sql, values).await?;
+    let records: Result<Vec<_>, _> = rows.iter().map(parse_rejected).collect();
+    records.map_err(|error| unreadable(shared, &error))
+}
+
+fn parse_rejected(row: &Row) -> Result<StoredRejected, tokio_postgres::Error> {
+    let number = |at: usize| row.try_get::<_, i64>(at).map(|number| number as u64);
+    let (error, raw): (&str, &[u8]) = (row.try_get(5)?, row.try_get(6)?);
+    Ok(StoredRejected {
+        id: RejectedId(row.try_get::<_, i64>(0)?.to_string().into()),
+        token: Token { lineage: number(1)?, epoch: number(2)?, attempt: number(3)? as u32 },
+        at: sink_time(row.try_get(4)?),
+        record: Rejected { error: error.into(), raw: Bytes::copy_from_slice(raw), length: number(7)? },
+    })
+}
+
+async fn count_rejected(
+    shared: &Shared,
+    session: &Session,
+    flow: &FlowId,
+    through: Option<Token>,
+) -> Result<u64, Reason> {
+    let flow = flow.as_str();
+    let rows = match through {
+        None => query_rejected(shared, session, COUNT_REJECTED, &[(&flow, Type::TEXT)]).await?,
+        Some(token) => {
+            let [lineage, epoch, attempt] = [token.lineage, token.epoch, token.attempt.into()].map(saturated);
+            let values: &Values<'_> =
+                &[(&flow, Type::TEXT), (&lineage, Type::INT8), (&epoch, Type::INT8), (&attempt, Type::INT8)];
+            query_rejected(shared, session, COUNT_REJECTED_THROUGH, values).await?
+        }
+    };
+    Ok(rows.first().map_or(0, |row| row.get::<_, i64>(0) as u64))
+}
+
+/// Runs a query on `tenure_rejected`. Returns no rows if the table does not exist.
+async fn query_rejected(
+    shared: &Shared,
+    session: &Session,
+    sql: &str,
+    values: &Values<'_>,
+) -> Result<Vec<Row>, Reason> {
+    match session.query_by_index("", sql, values).await {
+        Ok(rows) => Ok(rows),
+        Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => Ok(Vec::new()),
+        Err(error) if matches!(error_class(&error), ErrorClass::Lost | ErrorClass::Server) => {
+            session.mark_broken();
+            Err(unreachable(&shared.address, &error))
+        }
+        Err(error) => Err(unreadable(shared, &error)),
+    }
+}
+
+fn unreadable(shared: &Shared, error: &tokio_postgres::Error) -> Reason {
+    shared.sink_error(&format!("cannot read tenure_rejected: {}", error_message(error)))
+}

@@ -1,0 +1,443 @@
+//! The background task that claims fences. It combines many claims into one SQL statement.
+//!
+//! A claim may find its fence row locked by the previous holder, whose process is frozen in the middle of a
+//! transaction. That transaction might never end. After waiting half a second, the task therefore terminates the
+//! PostgreSQL backends that block the claim.
+//!
+//! Between claims, the task runs the statements of the gap ledger on the same connection.
+
+use std::{
+    collections::{BTreeMap, HashSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use tenure_codec::record::Position;
+use tenure_core::{
+    flow::{Reason, gap::FenceBefore},
+    grant::Grant,
+    id::FlowId,
+    moment::Moment,
+    sharing,
+};
+use tenure_pipeline::{
+    committer::{MAX_TABLES, RETRY_TIMEOUT},
+    sink::{ClaimError, Claimed, ledger::Ledger},
+    world::World,
+};
+use tenure_postgres::{
+    error::error_message,
+    sqlstate::{ErrorClass, error_class},
+};
+use tokio::sync::{mpsc, oneshot};
+use tokio_postgres::types::Type;
+
+use super::{
+    CLAIMER, QUERY_TIMEOUT,
+    check::{CheckRequest, check_on},
+    fence,
+    gap_requests::GapRequest,
+    session::{Purpose, Session, unreachable},
+    shared::Shared,
+    table::{Layout, TableSpec},
+};
+
+/// Maximum number of claims in one statement. Their fence rows are locked together.
+const MAX_CLAIMS: usize = 500;
+
+/// While claims keep arriving, one request of the gap ledger is served at this interval, so that the ledger cannot
+/// starve.
+const LEDGER_TURN_INTERVAL: Duration = Duration::from_millis(500);
+/// How long the connection stays open without a request once only the gap ledger needs it.
+const LEDGER_IDLE_TIMEOUT: Duration = Duration::from_millis(500);
+
+const SHORT_LOCK_TIMEOUT_SQL: &str = "SET LOCAL lock_timeout = '300ms';";
+
+/// The result of a claim: the point to resume from and, if the claim was for a table, the table's layout.
+pub(super) type ClaimResult = Result<(Claimed, Option<Arc<Layout>>), ClaimError>;
+
+/// A claim that is ready to be made, with the layout of its table, if it has one.
+type Ready = (Claim, Option<Arc<Layout>>);
+
+/// A claim that is waiting for its result.
+pub(super) struct Claim {
+    pub(super) grant: Grant,
+    /// The flow's table. `None` if this claim just raises the fence and will not write rows.
+    pub(super) wanted: Option<sharing::Shared<TableSpec>>,
+    pub(super) since: Moment,
+    /// The ledger that records the claim. The task has no handle of its own, because the ledger keeps the task running.
+    pub(super) ledger: Ledger,
+    pub(super) reply: oneshot::Sender<ClaimResult>,
+}
+
+impl Claim {
+    /// Returns text that names the flow's table and the record field that contains the position. The stored position is
+    /// only meaningful for that table and field. See [`TableSpec::about`].
+    fn about(&self) -> Option<&str> {
+        self.wanted.as_ref().map(|wanted| &*wanted.about)
+    }
+
+    fn reply(self, result: ClaimResult) {
+        // If the caller has dropped its future, the result is discarded. The claim still takes effect.
+        drop(self.reply.send(result));
+    }
+}
+
+pub(super) struct Claims {
+    pub(super) shared: Arc<Shared>,
+    pub(super) claims: mpsc::UnboundedReceiver<Claim>,
+    pub(super) checks: mpsc::UnboundedReceiver<CheckRequest>,
+    pub(super) gap_requests: mpsc::UnboundedReceiver<GapRequest>,
+    pub(super) session: Option<Session>,
+    /// Flows whose fence row stayed locked for too long. They are claimed one at a time, so that they do not delay
+    /// other flows.
+    pub(super) slow: HashSet<FlowId>,
+}
+
+impl Claims {
+    /// Processes claims, checks and the requests of the gap ledger, until the hub and the ledger have been dropped.
+    pub(super) async fn run(mut self) {
+        while let Some(first) = self.next_claim().await {
+            let (mut waiting, mut ledger_turn) = (vec![first], self.shared.world.now());
+            while !waiting.is_empty() {
+                while let Ok(request) = self.checks.try_recv() {
+                    self.check(request).await;
+                }
+                self.take_claims(&mut waiting);
+                waiting = self.serve(waiting).await;
+                if self.shared.world.now().since(ledger_turn) >= LEDGER_TURN_INTERVAL
+                    && let Some(session) = self.session.as_ref().filter(|session| !session.is_closed())
+                    && let Ok(request) = self.gap_requests.try_recv()
+                {
+                    request.run(&self.shared, session).await;
+                    ledger_turn = self.shared.world.now();
+                }
+                self.take_claims(&mut waiting);
+            }
+        }
+        while let Some(request) = self.next_gap_request().await {
+            self.serve_ledger(request).await;
+        }
+    }
+
+    fn take_claims(&mut self, waiting: &mut Vec<Claim>) {
+        while let Ok(claim) = self.claims.try_recv() {
+            waiting.push(claim);
+        }
+    }
+
+    /// Serves other requests until a claim arrives. Returns `None` once the hub has been dropped.
+    async fn next_claim(&mut self) -> Option<Claim> {
+        loop {
+            tokio::select! {
+                biased;
+                claim = self.claims.recv() => return claim,
+                Some(request) = self.checks.recv() => self.check(request).await,
+                Some(request) = self.gap_requests.recv() => {
+                    if let Some(claim) = self.serve_ledger(request).await {
+                        return Some(claim);
+                    }
+                }
+            }
+        }
+    }
+
+    /// Waits for a request of a ledger that has outlived its hub, and closes the connection if that takes long.
+    async fn next_gap_request(&mut self) -> Option<GapRequest> {
+        tokio::select! {
+            request = self.gap_requests.recv() => return request,
+            () = self.shared.world.sleep(LEDGER_IDLE_TIMEOUT) => self.session = None,
+        }
+        self.gap_requests.recv().await
+    }
+
+    /// Runs a request of the gap ledger. If a claim arrives while the connection is being opened, the request fails and
+    /// the claim is returned. An unresponsive server would otherwise make the claim wait for two timeouts.
+    async fn serve_ledger(&mut self, request: GapRequest) -> Option<Claim> {
+        let session = match self.session.take().filter(|session| !session.is_closed()) {
+            Some(session) => Ok(session),
+            None => tokio::select! {
+                opened = open(&self.shared) => opened,
+                Some(claim) = self.claims.recv() => {
+                    request.fail(self.shared.reason("not connected"));
+                    return Some(claim);
+                }
+            },
+        };
+        match session {
+            Ok(session) => {
+                request.run(&self.shared, &session).await;
+                self.session = Some(session).filter(|session| !session.is_closed());
+            }
+            Err(reason) => request.fail(reason),
+        }
+        None
+    }
+
+    async fn check(&mut self, CheckRequest { table, reply }: CheckRequest) {
+        let Some(session) = self.session.as_ref().filter(|it| !it.is_closed() && !reply.is_closed()) else { return };
+        let world: &dyn World = &*self.shared.world;
+        match world.timeout(QUERY_TIMEOUT, check_on(session, &self.shared, &table)).await {
+            Some(result) => drop(reply.send(result)),
+            None => self.session = None,
+        }
+    }
+
+    /// Processes one batch of claims, and returns the claims that must wait for the next batch.
+    async fn serve(&mut self, waiting: Vec<Claim>) -> Vec<Claim> {
+        if let Err(reason) = self.connect().await {
+            let left = self.fail_expired(waiting, &reason);
+            // Keep retrying until the timeout, so that a short outage does not fail the claims.
+            self.shared.world.sleep(Duration::from_millis(100)).await;
+            return left;
+        }
+        let (ready, left) = self.with_tables(waiting).await;
+        let mut left =
+            self.fail_expired(left, &self.shared.reason("no response to the query for the table's definition"));
+        let (batch, later) = self.first_batch(ready);
+        left.extend(later);
+        if !batch.is_empty() {
+            left.extend(self.claim(batch).await);
+        }
+        left
+    }
+
+    async fn connect(&mut self) -> Result<(), Reason> {
+        if self.session.as_ref().is_some_and(|session| !session.is_closed()) {
+            return Ok(());
+        }
+        self.session = None;
+        self.session = Some(open(&self.shared).await?);
+        Ok(())
+    }
+
+    /// Looks up or creates the table for each claim. Returns two lists: the claims that are ready, and those to retry
+    /// because the connection failed. A claim is ready if its table exists or it needs no table. A claim whose table is
+    /// unusable fails here.
+    async fn with_tables(&mut self, waiting: Vec<Claim>) -> (Vec<Ready>, Vec<Claim>) {
+        self.read_ahead(&waiting).await;
+        let (mut ready, mut left) = (Vec::new(), Vec::new());
+        // Remember each table's error for the rest of this call, so that the table is queried only once.
+        let mut table_errors: BTreeMap<Arc<str>, Reason> = BTreeMap::new();
+        for claim in waiting {
+            let Some(wanted) = &claim.wanted else {
+                ready.push((claim, None));
+                continue;
+            };
+            if let Some(reason) = table_errors.get(&wanted.key) {
+                let reason = reason.clone();
+                claim.reply(Err(ClaimError::Failed(reason)));
+                continue;
+            }
+            let found = match (self.shared.layouts.known(wanted), &self.session) {
+                (Some(layout), _) => Ok(layout),
+                (None, Some(session)) => tokio::select! {
+                    read = self.shared.layouts.read(session, wanted, &*self.shared.world) => read,
+                    () = self.shared.world.sleep(RETRY_TIMEOUT) => Err(None),
+                },
+                (None, None) => Err(None),
+            };
+            match found {
+                Ok(layout) => ready.push((claim, Some(layout))),
+                Err(Some(reason)) => {
+                    table_errors.insert(Arc::clone(&wanted.key), reason.clone());
+                    claim.reply(Err(ClaimError::Failed(reason)));
+                }
+                Err(None) => {
+                    self.session = None;
+                    left.push(claim);
+                }
+            }
+        }
+        (ready, left)
+    }
+
+    /// Reads the layouts of the claims' unknown tables together, which saves a round trip for each table.
+    async fn read_ahead(&mut self, waiting: &[Claim]) {
+        let (layouts, world): (_, &dyn World) = (&self.shared.layouts, &*self.shared.world);
+        let wanted = waiting.iter().filter_map(|claim| claim.wanted.as_deref());
+        let unknown: BTreeMap<&str, &TableSpec> =
+            wanted.filter(|wanted| layouts.known(wanted).is_none()).map(|wanted| (&*wanted.key, wanted)).collect();
+        let unknown: Vec<&TableSpec> = unknown.into_values().collect();
+        for tables in unknown.chunks(MAX_TABLES).filter(|tables| tables.len() > 1) {
+            let Some(session) = &self.session else { return };
+            if world.timeout(RETRY_TIMEOUT, layouts.read_ahead(session, tables)).await.is_none() {
+                self.session = None;
+            }
+        }
+    }
+
+    /// Splits the claims into the next batch and the rest. A batch contains each flow at most once. The claim of a flow
+    /// in `slow` waits until no other claim is ready, and then gets a batch of its own.
+    fn first_batch(&self, ready: Vec<Ready>) -> (Vec<Ready>, Vec<Claim>) {
+        let mut taken = HashSet::new();
+        let (mut batch, mut later) = (Vec::new(), Vec::new());
+        let (slow, quick): (Vec<_>, Vec<_>) =
+            ready.into_iter().partition(|(claim, _)| self.slow.contains(&claim.grant.flow));
+        for (claim, layout) in quick {
+            if batch.len() < MAX_CLAIMS && taken.insert(claim.grant.flow.clone()) {
+                batch.push((claim, layout));
+            } else {
+                later.push(claim);
+            }
+        }
+        let mut slow = slow.into_iter();
+        if batch.is_empty() {
+            batch.extend(slow.next());
+        }
+        later.extend(slow.map(|(claim, _)| claim));
+        (batch, later)
+    }
+
+    async fn claim(&mut self, batch: Vec<Ready>) -> Vec<Claim> {
+        let shared = Arc::clone(&self.shared);
+        let Some(session) = &self.session else {
+            return batch.into_iter().map(|(claim, _)| claim).collect();
+        };
+        let backend = session.backend.clone();
+        let slow = batch.iter().any(|(claim, _)| self.slow.contains(&claim.grant.flow));
+        // Do not time out while the database server is waiting for its standby to confirm the commit. A retry would not
+        // help, because this claim would still hold the locks on the fence rows.
+        let outcome = tokio::select! {
+            outcome = raise(session, &batch, slow) => Ok(outcome),
+            () = shared.terminate_blockers(&backend) => Err(shared.reason(
+                "cannot terminate the transactions that block the claim",
+            )),
+            why = shared.watch(CLAIMER, &backend) => Err(why),
+        };
+        shared.set_slow_reason(CLAIMER, None);
+        match outcome {
+            Ok(Ok(outcome)) => self.finished(batch, outcome),
+            Ok(Err(error)) => self.on_error(batch, &error),
+            Err(why) => {
+                self.session = None;
+                self.fail_expired(claims(batch), &why)
+            }
+        }
+    }
+
+    fn finished(&mut self, batch: Vec<Ready>, mut outcome: Outcome) -> Vec<Claim> {
+        for (claim, layout) in batch {
+            self.slow.remove(&claim.grant.flow);
+            let flow = &claim.grant.flow;
+            let result = match (outcome.claimed.remove(flow), outcome.higher.get(flow)) {
+                (Some((claimed, before)), _) => {
+                    claim.ledger.claimed(&claim.grant, before);
+                    Ok((claimed, layout))
+                }
+                (None, Some(stored)) => Err(ClaimError::Higher(stored.token)),
+                (None, None) => {
+                    Err(ClaimError::Failed(self.shared.sink_error("the fence row was deleted during the claim")))
+                }
+            };
+            claim.reply(result);
+        }
+        Vec::new()
+    }
+
+    fn on_error(&mut self, batch: Vec<Ready>, error: &tokio_postgres::Error) -> Vec<Claim> {
+        let reason = unreachable(&self.shared.address, error);
+        match error_class(error) {
+            ErrorClass::Blocked => {
+                let reason = self.shared.sink_error(&format!(
+                    "a row of tenure_flow_fence is locked by a long-running transaction ({})",
+                    error_message(error)
+                ));
+                let all: HashSet<FlowId> = batch.iter().map(|(claim, _)| claim.grant.flow.clone()).collect();
+                let left = self.fail_expired(claims(batch), &reason);
+                // One of these fence rows is locked. Retry the claims one at a time, so that only the flow with the
+                // locked row is delayed. Claims that have just timed out need no retry here, because their flows claim
+                // again automatically.
+                self.slow.retain(|flow| !all.contains(flow));
+                self.slow.extend(left.iter().map(|claim| claim.grant.flow.clone()));
+                left
+            }
+            ErrorClass::Lost | ErrorClass::Server => {
+                self.session = None;
+                self.fail_expired(claims(batch), &reason)
+            }
+            ErrorClass::Row | ErrorClass::Flow | ErrorClass::Table => {
+                // Tenure's tables were dropped or altered. The next connection creates them again.
+                self.session = None;
+                let reason = self.shared.sink_error(&error_message(error));
+                claims(batch).into_iter().for_each(|claim| claim.reply(Err(ClaimError::Failed(reason.clone()))));
+                Vec::new()
+            }
+        }
+    }
+
+    /// Returns the claims that are still waiting. Claims that have timed out fail with `reason`. Claims whose caller
+    /// has stopped waiting are dropped.
+    fn fail_expired(&self, waiting: Vec<Claim>, reason: &Reason) -> Vec<Claim> {
+        let now = self.shared.world.now();
+        let (finished, left): (Vec<Claim>, Vec<Claim>) =
+            waiting.into_iter().partition(|claim| claim.reply.is_closed() || now.since(claim.since) >= RETRY_TIMEOUT);
+        finished.into_iter().for_each(|claim| claim.reply(Err(ClaimError::Failed(reason.clone()))));
+        left
+    }
+}
+
+/// Opens a connection for claims, and creates the tables that claims and writes need.
+async fn open(shared: &Shared) -> Result<Session, Reason> {
+    let session = shared.connect(Purpose::Claim).await?;
+    let ensured = tokio::select! {
+        ensured = fence::ensure(&session.client) => ensured,
+        () = shared.world.sleep(RETRY_TIMEOUT) => return Err(shared.reason(
+            "timed out while checking or creating Tenure's tables",
+        )),
+    };
+    ensured.map_err(|error| match error_class(&error) {
+        ErrorClass::Lost | ErrorClass::Server => unreachable(&shared.address, &error),
+        _ => {
+            let what = "cannot create tenure_flow_fence, tenure_rejected and tenure_fence_advance_v1";
+            let remedy = "grant the sink's role CREATE on its schema, or create them once as another role";
+            shared.sink_error(&format!("{what} ({}); {remedy}", error_message(&error)))
+        }
+    })?;
+    Ok(session)
+}
+
+fn claims(batch: Vec<Ready>) -> Vec<Claim> {
+    batch.into_iter().map(|(claim, _)| claim).collect()
+}
+
+struct Outcome {
+    /// The successful claims, each with its fence as it was before the claim.
+    claimed: BTreeMap<FlowId, (Claimed, Option<FenceBefore>)>,
+    higher: BTreeMap<FlowId, tenure_pipeline::committer::StoredFence>,
+}
+
+/// Runs the claim statement, then reads the fences of the flows that it could not claim.
+async fn raise(session: &Session, batch: &[Ready], slow: bool) -> Result<Outcome, tokio_postgres::Error> {
+    // `slow` means that a claim in this batch has already waited a full lock timeout for its fence row. Use a short
+    // timeout for its retries, so that they do not hold up other claims.
+    let settings = if slow { SHORT_LOCK_TIMEOUT_SQL } else { "" };
+    let arrays = fence::ClaimArrays::of(batch.iter().map(|(claim, _)| (&claim.grant, claim.about())));
+    let fence::ClaimArrays { flows, lineages, epochs, attempts, holders, origins, abouts } = &arrays;
+    let (texts, numbers) = (Type::TEXT_ARRAY, Type::INT8_ARRAY);
+    let values: [_; 7] = [
+        (flows as _, texts.clone()),
+        (lineages as _, numbers.clone()),
+        (epochs as _, numbers.clone()),
+        (attempts as _, numbers.clone()),
+        (holders as _, texts.clone()),
+        (origins as _, numbers),
+        (abouts as _, texts.clone()),
+    ];
+    let rows = session.query_with(settings, fence::CLAIM, &values).await?;
+    let mut claimed = BTreeMap::new();
+    for row in &rows {
+        let position: Option<String> = row.get(2);
+        let here = Claimed { seq: row.get::<_, i64>(1) as u64, position: position.map(|p| Position(p.into())) };
+        if let Ok(flow) = FlowId::new(row.get(0)) {
+            claimed.insert(flow, (here, fence::before(row)));
+        }
+    }
+    let all = batch.iter().map(|(claim, _)| &claim.grant.flow);
+    let refused: Vec<&str> = all.filter(|flow| !claimed.contains_key(*flow)).map(FlowId::as_str).collect();
+    let higher = match refused.is_empty() {
+        true => BTreeMap::new(),
+        false => fence::stored(&session.query(fence::READ_FENCES, &[(&refused, texts)]).await?),
+    };
+    Ok(Outcome { claimed, higher })
+}

@@ -1,0 +1,210 @@
+//! One flow's batch, encoded for its table. Encoding happens in the flow's own task; the writers only copy
+//! bytes.
+
+use std::{ops::Range, sync::Arc};
+
+use bytes::Bytes;
+use tenure_codec::record::{Batch, Cell, Rejected, RejectedId, Row, Rows, tap::Tap};
+use tenure_core::flow::{Reason, reason::Code};
+use tenure_pipeline::committer::{Payload, RejectedRow};
+
+use super::{
+    encode,
+    table::{Layout, LoadMethod},
+    text,
+};
+use crate::cell;
+
+/// An estimate of how many more bytes a cell has in its encoded form than in its text.
+const USUAL_CELL_OVERHEAD_BYTES: usize = 10;
+
+#[derive(Debug)]
+pub(super) struct Encoded {
+    /// The original rows, which are needed if the server rejects one or if the table changes.
+    pub(super) rows: Rows,
+    encoding: Encoding,
+    pub(super) rejected: Vec<Rejected>,
+    /// See [`Batch::replayed`].
+    pub(super) replayed: Box<[RejectedId]>,
+    position: Option<Box<str>>,
+    rejected_before: u32,
+    may_wait: bool,
+    pub(super) tap: Tap,
+}
+
+/// Rows encoded for one table layout.
+#[derive(Debug)]
+struct Encoding {
+    layout: Arc<Layout>,
+    bytes: Vec<u8>,
+    /// The offset in `bytes` at which each row ends. A row whose values do not fit the table's columns takes up no
+    /// bytes.
+    ends: Vec<usize>,
+    /// The rows whose values do not fit the table's columns.
+    invalid_rows: Vec<RejectedRow>,
+    /// A notice for the user about the batch's first ambiguous date, in which the day and the month could be confused.
+    notice: Option<Reason>,
+}
+
+/// Encodes the rows of a batch that were not encoded yet.
+pub(super) fn prepare(batch: &mut Batch, layout: &Arc<Layout>) {
+    let Batch { rows, ahead, .. } = batch;
+    let begun = ahead.0.get_or_insert_with(|| Box::new(Encoding::new(Arc::clone(layout))));
+    if let Some(encoding) = begun.downcast_mut::<Encoding>() {
+        encoding.encode_new_rows(rows);
+    }
+}
+
+impl Encoded {
+    pub(super) fn of(batch: Batch, layout: Arc<Layout>, rejected_before: u32) -> Result<Encoded, &'static str> {
+        let Batch { rows, rejected, position, ahead, may_wait, message_ends: _, replayed, tap } = batch;
+        let position = position.map(|position| position.0);
+        if position.as_ref().is_some_and(|position| position.contains('\0')) {
+            return Err("the position contains a NUL character, which PostgreSQL cannot store in text");
+        }
+        let begun = ahead.0.and_then(|begun| begun.downcast::<Encoding>().ok());
+        let begun = begun.filter(|encoding| {
+            Arc::ptr_eq(&encoding.layout, &layout)
+                || layout.text_fallback.as_ref().is_some_and(|other| Arc::ptr_eq(&encoding.layout, other))
+        });
+        let mut encoding = begun.map_or_else(|| Encoding::new(layout), |encoding| *encoding);
+        encoding.encode_new_rows(&rows);
+        Ok(Encoded { rows, encoding, rejected, replayed, position, rejected_before, may_wait, tap })
+    }
+
+    /// Encodes the same batch again for a new table layout.
+    pub(super) fn reencode(&self, layout: Arc<Layout>) -> Encoded {
+        let mut encoding = Encoding::new(layout);
+        encoding.encode_new_rows(&self.rows);
+        Encoded {
+            rows: self.rows.clone(),
+            encoding,
+            rejected: self.rejected.clone(),
+            replayed: self.replayed.clone(),
+            position: self.position.clone(),
+            rejected_before: self.rejected_before,
+            may_wait: false,
+            tap: self.tap.clone(),
+        }
+    }
+
+    pub(super) fn layout(&self) -> &Arc<Layout> {
+        &self.encoding.layout
+    }
+
+    /// Returns a row's cells. If `empty_as_null` is set, empty strings become NULL in all columns except text columns.
+    pub(super) fn cells(&self, row: usize) -> impl ExactSizeIterator<Item = Cell<'_>> {
+        fitted(&self.encoding.layout, self.rows.row(row))
+    }
+
+    /// Returns a notice for the user about the batch's values, if there is one.
+    pub(super) fn notice(&self) -> Option<&Reason> {
+        self.encoding.notice.as_ref()
+    }
+
+    pub(super) fn position(&self) -> Option<&str> {
+        self.position.as_deref()
+    }
+
+    pub(super) fn encoded(&self, rows: Range<usize>) -> &[u8] {
+        let start = rows.start.checked_sub(1).map_or(0, |before| self.encoding.ends[before]);
+        let end = rows.end.checked_sub(1).map_or(0, |last| self.encoding.ends[last]);
+        &self.encoding.bytes[start..end]
+    }
+
+    /// Like [`Encoded::encoded`], but the result keeps this batch alive instead of borrowing it.
+    pub(super) fn shared(self: &Arc<Self>, rows: Range<usize>) -> Bytes {
+        struct Owner(Arc<Encoded>);
+
+        impl AsRef<[u8]> for Owner {
+            fn as_ref(&self) -> &[u8] {
+                &self.0.encoding.bytes
+            }
+        }
+
+        Bytes::from_owner(Owner(Arc::clone(self))).slice_ref(self.encoded(rows))
+    }
+}
+
+impl Encoding {
+    fn new(layout: Arc<Layout>) -> Encoding {
+        Encoding { layout, bytes: Vec::new(), ends: Vec::new(), invalid_rows: Vec::new(), notice: None }
+    }
+
+    /// Encodes the rows that were added since the last call.
+    fn encode_new_rows(&mut self, rows: &Rows) {
+        let Encoding { layout, bytes, ends, invalid_rows, notice } = self;
+        if ends.is_empty() {
+            let (max_rows, value_bytes) = rows.capacity();
+            bytes.reserve(value_bytes + max_rows * layout.columns.len() * USUAL_CELL_OVERHEAD_BYTES);
+            ends.reserve(max_rows);
+        }
+        for row in ends.len()..rows.len() {
+            let cells = || fitted(layout, rows.row(row));
+            let fits = match &layout.method {
+                LoadMethod::Binary(kinds) => encode::binary_row(cells(), kinds, bytes),
+                LoadMethod::Text | LoadMethod::Insert(_) => text::text_row(cells(), &layout.takes, bytes),
+            };
+            if let Err((column, problem)) = fits {
+                if let (LoadMethod::Binary(kinds), Some(text_fallback)) = (&layout.method, &layout.text_fallback)
+                    && cells().nth(column).is_some_and(|it| text::needs_server_parsing(it, kinds[column]))
+                {
+                    *self = Encoding::new(Arc::clone(text_fallback));
+                    return self.encode_new_rows(rows);
+                }
+                let error = format!("column {}: {problem}", layout.columns[column]).into();
+                invalid_rows.push(RejectedRow { row, error });
+            }
+            if notice.is_none() && !matches!(layout.method, LoadMethod::Binary(_)) {
+                *notice = ambiguous_date_notice(layout, rows.row(row));
+            }
+            ends.push(bytes.len());
+        }
+    }
+}
+
+fn ambiguous_date_notice(layout: &Layout, row: Row<'_>) -> Option<Reason> {
+    let mut cells = row.iter().zip(&layout.takes).zip(&layout.columns);
+    let (date, column) =
+        cells.find_map(|((cell, takes), column)| Some((text::ambiguous_date(cell, *takes)?, column)))?;
+    let detail = format!(
+        "column {column}: the date {} can be read day first or month first, and was stored according to the \
+         database's DateStyle; give the column `date_order: dmy` or `date_order: mdy`",
+        cell::shown(Cell::Text(date))
+    );
+    Some(Reason::new(Code::Notice, detail))
+}
+
+/// Returns a row's cells. If `empty_as_null` is set, empty strings become NULL in all columns except text columns.
+fn fitted<'r>(layout: &'r Layout, row: Row<'r>) -> impl ExactSizeIterator<Item = Cell<'r>> {
+    let Layout { empty_as_null, takes, .. } = layout;
+    row.iter().enumerate().map(move |(column, cell)| {
+        let is_null = *empty_as_null && cell::is_empty(cell) && !takes[column].is_text();
+        if is_null { Cell::Null } else { cell }
+    })
+}
+
+impl Payload for Encoded {
+    fn rows(&self) -> usize {
+        self.rows.len()
+    }
+    fn rejected(&self) -> usize {
+        self.rejected.len()
+    }
+    fn weight(&self) -> usize {
+        self.encoding.bytes.len() + self.rejected.iter().map(|rejected| rejected.raw.len()).sum::<usize>()
+    }
+    fn may_wait(&self) -> bool {
+        self.may_wait
+    }
+    fn invalid_rows(&self) -> &[RejectedRow] {
+        &self.encoding.invalid_rows
+    }
+    fn rejected_before(&self) -> u32 {
+        self.rejected_before
+    }
+
+    fn is_replay(&self) -> bool {
+        !self.replayed.is_empty()
+    }
+}

@@ -1,0 +1,167 @@
+//! The PostgreSQL sink. The flows of a node share a few connections to each database server:
+//!
+//! - Two writer connections write batches. The group committer builds these batches from the rows of many flows.
+//! - One connection, the claimer, claims fences. Between claims, it writes the gap ledger.
+//! - An auxiliary connection is opened on demand. It runs queries while the other connections are busy, and terminates
+//!   transactions that block those connections.
+//! - A connection that reads gaps and rejected records is opened on demand, and closed when it is idle.
+//!
+//! See `fence` for Tenure's own tables, and `advance` for the SQL that checks the fences and commits a batch.
+
+mod advance;
+mod archive;
+mod rejected;
+mod check;
+mod claims;
+pub mod declared;
+mod handle;
+mod encode;
+mod encoded;
+mod fence;
+#[doc(hidden)]
+pub mod fuzz;
+mod gap_requests;
+mod gaps;
+mod insert;
+mod kind;
+mod locked;
+mod number;
+mod reader;
+mod row_time;
+mod rows;
+mod session;
+mod shape;
+mod shared;
+mod table;
+mod text;
+mod inspect;
+mod writer;
+
+use std::{
+    collections::{BTreeMap, HashSet},
+    sync::{Arc, Mutex, PoisonError},
+    time::Duration,
+};
+
+use futures_util::future::BoxFuture;
+use tenure_codec::timestamp;
+use tenure_core::{
+    flow::{Reason, spec::Postgres},
+    id::FlowId,
+    sharing::Pool,
+    token::Token,
+};
+use tenure_pipeline::{
+    committer_task::{Group, ToWriter},
+    sink::{FlowSink, Hub, ledger::Ledger},
+    world::World,
+};
+pub use tenure_postgres::server::Server;
+use tenure_system::secret;
+use tokio::sync::mpsc;
+
+pub use self::inspect::Inspection;
+use self::{
+    check::CheckRequest,
+    claims::{Claim, Claims},
+    encoded::Encoded,
+    gap_requests::PostgresGapTable,
+    handle::PostgresSink,
+    reader::ReadConnection,
+    shared::Shared,
+    table::TableSpec,
+    writer::Writer,
+};
+use crate::rejections::RejectionStreaks;
+
+/// Number of writer connections, which is also the maximum number of batches in flight. With two writers, the database
+/// can process one batch while the other batch waits for the disk. More writers would only lock more rows.
+const WRITERS: usize = 2;
+/// The index of the connection that claims fences. It comes after the indexes of the writers.
+const CLAIMER: usize = WRITERS;
+/// Timeout for a fence query or another quick query. The timeout is short, because a flow queries its fence every
+/// second while its node cannot confirm that its session is still valid.
+const QUERY_TIMEOUT: Duration = Duration::from_millis(2500);
+
+/// The connections and background tasks that are shared by all flows with the same database and user.
+pub struct PostgresHub {
+    shared: Arc<Shared>,
+    claims: mpsc::UnboundedSender<Claim>,
+    checks: mpsc::UnboundedSender<CheckRequest>,
+    group: Group<Encoded>,
+    ledger: Ledger,
+    reader: ReadConnection,
+    /// The descriptions of the tables in use, which flows with the same table and columns share.
+    tables: Mutex<Pool<String, TableSpec>>,
+}
+
+impl PostgresHub {
+    /// Resolves the connection string of a sink.
+    ///
+    /// # Errors
+    /// Fails if the secret is missing on this node.
+    pub(crate) fn address(sink: &Postgres) -> Result<String, Reason> {
+        secret::resolve(&sink.url)
+    }
+
+    /// Starts the hub's tasks. No connection is opened before the first claim. Must be called inside a Tokio runtime.
+    ///
+    /// # Errors
+    /// Fails if the connection string is invalid.
+    pub(crate) fn start(url: &str, application_name: &str, world: Arc<dyn World>) -> Result<PostgresHub, Reason> {
+        let shared = Arc::new(Shared::new(url, application_name, Arc::clone(&world))?);
+        let (result_sender, results) = mpsc::unbounded_channel();
+        let writer = |number| -> ToWriter<Encoded> {
+            let (to_writer, commands) = mpsc::unbounded_channel();
+            let writer =
+                Writer { shared: Arc::clone(&shared), number, commands, results: result_sender.clone(), session: None };
+            tokio::spawn(writer.run());
+            // The result of the send can be ignored, because the writer task runs for as long as the group committer
+            // sends commands to it.
+            Box::new(move |command| drop(to_writer.send(command)))
+        };
+        let writers = (0..WRITERS).map(writer).collect();
+        let (claims, waiting) = mpsc::unbounded_channel();
+        let (checks, requests) = mpsc::unbounded_channel();
+        let (to_claimer, gap_requests) = mpsc::unbounded_channel();
+        let claimer = Claims {
+            shared: Arc::clone(&shared),
+            claims: waiting,
+            checks: requests,
+            gap_requests,
+            session: None,
+            slow: HashSet::new(),
+        };
+        tokio::spawn(claimer.run());
+        let gap_table = PostgresGapTable { shared: Arc::clone(&shared), requests: to_claimer };
+        let ledger = Ledger::new(Box::new(gap_table), Arc::clone(&world));
+        let reader = ReadConnection::new(Arc::clone(&shared));
+        let group = Group::start(world, tenure_pipeline::sink::nonce_rng(), writers, results);
+        Ok(PostgresHub { shared, claims, checks, group, ledger, reader, tables: Mutex::default() })
+    }
+
+    /// Creates the sink handle for one flow.
+    pub(crate) fn handle(
+        self: &Arc<Self>,
+        sink: &Postgres,
+        about: Box<str>,
+        rejections: RejectionStreaks,
+    ) -> Arc<dyn FlowSink> {
+        let wanted = TableSpec::of(sink, about);
+        let mut tables = self.tables.lock().unwrap_or_else(PoisonError::into_inner);
+        let wanted = tables.get_or_insert_with(wanted.identity(), || wanted.into());
+        Arc::new(PostgresSink::new(Arc::clone(self), wanted, rejections))
+    }
+}
+
+impl Hub for PostgresHub {
+    fn read_fences(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, Token>, Reason>> {
+        let shared = Arc::clone(&self.shared);
+        Box::pin(async move {
+            tokio::select! {
+                tokens = shared.read_fences(&flows) => tokens,
+                () = shared.world.sleep(QUERY_TIMEOUT) => Err(shared.reason("the fence query timed out")),
+            }
+        })
+    }
+}

@@ -1,0 +1,149 @@
+//! Sends the rows of a batch to one table.
+
+use std::ops::Range;
+
+use bytes::{Bytes, BytesMut};
+use futures_util::{SinkExt, future::join3};
+use tenure_pipeline::committer::Member;
+use tokio_postgres::Statement;
+
+use super::{
+    encode,
+    encoded::Encoded,
+    insert::Columns,
+    session::Session,
+    table::{Layout, LoadMethod},
+    text::text_cell,
+};
+
+/// Number of bytes that are passed to the connection at a time.
+const CHUNK_BYTES: usize = 256 * 1024;
+/// A flow's rows are passed to the connection directly if they have this many bytes. Fewer are copied into a chunk.
+const MIN_UNCOPIED_BYTES: usize = 32 * 1024;
+
+/// Minimum number of rows for which `COPY` is used in a transaction with several tables. `COPY` costs the server less per
+/// row than `INSERT`, but it needs two round trips for each table.
+const MIN_COPY_ROWS: usize = 2_000;
+
+/// The statement that writes one transaction's rows to a table.
+pub(super) enum Route<'l> {
+    Copy(Statement),
+    Insert(&'l str),
+}
+
+impl<'l> Route<'l> {
+    /// Chooses the statement for these rows, and prepares it if it is a `COPY`. `tables` is the number of tables that
+    /// the transaction writes to.
+    pub(super) async fn prepare(
+        session: &Session,
+        layout: &'l Layout,
+        members: &[&Member<Encoded>],
+        tables: usize,
+    ) -> Result<Route<'l>, tokio_postgres::Error> {
+        match (&layout.method, &layout.plain_insert) {
+            (LoadMethod::Insert(statement), _) => Ok(Route::Insert(statement)),
+            (_, Some(statement)) if tables > 1 && count(members) < MIN_COPY_ROWS => Ok(Route::Insert(statement)),
+            _ => session.client.prepare(&layout.copy).await.map(Route::Copy),
+        }
+    }
+
+    pub(super) fn is_insert(&self) -> bool {
+        matches!(self, Route::Insert(_))
+    }
+}
+
+/// Returns the number of rows that these flows write.
+pub(super) fn count(members: &[&Member<Encoded>]) -> usize {
+    members.iter().flat_map(|member| &member.rows).map(Range::len).sum()
+}
+
+/// Sends the rows in the open transaction. The prepared COPY statement is closed before the transaction ends.
+pub(super) async fn send(
+    session: &Session,
+    layout: &Layout,
+    route: Route<'_>,
+    members: &[&Member<Encoded>],
+) -> Result<(), tokio_postgres::Error> {
+    let rows = send_rows(session, layout, route, members);
+    if !layout.in_utc {
+        return rows.await;
+    }
+    // Switch to UTC only while these rows are sent, so that the rest of the transaction keeps the time zone that users
+    // expect. Both `SET` statements are pipelined with the rows.
+    let set = |zone| session.client.batch_execute(zone);
+    let (before, sent, after) =
+        join3(set("SET LOCAL TimeZone TO 'UTC'"), rows, set("SET LOCAL TimeZone TO DEFAULT")).await;
+    before.and(sent).and(after)
+}
+
+async fn send_rows(
+    session: &Session,
+    layout: &Layout,
+    route: Route<'_>,
+    members: &[&Member<Encoded>],
+) -> Result<(), tokio_postgres::Error> {
+    match route {
+        Route::Insert(statement) => insert(session, layout, statement, members).await,
+        Route::Copy(statement) => copy(session, layout, &statement, members).await,
+    }
+}
+
+async fn copy(
+    session: &Session,
+    layout: &Layout,
+    statement: &Statement,
+    members: &[&Member<Encoded>],
+) -> Result<(), tokio_postgres::Error> {
+    // If the COPY fails to start, the driver sends a second Sync message, and assigns the response to the next request.
+    // Every later response would then be assigned to the wrong request, so the connection must not be used again.
+    let started = session.client.copy_in::<_, Bytes>(statement).await.inspect_err(|_| session.mark_broken());
+    let mut copy = Box::pin(started?);
+    let binary = matches!(layout.method, LoadMethod::Binary(_));
+    let mut chunk = BytesMut::with_capacity(CHUNK_BYTES);
+    if binary {
+        chunk.extend_from_slice(encode::HEADER);
+    }
+    for member in members {
+        for range in &member.rows {
+            let (load, encoded) = (&member.submission.load, member.submission.load.encoded(range.clone()));
+            let is_large = encoded.len() >= MIN_UNCOPIED_BYTES;
+            if !is_large {
+                chunk.extend_from_slice(encoded);
+            }
+            if is_large || chunk.len() >= CHUNK_BYTES {
+                copy.feed(chunk.split().freeze()).await?;
+            }
+            if is_large {
+                let all = load.shared(range.clone());
+                for piece in all.chunks(CHUNK_BYTES) {
+                    copy.send(all.slice_ref(piece)).await?;
+                }
+            }
+        }
+    }
+    if binary {
+        chunk.extend_from_slice(encode::TRAILER);
+    }
+    copy.send(chunk.freeze()).await?;
+    copy.as_mut().finish().await.map(drop)
+}
+
+async fn insert(
+    session: &Session,
+    layout: &Layout,
+    statement: &str,
+    members: &[&Member<Encoded>],
+) -> Result<(), tokio_postgres::Error> {
+    let mut columns = Columns::new(layout.columns.len());
+    for member in members {
+        let load = &member.submission.load;
+        for row in member.rows.iter().cloned().flat_map(Range::into_iter) {
+            for (at, (cell, takes)) in load.cells(row).zip(&layout.takes).enumerate() {
+                // `text_cell` cannot fail here, because rows with values that do not suit their columns have already
+                // been excluded.
+                columns.add(at, text_cell(cell, *takes).unwrap_or_default());
+            }
+        }
+    }
+    session.client.execute_typed(statement, &columns.values()).await.map(drop)
+}

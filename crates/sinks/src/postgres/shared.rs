@@ -1,0 +1,268 @@
+//! State shared by all tasks that write to one PostgreSQL database: its address, the known table layouts, and an
+//! auxiliary connection. The auxiliary connection runs queries and terminates blocking transactions while the other
+//! connections are busy.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use tenure_core::{
+    flow::{Reason, reason::Code},
+    id::FlowId,
+    token::Token,
+};
+use tenure_pipeline::world::World;
+use tenure_postgres::{address::Address, error::error_message};
+use tokio_postgres::types::Type;
+use tracing::{info, warn};
+
+use super::{
+    QUERY_TIMEOUT, WRITERS,
+    check::check_on,
+    fence,
+    locked::LockedTables,
+    session::{Backend, OwnPids, Purpose, Session, unreachable},
+    table::Layouts,
+};
+use crate::rejected::CleanupCounters;
+
+/// How long a claim or batch waits for a lock before the blocking transactions are terminated.
+const BLOCKED_THRESHOLD: Duration = Duration::from_millis(500);
+/// How long a batch may go without a response before the watchdog checks its backend. A batch normally takes
+/// milliseconds.
+const WATCHDOG_DELAY: Duration = Duration::from_secs(5);
+/// Interval between checks of a slow operation's PostgreSQL backend, after the first check.
+const WATCHDOG_INTERVAL: Duration = Duration::from_secs(2);
+/// Overall timeout for opening a database connection, including the login and the queries that follow it. The login
+/// also has a separate timeout for each host.
+const OPEN_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// SQL statement that terminates the stalled PostgreSQL backends that block a given backend. It affects only backends
+/// that belong to other Tenure processes.
+///
+/// A backend is stalled if it is waiting for its client. Active backends are not terminated, because they will finish.
+/// Backends that are waiting for a standby are not terminated either, because they have already committed.
+const TERMINATE_BLOCKERS: &str = "SELECT a.pid, a.application_name, pg_terminate_backend(a.pid) FROM pg_stat_activity a
+    WHERE a.pid = ANY (pg_blocking_pids($1)) AND a.application_name LIKE 'tenure/%' AND a.pid <> ALL ($2)
+      AND (a.state IS NULL OR a.wait_event = 'ClientRead')";
+/// Query for a backend's wait event and state. PostgreSQL hides both for backends of other roles. That is not a
+/// problem, because only Tenure's own backends are queried.
+const SELECT_ACTIVITY: &str =
+    "SELECT coalesce(wait_event, ''), coalesce(state, '') FROM pg_stat_activity WHERE pid = $1";
+
+/// The state of a backend, as seen from another connection.
+enum Activity {
+    /// The backend is running a statement. Contains its wait event, if any.
+    Active(String),
+    /// The backend is waiting for this client.
+    Idle,
+    Gone,
+    /// The server does not respond.
+    NoResponse,
+    /// The backend's state could not be queried: the login or the query failed, or a connection pooler had no free
+    /// connection. The monitored connection may still be healthy.
+    Unknown,
+}
+
+pub(super) struct Shared {
+    pub(super) address: Address,
+    application_name: Box<str>,
+    pub(super) world: Arc<dyn World>,
+    pub(super) layouts: Layouts,
+    pub(super) locked: LockedTables,
+    own: Arc<OwnPids>,
+    /// The auxiliary connection, which is opened on demand.
+    auxiliary: tokio::sync::Mutex<Option<Session>>,
+    warned_about_privileges: AtomicBool,
+    /// The reason why each connection's current operation is slow, or `None` if it is not slow. There is one slot for
+    /// each writer, and one for the task that claims fences.
+    slow_reasons: Mutex<[Option<Reason>; WRITERS + 1]>,
+    pub(super) rejected_counts: CleanupCounters,
+}
+
+impl Shared {
+    pub(super) fn new(url: &str, application_name: &str, world: Arc<dyn World>) -> Result<Shared, Reason> {
+        Ok(Shared {
+            address: Address::parse(url)?,
+            application_name: application_name.into(),
+            world,
+            layouts: Layouts::default(),
+            locked: LockedTables::default(),
+            own: Arc::default(),
+            auxiliary: tokio::sync::Mutex::new(None),
+            warned_about_privileges: AtomicBool::new(false),
+            slow_reasons: Mutex::default(),
+            rejected_counts: CleanupCounters::default(),
+        })
+    }
+
+    pub(super) fn reason(&self, detail: &str) -> Reason {
+        Reason::new(Code::SinkUnreachable, format!("postgres {}: {detail}", self.address))
+    }
+
+    /// Builds a `sink_refuses` reason for an error that concerns the whole server.
+    pub(super) fn sink_error(&self, detail: &str) -> Reason {
+        Reason::new(Code::SinkRefuses, format!("postgres {}: {detail}", self.address))
+    }
+
+    pub(super) async fn connect(&self, purpose: Purpose) -> Result<Session, Reason> {
+        let opening = Session::open(&self.address, &self.application_name, purpose, &self.own);
+        tokio::select! {
+            opened = opening => opened,
+            () = self.world.sleep(OPEN_TIMEOUT) => Err(self.reason(
+                "the server accepted the login but does not respond to queries",
+            )),
+        }
+    }
+
+    pub(super) fn set_slow_reason(&self, writer: usize, reason: Option<Reason>) {
+        self.slow_reasons.lock().unwrap_or_else(PoisonError::into_inner)[writer] = reason;
+    }
+
+    /// Returns the reason why a write or a fence claim is currently slow, if any is.
+    pub(super) fn slow_reason(&self) -> Option<Reason> {
+        self.slow_reasons.lock().unwrap_or_else(PoisonError::into_inner).iter().flatten().next().cloned()
+    }
+
+    /// Monitors a slow operation and records what its PostgreSQL backend is waiting for. Run this function in a
+    /// `select!` next to the operation.
+    ///
+    /// Returns a failure reason if the transaction no longer exists on the database server, or if that server stops
+    /// responding. Does not return while the database server is still working, because cancelling the operation would
+    /// only make it redo the same work.
+    pub(super) async fn watch(&self, writer: usize, backend: &Backend) -> Reason {
+        self.world.sleep(WATCHDOG_DELAY).await;
+        let (mut waited_for_us, mut was_silent) = (false, false);
+        loop {
+            let Some(pid) = backend.pid() else {
+                return self.reason("no response from the server for 5 s; closing the connection");
+            };
+            match self.backend_activity(pid).await {
+                Activity::NoResponse if was_silent => return self.reason("the server is not responding"),
+                Activity::NoResponse => {
+                    was_silent = true;
+                    continue;
+                }
+                Activity::Gone => {
+                    return self.reason("the transaction's backend process no longer exists on the server");
+                }
+                Activity::Idle if waited_for_us => {
+                    return self.reason(
+                        "the server is waiting for data that this node has already sent, so the connection is \
+                         probably broken",
+                    );
+                }
+                Activity::Idle => waited_for_us = true,
+                Activity::Unknown => waited_for_us = false,
+                Activity::Active(event) => {
+                    waited_for_us = false;
+                    let detail = match event.as_str() {
+                        "SyncRep" => {
+                            format!(
+                                "postgres {} is waiting for its synchronous standby; check that the standby is running",
+                                self.address
+                            )
+                        }
+                        "" => format!("postgres {} is still processing the request", self.address),
+                        event => {
+                            format!("postgres {} is still processing the request (wait event {event})", self.address)
+                        }
+                    };
+                    self.set_slow_reason(writer, Some(Reason::new(Code::SinkSlow, detail)));
+                }
+            }
+            was_silent = false;
+            self.world.sleep(WATCHDOG_INTERVAL).await;
+        }
+    }
+
+    /// Queries the state of a backend over the auxiliary connection.
+    async fn backend_activity(&self, pid: i32) -> Activity {
+        let query = async {
+            let mut auxiliary = self.auxiliary.lock().await;
+            let Ok(session) = self.opened(&mut auxiliary).await else { return Activity::Unknown };
+            let Ok(rows) = session.query(SELECT_ACTIVITY, &[(&pid, Type::INT4)]).await else {
+                *auxiliary = None;
+                return Activity::Unknown;
+            };
+            let Some(row) = rows.first() else { return Activity::Gone };
+            let (event, state): (String, String) = (row.get(0), row.get(1));
+            if state.starts_with("idle") { Activity::Idle } else { Activity::Active(event) }
+        };
+        tokio::select! {
+            seen = query => seen,
+            () = self.world.sleep(QUERY_TIMEOUT) => {
+                if self.address.accepts_logins().await { Activity::Unknown } else { Activity::NoResponse }
+            }
+        }
+    }
+
+    /// Periodically terminates any Tenure session that blocks `backend`. Never returns, so run it in a `select!` next
+    /// to the operation.
+    pub(super) async fn terminate_blockers(&self, backend: &Backend) {
+        loop {
+            self.world.sleep(BLOCKED_THRESHOLD).await;
+            let Some(pid) = backend.pid() else { continue };
+            let cleared = tokio::select! {
+                cleared = self.terminate_blockers_once(pid) => cleared,
+                () = self.world.sleep(QUERY_TIMEOUT) => continue,
+            };
+            if let Err(error) = cleared
+                && !self.warned_about_privileges.swap(true, Ordering::Relaxed)
+            {
+                warn!(sink = %self.address, %error, "cannot terminate another node's blocking transaction, so waiting 2 s for PostgreSQL to time \
+                    it out. To avoid this delay, use one role on all nodes, or grant pg_signal_backend to each \
+                    role");
+            }
+        }
+    }
+
+    async fn terminate_blockers_once(&self, pid: i32) -> Result<(), Reason> {
+        let mut auxiliary = self.auxiliary.lock().await;
+        let session = self.opened(&mut auxiliary).await?;
+        let ended = session.query(TERMINATE_BLOCKERS, &[(&pid, Type::INT4), (&self.own.all(), Type::INT4_ARRAY)]).await;
+        let ended = ended.map_err(|error| self.reason(&error_message(&error)))?;
+        for row in &ended {
+            let (whose, pid): (String, i32) = (row.get(1), row.get(0));
+            info!(sink = %self.address, whose, pid, "terminated another Tenure process's stalled transaction, because \
+                it was blocking a fence claim or a write");
+        }
+        Ok(())
+    }
+
+    async fn opened<'s>(&self, auxiliary: &'s mut Option<Session>) -> Result<&'s Session, Reason> {
+        if auxiliary.as_ref().is_none_or(Session::is_closed) {
+            *auxiliary = Some(self.connect(Purpose::Auxiliary).await?);
+        }
+        auxiliary.as_ref().ok_or_else(|| self.reason("not connected"))
+    }
+
+    /// Checks that `table` is writable, using the auxiliary connection. Returns `Err` if the login fails, and
+    /// `Ok(Err(_))` if the check fails.
+    pub(super) async fn check(&self, table: &str) -> Result<Result<(), Reason>, Reason> {
+        let mut auxiliary = self.auxiliary.lock().await;
+        self.opened(&mut auxiliary).await?;
+        // The connection is kept only if the check passes, so that a hung connection is not reused.
+        let session = auxiliary.take().ok_or_else(|| self.reason("not connected"))?;
+        Ok(check_on(&session, self, table).await.inspect(|()| *auxiliary = Some(session)))
+    }
+
+    pub(super) async fn read_fences(&self, flows: &[FlowId]) -> Result<BTreeMap<FlowId, Token>, Reason> {
+        let mut auxiliary = self.auxiliary.lock().await;
+        let session = self.opened(&mut auxiliary).await?;
+        let ids: Vec<&str> = flows.iter().map(FlowId::as_str).collect();
+        match session.query(fence::READ_FENCES, &[(&ids, Type::TEXT_ARRAY)]).await {
+            Ok(rows) => Ok(fence::stored(&rows).into_iter().map(|(flow, stored)| (flow, stored.token)).collect()),
+            Err(error) => {
+                // Drop the connection after any error, so that the next query opens a new one.
+                *auxiliary = None;
+                Err(unreachable(&self.address, &error))
+            }
+        }
+    }
+}

@@ -1,0 +1,456 @@
+//! The user's table. It is created if it is missing, and its definition is read from the system catalog.
+
+use std::{
+    collections::{HashMap, HashSet},
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use tenure_core::flow::{
+    Reason,
+    reason::Code,
+    spec::{OnConflict, Postgres},
+};
+use tenure_pipeline::{committer::Target, world::World};
+use tenure_postgres::error::error_message;
+use tokio_postgres::types::Type;
+
+use super::{
+    fence::{SCHEMA_LOCK, SCHEMA_LOCK_TIMEOUT_SQL},
+    insert,
+    insert::Key,
+    kind::{ColumnKind, Kind, SqlType},
+    session::Session,
+    shape,
+};
+
+/// The table and columns that a flow's document asks for.
+#[derive(Debug)]
+pub(super) struct TableSpec {
+    /// The table, its columns and the write options. Used in messages and as a cache key.
+    pub(super) key: Arc<str>,
+    pub(super) name: Box<str>,
+    /// The scope of the flow's position: the table that the flow writes to, and the record field that positions are
+    /// read from. See [`tenure_pipeline::sink::position_scope`].
+    pub(super) about: Box<str>,
+    pub(super) quoted: String,
+    pub(super) columns: Vec<Box<str>>,
+    create: String,
+    pub(super) on_conflict: Option<OnConflict>,
+    empty_as_null: bool,
+}
+
+impl TableSpec {
+    pub(super) fn of(sink: &Postgres, about: Box<str>) -> TableSpec {
+        let quoted = sink.table.split('.').map(quoted).collect::<Vec<_>>().join(".");
+        let mut columns: Vec<Box<str>> = sink.columns.keys().map(|name| name.as_str().into()).collect();
+        let mut definitions: Vec<String> = sink
+            .columns
+            .iter()
+            .map(|(name, column)| format!("{} {}", self::quoted(name), column.sql_type().unwrap_or("text")))
+            .collect();
+        if columns.is_empty() {
+            columns.push("record".into());
+            definitions.push("record json".to_owned());
+        }
+        let options = match (sink.on_conflict, sink.empty_as_null) {
+            (None, false) => String::new(),
+            (on_conflict, empty_as_null) => format!(" {on_conflict:?} {empty_as_null}"),
+        };
+        TableSpec {
+            key: format!("{}({}){options}", sink.table, columns.join(", ")).into(),
+            name: sink.table.as_str().into(),
+            about,
+            create: format!("CREATE TABLE IF NOT EXISTS {quoted} ({})", definitions.join(", ")),
+            quoted,
+            columns,
+            on_conflict: sink.on_conflict,
+            empty_as_null: sink.empty_as_null,
+        }
+    }
+
+    /// Returns a text that is equal for two values only if all their fields are equal.
+    pub(super) fn identity(&self) -> String {
+        format!("{}\n{}\n{}", self.key, self.create, self.about)
+    }
+}
+
+pub(super) fn quoted(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
+}
+
+/// The method by which rows are written to a table.
+#[derive(Debug)]
+pub(super) enum LoadMethod {
+    /// `COPY` in binary format.
+    Binary(Vec<Kind>),
+    /// `COPY` in text format, because the table has a column that only the server can parse.
+    Text,
+    /// An `INSERT` statement, because the flow sets `on_conflict`. Contains the statement's SQL.
+    Insert(String),
+}
+
+/// A table's definition as it was read from the server, and how to write rows to it.
+#[derive(Debug)]
+pub(super) struct Layout {
+    /// Identifies this layout when rows from several flows are combined into one commit. Each read of the table's
+    /// definition produces a new value. As a result, one statement never mixes rows that were encoded for different
+    /// versions of the table.
+    pub(super) target: Target,
+    key: Arc<str>,
+    pub(super) name: Box<str>,
+    /// The table's name, quoted for SQL.
+    pub(super) quoted: String,
+    /// The names and types of the table's columns. See [`shape`].
+    pub(super) shape: String,
+    pub(super) columns: Vec<Box<str>>,
+    pub(super) takes: Vec<ColumnKind>,
+    pub(super) method: LoadMethod,
+    /// The COPY statement.
+    pub(super) copy: String,
+    /// An `INSERT` statement that has the same effect as the COPY statement, if the table allows one.
+    pub(super) plain_insert: Option<String>,
+    /// A layout of the same table that uses the text format of `COPY`. It is used when a batch contains a timestamp
+    /// that only PostgreSQL can parse. Set only with [`LoadMethod::Binary`].
+    pub(super) text_fallback: Option<Arc<Layout>>,
+    /// Whether PostgreSQL has to parse timestamps in these rows. If so, the time zone is set to UTC when the rows are
+    /// sent.
+    pub(super) in_utc: bool,
+    /// Whether an empty string becomes NULL in columns that do not hold text.
+    pub(super) empty_as_null: bool,
+    /// A warning about the table to show to the user.
+    pub(super) warning: Option<Reason>,
+    /// Set when the table is found to have changed.
+    stale: Arc<AtomicBool>,
+    /// Whether each statement may take long regardless of its rows, for example because of a statement-level trigger.
+    pub(super) has_statement_cost: bool,
+    /// The table's share of its latest transaction, in milliseconds. See [`row_time`](super::row_time).
+    row_time_ms: Arc<AtomicU64>,
+}
+
+impl Layout {
+    /// Returns whether the table has changed since it was read.
+    pub(super) fn is_stale(&self) -> bool {
+        self.stale.load(Ordering::Acquire)
+    }
+
+    pub(super) fn row_time(&self) -> Duration {
+        Duration::from_millis(self.row_time_ms.load(Ordering::Relaxed))
+    }
+
+    pub(super) fn set_row_time(&self, took: Duration) {
+        self.row_time_ms.store(took.as_millis() as u64, Ordering::Relaxed);
+    }
+}
+
+/// A cache of table layouts. An entry is removed when its table turns out to have changed.
+#[derive(Default)]
+pub(super) struct Layouts {
+    known: Mutex<HashMap<Arc<str>, Arc<Layout>>>,
+    reads: AtomicU64,
+    /// The tables that have been looked up before. If one of them is missing, it is recreated only after
+    /// `RECREATE_DELAY`.
+    seen: Mutex<HashSet<String>>,
+}
+
+/// How long to wait before recreating a table that has disappeared. The user may have just renamed the table and be
+/// about to create its replacement.
+const RECREATE_DELAY: Duration = Duration::from_secs(1);
+
+impl Layouts {
+    pub(super) fn known(&self, wanted: &TableSpec) -> Option<Arc<Layout>> {
+        self.known.lock().unwrap_or_else(PoisonError::into_inner).get(&wanted.key).cloned()
+    }
+
+    pub(super) fn forget(&self, layout: &Layout) {
+        layout.stale.store(true, Ordering::Release);
+        self.evict(layout);
+    }
+
+    /// Removes the layout from the cache. The next flow to claim its fence then reads the table's definition again, and
+    /// sees any fix that the user has made.
+    pub(super) fn evict(&self, layout: &Layout) {
+        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        if known.get(&layout.key).is_some_and(|newest| newest.target == layout.target) {
+            known.remove(&layout.key);
+        }
+    }
+
+    /// Reads the table's layout, creating the table if it is missing. Returns `Err(None)` if the connection failed,
+    /// because that does not indicate a problem with the table.
+    pub(super) async fn read(
+        &self,
+        session: &Session,
+        wanted: &TableSpec,
+        world: &dyn World,
+    ) -> Result<Arc<Layout>, Option<Reason>> {
+        let mut found = TableInfo::read(session, wanted).await?;
+        let was_there = !self.seen.lock().unwrap_or_else(PoisonError::into_inner).insert(wanted.quoted.clone());
+        if found.columns.is_empty() && was_there {
+            world.sleep(RECREATE_DELAY).await;
+            found = TableInfo::read(session, wanted).await?;
+        }
+        if found.columns.is_empty() {
+            create(session, wanted).await?;
+            found = TableInfo::read(session, wanted).await?;
+        }
+        let key = match wanted.on_conflict {
+            Some(OnConflict::Update) => Some(Key::read(session, wanted).await?),
+            Some(OnConflict::Skip) | None => None,
+        };
+        self.remember(wanted, found, key.as_ref()).map_err(Some)
+    }
+
+    /// Reads the layouts of several existing tables in a few round trips, and adds them to the cache. A table that is
+    /// missing or has an error is left out, and [`Layouts::read`] deals with it later.
+    pub(super) async fn read_ahead(&self, session: &Session, tables: &[&TableSpec]) {
+        let names: Vec<&str> = tables.iter().map(|wanted| &*wanted.quoted).collect();
+        let Ok(found) = session.query_each(&TableInfo::query(), &names).await else { return };
+        let has_key = |wanted: &TableSpec| wanted.on_conflict == Some(OnConflict::Update);
+        let names: Vec<&str> = tables.iter().filter(|it| has_key(it)).map(|wanted| &*wanted.quoted).collect();
+        let Ok(mut keys) = session.query_each(Key::QUERY, &names).await.map(Vec::into_iter) else { return };
+        for (wanted, rows) in tables.iter().zip(&found) {
+            let key = has_key(wanted).then(|| Key::of(wanted, &keys.next().unwrap_or_default())).transpose();
+            if let Ok(key) = key
+                && self.remember(wanted, TableInfo::of(rows), key.as_ref()).is_ok()
+            {
+                self.seen.lock().unwrap_or_else(PoisonError::into_inner).insert(wanted.quoted.clone());
+            }
+        }
+    }
+
+    fn remember(&self, wanted: &TableSpec, found: TableInfo, key: Option<&Key>) -> Result<Arc<Layout>, Reason> {
+        let reads = self.reads.fetch_add(1, Ordering::Relaxed);
+        let layout = Arc::new(layout(wanted, found, key, reads)?);
+        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        known.insert(Arc::clone(&wanted.key), Arc::clone(&layout));
+        Ok(layout)
+    }
+}
+
+pub(super) struct Column {
+    name: String,
+    /// The column's type, for use in SQL casts. `cast` omits the length and precision, and `exact` includes them.
+    pub(super) cast: String,
+    pub(super) exact: String,
+    of: SqlType,
+    /// Whether a cast from text to the column's type simply parses the text. It does not if the role may not use the
+    /// type's schema, or if a user has defined a function for that cast.
+    has_plain_cast: bool,
+    /// Whether the type or its element type is a domain.
+    has_domain: bool,
+}
+
+impl Column {
+    /// Returns whether a cast from text gives the same value as `COPY`. A cast to a domain silently truncates a value
+    /// that is too long, and a cast parses a value without the column's modifier. Neither matters if Tenure has parsed
+    /// and validated the value itself.
+    fn casts_like_copy(&self) -> bool {
+        let is_validated = matches!(self.of.takes(), ColumnKind::One(_));
+        self.has_plain_cast && (is_validated || !self.has_domain && self.of.modifier == -1)
+    }
+
+    /// Returns an SQL expression that converts the SQL expression `text` to the type `cast`, which is one of this
+    /// column's type names.
+    pub(super) fn convert(&self, text: &str, cast: &str) -> String {
+        // The meaning of an interval's text depends on the modifier: `5` is five days in an `interval day`. A cast would
+        // read it as five seconds, and then truncate it to zero days.
+        let (interval, modifier) = (Type::INTERVAL.oid(), self.of.modifier);
+        match self.of.element.as_ref().map(|(oid, _)| *oid) {
+            _ if modifier == -1 => format!("{text}::{cast}"),
+            None if self.of.oid == interval => format!("interval_in({text}::cstring, 0, {modifier})::{cast}"),
+            Some(oid) if oid == interval => format!("array_in({text}::cstring, {interval}, {modifier})::text::{cast}"),
+            _ => format!("{text}::{cast}"),
+        }
+    }
+}
+
+/// A snapshot of a table's definition in the system catalog.
+struct TableInfo {
+    /// The table's columns. An empty list means that the table does not exist. A table without columns is treated the
+    /// same way, because it cannot store anything.
+    columns: Vec<Column>,
+    shape: String,
+    /// The name of the table if it is `UNLOGGED`, or else the name of its first unlogged partition, if any. PostgreSQL
+    /// empties unlogged tables after a crash.
+    unlogged: Option<String>,
+    is_foreign: bool,
+    /// Whether this is an ordinary or partitioned table without rules and row-level security. `INSERT` and `COPY` behave
+    /// differently on other tables, and on views.
+    is_plain: bool,
+    has_statement_trigger: bool,
+}
+
+impl TableInfo {
+    async fn read(session: &Session, wanted: &TableSpec) -> Result<TableInfo, Option<Reason>> {
+        let rows = session.query(&TableInfo::query(), &[(&wanted.quoted, Type::TEXT)]).await;
+        Ok(TableInfo::of(&rows.map_err(|error| table_error(wanted, &error))?))
+    }
+
+    /// Returns the query for the definition of the table `$1`, which has one result row per column.
+    fn query() -> String {
+        // If a column's type is a PostgreSQL domain, use the domain's base type. This resolves only one level, so the
+        // server has to parse the values of nested domains. Objects that users create have OIDs of 16384 and above.
+        // The lowest bit of `tgtype` is set for a row-level trigger.
+        format!(
+            "SELECT a.attname::text, format_type(a.atttypid, -1), format_type(a.atttypid, a.atttypmod), b.oid,
+                    CASE WHEN t.typtype = 'd' THEN t.typtypmod ELSE a.atttypmod END, coalesce(r.proname::text, ''),
+                    e.oid, er.proname::text, coalesce(e.typcategory, b.typcategory) IN ('C', 'D', 'R')
+                    OR coalesce(e.typtype, b.typtype) = 'd', c.relkind = 'f',
+                    (SELECT min(p.oid::regclass::text) FROM pg_class p WHERE p.relpersistence = 'u' AND (p.oid = c.oid
+                     OR p.oid IN (SELECT inhrelid FROM pg_inherits WHERE inhparent = c.oid))), {},
+                    c.relkind IN ('r', 'p') AND NOT c.relhasrules AND NOT c.relrowsecurity,
+                    has_schema_privilege(t.typnamespace, 'USAGE') AND NOT EXISTS (SELECT FROM pg_cast k
+                        WHERE k.castsource = 'text'::regtype AND k.casttarget = b.oid AND k.castfunc >= 16384),
+                    t.typtype = 'd' OR coalesce(e.typtype = 'd', false),
+                    EXISTS (SELECT FROM pg_trigger g WHERE g.tgrelid = c.oid AND g.tgtype & 1 = 0)
+               FROM pg_attribute a
+               JOIN pg_class c ON c.oid = a.attrelid
+               JOIN pg_type t ON t.oid = a.atttypid
+               JOIN pg_type b ON b.oid = CASE WHEN t.typtype = 'd' THEN t.typbasetype ELSE t.oid END
+               LEFT JOIN pg_proc r ON r.oid = b.typreceive
+               LEFT JOIN pg_type e ON e.oid = b.typelem AND b.typcategory = 'A'
+               LEFT JOIN pg_proc er ON er.oid = e.typreceive
+              WHERE a.attrelid = to_regclass($1) AND a.attnum > 0 AND NOT a.attisdropped ORDER BY a.attnum",
+            shape::of("$1")
+        )
+    }
+
+    fn of(rows: &[tokio_postgres::Row]) -> TableInfo {
+        let column = |row: &tokio_postgres::Row| Column {
+            name: row.get(0),
+            cast: row.get(1),
+            exact: row.get(2),
+            of: SqlType {
+                oid: row.get(3),
+                modifier: row.get(4),
+                reader: row.get(5),
+                element: row.get::<_, Option<u32>>(6).zip(row.get(7)),
+                may_contain_time: row.get(8),
+            },
+            has_plain_cast: row.get(13),
+            has_domain: row.get(14),
+        };
+        let first = rows.first();
+        TableInfo {
+            columns: rows.iter().map(column).collect(),
+            shape: first.and_then(|row| row.get(11)).unwrap_or_default(),
+            unlogged: first.and_then(|row| row.get(10)),
+            is_foreign: first.is_some_and(|row| row.get(9)),
+            is_plain: first.is_some_and(|row| row.get(12)),
+            has_statement_trigger: first.is_some_and(|row| row.get(15)),
+        }
+    }
+
+    /// Returns a warning if a crash could leave the table's rows inconsistent with the flow's position.
+    fn warning(&self, wanted: &TableSpec) -> Option<Reason> {
+        let detail = match &self.unlogged {
+            Some(table) => format!(
+                "postgres table {table} is unlogged: a server crash empties it, and the flow does not read \
+                 the lost records again; run ALTER TABLE {table} SET LOGGED"
+            ),
+            None if self.is_foreign => format!(
+                "postgres table {} is a foreign table: its rows are committed separately from the flow's \
+                 position, so a crash may lose or duplicate a batch",
+                wanted.name
+            ),
+            None => return None,
+        };
+        Some(Reason::new(Code::Notice, detail))
+    }
+}
+
+async fn create(session: &Session, wanted: &TableSpec) -> Result<(), Option<Reason>> {
+    // Look for a table whose name differs only in case. A user who writes `Trades` when `trades` exists means the
+    // existing table, because PostgreSQL folds unquoted names to lower case.
+    let other = "SELECT concat(n.nspname || '.', c.relname) FROM pg_class c LEFT JOIN pg_namespace n
+           ON n.oid = c.relnamespace AND $1 <> ''
+        WHERE c.relkind IN ('r', 'p', 'f', 'v') AND lower(c.relname) = lower($2)
+          AND CASE WHEN $1 = '' THEN pg_table_is_visible(c.oid) ELSE lower(n.nspname) = lower($1) END
+          AND (c.relname, coalesce(n.nspname, '')) <> ($2, $1) LIMIT 1";
+    let (schema, name) = wanted.name.split_once('.').unwrap_or(("", &*wanted.name));
+    let values: [_; 2] = [(&schema as _, Type::TEXT), (&name as _, Type::TEXT)];
+    let there = session.query(other, &values).await.map_err(|error| table_error(wanted, &error))?;
+    if let Some(row) = there.first() {
+        let detail = format!(
+            "postgres table {} does not exist, but {} does; use that spelling, or create the table yourself",
+            wanted.quoted,
+            row.get::<_, &str>(0)
+        );
+        return Err(Some(Reason::new(Code::SinkRefuses, detail)));
+    }
+    // The advisory lock prevents a race between two nodes that create the same table.
+    let sql = format!(
+        "BEGIN; {SCHEMA_LOCK_TIMEOUT_SQL} SELECT pg_advisory_xact_lock({SCHEMA_LOCK}); {}; COMMIT",
+        wanted.create
+    );
+    let done = session.client.batch_execute(&sql).await;
+    if done.is_err() {
+        session.roll_back().await;
+    }
+    done.map_err(|error| table_error(wanted, &error))
+}
+
+pub(super) fn table_error(wanted: &TableSpec, error: &tokio_postgres::Error) -> Option<Reason> {
+    error.as_db_error()?;
+    Some(Reason::new(Code::SinkRefuses, format!("postgres table {}: {}", wanted.name, error_message(error))))
+}
+
+fn layout(wanted: &TableSpec, found: TableInfo, key: Option<&Key>, reads: u64) -> Result<Layout, Reason> {
+    let of_name = |name: &str| {
+        found.columns.iter().find(|column| column.name == name).ok_or_else(|| {
+            let there: Vec<&str> = found.columns.iter().map(|column| column.name.as_str()).collect();
+            let detail = format!(
+                "postgres table {} has no column {name:?} (it has {}); add it to the table or change the \
+                 sink's `columns`",
+                wanted.name,
+                there.join(", ")
+            );
+            Reason::new(Code::SinkRefuses, detail)
+        })
+    };
+    let columns = wanted.columns.iter().map(|name| of_name(name)).collect::<Result<Vec<&Column>, Reason>>()?;
+    let takes: Vec<ColumnKind> = columns.iter().map(|column| column.of.takes()).collect();
+    let kind = |takes: &ColumnKind| if let ColumnKind::One(kind) = takes { Some(*kind) } else { None };
+    let method = match (wanted.on_conflict, takes.iter().map(kind).collect::<Option<Vec<Kind>>>()) {
+        (Some(_), _) => LoadMethod::Insert(insert::statement(wanted, &columns, key)),
+        (None, Some(kinds)) => LoadMethod::Binary(kinds),
+        (None, None) => LoadMethod::Text,
+    };
+    let is_like_copy = found.is_plain && columns.iter().all(|column| column.casts_like_copy());
+    let plain_insert =
+        (is_like_copy && wanted.on_conflict.is_none()).then(|| insert::statement(wanted, &columns, None));
+    let names = wanted.columns.iter().map(|name| quoted(name)).collect::<Vec<_>>().join(", ");
+    let may_contain_time = columns.iter().any(|column| column.of.may_contain_time);
+    let (target, stale): (Target, _) = (format!("{} #{reads}", wanted.key).into(), Arc::new(AtomicBool::new(false)));
+    let row_time_ms = Arc::<AtomicU64>::default();
+    let written = |method: LoadMethod, text_fallback| {
+        let is_binary = matches!(method, LoadMethod::Binary(_));
+        let format = if is_binary { "binary" } else { "text" };
+        Layout {
+            target: Arc::clone(&target),
+            key: Arc::clone(&wanted.key),
+            name: wanted.name.clone(),
+            quoted: wanted.quoted.clone(),
+            shape: found.shape.clone(),
+            columns: wanted.columns.clone(),
+            takes: takes.clone(),
+            method,
+            copy: format!("COPY {} ({names}) FROM STDIN (FORMAT {format})", wanted.quoted),
+            plain_insert: plain_insert.clone(),
+            text_fallback,
+            in_utc: may_contain_time && !is_binary,
+            empty_as_null: wanted.empty_as_null,
+            warning: found.warning(wanted),
+            stale: Arc::clone(&stale),
+            has_statement_cost: found.has_statement_trigger || !found.is_plain,
+            row_time_ms: Arc::clone(&row_time_ms),
+        }
+    };
+    let text_fallback = (may_contain_time && matches!(method, LoadMethod::Binary(_)))
+        .then(|| Arc::new(written(LoadMethod::Text, None)));
+    Ok(written(method, text_fallback))
+}

@@ -1,0 +1,42 @@
+//! The format and the retention of rejected records.
+
+use std::{
+    collections::HashMap,
+    sync::{Mutex, PoisonError},
+};
+
+use tenure_codec::record::{Rejected, Rows, tap::Tap, text::readable};
+use tenure_pipeline::committer::RejectedRow;
+
+/// Number of records that a flow rejects between two cleanups. A cleanup deletes the flow's oldest rejected records.
+const RECORDS_PER_CLEANUP: u32 = 1_000;
+
+/// For each flow, the number of records rejected since the last cleanup of its old rejected records.
+#[derive(Default)]
+pub(crate) struct CleanupCounters(Mutex<HashMap<Box<str>, u32>>);
+
+impl CleanupCounters {
+    /// Counts one rejected record, and returns true if the flow's oldest rejected records should be deleted now. This
+    /// happens once every `RECORDS_PER_CLEANUP` records. It also happens for the flow's first record, because this
+    /// process does not know how many are already stored.
+    pub(crate) fn count_and_check(&self, flow: &str) -> bool {
+        let mut kept = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        match kept.get_mut(flow) {
+            Some(count) => {
+                *count = (*count + 1) % RECORDS_PER_CLEANUP;
+                *count == 0
+            }
+            None => kept.insert(flow.into(), 0).is_none(),
+        }
+    }
+}
+
+/// Converts a row that the table rejected into a rejected record. If the row's only cell is the entire feed record,
+/// that record is stored. Otherwise the cells are stored as a JSON object. The record is also reported to `tap`.
+pub(crate) fn rejected_record(columns: &[Box<str>], rows: &Rows, rejected: &RejectedRow, tap: &Tap) -> Rejected {
+    let record = Rejected::valid(rejected.error.clone(), readable(columns, rows.row(rejected.row).iter()).as_bytes());
+    if let Some(listener) = tap.listener() {
+        listener.rejected_row(rejected.row, &record);
+    }
+    record
+}

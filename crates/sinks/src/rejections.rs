@@ -1,0 +1,66 @@
+//! Counts each flow's consecutive rejected rows since its last stored row.
+//!
+//! The count is kept when a flow restarts. Otherwise a flow that failed because of too many rejected rows would skip
+//! the same number of rows again after every restart.
+
+use std::{
+    collections::HashMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use tenure_core::id::FlowId;
+use tenure_pipeline::sink::Written;
+
+/// The number of consecutive rejected rows per flow. Each node has one such map, which contains only the flows whose
+/// rows are currently being rejected.
+#[derive(Clone, Default)]
+pub(crate) struct RejectionStreaks(Arc<Mutex<HashMap<FlowId, u32>>>);
+
+impl RejectionStreaks {
+    fn counts(&self) -> MutexGuard<'_, HashMap<FlowId, u32>> {
+        // A panic while the lock was held cannot have left this map of counters inconsistent.
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the flow's current number of consecutive rejected rows.
+    pub(crate) fn of(&self, flow: &FlowId) -> u32 {
+        self.counts().get(flow).copied().unwrap_or(0)
+    }
+
+    /// Updates the flow's count of consecutive rejected rows after a batch. `unreadable` is the number of the batch's
+    /// records that were rejected before they reached the table. Those records are not counted.
+    pub(crate) fn note(&self, flow: &FlowId, written: &Written, unreadable: u64) {
+        let Written::Committed { rows, rejected } = written else { return };
+        let refused = rejected.saturating_sub(unreadable);
+        if *rows > 0 {
+            // The map is almost always empty, and checking that is cheaper than hashing the flow's ID.
+            let mut counts = self.counts();
+            if !counts.is_empty() {
+                counts.remove(flow);
+            }
+        } else if refused > 0 {
+            let refused = u32::try_from(refused).unwrap_or(u32::MAX);
+            let mut counts = self.counts();
+            let count = counts.entry(flow.clone()).or_default();
+            *count = count.saturating_add(refused);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refusals_add_up_until_a_row_is_stored() {
+        let (rejections, flow) = (RejectionStreaks::default(), FlowId::new("f").unwrap());
+        let committed = |rows, rejected| Written::Committed { rows, rejected };
+        rejections.note(&flow, &committed(0, 3), 0);
+        rejections.note(&flow, &committed(0, 4), 2);
+        assert_eq!(rejections.of(&flow), 5);
+        rejections.note(&flow, &committed(0, 1), 1);
+        assert_eq!(rejections.of(&flow), 5, "records that could not be parsed do not count against the table");
+        rejections.note(&flow, &committed(1, 9), 0);
+        assert_eq!(rejections.of(&flow), 0);
+    }
+}

@@ -1,0 +1,104 @@
+//! The sink that writes Parquet files to S3. [`tenure_core::flow::files`] describes the protocol.
+
+mod archive;
+mod column;
+mod file;
+mod gaps;
+mod handle;
+mod log;
+mod reader;
+mod rejected;
+mod store;
+mod upload;
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use futures_util::future::{BoxFuture, try_join_all};
+use tenure_codec::record::Cell;
+use tenure_core::{
+    flow::{
+        Reason, Spec,
+        spec::{Database, ParquetType, Secret, Sink},
+    },
+    id::FlowId,
+    token::Token,
+};
+use tenure_pipeline::{
+    sink::{FlowSink, Hub, ledger::Ledger, nonce_rng},
+    world::World,
+};
+use tenure_system::secret;
+use tokio::sync::OnceCell;
+
+pub use self::reader::S3Reader;
+use self::{archive::S3Archive, column::ColumnValues, handle::SinkHandle, log::FileLog, store::ObjectStore};
+use crate::{
+    optional::{OptionalHub, OptionalSink},
+    rejections::RejectionStreaks,
+};
+
+pub(crate) struct S3Sinks;
+
+impl OptionalSink for S3Sinks {
+    fn kind(&self) -> &'static str {
+        "s3"
+    }
+
+    fn address(&self, database: &Database) -> Result<String, Reason> {
+        let Database::S3(mut location) = database.clone() else { unreachable!("the sink was chosen by its kind") };
+        for key in location.keys.iter_mut().flat_map(|(id, secret)| [id, secret]) {
+            *key = Secret::Value(secret::resolve(key)?);
+        }
+        Ok(serde_json::to_string(&location).expect("a location consists of strings"))
+    }
+
+    fn start(&self, address: &str, _: &str, world: Arc<dyn World>) -> Result<Arc<dyn OptionalHub>, Reason> {
+        let store = Arc::new(ObjectStore::new(&serde_json::from_str(address).expect("the address is a location"))?);
+        let archive = S3Archive { store: Arc::clone(&store), world: Arc::clone(&world) };
+        let ledger = Ledger::new(Box::new(archive), Arc::clone(&world));
+        Ok(Arc::new(S3Hub { store, world, ledger, probed: OnceCell::new() }))
+    }
+
+    fn check_value(
+        &self,
+        column: &str,
+        wanted: Option<&str>,
+        cell: Cell<'_>,
+        empty_as_null: bool,
+    ) -> Result<(), String> {
+        let mut values = ColumnValues::with_capacity(ParquetType::named(wanted).unwrap_or(ParquetType::Text), 1);
+        values.push(cell, empty_as_null).map_err(|why| format!("column {column}: {why}"))
+    }
+}
+
+/// What the flows with one prefix and one set of keys share.
+struct S3Hub {
+    store: Arc<ObjectStore>,
+    world: Arc<dyn World>,
+    ledger: Ledger,
+    /// Set once the store has shown that it enforces conditional writes.
+    probed: OnceCell<()>,
+}
+
+impl OptionalHub for S3Hub {
+    fn handle(self: Arc<Self>, spec: &Spec, rejections: RejectionStreaks) -> Arc<dyn FlowSink> {
+        let Sink::S3(sink) = &spec.sink else { unreachable!("the hub was chosen by the sink's kind") };
+        Arc::new(SinkHandle::new(self, spec, sink, rejections))
+    }
+}
+
+impl Hub for S3Hub {
+    /// Each fence costs a request, and the node waits less than a second for the fences of all sinks. So only a random
+    /// sample of many flows is read. A flow that was taken over and is left out here is fenced at its next file.
+    fn read_fences(&self, mut flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, Token>, Reason>> {
+        let store = Arc::clone(&self.store);
+        Box::pin(async move {
+            let (first, store) = (nonce_rng().below(flows.len().max(1) as u64), &*store);
+            flows.rotate_left(first as usize);
+            let permits = Vec::from_iter(flows.iter().map_while(|_| store.limits.fence_reads.try_acquire().ok()));
+            let reads = Vec::from_iter(flows[..permits.len()].iter().map(|flow| FileLog { store, flow }.hint()));
+            let hints = try_join_all(reads).await?;
+            Ok(flows.into_iter().zip(hints).filter_map(|(flow, hint)| Some((flow, hint?.token))).collect())
+        })
+    }
+}

@@ -1,0 +1,134 @@
+//! Reads the files and rejected records below a prefix, for `tenure verify`.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use bytes::Bytes;
+use futures_util::{StreamExt as _, TryStreamExt as _, stream};
+use parquet::{
+    errors::Result as ParquetResult,
+    file::reader::{FileReader as _, SerializedFileReader},
+    record::Field,
+    schema::types::Type,
+};
+use tenure_codec::record::Rejected;
+use tenure_core::{
+    flow::{Reason, files::FileCommit, reason::Code, spec::S3Location},
+    id::FlowId,
+};
+
+use super::{log::FileLog, rejected, store::ObjectStore};
+
+/// Number of objects that are read at the same time.
+const CONCURRENT_READS: usize = 8;
+
+/// Read-only access to a prefix. Files never change, so a flow's footer defines a snapshot of that flow.
+pub struct S3Reader {
+    store: ObjectStore,
+    timeout: Duration,
+}
+
+impl S3Reader {
+    /// Creates a reader. `timeout` applies to the download of each file.
+    ///
+    /// # Errors
+    /// Fails if a key cannot be read or a setting is invalid.
+    pub fn new(location: &S3Location, timeout: Duration) -> Result<S3Reader, Reason> {
+        Ok(S3Reader { store: ObjectStore::new(location)?, timeout })
+    }
+
+    /// Returns the bucket and prefix.
+    pub fn url(&self) -> &str {
+        &self.store.url
+    }
+
+    /// Returns the current state of every flow that has written to the prefix.
+    ///
+    /// # Errors
+    /// Fails if the store cannot be read, or if a flow's newest file was deleted.
+    pub async fn flows(&self) -> Result<Vec<(FlowId, FileCommit)>, Reason> {
+        let folders = [self.store.list("", "").await?, self.store.list("_tenure/", "").await?].concat();
+        let flows = BTreeSet::from_iter(folders.iter().filter_map(|name| FlowId::new(name.strip_suffix('/')?).ok()));
+        let read = async |flow: FlowId| {
+            let log = FileLog { store: &self.store, flow: &flow };
+            match log.newest().await? {
+                Some(FileCommit { lost_file: Some(file), position, .. }) => Err(log.lost(file, position.as_deref())),
+                newest => Ok(Vec::from_iter(newest.map(|newest| (flow, newest)))),
+            }
+        };
+        stream::iter(flows).map(read).buffered(CONCURRENT_READS).try_concat().await
+    }
+
+    /// Calls `take` with the values of `columns` in each row up to the file `newest`. Returns the names of all columns
+    /// that these files have. A column that a file lacks is NULL.
+    ///
+    /// # Errors
+    /// Fails if a file cannot be read.
+    pub async fn rows(
+        &self,
+        flow: &FlowId,
+        newest: &FileCommit,
+        columns: &[&str],
+        mut take: impl FnMut(&mut [Option<String>]),
+    ) -> Result<BTreeSet<String>, Reason> {
+        let (log, mut found) = (FileLog { store: &self.store, flow }, BTreeSet::new());
+        let names = log.numbers(0).await?.into_iter().filter(|file| *file <= newest.file).map(|file| log.name(file));
+        let download = async |name: String| self.store.download(&name, self.timeout).await.map(|file| (name, file));
+        let mut files = stream::iter(names).map(download).buffered(CONCURRENT_READS);
+        while let Some((name, file)) = files.try_next().await? {
+            let read = file.map_or(Ok(()), |file| read_rows(file, columns, &mut found, &mut take));
+            read.map_err(|error| self.store.error(Code::SinkRefuses, &name, error))?;
+        }
+        Ok(found)
+    }
+
+    /// Calls `take` with each rejected record up to the file `newest`.
+    ///
+    /// # Errors
+    /// Fails if an object cannot be read.
+    pub async fn rejected(
+        &self,
+        flow: &FlowId,
+        newest: &FileCommit,
+        mut take: impl FnMut(Rejected),
+    ) -> Result<(), Reason> {
+        let log = FileLog { store: &self.store, flow };
+        for part in rejected::parts(log, newest).await? {
+            rejected::read(log, &part, newest.replayed..newest.rejected)
+                .await?
+                .into_iter()
+                .for_each(|it| take(it.record));
+        }
+        Ok(())
+    }
+}
+
+fn read_rows(
+    file: Bytes,
+    columns: &[&str],
+    found: &mut BTreeSet<String>,
+    take: &mut dyn FnMut(&mut [Option<String>]),
+) -> ParquetResult<()> {
+    let file = SerializedFileReader::new(file)?;
+    let schema = file.metadata().file_metadata().schema();
+    found.extend(schema.get_fields().iter().map(|field| field.name().to_owned()));
+    let index = |name: &str| columns.iter().position(|column| column.eq_ignore_ascii_case(name));
+    let fields = schema.get_fields().iter().filter(|field| index(field.name()).is_some()).cloned().collect();
+    let mut values = vec![None; columns.len()];
+    for row in file.get_row_iter(Some(Type::group_type_builder(schema.name()).with_fields(fields).build()?))? {
+        for (name, field) in row?.into_columns() {
+            values[index(&name).expect("only these columns are read")] = match field {
+                Field::Null => None,
+                Field::Str(text) => Some(text),
+                Field::TimestampMicros(micros) => Some(micros.to_string()),
+                Field::Double(number) => Some(number.to_string()),
+                decimal @ Field::Decimal(_) => {
+                    let text = decimal.to_string();
+                    Some(text.trim_end_matches('0').strip_suffix('.').unwrap_or(&text).to_owned())
+                }
+                other => Some(other.to_string()),
+            };
+        }
+        take(&mut values);
+    }
+    Ok(())
+}

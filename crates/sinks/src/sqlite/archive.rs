@@ -1,0 +1,176 @@
+//! Reads gaps and rejected records. Each read opens a read-only connection, so it does not wait for the writer thread.
+
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use rusqlite::{Connection, OpenFlags, Row, params};
+use tenure_codec::record::{Rejected, RejectedId};
+use tenure_core::{
+    flow::{Reason, reason::Code},
+    id::FlowId,
+    token::Token,
+};
+use tenure_pipeline::{
+    sink::{
+        archive::{Archive, MAX_REJECTED_READ_BYTES, RejectedOrder, StoredGaps, StoredRejected},
+        ledger::LedgerError,
+    },
+    world::World,
+};
+
+use super::{gaps, time};
+
+/// Maximum duration of one read.
+const READ_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum time to wait for a writer, which blocks readers if the file has no write-ahead log.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Read access to Tenure's tables in one file.
+pub(super) struct SqliteArchive {
+    pub(super) path: PathBuf,
+    pub(super) world: Arc<dyn World>,
+}
+
+impl SqliteArchive {
+    /// Runs `work` in a read transaction on a blocking thread. The outer error concerns the file.
+    fn read<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Connection) -> rusqlite::Result<T> + Send + 'static,
+    ) -> BoxFuture<'static, Result<rusqlite::Result<T>, Reason>> {
+        let (path, world) = (self.path.clone(), Arc::clone(&self.world));
+        Box::pin(async move {
+            let file = path.clone();
+            let reading = tokio::task::spawn_blocking(move || open(&file).map(|db| work(&db)));
+            match world.timeout(READ_TIMEOUT, reading).await {
+                Some(Ok(result)) => result,
+                Some(Err(error)) => Err(read_error(&path, error)),
+                None => Err(read_error(&path, "the read timed out; check the disk that the file is on")),
+            }
+        })
+    }
+
+    /// Reads from `tenure_rejected`, or returns the default if that table does not exist.
+    fn read_rejected<T: Default + Send + 'static>(
+        &self,
+        work: impl FnOnce(&Connection) -> rusqlite::Result<T> + Send + 'static,
+    ) -> BoxFuture<'static, Result<T, Reason>> {
+        let reading = self.read(|db| if has_table(db, "tenure_rejected")? { work(db) } else { Ok(T::default()) });
+        let path = self.path.clone();
+        Box::pin(async move {
+            reading.await?.map_err(|error| read_error(&path, format!("cannot read tenure_rejected: {error}")))
+        })
+    }
+}
+
+impl Archive for SqliteArchive {
+    fn gaps(
+        &self,
+        flows: Vec<FlowId>,
+        window_ms: u64,
+        limit: usize,
+    ) -> BoxFuture<'static, Result<StoredGaps, LedgerError>> {
+        let reading = self.read(move |db| {
+            if !has_table(db, "tenure_gaps")? {
+                return Ok(StoredGaps { now: time::now(db)?, ..StoredGaps::default() });
+            }
+            gaps::recent(db, &flows, window_ms, limit)
+        });
+        let path = self.path.clone();
+        Box::pin(async move {
+            reading.await.map_err(LedgerError::Failed)?.map_err(|error| gaps::ledger_error(&path, &error))
+        })
+    }
+
+    fn rejected(
+        &self,
+        flow: &FlowId,
+        order: RejectedOrder,
+        limit: usize,
+    ) -> BoxFuture<'static, Result<Vec<StoredRejected>, Reason>> {
+        let (before, order) = match order {
+            RejectedOrder::OldestFirst => (None, "lineage, epoch, attempt, id"),
+            RejectedOrder::NewestFirst { before: None } => (None, "id DESC"),
+            RejectedOrder::NewestFirst { before: Some(RejectedId(id)) } => match id.parse::<i64>() {
+                Ok(id) => (Some(id), "id DESC"),
+                Err(_) => {
+                    let detail = format!("{id:?} is not the ID of a rejected record; an ID in SQLite is an integer");
+                    return Box::pin(std::future::ready(Err(Reason::new(Code::SinkRefuses, detail))));
+                }
+            },
+        };
+        let (flow, limit) = (flow.clone(), i64::try_from(limit).unwrap_or(i64::MAX));
+        self.read_rejected(move |db| {
+            // Select only the IDs first, so that a sort does not have to hold the records.
+            let older = before.map(|id| format!("AND id < {id}")).unwrap_or_default();
+            let ids = format!("SELECT id FROM tenure_rejected WHERE flow = ? {older} ORDER BY {order} LIMIT ?");
+            let mut ids = db.prepare(&ids)?;
+            let mut record = db.prepare(&format!(
+                "SELECT id, lineage, epoch, attempt, {}, error, raw, length FROM tenure_rejected WHERE id = ?",
+                time::to_millis("at")
+            ))?;
+            let (mut records, mut bytes) = (Vec::new(), 0);
+            for id in ids.query_map(params![flow.as_str(), limit], |row| row.get::<_, i64>(0))? {
+                let stored = record.query_row([id?], parsed)?;
+                bytes += stored.record.raw.len() + stored.record.error.len();
+                records.push(stored);
+                if bytes >= MAX_REJECTED_READ_BYTES {
+                    break;
+                }
+            }
+            Ok(records)
+        })
+    }
+
+    fn count_rejected(&self, flow: &FlowId, through: Option<Token>) -> BoxFuture<'static, Result<u64, Reason>> {
+        let flow = flow.clone();
+        self.read_rejected(move |db| {
+            let all = "SELECT count(*) FROM tenure_rejected WHERE flow = ?";
+            let count = |row: &Row<'_>| row.get(0).map(i64::cast_unsigned);
+            let Some(Token { lineage, epoch, attempt }) = through else {
+                return db.query_row(all, [flow.as_str()], count);
+            };
+            let values = params![flow.as_str(), lineage as i64, epoch as i64, attempt];
+            db.query_row(&format!("{all} AND (lineage, epoch, attempt) <= (?, ?, ?)"), values, count)
+        })
+    }
+}
+
+fn open(path: &Path) -> Result<Connection, Reason> {
+    if matches!(path.try_exists(), Ok(false)) {
+        let why = "this node does not have the file; either the flow has not started yet, or the file is on another \
+            machine; send the request to a node on the machine that runs the flow";
+        return Err(read_error(path, why));
+    }
+    let open = || -> rusqlite::Result<Connection> {
+        let db = Connection::open_with_flags(path, OpenFlags::SQLITE_OPEN_READ_ONLY)?;
+        db.busy_timeout(BUSY_TIMEOUT)?;
+        db.execute_batch("BEGIN")?;
+        Ok(db)
+    };
+    open().map_err(|error| read_error(path, error))
+}
+
+fn has_table(db: &Connection, name: &str) -> rusqlite::Result<bool> {
+    db.prepare("SELECT 1 FROM sqlite_schema WHERE name = ? COLLATE NOCASE")?.exists([name])
+}
+
+fn parsed(row: &Row<'_>) -> rusqlite::Result<StoredRejected> {
+    let number = |at: usize| row.get(at).map(i64::cast_unsigned);
+    let raw = Bytes::copy_from_slice(row.get_ref(6)?.as_bytes()?);
+    let error = String::from_utf8_lossy(row.get_ref(5)?.as_bytes()?).into();
+    Ok(StoredRejected {
+        id: RejectedId(row.get::<_, i64>(0)?.to_string().into()),
+        token: Token { lineage: number(1)?, epoch: number(2)?, attempt: number(3)? as u32 },
+        at: row.get::<_, Option<i64>>(4)?.unwrap_or_default(),
+        record: Rejected { error, raw, length: number(7)? },
+    })
+}
+
+fn read_error(path: &Path, why: impl std::fmt::Display) -> Reason {
+    Reason::new(Code::SinkUnreachable, format!("{}: {why}", path.display()))
+}

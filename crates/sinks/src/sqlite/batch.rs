@@ -1,0 +1,224 @@
+//! The work that is done inside an SQLite transaction: claiming fences, writing batches, and testing whether rows can
+//! be inserted.
+
+use std::{
+    collections::{BTreeMap, HashMap},
+    sync::Arc,
+};
+
+use rusqlite::Connection;
+use tenure_core::{
+    flow::{Reason, reason::Code},
+    id::FlowId,
+};
+use tenure_pipeline::{
+    committer::{
+        Fault, Member, Nonce, Payload, RejectedRow, RowRejection, Target, WorkResult, all_rejected_reason,
+        too_many_rejected,
+    },
+    sink::ClaimError,
+};
+
+use super::{
+    Rows,
+    fault::ErrorClass,
+    fence::{self, ClaimOutcome},
+    insert::{InsertError, insert},
+    rejected::{RejectedCounts, delete_replayed},
+    table::{Layout, Table, ensure_own, has_own},
+    thread::Claim,
+};
+
+/// Cached information about the tables in the database file.
+pub(super) struct Tables {
+    /// The database file's name, for error messages.
+    file: String,
+    /// Whether Tenure's own tables existed when they were last checked.
+    has_own_tables: bool,
+    /// The last seen `schema_version`, which SQLite increments on every schema change.
+    version: Option<i64>,
+    layouts: HashMap<Target, Arc<Layout>>,
+    rejected_counts: RejectedCounts,
+}
+
+/// Returns an error if all rows of the batch were rejected and the flow has reached its limit of consecutive
+/// rejections. Committing the batch would only advance the position past rows that are not stored. A replay has no
+/// position, so the limit does not apply to it.
+fn check_rejected_limit(member: &Member<Rows>, refused: &[RejectedRow]) -> Option<InsertError> {
+    let load = &member.submission.load;
+    if !load.batch.replayed.is_empty() {
+        return None;
+    }
+    let all = member.rejected_rows.len() + refused.len();
+    let last = refused.last().or(member.rejected_rows.last())?;
+    too_many_rejected(load.rejected_before(), load.rows() - all, all).then(|| {
+        let rejected =
+            all_rejected_reason(&member.submission.target, load.rejected_before() as usize + all, &last.error);
+        InsertError::Flow(RejectedRow { row: last.row, error: rejected.detail.into() })
+    })
+}
+
+fn refused(
+    RejectedRow { row, error }: RejectedRow,
+    fault: Fault,
+    target: Option<Target>,
+    member: &Member<Rows>,
+) -> WorkResult {
+    WorkResult::Rejected(RowRejection { error, target, row: Some((member.submission.ticket, row)), fault })
+}
+
+impl Tables {
+    pub(super) fn of(file: String) -> Tables {
+        Tables {
+            file,
+            has_own_tables: false,
+            version: None,
+            layouts: HashMap::new(),
+            rejected_counts: RejectedCounts::default(),
+        }
+    }
+
+    /// Clears the cache. Call this after a rollback, or when a different file is opened.
+    pub(super) fn forget(&mut self) {
+        self.has_own_tables = false;
+        self.layouts.clear();
+    }
+
+    /// Clears the cached layouts if the schema has changed. Call this at the start of each transaction.
+    pub(super) fn refresh(&mut self, db: &Connection) -> rusqlite::Result<()> {
+        let version = db.prepare_cached("PRAGMA schema_version")?.query_row([], |row| row.get(0))?;
+        if self.version.replace(version) != Some(version) {
+            self.layouts.clear();
+        }
+        Ok(())
+    }
+
+    pub(super) fn claim(&mut self, db: &Connection, claims: &[Claim]) -> rusqlite::Result<Vec<ClaimOutcome>> {
+        if !self.has_own_tables {
+            ensure_own(db)?;
+            self.has_own_tables = true;
+        }
+        let one = |claim: &Claim| {
+            if let Some(table) = &claim.table
+                && let Err(error) = self.layout(table, || table.ensure(db))
+            {
+                if db.is_autocommit() {
+                    // The error has rolled back the transaction, so it affects all the claims.
+                    return Err(error);
+                }
+                // An unusable table fails only the claim of its own flow.
+                return Ok(Err(ClaimError::Failed(self.reason(&error))));
+            }
+            fence::claim(db, &claim.grant, claim.table.as_ref().map(|table| &*table.about))
+        };
+        claims.iter().map(one).collect()
+    }
+
+    /// Advances the fence and writes the rows of each flow in the batch. The caller must commit if the result is
+    /// [`WorkResult::Done`], and roll back otherwise.
+    pub(super) fn commit(
+        &mut self,
+        db: &Connection,
+        nonce: Nonce,
+        members: &[Member<Rows>],
+    ) -> rusqlite::Result<WorkResult> {
+        if !self.has_own(db)? {
+            // The file has been replaced or Tenure's tables have been dropped, so every flow must claim again.
+            return Ok(WorkResult::Fenced(
+                members.iter().map(|member| (member.submission.flow.clone(), None)).collect(),
+            ));
+        }
+        let mut fenced = Vec::new();
+        for member in members {
+            let position = member.submission.load.batch.position.as_ref();
+            if !fence::advance(db, &member.submission, nonce, position)? {
+                fenced.push((member.submission.flow.clone(), fence::read(db, &member.submission.flow)?));
+            }
+        }
+        if !fenced.is_empty() {
+            return Ok(WorkResult::Fenced(fenced));
+        }
+        let mut rejected_counts = Vec::new();
+        for member in members {
+            let refused = match self.insert(db, member) {
+                Ok(refused) => refused,
+                Err(halt) => return self.error_result(halt, member, members.len() == 1),
+            };
+            if let Some(halt) = check_rejected_limit(member, &refused) {
+                return self.error_result(halt, member, members.len() == 1);
+            }
+            delete_replayed(db, member)?;
+            self.rejected_counts.store(db, member, &refused)?;
+            rejected_counts.push((member.submission.ticket, refused.len() as u64));
+        }
+        Ok(WorkResult::Done { rejected_rows: rejected_counts })
+    }
+
+    /// Tests whether these rows of one flow would abort a transaction. The caller must always roll back.
+    pub(super) fn probe(&mut self, db: &Connection, member: &Member<Rows>) -> rusqlite::Result<WorkResult> {
+        match self.insert(db, member) {
+            // Ignore rows that fail without aborting the transaction. They will fail again when the batch is committed,
+            // and be rejected then.
+            Ok(_) => Ok(WorkResult::Done { rejected_rows: Vec::new() }),
+            Err(halt) => self.error_result(halt, member, true),
+        }
+    }
+
+    pub(super) fn read_fences(&mut self, db: &Connection, flows: &[FlowId]) -> rusqlite::Result<WorkResult> {
+        let mut rows = BTreeMap::new();
+        if self.has_own(db)? {
+            for flow in flows {
+                rows.extend(fence::read(db, flow)?.map(|stored| (flow.clone(), stored)));
+            }
+        }
+        Ok(WorkResult::FencesRead(rows))
+    }
+
+    fn insert(&mut self, db: &Connection, member: &Member<Rows>) -> Result<Vec<RejectedRow>, InsertError> {
+        let table = &member.submission.load.table;
+        let layout = self.layout(table, || table.layout(db)).map_err(InsertError::of_table)?;
+        insert(db, &layout, member)
+    }
+
+    fn error_result(&self, halt: InsertError, member: &Member<Rows>, alone: bool) -> rusqlite::Result<WorkResult> {
+        let target = Some(Arc::clone(&member.submission.target));
+        Ok(match halt {
+            InsertError::File(error) => return Err(error),
+            InsertError::Table(error) => WorkResult::TableUnusable { target, reason: self.reason(&error) },
+            InsertError::Flow(rejected) if alone => {
+                let detail = format!("{}: {}", self.file, rejected.error);
+                WorkResult::TableUnusable { target: None, reason: Reason::new(Code::SinkRefuses, detail) }
+            }
+            // Report which flow caused the error, so that it is retried on its own and does not fail the other flows.
+            InsertError::Row(rejected) => refused(rejected, Fault::Row, target, member),
+            InsertError::Flow(rejected) => refused(rejected, Fault::Flow, target, member),
+        })
+    }
+
+    fn has_own(&mut self, db: &Connection) -> rusqlite::Result<bool> {
+        self.has_own_tables = self.has_own_tables || has_own(db)?;
+        Ok(self.has_own_tables)
+    }
+
+    fn layout(
+        &mut self,
+        table: &Table,
+        read: impl FnOnce() -> rusqlite::Result<Layout>,
+    ) -> rusqlite::Result<Arc<Layout>> {
+        if let Some(known) = self.layouts.get(&table.target) {
+            return Ok(Arc::clone(known));
+        }
+        let layout = Arc::new(read()?);
+        self.layouts.insert(Arc::clone(&table.target), Arc::clone(&layout));
+        Ok(layout)
+    }
+
+    /// Converts an error into a [`Reason`] that contains the database file's name and SQLite's message.
+    pub(super) fn reason(&self, error: &rusqlite::Error) -> Reason {
+        let code = match ErrorClass::of(error) {
+            ErrorClass::Transient | ErrorClass::Ambiguous => Code::SinkUnreachable,
+            ErrorClass::Row | ErrorClass::Table | ErrorClass::Other => Code::SinkRefuses,
+        };
+        Reason::new(code, format!("{}: {error}", self.file))
+    }
+}

@@ -1,0 +1,112 @@
+//! Fence rows in SQLite. Every change is made inside a transaction that holds the file's write lock, so a row cannot
+//! change between being read and being updated.
+
+use rusqlite::{Connection, OptionalExtension, Row, params};
+use tenure_codec::record::Position;
+use tenure_core::{
+    flow::gap::FenceBefore,
+    grant::Grant,
+    id::FlowId,
+    token::{Holder, Token},
+};
+use tenure_pipeline::{
+    committer::{Nonce, StoredFence, Submission},
+    sink::{ClaimError, Claimed},
+};
+
+use super::time::{NOW, to_millis};
+
+/// The result of a claim. If it succeeded, the result includes the fence row as the claim found it.
+pub(super) type ClaimOutcome = Result<(Claimed, Option<FenceBefore>), ClaimError>;
+
+/// Reads the fence row of a flow.
+pub(super) fn read(db: &Connection, flow: &FlowId) -> rusqlite::Result<Option<StoredFence>> {
+    let sql = "SELECT lineage, epoch, attempt, holder, seq, nonce FROM tenure_flow_fence WHERE flow = ?";
+    db.prepare_cached(sql)?.query_row([flow.as_str()], stored).optional()
+}
+
+/// Parses a fence row. SQLite has no unsigned integers, so the bits are stored as an `i64`.
+fn stored(row: &Row<'_>) -> rusqlite::Result<StoredFence> {
+    let number = |at: usize| row.get::<_, i64>(at).map(|n| n as u64);
+    let holder: String = row.get(3)?;
+    Ok(StoredFence {
+        token: Token { lineage: number(0)?, epoch: number(1)?, attempt: number(2)? as u32 },
+        holder: Holder(u128::from_str_radix(&holder, 16).unwrap_or(0)),
+        seq: number(4)?,
+        nonce: Nonce(number(5)?),
+    })
+}
+
+/// Raises the fence to the fencing token in `grant`.
+///
+/// The fence row's `origin` counts how often the flow's position was reset. The stored position is discarded in two
+/// cases:
+/// - `grant` has a higher `origin`, which means that the flow was restarted from the beginning.
+/// - The position now applies to a different table or record field (`about`). This also increments `origin`.
+pub(super) fn claim(db: &Connection, grant: &Grant, about: Option<&str>) -> rusqlite::Result<ClaimOutcome> {
+    let Token { lineage, epoch, attempt } = grant.token;
+    let (flow, holder, origin) = (grant.flow.as_str(), grant.holder.to_string(), grant.origin as i64);
+    let values = params![flow, lineage as i64, epoch as i64, attempt, holder, origin, about];
+    let mut before = None;
+    if let Some(stored) = read(db, &grant.flow)? {
+        let mine = stored.token == grant.token && stored.holder == grant.holder;
+        if stored.token >= grant.token && !mine {
+            return Ok(Err(ClaimError::Higher(stored.token)));
+        }
+        before = Some(read_before(db, &grant.flow, stored)?);
+        let sql = format!(
+            "UPDATE tenure_flow_fence SET lineage = ?2, epoch = ?3, attempt = ?4, holder = ?5, at = {NOW},
+             position = CASE WHEN ?6 > origin OR ?7 <> about THEN NULL ELSE position END,
+             origin = max(?6, CASE WHEN ?7 <> about THEN origin + 1 ELSE origin END), about = coalesce(?7, about)
+             WHERE flow = ?1"
+        );
+        db.prepare_cached(&sql)?.execute(values)?;
+    } else {
+        let sql = format!(
+            "INSERT INTO tenure_flow_fence (flow, lineage, epoch, attempt, holder, seq, nonce, origin, about, at)
+             VALUES (?1, ?2, ?3, ?4, ?5, 0, 0, ?6, ?7, {NOW})"
+        );
+        db.prepare_cached(&sql)?.execute(values)?;
+    }
+    let sql = "SELECT seq, position FROM tenure_flow_fence WHERE flow = ?";
+    let claimed = db.prepare_cached(sql)?.query_row([grant.flow.as_str()], |row| {
+        let position: Option<String> = row.get(1)?;
+        Ok(Claimed { seq: row.get::<_, i64>(0)? as u64, position: position.map(|p| Position(p.into())) })
+    })?;
+    Ok(Ok((claimed, before)))
+}
+
+/// Reads what the gap ledger needs from an existing fence row. An unreadable value does not fail the claim.
+fn read_before(db: &Connection, flow: &FlowId, stored: StoredFence) -> rusqlite::Result<FenceBefore> {
+    let (at, now) = (to_millis("at"), to_millis("'now'"));
+    let sql = format!("SELECT coalesce({at}, {now}), position FROM tenure_flow_fence WHERE flow = ?");
+    db.prepare_cached(&sql)?.query_row([flow.as_str()], |row| {
+        Ok(FenceBefore { token: stored.token, seq: stored.seq, at: row.get(0)?, position: row.get(1).ok() })
+    })
+}
+
+/// Advances a flow's fence row by one batch. Returns false, and changes nothing, if the row does not have exactly the
+/// values that the writer expects.
+pub(super) fn advance<P>(
+    db: &Connection,
+    submission: &Submission<P>,
+    nonce: Nonce,
+    position: Option<&Position>,
+) -> rusqlite::Result<bool> {
+    let sql = format!(
+        "UPDATE tenure_flow_fence SET seq = ?6, nonce = ?7, position = coalesce(?8, position), at = {NOW}
+         WHERE flow = ?1 AND lineage = ?2 AND epoch = ?3 AND attempt = ?4 AND holder = ?5 AND seq = ?6 - 1"
+    );
+    let Token { lineage, epoch, attempt } = submission.token;
+    let changed = db.prepare_cached(&sql)?.execute(params![
+        submission.flow.as_str(),
+        lineage as i64,
+        epoch as i64,
+        attempt,
+        submission.holder.to_string(),
+        submission.seq as i64,
+        nonce.0 as i64,
+        position.map(|p| p.0.as_ref()),
+    ])?;
+    Ok(changed == 1)
+}

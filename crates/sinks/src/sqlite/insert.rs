@@ -1,0 +1,136 @@
+//! Inserts a flow's rows in an open transaction.
+
+use std::ffi::c_int;
+
+use rusqlite::{Connection, Params, Statement, ffi, params_from_iter};
+use tenure_codec::record::Cell;
+use tenure_pipeline::committer::{Member, RejectedRow};
+
+use super::{
+    Rows,
+    column::Affinity,
+    fault::{ErrorClass, sqlite_error},
+    table::Layout,
+};
+
+/// The error that stopped a flow's rows from being inserted.
+#[derive(Debug)]
+pub(super) enum InsertError {
+    /// This row is bad, and its error rolled back the whole transaction.
+    Row(RejectedRow),
+    /// Inserting this row failed, but the row itself may not be the cause. The flow fails instead of rejecting the row.
+    Flow(RejectedRow),
+    /// The table accepts no rows.
+    Table(rusqlite::Error),
+    /// The error concerns the whole file.
+    File(rusqlite::Error),
+}
+
+impl InsertError {
+    /// Classifies an error that occurred before any row was inserted.
+    pub(super) fn of_table(error: rusqlite::Error) -> InsertError {
+        match ErrorClass::of(&error) {
+            ErrorClass::Transient | ErrorClass::Ambiguous => InsertError::File(error),
+            ErrorClass::Row | ErrorClass::Table | ErrorClass::Other => InsertError::Table(error),
+        }
+    }
+}
+
+/// Inserts one flow's rows and returns those that the table rejected. A row that violates a constraint aborts only its
+/// own statement, so the other rows are kept.
+pub(super) fn insert(db: &Connection, layout: &Layout, member: &Member<Rows>) -> Result<Vec<RejectedRow>, InsertError> {
+    if !layout.has_foreign_keys {
+        return insert_rows(db, layout, member, false);
+    }
+    // Insert all rows first, because a row may refer to a later row of the batch. Check the rows one by one only if a
+    // foreign key is still violated at the end.
+    let execute = |sql: &str| {
+        db.prepare_cached(sql).and_then(|mut execute| execute.execute([])).map(drop).map_err(InsertError::File)
+    };
+    execute("SAVEPOINT tenure_rows")?;
+    let rejected = insert_rows(db, layout, member, false)?;
+    let broken = has_foreign_key_violation(db);
+    if broken {
+        execute("ROLLBACK TO tenure_rows")?;
+    }
+    execute("RELEASE tenure_rows")?;
+    if broken { insert_rows(db, layout, member, true) } else { Ok(rejected) }
+}
+
+fn insert_rows(
+    db: &Connection,
+    layout: &Layout,
+    member: &Member<Rows>,
+    alone: bool,
+) -> Result<Vec<RejectedRow>, InsertError> {
+    let Rows { batch, table, .. } = member.submission.load.as_ref();
+    let mut insert = db.prepare_cached(&layout.insert).map_err(InsertError::of_table)?;
+    let mut rejected = Vec::new();
+    for row in member.rows.iter().cloned().flatten() {
+        let is_null = |cell: Cell<'_>, keeps: Affinity| {
+            table.empty_as_null
+                && keeps.takes_numbers()
+                && matches!(cell, Cell::Text(text) if text.trim_ascii().is_empty())
+        };
+        let cells = || {
+            let all = batch.rows.row(row).iter().zip(&layout.affinity);
+            all.map(|(cell, keeps)| (if is_null(cell, *keeps) { Cell::Null } else { cell }, keeps))
+        };
+        if let Some(at) = cells().position(|(cell, keeps)| keeps.changes(cell)) {
+            return Err(InsertError::Flow(RejectedRow {
+                row,
+                error: numeric_affinity_error(&table.columns[at]).into(),
+            }));
+        }
+        let values = params_from_iter(cells().map(|(cell, keeps)| keeps.value(cell)));
+        let done = if alone { insert_checked(db, &mut insert, values) } else { insert.execute(values).map(drop) };
+        let Err(error) = done else { continue };
+        let rejected_row = RejectedRow { row, error: error.to_string().into() };
+        match ErrorClass::of_row(&error, db, &layout.insert) {
+            ErrorClass::Row if db.is_autocommit() => return Err(InsertError::Row(rejected_row)),
+            ErrorClass::Row => rejected.push(rejected_row),
+            ErrorClass::Table => return Err(InsertError::Table(error)),
+            ErrorClass::Transient | ErrorClass::Ambiguous => return Err(InsertError::File(error)),
+            ErrorClass::Other => return Err(InsertError::Flow(rejected_row)),
+        }
+    }
+    Ok(rejected)
+}
+
+fn numeric_affinity_error(column: &str) -> String {
+    format!(
+        "SQLite treats the type of column {column} as numeric and would change this value (for example, 0012 \
+         becomes 12); recreate the table with the type text for this column"
+    )
+}
+
+/// Inserts one row, and undoes the insert if it violates a foreign key. SQLite may defer foreign key checks until the
+/// commit, and a failure there does not identify the row. Checking immediately means that a referenced row must be
+/// inserted before the rows that refer to it.
+fn insert_checked(db: &Connection, insert: &mut Statement<'_>, values: impl Params) -> rusqlite::Result<()> {
+    let execute = |sql: &str| db.prepare_cached(sql)?.execute([]).map(drop);
+    execute("SAVEPOINT tenure_row")?;
+    let mut done = insert.execute(values).map(drop);
+    if done.is_ok() && has_foreign_key_violation(db) {
+        done = Err(sqlite_error(ffi::SQLITE_CONSTRAINT_FOREIGNKEY, "FOREIGN KEY constraint failed".to_owned()));
+    }
+    // If the statement rolled back the whole transaction, the savepoint is gone too.
+    if !db.is_autocommit() {
+        if done.is_err() {
+            execute("ROLLBACK TO tenure_row")?;
+        }
+        execute("RELEASE tenure_row")?;
+    }
+    done
+}
+
+/// Returns whether the open transaction has a foreign key violation.
+#[allow(unsafe_code, reason = "rusqlite has no safe wrapper for sqlite3_db_status")]
+fn has_foreign_key_violation(db: &Connection) -> bool {
+    let (mut now, mut highest): (c_int, c_int) = (0, 0);
+    // SAFETY: the connection stays open while it is borrowed, only this thread uses it, and both output pointers are
+    // written before the call returns.
+    let code =
+        unsafe { ffi::sqlite3_db_status(db.handle(), ffi::SQLITE_DBSTATUS_DEFERRED_FKS, &mut now, &mut highest, 0) };
+    code == ffi::SQLITE_OK && now != 0
+}

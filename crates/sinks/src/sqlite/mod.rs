@@ -1,0 +1,237 @@
+//! The SQLite sink. A database file is shared by the flows of this process, and possibly by other processes. One
+//! dedicated thread writes to it.
+//!
+//! SQLite allows only one writer at a time anyway. The thread prepares everything before `BEGIN IMMEDIATE`, so the file
+//! is locked only for the flush. If the file is busy, the thread waits, and this never fails a flow. A process that
+//! freezes while it holds the lock blocks every writer of the file, and cannot be terminated remotely.
+//!
+//! Users can access the file too. It may already exist with its own tables and journal mode (see `column` and `file`),
+//! and it may be moved, replaced or deleted at any time. A batch counts as committed only if it is in the file that is
+//! currently at the path, and the fence rows in that file decide what is written next (see `thread`).
+
+mod rejected;
+mod archive;
+mod batch;
+mod column;
+mod fault;
+mod fence;
+mod file;
+mod gaps;
+mod insert;
+mod ledger;
+mod table;
+mod thread;
+mod time;
+
+use std::{
+    collections::BTreeMap,
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+        mpsc as std_mpsc,
+    },
+};
+
+use futures_util::future::BoxFuture;
+use tenure_codec::record::Batch;
+use tenure_core::{
+    flow::{Reason, reason::Code, spec::Sqlite},
+    grant::{Grant, Permit},
+    id::FlowId,
+    token::Token,
+};
+use tenure_pipeline::{
+    committer::Payload,
+    committer_task::{Group, WriterCommand},
+    sink::{ClaimError, Claimed, FlowSink, Hub, Written, archive::Archive, ledger::Ledger},
+    world::World,
+};
+use tokio::sync::{mpsc, oneshot};
+
+use self::{
+    archive::SqliteArchive,
+    ledger::SqliteGaps,
+    table::Table,
+    thread::{Claim, Job},
+};
+use crate::rejections::RejectionStreaks;
+
+/// The writer thread and other state shared by all flows that write to one database file.
+pub struct SqliteHub {
+    path: PathBuf,
+    jobs: std_mpsc::Sender<Job>,
+    group: Group<Rows>,
+    closing: Arc<AtomicBool>,
+    ledger: Ledger,
+    archive: Arc<SqliteArchive>,
+}
+
+/// One flow's batch, as it is passed to the writer thread.
+#[derive(Debug)]
+struct Rows {
+    batch: Batch,
+    table: Arc<Table>,
+    rejected_before: u32,
+}
+
+impl Payload for Rows {
+    fn rows(&self) -> usize {
+        self.batch.rows.len()
+    }
+    fn rejected(&self) -> usize {
+        self.batch.rejected.len()
+    }
+    fn weight(&self) -> usize {
+        self.batch.weight()
+    }
+    fn may_wait(&self) -> bool {
+        self.batch.may_wait
+    }
+    fn rejected_before(&self) -> u32 {
+        self.rejected_before
+    }
+
+    fn is_replay(&self) -> bool {
+        !self.batch.replayed.is_empty()
+    }
+}
+
+impl SqliteHub {
+    /// Returns the canonical path of a database file, so that flows that use different paths to the same file share one
+    /// writer thread.
+    ///
+    /// # Errors
+    /// Fails if the directory does not exist or cannot be read.
+    pub(crate) fn address(path: &str) -> Result<PathBuf, Reason> {
+        let path = Path::new(path);
+        let directory = path.parent().filter(|d| !d.as_os_str().is_empty()).unwrap_or(Path::new("."));
+        let name = path.file_name().ok_or_else(|| unreadable(path, "the path has no file name"))?;
+        let directory = directory.canonicalize().map_err(|error| unreadable(path, &error.to_string()))?;
+        let path = directory.join(name);
+        // The file may itself be a symbolic link, so resolve the full path too. This works only if the file exists.
+        Ok(path.canonicalize().unwrap_or(path))
+    }
+
+    /// Starts the writer thread. The file is not opened before the first claim. Must be called inside a Tokio runtime.
+    pub(crate) fn start(path: PathBuf, world: Arc<dyn World>) -> SqliteHub {
+        let (jobs, job_receiver) = std_mpsc::channel();
+        let (result_sender, results) = mpsc::unbounded_channel();
+        let closing = Arc::new(AtomicBool::new(false));
+        thread::start(path.clone(), Arc::clone(&world), job_receiver, result_sender, Arc::clone(&closing));
+        let to_thread = jobs.clone();
+        let writer = Box::new(move |command: WriterCommand<Rows>| {
+            // The result can be ignored. Sending fails only if the writer thread has exited, and the thread runs for as
+            // long as this sender exists.
+            drop(to_thread.send(Job::Command(command)));
+        });
+        let gaps = SqliteGaps { path: path.clone(), jobs: jobs.clone(), world: Arc::clone(&world) };
+        let ledger = Ledger::new(Box::new(gaps), Arc::clone(&world));
+        let archive = Arc::new(SqliteArchive { path: path.clone(), world: Arc::clone(&world) });
+        let group = Group::start(world, tenure_pipeline::sink::nonce_rng(), vec![writer], results);
+        SqliteHub { path, jobs, group, closing, ledger, archive }
+    }
+
+    /// Creates the sink handle for one flow.
+    pub(crate) fn handle(self: &Arc<Self>, sink: &Sqlite, about: Box<str>, rejections: RejectionStreaks) -> SqliteSink {
+        SqliteSink { hub: Arc::clone(self), table: Arc::new(Table::of(sink, about)), rejections }
+    }
+}
+
+impl Drop for SqliteHub {
+    fn drop(&mut self) {
+        // Tell the writer thread to stop waiting if the database file is locked.
+        self.closing.store(true, Ordering::Release);
+    }
+}
+
+impl Hub for SqliteHub {
+    /// Reads the fences on a separate connection. The writer thread is not used, because it may be waiting for the
+    /// write lock. Reading does not need that lock.
+    fn read_fences(&self, flows: Vec<FlowId>) -> BoxFuture<'static, Result<BTreeMap<FlowId, Token>, Reason>> {
+        let path = self.path.clone();
+        Box::pin(async move {
+            let result = tokio::task::spawn_blocking(move || file::read_fences(&path, &flows)).await;
+            result.unwrap_or_else(|error| Err(Reason::new(Code::SinkUnreachable, error.to_string())))
+        })
+    }
+}
+
+/// One flow's handle to its table.
+pub struct SqliteSink {
+    hub: Arc<SqliteHub>,
+    table: Arc<Table>,
+    rejections: RejectionStreaks,
+}
+
+impl SqliteSink {
+    /// Queues a claim immediately, and returns a future for its result. If `table` is `None`, the claim raises the
+    /// fence but does not prepare a table.
+    fn raise(
+        &self,
+        grant: &Grant,
+        table: Option<Arc<Table>>,
+    ) -> impl Future<Output = Result<Claimed, ClaimError>> + use<> {
+        let (reply, receiver) = oneshot::channel();
+        let claim = Claim { grant: grant.clone(), table, ledger: self.hub.ledger.clone(), reply };
+        let sent = self.hub.jobs.send(Job::Claim(claim));
+        // Hold a reference to the shared `SqliteHub`, so that its writer thread keeps running until the claim has
+        // completed.
+        let hub = Arc::clone(&self.hub);
+        async move {
+            let gone = || {
+                let detail = format!(
+                    "{}: cannot claim the fence because the sink's writer thread has exited",
+                    hub.path.display()
+                );
+                ClaimError::Failed(Reason::new(Code::SinkUnreachable, detail))
+            };
+            sent.map_err(|_| gone())?;
+            receiver.await.unwrap_or_else(|_| Err(gone()))
+        }
+    }
+}
+
+impl FlowSink for SqliteSink {
+    fn claim(&self, grant: &Grant) -> BoxFuture<'static, Result<Claimed, ClaimError>> {
+        Box::pin(self.raise(grant, Some(Arc::clone(&self.table))))
+    }
+
+    fn fence(&self, grant: &Grant) -> BoxFuture<'static, Result<(), ClaimError>> {
+        let raised = self.raise(grant, None);
+        Box::pin(async move { raised.await.map(drop) })
+    }
+
+    fn write(&self, permit: Permit<'_>, seq: u64, batch: Batch) -> BoxFuture<'static, Written> {
+        let (hub, table) = (Arc::clone(&self.hub), Arc::clone(&self.table));
+        let (grant, until, rejections) = (permit.grant.clone(), permit.until.cloned(), self.rejections.clone());
+        Box::pin(async move {
+            let (already_rejected, is_replay) = (batch.rejected.len() as u64, !batch.replayed.is_empty());
+            let rejected_before = if is_replay { 0 } else { rejections.of(&grant.flow) };
+            let load = Rows { batch, table: Arc::clone(&table), rejected_before };
+            let permit = Permit { grant: &grant, until: until.as_ref() };
+            let written = hub.group.write(permit, seq, Arc::clone(&table.target), load).await;
+            if !is_replay {
+                rejections.note(&grant.flow, &written, already_rejected);
+            }
+            written
+        })
+    }
+
+    fn ledger(&self) -> Option<&Ledger> {
+        Some(&self.hub.ledger)
+    }
+
+    fn archive(&self) -> Option<Arc<dyn Archive>> {
+        Some(self.hub.archive.clone())
+    }
+
+    fn hurry(&self, flow: &FlowId) {
+        self.hub.group.hurry(flow);
+    }
+}
+
+fn unreadable(path: &Path, why: &str) -> Reason {
+    let detail = format!("{}: {why}; the directory of an SQLite sink must exist on every node", path.display());
+    Reason::new(Code::SinkUnreachable, detail)
+}

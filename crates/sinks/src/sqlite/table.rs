@@ -1,0 +1,291 @@
+//! The user's table and Tenure's own tables in an SQLite file.
+
+use std::sync::Arc;
+
+use rusqlite::{Connection, OptionalExtension, ffi};
+use tenure_core::flow::spec::{OnConflict, Sqlite};
+use tracing::warn;
+
+use super::{
+    column::{Affinity, declared},
+    fault::sqlite_error,
+};
+
+/// A flow's table, as its document describes it.
+#[derive(Debug)]
+pub(super) struct Table {
+    /// The key that identifies the table when batches from several flows are combined into one transaction. Flows with
+    /// the same table, columns and `on_conflict` have the same key.
+    pub(super) target: Arc<str>,
+    /// The scope of the flow's position: the table that the flow writes to, and the record field that positions are
+    /// read from. See [`tenure_pipeline::sink::position_scope`].
+    pub(super) about: Box<str>,
+    pub(super) columns: Vec<Box<str>>,
+    name: Box<str>,
+    create: String,
+    on_conflict: Option<OnConflict>,
+    /// Whether an empty string becomes NULL in numeric columns.
+    pub(super) empty_as_null: bool,
+}
+
+/// A table's actual definition in the file, and the statement that inserts a row.
+#[derive(Debug)]
+pub(super) struct Layout {
+    pub(super) insert: String,
+    /// Each column's affinity, in the order of the flow's columns.
+    pub(super) affinity: Vec<Affinity>,
+    /// Whether the table has foreign keys, which SQLite may not check until the commit.
+    pub(super) has_foreign_keys: bool,
+}
+
+/// SQL that creates Tenure's tables. `tenure_flow_fence` has one row per flow, with the highest fencing token claimed
+/// and the last durable batch. `tenure_rejected` has each flow's newest rejected records.
+const CREATE_OWN_TABLES: &str = "
+CREATE TABLE IF NOT EXISTS tenure_flow_fence (
+    flow TEXT NOT NULL PRIMARY KEY,
+    lineage INTEGER NOT NULL, epoch INTEGER NOT NULL, attempt INTEGER NOT NULL,
+    holder TEXT NOT NULL, seq INTEGER NOT NULL, nonce INTEGER NOT NULL,
+    position TEXT, about TEXT, origin INTEGER NOT NULL, at TEXT NOT NULL
+) WITHOUT ROWID;
+CREATE TABLE IF NOT EXISTS tenure_rejected (
+    id INTEGER PRIMARY KEY AUTOINCREMENT, flow TEXT NOT NULL,
+    lineage INTEGER NOT NULL, epoch INTEGER NOT NULL, attempt INTEGER NOT NULL,
+    seq INTEGER NOT NULL, error TEXT NOT NULL, raw BLOB NOT NULL, length INTEGER NOT NULL, at TEXT NOT NULL
+);
+CREATE INDEX IF NOT EXISTS tenure_rejected_flow ON tenure_rejected (flow, id);
+";
+
+impl Table {
+    pub(super) fn of(sink: &Sqlite, about: Box<str>) -> Table {
+        let on_conflict = sink.on_conflict;
+        let mut columns: Vec<Box<str>> = sink.columns.keys().map(|name| name.as_str().into()).collect();
+        let mut definitions: Vec<String> = sink
+            .columns
+            .iter()
+            .map(|(name, column)| format!("{} {}", quoted(name), declared(column.sql_type().unwrap_or_default())))
+            .collect();
+        if columns.is_empty() {
+            columns.push("record".into());
+            definitions.push("record".to_owned());
+        }
+        let how = match on_conflict {
+            None => "",
+            Some(OnConflict::Skip) => ", on_conflict: skip",
+            Some(OnConflict::Update) => ", on_conflict: update",
+        };
+        Table {
+            target: format!("{}({}){how}", sink.table, columns.join(", ")).into(),
+            create: format!("CREATE TABLE IF NOT EXISTS {} ({})", quoted(&sink.table), definitions.join(", ")),
+            name: sink.table.as_str().into(),
+            columns,
+            about,
+            on_conflict,
+            empty_as_null: sink.empty_as_null,
+        }
+    }
+
+    /// Creates the table if it is missing, and checks that rows can be inserted. Must be called inside a transaction.
+    pub(super) fn ensure(&self, db: &Connection) -> rusqlite::Result<Layout> {
+        db.execute(&self.create, [])?;
+        let layout = self.layout(db)?;
+        for (column, _) in
+            self.columns.iter().zip(&layout.affinity).filter(|(_, affinity)| **affinity == Affinity::LegacyNumbers)
+        {
+            warn!(
+                table = %self.name, %column,
+                "this column has a numeric type, so SQLite stores text such as 0012 as 12; to keep the text, \
+                 recreate the table and declare the column as TEXT"
+            );
+        }
+        Ok(layout)
+    }
+
+    /// Reads the table's current definition.
+    pub(super) fn layout(&self, db: &Connection) -> rusqlite::Result<Layout> {
+        let affinity = self.columns.iter().map(|column| self.affinity(db, column)).collect::<rusqlite::Result<_>>()?;
+        let has_foreign_keys = "SELECT EXISTS (SELECT 1 FROM pragma_foreign_key_list(?))";
+        let has_foreign_keys = db.prepare_cached(has_foreign_keys)?.query_row([&*self.name], |row| row.get(0))?;
+        let names: Vec<String> = self.columns.iter().map(|name| quoted(name)).collect();
+        let marks = vec!["?"; names.len()].join(", ");
+        let conflict = match self.on_conflict {
+            None => String::new(),
+            on => conflict_clause(on, &self.key(db)?, &self.columns),
+        };
+        let insert = format!("INSERT INTO {} ({}) VALUES ({marks}){conflict}", quoted(&self.name), names.join(", "));
+        // A statement from the cache would not be checked against the current definition of the table.
+        db.prepare(&insert)?;
+        Ok(Layout { insert, affinity, has_foreign_keys })
+    }
+
+    /// Returns a column's affinity. A column that is not listed in the schema, such as `rowid`, has no type.
+    fn affinity(&self, db: &Connection, column: &str) -> rusqlite::Result<Affinity> {
+        let sql = "SELECT c.type, t.strict, s.sql FROM pragma_table_info(?1) c
+             JOIN pragma_table_list(?1) t LEFT JOIN sqlite_schema s ON s.type = 'table' AND s.name = t.name
+             WHERE c.name = ?2 COLLATE NOCASE AND t.schema = 'main'";
+        let found = db.prepare_cached(sql)?.query_row([&*self.name, column], |row| {
+            let declared: String = row.get(0)?;
+            Ok(match (Affinity::of(&declared), row.get(1)?) {
+                (_, true) => Affinity::of_strict(&declared),
+                (Affinity::NumbersByAccident, false) if self.is_legacy_column(row.get(2)?, column, &declared) => {
+                    Affinity::LegacyNumbers
+                }
+                (affinity, false) => affinity,
+            })
+        });
+        Ok(found.optional()?.unwrap_or(Affinity::Anything))
+    }
+
+    /// Returns whether an earlier release of Tenure created this column. Earlier releases copied the column's type
+    /// verbatim from the flow document.
+    fn is_legacy_column(&self, made_by: Option<String>, column: &str, declared: &str) -> bool {
+        let ours = format!("create table {} (", quoted(&self.name)).to_lowercase();
+        let column = format!("{} {declared}", quoted(column)).to_lowercase();
+        made_by.is_some_and(|sql| sql.to_lowercase().strip_prefix(&ours).is_some_and(|rest| rest.contains(&column)))
+    }
+
+    /// Returns the columns that identify a row. These are the primary key or, failing that, the table's only unique
+    /// index. A key is considered only if the flow writes all of its columns.
+    fn key(&self, db: &Connection) -> rusqlite::Result<Vec<String>> {
+        let names = |sql: &str, of: &str| -> rusqlite::Result<Option<Vec<String>>> {
+            let mut query = db.prepare(sql)?;
+            // The columns of an expression index have no name, so `found` is `None` for such an index.
+            let found: Option<Vec<String>> =
+                query.query_map([of], |row| row.get(0))?.collect::<rusqlite::Result<_>>()?;
+            let is_filled = |name: &String| self.columns.iter().any(|column| column.eq_ignore_ascii_case(name));
+            Ok(found.filter(|names| !names.is_empty() && names.iter().all(is_filled)))
+        };
+        if let Some(key) = names("SELECT name FROM pragma_table_info(?) WHERE pk > 0 ORDER BY pk", &self.name)? {
+            return Ok(key);
+        }
+        let indexes = r#"SELECT name FROM pragma_index_list(?) WHERE "unique" AND NOT partial AND origin <> 'pk'"#;
+        let indexes: Vec<String> =
+            db.prepare(indexes)?.query_map([&*self.name], |row| row.get(0))?.collect::<rusqlite::Result<_>>()?;
+        let mut keys = Vec::new();
+        for index in indexes {
+            keys.extend(names("SELECT name FROM pragma_index_info(?) ORDER BY seqno", &index)?);
+        }
+        match <[Vec<String>; 1]>::try_from(keys) {
+            Ok([key]) => Ok(key),
+            Err(keys) => {
+                let message = format!(
+                    "{} has no primary key among the flow's columns, and {} unique indexes on them; \
+                     `on_conflict` needs a primary key or exactly one unique index; create one, or remove \
+                     `on_conflict`",
+                    self.name,
+                    keys.len()
+                );
+                Err(sqlite_error(ffi::SQLITE_ERROR, message))
+            }
+        }
+    }
+}
+
+/// Builds the `ON CONFLICT` clause of an `INSERT`. Rows are inserted one at a time, so if two rows of a batch have the
+/// same key, the second conflicts with the first.
+fn conflict_clause(on: Option<OnConflict>, key: &[String], columns: &[Box<str>]) -> String {
+    let is_key = |column: &str| key.iter().any(|part| part.eq_ignore_ascii_case(column));
+    let by = key.iter().map(|part| quoted(part)).collect::<Vec<_>>().join(", ");
+    let others = columns.iter().filter(|column| !is_key(column)).map(|column| quoted(column));
+    let values: Vec<String> = others.map(|column| format!("{column} = excluded.{column}")).collect();
+    match on {
+        None => String::new(),
+        Some(OnConflict::Update) if !values.is_empty() => {
+            format!(" ON CONFLICT ({by}) DO UPDATE SET {}", values.join(", "))
+        }
+        // If every column is part of the key, there is nothing to update.
+        Some(OnConflict::Update | OnConflict::Skip) => format!(" ON CONFLICT ({by}) DO NOTHING"),
+    }
+}
+
+/// Creates Tenure's own tables if they are missing. Must be called inside a transaction.
+pub(super) fn ensure_own(db: &Connection) -> rusqlite::Result<()> {
+    db.execute_batch(CREATE_OWN_TABLES)
+}
+
+/// Returns whether Tenure's own tables exist.
+pub(super) fn has_own(db: &Connection) -> rusqlite::Result<bool> {
+    let sql = "SELECT EXISTS (SELECT 1 FROM sqlite_schema WHERE name = 'tenure_flow_fence')";
+    db.query_row(sql, [], |row| row.get(0))
+}
+
+/// Quotes any name as an SQL identifier.
+fn quoted(name: &str) -> String {
+    format!("\"{}\"", name.replace('"', "\"\""))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn table(on_conflict: Option<OnConflict>) -> Table {
+        let sink = r#"{"path": "x", "table": "t", "columns": {"k": "/k", "V": "/v"}}"#;
+        Table { on_conflict, ..Table::of(&serde_json::from_str(sink).unwrap(), "t".into()) }
+    }
+
+    /// Inserts three test rows and returns the table's contents. The first row conflicts with an existing row, and the
+    /// other two conflict with each other.
+    fn after(on_conflict: Option<OnConflict>, create: &str) -> rusqlite::Result<String> {
+        let db = Connection::open_in_memory()?;
+        db.execute_batch(create)?;
+        db.execute_batch("INSERT INTO t (k, v) VALUES (1, 'old')")?;
+        let insert = table(on_conflict).layout(&db)?.insert;
+        for row in [(1, "new"), (2, "first"), (2, "second")] {
+            db.execute(&insert, row)?;
+        }
+        db.query_row("SELECT group_concat(k || v, ' ') FROM (SELECT * FROM t ORDER BY k)", [], |row| row.get(0))
+    }
+
+    #[test]
+    fn a_row_whose_key_is_there_is_refused_skipped_or_brings_its_values() {
+        for create in [
+            "CREATE TABLE t (k INTEGER PRIMARY KEY, v)",
+            "CREATE TABLE t (v, K TEXT PRIMARY KEY) WITHOUT ROWID",
+            "CREATE TABLE t (id INTEGER PRIMARY KEY, k, v); CREATE UNIQUE INDEX i ON t (k)",
+            "CREATE TABLE t (k UNIQUE, v, other UNIQUE)",
+            "CREATE TABLE t (k UNIQUE, v); CREATE UNIQUE INDEX i ON t (v) WHERE v > 'x'; CREATE UNIQUE INDEX j ON t (k + 1)",
+        ] {
+            assert_eq!(after(Some(OnConflict::Skip), create).unwrap(), "1old 2first", "{create}");
+            assert_eq!(after(Some(OnConflict::Update), create).unwrap(), "1new 2second", "{create}");
+            let refused = after(None, create).unwrap_err().to_string();
+            assert!(refused.starts_with("UNIQUE constraint failed"), "{refused}");
+        }
+    }
+
+    #[test]
+    fn a_row_that_is_all_key_changes_nothing() {
+        let clause =
+            conflict_clause(Some(OnConflict::Update), &["k".into(), "v\"".into()], &["K".into(), "v\"".into()]);
+        assert_eq!(clause, r#" ON CONFLICT ("k", "v""") DO NOTHING"#);
+    }
+
+    #[test]
+    fn a_table_without_a_key_or_with_two_is_told() {
+        for create in ["CREATE TABLE t (k, v)", "CREATE TABLE t (k UNIQUE, v UNIQUE)"] {
+            let error = after(Some(OnConflict::Update), create).unwrap_err().to_string();
+            assert!(error.contains("t has no primary key among the flow's columns"), "{error}");
+        }
+    }
+
+    #[test]
+    fn a_renamed_column_is_noticed_although_its_insert_is_cached() {
+        let (db, table) = (Connection::open_in_memory().unwrap(), table(None));
+        let insert = table.ensure(&db).unwrap().insert;
+        drop(db.prepare_cached(&insert).unwrap());
+        db.execute_batch(&format!("ALTER TABLE {} RENAME COLUMN {} TO other", table.name, table.columns[0])).unwrap();
+        assert!(table.ensure(&db).is_err_and(|error| error.to_string().contains("no column named")));
+    }
+
+    #[test]
+    fn a_column_is_read_from_the_table_as_it_is() {
+        let affinity = |create: &str| {
+            let db = Connection::open_in_memory().unwrap();
+            db.execute_batch(create).unwrap();
+            table(None).layout(&db).unwrap().affinity
+        };
+        assert_eq!(affinity("CREATE TABLE T (v string, K varchar(9))"), [Affinity::Text, Affinity::NumbersByAccident]);
+        assert_eq!(affinity("CREATE TABLE t (k ANY, v INT) STRICT"), [Affinity::Anything, Affinity::Numbers]);
+        // Release 0.1 created this table for a column with `type: string`. A user then added the column `more`.
+        let legacy = r#"CREATE TABLE "t" ("k" bigint, "V" string); ALTER TABLE t ADD COLUMN more"#;
+        assert_eq!(affinity(legacy), [Affinity::Numbers, Affinity::LegacyNumbers]);
+    }
+}

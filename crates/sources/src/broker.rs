@@ -1,0 +1,87 @@
+//! Opens the source for a message broker, if this build has it.
+
+#![cfg_attr(
+    not(all(feature = "kafka", feature = "mqtt", feature = "nats")),
+    allow(dead_code, reason = "only the sources of those features use these items")
+)]
+
+use std::{sync::Arc, time::Duration};
+
+use futures_util::future::BoxFuture;
+use tenure_codec::compression::max_message_bytes;
+use tenure_core::flow::{
+    Reason, Spec,
+    reason::Code,
+    spec::{Secret, SourceSettings},
+};
+use tenure_net::{tls::Trust, upstreams::ConnectionAttempt};
+use tenure_pipeline::source::{MessageSource, Source, SourceSecrets};
+
+/// An open source of a broker's messages.
+pub(crate) trait BrokerSource: MessageSource + Source {}
+
+impl<S: MessageSource> BrokerSource for S {}
+
+/// The inputs of one attempt to connect to a broker.
+pub(crate) struct BrokerOpening {
+    pub(crate) spec: Arc<Spec>,
+    /// The stored position, which is never empty.
+    pub(crate) position: Option<Box<str>>,
+    pub(crate) secrets: SourceSecrets,
+    pub(crate) trust: Trust,
+    pub(crate) call: ConnectionAttempt,
+    pub(crate) timeout: Duration,
+    /// See [`Sources::for_preview`](crate::opener::Sources::for_preview).
+    pub(crate) is_preview: bool,
+}
+
+impl BrokerOpening {
+    /// Connects within the timeout.
+    pub(crate) fn open(self) -> BoxFuture<'static, Result<Box<dyn BrokerSource>, Reason>> {
+        let (kind, timeout) = (self.spec.source.kind(), self.timeout);
+        let late = format!(
+            "{} did not respond within {timeout:?}; the {kind} broker may be overloaded or electing a leader, or the \
+             address or the TLS setting may be wrong",
+            self.call.address()
+        );
+        let opening: BoxFuture<'static, _> = match kind {
+            #[cfg(feature = "kafka")]
+            "kafka" => Box::pin(crate::kafka::open(self)),
+            #[cfg(feature = "mqtt")]
+            "mqtt" => Box::pin(crate::mqtt::open(self)),
+            #[cfg(feature = "nats")]
+            "nats" => Box::pin(crate::nats::open(self)),
+            _ => Box::pin(std::future::ready(Err(failed(format!(
+                "this build of Tenure has no {kind} source; use a release package, or build with `--features {kind}`"
+            ))))),
+        };
+        Box::pin(async move {
+            tokio::time::timeout(timeout, opening).await.map_err(|_| Reason::new(Code::SourceUnreachable, late))?
+        })
+    }
+
+    /// Returns the source's settings.
+    pub(crate) fn settings<T: SourceSettings>(&self) -> &T {
+        self.spec.source.get().expect("each kind of broker is opened by its own module")
+    }
+
+    /// Returns the value of an optional secret.
+    pub(crate) fn secret(&self, secret: Option<&Secret>) -> Result<Option<String>, Reason> {
+        secret.map(|secret| self.secrets.value(secret).map(str::to_owned)).transpose()
+    }
+
+    /// Returns the size above which a message is rejected.
+    pub(crate) fn max_message_bytes(&self) -> usize {
+        max_message_bytes(&self.spec.codec) as usize
+    }
+}
+
+pub(crate) fn failed(detail: impl Into<String>) -> Reason {
+    Reason::new(Code::SourceFailed, detail)
+}
+
+/// Returns 16 random hexadecimal digits, for a name that no other client of the broker uses.
+pub(crate) fn random_name() -> Result<String, Reason> {
+    let number = getrandom::u64().map_err(|error| failed(format!("cannot get random bytes on this node: {error}")))?;
+    Ok(format!("{number:016x}"))
+}

@@ -1,0 +1,129 @@
+//! A buffered connection to a message broker, with or without TLS. An idle connection has no buffers.
+
+#![cfg_attr(not(any(feature = "mqtt", feature = "nats")), allow(dead_code, reason = "Kafka needs no graceful close"))]
+
+use std::{
+    pin::Pin,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use bytes::BytesMut;
+use tenure_core::flow::{Reason, reason::Code};
+use tenure_net::{dial::dial, tls::Files};
+use tokio::{
+    io::{AsyncRead, AsyncWrite},
+    time::{Sleep, sleep},
+};
+
+use crate::{
+    broker::{BrokerOpening, failed},
+    bytes::poll_read,
+    tcp::{connection_failed, poll_send},
+};
+
+/// How long to wait for the broker to close the connection after the last packet.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of bytes that may wait to be sent. Only a broker that sends without reading reaches it.
+const MAX_UNSENT_BYTES: usize = 1024 * 1024;
+
+trait ByteStream: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> ByteStream for S {}
+
+pub(crate) struct BrokerSocket {
+    stream: Box<dyn ByteStream>,
+    /// The broker's `host:port`.
+    pub(crate) address: String,
+    /// The bytes that have been received but not decoded.
+    pub(crate) input: BytesMut,
+    output: Vec<u8>,
+    needs_flush: bool,
+    close_timer: Option<Pin<Box<Sleep>>>,
+}
+
+impl BrokerSocket {
+    pub(crate) async fn connect(address: &str) -> Result<BrokerSocket, Reason> {
+        let (stream, address) = (Box::new(dial(address).await?), address.to_owned());
+        Ok(BrokerSocket {
+            stream,
+            address,
+            input: BytesMut::new(),
+            output: Vec::new(),
+            needs_flush: false,
+            close_timer: None,
+        })
+    }
+
+    /// Performs the TLS handshake. Undecoded input is discarded, because it was not authenticated.
+    /// The files are the source's `tls_ca`, `tls_cert` and `tls_key`.
+    pub(crate) async fn encrypt(
+        self,
+        opening: &BrokerOpening,
+        files: [&Option<String>; 3],
+    ) -> Result<BrokerSocket, Reason> {
+        let [ca, certificate, key] = files.map(Clone::clone);
+        let files = Files { ca, certificate, key };
+        let stream = opening.trust.encrypt(files, &self.address, self.stream, || opening.call.was_closed()).await?;
+        Ok(BrokerSocket { stream, input: BytesMut::new(), ..self })
+    }
+
+    /// Queues bytes for [`BrokerSocket::flush`].
+    pub(crate) fn send(&mut self, bytes: &[u8]) {
+        self.output.extend_from_slice(bytes);
+        self.needs_flush = true;
+    }
+
+    /// Sends as much as the connection accepts. The task is woken when it accepts more.
+    pub(crate) fn flush(&mut self, cx: &mut Context<'_>) -> Result<(), Reason> {
+        if self.needs_flush
+            && let Poll::Ready(sent) = poll_send(&mut self.stream, cx, &mut self.output)
+        {
+            self.needs_flush = false;
+            // A TLS alert that is waiting to be read explains the failure better than a broken pipe does.
+            sent.map_err(|error| match poll_read(&mut self.stream, cx, |_| ()) {
+                Poll::Ready(Err(cause)) => connection_failed(&self.address, &cause),
+                _ => connection_failed(&self.address, &error),
+            })?;
+        }
+        if self.output.len() > MAX_UNSENT_BYTES {
+            return Err(failed(format!("{} has stopped reading from the connection", self.address)));
+        }
+        Ok(())
+    }
+
+    /// Sends the queued bytes, and adds the result of one read to `input`.
+    pub(crate) fn poll_fill(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Reason>> {
+        self.flush(cx)?;
+        if self.input.is_empty() {
+            self.input = BytesMut::new();
+        }
+        let read = poll_read(&mut self.stream, cx, |bytes| {
+            self.input.extend_from_slice(bytes);
+            bytes.len()
+        });
+        Poll::Ready(match ready!(read) {
+            Ok(0) => Err(Reason::new(Code::SourceClosed, format!("{} closed the connection", self.address))),
+            Ok(_) => Ok(()),
+            Err(error) => Err(connection_failed(&self.address, &error)),
+        })
+    }
+
+    /// Sends the `last` packet, and discards the input until the broker closes the connection. Closing a socket that has
+    /// unread input resets the connection, and the broker could then miss the last acknowledgements. Some protocols
+    /// have no packet that makes the broker close, and need `shuts_down`.
+    pub(crate) fn poll_close(&mut self, cx: &mut Context<'_>, last: &[u8], shuts_down: bool) -> Poll<()> {
+        if self.close_timer.is_none() {
+            self.send(last);
+        }
+        let timer = self.close_timer.get_or_insert_with(|| Box::pin(sleep(CLOSE_TIMEOUT)));
+        if timer.as_mut().poll(cx).is_ready() || self.flush(cx).is_err() {
+            return Poll::Ready(());
+        }
+        if shuts_down && !self.needs_flush && ready!(Pin::new(&mut self.stream).poll_shutdown(cx)).is_err() {
+            return Poll::Ready(());
+        }
+        while let Ok(1..) = ready!(poll_read(&mut self.stream, cx, <[u8]>::len)) {}
+        Poll::Ready(())
+    }
+}

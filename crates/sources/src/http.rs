@@ -1,0 +1,361 @@
+//! The `http` source, which reads the feed from the response to a request.
+
+mod body;
+mod error_body;
+mod request_body;
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::{
+    HeaderMap, Method, Request, Response, StatusCode, Uri,
+    header::{
+        ACCEPT, ACCEPT_ENCODING, AUTHORIZATION, CACHE_CONTROL, CONTENT_LENGTH, CONTENT_TYPE, ETAG, HeaderName,
+        HeaderValue, IF_NONE_MATCH, LOCATION, RANGE, RETRY_AFTER, TRANSFER_ENCODING,
+    },
+};
+use tenure_codec::compression::Decompressor;
+use tenure_core::flow::{
+    Reason,
+    reason::Code,
+    spec::{Codec, Compression, Document, HttpSource, PositionOrder, RecordForm, Text},
+};
+use tenure_net::{
+    download::Download,
+    error_response::HttpErrorResponse,
+    http::{
+        HttpBody, HttpClient, Timeouts, basic_auth, charset, content_coding, content_compression, header_map, method,
+    },
+    proxy::Proxy,
+    reach::Reach,
+    tls::{Files, Trust},
+    transcript::ShownBody,
+    upstreams::ConnectionAttempt,
+};
+use tenure_pipeline::source::{End, Source, SourceSecrets};
+use url::Url;
+
+use self::body::{BodyEnd, Framing, ResponseBody};
+use crate::{conversation::PlaceholderValues, events::Events, request};
+
+const MAX_REDIRECTS: usize = 5;
+const EVENT_STREAM: &str = "text/event-stream";
+const LAST_EVENT_ID: &str = "last-event-id";
+
+/// A request with all placeholders filled in.
+pub(crate) struct Get<'d> {
+    document: &'d Document,
+    http: &'d HttpSource,
+    uri: Uri,
+    /// The server's address as `host:port`.
+    pub(crate) address: String,
+    /// Headers that are sent to any server, including the target of a redirect.
+    public: HeaderMap,
+    /// Headers that are sent only to the server in the flow's own URL.
+    private: HeaderMap,
+    /// The request body, which is sent only to the server in the flow's own URL.
+    body: Option<Bytes>,
+    proxy: Option<Proxy>,
+    last_id: &'d str,
+    /// The `ETag` of the previous response to the same request.
+    etag: Option<&'d str>,
+}
+
+impl<'d> Get<'d> {
+    pub(crate) fn new(
+        document: &'d Document,
+        http: &'d HttpSource,
+        names: &'d PlaceholderValues,
+        secrets: &SourceSecrets,
+        etag: Option<&'d str>,
+    ) -> Result<Get<'d>, Reason> {
+        let unusable =
+            |why: &dyn std::fmt::Display| Reason::new(Code::SourceFailed, format!("invalid source URL: {why}"));
+        let uri = request::uri(document, &http.url, |name| names.value(name)).map_err(|error| unusable(&error))?;
+        let address = request::address(&uri).ok_or_else(|| unusable(&"it has no host"))?;
+        let uri = match &http.path {
+            Some(path) => request::with_path(&uri, &secrets.resolve(path)?).map_err(|error| unusable(&error))?,
+            None => uri,
+        };
+        let last_id = if document.resumes_by_event_id() { &names.position } else { "" };
+        let accept = if http.events { EVENT_STREAM } else { "*/*" };
+        let public = [
+            (ACCEPT, accept),
+            (ACCEPT_ENCODING, if requests_compression(document, http) { "gzip" } else { "identity" }),
+            // Send `max-age=0` with an ETag, because some servers never respond with 304 to `no-cache`. Both values
+            // make a cache revalidate with the server.
+            (CACHE_CONTROL, if etag.is_some() { "max-age=0" } else { "no-cache" }),
+            (IF_NONE_MATCH, etag.unwrap_or_default()),
+            (HeaderName::from_static(LAST_EVENT_ID), last_id),
+        ];
+        let public = header_map(public.into_iter().filter(|(_, value)| !value.is_empty()))?;
+        let mut written = request::headers(&http.headers, names, secrets)?;
+        // A client that has not seen an event yet sends no `Last-Event-ID`, and some servers refuse an empty one.
+        written.retain(|(name, value)| !(value.is_empty() && name.eq_ignore_ascii_case(LAST_EVENT_ID)));
+        let body = http.body.as_ref().zip(http.body_type());
+        let derived = basic_auth(&uri).map(|user| (AUTHORIZATION.to_string(), user));
+        let content_type = body.map(|(_, content_type)| (CONTENT_TYPE.to_string(), content_type.to_owned()));
+        let private = header_map(derived.into_iter().chain(content_type).chain(written))?;
+        let body = body.map(|(template, kind)| request_body::filled(template, kind, |name| names.value(name)).into());
+        let proxy = secrets.proxy(document)?;
+        Ok(Get { document, http, uri, address, public, private, body, proxy, last_id, etag })
+    }
+
+    /// Sends the request, and checks the status and headers of the response.
+    pub(crate) async fn open(
+        &self,
+        trust: Trust,
+        call: ConnectionAttempt,
+        timeout: Duration,
+    ) -> Result<Box<dyn Source>, Reason> {
+        let (is_polled, is_finite) = (self.http.every.is_some(), self.document.source.finite);
+        let is_accepted = |status| match status {
+            StatusCode::OK | StatusCode::NO_CONTENT => true,
+            StatusCode::NOT_MODIFIED => !is_finite,
+            _ => false,
+        };
+        let (head, body) = self.send(trust, &call, timeout, is_accepted).await?.into_parts();
+        let header = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
+        let is_chunked = header(TRANSFER_ENCODING).is_some_and(|it| it.to_ascii_lowercase().ends_with("chunked"));
+        let meaning = match (is_finite, body.length().is_some() || is_chunked) {
+            (false, _) => BodyEnd::Response,
+            (true, true) if self.http.has_more.is_some() && head.status == StatusCode::OK => BodyEnd::Response,
+            (true, true) => BodyEnd::Feed,
+            (true, false) => BodyEnd::Unproven,
+        };
+        let compression = if head.status == StatusCode::OK { self.compression(&head.headers)? } else { None };
+        let decompressor = compression.map(|format| Box::new(Decompressor::for_feed(format, &self.document.codec)));
+        let framing = match head.status {
+            StatusCode::OK => self.framing(&head.headers, meaning)?,
+            StatusCode::NO_CONTENT if self.http.events && !is_polled && !is_finite => {
+                return Err(Reason {
+                    code: Code::SourceEnded,
+                    ..self.failed("responded with 204, which tells the client not to reconnect")
+                });
+            }
+            _ => Framing::Lines,
+        };
+        // Treat the last line as complete only if the body has a `Content-Length`, or is a polled or finite response
+        // with a `Transfer-Encoding`. A clean end of stream is not enough, because a proxy may end a stream cleanly in
+        // the middle of a line.
+        let is_complete =
+            header(CONTENT_LENGTH).is_some() || (is_polled || is_finite) && header(TRANSFER_ENCODING).is_some();
+        let (end, place) =
+            (if is_complete { End::Record } else { End::Closed }, tenure_net::http::shown(&self.http.url));
+        let is_unchanged = head.status == StatusCode::NOT_MODIFIED;
+        let etag = if is_unchanged { self.etag } else { header(ETAG) };
+        let etag = etag.filter(|_| is_polled && !self.http.events).map(Box::from);
+        // An event stream is always UTF-8.
+        let charset = header(CONTENT_TYPE).and_then(charset).filter(|_| !self.http.events);
+        let transcoder = charset.filter(|it| !it.is_ascii_compatible() && !self.document.codec.reads_raw_bytes());
+        let transcoder = transcoder.map(|it| Box::new(it.new_decoder()));
+        let charset = charset.filter(|it| it.is_ascii_compatible());
+        Ok(Box::new(ResponseBody {
+            body,
+            decompressor,
+            framing,
+            end,
+            meaning,
+            place,
+            call,
+            has_ended: false,
+            is_unchanged,
+            etag,
+            charset,
+            transcoder,
+        }))
+    }
+
+    /// Sends the request, and returns a successful response without interpreting its body.
+    pub(crate) async fn download(
+        &self,
+        trust: Trust,
+        call: ConnectionAttempt,
+        timeout: Duration,
+    ) -> Result<Download, Reason> {
+        // The body of a 202 describes pending work, and that of a 206 is only a part of the data.
+        let wants_part = self.private.contains_key(RANGE);
+        let has_data = |status: StatusCode| match status {
+            StatusCode::ACCEPTED => false,
+            StatusCode::PARTIAL_CONTENT => wants_part,
+            _ => status.is_success(),
+        };
+        let response = self.send(trust, &call, timeout, has_data).await?;
+        Ok(Download::new(self.document, response, call))
+    }
+
+    /// Sends the request, and turns a response whose status is not accepted into an error.
+    async fn send(
+        &self,
+        trust: Trust,
+        call: &ConnectionAttempt,
+        timeout: Duration,
+        is_accepted: impl FnOnce(StatusCode) -> bool,
+    ) -> Result<Response<HttpBody>, Reason> {
+        let response = self.http.response_timeout.map_or(timeout, |span| span.0);
+        let reply = self.follow(trust, Timeouts { connect: timeout, response }).await;
+        if reply.as_ref().is_err_and(|reason| reason.code == Code::SourceClosed) {
+            call.was_closed();
+        }
+        let reply = reply?;
+        if is_accepted(reply.status()) {
+            return Ok(reply);
+        }
+        let (head, body) = reply.into_parts();
+        let header = |name| head.headers.get(name).and_then(|value| value.to_str().ok());
+        // Error pages and redirects often repeat the path, in spellings that redaction would not recognise.
+        let may_quote = !matches!(self.http.path, Some(Text::Secret(_)));
+        let rejection = HttpErrorResponse {
+            status: head.status.as_u16(),
+            phrase: head.status.canonical_reason().unwrap_or_default(),
+            retry_after: header(RETRY_AFTER),
+            location: header(LOCATION).filter(|_| may_quote),
+        };
+        rejection.apply_backoff(call, &self.document.id);
+        let quote = if may_quote { error_body::start(&head.headers, body).await } else { Vec::new() };
+        // The response may be the proxy's own.
+        let route = self.proxy.as_ref().map(|proxy| format!(" (through {proxy})")).unwrap_or_default();
+        Err(self.failed(&format!("responded with {}{route}", rejection.describe(quote))))
+    }
+
+    /// Follows redirects and returns the final response. After a redirect to another server, the flow's headers and
+    /// client certificate are no longer sent.
+    async fn follow(&self, trust: Trust, timeouts: Timeouts) -> Result<Response<HttpBody>, Reason> {
+        let is_bulk = matches!(self.document.codec, Codec::Bytes(_));
+        let mut client = HttpClient { reach: Reach::of(self.http.reach.as_deref()), trust, is_bulk };
+        let (mut uri, mut is_own) = (self.uri.clone(), true);
+        let mut body = self.body.as_ref();
+        let mut method = method(self.http.method.as_deref(), if body.is_some() { Method::POST } else { Method::GET });
+        for _ in 0..=MAX_REDIRECTS {
+            let mut files = Files { ca: self.http.tls_ca.clone(), ..Files::default() };
+            if is_own {
+                (files.certificate, files.key) = (self.http.tls_cert.clone(), self.http.tls_key.clone());
+            }
+            let request = self.request(&method, &uri, body, is_own);
+            let reply = client.send_through(self.proxy.as_ref(), request, files, Some(timeouts)).await?;
+            let Some(next) = redirect(&uri, &reply) else { return Ok(reply) };
+            if request::is_secure(&uri) && !request::is_secure(&next) {
+                return Err(self.failed("redirects from https to http, which is not allowed"));
+            }
+            is_own &= is_same_server(&uri, &next);
+            if !is_own && self.document.source.has_position_in_a_header() {
+                return Err(self.failed(
+                    "redirects to another server, but the header with the position is sent only to the \
+                     server in the flow's URL; set the URL to the other server instead",
+                ));
+            }
+            if !is_own {
+                client.reach = match self.http.reach {
+                    // The listed networks are for the flow's own server, which must not send the flow to other hosts
+                    // in them.
+                    Some(_) => Reach::PublicAnd(Vec::new()),
+                    None => Reach::redirected_by(reply.body().server),
+                };
+            }
+            match (reply.status().as_u16(), &method) {
+                (301 | 302, &Method::POST) if body.is_some() && self.http.has_position_in_body() => {
+                    return Err(self.failed(
+                        "redirects to a GET request, which would omit the body with the position; set the URL to the \
+                         target of the redirect instead",
+                    ));
+                }
+                (303, _) | (301 | 302, &Method::POST) => (method, body) = (Method::GET, None),
+                _ if body.is_some() && !is_own => {
+                    return Err(self.failed(
+                        "redirects to another server, but the body is sent only to the server in the flow's URL; set \
+                         the URL to the other server instead",
+                    ));
+                }
+                _ => (),
+            }
+            uri = next;
+        }
+        Err(self.failed(&format!("redirects more than {MAX_REDIRECTS} times")))
+    }
+
+    /// Builds the first request, or one that follows a redirect. `is_own` is true for the server in the flow's URL.
+    fn request(&self, method: &Method, uri: &Uri, body: Option<&Bytes>, is_own: bool) -> Request<Bytes> {
+        let mut headers = self.public.clone();
+        if method != Method::GET {
+            // For any other method, a matching tag would make the request fail with 412.
+            headers.remove(IF_NONE_MATCH);
+        }
+        if is_own {
+            headers.extend(self.private.clone());
+        }
+        if method != Method::GET || body.is_some() {
+            headers.insert(CONTENT_LENGTH, HeaderValue::from(body.map_or(0, Bytes::len)));
+        } else if self.body.is_some() {
+            headers.remove(CONTENT_TYPE);
+        }
+        let mut request = Request::new(body.cloned().unwrap_or_default());
+        (*request.method_mut(), *request.uri_mut(), *request.headers_mut()) = (method.clone(), uri.clone(), headers);
+        if let Some(body) = body {
+            request.extensions_mut().insert(ShownBody(body.clone()));
+        }
+        request
+    }
+
+    /// Returns the format in which a response body is compressed. The header takes precedence over the setting, because
+    /// servers often declare a compressed file's own format as its encoding.
+    fn compression(&self, headers: &HeaderMap) -> Result<Option<Compression>, Reason> {
+        let declared = content_compression(headers).map_err(|encoding| {
+            self.failed(&format!("responded with the encoding {encoding}; only gzip, deflate and zstd are supported"))
+        })?;
+        Ok(declared.or(self.http.compression))
+    }
+
+    /// Chooses how to split the body into records. Fails if the content type does not suit the flow.
+    fn framing(&self, headers: &HeaderMap, meaning: BodyEnd) -> Result<Framing, Reason> {
+        let header = |name| Some(headers.get(name)?.to_str().ok()?.split(';').next()?.trim().to_ascii_lowercase());
+        let (codec, kind) =
+            (&self.document.codec, header(CONTENT_TYPE).unwrap_or_else(|| "no content type".to_owned()));
+        let (max_bytes, wants_json) = (codec.max_message() as usize, codec.capabilities().input == RecordForm::Json);
+        let is_page = self.http.every.is_some() || self.http.has_more.is_some();
+        let ends = is_page || meaning == BodyEnd::Feed || headers.contains_key(CONTENT_LENGTH);
+        // The content type of a compressed file names the compression, and not the format of the data.
+        let is_json_file =
+            self.http.compression.is_some() && content_coding(headers).is_none() && codec.each().is_some();
+        let is_json = is_json_file || kind.ends_with("/json") || kind.ends_with("+json");
+        match (self.http.events, kind == EVENT_STREAM) {
+            (true, true) => {
+                let rises = codec.position().is_some_and(|it| it.order() == PositionOrder::Increasing);
+                let inherited = Some(self.last_id).filter(|_| !(rises && self.document.resumes_by_event_id()));
+                let mut events = Events::new(max_bytes, inherited);
+                events.resumes_by_id = self.document.resumes_by_event_id();
+                Ok(Framing::Events(events))
+            }
+            (true, false) => Err(self.failed(&format!("responded with {kind}, but `events` requires {EVENT_STREAM}"))),
+            (false, true) if wants_json => {
+                Err(self.failed("responded with an event stream; set `events: true` in the source"))
+            }
+            (false, _) if wants_json && ends && is_json && codec.framing().is_none() => {
+                Ok(Framing::Message { gathered: Vec::new(), max_bytes })
+            }
+            (false, _) => Ok(Framing::Lines),
+        }
+    }
+
+    fn failed(&self, what: &str) -> Reason {
+        Reason::new(Code::SourceFailed, format!("{} {what}", tenure_net::http::shown(&self.http.url)))
+    }
+}
+
+/// Whether to ask for a compressed response. That is done only if the response is known to end, because a server that
+/// compresses a stream may hold records back. A polled URL may be such a stream.
+fn requests_compression(document: &Document, http: &HttpSource) -> bool {
+    let is_parsed = document.codec.capabilities().records != RecordForm::Bytes;
+    (http.has_more.is_some() || document.source.finite) && is_parsed && !http.events && http.compression.is_none()
+}
+
+fn redirect(from: &Uri, reply: &Response<HttpBody>) -> Option<Uri> {
+    let location =
+        reply.headers().get(LOCATION).filter(|_| matches!(reply.status().as_u16(), 301..=303 | 307 | 308))?;
+    Url::parse(&from.to_string()).ok()?.join(&String::from_utf8_lossy(location.as_bytes())).ok()?.as_str().parse().ok()
+}
+
+/// Whether both URLs have the same host and port. The default ports of http and https count as the same.
+fn is_same_server(from: &Uri, to: &Uri) -> bool {
+    let address = |uri| request::address(uri).unwrap_or_default().to_ascii_lowercase();
+    address(from) == address(to) || from.port().is_none() && to.port().is_none() && from.host() == to.host()
+}

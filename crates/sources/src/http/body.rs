@@ -1,0 +1,157 @@
+//! Reads the body of an HTTP response as a feed.
+
+use std::task::{Context, Poll, ready};
+
+use encoding_rs::Encoding;
+use serde::de::IgnoredAny;
+use tenure_codec::compression::{DecompressError, Decompressor};
+use tenure_core::flow::{Reason, reason::Code};
+use tenure_net::{http::HttpBody, upstreams::ConnectionAttempt};
+use tenure_pipeline::source::{Chunk, End, Ending, Source};
+
+use crate::events::Events;
+
+pub(super) struct ResponseBody {
+    pub(super) body: HttpBody,
+    /// Present if the body is compressed.
+    pub(super) decompressor: Option<Box<Decompressor>>,
+    pub(super) framing: Framing,
+    /// How to treat the last line if the body ends normally but has no final line break.
+    pub(super) end: End,
+    pub(super) meaning: BodyEnd,
+    /// The URL as shown in messages, without credentials or query.
+    pub(super) place: String,
+    pub(super) call: ConnectionAttempt,
+    pub(super) has_ended: bool,
+    pub(super) is_unchanged: bool,
+    pub(super) etag: Option<Box<str>>,
+    /// The encoding that the codec uses to decode each record. `None` unless the body's encoding is compatible with
+    /// ASCII.
+    pub(super) charset: Option<&'static Encoding>,
+    /// A converter to UTF-8 for an encoding that is not ASCII-compatible, such as UTF-16.
+    pub(super) transcoder: Option<Box<encoding_rs::Decoder>>,
+}
+
+/// What the normal end of a body means for the flow.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum BodyEnd {
+    /// Only this response has ended, because the source is not finite, or because more pages may follow.
+    Response,
+    /// The finite feed is complete: the declared length or the last chunk has arrived.
+    Feed,
+    /// The source is finite, but the body ends when the connection closes. That also happens if the upstream is killed.
+    Unproven,
+}
+
+/// How the body is split into records.
+pub(super) enum Framing {
+    Lines,
+    Events(Events),
+    /// The body is buffered, because it may be a single JSON value that spans several lines. A body larger than
+    /// `max_bytes` is split into lines instead, and each line must be a JSON value.
+    Message {
+        gathered: Vec<u8>,
+        max_bytes: usize,
+    },
+}
+
+impl Source for ResponseBody {
+    fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>> {
+        let ResponseBody { decompressor, transcoder, framing, place, .. } = self;
+        let corrupt = |error: DecompressError| Reason::new(Code::SourceFailed, format!("{place}: {error}"));
+        let mut read = |bytes: &[u8]| {
+            let text = transcoder.as_mut().map(|decoder| transcoded(decoder, bytes));
+            let read = framing.read(text.as_ref().map_or(bytes, String::as_bytes), take);
+            Poll::Ready(read.map_err(|why| Reason::new(Code::SourceFailed, format!("{place} {why}"))))
+        };
+        if let Some(decompressor) = decompressor
+            && let Some(bytes) = ready!(decompressor.poll_step(cx)).map_err(corrupt)?
+        {
+            return read(bytes);
+        }
+        let detail = match ready!(self.body.poll_next(cx)) {
+            Ok(Some(bytes)) => {
+                self.call.received_data();
+                let Some(decompressor) = decompressor else { return read(&bytes) };
+                decompressor.push(&bytes);
+                return Poll::Ready(Ok(()));
+            }
+            Ok(None) => {
+                if let Some(decompressor) = decompressor {
+                    decompressor.finish().map_err(corrupt)?;
+                }
+                self.has_ended = self.meaning != BodyEnd::Unproven;
+                if let (Framing::Events(events), BodyEnd::Feed) = (&mut self.framing, self.meaning) {
+                    // The last event counts even without its blank line.
+                    events.read(b"\n\n", take);
+                }
+                take(match &self.framing {
+                    Framing::Message { gathered, .. } => Chunk { bytes: gathered, end: End::Record },
+                    Framing::Lines | Framing::Events(_) => Chunk { bytes: &[], end: self.end },
+                });
+                match self.meaning {
+                    BodyEnd::Response => {
+                        format!("{} ended its response; set `every` if this URL is meant to be polled", self.place)
+                    }
+                    BodyEnd::Feed => {
+                        let detail = format!("{} sent its complete response", self.place);
+                        return Poll::Ready(Err(Reason::new(Code::SourceEnded, detail)));
+                    }
+                    BodyEnd::Unproven => format!(
+                        "{} closed the connection, but the response may be incomplete; a finite source requires a \
+                         response with Content-Length or chunked encoding",
+                        self.place
+                    ),
+                }
+            }
+            Err(why) => {
+                self.call.was_closed();
+                format!("{}: {why}", self.place)
+            }
+        };
+        Poll::Ready(Err(Reason::new(Code::SourceClosed, detail)))
+    }
+
+    fn ending(&self) -> Ending {
+        let retry = if let Framing::Events(events) = &self.framing { events.retry } else { None };
+        Ending {
+            is_complete: self.has_ended,
+            is_unchanged: self.is_unchanged,
+            retry,
+            etag: self.etag.clone().filter(|_| self.has_ended),
+        }
+    }
+
+    fn charset(&self) -> Option<&'static Encoding> {
+        self.charset
+    }
+}
+
+fn transcoded(decoder: &mut encoding_rs::Decoder, bytes: &[u8]) -> String {
+    let mut text = String::with_capacity(decoder.max_utf8_buffer_length(bytes.len()).unwrap_or_default());
+    let _has_room = decoder.decode_to_string(bytes, &mut text, false);
+    text
+}
+
+impl Framing {
+    fn read(&mut self, bytes: &[u8], take: &mut dyn FnMut(Chunk<'_>)) -> Result<(), String> {
+        match self {
+            Framing::Lines => take(Chunk { bytes, end: End::Open }),
+            Framing::Events(events) => events.read(bytes, take),
+            Framing::Message { gathered, max_bytes } => {
+                gathered.extend(bytes);
+                if gathered.len() > *max_bytes {
+                    let first = memchr::memchr(b'\n', &gathered[..*max_bytes]).map(|end| &gathered[..end]);
+                    if first.is_none_or(|line| serde_json::from_slice::<IgnoredAny>(line).is_err()) {
+                        return Err(format!(
+                            "responded with a message of more than {max_bytes} bytes; raise the codec's max_line"
+                        ));
+                    }
+                    take(Chunk { bytes: gathered, end: End::Open });
+                    *self = Framing::Lines;
+                }
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,45 @@
+//! Fills in the template of a request body, so that no inserted value can change the body's structure.
+
+use tenure_core::flow::spec::{MessageKind, fill, fill_message};
+use tenure_pipeline::source::secrets::xml_escaped;
+use tenure_system::percent;
+
+/// Fills in `template`, and escapes the values as `content_type` requires.
+pub(super) fn filled(template: &str, content_type: &str, value: impl Fn(&str) -> Option<String>) -> String {
+    let media_type = content_type.split(';').next().unwrap_or_default().trim().to_ascii_lowercase();
+    if media_type == "application/x-www-form-urlencoded" {
+        return fill(template, |name| value(name).map(|value| percent::component(&value)));
+    }
+    if media_type.ends_with("/xml") || media_type.ends_with("+xml") {
+        return fill(template, |name| value(name).map(|value| xml_escaped(&value)));
+    }
+    // A default other than a number would become a JSON string, but many APIs expect `null` for the first page.
+    let is_first = value("position").is_none_or(|position| position.is_empty());
+    let template = if is_first { &template.replace("{position|null}", "null") } else { template };
+    fill_message(template, MessageKind::Hello, value, |_| true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_value_cannot_change_the_structure_of_a_body() {
+        let value = |name: &str| Some(if name == "n" { "7" } else { "a\"&<b=\n" }.to_owned());
+        for (template, content_type, expected) in [
+            (r#"{"a":"{position}","b":{v},"n":{n}}"#, "application/json", r#"{"a":"a\"&<b=\n","b":"a\"&<b=\n","n":7}"#),
+            ("{ }\n[{position}]\n", "application/x-ndjson", "{ }\n[\"a\\\"&<b=\\n\"]\n"),
+            ("a={position}&n={n}", "Application/X-WWW-Form-Urlencoded; charset=utf-8", "a=a%22%26%3Cb%3D%0A&n=7"),
+            ("<a>{position}</a>", "application/soap+xml", "<a>a&quot;&amp;&lt;b=\n</a>"),
+            ("FROM {n}", "text/plain", "FROM 7"),
+        ] {
+            assert_eq!(filled(template, content_type, value), expected);
+        }
+    }
+
+    #[test]
+    fn the_default_null_is_not_a_string() {
+        let body = |position: &str| filled("[{position|null}]", "application/json", |_| Some(position.to_owned()));
+        assert_eq!([body(""), body("null")], ["[null]", r#"["null"]"#]);
+    }
+}

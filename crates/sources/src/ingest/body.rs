@@ -1,0 +1,133 @@
+//! Turns the body of an authenticated request into the bytes that the codec reads, or refuses the entire body.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+use hyper::{HeaderMap, header::CONTENT_TYPE};
+use tenure_codec::compression::decompress_message;
+use tenure_core::flow::{
+    Spec,
+    spec::{Compression, DEFAULT_MAX_MESSAGE_BYTES},
+};
+use tenure_net::http::{charset, content_compression};
+use tenure_system::encoding::to_utf8;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, SemaphorePermit};
+
+use super::{BodyRejection, IngestRequest, Ingested};
+use crate::admission;
+
+/// Maximum total size of one flow's decompressed bodies that are waiting for its pipeline.
+const MAX_UNPACKED_BYTES_PER_FLOW: usize = 32 * 1024 * 1024;
+/// Maximum total size of the decompressed bodies that are waiting on one node.
+const MAX_UNPACKED_BYTES: usize = 256 * 1024 * 1024;
+
+/// Limits how many request bodies are decompressed or validated at once. Either task occupies a CPU core, and
+/// validating a body uses up to five times the body's size in memory.
+static ADMISSIONS: Semaphore = Semaphore::const_new(2);
+static NODE_BUDGET: Semaphore = Semaphore::const_new(MAX_UNPACKED_BYTES);
+
+/// One flow's memory budget for decompressed bodies, which the API's budgets for uploads do not cover. One permit is
+/// one byte.
+#[derive(Clone)]
+pub(super) struct UnpackBudget(Arc<Semaphore>);
+
+/// A decompressed body that holds its memory reservation until it is dropped.
+struct Unpacked {
+    bytes: Bytes,
+    _reservation: (OwnedSemaphorePermit, SemaphorePermit<'static>),
+}
+
+impl AsRef<[u8]> for Unpacked {
+    fn as_ref(&self) -> &[u8] {
+        &self.bytes
+    }
+}
+
+impl UnpackBudget {
+    pub(super) fn new() -> UnpackBudget {
+        UnpackBudget(Arc::new(Semaphore::new(MAX_UNPACKED_BYTES_PER_FLOW)))
+    }
+
+    fn reserve(&self, bytes: Bytes) -> Option<Bytes> {
+        // Converting the character set can make a body larger than the flow's entire budget.
+        let length = bytes.len().min(MAX_UNPACKED_BYTES_PER_FLOW) as u32;
+        let own = Arc::clone(&self.0).try_acquire_many_owned(length).ok()?;
+        Some(Bytes::from_owner(Unpacked { bytes, _reservation: (own, NODE_BUDGET.try_acquire_many(length).ok()?) }))
+    }
+}
+
+/// True if the request has a `Content-Encoding` other than `identity`, whether or not it is supported.
+pub fn is_compressed(headers: &HeaderMap) -> bool {
+    content_compression(headers) != Ok(None)
+}
+
+/// Converts the body to UTF-8 if its byte order mark or `Content-Type` indicates another encoding.
+pub fn as_utf8(body: Bytes, headers: &HeaderMap) -> Bytes {
+    let named = headers.get(CONTENT_TYPE).and_then(|value| charset(value.to_str().ok()?));
+    to_utf8(&body, named).map_or(body, Bytes::from)
+}
+
+/// Decompresses, converts and validates the request's body.
+pub(super) async fn prepare(
+    spec: &Arc<Spec>,
+    budget: &UnpackBudget,
+    request: &IngestRequest,
+) -> Result<Bytes, Ingested> {
+    let IngestRequest { headers, body, .. } = request;
+    let convert = |body| if spec.codec.reads_raw_bytes() { body } else { as_utf8(body, headers) };
+    let compression = content_compression(headers).map_err(|_| {
+        let why = "the Content-Encoding is not supported; use one of gzip, deflate and zstd, or no compression";
+        Ingested::Refused(BodyRejection::UnknownEncoding(why.to_owned()))
+    })?;
+    let body = match compression.filter(|_| !body.is_empty()) {
+        Some(format) => {
+            let packed = body.clone();
+            budget.reserve(convert(in_turn(move || unpack(format, &packed)).await?)).ok_or(Ingested::Busy)?
+        }
+        None => convert(body.clone()),
+    };
+    if admission::is_needed(spec, &body) {
+        let (spec, headers, body) = (Arc::clone(spec), headers.clone(), body.clone());
+        in_turn(move || admission::admit(&spec, &headers, &body)).await?;
+    }
+    Ok(body)
+}
+
+/// Runs CPU-intensive work on the blocking thread pool, once it is this request's turn.
+async fn in_turn<T: Send + 'static>(
+    work: impl FnOnce() -> Result<T, BodyRejection> + Send + 'static,
+) -> Result<T, Ingested> {
+    let turn = ADMISSIONS.acquire().await;
+    // The work continues if the sender disconnects, so the work holds the permit.
+    let done = tokio::task::spawn_blocking(move || {
+        let _turn = turn;
+        work()
+    });
+    done.await.map_err(|_| Ingested::NotHere)?.map_err(Ingested::Refused)
+}
+
+fn unpack(format: Compression, body: &[u8]) -> Result<Bytes, BodyRejection> {
+    match decompress_message(format, body, DEFAULT_MAX_MESSAGE_BYTES) {
+        // Release the spare capacity, which the budget does not count.
+        Ok(bytes) => Ok(bytes.into_boxed_slice().into()),
+        Err(rejected) if rejected.error.is_too_large() => {
+            Err(BodyRejection::TooLarge(format!("{}; send smaller bodies", rejected.error)))
+        }
+        Err(rejected) => Err(BodyRejection::Corrupt(rejected.error.to_string())),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_flow_cannot_queue_more_decompressed_bytes_than_its_budget() {
+        let (budget, body) = (UnpackBudget::new(), Bytes::from(vec![0; MAX_UNPACKED_BYTES_PER_FLOW / 2 + 1]));
+        let queued = budget.reserve(body.clone()).unwrap();
+        assert!(budget.reserve(body.clone()).is_none());
+        assert!(UnpackBudget::new().reserve(body.clone()).is_some(), "another flow is not affected");
+        drop(queued);
+        assert!(budget.reserve(body).is_some());
+    }
+}

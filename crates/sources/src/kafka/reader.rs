@@ -1,0 +1,286 @@
+//! Reads a Kafka topic from several leaders at once, and follows new partitions and new leaders.
+
+use std::{
+    collections::VecDeque,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use futures_util::{StreamExt, future::BoxFuture, stream::FuturesUnordered};
+use tenure_codec::{
+    decoder::{BrokerFacts, HeaderVisitor, MessageMetadata},
+    record::Position,
+};
+use tenure_core::flow::{
+    Reason,
+    broker::{
+        BrokerLoss,
+        kafka::{TopicPosition, TopicState},
+    },
+    reason::Code,
+    spec::KafkaSource,
+};
+use tenure_pipeline::source::{MessageSource, SourceMessage};
+use tokio::time::{Instant, Sleep, sleep, timeout};
+
+use super::{
+    MAX_BATCH_FACTOR,
+    batches::{FetchedBatches, KafkaRecord},
+    leader::{LeaderUpdate, LogEnd, PartitionLeader, TopicChange},
+    topic::discover,
+};
+use crate::broker::{BrokerOpening, failed};
+
+/// How often the topic is checked for new partitions, and for its lag while the sink is blocked.
+const CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The total size of one fetch from every leader, in bytes. No fetch is started while more than this is queued.
+const FETCH_BYTES: usize = 2 * 1024 * 1024;
+/// The time that the brokers get to agree on a new leader.
+const REDISCOVERY_DELAY: Duration = Duration::from_millis(200);
+/// If more errors than this are blamed on new leaders within one [`CHECK_INTERVAL`], the flow reports the error.
+const MAX_LEADER_CHANGES: u32 = 3;
+/// The number of messages that are returned between two reads from the connections.
+const MESSAGES_PER_READ: u32 = 512;
+/// Maximum number of batches without a new message that are examined before the task yields.
+const MAX_BATCHES_PER_POLL: usize = 16;
+
+type Discovery = BoxFuture<'static, Result<(TopicState, Vec<PartitionLeader>), Reason>>;
+type Round = BoxFuture<'static, Result<(PartitionLeader, LeaderUpdate), Reason>>;
+
+enum ReaderState {
+    /// The leaders are connected, but the position may still be before the oldest messages.
+    Discovered,
+    Fetching,
+    /// The topic is discovered again once the queue is empty. Contains the partition whose offset was rejected, if any.
+    Changed(Discovery, Option<i32>),
+}
+
+pub(super) struct KafkaReader {
+    opening: Arc<BrokerOpening>,
+    max_message_bytes: usize,
+    state: ReaderState,
+    topic: TopicState,
+    position: TopicPosition,
+    idle: Vec<PartitionLeader>,
+    busy: FuturesUnordered<Round>,
+    queue: VecDeque<FetchedBatches>,
+    current: KafkaMessage,
+    loss: Option<BrokerLoss>,
+    timer: Pin<Box<Sleep>>,
+    is_check_due: bool,
+    leader_changes: u32,
+    returned: u32,
+}
+
+/// The message that the pipeline is reading.
+struct KafkaMessage {
+    topic: String,
+    partition: i32,
+    record: Option<KafkaRecord>,
+}
+
+impl MessageMetadata for KafkaMessage {
+    fn visit_headers(&self, visit: &mut HeaderVisitor<'_>) {
+        self.record
+            .iter()
+            .flat_map(|it| &it.fields.headers)
+            .for_each(|header| visit(&header.key, header.value.as_deref()));
+    }
+
+    fn facts(&self) -> BrokerFacts<'_> {
+        self.record.as_ref().map_or_else(BrokerFacts::default, |record| BrokerFacts {
+            topic: Some((&self.topic, '.')),
+            key: record.fields.key.as_deref(),
+            partition: Some(self.partition),
+            offset: record.offset.try_into().ok(),
+            unix_micros: record.unix_millis.checked_mul(1_000).filter(|_| record.unix_millis != -1),
+        })
+    }
+}
+
+impl KafkaReader {
+    pub(super) fn new(
+        opening: Arc<BrokerOpening>,
+        topic: TopicState,
+        leaders: Vec<PartitionLeader>,
+        position: TopicPosition,
+    ) -> KafkaReader {
+        KafkaReader {
+            current: KafkaMessage {
+                topic: opening.settings::<KafkaSource>().topic.clone(),
+                partition: 0,
+                record: None,
+            },
+            max_message_bytes: opening.max_message_bytes(),
+            opening,
+            state: ReaderState::Discovered,
+            topic,
+            position,
+            idle: leaders,
+            busy: FuturesUnordered::new(),
+            queue: VecDeque::new(),
+            loss: None,
+            timer: Box::pin(sleep(CHECK_INTERVAL)),
+            is_check_due: false,
+            leader_changes: 0,
+            returned: 0,
+        }
+    }
+
+    /// Sends the requests that are due, and queues what the leaders have sent.
+    fn exchange(&mut self, cx: &mut Context<'_>) -> Result<(), Reason> {
+        let mut is_lag_due = false;
+        while self.timer.as_mut().poll(cx).is_ready() {
+            self.timer.as_mut().reset(Instant::now() + CHECK_INTERVAL);
+            (is_lag_due, self.is_check_due, self.leader_changes) = (true, true, 0);
+        }
+        while matches!(self.state, ReaderState::Fetching) {
+            let has_room = self.queue.iter().map(|batches| batches.size).sum::<usize>() <= FETCH_BYTES;
+            if std::mem::take(&mut is_lag_due) || has_room {
+                let max_bytes = has_room.then(|| (FETCH_BYTES / (self.idle.len() + self.busy.len()).max(1)) as i32);
+                for leader in self.idle.drain(..) {
+                    self.busy.push(Box::pin(round(leader, std::mem::take(&mut self.is_check_due), max_bytes)));
+                }
+            }
+            let Poll::Ready(Some(result)) = self.busy.poll_next_unpin(cx) else { break };
+            let (leader, update) = result?;
+            self.idle.push(leader);
+            self.queue.extend(update.fetched);
+            for (partition, end) in update.ends {
+                self.topic.offsets.entry(partition).and_modify(|offsets| offsets.end = end);
+            }
+            update.change.into_iter().try_for_each(|change| self.rediscover(change))?;
+        }
+        Ok(())
+    }
+
+    fn rediscover(&mut self, change: TopicChange) -> Result<(), Reason> {
+        let rejected = match change {
+            TopicChange::Shape => None,
+            TopicChange::OutOfRange(partition) => Some(partition),
+            TopicChange::Leader(reason) if self.leader_changes == MAX_LEADER_CHANGES => return Err(reason),
+            TopicChange::Leader(_) => {
+                self.leader_changes += 1;
+                None
+            }
+        };
+        let opening = Arc::clone(&self.opening);
+        let discovery = async move {
+            sleep(REDISCOVERY_DELAY).await;
+            let late =
+                |_| Reason::new(Code::SourceUnreachable, "the topic has changed, and its brokers do not respond");
+            timeout(opening.timeout, discover(&opening)).await.map_err(late)?
+        };
+        self.idle.clear();
+        self.busy.clear();
+        self.state = ReaderState::Changed(Box::pin(discovery), rejected);
+        Ok(())
+    }
+
+    /// Waits until the queue, which is empty, has batches again. Returns early with a loss.
+    fn poll_refill(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<BrokerLoss>, Reason>> {
+        while self.queue.is_empty() {
+            let source = self.opening.settings();
+            match &mut self.state {
+                ReaderState::Changed(discovery, rejected) => {
+                    (self.topic, self.idle) = ready!(discovery.as_mut().poll(cx))?;
+                    self.position.update(source, &self.topic)?;
+                    rejected
+                        .iter()
+                        .try_for_each(|partition| self.position.check_rejected(source, *partition, &self.topic))?;
+                    self.state = ReaderState::Discovered;
+                }
+                ReaderState::Discovered => {
+                    if let Some(loss) = self.position.skip_deleted(source, &self.topic)? {
+                        return Poll::Ready(Ok(Some(loss)));
+                    }
+                    for partition in self.idle.iter_mut().flat_map(|leader| &mut leader.partitions) {
+                        partition.next = self.position.next[&partition.number];
+                    }
+                    self.state = ReaderState::Fetching;
+                }
+                ReaderState::Fetching => {
+                    self.exchange(cx)?;
+                    if self.queue.is_empty() && matches!(self.state, ReaderState::Fetching) {
+                        return Poll::Pending;
+                    }
+                }
+            }
+        }
+        Poll::Ready(Ok(None))
+    }
+}
+
+/// Fetches `max_bytes` from a leader, or else only requests the ends of its partitions.
+async fn round(
+    mut leader: PartitionLeader,
+    checks_topic: bool,
+    max_bytes: Option<i32>,
+) -> Result<(PartitionLeader, LeaderUpdate), Reason> {
+    let update = if checks_topic && leader.has_topic_changed().await? {
+        LeaderUpdate { change: Some(TopicChange::Shape), ..LeaderUpdate::default() }
+    } else if let Some(max_bytes) = max_bytes {
+        leader.fetch(max_bytes).await?
+    } else {
+        match leader.offsets(LogEnd::Written).await {
+            Ok(ends) => LeaderUpdate { ends, ..LeaderUpdate::default() },
+            Err(reason) => LeaderUpdate { change: Some(TopicChange::Leader(reason)), ..LeaderUpdate::default() },
+        }
+    };
+    Ok((leader, update))
+}
+
+fn unreadable(problem: String) -> Reason {
+    failed(format!("{problem}; to skip the batch, use `tenure flow seek`"))
+}
+
+impl MessageSource for KafkaReader {
+    fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Result<SourceMessage<'_>, Reason>> {
+        (self.current.record, self.loss) = (None, None);
+        self.returned = (self.returned + 1) % MESSAGES_PER_READ;
+        if self.returned == 0 {
+            self.exchange(cx)?;
+        }
+        for _ in 0..MAX_BATCHES_PER_POLL {
+            let Some(batches) = self.queue.front_mut() else {
+                match ready!(self.poll_refill(cx))? {
+                    Some(loss) => return Poll::Ready(Ok(SourceMessage::of_loss(self.loss.insert(loss)))),
+                    None => continue,
+                }
+            };
+            while let Some(record) = batches.next_record().map_err(unreadable)? {
+                if self.position.advance(batches.partition, record.offset.saturating_add(1)) {
+                    (self.current.partition, self.current.record) = (batches.partition, Some(record));
+                    let payload =
+                        self.current.record.as_ref().and_then(|it| it.fields.value.as_deref()).unwrap_or_default();
+                    return Poll::Ready(Ok(SourceMessage::of_broker(
+                        payload,
+                        payload.len(),
+                        self.max_message_bytes,
+                        &self.current,
+                    )));
+                }
+            }
+            if !batches.next_batch(self.max_message_bytes * MAX_BATCH_FACTOR).map_err(unreadable)? {
+                self.position.advance(batches.partition, batches.end);
+                self.queue.pop_front();
+            }
+        }
+        cx.waker().wake_by_ref();
+        Poll::Pending
+    }
+
+    fn position(&self) -> Option<Position> {
+        Some(Position(self.position.to_string().into()))
+    }
+
+    fn lag(&self) -> Option<u64> {
+        Some(self.position.lag(&self.topic))
+    }
+
+    fn keep_alive(&mut self, cx: &mut Context<'_>) -> Result<(), Reason> {
+        self.exchange(cx)
+    }
+}

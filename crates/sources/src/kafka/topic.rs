@@ -1,0 +1,117 @@
+//! Finds a topic's partitions, connects to their leaders, and requests their offsets.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use futures_util::future::try_join_all;
+use krafka::{
+    __private::protocol::{ApiKey, MetadataBroker, MetadataRequest, MetadataResponse, MetadataTopicResponse},
+    error::ErrorCode,
+};
+use tenure_core::flow::{
+    Reason,
+    broker::kafka::{TopicState, partitions},
+    reason::Code,
+    spec::KafkaSource,
+};
+use tenure_net::attempts::first_success;
+
+use super::{
+    connection::{KafkaConnection, may_need},
+    leader::{LedPartition, LogEnd, PartitionLeader, TopicShape},
+};
+use crate::broker::{BrokerOpening, failed};
+
+/// How long a bootstrap server may take before the next one is tried as well.
+const NEXT_SERVER_DELAY: Duration = Duration::from_secs(1);
+/// Maximum number of brokers that one flow connects to.
+const MAX_LEADERS: usize = 64;
+
+/// Returns the topic's state, and a connection to each leader of the flow's partitions.
+pub(super) async fn discover(opening: &BrokerOpening) -> Result<(TopicState, Vec<PartitionLeader>), Reason> {
+    let source: &KafkaSource = opening.settings();
+    let attempts = source.servers().into_iter().map(|address| async move {
+        let mut connection = KafkaConnection::open(opening, &address).await?;
+        let described = describe(&mut connection, &source.topic).await.map_err(|reason| match reason.code {
+            Code::SourceClosed if source.sasl.is_none() => may_need("`sasl`", reason),
+            _ => reason,
+        })?;
+        Ok::<_, Reason>((Some(connection), described))
+    });
+    let (mut bootstrap, (brokers, topic)) = first_success(attempts, NEXT_SERVER_DELAY).await.map_err(|errors| {
+        // A rejected login is a more useful error than an unreachable server.
+        let clearest = errors.into_iter().min_by_key(|error| error.code == Code::SourceUnreachable);
+        clearest.unwrap_or_else(|| failed("the flow has no `brokers`"))
+    })?;
+    let shape = TopicShape::of(&source.topic, &topic);
+    let connecting = by_leader(source, &brokers, &topic)?.into_iter().map(|(address, partitions)| {
+        let (existing, shape) = (bootstrap.take_if(|it| it.address() == address), shape.clone());
+        async move {
+            let connection = match existing {
+                Some(connection) => connection,
+                None => KafkaConnection::open(opening, &address).await.map_err(|Reason { code, detail }| {
+                    Reason::new(code, format!("{detail}; the cluster advertises this address for a partition's leader"))
+                })?,
+            };
+            let mut leader = PartitionLeader { connection, topic: shape, partitions, throttle: Duration::ZERO };
+            let (starts, ends) = (leader.offsets(LogEnd::Start).await?, leader.offsets(LogEnd::Committed).await?);
+            let ranges = starts.into_iter().zip(ends).map(|((partition, start), (_, end))| (partition, start..end));
+            Ok::<_, Reason>((leader, ranges.collect::<Vec<_>>()))
+        }
+    });
+    let (leaders, offsets): (Vec<_>, Vec<_>) = try_join_all(connecting.collect::<Vec<_>>()).await?.into_iter().unzip();
+    let id = shape.id.map(|id| URL_SAFE_NO_PAD.encode(id));
+    Ok((TopicState { id, offsets: offsets.into_iter().flatten().collect() }, leaders))
+}
+
+/// Requests the cluster's brokers and the topic's partitions.
+pub(super) async fn describe(
+    connection: &mut KafkaConnection,
+    name: &str,
+) -> Result<(Vec<MetadataBroker>, MetadataTopicResponse), Reason> {
+    let request = MetadataRequest { allow_auto_topic_creation: false, ..MetadataRequest::for_topics(vec![name]) };
+    let mut response: MetadataResponse = connection.call(ApiKey::Metadata, 4..=12, &request).await?;
+    let topic = response.topics.pop().ok_or_else(|| connection.invalid("it does not describe the topic"))?;
+    check(topic.error_code, name, connection).map(|()| (response.brokers, topic))
+}
+
+/// Groups the flow's partitions by the address of their leader.
+fn by_leader(
+    source: &KafkaSource,
+    brokers: &[MetadataBroker],
+    topic: &MetadataTopicResponse,
+) -> Result<BTreeMap<String, Vec<LedPartition>>, Reason> {
+    let brokers: BTreeMap<_, _> = brokers.iter().map(|broker| (broker.node_id, broker)).collect();
+    let described: BTreeMap<_, _> = topic.partitions.iter().map(|it| (it.partition_index, it)).collect();
+    let mut leaders: BTreeMap<String, Vec<LedPartition>> = BTreeMap::new();
+    for number in partitions(source, topic.partitions.len() as i32)? {
+        let found = described.get(&number).and_then(|it| Some((it.leader_epoch, *brokers.get(&it.leader_id)?)));
+        let Some((epoch, MetadataBroker { host, port, .. })) = found else {
+            return Err(Reason::new(
+                Code::SourceUnreachable,
+                format!("partition {number} of topic {} has no leader", source.topic),
+            ));
+        };
+        let address = if host.contains(':') { format!("[{host:.255}]:{port}") } else { format!("{host:.255}:{port}") };
+        leaders.entry(address).or_default().push(LedPartition { number, epoch, next: 0 });
+    }
+    if leaders.len() > MAX_LEADERS {
+        return Err(failed(format!(
+            "the flow's partitions are on more than {MAX_LEADERS} brokers; split the topic with `share`"
+        )));
+    }
+    Ok(leaders)
+}
+
+/// Turns the error code of a response about a topic into a reason.
+pub(super) fn check(code: ErrorCode, topic: &str, connection: &KafkaConnection) -> Result<(), Reason> {
+    let address = connection.address();
+    Err(failed(match code {
+        ErrorCode::None => return Ok(()),
+        ErrorCode::UnknownTopicOrPartition => format!("topic {topic} does not exist at {address}; check `topic`"),
+        ErrorCode::TopicAuthorizationFailed => {
+            format!("the user may not read topic {topic}; grant it the operation Read")
+        }
+        _ => format!("{address} reported the error {code:?} for topic {topic}"),
+    }))
+}

@@ -1,0 +1,31 @@
+//! The sources, which read the bytes of a feed from its upstream. [`opener`] opens the source that a flow names.
+
+mod admission;
+mod broker;
+#[cfg(any(feature = "kafka", feature = "mqtt", feature = "nats"))]
+mod broker_socket;
+mod bytes;
+mod conversation;
+mod decompressed;
+mod duplex;
+mod events;
+pub mod exec;
+mod frame_limit;
+mod handshake;
+mod http;
+pub mod ingest;
+#[cfg(feature = "kafka")]
+pub mod kafka;
+#[cfg(feature = "mqtt")]
+pub mod mqtt;
+#[cfg(feature = "nats")]
+pub mod nats;
+mod oauth2;
+pub mod opener;
+mod placeholders;
+mod read_ahead;
+mod request;
+mod spawner;
+mod tcp;
+mod token_cache;
+mod websocket;

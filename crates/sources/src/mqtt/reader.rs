@@ -1,0 +1,206 @@
+//! Reads and acknowledges the messages of an MQTT session.
+
+use std::{
+    collections::VecDeque,
+    future::poll_fn,
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+
+use tenure_codec::record::Position;
+use tenure_core::flow::{Reason, broker::mqtt::MqttSubscription, reason::Code, spec::BrokerStart};
+use tenure_net::transcript::{Transmission, report};
+use tenure_pipeline::source::{MessageContent, MessageSource, SourceMessage};
+use tokio::time::{Instant, Sleep, sleep};
+
+use super::{
+    MqttConnection,
+    packets::{self, MqttMessage, MqttPacket},
+};
+use crate::broker::failed;
+
+/// Maximum number of unacknowledged messages. The broker does not limit those with QoS 0.
+const MAX_UNACKNOWLEDGED: usize = 65_536;
+/// The broker counts as unreachable once it has sent nothing for more than this many ping intervals.
+const MAX_SILENT_INTERVALS: u32 = 2;
+
+pub(super) struct MqttReader {
+    connection: MqttConnection,
+    subscription: MqttSubscription,
+    /// A message that arrived while the source was being opened.
+    early: Option<MqttMessage>,
+    current: Option<MqttMessage>,
+    /// The packet ID of each unacknowledged message, oldest first. A message with QoS 0 has none.
+    unacknowledged: VecDeque<Option<u16>>,
+    ping_timer: Pin<Box<Sleep>>,
+    silent_intervals: u32,
+    unanswered_pings: u32,
+    /// True if the latest ping was sent while nothing was unacknowledged, and no message has arrived since. Its
+    /// response then shows that the broker has nothing more to send.
+    is_probing: bool,
+    /// Whether a retained message has arrived on this connection.
+    has_had_retained: bool,
+}
+
+impl MqttReader {
+    /// Subscribes, and waits for the response. A resumed session may send its backlog first, which also ends the wait.
+    pub(super) async fn subscribe(
+        mut connection: MqttConnection,
+        subscription: MqttSubscription,
+        start: BrokerStart,
+    ) -> Result<MqttReader, Reason> {
+        connection.socket.send(&connection.codec.subscribe(subscription.filters(), start).map_err(failed)?);
+        report(Transmission::Sent(&format!("SUBSCRIBE {}", subscription.filters().join(", "))));
+        let first = poll_fn(|cx| connection.poll_packet(cx)).await.map_err(|Reason { code, detail }| {
+            Reason::new(code, format!("{detail}; check that the flow may subscribe to its `topics`"))
+        })?;
+        let mut reader = MqttReader {
+            ping_timer: Box::pin(sleep(connection.keepalive / 2)),
+            connection,
+            subscription,
+            early: None,
+            current: None,
+            unacknowledged: VecDeque::new(),
+            silent_intervals: 0,
+            unanswered_pings: 0,
+            is_probing: false,
+            has_had_retained: false,
+        };
+        reader.early = reader.handle(first)?;
+        Ok(reader)
+    }
+
+    /// Handles a control packet, or returns the message in a packet.
+    fn handle(&mut self, packet: MqttPacket) -> Result<Option<MqttMessage>, Reason> {
+        self.silent_intervals = 0;
+        let address = &self.connection.socket.address;
+        match packet {
+            MqttPacket::Message(message) => return Ok(Some(message)),
+            MqttPacket::Subscribed(results) => {
+                for (filter, result) in self.subscription.filters().iter().zip(results) {
+                    result.map_err(|why| failed(format!("{address} refused the topic {filter:?}: {why}")))?;
+                }
+                // Remove the old filters only now, so that the broker keeps queueing if it has refused a new one.
+                let obsolete = self.subscription.obsolete_filters();
+                if !obsolete.is_empty() {
+                    self.connection.socket.send(&self.connection.codec.unsubscribe(obsolete).map_err(failed)?);
+                }
+            }
+            MqttPacket::Unsubscribed => self.subscription.unsubscribed(),
+            MqttPacket::Pong => {
+                self.unanswered_pings = self.unanswered_pings.saturating_sub(1);
+                if self.is_probing && self.unanswered_pings == 0 {
+                    self.subscription.end_retained();
+                }
+            }
+            MqttPacket::Accepted { .. } | MqttPacket::Refused(_) | MqttPacket::Disconnected(_) => {
+                return Err(failed(format!("{address} responded to the login a second time")));
+            }
+        }
+        Ok(None)
+    }
+
+    fn ping(&mut self) {
+        self.connection.socket.send(&packets::ping());
+        self.unanswered_pings = self.unanswered_pings.saturating_add(1);
+    }
+
+    fn poll_received(&mut self, cx: &mut Context<'_>) -> Poll<Result<MqttMessage, Reason>> {
+        if self.unacknowledged.len() >= MAX_UNACKNOWLEDGED {
+            self.keep_alive(cx)?;
+            return Poll::Pending;
+        }
+        let buffered = self.connection.socket.input.len();
+        while let Poll::Ready(packet) = self.connection.poll_packet(cx) {
+            if let Some(message) = self.handle(packet.map_err(with_takeover_hint)?)? {
+                return Poll::Ready(Ok(message));
+            }
+        }
+        if self.connection.socket.input.len() != buffered {
+            self.silent_intervals = 0;
+        }
+        if self.subscription.awaits_retained() && self.unacknowledged.is_empty() && !self.is_probing {
+            self.is_probing = true;
+            self.ping();
+        }
+        self.silent_intervals += self.send_due(cx)?;
+        if self.silent_intervals > MAX_SILENT_INTERVALS {
+            let detail = format!("{} has stopped responding to pings", self.connection.socket.address);
+            return Poll::Ready(Err(Reason::new(Code::SourceUnreachable, detail)));
+        }
+        Poll::Pending
+    }
+
+    /// Sends the queued acknowledgements, and a ping if one is due. Returns the number of pings.
+    fn send_due(&mut self, cx: &mut Context<'_>) -> Result<u32, Reason> {
+        let mut pings = 0;
+        while self.ping_timer.as_mut().poll(cx).is_ready() {
+            self.ping_timer.as_mut().reset(Instant::now() + self.connection.keepalive / 2);
+            self.ping();
+            pings += 1;
+        }
+        self.connection.socket.flush(cx).map(|()| pings)
+    }
+}
+
+/// Many brokers close a connection without a reason when another client logs in with its client ID.
+fn with_takeover_hint(reason: Reason) -> Reason {
+    let hint = "if this keeps happening, check that no other client or cluster uses the flow's client ID";
+    if reason.code == Code::SourceClosed {
+        Reason::new(reason.code, format!("{}; {hint}", reason.detail))
+    } else {
+        reason
+    }
+}
+
+impl MessageSource for MqttReader {
+    fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Result<SourceMessage<'_>, Reason>> {
+        self.current = None;
+        // A busy feed may never make the source wait, and must still send its pings.
+        if self.ping_timer.is_elapsed() || self.unacknowledged.is_empty() {
+            self.silent_intervals += self.send_due(cx)?;
+        }
+        self.connection.socket.flush(cx)?;
+        let message = match self.early.take() {
+            Some(message) => message,
+            None => ready!(self.poll_received(cx))?,
+        };
+        self.is_probing = false;
+        self.has_had_retained |= message.is_retained;
+        if self.has_had_retained && !message.is_retained && message.packet_id.is_some() {
+            self.subscription.end_retained();
+        }
+        self.unacknowledged.push_back(message.packet_id);
+        let message = &*self.current.insert(message);
+        let mut read = SourceMessage::of_broker(&message.payload, message.length, self.connection.codec.limit, message);
+        if !self.subscription.wants(&message.topic, message.is_retained) {
+            read.content = MessageContent::Unwanted;
+        }
+        Poll::Ready(Ok(read))
+    }
+
+    fn position(&self) -> Option<Position> {
+        Some(Position(self.subscription.position().into()))
+    }
+
+    /// MQTT has no way to ask for the length of the broker's queue.
+    fn lag(&self) -> Option<u64> {
+        Some(0)
+    }
+
+    fn acknowledge(&mut self, count: u64) {
+        let ids = self.unacknowledged.drain(..count as usize).flatten();
+        self.connection.socket.send(&packets::acknowledgements(ids));
+        if self.unacknowledged.is_empty() {
+            self.unacknowledged = VecDeque::new();
+        }
+    }
+
+    fn keep_alive(&mut self, cx: &mut Context<'_>) -> Result<(), Reason> {
+        self.send_due(cx).map(drop)
+    }
+
+    fn poll_disconnect(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        self.connection.poll_close(cx)
+    }
+}

@@ -1,0 +1,153 @@
+//! Logs in to a NATS server, and exchanges requests and messages with it.
+
+use std::{
+    future::poll_fn,
+    task::{Context, Poll, ready},
+};
+
+use bytes::BytesMut;
+use tenure_core::flow::{Reason, spec::NatsSource};
+use watermelon_nkeys::KeyPair;
+use watermelon_proto::{
+    Connect, MessageBase, NonStandardConnect, Subject,
+    headers::HeaderMap,
+    proto::{ClientOp, FramedEncoder},
+};
+
+use super::frames::{NatsDecoder, NatsFrame, NatsMessage};
+use crate::{
+    broker::{BrokerOpening, failed, random_name},
+    broker_socket::BrokerSocket,
+};
+
+/// The subscription that receives the responses of the JetStream API.
+pub(super) const RESPONSES: u64 = 1;
+/// The subscription that receives the consumer's messages.
+pub(super) const DELIVERIES: u64 = 2;
+
+pub(super) struct NatsConnection {
+    pub(super) socket: BrokerSocket,
+    pub(super) decoder: NatsDecoder,
+    /// The prefix of the subjects of both subscriptions.
+    inbox: String,
+}
+
+impl NatsConnection {
+    pub(super) async fn open(opening: &BrokerOpening) -> Result<NatsConnection, Reason> {
+        let source: &NatsSource = opening.settings();
+        let server = source.server().map_err(failed)?;
+        let (address, decoder) = (&server.address, NatsDecoder::new(opening.max_message_bytes()));
+        let inbox = format!("_INBOX.{}", random_name()?);
+        let mut connection = NatsConnection { socket: BrokerSocket::connect(address).await?, decoder, inbox };
+        let greeting = poll_fn(|cx| connection.poll_frame(cx)).await.inspect_err(|_| opening.call.was_closed())?;
+        let NatsFrame::Info(greeting) = greeting else {
+            return Err(failed(format!("{address} is not a NATS server, because it did not start with INFO")));
+        };
+        if server.is_tls && !greeting.tls_required && !greeting.tls_available {
+            return Err(failed(format!("{address} does not offer TLS; to connect without it, use a nats:// URL")));
+        }
+        let is_tls = server.is_tls || greeting.tls_required;
+        if is_tls {
+            let files = [&source.tls_ca, &source.tls_cert, &source.tls_key];
+            connection.socket = connection.socket.encrypt(opening, files).await?;
+        }
+        connection.send(&ClientOp::Connect { connect: Box::new(login(opening, &greeting.nonce, is_tls)?) });
+        connection.send(&ClientOp::Ping);
+        while poll_fn(|cx| connection.poll_frame(cx)).await? != NatsFrame::Pong {}
+        for id in [RESPONSES, DELIVERIES] {
+            connection.send(&ClientOp::Subscribe { id: id.into(), subject: connection.inbox(id)?, queue_group: None });
+        }
+        Ok(connection)
+    }
+
+    fn inbox(&self, subscription: u64) -> Result<Subject, Reason> {
+        subject(format!("{}.{subscription}", self.inbox))
+    }
+
+    fn send(&mut self, operation: &ClientOp) {
+        self.socket.send(&FramedEncoder::new().encode(operation));
+    }
+
+    /// Encodes a request to the JetStream API, whose responses go to `subscription`.
+    pub(super) fn encode_request(&self, api: &str, body: String, subscription: u64) -> Result<BytesMut, Reason> {
+        let message = MessageBase {
+            subject: subject(format!("$JS.API.{api}"))?,
+            reply_subject: Some(self.inbox(subscription)?),
+            headers: HeaderMap::new(),
+            payload: body.into(),
+        };
+        Ok(FramedEncoder::new().encode(&ClientOp::Publish { message }))
+    }
+
+    /// Queues a request. See [`NatsConnection::encode_request`].
+    pub(super) fn request(&mut self, api: &str, body: String, subscription: u64) -> Result<(), Reason> {
+        self.encode_request(api, body, subscription).map(|bytes| self.socket.send(&bytes))
+    }
+
+    pub(super) fn poll_message(&mut self, cx: &mut Context<'_>) -> Poll<Result<NatsMessage, Reason>> {
+        loop {
+            if let NatsFrame::Message(message) = ready!(self.poll_frame(cx))? {
+                return Poll::Ready(Ok(message));
+            }
+        }
+    }
+
+    /// Returns the next frame other than a ping or an error.
+    fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Result<NatsFrame, Reason>> {
+        loop {
+            let (decoded, address) = (self.decoder.decode(&mut self.socket.input), &self.socket.address);
+            match decoded.map_err(|error| failed(format!("{address} sent data that is not valid NATS: {error}")))? {
+                Some(NatsFrame::Ping) => self.send(&ClientOp::Pong),
+                Some(NatsFrame::Error(error)) => {
+                    let is_login = ["Authorization", "Authentication"].iter().any(|word| error.contains(word));
+                    let hint = if is_login {
+                        "; check the flow's `token`, `user` and `password`, or `credentials`"
+                    } else {
+                        ""
+                    };
+                    return Poll::Ready(Err(failed(format!("{address} reported the error {error}{hint}"))));
+                }
+                Some(frame) => return Poll::Ready(Ok(frame)),
+                None => ready!(self.socket.poll_fill(cx))?,
+            }
+        }
+    }
+}
+
+fn subject(text: String) -> Result<Subject, Reason> {
+    Subject::try_from(text).map_err(|error| failed(format!("cannot build the subject of a request: {error}")))
+}
+
+fn login(opening: &BrokerOpening, nonce: &str, is_tls: bool) -> Result<Connect, Reason> {
+    let source: &NatsSource = opening.settings();
+    let signed = opening.secret(source.credentials.as_ref())?.map(|credentials| sign(&credentials, nonce));
+    let (jwt, signature) = signed.transpose()?.unzip();
+    Ok(Connect {
+        verbose: false,
+        pedantic: false,
+        require_tls: is_tls,
+        auth_token: opening.secret(source.token.as_ref())?,
+        username: source.user.clone(),
+        password: opening.secret(source.password.as_ref())?,
+        client_name: Some(format!("tenure-{}", opening.spec.id)),
+        client_lang: "rust",
+        client_version: env!("CARGO_PKG_VERSION"),
+        protocol: 1,
+        echo: true,
+        signature,
+        jwt,
+        supports_no_responders: true,
+        supports_headers: true,
+        nkey: None,
+        non_standard: NonStandardConnect::default(),
+    })
+}
+
+/// Returns the JWT in a credentials file, and the signature of the server's `nonce` with the file's seed.
+fn sign(credentials: &str, nonce: &str) -> Result<(String, String), Reason> {
+    let missing = |what| failed(format!("`credentials` contains no {what}; give the user's .creds file"));
+    let jwt = credentials.split_whitespace().find(|word| word.starts_with("eyJ")).ok_or_else(|| missing("JWT"))?;
+    let mut seeds = credentials.split_whitespace().filter(|word| word.starts_with("SU"));
+    let key = seeds.find_map(|seed| KeyPair::from_encoded_seed(seed).ok()).ok_or_else(|| missing("valid seed"))?;
+    Ok((jwt.to_owned(), key.sign(nonce.as_bytes()).to_string()))
+}

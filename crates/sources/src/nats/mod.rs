@@ -1,0 +1,74 @@
+//! The `nats` source. Each connection reads the stream through an ephemeral pull consumer of its own, without
+//! acknowledgements, so the server keeps no state that two holders could share.
+
+mod api;
+mod connection;
+pub mod frames;
+mod reader;
+
+use std::{future::poll_fn, time::Duration};
+
+use serde::de::DeserializeOwned;
+use serde_json::json;
+use tenure_core::flow::{Reason, broker::nats::StreamPosition, spec::NatsSource};
+use tenure_net::transcript::{Transmission, report};
+
+use self::{
+    api::StreamInfo,
+    connection::{NatsConnection, RESPONSES},
+    reader::NatsReader,
+};
+use crate::broker::{BrokerOpening, BrokerSource, failed};
+
+/// How long the server keeps the consumer of a holder that has died.
+const CONSUMER_TTL: Duration = Duration::from_secs(30);
+
+/// Connects, checks the position against the stream, and creates the consumer.
+pub(crate) async fn open(mut opening: BrokerOpening) -> Result<Box<dyn BrokerSource>, Reason> {
+    let mut connection = NatsConnection::open(&opening).await?;
+    opening.call.received_data();
+    let source: &NatsSource = opening.settings();
+    let stream = &source.stream;
+    let info: StreamInfo = call(&mut connection, "STREAM.INFO", stream, String::new()).await?;
+    if info.config.retention != "limits" {
+        return Err(failed(format!(
+            "stream {stream} has the retention policy {:.20}, which deletes messages as they are read; use a stream \
+             with the policy limits",
+            info.config.retention
+        )));
+    }
+    if let Some(filter) = &source.subject
+        && let Some(subjects) = info.config.subjects_that_exclude(filter)
+    {
+        return Err(failed(format!(
+            "the subject {filter} matches nothing in stream {stream}, which has {subjects:.300}"
+        )));
+    }
+    let state = info.state()?;
+    let max_ttl = info.config.consumer_limits.inactive_threshold.filter(|nanos| *nanos > 0).unwrap_or(u64::MAX);
+    let position = StreamPosition::resume(source, opening.position.as_deref(), &state)?;
+    let config = json!({
+        "description": format!("Tenure flow {}", opening.spec.id),
+        "deliver_policy": "by_start_sequence",
+        "opt_start_seq": position.start_sequence(),
+        "filter_subject": source.subject.as_deref().unwrap_or_default(),
+        "ack_policy": "none",
+        "inactive_threshold": max_ttl.min(CONSUMER_TTL.as_nanos() as u64),
+        "mem_storage": true,
+        "num_replicas": 1,
+    });
+    let body = json!({ "stream_name": stream, "config": config }).to_string();
+    let consumer = call(&mut connection, "CONSUMER.CREATE", stream, body).await?;
+    Ok(Box::new(NatsReader::new(connection, source.clone(), consumer, position, state.first.sequence)))
+}
+
+async fn call<T: DeserializeOwned>(
+    connection: &mut NatsConnection,
+    action: &str,
+    stream: &str,
+    body: String,
+) -> Result<T, Reason> {
+    report(Transmission::Sent(&format!("$JS.API.{action}.{stream} {body}")));
+    connection.request(&format!("{action}.{stream}"), body, RESPONSES)?;
+    api::parse(&poll_fn(|cx| connection.poll_message(cx)).await?, stream)
+}

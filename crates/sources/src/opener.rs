@@ -1,0 +1,339 @@
+//! Opens the source that a flow document specifies.
+
+use std::{
+    collections::BTreeMap,
+    sync::Arc,
+    time::{Duration, SystemTime},
+};
+
+use futures_util::future::BoxFuture;
+use tenure_codec::record::Position;
+use tenure_core::{
+    flow::{
+        Reason, Spec,
+        reason::Code,
+        spec::{Document, HttpSource, LoginParam, SourceKind},
+    },
+    upstream::Limit,
+};
+use tenure_net::{
+    download::Download,
+    tls::Trust,
+    transcript::{Transmission, report},
+    unauthorized,
+    upstreams::{ConnectionAttempt, Upstreams},
+};
+use tenure_pipeline::source::{OPEN_TIMEOUT, Opener, Source, SourceSecrets};
+use tenure_system::{access::FlowAccess, descriptors};
+use tokio::time::{Instant, timeout};
+
+use crate::{
+    broker::BrokerOpening,
+    conversation::{PlaceholderValues, Script},
+    exec,
+    exec::ExecList,
+    http::Get,
+    ingest::Inlets,
+    oauth2::TokenRequest,
+    placeholders::{add_time_and_signatures, fixed_values},
+    request, tcp,
+    token_cache::TokenCache,
+    websocket,
+    websocket::WebSocketTarget,
+};
+
+/// The opener for all source types in this build.
+#[derive(Clone)]
+pub struct Sources {
+    exec: Arc<ExecList>,
+    access: Arc<FlowAccess>,
+    trust: Trust,
+    inlets: Inlets,
+    upstreams: Arc<Upstreams>,
+    tokens: Arc<TokenCache>,
+    timeout_after: Duration,
+    is_preview: bool,
+}
+
+type Opening = BoxFuture<'static, Result<Box<dyn Source>, Reason>>;
+
+/// The inputs of one attempt to connect.
+struct Attempt {
+    values: PlaceholderValues,
+    secrets: SourceSecrets,
+    /// The flow's turn to connect to its upstream, if the flow has already waited for it.
+    call: Option<ConnectionAttempt>,
+}
+
+impl Sources {
+    /// Creates an opener that may run the given `exec` commands.
+    pub fn new(exec: ExecList) -> Sources {
+        let upstreams = Arc::new(Upstreams::new(BTreeMap::new()));
+        Sources {
+            exec: Arc::new(exec),
+            access: Arc::default(),
+            trust: Trust::default(),
+            inlets: Inlets::default(),
+            upstreams,
+            tokens: Arc::default(),
+            timeout_after: OPEN_TIMEOUT,
+            is_preview: false,
+        }
+    }
+
+    /// Sets known limits on the rate of new connections, by `host` or `host:port`.
+    #[must_use]
+    pub fn limited(self, limits: BTreeMap<String, Limit>) -> Sources {
+        Sources { upstreams: Arc::new(Upstreams::new(limits)), ..self }
+    }
+
+    /// Restricts the environment variables and files that flows may read.
+    #[must_use]
+    pub fn restricted(self, access: FlowAccess) -> Sources {
+        Sources { access: Arc::new(access), ..self }
+    }
+
+    /// Sets the registry through which `ingest` flows receive their records.
+    #[must_use]
+    pub fn fed_by(self, inlets: Inlets) -> Sources {
+        Sources { inlets, ..self }
+    }
+
+    /// Opens sources without affecting a running flow of the same document. An `mqtt` source then uses a temporary
+    /// session with another client ID.
+    #[must_use]
+    pub fn for_preview(self) -> Sources {
+        Sources { is_preview: true, ..self }
+    }
+
+    /// Overrides the default timeout for opening a source, [`OPEN_TIMEOUT`].
+    #[must_use]
+    pub fn timeout_after(self, timeout_after: Duration) -> Sources {
+        Sources { timeout_after, ..self }
+    }
+}
+
+impl Opener for Sources {
+    fn room(&self) -> Result<(), Reason> {
+        descriptors::room()
+    }
+
+    fn check(&self, spec: &Arc<Spec>) -> BoxFuture<'static, Result<(), Reason>> {
+        let (all, spec) = (self.clone(), Arc::clone(spec));
+        Box::pin(async move {
+            all.check_access(&spec).await?;
+            SourceSecrets::of(&spec).await?;
+            spec.source.command().into_iter().try_for_each(|name| all.exec.command(name).map(drop))?;
+            for path in spec.source_files() {
+                let missing = |error| {
+                    Reason::new(Code::SecretMissing, format!("cannot find the file {path} on this node: {error}"))
+                };
+                tokio::fs::metadata(path).await.map_err(missing)?;
+            }
+            Ok(())
+        })
+    }
+
+    fn open(&self, spec: &Arc<Spec>, position: Option<&Position>) -> Opening {
+        self.open_if_changed(spec, position, None)
+    }
+
+    fn open_if_changed(&self, spec: &Arc<Spec>, position: Option<&Position>, etag: Option<&str>) -> Opening {
+        let (all, spec, position, etag) = (self.clone(), Arc::clone(spec), position.cloned(), etag.map(str::to_owned));
+        Box::pin(async move {
+            let position = position.as_ref();
+            all.prepare(&spec, position, |attempt| all.connect(&spec, attempt, position, etag.as_deref())).await
+        })
+    }
+
+    fn download(&self, spec: &Arc<Spec>) -> BoxFuture<'static, Result<Download, Reason>> {
+        let (all, spec) = (self.clone(), Arc::clone(spec));
+        Box::pin(async move {
+            let no_http = || Reason::new(Code::SourceFailed, "the codec bytes requires an http source");
+            let http = spec.source.get::<HttpSource>().ok_or_else(no_http)?;
+            all.prepare(&spec, None, |attempt| all.start_download(&spec, http, attempt)).await
+        })
+    }
+
+    fn blocker(&self, document: &Document) -> Option<Reason> {
+        let plain = |name: &str| document.params.get(name)?.plain().map(str::to_owned);
+        self.upstreams.blocker(&upstream_address(document, plain)?, &document.id)
+    }
+}
+
+impl Sources {
+    /// Resolves the flow's secrets and placeholders, and passes them to `connect`. Secrets are redacted from the error.
+    async fn prepare<T, F: Future<Output = Result<T, Reason>>>(
+        &self,
+        spec: &Arc<Spec>,
+        position: Option<&Position>,
+        connect: impl Fn(Attempt) -> F,
+    ) -> Result<T, Reason> {
+        self.with_timeout(self.check_access(spec)).await?;
+        let secrets = self.with_timeout(SourceSecrets::of(spec)).await?;
+        let outcome = if spec.logins().next().is_some() || spec.uses_clock() {
+            Box::pin(self.log_in(spec, &secrets, position, connect)).await
+        } else {
+            let values = fixed_values(spec, &secrets, position)?;
+            connect(Attempt { values, secrets: secrets.clone(), call: None }).await
+        };
+        outcome.map_err(|reason| secrets.redact_reason(reason))
+    }
+
+    /// Calls `connect` with the current time, access tokens and signatures. If the upstream responds with 401 and a new
+    /// token is available, calls `connect` once more.
+    async fn log_in<T, F: Future<Output = Result<T, Reason>>>(
+        &self,
+        document: &Document,
+        secrets: &SourceSecrets,
+        position: Option<&Position>,
+        connect: impl Fn(Attempt) -> F,
+    ) -> Result<T, Reason> {
+        let mut requests = Vec::new();
+        for (name, login) in document.logins() {
+            let LoginParam::Oauth2(login) = login else { continue };
+            requests.push((name, TokenRequest::new(document, login, secrets)?));
+        }
+        // Get the tokens before waiting for a turn to connect. Otherwise, all flows that had their turn during a token
+        // request would connect at once.
+        for (_, request) in &requests {
+            self.token(request, None).await?;
+        }
+        let mut may_retry = true;
+        loop {
+            let mut values = fixed_values(document, secrets, position)?;
+            // The wait for a turn can outlast a token or a signature, so these are filled in afterwards.
+            let call = match upstream_address(document, |name| values.value(name)) {
+                Some(address) => Some(self.upstreams.call(&address, &document.id).await),
+                None => None,
+            };
+            let mut tokens = Vec::new();
+            for (name, request) in &requests {
+                let token = self.token(request, None).await?;
+                values.params.insert((*name).to_owned(), token.to_string());
+                tokens.push((request, token));
+            }
+            add_time_and_signatures(&mut values, document, secrets, SystemTime::now())?;
+            let secrets = with_credentials(secrets, document, &values);
+            let attempt = Attempt { values, secrets: secrets.clone(), call };
+            let (outcome, was_unauthorized) = unauthorized::detect(connect(attempt)).await;
+            let mut has_new_token = false;
+            if outcome.is_err() && was_unauthorized && std::mem::take(&mut may_retry) {
+                for (request, token) in tokens {
+                    has_new_token |= self.token(request, Some(&token)).await? != token;
+                }
+            }
+            if !has_new_token {
+                return outcome.map_err(|reason| secrets.redact_reason(reason));
+            }
+        }
+    }
+
+    async fn token(&self, request: &TokenRequest<'_>, rejected: Option<&str>) -> Result<Arc<str>, Reason> {
+        self.tokens.get(request.key, rejected, request.send(&self.trust, self.timeout_after)).await
+    }
+
+    async fn connect(
+        &self,
+        spec: &Arc<Spec>,
+        attempt: Attempt,
+        position: Option<&Position>,
+        etag: Option<&str>,
+    ) -> Result<Box<dyn Source>, Reason> {
+        let (document, Attempt { values, secrets, call }) = (spec.document(), attempt);
+        // Make the `hello` steps time out shortly before the overall timeout for opening the source. The user then sees
+        // the more specific `hello` error.
+        let script =
+            |values, ending| Script::of(document, values, ending, Instant::now() + self.timeout_after * 9 / 10);
+        let source = match document.source.given().next() {
+            Some(SourceKind::Tcp(tcp)) => {
+                let proxy = secrets.proxy(document)?;
+                let call = self.turn(call, &tcp.address, document).await;
+                self.with_timeout(tcp::open(tcp, proxy, script(values, "\n"), self.trust.clone(), call)).await
+            }
+            Some(SourceKind::WebSocket(ws)) => {
+                let target = WebSocketTarget::new(document, ws, &values, &secrets)?;
+                let call = self.turn(call, &target.address, document).await;
+                self.with_timeout(websocket::open(target, script(values, ""), self.trust.clone(), call)).await
+            }
+            Some(SourceKind::Http(http)) => {
+                let get = Get::new(document, http, &values, &secrets, etag)?;
+                let call = self.turn(call, &get.address, document).await;
+                Box::pin(get.open(self.trust.clone(), call, self.timeout_after)).await
+            }
+            Some(SourceKind::Ingest(ingest)) => Ok(self.inlets.open(spec, ingest)),
+            Some(SourceKind::Exec(command)) => {
+                self.with_timeout(exec::open(self.exec.clone(), &command.name, script(values, "\n"), &secrets)).await
+            }
+            Some(SourceKind::Mqtt(_) | SourceKind::Nats(_) | SourceKind::Kafka(_)) => {
+                let address = upstream_address(document, |_| None).unwrap_or_default();
+                let opening = BrokerOpening {
+                    spec: Arc::clone(spec),
+                    position: position.filter(|it| !it.0.is_empty()).map(|it| it.0.clone()),
+                    secrets: secrets.clone(),
+                    trust: self.trust.clone(),
+                    call: self.turn(call, &address, document).await,
+                    timeout: self.timeout_after,
+                    is_preview: self.is_preview,
+                };
+                opening.open().await.map(|source| source as Box<dyn Source>)
+            }
+            // A validated spec always has a source, so this can only happen with a spec that was written by a different
+            // build of Tenure.
+            None => Err(Reason::new(Code::SourceFailed, "the flow has no source that this build supports")),
+        };
+        Ok(secrets.guard(source?))
+    }
+
+    async fn start_download(
+        &self,
+        document: &Document,
+        http: &HttpSource,
+        attempt: Attempt,
+    ) -> Result<Download, Reason> {
+        let get = Get::new(document, http, &attempt.values, &attempt.secrets, None)?;
+        let call = self.turn(attempt.call, &get.address, document).await;
+        Box::pin(get.download(self.trust.clone(), call, self.timeout_after)).await
+    }
+
+    /// Waits until the flow may connect to `address`, unless it has its turn already.
+    async fn turn(&self, call: Option<ConnectionAttempt>, address: &str, document: &Document) -> ConnectionAttempt {
+        match call {
+            Some(call) => call,
+            None => self.upstreams.call(address, &document.id).await,
+        }
+    }
+
+    async fn check_access(&self, spec: &Arc<Spec>) -> Result<(), Reason> {
+        if self.access.is_unrestricted() {
+            return Ok(());
+        }
+        let (access, spec) = (Arc::clone(&self.access), Arc::clone(spec));
+        let checked = tokio::task::spawn_blocking(move || access.check_source(&spec)).await;
+        checked.unwrap_or_else(|error| {
+            Err(Reason::new(Code::SecretMissing, format!("cannot check access to the flow's files: {error}")))
+        })
+    }
+
+    async fn with_timeout<T>(&self, opening: impl Future<Output = Result<T, Reason>>) -> Result<T, Reason> {
+        let late = |_| {
+            Reason::new(Code::SourceUnreachable, format!("opening the source timed out after {:?}", self.timeout_after))
+        };
+        timeout(self.timeout_after, opening).await.map_err(late)?
+    }
+}
+
+/// Returns the `host:port` of the flow's upstream, if it has one. `value` looks up the placeholders in its URL.
+fn upstream_address(document: &Document, value: impl Fn(&str) -> Option<String>) -> Option<String> {
+    let address = document.source.settings()?.address();
+    address.or_else(|| request::address(&request::uri(document, document.source.url()?, value).ok()?))
+}
+
+/// Returns `secrets` together with the flow's access tokens and signatures, and reports those to the transcript.
+fn with_credentials(secrets: &SourceSecrets, document: &Document, values: &PlaceholderValues) -> SourceSecrets {
+    let credentials = document.logins().filter_map(|(name, _)| Some((name, values.params.get(name)?)));
+    credentials.fold(secrets.clone(), |secrets, (name, value)| {
+        report(Transmission::Credential { name, value });
+        secrets.with_credential(name, value)
+    })
+}

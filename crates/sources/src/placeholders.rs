@@ -1,0 +1,143 @@
+//! Computes the values of a flow's placeholders for one connection or request.
+
+use std::{
+    collections::BTreeMap,
+    time::{SystemTime, UNIX_EPOCH},
+};
+
+use base64::{
+    Engine as _,
+    prelude::{BASE64_STANDARD, BASE64_STANDARD_NO_PAD},
+};
+use ring::hmac;
+use tenure_codec::{decoder::split_session_position, record::Position};
+use tenure_core::flow::{
+    Reason,
+    reason::Code,
+    spec::{BinaryEncoding, CLOCK_PLACEHOLDERS, Document, HmacLogin, LoginParam, Secret, Text, fill},
+};
+use tenure_pipeline::source::SourceSecrets;
+
+use crate::conversation::PlaceholderValues;
+
+/// Returns the values that do not depend on the time: the position, and the parameters other than logins.
+pub(crate) fn fixed_values(
+    document: &Document,
+    secrets: &SourceSecrets,
+    position: Option<&Position>,
+) -> Result<PlaceholderValues, Reason> {
+    let mut position = position.map_or_else(String::new, |position| position.0.to_string());
+    let mut session = None;
+    if document.codec.position().is_some_and(|it| it.session().is_some()) {
+        let [feed_session, number] = split_session_position(&position).unwrap_or_default();
+        (session, position) = (Some(feed_session), number);
+    }
+    let (mut params, mut opaque) = (BTreeMap::new(), Vec::new());
+    for (name, param) in &document.params {
+        if let Some(text) = param.text() {
+            params.insert(name.clone(), secrets.resolve(text)?);
+        }
+        if matches!(param.text(), None | Some(Text::Literal { .. } | Text::Secret(Secret::Value(_)))) {
+            opaque.push(name.clone());
+        }
+    }
+    Ok(PlaceholderValues { position, session, params, opaque })
+}
+
+/// Adds `{now}`, `{now_ms}` and the signatures of the `hmac` parameters, all for the same instant.
+pub(crate) fn add_time_and_signatures(
+    values: &mut PlaceholderValues,
+    document: &Document,
+    secrets: &SourceSecrets,
+    now: SystemTime,
+) -> Result<(), Reason> {
+    let millis = now.duration_since(UNIX_EPOCH).unwrap_or_default().as_millis();
+    for (name, value) in CLOCK_PLACEHOLDERS.into_iter().zip([millis / 1000, millis]) {
+        values.params.entry(name.to_owned()).or_insert_with(|| value.to_string());
+    }
+    for (name, login) in document.logins() {
+        let LoginParam::Hmac(login) = login else { continue };
+        let message = fill(&login.message, |name| values.value(name));
+        let signature = sign(login, secrets.value(&login.key)?, &message).ok_or_else(|| {
+            let why = "is not in the encoding that `key_encoding` names; fix the key, or remove `key_encoding`";
+            Reason::new(Code::SourceFailed, format!("params.{name}.hmac.key {why}"))
+        })?;
+        values.params.insert(name.to_owned(), signature);
+    }
+    Ok(())
+}
+
+/// Returns the encoded HMAC-SHA256 of `message`, or `None` if the key cannot be decoded.
+fn sign(login: &HmacLogin, key: &str, message: &str) -> Option<String> {
+    let key = match login.key_encoding {
+        None => key.into(),
+        Some(BinaryEncoding::Base64) => BASE64_STANDARD_NO_PAD.decode(key.trim_end_matches('=')).ok()?,
+        Some(BinaryEncoding::Hex) => hex::decode(key).ok()?,
+    };
+    let tag = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), message.as_bytes());
+    Some(match login.encoding {
+        BinaryEncoding::Base64 => BASE64_STANDARD.encode(tag),
+        BinaryEncoding::Hex => hex::encode(tag),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    async fn values(params: Value) -> Result<BTreeMap<String, String>, Reason> {
+        let flow = json!({ "id": "a", "params": params, "source": { "tcp": { "address": "h:1", "hello": "{sign}" } },
+                           "codec": { "lines": {} }, "sink": { "stdout": {} } });
+        let spec = serde_json::from_value::<Document>(flow).unwrap().check().unwrap();
+        let secrets = SourceSecrets::of(&spec).await?;
+        let mut values = fixed_values(&spec, &secrets, None)?;
+        add_time_and_signatures(&mut values, &spec, &secrets, UNIX_EPOCH + Duration::from_millis(1_700_000_000_999))?;
+        Ok(values.params)
+    }
+
+    fn hmac(key: &str, key_encoding: Option<&str>, message: &str, encoding: &str) -> Value {
+        json!({ "hmac": { "key": { "value": key }, "key_encoding": key_encoding, "message": message,
+                          "encoding": encoding } })
+    }
+
+    /// Test cases 1, 2 and 6 of RFC 4231.
+    #[tokio::test]
+    async fn signatures_match_the_published_test_vectors() {
+        let (text, long) = ("what do ya {verb} for nothing?", "Test Using Larger Than Block-Size Key - Hash Key First");
+        let first = "b0344c61d8db38535ca8afceaf0bf12b881dc200c9833da726e9376c2e32cff7";
+        let second = "5bdcc146bf60754e6a042426089575c75a003f089d2739839dec58b964ec3843";
+        let sixth = "60e431591ee0b67f0d8a26aacbf5b77f8e0bc6213728c5140546040f0ee37f54";
+        for (key, key_encoding, message, expected) in [
+            (&*"0b".repeat(20), Some("hex"), "Hi There", first),
+            ("Jefe", None, text, second),
+            ("SmVmZQ==", Some("base64"), text, second),
+            ("SmVmZQ", Some("base64"), text, second),
+            (&*"AA".repeat(131), Some("hex"), long, sixth),
+        ] {
+            let in_base64 = BASE64_STANDARD.encode(hex::decode(expected).unwrap());
+            for (encoding, expected) in [("hex", expected), ("base64", &in_base64)] {
+                let params = json!({ "verb": "want", "sign": hmac(key, key_encoding, message, encoding) });
+                assert_eq!(values(params).await.unwrap()["sign"], expected, "{key}");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn a_parameter_named_now_keeps_its_value() {
+        let sign = hmac("k", None, "{now}", "hex");
+        let clock = values(json!({ "sign": sign })).await.unwrap();
+        assert_eq!([&clock["now"], &clock["now_ms"]], ["1700000000", "1700000000999"]);
+        let own = values(json!({ "sign": sign, "now": "mine" })).await.unwrap();
+        assert!(own["now"] == "mine" && own["sign"] != clock["sign"], "{own:?}");
+    }
+
+    #[tokio::test]
+    async fn a_key_that_cannot_be_decoded_is_named_and_not_quoted() {
+        let detail = values(json!({ "sign": hmac("hunter2!", Some("base64"), "x", "hex") })).await.unwrap_err().detail;
+        assert!(detail.starts_with("params.sign.hmac.key is not in") && !detail.contains("hunter2"), "{detail}");
+    }
+}

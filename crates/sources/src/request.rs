@@ -1,0 +1,113 @@
+//! Builds the URL and headers of a source's request.
+
+use std::collections::BTreeMap;
+
+use hyper::{Uri, http::uri::InvalidUri};
+use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
+use tenure_core::flow::{
+    Reason,
+    reason::Code,
+    spec::{Document, Param, Text, fill, leading},
+};
+use tenure_pipeline::source::SourceSecrets;
+use tenure_system::percent;
+
+use crate::conversation::PlaceholderValues;
+
+/// The ASCII characters that are not allowed anywhere in a URL.
+const FORBIDDEN: &AsciiSet =
+    &CONTROLS.add(b' ').add(b'"').add(b'<').add(b'>').add(b'\\').add(b'^').add(b'`').add(b'{').add(b'|').add(b'}');
+
+/// Fills in the placeholders of a URL. Values are percent-encoded, except in two cases where they may contain URL
+/// syntax such as `/`:
+///
+/// - The value is a parameter that is not a secret.
+/// - The placeholder is at the very start of the URL.
+pub(crate) fn uri(document: &Document, url: &str, value: impl Fn(&str) -> Option<String>) -> Result<Uri, InvalidUri> {
+    let encode_value = |name: &str| {
+        let is_part = !matches!(name, "position" | "session")
+            && matches!(document.params.get(name), Some(Param::Text(Text::Plain(_))));
+        value(name).map(|value| if is_part { value } else { percent::component(&value) })
+    };
+    let begun = leading(url).and_then(|(name, rest)| Some((value(name)?, rest)));
+    let (beginning, rest) = begun.unwrap_or((String::new(), url));
+    let (beginning, rest) = (beginning.split('#').next().unwrap_or_default(), fill(rest, encode_value));
+    // The URL may start with a placeholder. If that placeholder's value and the rest of the URL both have a query
+    // string, join the two query strings with `&`.
+    let more = rest.strip_prefix('?').filter(|_| beginning.contains('?'));
+    encoded(&more.map_or_else(|| format!("{beginning}{rest}"), |more| format!("{beginning}&{more}"))).parse()
+}
+
+/// Appends a path and a query to a URL, with exactly one `/` between the two paths. If both have a query, the queries
+/// are joined with `&`. Whatever `more` contains, the URL keeps its scheme, credentials, host and port.
+pub(crate) fn with_path(uri: &Uri, more: &str) -> Result<Uri, InvalidUri> {
+    let (path, query) = more.split_once('?').unwrap_or((more, ""));
+    let path = match path {
+        "" => uri.path().to_owned(),
+        _ => format!("{}/{}", uri.path().trim_end_matches('/'), path.strip_prefix('/').unwrap_or(path)),
+    };
+    let queries: Vec<&str> = uri.query().into_iter().chain([query]).filter(|query| !query.is_empty()).collect();
+    let target = if queries.is_empty() { path } else { format!("{path}?{}", queries.join("&")) };
+    let (scheme, server) = (uri.scheme_str().unwrap_or_default(), uri.authority().map_or("", |it| it.as_str()));
+    format!("{scheme}://{server}{}", utf8_percent_encode(&target, FORBIDDEN).to_string().replace('#', "%23")).parse()
+}
+
+/// Returns the `host:port` of a URL, using the scheme's default port if it has none.
+pub(crate) fn address(uri: &Uri) -> Option<String> {
+    Some(format!("{}:{}", uri.host()?, uri.port_u16().unwrap_or(if is_secure(uri) { 443 } else { 80 })))
+}
+
+pub(crate) fn is_secure(uri: &Uri) -> bool {
+    uri.scheme_str().is_some_and(|scheme| scheme.eq_ignore_ascii_case("wss") || scheme == "https")
+}
+
+/// Returns the headers with their placeholders and secrets filled in.
+pub(crate) fn headers(
+    written: &BTreeMap<String, Text>,
+    names: &PlaceholderValues,
+    secrets: &SourceSecrets,
+) -> Result<Vec<(String, String)>, Reason> {
+    let header = |(name, value): (&String, &Text)| {
+        let value = match value {
+            Text::Plain(template) => fill(template, |name| names.value(name)),
+            Text::Literal { .. } | Text::Secret(_) => secrets.resolve(value)?,
+        };
+        match value.contains(['\r', '\n', '\0']) {
+            true => Err(Reason::new(
+                Code::SourceFailed,
+                format!("the value of the header {name} contains a line break or a NUL character"),
+            )),
+            false => Ok((name.clone(), value)),
+        }
+    };
+    written.iter().map(header).collect()
+}
+
+/// Percent-encodes the characters that are not allowed in a URL.
+fn encoded(url: &str) -> String {
+    utf8_percent_encode(url.trim(), FORBIDDEN).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_appended_path_cannot_change_the_server() {
+        for (url, path, joined) in [
+            ("http://h/api/", "/a%2Fb/{x} y#z?v=1", "http://h/api/a%2Fb/%7Bx%7D%20y%23z?v=1"),
+            ("http://h/api?key=k", "file?v=1", "http://h/api/file?key=k&v=1"),
+            ("http://h/api", "?v=1", "http://h/api?v=1"),
+            ("http://h/api", "", "http://h/api"),
+            ("http://h", "@other/", "http://h/@other/"),
+            ("http://h", ".other:81", "http://h/.other:81"),
+        ] {
+            assert_eq!(with_path(&url.parse().unwrap(), path).unwrap().to_string(), joined);
+        }
+    }
+
+    #[test]
+    fn what_no_url_may_hold_is_encoded() {
+        assert_eq!(encoded(" ws://h/a b?q=[\"ü\"]&n=1%202 "), "ws://h/a%20b?q=[%22%C3%BC%22]&n=1%202");
+    }
+}

@@ -1,0 +1,119 @@
+//! The `tcp` source, with or without TLS.
+
+use std::{
+    io,
+    pin::Pin,
+    task::{Context, Poll, ready},
+};
+
+use tenure_core::flow::{Reason, reason::Code, spec::Tcp};
+use tenure_net::{
+    proxy::{Proxy, connect},
+    tls::{Files, Trust},
+    upstreams::ConnectionAttempt,
+};
+use tenure_pipeline::source::{Chunk, End, Source};
+use tokio::io::{AsyncRead, AsyncWrite};
+
+use crate::{
+    bytes::poll_read,
+    conversation::{Script, begin},
+    duplex::{DuplexSource, Outgoing},
+};
+
+/// Connects, performs the TLS handshake if configured, and runs the `hello` steps.
+pub(crate) async fn open(
+    tcp: &Tcp,
+    proxy: Option<Proxy>,
+    script: Script,
+    trust: Trust,
+    call: ConnectionAttempt,
+) -> Result<Box<dyn Source>, Reason> {
+    let stream = connect(proxy.as_ref(), &tcp.address).await?;
+    if !tcp.tls {
+        return begin(Connection { stream, call, close: End::Closed, out: Vec::new() }, script).await;
+    }
+    let files = Files { ca: tcp.tls_ca.clone(), certificate: tcp.tls_cert.clone(), key: tcp.tls_key.clone() };
+    let stream = trust.encrypt(files, &tcp.address, stream, || call.was_closed()).await?;
+    begin(Connection { stream, call, close: End::Record, out: Vec::new() }, script).await
+}
+
+struct Connection<S> {
+    stream: S,
+    call: ConnectionAttempt,
+    /// How to treat the end of the stream. With TLS, the end always counts as a clean close, because the read fails if
+    /// the peer disconnects without sending `close_notify`.
+    close: End,
+    /// Bytes queued for sending.
+    out: Vec<u8>,
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Source for Connection<S> {
+    fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>> {
+        if !self.out.is_empty()
+            && let Poll::Ready(Err(reason)) = self.poll_flush(cx)
+        {
+            return Poll::Ready(Err(reason));
+        }
+        let Connection { stream, call, close, .. } = self;
+        let close = *close;
+        let read = ready!(poll_read(stream, cx, |bytes| {
+            if !bytes.is_empty() {
+                call.received_data();
+            }
+            take(Chunk { bytes, end: if bytes.is_empty() { close } else { End::Open } });
+            bytes.len()
+        }));
+        if !matches!(read, Ok(1..)) {
+            self.call.was_closed();
+        }
+        Poll::Ready(match read {
+            Ok(0) => Err(Reason::new(Code::SourceClosed, format!("{} closed the connection", self.call.address()))),
+            Ok(_) => Ok(()),
+            Err(error) => Err(connection_failed(self.call.address(), &error)),
+        })
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> DuplexSource for Connection<S> {
+    fn send(&mut self, outgoing: Outgoing) {
+        if let Outgoing::Text(text) = outgoing {
+            self.out.extend_from_slice(text.as_bytes());
+        }
+    }
+
+    fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Reason>> {
+        let sent = ready!(poll_send(&mut self.stream, cx, &mut self.out));
+        Poll::Ready(sent.map_err(|error| connection_failed(self.call.address(), &error)))
+    }
+}
+
+/// Sends the contents of `out`, then frees its memory. Most flows send only one `hello` message and never need the
+/// buffer again.
+pub(crate) fn poll_send<S: AsyncWrite + Unpin>(
+    stream: &mut S,
+    cx: &mut Context<'_>,
+    out: &mut Vec<u8>,
+) -> Poll<io::Result<()>> {
+    while !out.is_empty() {
+        match ready!(Pin::new(&mut *stream).poll_write(cx, out))? {
+            0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+            sent => drop(out.drain(..sent)),
+        }
+    }
+    *out = Vec::new();
+    Pin::new(stream).poll_flush(cx)
+}
+
+pub(crate) fn connection_failed(address: &str, error: &io::Error) -> Reason {
+    let hint = match error.get_ref().and_then(|error| error.downcast_ref()) {
+        Some(rustls::Error::AlertReceived(rustls::AlertDescription::CertificateRequired)) => {
+            "; the server requires a client certificate: set tls_cert"
+        }
+        Some(rustls::Error::AlertReceived(
+            rustls::AlertDescription::BadCertificate | rustls::AlertDescription::UnknownCA,
+        )) => "; the server did not accept the client certificate: check tls_cert",
+        _ => "",
+    };
+    Reason::new(Code::SourceClosed, format!("the connection to {address} failed: {error}{hint}"))
+}

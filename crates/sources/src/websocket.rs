@@ -1,0 +1,264 @@
+//! The `websocket` source. A record never spans two WebSocket messages.
+
+use std::{
+    collections::VecDeque,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll, ready},
+    time::Duration,
+};
+
+use futures_util::{Sink, Stream};
+use tenure_codec::compression::max_message_bytes;
+use tenure_core::{
+    flow::{
+        Reason,
+        reason::Code,
+        spec::{Document, Subprotocols, WebSocket, fill},
+    },
+    id::FlowId,
+};
+use tenure_net::{
+    http::{DEFAULT_USER_AGENT, basic_auth, shown},
+    proxy::{Proxy, connect},
+    tls::{Files, Trust},
+    upstreams::ConnectionAttempt,
+};
+use tenure_pipeline::source::{Chunk, End, Source, SourceSecrets};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio_tungstenite::{
+    WebSocketStream,
+    tungstenite::{
+        Error, Message,
+        error::ProtocolError,
+        http::Uri,
+        protocol::{CloseFrame, Role, WebSocketConfig, frame::coding::CloseCode},
+    },
+};
+
+use crate::{
+    conversation::{PlaceholderValues, Script, begin},
+    duplex::{DuplexSource, Outgoing},
+    frame_limit::FrameLimit,
+    handshake::{Request, perform},
+    request::{address, headers, is_secure, uri},
+};
+
+/// Delay before reconnecting to a server that reported a restart or overload (close code 1012 or 1013).
+const RESTART_DELAY: Duration = Duration::from_secs(5);
+/// Size of the WebSocket library's read buffer for each connection, in bytes. It is small because a node has many feeds
+/// and most are idle. It does not limit the size of a read from the socket, which [`FrameLimit`] performs.
+const READ_BUFFER_BYTES: usize = 512;
+
+/// The address and request parameters of a WebSocket, with all placeholders filled in.
+pub(crate) struct WebSocketTarget {
+    uri: Uri,
+    /// The server's address as `host:port`.
+    pub(crate) address: String,
+    /// The URL as shown in error messages. It omits the query and leaves the placeholders unfilled. Both may contain
+    /// secrets, and any API user can read the error messages.
+    place: Arc<str>,
+    headers: Vec<(String, String)>,
+    subprotocols: Vec<String>,
+    flow: FlowId,
+    files: Files,
+    proxy: Option<Proxy>,
+    max_message: u32,
+    is_finite: bool,
+}
+
+impl WebSocketTarget {
+    pub(crate) fn new(
+        document: &Document,
+        ws: &WebSocket,
+        names: &PlaceholderValues,
+        secrets: &SourceSecrets,
+    ) -> Result<WebSocketTarget, Reason> {
+        let failed = |detail: &dyn std::fmt::Display| {
+            Reason::new(Code::SourceFailed, format!("invalid WebSocket URL: {detail}"))
+        };
+        let uri = uri(document, &ws.url, |name| names.value(name)).map_err(|error| failed(&error))?;
+        if !matches!(uri.scheme_str(), Some("ws" | "wss")) {
+            return Err(failed(&"it must start with ws:// or wss://"));
+        }
+        let address = address(&uri).ok_or_else(|| failed(&"it has no host"))?;
+        let mut headers = headers(&ws.headers, names, secrets)?;
+        for (name, value) in [("User-Agent", Some(DEFAULT_USER_AGENT.to_owned())), ("Authorization", basic_auth(&uri))]
+        {
+            if !headers.iter().any(|(given, _)| given.eq_ignore_ascii_case(name)) {
+                headers.extend(value.map(|value| (name.to_owned(), value)));
+            }
+        }
+        let subprotocols = ws.subprotocol.iter().flat_map(Subprotocols::names);
+        let subprotocols: Vec<String> = subprotocols.map(|name| fill(name, |name| names.value(name))).collect();
+        if subprotocols.iter().any(|name| !name.bytes().all(|b| b.is_ascii_graphic() && b != b',')) {
+            let detail = "a parameter in `subprotocol` contains a space, a comma or a non-ASCII character";
+            return Err(Reason::new(Code::SourceFailed, detail));
+        }
+        Ok(WebSocketTarget {
+            uri,
+            address,
+            place: shown(&ws.url).into(),
+            headers,
+            subprotocols,
+            flow: document.id.clone(),
+            files: Files { ca: ws.tls_ca.clone(), certificate: ws.tls_cert.clone(), key: ws.tls_key.clone() },
+            proxy: secrets.proxy(document)?,
+            max_message: max_message_bytes(&document.codec),
+            is_finite: document.source.finite,
+        })
+    }
+}
+
+/// Connects, performs the WebSocket handshake, and runs the `hello` steps.
+pub(crate) async fn open(
+    target: WebSocketTarget,
+    script: Script,
+    trust: Trust,
+    call: ConnectionAttempt,
+) -> Result<Box<dyn Source>, Reason> {
+    let WebSocketTarget { uri, address, files, proxy, .. } = &target;
+    let stream = connect(proxy.as_ref(), address).await?;
+    if is_secure(uri) {
+        let stream = trust.encrypt(files.clone(), address, stream, || call.was_closed()).await?;
+        greet(stream, &target, script, call).await
+    } else {
+        greet(stream, &target, script, call).await
+    }
+}
+
+async fn greet<S>(
+    mut stream: S,
+    target: &WebSocketTarget,
+    script: Script,
+    call: ConnectionAttempt,
+) -> Result<Box<dyn Source>, Reason>
+where
+    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+{
+    let WebSocketTarget { uri, place, headers, subprotocols, flow, max_message, .. } = target;
+    let host = uri.authority().map_or("", |authority| authority.as_str());
+    let host = host.rsplit_once('@').map_or(host, |(_, host)| host);
+    let path = uri.path_and_query().map_or("/", |path| path.as_str());
+    let path = if path.starts_with('/') { path.to_owned() } else { format!("/{path}") };
+    let request = Request { host, path: &path, subprotocols, flow, headers };
+    let received = perform(&mut stream, place, request, &call).await?;
+    let longest = *max_message as usize;
+    let config = WebSocketConfig::default()
+        .read_buffer_size(READ_BUFFER_BYTES)
+        .write_buffer_size(0)
+        .max_message_size(Some(longest))
+        .max_frame_size(Some(longest));
+    let stream = FrameLimit::new(stream, &received, longest).map_err(|error| {
+        Reason::new(Code::SourceFailed, format!("the WebSocket connection to {place} failed: {error}"))
+    })?;
+    let socket = WebSocketStream::from_raw_socket(stream, Role::Client, Some(config)).await;
+    begin(Socket { socket, place: Arc::clone(place), call, is_finite: target.is_finite, out: VecDeque::new() }, script)
+        .await
+}
+
+struct Socket<S> {
+    socket: WebSocketStream<FrameLimit<S>>,
+    place: Arc<str>,
+    call: ConnectionAttempt,
+    is_finite: bool,
+    /// Messages queued for sending.
+    out: VecDeque<Message>,
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Source for Socket<S> {
+    fn poll_next(&mut self, cx: &mut Context<'_>, take: &mut dyn FnMut(Chunk<'_>)) -> Poll<Result<(), Reason>> {
+        if !self.out.is_empty()
+            && let Poll::Ready(Err(reason)) = self.poll_flush(cx)
+        {
+            return Poll::Ready(Err(reason));
+        }
+        let message = ready!(Pin::new(&mut self.socket).poll_next(cx));
+        Poll::Ready(match message {
+            Some(Ok(Message::Close(frame))) => {
+                // Flush the close reply that the WebSocket library has queued.
+                let _gone = Pin::new(&mut self.socket).poll_flush(cx);
+                Err(self.closed(frame))
+            }
+            Some(Ok(message)) => {
+                if let Message::Text(_) | Message::Binary(_) = message {
+                    self.call.received_data();
+                    let end = self.socket.get_mut().delivered().map_or(End::Record, End::Oversized);
+                    take(Chunk { bytes: &message.into_data(), end });
+                }
+                // The WebSocket library replies to pings itself. The pong is sent on the next poll.
+                Ok(())
+            }
+            Some(Err(error)) => Err(self.connection_failed(&error)),
+            None => Err(self.closed(None)),
+        })
+    }
+
+    fn poll_close(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        // Send a close frame, because otherwise the server would see a broken connection. Do not wait for the server's
+        // reply.
+        let _sent = Pin::new(&mut self.socket).poll_close(cx);
+        Poll::Ready(())
+    }
+
+    fn needs_polling(&self) -> bool {
+        true
+    }
+}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> DuplexSource for Socket<S> {
+    fn send(&mut self, outgoing: Outgoing) {
+        self.out.push_back(match outgoing {
+            Outgoing::Text(text) => Message::text(text),
+            Outgoing::Ping => Message::Ping(Default::default()),
+        });
+    }
+
+    fn poll_flush(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Reason>> {
+        let mut socket = Pin::new(&mut self.socket);
+        while !self.out.is_empty() {
+            let sent = ready!(socket.as_mut().poll_ready(cx))
+                .and_then(|()| self.out.pop_front().map_or(Ok(()), |message| socket.as_mut().start_send(message)));
+            if let Err(error) = sent {
+                return Poll::Ready(Err(self.connection_failed(&error)));
+            }
+        }
+        let flushed = ready!(socket.poll_flush(cx));
+        Poll::Ready(flushed.map_err(|error| self.connection_failed(&error)))
+    }
+
+    fn has_messages(&self) -> bool {
+        true
+    }
+}
+
+impl<S> Socket<S> {
+    fn closed(&self, frame: Option<CloseFrame>) -> Reason {
+        match frame.as_ref().map(|frame| frame.code) {
+            Some(CloseCode::Normal) if self.is_finite => return Reason::new(Code::SourceEnded, "the feed has ended"),
+            Some(CloseCode::Restart | CloseCode::Again) => self.call.was_refused(RESTART_DELAY),
+            Some(CloseCode::Policy) => self.call.was_rejected(),
+            // The server is shutting down, so it closes all connections, including new ones. Treat this as a lost
+            // connection, not as a sign that the flow connects too often.
+            Some(CloseCode::Away) => self.call.was_lost(),
+            Some(_) | None => self.call.was_closed(),
+        }
+        let why = frame.map(|frame| format!(" ({} {})", u16::from(frame.code), frame.reason)).unwrap_or_default();
+        Reason::new(Code::SourceClosed, format!("{} closed the WebSocket{why}", self.place))
+    }
+
+    fn connection_failed(&self, error: &Error) -> Reason {
+        let code = match error {
+            // These errors occur when a server is killed or a load balancer drops the connection.
+            Error::Protocol(ProtocolError::ResetWithoutClosingHandshake)
+            | Error::Io(_)
+            | Error::ConnectionClosed
+            | Error::AlreadyClosed => {
+                self.call.was_closed();
+                Code::SourceClosed
+            }
+            _ => Code::SourceFailed,
+        };
+        Reason::new(code, format!("the WebSocket connection to {} failed: {error}", self.place))
+    }
+}
