@@ -18,6 +18,7 @@ pub mod cluster;
 pub mod database;
 pub mod store;
 pub mod run;
+mod engine;
 pub mod event;
 pub mod executor;
 pub mod fault;

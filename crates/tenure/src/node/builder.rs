@@ -34,7 +34,6 @@ use crate::{
         cluster_keys::ClusterKeys,
         coordinator::{self, CoordinatorHandle},
         critical_task::{self, Process},
-        engine::Engine,
         failure_detector::{Neighbours, PeerEvent, StatusListener},
         inspection::FitnessChecks,
         leaving::Leaving,
@@ -45,6 +44,7 @@ use crate::{
         pipelines::Pipelines,
         processors::ProcessorMeter,
         reporter::{Push, ReportReceivers, Reporter},
+        store_engine::StoreEngine,
         watcher::Watcher,
     },
     tails::Tails,
@@ -75,7 +75,7 @@ pub struct ServerParts {
     /// The server's view of the cluster. The node keeps it up to date.
     pub read_model: ReadModel,
     /// The store engine, which reports the store's status.
-    pub engine: Engine,
+    pub engine: Arc<dyn StoreEngine>,
     /// The settings that apply while this server is the coordinator.
     pub coordinator: Settings,
     /// The messages from other nodes, and the connections to them. `None` if no other node can reach this one.

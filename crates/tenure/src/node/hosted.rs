@@ -50,6 +50,7 @@ use crate::{
         metrics::{Metered, Metrics},
         processors, servers, standing,
         status_push::{self, Neighbourhood},
+        store_engine::StoreEngine as _,
         tokio_world::{FatalErrorHook, TaskGroup},
     },
 };
@@ -313,7 +314,7 @@ impl Startup<'_> {
         let commands = ExecList::new(config.exec.clone());
         ServerParts {
             read_model,
-            engine: self.engine.clone(),
+            engine: Arc::new(self.engine.clone()),
             coordinator: Settings { swap_interval: config.swap_interval, ..Settings::default() },
             peers,
             rows: Arc::new(RowSources::new(commands, config.flow_access.clone(), http::aws(AWS_CONNECT_TIMEOUT))),
@@ -324,7 +325,9 @@ impl Startup<'_> {
     fn start_server_tasks(&self, backend: &Arc<ServerBackend>, documents: LoadedDocuments) {
         self.control.spawn(Box::pin(bootstrap_cluster(Arc::clone(&backend.store))));
         self.control.spawn(Box::pin(Arc::clone(&backend.keys).follow()));
-        self.data.spawn(Box::pin(losses::watch(Arc::clone(backend))));
+        if let Engine::Journal(_) = self.engine {
+            self.data.spawn(Box::pin(losses::watch(Arc::clone(backend))));
+        }
         self.control.spawn(Box::pin(first_documents::apply(Arc::clone(backend), documents)));
     }
 

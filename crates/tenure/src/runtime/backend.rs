@@ -30,10 +30,10 @@ use tenure_store::{MAX_TXN_BYTES, Store, Txn};
 use super::{
     calls::{self, MAX_ATTEMPTS},
     cluster_keys::ClusterKeys,
-    engine::Engine,
     lister::Lister,
     node::NodeHandle,
     preview, standing,
+    store_engine::StoreEngine,
 };
 use crate::{
     backend::{
@@ -65,7 +65,7 @@ pub struct ServerBackend {
     /// This server's view of the cluster.
     pub read_model: ReadModel,
     /// The store engine, which reports the store's status.
-    pub engine: Engine,
+    pub engine: Arc<dyn StoreEngine>,
     /// Handle to the local node.
     pub node: NodeHandle,
     /// The node's metrics.
@@ -159,7 +159,7 @@ impl Backend for ServerBackend {
     }
 
     fn remove_member(&self, name: NodeName) -> BoxFuture<'_, Result<(), BackendError>> {
-        Box::pin(async move { self.engine.remove_member(&name).await })
+        self.engine.remove_member(name)
     }
 
     fn plan(&self) -> BoxFuture<'_, Result<PlanPreview, BackendError>> {
@@ -170,7 +170,7 @@ impl Backend for ServerBackend {
     }
 
     fn ready(&self) -> Result<(), String> {
-        standing::check(&self.node, &self.engine)?;
+        standing::check(&self.node, &*self.engine)?;
         match self.read_model.snapshot().is_complete() {
             true => Ok(()),
             false => Err("the cluster state has not been fully loaded yet".to_owned()),

@@ -11,7 +11,6 @@ use tracing::{debug, error, warn};
 use super::{
     backend::ServerBackend,
     backup::{Backups, blocking},
-    engine::Engine,
 };
 use crate::{
     backend::{BackendError, backup::ImportView},
@@ -24,12 +23,11 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(250);
 /// store.
 const MAX_LOGGED_CONFLICTS: usize = 100;
 
-/// Handles every data loss that this server detects. Returns immediately unless the store is in an external database.
+/// Handles every data loss that this server detects. Only a store in an external database can have one.
 pub(crate) async fn watch(server: Arc<ServerBackend>) {
-    let Engine::Journal(engine) = &server.engine else { return };
     let backups = Backups::of(&server);
     loop {
-        if let Some(before) = engine.journal.take_lost()
+        if let Some(before) = server.engine.take_lost()
             && let Err(error) = handle(&backups, Arc::new(before)).await
         {
             error!(

@@ -2,14 +2,14 @@
 
 use tenure_core::session::Standing;
 
-use super::{engine::Engine, node::NodeHandle};
+use super::{node::NodeHandle, store_engine::StoreEngine};
 
 /// Succeeds if all of the following hold:
 ///
 /// - The node has a live session.
 /// - The node has become a Raft voter, if it should be one.
 /// - No `--join` address has turned out to belong to another cluster.
-pub(crate) fn check(node: &NodeHandle, engine: &Engine) -> Result<(), String> {
+pub(crate) fn check(node: &NodeHandle, engine: &dyn StoreEngine) -> Result<(), String> {
     if let Some(address) = engine.other_cluster() {
         return Err(format!("the --join address {address} belongs to another cluster; see `tenure cluster status`"));
     }

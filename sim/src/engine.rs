@@ -1,0 +1,24 @@
+//! The engine of the simulated store, which has no members and always reports a quorum.
+
+use futures_util::future::BoxFuture;
+use tenure::{
+    backend::BackendError,
+    runtime::store_engine::{StoreEngine, StoreStatus},
+};
+use tenure_core::id::NodeName;
+
+pub(crate) struct SimulatedEngine;
+
+impl StoreEngine for SimulatedEngine {
+    fn name(&self) -> &'static str {
+        "simulated"
+    }
+
+    fn store_status(&self) -> StoreStatus {
+        StoreStatus { quorum: true, ..StoreStatus::default() }
+    }
+
+    fn remove_member(&self, name: NodeName) -> BoxFuture<'_, Result<(), BackendError>> {
+        Box::pin(async move { Err(BackendError::NotFound { kind: "member", name: name.to_string() }) })
+    }
+}
